@@ -30,6 +30,8 @@ use crate::dispatcher::leader_contact::LeaderContact;
 use crate::dispatcher::non_members::{
     NonMemberAcceptPolicy, RejectionLog, accept_policy_for_message,
 };
+use crate::driver::startup::GroupHandles;
+use crate::machine::state::validate_command;
 use crate::peers::calls::PeerCalls;
 use crate::peers::deferred_requests::DeferredRequests;
 use crate::peers::pending::RequestKind;
@@ -43,8 +45,6 @@ use crate::quorum::scans::{self, ScanService};
 use crate::quorum::tombstone_gc::TombstoneGc;
 use crate::quorum::transfers::TransferReceiver;
 use crate::raft::gateway::DriverEvent;
-use crate::raft::machine::validate_command;
-use crate::raft::startup::GroupHandles;
 use crate::replica::KeyLookup;
 use crate::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
 use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};

@@ -39,9 +39,12 @@
 //! | `peers` | Requests to other nodes |
 //! | `topology` | An immutable snapshot of the ring and the live members |
 //! | [`replica`] | The rows that this node stores |
+//! | `machine` | The state machine, rows and queued requests of a Raft replica |
 //! | [`raft`] | Hosting of Raft groups |
+//! | `system` | The system group's client; starting, moving and recovering the replicas that it assigns |
 //! | `quorum` | Quorum keyspaces: the coordinator, hints, anti-entropy, transfers and tombstone GC |
-//! | `shard` | Strong keyspaces: the coordinator, transactions, verification and sweeps |
+//! | `shard` | Strong keyspaces: the coordinator, transactions, turns, quotas, verification and sweeps |
+//! | `driver` | The tasks that run the Raft hosts with the subsystems of `system` and `shard` |
 //! | `backup` | Backup and restore tasks, and their coordinator |
 //! | `dispatcher` | Routing of messages from peers |
 //! | [`service`] | `Node` and its services, which the protocol servers call |
@@ -55,8 +58,10 @@ pub mod broadcast;
 pub mod config;
 pub mod context;
 pub(crate) mod dispatcher;
+pub(crate) mod driver;
 pub mod frontend;
 pub mod launch;
+pub(crate) mod machine;
 pub mod overview;
 pub(crate) mod peers;
 pub(crate) mod quorum;
@@ -64,6 +69,7 @@ pub mod raft;
 pub mod replica;
 pub mod service;
 pub(crate) mod shard;
+pub(crate) mod system;
 pub mod telemetry;
 pub(crate) mod topology;
 

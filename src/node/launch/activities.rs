@@ -16,15 +16,15 @@ use crate::config::{Config, Trigger};
 use crate::context::tasks::StopSignal;
 use crate::context::traces::Tracer;
 use crate::dispatcher::{ClusterComponents, Dispatcher};
+use crate::driver::RaftDriver;
 use crate::launch::startup_wait::wait_until_caught_up;
 use crate::quorum::rebalance::Rebalancer;
 use crate::quorum::{cleanup, run_scan};
-use crate::raft::driver::RaftDriver;
 use crate::raft::gateway::DriverEvent;
-use crate::raft::system::SYSTEM_PROPOSAL_TIMEOUT;
 use crate::replica::committer::CommitListener;
 use crate::service::Node;
 use crate::shard::{expiry_scan, feed_trim, tombstone_sweep, transaction_recovery};
+use crate::system::client::SYSTEM_PROPOSAL_TIMEOUT;
 use crate::topology::members::MembershipTracker;
 
 /// How often a node updates the request rate that it reports through gossip.

@@ -27,8 +27,8 @@ use coterie_core::types::{Epoch, GroupId, Moment, NodeId};
 use coterie_net::connections::PortConnections;
 
 use crate::config::{Config, Trigger};
+use crate::driver::startup::GroupHandles;
 use crate::quorum::hints::HintedHandoff;
-use crate::raft::startup::GroupHandles;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::topology::members::MembershipTracker;
 

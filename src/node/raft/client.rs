@@ -13,7 +13,10 @@
 //! broken, the probe is relayed. The attempt is abandoned once a probe succeeds. Until then it
 //! keeps waiting, because a retry could not succeed either.
 //!
-//! [`LeaderSearch`] makes the individual attempts. The retry loop is in [`crate::raft::retry`].
+//! [`LeaderSearch`] makes the individual attempts. The retry loop is in [`crate::raft::client::retry`].
+
+pub(crate) mod cancellation;
+pub(crate) mod retry;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,13 +40,13 @@ use crate::context::env::Env;
 use crate::context::hangs::HangDetector;
 use crate::context::tasks::NodeTasks;
 use crate::context::traces::{RAFT_SPAN, Span};
+use crate::machine::pending::{GroupResult, Requester};
 use crate::peers::calls::{PeerCall, PeerCalls};
 use crate::peers::silence::PING_INTERVAL;
-use crate::raft::cancellation::{CancelOnDrop, RelayedRequests, is_cancellable};
+use crate::raft::client::cancellation::{CancelOnDrop, RelayedRequests, is_cancellable};
+use crate::raft::client::retry::{Attempt, AttemptResult, RetriedRequest, RetryState};
 use crate::raft::gateway::{DriverEvent, MAX_QUEUED_REQUESTS, RaftGateway};
 use crate::raft::group::MAX_UNCOMMITTED_BYTES;
-use crate::raft::pending::{GroupResult, Requester};
-use crate::raft::retry::{Attempt, AttemptResult, RetriedRequest, RetryState};
 use crate::telemetry::Metrics;
 use crate::topology::TopologyCell;
 
@@ -81,7 +84,7 @@ pub(crate) type RequestBuilder<'a> = &'a (dyn Fn() -> GroupRequest + Sync);
 pub(crate) struct GroupClient {
     pub(crate) local_id: NodeId,
     pub(crate) env: Arc<dyn Env>,
-    pub(super) hangs: Arc<HangDetector>,
+    pub(crate) hangs: Arc<HangDetector>,
     pub(crate) gateway: Arc<RaftGateway>,
     pub(crate) calls: Arc<PeerCalls>,
     pub(crate) topology: Arc<TopologyCell>,
@@ -90,7 +93,7 @@ pub(crate) struct GroupClient {
     /// The highest fence that a home shard has reported. Transactions across shards get a start
     /// time above it, even if this node's clock is behind.
     pub(crate) transaction_fence: AtomicU64,
-    pub(super) relayed: RelayedRequests,
+    pub(crate) relayed: RelayedRequests,
 }
 
 /// The node to send a Raft group request to, and whether that node should relay it.
@@ -431,7 +434,7 @@ fn to_group_result(reply: Option<Message>) -> GroupResult {
 }
 
 /// Delivers one message to a group's leader, and tracks the leader across the attempts.
-pub(super) struct LeaderSearch<'a> {
+pub(crate) struct LeaderSearch<'a> {
     request: RequestBuilder<'a>,
     /// The message for the first attempt.
     unsent: Option<GroupRequest>,
@@ -455,7 +458,7 @@ pub(super) struct LeaderSearch<'a> {
 }
 
 impl<'a> LeaderSearch<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         client: &GroupClient,
         group: GroupId,
         request: RequestBuilder<'a>,

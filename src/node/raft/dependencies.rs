@@ -11,50 +11,50 @@ use coterie_storage::store::Store;
 use crate::context::blocking_reads::BlockingReadLimiter;
 use crate::context::env::run_blocking;
 use crate::context::tasks::NodeTasks;
+use crate::machine::pending::{GroupResult, Requester};
+use crate::machine::turn_job::TurnRunner;
 use crate::raft::gateway::{DriverEvent, RaftGateway, driver_index_of};
-use crate::raft::pending::{GroupResult, Requester};
-use crate::raft::turn_job::TurnRunner;
 use crate::replica::LocalNode;
 use crate::replica::write_pacer::WritePacer;
 use crate::topology::TopologyCell;
 
 /// The node components that one driver uses, and the driver's identity.
 #[derive(Clone)]
-pub(super) struct RaftDriverDependencies {
-    pub(super) local_id: NodeId,
-    pub(super) incarnation: Incarnation,
+pub(crate) struct RaftDriverDependencies {
+    pub(crate) local_id: NodeId,
+    pub(crate) incarnation: Incarnation,
     /// The index of this driver among the node's drivers.
-    pub(super) index: usize,
-    pub(super) gateway: Arc<RaftGateway>,
-    pub(super) topology: Arc<TopologyCell>,
-    pub(super) local: Arc<LocalNode>,
-    pub(super) transport: Arc<dyn Transport>,
-    pub(super) blocking_reads: Arc<BlockingReadLimiter>,
-    pub(super) turns: Arc<TurnRunner>,
-    pub(super) write_pacer: Arc<WritePacer>,
-    pub(super) tasks: Arc<NodeTasks>,
+    pub(crate) index: usize,
+    pub(crate) gateway: Arc<RaftGateway>,
+    pub(crate) topology: Arc<TopologyCell>,
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) transport: Arc<dyn Transport>,
+    pub(crate) blocking_reads: Arc<BlockingReadLimiter>,
+    pub(crate) turns: Arc<TurnRunner>,
+    pub(crate) write_pacer: Arc<WritePacer>,
+    pub(crate) tasks: Arc<NodeTasks>,
 }
 
 impl RaftDriverDependencies {
     /// Returns whether `group` belongs to this driver, even if this node has no replica of
     /// the group.
-    pub(super) fn owns_group(&self, group: GroupId) -> bool {
+    pub(crate) fn owns_group(&self, group: GroupId) -> bool {
         driver_index_of(group, self.gateway.driver_count()) == self.index
     }
 
     /// Returns this driver's share of a node-wide limit, rounded up.
-    pub(super) fn share_of_limit(&self, max: usize) -> usize {
+    pub(crate) fn share_of_limit(&self, max: usize) -> usize {
         max.div_ceil(self.gateway.driver_count())
     }
 
     /// Sends a message on a best-effort basis. Raft retransmits lost messages.
-    pub(super) fn send(&self, to: NodeId, class: TrafficClass, message: Message) {
+    pub(crate) fn send(&self, to: NodeId, class: TrafficClass, message: Message) {
         if let Err(error) = self.transport.send(to, class, message) {
             tracing::trace!(%error, "failed to send a Raft message");
         }
     }
 
-    pub(super) fn send_responses(
+    pub(crate) fn send_responses(
         &self,
         responses: impl IntoIterator<Item = (Requester, GroupResult)>,
     ) {
@@ -66,7 +66,7 @@ impl RaftDriverDependencies {
     }
 
     /// Runs a disk read on the blocking pool and delivers its result as an event.
-    pub(super) fn spawn_disk_read(
+    pub(crate) fn spawn_disk_read(
         &self,
         read: impl FnOnce(&Store) -> DriverEvent + Send + 'static,
     ) {

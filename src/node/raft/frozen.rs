@@ -17,11 +17,11 @@ use crate::raft::group::GroupReplica;
 use crate::raft::host::GroupHost;
 
 /// Returns whether the local replica of a group is frozen.
-pub(super) fn is_frozen(host: &GroupHost, group: GroupId) -> bool {
+pub(crate) fn is_frozen(host: &GroupHost, group: GroupId) -> bool {
     host.group(group).is_some_and(|group| group.raft.is_frozen())
 }
 
-pub(super) fn assigned_replica(
+pub(crate) fn assigned_replica(
     deps: &RaftDriverDependencies,
     state: &SystemState,
     group: GroupId,
@@ -32,7 +32,7 @@ pub(super) fn assigned_replica(
 /// Returns whether a group has moved to other nodes that still have it, so that a frozen
 /// replica on this node is not needed. Those nodes may have been rolled back too, to a time
 /// before the move.
-pub(super) fn is_held_by_other_nodes(
+pub(crate) fn is_held_by_other_nodes(
     deps: &RaftDriverDependencies,
     state: &SystemState,
     group: GroupId,
@@ -46,7 +46,7 @@ pub(super) fn is_held_by_other_nodes(
 }
 
 /// Returns the groups whose local replica is frozen although this node was not rolled back.
-pub(super) fn diverged_groups(deps: &RaftDriverDependencies, host: &GroupHost) -> Vec<GroupId> {
+pub(crate) fn diverged_groups(deps: &RaftDriverDependencies, host: &GroupHost) -> Vec<GroupId> {
     let Some(state) = host.system.latest(&deps.gateway) else { return Vec::new() };
     host.group_ids_matching(|group: &GroupReplica| {
         group.raft.is_frozen() && assigned_replica(deps, &state, group.id) == Some(group.replica)
@@ -56,12 +56,12 @@ pub(super) fn diverged_groups(deps: &RaftDriverDependencies, host: &GroupHost) -
 /// Returns whether this node's history of the system state has diverged from that of the other
 /// members. Their states then lack changes that this node has, even if their revisions are
 /// higher.
-pub(super) fn has_system_state_diverged(deps: &RaftDriverDependencies, host: &GroupHost) -> bool {
+pub(crate) fn has_system_state_diverged(deps: &RaftDriverDependencies, host: &GroupHost) -> bool {
     is_frozen(host, GroupId::SYSTEM) && diverged_groups(deps, host).contains(&GroupId::SYSTEM)
 }
 
 /// Handles evidence of a rollback that the local replica of a group has found.
-pub(super) fn on_rollback_evidence(
+pub(crate) fn on_rollback_evidence(
     deps: &RaftDriverDependencies,
     host: &GroupHost,
     group: GroupId,

@@ -21,17 +21,17 @@ use coterie_storage::store::StoreError;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot, watch};
 
-use crate::raft::archive::ArchiveJob;
-use crate::raft::copies::{ChangedRows, KeyspaceCopyHandle};
-use crate::raft::fetch::FetchResult;
-use crate::raft::pending::{GroupResult, Requester};
+use crate::machine::fetch::FetchResult;
+use crate::machine::pending::{GroupResult, Requester};
+use crate::machine::turn_job::FinishedTurn;
+use crate::raft::log::archive::ArchiveJob;
 use crate::raft::report::{GroupStats, GroupStatus};
-use crate::raft::snapshot_source::FetchedRows;
-use crate::raft::turn_job::FinishedTurn;
-use crate::raft::verification::{ReplicaSummary, VerifyEvent};
+use crate::raft::snapshot::source::FetchedRows;
+use crate::shard::copies::{ChangedRows, KeyspaceCopyHandle};
+use crate::shard::verification::{ReplicaSummary, VerifyEvent};
 
 /// Maximum number of drivers per node. Each can have one WAL batch in flight.
-pub(super) const MAX_DRIVERS: usize = 8;
+pub(crate) const MAX_DRIVERS: usize = 8;
 
 /// Maximum number of client requests queued for one driver. A request is rejected if it exceeds its
 /// user's share of this limit.
@@ -144,7 +144,7 @@ impl DriverEvent {
 /// leader is also chosen from its ID with a modulo, so all the groups that a node leads could end
 /// up on one of its drivers. Fibonacci hashing (Knuth, "The Art of Computer Programming", vol. 3,
 /// section 6.4) avoids that correlation.
-pub(super) fn driver_index_of(group: GroupId, drivers: usize) -> usize {
+pub(crate) fn driver_index_of(group: GroupId, drivers: usize) -> usize {
     // Consecutive shards of one keyspace, and the first shards of consecutive keyspaces, both get
     // consecutive numbers.
     let number = group.keyspace.0.wrapping_add(u32::from(group.shard.0));
@@ -154,7 +154,7 @@ pub(super) fn driver_index_of(group: GroupId, drivers: usize) -> usize {
 }
 
 /// Returns whether the group's keyspace has been dropped.
-pub(super) fn is_group_dropped(group: GroupId, state: &SystemState) -> bool {
+pub(crate) fn is_group_dropped(group: GroupId, state: &SystemState) -> bool {
     group != GroupId::SYSTEM && state.is_keyspace_dropped(group.keyspace)
 }
 
@@ -187,13 +187,13 @@ pub(crate) struct RaftGateway {
 
 /// The event queue of one driver, and its latest statistics.
 #[derive(Default)]
-pub(super) struct DriverInbox {
+pub(crate) struct DriverInbox {
     queue: Mutex<InboxQueue>,
     /// Notified when the queue becomes non-empty.
-    pub(super) wake: Notify,
-    pub(super) stats: RwLock<GroupStats>,
+    pub(crate) wake: Notify,
+    pub(crate) stats: RwLock<GroupStats>,
     /// The tick at which the driver last ran.
-    pub(super) last_tick: AtomicU64,
+    pub(crate) last_tick: AtomicU64,
 }
 
 /// The queued events of one driver, with the counters that enforce the queue limits.
@@ -217,16 +217,16 @@ impl RaftGateway {
         gateway
     }
 
-    pub(super) fn driver_count(&self) -> usize {
+    pub(crate) fn driver_count(&self) -> usize {
         self.inboxes.len()
     }
 
-    pub(super) fn inbox(&self, driver: usize) -> &DriverInbox {
+    pub(crate) fn inbox(&self, driver: usize) -> &DriverInbox {
         &self.inboxes[driver]
     }
 
     /// Publishes a new system state to the rest of the node, including the other drivers.
-    pub(super) fn publish_system_state(&self, state: Arc<SystemState>) {
+    pub(crate) fn publish_system_state(&self, state: Arc<SystemState>) {
         self.auth_enabled.store(state.access().is_enforced(), Ordering::Relaxed);
         self.has_formed.store(state.formation_progress().is_none(), Ordering::Relaxed);
         self.leaders.write().retain(|group, _| !is_group_dropped(*group, &state));
@@ -329,7 +329,7 @@ impl RaftGateway {
     }
 
     /// Returns whether this node's own replica leads `group`.
-    pub(super) fn is_led_locally(&self, group: GroupId) -> bool {
+    pub(crate) fn is_led_locally(&self, group: GroupId) -> bool {
         self.led.read().contains(&group)
     }
 
@@ -357,7 +357,7 @@ impl RaftGateway {
     }
 
     /// Records the leader of `group` as reported by this node's own replica of the group.
-    pub(super) fn publish_leader(&self, group: GroupId, leader: Option<NodeId>, local_id: NodeId) {
+    pub(crate) fn publish_leader(&self, group: GroupId, leader: Option<NodeId>, local_id: NodeId) {
         let mut led = self.led.write();
         match leader == Some(local_id) {
             true => led.insert(group),
@@ -503,7 +503,7 @@ impl RaftGateway {
 
     /// Queues an event for its group's driver. Fails if the queue limit for that kind of event is
     /// reached or the driver has exited.
-    pub(super) fn try_push_event(&self, event: DriverEvent) -> Result<(), ForwardRejection> {
+    pub(crate) fn try_push_event(&self, event: DriverEvent) -> Result<(), ForwardRejection> {
         self.inboxes[driver_index_of(event.group(), self.inboxes.len())].try_push(event)
     }
 }
@@ -543,7 +543,7 @@ impl DriverInbox {
 
     /// Takes all queued events. `spare` must be empty, and receives the events that follow, so that
     /// the driver can reuse two buffers in turn.
-    pub(super) fn take_events(&self, spare: Vec<DriverEvent>) -> Vec<DriverEvent> {
+    pub(crate) fn take_events(&self, spare: Vec<DriverEvent>) -> Vec<DriverEvent> {
         debug_assert!(spare.is_empty(), "invariant: the spare buffer has no events");
         let mut queue = self.queue.lock();
         queue.requests = Shares::default();
@@ -552,7 +552,7 @@ impl DriverInbox {
     }
 
     /// Drops all queued events and rejects new ones. Called when the driver exits.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.queue.lock().closed = true;
         drop(self.take_events(Vec::new()));
     }

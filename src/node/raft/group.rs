@@ -30,23 +30,23 @@ use coterie_storage::store::Store;
 use coterie_storage::wal::{GroupChange, GroupRecord, WalRecord};
 
 use crate::context::observer::AppliedEntry;
-use crate::raft::batch::{AppliedChanges, WalBatch};
-use crate::raft::calls::{CallOrigin, HeldProposal, LeaderCalls};
-use crate::raft::fetch::{FetchTracker, RowFetch};
-use crate::raft::in_flight::InFlightEstimate;
-use crate::raft::incoming::{ChunkAction, IncomingSnapshot};
-use crate::raft::machine::GroupStateMachine;
-use crate::raft::overlay::{GroupRows, RowOverlay};
-use crate::raft::pending::{GroupResult, PendingRead, PendingRequests, Requester};
-use crate::raft::report::GroupStatus;
-use crate::raft::reservations::Reservations;
-use crate::raft::rewrites::{
+use crate::machine::fetch::{FetchTracker, RowFetch};
+use crate::machine::overlay::{GroupRows, RowOverlay};
+use crate::machine::pending::{GroupResult, PendingRead, PendingRequests, Requester};
+use crate::machine::reservations::Reservations;
+use crate::machine::rewrites::{
     ParkReason, ProposalTicket, RewriteAdmission, RewriteBudget, RewriteDecision,
 };
-use crate::raft::shrinks::PendingShrink;
+use crate::machine::state::GroupStateMachine;
+use crate::raft::log::batch::{AppliedChanges, WalBatch};
+use crate::raft::log::in_flight::InFlightEstimate;
+use crate::raft::report::GroupStatus;
+use crate::raft::snapshot::incoming::{ChunkAction, IncomingSnapshot};
 use crate::raft::timers::duration_to_ticks;
 use crate::replica::group_rows::{GroupError, log_start_of};
 use crate::replica::value_budget::ValueBudget;
+use crate::shard::turns::{CallOrigin, HeldProposal, LeaderCalls};
+use crate::system::shrinks::PendingShrink;
 
 /// Limit on the size of a group's uncommitted entries, and also of its committed but unapplied
 /// entries.
@@ -54,7 +54,7 @@ pub(crate) const MAX_UNCOMMITTED_BYTES: usize = 16 << 20;
 
 /// The minimum number of bytes that a proposal is charged to its user's share. Without it, one user
 /// could reach the limit on the number of held proposals with many small proposals.
-pub(super) const MIN_PROPOSAL_SHARE_BYTES: usize = 2 << 10;
+pub(crate) const MIN_PROPOSAL_SHARE_BYTES: usize = 2 << 10;
 
 /// Maximum number of replica-to-node mappings that a replica remembers from incoming messages. It
 /// exceeds the size of any real group, and only guards against unbounded growth.
@@ -73,7 +73,7 @@ pub(crate) struct StepEffects {
     /// Whether the most recently processed group left committed entries unapplied because
     /// `apply_budget_bytes` ran out.
     pub(crate) is_throttled: bool,
-    /// Whether parked range deletes must stay out of the log. See [`crate::raft::write_pause`].
+    /// Whether parked range deletes must stay out of the log. See `crate::driver::write_pause`.
     pub(crate) is_write_paused: bool,
     pub(crate) messages: Vec<(NodeId, GroupMessage)>,
     pub(crate) batch: WalBatch,
@@ -105,19 +105,19 @@ pub(crate) struct GroupReplica {
     pub(crate) raft: Raft,
     pub(crate) machine: GroupStateMachine,
     /// Rows that were applied but are not in the store yet.
-    pub(super) overlay: RowOverlay,
+    pub(crate) overlay: RowOverlay,
     /// An index of the group's values that will expire next. The leader uses it to propose their
     /// removal.
-    pub(super) expiry_index: ExpiryIndex,
+    pub(crate) expiry_index: ExpiryIndex,
     /// Entries that are committed but not applied, because their rows are being fetched or a read
     /// of the store failed.
     backlog: ApplyBacklog,
-    pub(super) fetches: FetchTracker,
-    pub(super) pending: PendingRequests,
+    pub(crate) fetches: FetchTracker,
+    pub(crate) pending: PendingRequests,
     /// The calls to procedures. `None` unless this replica has received one as the leader.
-    pub(super) calls: Option<Box<LeaderCalls>>,
-    pub(super) reservations: Reservations,
-    pub(super) rewrites: RewriteAdmission,
+    pub(crate) calls: Option<Box<LeaderCalls>>,
+    pub(crate) reservations: Reservations,
+    pub(crate) rewrites: RewriteAdmission,
     /// Maps each replica from which this replica has received a message to the node that hosts it.
     /// The map is used to reply to replicas that are not in the local Raft membership yet.
     learned_nodes: BTreeMap<ReplicaId, NodeId>,
@@ -126,30 +126,30 @@ pub(crate) struct GroupReplica {
     /// The index of the last applied entry whose row changes are durable.
     durable: LogIndex,
     /// The size of the log entries up to `durable`, which a compaction may remove.
-    pub(super) applied_log_bytes: usize,
+    pub(crate) applied_log_bytes: usize,
     /// The term and leader as of the last call to `handle_ready`, used to detect a change of
     /// either.
     previous_leader: (Term, Option<ReplicaId>),
     /// Whether the local rows are inconsistent because a snapshot is being installed. No entries
     /// are applied in the meantime.
-    pub(super) installing: bool,
-    pub(super) incoming: Option<IncomingSnapshot>,
+    pub(crate) installing: bool,
+    pub(crate) incoming: Option<IncomingSnapshot>,
     /// Whether the next committed entry cannot be applied because it needs a corrupt row.
     is_apply_blocked: bool,
     /// Whether the last chunk of a snapshot is being written. The Raft core's output is not
     /// processed in the meantime. Processing it could persist entries, and so extend the log just
     /// before the snapshot replaces that log.
-    pub(super) finishing_snapshot: bool,
+    pub(crate) finishing_snapshot: bool,
     /// The number of times that a replica with corrupt or incomplete rows has requested a snapshot
     /// from this one.
-    pub(super) snapshot_requests: u64,
+    pub(crate) snapshot_requests: u64,
     /// Whether a forced recovery is about to discard the log, which even a suspect replica must
     /// apply first.
-    pub(super) is_being_recovered: bool,
-    pub(super) shrink: Option<PendingShrink>,
+    pub(crate) is_being_recovered: bool,
+    pub(crate) shrink: Option<PendingShrink>,
     /// The term in which this replica last proposed feed settings, and their generation.
-    pub(super) proposed_feed: Option<(Term, u64)>,
-    pub(super) in_flight_estimate: InFlightEstimate,
+    pub(crate) proposed_feed: Option<(Term, u64)>,
+    pub(crate) in_flight_estimate: InFlightEstimate,
 }
 
 /// The state from which a replica starts.
@@ -258,7 +258,7 @@ impl GroupReplica {
     }
 
     /// Like [`GroupReplica::propose`], for a command that is already charged to its user.
-    pub(super) fn hold_or_append_proposal(
+    pub(crate) fn hold_or_append_proposal(
         &mut self,
         command: Bytes,
         requester: Requester,
@@ -272,7 +272,7 @@ impl GroupReplica {
 
     /// Queues a call for the next turn. `is_behind` is whether storage cannot keep up with writes.
     /// If the call is rejected immediately, returns the requester and the rejection.
-    pub(super) fn submit_call(
+    pub(crate) fn submit_call(
         &mut self,
         call: Call,
         requester: Requester,
@@ -300,17 +300,17 @@ impl GroupReplica {
     }
 
     /// Returns the calls of this replica, which must be the leader.
-    pub(super) fn leader_calls(&mut self) -> &mut LeaderCalls {
+    pub(crate) fn leader_calls(&mut self) -> &mut LeaderCalls {
         self.calls.get_or_insert_with(|| Box::new(LeaderCalls::new(self.raft.term())))
     }
 
     /// Returns the group's calls if other proposals must be held for their next turn.
-    pub(super) fn calls_holding_proposals(&mut self) -> Option<&mut LeaderCalls> {
+    pub(crate) fn calls_holding_proposals(&mut self) -> Option<&mut LeaderCalls> {
         self.calls.as_deref_mut().filter(|calls| calls.scheduler.is_holding_proposals())
     }
 
     /// Returns whether the group's calls need attention at tick `now`.
-    pub(super) fn has_calls_due(&self, now: u64) -> bool {
+    pub(crate) fn has_calls_due(&self, now: u64) -> bool {
         self.calls.as_ref().is_some_and(|calls| {
             let applied = self.machine.applied_state().position;
             let last = self.raft.log().last_position();
@@ -323,7 +323,7 @@ impl GroupReplica {
     }
 
     /// Like [`GroupReplica::propose`], but does not hold the command for a turn.
-    pub(super) fn append_proposal(
+    pub(crate) fn append_proposal(
         &mut self,
         command: Bytes,
         requester: Requester,
@@ -510,7 +510,7 @@ impl GroupReplica {
     }
 
     /// Returns the size of the log entries that have not been applied yet.
-    pub(super) fn unapplied_log_bytes(&self) -> usize {
+    pub(crate) fn unapplied_log_bytes(&self) -> usize {
         let applied = self.machine.applied_state().position.index;
         self.raft.log().entries_from(applied.next()).iter().map(Entry::size_bytes).sum()
     }
@@ -655,7 +655,7 @@ impl GroupReplica {
 
     /// Returns the status of the group. `is_alive` reports whether the given replica is running on
     /// the given node.
-    pub(super) fn status(&self, is_alive: impl Fn(ReplicaId, NodeId) -> bool) -> GroupStatus {
+    pub(crate) fn status(&self, is_alive: impl Fn(ReplicaId, NodeId) -> bool) -> GroupStatus {
         let log = self.raft.log();
         let commit = self.raft.commit_index();
         let membership = log.membership();
@@ -705,12 +705,12 @@ impl GroupReplica {
     }
 
     /// Returns whether the replica has hard state or log entries for the next WAL batch.
-    pub(super) fn has_write(&self) -> bool {
+    pub(crate) fn has_write(&self) -> bool {
         !self.finishing_snapshot && self.raft.has_write()
     }
 
     /// Adds the hard state and the new log entries that Raft needs persisted to the WAL batch.
-    pub(super) fn add_write_to_batch(&mut self, batch: &mut WalBatch, max_record_bytes: usize) {
+    pub(crate) fn add_write_to_batch(&mut self, batch: &mut WalBatch, max_record_bytes: usize) {
         if self.finishing_snapshot {
             return;
         }
@@ -728,7 +728,7 @@ impl GroupReplica {
         batch.writers.push((group, replica));
     }
 
-    pub(super) fn to_forward_rejection(&self, error: &LeaderRequestError) -> ForwardRejection {
+    pub(crate) fn to_forward_rejection(&self, error: &LeaderRequestError) -> ForwardRejection {
         match error {
             LeaderRequestError::TooMuchUncommitted { .. } => ForwardRejection::Overloaded,
             _ => ForwardRejection::NotLeader { leader: self.leader_node() },

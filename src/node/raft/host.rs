@@ -39,20 +39,20 @@ use coterie_storage::wal::WalRecord;
 
 use crate::config::GroupOptions;
 use crate::context::observer::{GroupObservation, ObserverContext};
-use crate::raft::batch::WalBatch;
-use crate::raft::calls::HeldProposal;
-use crate::raft::campaigns::CampaignLimiter;
-use crate::raft::fetch::{FetchResult, FetchedData};
+use crate::machine::fetch::{FetchResult, FetchedData};
+use crate::machine::pending::{GroupResult, PendingRead, ReadTarget, Requester};
+use crate::machine::rewrites::RewriteBudget;
+use crate::machine::state::GroupStateMachine;
+use crate::machine::watches::WatchPolls;
 use crate::raft::group::{GroupReplica, ReplicaInitialState, StepEffects};
-use crate::raft::machine::GroupStateMachine;
-use crate::raft::pending::{GroupResult, PendingRead, ReadTarget, Requester};
-use crate::raft::quiet::QuietGroups;
-use crate::raft::rewrites::RewriteBudget;
+use crate::raft::leadership::campaigns::CampaignLimiter;
+use crate::raft::leadership::peer_monitor::QuietGroups;
+use crate::raft::log::batch::WalBatch;
 use crate::raft::system_state::SystemStateVersions;
 use crate::raft::timers::{GroupTimers, duration_to_ticks};
-use crate::raft::watches::WatchPolls;
 use crate::replica::group_rows::GroupError;
 use crate::replica::value_budget::ValueBudget;
+use crate::shard::turns::HeldProposal;
 
 /// Groups stop applying Raft entries while at least this many bytes of changed rows are waiting to
 /// be written to the WAL.
@@ -77,47 +77,47 @@ const MAX_RETAINED_DIRTY_GROUPS: usize = 1024;
 /// The container for all Raft group replicas that one driver task runs, with their timers and their
 /// pending WAL writes.
 pub(crate) struct GroupHost {
-    pub(super) options: RaftOptions,
-    pub(super) quiet: QuietGroups,
+    pub(crate) options: RaftOptions,
+    pub(crate) quiet: QuietGroups,
     campaigns: CampaignLimiter,
-    pub(super) limits: GroupOptions,
-    pub(super) groups: BTreeMap<GroupId, GroupReplica>,
-    pub(super) timers: GroupTimers,
-    pub(super) watches: WatchPolls,
+    pub(crate) limits: GroupOptions,
+    pub(crate) groups: BTreeMap<GroupId, GroupReplica>,
+    pub(crate) timers: GroupTimers,
+    pub(crate) watches: WatchPolls,
     /// The feed settings of the keyspaces that have or had a change feed.
-    pub(super) feed_settings: BTreeMap<KeyspaceId, FeedSettings>,
-    pub(super) value_budget: ValueBudget,
+    pub(crate) feed_settings: BTreeMap<KeyspaceId, FeedSettings>,
+    pub(crate) value_budget: ValueBudget,
     rewrite_budget: Arc<RewriteBudget>,
     /// The number of bytes waiting to be flushed to the storage engine, and the limit on that
     /// number.
-    pub(super) flush_backlog: Utilization,
+    pub(crate) flush_backlog: Utilization,
     /// The size that the memtables reach if writes arrive as fast as they are flushed.
-    pub(super) projected_memtable_bytes: usize,
+    pub(crate) projected_memtable_bytes: usize,
     /// The groups that need to be stepped. May contain duplicates and groups that were removed.
     dirty: Vec<GroupId>,
     /// The throttled groups, each with the tick at which it stopped applying entries. A group is
     /// throttled when too many changed rows are waiting to be written.
     throttled: BTreeMap<GroupId, u64>,
     /// The batch that is being written to the WAL.
-    pub(super) in_flight: Option<WalBatch>,
+    pub(crate) in_flight: Option<WalBatch>,
     /// The batch that collects new writes.
-    pub(super) next_batch: WalBatch,
+    pub(crate) next_batch: WalBatch,
     /// The versions of the system state that these batches make durable.
-    pub(super) system: SystemStateVersions,
+    pub(crate) system: SystemStateVersions,
     /// The groups that have hard state or log entries to add to `next_batch` when it is submitted.
-    pub(super) waiting_writers: BTreeSet<GroupId>,
+    pub(crate) waiting_writers: BTreeSet<GroupId>,
     /// The tick at which the previous batch was handed to the WAL.
     last_batch_tick: u64,
     /// The tick at which a replica last accepted a snapshot chunk or entries that it had missed.
     last_catch_up_tick: u64,
     /// The current time, in ticks.
-    pub(super) now: u64,
+    pub(crate) now: u64,
     seed: u64,
     /// The observer that the simulation attaches to check every step of every group. `None` in
     /// production.
-    pub(super) observation: Option<ObserverContext>,
+    pub(crate) observation: Option<ObserverContext>,
     /// The local replicas that stopped after a fatal error.
-    pub(super) stopped: BTreeMap<GroupId, ReplicaId>,
+    pub(crate) stopped: BTreeMap<GroupId, ReplicaId>,
     /// Each group's current share of the memory for Raft logs.
     log_retention: LogRetention,
     /// The nodes that are up. Leaders retain log entries only for followers on these nodes.
@@ -226,7 +226,7 @@ impl GroupHost {
         Some(group)
     }
 
-    pub(super) fn group_ids_matching(
+    pub(crate) fn group_ids_matching(
         &self,
         predicate: impl Fn(&GroupReplica) -> bool,
     ) -> Vec<GroupId> {
@@ -304,7 +304,7 @@ impl GroupHost {
     }
 
     /// Schedules a step for idle groups in which the status of another replica has changed.
-    pub(super) fn schedule_affected_groups(&mut self) {
+    pub(crate) fn schedule_affected_groups(&mut self) {
         self.dirty.extend(self.quiet.take_affected(self.now));
     }
 
@@ -378,7 +378,7 @@ impl GroupHost {
     /// The last quarter of the limit is therefore left to other writes, apart from a trickle that
     /// lets a replica on a busy node make progress. `unapplied` is the size of the entries that will
     /// add to the backlog soon.
-    pub(super) fn has_capacity_for_catching_up(&self, id: GroupId, unapplied: usize) -> bool {
+    pub(crate) fn has_capacity_for_catching_up(&self, id: GroupId, unapplied: usize) -> bool {
         let batches = self.in_flight.iter().chain([&self.next_batch]);
         let unwritten: usize = batches.map(|batch| batch.applied_bytes + batch.chunk_bytes).sum();
         let projected = self.projected_memtable_bytes;
@@ -391,7 +391,7 @@ impl GroupHost {
     }
 
     /// Records that group `id` has used the capacity for catching up.
-    pub(super) fn on_catch_up_accepted(&mut self, id: GroupId) {
+    pub(crate) fn on_catch_up_accepted(&mut self, id: GroupId) {
         if id != GroupId::SYSTEM {
             self.last_catch_up_tick = self.now;
         }
@@ -513,7 +513,7 @@ impl GroupHost {
     }
 
     /// Proposes a command to a local replica without tracking its result.
-    pub(super) fn propose_without_waiting(&mut self, id: GroupId, command: Bytes) {
+    pub(crate) fn propose_without_waiting(&mut self, id: GroupId, command: Bytes) {
         let Some(group) = self.group_mut(id).filter(|group| !group.is_suspect()) else { return };
         // If the proposal fails and the command is still needed, the next housekeeping round
         // proposes it again.
@@ -628,7 +628,7 @@ impl GroupHost {
     }
 
     /// Returns whether anything is waiting for the next batch to become durable.
-    pub(super) fn has_batch_waiters(&self) -> bool {
+    pub(crate) fn has_batch_waiters(&self) -> bool {
         !self.waiting_writers.is_empty() || self.next_batch.has_waiters()
     }
 
@@ -694,7 +694,7 @@ impl GroupHost {
 
     /// Recomputes each group's share of the memory for Raft logs, and compacts the logs that exceed
     /// it. This also covers groups that have become idle. `up` are the nodes that are up.
-    pub(super) fn divide_log_budget(&mut self, up: &BTreeSet<NodeId>) {
+    pub(crate) fn divide_log_budget(&mut self, up: &BTreeSet<NodeId>) {
         self.up_nodes.clone_from(up);
         let budget = self.limits.max_log_bytes;
         let retention = &mut self.log_retention;
@@ -711,17 +711,17 @@ impl GroupHost {
     }
 
     /// Makes the next housekeeping rounds run all tasks, even if the groups are quiet.
-    pub(super) fn request_full_housekeeping(&mut self) {
+    pub(crate) fn request_full_housekeeping(&mut self) {
         self.is_full_housekeeping_requested = true;
     }
 
     /// Returns and clears the request for full housekeeping rounds.
-    pub(super) fn take_housekeeping_request(&mut self) -> bool {
+    pub(crate) fn take_housekeeping_request(&mut self) -> bool {
         std::mem::take(&mut self.is_full_housekeeping_requested)
     }
 
     /// Frees the capacity that a burst of requests has left in the groups' queues.
-    pub(super) fn shrink_request_queues(&mut self) {
+    pub(crate) fn shrink_request_queues(&mut self) {
         for group in self.groups.values_mut() {
             group.pending.shrink_to_fit();
             group.rewrites.shrink_to_fit();
@@ -734,13 +734,13 @@ impl GroupHost {
     }
 
     /// Returns whether all of the group's changed rows have been written to the WAL.
-    pub(super) fn has_written_all_rows(&self, id: GroupId) -> bool {
+    pub(crate) fn has_written_all_rows(&self, id: GroupId) -> bool {
         let mut batches = self.in_flight.iter().chain([&self.next_batch]);
         !batches.any(|batch| batch.has_rows_of(id))
     }
 
     /// Returns the local replica of group `id`, but only if its replica ID is `replica`.
-    pub(super) fn replica_mut(
+    pub(crate) fn replica_mut(
         &mut self,
         id: GroupId,
         replica: ReplicaId,

@@ -9,6 +9,9 @@
 //! from moving the group's leadership again. The cooldown is longer if an operator requested the
 //! transfer.
 
+pub(crate) mod campaigns;
+pub(crate) mod peer_monitor;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,9 +25,9 @@ use coterie_core::types::{GroupId, NodeId, ReplicaId};
 use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::group::GroupReplica;
 use crate::raft::host::GroupHost;
-use crate::raft::membership::is_caught_up;
-use crate::raft::snapshots::Snapshots;
+use crate::raft::snapshot::Snapshots;
 use crate::raft::timers::duration_to_ticks;
+use crate::system::membership::is_caught_up;
 
 /// Maximum number of leadership transfers that a node starts for balancing in one housekeeping
 /// round. It is small because each transfer leaves its group briefly without a leader.
@@ -120,7 +123,7 @@ impl NodeStability {
 }
 
 /// Chooses the leader for each of one driver's groups, and transfers leadership to it.
-pub(super) struct LeaderBalancer {
+pub(crate) struct LeaderBalancer {
     deps: Arc<RaftDriverDependencies>,
     stability: BTreeMap<NodeId, NodeStability>,
     /// The number of consecutive housekeeping rounds in which this node's disk was stalled.
@@ -129,7 +132,7 @@ pub(super) struct LeaderBalancer {
 }
 
 impl LeaderBalancer {
-    pub(super) fn new(deps: &Arc<RaftDriverDependencies>) -> LeaderBalancer {
+    pub(crate) fn new(deps: &Arc<RaftDriverDependencies>) -> LeaderBalancer {
         LeaderBalancer {
             deps: Arc::clone(deps),
             stability: BTreeMap::new(),
@@ -140,14 +143,14 @@ impl LeaderBalancer {
 
     /// Records that a group's leader is transferring the leadership to this node at tick `now`. A
     /// cooldown then keeps this node from moving the leadership again right away.
-    pub(super) fn on_leadership_offered(&mut self, group: GroupId, is_manual: bool, now: u64) {
+    pub(crate) fn on_leadership_offered(&mut self, group: GroupId, is_manual: bool, now: u64) {
         let cooldown = if is_manual { MANUAL_TRANSFER_COOLDOWN } else { AUTO_TRANSFER_COOLDOWN };
         self.cooldowns.start(group, now, cooldown);
     }
 
     /// For a few of the groups that this node leads, transfers leadership to the group's preferred
     /// leader.
-    pub(super) fn balance_leaders(
+    pub(crate) fn balance_leaders(
         &mut self,
         host: &mut GroupHost,
         snapshots: &Snapshots,
@@ -248,7 +251,7 @@ impl LeaderBalancer {
     ///
     /// Such a replica can win an election, but it cannot serve requests. The transfer discards no
     /// rows, so it does not wait until another replica has been verified.
-    pub(super) fn transfer_leadership_from_replicas_awaiting_snapshot(
+    pub(crate) fn transfer_leadership_from_replicas_awaiting_snapshot(
         &mut self,
         host: &mut GroupHost,
         snapshots: &Snapshots,
@@ -269,7 +272,7 @@ impl LeaderBalancer {
     /// Returns the number of groups that this node still leads and whose leadership it could
     /// transfer. A group is counted if one of its voters is on a node that can accept leadership,
     /// even if that voter must catch up first.
-    pub(super) fn drain_leadership(
+    pub(crate) fn drain_leadership(
         &mut self,
         host: &mut GroupHost,
         snapshots: &Snapshots,
@@ -304,7 +307,7 @@ impl LeaderBalancer {
     /// because the preferred candidate may itself be unable to lead, for example if its rows are
     /// inconsistent. A node whose disk is full is a candidate only if no up-to-date voter has
     /// space.
-    pub(super) fn transfer_leadership_to_any_voter(
+    pub(crate) fn transfer_leadership_to_any_voter(
         &mut self,
         host: &mut GroupHost,
         snapshots: &Snapshots,
@@ -400,7 +403,7 @@ impl LeaderBalancer {
 
     /// Starts a leadership transfer. `is_manual` is set if an operator requested the transfer. In
     /// that case, the balancer waits longer before it moves the group's leadership again.
-    pub(super) fn transfer_leadership(
+    pub(crate) fn transfer_leadership(
         &self,
         host: &mut GroupHost,
         snapshots: &Snapshots,
@@ -461,7 +464,7 @@ impl LeaderBalancer {
 
 /// Returns whether this node should start the first election of a new group, because it is the
 /// most preferred of the initial voters that are up.
-pub(super) fn should_be_first_leader(
+pub(crate) fn should_be_first_leader(
     deps: &RaftDriverDependencies,
     host: &GroupHost,
     group: GroupId,

@@ -15,9 +15,9 @@ use coterie_storage::group_log::{GroupLogs, StoredLog};
 use coterie_storage::store::Store;
 use coterie_storage::wal::{GroupRecord, WalRecord};
 
+use crate::machine::overlay::RowOverlay;
+use crate::machine::state::{GroupStateMachine, ShardTables, SystemStateMachine};
 use crate::raft::group::{ReplicaInitialState, raft_state_from_applied};
-use crate::raft::machine::{GroupStateMachine, ShardTables, SystemStateMachine};
-use crate::raft::overlay::RowOverlay;
 use crate::replica::group_rows::{GroupError, RowsMarker, log_start_of, read_applied_state};
 
 /// Page size for scanning a group's rows.

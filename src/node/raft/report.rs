@@ -97,7 +97,7 @@ pub(crate) struct GroupStats {
 
 impl GroupStats {
     /// Merges in the statistics of another driver.
-    pub(super) fn merge(&mut self, other: &GroupStats) {
+    pub(crate) fn merge(&mut self, other: &GroupStats) {
         let GroupStats {
             leaderless_long,
             diverged,
@@ -127,19 +127,19 @@ impl GroupStats {
 /// Tracks how long Raft groups have been without a leader. Maps each leaderless group to the tick
 /// at which it was first seen without one.
 #[derive(Debug, Default)]
-pub(super) struct LeaderlessTracker(BTreeMap<GroupId, u64>);
+pub(crate) struct LeaderlessTracker(BTreeMap<GroupId, u64>);
 
 impl LeaderlessTracker {
     /// Records the groups that currently have no leader, and returns those that have had none for
     /// at least [`LEADERLESS_WARNING_DELAY`].
-    pub(super) fn update(&mut self, now: u64, leaderless: &[GroupId]) -> Vec<GroupId> {
+    pub(crate) fn update(&mut self, now: u64, leaderless: &[GroupId]) -> Vec<GroupId> {
         let since = |group: &GroupId| (*group, self.0.get(group).copied().unwrap_or(now));
         self.0 = leaderless.iter().map(since).collect();
         self.0.keys().copied().filter(|group| self.is_overdue(now, *group)).collect()
     }
 
     /// Returns whether the group has had no leader for at least [`LEADERLESS_WARNING_DELAY`].
-    pub(super) fn is_overdue(&self, now: u64, group: GroupId) -> bool {
+    pub(crate) fn is_overdue(&self, now: u64, group: GroupId) -> bool {
         let threshold = duration_to_ticks(LEADERLESS_WARNING_DELAY);
         self.0.get(&group).is_some_and(|since| now.saturating_sub(*since) >= threshold)
     }

@@ -21,8 +21,8 @@ use coterie_core::types::{GroupId, Key, Revision, Row, RowData, Version};
 use coterie_storage::store::Store;
 use coterie_storage::wal::WalRecord;
 
+use crate::machine::state::SystemStateMachine;
 use crate::raft::gateway::RaftGateway;
-use crate::raft::machine::SystemStateMachine;
 use crate::replica::group_rows::GroupError;
 
 /// The key of the row that holds the last fetched state.
@@ -30,14 +30,14 @@ const FETCHED_STATE_KEY: &str = "fetched state";
 
 /// The versions of the system state that a driver has switched to but has not published yet.
 #[derive(Default)]
-pub(super) struct SystemStateVersions {
+pub(crate) struct SystemStateVersions {
     /// The latest state, if it has not been made durable yet.
     pending: Option<Arc<SystemState>>,
     /// The state that the WAL batch in flight will make durable.
     in_flight: Option<Arc<SystemState>>,
     /// The revision of the last state that was fetched from another member. States applied by the
     /// local replica are ignored until their revision is higher.
-    pub(super) fetched_revision: Option<u64>,
+    pub(crate) fetched_revision: Option<u64>,
 }
 
 impl SystemStateVersions {
@@ -45,36 +45,36 @@ impl SystemStateVersions {
     ///
     /// The rest of the node sees only durable versions. The driver must use the latest version,
     /// because the driver has already started the replicas that this version assigns to the node.
-    pub(super) fn latest(&self, gateway: &RaftGateway) -> Option<Arc<SystemState>> {
+    pub(crate) fn latest(&self, gateway: &RaftGateway) -> Option<Arc<SystemState>> {
         self.pending.clone().or_else(|| gateway.durable_system_state())
     }
 
     /// Returns whether `fetched` is newer than the latest state, and the previous fetched state is
     /// durable. The second condition keeps states from queuing up while the WAL is full.
-    pub(super) fn can_adopt(&self, fetched: &SystemState, gateway: &RaftGateway) -> bool {
+    pub(crate) fn can_adopt(&self, fetched: &SystemState, gateway: &RaftGateway) -> bool {
         let durable_revision = gateway.durable_system_state().map(|state| state.revision());
         self.fetched_revision <= durable_revision
             && self.latest(gateway).is_some_and(|latest| latest.revision() < fetched.revision())
     }
 
     /// Returns whether the rest of the node sees the latest state.
-    pub(super) fn is_published(&self) -> bool {
+    pub(crate) fn is_published(&self) -> bool {
         self.pending.is_none()
     }
 
     /// Makes `state` the latest state. The next WAL batch must make it durable.
-    pub(super) fn set_latest(&mut self, state: Arc<SystemState>) {
+    pub(crate) fn set_latest(&mut self, state: Arc<SystemState>) {
         self.pending = Some(state);
     }
 
     /// Records that the next WAL batch will make the latest state durable.
-    pub(super) fn add_to_batch(&mut self) {
+    pub(crate) fn add_to_batch(&mut self) {
         self.in_flight = self.pending.clone();
     }
 
     /// Makes the system state visible to the rest of the node, after the WAL batch that contains it
     /// has become durable.
-    pub(super) fn publish(&mut self, gateway: &RaftGateway) {
+    pub(crate) fn publish(&mut self, gateway: &RaftGateway) {
         let Some(state) = self.in_flight.take() else { return };
         if self.pending.as_ref().is_some_and(|pending| Arc::ptr_eq(pending, &state)) {
             self.pending = None;
@@ -84,7 +84,7 @@ impl SystemStateVersions {
 }
 
 /// Returns the state that this node last fetched from another member, if any.
-pub(super) fn load_fetched_state(store: &Store) -> Result<Option<SystemState>, GroupError> {
+pub(crate) fn load_fetched_state(store: &Store) -> Result<Option<SystemState>, GroupError> {
     plant!(FetchedStateForgotten, return Ok(None));
     let group = GroupId::SYSTEM;
     let record = store.read_monotonic(group.marker_location(), &Key::from(FETCHED_STATE_KEY))?;
@@ -93,7 +93,7 @@ pub(super) fn load_fetched_state(store: &Store) -> Result<Option<SystemState>, G
 }
 
 /// Returns the WAL record that stores a state that was fetched from another member.
-pub(super) fn fetched_state_record(state: &SystemState) -> WalRecord {
+pub(crate) fn fetched_state_record(state: &SystemState) -> WalRecord {
     let (keyspace, partition) = GroupId::SYSTEM.marker_location();
     let version = Version::from(Revision(state.revision()));
     let record = RowData::new(version, Some(state.encode().into()));

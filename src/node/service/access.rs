@@ -24,10 +24,10 @@ use coterie_net::tls::peer_certificate::PeerCertificate;
 use crate::config::Config;
 use crate::context::env::run_blocking;
 use crate::dispatcher::ClusterComponents;
-use crate::raft::system::SYSTEM_READ_TIMEOUT;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;
 use crate::service::cluster::{ClusterService, stale_permissions_warning};
+use crate::system::client::SYSTEM_READ_TIMEOUT;
 
 /// Prefix of every token, so that people and secret scanners can recognize one.
 const TOKEN_PREFIX: &str = "coterie_";

@@ -30,8 +30,8 @@ use crate::dispatcher::{ClusterComponents, Dispatcher};
 use crate::overview::join_names;
 use crate::quorum::rebalance::is_about_to_leave;
 use crate::raft::gateway::OUTDATED_PERMISSIONS_REASON;
-use crate::raft::system::{SYSTEM_PROPOSAL_TIMEOUT, to_request_error};
 use crate::replica::LocalNode;
+use crate::system::client::{SYSTEM_PROPOSAL_TIMEOUT, to_request_error};
 
 /// How long a restarted node rejects requests while it waits for current permissions.
 const MAX_PERMISSION_SYNC_WAIT: Duration = Duration::from_secs(10);

@@ -24,12 +24,12 @@ use coterie_proto::v1::{
 use futures_util::future::BoxFuture;
 
 use crate::dispatcher::ClusterComponents;
-use crate::raft::system::{SYSTEM_PROPOSAL_TIMEOUT, to_request_error};
 use crate::replica::LocalNode;
 use crate::replica::sizes::SizeEstimator;
 use crate::service::SharedComponents;
 use crate::service::cluster::{ClusterService, NO_PLACEMENT_REASON};
 use crate::service::intact_replicas::IntactReplicas;
+use crate::system::client::{SYSTEM_PROPOSAL_TIMEOUT, to_request_error};
 
 /// A ring change requested by an operator. Nodes are given by ID or name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -38,8 +38,8 @@ use futures_util::future::BoxFuture;
 
 use crate::config::Limits;
 use crate::context::clock::Clock;
+use crate::raft::client::retry::{AttemptResult, RetriedRequest, RetryState, classify_write};
 use crate::raft::client::{GroupClient, RequestBuilder};
-use crate::raft::retry::{AttemptResult, RetriedRequest, RetryState, classify_write};
 use crate::shard::lock_waiter::{LockWaiter, ShardKeys};
 use crate::shard::transactions::TransactionCoordinator;
 

@@ -22,8 +22,8 @@ use coterie_core::types::{GroupId, Key, RowData};
 
 use crate::config::Limits;
 use crate::context::env::run_blocking;
+use crate::driver::startup::GroupHandles;
 use crate::raft::gateway::DriverEvent;
-use crate::raft::startup::GroupHandles;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::shard::coordinator::StrongKeyspaceCoordinator;
 

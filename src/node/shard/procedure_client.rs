@@ -28,8 +28,8 @@ use parking_lot::Mutex;
 use tokio::sync::SetOnce;
 
 use crate::context::clock::Clock;
+use crate::raft::client::retry::{Attempt, AttemptResult, RetriedRequest, RetryState};
 use crate::raft::client::{GroupClient, RequestBuilder};
-use crate::raft::retry::{Attempt, AttemptResult, RetriedRequest, RetryState};
 use crate::shard::lock_waiter::{LockWaiter, ShardKeys};
 
 /// The maximum number of idle sessions that a node keeps for one user of one shard.

@@ -25,7 +25,7 @@ use futures_util::future::{BoxFuture, join_all};
 
 use crate::context::clock::Clock;
 use crate::raft::client::GroupClient;
-use crate::raft::retry::{AttemptResult, RetriedRequest, RetryState, classify_write};
+use crate::raft::client::retry::{AttemptResult, RetriedRequest, RetryState, classify_write};
 use crate::shard::lock_waiter::{LockWaiter, ShardKeys};
 
 /// The timeout of a command that no client waits for.

@@ -36,8 +36,8 @@ use crate::context::pacing::PacedRateLimiter;
 use crate::overview::events::EventLog;
 use crate::raft::client::{GroupClient, GroupRoute};
 use crate::raft::gateway::DriverEvent;
-use crate::raft::verification::{ReplicaSummary, ReplicaView, VerifyEvent};
 use crate::replica::LocalNode;
+use crate::shard::verification::{ReplicaSummary, ReplicaView, VerifyEvent};
 
 /// How often the task looks for due checks. It is also the longest time for which the task works
 /// before it looks for more urgent ones.

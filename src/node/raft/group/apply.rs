@@ -12,15 +12,15 @@ use coterie_core::types::{GroupId, LogIndex, Revision, Row, RowData};
 use coterie_storage::store::Store;
 
 use crate::context::observer::AppliedEntry;
-use crate::raft::batch::AppliedChanges;
-use crate::raft::fetch::{
+use crate::machine::fetch::{
     FetchRequest, FetchedData, FetchedRead, KeysToFetch, RowFetch, read_page,
 };
+use crate::machine::overlay::GroupRows;
+use crate::machine::pending::{GroupResult, PendingRead, ReadTarget, Requester};
+use crate::machine::range_fetch::RangeToFetch;
+use crate::machine::set_read::inline_members;
 use crate::raft::group::{GroupReplica, StepEffects};
-use crate::raft::overlay::GroupRows;
-use crate::raft::pending::{GroupResult, PendingRead, ReadTarget, Requester};
-use crate::raft::range_fetch::RangeToFetch;
-use crate::raft::set_read::inline_members;
+use crate::raft::log::batch::AppliedChanges;
 use crate::replica::group_rows::GroupError;
 use crate::replica::value_budget::{ValueBudget, attach_reservation};
 
@@ -327,7 +327,7 @@ impl GroupReplica {
 
     /// Removes rows from the overlay (the recently applied rows) once the store has them. A row is
     /// kept if a background disk read may have missed it.
-    pub(in crate::raft) fn trim_overlay(&mut self) {
+    pub(crate) fn trim_overlay(&mut self) {
         self.overlay.remove_rows_already_in_store(self.fetches.oldest_pinned_revision());
     }
 

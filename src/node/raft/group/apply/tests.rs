@@ -32,9 +32,9 @@ use coterie_storage::wal::WalRecord;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::raft::fetch::{FetchResult, MAX_FETCHED_BYTES};
+use crate::machine::fetch::{FetchResult, MAX_FETCHED_BYTES};
+use crate::machine::rewrites::RewriteBudget;
 use crate::raft::open::initial_state_for_new_replica;
-use crate::raft::rewrites::RewriteBudget;
 
 const KEYSPACE: KeyspaceId = GroupId::for_test(3).keyspace;
 

@@ -1,0 +1,695 @@
+//! Starts and finishes the turns in which a shard's leader executes calls to procedures.
+//!
+//! [`coterie_core::shard::procedure::scheduler`] makes the decisions. This module connects it to
+//! Raft:
+//!
+//! 1. Once the log is applied, except for the entries of earlier turns, retries are answered from
+//!    the session table, and the other calls go to a [`TurnJob`].
+//! 2. When the job returns, its entries are appended, followed by the held proposals.
+//! 3. Responses are sent when the entries are applied. If there are none, they are sent when a read
+//!    index has confirmed the leadership and the entries that the turn saw are applied.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::cluster::access::KeyPermissions;
+use coterie_core::collection::garbage::WrittenElements;
+use coterie_core::collection::store::rows::{KeyCounts, Table};
+use coterie_core::load::shares::UserId;
+use coterie_core::message::{GroupResponse, RequestId};
+use coterie_core::plant;
+use coterie_core::raft::Raft;
+use coterie_core::ring::Partitioning;
+use coterie_core::shard::applied_state::AppliedState;
+use coterie_core::shard::eviction::EvictionReply;
+use coterie_core::shard::procedure::ProcedureId;
+use coterie_core::shard::procedure::call::{Call, CallResponse, MAX_CALL_WAIT};
+use coterie_core::shard::procedure::scheduler::{CallScheduler, ExecutedCall, PendingCall};
+use coterie_core::shard::procedure::tombstone_runs::TombstoneRuns;
+use coterie_core::shard::procedure::turn::{TurnContext, TurnTime};
+use coterie_core::shard::procedure::unapplied::TurnStart;
+use coterie_core::shard::reply::CommandReply;
+use coterie_core::shard::{ForwardRejection, WriteRejection};
+use coterie_core::types::{GroupId, Key, KeyspaceId, LogIndex, Moment, NodeId, Row, Term};
+
+use crate::machine::evictor::Evictor;
+use crate::machine::pending::{GroupResult, Requester};
+use crate::machine::rewrites::{ProposalTicket, rewrite_limit};
+use crate::machine::state::GroupStateMachine;
+use crate::machine::turn_job::{FinishedTurn, TurnJob};
+use crate::machine::turn_memory::TurnGrant;
+use crate::raft::dependencies::RaftDriverDependencies;
+use crate::raft::gateway::DriverEvent;
+use crate::raft::group::GroupReplica;
+use crate::raft::host::GroupHost;
+use crate::raft::timers::duration_to_ticks;
+use crate::shard::free_space::shard_disk_space;
+use crate::shard::housekeeping::has_garbage_to_reclaim;
+
+type Responses = Vec<(Requester, GroupResult)>;
+
+/// The sender of a call.
+#[derive(Debug)]
+pub(crate) enum CallOrigin {
+    /// A client or a background task that is waiting for the response.
+    Request(Requester),
+    /// The leader itself, which reclaims garbage or evicts keys with this procedure.
+    Reclaimer(ProcedureId),
+}
+
+impl CallOrigin {
+    pub(crate) fn requester(&self) -> Option<&Requester> {
+        match self {
+            CallOrigin::Request(requester) => Some(requester),
+            CallOrigin::Reclaimer(_) => None,
+        }
+    }
+
+    pub(crate) fn into_requester(self) -> Option<Requester> {
+        match self {
+            CallOrigin::Request(requester) => Some(requester),
+            CallOrigin::Reclaimer(_) => None,
+        }
+    }
+}
+
+/// A proposal that enters the log after the next turn.
+#[derive(Debug)]
+pub(crate) enum HeldProposal {
+    /// A command whose requester waits for the reply.
+    Request(Bytes, Requester, ProposalTicket),
+    /// A command from housekeeping.
+    Maintenance(Bytes),
+    /// The removal of the values that have expired by this confirmed time.
+    ExpiredValues { now_ms: u64 },
+}
+
+impl HeldProposal {
+    fn into_requester(self) -> Option<Requester> {
+        match self {
+            HeldProposal::Request(_, requester, _) => Some(requester),
+            HeldProposal::Maintenance(_) | HeldProposal::ExpiredValues { .. } => None,
+        }
+    }
+}
+
+/// Cached ranges of consecutive tombstones among the keys and the elements of a shard.
+#[derive(Debug, Default)]
+pub(crate) struct ShardTombstoneRuns {
+    keys: TombstoneRuns,
+    elements: TombstoneRuns,
+}
+
+impl ShardTombstoneRuns {
+    pub(crate) fn table_mut(&mut self, table: Table) -> &mut TombstoneRuns {
+        match table {
+            Table::Keys => &mut self.keys,
+            Table::Elements => &mut self.elements,
+        }
+    }
+}
+
+/// The calls of one shard, and the proposals that are held for them.
+#[derive(Debug)]
+pub(crate) struct LeaderCalls {
+    pub(crate) term: Term,
+    pub(crate) scheduler: CallScheduler<CallOrigin, HeldProposal>,
+    /// A running turn takes these, and returns them unless it is discarded.
+    pub(crate) tombstone_runs: ShardTombstoneRuns,
+    /// The rows that applied entries have written during the running turn. When the turn finishes
+    /// and returns the tombstone runs, these rows are removed from the runs. The limit on unapplied
+    /// turns bounds this list.
+    written_during_turn: Vec<(Table, Key)>,
+    /// Whether a call that reclaims garbage or evicts keys is queued or running.
+    pub(crate) is_reclaiming: bool,
+    /// The writes since the last batch of garbage was queued.
+    written_elements: WrittenElements,
+    evictor: Evictor,
+    /// The memory grant of each unapplied turn, with the index of the turn's last entry.
+    unapplied_grants: VecDeque<(LogIndex, Arc<TurnGrant>)>,
+}
+
+impl LeaderCalls {
+    pub(crate) fn new(term: Term) -> LeaderCalls {
+        LeaderCalls {
+            term,
+            scheduler: CallScheduler::default(),
+            tombstone_runs: ShardTombstoneRuns::default(),
+            written_during_turn: Vec::new(),
+            is_reclaiming: false,
+            written_elements: WrittenElements::default(),
+            evictor: Evictor::default(),
+            unapplied_grants: VecDeque::new(),
+        }
+    }
+
+    /// Returns whether the replica still leads in the term of these calls.
+    pub(crate) fn is_current(&self, raft: &Raft) -> bool {
+        raft.is_leader() && raft.term() == self.term
+    }
+
+    /// Queues a call that arrives at tick `now`.
+    pub(crate) fn submit(&mut self, call: Call, requester: CallOrigin, now: u64) {
+        // Part of the current tick has passed, so one more keeps a deadline from being early.
+        let after = |duration| now.saturating_add(duration_to_ticks(duration)).saturating_add(1);
+        let wait_until = match call.max_wait {
+            Duration::ZERO => now,
+            max_wait => after(max_wait.min(MAX_CALL_WAIT)),
+        };
+        let expires_at = after(call.time_left).saturating_add(1);
+        let call = Arc::new(call);
+        self.scheduler.submit(PendingCall { call, requester, wait_until, expires_at });
+    }
+
+    /// Returns whether the shard is a cache that must start to evict a batch of keys.
+    pub(crate) fn is_eviction_due(&self, applied: &AppliedState) -> bool {
+        !self.is_reclaiming && self.evictor.is_due(applied)
+    }
+
+    /// Handles the reply of the leader's own call, if it is among the calls of a turn.
+    fn finish_reclaiming(&mut self, executed: &[ExecutedCall<CallOrigin>]) -> Option<AppendedTurn> {
+        let call = executed.iter().find(|call| call.requester.requester().is_none())?;
+        self.is_reclaiming = false;
+        let CallResponse::Replied { reply, .. } = &call.response else { return None };
+        if matches!(call.requester, CallOrigin::Reclaimer(ProcedureId::RECLAIM_GARBAGE)) {
+            return Some(AppendedTurn { has_more_garbage: !reply.is_empty(), evicted_keys: 0 });
+        }
+        let Some(reply) = EvictionReply::decode(reply) else {
+            return Some(AppendedTurn::default());
+        };
+        let EvictionReply { has_more_garbage, evicted_keys, .. } = reply;
+        self.evictor.on_reply(reply);
+        Some(AppendedTurn { has_more_garbage, evicted_keys })
+    }
+
+    /// Queues a call that removes one batch of garbage, or evicts one batch of keys.
+    pub(crate) fn start_reclaiming(&mut self, procedure: ProcedureId, input: Bytes, now: u64) {
+        let call = Call {
+            procedure,
+            input,
+            permissions: KeyPermissions::All,
+            user: UserId::ANONYMOUS,
+            session: None,
+            is_retry: false,
+            max_wait: Duration::ZERO,
+            time_left: Duration::MAX,
+        };
+        self.is_reclaiming = true;
+        self.submit(call, CallOrigin::Reclaimer(procedure), now);
+    }
+
+    /// Returns the responses that need not wait for the log.
+    pub(crate) fn take_responses(&mut self) -> Vec<(Requester, GroupResult)> {
+        let results = self.scheduler.take_results().into_iter();
+        let responses = results.filter_map(|(origin, result)| {
+            // After a failure, housekeeping starts to reclaim garbage again.
+            self.is_reclaiming &= origin.requester().is_some();
+            Some((origin.into_requester()?, result.map(GroupResponse::Called)))
+        });
+        responses.collect()
+    }
+
+    /// Holds a proposal until the end of the next turn. Returns the rejection to send if too many
+    /// are held. Housekeeping repeats its own proposals.
+    pub(crate) fn hold(&mut self, proposal: HeldProposal) -> Option<(Requester, GroupResult)> {
+        let bytes = match &proposal {
+            HeldProposal::Request(command, ..) | HeldProposal::Maintenance(command) => {
+                command.len()
+            }
+            HeldProposal::ExpiredValues { .. } => 0,
+        };
+        let rejected = self.scheduler.hold(proposal, bytes).err()?;
+        Some((rejected.into_requester()?, Err(ForwardRejection::Overloaded)))
+    }
+
+    /// Cancels a peer's call or held proposal, unless it is already in the Raft log.
+    pub(crate) fn cancel_request(&mut self, node: NodeId, request: RequestId) {
+        plant!(CancelledCallExecuted, return);
+        let is_cancelled = |requester: &Requester| match requester {
+            Requester::Peer(from, id) => *from == node && *id == request,
+            _ => false,
+        };
+        self.scheduler.cancel(|pending| pending.requester.requester().is_some_and(is_cancelled));
+        for proposal in self.scheduler.take_held_proposals() {
+            if !matches!(&proposal, HeldProposal::Request(_, requester, _) if is_cancelled(requester))
+            {
+                let rejection = self.hold(proposal);
+                debug_assert!(
+                    rejection.is_none(),
+                    "invariant: fewer proposals are held than before"
+                );
+            }
+        }
+    }
+
+    /// Stops the calls of a node that has disconnected, and so cannot receive their replies.
+    pub(crate) fn cancel_calls_from(&mut self, node: NodeId) {
+        self.scheduler.cancel(|pending| {
+            matches!(pending.requester.requester(), Some(Requester::Peer(from, _)) if *from == node)
+        });
+    }
+
+    /// Returns the next tick after `now` at which a call's wait or timeout ends.
+    pub(crate) fn next_deadline(&self, now: u64) -> Option<u64> {
+        self.scheduler.next_deadline().map(|deadline| deadline.max(now + 1))
+    }
+
+    /// Handles the rows that an applied entry has changed.
+    pub(crate) fn on_rows_applied(&mut self, group: GroupId, index: LogIndex, rows: &[Row]) {
+        if self.unapplied_grants.front().is_some_and(|(last_index, _)| *last_index <= index) {
+            self.unapplied_grants.pop_front();
+        }
+        let keys = rows.iter().filter(|row| row.keyspace == group.keyspace);
+        self.scheduler
+            .on_entry_applied(index, keys.map(|row| (&row.key, row.record.value.is_some())));
+        for row in rows {
+            let Some(value) = &row.record.value else { continue };
+            let table = match row.keyspace {
+                keyspace if keyspace == group.keyspace => Table::Keys,
+                KeyspaceId::ELEMENTS => Table::Elements,
+                _ => continue,
+            };
+            if table == Table::Elements {
+                self.written_elements.record(value.len());
+            }
+            if self.scheduler.is_turn_running() {
+                self.written_during_turn.push((table, row.key.clone()));
+            } else {
+                self.tombstone_runs.table_mut(table).on_value_written(&row.key);
+            }
+        }
+    }
+
+    /// Rejects all calls and held proposals. None of them is in the log.
+    pub(crate) fn fail_all(self, rejection: ForwardRejection) -> Vec<(Requester, GroupResult)> {
+        let (callers, held) = self.scheduler.into_unfinished();
+        let proposers = held.into_iter().filter_map(HeldProposal::into_requester);
+        let callers = callers.into_iter().filter_map(CallOrigin::into_requester);
+        callers.chain(proposers).map(|requester| (requester, Err(rejection))).collect()
+    }
+}
+
+/// A turn whose entries have been appended.
+#[derive(Clone, Copy, Default)]
+struct AppendedTurn {
+    /// Whether the turn removes a full batch of garbage, so that there is probably more.
+    has_more_garbage: bool,
+    evicted_keys: u64,
+}
+
+/// Runs the turns of one driver's groups. Their state is in each group's [`LeaderCalls`].
+pub(crate) struct CallRunner<'a> {
+    pub(crate) deps: &'a RaftDriverDependencies,
+    pub(crate) host: &'a mut GroupHost,
+}
+
+impl CallRunner<'_> {
+    /// Does the work that is due for a group's calls. An inline turn can leave more work for the
+    /// group's next step.
+    pub(crate) fn advance_calls(&mut self, id: GroupId) {
+        self.evict_keys(id);
+        let now = self.host.now;
+        let state = self.host.system.latest(&self.deps.gateway);
+        let partitioning =
+            state.and_then(|state| state.keyspace(id.keyspace)?.shard_partitioning());
+        let is_storage_behind = rewrite_limit(self.deps, self.host, id) == 0;
+        let Some(group) = self.host.group_mut(id) else { return };
+        let Some(calls) = &mut group.calls else { return };
+        let Some(partitioning) = partitioning.filter(|_| calls.is_current(&group.raft)) else {
+            let rejection = ForwardRejection::NotLeader { leader: group.leader_node() };
+            let failed = group.calls.take().into_iter().flat_map(|calls| calls.fail_all(rejection));
+            return self.deps.send_responses(failed);
+        };
+        calls.scheduler.tick(now);
+        let job = group.start_turn(self.deps, partitioning, is_storage_behind, now);
+        let mut responses = group.leader_calls().take_responses();
+        if group.calls_holding_proposals().is_none() {
+            group.append_held_proposals(&mut responses);
+        }
+        self.deps.send_responses(responses);
+        let Some(mut job) = job else { return };
+        if let Some(turn) = self.deps.turns.try_run_inline(&mut job) {
+            return self.on_turn_finished(turn);
+        }
+        let gateway = Arc::clone(&self.deps.gateway);
+        self.deps.turns.spawn(Box::new(job), move |turn| {
+            // If the driver has exited, the result is no longer needed.
+            let _gone = gateway.try_push_event(DriverEvent::TurnFinished(turn));
+        });
+    }
+
+    /// Appends the entries of a turn, unless the turn must be discarded.
+    pub(crate) fn on_turn_finished(&mut self, mut turn: FinishedTurn) {
+        let id = turn.group;
+        let unpaced_writes = std::mem::take(&mut turn.output.unpaced_writes);
+        let mut responses = Vec::new();
+        let now = self.deps.local.env.now();
+        let group = self.host.group_mut(id).filter(|group| group.replica == turn.replica);
+        let result = group.and_then(|group| group.finish_turn(turn, now, &mut responses));
+        self.deps.send_responses(responses);
+        if result.is_some()
+            && !unpaced_writes.is_empty()
+            && rewrite_limit(self.deps, self.host, id) == 0
+            && let Some(group) = self.host.group(id)
+        {
+            for (user, bytes) in unpaced_writes {
+                group.rewrites.rate().charge(user, bytes, now);
+            }
+        }
+        let Some(AppendedTurn { has_more_garbage, evicted_keys }) = result else {
+            self.deps.local.metrics.turns_discarded.inc();
+            return;
+        };
+        if evicted_keys > 0 {
+            self.deps.local.quotas.record_evictions(id.keyspace, evicted_keys);
+        }
+        if has_more_garbage {
+            self.reclaim_garbage(id, true);
+        }
+    }
+
+    /// Lets a group start the turn that has been collecting calls.
+    pub(crate) fn on_turn_delay_elapsed(&mut self, id: GroupId) {
+        if let Some(calls) = self.host.group_mut(id).and_then(|group| group.calls.as_mut()) {
+            calls.scheduler.unapplied.end_delay();
+        }
+    }
+
+    /// Starts to remove the elements of deleted collections in the groups that this node leads.
+    /// A full batch is followed by the next one without waiting for housekeeping.
+    pub(crate) fn start_reclaiming_garbage(&mut self) {
+        for id in self.host.group_ids_matching(has_garbage_to_reclaim) {
+            self.reclaim_garbage(id, false);
+        }
+    }
+
+    /// Gives the caches that this node leads their current thresholds, and ends their pauses. A
+    /// shard then evicts keys whenever an applied entry leaves it above its threshold.
+    pub(crate) fn resume_eviction(&mut self) {
+        let quotas = &self.deps.local.quotas;
+        let is_outdated = |group: &GroupReplica| {
+            let evictor = group.calls.as_ref().map(|calls| &calls.evictor);
+            let active = evictor.filter(|evictor| !evictor.is_paused);
+            group.raft.is_leader()
+                && active.and_then(|evictor| evictor.threshold_bytes)
+                    != quotas.eviction_threshold(group.id)
+        };
+        for id in self.host.group_ids_matching(is_outdated) {
+            if let Some(calls) = self.host.group_mut(id).map(GroupReplica::leader_calls) {
+                calls.evictor.threshold_bytes = quotas.eviction_threshold(id);
+                calls.evictor.is_paused = false;
+            }
+        }
+    }
+
+    /// Queues a batch of evictions if one is due. Pauses eviction if storage is overloaded.
+    fn evict_keys(&mut self, id: GroupId) {
+        let now = self.host.now;
+        let has_capacity = self.host.has_capacity_for_catching_up(id, 0);
+        let Some(group) = self.host.groups.get_mut(&id) else { return };
+        let Some(calls) = &mut group.calls else { return };
+        let applied = group.machine.applied_state();
+        calls.evictor.threshold_bytes = self.deps.local.quotas.eviction_threshold(id);
+        if group.installing || !calls.is_eviction_due(applied) {
+            return;
+        }
+        // A new leader may not have applied the evictions of its predecessor yet.
+        if has_capacity && applied.position.term == calls.term {
+            let input = calls.evictor.start_call(applied);
+            calls.start_reclaiming(ProcedureId::EVICT_KEYS, input, now);
+        } else {
+            calls.evictor.is_paused = true;
+        }
+    }
+
+    /// Queues a batch of garbage in a group that this node leads, unless storage is overloaded.
+    fn reclaim_garbage(&mut self, id: GroupId, follows_full_batch: bool) {
+        let now = self.host.now;
+        if self.host.has_capacity_for_catching_up(id, 0)
+            && let Some(calls) = self.host.group_mut(id).map(GroupReplica::leader_calls)
+            && !calls.is_reclaiming
+        {
+            // The first batch is small, because the writes before it may span any length of time.
+            let written = std::mem::take(&mut calls.written_elements);
+            let input = if follows_full_batch { written.to_input() } else { Bytes::new() };
+            calls.start_reclaiming(ProcedureId::RECLAIM_GARBAGE, input, now);
+            self.deps.local.metrics.garbage_batches.inc();
+        }
+    }
+}
+
+impl GroupReplica {
+    /// Returns the number of collections whose deleted elements have not all been removed.
+    pub(crate) fn garbage_count(&self) -> u64 {
+        self.machine.applied_state().garbage_markers
+    }
+
+    /// Starts a turn if one is due and the state of the log allows it, and returns the job to run.
+    fn start_turn(
+        &mut self,
+        deps: &RaftDriverDependencies,
+        partitioning: Partitioning,
+        is_storage_behind: bool,
+        now: u64,
+    ) -> Option<TurnJob> {
+        let GroupStateMachine::Strong(machine) = &self.machine else { return None };
+        let calls = self.calls.as_mut().filter(|calls| calls.scheduler.is_turn_due());
+        let calls = calls.filter(|_| !self.installing)?;
+        let applied = machine.applied_state();
+        let base = self.raft.log().last_position();
+        match calls.scheduler.unapplied.plan_turn(applied.position, base, deps.local.env.now()) {
+            TurnStart::Now => {}
+            TurnStart::DelayedUntil(until) => {
+                spawn_delay_timer(deps, self.id, until);
+                return None;
+            }
+            TurnStart::Later => return None,
+        }
+        let clock = &deps.local.clock;
+        let confirmed = clock.confirmed_time();
+        let time = TurnTime {
+            applied_ms: applied.time_ms.max(calls.scheduler.unapplied.time_ms()),
+            confirmed_ms: confirmed.map(|time| time.reached_ms),
+            ttl_start_ms: confirmed
+                .map_or_else(|| clock.corrected_wall_ms(), |time| time.ttl_start_ms),
+        };
+        let preempt = |pending: &PendingCall<CallOrigin>| {
+            if has_stopped_waiting(pending) {
+                return Some(Err(ForwardRejection::Expired));
+            }
+            plant!(CallRetryExecutedAgain if pending.call.is_retry, return None);
+            machine.check_session(pending.call.session?, time.time_ms()).map(to_response).map(Ok)
+        };
+        let procedures = &deps.turns.procedures;
+        let turn_calls = calls.scheduler.start_turn(base, now, procedures, preempt);
+        if turn_calls.is_empty() {
+            return None;
+        }
+        let rate = self.rewrites.rate();
+        let throttled_users = turn_calls
+            .iter()
+            .map(|turn_call| turn_call.call.user)
+            .filter(|user| is_storage_behind && !rate.allows(*user, deps.local.env.now()))
+            .collect();
+        Some(TurnJob {
+            group: self.id,
+            replica: self.replica,
+            term: calls.term,
+            context: TurnContext {
+                procedures: procedures.clone(),
+                partitioning,
+                shard: self.id.shard,
+                unapplied_writes: calls.scheduler.unapplied.writes(),
+                locks: machine.transactions().lock_snapshot(time.time_ms()),
+                awaited_keys: calls.scheduler.awaited_keys(),
+                time,
+                limits: deps.turns.limits,
+                disk_space: shard_disk_space(deps, self.raft.log().membership()),
+                quota_space: deps.local.quotas.shard_space(self.id, applied.used_bytes()),
+                recent_reads: deps.local.quotas.recent_reads(self.id).cloned(),
+                throttled_users,
+                seed: u128::from(deps.local.env.random()) << 64
+                    | u128::from(deps.local.env.random()),
+            },
+            calls: turn_calls,
+            overlay: self.overlay.clone(),
+            key_counts: KeyCounts {
+                total: applied.key_count(),
+                expiring: applied.digest.expiring.min(applied.key_count()),
+            },
+            watermark: applied.tombstones.watermark,
+            tombstone_runs: std::mem::take(&mut calls.tombstone_runs),
+        })
+    }
+
+    /// Ends the running turn, and appends its entries and the held proposals. Returns `None` if the
+    /// turn is discarded.
+    fn finish_turn(
+        &mut self,
+        turn: FinishedTurn,
+        now: Moment,
+        responses: &mut Responses,
+    ) -> Option<AppendedTurn> {
+        let FinishedTurn { term, output, tombstone_runs, read_error, grant, .. } = turn;
+        // Without its leadership, the replica rejects the calls when it is next stepped.
+        let calls = self.calls.as_mut();
+        let calls = calls.filter(|calls| calls.term == term && calls.is_current(&self.raft))?;
+        let mut output = if self.installing { Default::default() } else { output };
+        let effects = output.effects.take();
+        let written = std::mem::take(&mut calls.written_during_turn);
+        calls.scheduler.cancel_running(has_stopped_waiting);
+        let base = self.raft.log().last_position();
+        let executed = calls.scheduler.finish_turn(base, output);
+        let mut appended = None;
+        if let Some(executed) = executed {
+            calls.tombstone_runs = tombstone_runs;
+            for (table, key) in written {
+                calls.tombstone_runs.table_mut(table).on_value_written(&key);
+            }
+            let reclaimed = calls.finish_reclaiming(&executed);
+            appended = Some(reclaimed.unwrap_or_default());
+            if let Some(error) = read_error {
+                self.machine.on_read_error(&error);
+                tracing::error!(group = %self.id, %error, "failed to read rows for a procedure");
+            }
+            self.append_executed_calls(executed, responses);
+            let last = self.raft.log().last_position();
+            if last != base {
+                let calls = self.leader_calls();
+                if reclaimed.is_some() {
+                    calls.evictor.last_entry = last.index;
+                }
+                calls.unapplied_grants.push_back((last.index, grant));
+                if let Some(effects) = effects {
+                    calls.scheduler.on_turn_appended(effects, base, last, now);
+                }
+            }
+        }
+        self.append_held_proposals(responses);
+        appended
+    }
+
+    /// Appends the entries of a turn, and holds each response until it is safe to send.
+    fn append_executed_calls(
+        &mut self,
+        executed: Vec<ExecutedCall<CallOrigin>>,
+        responses: &mut Responses,
+    ) {
+        let mut executed = executed.into_iter();
+        let mut last_entry = None;
+        let mut unlogged = Vec::new();
+        while let Some(ExecutedCall { requester, response, entry }) = executed.next() {
+            let requester = requester.into_requester();
+            let Some(entry) = entry else {
+                unlogged.extend(requester.map(|requester| (requester, response)));
+                continue;
+            };
+            match self.raft.propose(entry) {
+                Ok(position) => {
+                    last_entry = Some(position);
+                    let Some(requester) = requester else { continue };
+                    plant!(CallRepliedBeforeCommit, {
+                        let response = coterie_core::message::GroupResponse::Called(response);
+                        responses.push((requester, Ok(response)));
+                        continue;
+                    });
+                    self.pending.add_call(position, requester, response);
+                }
+                // The later calls have seen this call's writes, so they fail with it.
+                Err(error) => {
+                    let rejection = self.to_forward_rejection(&error);
+                    let later =
+                        executed.by_ref().filter_map(|call| call.requester.into_requester());
+                    responses.extend(later.chain(requester).map(|to| (to, Err(rejection))));
+                }
+            }
+        }
+        // A call without an entry may have read the turn's writes. Their commit also proves that
+        // this replica was still the leader when the call arrived.
+        if let Some(position) = last_entry {
+            for (requester, response) in unlogged {
+                self.pending.add_call(position, requester, response);
+            }
+        } else if !unlogged.is_empty() {
+            self.confirm_leadership(unlogged, responses);
+        }
+    }
+
+    /// Holds the responses of a turn without entries until a quorum has confirmed the leadership,
+    /// and the entries that the turn saw are applied.
+    ///
+    /// The commit of those entries does not confirm the leadership, because the followers may have
+    /// acknowledged them before the calls arrived.
+    fn confirm_leadership(
+        &mut self,
+        unlogged: Vec<(Requester, CallResponse)>,
+        responses: &mut Responses,
+    ) {
+        plant!(CallReadUnconfirmed, {
+            use coterie_core::message::GroupResponse;
+            let called = |(to, response)| (to, Ok(GroupResponse::Called(response)));
+            return responses.extend(unlogged.into_iter().map(called));
+        });
+        let token = self.pending.next_read_token();
+        let base = self.raft.log().last_position();
+        plant!(CallReadUncommitted, let base = self.machine.applied_state().position);
+        match self.raft.request_read_index(token) {
+            Ok(()) => self.pending.add_unconfirmed_calls(token, base, unlogged),
+            Err(error) => {
+                let rejection = self.to_forward_rejection(&error);
+                responses.extend(unlogged.into_iter().map(|(to, _)| (to, Err(rejection))));
+            }
+        }
+    }
+
+    fn append_held_proposals(&mut self, responses: &mut Responses) {
+        // A parked range delete is older than the held ones.
+        self.append_parked_range_delete(responses);
+        for proposal in self.leader_calls().scheduler.take_held_proposals() {
+            match proposal {
+                HeldProposal::Request(_, requester, _) if requester.has_stopped_waiting() => {}
+                HeldProposal::Request(command, requester, ticket) => {
+                    responses.extend(self.append_proposal(command, requester, ticket));
+                }
+                // If this fails and the command is still needed, housekeeping proposes it again.
+                HeldProposal::Maintenance(command) => _ = self.raft.propose(command),
+                HeldProposal::ExpiredValues { now_ms } => {
+                    self.append_removal_of_expired_values(now_ms);
+                }
+            }
+        }
+    }
+}
+
+/// Notifies the driver when the delay of a group's next turn ends. The delay is much shorter than a
+/// tick, so it cannot use the group's timers.
+fn spawn_delay_timer(deps: &RaftDriverDependencies, group: GroupId, until: Moment) {
+    let local = Arc::clone(&deps.local);
+    let gateway = Arc::clone(&deps.gateway);
+    deps.tasks.spawn_until_stop(async move {
+        local.env.sleep_until(until).await;
+        // If the driver has exited, the event is no longer needed.
+        let _gone = gateway.try_push_event(DriverEvent::TurnDelayElapsed(group));
+    });
+}
+
+/// Returns whether the call is local and its caller has stopped waiting for the response.
+fn has_stopped_waiting(pending: &PendingCall<CallOrigin>) -> bool {
+    plant!(CancelledCallExecuted, return false);
+    pending.requester.requester().is_some_and(Requester::has_stopped_waiting)
+}
+
+/// Converts the reply from the session table, for a call that must not be executed.
+fn to_response(reply: CommandReply) -> CallResponse {
+    match reply {
+        CommandReply::Called { reply: Some(reply), .. } => {
+            CallResponse::Replied { reply, is_logged: true }
+        }
+        CommandReply::Rejected(WriteRejection::Session(error)) => {
+            CallResponse::SessionRejected(error)
+        }
+        _ => CallResponse::ReplyDiscarded,
+    }
+}

@@ -1,0 +1,370 @@
+//! The Raft driver's part in verifying replicas.
+//!
+//! [`coterie_core::shard::verification`] describes the checks, and the verifier task
+//! (`crate::shard::verifier`) schedules them. The driver owns the state machines, so it
+//! advances their scans, reports their digests, and starts rebuilds. Only a rebuild, or accepting a
+//! loss, steps the group.
+
+use std::collections::BTreeSet;
+
+use coterie_core::collection::store::rows::Table;
+use coterie_core::message::GroupResponse;
+use coterie_core::plant;
+use coterie_core::raft::membership::Membership;
+use coterie_core::shard::ForwardRejection;
+use coterie_core::shard::command::{Command, Operation, TxnOps};
+use coterie_core::shard::digest::StateDigest;
+use coterie_core::shard::verification::{
+    DigestPage, DigestSample, ReplicaReport, RowCondition, ScanMismatch,
+};
+use coterie_core::types::{GroupId, Key, LogIndex, NodeId, ReplicaId};
+use coterie_storage::store::{Store, StoreError};
+use coterie_storage::wal::WalRecord;
+use tokio::sync::oneshot;
+
+use crate::machine::fetch::FetchStartState;
+use crate::machine::pending::GroupResult;
+use crate::machine::state::GroupStateMachine;
+use crate::raft::dependencies::RaftDriverDependencies;
+use crate::raft::gateway::DriverEvent;
+use crate::raft::group::GroupReplica;
+use crate::raft::host::GroupHost;
+use crate::raft::leadership::LeaderBalancer;
+use crate::raft::snapshot::Snapshots;
+use crate::replica::group_rows::RowsMarker;
+use crate::system::membership::is_caught_up;
+
+/// A request to the driver of a replica that is being verified. If the driver cannot serve the
+/// request, it drops the reply channel.
+pub(crate) enum VerifyEvent {
+    /// Returns the replica's digests and membership.
+    Inspect(oneshot::Sender<ReplicaView>),
+    /// Scans the next page, or the first page if `restart` is set.
+    ScanPage { restart: bool, reply: oneshot::Sender<ScanProgress> },
+    /// A page of the scan has been read from disk. The driver sends this event to itself.
+    PageRead(Box<PageRead>),
+    /// Takes the next step toward rebuilding the replica from one of the given voters. The reply is
+    /// `true` if the replica now waits for a snapshot.
+    Rebuild(BTreeSet<ReplicaId>, oneshot::Sender<bool>),
+    /// Makes the group continue with the stored rows of its corrupt leader. The reply is `false` if
+    /// some of the rows are unreadable.
+    AcceptLoss(oneshot::Sender<bool>),
+    /// Allows the leader to remove the voters that are not in the placement with this generation.
+    ApproveShrink(u64),
+}
+
+/// What the verifier needs to know to schedule the checks of a replica.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReplicaSummary {
+    pub(crate) group: GroupId,
+    pub(crate) replica: ReplicaId,
+    pub(crate) applied: LogIndex,
+    pub(crate) condition: RowCondition,
+    pub(crate) is_suspect: bool,
+    /// The number of times that a replica with corrupt or incomplete rows has requested a snapshot.
+    pub(crate) snapshot_requests: u64,
+    /// The generation of the placement, if the replica leads a group that is waiting to shrink.
+    pub(crate) unapproved_shrink: Option<u64>,
+}
+
+/// What the verifier needs to know to compare a replica with the others.
+#[derive(Debug)]
+pub(crate) struct ReplicaView {
+    pub(crate) report: ReplicaReport,
+    pub(crate) mismatch: Option<ScanMismatch>,
+    pub(crate) membership: Membership,
+    pub(crate) leader: Option<ReplicaId>,
+    /// The index of the last compacted entry.
+    pub(crate) log_start: LogIndex,
+    /// On the leader: the followers that need entries that are neither in its log nor archived.
+    pub(crate) lagging: BTreeSet<ReplicaId>,
+}
+
+impl ReplicaView {
+    /// Returns whether `peer` can continue only after it has received a snapshot.
+    pub(crate) fn needs_snapshot(&self, peer: &ReplicaReport) -> bool {
+        // The follower may just have installed a snapshot, so check its applied index too.
+        let is_behind = self.lagging.contains(&peer.replica)
+            && peer.samples.iter().all(|sample| sample.index < self.log_start);
+        is_behind || peer.condition == RowCondition::Installing
+    }
+}
+
+/// The result of scanning one page.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ScanProgress {
+    pub(crate) bytes_read: u64,
+    pub(crate) is_complete: bool,
+}
+
+/// A completed disk read of a scan.
+pub(crate) struct PageRead {
+    replica: ReplicaId,
+    start: FetchStartState,
+    /// The table that was read.
+    table: Table,
+    /// The scan's cursor when the read started.
+    after: Option<Key>,
+    /// The page and its size in bytes.
+    result: Result<(DigestPage, u64), StoreError>,
+    reply: oneshot::Sender<ScanProgress>,
+}
+
+impl GroupReplica {
+    /// Returns what this replica knows about the integrity of its rows.
+    pub(crate) fn row_condition(&self) -> RowCondition {
+        match &self.machine {
+            _ if self.installing => RowCondition::Installing,
+            GroupStateMachine::Strong(machine) => machine.verification().condition(),
+            GroupStateMachine::System(_) => RowCondition::Unverified,
+        }
+    }
+
+    /// Returns whether verification has found that rows are missing, outdated or unreadable.
+    pub(crate) fn has_failed_verification(&self) -> bool {
+        self.row_condition() == RowCondition::Corrupt
+    }
+
+    fn view_for_comparison(&self) -> Option<ReplicaView> {
+        let GroupStateMachine::Strong(machine) = &self.machine else { return None };
+        let applied = machine.applied_state();
+        let current = DigestSample { index: applied.position.index, digest: applied.digest };
+        let earlier = machine.verification().samples().filter(|it| it.index != current.index);
+        let samples = earlier.chain([current]).collect();
+        let condition = self.row_condition();
+        let log_start = self.raft.log().start_position().index;
+        let lagging = self.raft.follower_progress().filter(|(_, it)| it.needs_snapshot);
+        Some(ReplicaView {
+            report: ReplicaReport { replica: self.replica, condition, samples },
+            mismatch: machine.verification().mismatch(),
+            membership: self.raft.log().membership().clone(),
+            leader: self.raft.leader(),
+            log_start,
+            lagging: lagging.map(|(replica, _)| replica).collect(),
+        })
+    }
+}
+
+impl GroupHost {
+    /// Responds to another replica's request for the digests of the local replica.
+    pub(crate) fn report_digests(&self, id: GroupId) -> GroupResult {
+        let view = self.group(id).and_then(GroupReplica::view_for_comparison);
+        view.map(|view| GroupResponse::Digests(view.report)).ok_or(ForwardRejection::NotReplica)
+    }
+
+    /// Returns a summary of each replica of a strong keyspace's shard.
+    pub(crate) fn replica_summaries(&self) -> Vec<ReplicaSummary> {
+        let shards = self.groups.values().filter(|group| group.id != GroupId::SYSTEM);
+        let summary = |group: &GroupReplica| ReplicaSummary {
+            group: group.id,
+            replica: group.replica,
+            applied: group.machine.applied_state().position.index,
+            condition: group.row_condition(),
+            is_suspect: group.is_suspect(),
+            snapshot_requests: group.snapshot_requests,
+            unapproved_shrink: group.unapproved_shrink(),
+        };
+        shards.map(summary).collect()
+    }
+
+    /// Returns whether the store may still have rows of the group that are about to be dropped.
+    fn is_dropping_rows(&self, id: GroupId) -> bool {
+        let batches = self.in_flight.iter().chain([&self.next_batch]);
+        batches.flat_map(|batch| batch.all_records()).any(|record| match record {
+            WalRecord::DropPartition(keyspace, shard) => (*keyspace, *shard) == id.data_location(),
+            _ => false,
+        })
+    }
+}
+
+/// Handles a request of the verifier. A failure to reply is ignored, because it only means that
+/// the node is stopping.
+pub(crate) fn on_verify_event(
+    deps: &RaftDriverDependencies,
+    host: &mut GroupHost,
+    balancer: &LeaderBalancer,
+    snapshots: &Snapshots,
+    id: GroupId,
+    event: VerifyEvent,
+) {
+    let is_suspect = |host: &GroupHost| host.group(id).is_some_and(GroupReplica::is_suspect);
+    let was_suspect = is_suspect(host);
+    match event {
+        VerifyEvent::Inspect(reply) => {
+            if let Some(view) = host.group(id).and_then(GroupReplica::view_for_comparison) {
+                _ = reply.send(view);
+            }
+        }
+        VerifyEvent::ScanPage { restart, reply } => start_page_read(deps, host, id, restart, reply),
+        VerifyEvent::PageRead(read) => on_page_read(deps, host, id, *read),
+        VerifyEvent::Rebuild(sources, reply) => {
+            _ = reply.send(rebuild(deps, host, balancer, snapshots, id, &sources))
+        }
+        VerifyEvent::AcceptLoss(reply) => accept_loss(host, id, reply),
+        VerifyEvent::ApproveShrink(generation) => {
+            if let Some(group) = host.groups.get_mut(&id) {
+                group.approve_shrink(generation);
+                host.request_full_housekeeping();
+            }
+        }
+    }
+    if was_suspect && !is_suspect(host) {
+        let now = deps.local.clock.next_timestamp(None);
+        host.queue_wal_records(vec![RowsMarker::Usable.to_wal_record(id, now)]);
+        // Step the group, so that it applies its committed entries.
+        host.group_mut(id);
+    }
+}
+
+fn start_page_read(
+    deps: &RaftDriverDependencies,
+    host: &mut GroupHost,
+    id: GroupId,
+    restart: bool,
+    reply: oneshot::Sender<ScanProgress>,
+) {
+    if host.is_dropping_rows(id) {
+        return;
+    }
+    let max_bytes = host.limits.snapshot_chunk_bytes;
+    let Some(group) = host.groups.get_mut(&id).filter(|it| !it.installing) else { return };
+    let GroupStateMachine::Strong(machine) = &mut group.machine else { return };
+    if restart {
+        machine.restart_scan();
+    }
+    let table = machine.verification().scan_table();
+    let after = machine.verification().scan_cursor().cloned();
+    // Keep every row that the read may miss in the overlay until the read has completed.
+    let start = group.fetches.start_fetch(group.overlay.published);
+    let replica = group.replica;
+    deps.spawn_disk_read(move |store| {
+        let result = read_digest_page(store, id, table, after.as_ref(), max_bytes);
+        let read = PageRead { replica, start, table, after, result, reply };
+        DriverEvent::Verify(id, VerifyEvent::PageRead(Box::new(read)))
+    });
+}
+
+fn on_page_read(deps: &RaftDriverDependencies, host: &mut GroupHost, id: GroupId, read: PageRead) {
+    let PageRead { replica, start, table, after, result, reply } = read;
+    let is_dropped = deps.local.store.is_keyspace_dropped(id.keyspace);
+    let Some(group) = host.replica_mut(id, replica) else { return };
+    // The page is obsolete if a snapshot or a drop has begun to replace the rows.
+    let is_current = group.fetches.finish_fetch(start) && !group.installing && !is_dropped;
+    match (result, &mut group.machine) {
+        // The scan has restarted during the read.
+        (Ok(_), GroupStateMachine::Strong(machine))
+            if machine.verification().scan_table() != table
+                || machine.verification().scan_cursor() != after.as_ref() => {}
+        (Ok((mut page, bytes_read)), GroupStateMachine::Strong(machine)) if is_current => {
+            // The overlay has the current version of every row that changed around the read.
+            let keyspace = table.keyspace(id.keyspace);
+            let changed = group.overlay.rows_after(keyspace, after.as_ref());
+            for (key, record) in changed {
+                if page.last.as_ref().is_some_and(|last| key > last) {
+                    break;
+                }
+                let digest = StateDigest::of_record(keyspace, key, record);
+                page.rows.insert(key.clone(), Some(digest));
+            }
+            let is_complete = machine.add_scan_page(page);
+            _ = reply.send(ScanProgress { bytes_read, is_complete });
+        }
+        (Err(error), _) => {
+            tracing::warn!(group = %id, %error, "cannot read rows to verify them; will retry");
+        }
+        (Ok(_), _) => {}
+    }
+    group.trim_overlay();
+}
+
+/// Takes the next step toward replacing the local rows with a snapshot from one of `sources`.
+/// Returns `true` if the replica now waits for that snapshot.
+///
+/// Only the leader sends snapshots. A leader therefore transfers its leadership first, and a
+/// follower keeps its rows until the leader is one of the sources.
+fn rebuild(
+    deps: &RaftDriverDependencies,
+    host: &mut GroupHost,
+    balancer: &LeaderBalancer,
+    snapshots: &Snapshots,
+    id: GroupId,
+    sources: &BTreeSet<ReplicaId>,
+) -> bool {
+    plant!(CorruptReplicaKept, return false);
+    let Some(group) = host.group(id) else { return false };
+    if !matches!(group.row_condition(), RowCondition::Intact | RowCondition::Corrupt) {
+        // A snapshot has begun to replace the rows that were judged.
+        return false;
+    }
+    if group.raft.is_leader() {
+        let ready = sources.iter().filter(|source| is_caught_up(group, Some(**source)));
+        let nodes: Vec<NodeId> = ready.filter_map(|source| group.node_of(*source)).collect();
+        // Choose at random, so that a later attempt can avoid a node that is unable to lead.
+        let index = deps.local.env.random().checked_rem(nodes.len() as u64);
+        if let Some(node) = index.map(|index| nodes[index as usize])
+            && let Err(error) = balancer.transfer_leadership(host, snapshots, id, node, false)
+        {
+            tracing::debug!(group = %id, %error, "failed to start a leadership transfer");
+        }
+        return false;
+    }
+    if !group.raft.leader().is_some_and(|leader| sources.contains(&leader)) {
+        return false;
+    }
+    if let Some(group) = host.group_mut(id) {
+        group.installing = true;
+    }
+    snapshots.write_install_marker(host, id);
+    true
+}
+
+fn accept_loss(host: &mut GroupHost, id: GroupId, reply: oneshot::Sender<bool>) {
+    let Some(group) = host.group_mut(id) else { return };
+    let is_corrupt_leader = group.raft.is_leader() && group.has_failed_verification();
+    let GroupStateMachine::Strong(machine) = &mut group.machine else { return };
+    // The applied state is stored only after an entry, so an empty command makes the new digest
+    // durable. After a crash before then, the replica reports the same loss again.
+    let command = Command::new(Operation::Write(TxnOps::new()));
+    if is_corrupt_leader && group.raft.propose(command.encode()).is_ok() {
+        _ = reply.send(machine.accept_stored_rows());
+        // A row that the engine has reverted may have an expiry time that the old digest lacked.
+        group.expiry_index.is_scanned = false;
+    }
+}
+
+/// Reads and hashes the stored rows of `table` after the key `after`. Blocks on the disk.
+///
+/// Every replica is scanned after it starts, so this is also how the store learns about the
+/// tombstones from before a restart. The tombstone sweep relies on that.
+fn read_digest_page(
+    store: &Store,
+    group: GroupId,
+    table: Table,
+    after: Option<&Key>,
+    max_bytes: usize,
+) -> Result<(DigestPage, u64), StoreError> {
+    let mut page = DigestPage::default();
+    let keyspace = table.keyspace(group.keyspace);
+    let location = group.location_of(keyspace);
+    let stored = match store.scan(location, after, max_bytes) {
+        // The store gives up after very many corrupt rows. End the scan with one of them.
+        Err(StoreError::TooManyCorrupt { key, .. }) => {
+            page.rows.insert(key, None);
+            return Ok((page, 0));
+        }
+        stored => stored?,
+    };
+    store.track_scanned_tombstones(location, &stored.rows);
+    // Collecting sorted rows builds the map without a search for each key.
+    let hashed = stored
+        .rows
+        .iter()
+        .map(|(key, record)| (key.clone(), Some(StateDigest::of_record(keyspace, key, record))));
+    page.rows = hashed.collect();
+    // A memtable may have a newer version of a corrupt row, which then keeps its digest.
+    for key in &stored.corrupt_keys {
+        page.rows.entry(key.clone()).or_insert(None);
+    }
+    page.last = stored.rows.last().filter(|_| !stored.done).map(|(key, _)| key.clone());
+    Ok((page, stored.cost_bytes()))
+}
