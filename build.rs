@@ -116,13 +116,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     code = code.boxed(".coterie.v1.PipelinedCall.request");
     // Backup manifests embed this message, so it must be deserializable too.
     code = code.type_attribute(".coterie.v1.Backup", "#[derive(serde::Deserialize)]");
-    // Existing backups use these keys in their manifests.
-    for (field, key) in
-        [("started_ms", "begun_ms"), ("completed_ms", "ended_ms"), ("error", "problem")]
-    {
-        let attribute = format!(r#"#[serde(alias = "{key}")]"#);
-        code = code.field_attribute(format!(".coterie.v1.Backup.{field}"), attribute);
-    }
     let mut constants = String::new();
     for (name, attribute, fields) in JSON_ATTRIBUTES {
         constants += &format!("/// The fields that have the attribute `{attribute}`.\n");

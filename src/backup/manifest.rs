@@ -27,7 +27,7 @@ use crate::encryption::{BackupFileError, BackupKeys};
 use crate::history::HistoryId;
 
 /// The format version of the backup files that this binary writes. It rejects all others.
-pub(crate) const BACKUP_FORMAT: u32 = 7;
+pub(crate) const BACKUP_FORMAT: u32 = 8;
 
 /// Maximum size of a JSON file in a backup. A manifest of this size describes about 100,000 chunks.
 pub const MAX_DOCUMENT_BYTES: u64 = 32 << 20;
@@ -65,7 +65,6 @@ pub struct DocumentFile<T> {
 /// The summary in a [`Manifest`]. Decoding only this skips the parts without allocating them.
 #[derive(Deserialize)]
 pub(crate) struct ManifestSummary {
-    #[serde(rename = "head")]
     summary: Backup,
 }
 
@@ -91,16 +90,13 @@ impl ManifestSummary {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// The summary that is shown when backups are listed.
-    #[serde(rename = "head")]
     pub summary: Backup,
     /// A random ID that distinguishes two backups started concurrently under the same name.
-    #[serde(rename = "mark")]
     pub random_id: u64,
     /// The `random_id` of the base backup, whose name may be reused after it has been removed.
     /// `None` for a full backup, or if an older version of Coterie wrote the manifest.
     pub base_id: Option<u64>,
     /// The keyspaces that the user requested to back up. An empty set means all keyspaces.
-    #[serde(rename = "asked")]
     pub requested_keyspaces: BTreeSet<String>,
     /// The keyspaces that the backup contains.
     pub keyspaces: Vec<BackupKeyspace>,
@@ -115,7 +111,6 @@ pub struct BackupKeyspace {
     pub keyspace: Keyspace,
     /// If a restore into this keyspace was still unfinished when this backup was taken, the name of
     /// the backup that was being restored.
-    #[serde(rename = "lacks")]
     pub restoring_from: Option<String>,
 }
 
@@ -145,7 +140,6 @@ pub struct BackupPart {
     ///
     /// `None` if the group has never had a forced recovery, if the keyspace is a quorum keyspace,
     /// or if an older version of Coterie wrote the part.
-    #[serde(rename = "life")]
     pub generation: Option<ReplicaId>,
     /// The keyspace's history when the copy started. `None` if an older version of Coterie wrote
     /// the part, which can then be restored but not be built on.
@@ -153,7 +147,6 @@ pub struct BackupPart {
     /// The number of rows in the part.
     pub rows: u64,
     /// The files that hold the rows.
-    #[serde(rename = "pieces")]
     pub chunks: Vec<BackupChunk>,
 }
 
@@ -169,7 +162,7 @@ pub struct BackupChunk {
     /// The number of rows in the file.
     pub rows: u64,
     /// Whether the rows are elements of collections, and not keys.
-    #[serde(rename = "elements", default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_elements: bool,
 }
 
@@ -370,13 +363,16 @@ mod tests {
         let corrupt = "b/x is corrupt and cannot be decoded; use another backup";
         assert_eq!(read("{"), corrupt);
         let elements = r#""","#.repeat(MAX_DOCUMENT_ELEMENTS);
-        assert_eq!(read(&format!(r#"{{"format":1,"asked":[{elements}""]}}"#)), corrupt);
+        assert_eq!(
+            read(&format!(r#"{{"format":1,"requested_keyspaces":[{elements}""]}}"#)),
+            corrupt
+        );
         assert_eq!(count_array_elements(br#"{"a":["\",[",{"b":1,"c":[2]}],"d":3}"#), 3);
         assert_eq!(read("[]"), "b/x is not a Coterie backup file");
-        assert_eq!(read(r#"{"format":7}"#), corrupt);
-        for other in [1, 2, 6, 8] {
+        assert_eq!(read(r#"{"format":8}"#), corrupt);
+        for other in [1, 2, 7, 9] {
             let expected =
-                format!("b/x has format version {other}, but this binary supports only version 7");
+                format!("b/x has format version {other}, but this binary supports only version 8");
             assert_eq!(read(&format!(r#"{{"format":{other},"name":"b"}}"#)), expected);
         }
     }

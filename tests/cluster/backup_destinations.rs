@@ -294,7 +294,7 @@ fn hostile_files_are_reported_without_being_read() {
     };
     verify_edited(|document| document["parts"] = json!([]), "is corrupt");
     verify_edited(|document| document["parts"][0]["rows"] = json!(u64::MAX), "is corrupt");
-    verify_edited(|document| document["head"]["started_ms"] = json!(u64::MAX), "in the future");
+    verify_edited(|document| document["summary"]["started_ms"] = json!(u64::MAX), "in the future");
     fs::write(&manifest, &original).expect("written");
 
     create_sparse(&chunk_files(destination)[0]);
