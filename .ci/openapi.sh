@@ -24,7 +24,7 @@ export COTERIE_NODE="127.0.0.1:$port"
 "$coterie" keyspace create strong --mode strong
 for merge in siblings record; do "$coterie" keyspace create "$merge" --merge "$merge"; done
 # A listing succeeds once every shard has a leader.
-eventually fetch '/v1/strong?timeout=30s' >/dev/null
+eventually fetch '/v1/kv/strong?timeout=30s' >/dev/null
 # Give the backup endpoints something to report.
 mkdir "$BACKUP_DIRECTORY"
 "$coterie" backup create "$BACKUP_DIRECTORY"

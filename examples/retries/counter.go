@@ -74,7 +74,7 @@ func main() {
 		log.Fatal(err)
 	}
 	for i := 0; i < count; i++ {
-		total, err := write(os.Args[2:], "/v1/counters/visits?op=increment")
+		total, err := write(os.Args[2:], "/v1/kv/counters/visits?op=increment")
 		if err != nil {
 			log.Fatal(err)
 		}

@@ -47,5 +47,5 @@ async function write(nodes, path) {
 const [count, ...nodes] = process.argv.slice(2);
 if (nodes.length === 0 || !/^\d+$/.test(count)) throw new Error("usage: counter.mjs COUNT NODE...");
 for (let i = 0; i < Number(count); i++) {
-  console.log(await write(nodes, "/v1/counters/visits?op=increment"));
+  console.log(await write(nodes, "/v1/kv/counters/visits?op=increment"));
 }

@@ -46,24 +46,26 @@ pub(crate) const ACCESS_RULES: &[(&str, AccessRequirement)] = access_rules! {
         "/grpc.health.v1.Health/" "/coterie.cluster.v1.Peer/"
     ] LogIn;
     // The handlers of AlterKeyspace and DropKeyspace require the admin permission on the keyspace.
-    AccessRequirement::Keys => ["/kv" "/kv/" "/v1/" "/coterie.v1.Kv/"] AlterKeyspace DropKeyspace;
+    AccessRequirement::Keys => ["/kv" "/kv/" "/v1/kv/" "/coterie.v1.Kv/"] AlterKeyspace DropKeyspace;
     // Any user may call Status and ListKeyspaces, because clients need them to route requests. The
     // Status handler returns the full status only to users with the observe permission. The
     // DropToken handler lets admins drop any token, and other users only their own.
     AccessRequirement::Authenticated => [
         "/grpc.reflection.v1.ServerReflection/" "/grpc.reflection.v1alpha.ServerReflection/"
-        "/whoami" "/keyspaces"
+        "/v1/admin/whoami" "/v1/admin/keyspaces"
     ] WhoAmI GetCa Status ListKeyspaces DropToken;
-    AccessRequirement::Permission(Permission::Observe) => ["/status" "/overview" "/stop-check" "/events" "/ring" "/transfers" "/metrics"]
-        Overview CheckStop Events Ring Owners PlanRing Transfers Groups ListSettings Relay;
+    AccessRequirement::Permission(Permission::Observe) => [
+        "/v1/admin/status" "/v1/admin/overview" "/v1/admin/stop-check" "/v1/admin/events"
+        "/v1/admin/ring" "/v1/admin/transfers" "/metrics"
+    ] Overview CheckStop Events Ring Owners PlanRing Transfers Groups ListSettings Relay;
     // Inspect only requires authentication here. The node later checks that the user may read the
     // inspected key.
-    AccessRequirement::Authenticated => ["/inspect"] Inspect;
+    AccessRequirement::Authenticated => ["/v1/admin/inspect"] Inspect;
     AccessRequirement::Permission(Permission::Operate) => []
         ChangeRing FinalizeUpgrade Repair TransferLeader DrainNode ChangeSetting;
     // The Deny call, which edits the deny list, requires the admin permission. Otherwise a user
     // with only the operate permission could lock out the admins.
-    AccessRequirement::Permission(Permission::Admin) => ["/backups" "/backup-schedules"]
+    AccessRequirement::Permission(Permission::Admin) => ["/v1/admin/backups" "/v1/admin/backup-schedules"]
         CreateJoinToken RotateCa RecoverGroups ResetGroupTime CreateKeyspace
         RunBackup ListBackups DeleteBackup ScheduleBackups
         ListUsers ChangeUser DropUser ListRoles ChangeRole DropRole
@@ -126,10 +128,12 @@ mod tests {
         assert_eq!(requirement_for_path("/"), AccessRequirement::Public);
         assert_eq!(requirement_for_path("/kv/a/b"), AccessRequirement::Keys);
         assert_eq!(
-            requirement_for_path("/status"),
+            requirement_for_path("/v1/admin/status"),
             AccessRequirement::Permission(Permission::Observe)
         );
-        for path in ["/status/", "/statuses", "/coterie.v1.Admin/Status2", "/new", ""] {
+        for path in
+            ["/v1/admin/status/", "/v1/admin/statuses", "/coterie.v1.Admin/Status2", "/new", ""]
+        {
             assert_eq!(
                 requirement_for_path(path),
                 AccessRequirement::Permission(Permission::Admin),

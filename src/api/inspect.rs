@@ -1,4 +1,4 @@
-//! Reports each replica's copy of a key. Shared by `Admin/Inspect` and `GET /inspect`.
+//! Reports each replica's copy of a key. Shared by `Admin/Inspect` and `GET /v1/admin/inspect`.
 
 use coterie_core::kv::Guarantee;
 use coterie_core::kv::inspection::KeyCopyView;

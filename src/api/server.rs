@@ -641,7 +641,7 @@ mod tests {
     }
 
     const DROP_KEYSPACE_PATH: &str = "/coterie.v1.Admin/DropKeyspace";
-    const INCREMENT_PATH: &str = "/v1/visits/k?op=increment";
+    const INCREMENT_PATH: &str = "/v1/kv/visits/k?op=increment";
 
     /// One test case. The fields are the HTTP method, the path, the `Content-Type` header, the
     /// `Origin` header, and the expected error status (`None` if the request is allowed).

@@ -209,7 +209,7 @@ fn http_page_is_current() {
     let mut page = format!("\n{}\n", text(&document["info"]["description"]));
     for tag in items(&document["tags"]) {
         let _ = writeln!(page, "\n## {}", text(&tag["description"]));
-        // The operations on `/kv/{key}` repeat those on `/v1/{keyspace}/{key}`.
+        // The operations on `/kv/{key}` repeat those on `/v1/kv/{keyspace}/{key}`.
         for (path, item) in entries(&document["paths"]).filter(|(path, _)| *path != "/kv/{key}") {
             for (method, operation) in entries(item).filter(|(_, it)| it["tags"][0] == tag["name"])
             {

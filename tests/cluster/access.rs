@@ -464,7 +464,7 @@ async fn delete_once(
     idempotency_key: &str,
     key: &str,
 ) -> u16 {
-    let uri = format!("https://coterie-node/v1/{STRONG}/user:once-{key}?timeout=30s");
+    let uri = format!("https://coterie-node/v1/kv/{STRONG}/user:once-{key}?timeout=30s");
     let request = hyper::Request::delete(uri)
         .header("authorization", format!("Bearer {token}"))
         .header("idempotency-key", idempotency_key)

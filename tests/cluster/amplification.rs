@@ -243,13 +243,15 @@ fn http_requests() -> Vec<HttpRequest> {
         body: json!({ "operations": operations }).to_string(),
     };
     let read = json!({ "key": "string", "read": true });
-    let mut requests =
-        vec![get("/v1/redis-0/list".to_owned()), post("/v1/redis-0".to_owned(), vec![read; 25])];
+    let mut requests = vec![
+        get("/v1/kv/redis-0/list".to_owned()),
+        post("/v1/kv/redis-0".to_owned(), vec![read; 25]),
+    ];
     for keyspace in ["default", "redis-0"] {
         let batch = vec![json!({ "op": "get", "key": "string" }); 1000];
-        requests.push(get(format!("/v1/{keyspace}")));
-        requests.push(get(format!("/v1/{keyspace}/string")));
-        requests.push(post(format!("/v1/{keyspace}?op=batch"), batch));
+        requests.push(get(format!("/v1/kv/{keyspace}")));
+        requests.push(get(format!("/v1/kv/{keyspace}/string")));
+        requests.push(post(format!("/v1/kv/{keyspace}?op=batch"), batch));
     }
     requests
 }

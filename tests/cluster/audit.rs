@@ -79,8 +79,8 @@ fn writes_that_reveal_stored_data_are_audited_as_reads() {
     });
     assert_eq!(run("put plain v"), 0);
     assert_ne!(run("put cas --expect-absent w -k s"), 0);
-    node.http_request("POST", "/v1/c/counter?op=increment", &[], b"");
-    node.delete("/v1/s/deleted");
+    node.http_request("POST", "/v1/kv/c/counter?op=increment", &[], b"");
+    node.delete("/v1/kv/s/deleted");
     let mut redis = TcpStream::connect(node.spec.client_address).expect("a connection");
     redis.write_all(b"*3\r\n$6\r\nGETSET\r\n$5\r\nredis\r\n$1\r\nv\r\n").expect("sent");
     redis.read_exact(&mut [0]).expect("a reply");

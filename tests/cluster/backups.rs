@@ -60,7 +60,7 @@ fn create_and_fill_keyspaces(node: &NodeProcess) {
         run_expecting_success(node, format!("keyspace create {keyspace} {options}").trim());
         for number in 0..30 {
             let key = format!("k{number}");
-            let path = format!("/v1/{keyspace}/k{number}");
+            let path = format!("/v1/kv/{keyspace}/k{number}");
             match keyspace {
                 "hits" => drop(run_expecting_success(
                     node,
@@ -85,7 +85,7 @@ fn create_and_fill_keyspaces(node: &NodeProcess) {
             let transaction = r#"{"operations":[{"key":"k1","delete":true},
                 {"key":"k1","change_set":{"add":["b","a"]}},
                 {"key":"k1","ttl_ms":31536000000}]}"#;
-            node.http_request("POST", "/v1/accounts", &[], transaction.as_bytes())
+            node.http_request("POST", "/v1/kv/accounts", &[], transaction.as_bytes())
                 .expect_status(200);
         }
         // A deleted key must not be restored.

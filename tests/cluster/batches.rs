@@ -112,7 +112,7 @@ pub(crate) fn send_http_batch(
     operations: &Value,
 ) -> Vec<Value> {
     let body = json!({ "operations": operations }).to_string();
-    let path = format!("/v1/{keyspace}?op=batch");
+    let path = format!("/v1/kv/{keyspace}?op=batch");
     let response = node.http_request("POST", &path, &[], body.as_bytes()).expect_status(200);
     assert_eq!(response.header("content-type"), "application/json");
     response.json()["results"].as_array().expect("results").clone()
@@ -199,7 +199,7 @@ fn malformed_http_batch_changes_nothing() {
         ("?op=batch&w=2", none, &valid, "query: unknown parameter \"w\"; a batch accepts op"),
         ("?op=batch", tag, &valid, "if-match: only applies to single-key requests, not to a batch"),
     ] {
-        let path = format!("/v1/default{query}");
+        let path = format!("/v1/kv/default{query}");
         let rejected =
             node.http_request("POST", &path, &[header], body.as_bytes()).expect_status(400).json();
         let error = rejected["error"].as_str().expect("text");

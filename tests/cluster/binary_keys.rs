@@ -94,9 +94,9 @@ fn check_grpc(node: &NodeProcess) {
 fn check_http(node: &NodeProcess) {
     for (path, field, expected) in [
         ("/kv/%ff%00", "value", json!("first")),
-        ("/v1/lists/%FF%00", "value", json!("first")),
-        ("/inspect?key=%ff%00", "agree", json!(true)),
-        ("/ring?key=%ff%00", "group", Value::Null),
+        ("/v1/kv/lists/%FF%00", "value", json!("first")),
+        ("/v1/admin/inspect?key=%ff%00", "agree", json!(true)),
+        ("/v1/admin/ring?key=%ff%00", "group", Value::Null),
     ] {
         let body = node.get(path).expect_status(200).json();
         assert_eq!((body.get("key"), &body["key_hex"]), (None, &json!("ff00")), "{path}");
@@ -108,10 +108,10 @@ fn check_http(node: &NodeProcess) {
             [0]
         .take()
     };
-    assert_eq!(post("/v1/lists", json!({ "key_hex": "fe00", "read": true }))["value"], "second");
-    let read = post("/v1/default?op=batch", json!({ "op": "get", "key_hex": "fe00" }));
+    assert_eq!(post("/v1/kv/lists", json!({ "key_hex": "fe00", "read": true }))["value"], "second");
+    let read = post("/v1/kv/default?op=batch", json!({ "op": "get", "key_hex": "fe00" }));
     assert_eq!(json!([read["key_hex"], read["value"]]), json!(["fe00", "second"]));
-    let failed = post("/v1/default?op=batch", json!({ "op": "increment", "key_hex": "fe00" }));
+    let failed = post("/v1/kv/default?op=batch", json!({ "op": "increment", "key_hex": "fe00" }));
     assert_eq!(json!([failed["key_hex"], failed["status"]]), json!(["fe00", 400]));
 }
 
@@ -144,7 +144,7 @@ fn check_command_line(node: &NodeProcess) {
     assert_eq!(scan.trim_end(), "0xff00\tfirst\n0xfe00\tsecond");
     let exported: Value = serde_json::from_str(&run("export --hex-keys -p 82")).expect("JSON");
     assert_eq!((exported.get("key"), &exported["key_hex"]), (None, &json!("82")));
-    let page = node.get("/v1/default?start=%fe&end=%ff").expect_status(200).json();
+    let page = node.get("/v1/kv/default?start=%fe&end=%ff").expect_status(200).json();
     assert_eq!((&page["count"], &page["rows"][0]["key_hex"]), (&json!(1), &json!("fe00")));
     assert_eq!(run("delete-range --hex-keys --start 81 --end 83").trim_end(), "deleted 2 keys");
 }

@@ -144,7 +144,7 @@ fn check_sets_and_expiry_times(node: &NodeProcess) {
     assert_eq!(row["elements"], json!([{ "member": "a" }]));
     run_ok(node, "delete s -k tags", "");
     run_ok(node, "import -k tags", &copy);
-    assert_eq!(node.get("/v1/tags/s").json()["elements"], json!(["a"]));
+    assert_eq!(node.get("/v1/kv/tags/s").json()["elements"], json!(["a"]));
     let (code, _, err) = run(node, "import", &exported);
     assert!(code == 2 && err.contains("does not support sets"), "{code} {err}");
 }
@@ -185,7 +185,8 @@ fn check_records(node: &NodeProcess) {
 
     run_ok(node, "expire ada 1h -k users", "");
     let exported = run_ok(node, "export -k users --prefix ada", "");
-    let expiry = || node.get("/v1/users/ada").json()["expires_at_ms"].as_u64().expect("an expiry");
+    let expiry =
+        || node.get("/v1/kv/users/ada").json()["expires_at_ms"].as_u64().expect("an expiry");
     let exported_expiry = expiry();
     run_ok(node, "expire ada 9h -k users", "");
     run_ok(node, "import -k users", &exported);

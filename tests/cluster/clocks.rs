@@ -111,7 +111,7 @@ fn status_reports_future_group_time_until_it_is_reset() {
     let run = |command: &[&str]| wait_for_success("it runs", || run_coterie_cli(node, command));
     let put = |value: &str| {
         let reply = wait_for("the write succeeds", WAIT_TIMEOUT, || {
-            let reply = node.put("/v1/locks/k?ttl=1h", value);
+            let reply = node.put("/v1/kv/locks/k?ttl=1h", value);
             if reply.status == 200 { Ok(reply.json()) } else { Err(reply.text()) }
         });
         let version = reply["version"].as_str().expect("a version").to_owned();

@@ -42,7 +42,7 @@ impl Database {
         let mut database = Database(RespConnection::open(node.spec.client_address));
         database.run(format!("SELECT {keyspace}"));
         wait_until("all shards have a leader", WAIT_TIMEOUT, || {
-            let reply = node.get(&format!("/v1/{keyspace}?count_only=true"));
+            let reply = node.get(&format!("/v1/kv/{keyspace}?count_only=true"));
             if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
         });
         database
@@ -243,7 +243,7 @@ fn backup_during_writes_has_elements_that_match_their_headers() {
                 (0..8).map(|n| json!({ "key": format!("k{n}"), "add": 1 })).collect();
             let body = json!({ "operations": adds }).to_string();
             for _ in rounds() {
-                node.http_request("POST", "/v1/source", &[], body.as_bytes());
+                node.http_request("POST", "/v1/kv/source", &[], body.as_bytes());
             }
         });
         wait_until("items are moved", WAIT_TIMEOUT, || {
@@ -268,8 +268,8 @@ fn backup_during_writes_has_elements_that_match_their_headers() {
 fn corrupt_element_chunk(backup: &Path) {
     let manifest = fs::read(backup.join("manifest.json")).expect("a manifest");
     let manifest: Value = serde_json::from_slice(&manifest).expect("JSON");
-    let chunks = manifest["document"]["parts"][0]["pieces"].as_array().expect("chunks");
-    let chunk = chunks.iter().find(|chunk| chunk["elements"] == true).expect("elements");
+    let chunks = manifest["document"]["parts"][0]["chunks"].as_array().expect("chunks");
+    let chunk = chunks.iter().find(|chunk| chunk["has_elements"] == true).expect("elements");
     let file = backup.join(chunk["file"].as_str().expect("a name"));
     let mut bytes = fs::read(&file).expect("a chunk");
     bytes[0] ^= 1;
@@ -347,13 +347,13 @@ fn http_and_cli_report_collections_without_their_headers() {
         let body = json!({ "operations": [operation] }).to_string();
         node.http_request("POST", path, &[], body.as_bytes())
     };
-    let transact = |operation| post("/v1/data", operation);
+    let transact = |operation| post("/v1/kv/data", operation);
     let reports = [
-        node.get("/v1/data/list").expect_status(200).json(),
-        node.get("/v1/data?prefix=list").json()["rows"][0].take(),
-        node.get("/v1/data?prefix=list&keys_only=true").json()["rows"][0].take(),
-        node.get("/inspect?keyspace=data&key=list").json()["replicas"][0].take(),
-        post("/v1/data?op=batch", json!({ "op": "get", "key": "list" })).json()["results"][0]
+        node.get("/v1/kv/data/list").expect_status(200).json(),
+        node.get("/v1/kv/data?prefix=list").json()["rows"][0].take(),
+        node.get("/v1/kv/data?prefix=list&keys_only=true").json()["rows"][0].take(),
+        node.get("/v1/admin/inspect?keyspace=data&key=list").json()["replicas"][0].take(),
+        post("/v1/kv/data?op=batch", json!({ "op": "get", "key": "list" })).json()["results"][0]
             .take(),
         transact(json!({ "key": "list", "read": true })).json()["results"][0].take(),
         transact(json!({ "key": "list", "check": { "absent": true } })).expect_status(412).json(),
@@ -365,24 +365,26 @@ fn http_and_cli_report_collections_without_their_headers() {
         assert!(report.get("value").is_none() && report.get("value_hex").is_none(), "{report}");
     }
 
-    let first = node.get("/v1/data/list?elements=true&limit=2").expect_status(200).json();
+    let first = node.get("/v1/kv/data/list?elements=true&limit=2").expect_status(200).json();
     assert_eq!(first["elements"], json!([{ "value": "a" }, { "value_hex": "ff" }]));
-    let next =
-        format!("/v1/data/list?elements=true&cursor={}", first["cursor"].as_str().expect("more"));
+    let next = format!(
+        "/v1/kv/data/list?elements=true&cursor={}",
+        first["cursor"].as_str().expect("more")
+    );
     let last = node.get(&next).json();
     assert_eq!((&last["elements"], &last["cursor"]), (&json!([{ "value": "c" }]), &Value::Null));
-    let scores = node.get("/v1/data/zset?elements=true").json();
+    let scores = node.get("/v1/kv/data/zset?elements=true").json();
     assert_eq!(scores["elements"], json!([{ "member": "top", "score": "inf" }]));
 
     let raw = [("accept", "application/octet-stream")];
     for (reply, code) in [
-        (node.http_request("GET", "/v1/data/list", &raw, b""), "wrong_value"),
+        (node.http_request("GET", "/v1/kv/data/list", &raw, b""), "wrong_value"),
         (transact(json!({ "key": "list", "append": "x" })), "wrong_value"),
         (transact(json!({ "key": "list", "get_and_delete": true })), "wrong_value"),
-        (node.get("/v1/data/string?elements=true"), "wrong_value"),
-        (node.get("/v1/data/absent?elements=true"), "not_found"),
-        (node.get("/v1/data/list?elements=true&cursor=x"), "invalid_argument"),
-        (node.get("/v1/data/list?elements=true&limit=1001"), "invalid_argument"),
+        (node.get("/v1/kv/data/string?elements=true"), "wrong_value"),
+        (node.get("/v1/kv/data/absent?elements=true"), "not_found"),
+        (node.get("/v1/kv/data/list?elements=true&cursor=x"), "invalid_argument"),
+        (node.get("/v1/kv/data/list?elements=true&limit=1001"), "invalid_argument"),
         (node.get("/kv/list?elements=true"), "not_available"),
     ] {
         assert_eq!(reply.json()["code"], code, "{}", reply.text());
@@ -467,7 +469,7 @@ fn removals_that_exceed_a_log_entry_succeed_and_are_reclaimed() {
     assert_eq!(database.run("ZREMRANGEBYSCORE zset 1000 (151000"), ":150000");
     assert_eq!(database.run("ZADD zset 2000 member2000"), ":1");
     assert_eq!(database.items("SPOP set 40000").len(), 40_000);
-    let set: Value = serde_json::from_str(&node.get("/v1/source/set").text()).expect("JSON");
+    let set: Value = serde_json::from_str(&node.get("/v1/kv/source/set").text()).expect("JSON");
     assert_eq!(set["elements"].as_array().map(Vec::len), Some(5000));
 
     // The backup starts while most of the discarded rows still exist.
@@ -491,7 +493,7 @@ fn sorted_set_is_listed_by_score_across_pages() {
     let node = &cluster.nodes[0];
     let members: String = (0..SEVERAL_PAGES).map(|n| format!(" {n} member{n}")).collect();
     Database::create(node, "data", 1).run(format!("ZADD zset{members}"));
-    let path = "/v1/data/zset?elements=true&by_score=true&limit=1000";
+    let path = "/v1/kv/data/zset?elements=true&by_score=true&limit=1000";
     let first = node.get(path).json();
     let cursor = first["cursor"].as_str().expect("a cursor");
     let last = node.get(&format!("{path}&cursor={cursor}")).json();

@@ -80,12 +80,12 @@ fn missing_key_error_names_the_keyspace_in_every_interface() {
         let (code, _, err) = run(node, &format!("{line} -k s --timeout 20s"));
         assert!(code == 3 && err.contains(expected), "{line}: {code} {err}");
     }
-    for path in ["/v1/s/k", "/v1/s/k?elements=true"] {
+    for path in ["/v1/kv/s/k", "/v1/kv/s/k?elements=true"] {
         assert_eq!(node.get(path).json()["error"], expected, "{path}");
     }
     let batch = br#"{"operations":[{"op":"get","key":"k"}]}"#;
     let headers = [("content-type", "application/json")];
-    let reply = node.http_request("POST", "/v1/s?op=batch", &headers, batch);
+    let reply = node.http_request("POST", "/v1/kv/s?op=batch", &headers, batch);
     assert_eq!(reply.json()["results"][0]["error"], expected);
     let grpc = node.grpc_clients();
     let request = v1::GetRequest { key: "k".into(), keyspace: "s".into(), ..Default::default() };

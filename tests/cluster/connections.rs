@@ -99,7 +99,7 @@ fn start_strong_cluster_with_small_memory_budget(byte: u8) -> Cluster {
     let node = &cluster.nodes[0];
     assert_eq!(run_coterie_cli(node, &["keyspace", "create", "s", "--mode", "strong"]).0, 0);
     let raw = [("content-type", "application/octet-stream")];
-    node.http_request("PUT", "/v1/s/k", &raw, &vec![byte; 800_000]).expect_status(200);
+    node.http_request("PUT", "/v1/kv/s/k", &raw, &vec![byte; 800_000]).expect_status(200);
     cluster
 }
 
@@ -134,11 +134,11 @@ fn batch_with_response_over_budget_has_unknown_outcome() {
     let node = &cluster.nodes[0];
     let body = json!({ "operations": [{ "op": "get-and-set", "key": "k", "value": "v" }] });
     let rejected = node
-        .http_request("POST", "/v1/s?op=batch", &[], body.to_string().as_bytes())
+        .http_request("POST", "/v1/kv/s?op=batch", &[], body.to_string().as_bytes())
         .expect_status(504);
     assert!(rejected.text().contains(BUDGET_ERROR), "{}", rejected.text());
     assert_eq!(rejected.json()["outcome"], "unknown");
-    assert_eq!(node.get("/v1/s/k").expect_status(200).json()["value"], "v");
+    assert_eq!(node.get("/v1/kv/s/k").expect_status(200).json()["value"], "v");
 }
 
 /// Starts a PUT of a large value and sends all but the last byte, so that the node has to keep the

@@ -22,18 +22,18 @@ fn start_with_keyspace(name: &str, merge: &str) -> Cluster {
 }
 
 fn increment_counter(node: &NodeProcess, query: &str) -> Value {
-    node.http_request("POST", &format!("/v1/hits/home?op=increment{query}"), &[], b"")
+    node.http_request("POST", &format!("/v1/kv/hits/home?op=increment{query}"), &[], b"")
         .expect_status(200)
         .json()
 }
 
 fn update_set(node: &NodeProcess, query: &str, body: &Value) -> Value {
-    let path = format!("/v1/tags/k?op=update{query}");
+    let path = format!("/v1/kv/tags/k?op=update{query}");
     node.http_request("POST", &path, &[], body.to_string().as_bytes()).expect_status(200).json()
 }
 
 fn read_set_elements(node: &NodeProcess) -> Value {
-    node.get("/v1/tags/k").expect_status(200).json()["elements"].clone()
+    node.get("/v1/kv/tags/k").expect_status(200).json()["elements"].clone()
 }
 
 #[test]
@@ -47,11 +47,11 @@ fn increments_and_field_updates_through_all_nodes_are_kept() {
     });
     increment_counter(&cluster.nodes[4], "&by=-1&w=3");
     for node in &cluster.nodes {
-        let read = node.get("/v1/hits/home").expect_status(200);
+        let read = node.get("/v1/kv/hits/home").expect_status(200);
         assert_eq!(read.json()["value"], "300");
         assert_eq!(read.header("x-coterie-context"), read.json()["context"]);
     }
-    let listed = cluster.nodes[1].get("/v1/hits").expect_status(200).json();
+    let listed = cluster.nodes[1].get("/v1/kv/hits").expect_status(200).json();
     assert_eq!(listed["rows"][0]["value"], "300", "{listed}");
 
     let node = &cluster.nodes[2];
@@ -70,8 +70,8 @@ fn increments_and_field_updates_through_all_nodes_are_kept() {
     let response = grpc.block_on(grpc.kv().increment(request)).expect("a response").into_inner();
     assert_eq!(response.total, 207);
     assert!(key_exists_via_grpc_and_cli(&cluster.nodes[4], "hits", "home"));
-    node.delete("/v1/hits/home").expect_status(200);
-    cluster.nodes[3].get("/v1/hits/home").expect_status(404);
+    node.delete("/v1/kv/hits/home").expect_status(200);
+    cluster.nodes[3].get("/v1/kv/hits/home").expect_status(404);
     assert!(!key_exists_via_grpc_and_cli(&cluster.nodes[4], "hits", "home"));
     assert_eq!(
         increment_counter(&cluster.nodes[1], "&by=2")["value"],
@@ -107,13 +107,13 @@ fn check_concurrent_field_updates(cluster: &Cluster) {
         expected[name] = json!(format!("round {ROUNDS}"));
     }
     for node in &cluster.nodes {
-        assert_eq!(node.get("/v1/hits/hot").expect_status(200).json()["fields"], expected);
+        assert_eq!(node.get("/v1/kv/hits/hot").expect_status(200).json()["fields"], expected);
     }
 }
 
 fn update_fields(node: &NodeProcess, key: &str, operations: &Value) -> HttpReply {
     let body = json!({ "operations": operations }).to_string();
-    node.http_request("POST", &format!("/v1/hits/{key}?op=update"), &[], body.as_bytes())
+    node.http_request("POST", &format!("/v1/kv/hits/{key}?op=update"), &[], body.as_bytes())
 }
 
 /// Updates and reads one record through the CLI, HTTP, gRPC and the Rust client.
@@ -132,7 +132,7 @@ fn check_record_interfaces(node: &NodeProcess) {
 
     let operations = json!([{ "field": "photo", "set_hex": "ff" }]);
     update_fields(node, "ada", &operations).expect_status(200);
-    let read = node.get("/v1/hits/ada?field=photo&field=city").expect_status(200).json();
+    let read = node.get("/v1/kv/hits/ada?field=photo&field=city").expect_status(200).json();
     assert_eq!(read["fields"], json!({ "city": "Paris", "photo": { "value_hex": "ff" } }));
     assert_eq!(run_json("get ada --field photo --field city")["fields"], read["fields"]);
 
@@ -176,7 +176,7 @@ fn check_record_interfaces(node: &NodeProcess) {
         }
     });
     run("update ada --remove logins --remove photo --remove-element roles=b");
-    node.get("/v1/hits/ada").expect_status(404);
+    node.get("/v1/kv/hits/ada").expect_status(404);
 }
 
 #[test]
@@ -184,26 +184,30 @@ fn invalid_updates_are_rejected() {
     let cluster = start_with_keyspace("hits", "record");
     let node = &cluster.nodes[0];
     increment_counter(node, &format!("&by={}", i64::MAX));
-    let overflow =
-        node.http_request("POST", "/v1/hits/home?op=increment", &[], b"").expect_status(409).json();
+    let overflow = node
+        .http_request("POST", "/v1/kv/hits/home?op=increment", &[], b"")
+        .expect_status(409)
+        .json();
     assert_eq!(
         (&overflow["code"], &overflow["outcome"]),
         (&json!("out_of_range"), &json!("failed"))
     );
-    let path = "/v1/hits/home?op=increment";
+    let path = "/v1/kv/hits/home?op=increment";
     let body = node.http_request("POST", path, &[], br#"{"by":5}"#).expect_status(400);
     assert!(body.text().contains("by=5"), "{}", body.text());
-    let other =
-        node.http_request("POST", "/v1/default/k?op=increment", &[], b"").expect_status(400).json();
+    let other = node
+        .http_request("POST", "/v1/kv/default/k?op=increment", &[], b"")
+        .expect_status(400)
+        .json();
     assert!(
         other["error"]
             .as_str()
             .is_some_and(|error| error.contains("\"default\" is last-write-wins")),
         "{other}"
     );
-    let set = node.http_request("POST", "/v1/hits/home?op=update", &[], br#"{"add":["a"]}"#);
+    let set = node.http_request("POST", "/v1/kv/hits/home?op=update", &[], br#"{"add":["a"]}"#);
     assert_eq!(set.expect_status(409).json()["code"], "wrong_value");
-    let none = node.http_request("POST", "/v1/hits/k?op=update", &[], b"{}").expect_status(400);
+    let none = node.http_request("POST", "/v1/kv/hits/k?op=update", &[], b"{}").expect_status(400);
     assert!(none.text().contains("specify at least one element"), "{}", none.text());
     run_expecting_success(node, "update tags --add a -k hits --level all");
     run_expecting_failure(node, "update tags --remove a -k hits", "use --remove-element");
@@ -233,14 +237,14 @@ fn check_rejected_field_updates(node: &NodeProcess) {
         let rejected = update_fields(node, "record", &operations).expect_status(status).json();
         assert_eq!(rejected["code"], code, "case {index}: {rejected}");
     }
-    let fields = &node.get("/v1/hits/record").json()["fields"];
+    let fields = &node.get("/v1/kv/hits/record").json()["fields"];
     assert_eq!(*fields, json!({ "set": ["a"], "text": "a" }));
 
     // Named fields and bare values do not mix.
-    let path = "/v1/hits/record?op=increment";
+    let path = "/v1/kv/hits/record?op=increment";
     for reply in [
         update_fields(node, "home", &create),
-        node.get("/v1/hits/home?field=text"),
+        node.get("/v1/kv/hits/home?field=text"),
         node.http_request("POST", path, &[], b""),
     ] {
         assert_eq!(reply.expect_status(409).json()["code"], "wrong_value");
@@ -283,17 +287,17 @@ fn ttls_work_in_every_kind_of_keyspace() {
             check("expire $ none", "default", None);
         }
         run_expecting_success(node, &format!("expire never0 1ms -k {keyspace}"));
-        let is_missing = || node.get(&format!("/v1/{keyspace}/never0")).status == 404;
+        let is_missing = || node.get(&format!("/v1/kv/{keyspace}/never0")).status == 404;
         wait_until("the key expires", WAIT_TIMEOUT, || is_missing().then_some(()).ok_or(keyspace));
         run_expecting_failure(node, &format!("expire missing 1h -k {keyspace}"), "not found");
-        node.get(&format!("/v1/{keyspace}/missing")).expect_status(404);
+        node.get(&format!("/v1/kv/{keyspace}/missing")).expect_status(404);
     }
 }
 
 /// Returns the remaining TTL of a key, rounded to hours.
 fn hours_until_expiry(node: &NodeProcess, keyspace: &str, key: &str) -> Option<u64> {
     const HOUR_MS: u64 = 3_600_000;
-    let read = node.get(&format!("/v1/{keyspace}/{key}"));
+    let read = node.get(&format!("/v1/kv/{keyspace}/{key}"));
     // The status is 300 if the key has several siblings.
     assert!(matches!(read.status, 200 | 300), "{}", read.text());
     let expires_at_ms = read.json()["expires_at_ms"].as_u64()?;
@@ -304,7 +308,7 @@ fn hours_until_expiry(node: &NodeProcess, keyspace: &str, key: &str) -> Option<u
 fn set_updates_converge_and_concurrent_add_wins_over_remove() {
     let cluster = start_with_keyspace("tags", "record");
     update_set(&cluster.nodes[0], "", &json!({ "add": ["red", "green"] }));
-    let read = cluster.nodes[1].get("/v1/tags/k").expect_status(200);
+    let read = cluster.nodes[1].get("/v1/kv/tags/k").expect_status(200);
     assert_eq!(read.json()["elements"], json!(["green", "red"]));
     let context = read.header("x-coterie-context").to_owned();
     let changed = update_set(&cluster.nodes[2], "", &json!({ "add": ["blue"], "remove": ["red"] }));
@@ -318,7 +322,7 @@ fn set_updates_converge_and_concurrent_add_wins_over_remove() {
     for node in &cluster.nodes {
         assert_eq!(read_set_elements(node), json!(["blue", "green"]));
     }
-    let listed = cluster.nodes[1].get("/v1/tags").expect_status(200).json();
+    let listed = cluster.nodes[1].get("/v1/kv/tags").expect_status(200).json();
     assert_eq!(listed["rows"][0]["value"], r#"["blue","green"]"#, "{listed}");
 
     let node = &cluster.nodes[2];
@@ -334,7 +338,7 @@ fn set_updates_converge_and_concurrent_add_wins_over_remove() {
     let read = grpc.block_on(grpc.kv().get(request)).expect("a response").into_inner();
     assert_eq!(read.elements, ["a b", "blue"]);
     update_set(&cluster.nodes[0], "", &json!({ "remove": ["blue", "a b"] }));
-    cluster.nodes[1].get("/v1/tags/k").expect_status(404);
+    cluster.nodes[1].get("/v1/kv/tags/k").expect_status(404);
 }
 
 #[test]
@@ -370,18 +374,18 @@ fn remove_element_through_node_that_missed_it(
     update_set_with_retry(&cluster.nodes[other], "&sloppy=false&w=2", &json!({ "add": [element] }));
     cluster.nodes[index].start();
     cluster.nodes[index].wait_ready();
-    let read = cluster.nodes[other].get("/v1/tags/k?r=2").expect_status(200);
+    let read = cluster.nodes[other].get("/v1/kv/tags/k?r=2").expect_status(200);
     let context = format!("&context={}", read.header("x-coterie-context"));
     let query = if with_context { &context } else { "" };
     update_set_with_retry(&cluster.nodes[index], query, &json!({ "remove": [element] }));
-    let remaining = cluster.nodes[other].get("/v1/tags/k?r=2").expect_status(200).json();
+    let remaining = cluster.nodes[other].get("/v1/kv/tags/k?r=2").expect_status(200).json();
     assert_eq!(remaining["elements"], json!(["x", "y"]), "node {index}");
 }
 
 /// Retries an update until it succeeds. A quorum may be briefly unavailable after a node stops or
 /// starts.
 fn update_set_with_retry(node: &NodeProcess, query: &str, body: &Value) {
-    let path = format!("/v1/tags/k?op=update{query}");
+    let path = format!("/v1/kv/tags/k?op=update{query}");
     wait_until("a quorum accepts the update", WAIT_TIMEOUT, || {
         let response = node.http_request("POST", &path, &[], body.to_string().as_bytes());
         if response.status == 200 { Ok(()) } else { Err(response.text()) }

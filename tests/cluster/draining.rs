@@ -87,7 +87,7 @@ fn check_drain_and_resume(cluster: &Cluster, workload: &WriterState) {
     let (code, _, error) = run_coterie_cli(other, &["node", "drain"]);
     assert!(code == 1 && error.contains("n1 is drained"), "{code}: {error}");
     assert_eq!(run_coterie_cli(other, &["node", "check-stop", "--wait", "--max-wait=1ms"]).0, 4);
-    let check = other.get("/stop-check?node=n3").expect_status(409).json();
+    let check = other.get("/v1/admin/stop-check?node=n3").expect_status(409).json();
     assert_eq!(check["outages"][1], json!({ "keyspace": "firm", "unavoidable": false }));
     assert!(drained.get("/metrics").text().contains("coterie_drained 1"));
     wait_for_more_writes(workload);
@@ -138,7 +138,7 @@ fn only_node_can_be_drained_if_the_outage_is_accepted() {
     let node = &cluster.nodes[0];
     let (code, _, error) = run_coterie_cli(node, &["node", "check-stop", "--wait"]);
     assert!(code == 4 && error.contains("keyspaces default and system"), "{code}: {error}");
-    node.get("/stop-check?allow_unavoidable=true").expect_status(200);
+    node.get("/v1/admin/stop-check?allow_unavoidable=true").expect_status(200);
     assert_eq!(run_coterie_cli(node, &["node", "drain"]).0, 1);
     for flag in ["--allow-unavoidable", "--force"] {
         assert_eq!(run_coterie_cli(node, &["node", "drain", flag]).0, 0);
@@ -160,7 +160,7 @@ fn drained_node_transfers_leadership_even_to_full_disks() {
     // The keys cover all shards. The node rejects writes to the shards that it leads only after it
     // learns that both other disks are full.
     wait_until("all shards reject writes", WAIT_TIMEOUT, || {
-        let statuses = (0..64).map(|key| node.put(&format!("/v1/firm/{key}"), "v").status);
+        let statuses = (0..64).map(|key| node.put(&format!("/v1/kv/firm/{key}"), "v").status);
         let other: Vec<_> = statuses.filter(|status| *status != 507).collect();
         if other.is_empty() { Ok(()) } else { Err(other) }
     });

@@ -119,8 +119,8 @@ fn encrypted_node_stores_no_plaintext_values() {
     let put = |node: &NodeProcess, number: usize| {
         node.put(&format!("/kv/some-key-{number}"), VALUE).expect_status(200);
         node.put(&format!("/kv/large-{number}"), &large).expect_status(200);
-        node.put(&format!("/v1/s/some-key-{number}?timeout=20s"), VALUE).expect_status(200);
-        let path = format!("/v1/s/some-set-{number}?op=update&timeout=20s");
+        node.put(&format!("/v1/kv/s/some-key-{number}?timeout=20s"), VALUE).expect_status(200);
+        let path = format!("/v1/kv/s/some-set-{number}?op=update&timeout=20s");
         let update = format!(r#"{{"add":["{VALUE}"]}}"#);
         node.http_request("POST", &path, &[], update.as_bytes()).expect_status(200);
     };
@@ -158,7 +158,10 @@ fn encrypted_node_stores_no_plaintext_values() {
         let value = cluster.nodes[node].get(path).expect_status(200).json()["value"].clone();
         assert!(value.as_str().is_some_and(|value| value.starts_with(VALUE)), "{path}");
     }
-    assert_eq!(cluster.nodes[1].get("/v1/s/some-key-2").expect_status(200).json()["value"], VALUE);
+    assert_eq!(
+        cluster.nodes[1].get("/v1/kv/s/some-key-2").expect_status(200).json()["value"],
+        VALUE
+    );
     cluster.nodes.iter_mut().for_each(|node| {
         node.terminate();
     });
@@ -233,7 +236,7 @@ fn write_every_data_type(node: &NodeProcess) {
         run(format!("keyspace create {0} --merge {0}", merge.name()));
     }
     for keyspace in ["redis", "sharded"] {
-        node.put(&format!("/v1/{keyspace}/readable-key?timeout=20s"), SECRET).expect_status(200);
+        node.put(&format!("/v1/kv/{keyspace}/readable-key?timeout=20s"), SECRET).expect_status(200);
     }
     let mut redis_commands = CollectionType::ALL.map(command_for_collection).to_vec();
     redis_commands.extend(FAMILIES.iter().flat_map(|family| commands_for_family(family.title)));

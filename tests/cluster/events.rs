@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 /// differences between samples, so every later change is then noticed.
 pub(crate) fn wait_for_fresh_samples(nodes: &[NodeProcess]) {
     let sample_count = |node: &NodeProcess| {
-        let overview = node.get(&format!("/overview?node={}", node.node_id())).json();
+        let overview = node.get(&format!("/v1/admin/overview?node={}", node.node_id())).json();
         let members = overview["nodes"].as_array().expect("a list");
         let histories = members.iter().filter_map(|member| member["report"]["history"].as_array());
         let lengths: Vec<usize> = histories.map(Vec::len).collect();
@@ -25,11 +25,11 @@ pub(crate) fn wait_for_fresh_samples(nodes: &[NodeProcess]) {
     }
 }
 
-/// Waits until `GET /events` has an event with this text that exactly `observers` observed. Returns
+/// Waits until `GET /v1/admin/events` has an event with this text that exactly `observers` observed. Returns
 /// the response.
 fn wait_for_event(node: &NodeProcess, text: &str, observers: &[&str]) -> Value {
     wait_for(&format!("{observers:?} observed {text:?}"), WAIT_TIMEOUT, || {
-        let response = node.get("/events").expect_status(200).json();
+        let response = node.get("/v1/admin/events").expect_status(200).json();
         let is_match =
             |event: &Value| event["text"] == text && event["observed_by"] == json!(observers);
         let is_found = response["events"].as_array().expect("a list").iter().any(is_match);
@@ -56,7 +56,7 @@ fn events_of_all_nodes_are_merged_and_outlive_a_restart() {
     wait_for_event(&cluster.nodes[0], "backup first completed", &["n2"]);
 
     // A foreign web page cannot set the header, and so cannot make the nodes access a destination.
-    let path = format!("/backups?destination={destination}");
+    let path = format!("/v1/admin/backups?destination={destination}");
     cluster.nodes[0].get(&path).expect_status(400);
     let listed = cluster.nodes[0].http_request("GET", &path, &[("x-requested-with", "test")], b"");
     assert_eq!(listed.expect_status(200).json()["backups"][0]["name"], "first");

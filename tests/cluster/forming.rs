@@ -42,14 +42,14 @@ fn new_cluster_serves_no_keys_until_it_has_its_expected_nodes() {
     cluster.nodes[..2].iter_mut().for_each(NodeProcess::start);
     for node in &cluster.nodes[..2] {
         wait_until_not_ready(node, "2 of 3 nodes have joined");
-        for path in ["/kv/k", "/v1/orders/k"] {
+        for path in ["/kv/k", "/v1/kv/orders/k"] {
             let rejected = node.put(path, "v").expect_status(503);
             assert!(rejected.text().contains("--expected-nodes"), "{}", rejected.text());
             node.get(path).expect_status(503);
         }
     }
     cluster.nodes[2].start();
-    for path in ["/kv/k", "/v1/orders/k"] {
+    for path in ["/kv/k", "/v1/kv/orders/k"] {
         let write = || try_write(&cluster.nodes[0], path);
         let receipt = wait_for("the first write is acknowledged", WAIT_TIMEOUT, write);
         assert!(receipt["replicas"] == 3 && receipt["required"] == 2, "{receipt}");
@@ -135,7 +135,7 @@ fn status_and_ring_describe_four_nodes_in_two_zones() {
     });
     // Every partition has two of its three replicas in exactly one of the zones.
     wait_until("each partition depends on one zone", WAIT_TIMEOUT, || {
-        let tolerance = first.get("/overview").json()["fault_tolerance"].take();
+        let tolerance = first.get("/v1/admin/overview").json()["fault_tolerance"].take();
         let zones = tolerance["zones"].as_array().into_iter().flatten();
         let lost: u64 = zones.filter_map(|zone| zone["unavailable_partitions"].as_u64()).sum();
         if lost == 16 && tolerance["nodes"] == 1 { Ok(()) } else { Err(tolerance) }
@@ -144,7 +144,7 @@ fn status_and_ring_describe_four_nodes_in_two_zones() {
     // The same holds for the shards of a strong keyspace, which are placed independently.
     assert_eq!(run_coterie_cli(first, &["keyspace", "create", "s", "--mode", "strong"]).0, 0);
     wait_until("each shard depends on one zone", WAIT_TIMEOUT, || {
-        let tolerance = first.get("/overview").json()["fault_tolerance"].take();
+        let tolerance = first.get("/v1/admin/overview").json()["fault_tolerance"].take();
         let zones = tolerance["zones"].as_array().into_iter().flatten();
         let lost: u64 = zones.filter_map(|zone| zone["unavailable_shards"].as_u64()).sum();
         if lost == 16 && tolerance["nodes"] == 1 { Ok(()) } else { Err(tolerance) }

@@ -51,7 +51,7 @@ fn put_with_retry(addresses: &[SocketAddr], keyspace: &str, first: usize, number
     let mut attempts = (first..).map(|attempt| addresses[attempt % addresses.len()]);
     wait_until(&format!("{key} is written"), WAIT_TIMEOUT, || {
         let address = attempts.next().expect("an endless sequence");
-        let url = format!("http://{address}/v1/{keyspace}/{key}");
+        let url = format!("http://{address}/v1/kv/{keyspace}/{key}");
         match agent.put(&url).content_type("application/json").send(&body) {
             Ok(response) if response.status() == 200 => Ok(()),
             Ok(mut response) => Err(response.body_mut().read_to_string().unwrap_or_default()),
@@ -108,7 +108,7 @@ fn check_acknowledged_writes_are_readable(
     for (keyspace, ledger) in ledgers {
         assert!(ledger.len() > 20, "too few keys were written: {}", ledger.len());
         for (key, number) in ledger {
-            let read = node.get(&format!("/v1/{keyspace}/{key}")).expect_status(200).json();
+            let read = node.get(&format!("/v1/kv/{keyspace}/{key}")).expect_status(200).json();
             assert_eq!(read["value"], number.to_string(), "{keyspace}/{key}");
         }
     }
@@ -116,7 +116,7 @@ fn check_acknowledged_writes_are_readable(
 
 fn wait_for_transfers(node: &NodeProcess) {
     wait_until("all transfers finish", TRANSFER_TIMEOUT, || {
-        let transfers = node.get("/transfers").expect_status(200).json();
+        let transfers = node.get("/v1/admin/transfers").expect_status(200).json();
         let left = transfers["members"].as_array().is_none_or(|members| !members.is_empty());
         let moving = transfers["settled"] != true || transfers["groups"] != 0 || left;
         if moving { Err(transfers) } else { Ok(()) }
@@ -263,7 +263,7 @@ fn transfers_watch_command_times_out_for_unknown_node() {
 
 /// Returns the primaries of each partition, as seen by `node`.
 fn primaries_per_partition(node: &NodeProcess) -> Vec<Value> {
-    let ring = node.get("/ring").expect_status(200).json();
+    let ring = node.get("/v1/admin/ring").expect_status(200).json();
     let partitions = ring["partitions"].as_array().expect("partitions").clone();
     partitions.into_iter().map(|partition| partition["primaries"].clone()).collect()
 }
@@ -285,7 +285,7 @@ fn batches_succeed_while_a_cluster_doubles() {
                 let put =
                     |name| json!({ "op": "put", "key": format!("{{{tag}}}{name}"), "value": "v" });
                 let body = json!({ "operations": [put("a"), put("b")] }).to_string();
-                let path = "/v1/default?op=write-batch";
+                let path = "/v1/kv/default?op=write-batch";
                 node.http_request("POST", path, &[], body.as_bytes()).expect_status(200);
             }
         });

@@ -20,7 +20,7 @@ const ERROR_CASES: [ErrorCase; 25] = [
     ("GET", "/kvetch", "", 404, "unknown_path", "/kvetch"),
     ("GET", "/kv/", "", 400, "invalid_argument", "key: must not be empty"),
     ("GET", "/kv", "", 400, "invalid_argument", "key: must not be empty"),
-    ("GET", "/v1/%ff/k", "", 400, "invalid_argument", "not valid UTF-8"),
+    ("GET", "/v1/kv/%ff/k", "", 400, "invalid_argument", "not valid UTF-8"),
     ("GET", "/kv/100%", "", 400, "invalid_argument", "invalid percent-encoding"),
     ("GET", "/kv/k?w=1", "", 400, "invalid_argument", "a read accepts r, level, timeout"),
     ("GET", "/kv/k?r=0", "", 400, "invalid_argument", "r: invalid replica count \"0\""),
@@ -44,15 +44,15 @@ const ERROR_CASES: [ErrorCase; 25] = [
     ("PUT", "/kv/k", "{\"value\":7}", 400, "invalid_argument", "expected {\"value\":\"text\"}"),
     ("DELETE", "/kv/k?r=1", "", 400, "invalid_argument", "a write accepts w"),
     ("POST", "/kv/k", "x", 405, "method_not_allowed", "GET, HEAD, PUT, DELETE"),
-    ("POST", "/status", "x", 405, "method_not_allowed", "GET, HEAD"),
+    ("POST", "/v1/admin/status", "x", 405, "method_not_allowed", "GET, HEAD"),
     ("DELETE", "/metrics", "", 405, "method_not_allowed", "GET, HEAD"),
     (
         "GET",
-        "/ring?k=1",
+        "/v1/admin/ring?k=1",
         "",
         400,
         "invalid_argument",
-        "/ring accepts only ?key=KEY or ?key=KEY&keyspace=NAME",
+        "/v1/admin/ring accepts only ?key=KEY or ?key=KEY&keyspace=NAME",
     ),
 ];
 

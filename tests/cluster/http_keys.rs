@@ -210,7 +210,7 @@ fn read_with_causal_context_never_returns_older_version() {
             .expect("text")
             .contains("specified twice")
     );
-    node.http_request("GET", "/v1/default", &[("x-coterie-context", &seen)], b"")
+    node.http_request("GET", "/v1/kv/default", &[("x-coterie-context", &seen)], b"")
         .expect_status(400);
 }
 
@@ -236,5 +236,8 @@ fn write_reports_overwritten_concurrent_version() {
         line.and_then(|line| line.split(' ').next_back()?.parse::<u64>().ok()).expect("a count")
     };
     assert_eq!((conflict_count(one), conflict_count(other)), (0, 2));
-    assert_eq!(other.get("/status").expect_status(200).json()["concurrent_writes_discarded"], 2);
+    assert_eq!(
+        other.get("/v1/admin/status").expect_status(200).json()["concurrent_writes_discarded"],
+        2
+    );
 }

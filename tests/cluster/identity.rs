@@ -212,7 +212,7 @@ fn node_with_copied_data_directory_does_not_serve() {
     wait_until_not_serving(&copied, &[&original, &cluster.nodes[2].node_id(), "copy"]);
     for number in 0..20 {
         cluster.nodes[1].put(&format!("/kv/k{number}?level=all"), "v").expect_status(200);
-        cluster.nodes[2].put(&format!("/v1/orders/k{number}"), "v").expect_status(200);
+        cluster.nodes[2].put(&format!("/v1/kv/orders/k{number}"), "v").expect_status(200);
     }
     cluster.wait_until_formed();
     // If two processes run on copies of the same data directory, the one whose address the cluster

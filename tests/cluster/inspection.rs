@@ -1,4 +1,4 @@
-//! `coterie inspect` and `/inspect`, which show each replica's copy of a key.
+//! `coterie inspect` and `/v1/admin/inspect`, which show each replica's copy of a key.
 
 use coterie_test_support::harness::{
     Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
@@ -14,7 +14,8 @@ const NO_BACKGROUND_REPAIR: [&str; 4] = [
 ];
 
 fn fetch_inspection_report(node: &NodeProcess, keyspace: &str, key: &str) -> Value {
-    let reply = node.get(&format!("/inspect?keyspace={keyspace}&key={key}")).expect_status(200);
+    let reply =
+        node.get(&format!("/v1/admin/inspect?keyspace={keyspace}&key={key}")).expect_status(200);
     assert!(!reply.text().contains("secret"), "{}", reply.text());
     reply.json()
 }
@@ -56,11 +57,11 @@ fn check_inspection_in_each_keyspace_kind(node: &NodeProcess) {
         assert_eq!(run_coterie_cli(node, &words).0, 0, "{kind}");
     }
     node.put("/kv/k?level=all&ttl=1h", "secret").expect_status(200);
-    node.put("/v1/carts/k?level=all", "secret").expect_status(200);
-    node.put("/v1/carts/k?level=all", "other").expect_status(200);
-    post_expecting_success(node, "/v1/hits/k?op=increment&by=100&level=all", "");
-    post_expecting_success(node, "/v1/tags/k?op=update&level=all", r#"{"add":["secret"]}"#);
-    node.put("/v1/firm/k?ttl=1h", "secret").expect_status(200);
+    node.put("/v1/kv/carts/k?level=all", "secret").expect_status(200);
+    node.put("/v1/kv/carts/k?level=all", "other").expect_status(200);
+    post_expecting_success(node, "/v1/kv/hits/k?op=increment&by=100&level=all", "");
+    post_expecting_success(node, "/v1/kv/tags/k?op=update&level=all", r#"{"add":["secret"]}"#);
+    node.put("/v1/kv/firm/k?ttl=1h", "secret").expect_status(200);
     let sizes = [("default", 6), ("carts", 11), ("hits", 3), ("tags", 10), ("firm", 6)];
     for (keyspace, size_bytes) in sizes {
         let agreed = |state: &str| format!("All 3 replicas agree and have {state}.");
@@ -69,12 +70,12 @@ fn check_inspection_in_each_keyspace_kind(node: &NodeProcess) {
         assert!(report["agree"] == true && copy["size_bytes"] == size_bytes, "{report}");
         assert!(copy["age_ms"].as_u64().is_some_and(|age| age < 600_000), "{report}");
         assert_eq!(copy["expires_in_ms"].is_u64(), size_bytes == 6, "{report}");
-        node.delete(&format!("/v1/{keyspace}/k")).expect_status(200);
+        node.delete(&format!("/v1/kv/{keyspace}/k")).expect_status(200);
         wait_for_inspection_summary(node, keyspace, "k", &agreed("the key as deleted"));
         wait_for_inspection_summary(node, keyspace, "none", &agreed("no record of the key"));
     }
     for keyspace in ["default", "firm"] {
-        node.put(&format!("/v1/{keyspace}/brief?ttl=1s"), "secret").expect_status(200);
+        node.put(&format!("/v1/kv/{keyspace}/brief?ttl=1s"), "secret").expect_status(200);
     }
     wait_for_inspection_summary(
         node,
@@ -125,7 +126,7 @@ fn inspect_compares_replicas_without_repairing() {
     let agreed = "All 3 replicas agree and have the newest value.";
     wait_for_inspection_summary(&cluster.nodes[0], "default", "k", agreed);
     assert_eq!(
-        cluster.nodes[0].get("/inspect").expect_status(400).json()["code"],
+        cluster.nodes[0].get("/v1/admin/inspect").expect_status(400).json()["code"],
         "invalid_argument"
     );
 }

@@ -155,8 +155,11 @@ fn request_to_wrong_port_gets_error_with_correct_port() {
 #[test]
 fn every_node_shows_the_same_ring_and_the_same_owners() {
     let cluster = Cluster::start(3);
-    let rings: Vec<Value> =
-        cluster.nodes.iter().map(|node| node.get("/ring").expect_status(200).json()).collect();
+    let rings: Vec<Value> = cluster
+        .nodes
+        .iter()
+        .map(|node| node.get("/v1/admin/ring").expect_status(200).json())
+        .collect();
     let partitions = rings[0]["partitions"].as_array().expect("a list");
     assert_eq!(partitions.len(), 256);
     for partition in partitions {
@@ -168,7 +171,7 @@ fn every_node_shows_the_same_ring_and_the_same_owners() {
         let request = v1::OwnersRequest { key: "a/b".to_owned(), ..Default::default() };
         let owners = grpc.block_on(grpc.admin().owners(request));
         let owners = owners.expect("owners").into_inner();
-        let http = node.get("/ring?key=a%2Fb").expect_status(200).json();
+        let http = node.get("/v1/admin/ring?key=a%2Fb").expect_status(200).json();
         assert_eq!((http["key"].as_str(), owners.key.as_str()), (Some("a/b"), "a/b"));
         assert_eq!(http["partition"], owners.partition);
         let ids: Vec<&str> = owners.owners.iter().map(|owner| owner.node_id.as_str()).collect();
@@ -225,9 +228,15 @@ fn metrics_are_in_prometheus_format_and_count_requests() {
 fn root_path_lists_endpoints() {
     let cluster = Cluster::start(1);
     let index = cluster.nodes[0].get("/").expect_status(200).text();
-    for path in
-        ["/kv/{key}", "/status", "/ring", "/healthz", "/readyz", "/metrics", "coterie.v1.Kv"]
-    {
+    for path in [
+        "/kv/{key}",
+        "/v1/admin/status",
+        "/v1/admin/ring",
+        "/healthz",
+        "/readyz",
+        "/metrics",
+        "coterie.v1.Kv",
+    ] {
         assert!(index.contains(path), "{path} in {index}");
     }
 }

@@ -309,7 +309,7 @@ fn ring_view_shows_replicas_for_any_keyspace() {
     assert_eq!([roles("default"), roles("single")], [[3, 0, 0, 0], [1, 2, 0, 0]]);
     assert_eq!(roles("orders"), [0, 0, 1, 2]);
     let partition = |key: &str| {
-        node.get(&format!("/ring?key={key}&keyspace=orders")).expect_status(200).json()["partition"]
+        node.get(&format!("/v1/admin/ring?key={key}&keyspace=orders")).expect_status(200).json()["partition"]
             .clone()
     };
     assert_eq!(

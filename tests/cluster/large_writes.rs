@@ -21,7 +21,8 @@ fn raft_logs_are_compacted_by_size() {
     let value = vec![7; 400 << 10];
     for _ in 0..40 {
         wait_until("the write succeeds", WAIT_TIMEOUT, || {
-            let reply = cluster.nodes[0].try_http_request("PUT", "/v1/firm/key", &headers, &value);
+            let reply =
+                cluster.nodes[0].try_http_request("PUT", "/v1/kv/firm/key", &headers, &value);
             let reply = reply.map_err(|error| error.to_string())?;
             if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
         });
@@ -50,7 +51,8 @@ fn burst_of_appends_to_large_values_is_limited() {
     let headers = [("content-type", "application/octet-stream")];
     let value = vec![7; VALUE_BYTES];
     for key in keys() {
-        node.http_request("PUT", &format!("/v1/firm/{key}"), &headers, &value).expect_status(200);
+        node.http_request("PUT", &format!("/v1/kv/firm/{key}"), &headers, &value)
+            .expect_status(200);
     }
 
     let grpc = node.grpc_clients();
@@ -71,7 +73,7 @@ fn burst_of_appends_to_large_values_is_limited() {
 
     // The rejected transactions had no effect.
     wait_until("an append is accepted", WAIT_TIMEOUT, || {
-        let reply = node.http_request("POST", "/v1/firm/key0?op=append", &headers, b"x");
+        let reply = node.http_request("POST", "/v1/kv/firm/key0?op=append", &headers, b"x");
         if reply.status == 429 {
             return Err(reply.text());
         }
@@ -94,7 +96,8 @@ fn transaction_is_limited_by_the_real_size_of_its_writes() {
     let value = vec![7; VALUE_BYTES];
     let large: Vec<String> = (0..LARGE_KEYS).map(|number| format!("large{number}")).collect();
     for key in &large {
-        node.http_request("PUT", &format!("/v1/firm/{key}"), &headers, &value).expect_status(200);
+        node.http_request("PUT", &format!("/v1/kv/firm/{key}"), &headers, &value)
+            .expect_status(200);
     }
 
     let grpc = node.grpc_clients();

@@ -53,7 +53,9 @@ fn populate_keyspace(cluster: &Cluster, keyspace: &str) -> BTreeSet<String> {
     put_keys_in_batches(&grpc, keyspace, &others);
     let mut expected: BTreeSet<String> = users.into_iter().collect();
     for number in (0..USER_KEYS).step_by(10) {
-        cluster.nodes[1].delete(&format!("/v1/{keyspace}/{}", user_key(number))).expect_status(200);
+        cluster.nodes[1]
+            .delete(&format!("/v1/kv/{keyspace}/{}", user_key(number)))
+            .expect_status(200);
         expected.remove(&user_key(number));
     }
     expected
@@ -76,7 +78,8 @@ fn fetch_pages_from(
     let mut pages = Vec::new();
     loop {
         let node = nodes[pages.len() % nodes.len()];
-        let page = node.get(&format!("/v1/{keyspace}?{query}{cursor}")).expect_status(200).json();
+        let page =
+            node.get(&format!("/v1/kv/{keyspace}?{query}{cursor}")).expect_status(200).json();
         pages.push(page["rows"].as_array().expect("rows").clone());
         match &page["cursor"] {
             Value::Null => return pages,
@@ -226,7 +229,7 @@ fn check_ranges(cluster: &Cluster, keyspace: &str, expected: &BTreeSet<String>) 
     let query = format!("start={start}&end={end}&reverse=true&limit=400");
     let rows = fetch_pages(&[node], keyspace, &query).concat();
     assert!(rows.iter().map(|row| row["key"].as_str().expect("a key")).eq(descending.clone()));
-    let counted = node.get(&format!("/v1/{keyspace}?prefix=user:&count_only=true&limit=7"));
+    let counted = node.get(&format!("/v1/kv/{keyspace}?prefix=user:&count_only=true&limit=7"));
     let counted = counted.expect_status(200).json();
     assert_eq!((&counted["count"], &counted["rows"]), (&json!(7), &json!([])));
 
@@ -260,7 +263,7 @@ fn check_range_deletes(cluster: &Cluster, keyspace: &str, expected: &BTreeSet<St
         count.trim().parse::<usize>().expect("a number")
     };
     for (query, field) in [("all=false", "all:"), ("prefix=user:&atomic=true", "atomic:")] {
-        let rejected = node.delete(&format!("/v1/{keyspace}?{query}")).expect_status(400).json();
+        let rejected = node.delete(&format!("/v1/kv/{keyspace}?{query}")).expect_status(400).json();
         assert!(
             rejected["error"].as_str().is_some_and(|error| error.starts_with(field)),
             "{rejected}"
@@ -269,7 +272,7 @@ fn check_range_deletes(cluster: &Cluster, keyspace: &str, expected: &BTreeSet<St
     let line = format!("delete-range -k {keyspace} -p user: --dry-run");
     let preview = format!("would delete {} keys", expected.len());
     assert_eq!(run_expecting_success(node, &line).trim(), preview);
-    let path = format!("/v1/{keyspace}?start={}&end={}", user_key(1), user_key(4));
+    let path = format!("/v1/kv/{keyspace}?start={}&end={}", user_key(1), user_key(4));
     assert_eq!(
         node.delete(&path).expect_status(200).json(),
         json!({ "deleted": 3, "cursor": null })
@@ -298,7 +301,7 @@ fn check_atomic_range_deletes(cluster: &Cluster) {
     run_expecting_failure(node, line, "more than 1000 keys");
     let last = run_expecting_success(node, &format!("{line} --start {{cart}}1001"));
     assert_eq!(last.trim(), "deleted 1 key");
-    let path = "/v1/lists?prefix=%7Bcart%7D";
+    let path = "/v1/kv/lists?prefix=%7Bcart%7D";
     let first = node.delete(path).expect_status(200).json();
     assert_eq!(first["deleted"], 1000);
     let cursor = first["cursor"].as_str().expect("a cursor");
@@ -308,7 +311,7 @@ fn check_atomic_range_deletes(cluster: &Cluster) {
 
 fn check_invalid_list_requests_are_rejected(cluster: &Cluster) {
     let node = &cluster.nodes[0];
-    let page = node.get("/v1/default?prefix=user:&limit=1").expect_status(200).json();
+    let page = node.get("/v1/kv/default?prefix=user:&limit=1").expect_status(200).json();
     let cursor = page["cursor"].as_str().expect("a cursor").to_owned();
     let other_prefix = format!("prefix=other&cursor={cursor}");
     let cases = [
@@ -323,17 +326,17 @@ fn check_invalid_list_requests_are_rejected(cluster: &Cluster) {
         ("consistency=lease", "consistency does not apply to quorum keyspace"),
     ];
     for (query, expected) in cases {
-        let reply = node.get(&format!("/v1/default?{query}"));
+        let reply = node.get(&format!("/v1/kv/default?{query}"));
         let error = reply.json()["error"].as_str().unwrap_or_default().to_owned();
         assert_eq!(reply.status, 400, "{query}: {error}");
         assert!(error.starts_with(expected), "{query}: {error}");
     }
     assert_eq!(
-        node.get("/v1/nowhere?limit=1").expect_status(404).json()["code"],
+        node.get("/v1/kv/nowhere?limit=1").expect_status(404).json()["code"],
         "unknown_keyspace"
     );
     assert_eq!(
-        node.put("/v1/default", "v").expect_status(405).header("allow"),
+        node.put("/v1/kv/default", "v").expect_status(405).header("allow"),
         "GET, HEAD, POST, DELETE"
     );
 }
@@ -341,19 +344,19 @@ fn check_invalid_list_requests_are_rejected(cluster: &Cluster) {
 fn check_listing_with_node_down(cluster: &mut Cluster, expected: &BTreeSet<String>) {
     let (live, stopped) = cluster.nodes.split_at_mut(2);
     let nodes: Vec<&NodeProcess> = live.iter().collect();
-    let first = nodes[0].get("/v1/default?prefix=user:&limit=700").expect_status(200).json();
+    let first = nodes[0].get("/v1/kv/default?prefix=user:&limit=700").expect_status(200).json();
     stopped[0].kill();
     let cursor = first["cursor"].as_str().expect("a cursor");
     let mut rows: Vec<Value> = first["rows"].as_array().expect("rows").clone();
     wait_until("the cursor can be resumed with a node down", WAIT_TIMEOUT, || {
-        let reply = nodes[1].get(&format!("/v1/default?prefix=user:&cursor={cursor}&limit=1"));
+        let reply = nodes[1].get(&format!("/v1/kv/default?prefix=user:&cursor={cursor}&limit=1"));
         if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
     });
     let cursor = format!("&cursor={cursor}");
     let rest = fetch_pages_from(cursor, &nodes, "default", "prefix=user:&limit=700");
     rows.extend(rest.concat());
     assert_eq!(&assert_sorted_and_collect_keys(&rows), expected);
-    let reply = nodes[0].get("/v1/default?level=all");
+    let reply = nodes[0].get("/v1/kv/default?level=all");
     assert_eq!((reply.status, &reply.json()["code"]), (503, &"quorum_unavailable".into()));
 
     // Write a key while the third node is down. After a restart, that node must list the key even
@@ -379,7 +382,7 @@ fn strong_keyspace_is_listed_through_leaders() {
     let nodes: Vec<&NodeProcess> = cluster.nodes.iter().collect();
     for node in &nodes {
         wait_until("all groups have leaders", WAIT_TIMEOUT, || {
-            let reply = node.get("/v1/lists");
+            let reply = node.get("/v1/kv/lists");
             if reply.status == 200 && reply.json()["cursor"] == Value::Null {
                 Ok(())
             } else {
@@ -404,15 +407,15 @@ fn strong_keyspace_is_listed_through_leaders() {
     // An acknowledged write must be listed immediately, through any node.
     for (number, node) in nodes.iter().cycle().take(12).enumerate() {
         let key = format!("fresh-{number}");
-        node.put(&format!("/v1/lists/{key}"), "v").expect_status(200);
+        node.put(&format!("/v1/kv/lists/{key}"), "v").expect_status(200);
         let listed = fetch_pages(&[nodes[(number + 1) % 3]], "lists", &format!("prefix={key}"));
         assert!(assert_sorted_and_collect_keys(listed.iter().flatten()).contains(&key), "{key}");
     }
-    let rejected = nodes[0].get("/v1/lists?level=one");
+    let rejected = nodes[0].get("/v1/kv/lists?level=one");
     assert_eq!((rejected.status, &rejected.json()["code"]), (400, &"not_available".into()));
-    let strong_page = nodes[0].get("/v1/lists?limit=1").expect_status(200).json();
+    let strong_page = nodes[0].get("/v1/kv/lists?limit=1").expect_status(200).json();
     let cursor = strong_page["cursor"].as_str().expect("a cursor");
-    let reply = nodes[0].get(&format!("/v1/default?cursor={cursor}")).expect_status(400).json();
+    let reply = nodes[0].get(&format!("/v1/kv/default?cursor={cursor}")).expect_status(400).json();
     let error = reply["error"].as_str().unwrap_or_default();
     assert!(error.starts_with("cursor: issued for a different keyspace"), "{error}");
     check_ranges(&cluster, "lists", &expected);
@@ -427,7 +430,7 @@ fn listing_resolves_the_keys_that_a_stale_replica_has_inside_a_run() {
     let mut cluster = Cluster::start_with(3, &arguments);
     let keys: Vec<String> = (0..101).map(|number| format!("{{q}}{number:03}")).collect();
     put_keys_in_batches(&cluster.nodes[0].grpc_clients(), "default", &keys);
-    cluster.nodes[0].put("/v1/default/%7Bq%7D050?level=all", "v").expect_status(200);
+    cluster.nodes[0].put("/v1/kv/default/%7Bq%7D050?level=all", "v").expect_status(200);
     cluster.nodes[2].kill();
     cluster.wait_for_member_state(0, 2, "down");
     let deleted = run_expecting_success(&cluster.nodes[0], "delete-range -p {q} --end {q}100");
@@ -440,7 +443,7 @@ fn listing_resolves_the_keys_that_a_stale_replica_has_inside_a_run() {
 
     let node = &cluster.nodes[0];
     wait_until("all replicas serve listings", WAIT_TIMEOUT, || {
-        let reply = node.get("/v1/default?prefix=other&level=all");
+        let reply = node.get("/v1/kv/default?prefix=other&level=all");
         if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
     });
     let rows = fetch_pages(&[node], "default", "prefix=%7Bq%7D&level=all").concat();
@@ -467,7 +470,7 @@ fn range_delete_is_open_ended_only_on_request() {
     for query in
         ["start=log/", "end=log/", "start=log/&end=", "prefix=log/&start", "prefix=&all=true"]
     {
-        node.delete(&format!("/v1/default?{query}")).expect_status(400);
+        node.delete(&format!("/v1/kv/default?{query}")).expect_status(400);
     }
     let grpc = node.grpc_clients();
     let request = v1::DeleteRangeRequest {
@@ -496,7 +499,7 @@ fn range_deletes_are_one_event_and_dry_runs_are_none() {
     let event = "a range delete ran in keyspace default";
     for (dry_run, status, events) in [(true, 200, 0), (false, 404, 1), (false, 404, 1)] {
         node.put("/kv/secret", "v").expect_status(200);
-        let reply = node.delete(&format!("/v1/default?prefix=secret&dry_run={dry_run}"));
+        let reply = node.delete(&format!("/v1/kv/default?prefix=secret&dry_run={dry_run}"));
         assert_eq!(reply.expect_status(200).json()["deleted"], 1);
         node.get("/kv/secret").expect_status(status);
         let history = run_expecting_success(node, "events");

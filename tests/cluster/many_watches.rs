@@ -88,7 +88,7 @@ fn start_cluster(nodes: usize, partitions: &str) -> Cluster {
 
 fn put(node: &NodeProcess, keyspace: &str, key: &str, value: &str) {
     wait_until("the write succeeds", WAIT_TIMEOUT, || {
-        let response = node.put(&format!("/v1/{keyspace}/{key}"), value);
+        let response = node.put(&format!("/v1/kv/{keyspace}/{key}"), value);
         if response.status == 200 { Ok(()) } else { Err(response.text()) }
     });
 }
@@ -120,7 +120,7 @@ fn open_over_http(node: &NodeProcess, keyspace: &str) -> BufReader<TcpStream> {
     wait_for("the watch is created", WAIT_TIMEOUT, || {
         let mut socket = TcpStream::connect(node.spec.client_address).expect("the node listens");
         socket.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a socket");
-        let request = format!("GET /v1/{keyspace}/hot?watch=true HTTP/1.0\r\n\r\n");
+        let request = format!("GET /v1/kv/{keyspace}/hot?watch=true HTTP/1.0\r\n\r\n");
         socket.write_all(request.as_bytes()).expect("the request is sent");
         let mut response = BufReader::new(socket);
         let mut received = String::new();

@@ -80,7 +80,7 @@ fn stalled_watchers_exhaust_neither_memory_nor_other_watches() {
         let mut socket = TcpStream::connect(node.spec.client_address).expect("the node listens");
         socket.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a socket");
         socket
-            .write_all(format!("GET /v1/much/{key}?watch=true HTTP/1.0\r\n\r\n").as_bytes())
+            .write_all(format!("GET /v1/kv/much/{key}?watch=true HTTP/1.0\r\n\r\n").as_bytes())
             .expect("failed to send the request");
         let mut response = BufReader::new(socket);
         let mut lines = (&mut response).lines().map(|line| line.expect("a line"));
@@ -92,7 +92,7 @@ fn stalled_watchers_exhaust_neither_memory_nor_other_watches() {
     // Ignore the status, because the response to the write may also exceed the memory budget.
     node.http_request(
         "PUT",
-        "/v1/much/k",
+        "/v1/kv/much/k",
         &[("content-type", "application/octet-stream")],
         &[1; 1 << 20],
     );
@@ -102,7 +102,7 @@ fn stalled_watchers_exhaust_neither_memory_nor_other_watches() {
         let pending: f64 = pending.expect("a gauge").parse().expect("a number");
         if pending as u64 >= (MEMORY_MIB << 20) / 32 { Ok(()) } else { Err(pending.to_string()) }
     });
-    node.put("/v1/much/other", "small").expect_status(200);
+    node.put("/v1/kv/much/other", "small").expect_status(200);
     assert!(other.lines().take(3).any(|line| line.expect("a line").contains("small")));
     assert!(peak_memory_mib(node) < MEMORY_MIB, "the node used {} MiB", peak_memory_mib(node));
 }

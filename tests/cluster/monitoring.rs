@@ -164,7 +164,7 @@ fn metric_label_is_removed_when_keyspace_is_dropped() {
     let node = &cluster.nodes[0];
     assert_eq!(run_coterie_cli(node, &["keyspace", "create", "carts"]).0, 0);
     wait_until("a write is counted under its keyspace", WAIT_TIMEOUT, || {
-        node.put("/v1/carts/k", "v").expect_status(200);
+        node.put("/v1/kv/carts/k", "v").expect_status(200);
         let text = node.get("/metrics").text();
         let is_counted = text.contains(r#"{keyspace="carts",operation="put",result="ok"}"#);
         if is_counted { Ok(()) } else { Err(text) }
@@ -172,7 +172,7 @@ fn metric_label_is_removed_when_keyspace_is_dropped() {
     assert!(!node.get("/metrics").text().contains("coterie_wal_sync_seconds_count 0"));
     assert_eq!(run_coterie_cli(node, &["keyspace", "drop", "carts", "--yes"]).0, 0);
     wait_until("the label is removed", WAIT_TIMEOUT, || {
-        node.get("/v1/carts/k");
+        node.get("/v1/kv/carts/k");
         let text = node.get("/metrics").text();
         let is_other = text.contains(r#"{keyspace="other",operation="get",result="unknown_"#);
         if is_other && !text.contains(r#""carts""#) { Ok(()) } else { Err(text) }

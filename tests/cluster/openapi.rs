@@ -14,7 +14,7 @@ fn documented_path(route: &str) -> Option<String> {
         "/coterie.cluster.v1.Peer/{*method}" => return None,
         // These routes reject a request whose key is empty.
         "/kv" | "/kv/" => "/kv/{key}",
-        "/v1/{keyspace}/" => "/v1/{keyspace}/{key}",
+        "/v1/kv/{keyspace}/" => "/v1/kv/{keyspace}/{key}",
         "/ui/" => "/ui",
         _ => route,
     };
@@ -87,11 +87,11 @@ fn requests_of_generated_clients_are_accepted() {
     node.put("/kv/key?write_quorum=1", "value").expect_status(200);
     node.get("/kv/key?read_quorum=1").expect_status(200);
     node.get("/kv/key?read_quorum=1&r=1").expect_status(400);
-    let path = "/v1/default/key?op=expire&ttl=1h";
+    let path = "/v1/kv/default/key?op=expire&ttl=1h";
     node.http_request("POST", path, &[], b"null\n").expect_status(200);
     node.http_request("POST", path, &[], b"5").expect_status(400);
     // Half of all tokens exceed `i64::MAX`.
-    assert!(node.get("/ring?key=key").json()["token"].is_string());
+    assert!(node.get("/v1/admin/ring?key=key").json()["token"].is_string());
 }
 
 fn assert_numbers_have_formats(value: &Value) {

@@ -114,7 +114,7 @@ fn keyspace_is_rate_limited_until_limits_are_removed() {
     let out = alter(&["--limit-operations", "2", "--limit-bytes", "1MiB"]);
     assert!(out.contains("limited to 2 ops/s and 1MiB/s per node"), "{out}");
     let rejected = wait_for("the rate limit is exceeded", WAIT_TIMEOUT, || {
-        let reply = node.put("/v1/limited/k", "v");
+        let reply = node.put("/v1/kv/limited/k", "v");
         if reply.status == 429 { Ok(reply) } else { Err(reply.status) }
     });
     let error = rejected.json()["error"].as_str().expect("an error").to_owned();
@@ -127,7 +127,7 @@ fn keyspace_is_rate_limited_until_limits_are_removed() {
     let ms: u64 = rejected.header("retry-after-ms").parse().expect("milliseconds");
     assert!((1..=500).contains(&ms), "{ms}");
     for _ in 0..20 {
-        node.put("/v1/free/k", "v").expect_status(200);
+        node.put("/v1/kv/free/k", "v").expect_status(200);
     }
     // A rate-limited CLI write either succeeds after the retry delay or fails with the rate limit
     // error. Repeat it until it succeeds.
@@ -138,7 +138,7 @@ fn keyspace_is_rate_limited_until_limits_are_removed() {
     let out = alter(&["--limit-operations", "0", "--limit-bytes", "0"]);
     assert!(!out.contains("limited to"), "{out}");
     for _ in 0..20 {
-        node.put("/v1/limited/k", "v").expect_status(200);
+        node.put("/v1/kv/limited/k", "v").expect_status(200);
     }
 }
 
@@ -148,9 +148,9 @@ fn bytes_returned_by_reads_count_toward_rate_limit() {
     let node = &cluster.nodes[0];
     let created = run_coterie_cli(node, &["keyspace", "create", "k", "--limit-bytes", "100000"]);
     assert_eq!(created.0, 0, "{created:?}");
-    node.put("/v1/k/large", &"x".repeat(50_000)).expect_status(200);
+    node.put("/v1/kv/k/large", &"x".repeat(50_000)).expect_status(200);
     let rejected = wait_for("the rate limit is exceeded", WAIT_TIMEOUT, || {
-        let reply = node.get("/v1/k/large");
+        let reply = node.get("/v1/kv/k/large");
         if reply.status == 429 { Ok(reply) } else { Err(reply.status) }
     });
     let error = rejected.json()["error"].as_str().expect("an error").to_owned();

@@ -150,11 +150,13 @@ fn status_command_counts_each_key_once_and_top_command_shows_load() {
     }
     for key in 10..30 {
         node.put(&format!("/kv/{key}?level=all"), "12345678").expect_status(200);
-        node.put(&format!("/v1/orders/{key}"), "123").expect_status(200);
-        node.http_request("POST", &format!("/v1/hits/{key}?op=increment&level=all"), &[], b"")
+        node.put(&format!("/v1/kv/orders/{key}"), "123").expect_status(200);
+        node.http_request("POST", &format!("/v1/kv/hits/{key}?op=increment&level=all"), &[], b"")
             .expect_status(200);
     }
-    for deleted in ["/kv/10?level=all", "/v1/orders/10", "/v1/orders/11", "/v1/hits/10?level=all"] {
+    for deleted in
+        ["/kv/10?level=all", "/v1/kv/orders/10", "/v1/kv/orders/11", "/v1/kv/hits/10?level=all"]
+    {
         node.delete(deleted).expect_status(200);
     }
     wait_until("all keys are counted", WAIT_TIMEOUT, || {
@@ -173,7 +175,7 @@ fn status_command_counts_each_key_once_and_top_command_shows_load() {
 
     wait_until("top lists the busiest keyspace first", WAIT_TIMEOUT, || {
         for _ in 0..10 {
-            node.get("/v1/orders/20").expect_status(200);
+            node.get("/v1/kv/orders/20").expect_status(200);
         }
         let (_, screen, stderr) = run_coterie_cli(&cluster.nodes[2], &["top", "--count", "1"]);
         let mut rows = screen.lines().skip_while(|line| !line.starts_with("KEYSPACE"));
@@ -197,7 +199,7 @@ fn plan_estimates_data_that_was_just_written() {
     let value = "v".repeat(VALUE_BYTES as usize);
     for key in 0..KEYS / 2 {
         node.put(&format!("/kv/{key}"), &value).expect_status(200);
-        node.put(&format!("/v1/orders/{key}"), &value).expect_status(200);
+        node.put(&format!("/v1/kv/orders/{key}"), &value).expect_status(200);
     }
     let check_estimate = |node: &NodeProcess| -> Result<(), String> {
         let (_, plan, error) = run_coterie_cli(node, &["cluster", "plan", "--join=n2", "-o=json"]);

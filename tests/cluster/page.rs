@@ -219,10 +219,10 @@ fn console_shows_untrusted_values_and_backups() {
     run_cli(node, &["put", &format!("doc:a/../?#%&+\u{202e}{MARKUP}"), MARKUP]);
     let puts = (0..120).map(|n| json!({ "op": "put", "key": format!("row:{n}"), "value": "" }));
     let batch = json!({ "operations": puts.collect::<Vec<_>>() }).to_string();
-    node.http_request("POST", "/v1/default?op=batch", &[], batch.as_bytes()).expect_status(200);
+    node.http_request("POST", "/v1/kv/default?op=batch", &[], batch.as_bytes()).expect_status(200);
     run_cli(node, &["keyspace", "create", "carts", "--merge", "siblings"]);
-    put_raw("/v1/carts/ada", b"tea");
-    put_raw("/v1/carts/ada", b"\xfe");
+    put_raw("/v1/kv/carts/ada", b"tea");
+    put_raw("/v1/kv/carts/ada", b"\xfe");
     run_cli(node, &["keyspace", "create", "tags", "--merge", "record"]);
     run_cli(node, &["update", "post", "--add", &format!("={MARKUP}"), "-k", "tags"]);
     run_cli(node, &["keyspace", "create", "jobs", "--mode", "strong", "--shards", "1"]);

@@ -175,7 +175,7 @@ fn unread_results_beyond_memory_limit_report_unknown_outcome() {
     let (code, _, error) =
         run_coterie_cli(&cluster.nodes[0], &["keyspace", "create", "firm", "--mode", "strong"]);
     assert_eq!(code, 0, "{error}");
-    let path = |number| format!("/v1/firm/{number}");
+    let path = |number| format!("/v1/kv/firm/{number}");
     for number in 0..KEYS {
         wait_until("the keyspace is available", WAIT_TIMEOUT, || {
             let written = cluster.nodes[1].put(&path(number), &"x".repeat(LARGE_VALUE_BYTES));

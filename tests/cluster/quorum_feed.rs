@@ -77,7 +77,7 @@ fn create_keyspace(cluster: &Cluster, merge: &str) {
     run_expecting_success(&cluster.nodes[0], &format!("{create} --feed-retention 1h"));
     for node in &cluster.nodes {
         wait_until("every node knows the keyspace", WAIT_TIMEOUT, || {
-            let listed = node.get(&format!("/v1/{merge}"));
+            let listed = node.get(&format!("/v1/kv/{merge}"));
             if listed.status == 200 { Ok(()) } else { Err(listed.text()) }
         });
     }
@@ -159,7 +159,7 @@ fn watch_resumes_on_the_last_replica_and_delivers_a_change_that_arrived_by_hint(
 
     cluster.nodes[2].kill();
     cluster.wait_for_member_state(0, 2, "down");
-    cluster.nodes[0].put("/v1/lww/hinted", "v").expect_status(200);
+    cluster.nodes[0].put("/v1/kv/lww/hinted", "v").expect_status(200);
     wait_for_hints(&cluster.nodes[0], true);
     cluster.nodes[2].start();
     cluster.wait_until_formed();
@@ -192,7 +192,7 @@ fn watch_is_lost_after_its_changes_are_trimmed_or_the_feed_is_disabled() {
     let keyspace = connect(node, "lww");
     let token = runtime.block_on(Consumer::start(&keyspace, None)).token();
     for key in ["first", "second"] {
-        node.put(&format!("/v1/lww/{key}"), "v").expect_status(200);
+        node.put(&format!("/v1/kv/lww/{key}"), "v").expect_status(200);
     }
 
     run_expecting_success(node, "keyspace alter lww --feed-retention 1ms");

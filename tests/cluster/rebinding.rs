@@ -33,7 +33,7 @@ fn open_node_rejects_requests_from_rebound_web_pages() {
         let request = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
         exchange(node.spec.client_address, &request)
     };
-    for path in ["/kv/k", "/kv", "/status", "/metrics", "/ui", "http://127.0.0.1/kv/k"] {
+    for path in ["/kv/k", "/kv", "/v1/admin/status", "/metrics", "/ui", "http://127.0.0.1/kv/k"] {
         let response = get(path, "evil.example:7400");
         assert!(response.starts_with("HTTP/1.1 403"), "{path}: {response}");
         assert!(response.contains("--allowed-hosts"), "{path}: {response}");

@@ -26,12 +26,12 @@ fn run(node: &NodeProcess, command: &str) -> String {
 }
 
 fn read(node: &NodeProcess, key: &str) -> Value {
-    node.get(&format!("/v1/r/{key}?level=all")).json()
+    node.get(&format!("/v1/kv/r/{key}?level=all")).json()
 }
 
 fn wait_until_missing(node: &NodeProcess, key: &str) {
     wait_until("the key is missing", WAIT_TIMEOUT, || {
-        let reply = node.try_http_request("GET", &format!("/v1/r/{key}"), &[], b"");
+        let reply = node.try_http_request("GET", &format!("/v1/kv/r/{key}"), &[], b"");
         let body = reply.map_err(|error| error.to_string())?.json();
         if body["code"] == "not_found" { Ok(()) } else { Err(body.to_string()) }
     });
@@ -94,7 +94,7 @@ fn owner_that_missed_writes_checks_the_current_type() {
     stale.start();
     wait_until_missing(stale, "none");
     let add = |key: &str| {
-        let path = format!("/v1/r/{key}?op=update");
+        let path = format!("/v1/kv/r/{key}?op=update");
         stale.http_request("POST", &path, &[], br#"{"add":["x"]}"#).status
     };
     assert_eq!([add("deleted"), add("live")], [200, 409]);
@@ -139,7 +139,7 @@ fn deleted_counters_do_not_make_a_record_too_large() {
     for round in 0..10 {
         let field = round.to_string().repeat(500_000);
         let body = json!({ "operations": [{ "field": field, "increment": 1 }] }).to_string();
-        let path = "/v1/r/k?op=update";
+        let path = "/v1/kv/r/k?op=update";
         cluster.nodes[0].http_request("POST", path, &[], body.as_bytes()).expect_status(200);
         run(&cluster.nodes[1], "delete k");
     }

@@ -60,7 +60,7 @@ fn cluster_survives_the_loss_of_a_region() {
     wait_until_healthy(&cluster);
     let old_keys = |side: &'static str| (0..OLD_KEYS).map(move |n| format!("old-{side}-{n}"));
     for key in old_keys("eu").chain(old_keys("us")) {
-        eu.put(&format!("/v1/carts/{key}?level=all"), "old").expect_status(200);
+        eu.put(&format!("/v1/kv/carts/{key}?level=all"), "old").expect_status(200);
     }
 
     let mut expected = ExpectedValues::new();
@@ -140,7 +140,7 @@ fn client_for(cluster: &Cluster, region: u8) -> NodeProcess {
 /// does not use TLS.
 fn wait_until_healthy(cluster: &Cluster) {
     wait_until("the cluster shows no warning", 3 * WAIT_TIMEOUT, || {
-        let overview = cluster.nodes[0].get("/overview").json();
+        let overview = cluster.nodes[0].get("/v1/admin/overview").json();
         let mut findings = overview["findings"].as_array().cloned().expect("findings");
         findings.retain(|finding| !finding.to_string().contains("plaintext"));
         if findings.is_empty() { Ok(()) } else { Err(findings) }
@@ -149,13 +149,13 @@ fn wait_until_healthy(cluster: &Cluster) {
 
 /// Stores `value`, or deletes the key if it is `None`. Panics unless the write succeeds.
 fn write_locally(node: &NodeProcess, key: &str, value: Option<&str>) {
-    let path = format!("/v1/carts/{key}?level=local_quorum");
+    let path = format!("/v1/kv/carts/{key}?level=local_quorum");
     value.map_or_else(|| node.delete(&path), |value| node.put(&path, value)).expect_status(200);
 }
 
 /// Returns the value of a key. Panics unless the read succeeds.
 fn read_locally(node: &NodeProcess, key: &str) -> Option<String> {
-    let reply = node.get(&format!("/v1/carts/{key}?level=local_quorum"));
+    let reply = node.get(&format!("/v1/kv/carts/{key}?level=local_quorum"));
     if reply.status == 404 {
         return None;
     }
@@ -164,7 +164,8 @@ fn read_locally(node: &NodeProcess, key: &str) -> Option<String> {
 
 /// Returns what each replica stores for a key. Unlike a read, this repairs nothing.
 fn inspect_replicas(node: &NodeProcess, key: &str) -> Vec<Value> {
-    let inspected = node.get(&format!("/inspect?keyspace=carts&key={key}")).expect_status(200);
+    let inspected =
+        node.get(&format!("/v1/admin/inspect?keyspace=carts&key={key}")).expect_status(200);
     let replicas = inspected.json()["replicas"].as_array().cloned().expect("replicas");
     assert_eq!(replicas.len(), NODE_REGIONS.len(), "{replicas:?}");
     replicas

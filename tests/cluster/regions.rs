@@ -57,7 +57,7 @@ fn create_keyspace_with_local_defaults(cluster: &Cluster) {
     assert_contains(&created, "N=3 (eu=2,us=1) R=local_quorum W=local_quorum");
     for node in &cluster.nodes {
         wait_until("the node serves the keyspace", WAIT_TIMEOUT, || {
-            let reply = node.put("/v1/carts/ada?level=all", "tea");
+            let reply = node.put("/v1/kv/carts/ada?level=all", "tea");
             if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
         });
     }
@@ -73,12 +73,12 @@ fn check_http(eu: &NodeProcess, us: &NodeProcess) {
         (us, "?w=2", json!([null, null, 2, 3])),
     ];
     for (node, query, expected) in cases {
-        let receipt = node.put(&format!("/v1/carts/http{query}"), "v").expect_status(200).json();
+        let receipt = node.put(&format!("/v1/kv/carts/http{query}"), "v").expect_status(200).json();
         let fields = ["level", "region", "required", "replicas"].map(|field| &receipt[field]);
         assert_eq!(json!(fields), expected, "{query}: {receipt}");
     }
-    assert_contains(&eu.get("/v1/carts/ada?level=local").expect_status(400).text(), "local_one");
-    let carts = eu.get("/keyspaces").json()["keyspaces"][0].take();
+    assert_contains(&eu.get("/v1/kv/carts/ada?level=local").expect_status(400).text(), "local_one");
+    let carts = eu.get("/v1/admin/keyspaces").json()["keyspaces"][0].take();
     assert_eq!(carts["replicas"], json!({ "eu": 2, "us": 1 }), "{carts}");
     assert!(carts["read_level"] == "local_quorum" && carts["weak"] == true, "{carts}");
 }

@@ -208,10 +208,10 @@ fn failed_node_stops_serving_data_when_a_token_is_revoked() {
     // Without free space, the node postpones its restart.
     testbed.disk.inject_fault("size", "1");
     revoked.revoke(&testbed.cluster);
-    for path in ["/kv/k", "/backup-schedules"] {
+    for path in ["/kv/k", "/v1/admin/backup-schedules"] {
         testbed.wait_for_response(&revoked, path, UNAVAILABLE, "nput/output error");
     }
-    for path in ["/status", "/metrics"] {
+    for path in ["/v1/admin/status", "/metrics"] {
         testbed.wait_for_response(&kept, path, OK, "");
     }
 }
@@ -225,7 +225,7 @@ fn revoked_token_is_rejected_on_a_full_disk_and_after_space_is_freed() {
 
     testbed.disk.inject_fault("size", "1");
     wait_until("the disk is full", WAIT_TIMEOUT, || {
-        let status = testbed.get(&kept, "/status").replace(' ', "");
+        let status = testbed.get(&kept, "/v1/admin/status").replace(' ', "");
         if status.contains(r#""disk_full":true"#) { Ok(()) } else { Err(status) }
     });
     // A leader with a full disk may step down during the revocation, whose outcome is then unknown.

@@ -21,7 +21,7 @@ fn back_up_orders(cluster: &Cluster) -> String {
     run_expecting_success(node, "keyspace create orders --mode strong");
     for number in 0..KEYS {
         wait_for("a key is written", WAIT_TIMEOUT, || {
-            let reply = node.put(&format!("/v1/orders/k{number}"), "old");
+            let reply = node.put(&format!("/v1/kv/orders/k{number}"), "old");
             if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
         });
     }
@@ -51,10 +51,10 @@ fn keyspace_serves_no_client_until_its_restore_is_complete() {
     run_expecting_failure(node, &restore, "run the same command again to resume");
     for node in &cluster.nodes {
         let replies = [
-            node.put("/v1/orders/k0", "new"),
-            node.get("/v1/orders/k0"),
-            node.delete("/v1/orders/k0"),
-            node.get("/v1/orders?prefix=k"),
+            node.put("/v1/kv/orders/k0", "new"),
+            node.get("/v1/kv/orders/k0"),
+            node.delete("/v1/kv/orders/k0"),
+            node.get("/v1/kv/orders?prefix=k"),
         ];
         for reply in replies {
             let error = reply.expect_status(503).json();
@@ -131,7 +131,7 @@ fn watch_is_lost_in_another_cluster_and_after_a_restore() {
     let restored = &other.nodes[0];
     run_expecting_success(restored, &format!("restore {path}"));
     for _ in 0..2 * KEYS {
-        restored.put("/v1/orders/k0", "new");
+        restored.put("/v1/kv/orders/k0", "new");
     }
     let lost = watch_orders(restored, &token, || write(restored));
     assert!(is_lost(&lost), "{lost:?}");

@@ -26,7 +26,7 @@ fn value_larger_than_wal_segment_is_replicated() {
     let value = "x".repeat(VALUE_BYTES);
     for key in 0..4 {
         cluster.nodes[0].put(&format!("/kv/{key}?level=all"), &value).expect_status(200);
-        cluster.nodes[0].put(&format!("/v1/firm/{key}"), &value).expect_status(200);
+        cluster.nodes[0].put(&format!("/v1/kv/firm/{key}"), &value).expect_status(200);
     }
     cluster.nodes[2].kill();
     cluster.nodes[2].start();
@@ -35,7 +35,7 @@ fn value_larger_than_wal_segment_is_replicated() {
         for key in 0..4 {
             for path in [
                 format!("/kv/{key}?level=one"),
-                format!("/v1/firm/{key}?consistency=stale&max_staleness=5s"),
+                format!("/v1/kv/firm/{key}?consistency=stale&max_staleness=5s"),
             ] {
                 let read = cluster.nodes[2].get(&path);
                 if read.status != 200 || read.json()["value"] != value.as_str() {

@@ -16,7 +16,7 @@ pub(crate) fn start_cluster_with_merge_strategy(nodes: usize, name: &str, merge:
     assert!(code == 0 && text.contains(merge), "{text} {stderr}");
     for node in &cluster.nodes {
         wait_until("every node knows the keyspace", WAIT_TIMEOUT, || {
-            let listed = node.get(&format!("/v1/{name}"));
+            let listed = node.get(&format!("/v1/kv/{name}"));
             if listed.status == 200 { Ok(()) } else { Err(listed.text()) }
         });
     }
@@ -34,11 +34,11 @@ fn put_cart(node: &NodeProcess, value: &str, context: Option<&str>) -> Value {
     let body = json!({ "value": value }).to_string();
     let mut headers = vec![("content-type", "application/json")];
     headers.extend(context.map(|context| ("x-coterie-context", context)));
-    node.http_request("PUT", "/v1/carts/k", &headers, body.as_bytes()).expect_status(200).json()
+    node.http_request("PUT", "/v1/kv/carts/k", &headers, body.as_bytes()).expect_status(200).json()
 }
 
 fn get_cart(node: &NodeProcess) -> HttpReply {
-    node.get("/v1/carts/k")
+    node.get("/v1/kv/carts/k")
 }
 
 fn sibling_values(reply: &HttpReply) -> Vec<String> {
@@ -61,7 +61,7 @@ fn siblings_remain_until_a_write_observes_them() {
         assert_eq!(sibling_values(&conflict), ["milk", "bread"]);
         assert_eq!(conflict.header("x-coterie-context"), conflict.json()["context"]);
     }
-    let one = cluster.nodes[2].get("/v1/carts/k?one=true").expect_status(409).json();
+    let one = cluster.nodes[2].get("/v1/kv/carts/k?one=true").expect_status(409).json();
     assert_eq!(one["code"], "several_siblings", "{one}");
 
     let context = get_cart(&cluster.nodes[3]).header("x-coterie-context").to_owned();
@@ -94,7 +94,7 @@ fn delete_removes_observed_siblings_and_list_counts_them() {
     let node = &cluster.nodes[0];
     let first = put_cart(node, "a", None);
     put_cart(&cluster.nodes[1], "b", None);
-    let listed = node.get("/v1/carts?prefix=k").expect_status(200).json();
+    let listed = node.get("/v1/kv/carts?prefix=k").expect_status(200).json();
     let row = &listed["rows"][0];
     assert_eq!(
         (&row["key"], &row["value"], &row["siblings"]),
@@ -102,16 +102,17 @@ fn delete_removes_observed_siblings_and_list_counts_them() {
     );
 
     let context = first["context"].as_str().expect("a context");
-    let path = format!("/v1/carts/k?context={context}");
+    let path = format!("/v1/kv/carts/k?context={context}");
     cluster.nodes[2].delete(&path).expect_status(200);
     assert_eq!(get_cart(node).expect_status(200).json()["value"], "b");
-    node.delete("/v1/carts/k").expect_status(200);
+    node.delete("/v1/kv/carts/k").expect_status(200);
     let deleted = get_cart(&cluster.nodes[1]).expect_status(404);
     assert_eq!(deleted.json()["siblings"], 0);
     let context = deleted.header("x-coterie-context").to_owned();
     assert!(!context.is_empty(), "a deleted key must still have a context");
     for keys_only in ["", "&keys_only=true"] {
-        let listed = node.get(&format!("/v1/carts?prefix=k{keys_only}")).expect_status(200).json();
+        let listed =
+            node.get(&format!("/v1/kv/carts?prefix=k{keys_only}")).expect_status(200).json();
         assert_eq!(listed["rows"], json!([]));
     }
     put_cart(node, "c", Some(&context));
@@ -126,8 +127,8 @@ fn context_from_other_key_or_keyspace_is_rejected() {
     let version = receipt["version"].as_str().expect("a version");
     let context = receipt["context"].as_str().expect("a context");
     let cases = [
-        (format!("/v1/carts/k?context={version}"), "expected a causal context"),
-        (format!("/v1/carts/other?context={context}"), "another key"),
+        (format!("/v1/kv/carts/k?context={version}"), "expected a causal context"),
+        (format!("/v1/kv/carts/other?context={context}"), "another key"),
         (format!("/kv/k?context={context}"), "expected a version"),
     ];
     for (path, expected) in cases {
@@ -138,7 +139,7 @@ fn context_from_other_key_or_keyspace_is_rejected() {
         );
     }
     let read =
-        node.get(&format!("/v1/carts/k?context={context}&level=one")).expect_status(200).json();
+        node.get(&format!("/v1/kv/carts/k?context={context}&level=one")).expect_status(200).json();
     assert_eq!(read["value"], "a");
     let (code, _, stderr) = run_coterie_cli(
         node,
@@ -156,8 +157,10 @@ fn key_is_limited_to_fifty_siblings() {
     }
     let body = json!({ "value": "one more" }).to_string();
     let json = [("content-type", "application/json")];
-    let rejected =
-        node.http_request("PUT", "/v1/carts/k", &json, body.as_bytes()).expect_status(409).json();
+    let rejected = node
+        .http_request("PUT", "/v1/kv/carts/k", &json, body.as_bytes())
+        .expect_status(409)
+        .json();
     assert_eq!(
         (&rejected["code"], &rejected["outcome"]),
         (&"too_many_siblings".into(), &"failed".into())

@@ -167,14 +167,20 @@ fn trace_has_nested_spans_for_each_replica() {
             &[&format!("n1 get > n1 replica read > {node} replica read")],
         );
     }
-    send_traced_request(first, "GET", "/v1/default?level=all", &traceparent_header(6, "01"), 200);
+    send_traced_request(
+        first,
+        "GET",
+        "/v1/kv/default?level=all",
+        &traceparent_header(6, "01"),
+        200,
+    );
     collector.wait_for_span_paths(6, &["n1 list > n1 replica list > n2 replica list"]);
 
     // Write to a strong key through every node. At least two of them do not lead the key's Raft
     // group, so they forward the request to the leader.
     assert_eq!(run_coterie_cli(first, &["keyspace", "create", "firm", "--mode=strong"]).0, 0);
     for node in &cluster.nodes {
-        send_traced_request(node, "PUT", "/v1/firm/secret", &traceparent_header(3, "01"), 200);
+        send_traced_request(node, "PUT", "/v1/kv/firm/secret", &traceparent_header(3, "01"), 200);
     }
     wait_until("the leader's span is a child of the forwarding span", WAIT_TIMEOUT, || {
         let span_paths = collector.span_paths(3);
@@ -220,7 +226,7 @@ fn requests_are_sampled_and_dropped_spans_are_counted() {
     drop(collector);
     wait_until("the node reports dropped spans", WAIT_TIMEOUT, || {
         node.get("/kv/k").expect_status(404);
-        let report = node.get("/status").text() + &node.get("/metrics").text();
+        let report = node.get("/v1/admin/status").text() + &node.get("/metrics").text();
         let is_counted = !report.contains("coterie_trace_spans_dropped_total 0");
         if is_counted && report.contains("cannot export to") { Ok(()) } else { Err(report) }
     });

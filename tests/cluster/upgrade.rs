@@ -29,7 +29,7 @@ fn wait_for_newest_protocol(cluster: &Cluster) {
 
 /// Checks that a node rejects the write that requires protocol version 2.
 fn assert_next_version_is_inactive(node: &NodeProcess) {
-    let reply = node.put("/v1/firm/gated", NEXT_VERSION_VALUE);
+    let reply = node.put("/v1/kv/firm/gated", NEXT_VERSION_VALUE);
     let text = reply.text();
     let is_explained = text.contains("requires protocol version 2, but the cluster uses version 1");
     assert!(reply.status != 200 && is_explained, "{text}");
@@ -41,7 +41,7 @@ fn restart_and_check_availability(cluster: &mut Cluster, node: usize, flags: &[&
     cluster.nodes[node].terminate();
     let others = cluster.nodes.iter().enumerate().filter(|(other, _)| *other != node);
     for (other, process) in others {
-        for path in [format!("/kv/{node}-{other}"), format!("/v1/firm/{node}-{other}")] {
+        for path in [format!("/kv/{node}-{other}"), format!("/v1/kv/firm/{node}-{other}")] {
             // Retry the write, because a Raft group that has just lost its leader rejects requests
             // until it elects a new one.
             wait_until(&format!("{path} is written"), WAIT_TIMEOUT, || {
@@ -55,7 +55,7 @@ fn restart_and_check_availability(cluster: &mut Cluster, node: usize, flags: &[&
     cluster.wait_until_formed();
     for other in &cluster.nodes {
         assert_eq!(other.get("/kv/first").expect_status(200).json()["value"], "v");
-        assert_eq!(other.get("/v1/firm/first").expect_status(200).json()["value"], "v");
+        assert_eq!(other.get("/v1/kv/firm/first").expect_status(200).json()["value"], "v");
     }
 }
 
@@ -65,7 +65,7 @@ fn rolling_upgrade_allows_downgrade_until_finalized() {
     let create = ["keyspace", "create", "firm", "--mode", "strong"];
     assert_eq!(run_coterie_cli(&cluster.nodes[0], &create).0, 0);
     cluster.nodes[0].put("/kv/first", "v").expect_status(200);
-    cluster.nodes[0].put("/v1/firm/first", "v").expect_status(200);
+    cluster.nodes[0].put("/v1/kv/firm/first", "v").expect_status(200);
     wait_for_upgrade_status(&cluster, 0, "protocol 1 is in use");
     assert_next_version_is_inactive(&cluster.nodes[0]);
     // Until the upgrade is finalized (made irreversible), a node can be upgraded and then
@@ -94,7 +94,7 @@ fn rolling_upgrade_allows_downgrade_until_finalized() {
     assert_eq!((code, stdout.as_str()), (0, "the cluster uses protocol version 2\n"), "{stderr}");
     wait_for_newest_protocol(&cluster);
     wait_until("the new protocol's feature is available", WAIT_TIMEOUT, || {
-        let reply = cluster.nodes[2].put("/v1/firm/gated", NEXT_VERSION_VALUE);
+        let reply = cluster.nodes[2].put("/v1/kv/firm/gated", NEXT_VERSION_VALUE);
         if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
     });
     // After the upgrade is finalized (made irreversible), restart a node so that it supports only

@@ -9,7 +9,7 @@ use coterie_test_support::harness::{
 use crate::identity::{copy_directory, wait_until_not_serving};
 
 /// A key of a quorum keyspace, and one of a strong keyspace.
-const PATHS: [&str; 2] = ["/kv/k", "/v1/orders/k"];
+const PATHS: [&str; 2] = ["/kv/k", "/v1/kv/orders/k"];
 
 fn write(cluster: &Cluster, value: &str) {
     for path in PATHS {

@@ -19,7 +19,7 @@ fn batch_is_applied_completely_or_not_at_all() {
         run_expecting_success(node, &format!("keyspace create {keyspace} {flags}"));
         for node in &cluster.nodes {
             wait_until("every node serves the keyspace", WAIT_TIMEOUT, || {
-                let listed = node.get(&format!("/v1/{keyspace}"));
+                let listed = node.get(&format!("/v1/kv/{keyspace}"));
                 if listed.status == 200 { Ok(()) } else { Err(listed.text()) }
             });
         }
@@ -35,11 +35,11 @@ fn batch_is_applied_completely_or_not_at_all() {
 
 fn post_batch(node: &NodeProcess, keyspace: &str, operations: &Value) -> HttpReply {
     let body = json!({ "operations": operations }).to_string();
-    node.http_request("POST", &format!("/v1/{keyspace}?op=write-batch"), &[], body.as_bytes())
+    node.http_request("POST", &format!("/v1/kv/{keyspace}?op=write-batch"), &[], body.as_bytes())
 }
 
 fn read(node: &NodeProcess, keyspace: &str, name: &str) -> HttpReply {
-    node.get(&format!("/v1/{keyspace}/%7Bt%7D{name}"))
+    node.get(&format!("/v1/kv/{keyspace}/%7Bt%7D{name}"))
 }
 
 fn check_puts_and_deletes(node: &NodeProcess, keyspace: &str) {
@@ -122,9 +122,9 @@ fn check_many_small_appends(node: &NodeProcess) {
         let keys = (0..28).map(|number| pattern.replace('#', &number.to_string()));
         let operations: Vec<Value> = keys.map(|key| json!({ "key": key, "append": "x" })).collect();
         let body = json!({ "operations": operations }).to_string();
-        node.http_request("POST", "/v1/strong", &[], body.as_bytes()).expect_status(200);
+        node.http_request("POST", "/v1/kv/strong", &[], body.as_bytes()).expect_status(200);
     }
     assert_eq!(read(node, "strong", "log").json()["value"], "x".repeat(28));
     assert_eq!(read(node, "strong", "log27").json()["value"], "x");
-    assert_eq!(node.get("/v1/strong/log27").json()["value"], "x");
+    assert_eq!(node.get("/v1/kv/strong/log27").json()["value"], "x");
 }

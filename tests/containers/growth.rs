@@ -86,7 +86,8 @@ fn log_in(compose: &ComposeProject) {
 /// Waits until all partitions and Raft groups have moved and no member is leaving.
 fn wait_until_rebalanced(compose: &ComposeProject) {
     wait_until("the transfers are complete", TRANSFER_TIMEOUT, || {
-        let transfers = compose.cluster.nodes[0].get("/transfers").expect_status(200).json();
+        let transfers =
+            compose.cluster.nodes[0].get("/v1/admin/transfers").expect_status(200).json();
         let is_leaving = transfers["members"].as_array().is_none_or(|members| !members.is_empty());
         let moving = transfers["settled"] != true || transfers["groups"] != 0 || is_leaving;
         if moving { Err(transfers) } else { Ok(()) }

@@ -49,7 +49,7 @@ fn rolling_upgrade_and_downgrade_lose_no_writes() {
         workers.assert_no_violations("after the rollout");
     }
     // Every node supports the next protocol version now, but its feature must not be available yet.
-    let put_gated_value = || compose.cluster.nodes[0].put("/v1/firm/gated", NEXT_VERSION_VALUE);
+    let put_gated_value = || compose.cluster.nodes[0].put("/v1/kv/firm/gated", NEXT_VERSION_VALUE);
     let rejected = put_gated_value().text();
     assert!(rejected.contains("requires protocol version"), "{rejected}");
     let finalized = compose.exec_coterie(2, &["cluster", "finalize"]);
@@ -63,7 +63,7 @@ fn rolling_upgrade_and_downgrade_lose_no_writes() {
     workers.assert_no_violations("at the end");
     workers.read_and_check_all_keys(0, Level::All, "at the end");
     for node in &compose.cluster.nodes {
-        let response = node.get("/v1/firm/log").expect_status(200).json();
+        let response = node.get("/v1/kv/firm/log").expect_status(200).json();
         let written =
             (0..3).flat_map(|round| (0..NODES).map(move |index| format!("{round}{index},")));
         assert_eq!(response["value"], written.collect::<String>(), "{}", node.spec.name);
@@ -77,7 +77,7 @@ fn append_exactly_once(compose: &ComposeProject, node: usize, round: usize) {
     let suffix = format!("{round}{node},");
     wait_until("a strong keyspace accepts a write", WAIT_TIMEOUT, || {
         let node = &compose.cluster.nodes[node];
-        let path = "/v1/firm/log?op=append";
+        let path = "/v1/kv/firm/log?op=append";
         let reply = node.try_http_request("POST", path, &headers, suffix.as_bytes());
         let reply = reply.map_err(|error| error.to_string())?;
         if reply.status == 200 { Ok(()) } else { Err(reply.text()) }

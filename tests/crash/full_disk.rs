@@ -93,7 +93,7 @@ fn fill_and_drop_keyspace(mode: &str) {
     create("first");
     let accepted = put_until_full(&node, "first", 2000);
     assert!(accepted < 2000, "the disk did not fill up");
-    node.delete("/v1/first/0").expect_status(200);
+    node.delete("/v1/kv/first/0").expect_status(200);
     let dropped = run_coterie_cli(&node, &["keyspace", "drop", "first", "--yes"]);
     assert_eq!(dropped.0, 0, "{dropped:?}");
     create("second");
@@ -196,7 +196,7 @@ fn node_with_full_disk_gives_up_leadership() {
     let put = |node: &NodeProcess, key: usize, value: &[u8]| {
         let headers = [("content-type", "application/octet-stream")];
         wait_until("a strong keyspace accepts a write", WAIT_TIMEOUT, || {
-            let path = format!("/v1/firm/{key}");
+            let path = format!("/v1/kv/firm/{key}");
             let reply = node.try_http_request("PUT", &path, &headers, value);
             let reply = reply.map_err(|error| error.to_string())?;
             if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
@@ -213,7 +213,7 @@ fn node_with_full_disk_gives_up_leadership() {
     (0..64).for_each(|key| put(&cluster.nodes[1], key, b"later"));
     disk.clear_fault("size");
     wait_until("the node catches up", WAIT_TIMEOUT, || {
-        let read = cluster.nodes[2].get("/v1/firm/63?consistency=stale&max_staleness=1s");
+        let read = cluster.nodes[2].get("/v1/kv/firm/63?consistency=stale&max_staleness=1s");
         if read.status == 200 { Ok(()) } else { Err(read.text()) }
     });
 }
@@ -237,7 +237,7 @@ fn put_until_full(node: &NodeProcess, keyspace: &str, count: usize) -> usize {
 
 fn put_large_value(node: &NodeProcess, keyspace: &str, key: usize) -> HttpReply {
     let headers = [("content-type", "application/octet-stream")];
-    node.http_request("PUT", &format!("/v1/{keyspace}/{key}"), &headers, &vec![7; 400 << 10])
+    node.http_request("PUT", &format!("/v1/kv/{keyspace}/{key}"), &headers, &vec![7; 400 << 10])
 }
 
 /// Runs the full-disk scenario on a real, small file system instead of the simulated disk.

@@ -36,7 +36,7 @@ fn start_cluster(nodes: usize) -> Cluster {
 }
 
 fn key_path(number: usize) -> String {
-    format!("/v1/firm/key-{number}")
+    format!("/v1/kv/firm/key-{number}")
 }
 
 /// Writes all keys, and waits until every node has applied them.
@@ -88,7 +88,7 @@ fn assert_replica_is_rebuilt(node: &NodeProcess) {
         if is_rebuilt { Ok(()) } else { Err(node.read_log()) }
     });
     assert!(node.read_log().contains("replica failed verification"));
-    let events = node.get("/events").text();
+    let events = node.get("/v1/admin/events").text();
     assert!(events.contains("is corrupt") && events.contains("was rebuilt"), "{events}");
     assert_all_keys_are_readable(node);
 }

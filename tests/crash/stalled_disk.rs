@@ -22,7 +22,7 @@ fn check_leads_groups(node: &NodeProcess, expected: bool) -> Result<(), String> 
 
 fn check_strong_writes(node: &NodeProcess) -> Result<(), String> {
     (0..KEYS).try_for_each(|key| {
-        let reply = node.put(&format!("/v1/orders/{key}"), "v");
+        let reply = node.put(&format!("/v1/kv/orders/{key}"), "v");
         if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
     })
 }

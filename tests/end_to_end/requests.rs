@@ -89,9 +89,9 @@ fn record_merges_updates() {
 fn concurrent_values_become_siblings() {
     let nodes = &shared_cluster().nodes;
     cli(&nodes[0], "keyspace create drafts --merge siblings");
-    nodes[0].put("/v1/drafts/title", "first").expect_status(200);
-    nodes[1].put("/v1/drafts/title", "second").expect_status(200);
-    assert_contains(&nodes[2].get("/v1/drafts/title").text(), &["first", "second"]);
+    nodes[0].put("/v1/kv/drafts/title", "first").expect_status(200);
+    nodes[1].put("/v1/kv/drafts/title", "second").expect_status(200);
+    assert_contains(&nodes[2].get("/v1/kv/drafts/title").text(), &["first", "second"]);
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn watch_delivers_a_change_in_both_modes() {
     let nodes = &shared_cluster().nodes;
     for mode in ["quorum", "strong"] {
         cli(&nodes[0], &format!("keyspace create {mode} --mode {mode} --feed-retention 1h"));
-        let watch = send(&nodes[0], &format!("GET /v1/{mode}/key?watch=true HTTP/1.0\r\n\r\n"));
+        let watch = send(&nodes[0], &format!("GET /v1/kv/{mode}/key?watch=true HTTP/1.0\r\n\r\n"));
         // Progress messages would keep a watch without the change open forever.
         let mut lines = BufReader::new(watch).lines().map(Result::unwrap).take(50);
         assert!(lines.any(|line| line.contains("created")), "{mode}");

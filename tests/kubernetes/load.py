@@ -28,7 +28,7 @@ class Client(http.client.HTTPConnection):
 
     def call(self, method, path, body=None):
         """Returns the status and the body of the response."""
-        if path.startswith("/v1/"):
+        if path.startswith("/v1/kv/"):
             path += f"?timeout={REQUEST_TIMEOUT_SECONDS}s"
         self.request(method, path, body, self.headers)
         response = self.getresponse()
@@ -65,7 +65,7 @@ class Load:
         for number in itertools.count():
             if self.stopping.is_set():
                 return
-            path = f"/v1/{keyspace}/{'pooled' if keep_alive else 'single'}-{number}"
+            path = f"/v1/kv/{keyspace}/{'pooled' if keep_alive else 'single'}-{number}"
             if self.send(client, "PUT", path, keep_alive):
                 self.written.append(path)
                 self.send(client, "GET", path, keep_alive)

@@ -27,7 +27,7 @@ VALUES = {
     "networkPolicy": {"enabled": True},
 }
 # Large values that are written and later deleted, so that compaction has space to reclaim.
-BULK_PATHS = [f"/v1/default/bulk-{number}" for number in range(400)]
+BULK_PATHS = [f"/v1/kv/default/bulk-{number}" for number in range(400)]
 BULK_VALUE_BYTES = 100_000
 
 
@@ -96,7 +96,7 @@ class Release:
 
     def engines(self):
         clients = map(self.connect, pod_addresses().values())
-        return [json.loads(client.expect(200, "GET", "/status"))["engine"] for client in clients]
+        return [json.loads(client.expect(200, "GET", "/v1/admin/status"))["engine"] for client in clients]
 
     def upgrade_the_image(self):
         before = pod_addresses()
@@ -168,7 +168,7 @@ class Release:
         for index, (pod, address) in enumerate(addresses.items()):
             client = self.connect(address)
             for keyspace in KEYSPACES:
-                client.expect(200, "PUT", f"/v1/{keyspace}/{pod}", "written")
+                client.expect(200, "PUT", f"/v1/kv/{keyspace}/{pod}", "written")
             assert coterie(f"get {pod} -r 3", pod) == "written"
             for path in written[index :: len(addresses)]:
                 assert client.expect(200, "GET", path) == path, f"{path} has changed"

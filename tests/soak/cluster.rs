@@ -104,7 +104,7 @@ impl SoakCluster {
     /// The reminder after a CA rotation never counts. It lasts for a week, and would explain every
     /// error in the rest of the run. Slow nodes depend on the host, and are recorded as slowdowns.
     pub(crate) fn check_ok(&self, machine: &Machine, ignored: &[&str]) -> Result<()> {
-        let overview = self.get_json(machine, "/overview")?;
+        let overview = self.get_json(machine, "/v1/admin/overview")?;
         for finding in elements(&overview["findings"]) {
             let kind = finding["kind"].as_str().unwrap_or_default();
             let is_slowdown = matches!(kind, "slow" | "disk_slow");

@@ -22,7 +22,7 @@ pub(crate) fn probe(operator: &mut Operator) -> Result<()> {
     let victim = operator.pick_member();
     let viewer = operator.pick_member();
     operator.wait_for("the cluster claims to survive the loss of a node", || {
-        let overview = cluster.get_json(viewer, "/overview")?;
+        let overview = cluster.get_json(viewer, "/v1/admin/overview")?;
         let is_tolerant = overview["fault_tolerance"]["nodes"].as_u64() >= Some(1);
         ensure!(overview["health"] == "ok" || is_tolerant, "{}", overview["findings"]);
         Ok(())
@@ -37,7 +37,7 @@ pub(crate) fn probe(operator: &mut Operator) -> Result<()> {
         for (keyspace, _) in KEYSPACES {
             for key in 0..KEYS_PER_KEYSPACE {
                 // A delete is a write in every kind of keyspace, and leaves no key for the workloads.
-                let path = format!("/v1/{keyspace}/health-probe-{}-{key}", node.name);
+                let path = format!("/v1/kv/{keyspace}/health-probe-{}-{key}", node.name);
                 let write = || cluster.request(node, "DELETE", &path);
                 cluster.timeline.wait_for(&claim, FAILOVER_TIMEOUT, write)?;
             }

@@ -187,15 +187,15 @@ impl<'a> Operator<'a> {
         self.cluster.timeline.wait_for(what, STEP_TIMEOUT, check)
     }
 
-    /// Returns the `/status` of a node once it responds.
+    /// Returns the `/v1/admin/status` of a node once it responds.
     pub(crate) fn status_of(&self, machine: &Machine) -> Result<Value> {
-        self.wait_for("the node responds", || self.cluster.get_json(machine, "/status"))
+        self.wait_for("the node responds", || self.cluster.get_json(machine, "/v1/admin/status"))
     }
 
     /// Waits until the first member reports `machine` as `up` or `down`.
     pub(crate) fn wait_for_state(&self, machine: &Machine, state: &str) -> Result<()> {
         self.wait_for(&format!("{} is {state}", machine.name), || {
-            let status = self.cluster.get_json(self.members[0], "/status")?;
+            let status = self.cluster.get_json(self.members[0], "/v1/admin/status")?;
             let mut members = elements(&status["members"]).iter();
             let member = members.find(|member| member["name"] == machine.name);
             let actual = &member.context("it is not a member")?["state"];
@@ -209,7 +209,7 @@ impl<'a> Operator<'a> {
             for member in &self.members {
                 self.cluster.request(member, "GET", "/readyz")?;
                 self.cluster.check_ok(member, &[])?;
-                let status = self.cluster.get_json(member, "/status")?;
+                let status = self.cluster.get_json(member, "/v1/admin/status")?;
                 ensure!(status["ring"]["moving"] == 0, "partitions are moving");
             }
             Ok(())

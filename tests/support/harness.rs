@@ -240,14 +240,15 @@ impl NodeProcess {
         self.http_request("DELETE", path, &[], b"")
     }
 
-    /// Fetches the node's `/status`.
+    /// Fetches the node's `/v1/admin/status`.
     pub fn status(&self) -> Result<Value, String> {
-        let reply =
-            self.try_http_request("GET", "/status", &[], b"").map_err(|error| error.to_string())?;
+        let reply = self
+            .try_http_request("GET", "/v1/admin/status", &[], b"")
+            .map_err(|error| error.to_string())?;
         serde_json::from_slice(&reply.body).map_err(|error| format!("{error}: {}", reply.text()))
     }
 
-    /// Returns the entry for the named member from this node's `/status`.
+    /// Returns the entry for the named member from this node's `/v1/admin/status`.
     pub fn member_status(&self, name: &str) -> Result<Value, String> {
         let status = self.status()?;
         let members = status["members"].as_array().cloned().unwrap_or_default();

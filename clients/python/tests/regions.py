@@ -17,7 +17,7 @@ REGIONS = ("eu", "us", "ap")
 def _down_members(address: str) -> set[str]:
     """Returns the client addresses of the members that the node at `address` reports as down."""
     with contextlib.closing(HTTPConnection(address, timeout=TIMEOUT)) as connection:
-        connection.request("GET", "/status")
+        connection.request("GET", "/v1/admin/status")
         members = json.load(connection.getresponse())["members"]
     return {member["client_address"] for member in members if member["state"] == "down"}
 

@@ -23,7 +23,7 @@ const REQUESTED_WITH_HEADER: &str = "x-requested-with";
 
 /// Returns the recent events of the cluster, newest first.
 #[utoipa::path(
-    get, path = "/events", tag = "monitoring",
+    get, path = "/v1/admin/events", tag = "monitoring",
     responses(
         (status = 200, description = "The events.", body = proto::EventsResponse),
     ),
@@ -34,7 +34,7 @@ pub(super) async fn list_events(State(node): State<Arc<Node>>) -> Json<v1::Event
 
 /// Returns all keyspaces, sorted by name.
 #[utoipa::path(
-    get, path = "/keyspaces", tag = "administration",
+    get, path = "/v1/admin/keyspaces", tag = "administration",
     responses(
         RequestErrors,
         (status = 200, description = "The keyspaces.", body = proto::ListKeyspacesResponse),
@@ -48,7 +48,7 @@ pub(super) async fn list_keyspaces(
 
 /// Returns the backup schedules.
 #[utoipa::path(
-    get, path = "/backup-schedules", tag = "administration",
+    get, path = "/v1/admin/backup-schedules", tag = "administration",
     responses(
         RequestErrors,
         (status = 200, description = "The schedules.", body = proto::ScheduleBackupsResponse),
@@ -62,7 +62,7 @@ pub(super) async fn list_backup_schedules(
 
 /// Returns the backups at a destination, sorted by name.
 #[utoipa::path(
-    get, path = "/backups", tag = "administration",
+    get, path = "/v1/admin/backups", tag = "administration",
     params(
         ("destination" = String, Query, description = "A directory or a bucket URL."),
         ("X-Requested-With" = String, Header, description = "Any value. Prevents cross-site requests."),
@@ -107,7 +107,7 @@ pub(super) struct Identity {
 
 /// Returns the caller's identity and permissions.
 #[utoipa::path(
-    get, path = "/whoami", tag = "administration",
+    get, path = "/v1/admin/whoami", tag = "administration",
     responses(
         RequestErrors,
         (status = 200, description = "The caller's identity.", body = Identity),

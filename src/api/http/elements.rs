@@ -1,5 +1,5 @@
-//! Handlers for the elements of a collection: `GET /v1/{keyspace}/{key}?elements=true`, and
-//! `POST /v1/{keyspace}/{key}?op=append-entry`.
+//! Handlers for the elements of a collection: `GET /v1/kv/{keyspace}/{key}?elements=true`, and
+//! `POST /v1/kv/{keyspace}/{key}?op=append-entry`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Handlers for `/v1/{keyspace}`.
+//! Handlers for `/v1/kv/{keyspace}`.
 //!
 //! GET lists a page of keys or starts a watch. POST runs a transaction on a strong keyspace, or a
 //! batch (see the `operations` module) if the query has `op`. DELETE deletes a range of keys.
@@ -50,7 +50,7 @@ const TRANSACTION_USAGE: &str = "expected {\"operations\":[{\"key\":\"k\",\"put\
                      get_and_delete, replace, add, change_set, ttl_ms or expires_at_ms \
                      (for a batch, add ?op=batch to the URL)";
 
-/// Handles a request to `/v1/{keyspace}`: a listing, a watch, a batch, a transaction or a range
+/// Handles a request to `/v1/kv/{keyspace}`: a listing, a watch, a batch, a transaction or a range
 /// delete.
 pub(crate) async fn handle_keyspace_request(
     State(node): State<Arc<Node>>,
@@ -89,7 +89,7 @@ parameter_set!(
 /// order or in reverse. With `watch=true`, the response is a stream of changes, one JSON object per
 /// line.
 #[utoipa::path(
-    get, path = "/v1/{keyspace}", tag = "keyspaces",
+    get, path = "/v1/kv/{keyspace}", tag = "keyspaces",
     params(ListParameters),
     responses(
         RequestErrors,
@@ -184,7 +184,7 @@ parameter_set!(
 /// until that is null. If the range is in one shard of a strong keyspace, each batch is atomic.
 /// An empty `prefix`, `start` or `end` is rejected.
 #[utoipa::path(
-    delete, path = "/v1/{keyspace}", tag = "keyspaces",
+    delete, path = "/v1/kv/{keyspace}", tag = "keyspaces",
     params(DeleteRangeParameters),
     responses(
         RequestErrors,
@@ -257,7 +257,7 @@ schema_union!(
 /// and `update`. All keys must have the same hash tag, and a key may appear only once. In a quorum
 /// keyspace, a reader can see a part of the batch until all replicas have it.
 #[utoipa::path(
-    post, path = "/v1/{keyspace}", operation_id = "run_operations", tag = "keyspaces",
+    post, path = "/v1/kv/{keyspace}", operation_id = "run_operations", tag = "keyspaces",
     params(OperationsParameters),
     request_body = Operations,
     responses(

@@ -1,6 +1,6 @@
-//! HTTP handlers for single keys: `/kv/{key}` and `/v1/{keyspace}/{key}`.
+//! HTTP handlers for single keys: `/kv/{key}` and `/v1/kv/{keyspace}/{key}`.
 //!
-//! Both paths support PUT, GET, HEAD and DELETE. `/v1/{keyspace}/{key}` also supports POST.
+//! Both paths support PUT, GET, HEAD and DELETE. `/v1/kv/{keyspace}/{key}` also supports POST.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -193,7 +193,7 @@ schema_union!(
 /// a page of a collection's elements. The status is then 404 if the collection that `cursor` refers
 /// to has been deleted or replaced.
 #[utoipa::path(
-    get, path = "/v1/{keyspace}/{key}", operation_id = "get_key", tag = "keys",
+    get, path = "/v1/kv/{keyspace}/{key}", operation_id = "get_key", tag = "keys",
     params(GetParameters),
     responses(
         RequestErrors,
@@ -231,7 +231,7 @@ async fn watch_key(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
 /// In a strong keyspace, `If-Match` makes the write a compare-and-set, which fails with 412 if the
 /// key has another version.
 #[utoipa::path(
-    put, path = "/v1/{keyspace}/{key}", operation_id = "put_key", tag = "keys",
+    put, path = "/v1/kv/{keyspace}/{key}", operation_id = "put_key", tag = "keys",
     params(PutParameters),
     request_body(content((PutBody = "application/json"), ("application/octet-stream"))),
     responses(RequestErrors, (status = 200, description = "The key was written.", body = KeyResult)),
@@ -250,7 +250,7 @@ async fn handle_put(node: &Node, parts: &Parts, body: Body) -> Result<Response, 
 
 /// Deletes a key.
 #[utoipa::path(
-    delete, path = "/v1/{keyspace}/{key}", operation_id = "delete_key", tag = "keys",
+    delete, path = "/v1/kv/{keyspace}/{key}", operation_id = "delete_key", tag = "keys",
     params(DeleteParameters),
     responses(RequestErrors, (status = 200, description = "The key has no value.", body = KeyResult)),
 )]
@@ -272,7 +272,7 @@ async fn handle_delete(node: &Node, parts: &Parts) -> Result<Response, HttpError
 /// * `op=append-entry` appends an entry to a stream and returns its ID. It needs a strong keyspace.
 /// * `op=get-and-set` writes the body and returns the previous value. It needs a strong keyspace.
 #[utoipa::path(
-    post, path = "/v1/{keyspace}/{key}", operation_id = "update_key", tag = "keys",
+    post, path = "/v1/kv/{keyspace}/{key}", operation_id = "update_key", tag = "keys",
     params(PostParameters),
     request_body(content((KeyUpdate = "application/json"), ("application/octet-stream"))),
     responses(

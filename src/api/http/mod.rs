@@ -1,4 +1,5 @@
-//! The HTTP API: keys under `/kv/` and `/v1/{keyspace}/`, and the monitoring endpoints.
+//! The HTTP API: keys under `/kv/` and `/v1/kv/{keyspace}/`, reports under `/v1/admin/`, and the
+//! probes and metrics at their conventional paths.
 //!
 //! Every error response is a JSON object with the fields `error` (the message) and `code`. If the
 //! request could have reached replicas, the object also has the field `outcome`, which states
@@ -105,27 +106,27 @@ fn routes() -> Vec<(&'static str, MethodRouter<Arc<Node>>)> {
         ("/kv", any(kv::handle_key_request)),
         ("/kv/", any(kv::handle_key_request)),
         ("/kv/{*key}", any(kv::handle_key_request)),
-        ("/v1/{keyspace}", any(keyspace::handle_keyspace_request)),
-        ("/v1/{keyspace}/", any(kv::handle_key_request)),
-        ("/v1/{keyspace}/{*key}", any(kv::handle_key_request)),
+        ("/v1/kv/{keyspace}", any(keyspace::handle_keyspace_request)),
+        ("/v1/kv/{keyspace}/", any(kv::handle_key_request)),
+        ("/v1/kv/{keyspace}/{*key}", any(kv::handle_key_request)),
         ("/", get(serve_api_summary)),
         ("/openapi.json", get(serve_openapi_document)),
         ("/healthz", get(handle_liveness_probe)),
         ("/readyz", get(handle_readiness_probe)),
-        ("/status", get(handle_node_status)),
-        ("/overview", get(handle_cluster_overview)),
-        ("/stop-check", get(handle_stop_check)),
+        ("/v1/admin/status", get(handle_node_status)),
+        ("/v1/admin/overview", get(handle_cluster_overview)),
+        ("/v1/admin/stop-check", get(handle_stop_check)),
         ("/ui", get(page::serve_index)),
         ("/ui/", get(page::serve_index)),
         ("/ui/{file}", get(page::serve_file)),
-        ("/events", get(admin::list_events)),
-        ("/keyspaces", get(admin::list_keyspaces)),
-        ("/backups", get(admin::list_backups)),
-        ("/backup-schedules", get(admin::list_backup_schedules)),
-        ("/whoami", get(admin::who_am_i)),
-        ("/ring", get(handle_ring_request)),
-        ("/inspect", get(handle_inspect_request)),
-        ("/transfers", get(handle_transfers_request)),
+        ("/v1/admin/events", get(admin::list_events)),
+        ("/v1/admin/keyspaces", get(admin::list_keyspaces)),
+        ("/v1/admin/backups", get(admin::list_backups)),
+        ("/v1/admin/backup-schedules", get(admin::list_backup_schedules)),
+        ("/v1/admin/whoami", get(admin::who_am_i)),
+        ("/v1/admin/ring", get(handle_ring_request)),
+        ("/v1/admin/inspect", get(handle_inspect_request)),
+        ("/v1/admin/transfers", get(handle_transfers_request)),
         ("/metrics", get(handle_metrics_scrape)),
         ("/coterie.cluster.v1.Peer/{*method}", any(reject_peer_rpc)),
     ]
@@ -149,7 +150,7 @@ pub(crate) fn router(node: Arc<Node>) -> Router {
 
 /// Returns whether `path` belongs to the data API, as opposed to a monitoring endpoint.
 pub(crate) fn is_data_path(path: &str) -> bool {
-    path == "/kv" || path.starts_with("/kv/") || path.starts_with("/v1/")
+    path == "/kv" || path.starts_with("/kv/") || path.starts_with("/v1/kv/")
 }
 
 async fn reject_non_get_method(method: Method) -> Response {
@@ -284,7 +285,7 @@ fn readiness_response(serving: Serving, quorums: Option<Quorums>) -> Response {
 
 /// Returns the node's status, limited to what the caller may see.
 #[utoipa::path(
-    get, path = "/status", operation_id = "get_status", tag = "monitoring",
+    get, path = "/v1/admin/status", operation_id = "get_status", tag = "monitoring",
     responses(
         (status = 200, description = "The status.", body = proto::NodeReport),
     ),
@@ -301,7 +302,7 @@ pub(crate) async fn handle_node_status(
 
 /// Returns the cluster overview, including recent load history.
 #[utoipa::path(
-    get, path = "/overview", operation_id = "get_overview", tag = "monitoring",
+    get, path = "/v1/admin/overview", operation_id = "get_overview", tag = "monitoring",
     params(
         ("node" = Option<String>, Query,
             description = "The ID of a member whose own load history and peers to include."),
@@ -322,7 +323,7 @@ async fn handle_cluster_overview(
 
 /// Returns 200 if a node can be stopped without making any keyspace unavailable, and otherwise 409.
 #[utoipa::path(
-    get, path = "/stop-check", operation_id = "check_stop", tag = "monitoring",
+    get, path = "/v1/admin/stop-check", operation_id = "check_stop", tag = "monitoring",
     params(
         ("node" = Option<String>, Query,
             description = "The name or ID of the member. Defaults to the responding node."),
@@ -352,7 +353,7 @@ schema_union!(
 
 /// Returns all partitions of the ring, or the replicas of one key.
 #[utoipa::path(
-    get, path = "/ring", operation_id = "get_ring", tag = "monitoring",
+    get, path = "/v1/admin/ring", operation_id = "get_ring", tag = "monitoring",
     params(
         ("key" = Option<String>, Query, description = "The key.", example = "greeting"),
         ("keyspace" = Option<String>, Query, description = "The keyspace of the key."),
@@ -381,7 +382,7 @@ pub(crate) async fn handle_ring_request(
 ///
 /// The caller must be allowed to read the key.
 #[utoipa::path(
-    get, path = "/inspect", operation_id = "inspect_key", tag = "monitoring",
+    get, path = "/v1/admin/inspect", operation_id = "inspect_key", tag = "monitoring",
     params(
         ("key" = String, Query, description = "The key.", example = "greeting"),
         ("keyspace" = Option<String>, Query, description = "The keyspace of the key."),
@@ -405,7 +406,7 @@ async fn handle_inspect_request(
 
 /// Lists the partition transfers in progress.
 #[utoipa::path(
-    get, path = "/transfers", operation_id = "list_transfers", tag = "monitoring",
+    get, path = "/v1/admin/transfers", operation_id = "list_transfers", tag = "monitoring",
     responses(
         RequestErrors,
         (status = 200, description = "The transfers.", body = proto::TransfersResponse),

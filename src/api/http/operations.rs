@@ -1,4 +1,4 @@
-//! Handlers for batches: `POST /v1/{keyspace}?op=batch` and `?op=write-batch`.
+//! Handlers for batches: `POST /v1/kv/{keyspace}?op=batch` and `?op=write-batch`.
 //!
 //! With `op=batch`, each operation gets the result that it would have as a separate request.
 //! Operations on the same key run in order, and operations on different keys run concurrently.

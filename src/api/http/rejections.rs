@@ -29,8 +29,8 @@ pub(crate) fn describe_rejected_request(
 ) -> RejectedRequest {
     let path = target.path();
     let has_keyspace = uri::path_has_keyspace(path);
-    // The third slash of `/v1/{keyspace}/{key}` ends the keyspace.
-    let keyspace_end = path.match_indices('/').nth(2).map(|(index, _)| index);
+    // The fourth slash of `/v1/kv/{keyspace}/{key}` ends the keyspace.
+    let keyspace_end = path.match_indices('/').nth(3).map(|(index, _)| index);
     let keyspace = match has_keyspace {
         true => uri::parse_keyspace_path(&path[..keyspace_end.unwrap_or(path.len())]).ok(),
         false => Some(DEFAULT_KEYSPACE_NAME.to_owned()),

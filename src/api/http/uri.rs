@@ -1,6 +1,6 @@
 //! Parses the request URI: the keyspace and key in the path, and the options in the query.
 //!
-//! The paths are `/kv/{key}`, `/v1/{keyspace}/{key}` and `/v1/{keyspace}`. The key is the whole
+//! The paths are `/kv/{key}`, `/v1/kv/{keyspace}/{key}` and `/v1/kv/{keyspace}`. The key is the whole
 //! rest of the path, percent-decoded once, and may be any bytes. The server does not normalize the
 //! path, so slashes, empty segments and dots are part of the key. Some HTTP clients do normalize
 //! paths before sending them. To prevent that, encode `..` as `%2e%2e` or use an option such as
@@ -255,7 +255,7 @@ pub(crate) fn parse_watch_query(uri: &Uri, key: Option<Key>) -> Result<WatchRequ
     Ok(request)
 }
 
-/// Parses the query string of `GET /ring`. Returns `None` if there is no `key` parameter. Otherwise
+/// Parses the query string of `GET /v1/admin/ring`. Returns `None` if there is no `key` parameter. Otherwise
 /// returns the key, and request options that hold the optional `keyspace` parameter.
 pub(crate) fn parse_ring_query(uri: &Uri) -> Result<Option<(Bytes, RequestOptions)>> {
     let pairs = query_pairs(uri)?;
@@ -272,15 +272,17 @@ pub(crate) fn parse_ring_query(uri: &Uri) -> Result<Option<(Bytes, RequestOption
                 RequestOptions { keyspace, ..RequestOptions::default() },
             )))
         }
-        _ => Err(invalid("query", "/ring accepts only ?key=KEY or ?key=KEY&keyspace=NAME")),
+        _ => {
+            Err(invalid("query", "/v1/admin/ring accepts only ?key=KEY or ?key=KEY&keyspace=NAME"))
+        }
     }
 }
 
-/// Parses the query of `/inspect`.
+/// Parses the query of `/v1/admin/inspect`.
 pub(crate) fn parse_inspect_query(uri: &Uri) -> Result<v1::InspectRequest> {
     let mut request =
         v1::InspectRequest { key_bytes: bytes_param(uri, "key"), ..Default::default() };
-    for_each_param(uri, &["key", "keyspace"], "/inspect", |name, value| {
+    for_each_param(uri, &["key", "keyspace"], "/v1/admin/inspect", |name, value| {
         if name == "keyspace" {
             request.keyspace = value;
         }
@@ -289,10 +291,10 @@ pub(crate) fn parse_inspect_query(uri: &Uri) -> Result<v1::InspectRequest> {
     Ok(request)
 }
 
-/// Parses the query of `/stop-check`.
+/// Parses the query of `/v1/admin/stop-check`.
 pub(crate) fn parse_stop_check_query(uri: &Uri) -> Result<v1::CheckStopRequest> {
     let mut request = v1::CheckStopRequest::default();
-    for_each_param(uri, &["node", "allow_unavoidable"], "/stop-check", |name, value| {
+    for_each_param(uri, &["node", "allow_unavoidable"], "/v1/admin/stop-check", |name, value| {
         match name {
             "node" => request.node = value,
             _ => request.allow_unavoidable = parse_bool(name, &value)?,
@@ -454,7 +456,7 @@ fn invalid_duration_error(name: &'static str, value: &str) -> RequestError {
 /// The path prefix for keys in the default keyspace.
 const DEFAULT_KEYSPACE_PREFIX: &str = "/kv/";
 /// The path prefix that is followed by a keyspace name.
-const KEYSPACES_PREFIX: &str = "/v1/";
+const KEYSPACES_PREFIX: &str = "/v1/kv/";
 
 /// The keyspace and key in a request path.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -464,7 +466,7 @@ pub(crate) struct KeyPath {
     pub(crate) key: Key,
 }
 
-/// Parses `/kv/{key}` or `/v1/{keyspace}/{key}`.
+/// Parses `/kv/{key}` or `/v1/kv/{keyspace}/{key}`.
 pub(crate) fn parse_key_path(path: &str) -> Result<KeyPath> {
     let Some(rest) = path.strip_prefix(KEYSPACES_PREFIX) else {
         let raw = path.strip_prefix(DEFAULT_KEYSPACE_PREFIX).unwrap_or_default();
@@ -474,20 +476,20 @@ pub(crate) fn parse_key_path(path: &str) -> Result<KeyPath> {
         });
     };
     let (keyspace, key) = rest.split_once('/').unwrap_or((rest, ""));
-    let keyspace = Some(decode_keyspace(keyspace, "/v1/{keyspace}/{key}")?);
+    let keyspace = Some(decode_keyspace(keyspace, "/v1/kv/{keyspace}/{key}")?);
     Ok(KeyPath {
         keyspace,
-        key: Key::new(&decode_path_component("key", key, "/v1/{keyspace}/{key}")?),
+        key: Key::new(&decode_path_component("key", key, "/v1/kv/{keyspace}/{key}")?),
     })
 }
 
-/// Parses `/v1/{keyspace}`.
+/// Parses `/v1/kv/{keyspace}`.
 pub(crate) fn parse_keyspace_path(path: &str) -> Result<String> {
     let raw = path.strip_prefix(KEYSPACES_PREFIX).unwrap_or_default();
-    decode_keyspace(raw, "/v1/{keyspace}")
+    decode_keyspace(raw, "/v1/kv/{keyspace}")
 }
 
-/// Returns whether the path starts with `/v1/` and therefore includes a keyspace.
+/// Returns whether the path starts with `/v1/kv/` and therefore includes a keyspace.
 pub(crate) fn path_has_keyspace(path: &str) -> bool {
     path.starts_with(KEYSPACES_PREFIX)
 }
@@ -714,7 +716,7 @@ mod tests {
 
     #[test]
     fn watch_accepts_only_watch_parameters() {
-        let uri = |query: &str| -> Uri { format!("/v1/k?{query}").parse().expect("a URI") };
+        let uri = |query: &str| -> Uri { format!("/v1/kv/k?{query}").parse().expect("a URI") };
         assert!(
             has_param(&uri("prefix=a&watch=true"), WATCH_PARAM)
                 && !has_param(&uri("prefix=watch"), WATCH_PARAM)
@@ -746,7 +748,9 @@ mod tests {
 
     #[test]
     fn ring_query_accepts_only_key_and_keyspace_parameters() {
-        let ring = |query: &str| parse_ring_query(&format!("/ring{query}").parse().expect("a URI"));
+        let ring = |query: &str| {
+            parse_ring_query(&format!("/v1/admin/ring{query}").parse().expect("a URI"))
+        };
         assert_eq!(ring(""), Ok(None));
         assert_eq!(ring("?key=a%2Fb"), Ok(Some((Bytes::from("a/b"), RequestOptions::default()))));
         let binary = Bytes::from_static(b"\xff +");
@@ -798,7 +802,7 @@ mod tests {
         ];
         for (path, expected) in cases {
             assert_eq!(key_from_path(path), Ok(Key::from(expected)), "{path}");
-            let named = path.replacen("/kv/", "/v1/lists/", 1);
+            let named = path.replacen("/kv/", "/v1/kv/lists/", 1);
             let key_path = KeyPath { keyspace: Some("lists".to_owned()), key: Key::from(expected) };
             assert_eq!(super::parse_key_path(&named), Ok(key_path), "{named}");
         }
@@ -806,22 +810,22 @@ mod tests {
 
     #[test]
     fn keyspace_is_one_path_segment() {
-        assert_eq!(parse_keyspace_path("/v1/lists").as_deref(), Ok("lists"));
-        assert_eq!(parse_keyspace_path("/v1/my%2Dlists").as_deref(), Ok("my-lists"));
-        assert!(path_has_keyspace("/v1/lists/k") && !path_has_keyspace("/kv/v1/lists"));
-        let key_path = parse_key_path("/v1/%6cists/a/b").expect("a valid path");
+        assert_eq!(parse_keyspace_path("/v1/kv/lists").as_deref(), Ok("lists"));
+        assert_eq!(parse_keyspace_path("/v1/kv/my%2Dlists").as_deref(), Ok("my-lists"));
+        assert!(path_has_keyspace("/v1/kv/lists/k") && !path_has_keyspace("/kv/v1/kv/lists"));
+        let key_path = parse_key_path("/v1/kv/%6cists/a/b").expect("a valid path");
         assert_eq!((key_path.keyspace.as_deref(), key_path.key), (Some("lists"), Key::from("a/b")));
         for (path, expected) in [
-            ("/v1/lists", "key: must not be empty; use the path /v1/{keyspace}/{key}"),
-            ("/v1/lists/", "key: must not be empty; use the path /v1/{keyspace}/{key}"),
-            ("/v1//k", "keyspace: must not be empty; use the path /v1/{keyspace}/{key}"),
-            ("/v1/%ff/k", "keyspace: \"%ff\" is not valid UTF-8"),
-            ("/v1/%zz/k", "keyspace: invalid percent-encoding \"%zz\""),
+            ("/v1/kv/lists", "key: must not be empty; use the path /v1/kv/{keyspace}/{key}"),
+            ("/v1/kv/lists/", "key: must not be empty; use the path /v1/kv/{keyspace}/{key}"),
+            ("/v1/kv//k", "keyspace: must not be empty; use the path /v1/kv/{keyspace}/{key}"),
+            ("/v1/kv/%ff/k", "keyspace: \"%ff\" is not valid UTF-8"),
+            ("/v1/kv/%zz/k", "keyspace: invalid percent-encoding \"%zz\""),
         ] {
             let error = super::parse_key_path(path).expect_err(path).to_string();
             assert!(error.starts_with(expected), "{path}: {error}");
         }
-        assert!(parse_keyspace_path("/v1/").is_err());
+        assert!(parse_keyspace_path("/v1/kv/").is_err());
     }
 
     #[test]

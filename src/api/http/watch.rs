@@ -1,4 +1,4 @@
-//! Watches over HTTP: `GET /v1/{keyspace}?watch=true` and `GET /v1/{keyspace}/{key}?watch=true`.
+//! Watches over HTTP: `GET /v1/kv/{keyspace}?watch=true` and `GET /v1/kv/{keyspace}/{key}?watch=true`.
 //!
 //! Changes are streamed as newline-delimited JSON until the client disconnects.
 

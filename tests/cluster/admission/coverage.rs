@@ -23,19 +23,19 @@ const EXEMPT: &[(&str, &str)] = &[
          Admin/TransferLeader, Admin/CheckStop, Admin/DrainNode, Admin/RecoverGroups, \
          Admin/ResetGroupTime, Admin/LogIn, Admin/WhoAmI, Admin/ListUsers, Admin/ChangeUser, \
          Admin/DropUser, Admin/ListRoles, Admin/ChangeRole, Admin/DropRole, Admin/ListTokens, \
-         Admin/CreateToken, Admin/DropToken, Admin/Deny, Admin/EnableAuth, GET /events, \
-         GET /healthz, GET /metrics, GET /overview, GET /readyz, GET /ring, GET /status, \
-         GET /stop-check, GET /transfers, GET /keyspaces, GET /whoami",
+         Admin/CreateToken, Admin/DropToken, Admin/Deny, Admin/EnableAuth, GET /v1/admin/events, \
+         GET /healthz, GET /metrics, GET /v1/admin/overview, GET /readyz, GET /v1/admin/ring, GET /v1/admin/status, \
+         GET /v1/admin/stop-check, GET /v1/admin/transfers, GET /v1/admin/keyspaces, GET /v1/admin/whoami",
     ),
     (
         "They manage background work, which has its own permissions and pacing.",
         "Admin/Repair, Admin/RunBackup, Admin/ListBackups, Admin/DeleteBackup, \
-         Admin/ScheduleBackups, GET /backups, GET /backup-schedules",
+         Admin/ScheduleBackups, GET /v1/admin/backups, GET /v1/admin/backup-schedules",
     ),
     ("It tunnels a connection to another node, which admits the requests.", "Admin/Relay"),
     ("They serve static files.", "GET /, GET /openapi.json, GET /ui, GET /ui/{file}"),
     (
-        "They are aliases of `/v1/default/{key}`, with the same handler.",
+        "They are aliases of `/v1/kv/default/{key}`, with the same handler.",
         "GET /kv/{key}, HEAD /kv/{key}, PUT /kv/{key}, DELETE /kv/{key}",
     ),
     (
@@ -133,7 +133,7 @@ fn grpc_operations() -> BTreeSet<Operation> {
 /// Returns the HTTP routes, the values of their `op` parameters, the operations of a batch, and the
 /// actions of a transaction.
 fn http_operations(document: &Value) -> BTreeSet<Operation> {
-    const KEYSPACE_ROUTE: &str = "POST /v1/{keyspace}";
+    const KEYSPACE_ROUTE: &str = "POST /v1/kv/{keyspace}";
     let mut operations = BTreeSet::new();
     let strings = |values: &Value| -> Vec<String> {
         serde_json::from_value(values.clone()).expect("an array of strings")

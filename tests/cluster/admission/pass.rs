@@ -249,7 +249,8 @@ impl Pass {
         let mut snapshot = Snapshot::new();
         for cells in by_keyspace(&self.cells) {
             let keyspace = &cells[0].keyspace;
-            let path = format!("/v1/{keyspace}?prefix={}&keys_only=true&limit=1000", self.prefix);
+            let path =
+                format!("/v1/kv/{keyspace}?prefix={}&keys_only=true&limit=1000", self.prefix);
             let page = client.get_json(&path);
             assert!(page["cursor"].is_null(), "the keys of {keyspace} must fit in one page");
             let mut rows_by_prefix: BTreeMap<&str, Vec<Value>> = BTreeMap::new();

@@ -31,7 +31,7 @@ pub(super) fn send_and_check_records(
     let mut client = testbed.connect(Node::Coordinator, User::Writer);
     let mut admin = testbed.connect(Node::Coordinator, User::Admin);
     let mark = |client: &mut Client| {
-        client.http(&format!("GET /v1/{MARKER_KEYSPACE}?level=one")).expect("a marker");
+        client.http(&format!("GET /v1/kv/{MARKER_KEYSPACE}?level=one")).expect("a marker");
     };
     let keyspaces = by_keyspace(&pass.cells);
     let rounds = keyspaces.iter().map(|cells| cells.len()).max().unwrap_or(0);

@@ -150,7 +150,7 @@ impl Testbed {
             }
             if request.shards > Some(1) {
                 let shards = TAGS.map(|tag| {
-                    admin.get_json(&format!("/ring?keyspace={kind}&key={tag}"))["partition"].take()
+                    admin.get_json(&format!("/v1/admin/ring?keyspace={kind}&key={tag}"))["partition"].take()
                 });
                 assert_ne!(shards[0], shards[1], "the tags {TAGS:?} must be in different shards");
             }
@@ -171,7 +171,7 @@ impl Testbed {
                 scope.spawn(move || {
                     let mut client = self.connect(node, User::Writer);
                     wait_until(&format!("{node:?} serves {keyspace}"), WAIT_TIMEOUT, || {
-                        client.http(&format!("GET /v1/{keyspace}?prefix=none")).map(drop)
+                        client.http(&format!("GET /v1/kv/{keyspace}?prefix=none")).map(drop)
                     });
                 });
             }
@@ -195,8 +195,9 @@ impl Testbed {
     pub(super) fn set_full_disk(&self, full: Option<Node>) {
         let nodes = [Node::Coordinator, Node::Replica];
         let mut admins = nodes.map(|node| self.connect(node, User::Admin));
-        let mut status =
-            |node: Node, field: &str| admins[node as usize].get_json("/status")[field].take();
+        let mut status = |node: Node, field: &str| {
+            admins[node as usize].get_json("/v1/admin/status")[field].take()
+        };
         for node in nodes {
             let free = status(node, "disk_free_bytes").as_u64().expect("the free space");
             let reserve = if full == Some(node) { free / 3 * 4 } else { 1 << 20 };
@@ -266,7 +267,7 @@ impl Testbed {
             let mut client = self.connect(node, User::Writer);
             for keyspace in all_keyspaces() {
                 wait_until("the node applies the rate limit", WAIT_TIMEOUT, || {
-                    let outcome = client.http(&format!("GET /v1/{keyspace}?prefix={prefix}"));
+                    let outcome = client.http(&format!("GET /v1/kv/{keyspace}?prefix={prefix}"));
                     if outcome.is_err() == is_limited { Ok(()) } else { Err(outcome) }
                 });
             }

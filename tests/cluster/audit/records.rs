@@ -89,10 +89,11 @@ fn requests_that_cannot_be_parsed_are_counted_and_audited_once() {
     let audited = AuditedNode::start();
     let node = audited.node();
     let raw = [("content-type", "application/octet-stream")];
-    node.http_request("PUT", "/v1/s/raw", &raw, &vec![0; MAX_VALUE_BYTES + 1]).expect_status(413);
+    node.http_request("PUT", "/v1/kv/s/raw", &raw, &vec![0; MAX_VALUE_BYTES + 1])
+        .expect_status(413);
     // This body is within the body size limit, so the admission path rejects the value instead.
     node.put("/kv/json", &"v".repeat(MAX_VALUE_BYTES + 1)).expect_status(413);
-    node.http_request("POST", "/v1/s", &[], b"{").expect_status(400);
+    node.http_request("POST", "/v1/kv/s", &[], b"{").expect_status(400);
     node.get("/kv/query?unknown=1").expect_status(400);
     let grpc = node.grpc_clients();
     let oversized = put_text_request("message", &"v".repeat(5 << 20));
@@ -133,7 +134,7 @@ fn audit_of_reads_includes_writes_that_cannot_be_parsed() {
     let audited = AuditedNode::auditing_writes_to("s");
     let node = audited.node();
     node.put("/kv/key", "value").expect_status(200);
-    node.http_request("POST", "/v1/default/key?op=expire&ttl=soon", &[], b"").expect_status(400);
+    node.http_request("POST", "/v1/kv/default/key?op=expire&ttl=soon", &[], b"").expect_status(400);
     node.put("/kv/key?unknown=1", "value").expect_status(400);
     let expected = ["expire invalid_argument", "put invalid_argument"];
     assert_eq!(summarize(&audited.stop(), "event outcome"), expected);

@@ -18,7 +18,7 @@ fn read_ids(node: &NodeProcess, query: &str) -> Vec<String> {
     let mut ids = Vec::new();
     let mut cursor = String::new();
     loop {
-        let path = format!("/v1/data/log?elements=true&timeout=30s&{query}{cursor}");
+        let path = format!("/v1/kv/data/log?elements=true&timeout=30s&{query}{cursor}");
         let page = node.get(&path).expect_status(200).json();
         let entries = page["elements"].as_array().expect("elements");
         ids.extend(entries.iter().map(|entry| entry["id"].as_str().expect("an ID").to_owned()));
@@ -74,7 +74,7 @@ fn retry_in_a_session_appends_once_at_any_node_and_after_a_leader_change() {
         let headers = [("coterie-session", session.as_str())];
         let body = json!({ "fields": [{ "name": "text", "value": text }] }).to_string();
         wait_for("the shard responds", WAIT_TIMEOUT, || {
-            let path = "/v1/data/log?op=append-entry";
+            let path = "/v1/kv/data/log?op=append-entry";
             let reply = node.http_request("POST", path, &headers, body.as_bytes());
             if reply.status < 500 { Ok(reply) } else { Err(reply.text()) }
         })
@@ -82,9 +82,9 @@ fn retry_in_a_session_appends_once_at_any_node_and_after_a_leader_change() {
 
     // A rejection is final too. Otherwise a delayed attempt could append after it.
     let node = &cluster.nodes[0];
-    node.put("/v1/data/log?timeout=30s", "a string").expect_status(200);
+    node.put("/v1/kv/data/log?timeout=30s", "a string").expect_status(200);
     assert_eq!(append(node, 1, "early").json()["code"], "wrong_value");
-    node.delete("/v1/data/log?timeout=30s").expect_status(200);
+    node.delete("/v1/kv/data/log?timeout=30s").expect_status(200);
     assert_eq!(append(node, 1, "early").json()["code"], "wrong_value");
 
     let first = append(node, 2, "one").expect_status(200);
@@ -123,14 +123,14 @@ fn ranges_select_entries_and_bad_requests_are_rejected() {
 
     database.run("RPUSH list a");
     let post = |path: &str, headers: &[(&str, &str)], body: Value| {
-        let path = format!("/v1/{path}?op=append-entry");
+        let path = format!("/v1/kv/{path}?op=append-entry");
         node.http_request("POST", &path, headers, body.to_string().as_bytes())
     };
     let fields = json!([{ "name": "a", "value": "b" }]);
     for (reply, code) in [
-        (node.get("/v1/data/list?elements=true&reverse=true"), "wrong_value"),
-        (node.get("/v1/data/log?elements=true&to_id=x"), "invalid_argument"),
-        (node.get("/v1/data/log?elements=true&from_id=1&after_id=1"), "invalid_argument"),
+        (node.get("/v1/kv/data/list?elements=true&reverse=true"), "wrong_value"),
+        (node.get("/v1/kv/data/log?elements=true&to_id=x"), "invalid_argument"),
+        (node.get("/v1/kv/data/log?elements=true&from_id=1&after_id=1"), "invalid_argument"),
         (post("data/list", &[], json!({ "fields": fields })), "wrong_value"),
         (post("data/log", &[], json!({ "fields": [] })), "invalid_argument"),
         (post("data/log", &[], json!({ "fields": [{ "name": "a" }] })), "invalid_argument"),

@@ -76,7 +76,7 @@ def validate(name, body):
 
 def check_watch_events():
     http = client.get_httpx_client()
-    with http.stream("GET", "/v1/strong/watched?watch=true", timeout=60) as response:
+    with http.stream("GET", "/v1/kv/strong/watched?watch=true", timeout=60) as response:
         events = []
         for line in map(json.loads, response.iter_lines()):
             validate("WatchLine", line)
@@ -129,7 +129,7 @@ def check_rare_responses():
         ("GET", "record?", None, 200, "KeyPage"),
     ]
     for method, path, body, status, schema in cases:
-        response = client.get_httpx_client().request(method, f"/v1/{path}timeout=30s", json=body)
+        response = client.get_httpx_client().request(method, f"/v1/kv/{path}timeout=30s", json=body)
         assert response.status_code == status, (method, path, response.text)
         validate(schema, response.json())
 

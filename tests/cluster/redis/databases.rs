@@ -29,7 +29,7 @@ fn databases_map_to_keyspaces_of_every_kind() {
     }
     assert_eq!(connect(&cluster.nodes[0], "5").pipeline("FLUSHDB"), "OK");
     wait_until("each FLUSHDB is an event", WAIT_TIMEOUT, || {
-        let events = cluster.nodes[0].get("/events").text();
+        let events = cluster.nodes[0].get("/v1/admin/events").text();
         let has_event = |name| events.contains(&format!("a range delete ran in keyspace {name}"));
         if ["redis-5", "sharded", "default"].into_iter().all(has_event) {
             Ok(())

@@ -28,8 +28,8 @@ fn strong_keyspace_applies_its_default_ttl_to_every_kind_of_write() {
     };
 
     assert_eq!(client.pipeline("MSET a 1 b 2 c 3 d 4; HSET h f v"), "OK; 1");
-    node.put("/v1/cache/plain", "v").expect_status(200);
-    node.put("/v1/cache/kept?ttl=none", "1").expect_status(200);
+    node.put("/v1/kv/cache/plain", "v").expect_status(200);
+    node.put("/v1/kv/cache/kept?ttl=none", "1").expect_status(200);
     run("increment kept -k cache");
     assert_eq!(hours("a b c d h plain kept"), [10, 10, 10, 10, 10, 10, 0]);
 

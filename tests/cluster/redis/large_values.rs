@@ -131,7 +131,7 @@ fn values_survive_a_leader_kill_a_snapshot_and_a_restore() {
     let rebuilt = &cluster.nodes[leader];
     wait_for_metric(rebuilt, "coterie_group_snapshots_installed_total");
     wait_until("the rebuilt replica has the value", WAIT_TIMEOUT, || {
-        let path = "/v1/redis-0/string?consistency=stale&max_staleness=1s";
+        let path = "/v1/kv/redis-0/string?consistency=stale&max_staleness=1s";
         let raw = [("accept", "application/octet-stream")];
         let reply = rebuilt.http_request("GET", path, &raw, b"");
         if reply.body == value { Ok(()) } else { Err(reply.status) }

@@ -26,7 +26,7 @@ fn fill(client: &mut RespConnection, command: &str, keys: Range<u32>, reply: &st
 #[track_caller]
 fn wait_for_usage(node: &NodeProcess, name: &str, expected: impl RangeBounds<u64>) {
     wait_until(&format!("{name} has the expected usage"), WAIT_TIMEOUT, || {
-        let list = node.get("/keyspaces").json();
+        let list = node.get("/v1/admin/keyspaces").json();
         let keyspace =
             list["keyspaces"].as_array().into_iter().flatten().find(|it| it["name"] == name);
         let used = keyspace.and_then(|keyspace| keyspace["quota_used_bytes"].as_u64());
@@ -97,7 +97,7 @@ fn cache_evicts_keys_and_leaves_the_queue_alone() {
         if is_counted && (120..200).contains(&keys) { Ok(()) } else { Err(keys) }
     });
     assert_eq!(queue.pipeline("RPUSH jobs b; LPOP jobs"), "2; a");
-    assert!(!node.get("/status").text().contains("storage quota"));
+    assert!(!node.get("/v1/admin/status").text().contains("storage quota"));
 
     assert_eq!(cache.pipeline("GET cold"), "nil");
     wait_until("the watch reports the eviction", WAIT_TIMEOUT, || {
@@ -126,7 +126,7 @@ fn usage_follows_live_data_across_a_failover_and_a_restart() {
         for node in &cluster.nodes {
             wait_for_usage(node, name, 20 * KEY_BYTES..=20 * KEY_BYTES);
         }
-        let error = node.put(&format!("/v1/{name}/new"), "v").expect_status(507).json();
+        let error = node.put(&format!("/v1/kv/{name}/new"), "v").expect_status(507).json();
         assert_eq!([&error["code"], &error["outcome"]], ["quota_exceeded", "failed"]);
     }
     assert!(run(node, "keyspace list strong").contains(" used)"));
@@ -198,7 +198,7 @@ fn cache_keeps_no_tombstones_for_the_next_backup() {
 
     assert_eq!(client.pipeline("DEL key"), "1");
     wait_until("the tombstone is removed", WAIT_TIMEOUT, || {
-        let receipt = node.get("/v1/cache/key").json();
+        let receipt = node.get("/v1/kv/cache/key").json();
         let is_removed = receipt["code"] == "not_found" && receipt["version"].is_null();
         if is_removed { Ok(()) } else { Err(receipt.to_string()) }
     });

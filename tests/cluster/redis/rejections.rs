@@ -8,7 +8,7 @@ use super::RespConnection;
 fn quorum_write_that_every_full_disk_rejects_is_out_of_memory() {
     let cluster = Cluster::start_with(3, &["--partitions=8", "--redis-databases=0=default"]);
     for node in &cluster.nodes {
-        let status = || node.get("/status").json();
+        let status = || node.get("/v1/admin/status").json();
         // With free space between 50% and 100% of the reserve, a node rejects only writes that add
         // data.
         let reserve = status()["disk_free_bytes"].as_u64().expect("the free space") / 3 * 4;

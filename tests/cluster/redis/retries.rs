@@ -156,7 +156,7 @@ fn abandoned_requests_are_removed_from_the_queue_of_a_remote_leader() {
     });
 
     let mut http = TcpStream::connect(node.spec.client_address).expect("a server");
-    let put = "PUT /v1/redis-0/http?timeout=20s HTTP/1.1\r\nhost: localhost\r\n\
+    let put = "PUT /v1/kv/redis-0/http?timeout=20s HTTP/1.1\r\nhost: localhost\r\n\
                content-type: application/octet-stream\r\ncontent-length: 1\r\n\r\nv";
     http.write_all(put.as_bytes()).expect("an open socket");
     expect_silence(&http, CLIENT_TIMEOUT);

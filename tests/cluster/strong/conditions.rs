@@ -93,7 +93,7 @@ fn check_http(node: &NodeProcess) {
 
     let post = |query: &str, operations: Value| {
         let body = json!({ "operations": operations }).to_string();
-        node.http_request("POST", &format!("/v1/{NAME}{query}"), &[], body.as_bytes())
+        node.http_request("POST", &format!("/v1/kv/{NAME}{query}"), &[], body.as_bytes())
     };
     let take = json!({ "op": "increment", "key": "seats", "by": -2, "min": 0 });
     let batch = post("?op=batch", json!([take, take])).expect_status(200).json();

@@ -31,7 +31,7 @@ fn put_with_condition(
 
 fn run_transaction(node: &NodeProcess, operations: &Value) -> HttpReply {
     let body = json!({ "operations": operations }).to_string();
-    node.http_request("POST", &format!("/v1/{NAME}"), &[], body.as_bytes())
+    node.http_request("POST", &format!("/v1/kv/{NAME}"), &[], body.as_bytes())
 }
 
 /// Asserts that `reply` has the given HTTP status and error code.
@@ -209,7 +209,7 @@ fn check_get_and_set(cluster: &Cluster) {
     assert_eq!((code, text.as_str(), stderr.as_str()), (0, "six", ""));
     assert_eq!(read_value(second, "swap"), "seven");
     let quorum_reply =
-        first.http_request("POST", "/v1/default/k?op=get-and-set", &RAW_CONTENT_TYPE, b"v");
+        first.http_request("POST", "/v1/kv/default/k?op=get-and-set", &RAW_CONTENT_TYPE, b"v");
     assert_rejected(&quorum_reply, 400, "not_available");
     assert!(
         quorum_reply.text().contains("get-and-set requires a strong keyspace"),
@@ -299,7 +299,7 @@ fn check_transactions_are_atomic(cluster: &Cluster) {
     (0..32)
         .for_each(|n| assert_rejected(&third.get(&key_path(&format!("k{n}"))), 404, "not_found"));
     assert_rejected(&run_transaction(first, &json!([])), 400, "invalid_argument");
-    let put = first.put(&format!("/v1/{NAME}"), "v").expect_status(405);
+    let put = first.put(&format!("/v1/kv/{NAME}"), "v").expect_status(405);
     assert_eq!(put.header("allow"), "GET, HEAD, POST, DELETE");
 }
 
@@ -346,8 +346,8 @@ fn check_unsupported_options_are_rejected(cluster: &Cluster) {
         "invalid_argument",
     );
     assert_rejected(&node.get(&key_path("")), 400, "invalid_argument");
-    assert_rejected(&node.get("/v1/nowhere/k"), 404, "unknown_keyspace");
-    assert_rejected(&node.put("/v1/nowhere/k", "v"), 404, "unknown_keyspace");
+    assert_rejected(&node.get("/v1/kv/nowhere/k"), 404, "unknown_keyspace");
+    assert_rejected(&node.put("/v1/kv/nowhere/k", "v"), 404, "unknown_keyspace");
     let allow = "GET, HEAD, PUT, DELETE, POST";
     assert_eq!(
         node.http_request("PATCH", &key_path("k"), &[], b"").expect_status(405).header("allow"),
@@ -357,12 +357,12 @@ fn check_unsupported_options_are_rejected(cluster: &Cluster) {
 
 fn check_quorum_keyspaces_reject_conditions(cluster: &Cluster) {
     let node = &cluster.nodes[2];
-    let written = node.put("/v1/default/plain", "v").expect_status(200);
+    let written = node.put("/v1/kv/default/plain", "v").expect_status(200);
     assert_eq!(node.get("/kv/plain").expect_status(200).json()["value"], "v");
     assert_eq!(written.header("coterie-leader"), "");
     let session = ("coterie-session", "00000000000000ab@1/1");
     for header in [("if-match", written.header("etag")), ("if-none-match", "*"), session] {
-        for path in ["/kv/plain", "/v1/default/plain"] {
+        for path in ["/kv/plain", "/v1/kv/default/plain"] {
             let reply = node.http_request("PUT", path, &[RAW_CONTENT_TYPE[0], header], b"w");
             assert_rejected(&reply, 400, "not_available");
             assert_rejected(
@@ -373,14 +373,14 @@ fn check_quorum_keyspaces_reject_conditions(cluster: &Cluster) {
         }
     }
     assert_rejected(
-        &node.http_request("POST", "/v1/default/plain?op=append", &RAW_CONTENT_TYPE, b"w"),
+        &node.http_request("POST", "/v1/kv/default/plain?op=append", &RAW_CONTENT_TYPE, b"w"),
         400,
         "not_available",
     );
     assert_rejected(&node.get("/kv/plain?consistency=lease"), 400, "not_available");
     let operations = br#"{"operations":[{"key":"plain","put":"w"}]}"#;
     assert_rejected(
-        &node.http_request("POST", "/v1/default", &[], operations),
+        &node.http_request("POST", "/v1/kv/default", &[], operations),
         400,
         "not_available",
     );

@@ -12,7 +12,7 @@ use crate::backups::run_expecting_success;
 use crate::strong::sessions::now_ms;
 use crate::strong::{NAME, key_path, start_strong_cluster_with_arguments, wait_until_serving};
 
-const INCREMENT: &str = "POST /v1/lists/count?op=increment";
+const INCREMENT: &str = "POST /v1/kv/lists/count?op=increment";
 
 fn key_created_at(ms: u64) -> String {
     static NEXT: AtomicU64 = AtomicU64::new(0);
@@ -82,19 +82,19 @@ fn all_writes() -> Vec<String> {
     let batch = json!({ "operations": [increment("b1"), increment("b2"), increment("b1")] });
     let atomic = json!({ "operations": [increment("{a}1"), increment("{a}2")] });
     vec![
-        "DELETE /v1/lists?all=true".to_owned(),
-        "DELETE /v1/lists?prefix=%7Ba%7D&atomic=true".to_owned(),
-        "DELETE /v1/lists/k".to_owned(),
-        r#"PUT /v1/lists/k {"value":"a"}"#.to_owned(),
-        r#"POST /v1/lists/k?op=get-and-set {"value":"b"}"#.to_owned(),
-        r#"POST /v1/lists/k?op=append {"value":"c"}"#.to_owned(),
-        "POST /v1/lists/k?op=expire&ttl=1h".to_owned(),
+        "DELETE /v1/kv/lists?all=true".to_owned(),
+        "DELETE /v1/kv/lists?prefix=%7Ba%7D&atomic=true".to_owned(),
+        "DELETE /v1/kv/lists/k".to_owned(),
+        r#"PUT /v1/kv/lists/k {"value":"a"}"#.to_owned(),
+        r#"POST /v1/kv/lists/k?op=get-and-set {"value":"b"}"#.to_owned(),
+        r#"POST /v1/kv/lists/k?op=append {"value":"c"}"#.to_owned(),
+        "POST /v1/kv/lists/k?op=expire&ttl=1h".to_owned(),
         INCREMENT.to_owned(),
-        r#"POST /v1/lists/set?op=update {"add":["x"]}"#.to_owned(),
-        r#"POST /v1/lists/s?op=append-entry {"fields":[{"name":"n","value":"v"}]}"#.to_owned(),
-        format!("POST /v1/lists {}", json!({ "operations": adds })),
-        format!("POST /v1/lists?op=batch {batch}"),
-        format!("POST /v1/lists?op=write-batch {atomic}"),
+        r#"POST /v1/kv/lists/set?op=update {"add":["x"]}"#.to_owned(),
+        r#"POST /v1/kv/lists/s?op=append-entry {"fields":[{"name":"n","value":"v"}]}"#.to_owned(),
+        format!("POST /v1/kv/lists {}", json!({ "operations": adds })),
+        format!("POST /v1/kv/lists?op=batch {batch}"),
+        format!("POST /v1/kv/lists?op=write-batch {atomic}"),
     ]
 }
 
@@ -111,7 +111,7 @@ fn every_write_applies_once_through_any_node() {
         results.push(result);
     }
     assert_eq!(results[0]["deleted"], 1);
-    let before = send(&cluster.nodes[0], &new_key(), "GET /v1/lists?timeout=20s");
+    let before = send(&cluster.nodes[0], &new_key(), "GET /v1/kv/lists?timeout=20s");
     assert_eq!(before["count"], 16, "{before}");
 
     cluster.nodes[0].kill();
@@ -121,7 +121,7 @@ fn every_write_applies_once_through_any_node() {
         let reused = send(&cluster.nodes[2], &keys[(index + 1) % keys.len()], write);
         assert_eq!(reused["code"], "idempotency_key_reused", "{write}: {reused}");
     }
-    assert_eq!(send(&cluster.nodes[1], &new_key(), "GET /v1/lists?timeout=20s"), before);
+    assert_eq!(send(&cluster.nodes[1], &new_key(), "GET /v1/kv/lists?timeout=20s"), before);
 }
 
 fn start_single_node() -> Cluster {
@@ -152,7 +152,7 @@ fn key_is_shared_by_protocols_and_rejected_where_it_cannot_work() {
     let rejection = grpc.block_on(grpc.kv().pipeline(calls)).err();
     assert_eq!(rejection.map(|status| status.code()), Some(tonic::Code::InvalidArgument));
     let swap = json!({ "operations": [{ "op": "get-and-set", "key": "count", "value": "9" }] });
-    let rejection = send(node, &new_key(), &format!("POST /v1/lists?op=batch {swap}"));
+    let rejection = send(node, &new_key(), &format!("POST /v1/kv/lists?op=batch {swap}"));
     assert!(rejection.to_string().contains("cannot contain get-and-set"), "{rejection}");
 
     const DAY_MS: u64 = 86_400_000;
@@ -165,12 +165,12 @@ fn key_is_shared_by_protocols_and_rejected_where_it_cannot_work() {
     }
     let headers = [("idempotency-key", key.as_str()), ("coterie-session", "00000000000000ab@1/1")];
     node.http_request("DELETE", &key_path("count"), &headers, b"").expect_status(400);
-    assert_eq!(send(node, &key, "GET /v1/lists/count")["value"], "1");
+    assert_eq!(send(node, &key, "GET /v1/kv/lists/count")["value"], "1");
 
     for write in [
-        "DELETE /v1/default/k",
-        "DELETE /v1/default?all=true",
-        r#"POST /v1/default?op=batch {"operations":[{"op":"delete","key":"k"}]}"#,
+        "DELETE /v1/kv/default/k",
+        "DELETE /v1/kv/default?all=true",
+        r#"POST /v1/kv/default?op=batch {"operations":[{"op":"delete","key":"k"}]}"#,
     ] {
         assert_eq!(send(node, &new_key(), write)["code"], "not_available", "{write}");
     }
@@ -207,27 +207,28 @@ fn retry_returns_the_first_result_although_the_data_has_changed() {
     let cluster = start_single_node();
     let node = &cluster.nodes[0];
     let mut writes = vec![
-        "POST /v1/lists/count?op=increment&max=1".to_owned(),
-        r#"POST /v1/lists/count?op=append-entry {"fields":[{"name":"n","value":"v"}]}"#.to_owned(),
+        "POST /v1/kv/lists/count?op=increment&max=1".to_owned(),
+        r#"POST /v1/kv/lists/count?op=append-entry {"fields":[{"name":"n","value":"v"}]}"#
+            .to_owned(),
     ];
     // The first key selects the home shard, so some of the checks run in a participant.
     for number in 0..8 {
         let add = json!({ "key": format!("t{number}"), "add": 1 });
         let check = json!({ "key": "count", "check": { "absent": true } });
-        writes.push(format!("POST /v1/lists {}", json!({ "operations": [add, check] })));
+        writes.push(format!("POST /v1/kv/lists {}", json!({ "operations": [add, check] })));
     }
     for write in &writes {
         send(node, &new_key(), INCREMENT);
         let rejected_key = new_key();
         let rejected = send(node, &rejected_key, write);
         assert!(rejected["code"].is_string(), "{write}: {rejected}");
-        send(node, &new_key(), "DELETE /v1/lists/count");
+        send(node, &new_key(), "DELETE /v1/kv/lists/count");
         assert_eq!(send(node, &rejected_key, write), rejected);
 
         let applied_key = new_key();
         let applied = result_of(send(node, &applied_key, write));
         assert!(applied["code"].is_null(), "{write}: {applied}");
-        send(node, &new_key(), r#"PUT /v1/lists/count {"value":"1"}"#);
+        send(node, &new_key(), r#"PUT /v1/kv/lists/count {"value":"1"}"#);
         assert_eq!(result_of(send(node, &applied_key, write)), applied);
     }
 
@@ -244,7 +245,7 @@ fn retry_returns_the_first_result_although_the_data_has_changed() {
         wait_for("the set is loaded", WAIT_TIMEOUT, || {
             grpc.block_on(grpc.kv().put_elements(with_key(load.clone(), &key)))
         });
-        assert_eq!(send(node, &new_key(), "DELETE /v1/lists?prefix=loaded")["deleted"], deleted);
+        assert_eq!(send(node, &new_key(), "DELETE /v1/kv/lists?prefix=loaded")["deleted"], deleted);
     }
 }
 
@@ -257,12 +258,12 @@ fn retried_batch_keeps_the_order_of_writes_to_one_key() {
     run_expecting_success(node, &format!("keyspace alter {NAME} --quota 1"));
     let put = json!({ "op": "put", "key": "k", "value": "v" });
     let operations = json!({ "operations": [put, { "op": "delete", "key": "k" }] });
-    let batch = format!("POST /v1/lists?op=batch {operations}");
+    let batch = format!("POST /v1/kv/lists?op=batch {operations}");
     let key = provoke_error(node, &batch, "quota_exceeded");
     run_expecting_success(node, &format!("keyspace alter {NAME} --quota 0"));
     let retried = send(node, &key, &batch);
     assert!(!retried.to_string().contains("error"), "{retried}");
-    assert_eq!(send(node, &key, "GET /v1/lists/k")["code"], "not_found");
+    assert_eq!(send(node, &key, "GET /v1/kv/lists/k")["code"], "not_found");
 }
 
 #[test]
@@ -273,12 +274,12 @@ fn partly_applied_range_delete_is_finished_after_its_shards_have_moved() {
     wait_until_serving(&cluster.nodes[0]);
     let increments: Vec<Value> =
         (0..32).map(|number| json!({ "op": "increment", "key": format!("k{number}") })).collect();
-    let fill = format!("POST /v1/lists?op=batch {}", json!({ "operations": increments }));
+    let fill = format!("POST /v1/kv/lists?op=batch {}", json!({ "operations": increments }));
     let fill_key = new_key();
     let filled = result_of(send(&cluster.nodes[0], &fill_key, &fill));
 
     cluster.nodes[2].kill();
-    let delete = "DELETE /v1/lists?all=true";
+    let delete = "DELETE /v1/kv/lists?all=true";
     let delete_key = provoke_error(&cluster.nodes[0], delete, "only some shards");
     cluster.nodes[2].start();
     cluster.wait_until_formed();
@@ -288,8 +289,8 @@ fn partly_applied_range_delete_is_finished_after_its_shards_have_moved() {
     let finished = send(node, &delete_key, delete);
     assert!(finished["deleted"].as_u64() > Some(0), "{finished}");
     assert_eq!(result_of(send(node, &fill_key, &fill)), filled);
-    assert_eq!(send(node, &new_key(), "GET /v1/lists?timeout=20s")["count"], 0);
+    assert_eq!(send(node, &new_key(), "GET /v1/kv/lists?timeout=20s")["count"], 0);
     send(node, &new_key(), &fill);
     assert_eq!(send(node, &delete_key, delete), finished);
-    assert_eq!(send(node, &new_key(), "GET /v1/lists?timeout=20s")["count"], 32);
+    assert_eq!(send(node, &new_key(), "GET /v1/kv/lists?timeout=20s")["count"], 32);
 }

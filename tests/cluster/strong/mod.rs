@@ -62,5 +62,5 @@ fn wait_until_serving(node: &NodeProcess) {
 
 /// Returns the HTTP path of `key` in the keyspace.
 fn key_path(key: &str) -> String {
-    format!("/v1/{NAME}/{key}")
+    format!("/v1/kv/{NAME}/{key}")
 }

@@ -64,7 +64,7 @@ impl Drop for StopOnDrop<'_> {
 fn write_until_stopped(node: &NodeProcess, stop: &AtomicBool) -> Vec<String> {
     let mut acknowledged = Vec::new();
     for number in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
-        let path = format!("/v1/orders/k{number}");
+        let path = format!("/v1/kv/orders/k{number}");
         if (200..300).contains(&node.put(&path, &path).status) {
             acknowledged.push(path);
         }

@@ -23,7 +23,7 @@ fn members(node: &NodeProcess, key: &str) -> Value {
 fn transact(node: &NodeProcess, operations: &[Value], status: u16) -> Value {
     let body = json!({ "operations": operations }).to_string();
     let reply = wait_for("the transaction has no conflict", WAIT_TIMEOUT, || {
-        let reply = node.http_request("POST", &format!("/v1/{NAME}"), &[], body.as_bytes());
+        let reply = node.http_request("POST", &format!("/v1/kv/{NAME}"), &[], body.as_bytes());
         let is_conflict = reply.status == 409 && reply.json()["code"] == "transaction_conflict";
         if is_conflict { Err(reply.text()) } else { Ok(reply) }
     });
@@ -57,7 +57,7 @@ fn check_alternating_updates(node: &NodeProcess, redis: &mut RespConnection) {
     let read = node.get(&key_path("s")).expect_status(200).json();
     assert_eq!(read["elements"], json!(["b", "d"]));
     assert!(read["expires_at_ms"].is_u64(), "an update keeps the TTL: {read}");
-    let listed = node.get(&format!("/v1/{NAME}?prefix=s")).json()["rows"][0].take();
+    let listed = node.get(&format!("/v1/kv/{NAME}?prefix=s")).json()["rows"][0].take();
     assert_eq!(listed["collection"], json!({ "type": "set", "length": 2 }));
     assert_eq!(listed["version"], read["version"]);
 

@@ -33,7 +33,7 @@ fn start_cluster_with_one_shard() -> Cluster {
     run_expecting_success(&cluster.nodes[0], "keyspace create one --mode strong --shards 1 -n 3");
     for node in &cluster.nodes {
         wait_until("the node serves the keyspace", WAIT_TIMEOUT, || {
-            let reply = node.put("/v1/one/ready", "yes");
+            let reply = node.put("/v1/kv/one/ready", "yes");
             if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
         });
     }
@@ -60,7 +60,8 @@ fn put_all_request(value: &str) -> String {
 }
 
 fn put_all_over_http(node: &NodeProcess, value: &str) {
-    node.http_request("POST", "/v1/one", &[], put_all_request(value).as_bytes()).expect_status(200);
+    node.http_request("POST", "/v1/kv/one", &[], put_all_request(value).as_bytes())
+        .expect_status(200);
 }
 
 /// Runs `command` for each key in one `MULTI` block, and returns the reply of `EXEC`.
@@ -104,7 +105,7 @@ fn transactions_on_any_keys_are_atomic_with_one_shard() {
     let reads = AtomicUsize::new(0);
     let reader_grpc = second.grpc_clients();
     let mut reader_redis = RespConnection::open(third.spec.client_address);
-    let list_url = "/v1/one?prefix=account:";
+    let list_url = "/v1/kv/one?prefix=account:";
     thread::scope(|scope| {
         scope.spawn(|| {
             while !stop.load(Ordering::SeqCst) {
@@ -145,7 +146,7 @@ fn transactions_on_any_keys_are_atomic_with_one_shard() {
     // A watched key aborts a block that writes other keys.
     let mut redis = RespConnection::open(first.spec.client_address);
     assert_eq!(redis.call("WATCH ready"), "+OK");
-    second.put("/v1/one/ready", "changed").expect_status(200);
+    second.put("/v1/kv/one/ready", "changed").expect_status(200);
     assert_eq!(run_multi(&mut redis, |key| format!("SET {key} aborted")), "*-1");
     assert_eq!(redis.call("WATCH ready"), "+OK");
     let replies = run_multi(&mut redis, |key| format!("SET {key} watched"));
@@ -153,7 +154,7 @@ fn transactions_on_any_keys_are_atomic_with_one_shard() {
 
     // In a keyspace with several shards, only the Redis protocol rejects the same transaction.
     run_expecting_success(first, "keyspace create many --mode strong --shards 4");
-    let reply = first.http_request("POST", "/v1/many", &[], put_all_request("v").as_bytes());
+    let reply = first.http_request("POST", "/v1/kv/many", &[], put_all_request("v").as_bytes());
     reply.expect_status(200);
     assert_eq!(redis.call("SELECT many"), "+OK");
     let reply = run_multi(&mut redis, |key| format!("SET {key} v"));
@@ -179,7 +180,7 @@ fn prefix_watch_has_one_order_with_one_shard() {
         for (writer, node) in cluster.nodes.iter().enumerate() {
             scope.spawn(move || {
                 for number in 0..WRITES_PER_NODE {
-                    node.put(&format!("/v1/one/k{writer}-{number}"), "v").expect_status(200);
+                    node.put(&format!("/v1/kv/one/k{writer}-{number}"), "v").expect_status(200);
                 }
             });
         }
@@ -237,14 +238,14 @@ fn restore_can_change_the_number_of_shards() {
     let node = &cluster.nodes[0];
     run_expecting_success(node, "keyspace create orders --mode strong --shards 4 -n 1");
     for number in 0..24 {
-        node.put(&format!("/v1/orders/k{number}"), &number.to_string()).expect_status(200);
+        node.put(&format!("/v1/kv/orders/k{number}"), &number.to_string()).expect_status(200);
     }
     let directory = cluster.root.path().join("backups");
     fs::create_dir(&directory).expect("a directory");
     let path = directory.display();
     run_expecting_success(node, &format!("backup create {path} -k orders --name a"));
-    node.delete("/v1/orders/k0").expect_status(200);
-    node.put("/v1/orders/k1", "changed").expect_status(200);
+    node.delete("/v1/kv/orders/k0").expect_status(200);
+    node.put("/v1/kv/orders/k1", "changed").expect_status(200);
     run_expecting_success(node, &format!("backup create {path} -k orders --name b --incremental"));
     let future = move_first_shard_into_future(&directory.join("b"));
     let expected = export_values(node, "orders");
@@ -261,7 +262,7 @@ fn restore_can_change_the_number_of_shards() {
         assert_eq!(export_values(node, name), expected, "{name}");
         // Every shard continues above every revision of the backup, with or without restored rows.
         for number in 0..32 {
-            let url = format!("/v1/{name}/new{number}");
+            let url = format!("/v1/kv/{name}/new{number}");
             let written = node.put(&url, "v").expect_status(200).json();
             let version: Version =
                 written["version"].as_str().expect("set").parse().expect("valid");
@@ -279,7 +280,7 @@ fn restore_can_change_the_number_of_shards() {
     // The base of this backup has more shards, which belong to the dropped keyspace.
     run_expecting_success(node, "keyspace drop orders --yes");
     run_expecting_success(node, "keyspace create orders --mode strong --shards 1 -n 1");
-    node.put("/v1/orders/only", "v").expect_status(200);
+    node.put("/v1/kv/orders/only", "v").expect_status(200);
     run_expecting_success(node, &format!("backup create {path} -k orders --name c --incremental"));
     run_expecting_success(node, &format!("restore {path} --name c -k orders --into again"));
     assert_eq!(export_values(node, "again"), [r#""only"="v""#]);

@@ -68,7 +68,7 @@ fn check_set_operations(cluster: &Cluster) {
         post_operation(second, "tags", "update", &[], r#"{"add":["blue"],"remove":["red"]}"#);
     assert_eq!(changed["size"], 2, "{changed}");
     assert_eq!(read_as_json(third, "tags")["elements"], json!(["blue", "green"]));
-    let listed = third.get(&format!("/v1/{NAME}?prefix=tags")).expect_status(200).json();
+    let listed = third.get(&format!("/v1/kv/{NAME}?prefix=tags")).expect_status(200).json();
     let row = &listed["rows"][0];
     assert_eq!(row["collection"], json!({ "type": "set", "length": 2 }));
     let line =
@@ -98,7 +98,7 @@ fn check_values_expire_on_every_node(cluster: &Cluster) {
     });
     for node in &cluster.nodes {
         node.get(&key_path("short")).expect_status(404);
-        let listed = node.get(&format!("/v1/{NAME}?prefix=short")).expect_status(200).json();
+        let listed = node.get(&format!("/v1/kv/{NAME}?prefix=short")).expect_status(200).json();
         assert_eq!(listed["rows"], json!([]));
     }
     let absent = [("if-none-match", "*"), ("content-type", "application/octet-stream")];
@@ -145,7 +145,7 @@ fn check_transaction_with_mixed_operations(cluster: &Cluster) {
     let status = grpc.block_on(grpc.kv().transact(request)).expect_err("beyond the TTL limit");
     assert_eq!(status.code(), Code::InvalidArgument, "{status}");
     let body = json!({ "operations": [{ "key": "n", "expires_at_ms": u64::MAX }] }).to_string();
-    let path = format!("/v1/{NAME}");
+    let path = format!("/v1/kv/{NAME}");
     cluster.nodes[0].http_request("POST", &path, &[], body.as_bytes()).expect_status(400);
 
     #[expect(clippy::disallowed_methods, reason = "real nodes use the real clock")]
@@ -168,8 +168,12 @@ fn check_transaction_with_mixed_operations(cluster: &Cluster) {
     assert_eq!(read_as_json(&cluster.nodes[0], "%7Bs%7Ds")["elements"], json!(["a", "b"]));
     let operations =
         r#"{"operations":[{"key":"{s}n","read":true},{"key":"{s}n","expires_at_ms":0}]}"#;
-    let reply =
-        cluster.nodes[2].http_request("POST", &format!("/v1/{NAME}"), &[], operations.as_bytes());
+    let reply = cluster.nodes[2].http_request(
+        "POST",
+        &format!("/v1/kv/{NAME}"),
+        &[],
+        operations.as_bytes(),
+    );
     let results = reply.expect_status(200).json()["results"].clone();
     let expected = json!([
         {"existed": true, "value_bytes": 1, "value": "7", "expires_at_ms": expiry_ms},

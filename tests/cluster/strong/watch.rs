@@ -137,7 +137,8 @@ fn large_transaction_is_watched_in_parts_and_its_oversized_read_is_rejected() {
     for key in KEYS.into_iter().chain(["later"]) {
         let is_partial = KEYS[..KEYS.len() - 1].contains(&key);
         wait_until("the node has memory for the next line", WAIT_TIMEOUT, || {
-            let mut lines = watch_over_http(node, &format!("/v1/{NAME}?watch=true&from={token}"));
+            let mut lines =
+                watch_over_http(node, &format!("/v1/kv/{NAME}?watch=true&from={token}"));
             let line = lines.nth(1).expect("a line");
             if line["type"] == "ended" {
                 return Err(line);
@@ -159,7 +160,7 @@ fn large_transaction_is_watched_in_parts_and_its_oversized_read_is_rejected() {
     let status = transact(Action::Read(true)).expect_err("the response can never fit");
     assert_eq!(status.metadata().get("coterie-code").expect("a code"), "too_large", "{status}");
     let body = json!({ "operations": [{ "key": KEYS[0], "read": true }] }).to_string();
-    let reply = node.http_request("POST", &format!("/v1/{NAME}"), &[], body.as_bytes());
+    let reply = node.http_request("POST", &format!("/v1/kv/{NAME}"), &[], body.as_bytes());
     assert_eq!(reply.expect_status(413).json()["outcome"], "not-attempted");
 }
 
@@ -302,7 +303,7 @@ fn check_watch_over_http(node: &NodeProcess) {
     let resumed = watch_over_http(node, &key_path(&format!("h?watch=true&from={token}")));
     let resumed: Vec<Value> = resumed.filter(|line| line["type"] == "changes").take(1).collect();
     assert_eq!(resumed[0]["events"][0], events[0]);
-    let mut all = watch_over_http(node, &format!("/v1/{NAME}?watch=true&prefix=h"));
+    let mut all = watch_over_http(node, &format!("/v1/kv/{NAME}?watch=true&prefix=h"));
     assert_eq!(all.next().expect("a line")["type"], "created");
     node.put(&key_path("h3"), "3").expect_status(200);
     let change = all.find(|line| line["type"] == "changes").expect("a change");
@@ -393,7 +394,7 @@ fn check_invalid_watch_requests_are_rejected(node: &NodeProcess) {
     assert_eq!(code, Code::NotFound);
     let reply = node.get("/kv/k?watch=true").expect_status(400).json();
     assert!(reply["error"].to_string().contains("change feed"), "{reply}");
-    let reply = node.get(&format!("/v1/{NAME}?watch=true&limit=1")).expect_status(400).json();
+    let reply = node.get(&format!("/v1/kv/{NAME}?watch=true&limit=1")).expect_status(400).json();
     let error = reply["error"].as_str().unwrap_or_default();
     assert!(error.starts_with("query: unknown parameter \"limit\""), "{error}");
     let (code, _, error) = run_coterie_cli(node, &["watch", "-k", "default"]);

@@ -166,7 +166,7 @@ impl Fixture {
         if let [first, _, last] = &mut self.cluster.nodes[..] {
             last.kill();
             wait_until("a hint is stored", WAIT_TIMEOUT, || {
-                write_until_acknowledged(first, "/v1/filler/hinted", Some("hinted"));
+                write_until_acknowledged(first, "/v1/kv/filler/hinted", Some("hinted"));
                 let hints = fs::read_dir(first.spec.data_dir.join("hints"));
                 hints.ok().and_then(|mut files| files.next()).map(drop).ok_or("no file")
             });
@@ -183,7 +183,7 @@ pub(super) fn metric(node: &NodeProcess, name: &str) -> u64 {
 pub(super) fn write_filler(node: &NodeProcess, count: usize) {
     let value = "x".repeat(FILLER_BYTES);
     for number in 0..count {
-        let path = format!("/v1/filler/{}", number % FILLER_KEYS);
+        let path = format!("/v1/kv/filler/{}", number % FILLER_KEYS);
         write_until_acknowledged(node, &path, Some(&value));
     }
 }

@@ -213,7 +213,7 @@ fn restart(node: &mut NodeProcess) {
 fn write_during_fault(node: &NodeProcess) {
     let started = Instant::now();
     for number in (0..).take_while(|_| started.elapsed() < FAULT_DURATION) {
-        let path = format!("/v1/filler/{}?timeout=500ms", number % 50);
+        let path = format!("/v1/kv/filler/{}?timeout=500ms", number % 50);
         let headers = [("content-type", "application/octet-stream")];
         let _may_fail = node.try_http_request("PUT", &path, &headers, &[b'x'; 16_000]);
         std::thread::sleep(Duration::from_millis(30));

@@ -49,7 +49,7 @@ impl Model {
     pub(super) fn write(&mut self, node: &NodeProcess, number: usize, value: Option<String>) {
         let key = key(self.keyspace, number);
         let query = if self.keyspace == QUORUM { "?level=all" } else { "" };
-        let path = format!("/v1/{}/{key}{query}", self.keyspace);
+        let path = format!("/v1/kv/{}/{key}{query}", self.keyspace);
         write_until_acknowledged(node, &path, value.as_deref());
         self.history.entry(key).or_default().push(value);
     }
@@ -61,7 +61,7 @@ impl Model {
         let mut found = BTreeMap::new();
         let mut cursor = Some(String::new());
         while let Some(position) = cursor {
-            let path = format!("/v1/{}?limit=1000&timeout=2s{query}{position}", self.keyspace);
+            let path = format!("/v1/kv/{}?limit=1000&timeout=2s{query}{position}", self.keyspace);
             let reply =
                 node.try_http_request("GET", &path, &[], b"").map_err(|it| it.to_string())?;
             if reply.status != 200 {

@@ -148,7 +148,7 @@ impl<'a> LockContest<'a> {
     /// Returns the expiry of `holder`'s lock and the index of the node that leads its group.
     fn lock_expiry_and_leader(&self, holder: &LockContender) -> Result<(u64, usize), String> {
         let nodes = &self.cluster.nodes;
-        let path = format!("/v1/{KEYSPACE}/{LOCK}");
+        let path = format!("/v1/kv/{KEYSPACE}/{LOCK}");
         let reply = nodes[holder.node].try_http_request("GET", &path, &[], b"");
         let reply = reply.map_err(|error| error.to_string())?;
         let is_leader = |node: &NodeProcess| {

@@ -20,7 +20,7 @@ pub(super) fn rotate_ca(operator: &mut Operator) -> Result<()> {
             let trusted = fs::read_to_string(member.disk.data.join("keys/ca.pem"))?;
             ensure!(!trusted.contains(&old), "{} trusts the old CA", member.name);
             let activities =
-                operator.cluster.get_json(member, "/status")?["activities"].to_string();
+                operator.cluster.get_json(member, "/v1/admin/status")?["activities"].to_string();
             ensure!(activities.contains("left to switch"), "{}: {activities}", member.name);
         }
         Ok(())

@@ -22,7 +22,7 @@ use utoipa::openapi::OpenApi;
 use crate::auth::{self, AccessRequirement};
 
 /// The path of a key in a named keyspace.
-const KEY_PATH: &str = "/v1/{keyspace}/{key}";
+const KEY_PATH: &str = "/v1/kv/{keyspace}/{key}";
 /// The path of a key in the default keyspace.
 const DEFAULT_KEY_PATH: &str = "/kv/{key}";
 
@@ -146,7 +146,7 @@ pub(super) fn format_summary(document: &Value) -> String {
             {
                 let method = method.to_uppercase();
                 let _ =
-                    writeln!(summary, "  {method:<6} {path:<21} {}", text(&operation["summary"]));
+                    writeln!(summary, "  {method:<6} {path:<26} {}", text(&operation["summary"]));
                 let parameters = operation["parameters"].as_array().into_iter().flatten();
                 let query = parameters.filter(|parameter| parameter["in"] == "query");
                 let names: Vec<&str> = query.map(|parameter| text(&parameter["name"])).collect();

@@ -5,9 +5,9 @@
 //
 // A page is created from the parameters in the URL fragment and the user's identity. It has:
 //   elements              its content
-//   refresh(overview)     optional: called with each new response of /overview
+//   refresh(overview)     optional: called with each new response of /v1/admin/overview
 //   navigate(parameters)  optional: handles new parameters, instead of the page being created again
-//   selectedNode          optional: the ID of the member whose details /overview should include
+//   selectedNode          optional: the ID of the member whose details /v1/admin/overview should include
 
 import { ApiError, getJson, hasToken, setToken } from "./api.js";
 import { createBackupsPage } from "./backups.js";
@@ -33,7 +33,7 @@ const PAGES = new Map([
   ["node", { title: "Node", create: createNodePage, permission: OBSERVE, isUnlisted: true }],
 ]);
 
-let identity = null; // The response of /whoami, or null before the user has logged in.
+let identity = null; // The response of /v1/admin/whoami, or null before the user has logged in.
 let current = null; // The name, parameters and instance of the page that is shown.
 let latest = null; // The most recent overview, and when it was received.
 let pollTimer = 0;
@@ -125,7 +125,7 @@ async function poll() {
   clearTimeout(pollTimer);
   try {
     if (!identity) {
-      const response = await getJson("/whoami");
+      const response = await getJson("/v1/admin/whoami");
       if (isSuperseded()) return;
       identity = response;
       byId("login").hidden = true;
@@ -134,7 +134,7 @@ async function poll() {
       return;
     }
     if (!identity.may_observe) return;
-    const overview = await getJson("/overview", { node: current.page.selectedNode }, { timeoutMs: OVERVIEW_TIMEOUT_MS });
+    const overview = await getJson("/v1/admin/overview", { node: current.page.selectedNode }, { timeoutMs: OVERVIEW_TIMEOUT_MS });
     if (isSuperseded()) return;
     latest = { overview, receivedAt: Date.now() };
     drawSidebar();

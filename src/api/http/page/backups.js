@@ -60,7 +60,7 @@ export function createBackupsPage({ destination = "" }) {
     listed = target;
     input.value = target;
     setContent(backups, placeholder("Listing…"));
-    const content = await getJson("/backups", { destination: target }, { timeoutMs: LIST_TIMEOUT_MS })
+    const content = await getJson("/v1/admin/backups", { destination: target }, { timeoutMs: LIST_TIMEOUT_MS })
       .then((body) => backupTable(body.backups), errorMessage);
     if (listed === target) setContent(backups, content);
   }
@@ -79,7 +79,7 @@ export function createBackupsPage({ destination = "" }) {
     ],
     async refresh(overview) {
       setContent(tasks, taskCard(overview.tasks.filter(({ kind }) => ["backup", "restore", "verify"].includes(kind))));
-      const body = await getJson("/backup-schedules");
+      const body = await getJson("/v1/admin/backup-schedules");
       setContent(schedules, scheduleTable(body.schedules));
       // A destination is listed once, because object stores charge for each request. Only a scheduled
       // one is listed without a click, so that a link cannot make the nodes access another location.

@@ -41,7 +41,7 @@ export function createEventsPage() {
       h("section", { class: "card" }, h("div", { class: "toolbar" }, search, severity), list),
     ],
     async refresh() {
-      response = await getJson("/events");
+      response = await getJson("/v1/admin/events");
       draw();
     },
   };

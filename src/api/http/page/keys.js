@@ -45,7 +45,7 @@ class KeyList {
     try {
       for (let requests = 0; requests < MAX_REQUESTS_PER_PAGE; requests++) {
         const query = { prefix: this.prefix, cursor: this.#cursor, limit: wanted - this.#rows.length, keys_only: true };
-        const page = await getJson(`/v1/${encodeURIComponent(this.keyspace)}`, query);
+        const page = await getJson(`/v1/kv/${encodeURIComponent(this.keyspace)}`, query);
         this.#rows.push(...page.rows);
         this.#cursor = page.cursor;
         if (!this.#cursor || this.#rows.length >= wanted) break;
@@ -142,7 +142,7 @@ export function createKeysPage(initialParameters, identity) {
   }
 
   async function loadKeyspaces() {
-    keyspaces = (await getJson("/keyspaces")).keyspaces.filter(({ name }) => readablePrefixes(identity, name).length);
+    keyspaces = (await getJson("/v1/admin/keyspaces")).keyspaces.filter(({ name }) => readablePrefixes(identity, name).length);
     if (!keyspaces.length) {
       body.replaceChildren(placeholder(`User ${identity.name} may not read any keys.`));
       return;

@@ -103,7 +103,7 @@ export function createNodePage({ id }) {
         taskCard(overview.tasks.filter((task) => task.node === node.name)),
         card(["Details", report && !node.is_self && h("a", { href: consoleUrl(node) }, "Open its console")], identityFacts(node)),
         report && [peerCard(report), card("Keyspaces on this node", keyspaceTable(report.keyspaces))]);
-      const [history, status] = await Promise.all([getJson("/events"), node.is_self && getJson("/status")]);
+      const [history, status] = await Promise.all([getJson("/v1/admin/events"), node.is_self && getJson("/v1/admin/status")]);
       const own = history.events.filter((event) => event.node === node.name);
       setContent(events, card("Events", eventList(own.slice(0, MAX_NODE_EVENTS))));
       setContent(local, status && localCards(status));

@@ -164,8 +164,8 @@ export function createOverviewPage() {
       setContent(keyspaces, keyspaceTable(overview.keyspaces));
       charts.update(overview.history);
       await Promise.all([
-        getJson("/ring").then((body) => setContent(ring, drawRing(overview, body))),
-        getJson("/events").then((body) => setContent(events, eventList(body.events.slice(0, MAX_RECENT_EVENTS)))),
+        getJson("/v1/admin/ring").then((body) => setContent(ring, drawRing(overview, body))),
+        getJson("/v1/admin/events").then((body) => setContent(events, eventList(body.events.slice(0, MAX_RECENT_EVENTS)))),
       ]);
     },
   };

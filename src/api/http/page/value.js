@@ -33,7 +33,7 @@ function toBytes({ value, value_hex }) {
 async function readKey(keyspace, key) {
   // A browser resolves these names as relative paths, even if they are percent-encoded.
   if (key === "." || key === "..") throw new Error("A browser cannot request this key. Use `coterie get`.");
-  const path = `/v1/${encodeURIComponent(keyspace)}/${encodeURIComponent(key)}`;
+  const path = `/v1/kv/${encodeURIComponent(keyspace)}/${encodeURIComponent(key)}`;
   let response = await request(path);
   if (response.status === 406) {
     // The value is not UTF-8, so JSON cannot carry it.
@@ -257,7 +257,7 @@ function replicaSection({ agree, summary, replicas }) {
 // replicas are still shown.
 export async function loadKeyDetails(keyspace, key) {
   // Inspect before reading, because a read repairs stale replicas and would hide the difference.
-  const [inspection] = await Promise.allSettled([getJson("/inspect", { keyspace, key })]);
+  const [inspection] = await Promise.allSettled([getJson("/v1/admin/inspect", { keyspace, key })]);
   if ([401, 403].includes(inspection.reason?.status)) return errorMessage(inspection.reason);
   const [read] = await Promise.allSettled([readKey(keyspace, key)]);
   return [
