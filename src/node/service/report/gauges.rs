@@ -1,8 +1,8 @@
 //! Metrics that are read from the node's components at scrape time, rather than updated as events
 //! occur.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::types::NodeId;
@@ -14,7 +14,7 @@ use crate::service::report::ReportService;
 use crate::service::report::collect::local_overview;
 use crate::service::report::quorums::quorum_availability;
 use crate::service::report::replication_lag::replication_lag;
-use crate::telemetry::{ByPeer, Condition};
+use crate::telemetry::{ByPeer, Condition, FloatGauge, IntGauge};
 
 /// Refreshes all scrape-time metrics.
 pub(super) fn refresh_gauges(service: &ReportService) {
@@ -224,91 +224,59 @@ fn refresh_backup_gauges(service: &ReportService) {
 fn refresh_peer_gauges(service: &ReportService, attached: &ClusterComponents) {
     let metrics = &service.local.metrics;
     let now = service.local.env.now();
-    let traffic = attached.transport.peer_stats().into_iter();
-    let peers: Vec<_> = traffic
-        .map(|(id, stats)| {
-            (peer_labels(attached, id), (stats, attached.coordinator.latencies.summary(id, now)))
-        })
-        .collect();
-    replace_peer_metrics(&metrics.peer_slow, &peers, |metric, (_, latency)| {
-        metric.set(u64::from(latency.slow))
-    });
-    replace_peer_metrics(
-        &metrics.peer_baseline_round_trip_seconds,
-        &peers,
-        |metric, (_, latency)| metric.set(latency.baseline.as_secs_f64()),
-    );
-    replace_peer_metrics(&metrics.peer_read_latency_seconds, &peers, |metric, (_, latency)| {
-        metric.set(latency.read.unwrap_or_default().as_secs_f64())
-    });
-    replace_peer_metrics(&metrics.peer_write_latency_seconds, &peers, |metric, (_, latency)| {
-        metric.set(latency.write.unwrap_or_default().as_secs_f64())
-    });
-    replace_peer_metrics(&metrics.peer_connected, &peers, |metric, (stats, _)| {
-        metric.set(stats.connected.into())
-    });
-    replace_peer_metrics(&metrics.peer_messages_sent, &peers, |metric, (stats, _)| {
-        raise_counter_to(metric, stats.messages_sent)
-    });
-    replace_peer_metrics(&metrics.peer_messages_received, &peers, |metric, (stats, _)| {
-        raise_counter_to(metric, stats.messages_received);
-    });
-    replace_peer_metrics(&metrics.peer_frames_sent, &peers, |metric, (stats, _)| {
-        raise_counter_to(metric, stats.frames_sent)
-    });
-    replace_peer_metrics(&metrics.peer_queued_messages, &peers, |metric, (stats, _)| {
-        metric.set(stats.queued.iter().sum::<usize>() as u64)
-    });
-    let mut remote = peers;
-    remote.retain(|(_, (stats, _))| stats.uncompressed_bytes_sent > 0);
-    replace_peer_metrics(&metrics.peer_uncompressed_bytes_sent, &remote, |metric, (stats, _)| {
-        raise_counter_to(metric, stats.uncompressed_bytes_sent)
-    });
-    replace_peer_metrics(&metrics.peer_compressed_bytes_sent, &remote, |metric, (stats, _)| {
-        raise_counter_to(metric, stats.compressed_bytes_sent)
-    });
+    // Remove the time series of nodes that are no longer peers.
+    metrics.peer_slow.clear();
+    metrics.peer_baseline_round_trip_seconds.clear();
+    metrics.peer_read_latency_seconds.clear();
+    metrics.peer_write_latency_seconds.clear();
+    metrics.peer_connected.clear();
+    metrics.peer_messages_sent.clear();
+    metrics.peer_messages_received.clear();
+    metrics.peer_frames_sent.clear();
+    metrics.peer_queued_messages.clear();
+    metrics.peer_uncompressed_bytes_sent.clear();
+    metrics.peer_compressed_bytes_sent.clear();
+    for (id, stats) in attached.transport.peer_stats() {
+        let peer = peer_labels(attached, id);
+        let set = |family: &ByPeer<IntGauge>, value: u64| family.get_or_create(&peer).set(value);
+        let add = |family: &ByPeer<Counter>, total: u64| family.get_or_create(&peer).inc_by(total);
+        let set_seconds = |family: &ByPeer<FloatGauge>, time: Duration| {
+            family.get_or_create(&peer).set(time.as_secs_f64())
+        };
+        let latency = attached.coordinator.latencies.summary(id, now);
+        set(&metrics.peer_slow, latency.slow.into());
+        set_seconds(&metrics.peer_baseline_round_trip_seconds, latency.baseline);
+        set_seconds(&metrics.peer_read_latency_seconds, latency.read.unwrap_or_default());
+        set_seconds(&metrics.peer_write_latency_seconds, latency.write.unwrap_or_default());
+        set(&metrics.peer_connected, stats.connected.into());
+        set(&metrics.peer_queued_messages, stats.queued.iter().sum::<usize>() as u64);
+        add(&metrics.peer_messages_sent, stats.messages_sent);
+        add(&metrics.peer_messages_received, stats.messages_received);
+        add(&metrics.peer_frames_sent, stats.frames_sent);
+        if stats.uncompressed_bytes_sent > 0 {
+            add(&metrics.peer_uncompressed_bytes_sent, stats.uncompressed_bytes_sent);
+            add(&metrics.peer_compressed_bytes_sent, stats.compressed_bytes_sent);
+        }
+    }
 }
 
 /// Updates the gauge that reports how many bytes of hints this node stores for each other node.
 /// Members for which it stores no hints are reported as 0.
 fn refresh_hint_gauges(service: &ReportService, attached: &ClusterComponents) {
     let topology = attached.topology.load();
-    let mut bytes: BTreeMap<NodeId, u64> =
-        topology.members.iter().map(|member_id| (*member_id, 0)).collect();
-    bytes.remove(&attached.ownership.local_id);
-    bytes.extend(
-        service
-            .local
-            .hint_log
-            .stats_by_target()
-            .into_iter()
-            .map(|backlog| (backlog.target, backlog.bytes)),
-    );
-    let peers: Vec<_> =
-        bytes.into_iter().map(|(id, size)| (peer_labels(attached, id), size)).collect();
-    replace_peer_metrics(&service.local.metrics.hint_bytes, &peers, |metric, bytes| {
-        metric.set(*bytes)
-    });
+    let gauge = &service.local.metrics.hint_bytes;
+    gauge.clear();
+    for peer in topology.members.iter().filter(|id| **id != attached.ownership.local_id) {
+        gauge.get_or_create(&peer_labels(attached, *peer)).set(0);
+    }
+    for backlog in service.local.hint_log.stats_by_target() {
+        gauge.get_or_create(&peer_labels(attached, backlog.target)).set(backlog.bytes);
+    }
 }
 
-type PeerLabels = [(&'static str, String); 2];
-
-fn peer_labels(attached: &ClusterComponents, peer: NodeId) -> PeerLabels {
+fn peer_labels(attached: &ClusterComponents, peer: NodeId) -> [(&'static str, String); 2] {
     let name = attached.members.member_set().get(peer).map(|member| member.name.clone());
     [("peer", peer.to_string()), ("peer_name", name.unwrap_or_else(|| peer.to_string()))]
-}
-
-/// Clears a metric family that is labeled by peer and repopulates it from `peers`. Clearing it
-/// removes the time series of nodes that are no longer peers.
-fn replace_peer_metrics<M: Default, F, Old>(
-    family: &ByPeer<M>,
-    peers: &[(PeerLabels, F)],
-    set: impl Fn(&M, &F) -> Old,
-) {
-    family.clear();
-    for (labels, values) in peers {
-        set(&family.get_or_create(labels), values);
-    }
 }
 
 /// Raises a Prometheus counter to `total`, a running count that another component maintains. The
