@@ -25,6 +25,7 @@ use prometheus_client::{encoding::EncodeMetric, metrics::MetricType};
 use coterie_core::types::PartitionId;
 
 pub use self::conditions::Condition;
+pub(crate) use self::conditions::ConditionClass;
 pub(crate) use self::histogram::{Histogram, LATENCY_BUCKETS_S};
 use self::process::ProcessCollector;
 pub use self::requests::OperationKind;

@@ -11,7 +11,7 @@ use coterie_proto::v1::{Finding, LaggingNode, Member, Overview, Warning};
 
 use crate::config::units::{human_latency, human_millis, human_size};
 use crate::overview::{is_connected, peer_entry, reports};
-use crate::telemetry::Condition;
+use crate::telemetry::{Condition, ConditionClass};
 
 /// A disk is slow if its mean fsync latency reaches this many microseconds. For comparison, a
 /// healthy spinning disk takes 5 to 20 ms.
@@ -32,33 +32,31 @@ const MAX_NAMES: usize = 4;
 /// from [`describe_unavailable_keyspaces`], the result includes it.
 pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     let nodes = &overview.nodes;
-    let for_each_node = |check: &dyn Fn(&Member) -> Option<Finding>| -> Vec<Finding> {
-        nodes.iter().filter_map(check).collect()
+    let on_nodes = |condition: Condition| {
+        nodes.iter().filter_map(move |node| {
+            let text = describe_node_fault(condition, node, nodes)?;
+            Some(condition.finding(vec![node.name.clone()], text))
+        })
     };
-    let mut findings = for_each_node(&check_storage_failed);
+    let mut findings: Vec<Finding> = on_nodes(Condition::Failed).collect();
     let down_regions = down_regions(nodes);
     findings.extend(down_regions.iter().map(|region| describe_down_region(overview, region)));
     findings.extend(find_down_nodes(overview, &down_regions));
-    findings.extend(for_each_node(&check_node_unresponsive));
+    findings.extend(on_nodes(Condition::Silent));
     findings.extend(find_broken_links(nodes));
-    findings.extend(for_each_node(&check_disk_full));
-    findings.extend(for_each_node(&|node| {
-        check_disk_stalled(node).or_else(|| check_disk_slow(node, nodes))
-    }));
-    findings.extend(for_each_node(&check_clock_skew));
-    findings.extend(for_each_node(&check_node_not_serving));
+    findings.extend(on_nodes(Condition::DiskFull));
+    findings.extend(on_nodes(Condition::DiskStalled));
+    findings.extend(on_nodes(Condition::DiskSlow));
+    findings.extend(on_nodes(Condition::Clock));
+    findings.extend(nodes.iter().filter_map(check_node_not_serving));
     findings.extend(overview.lagging.iter().map(describe_lagging_node));
     // Report a slow node only if no earlier finding explains it.
-    let is_explained = |node: &Member| findings.iter().any(|it| it.nodes.contains(&node.name));
-    findings.extend(for_each_node(&|node| {
-        check_slow_node(node, nodes).filter(|_| !is_explained(node))
-    }));
+    let explained: BTreeSet<String> = findings.iter().flat_map(|it| it.nodes.clone()).collect();
+    findings.extend(on_nodes(Condition::Slow).filter(|slow| !explained.contains(&slow.nodes[0])));
     findings.extend(find_version_mismatch(nodes));
     findings.extend(find_critical_zones(overview));
     findings.extend(collect_warnings(nodes));
-    // The remedies of other findings, such as replacing a node, could destroy the only copy.
-    let urgent = [Condition::ReplicaDiverged, Condition::ReplicaCorrupt].map(Condition::name);
-    findings.sort_by_key(|finding| !urgent.contains(&finding.kind.as_str()));
+    findings.sort_by_key(|finding| ConditionClass::of(finding) != ConditionClass::DataAtRisk);
     if findings.is_empty() {
         findings.extend(find_temporary_lack_of_redundancy(overview));
     }
@@ -74,33 +72,15 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     // finding, so that every outage has at least one finding.
     if findings.is_empty() && !overview.is_fully_available() {
         let text = "some partitions or shards have no quorum".to_owned();
-        findings.push(Condition::NoQuorum.finding(
-            Vec::new(),
-            text,
-            "Run `coterie status --verbose`.",
-        ));
+        let remedy = "Run `coterie status --verbose`.".to_owned();
+        findings.push(Finding { remedy, ..Condition::NoQuorum.finding(Vec::new(), text) });
     }
     findings
 }
 
 /// Returns whether `finding` reports a fault that can make partitions or shards unavailable.
 fn can_cause_outage(finding: &Finding) -> bool {
-    matches!(
-        Condition::named(&finding.kind),
-        Some(
-            Condition::Failed
-                | Condition::RegionDown
-                | Condition::Down
-                | Condition::Silent
-                | Condition::LinkCut
-                | Condition::DiskFull
-                | Condition::DiskStalled
-                | Condition::CatchingUp
-                | Condition::ReplicaCorrupt
-                | Condition::ReplicaDiverged
-                | Condition::ShardStuck
-        )
-    )
+    matches!(ConditionClass::of(finding), ConditionClass::DataAtRisk | ConditionClass::Fault)
 }
 
 /// Returns the finding that names the keyspaces with unavailable keys, or `None` if there are none.
@@ -114,15 +94,7 @@ pub(crate) fn describe_unavailable_keyspaces(names: &[String], total: usize) -> 
     if names.len() < total {
         text.push_str("; the others are available at their default levels");
     }
-    let remedy = "A partition counts as unavailable if it lacks a quorum in any keyspace. Restore \
-                  the missing replicas, or run `coterie raft recover` if a shard has permanently \
-                  lost its majority.";
-    Some(Condition::NoQuorum.finding(Vec::new(), text, remedy))
-}
-
-/// Creates a finding about a single node.
-fn new_node_finding(node: &Member, kind: Condition, text: String, remedy: &str) -> Finding {
-    kind.finding(vec![node.name.clone()], text, remedy)
+    Some(Condition::NoQuorum.finding(Vec::new(), text))
 }
 
 /// Joins names as `a`, `a and b`, or `a, b and c`. A long list ends with "and N more".
@@ -140,10 +112,34 @@ pub fn join_names(names: &[String]) -> String {
     }
 }
 
-fn check_storage_failed(node: &Member) -> Option<Finding> {
-    let report = node.report.as_ref().filter(|report| report.failed)?;
-    let text = format!("{} has stopped serving: {}", node.name, report.serving_reason());
-    Some(new_node_finding(node, Condition::Failed, text, "Check its disk. It restarts by itself."))
+/// Describes `condition` if it holds for `node`, which is one of `all` members.
+fn describe_node_fault(condition: Condition, node: &Member, all: &[Member]) -> Option<String> {
+    let name = &node.name;
+    let report = node.report.as_ref();
+    Some(match condition {
+        Condition::Failed if report?.failed => {
+            format!("{name} has stopped serving: {}", report?.serving_reason())
+        }
+        Condition::Silent if node.state == "silent" => {
+            format!("{name} is connected but not responding")
+        }
+        Condition::DiskFull if report?.disk_full => {
+            let free = human_size(report?.disk_free_bytes);
+            let reserve = human_size(report?.disk_reserve_bytes);
+            format!("the disk of {name} is full: {free} free, {reserve} reserved")
+        }
+        Condition::DiskStalled if report?.disk_stalled => {
+            format!("the disk of {name} is stalled: syncs hang or are persistently slow")
+        }
+        Condition::DiskSlow if !report?.disk_stalled => describe_slow_disk(node, all)?,
+        Condition::Clock if report?.clock_error_ms != 0 => {
+            let side = if report?.clock_error_ms < 0 { "behind" } else { "ahead of" };
+            let error = human_millis(report?.clock_error_ms.unsigned_abs());
+            format!("the clock of {name} is {error} {side} its peers")
+        }
+        Condition::Slow => describe_slow_node(node, all)?,
+        _ => return None,
+    })
 }
 
 /// Returns the regions in which every member is down.
@@ -163,10 +159,7 @@ fn describe_down_region(overview: &Overview, region: &str) -> Finding {
         join_names(&names),
         overview.reported_by
     );
-    let remedy = "Check the network between the regions, and run `coterie --node ADDRESS status` \
-                  against a node in that region. Remove its nodes only if they are permanently \
-                  lost, because they may have writes that no other region has.";
-    Condition::RegionDown.finding(names, text, remedy)
+    Condition::RegionDown.finding(names, text)
 }
 
 /// Reports the members that are down, except for those in `down_regions`.
@@ -196,14 +189,7 @@ fn find_down_nodes(overview: &Overview, down_regions: &BTreeSet<&str>) -> Option
              that is listed as down. {remedy}"
         );
     }
-    Some(Condition::Down.finding(names, text, &remedy))
-}
-
-/// Reports a node that is connected but did not send its status report (state `silent`).
-fn check_node_unresponsive(node: &Member) -> Option<Finding> {
-    let text = format!("{} is connected but not responding", node.name);
-    let remedy = "The process may be hung, the host overloaded, or the network link newly broken.";
-    (node.state == "silent").then(|| new_node_finding(node, Condition::Silent, text, remedy))
+    Some(Finding { remedy, ..Condition::Down.finding(names, text) })
 }
 
 /// Finds pairs of running members that cannot reach each other. If several broken links involve the
@@ -235,34 +221,12 @@ fn find_broken_links(nodes: &[Member]) -> Vec<Finding> {
             others => format!("{name} cannot reach {}, although all are up", join_names(others)),
         };
         names.insert(0, name.clone());
-        let remedy = "Check the network and the firewall rules for their peer ports.";
-        findings.push(Condition::LinkCut.finding(names, text, remedy));
+        findings.push(Condition::LinkCut.finding(names, text));
     }
     findings
 }
 
-fn check_disk_full(node: &Member) -> Option<Finding> {
-    let report = node.report.as_ref().filter(|report| report.disk_full)?;
-    let name = &node.name;
-    let free = human_size(report.disk_free_bytes);
-    let reserve = human_size(report.disk_reserve_bytes);
-    let text = format!("the disk of {name} is full: {free} free, {reserve} reserved");
-    let remedy = "The node rejects writes. Free up disk space, delete keys or keyspaces, add a \
-                  node, or lower `disk-reserve`.";
-    Some(new_node_finding(node, Condition::DiskFull, text, remedy))
-}
-
-fn check_disk_stalled(node: &Member) -> Option<Finding> {
-    let text = format!("the disk of {} is stalled: syncs hang or are persistently slow", node.name);
-    let remedy = "Check whether the disk is failing, detached or throttled. Other nodes lead the \
-                  node's Raft groups if they can.";
-    node.report
-        .as_ref()?
-        .disk_stalled
-        .then(|| new_node_finding(node, Condition::DiskStalled, text, remedy))
-}
-
-fn check_disk_slow(node: &Member, all: &[Member]) -> Option<Finding> {
+fn describe_slow_disk(node: &Member, all: &[Member]) -> Option<String> {
     let sync_us = node.report.as_ref()?.disk_sync_us;
     let fastest_us = reports(all).map(|other| other.disk_sync_us).filter(|us| *us > 0).min()?;
     let is_outlier = sync_us >= fastest_us.saturating_mul(OUTLIER_SYNC_FACTOR);
@@ -271,18 +235,8 @@ fn check_disk_slow(node: &Member, all: &[Member]) -> Option<Finding> {
     if is_outlier {
         text.push_str(&format!(", compared to {} on the fastest node", human_latency(fastest_us)));
     }
-    let remedy = "Check whether the disk is shared with other workloads, throttled or failing.";
     let is_slow = sync_us >= SLOW_SYNC_US || (is_outlier && sync_us >= OUTLIER_SYNC_US);
-    is_slow.then(|| new_node_finding(node, Condition::DiskSlow, text, remedy))
-}
-
-fn check_clock_skew(node: &Member) -> Option<Finding> {
-    let error_ms = node.report.as_ref()?.clock_error_ms;
-    let side = if error_ms < 0 { "behind" } else { "ahead of" };
-    let error = human_millis(error_ms.unsigned_abs());
-    let text = format!("the clock of {} is {error} {side} its peers", node.name);
-    let remedy = "Correct the clock and keep it synchronized with NTP.";
-    (error_ms != 0).then(|| new_node_finding(node, Condition::Clock, text, remedy))
+    is_slow.then_some(text)
 }
 
 fn check_node_not_serving(node: &Member) -> Option<Finding> {
@@ -295,11 +249,8 @@ fn check_node_not_serving(node: &Member) -> Option<Finding> {
         }
         _ => (format!("{name} is not serving: {}", report.serving_reason()), String::new()),
     };
-    Some(new_node_finding(node, Condition::NotServing, text, &remedy))
+    Some(Finding { remedy, ..Condition::NotServing.finding(vec![name.clone()], text) })
 }
-
-const CATCHING_UP_REMEDY: &str =
-    "Stop no other node until `coterie node check-stop NAME --wait` succeeds for it.";
 
 fn describe_lagging_node(lagging: &LaggingNode) -> Finding {
     let LaggingNode { node, groups, examples, lag_ms } = lagging;
@@ -310,7 +261,7 @@ fn describe_lagging_node(lagging: &LaggingNode) -> Finding {
     if *lag_ms > 0 {
         text.push_str(&format!(", and is {} behind", human_millis(*lag_ms)));
     }
-    Condition::CatchingUp.finding(vec![node.clone()], text, CATCHING_UP_REMEDY)
+    Condition::CatchingUp.finding(vec![node.clone()], text)
 }
 
 /// Reports the keyspaces that normally tolerate the loss of a node, but currently do not.
@@ -322,11 +273,11 @@ fn find_temporary_lack_of_redundancy(overview: &Overview) -> Option<Finding> {
         "{} cannot tolerate the loss of a node until an election or a change of replicas finishes",
         join_names(&names)
     );
-    (!names.is_empty()).then(|| Condition::CatchingUp.finding(Vec::new(), text, CATCHING_UP_REMEDY))
+    (!names.is_empty()).then(|| Condition::CatchingUp.finding(Vec::new(), text))
 }
 
 /// Reports `node` if other members list it as responding much more slowly than their other peers.
-fn check_slow_node(node: &Member, all: &[Member]) -> Option<Finding> {
+fn describe_slow_node(node: &Member, all: &[Member]) -> Option<String> {
     let is_slow = |entry: &Member| entry.connected && entry.slow;
     let reporters = all.iter().filter(|other| peer_entry(other, node).is_some_and(is_slow));
     let reporters: Vec<String> = reporters.map(|other| other.name.clone()).collect();
@@ -335,8 +286,7 @@ fn check_slow_node(node: &Member, all: &[Member]) -> Option<Finding> {
         node.name,
         join_names(&reporters)
     );
-    let remedy = "Check its CPU and network. Meanwhile, requests use other replicas if possible.";
-    (!reporters.is_empty()).then(|| new_node_finding(node, Condition::Slow, text, remedy))
+    (!reporters.is_empty()).then_some(text)
 }
 
 fn find_version_mismatch(nodes: &[Member]) -> Option<Finding> {
@@ -350,7 +300,7 @@ fn find_version_mismatch(nodes: &[Member]) -> Option<Finding> {
     let text = format!("members run different versions: {}", groups.collect::<Vec<_>>().join("; "));
     let differ = by_version.len() > 1;
     let names = by_version.into_values().flatten().collect();
-    differ.then(|| Condition::Versions.finding(names, text, "Complete the rolling upgrade."))
+    differ.then(|| Condition::Versions.finding(names, text))
 }
 
 /// Reports the zones whose loss would cause an outage, if the replica placement is the cause.
@@ -373,7 +323,7 @@ fn find_critical_zones(overview: &Overview) -> Option<Finding> {
         true => "Spread the nodes over at least three zones.",
         false => "Spread the nodes of each region over at least three zones.",
     };
-    Some(Condition::Zones.finding(Vec::new(), text, remedy))
+    Some(Finding { remedy: remedy.to_owned(), ..Condition::Zones.finding(Vec::new(), text) })
 }
 
 /// Collects the warnings that members report. Identical warnings are merged, and a warning about
@@ -399,7 +349,7 @@ fn collect_warnings(nodes: &[Member]) -> Vec<Finding> {
     }
     let reporters = reports(nodes).count();
     for finding in &mut merged {
-        if Condition::named(&finding.kind).is_some_and(Condition::is_cluster_wide) {
+        if ConditionClass::of(finding) == ConditionClass::Cluster {
             finding.nodes.clear();
         } else if finding.nodes.len() != reporters {
             finding.text = format!("{}: {}", join_names(&finding.nodes), finding.text);

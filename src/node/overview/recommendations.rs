@@ -1,11 +1,8 @@
 //! Recommends changes to a cluster that works but could work better.
-//!
-//! Unlike a finding, a recommendation does not affect the cluster's health, so it does not hold up
-//! a rolling restart that waits for `OK`.
 
 use std::collections::BTreeSet;
 
-use coterie_proto::v1::{EngineReport, Finding, KeyspaceReport, Member, Overview};
+use coterie_proto::v1::{EngineReport, Finding, KeyspaceReport, Overview};
 use coterie_storage::EngineKind;
 
 use crate::config::units::human_size;
@@ -21,60 +18,40 @@ const MAX_FILES_TO_DATA_RATIO: u64 = 4;
 /// Rows or garbage below this size do not justify a conversion, whatever the ratio.
 const MIN_SIGNIFICANT_BYTES: u64 = 128 << 20;
 
-const CONVERSION_REMEDY: &str = "Restart with `--engine lsm`, one node at a time.";
-
-const COMPACTION_REMEDY: &str = "Restart with `--engine lsm`, or with `--compact-engine` to keep \
-                                 sled, one node at a time.";
-
 /// Returns the recommendations for the cluster and its keyspaces, and at most one for each member.
 pub(super) fn recommend(overview: &Overview) -> Vec<Finding> {
-    let for_node = |node: &Member| {
-        let engine = node.report.as_ref()?.engine.as_ref()?;
-        let (kind, text) = find_reason_to_leave_sled(&node.name, engine)?;
-        let remedy =
-            if kind == Condition::SledGarbage { COMPACTION_REMEDY } else { CONVERSION_REMEDY };
-        Some(kind.finding(vec![node.name.clone()], text, remedy))
-    };
-    let for_nodes = overview.nodes.iter().filter_map(for_node);
-    let for_tags = overview.keyspaces.iter().filter_map(recommend_smaller_tags);
-    let for_listings = overview.keyspaces.iter().filter_map(recommend_narrower_listings);
-    let for_cluster = recommend_third_region(&overview.nodes).into_iter();
-    for_cluster.chain(for_nodes).chain(for_tags).chain(for_listings).collect()
+    let mut found = Vec::new();
+    let regions: BTreeSet<&str> = overview.nodes.iter().map(|node| node.region.as_str()).collect();
+    if regions.len() == 2 {
+        let text = "the cluster has two regions, so one of them has a majority of the system \
+                    group's voters; while that region is down, members and keyspaces cannot be \
+                    changed";
+        found.push(Condition::TwoRegions.finding(Vec::new(), text.to_owned()));
+    }
+    found.extend(overview.nodes.iter().filter_map(|node| {
+        recommend_leaving_sled(&node.name, node.report.as_ref()?.engine.as_ref()?)
+    }));
+    for KeyspaceReport { name, wide_tag_rows, dead_rows_per_page, .. } in &overview.keyspaces {
+        if *wide_tag_rows > 0 {
+            // The tag is not named, because the caller may not be allowed to read its keys.
+            let text = format!(
+                "a hash tag in keyspace {name} has {wide_tag_rows} rows, all in one partition"
+            );
+            found.push(Condition::WideTag.finding(Vec::new(), text));
+        }
+        if *dead_rows_per_page > 0 {
+            let text = format!(
+                "a listing of keyspace {name} read {dead_rows_per_page} tombstones and expired \
+                 values for one page"
+            );
+            found.push(Condition::TombstoneScans.finding(Vec::new(), text));
+        }
+    }
+    found
 }
 
-/// Reports a wide tag without its name, because the caller may not be allowed to read its keys.
-fn recommend_smaller_tags(keyspace: &KeyspaceReport) -> Option<Finding> {
-    let KeyspaceReport { name, wide_tag_rows: rows, .. } = keyspace;
-    let remedy = "Spread its keys over several tags. `status --verbose` on a replica names it.";
-    (*rows > 0).then(|| {
-        let text = format!("a hash tag in keyspace {name} has {rows} rows, all in one partition");
-        Condition::WideTag.finding(Vec::new(), text, remedy)
-    })
-}
-
-fn recommend_narrower_listings(keyspace: &KeyspaceReport) -> Option<Finding> {
-    let KeyspaceReport { name, dead_rows_per_page: rows, .. } = keyspace;
-    let remedy = "If this persists, start listings after the keys that are known to be deleted.";
-    (*rows > 0).then(|| {
-        let text = format!(
-            "a listing of keyspace {name} read {rows} tombstones and expired values for one page"
-        );
-        Condition::TombstoneScans.finding(Vec::new(), text, remedy)
-    })
-}
-
-/// Recommends a third region if there are exactly two, because one of them then has a majority of
-/// the system group's voters.
-fn recommend_third_region(nodes: &[Member]) -> Option<Finding> {
-    let regions: BTreeSet<&str> = nodes.iter().map(|node| node.region.as_str()).collect();
-    let text = "the cluster has two regions, so one of them has a majority of the system group's \
-                voters; while that region is down, members and keyspaces cannot be changed";
-    let remedy = "Add a node in a third region.";
-    (regions.len() == 2).then(|| Condition::TwoRegions.finding(Vec::new(), text.to_owned(), remedy))
-}
-
-/// Returns the kind and the text of a recommendation to convert the node named `node`.
-fn find_reason_to_leave_sled(node: &str, engine: &EngineReport) -> Option<(Condition, String)> {
+/// Returns a recommendation to convert the node named `node`.
+fn recommend_leaving_sled(node: &str, engine: &EngineReport) -> Option<Finding> {
     let stored_bytes = engine.stored_bytes.filter(|_| engine.name == EngineKind::Sled.name())?;
     let stored = human_size(stored_bytes);
     let max_stored_bytes = engine.cache_bytes.saturating_mul(MAX_DATA_TO_CACHE_RATIO);
@@ -84,7 +61,7 @@ fn find_reason_to_leave_sled(node: &str, engine: &EngineReport) -> Option<(Condi
             "{node} stores {stored} in sled, far more than its cache of {cache}; the LSM engine is \
              faster at this size"
         );
-        return Some((Condition::SledExceedsCache, text));
+        return Some(Condition::SledExceedsCache.finding(vec![node.to_owned()], text));
     }
     let normal_file_bytes = stored_bytes.saturating_mul(MAX_FILES_TO_DATA_RATIO);
     if engine.file_bytes.saturating_sub(normal_file_bytes) > MIN_SIGNIFICANT_BYTES {
@@ -93,7 +70,7 @@ fn find_reason_to_leave_sled(node: &str, engine: &EngineReport) -> Option<(Condi
             "the sled files of {node} take {files} for {stored} of rows and never shrink; the LSM \
              engine returns unused space"
         );
-        return Some((Condition::SledGarbage, text));
+        return Some(Condition::SledGarbage.finding(vec![node.to_owned()], text));
     }
     None
 }
