@@ -34,7 +34,7 @@ use std::fmt;
 pub(super) use self::command::check_commit_results;
 pub use self::command::{CrossShardCommand, CrossShardReply, Participant, Resolution, WriteSize};
 pub use self::plan::{PreparedParts, TransactionPlan};
-pub use self::queue::{LockQueue, Priority, Reservation, ReservedKeys};
+pub use self::queue::{LockQueue, Reservation, ReservedKeys};
 pub(super) use self::table::{KeyLock, PreparedTransaction, PreparedWrite};
 pub use self::table::{PendingTransaction, TransactionRole, TransactionTable};
 use crate::load::shares::UserId;
@@ -80,6 +80,17 @@ impl fmt::Display for TransactionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}{:016x}", self.started.0, self.nonce)
     }
+}
+
+/// The position of a request in every lock queue. Older requests sort first, and take precedence.
+/// All attempts of a request have the same priority.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Priority {
+    /// The time from which the request's age is measured, in Unix milliseconds. This is the start
+    /// time of a cross-shard transaction, or the time of the first conflict for other requests.
+    pub since_ms: u64,
+    /// A random number that distinguishes requests of the same age.
+    pub nonce: u64,
 }
 
 /// What a shard has done for transactions across shards, as far as a backup needs to know.

@@ -23,7 +23,7 @@ use crate::listing::KeyRange;
 use crate::load::shares::{Shares, UserId};
 use crate::plant;
 use crate::shard::command::TxnOp;
-use crate::shard::cross_shard::TransactionTable;
+use crate::shard::cross_shard::{Priority, TransactionTable};
 use crate::types::Key;
 
 /// The maximum number of reservations in one shard.
@@ -34,17 +34,6 @@ const MAX_RESERVED_BYTES: usize = 8 << 20;
 
 /// The estimated memory use of a reserved key, excluding its bytes.
 const KEY_OVERHEAD_BYTES: usize = 512;
-
-/// The position of a request in every lock queue. Older requests sort first, and take precedence.
-/// All attempts of a request have the same priority.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Priority {
-    /// The time from which the request's age is measured, in Unix milliseconds. This is the start
-    /// time of a cross-shard transaction, or the time of the first conflict for other requests.
-    pub since_ms: u64,
-    /// A random number that distinguishes requests of the same age.
-    pub nonce: u64,
-}
 
 /// The keys that a request needs in one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
