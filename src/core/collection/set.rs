@@ -6,7 +6,7 @@ use crate::collection::header::{CollectionError, CollectionHeader, CollectionTyp
 use crate::collection::map::{MAX_SMALL_MAP_LEN, Map, MapEntry};
 use crate::collection::store::rows::Value;
 use crate::collection::store::transaction::ShardTransaction;
-use crate::types::{Expiry, Key};
+use crate::types::Key;
 
 /// The maximum number of set members that a get can return. Larger sets must be read in pages.
 pub const MAX_INLINE_MEMBERS: usize = 10_000;
@@ -88,51 +88,6 @@ impl Set {
         let mut members = into_members(map.entries(transaction)?);
         sort_small_integer_set(&mut members);
         Ok(members)
-    }
-
-    /// Returns `count` distinct random members, or all members if the set has no more than that.
-    ///
-    /// # Errors
-    /// Fails if the members cannot be read, or are too large to collect.
-    pub fn sample(
-        &self,
-        transaction: &mut ShardTransaction<'_>,
-        count: u64,
-    ) -> Result<Vec<Bytes>, CollectionError> {
-        match &self.map {
-            Some(map) if count < map.len() => map.sample(transaction, count).map(into_members),
-            _ => self.members(transaction),
-        }
-    }
-
-    /// Returns `count` independent random members, or none if the set is empty.
-    ///
-    /// # Errors
-    /// Fails if the members cannot be read, or are too large to collect.
-    pub fn sample_with_repeats(
-        &self,
-        transaction: &mut ShardTransaction<'_>,
-        count: u64,
-    ) -> Result<Vec<Bytes>, CollectionError> {
-        let Some(map) = &self.map else { return Ok(Vec::new()) };
-        map.sample_with_repeats(transaction, count).map(into_members)
-    }
-
-    /// Writes the rows of a new set, and returns its map, which the caller must store.
-    ///
-    /// # Errors
-    /// Fails if the rows cannot be written.
-    pub fn build_map<'m>(
-        transaction: &mut ShardTransaction<'_>,
-        members: impl IntoIterator<Item = &'m Bytes>,
-        expires_at: Option<Expiry>,
-    ) -> Result<Map, CollectionError> {
-        let header = Map::new(transaction, CollectionType::Set).to_header();
-        let mut map = Map::from_header(CollectionHeader { expires_at, ..header })?;
-        for member in members {
-            map.insert(transaction, member, &[])?;
-        }
-        Ok(map)
     }
 }
 

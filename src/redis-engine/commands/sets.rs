@@ -24,11 +24,13 @@ const SINTERCARD_KEYS: KeySpec = KeySpec::Counted { count_at: 1, has_destination
 pub(crate) const COMMANDS: &[Command] = &[
     Command::new("sadd", -3, Write, KeySpec::FIRST, sadd).quorum_write(KeyWrite::AddMembers),
     Command::new("scard", 2, Read, KeySpec::FIRST, scard).quorum_read(KeyRead::MemberCount),
-    Command::new("sdiff", -2, Read, KeySpec::ALL, sdiff),
-    Command::new("sdiffstore", -3, Write, KeySpec::ALL, sdiffstore),
-    Command::new("sinter", -2, Read, KeySpec::ALL, sinter),
+    Command::new("sdiff", -2, Read, KeySpec::ALL, |c, a| combine(c, a, difference)),
+    Command::new("sdiffstore", -3, Write, KeySpec::ALL, |c, a| combine_and_store(c, a, difference)),
+    Command::new("sinter", -2, Read, KeySpec::ALL, |c, a| combine(c, a, intersection)),
     Command::new("sintercard", -3, Read, SINTERCARD_KEYS, sintercard),
-    Command::new("sinterstore", -3, Write, KeySpec::ALL, sinterstore),
+    Command::new("sinterstore", -3, Write, KeySpec::ALL, |c, a| {
+        combine_and_store(c, a, intersection)
+    }),
     Command::new("sismember", 3, Read, KeySpec::FIRST, sismember).quorum_read(KeyRead::IsMember),
     Command::new("smembers", 2, Read, KeySpec::FIRST, smembers).quorum_read(KeyRead::Members),
     Command::new("smismember", -3, Read, KeySpec::FIRST, smismember)
@@ -38,8 +40,8 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command::new("srandmember", -2, Read, KeySpec::FIRST, srandmember),
     Command::new("srem", -3, Write, KeySpec::FIRST, srem).quorum_write(KeyWrite::RemoveMembers),
     Command::new("sscan", -3, Read, KeySpec::FIRST, sscan).quorum_read(KeyRead::ScanMembers),
-    Command::new("sunion", -2, Read, KeySpec::ALL, sunion),
-    Command::new("sunionstore", -3, Write, KeySpec::ALL, sunionstore),
+    Command::new("sunion", -2, Read, KeySpec::ALL, |c, a| combine(c, a, union)),
+    Command::new("sunionstore", -3, Write, KeySpec::ALL, |c, a| combine_and_store(c, a, union)),
 ];
 
 /// Opens the set at `key` for reading. A missing key is an empty set.
@@ -163,14 +165,18 @@ fn srandmember(context: &mut Context<'_, '_>, arguments: &[Argument]) -> Command
         count @ [_] => Some(RandomCount::parse(count, None)?),
         _ => return Err(CommandError::Syntax),
     };
-    let set = load(context, &arguments[1])?;
-    let Some(RandomCount { count, allows_repeats, .. }) = request else {
-        return Ok(RespValue::bulk_or_null(set.sample(context.transaction, 1)?.pop()));
+    let map = Map::load(context.transaction, &to_key(&arguments[1]), CollectionType::Set)?;
+    let Some(request) = request else {
+        let Some(map) = map else { return Ok(RespValue::Null) };
+        let entry = map.sample(context.transaction, 1)?.pop();
+        return Ok(RespValue::bulk_or_null(entry.map(|entry| entry.member)));
     };
-    Ok(RespValue::Array(to_bulks(match allows_repeats {
-        true => set.sample_with_repeats(context.transaction, count)?,
-        false => set.sample(context.transaction, count)?,
-    })))
+    let Some(map) = map else { return Ok(RespValue::Array(Vec::new())) };
+    let mut members = into_members(request.sample(context.transaction, &map)?);
+    if !request.allows_repeats && request.count >= map.len() {
+        sort_small_integer_set(&mut members);
+    }
+    Ok(RespValue::Array(to_bulks(members)))
 }
 
 fn spop(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
@@ -284,34 +290,12 @@ fn combine_and_store(
     let destination = to_key(&arguments[1]);
     context.transaction.check_access(Permission::Write, &destination)?;
     let members = operation(context.transaction, &load_all(context, &arguments[2..])?)?;
-    let expires_at = context.transaction.default_expiry();
-    Set::build_map(context.transaction, &members, expires_at)?
-        .store(context.transaction, &destination)?;
+    let mut map = Map::new(context.transaction, CollectionType::Set);
+    for member in &members {
+        map.insert(context.transaction, member, &[])?;
+    }
+    map.store(context.transaction, &destination)?;
     Ok(RespValue::count(members.len()))
-}
-
-fn sinter(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    combine(context, arguments, intersection)
-}
-
-fn sinterstore(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    combine_and_store(context, arguments, intersection)
-}
-
-fn sunion(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    combine(context, arguments, union)
-}
-
-fn sunionstore(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    combine_and_store(context, arguments, union)
-}
-
-fn sdiff(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    combine(context, arguments, difference)
-}
-
-fn sdiffstore(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    combine_and_store(context, arguments, difference)
 }
 
 fn sintercard(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::*;
+use crate::collection::header::CollectionType;
+use crate::collection::map::Map;
 use crate::collection::set::{Set, encode_inline_set};
 use crate::collection::store::memory::MemoryShard;
 use crate::collection::store::rows::{Table, Value, WriteSet};
@@ -219,7 +221,10 @@ fn set_updates_and_procedures_share_one_set() {
     let mut replica = new_replica();
     let mut shard = MemoryShard::default();
     let created = shard.transact(|transaction| {
-        let mut map = Set::build_map(transaction, &[bytes("a"), bytes("b")], None).unwrap();
+        let mut map = Map::new(transaction, CollectionType::Set);
+        for member in [b"a", b"b"] {
+            map.insert(transaction, member, &[]).unwrap();
+        }
         map.store(transaction, &key).unwrap();
         transaction.writes().clone()
     });
