@@ -32,6 +32,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use coterie_core::load::rate_limiter::RateLimiter;
+use coterie_core::types::Moment;
 use coterie_file_watch::{FileVersion, file_version, wait_for_next_check};
 pub use coterie_primitives::NODE_NAME;
 use http::Uri;
@@ -71,9 +73,9 @@ const EXPIRY_WARNING_HOURS: u64 = 14 * 24;
 /// expiry is reported as this limit.
 const MAX_EXPIRY_SEARCH_HOURS: u64 = 10 * 365 * 24;
 
-/// Minimum number of seconds between log messages about failed handshakes. The messages are
+/// Minimum interval between log messages about failed handshakes. The messages are
 /// rate-limited because any client can trigger them.
-const REJECTION_LOG_INTERVAL_SECONDS: u64 = 10;
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A plaintext or TLS connection.
 pub type MaybeTlsStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
@@ -91,8 +93,7 @@ pub struct NodeTls {
     file_versions: Mutex<[FileVersion; 3]>,
     /// The error from the last reload, if it failed.
     reload_error: Mutex<Option<String>>,
-    /// When a failed handshake was last logged, in Unix seconds.
-    last_logged: Mutex<u64>,
+    rejection_warnings: Mutex<RateLimiter>,
     member_keys: RwLock<Arc<MemberKeys>>,
 }
 
@@ -124,13 +125,13 @@ impl NodeTls {
     pub fn open(options: TlsOptions) -> Result<Arc<NodeTls>, TlsError> {
         let file_versions = Mutex::new(current_file_versions(&options));
         let current = RwLock::new(load_configs(&options)?);
-        let (reload_error, last_logged, member_keys) = Default::default();
+        let (reload_error, member_keys) = Default::default();
         Ok(Arc::new(NodeTls {
             options,
             current,
             file_versions,
             reload_error,
-            last_logged,
+            rejection_warnings: Mutex::new(RateLimiter::once_per(REJECTION_LOG_INTERVAL)),
             member_keys,
         }))
     }
@@ -214,10 +215,8 @@ impl NodeTls {
         let from = stream.peer_addr();
         let accepted = self.handshake(stream, first_byte, side).await;
         if let (Err(error), Ok(from)) = (&accepted, from) {
-            let mut last_logged = self.last_logged.lock();
-            let now = UnixTime::now().as_secs();
-            if last_logged.abs_diff(now) >= REJECTION_LOG_INTERVAL_SECONDS {
-                *last_logged = now;
+            let now = Moment::default() + crate::cpu_time::time_since_boot();
+            if self.rejection_warnings.lock().try_acquire(now) {
                 tracing::warn!(%from, %error, ?side, "rejected a TLS connection");
             }
         }

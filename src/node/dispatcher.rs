@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::rate_limiter::RateLimiter;
 use coterie_core::message::{
     BroadcastReply, CrdtUpdate, CrdtUpdateReply, Forward, ForwardReply, GroupRequest,
     GroupResponse, List, ListReply, Message, OpaqueMessage, Read, ReadReply, ReplicaReadResult,
@@ -27,9 +28,7 @@ use crate::backup::BackupWorker;
 use crate::broadcast::SubscriptionRegistry;
 use crate::dispatcher::broadcasts::BroadcastQueue;
 use crate::dispatcher::leader_contact::LeaderContact;
-use crate::dispatcher::non_members::{
-    NonMemberAcceptPolicy, RejectionLog, accept_policy_for_message,
-};
+use crate::dispatcher::non_members::{NonMemberAcceptPolicy, accept_policy_for_message};
 use crate::driver::startup::GroupHandles;
 use crate::machine::state::validate_command;
 use crate::peers::calls::PeerCalls;
@@ -77,7 +76,7 @@ pub struct ClusterComponents {
     pub(crate) transport: Arc<dyn Transport>,
     pub topology: Arc<TopologyCell>,
     pub members: Arc<MembershipTracker>,
-    pub(crate) non_member_rejections: RejectionLog,
+    pub(crate) non_member_warnings: Mutex<RateLimiter>,
     pub(crate) leader_contact: LeaderContact,
     pub(crate) ownership: Arc<OwnershipCheckedReplica>,
     pub(crate) calls: Arc<PeerCalls>,
@@ -277,7 +276,14 @@ impl ClusterComponents {
         if !matches!(message, Message::ClockReading(_) | Message::RunReport(_) | Message::Trace(..))
         {
             self.ownership.replica.metrics.non_member_messages_rejected.inc();
-            self.non_member_rejections.log_rejection(from, arrival.now);
+            if self.non_member_warnings.lock().try_acquire(arrival.now) {
+                tracing::warn!(
+                    node = %from,
+                    "rejected a request from a non-member: the sender is not in this node's member \
+                     list, or its TLS certificate does not match a public key that the cluster has \
+                     registered for it; this is harmless if the sender has just joined"
+                );
+            }
             self.send_rejection(from, &message, ReplicaRejection::NotServing);
         }
     }

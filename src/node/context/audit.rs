@@ -35,7 +35,8 @@ use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::cluster::system::rejection::MAX_NAME_BYTES;
 use coterie_core::collection::store::accesses::{MAX_AUDITED_KEY_BYTES, shorten_for_audit};
 use coterie_core::kv::RequestError;
-use coterie_core::types::{Key, hex};
+use coterie_core::load::rate_limiter::KeyedRateLimiter;
+use coterie_core::types::{Key, Moment, hex};
 use coterie_proto::v1::Activity;
 use futures_util::future::OptionFuture;
 use parking_lot::{Condvar, Mutex};
@@ -66,6 +67,9 @@ const MAX_TEXT_BYTES: usize = 256;
 /// Maximum number of rejections logged per second for one user, or for all unauthenticated clients
 /// together. Admin calls and other requests are counted separately.
 const MAX_REJECTIONS_PER_SECOND: u64 = 10;
+
+/// Allows one second's rejections at once, including the one that overdraws the limit.
+const REJECTION_BURST: Duration = Duration::from_millis(1000 - 1000 / MAX_REJECTIONS_PER_SECOND);
 
 /// The RPCs that need no authentication. Their rejections count against the log rate limit for
 /// ordinary requests, not the one for admin calls. Otherwise an anonymous client could flood these
@@ -283,7 +287,7 @@ impl AuditEvent {
             // All other event names are lowercase.
             let is_admin_call = self.event.starts_with(char::is_uppercase);
             let is_admin_call = is_admin_call && !UNAUTHENTICATED_CALLS.contains(&self.event);
-            if !self.log.queue.lock().should_log_rejection(user, is_admin_call, wall_ms / 1000) {
+            if !self.log.should_log_rejection(user, is_admin_call, self.log.env.now()) {
                 return;
             }
         }
@@ -432,6 +436,9 @@ pub struct AuditLog {
     node: String,
     queue: Mutex<AuditQueue>,
     lines_queued: Condvar,
+    /// Limits the logged rejections by user name, and by whether the request was an admin call.
+    /// Unauthenticated clients share the empty user name.
+    rejections: Mutex<KeyedRateLimiter<(String, bool)>>,
     /// Resolves when the writer thread has exited.
     writer_exited: Mutex<Option<oneshot::Receiver<()>>>,
 }
@@ -473,11 +480,6 @@ struct AuditQueue {
     /// For each count in `missing`, how many of those omitted lines have already been reported by a
     /// `lines_lost` or `rejections_suppressed` event.
     reported: [u64; 2],
-    /// The state of the rate limit on logging rejections: the Unix time in seconds of the latest
-    /// rejection, and the number of rejections in that second. The counts are keyed by user name
-    /// and by whether the request was an admin call. Unauthenticated clients share the empty user
-    /// name.
-    rejections: (u64, BTreeMap<(String, bool), u64>),
     /// The error of the last write to the audit log, or `None` if that write succeeded.
     failure: Option<String>,
     is_closed: bool,
@@ -488,18 +490,6 @@ impl AuditQueue {
     fn is_full_for(&self, user: &str) -> bool {
         self.usage[EventClass::Data as usize].exceeds_limit()
             && self.data_bytes_by_user.get(user).is_some_and(|bytes| *bytes > USER_RESERVE_BYTES)
-    }
-
-    /// Counts a rejection, and returns whether it is within the rate limit and should be logged.
-    fn should_log_rejection(&mut self, user: &str, is_admin_call: bool, second: u64) -> bool {
-        if self.rejections.0 != second {
-            self.rejections = (second, BTreeMap::new());
-        }
-        let count = self.rejections.1.entry((user.to_owned(), is_admin_call)).or_default();
-        *count += 1;
-        let is_admitted = *count <= MAX_REJECTIONS_PER_SECOND;
-        self.missing[1] += u64::from(!is_admitted);
-        is_admitted
     }
 }
 
@@ -516,6 +506,10 @@ impl AuditLog {
             node: node.to_owned(),
             queue: Mutex::default(),
             lines_queued: Condvar::new(),
+            rejections: Mutex::new(KeyedRateLimiter::new(
+                MAX_REJECTIONS_PER_SECOND,
+                REJECTION_BURST,
+            )),
             writer_exited: Mutex::new(Some(writer_exited)),
         });
         let writer = Arc::clone(&log);
@@ -553,6 +547,14 @@ impl AuditLog {
         let suffix = failure.map(|failure| format!("; write failed: {failure}"));
         let detail = format!("{lines} lines, {lost} lost{}", suffix.unwrap_or_default());
         Activity::new("audit log", state, detail)
+    }
+
+    /// Counts a rejection, and returns whether it is within the rate limit and should be logged.
+    fn should_log_rejection(&self, user: &str, is_admin_call: bool, now: Moment) -> bool {
+        let key = (user.to_owned(), is_admin_call);
+        let is_admitted = self.rejections.lock().for_key(key, now).try_acquire(now);
+        self.queue.lock().missing[1] += u64::from(!is_admitted);
+        is_admitted
     }
 
     /// Queues an event for the writer thread. If the event exceeds the capacity of its class, it is

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coterie_core::cluster::system::SystemState;
-use coterie_core::load::rate_limit::{RateLimitExceeded, RateLimiter, RequestCost};
+use coterie_core::load::keyspace_rates::{KeyspaceRateLimiter, RateLimitExceeded, RequestCost};
 use coterie_core::types::{KeyspaceId, Moment};
 use parking_lot::{Mutex, RwLock};
 
 /// The rate limiters of all keyspaces that have limits.
 #[derive(Default)]
 pub(crate) struct KeyspaceRateLimiters {
-    by_keyspace: RwLock<BTreeMap<KeyspaceId, Arc<Mutex<RateLimiter>>>>,
+    by_keyspace: RwLock<BTreeMap<KeyspaceId, Arc<Mutex<KeyspaceRateLimiter>>>>,
 }
 
 impl KeyspaceRateLimiters {
@@ -24,7 +24,7 @@ impl KeyspaceRateLimiters {
             .map(|keyspace| {
                 let existing = meters.get(&keyspace.id).cloned();
                 let unchanged = existing.filter(|meter| meter.lock().limits() == keyspace.limits);
-                let new_meter = || Arc::new(Mutex::new(RateLimiter::new(keyspace.limits)));
+                let new_meter = || Arc::new(Mutex::new(KeyspaceRateLimiter::new(keyspace.limits)));
                 (keyspace.id, unchanged.unwrap_or_else(new_meter))
             })
             .collect();
@@ -57,7 +57,10 @@ impl KeyspaceRateLimiters {
         }
     }
 
-    fn limiter_for_keyspace(&self, keyspace: KeyspaceId) -> Option<Arc<Mutex<RateLimiter>>> {
+    fn limiter_for_keyspace(
+        &self,
+        keyspace: KeyspaceId,
+    ) -> Option<Arc<Mutex<KeyspaceRateLimiter>>> {
         self.by_keyspace.read().get(&keyspace).cloned()
     }
 }

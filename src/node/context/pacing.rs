@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::load::pacing::{LAG_SAMPLE_INTERVAL, LagMonitor, ThrottleFactor};
-use coterie_core::load::throttle::Throttle;
+use coterie_core::load::rate_limiter::RateLimiter;
 use coterie_core::types::Moment;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -104,7 +104,7 @@ impl BackgroundPacer {
 pub(crate) struct PacedRateLimiter {
     pacing: Arc<BackgroundPacer>,
     bytes_per_second: Live<u64>,
-    throttle: Mutex<Throttle>,
+    throttle: Mutex<RateLimiter>,
 }
 
 impl PacedRateLimiter {
@@ -112,7 +112,7 @@ impl PacedRateLimiter {
         pacing: &Arc<BackgroundPacer>,
         bytes_per_second: &Live<u64>,
     ) -> PacedRateLimiter {
-        let throttle = Mutex::new(Throttle::new(bytes_per_second.get(), BURST));
+        let throttle = Mutex::new(RateLimiter::new(bytes_per_second.get(), BURST));
         PacedRateLimiter {
             pacing: Arc::clone(pacing),
             bytes_per_second: bytes_per_second.clone(),

@@ -15,11 +15,10 @@ use std::time::Duration;
 
 use coterie_core::cluster::system::{SystemCommand, SystemRequest};
 use coterie_core::message::{Forward, GroupRequest, Message};
-use coterie_core::types::{GroupId, Moment, NodeId};
-use parking_lot::Mutex;
+use coterie_core::types::{GroupId, NodeId};
 
 /// Minimum interval between log messages about rejected non-members.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const NON_MEMBER_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The condition under which a message from a non-member is accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,29 +52,6 @@ pub(super) fn accept_policy_for_message(
 fn is_self_registration(sender: NodeId, command: &[u8]) -> bool {
     let command = SystemRequest::decode(command).map(|request| request.command);
     matches!(command, Ok(SystemCommand::RegisterMember { node, .. }) if node == sender)
-}
-
-/// Logs the rejections of non-members at a limited rate.
-#[derive(Default)]
-pub(crate) struct RejectionLog {
-    /// When a rejected non-member was last logged.
-    last_logged: Mutex<Option<Moment>>,
-}
-
-impl RejectionLog {
-    /// Logs that a message from a non-member was rejected, at most once per [`LOG_INTERVAL`].
-    pub(super) fn log_rejection(&self, sender: NodeId, now: Moment) {
-        let mut last_logged = self.last_logged.lock();
-        if last_logged.is_none_or(|last_logged| now.since(last_logged) >= LOG_INTERVAL) {
-            *last_logged = Some(now);
-            tracing::warn!(
-                node = %sender,
-                "rejected a request from a non-member: the sender is not in this node's member \
-                 list, or its TLS certificate does not match a public key that the cluster has \
-                 registered for it; this is harmless if the sender has just joined"
-            );
-        }
-    }
 }
 
 #[cfg(test)]

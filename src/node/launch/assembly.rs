@@ -8,6 +8,7 @@ use coterie_core::cluster::access::{AccessControl, CaState};
 use coterie_core::cluster::membership::MemberSet;
 use coterie_core::cluster::system::settings::ClusterSettings;
 use coterie_core::cluster::system::{SystemRejection, SystemState};
+use coterie_core::load::rate_limiter::RateLimiter;
 use coterie_core::types::Incarnation;
 use coterie_net::transport::{Discovery, Transport};
 use coterie_storage::identity::NodeIdentity;
@@ -22,7 +23,7 @@ use crate::context::start_error::StartError;
 use crate::dispatcher::ClusterComponents;
 use crate::dispatcher::broadcasts::BroadcastQueue;
 use crate::dispatcher::leader_contact::LeaderContact;
-use crate::dispatcher::non_members::RejectionLog;
+use crate::dispatcher::non_members::NON_MEMBER_LOG_INTERVAL;
 use crate::driver::startup::{GroupHandles, start_groups};
 use crate::launch::activities::spawn_background_tasks;
 use crate::peers::calls::PeerCalls;
@@ -184,7 +185,7 @@ fn build_cluster_components(
         is_joining: AtomicBool::new(start_mode == StartMode::Joining),
         startup_wait: Mutex::new(Some("contacting the other nodes".to_owned())),
         permissions_current: AtomicBool::new(start_mode == StartMode::Bootstrapping),
-        non_member_rejections: RejectionLog::default(),
+        non_member_warnings: Mutex::new(RateLimiter::once_per(NON_MEMBER_LOG_INTERVAL)),
         leader_contact: LeaderContact::default(),
         deferred: DeferredRequests::new(Arc::clone(&local.env), Arc::clone(&node.clients.pending)),
         lists: Arc::clone(&backups.lists),

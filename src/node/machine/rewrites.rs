@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::load::rate_limiter::KeyedRateLimiter;
 use coterie_core::load::shares::UserId;
 use coterie_core::message::RequestId;
 use coterie_core::plant;
@@ -80,7 +81,7 @@ const MAX_REWRITE_BURST: Duration = Duration::from_secs(1);
 /// Write pacing charges a command by its own size, so sustained rewrites would raise the write
 /// pressure until the writes of all users stop. The budget therefore shrinks with the free capacity
 /// of the memtables. It is 0 if the group cannot commit without a node that is far behind.
-/// Only the [`RewriteRateLimiter`] then admits rewrites.
+/// Only [`RewriteBudget::is_within_rate`] then admits rewrites.
 pub(crate) fn rewrite_limit(deps: &RaftDriverDependencies, host: &GroupHost, id: GroupId) -> usize {
     plant!(RewritesNotCharged, return MAX_REWRITE_BYTES);
     let behind = deps.write_pacer.nodes_far_behind();
@@ -135,33 +136,6 @@ pub(crate) fn rewrite_limit_for_command(
     rewrite_limit(deps, host, id)
 }
 
-/// Limits the rate of each user's rewrites while storage is far behind. Plain writes can keep the
-/// pressure high indefinitely, so rejecting all rewrites would starve them.
-///
-/// The size of a rewrite delays the user's next one, so a rewrite of any size is admitted eventually.
-#[derive(Default)]
-pub(crate) struct RewriteRateLimiter {
-    /// The time at which each user's past rewrites are paid for.
-    paid_at: Mutex<BTreeMap<UserId, Moment>>,
-}
-
-impl RewriteRateLimiter {
-    pub(crate) fn allows(&self, user: UserId, now: Moment) -> bool {
-        self.paid_at.lock().get(&user).is_none_or(|at| *at <= now + MAX_REWRITE_BURST)
-    }
-
-    pub(crate) fn charge(&self, user: UserId, bytes: usize, now: Moment) {
-        // The size of a command with many keys can be a large overestimate.
-        let bytes = bytes.min(MAX_REWRITE_BYTES) as u64;
-        let cost = Duration::from_micros(bytes * 1_000_000 / MIN_REWRITE_BYTES_PER_SECOND);
-        let mut paid_at = self.paid_at.lock();
-        paid_at.retain(|_, at| *at > now);
-        let at = paid_at.entry(user).or_insert(now);
-        let start = *at;
-        *at = start + cost;
-    }
-}
-
 /// The work that a command is charged for. An amount is `None` if it is too small to be charged.
 #[derive(Clone, Copy)]
 struct Cost {
@@ -174,7 +148,9 @@ pub(crate) struct RewriteBudget {
     store: Arc<Store>,
     rewritten_bytes: Slots,
     read_bytes: Slots,
-    rate: RewriteRateLimiter,
+    /// Limits the rate of each user's rewrites while storage is far behind. Plain writes can keep the
+    /// pressure high indefinitely, so rejecting all rewrites would starve them.
+    rate: Mutex<KeyedRateLimiter<UserId>>,
     /// The size of the commands of parked proposals.
     parked_bytes: Slots,
 }
@@ -185,9 +161,21 @@ impl RewriteBudget {
             store: Arc::clone(store),
             rewritten_bytes: Slots::default(),
             read_bytes: Slots::default(),
-            rate: RewriteRateLimiter::default(),
+            rate: Mutex::new(KeyedRateLimiter::new(
+                MIN_REWRITE_BYTES_PER_SECOND,
+                MAX_REWRITE_BURST,
+            )),
             parked_bytes: Slots::default(),
         })
+    }
+
+    pub(crate) fn is_within_rate(&self, user: UserId, now: Moment) -> bool {
+        self.rate.lock().for_key(user, now).is_ready(now)
+    }
+
+    pub(crate) fn charge_to_rate(&self, user: UserId, bytes: usize, now: Moment) {
+        // The size of a command with many keys can be a large overestimate.
+        self.rate.lock().for_key(user, now).charge(bytes.min(MAX_REWRITE_BYTES) as u64, now);
     }
 
     /// Charges `cost` to `user`, or returns `None` if a share that it needs is used up. `limit` is
@@ -199,11 +187,11 @@ impl RewriteBudget {
         }
         if let Some(bytes) = cost.rewritten_bytes {
             let slot = match limit {
-                0 if !self.rate.allows(user, now) => None,
+                0 if !self.is_within_rate(user, now) => None,
                 0 => self
                     .rewritten_bytes
                     .acquire_with_overdraft(user, bytes, MAX_REWRITE_BYTES)
-                    .inspect(|_| self.rate.charge(user, bytes, now)),
+                    .inspect(|_| self.charge_to_rate(user, bytes, now)),
                 _ => self.rewritten_bytes.acquire_with_overdraft(user, bytes, limit),
             };
             charge.push(slot?);
@@ -300,9 +288,9 @@ impl RewriteAdmission {
         }
     }
 
-    /// Returns the node's rate limiter for rewrites.
-    pub(crate) fn rate(&self) -> &RewriteRateLimiter {
-        &self.budget.rate
+    /// Returns the node's budget for rewrites.
+    pub(crate) fn budget(&self) -> &RewriteBudget {
+        &self.budget
     }
 
     /// Holds `charge` until the entry at `index` is applied.
@@ -567,22 +555,5 @@ fn read_sizes(
             sizes.insert(key.clone(), record.map_or(0, |record| record.value_len()));
         }
         total += sizes[key];
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn large_rewrite_delays_only_the_next_rewrite_of_its_user() {
-        let rate = RewriteRateLimiter::default();
-        let start = Moment::default();
-        rate.charge(UserId(1), 5 << 10, start);
-        assert!(rate.allows(UserId(1), start), "a small burst is allowed");
-        rate.charge(UserId(1), 1 << 20, start);
-        assert!(rate.allows(UserId(2), start));
-        assert!(!rate.allows(UserId(1), start + Duration::from_secs(7)));
-        assert!(rate.allows(UserId(1), start + Duration::from_secs(8)));
     }
 }

@@ -31,7 +31,7 @@ use std::time::Duration;
 use coterie_core::cluster::reaping::{FENCE_STEPS, ReapFloor, SyncMark, partition_sync_marks};
 use coterie_core::cluster::system::SystemCommand;
 use coterie_core::load::admission::TrafficClass;
-use coterie_core::load::throttle::Throttle;
+use coterie_core::load::rate_limiter::RateLimiter;
 use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
 use coterie_core::types::{Key, KeyspacePartition, Moment, NodeId, PartitionId, Timestamp};
@@ -75,7 +75,7 @@ pub(crate) struct GcState {
 /// The scan restarts when the node starts and whenever reap floors rise. On a large data set with
 /// many deletes it runs continuously, so it is rate limited.
 struct TombstoneSweep {
-    rate: Throttle,
+    rate: RateLimiter,
     /// The position at which the rate limit paused the sweep. The fields are the partition being
     /// scanned, that partition's reap floor when its scan started, and the last key scanned.
     cursor: Option<(KeyspacePartition, ReapFloor, Option<Key>)>,
@@ -106,7 +106,7 @@ impl TombstoneGc {
         let mut next_report = self.ownership.env.now();
         let reap_after = self.ownership.fence.reap_after;
         let rate = self.ownership.replica.live.anti_entropy_read_bytes_per_second.get();
-        let mut sweep = TombstoneSweep { rate: Throttle::new(rate, SWEEP_BURST), cursor: None };
+        let mut sweep = TombstoneSweep { rate: RateLimiter::new(rate, SWEEP_BURST), cursor: None };
         while !stop.is_stop_requested() {
             // Apply the reap floors that the system group has committed, and compare them with this
             // node's reap fence to detect a rolled-back data directory.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use coterie_core::kv::RequestError;
 use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::rate_limiter::RateLimiter;
 use coterie_core::load::shares::UserId;
 use coterie_core::load::write_control::{
     NeededReplicas, PacedWrite, WriteController, WritePressure,
@@ -57,7 +58,7 @@ pub(crate) struct WritePacer {
     is_active: AtomicBool,
     is_draining: AtomicBool,
     drain_started: Notify,
-    next_rejection_warning: Mutex<Moment>,
+    rejection_warnings: Mutex<RateLimiter>,
 }
 
 impl WritePacer {
@@ -75,7 +76,7 @@ impl WritePacer {
             is_active: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
             drain_started: Notify::new(),
-            next_rejection_warning: Mutex::default(),
+            rejection_warnings: Mutex::new(RateLimiter::once_per(WARNING_INTERVAL)),
         }
     }
 
@@ -183,9 +184,7 @@ impl WritePacer {
     fn reject_write(&self, waited: Duration) -> RequestError {
         self.committer.metrics.writes_shed.inc();
         let now = self.committer.env.now();
-        let mut next_warning = self.next_rejection_warning.lock();
-        if now >= *next_warning {
-            *next_warning = now + WARNING_INTERVAL;
+        if self.rejection_warnings.lock().try_acquire(now) {
             tracing::warn!(
                 "rejecting writes that have waited for half of their timeout, because the storage \
                  engines of their replicas are behind; lower the number of concurrent writes, or \
@@ -201,7 +200,7 @@ impl WritePacer {
         let env = &self.committer.env;
         let mut reported = WritePressure::NONE;
         let mut next_report = Moment::default();
-        let mut next_warning = Moment::default();
+        let mut warnings = RateLimiter::once_per(WARNING_INTERVAL);
         loop {
             let now = env.now();
             let pressure = self.committer.write_pressure();
@@ -211,8 +210,7 @@ impl WritePacer {
                 reported = pressure;
                 next_report = now + REPORT_INTERVAL;
             }
-            if pressure.ratio() > WARNING_PRESSURE_RATIO && now >= next_warning {
-                next_warning = now + WARNING_INTERVAL;
+            if pressure.ratio() > WARNING_PRESSURE_RATIO && warnings.try_acquire(now) {
                 tracing::warn!(
                     pressure = pressure.ratio(),
                     "the storage engine cannot keep up; writes that need this node are slowed down"

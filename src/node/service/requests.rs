@@ -40,7 +40,7 @@ use std::time::Duration;
 use coterie_core::cluster::access::{KeyPermissions, RequiredAccess};
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::kv::{Operation, Reply, Request, RequestError, RequestOptions};
-use coterie_core::load::rate_limit::{RateLimitExceeded, RequestCost};
+use coterie_core::load::keyspace_rates::{RateLimitExceeded, RequestCost};
 use coterie_core::load::shares::UserId;
 use coterie_core::plant;
 use coterie_core::types::{Epoch, Key, KeyspaceId, Moment};

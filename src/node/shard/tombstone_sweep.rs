@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::load::throttle::Throttle;
+use coterie_core::load::rate_limiter::RateLimiter;
 use coterie_core::shard::tombstones::is_sweep_worthwhile;
 use coterie_core::types::{GroupId, KeyspaceId, Moment, Timestamp};
 use coterie_storage::store::{Store, StoreError, TombstoneSummary};
@@ -41,7 +41,8 @@ struct LastSweep {
 /// Sweeps the shards that need it, one at a time, until the storage engine fails.
 pub(crate) async fn run(local: Arc<LocalNode>) {
     let env = &local.env;
-    let mut rate = Throttle::new(local.live.anti_entropy_read_bytes_per_second.get(), SWEEP_BURST);
+    let mut rate =
+        RateLimiter::new(local.live.anti_entropy_read_bytes_per_second.get(), SWEEP_BURST);
     let mut history = BTreeMap::new();
     loop {
         env.sleep_until(env.now() + POLL_INTERVAL).await;
@@ -109,7 +110,7 @@ fn stored_watermark(store: &Store, target: SweepTarget) -> Timestamp {
 async fn sweep(
     local: &LocalNode,
     target: SweepTarget,
-    rate: &mut Throttle,
+    rate: &mut RateLimiter,
 ) -> Result<LastSweep, StoreError> {
     let env = &local.env;
     let location = target.group.location_of(target.keyspace);

@@ -355,7 +355,7 @@ impl CallRunner<'_> {
             && let Some(group) = self.host.group(id)
         {
             for (user, bytes) in unpaced_writes {
-                group.rewrites.rate().charge(user, bytes, now);
+                group.rewrites.budget().charge_to_rate(user, bytes, now);
             }
         }
         let Some(AppendedTurn { has_more_garbage, evicted_keys }) = result else {
@@ -487,11 +487,13 @@ impl GroupReplica {
         if turn_calls.is_empty() {
             return None;
         }
-        let rate = self.rewrites.rate();
+        let rewrites = self.rewrites.budget();
         let throttled_users = turn_calls
             .iter()
             .map(|turn_call| turn_call.call.user)
-            .filter(|user| is_storage_behind && !rate.allows(*user, deps.local.env.now()))
+            .filter(|user| {
+                is_storage_behind && !rewrites.is_within_rate(*user, deps.local.env.now())
+            })
             .collect();
         Some(TurnJob {
             group: self.id,

@@ -31,7 +31,7 @@ use std::time::Duration;
 use coterie_primitives::backoff::Backoff;
 
 use crate::load::pacing::ThrottleFactor;
-use crate::load::throttle::Throttle;
+use crate::load::rate_limiter::RateLimiter;
 use crate::types::Moment;
 
 /// The burst size of the hint delivery rate limiter, expressed as how long sending the burst would
@@ -125,7 +125,7 @@ pub struct FetchedHint {
 pub struct HintDelivery {
     config: DeliveryConfig,
     window: DeliveryWindow,
-    throttle: Throttle,
+    rate: RateLimiter,
     throttle_factor: ThrottleFactor,
     backoff: Backoff,
     target_is_up: bool,
@@ -151,7 +151,7 @@ impl HintDelivery {
     pub fn new(config: DeliveryConfig, seed: u64, now: Moment) -> Self {
         HintDelivery {
             window: DeliveryWindow::new(config.max_in_flight, config.max_window_bytes),
-            throttle: Throttle::new(config.bytes_per_second, BURST),
+            rate: RateLimiter::new(config.bytes_per_second, BURST),
             throttle_factor: ThrottleFactor::UNTHROTTLED,
             backoff: Backoff::new(config.min_backoff, config.max_backoff, seed),
             target_is_up: false,
@@ -246,7 +246,7 @@ impl HintDelivery {
 
     /// Changes the delivery rate.
     pub fn set_rate(&mut self, bytes_per_second: u64, now: Moment) {
-        self.throttle.set_rate(bytes_per_second, now);
+        self.rate.set_rate(bytes_per_second, now);
     }
 
     /// Returns the next effect. After each event, call this method repeatedly until it returns
@@ -267,7 +267,7 @@ impl HintDelivery {
         // Wake up for the earliest of: the next send, the next fetch (both after any backoff), and
         // the next resend timeout.
         let sendable = self.window.can_send_more() && self.window.first_queued().is_some();
-        let send_at = sendable.then(|| self.throttle.ready_at());
+        let send_at = sendable.then(|| self.rate.ready_at());
         let fetch_at = self.may_fetch().then_some(self.paused_until);
         let act_at = send_at.into_iter().chain(fetch_at).min().map(|at| at.max(self.paused_until));
         act_at.into_iter().chain(self.window.resend_deadline(self.config.resend_after)).min()
@@ -308,10 +308,10 @@ impl HintDelivery {
                 self.retire_finished_hints();
                 continue;
             }
-            if !self.throttle.is_ready(self.now) {
+            if !self.rate.is_ready(self.now) {
                 return None;
             }
-            self.throttle.charge(self.throttle_factor.rate_limit_cost(next.bytes), self.now);
+            self.rate.charge(self.throttle_factor.rate_limit_cost(next.bytes), self.now);
             self.window.mark_in_flight(id, self.now);
             return Some(DeliveryEffect::Send { id });
         }

@@ -17,6 +17,7 @@ fn new_audit_log_without_writer() -> Arc<AuditLog> {
         node: "n1".to_owned(),
         queue: Mutex::default(),
         lines_queued: Condvar::new(),
+        rejections: Mutex::new(KeyedRateLimiter::new(MAX_REJECTIONS_PER_SECOND, REJECTION_BURST)),
         writer_exited: Mutex::default(),
     })
 }
@@ -260,13 +261,12 @@ fn dropped_lines_are_counted_and_reported() {
 #[test]
 fn rejections_are_rate_limited_and_counted() {
     let log = new_audit_log_without_writer();
-    let mut queue = log.queue.lock();
-    let mut admitted = |user, second| {
-        (0..25).filter(|_| queue.should_log_rejection(user, false, second)).count() as u64
+    let admitted = |user, second: u64| {
+        let now = Moment(second * 1_000_000);
+        (0..25).filter(|_| log.should_log_rejection(user, false, now)).count() as u64
     };
     let counts = [admitted("", 7), admitted("bob", 7), admitted("bob", 8)];
     assert_eq!(counts, [MAX_REJECTIONS_PER_SECOND; 3]);
-    drop(queue);
     let logged = take_json_lines(&log);
     assert_eq!((&logged[0]["event"], &logged[0]["count"]), (&json!(GAP_EVENTS[1]), &json!(45)));
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::kv::{Operation, Request, RequestError, RequestOptions};
 use coterie_core::listing::KeyRange;
-use coterie_core::load::rate_limit::RequestCost;
+use coterie_core::load::keyspace_rates::RequestCost;
 use coterie_core::types::Key;
 
 use crate::config::Limits;

@@ -1,7 +1,7 @@
 //! Enforcement of per-keyspace rate limits.
 //!
 //! The system group stores the limits of a keyspace, and each node enforces them with one
-//! [`Throttle`] per limit. A request is admitted if no limit is exhausted, and is charged
+//! [`RateLimiter`] per limit. A request is admitted if no limit is exhausted, and is charged
 //! immediately. A large request may overdraw a limit, and later requests are then rejected until
 //! the debt is repaid. The size of a read's response is charged once it is known. The rates
 //! therefore hold on average, and no request is too large to ever be admitted.
@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use crate::load::limits::KeyspaceLimits;
-use crate::load::throttle::Throttle;
+use crate::load::rate_limiter::RateLimiter;
 use crate::types::Moment;
 
 /// The burst allowance, as the length of time for which unused rate accumulates. Limits are stated
@@ -44,34 +44,24 @@ pub struct RateLimitExceeded {
     pub retry_after: Duration,
 }
 
-/// One rate limit and its current usage.
-#[derive(Clone, Debug)]
-struct RateLimit {
-    name: &'static str,
-    max: u64,
-    throttle: Throttle,
-    /// Extracts the part of a request's cost that this limit applies to.
-    cost_of: fn(RequestCost) -> u64,
-}
-
 /// Enforces the rate limits of one keyspace on one node.
 #[derive(Clone, Debug)]
-pub struct RateLimiter {
+pub struct KeyspaceRateLimiter {
     limits: KeyspaceLimits,
-    active: Vec<RateLimit>,
+    operations: Option<RateLimiter>,
+    bytes: Option<RateLimiter>,
 }
 
-impl RateLimiter {
+impl KeyspaceRateLimiter {
     /// Creates a limiter that enforces `limits`, with a burst allowance of one second's worth of
     /// each rate. A rate of `None` is unlimited.
-    pub fn new(limits: KeyspaceLimits) -> RateLimiter {
-        let limit = |name, max: Option<u64>, cost_of: fn(RequestCost) -> u64| {
-            max.map(|max| RateLimit { name, max, throttle: Throttle::new(max, BURST), cost_of })
-        };
-        let operations =
-            limit(OPERATIONS_LIMIT, limits.operations_per_second, |cost| cost.operations);
-        let bytes = limit(BYTES_LIMIT, limits.bytes_per_second, |cost| cost.bytes);
-        RateLimiter { limits, active: operations.into_iter().chain(bytes).collect() }
+    pub fn new(limits: KeyspaceLimits) -> KeyspaceRateLimiter {
+        let limiter = |rate| RateLimiter::new(rate, BURST);
+        KeyspaceRateLimiter {
+            limits,
+            operations: limits.operations_per_second.map(limiter),
+            bytes: limits.bytes_per_second.map(limiter),
+        }
     }
 
     /// Returns the configured limits that this limiter was created with, regardless of current
@@ -90,13 +80,14 @@ impl RateLimiter {
         cost: RequestCost,
         now: Moment,
     ) -> Result<(), RateLimitExceeded> {
-        let exhausted = self.active.iter().filter(|limit| !limit.throttle.is_ready(now));
-        let rejections = exhausted.map(|limit| RateLimitExceeded {
-            limit: limit.name,
-            max: limit.max,
-            requested: (limit.cost_of)(cost),
-            retry_after: limit.throttle.ready_at().since(now),
-        });
+        let check = |limit: &'static str, limiter: Option<&RateLimiter>, requested: u64| {
+            let exhausted = limiter.filter(|limiter| !limiter.is_ready(now))?;
+            let retry_after = exhausted.ready_at().since(now);
+            Some(RateLimitExceeded { limit, max: exhausted.rate(), requested, retry_after })
+        };
+        let operations = check(OPERATIONS_LIMIT, self.operations.as_ref(), cost.operations);
+        let bytes = check(BYTES_LIMIT, self.bytes.as_ref(), cost.bytes);
+        let rejections = operations.into_iter().chain(bytes);
         if let Some(rejection) = rejections.max_by_key(|it| it.retry_after) {
             return Err(rejection);
         }
@@ -106,8 +97,11 @@ impl RateLimiter {
 
     /// Charges a cost unconditionally, for example the size of a read's response.
     pub fn charge_unconditionally(&mut self, cost: RequestCost, now: Moment) {
-        for limit in &mut self.active {
-            limit.throttle.charge((limit.cost_of)(cost), now);
+        if let Some(operations) = &mut self.operations {
+            operations.charge(cost.operations, now);
+        }
+        if let Some(bytes) = &mut self.bytes {
+            bytes.charge(cost.bytes, now);
         }
     }
 }
@@ -118,8 +112,8 @@ mod tests {
 
     use super::*;
 
-    fn new_limiter(operations: Option<u64>, bytes: Option<u64>) -> RateLimiter {
-        RateLimiter::new(KeyspaceLimits {
+    fn new_limiter(operations: Option<u64>, bytes: Option<u64>) -> KeyspaceRateLimiter {
+        KeyspaceRateLimiter::new(KeyspaceLimits {
             operations_per_second: operations,
             bytes_per_second: bytes,
             ..Default::default()
