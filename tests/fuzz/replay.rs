@@ -1,20 +1,19 @@
 //! Replays the corpus of each fuzz target, so that the inputs that a fuzzer found are regression
-//! tests on stable Rust.
+//! tests on stable Rust. A corpus is a text file with one percent-encoded input on each line.
 
 use std::fs;
 use std::panic::catch_unwind;
-use std::path::Path;
+
+use percent_encoding::percent_decode_str;
 
 fn replay(target: &str, decode: fn(&[u8])) {
-    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus").join(target);
-    let mut inputs = 0;
-    for entry in fs::read_dir(&corpus).expect("the corpus exists") {
-        let path = entry.expect("a directory entry").path();
-        let data = fs::read(&path).expect("the input is readable");
-        assert!(catch_unwind(|| decode(&data)).is_ok(), "{} causes a panic", path.display());
-        inputs += 1;
+    let path = format!("{}/tests/fuzz/corpus/{target}.txt", env!("CARGO_MANIFEST_DIR"));
+    let corpus = fs::read_to_string(&path).expect("the corpus exists");
+    assert!(!corpus.is_empty(), "{path} is empty");
+    for (index, line) in corpus.lines().enumerate() {
+        let input: Vec<u8> = percent_decode_str(line).collect();
+        assert!(catch_unwind(|| decode(&input)).is_ok(), "{path}:{} causes a panic", index + 1);
     }
-    assert!(inputs > 0, "{} is empty", corpus.display());
 }
 
 #[test]
