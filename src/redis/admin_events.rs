@@ -10,12 +10,13 @@ use coterie_node::context::audit::{
     AuditEvent, OUTCOME_DENIED, OUTCOME_DONE, OUTCOME_FAILED, OUTCOME_PARTIAL, OUTCOME_UNKNOWN,
 };
 use coterie_node::service::Node;
+use coterie_redis_engine::arguments::to_upper;
 use coterie_redis_engine::command::Argument;
 use coterie_redis_engine::reply::RespValue;
 use coterie_redis_engine::route::{DatabaseCommand, Route, ServerCommand};
 use coterie_redis_engine::table;
 
-use crate::errors::{INCOMPLETE_FLUSH, UNKNOWN_OUTCOME, error_code};
+use crate::errors::{INCOMPLETE_FLUSH, UNKNOWN_OUTCOME, error_code, unknown_subcommand};
 
 /// The event name for `FLUSHDB`, which can also run inside a transaction or a script.
 pub(crate) const FLUSHDB: &str = "FLUSHDB";
@@ -38,6 +39,31 @@ const SUBCOMMAND_EVENTS: [&str; 9] = [
     "SCRIPT KILL",
     "SCRIPT LOAD",
 ];
+
+/// Rejects a subcommand that neither has an event nor is listed here as needing none. A new
+/// subcommand therefore cannot run unaudited by oversight.
+pub(crate) fn check_subcommand(
+    command: ServerCommand,
+    arguments: &[Argument],
+) -> Result<(), RespValue> {
+    let (name, unaudited) = match command {
+        ServerCommand::Client => {
+            ("CLIENT", "GETNAME ID INFO LIST NO-EVICT NO-TOUCH SETINFO SETNAME")
+        }
+        ServerCommand::Cluster => ("CLUSTER", "INFO KEYSLOT MYID NODES SHARDS SLOTS"),
+        ServerCommand::Config => ("CONFIG", "GET"),
+        ServerCommand::Script => ("SCRIPT", "EXISTS HELP"),
+        _ => return Ok(()),
+    };
+    let Some(subcommand) = arguments.get(1) else { return Ok(()) };
+    let subcommand = to_upper(subcommand);
+    if unaudited.split(' ').any(|listed| listed == subcommand.as_str())
+        || event_name(arguments).is_some()
+    {
+        return Ok(());
+    }
+    Err(unknown_subcommand(name, &subcommand))
+}
 
 /// Returns the name of a command's event, or `None` if the command is not administrative.
 fn event_name(arguments: &[Argument]) -> Option<&'static str> {
@@ -143,54 +169,42 @@ impl AdminEvent {
 mod tests {
     use super::*;
 
-    /// The keyless commands and subcommands that need no audit event, because they are read-only,
-    /// affect only their own connection, or access pub/sub channels.
+    /// The keyless commands that need no audit event, because they are read-only,
+    /// affect only their own connection, or access pub/sub channels. For the last four, it depends
+    /// on the subcommand.
     const NOT_ADMINISTRATIVE: &str = "\
         ASKING, AUTH, DBSIZE, DISCARD, ECHO, EXEC, HELLO, INFO, KEYS, MULTI, PING, PSUBSCRIBE, \
         PUBLISH, PUBSUB, PUNSUBSCRIBE, QUIT, RANDOMKEY, READONLY, READWRITE, RESET, SCAN, SELECT, \
         SPUBLISH, SSUBSCRIBE, SUBSCRIBE, SUNSUBSCRIBE, TIME, UNSUBSCRIBE, UNWATCH, WAIT, WATCH, \
-        COMMAND, CLIENT GETNAME, CLIENT ID, CLIENT INFO, CLIENT LIST, CLIENT NO-EVICT, \
-        CLIENT NO-TOUCH, CLIENT SETINFO, CLIENT SETNAME, CLUSTER INFO, CLUSTER KEYSLOT, \
-        CLUSTER MYID, CLUSTER NODES, CLUSTER SHARDS, CLUSTER SLOTS, CONFIG GET, SCRIPT EXISTS, \
-        SCRIPT HELP, ROLE, SENTINEL";
-
-    /// For each command with subcommands, its source file and the function that dispatches them.
-    const DISPATCHERS: [[&str; 3]; 4] = [
-        ["CLIENT", include_str!("clients.rs"), "fn run_command("],
-        ["CLUSTER", include_str!("server_info.rs"), "fn cluster_command_reply("],
-        ["CONFIG", include_str!("server_info.rs"), "fn config_reply("],
-        ["SCRIPT", include_str!("scripts.rs"), "fn run_script_command("],
-    ];
+        COMMAND, ROLE, SENTINEL, CLIENT, CLUSTER, CONFIG, SCRIPT";
 
     fn parse(line: &str) -> Vec<Argument> {
         line.split(' ').map(|word| Argument::new(word.as_bytes())).collect()
     }
 
-    /// Expands a command name to one `COMMAND SUBCOMMAND` string per subcommand. A command without
-    /// subcommands is returned unchanged.
-    ///
-    /// The subcommands are extracted from the dispatcher's source code, by scanning for match arms
-    /// such as `("KILL", _)`.
-    fn with_subcommands(name: String) -> Vec<String> {
-        let Some([_, source, function]) = DISPATCHERS.iter().find(|entry| entry[0] == name) else {
-            return vec![name];
-        };
-        let (_, body) = source.split_once(function).expect("the function");
-        let (body, _) = body.split_once("unknown_subcommand(").expect("the last arm");
-        let arms = body.lines().filter(|line| line.trim_start().starts_with("(\""));
-        let patterns = arms.filter_map(|arm| Some(arm.split_once(',')?.0));
-        let words = patterns.flat_map(|pattern| pattern.split('"').skip(1).step_by(2));
-        let subcommands = words.filter(|word| !word.contains(char::is_lowercase));
-        let lines: Vec<String> = subcommands.map(|word| format!("{name} {word}")).collect();
-        assert!(!lines.is_empty(), "{name} has no subcommands");
-        lines
+    #[test]
+    fn subcommand_is_rejected_unless_audited_or_exempt() {
+        for event in SUBCOMMAND_EVENTS {
+            assert_eq!(event_name(&parse(&event.to_lowercase())), Some(event));
+        }
+        for (command, line, is_accepted) in [
+            (ServerCommand::Client, "client kill", true),
+            (ServerCommand::Client, "client id", true),
+            (ServerCommand::Client, "client unpause", false),
+            (ServerCommand::Cluster, "cluster reset", false),
+            (ServerCommand::Config, "config id", false),
+            (ServerCommand::Script, "script debug", false),
+            (ServerCommand::Echo, "echo text", true),
+        ] {
+            assert_eq!(check_subcommand(command, &parse(line)).is_ok(), is_accepted, "{line}");
+        }
     }
 
     #[test]
     fn every_command_without_keys_is_audited_or_listed_as_not_administrative() {
         let commands =
             table::all().filter(|command| !matches!(command.route, Route::Keys | Route::Script));
-        for line in commands.flat_map(|command| with_subcommands(command.name.to_uppercase())) {
+        for line in commands.map(|command| command.name.to_uppercase()) {
             let is_listed = NOT_ADMINISTRATIVE.split(", ").any(|listed| listed == line);
             let expected = (!is_listed).then_some(line.as_str());
             assert_eq!(event_name(&parse(&line.to_lowercase())), expected, "{line}");

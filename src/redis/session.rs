@@ -27,7 +27,7 @@ use coterie_redis_engine::route::{DatabaseCommand, Route, ServerCommand, Session
 use coterie_redis_engine::table;
 
 use crate::abandonment::Abandonment;
-use crate::admin_events::AdminEvent;
+use crate::admin_events::{AdminEvent, check_subcommand};
 use crate::clients::{Client, ClientActivity, ClientLabels, has_subscriptions};
 use crate::database::{Database, DatabaseClient, DatabaseName};
 use crate::errors::error_reply;
@@ -587,6 +587,7 @@ impl<'a> Session<'a> {
     ) -> Result<RespValue, RespValue> {
         let server = self.server;
         let node = &*server.node;
+        check_subcommand(command, arguments)?;
         let reply = match (command, &arguments[1..]) {
             (ServerCommand::Ping, message @ ([] | [_]))
                 if self.is_subscribed() && !self.is_resp3 =>

@@ -317,7 +317,7 @@ pub(super) fn all_access_cases() -> Vec<AccessCase> {
 }
 
 /// Returns all gRPC methods and HTTP paths that a node serves. They are extracted from the protobuf
-/// descriptors and from the source code of the HTTP router.
+/// descriptors and from the table of HTTP routes.
 pub(super) fn served_routes() -> Vec<String> {
     let sets = [
         v1::DESCRIPTORS,
