@@ -4,6 +4,7 @@
 source "$(dirname "$0")/lib.sh"
 
 if ! command -v promtool >/dev/null; then
+    [ "$(id -u)" = 0 ] || skip "needs promtool"
     (cd "$dir" && apt-get update -qq && apt-get download -qq prometheus && dpkg -x ./*.deb .)
     PATH="$dir/usr/bin:$PATH"
 fi

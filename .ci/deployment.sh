@@ -3,6 +3,7 @@
 # installing it would reconfigure the host at its next boot.
 source "$(dirname "$0")/lib.sh"
 
+require root systemd venv
 use_conda_tools helm
 root=$PWD
 chart=$root/docker/helm/coterie

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# install.sh NAME: installs the software that a CI step needs, unless it is already installed.
+# install.sh NAME...: checks the prerequisites of a step, and installs those that are missing.
 source "$(dirname "$0")/lib.sh"
 
 # install_debian COMMAND PACKAGE...: installs the packages if the command is missing.
 install_debian() {
     command -v "$1" >/dev/null && return
-    [ "$(id -u)" = 0 ] || { echo "$1 is missing: install ${*:2}" >&2; return 1; }
+    [ "$(id -u)" = 0 ] || skip "needs $1, or root to install it"
     apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq -y "${@:2}"
 }
 
@@ -39,7 +39,7 @@ install_sidekiq() {
     # are replaced.
     for release in unstable trixie; do
         rm -rf "$1"
-        micromamba create -q -y -p "$1" -c conda-forge ruby=4.0
+        install_conda "$1" ruby=4.0
         gems=$("$1/bin/ruby" -e 'puts Gem.dir')
         unpack_debian "$release" "$dir/$release" "${packages[@]}" || continue
         cp -r "$dir/$release"/usr/share/rubygems-integration/all/* "$gems"
@@ -52,6 +52,15 @@ install_sidekiq() {
 }
 
 case "$1" in
+root) [ "$(id -u)" = 0 ] || skip "needs root" ;;
+docker)
+    [ "${COTERIE_CI_WITHOUT_DOCKER-}" != 1 ] || skip COTERIE_CI_WITHOUT_DOCKER=1
+    docker version
+    ;;
+advisories)
+    timeout 20 git ls-remote https://github.com/RustSec/advisory-db HEAD ||
+        skip "cannot reach the advisory database on github.com"
+    ;;
 toolchain)
     install_debian cc gcc libc6-dev
     if ! cargo fmt --version >/dev/null || ! cargo clippy --version >/dev/null; then
@@ -80,9 +89,8 @@ debootstrap) install_debian debootstrap debootstrap debian-archive-keyring ;;
 chromium) install_debian chromedriver --no-install-recommends chromium chromium-driver ;;
 compose) docker compose version >/dev/null 2>&1 || install_debian docker-compose docker-compose ;;
 readme)
-    bash .ci/install.sh redis
-    bash .ci/install.sh venv
-    [ "${COTERIE_CI_WITHOUT_DOCKER-}" = 1 ] || bash .ci/install.sh compose
+    require redis venv
+    [ "${COTERIE_CI_WITHOUT_DOCKER-}" = 1 ] || require compose
     install_debian curl curl
     install_debian jq jq
     [ -f /usr/share/unicode/UnicodeData.txt ] || install_debian UnicodeData.txt unicode-data
@@ -90,8 +98,8 @@ readme)
 peers)
     # The systems that `cargo xtask compare` measures. Debian's unstable release has a newer etcd than
     # its stable release and conda-forge.
-    peers=$(realpath -m "${2:-target/peers}")
-    [ -x "$peers/bin/valkey-server" ] || micromamba create -q -y -p "$peers" -c conda-forge valkey-server
+    peers=$PWD/target/peers
+    [ -x "$peers/bin/valkey-server" ] || install_conda "$peers" valkey-server
     if [ ! -x "$peers/bin/etcd" ]; then
         unpack_debian unstable "$dir/etcd" etcd-server
         cp "$dir/etcd/usr/bin/etcd" "$peers/bin/"
@@ -101,7 +109,7 @@ peers)
     ;;
 kubernetes)
     tools=$PWD/target/kubernetes/tools
-    [ -x "$tools/bin/kubelet" ] || micromamba create -q -y -p "$tools" -c conda-forge \
+    [ -x "$tools/bin/kubelet" ] || install_conda "$tools" \
         kubernetes-{server,node,client}=1.34 kubernetes-helm etcd coredns
     # Only unpacked, because installing containerd could replace or restart the one that Docker uses.
     if [ ! -d "$tools/debian" ]; then
@@ -110,7 +118,9 @@ kubernetes)
         apt-get download -qq containerd runc containernetworking-plugins
         for package in ./*.deb; do dpkg-deb --extract "$package" debian; done
         mv debian "$tools/"
+        cd "$OLDPWD"
     fi
     ;;
 *) echo "unknown software: $1" >&2; exit 1 ;;
 esac
+[ $# = 1 ] || require "${@:2}"

@@ -4,7 +4,7 @@
 binary=${1:+$(realpath "$1")}
 source "$(dirname "$0")/lib.sh"
 
-bash .ci/install.sh kubernetes
+require root iproute nftables kubernetes
 tools=$PWD/target/kubernetes/tools
 logs=$PWD/target/kubernetes/logs
 rm -rf "$logs"

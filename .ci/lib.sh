@@ -25,10 +25,28 @@ eventually() {
     return 1
 }
 
+# skip REASON: exits because this machine lacks a prerequisite. `cargo xtask` then reports the step
+# as skipped instead of failed.
+skip() {
+    echo "$1" | tee "${XTASK_SKIP_FILE:-/dev/null}" >&2
+    exit 1
+}
+
+# require NAME...: installs the prerequisites that install.sh defines, or skips the step.
+require() {
+    bash .ci/install.sh "$@"
+}
+
+# install_conda DIRECTORY PACKAGE...: installs packages from conda-forge, or skips the step.
+install_conda() {
+    hash micromamba 2>/dev/null || skip "needs micromamba to install ${*:2}"
+    micromamba create -q -y -p "$1" -c conda-forge "${@:2}"
+}
+
 # use_conda_tools TOOL...: unless all the tools are installed, installs them in `$dir`.
 use_conda_tools() {
     hash "$@" 2>/dev/null && return
-    micromamba create -q -y -p "$dir/conda" -c conda-forge "${@/#helm/kubernetes-helm}"
+    install_conda "$dir/conda" "${@/#helm/kubernetes-helm}"
     PATH="$dir/conda/bin:$PATH"
 }
 

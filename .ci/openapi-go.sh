@@ -2,6 +2,7 @@
 # Generates a Go client from the OpenAPI document, and runs a program that uses it.
 source "$(dirname "$0")/lib.sh"
 
+require venv openapi-go
 python3 -m venv "$dir/env"
 "$dir/env/bin/pip" install -q --no-compile openapi-generator-cli==7.26.0
 

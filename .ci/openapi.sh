@@ -3,6 +3,7 @@
 # COTERIE_OPENAPI_SEED selects other random requests.
 source "$(dirname "$0")/lib.sh"
 
+require venv
 python3 -m venv "$dir/env"
 "$dir/env/bin/pip" install -q --no-compile schemathesis==4.32.5 hypothesis==6.179.0 \
     jsonschema-rs==0.60.3 openapi-python-client==0.29.1

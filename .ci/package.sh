@@ -3,6 +3,7 @@
 # systemd and have no Rust toolchain. Then upgrades, removes and reinstalls the package.
 source "$(dirname "$0")/lib.sh"
 
+require docker root debootstrap
 project=coterie-install-$$
 nodes=(1 2 3)
 

@@ -3,6 +3,7 @@
 # and the chat against real nodes. Arguments are passed to pytest.
 source "$(dirname "$0")/lib.sh"
 
+require venv
 python3 -m venv "$dir/env"
 PATH="$dir/env/bin:$PATH"
 COTERIE_TEST_BINARY=$(realpath "$coterie")

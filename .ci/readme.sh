@@ -3,6 +3,7 @@
 # comment, the output of that line must contain the comment's text. The README's ports must be free.
 source "$(dirname "$0")/lib.sh"
 
+require readme
 use_conda_tools grpcurl
 root=$PWD
 

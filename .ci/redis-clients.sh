@@ -2,6 +2,7 @@
 # Runs real Redis clients and applications against three nodes with default settings.
 source "$(dirname "$0")/lib.sh"
 
+require redis haproxy sidekiq
 applications=tests/cluster/redis/applications
 PATH="$PWD/target/sidekiq/bin:$PATH:/usr/sbin"
 export PYTHONDONTWRITEBYTECODE=1

@@ -5,7 +5,7 @@ source "$(dirname "$0")/lib.sh"
 
 trap 'clean_up; rm -f /tmp/seaweedfs-*-2833?.sock' EXIT
 stop_signal=KILL
-micromamba create -q -y -p "$dir/env" -c conda-forge seaweedfs
+install_conda "$dir/env" seaweedfs
 mkdir "$dir/data"
 export AWS_ACCESS_KEY_ID=coterie AWS_SECRET_ACCESS_KEY=for-this-test
 "$dir/env/bin/weed" -logtostderr=true server -dir "$dir/data" -ip 127.0.0.1 -ip.bind 127.0.0.1 \

@@ -3,12 +3,12 @@
 use std::env;
 use std::path::PathBuf;
 
+use anyhow::{Result, ensure};
+
 use crate::commands::{command, program};
-use crate::error::Result;
 
 /// The subcommands of `coterie-bench`.
-pub(crate) const BENCHMARKS: [&str; 6] =
-    ["compare", "counters", "redis", "regions", "size", "transactions"];
+const BENCHMARKS: [&str; 6] = ["compare", "counters", "redis", "regions", "size", "transactions"];
 
 /// Builds the server and the benchmarks without test features, and returns their directory.
 pub(crate) fn build_release() -> Result<PathBuf> {
@@ -20,7 +20,9 @@ pub(crate) fn build_release() -> Result<PathBuf> {
 
 /// Runs a benchmark against a release build of the server. `arguments` start with the name of the
 /// benchmark, and may select another server with `--binary`.
-pub(crate) fn run(arguments: &[String]) -> Result {
+pub(crate) fn run(arguments: &[String]) -> Result<()> {
+    let name = arguments[0].as_str();
+    ensure!(BENCHMARKS.contains(&name), "unknown command {name:?}; see `cargo xtask --help`");
     let directory = build_release()?;
     let binary = |name: &str| directory.join(name).display().to_string();
     let mut arguments = arguments.to_vec();

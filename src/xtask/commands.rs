@@ -4,7 +4,7 @@ use std::env;
 use std::io::{self, BufRead, BufReader, Write};
 use std::process::{Command, ExitStatus, Stdio};
 
-use crate::error::{Error, Result};
+use anyhow::{Context, Result, ensure};
 
 /// The start of every test command.
 ///
@@ -57,19 +57,14 @@ pub(crate) fn cargo_test(arguments: &str) -> ExternalCommand {
 }
 
 /// Runs a script in `.ci`. `line` is the file name and the arguments.
-pub(crate) fn run_script(line: &str) -> Result {
+pub(crate) fn run_script(line: &str) -> Result<()> {
     command(&format!("bash .ci/{line}")).run()
 }
 
-/// Returns whether `program` is in `PATH`.
-pub(crate) fn is_installed(program: &str) -> bool {
-    let path = env::var_os("PATH").unwrap_or_default();
-    env::split_paths(&path).any(|directory| directory.join(program).is_file())
-}
-
-/// Returns whether this process runs as root.
-pub(crate) fn is_root() -> bool {
-    command("id -u").read_stdout().is_ok_and(|id| id.trim() == "0")
+/// Installs the prerequisites that `names` lists; see `.ci/install.sh`. If this machine cannot
+/// provide one, the function fails, and the runner reports the step as skipped.
+pub(crate) fn require(names: &str) -> Result<()> {
+    run_script(&format!("install.sh {names}"))
 }
 
 impl ExternalCommand {
@@ -89,40 +84,49 @@ impl ExternalCommand {
         self
     }
 
-    /// Runs the command, and fails if it does.
-    pub(crate) fn run(self) -> Result {
-        println!("$ {}", self.line);
-        self.run_without_echo()
+    /// Sets an environment variable if there is a value.
+    pub(crate) fn optional_env(self, name: &str, value: Option<impl ToString>) -> Self {
+        match value {
+            Some(value) => self.env(name, &value.to_string()),
+            None => self,
+        }
     }
 
-    /// Like [`Self::run`], but does not print the command line.
-    pub(crate) fn run_without_echo(mut self) -> Result {
-        check_status(&self.line, self.command.status())
+    /// Prints and runs the command, and fails if it does.
+    pub(crate) fn run(mut self) -> Result<()> {
+        println!("$ {}", self.line);
+        let status = self.status()?;
+        check_status(&self.line, status)
+    }
+
+    /// Runs the command and returns its exit status.
+    pub(crate) fn status(&mut self) -> Result<ExitStatus> {
+        self.command.status().with_context(|| format!("cannot run `{}`", self.line))
     }
 
     /// Runs the command and returns its stdout.
     pub(crate) fn read_stdout(mut self) -> Result<String> {
         let output = self.command.stderr(Stdio::inherit()).output();
-        let output = output.map_err(|source| cannot_start(&self.line, source))?;
-        check_status(&self.line, Ok(output.status))?;
+        let output = output.with_context(|| format!("cannot run `{}`", self.line))?;
+        check_status(&self.line, output.status)?;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
     /// Runs a test command, and fails if no test ran. Without this check, renaming a test would
     /// silently remove it from a step that selects tests by name.
-    pub(crate) fn run_tests(self) -> Result {
+    pub(crate) fn run_tests(self) -> Result<()> {
         // A closed stdout is no reason to stop the tests.
         self.run_tests_with_output(|line| drop(writeln!(io::stdout(), "{line}")))
     }
 
     /// Like [`Self::run_tests`], but passes each line of stdout and stderr to `on_line` instead of
     /// printing it.
-    pub(crate) fn run_tests_with_output(self, mut on_line: impl FnMut(&str)) -> Result {
+    pub(crate) fn run_tests_with_output(self, mut on_line: impl FnMut(&str)) -> Result<()> {
         let ExternalCommand { line, mut command } = self;
         println!("$ {line}");
         let (reader, writer) = io::pipe()?;
         let child = command.stdout(writer.try_clone()?).stderr(writer).spawn();
-        let mut child = child.map_err(|source| cannot_start(&line, source))?;
+        let mut child = child.with_context(|| format!("cannot run `{line}`"))?;
         // The command holds the write end of the pipe, and reading ends only once that is closed.
         drop(command);
         let mut any_passed = false;
@@ -131,20 +135,15 @@ impl ExternalCommand {
             any_passed |= reports_passed_tests(&output);
             on_line(&output);
         }
-        check_status(&line, child.wait())?;
-        if any_passed { Ok(()) } else { Err(Error::NoTestRan { command: line }) }
+        check_status(&line, child.wait()?)?;
+        ensure!(any_passed, "`{line}` ran no test; update the filter in src/xtask/steps.rs");
+        Ok(())
     }
 }
 
-fn cannot_start(line: &str, source: io::Error) -> Error {
-    Error::CannotStart { command: line.to_owned(), source }
-}
-
-fn check_status(line: &str, status: io::Result<ExitStatus>) -> Result {
-    match status.map_err(|source| cannot_start(line, source))? {
-        status if status.success() => Ok(()),
-        status => Err(Error::CommandFailed { command: line.to_owned(), status }),
-    }
+fn check_status(line: &str, status: ExitStatus) -> Result<()> {
+    ensure!(status.success(), "`{line}` failed ({status})");
+    Ok(())
 }
 
 /// Returns whether `line` is the summary of a test binary that passed at least one test.
@@ -160,8 +159,8 @@ mod tests {
     fn test_command_fails_unless_a_test_passed() {
         let run = |line| command(line).run_tests_with_output(|_| ());
         assert!(run("echo test result: ok. 10 passed; 0 failed").is_ok());
-        assert!(matches!(run("echo test result: ok. 0 passed"), Err(Error::NoTestRan { .. })));
-        assert!(matches!(run("false"), Err(Error::CommandFailed { .. })));
+        assert!(run("echo test result: ok. 0 passed").is_err());
+        assert!(run("false").is_err());
     }
 
     #[test]

@@ -7,7 +7,6 @@
 mod benchmarks;
 mod chaos;
 mod commands;
-mod error;
 mod options;
 mod results;
 mod runner;
@@ -17,30 +16,36 @@ mod steps;
 use std::env;
 use std::process::ExitCode;
 
-use crate::error::Result;
-use crate::options::{Action, HELP, Options};
-use crate::steps::{STEPS, Step};
+use anyhow::Result;
+use clap::Parser;
+
+use crate::options::Task;
+use crate::steps::STEPS;
 
 fn main() -> ExitCode {
-    run().unwrap_or_else(|error| {
-        eprintln!("error: {error}");
-        ExitCode::FAILURE
-    })
+    // Returning the error would also print a backtrace, because CI sets `RUST_BACKTRACE`.
+    if let Err(error) = run(Task::parse()) {
+        eprintln!("error: {error:#}");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
 }
 
-fn run() -> Result<ExitCode> {
-    let options = Options::parse(env::args().skip(1))?;
+fn run(task: Task) -> Result<()> {
     // All paths in the steps are relative to the root of the repository.
     env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))?;
-    let selected: Vec<&Step> = STEPS.iter().filter(|step| options.selects(step)).collect();
-    match options.action {
-        Action::Help => print!("{HELP}"),
-        Action::List => runner::list(&selected)?,
-        Action::Step(index) => (STEPS[index].run)()?,
-        Action::Benchmark => benchmarks::run(&options.benchmark_arguments)?,
-        Action::Chaos => chaos::run(&options.test_variables)?,
-        Action::Soak => soak::run(&options.test_variables)?,
-        Action::Run => return runner::run(&selected, &options),
+    match task {
+        Task::Chaos(options) => chaos::run(&options),
+        Task::Ci(options) => runner::run("ci", &options, None),
+        Task::Lint(options) => runner::run("lint", &options, None),
+        Task::Extended { options, seed } => runner::run("extended", &options, seed),
+        Task::Soak(options) => soak::run(&options),
+        Task::Dist(options) => runner::run("dist", &options, None),
+        Task::Release(options) => runner::run("release", &options, None),
+        Task::Publish(options) => runner::run("publish", &options, None),
+        Task::Step { name } => {
+            STEPS.iter().filter(|step| step.name == name).try_for_each(|step| (step.run)())
+        }
+        Task::Benchmark(arguments) => benchmarks::run(&arguments),
     }
-    Ok(ExitCode::SUCCESS)
 }

@@ -4,8 +4,9 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
 
+use anyhow::Result;
+
 use crate::commands::command;
-use crate::error::Result;
 
 /// One line for each step that has ended, with the fields of [`StepResult`] separated by tabs.
 pub(crate) const RESULTS_FILE: &str = "target/extended-checks.tsv";
@@ -36,7 +37,7 @@ impl StepResult {
     }
 
     /// Appends the result in one write, so that concurrent runs can share the file.
-    pub(crate) fn record(&self) -> Result {
+    pub(crate) fn record(&self) -> Result<()> {
         fs::create_dir_all("target")?;
         append(RESULTS_FILE, &self.to_line())
     }
@@ -75,7 +76,7 @@ pub(crate) fn current_commit() -> String {
 }
 
 /// Appends `text` to a file, which is created if necessary.
-pub(crate) fn append(path: impl AsRef<Path>, text: &str) -> Result {
+pub(crate) fn append(path: impl AsRef<Path>, text: &str) -> Result<()> {
     Ok(File::options().create(true).append(true).open(path)?.write_all(text.as_bytes())?)
 }
 

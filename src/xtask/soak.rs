@@ -2,16 +2,23 @@
 
 use std::path;
 
-use crate::benchmarks::build_release;
-use crate::commands::{ExternalCommand, cargo_test, command, is_root, run_script};
-use crate::error::{Error, Result};
+use anyhow::Result;
 
-/// The options of `cargo xtask soak`, and the variables that pass them to the test.
-pub(crate) const OPTIONS: [(&str, &str); 3] = [
-    ("--hours", "COTERIE_SOAK_HOURS"),
-    ("--seed", "COTERIE_SOAK_SEED"),
-    ("--actions", "COTERIE_SOAK_ACTIONS"),
-];
+use crate::benchmarks::build_release;
+use crate::commands::{ExternalCommand, cargo_test, command, require};
+
+#[derive(clap::Args)]
+pub(crate) struct SoakOptions {
+    /// Run for this long, such as 0.5 (default: 1).
+    #[arg(long)]
+    hours: Option<f64>,
+    /// Choose the actions with this seed (default: the current time).
+    #[arg(long)]
+    seed: Option<u64>,
+    /// Repeat only these actions, in this order, separated by commas.
+    #[arg(long, value_name = "NAMES")]
+    actions: Option<String>,
+}
 
 /// The actions of the short run. They are fixed, so that a failure points to the change under test.
 const SHORT_RUN_ACTIONS: &str =
@@ -20,17 +27,20 @@ const SHORT_RUN_ACTIONS: &str =
 const SOAK_TESTS: &str = "--test soak -- --include-ignored --nocapture --skip planted_bugs";
 const PYTHON_ENVIRONMENT: &str = "target/soak-python";
 
-/// Tests a release build of the server, for one hour unless `variables` set another duration.
-pub(crate) fn run(variables: &[(&str, String)]) -> Result {
+/// Tests a release build of the server.
+pub(crate) fn run(options: &SoakOptions) -> Result<()> {
     let test = prepare(SOAK_TESTS)?;
     let server = path::absolute(build_release()?.join("coterie"))?;
-    let test = test.env("COTERIE_TEST_BINARY", &server.to_string_lossy());
-    variables.iter().fold(test, |test, (name, value)| test.env(name, value)).run_tests()
+    test.env("COTERIE_TEST_BINARY", &server.to_string_lossy())
+        .optional_env("COTERIE_SOAK_HOURS", options.hours)
+        .optional_env("COTERIE_SOAK_SEED", options.seed)
+        .optional_env("COTERIE_SOAK_ACTIONS", options.actions.as_deref())
+        .run_tests()
 }
 
 /// Runs each of [`SHORT_RUN_ACTIONS`] once, with the build that the other tests use. The seed makes
 /// faults overlap with procedures.
-pub(crate) fn run_briefly() -> Result {
+pub(crate) fn run_briefly() -> Result<()> {
     prepare(SOAK_TESTS)?
         .env("COTERIE_SOAK_HOURS", "0")
         .env("COTERIE_SOAK_SEED", "4")
@@ -39,17 +49,13 @@ pub(crate) fn run_briefly() -> Result {
 }
 
 /// Checks that the test fails for a server with a planted bug. Release builds have no such bugs.
-pub(crate) fn catch_planted_bugs() -> Result {
+pub(crate) fn catch_planted_bugs() -> Result<()> {
     prepare("--test soak -- --ignored --nocapture planted_bugs")?.run_tests()
 }
 
 /// Installs the software that the test needs, and returns the test command.
 fn prepare(arguments: &str) -> Result<ExternalCommand> {
-    if !is_root() {
-        return Err(Error::SoakNeedsRoot);
-    }
-    run_script("install.sh iproute")?;
-    run_script("install.sh venv")?;
+    require("root iproute venv")?;
     command(&format!("python3 -m venv {PYTHON_ENVIRONMENT}")).run()?;
     let python = format!("{PYTHON_ENVIRONMENT}/bin/python");
     let versions = "tests/cluster/redis/applications/requirements.txt";

@@ -6,10 +6,9 @@
 use std::collections::BTreeSet;
 use std::env;
 
-use crate::commands::{
-    CARGO_TEST, ExternalCommand, cargo_test, command, is_installed, is_root, run_script,
-};
-use crate::error::{Error, Result};
+use anyhow::{Result, bail, ensure};
+
+use crate::commands::{CARGO_TEST, ExternalCommand, cargo_test, command, require, run_script};
 use crate::soak;
 
 /// Several times the duration of a typical step on two cores.
@@ -20,10 +19,8 @@ pub(crate) struct Step {
     pub(crate) group: &'static str,
     pub(crate) name: &'static str,
     pub(crate) about: &'static str,
-    /// Returns why the step cannot run on this machine, or `None` if it can.
-    pub(crate) skip_reason: fn() -> Option<&'static str>,
     pub(crate) timeout_minutes: u32,
-    pub(crate) run: fn() -> Result,
+    pub(crate) run: fn() -> Result<()>,
 }
 
 impl Step {
@@ -31,20 +28,9 @@ impl Step {
         group: &'static str,
         name: &'static str,
         about: &'static str,
-        run: fn() -> Result,
+        run: fn() -> Result<()>,
     ) -> Step {
-        Step {
-            group,
-            name,
-            about,
-            skip_reason: || None,
-            timeout_minutes: DEFAULT_TIMEOUT_MINUTES,
-            run,
-        }
-    }
-
-    const fn skip_if(self, skip_reason: fn() -> Option<&'static str>) -> Step {
-        Step { skip_reason, ..self }
+        Step { group, name, about, timeout_minutes: DEFAULT_TIMEOUT_MINUTES, run }
     }
 
     const fn timeout_minutes(self, timeout_minutes: u32) -> Step {
@@ -72,20 +58,15 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("lint", "features", "Check that releases have no test code", check_features),
     Step::new("lint", "deny", "Check licenses, sources and the layering of crates", || {
         run_script("deny.sh bans licenses sources")
-    })
-    .skip_if(|| needs_conda_tools(&["cargo-deny"], "needs micromamba or cargo-deny")),
-    Step::new("lint", "workflows", "Check the GitHub workflows", || run_script("workflows.sh"))
-        .skip_if(|| needs_conda_tools(&["actionlint", "shellcheck"], "needs micromamba")),
+    }),
+    Step::new("lint", "workflows", "Check the GitHub workflows", || run_script("workflows.sh")),
     Step::new("lint", "clippy", "Lint all targets", || {
         // `--all-targets` leaves out the test targets that have `test = false`, even if they are
         // also named. `--benches` includes the unit tests.
         let targets = "--features full-simulation --lib --bins --examples --benches --test *";
         command(&format!("cargo clippy --locked --workspace {targets} -- -D warnings")).run()
     }),
-    Step::new("lint", "book", "Build the book and check its links", || run_script("book.sh"))
-        .skip_if(|| {
-            needs_conda_tools(&["mdbook", "lychee"], "needs micromamba, or mdbook and lychee")
-        }),
+    Step::new("lint", "book", "Build the book and check its links", || run_script("book.sh")),
     Step::new("test", "build", "Build all tests", build_tests).timeout_minutes(60),
     Step::new("test", "cargo-test", "Run `cargo test`, with all packages and simulations", || {
         cargo_test("").run_tests()
@@ -106,60 +87,41 @@ pub(crate) const STEPS: &[Step] = &[
         run_file_fault_tests("file_faults::sample")
     }),
     Step::new("crash", "full-disk", "Fill a real file system with each engine", || {
+        require("root")?;
         ["sled", "lsm"].into_iter().try_for_each(|engine| {
             cargo_test("--test crash -- --ignored full_disk")
                 .env("COTERIE_TEST_ENGINE", engine)
                 .run_tests()
         })
-    })
-    .skip_if(needs_root),
-    Step::new("integration", "alerts", "Test the alert rules", || run_script("alerts.sh"))
-        .skip_if(|| needs_debian_tool("promtool", "needs promtool")),
+    }),
+    Step::new("integration", "alerts", "Test the alert rules", || run_script("alerts.sh")),
     Step::new("integration", "redis-differential", "Compare responses with those of Redis", || {
         prepare_redis_comparison()?.run_tests()
-    })
-    .skip_if(needs_redis),
+    }),
     Step::new("integration", "openapi", "Check the OpenAPI document against a cluster", || {
-        run_script("install.sh venv")?;
-        build_binary()?;
-        run_script("openapi.sh")
-    })
-    .skip_if(|| needs_debian_tool("python3", "needs python3")),
+        run_script_with_binary("openapi.sh")
+    }),
     Step::new("integration", "python-client", "Test the Python client and the shop", || {
-        run_script("install.sh venv")?;
-        build_binary()?;
-        run_script("python-client.sh")
-    })
-    .skip_if(|| needs_debian_tool("python3", "needs python3")),
+        run_script_with_binary("python-client.sh")
+    }),
     Step::new(
         "integration",
         "deployment",
         "Validate the Helm chart, and the systemd and cloud-init files",
-        || {
-            run_script("install.sh systemd")?;
-            run_script("deployment.sh")
-        },
-    )
-    .skip_if(needs_root_and_helm),
+        || run_script("deployment.sh"),
+    ),
     Step::new("integration", "console", "Test the web console in Chromium", || {
-        run_script("install.sh chromium")?;
+        require("chromium")?;
         cargo_test("--test cluster page:: -- --ignored").run_tests()
-    })
-    .skip_if(|| needs_debian_tool("chromedriver", "needs chromedriver")),
+    }),
     Step::new("integration", "readme", "Run the README's commands and its chaos tests", || {
-        run_script("install.sh readme")?;
-        build_binary()?;
-        run_script("readme.sh")
-    })
-    .skip_if(|| {
-        needs_conda_tools(&["grpcurl"], "needs micromamba or grpcurl").or_else(needs_redis)
+        run_script_with_binary("readme.sh")
     }),
     Step::new("integration", "containers", "Test the image and restarts of containers", || {
         let others = EXTENDED_CONTAINER_TESTS.join(" --skip ");
         // The step `readme` runs the chaos test.
         prepare_container_tests(&format!("--skip chaos:: --skip {others}"))?.run_tests()
-    })
-    .skip_if(docker_is_disabled),
+    }),
     // Otherwise, the build would count toward the duration and the timeout of another step.
     Step::new("extended", "prepare", "Build all tests", build_tests).timeout_minutes(60),
     // This step and the next resolve the same features, so they share the checked dependencies.
@@ -170,9 +132,9 @@ pub(crate) const STEPS: &[Step] = &[
         command("cargo doc --locked --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings").run()
     }),
     Step::new("extended", "advisories", "Check for security advisories", || {
+        require("advisories")?;
         run_script("deny.sh advisories")
-    })
-    .skip_if(needs_advisory_database),
+    }),
     Step::new("extended", "properties", "Run the unit and property tests with new seeds", || {
         run_unit_tests("--include-ignored")
     }),
@@ -216,10 +178,9 @@ pub(crate) const STEPS: &[Step] = &[
         slow_cluster_tests("memory::").run_tests()
     }),
     Step::new("extended", "regions", "Cut off, kill and restart a region under load", || {
-        run_script("install.sh iproute")?;
+        require("root iproute")?;
         cargo_test("--test cluster region_outage:: -- --ignored --nocapture").run_tests()
-    })
-    .skip_if(needs_root),
+    }),
     Step::new("extended", "churn", "Create and expire two million keys with each engine", || {
         cargo_test("--test cluster churn:: -- --ignored --nocapture").run_tests()
     }),
@@ -228,12 +189,10 @@ pub(crate) const STEPS: &[Step] = &[
         "large-cluster",
         "Form and restart 50 nodes without IP fragments",
         || {
-            run_script("install.sh iproute")?;
-            run_script("install.sh nftables")?;
+            require("root iproute nftables")?;
             cargo_test("--test cluster large_cluster:: -- --ignored --nocapture").run_tests()
         },
-    )
-    .skip_if(needs_root),
+    ),
     Step::new("extended", "large-shard", "Restart and rebuild a large shard under load", || {
         let keys = env_or("COTERIE_TEST_KEYS", "500000");
         slow_cluster_tests("rolling_restart::").env("COTERIE_TEST_KEYS", &keys).run_tests()
@@ -247,66 +206,37 @@ pub(crate) const STEPS: &[Step] = &[
     }),
     Step::new("extended", "redis-seeds", "Compare with Redis, with new seeds", || {
         prepare_redis_comparison()?.env("COTERIE_REDIS_SEEDS", "60").run_tests()
-    })
-    .skip_if(needs_redis),
+    }),
     Step::new("extended", "redis-clients", "Run real Redis clients and applications", || {
-        run_script("install.sh redis")?;
-        run_script("install.sh haproxy")?;
-        run_script("install.sh sidekiq")?;
-        build_binary()?;
-        run_script("redis-clients.sh")
-    })
-    .skip_if(|| {
-        needs_redis()
-            .or_else(|| needs_debian_tool("haproxy", "needs haproxy"))
-            .or_else(|| needs_conda_tools(&["sidekiq"], "needs micromamba or sidekiq"))
+        run_script_with_binary("redis-clients.sh")
     }),
     Step::new("extended", "s3", "Store backups in an S3 server", || {
         command(&format!("bash .ci/with-s3.sh {CARGO_TEST} --lib real_s3 -- --ignored --nocapture"))
             .run_tests()
-    })
-    .skip_if(|| (!is_installed("micromamba")).then_some("needs micromamba")),
+    }),
     Step::new("extended", "rust-client", "Run the standalone Rust client example", || {
-        build_binary()?;
-        run_script("rust-client.sh")
+        run_script_with_binary("rust-client.sh")
     }),
     Step::new("extended", "retries", "Run the Go and JavaScript examples under kills", || {
-        build_binary()?;
-        run_script("retries.sh")
-    })
-    .skip_if(|| needs_conda_tools(&["go", "node"], "needs micromamba, or go and node")),
+        run_script_with_binary("retries.sh")
+    }),
     Step::new("extended", "openapi-go", "Generate, compile and run a Go client", || {
-        run_script("install.sh venv")?;
-        run_script("install.sh openapi-go")?;
-        build_binary()?;
-        run_script("openapi-go.sh")
-    })
-    .skip_if(|| needs_debian_tool("go", "needs go")),
+        run_script_with_binary("openapi-go.sh")
+    }),
     Step::new("extended", "containers-all", "Run all container tests", || {
         prepare_container_tests("")?.run_tests()
-    })
-    .skip_if(docker_is_disabled),
-    Step::new("extended", "soak", "Run the soak test for three minutes", soak::run_briefly)
-        .skip_if(needs_root),
-    Step::new("extended", "soak-planted", "Soak a server with bugs", soak::catch_planted_bugs)
-        .skip_if(needs_root),
+    }),
+    Step::new("extended", "soak", "Run the soak test for three minutes", soak::run_briefly),
+    Step::new("extended", "soak-planted", "Soak a server with bugs", soak::catch_planted_bugs),
     Step::new("extended", "fuzz", "Fuzz each decoder of untrusted input", || {
         run_script("fuzz.sh --dev")
     }),
     Step::new("extended", "install", "Install the Debian package and form a cluster", || {
-        run_script("install.sh debootstrap")?;
-        build_binary()?;
-        run_script("package.sh")
-    })
-    .skip_if(|| docker_is_disabled().or_else(needs_root)),
+        run_script_with_binary("package.sh")
+    }),
     Step::new("extended", "kubernetes", "Operate the Helm chart on Kubernetes under load", || {
-        for software in ["iproute", "nftables"] {
-            run_script(&format!("install.sh {software}"))?;
-        }
-        build_binary()?;
-        run_script("kubernetes.sh")
-    })
-    .skip_if(needs_root),
+        run_script_with_binary("kubernetes.sh")
+    }),
     Step::new("extended", "quick-start", "Time `cargo run` and `cargo test` from scratch", || {
         run_script("quick-start.sh")
     })
@@ -372,50 +302,20 @@ fn env_or(name: &str, default: &str) -> String {
     env::var(name).unwrap_or_else(|_| default.to_owned())
 }
 
-fn needs_root() -> Option<&'static str> {
-    (!is_root()).then_some("needs root")
-}
-
-fn needs_root_and_helm() -> Option<&'static str> {
-    needs_root().or_else(|| needs_conda_tools(&["helm"], "needs micromamba or helm"))
-}
-
-fn needs_redis() -> Option<&'static str> {
-    needs_debian_tool("redis-server", "needs redis-server")
-}
-
-/// Returns `reason` unless `tool` is installed or can be installed with apt.
-fn needs_debian_tool(tool: &str, reason: &'static str) -> Option<&'static str> {
-    (!is_installed(tool) && !is_root()).then_some(reason)
-}
-
-/// Returns `reason` unless `tools` are installed or can be installed with micromamba.
-fn needs_conda_tools(tools: &[&str], reason: &'static str) -> Option<&'static str> {
-    (!is_installed("micromamba") && !tools.iter().copied().all(is_installed)).then_some(reason)
-}
-
-fn needs_advisory_database() -> Option<&'static str> {
-    let probe = command("timeout 20 git ls-remote https://github.com/RustSec/advisory-db HEAD");
-    probe.read_stdout().is_err().then_some("cannot reach the advisory database on github.com")
-}
-
-fn docker_is_disabled() -> Option<&'static str> {
-    (env_or("COTERIE_CI_WITHOUT_DOCKER", "") == "1").then_some("COTERIE_CI_WITHOUT_DOCKER=1")
-}
-
 /// Builds all test targets with one command, so that they compile in parallel.
-fn build_tests() -> Result {
+fn build_tests() -> Result<()> {
     cargo_test("--no-run --lib --test *").run()
 }
 
-/// Builds the `coterie` binary as part of the test build. `cargo build` would compile it again with
-/// different features.
-fn build_binary() -> Result {
-    cargo_test("--test cluster --no-run").run()
+/// Runs a script that needs the `coterie` binary. The binary comes from the test build, because
+/// `cargo build` would compile it again with different features.
+fn run_script_with_binary(script: &str) -> Result<()> {
+    cargo_test("--test cluster --no-run").run()?;
+    run_script(script)
 }
 
 /// Checks [`FORBIDDEN_DEPENDENCIES`], and lists the crates that are used in several versions.
-fn check_dependencies() -> Result {
+fn check_dependencies() -> Result<()> {
     let tree = |arguments: &str| {
         command(&format!("cargo tree --locked -e normal --prefix none {arguments}")).read_stdout()
     };
@@ -424,7 +324,7 @@ fn check_dependencies() -> Result {
         let names: BTreeSet<&str> =
             crates.lines().filter_map(|line| line.split(' ').next()).collect();
         if let Some(dependency) = forbidden.iter().copied().find(|name| names.contains(name)) {
-            return Err(Error::ForbiddenDependency { package, dependency });
+            bail!("{package} must not depend on {dependency}; see `cargo tree -i {dependency}`");
         }
         println!("{package} consists of {} crates", names.len());
     }
@@ -437,22 +337,19 @@ fn check_dependencies() -> Result {
 
 /// Checks that only dev-dependencies enable [`TEST_FEATURES`]. `cargo build` and `cargo install`
 /// ignore dev-dependencies, and enable a subset of the features of the whole workspace.
-fn check_features() -> Result {
+fn check_features() -> Result<()> {
     let tree = "cargo tree --locked --workspace -e normal --prefix none --format {f};{p}";
     for line in command(tree).read_stdout()?.lines() {
         let Some((features, package)) = line.split_once(';') else { continue };
         if let Some(feature) = features.split(',').find(|name| TEST_FEATURES.contains(name)) {
-            return Err(Error::TestFeatureInRelease {
-                package: package.to_owned(),
-                feature: feature.to_owned(),
-            });
+            bail!("only [dev-dependencies] may enable the feature `{feature}` of {package}");
         }
     }
     Ok(())
 }
 
 /// Runs unit tests, except the one that needs an S3 server and the one that only prints a table.
-fn run_unit_tests(options: &str) -> Result {
+fn run_unit_tests(options: &str) -> Result<()> {
     cargo_test(&format!("--lib -- {options} --skip real_s3 --skip print_balance_table")).run_tests()
 }
 
@@ -463,28 +360,27 @@ fn slow_cluster_tests(filters: &str) -> ExternalCommand {
 }
 
 fn prepare_redis_comparison() -> Result<ExternalCommand> {
-    run_script("install.sh redis")?;
+    require("redis")?;
     Ok(slow_cluster_tests("differential::"))
 }
 
 fn prepare_container_tests(filters: &str) -> Result<ExternalCommand> {
-    command("docker version").run()?;
-    run_script("install.sh compose")?;
+    require("docker compose")?;
     Ok(cargo_test(&format!("--test containers -- --include-ignored --nocapture {filters}")))
 }
 
-fn run_crash_tests(engine: &str, rounds: &str) -> Result {
+fn run_crash_tests(engine: &str, rounds: &str) -> Result<()> {
     cargo_test("--test crash -- --nocapture")
         .env("COTERIE_TEST_ENGINE", engine)
         .env("COTERIE_CRASH_ROUNDS", &env_or("COTERIE_CRASH_ROUNDS", rounds))
         .run_tests()
 }
 
-fn run_file_fault_tests(filters: &str) -> Result {
+fn run_file_fault_tests(filters: &str) -> Result<()> {
     cargo_test(&format!("--test crash -- --ignored --nocapture {filters}")).run_tests()
 }
 
-fn simulate(seeds: &str) -> Result {
+fn simulate(seeds: &str) -> Result<()> {
     ["quorum", "strong", "ring", "regions", "operations"].into_iter().try_for_each(|kind| {
         cargo_test("--test simulation fresh -- --nocapture")
             .env("COTERIE_SIM_KIND", kind)
@@ -495,7 +391,7 @@ fn simulate(seeds: &str) -> Result {
 
 /// Runs the ignored simulations that match `filters`, and prints the seed that caught each bug.
 /// The panics that the bugs cause are expected, so other output is shown only on failure.
-fn catch_planted_bugs(filters: &str) -> Result {
+fn catch_planted_bugs(filters: &str) -> Result<()> {
     let mut output = Vec::new();
     let arguments = format!("--test simulation -- --ignored --nocapture {filters}");
     let result = cargo_test(&arguments).env("RUST_BACKTRACE", "0").run_tests_with_output(|line| {
@@ -510,5 +406,6 @@ fn catch_planted_bugs(filters: &str) -> Result {
     }
     let caught = output.iter().filter(|line| line.contains("was caught by")).count();
     println!("{caught} planted bugs were caught");
-    if caught > 0 { Ok(()) } else { Err(Error::NoPlantedBugCaught) }
+    ensure!(caught > 0, "the tests reported no planted bug as caught");
+    Ok(())
 }
