@@ -2,6 +2,9 @@
 # release.sh NAME: builds one release file in target/packages, or publishes all of them.
 source "$(dirname "$0")/lib.sh"
 
+# A release must be complete, so a missing tool is a failure.
+unset XTASK_SKIP_FILE
+
 packages=$PWD/target/packages
 mkdir -p "$packages"
 package_id=$(cargo pkgid --package coterie)
