@@ -168,7 +168,8 @@ with_defaults! {
         /// Limits on hinted handoff.
         pub hints: HintLimits = HintLimits::default(),
         /// The rate limit for partition transfers, applied separately to sending and receiving.
-        pub transfer_bytes_per_second: u64 = 16 << 20,
+        /// With 0, transfers use the capacity that clients leave.
+        pub transfer_bytes_per_second: u64 = 0,
         /// The settings of anti-entropy, scrubbing and tombstone reaping.
         pub anti_entropy: AntiEntropyOptions = AntiEntropyOptions::default(),
         /// The settings of the WAL, the memtable and the storage engine.

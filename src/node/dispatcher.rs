@@ -1,6 +1,7 @@
 //! Routes peer messages and WAL commit results to the components that handle them.
 
 pub(crate) mod broadcasts;
+mod client_work;
 mod forwarding;
 pub(crate) mod leader_contact;
 pub(crate) mod non_members;
@@ -27,6 +28,7 @@ use parking_lot::Mutex;
 use crate::backup::BackupWorker;
 use crate::broadcast::SubscriptionRegistry;
 use crate::dispatcher::broadcasts::BroadcastQueue;
+use crate::dispatcher::client_work::is_client_work;
 use crate::dispatcher::leader_contact::LeaderContact;
 use crate::dispatcher::non_members::{NonMemberAcceptPolicy, accept_policy_for_message};
 use crate::driver::startup::GroupHandles;
@@ -175,6 +177,9 @@ impl Inbox for Dispatcher {
             tracer.on_messages(from, &messages);
         }
         let arrival = attached.new_arrival();
+        if !is_non_member && messages.iter().any(is_client_work) {
+            attached.ownership.replica.admission.pacing.on_client_request(arrival.now);
+        }
         for message in messages {
             if is_non_member {
                 attached.on_non_member_message(from, message, &arrival);

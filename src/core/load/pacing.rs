@@ -6,7 +6,8 @@
 //! may use. A late sample halves the factor, and each on-time sample raises it slightly (additive
 //! increase, multiplicative decrease: Chiu and Jain, "Analysis of the Increase and Decrease
 //! Algorithms for Congestion Avoidance", 1989). The factor settles where about one sample in a
-//! hundred is late, so only about 1% of client requests see such a delay.
+//! hundred is late, so only about 1% of client requests see such a delay. Lag counts only while
+//! the node serves clients, so an otherwise idle node is not throttled.
 //!
 //! The factor has a lower bound of 1/16. If many samples are late even so, throttling does not help,
 //! because clients or other processes cause the lag. [`LagMonitor`] then raises the bound to 1/4.

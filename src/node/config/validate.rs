@@ -303,12 +303,6 @@ fn check_durations_and_rates(config: &Config) -> Result<(), ConfigError> {
         message,
     )?;
     require_valid_setting(
-        config.transfer_bytes_per_second > 0,
-        "transfer-bytes-per-second",
-        0,
-        message,
-    )?;
-    require_valid_setting(
         anti_entropy.read_bytes_per_second > 0,
         "anti-entropy-read-bytes-per-second",
         0,
@@ -457,7 +451,6 @@ mod tests {
             (|c| c.memory = Some(1 << 20), "memory is 1MiB: must be at least 256MiB"),
             (|c| c.storage.max_memtable_bytes = 1, "max-memtable-size is 1B"),
             (|c| c.hints.replay_bytes_per_second = 0, "hint-replay-bytes-per-second is 0"),
-            (|c| c.transfer_bytes_per_second = 0, "transfer-bytes-per-second is 0"),
             (|c| c.anti_entropy.bytes_per_second = 0, "anti-entropy-bytes-per-second is 0"),
             (|c| c.audit.writes = vec!["orders".into()], "audit-log is missing: audit-writes and"),
         ]);

@@ -2,18 +2,19 @@
 //!
 //! While background work copies rows, the node samples scheduler lag, which is how late a timer
 //! fires. [`coterie_core::load::pacing`] turns the samples into a throttle factor, which scales the
-//! configured transfer rates.
+//! transfer rates. Lag is ignored unless it could have delayed a client request.
 //!
 //! Sampling runs on demand: each read of the throttle factor keeps the sampling active for
 //! [`IDLE_TIMEOUT`]. A node without background work sets no sampling timers.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use coterie_core::load::pacing::{LAG_SAMPLE_INTERVAL, LagMonitor, ThrottleFactor};
 use coterie_core::load::rate_limiter::RateLimiter;
 use coterie_core::types::Moment;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::config::live::Live;
@@ -26,6 +27,13 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The burst size of a rate limit, expressed as a duration. A burst may contain as many bytes as
 /// the configured rate allows in this duration.
 const BURST: Duration = Duration::from_millis(100);
+
+/// How long after its arrival a client request is assumed to be in progress.
+const CLIENT_REQUEST_TIME: Duration = Duration::from_millis(10);
+
+/// The bytes per second of work that has no configured rate, at a throttle factor of 1/2. At a
+/// factor of `f`, the rate is `f / (1 - f)` times this, so unthrottled work has no limit.
+const RATE_AT_HALF_FACTOR: u64 = 16 << 20;
 
 #[derive(Default)]
 struct PacerState {
@@ -41,13 +49,30 @@ pub(crate) struct BackgroundPacer {
     env: Arc<dyn Env>,
     metrics: Arc<Metrics>,
     state: Mutex<PacerState>,
+    /// The time until which client requests are in progress, in milliseconds of [`Env::now`].
+    serving_until_ms: AtomicU64,
     wakeup: Notify,
 }
 
 impl BackgroundPacer {
     pub(crate) fn new(env: Arc<dyn Env>, metrics: Arc<Metrics>) -> BackgroundPacer {
         metrics.background_throttle_ratio.set(1.0);
-        BackgroundPacer { env, metrics, state: Mutex::default(), wakeup: Notify::new() }
+        BackgroundPacer {
+            env,
+            metrics,
+            state: Mutex::default(),
+            serving_until_ms: AtomicU64::new(0),
+            wakeup: Notify::new(),
+        }
+    }
+
+    /// Records that this node serves a client request, as its coordinator or as a replica.
+    pub(crate) fn on_client_request(&self, now: Moment) {
+        let until_ms = (now + CLIENT_REQUEST_TIME).0 / 1000;
+        // Most requests only load the value, so that cores do not contend for its cache line.
+        if self.serving_until_ms.load(Ordering::Relaxed) < until_ms {
+            self.serving_until_ms.store(until_ms, Ordering::Relaxed);
+        }
     }
 
     /// Returns the current throttle factor, and keeps the sampling of scheduler lag active for
@@ -82,15 +107,18 @@ impl BackgroundPacer {
             }
             tokio::select! { biased;
                 () = self.wakeup.notified(), if !is_active => {}
-                () = self.env.sleep_until(deadline), if is_active => self.record_lag(deadline),
+                () = self.env.sleep_until(deadline), if is_active => {
+                    self.record_lag(deadline, self.env.now());
+                }
             }
         }
     }
 
     /// Records one sample of scheduler lag, which is how long after `deadline` the timer fired, and
     /// updates the throttle factor.
-    fn record_lag(&self, deadline: Moment) {
-        let lag = self.env.now().since(deadline);
+    fn record_lag(&self, deadline: Moment, now: Moment) {
+        let has_clients = deadline.0 / 1000 < self.serving_until_ms.load(Ordering::Relaxed);
+        let lag = if has_clients { now.since(deadline) } else { Duration::ZERO };
         let mut state = self.state.lock();
         if state.lag.on_lag_sample(lag) {
             self.metrics.scheduler_lag_events.inc();
@@ -103,8 +131,9 @@ impl BackgroundPacer {
 /// A byte rate limit that is scaled by the throttle factor.
 pub(crate) struct PacedRateLimiter {
     pacing: Arc<BackgroundPacer>,
+    /// The configured rate, or 0 if only the throttle factor limits the work.
     bytes_per_second: Live<u64>,
-    throttle: Mutex<RateLimiter>,
+    limiter: Mutex<RateLimiter>,
 }
 
 impl PacedRateLimiter {
@@ -112,11 +141,10 @@ impl PacedRateLimiter {
         pacing: &Arc<BackgroundPacer>,
         bytes_per_second: &Live<u64>,
     ) -> PacedRateLimiter {
-        let throttle = Mutex::new(RateLimiter::new(bytes_per_second.get(), BURST));
         PacedRateLimiter {
             pacing: Arc::clone(pacing),
             bytes_per_second: bytes_per_second.clone(),
-            throttle,
+            limiter: Mutex::new(RateLimiter::new(RATE_AT_HALF_FACTOR, BURST)),
         }
     }
 
@@ -124,8 +152,7 @@ impl PacedRateLimiter {
     pub(crate) async fn wait_until_ready(&self) {
         loop {
             let now = self.pacing.env.now();
-            self.throttle.lock().set_rate(self.bytes_per_second.get(), now);
-            let ready = self.throttle.lock().ready_at();
+            let ready = self.limiter_at_current_rate(now).ready_at();
             if ready <= now {
                 return;
             }
@@ -138,15 +165,30 @@ impl PacedRateLimiter {
 
     /// Charges `bytes` to the rate limit.
     pub(crate) fn charge(&self, bytes: u64) {
-        let cost = self.pacing.throttle_factor().rate_limit_cost(bytes);
-        self.throttle.lock().charge(cost, self.pacing.env.now());
+        self.charge_at_factor(bytes, self.pacing.throttle_factor());
     }
 
     /// Like [`PacedRateLimiter::charge`], for low-priority work, which is throttled more on a busy
     /// node.
     pub(crate) fn charge_low_priority(&self, bytes: u64) {
-        let cost = self.pacing.throttle_factor().for_low_priority_work().rate_limit_cost(bytes);
-        self.throttle.lock().charge(cost, self.pacing.env.now());
+        self.charge_at_factor(bytes, self.pacing.throttle_factor().for_low_priority_work());
+    }
+
+    fn charge_at_factor(&self, bytes: u64, factor: ThrottleFactor) {
+        let now = self.pacing.env.now();
+        let mut cost = factor.rate_limit_cost(bytes);
+        // Without a configured rate, only the cost that throttling adds is charged.
+        if self.bytes_per_second.get() == 0 {
+            cost -= bytes;
+        }
+        self.limiter_at_current_rate(now).charge(cost, now);
+    }
+
+    fn limiter_at_current_rate(&self, now: Moment) -> MutexGuard<'_, RateLimiter> {
+        let rate = self.bytes_per_second.get();
+        let mut limiter = self.limiter.lock();
+        limiter.set_rate(if rate == 0 { RATE_AT_HALF_FACTOR } else { rate }, now);
+        limiter
     }
 
     /// Scales a batch size by the throttle factor.
@@ -185,6 +227,7 @@ mod tests {
             // Let the sampler set its timer before blocking the runtime.
             tokio::task::yield_now().await;
             block_runtime(&pacing, LAG_SAMPLE_INTERVAL * 4);
+            pacing.on_client_request(pacing.env.now());
             tokio::task::yield_now().await;
             pacing.throttle_factor();
         }
@@ -194,6 +237,39 @@ mod tests {
         tasks.stop().await;
     }
 
+    #[test]
+    fn lag_throttles_only_while_clients_are_served() {
+        let pacing = new_pacer();
+        let mut now = Moment::default();
+        let percents = [false, true, false].map(|has_clients| {
+            for _ in 0..1_000 {
+                if has_clients {
+                    pacing.on_client_request(now);
+                }
+                let deadline = now + LAG_SAMPLE_INTERVAL;
+                now = deadline + Duration::from_millis(3);
+                pacing.record_lag(deadline, now);
+            }
+            pacing.state.lock().lag.factor().percent()
+        });
+        assert_eq!(percents, [100, 25, 100]);
+    }
+
+    #[test]
+    fn only_a_configured_rate_limits_unthrottled_work() {
+        for (configured, sixteenths, minutes) in
+            [(0, 16, 0), (0, 8, 1), (0, 1, 15), (4 << 20, 16, 4), (4 << 20, 8, 8)]
+        {
+            let rate = PacedRateLimiter::new(&new_pacer(), &Live::new(configured));
+            rate.charge_at_factor(
+                60 * RATE_AT_HALF_FACTOR,
+                ThrottleFactor::from_ratio(sixteenths, 16),
+            );
+            let paid_at = rate.limiter.lock().ready_at() + BURST;
+            assert_eq!(paid_at.0 / 60_000_000, minutes, "{configured} B/s at {sixteenths}/16");
+        }
+    }
+
     #[tokio::test]
     async fn lag_is_not_sampled_while_idle() {
         let pacing = new_pacer();
@@ -201,6 +277,7 @@ mod tests {
         tasks.spawn_until_stop(Arc::clone(&pacing).run());
         tokio::task::yield_now().await;
         block_runtime(&pacing, LAG_SAMPLE_INTERVAL * 4);
+        pacing.on_client_request(pacing.env.now());
         // Yield many times so that any expired timer fires. Tokio checks its timers only once every
         // 61 scheduler ticks.
         for _ in 0..200 {
@@ -222,7 +299,7 @@ mod tests {
         let before = pacing.env.now();
         let factor = pacing.throttle_factor();
         rate.charge(1 << 20);
-        let ready = rate.throttle.lock().ready_at();
+        let ready = rate.limiter.lock().ready_at();
         let second = Duration::from_secs(1);
         let min_delay =
             Duration::from_micros(factor.rate_limit_cost(1_000_000)).saturating_sub(BURST);

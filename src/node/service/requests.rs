@@ -173,6 +173,7 @@ impl RequestService {
         let keyspace = resolve_keyspace(attached, options.keyspace_name(), &mut timeout).await?;
         self.authorize(attached, &keyspace, request)?;
         self.observe_keys(keyspace.keyspace_id(), scope);
+        self.local.admission.pacing.on_client_request(started);
         let caller = options.caller.as_deref();
         let user = self.access.user_id(caller);
         // A blocking call takes no request slot. Otherwise blocked calls could use up all slots,

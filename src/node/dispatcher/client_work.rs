@@ -1,0 +1,63 @@
+//! Identifies the peer messages that background work must not delay.
+
+use coterie_core::load::admission::TrafficClass;
+use coterie_core::message::{Forward, GroupMessage, GroupRequest, Message};
+use coterie_core::raft::message::Body;
+use coterie_core::types::GroupId;
+
+use crate::peers::pending::RequestKind;
+
+/// Returns whether a client of another node is probably waiting for `message` to be served.
+///
+/// Backups and restores send the same requests as clients, and count as such.
+pub(super) fn is_client_work(message: &Message) -> bool {
+    match message {
+        Message::Write(write) => write.class == TrafficClass::Client,
+        // The reads of anti-entropy have another kind.
+        Message::Read(read) => {
+            matches!(RequestKind::split_request_id(read.request), Some((RequestKind::Read, _)))
+        }
+        Message::FanOutWrite(_)
+        | Message::ForwardedWrite(_)
+        | Message::CrdtUpdate(_)
+        | Message::List(_) => true,
+        Message::Forward(Forward { group, operation, .. }) => {
+            *group != GroupId::SYSTEM
+                && !matches!(operation, GroupRequest::Watch(_) | GroupRequest::Digests)
+        }
+        Message::Group(GroupMessage { group, message }) => {
+            *group != GroupId::SYSTEM && matches!(message.body, Body::Append(_))
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bytes::Bytes;
+    use coterie_core::load::shares::UserId;
+    use coterie_core::message::{RelayMode, RequestId};
+
+    use super::*;
+
+    #[test]
+    fn maintenance_of_groups_is_not_client_work() {
+        let write = || GroupRequest::Propose(Bytes::new(), UserId::ANONYMOUS);
+        for (group, operation, expected) in [
+            (GroupId::for_test(3), write(), true),
+            (GroupId::for_test(3), GroupRequest::Digests, false),
+            (GroupId::SYSTEM, write(), false),
+        ] {
+            let message = Message::Forward(Forward {
+                request: RequestId(1),
+                group,
+                time_left: Duration::ZERO,
+                operation,
+                relay: RelayMode::Direct,
+            });
+            assert_eq!(is_client_work(&message), expected, "{message:?}");
+        }
+    }
+}
