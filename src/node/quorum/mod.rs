@@ -24,7 +24,6 @@ pub(crate) mod anti_entropy;
 mod batch;
 pub(crate) mod cleanup;
 pub(crate) mod copying;
-mod crdt_read;
 mod crdt_request;
 mod crdt_write;
 pub(crate) mod deadlines;

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::collection::ValueKind;
-use coterie_core::kv::{Outcome, Receipt, Reply, RequestError};
+use coterie_core::kv::{
+    Guarantee, Outcome, QuorumSize, Receipt, Reply, RequestError, RequestOptions,
+};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     Message, Read, ReadMode, ReadReply, ReplicaReadResult, ReplicaRejection, Write, WriteAck,
@@ -17,6 +19,7 @@ use coterie_core::quorum::owners::{OwnerQuorums, OwnerRole, ReplicaSet};
 use coterie_core::quorum::read::{ReadEffect, ReadParams, ReadQuorum, ReadSuccess};
 use coterie_core::quorum::{PrimaryReplica, timeout_error};
 use coterie_core::shard::ValueError;
+use coterie_core::types::level::Level;
 use coterie_core::types::{
     Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId, ReplicaList, Row, RowData, Version,
 };
@@ -108,6 +111,52 @@ impl Coordinator {
         key_request: &KeyRequest<'_>,
         seen: Option<Context>,
     ) -> Result<(Option<RowData>, Receipt), RequestError> {
+        let (read, receipt) =
+            self.read_at_quorum(key_request, ReadMode::Value, seen.as_ref()).await?;
+        let version = read.record.as_ref().map(|record| record.version);
+        Ok((
+            read.record,
+            Receipt { version, acknowledged: read.responded, repaired: read.repaired, ..receipt },
+        ))
+    }
+
+    /// Returns the merged clocks of a read quorum, or `None` if none of its replicas has the key.
+    /// The result covers `seen`. Retries if the ring changes, and repairs no replica.
+    pub(super) async fn read_clock(
+        &self,
+        key_request: &KeyRequest<'_>,
+        seen: Option<&Context>,
+    ) -> Result<(Option<Context>, Receipt), RequestError> {
+        let (read, receipt) = self.read_at_quorum(key_request, ReadMode::Clock, seen).await?;
+        let receipt = Receipt { version: read.version, acknowledged: read.responded, ..receipt };
+        Ok((read.clock.map(|clock| *clock), receipt))
+    }
+
+    /// Reads the owners of a key, nearest first, until their merged row covers the writes in `seen`
+    /// that are above the reap floor. Returns `None` if that fails, or if the key has no row.
+    pub(super) async fn read_row_covering(
+        &self,
+        keyspace: KeyspaceId,
+        key: &Key,
+        seen: Context,
+        deadline: Moment,
+    ) -> Option<RowData> {
+        let guarantee = Guarantee::for_quorum(Some(QuorumSize::Level(Level::One)), None);
+        let options = RequestOptions { guarantee, ..RequestOptions::default() };
+        let started = self.ownership.env.now();
+        let key_request = KeyRequest { keyspace, key, options: &options, started, deadline };
+        let (record, _) = self.read_row(&key_request, Some(seen)).await.ok()?;
+        record
+    }
+
+    /// Reads a key at a read quorum, and retries if the ring changes. The receipt describes only
+    /// the quorum. The caller adds the version and the replicas from the result.
+    async fn read_at_quorum(
+        &self,
+        key_request: &KeyRequest<'_>,
+        want: ReadMode,
+        seen: Option<&Context>,
+    ) -> Result<(ReadSuccess, Receipt), RequestError> {
         let KeyRequest { keyspace, options, started, deadline, .. } = *key_request;
         loop {
             let topology = self.ownership.topology.load();
@@ -115,20 +164,19 @@ impl Coordinator {
             let partition = rule.placement.ring.partition_of(key_request.key);
             let summary = rule.summarize(rule.placement.ring_for_reads(partition), partition)?;
             let key = key_request.key.clone();
-            let want = ReadMode::Value;
             let epoch = topology.epoch;
             let floor = topology.agreed_floor((keyspace, partition)).at;
             let lookup = KeyLookup { keyspace, partition, key, want, epoch, floor, deadline };
-            let setup = self.plan_read(&topology, &rule, partition, key_request, seen.as_ref())?;
+            let mut setup = self.plan_read(&topology, &rule, partition, key_request, seen)?;
+            if want == ReadMode::Clock {
+                // The other quorums would only receive repairs.
+                setup.quorums.retain(|quorum| quorum.is_authoritative());
+                setup.version_only = true;
+                setup.blocking_repair = false;
+            }
             let error = match self.start_read_attempt(setup, lookup, started).await {
-                Ok(ReadSuccess { record, responded: acknowledged, repaired, .. }) => {
-                    let receipt = Receipt {
-                        version: record.as_ref().map(|record| record.version),
-                        acknowledged,
-                        repaired,
-                        ..summary.to_receipt(&topology, self.ownership.local_id)
-                    };
-                    return Ok((record, receipt));
+                Ok(read) => {
+                    return Ok((read, summary.to_receipt(&topology, self.ownership.local_id)));
                 }
                 Err(error) => error,
             };
@@ -166,7 +214,7 @@ impl Coordinator {
     }
 
     /// Selects the replicas and the repair mode for a read.
-    pub(super) fn plan_read(
+    fn plan_read(
         &self,
         topology: &Topology,
         rule: &QuorumRule<'_>,
@@ -280,7 +328,7 @@ impl Coordinator {
     /// The local replica is read inline, before the read is registered as pending and before any
     /// message is sent. If this node is a replica, a read at consistency level `one` therefore
     /// normally completes without either step.
-    pub(super) fn start_read_attempt(
+    fn start_read_attempt(
         &self,
         setup: ReadParams,
         lookup: KeyLookup,
