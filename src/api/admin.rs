@@ -15,7 +15,9 @@ use std::time::Duration;
 use coterie_core::cluster::access::{AccessCommand, Permission, RequiredAccess};
 use coterie_core::cluster::system::backups::BackupSchedule;
 use coterie_core::cluster::system::feed::FeedOptions;
-use coterie_core::cluster::system::keyspace::{Keyspace, Mode, ReplicationOptions};
+use coterie_core::cluster::system::keyspace::{
+    Keyspace, KeyspaceOptions, Mode, ReplicationOptions,
+};
 use coterie_core::cluster::system::regions::{RegionOptions, RegionReplicas};
 use coterie_core::cluster::system::replication::Replication;
 use coterie_core::cluster::system::{SystemCommand, SystemReply, SystemState};
@@ -151,7 +153,7 @@ grpc_service! { Admin for AdminService as (node, origin),
         let mode = parse_keyspace_mode(&request.mode)?;
         let merge = parse_merge_strategy(&request.merge)?;
         let replication =
-            Some(to_replication_options(request.replication_factor, request.read_quorum, request.write_quorum));
+            to_replication_options(request.replication_factor, request.read_quorum, request.write_quorum);
         let name = request.name;
         let shards = request.shards;
         let feed = FeedOptions { retention_ms: request.feed_retention_ms, max_bytes: request.feed_max_bytes };
@@ -162,8 +164,8 @@ grpc_service! { Admin for AdminService as (node, origin),
             write_level: parse_default_level("write_level", request.write_level)?,
         };
         let default_ttl_ms = request.default_ttl_ms;
-        let command =
-            SystemCommand::CreateKeyspace { name, mode, merge, replication, limits, shards, regions, feed, default_ttl_ms };
+        let options = KeyspaceOptions { replication, regions, limits, feed, default_ttl_ms };
+        let command = SystemCommand::CreateKeyspace { name, mode, merge, shards, options };
         let command = command.forced_if(request.force);
         let describe = |keyspace: &Keyspace, state: &SystemState, already_existed: bool| {
             check_fixed_settings(keyspace, mode, merge, shards)
@@ -199,7 +201,8 @@ grpc_service! { Admin for AdminService as (node, origin),
             return Err(codec::invalid("replication_factor", problem).into());
         }
         check_keyspace_admin(node, &request.name, &origin)?;
-        let command = SystemCommand::AlterKeyspace { name: request.name, replication, limits, regions: regions.clone(), feed, default_ttl_ms };
+        let options = KeyspaceOptions { replication, regions: regions.clone(), limits, feed, default_ttl_ms };
+        let command = SystemCommand::AlterKeyspace { name: request.name, options };
         let command = command.forced_if(request.force);
         let bypass = node.ring().bypass_for_keyspace_change(&command, request.force)?;
         if bypass.is_some() {

@@ -196,11 +196,7 @@ async fn propose_keyspace(node: &Node, name: &str) -> Result<(), RequestError> {
         mode: Mode::Strong,
         merge: MergeStrategy::Lww,
         shards: Some(1),
-        replication: None,
-        limits: Default::default(),
-        regions: Default::default(),
-        feed: Default::default(),
-        default_ttl_ms: None,
+        options: Default::default(),
     };
     let timeout = Some(CREATION_TIMEOUT);
     let cluster = node.cluster();

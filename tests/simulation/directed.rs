@@ -54,11 +54,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::cluster::system::SystemCommand;
-use coterie_core::cluster::system::feed::FeedOptions;
 use coterie_core::cluster::system::keyspace::Mode;
-use coterie_core::cluster::system::regions::RegionOptions;
 use coterie_core::cluster::system::replication::Replication;
-use coterie_core::load::limits::LimitOptions;
 use coterie_core::shard::session_expiry::SessionPolicy;
 use coterie_core::shard::watch::history::HistoryLimits;
 use coterie_core::types::level::Level;
@@ -354,11 +351,7 @@ fn quorum_keyspaces_work_without_system_group_majority() {
             mode,
             merge: MergeStrategy::Lww,
             shards: None,
-            replication: None,
-            limits: LimitOptions::default(),
-            regions: RegionOptions::default(),
-            feed: FeedOptions::default(),
-            default_ttl_ms: None,
+            options: Default::default(),
         };
         assert!(
             node.cluster().propose(command).await.is_err(),

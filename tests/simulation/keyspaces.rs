@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::cluster::system::SystemCommand;
-use coterie_core::cluster::system::feed::FeedOptions;
-use coterie_core::cluster::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode, ReplicationOptions};
+use coterie_core::cluster::system::keyspace::{
+    DEFAULT_KEYSPACE_NAME, KeyspaceOptions, Mode, ReplicationOptions,
+};
 use coterie_core::cluster::system::regions::RegionOptions;
 use coterie_core::cluster::system::replication::Replication;
 use coterie_core::load::limits::LimitOptions;
@@ -146,11 +147,11 @@ pub(crate) async fn create_quorum_keyspace(
         mode: Mode::Quorum,
         merge,
         shards: None,
-        replication: replication.map(to_replication_options),
-        limits: LimitOptions::default(),
-        regions,
-        feed: FeedOptions::default(),
-        default_ttl_ms: None,
+        options: KeyspaceOptions {
+            replication: replication.map(to_replication_options).unwrap_or_default(),
+            regions,
+            ..Default::default()
+        },
     };
     let node = cluster.running_nodes().into_iter().next().expect("a settled cluster has nodes");
     let created = node.cluster().propose(command.forced_if(true)).await;
@@ -183,11 +184,7 @@ pub(crate) fn alter_command(
 ) -> SystemCommand {
     SystemCommand::AlterKeyspace {
         name: name.to_owned(),
-        replication,
-        limits: LimitOptions::default(),
-        regions,
-        feed: FeedOptions::default(),
-        default_ttl_ms: None,
+        options: KeyspaceOptions { replication, regions, ..Default::default() },
     }
 }
 
@@ -340,11 +337,7 @@ mod tests {
                 ReplicationOptions { factor: Some(3), read_quorum: None, write_quorum: Some(1) };
             let alter = SystemCommand::AlterKeyspace {
                 name: second_keyspace_name(SECOND),
-                replication,
-                limits: LimitOptions::default(),
-                regions: RegionOptions::default(),
-                feed: FeedOptions::default(),
-                default_ttl_ms: None,
+                options: KeyspaceOptions { replication, ..Default::default() },
             };
             propose_command(&cluster, alter).await;
             let is_altered = || {
@@ -372,11 +365,7 @@ mod tests {
                 &cluster,
                 SystemCommand::AlterKeyspace {
                     name,
-                    replication,
-                    limits,
-                    regions: RegionOptions::default(),
-                    feed: FeedOptions::default(),
-                    default_ttl_ms: None,
+                    options: KeyspaceOptions { replication, limits, ..Default::default() },
                 },
             )
             .await;

@@ -94,9 +94,7 @@ impl UsersSnapshot {
 #[cfg(test)]
 mod tests {
     use coterie_core::cluster::access::Permission;
-    use coterie_core::cluster::system::feed::FeedOptions;
     use coterie_core::cluster::system::keyspace::Mode;
-    use coterie_core::cluster::system::regions::RegionOptions;
     use coterie_core::cluster::system::{SystemCommand, fixtures};
     use coterie_core::types::MergeStrategy;
 
@@ -107,12 +105,8 @@ mod tests {
             name: name.to_owned(),
             mode: Mode::Quorum,
             merge: MergeStrategy::Lww,
-            replication: None,
-            limits: Default::default(),
             shards: None,
-            regions: RegionOptions::default(),
-            feed: FeedOptions::default(),
-            default_ttl_ms: None,
+            options: Default::default(),
         }
     }
 

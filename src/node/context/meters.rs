@@ -67,9 +67,7 @@ impl KeyspaceRateLimiters {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::cluster::system::feed::FeedOptions;
-    use coterie_core::cluster::system::keyspace::Mode;
-    use coterie_core::cluster::system::regions::RegionOptions;
+    use coterie_core::cluster::system::keyspace::{KeyspaceOptions, Mode};
     use coterie_core::cluster::system::{SystemCommand, fixtures};
     use coterie_core::load::limits::LimitOptions;
     use coterie_core::types::MergeStrategy;
@@ -88,11 +86,10 @@ mod tests {
                 name: (*name).to_owned(),
                 mode: Mode::Quorum,
                 merge: MergeStrategy::Lww,
-                replication: None,
-                limits: LimitOptions { operations_per_second, ..Default::default() },
-                regions: RegionOptions::default(),
-                feed: FeedOptions::default(),
-                default_ttl_ms: None,
+                options: KeyspaceOptions {
+                    limits: LimitOptions { operations_per_second, ..Default::default() },
+                    ..Default::default()
+                },
             }
         }))
     }

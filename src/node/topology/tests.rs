@@ -1,7 +1,8 @@
 //! Tests of placement for keyspaces with different replication settings.
 
-use coterie_core::cluster::system::feed::FeedOptions;
-use coterie_core::cluster::system::keyspace::{PreviousReplication, ReplicationOptions};
+use coterie_core::cluster::system::keyspace::{
+    KeyspaceOptions, PreviousReplication, ReplicationOptions,
+};
 use coterie_core::cluster::system::regions::{RegionOptions, RegionReplicas};
 use coterie_core::cluster::system::settings::ClusterSettings;
 use coterie_core::cluster::system::transfers::next_advance_moves_command;
@@ -39,12 +40,12 @@ pub(crate) fn create_keyspace_command(
         name,
         mode,
         merge,
-        replication: requested,
-        limits,
         shards: None,
-        regions: RegionOptions::default(),
-        feed: FeedOptions::default(),
-        default_ttl_ms: None,
+        options: KeyspaceOptions {
+            replication: requested.unwrap_or_default(),
+            limits,
+            ..Default::default()
+        },
     }
 }
 
@@ -83,11 +84,10 @@ fn old_ring_keeps_its_quorums_if_replicas_per_region_change_with_the_same_total(
     cluster.apply(fixtures::set_replication_factor_command("default", 6)).unwrap();
     let alter = SystemCommand::AlterKeyspace {
         name: "default".to_owned(),
-        replication: fixtures::replication_options(None, None, Some(5)),
-        limits: LimitOptions::default(),
-        regions: RegionOptions::default(),
-        feed: FeedOptions::default(),
-        default_ttl_ms: None,
+        options: KeyspaceOptions {
+            replication: fixtures::replication_options(None, None, Some(5)),
+            ..Default::default()
+        },
     };
     cluster.apply(alter).unwrap();
     let topology = topology_of(&cluster);
@@ -161,11 +161,7 @@ fn altered_replication_applies_to_the_next_topology() {
         let limits = LimitOptions::default();
         SystemCommand::AlterKeyspace {
             name,
-            replication,
-            limits,
-            regions: RegionOptions::default(),
-            feed: FeedOptions::default(),
-            default_ttl_ms: None,
+            options: KeyspaceOptions { replication, limits, ..Default::default() },
         }
     };
     let keyspaces = state_after_commands(vec![
@@ -188,11 +184,11 @@ fn each_ring_keeps_its_quorums_during_replication_factor_change() {
     let limits = LimitOptions::default();
     let alter = SystemCommand::AlterKeyspace {
         name,
-        replication: new_replication_options(5, 2, 4),
-        limits,
-        regions: RegionOptions::default(),
-        feed: FeedOptions::default(),
-        default_ttl_ms: None,
+        options: KeyspaceOptions {
+            replication: new_replication_options(5, 2, 4),
+            limits,
+            ..Default::default()
+        },
     };
     cluster.apply(alter).unwrap();
     let command =

@@ -92,8 +92,8 @@ impl Fixture {
         let spec =
             KeyspaceSpec { name: strong::KEYSPACE, shards: Some(shards), factor: Some(replicas) };
         let mut create = spec.create_command();
-        if let SystemCommand::CreateKeyspace { feed, .. } = &mut create {
-            *feed = ONE_HOUR;
+        if let SystemCommand::CreateKeyspace { options: requested, .. } = &mut create {
+            requested.feed = ONE_HOUR;
         }
         let node = cluster.session(0).expect("node is running").node;
         node.cluster().propose(create).await.expect("the keyspace is created");

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::cluster::system::SystemCommand;
+use coterie_core::cluster::system::keyspace::KeyspaceOptions;
 use coterie_core::cluster::system::regions::RegionOptions;
 use coterie_core::message::Message;
 use coterie_core::raft::Role;
@@ -65,8 +66,8 @@ async fn start_cluster(spec: ClusterSpec, replicas: &str, leader_region: &str) -
     start_initial_nodes(&cluster).await;
     let keyspace = KeyspaceSpec { name: KEYSPACE, shards: Some(SHARDS as u32), factor: None };
     let mut command = keyspace.create_command();
-    if let SystemCommand::CreateKeyspace { regions, .. } = &mut command {
-        *regions = region_options(replicas, leader_region);
+    if let SystemCommand::CreateKeyspace { options: requested, .. } = &mut command {
+        requested.regions = region_options(replicas, leader_region);
     }
     node_on(&cluster, 0).cluster().propose(command).await.expect("the keyspace is valid");
     let is_known = || keyspace_is_on_all_nodes(&cluster, KEYSPACE);
@@ -78,11 +79,7 @@ async fn start_cluster(spec: ClusterSpec, replicas: &str, leader_region: &str) -
 async fn alter_regions(cluster: &SimCluster, regions: RegionOptions) {
     let command = SystemCommand::AlterKeyspace {
         name: KEYSPACE.to_owned(),
-        replication: Default::default(),
-        regions,
-        limits: Default::default(),
-        feed: Default::default(),
-        default_ttl_ms: None,
+        options: KeyspaceOptions { regions, ..Default::default() },
     };
     node_on(cluster, 0).cluster().propose(command).await.expect("the change is valid");
 }

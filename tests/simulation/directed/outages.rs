@@ -7,11 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::cluster::system::SystemCommand;
-use coterie_core::cluster::system::feed::FeedOptions;
-use coterie_core::cluster::system::keyspace::{DEFAULT_KEYSPACE_NAME, ReplicationOptions};
+use coterie_core::cluster::system::keyspace::{DEFAULT_KEYSPACE_NAME, KeyspaceOptions};
 use coterie_core::cluster::system::regions::RegionOptions;
 use coterie_core::cluster::system::replication::Replication;
-use coterie_core::load::limits::LimitOptions;
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::Key;
 use coterie_core::types::level::Level;
@@ -233,11 +231,10 @@ fn set_replicas(replicas: &str) -> SystemCommand {
     let replicas = Some(replicas.parse().expect("the replicas are valid"));
     SystemCommand::AlterKeyspace {
         name: DEFAULT_KEYSPACE_NAME.to_owned(),
-        replication: ReplicationOptions::default(),
-        regions: RegionOptions { replicas, ..RegionOptions::default() },
-        limits: LimitOptions::default(),
-        feed: FeedOptions::default(),
-        default_ttl_ms: None,
+        options: KeyspaceOptions {
+            regions: RegionOptions { replicas, ..RegionOptions::default() },
+            ..Default::default()
+        },
     }
 }
 

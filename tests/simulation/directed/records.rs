@@ -307,8 +307,8 @@ async fn start_with_default_ttl(merge: MergeStrategy) -> Fixture {
     let fixture = Fixture::start(SPEC, merge).await;
     let mut alter =
         alter_command(KEYSPACE, ReplicationOptions::default(), RegionOptions::default());
-    if let SystemCommand::AlterKeyspace { default_ttl_ms, .. } = &mut alter {
-        *default_ttl_ms = Some(5_000);
+    if let SystemCommand::AlterKeyspace { options: requested, .. } = &mut alter {
+        requested.default_ttl_ms = Some(5_000);
     }
     let node = fixture.node(0);
     node.cluster().propose(alter).await.expect("all nodes are up");

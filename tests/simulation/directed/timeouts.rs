@@ -6,10 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::cluster::system::SystemCommand;
-use coterie_core::cluster::system::feed::FeedOptions;
 use coterie_core::cluster::system::keyspace::Mode;
-use coterie_core::cluster::system::regions::RegionOptions;
-use coterie_core::load::limits::LimitOptions;
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::level::Level;
 use coterie_core::types::{Key, MergeStrategy};
@@ -51,11 +48,7 @@ async fn create_keyspace_without_one_node(cluster: &SimCluster) -> usize {
         mode: Mode::Quorum,
         merge: MergeStrategy::Lww,
         shards: None,
-        replication: None,
-        limits: LimitOptions::default(),
-        regions: RegionOptions::default(),
-        feed: FeedOptions::default(),
-        default_ttl_ms: None,
+        options: Default::default(),
     };
     retry(cluster, || nodes[leader].cluster().propose(create.clone()))
         .await

@@ -4,11 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::cluster::system::SystemCommand;
-use coterie_core::cluster::system::feed::FeedOptions;
 use coterie_core::cluster::system::keyspace::Mode;
-use coterie_core::cluster::system::regions::RegionOptions;
 use coterie_core::cluster::system::voters::MAX_VOTERS;
-use coterie_core::load::limits::LimitOptions;
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::MergeStrategy;
 use coterie_node::service::Node;
@@ -70,11 +67,7 @@ async fn system_group_can_commit(cluster: &SimCluster, node: &Node) -> bool {
         mode: Mode::Quorum,
         merge: MergeStrategy::Lww,
         shards: None,
-        replication: None,
-        limits: LimitOptions::default(),
-        regions: RegionOptions::default(),
-        feed: FeedOptions::default(),
-        default_ttl_ms: None,
+        options: Default::default(),
     };
     retry(cluster, || node.cluster().propose(command.clone())).await.is_ok()
 }

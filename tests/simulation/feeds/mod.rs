@@ -13,9 +13,7 @@ use std::time::Duration;
 
 use coterie_core::cluster::system::SystemCommand;
 use coterie_core::cluster::system::feed::FeedOptions;
-use coterie_core::cluster::system::keyspace::{Mode, ReplicationOptions};
-use coterie_core::cluster::system::regions::RegionOptions;
-use coterie_core::load::limits::LimitOptions;
+use coterie_core::cluster::system::keyspace::{KeyspaceOptions, Mode};
 use coterie_core::types::{Epoch, KeyspaceId};
 use coterie_node::service::Node;
 use coterie_test_support::rng::SimRng;
@@ -56,11 +54,7 @@ pub(crate) async fn enable_feed(cluster: &SimCluster, name: &str, feed: FeedOpti
 pub(crate) async fn alter_feed(cluster: &SimCluster, name: &str, feed: FeedOptions) {
     let alter = SystemCommand::AlterKeyspace {
         name: name.to_owned(),
-        replication: ReplicationOptions::default(),
-        limits: LimitOptions::default(),
-        regions: RegionOptions::default(),
-        feed,
-        default_ttl_ms: None,
+        options: KeyspaceOptions { feed, ..Default::default() },
     };
     let nodes = cluster.running_nodes();
     let altered = nodes[0].cluster().propose(alter.forced_if(true)).await;

@@ -14,8 +14,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::cluster::system::SystemCommand;
 use coterie_core::cluster::system::feed::FeedOptions;
-use coterie_core::cluster::system::keyspace::{Keyspace, Mode, ReplicationOptions};
-use coterie_core::cluster::system::regions::RegionOptions;
+use coterie_core::cluster::system::keyspace::{
+    Keyspace, KeyspaceOptions, Mode, ReplicationOptions,
+};
 use coterie_core::load::limits::LimitOptions;
 use coterie_core::types::{GroupId, Key, MergeStrategy};
 use coterie_test_support::rng::SimRng;
@@ -57,11 +58,10 @@ impl KeyspaceSpec {
             mode: Mode::Strong,
             merge: MergeStrategy::Lww,
             shards: self.shards,
-            replication: self.factor.map(replication_options),
-            limits: LimitOptions::default(),
-            regions: RegionOptions::default(),
-            feed: FeedOptions::default(),
-            default_ttl_ms: None,
+            options: KeyspaceOptions {
+                replication: self.factor.map(replication_options).unwrap_or_default(),
+                ..Default::default()
+            },
         }
     }
 }
@@ -168,11 +168,7 @@ pub(crate) async fn change_factor(
     let limits = LimitOptions::default();
     let alter = SystemCommand::AlterKeyspace {
         name: name.to_owned(),
-        replication,
-        limits,
-        regions: RegionOptions::default(),
-        feed: FeedOptions::default(),
-        default_ttl_ms: None,
+        options: KeyspaceOptions { replication, limits, ..Default::default() },
     };
     for attempt in 0..MAX_ATTEMPTS {
         if propose(&cluster, attempt % cluster.spec.machines, alter.clone()).await {
@@ -188,11 +184,7 @@ pub(crate) async fn alter_feed(cluster: &SimCluster, feed: FeedOptions) {
     let expected = feed.apply_to(keyspace(cluster, KEYSPACE).feed);
     let alter = SystemCommand::AlterKeyspace {
         name: KEYSPACE.to_owned(),
-        replication: ReplicationOptions::default(),
-        limits: LimitOptions::default(),
-        regions: RegionOptions::default(),
-        feed,
-        default_ttl_ms: None,
+        options: KeyspaceOptions { feed, ..Default::default() },
     };
     assert!(propose(cluster, 0, alter).await, "failed to set {feed:?}");
     let is_known = || {

@@ -10,9 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::system::feed::FeedOptions;
-use crate::cluster::system::keyspace::{Keyspace, Mode, ReplicationOptions};
-use crate::cluster::system::regions::RegionOptions;
+use crate::cluster::system::keyspace::{Keyspace, KeyspaceOptions, Mode, ReplicationOptions};
 use crate::cluster::system::rejection::{SystemRejection, ensure};
 use crate::cluster::system::replication::Replication;
 use crate::load::limits::{KeyspaceLimits, LimitOptions};
@@ -128,18 +126,8 @@ pub struct RestoreTarget {
     /// cluster's default is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shards: Option<u32>,
-    /// N, R and W, used if the keyspace is created.
-    pub(crate) replication: ReplicationOptions,
-    /// The region settings, used if the keyspace is created.
-    #[serde(default, skip_serializing_if = "RegionOptions::is_empty")]
-    pub(crate) regions: RegionOptions,
-    pub(crate) limits: LimitOptions,
-    /// The change feed settings, used if the keyspace is created.
-    #[serde(default, skip_serializing_if = "FeedOptions::is_empty")]
-    pub(crate) feed: FeedOptions,
-    /// The default TTL, used if the keyspace is created. It does not apply to the restored keys.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) default_ttl_ms: Option<u64>,
+    /// Used if the keyspace is created. The default TTL does not apply to the restored keys.
+    pub(crate) options: KeyspaceOptions,
     /// Whether the keys of an existing keyspace may be overwritten.
     pub(crate) overwrite: bool,
     /// Whether the backup was taken in this cluster from a keyspace with this name. If so, and the
@@ -175,20 +163,10 @@ impl RestoreTarget {
         let limits =
             LimitOptions { operations_per_second, bytes_per_second, quota_bytes, quota_policy };
         let merge = id.merge_strategy();
-        let reinstate_grants = false;
-        RestoreTarget {
-            name,
-            mode,
-            merge,
-            shards,
-            replication,
-            regions: regions.into_options(),
-            limits,
-            feed: feed.to_options(),
-            default_ttl_ms,
-            overwrite,
-            reinstate_grants,
-        }
+        let regions = regions.into_options();
+        let feed = feed.to_options();
+        let options = KeyspaceOptions { replication, regions, limits, feed, default_ttl_ms };
+        RestoreTarget { name, mode, merge, shards, options, overwrite, reinstate_grants: false }
     }
 }
 

@@ -10,12 +10,9 @@ use crate::cluster::compatibility::ProtocolVersion;
 use crate::cluster::membership::Member;
 use crate::cluster::reaping::SyncMark;
 use crate::cluster::system::backups::BackupCommand;
-use crate::cluster::system::feed::FeedOptions;
 use crate::cluster::system::group_moves::GroupMove;
-use crate::cluster::system::keyspace::{Mode, ReplicationOptions};
-use crate::cluster::system::regions::RegionOptions;
+use crate::cluster::system::keyspace::{KeyspaceOptions, Mode};
 use crate::cluster::system::rejection::SystemRejection;
-use crate::load::limits::LimitOptions;
 use crate::types::{
     Epoch, GroupId, Incarnation, KeyspaceId, MergeStrategy, NodeId, PartitionId, ReplicaId,
 };
@@ -113,32 +110,11 @@ pub enum SystemCommand {
         merge: MergeStrategy,
         /// The number of shards of a strong keyspace. If absent, it depends on the cluster's size.
         shards: Option<u32>,
-        /// N, R and W. Absent values come from the default keyspace.
-        replication: Option<ReplicationOptions>,
-        /// The replicas per region, the leader region and the default levels.
-        #[serde(default, skip_serializing_if = "RegionOptions::is_empty")]
-        regions: RegionOptions,
-        limits: LimitOptions,
-        #[serde(default, skip_serializing_if = "FeedOptions::is_empty")]
-        feed: FeedOptions,
-        /// The default TTL in milliseconds, or 0 for none.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        default_ttl_ms: Option<u64>,
+        options: KeyspaceOptions,
     },
     /// Changes N, the region settings, the rate limits, the default TTL or the change feed of a
     /// keyspace, or R and W of a quorum keyspace. Absent values are left unchanged.
-    AlterKeyspace {
-        name: String,
-        replication: ReplicationOptions,
-        #[serde(default, skip_serializing_if = "RegionOptions::is_empty")]
-        regions: RegionOptions,
-        limits: LimitOptions,
-        #[serde(default, skip_serializing_if = "FeedOptions::is_empty")]
-        feed: FeedOptions,
-        /// The default TTL in milliseconds, or 0 for none.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        default_ttl_ms: Option<u64>,
-    },
+    AlterKeyspace { name: String, options: KeyspaceOptions },
     /// Drops a keyspace and all of its keys. Its name may be reused, but its ID never is.
     DropKeyspace { name: String },
     /// Reports that Raft groups have completed their membership changes. `groups` maps each group

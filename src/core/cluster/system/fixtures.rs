@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cluster::compatibility::ProtocolVersion;
 use crate::cluster::membership::Member;
-use crate::cluster::system::feed::FeedOptions;
 use crate::cluster::system::group_moves::pending_group_moves;
-use crate::cluster::system::keyspace::{Mode, PreviousReplication, ReplicationOptions};
+use crate::cluster::system::keyspace::{
+    KeyspaceOptions, Mode, PreviousReplication, ReplicationOptions,
+};
 use crate::cluster::system::member_report::MemberReport;
 use crate::cluster::system::partition_map::MovePhase;
 use crate::cluster::system::regions::RegionOptions;
@@ -235,17 +236,12 @@ pub fn create_keyspace_command(
     let name = name.to_owned();
     let limits = LimitOptions::default();
     let merge = MergeStrategy::Lww;
-    let replication = Some(options);
     SystemCommand::CreateKeyspace {
         name,
         mode,
         merge,
         shards: None,
-        replication,
-        limits,
-        regions: RegionOptions::default(),
-        feed: FeedOptions::default(),
-        default_ttl_ms: None,
+        options: KeyspaceOptions { replication: options, limits, ..Default::default() },
     }
 }
 
@@ -256,11 +252,10 @@ pub fn create_sharded_keyspace_command(name: &str, shards: u32, factor: u32) -> 
         mode: Mode::Strong,
         merge: MergeStrategy::Lww,
         shards: Some(shards),
-        replication: Some(replication_options(Some(factor), None, None)),
-        limits: LimitOptions::default(),
-        regions: RegionOptions::default(),
-        feed: FeedOptions::default(),
-        default_ttl_ms: None,
+        options: KeyspaceOptions {
+            replication: replication_options(Some(factor), None, None),
+            ..Default::default()
+        },
     }
 }
 
@@ -270,11 +265,7 @@ pub fn set_replication_factor_command(name: &str, factor: u32) -> SystemCommand 
     let limits = LimitOptions::default();
     SystemCommand::AlterKeyspace {
         name: name.to_owned(),
-        replication,
-        limits,
-        regions: RegionOptions::default(),
-        feed: FeedOptions::default(),
-        default_ttl_ms: None,
+        options: KeyspaceOptions { replication, limits, ..Default::default() },
     }
 }
 
@@ -282,11 +273,7 @@ pub fn set_replication_factor_command(name: &str, factor: u32) -> SystemCommand 
 pub fn alter_regions_command(name: &str, regions: RegionOptions) -> SystemCommand {
     SystemCommand::AlterKeyspace {
         name: name.to_owned(),
-        replication: ReplicationOptions::default(),
-        regions,
-        limits: LimitOptions::default(),
-        feed: FeedOptions::default(),
-        default_ttl_ms: None,
+        options: KeyspaceOptions { regions, ..Default::default() },
     }
 }
 

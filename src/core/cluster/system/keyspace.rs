@@ -5,8 +5,8 @@ use std::time::Duration;
 pub use coterie_primitives::DEFAULT_KEYSPACE_NAME;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::system::feed::FeedSettings;
-use crate::cluster::system::regions::{RegionReplicas, RegionSettings};
+use crate::cluster::system::feed::{FeedOptions, FeedSettings};
+use crate::cluster::system::regions::{RegionOptions, RegionReplicas, RegionSettings};
 use crate::cluster::system::rejection::{SystemRejection, ensure};
 pub use crate::cluster::system::replication::ReplicationOptions;
 use crate::cluster::system::replication::{
@@ -68,6 +68,26 @@ impl SystemLogEntryRef {
     pub(super) fn is_from_request(&self, request_id: u64) -> bool {
         self.index > LogIndex(0) && self.request_id == request_id
     }
+}
+
+/// The changeable settings of a keyspace in a request. An absent value is left unchanged, or gets
+/// its default if the keyspace is new.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KeyspaceOptions {
+    /// N, R and W. A new keyspace takes absent values from the default keyspace.
+    pub replication: ReplicationOptions,
+    /// The replicas per region, the leader region and the default levels.
+    #[serde(default, skip_serializing_if = "RegionOptions::is_empty")]
+    pub regions: RegionOptions,
+    /// The rate limits and the storage quota.
+    pub limits: LimitOptions,
+    /// The retention of the change feed.
+    #[serde(default, skip_serializing_if = "FeedOptions::is_empty")]
+    pub feed: FeedOptions,
+    /// The default TTL in milliseconds, or 0 for none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_ttl_ms: Option<u64>,
 }
 
 /// A named set of keys with its own replication and consistency.

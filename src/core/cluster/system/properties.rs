@@ -8,14 +8,12 @@ use proptest::test_runner::TestRunner;
 
 use crate::cluster::access::{AccessCommand, Grant, Permission};
 use crate::cluster::reaping::SyncMark;
-use crate::cluster::system::feed::FeedOptions;
 use crate::cluster::system::fixtures::{
     ClusterFixture, create_keyspace_command, create_strong_keyspace_command, drop_keyspace_command,
     node_id_set, register_node_command, replication_options, set_replication_factor_command,
 };
 use crate::cluster::system::group_moves::GroupMove;
-use crate::cluster::system::keyspace::Mode;
-use crate::cluster::system::regions::RegionOptions;
+use crate::cluster::system::keyspace::{KeyspaceOptions, Mode};
 use crate::cluster::system::{SystemCommand, SystemReply, SystemRequest, SystemState};
 use crate::load::limits::LimitOptions;
 use crate::types::{
@@ -53,7 +51,7 @@ fn arbitrary_keyspace_command() -> impl Strategy<Value = SystemCommand> {
             create_keyspace_command(name, mode, options)
         }),
         1 => (arbitrary_keyspace_name(), options, arbitrary_limit_options()).prop_map(|(name, replication, limits)| {
-            SystemCommand::AlterKeyspace { name: name.to_owned(), replication, limits, regions: RegionOptions::default(), feed: FeedOptions::default(), default_ttl_ms: None, }
+            SystemCommand::AlterKeyspace { name: name.to_owned(), options: KeyspaceOptions { replication, limits, ..Default::default() } }
         }),
         2 => arbitrary_keyspace_name().prop_map(drop_keyspace_command),
     ]

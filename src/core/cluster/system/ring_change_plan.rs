@@ -206,6 +206,7 @@ mod tests {
         ClusterFixture, alter_regions_command, create_strong_keyspace_command,
         register_node_command, remove_node_command, replication_options,
     };
+    use crate::cluster::system::keyspace::KeyspaceOptions;
     use crate::cluster::system::regions::RegionOptions;
     use crate::types::{Epoch, Timestamp};
 
@@ -256,11 +257,10 @@ mod tests {
     fn set_write_quorum_command(factor: Option<u32>, quorum: u32) -> SystemCommand {
         SystemCommand::AlterKeyspace {
             name: "default".to_owned(),
-            replication: replication_options(factor, None, Some(quorum)),
-            regions: RegionOptions::default(),
-            limits: Default::default(),
-            feed: Default::default(),
-            default_ttl_ms: None,
+            options: KeyspaceOptions {
+                replication: replication_options(factor, None, Some(quorum)),
+                ..Default::default()
+            },
         }
     }
 

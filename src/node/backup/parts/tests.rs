@@ -6,8 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use bytes::Bytes;
 use coterie_core::cluster::system::SystemCommand;
 use coterie_core::cluster::system::backups::{BackupCommand, RestoreTarget};
-use coterie_core::cluster::system::feed::FeedOptions;
-use coterie_core::cluster::system::regions::RegionOptions;
+use coterie_core::cluster::system::keyspace::KeyspaceOptions;
 use coterie_core::cluster::system::replication::Replication;
 use coterie_core::kv::{Reply, SetUpdate};
 use coterie_core::load::limits::LimitOptions;
@@ -72,19 +71,14 @@ impl BackupFixture {
 
     async fn create_keyspace(&self, name: &str, mode: Mode, merge: MergeStrategy) -> KeyspaceId {
         let limits = LimitOptions::default();
-        let replication = None;
         let keyspace = name.to_owned();
         let shards = (mode == Mode::Strong).then_some(SHARDS);
         let command = SystemCommand::CreateKeyspace {
             name: keyspace,
             mode,
             merge,
-            replication,
-            limits,
             shards,
-            regions: RegionOptions::default(),
-            feed: FeedOptions::default(),
-            default_ttl_ms: None,
+            options: KeyspaceOptions { limits, ..Default::default() },
         };
         let created =
             self.node.cluster().propose_and_wait_until_applied(command, None, |_, state| {

@@ -128,12 +128,8 @@ impl Fixture {
                 name: name.to_owned(),
                 mode: Mode::Strong,
                 merge: MergeStrategy::Lww,
-                replication: None,
-                limits: Default::default(),
                 shards: Some(shards),
-                regions: Default::default(),
-                feed: Default::default(),
-                default_ttl_ms: None,
+                options: Default::default(),
             };
             node.cluster().propose(command).await.unwrap();
         }

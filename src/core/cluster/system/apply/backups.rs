@@ -1,8 +1,8 @@
 //! Applies commands that change backup schedules and track restores.
 
-use crate::cluster::system::apply::keyspaces::KeyspaceOptions;
 use crate::cluster::system::backups::{BackupCommand, RestoreTarget};
 use crate::cluster::system::command::{ApplyResult, SystemReply};
+use crate::cluster::system::keyspace::SystemLogEntryRef;
 use crate::cluster::system::regions::RegionReplicas;
 use crate::cluster::system::rejection::{SystemRejection, ensure};
 use crate::cluster::system::state::SystemState;
@@ -66,9 +66,9 @@ impl SystemState {
     /// Placing the data elsewhere could violate the reason for which it was confined.
     fn check_restored_regions_exist(&self, target: &RestoreTarget) -> Result<(), SystemRejection> {
         let known = self.regions_on_ring();
-        let replicas = target.regions.replicas.iter().flat_map(RegionReplicas::iter);
-        let mut named =
-            replicas.map(|(region, _)| region).chain(target.regions.leader_region.as_deref());
+        let regions = &target.options.regions;
+        let replicas = regions.replicas.iter().flat_map(RegionReplicas::iter);
+        let mut named = replicas.map(|(region, _)| region).chain(regions.leader_region.as_deref());
         let Some(region) = named.find(|region| !known.contains(region)) else { return Ok(()) };
         let reason = format!(
             "the backup places the keyspace in region {region:?}, which has no node on the ring; \
@@ -89,32 +89,12 @@ impl SystemState {
         target: &RestoreTarget,
         backup: &String,
     ) -> Result<KeyspaceId, SystemRejection> {
-        let RestoreTarget {
-            name,
-            mode,
-            merge,
-            shards,
-            replication,
-            regions,
-            limits,
-            feed,
-            default_ttl_ms,
-            overwrite,
-            reinstate_grants,
-        } = target;
+        let RestoreTarget { name, mode, merge, shards, options, overwrite, reinstate_grants } =
+            target;
         let Some(existing) = self.keyspace_named(name) else {
             self.check_restored_regions_exist(target)?;
-            let options = KeyspaceOptions {
-                mode: *mode,
-                merge: *merge,
-                shards: *shards,
-                replication: *replication,
-                regions: regions.clone(),
-                limits: *limits,
-                feed: *feed,
-                default_ttl_ms: *default_ttl_ms,
-            };
-            self.create_keyspace(index, request_id, name, options)?;
+            let created = SystemLogEntryRef { index, request_id };
+            self.create_keyspace(created, name, *mode, *merge, *shards, options)?;
             let id = self.keyspace_id_by_name(name)?;
             if *reinstate_grants {
                 self.access.reinstate_keyspace_grants(name, id);
@@ -135,8 +115,8 @@ impl SystemState {
              overwrite its keys (--overwrite)";
         ensure(is_resuming || *overwrite, "name", name, reason)?;
         let threshold = |limits: KeyspaceLimits| limits.eviction_threshold().unwrap_or(u64::MAX);
-        let fits =
-            threshold(limits.apply_to(KeyspaceLimits::default())) <= threshold(existing.limits);
+        let fits = threshold(options.limits.apply_to(KeyspaceLimits::default()))
+            <= threshold(existing.limits);
         let reason = "the existing keyspace is a cache that may be smaller than the backup, and would \
              evict restored keys; run `coterie keyspace alter --quota-policy reject` first";
         ensure(fits, "name", name, reason)?;

@@ -4,18 +4,17 @@ use std::collections::BTreeSet;
 
 use crate::cluster::access::AccessCommand;
 use crate::cluster::system::command::{ApplyResult, SystemReply};
-use crate::cluster::system::feed::FeedOptions;
 use crate::cluster::system::keyspace::{
-    Keyspace, MAX_DROPPED_KEYSPACES, MAX_KEYSPACES, MAX_TOTAL_SHARDS, Mode, PreviousReplication,
-    RESERVED_KEYSPACE_NAMES, ReplicationOptions, SystemLogEntryRef, check_default_ttl,
-    check_quota_policy, check_replication, check_replication_factor, check_shard_count,
+    Keyspace, KeyspaceOptions, MAX_DROPPED_KEYSPACES, MAX_KEYSPACES, MAX_TOTAL_SHARDS, Mode,
+    PreviousReplication, RESERVED_KEYSPACE_NAMES, ReplicationOptions, SystemLogEntryRef,
+    check_default_ttl, check_quota_policy, check_replication, check_replication_factor,
+    check_shard_count,
 };
 use crate::cluster::system::planner::PlanScope;
 use crate::cluster::system::regions::{RegionOptions, RegionSettings};
 use crate::cluster::system::rejection::{SystemRejection, check_name, ensure};
 use crate::cluster::system::replication::Replication;
 use crate::cluster::system::state::SystemState;
-use crate::load::limits::LimitOptions;
 use crate::plant;
 use crate::types::level::majority_size;
 use crate::types::{KeyspaceId, LogIndex, MergeStrategy};
@@ -24,48 +23,19 @@ use crate::types::{KeyspaceId, LogIndex, MergeStrategy};
 /// retries.
 const MAX_RECENT_ALTERS: usize = 16;
 
-/// The requested settings of a new keyspace.
-pub(super) struct KeyspaceOptions {
-    pub(super) mode: Mode,
-    pub(super) merge: MergeStrategy,
-    pub(super) shards: Option<u32>,
-    pub(super) replication: ReplicationOptions,
-    pub(super) regions: RegionOptions,
-    pub(super) limits: LimitOptions,
-    pub(super) feed: FeedOptions,
-    pub(super) default_ttl_ms: Option<u64>,
-}
-
-/// The requested changes of a keyspace's settings.
-#[derive(Clone, Copy)]
-pub(super) struct KeyspaceChanges<'a> {
-    pub(super) replication: ReplicationOptions,
-    pub(super) regions: &'a RegionOptions,
-    pub(super) limits: LimitOptions,
-    pub(super) feed: FeedOptions,
-    pub(super) default_ttl_ms: Option<u64>,
-}
-
 impl SystemState {
     /// Creates a keyspace. A retry returns the original reply, even if the keyspace has been
     /// dropped since.
     pub(super) fn create_keyspace(
         &mut self,
-        index: LogIndex,
-        request_id: u64,
+        created: SystemLogEntryRef,
         name: &str,
-        options: KeyspaceOptions,
+        mode: Mode,
+        merge: MergeStrategy,
+        shards: Option<u32>,
+        options: &KeyspaceOptions,
     ) -> ApplyResult {
-        let KeyspaceOptions {
-            mode,
-            merge,
-            shards,
-            replication: requested,
-            regions,
-            limits,
-            feed,
-            default_ttl_ms,
-        } = options;
+        let SystemLogEntryRef { index, request_id } = created;
         if let Some(existing) =
             self.find_keyspace_id(|keyspace| keyspace.created.is_from_request(request_id))
         {
@@ -76,18 +46,13 @@ impl SystemState {
         let reason =
             "strong keyspaces have no conflicts to merge; omit the merge type, or use mode quorum";
         ensure(is_merge_allowed, "merge type", merge.name(), reason)?;
-        let (replication, regions) = self.settings_for_new_keyspace(mode, requested, &regions)?;
-        feed.validate()?;
-        check_default_ttl(default_ttl_ms)?;
-        check_quota_policy(mode, limits)?;
+        let (replication, regions) =
+            self.settings_for_new_keyspace(mode, options.replication, &options.regions)?;
         let shards = self.shard_count_for_new_keyspace(mode, shards)?;
         let id = KeyspaceId::from_parts(self.next_keyspace.number(), merge);
         self.next_keyspace = KeyspaceId(id.number() + 1);
-        let created = SystemLogEntryRef { index, request_id };
         let mut keyspace = Keyspace::new(id, name.to_owned(), mode, replication, created);
-        keyspace.limits = limits.apply_to(keyspace.limits);
-        keyspace.feed = feed.apply_to(keyspace.feed);
-        keyspace.default_ttl_ms = keyspace.default_ttl_ms_after(default_ttl_ms);
+        apply_limits_and_retention(&mut keyspace, options)?;
         keyspace.shards = shards;
         keyspace.regions = regions;
         if mode == Mode::Quorum {
@@ -187,10 +152,8 @@ impl SystemState {
         &mut self,
         request_id: u64,
         name: &str,
-        changes: KeyspaceChanges<'_>,
+        options: &KeyspaceOptions,
     ) -> ApplyResult {
-        let KeyspaceChanges { replication: requested, regions, limits, feed, default_ttl_ms } =
-            changes;
         if let Some(existing) =
             self.find_keyspace_id(|candidate| candidate.altered_by.contains(&request_id))
         {
@@ -199,14 +162,14 @@ impl SystemState {
         let id = self.keyspace_id_by_name(name)?;
         let before = self.keyspaces[&id].clone();
         let mode = before.mode;
-        regions.validate(mode == Mode::Strong, requested, &self.regions_on_ring())?;
-        let mut keyspace = with_altered_replication(&before, requested, regions)?;
-        feed.validate()?;
-        check_default_ttl(default_ttl_ms)?;
-        check_quota_policy(mode, limits)?;
-        keyspace.limits = limits.apply_to(keyspace.limits);
-        keyspace.feed = feed.apply_to(keyspace.feed);
-        keyspace.default_ttl_ms = keyspace.default_ttl_ms_after(default_ttl_ms);
+        options.regions.validate(
+            mode == Mode::Strong,
+            options.replication,
+            &self.regions_on_ring(),
+        )?;
+        let mut keyspace =
+            with_altered_replication(&before, options.replication, &options.regions)?;
+        apply_limits_and_retention(&mut keyspace, options)?;
         keyspace.altered_by.push(request_id);
         let excess = keyspace.altered_by.len().saturating_sub(MAX_RECENT_ALTERS);
         keyspace.altered_by.drain(..excess);
@@ -371,4 +334,19 @@ fn strong_replication(
     check_replication_factor(factor)?;
     requested.check_quorums_are_majorities(factor)?;
     Ok(Replication::with_majority_quorums(factor))
+}
+
+/// Validates and applies the requested limits, change feed and default TTL.
+fn apply_limits_and_retention(
+    keyspace: &mut Keyspace,
+    options: &KeyspaceOptions,
+) -> Result<(), SystemRejection> {
+    let KeyspaceOptions { limits, feed, default_ttl_ms, .. } = *options;
+    feed.validate()?;
+    check_default_ttl(default_ttl_ms)?;
+    check_quota_policy(keyspace.mode, limits)?;
+    keyspace.limits = limits.apply_to(keyspace.limits);
+    keyspace.feed = feed.apply_to(keyspace.feed);
+    keyspace.default_ttl_ms = keyspace.default_ttl_ms_after(default_ttl_ms);
+    Ok(())
 }

@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use crate::cluster::access::AccessCommand;
 use crate::cluster::membership::Member;
-use crate::cluster::system::apply::keyspaces::{KeyspaceChanges, KeyspaceOptions};
 use crate::cluster::system::command::{ApplyResult, SystemCommand, SystemReply, SystemRequest};
+use crate::cluster::system::keyspace::SystemLogEntryRef;
 use crate::cluster::system::member_validation::validate_member_metadata;
 use crate::cluster::system::placement::allocate_replica_id;
 use crate::cluster::system::rejection::SystemRejection;
@@ -78,46 +78,12 @@ impl SystemState {
             SystemCommand::Remove { node, expected_epoch, abandon_shards } => {
                 self.remove_member(index, *node, *expected_epoch, *abandon_shards)
             }
-            SystemCommand::CreateKeyspace {
-                name,
-                mode,
-                merge,
-                shards,
-                replication,
-                regions,
-                limits,
-                feed,
-                default_ttl_ms,
-            } => {
-                let requested = replication.unwrap_or_default();
-                let options = KeyspaceOptions {
-                    mode: *mode,
-                    merge: *merge,
-                    shards: *shards,
-                    replication: requested,
-                    regions: regions.clone(),
-                    limits: *limits,
-                    feed: *feed,
-                    default_ttl_ms: *default_ttl_ms,
-                };
-                self.create_keyspace(index, id, name, options)
+            SystemCommand::CreateKeyspace { name, mode, merge, shards, options } => {
+                let created = SystemLogEntryRef { index, request_id: id };
+                self.create_keyspace(created, name, *mode, *merge, *shards, options)
             }
-            SystemCommand::AlterKeyspace {
-                name,
-                replication,
-                regions,
-                limits,
-                feed,
-                default_ttl_ms,
-            } => {
-                let changes = KeyspaceChanges {
-                    replication: *replication,
-                    regions,
-                    limits: *limits,
-                    feed: *feed,
-                    default_ttl_ms: *default_ttl_ms,
-                };
-                self.alter_keyspace(id, name, changes)
+            SystemCommand::AlterKeyspace { name, options } => {
+                self.alter_keyspace(id, name, options)
             }
             SystemCommand::DropKeyspace { name } => self.drop_keyspace(index, id, name),
             SystemCommand::ReportConverged { groups } => {

@@ -2,12 +2,10 @@
 
 use super::*;
 use crate::cluster::system::backups::RestoreTarget;
-use crate::cluster::system::feed::FeedOptions;
 use crate::cluster::system::fixtures::{
     create_keyspace_command, drop_keyspace_command, node_id_set, register_node_command,
     replication_options,
 };
-use crate::cluster::system::regions::RegionOptions;
 use crate::load::limits::LimitOptions;
 use crate::types::{NodeId, Timestamp};
 
@@ -53,11 +51,11 @@ fn sample_of_every_command() -> Vec<SystemCommand> {
         ),
         SystemCommand::AlterKeyspace {
             name,
-            replication: replication_options(None, Some(1), None),
-            limits,
-            regions: RegionOptions::default(),
-            feed: FeedOptions::default(),
-            default_ttl_ms: None,
+            options: KeyspaceOptions {
+                replication: replication_options(None, Some(1), None),
+                limits,
+                ..Default::default()
+            },
         },
         drop_keyspace_command("orders"),
         drop_keyspace_command("orders").forced_if(true),
@@ -100,16 +98,16 @@ fn system_command_encoding_is_stable() {
         request_id: 9,
         command: SystemCommand::AlterKeyspace {
             name: "orders".to_owned(),
-            replication: replication_options(Some(3), None, None),
-            limits: LimitOptions::default(),
-            regions: RegionOptions::default(),
-            feed: FeedOptions::default(),
-            default_ttl_ms: None,
+            options: KeyspaceOptions {
+                replication: replication_options(Some(3), None, None),
+                ..Default::default()
+            },
         },
     };
     let text = concat!(
         r#"{"version":1,"request_id":9,"command":{"alter_keyspace":{"name":"orders","#,
-        r#""replication":{"factor":3,"read_quorum":null,"write_quorum":null},"limits":{}}}}"#
+        r#""options":{"replication":{"factor":3,"read_quorum":null,"write_quorum":null},"#,
+        r#""limits":{}}}}}"#
     );
     assert_eq!(String::from_utf8(request.encode()).unwrap(), text);
     assert_eq!(SystemRequest::decode(text.as_bytes()).unwrap(), request);
@@ -122,13 +120,12 @@ fn restore_command_encoding_is_stable() {
         mode: Mode::Quorum,
         merge: MergeStrategy::Record,
         shards: None,
-        replication: replication_options(Some(3), Some(2), Some(2)),
-        regions: RegionOptions::default(),
-        limits: LimitOptions::default(),
-        feed: FeedOptions::default(),
-        default_ttl_ms: None,
         overwrite: false,
         reinstate_grants: false,
+        options: KeyspaceOptions {
+            replication: replication_options(Some(3), Some(2), Some(2)),
+            ..Default::default()
+        },
     };
     let backup = "b".to_owned();
     let keyspaces = vec![target];
@@ -137,8 +134,9 @@ fn restore_command_encoding_is_stable() {
     let request = SystemRequest { request_id: 9, command };
     let text = concat!(
         r#"{"version":1,"request_id":9,"command":{"backup":{"restore":{"backup":"b","keyspaces":"#,
-        r#"[{"name":"orders","mode":"quorum","merge":"record","replication":{"factor":3,"#,
-        r#""read_quorum":2,"write_quorum":2},"limits":{},"overwrite":false}],"run":5}}}}"#
+        r#"[{"name":"orders","mode":"quorum","merge":"record","options":{"replication":"#,
+        r#"{"factor":3,"read_quorum":2,"write_quorum":2},"limits":{}},"#,
+        r#""overwrite":false}],"run":5}}}}"#
     );
     assert_eq!(String::from_utf8(request.encode()).unwrap(), text);
     assert_eq!(SystemRequest::decode(text.as_bytes()).unwrap(), request);

@@ -5,14 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use super::*;
-use crate::cluster::system::feed::FeedOptions;
 use crate::cluster::system::fixtures::{
     ClusterFixture, create_keyspace_command, register_node_command, remove_node_command,
     replication_options,
 };
-use crate::cluster::system::keyspace::Mode;
+use crate::cluster::system::keyspace::{KeyspaceOptions, Mode};
 use crate::cluster::system::member_report::MemberReport;
-use crate::cluster::system::regions::RegionOptions;
 use crate::cluster::system::replication::Replication;
 use crate::cluster::system::transfers::{moves_in_progress, next_advance_moves_command};
 use crate::cluster::system::{SystemCommand, SystemState};
@@ -119,11 +117,7 @@ fn alter_replication_factor_command(name: &str, factor: u32) -> SystemCommand {
     let replication = replication_options(Some(factor), Some(read_quorum), Some(write_quorum));
     SystemCommand::AlterKeyspace {
         name,
-        replication,
-        limits,
-        regions: RegionOptions::default(),
-        feed: FeedOptions::default(),
-        default_ttl_ms: None,
+        options: KeyspaceOptions { replication, limits, ..Default::default() },
     }
 }
 

@@ -1,15 +1,13 @@
 //! Tests of creating, altering and dropping keyspaces.
 
-use crate::cluster::system::feed::FeedOptions;
 use crate::cluster::system::fixtures::{
     ClusterFixture, create_keyspace_command, create_sharded_keyspace_command,
     create_strong_keyspace_command, drop_keyspace_command, replication_options,
 };
 use crate::cluster::system::keyspace::{
-    MAX_DROPPED_KEYSPACES, MAX_KEYSPACES, MAX_TOTAL_SHARDS, Mode, ReplicationOptions,
-    default_shard_count,
+    KeyspaceOptions, MAX_DROPPED_KEYSPACES, MAX_KEYSPACES, MAX_TOTAL_SHARDS, Mode,
+    ReplicationOptions, default_shard_count,
 };
-use crate::cluster::system::regions::RegionOptions;
 use crate::cluster::system::replication::Replication;
 use crate::cluster::system::{SystemCommand, SystemReply};
 use crate::load::limits::{KeyspaceLimits, LimitOptions};
@@ -21,11 +19,7 @@ const UNSPECIFIED_REPLICATION: ReplicationOptions =
 fn alter_keyspace_command(name: &str, replication: ReplicationOptions) -> SystemCommand {
     SystemCommand::AlterKeyspace {
         name: name.to_owned(),
-        replication,
-        limits: LimitOptions::default(),
-        regions: RegionOptions::default(),
-        feed: FeedOptions::default(),
-        default_ttl_ms: None,
+        options: KeyspaceOptions { replication, ..Default::default() },
     }
 }
 
@@ -336,29 +330,21 @@ fn rate_limits_can_be_set_changed_and_removed_in_any_keyspace_mode() {
         let mut cluster = ClusterFixture::with_nodes(3);
         let name = || "k".to_owned();
         let limits = limit_options(Some(10), None);
-        let replication = Some(UNSPECIFIED_REPLICATION);
+        let replication = UNSPECIFIED_REPLICATION;
         let merge = MergeStrategy::Lww;
         let created = SystemCommand::CreateKeyspace {
             name: name(),
             mode,
             merge,
             shards: None,
-            replication,
-            limits,
-            regions: RegionOptions::default(),
-            feed: FeedOptions::default(),
-            default_ttl_ms: None,
+            options: KeyspaceOptions { replication, limits, ..Default::default() },
         };
         cluster.apply(created).unwrap();
         let mut alter_limits = |limits| {
             let replication = UNSPECIFIED_REPLICATION;
             let altered = SystemCommand::AlterKeyspace {
                 name: name(),
-                replication,
-                limits,
-                regions: RegionOptions::default(),
-                feed: FeedOptions::default(),
-                default_ttl_ms: None,
+                options: KeyspaceOptions { replication, limits, ..Default::default() },
             };
             cluster.apply(altered).unwrap();
             let KeyspaceLimits { operations_per_second, bytes_per_second, .. } =
@@ -379,11 +365,7 @@ fn keyspace_id_encodes_merge_strategy() {
         mode,
         merge,
         shards: None,
-        replication: Some(UNSPECIFIED_REPLICATION),
-        limits: LimitOptions::default(),
-        regions: RegionOptions::default(),
-        feed: FeedOptions::default(),
-        default_ttl_ms: None,
+        options: KeyspaceOptions { replication: UNSPECIFIED_REPLICATION, ..Default::default() },
     };
     let error = cluster.expect_rejected(create("s", Mode::Strong, MergeStrategy::Siblings));
     assert!(error.contains("merge") && error.contains("no conflicts to merge"), "{error}");
@@ -402,10 +384,10 @@ fn keyspace_id_encodes_merge_strategy() {
 #[test]
 fn default_ttl_is_set_kept_and_removed() {
     let with_ttl = |mut command: SystemCommand, requested_ms: Option<u64>| {
-        if let SystemCommand::CreateKeyspace { default_ttl_ms, .. }
-        | SystemCommand::AlterKeyspace { default_ttl_ms, .. } = &mut command
+        if let SystemCommand::CreateKeyspace { options: requested, .. }
+        | SystemCommand::AlterKeyspace { options: requested, .. } = &mut command
         {
-            *default_ttl_ms = requested_ms;
+            requested.default_ttl_ms = requested_ms;
         }
         command
     };

@@ -5,12 +5,10 @@ use std::collections::BTreeMap;
 
 use crate::cluster::reaping::{ReapFloor, SyncMark};
 use crate::cluster::system::SystemCommand;
-use crate::cluster::system::feed::FeedOptions;
 use crate::cluster::system::fixtures::{
     ClusterFixture, create_keyspace_command, register_node_command, replication_options,
 };
-use crate::cluster::system::keyspace::Mode;
-use crate::cluster::system::regions::RegionOptions;
+use crate::cluster::system::keyspace::{KeyspaceOptions, Mode};
 use crate::cluster::system::transfers::next_advance_moves_command;
 use crate::load::limits::LimitOptions;
 use crate::types::{Epoch, Incarnation, KeyspaceId, NodeId, PartitionId, Timestamp};
@@ -198,11 +196,7 @@ fn raising_replication_factor_invalidates_sync_reports() {
     cluster
         .apply(SystemCommand::AlterKeyspace {
             name,
-            replication,
-            limits,
-            regions: RegionOptions::default(),
-            feed: FeedOptions::default(),
-            default_ttl_ms: None,
+            options: KeyspaceOptions { replication, limits, ..Default::default() },
         })
         .unwrap();
     for node in 1..=4 {

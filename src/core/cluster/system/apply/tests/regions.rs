@@ -47,8 +47,8 @@ fn with_local_quorums(options: RegionOptions) -> RegionOptions {
 /// Returns a command that creates the keyspace `k`.
 fn create(mode: Mode, replication: ReplicationOptions, options: RegionOptions) -> SystemCommand {
     let mut command = create_keyspace_command("k", mode, replication);
-    if let SystemCommand::CreateKeyspace { regions, .. } = &mut command {
-        *regions = options;
+    if let SystemCommand::CreateKeyspace { options: requested, .. } = &mut command {
+        requested.regions = options;
     }
     command
 }
