@@ -28,10 +28,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use chitchat::{
-    ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ProtocolVersion,
-    spawn_chitchat,
-};
+use chitchat::{ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, spawn_chitchat};
 use coterie_core::types::ClusterId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -234,7 +231,6 @@ async fn spawn_gossip_server(
         marked_for_deletion_grace_period: DELETED_KEY_GRACE,
         catchup_callback: None,
         extra_liveness_predicate: None,
-        protocol_version: ProtocolVersion::V0,
     };
     let initial_state = vec![(METADATA_KEY.to_owned(), serialize_metadata(&options.metadata))];
     let sealer = Arc::clone(&options.sealer);

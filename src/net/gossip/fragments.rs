@@ -23,8 +23,9 @@ pub(super) const MAX_DATAGRAM_BYTES: usize = 1400 - 48;
 /// The bytes that encryption adds to a fragment: the nonce and the authentication tag.
 pub(super) const SEALING_OVERHEAD_BYTES: usize = 40;
 
-/// Maximum size of a message, which is chitchat's own limit.
-pub(super) const MAX_MESSAGE_BYTES: usize = 65_507;
+/// Maximum size of a message. Chitchat's limit is 65,507 bytes, but it does not count three bytes
+/// of its header.
+pub(super) const MAX_MESSAGE_BYTES: usize = 65_507 + 3;
 
 const HEADER_BYTES: usize = 8;
 

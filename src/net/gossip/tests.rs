@@ -191,7 +191,7 @@ async fn bind_error_includes_the_address() {
 /// Chitchat's shortest message, which has no effect.
 const BAD_CLUSTER: &[u8] = &[0x53, 0xb0, 0, 3];
 
-/// Converts a message in the format of chitchat 0.13 to plaintext datagrams.
+/// Converts a message in chitchat's format to plaintext datagrams.
 fn to_fragments(message: &[u8]) -> Vec<Vec<u8>> {
     split_message(0, &DigestCodec::default().compact(message).unwrap()).collect()
 }
@@ -202,7 +202,7 @@ fn encode_syn_ack(id: &[u8], operations: &[u8]) -> Vec<u8> {
     to_fragments(&chitchat_syn_ack(&[id], operations)).remove(0)
 }
 
-/// Builds a SYN-ACK message in the format of chitchat 0.13.
+/// Builds a SYN-ACK message in chitchat's format.
 fn chitchat_syn_ack(ids: &[&[u8]], operations: &[u8]) -> Vec<u8> {
     let mut digest = u16::try_from(ids.len()).unwrap().to_le_bytes().to_vec();
     for id in ids {
@@ -284,10 +284,27 @@ async fn assert_socket_still_receives_after(key_count: u64, datagrams: &[Vec<u8>
             .unwrap(),
         address,
     );
-    let receiving = async {
-        while socket.recv().await.unwrap().envelope.message != ChitchatMessage::BadCluster {}
-    };
+    let receiving =
+        async { while socket.recv().await.unwrap().1 != ChitchatMessage::BadCluster {} };
     tokio::time::timeout(TIMEOUT, receiving).await.expect("valid message should arrive");
+}
+
+#[tokio::test]
+async fn largest_message_is_delivered_and_a_larger_one_fails_the_socket() {
+    let address = free_address();
+    let pacer = Arc::new(GossipPacer::new(1));
+    let transport = GossipTransport { sealer: sealer_with_keys(0), pacer };
+    let mut socket = transport.open(address).await.unwrap();
+    // The header, the empty digest and the length of the cluster ID take 8 bytes.
+    let syn = |bytes: usize| ChitchatMessage::Syn {
+        cluster_id: "c".repeat(bytes - 8),
+        digest: Default::default(),
+    };
+    socket.send(address, syn(65_510)).await.unwrap();
+    let received = tokio::time::timeout(TIMEOUT, socket.recv()).await.unwrap();
+    assert_eq!(received.unwrap(), (address, syn(65_510)));
+    socket.send(address, syn(65_511)).await.unwrap_err();
+    tokio::time::timeout(TIMEOUT, socket.recv()).await.unwrap().unwrap_err();
 }
 
 proptest! {
