@@ -2,13 +2,14 @@
 
 use std::fmt::Display;
 use std::io::{self, Write};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use comfy_table::{CellAlignment, Table, presets};
 use coterie_client::Receipt;
 use coterie_core::types::{Key, hex};
 use indicatif::{ProgressBar, ProgressStyle};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};
 
 use crate::cli::failure::{Failure, Result};
@@ -89,7 +90,7 @@ pub(crate) fn try_write_stdout(bytes: &[u8]) -> Result<bool> {
 
 /// How long a write of log or diagnostic output waits for a stalled reader, such as a pager, before
 /// the output is dropped.
-const READER_WAIT_MS: i32 = 100;
+const READER_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 /// The number of bytes that a writable pipe accepts without blocking (`PIPE_BUF` on Linux).
 const CHUNK_BYTES: usize = 4096;
 
@@ -111,19 +112,16 @@ pub(crate) fn write_best_effort(mut target: impl Write + AsFd, bytes: &[u8]) {
     }
 }
 
-/// Returns whether `file` becomes writable within [`READER_WAIT_MS`].
+/// Returns whether `file` becomes writable within [`READER_WAIT`].
 ///
 /// After a call has timed out, later calls check without waiting. Waiting resumes once a call finds
 /// that the file is writable. A stalled reader therefore delays the process only once.
-#[allow(unsafe_code, reason = "poll has no safe wrapper in std")]
 fn wait_until_writable(file: BorrowedFd<'_>) -> bool {
     static STALLED: AtomicBool = AtomicBool::new(false);
-    let wait_ms = if STALLED.load(Ordering::Relaxed) { 0 } else { READER_WAIT_MS };
-    let mut poll_fd = libc::pollfd { fd: file.as_raw_fd(), events: libc::POLLOUT, revents: 0 };
-    // SAFETY: the pointer refers to one `pollfd`, matching the count, and outlives the call.
-    let ready = unsafe { libc::poll(&raw mut poll_fd, 1, wait_ms) };
-    STALLED.store(ready == 0, Ordering::Relaxed);
-    ready != 0
+    let wait = if STALLED.load(Ordering::Relaxed) { Timespec::default() } else { READER_WAIT };
+    let timed_out = poll(&mut [PollFd::new(&file, PollFlags::OUT)], Some(&wait)) == Ok(0);
+    STALLED.store(timed_out, Ordering::Relaxed);
+    !timed_out
 }
 
 /// Creates a progress bar from an `indicatif` template. It is drawn only on a terminal.

@@ -4,8 +4,9 @@ use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
 
+use rustix::process::{self, Pid, Signal, WaitOptions};
 use tokio::process::{Child, Command};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
 use crate::cli::failure::{Failure, Result};
@@ -14,7 +15,7 @@ use crate::cli::failure::{Failure, Result};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Listens for the signals that request a shutdown of this process.
-pub(crate) struct StopSignals(Vec<(&'static str, Signal)>);
+pub(crate) struct StopSignals(Vec<(&'static str, unix::Signal)>);
 
 impl StopSignals {
     /// Listens for SIGTERM and SIGINT, replacing their default action of terminating the process.
@@ -66,7 +67,7 @@ impl StopSignals {
 }
 
 /// Returns whether this process currently ignores `signal`.
-#[allow(unsafe_code, reason = "sigaction has no safe wrapper in std")]
+#[allow(unsafe_code, reason = "sigaction has no safe wrapper in std or rustix")]
 fn is_signal_ignored(signal: libc::c_int) -> bool {
     // SAFETY: an all-zero `sigaction` is valid. With a null new action, the call only writes the
     // current action into it.
@@ -79,16 +80,17 @@ fn is_signal_ignored(signal: libc::c_int) -> bool {
 
 /// Sends a signal to the process group that the child leads. If the child is not a group leader,
 /// sends the signal to the child alone.
-#[allow(unsafe_code, reason = "kill has no safe wrapper in std")]
-fn send_signal(child: &Child, signal: libc::c_int) {
-    let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) else { return };
-    // SAFETY: `kill` takes no pointers. The child has not been reaped, so its PID cannot have been
-    // reused.
-    unsafe {
-        if libc::kill(-pid, signal) != 0 {
-            libc::kill(pid, signal);
-        }
+fn send_signal(child: &Child, signal: Signal) {
+    if let Some(pid) = child_pid(child)
+        && process::kill_process_group(pid, signal).is_err()
+    {
+        let _may_have_exited = process::kill_process(pid, signal);
     }
+}
+
+/// Returns the PID of a child that has not been reaped. Such a PID cannot have been reused.
+fn child_pid(child: &Child) -> Option<Pid> {
+    Pid::from_raw(child.id()?.try_into().ok()?)
 }
 
 /// Sends SIGTERM to a child and its process group, and SIGKILL if they are still running after
@@ -97,11 +99,11 @@ fn send_signal(child: &Child, signal: libc::c_int) {
 /// Waits for the whole group, because the child's descendants may outlive it. Does nothing if the
 /// child has already been reaped.
 pub(crate) async fn stop_child(child: &mut Child, grace_period: Duration) {
-    let Some(group) = child.id().and_then(|pid| i32::try_from(pid).ok()) else { return };
-    send_signal(child, libc::SIGTERM);
+    let Some(group) = child_pid(child) else { return };
+    send_signal(child, Signal::TERM);
     let all_exited = async {
         let _status = child.wait().await;
-        while signal_remaining_group_members(group, 0) {
+        while has_remaining_members(group) {
             sleep(POLL_INTERVAL).await;
         }
     };
@@ -109,29 +111,20 @@ pub(crate) async fn stop_child(child: &mut Child, grace_period: Duration) {
         return;
     }
     if child.id().is_some() {
-        send_signal(child, libc::SIGKILL);
+        send_signal(child, Signal::KILL);
     } else {
-        signal_remaining_group_members(group, libc::SIGKILL);
+        // The group had members at the last poll. PIDs are allocated sequentially, so its ID could
+        // have been reused only if they had wrapped around since then.
+        let _may_have_exited = process::kill_process_group(group, Signal::KILL);
     }
 }
 
-/// Sends `signal` to the remaining members of a process group whose leader has exited, and returns
-/// whether any members remain. Pass signal 0 to check for members without sending a signal.
-#[allow(unsafe_code, reason = "kill has no safe wrapper in std")]
-fn signal_remaining_group_members(group: i32, signal: libc::c_int) -> bool {
-    // SAFETY: `waitpid` gets a null status pointer, and `kill` takes no pointers.
-    //
-    // The signal is not expected to reach an unrelated process group. The group's ID can be reused
-    // only after the group is empty, and the caller stops polling when it finds the group empty.
-    // PIDs are allocated sequentially, so the ID could be reused before then only if PIDs wrapped
-    // around in the short time between two polls.
-    unsafe {
-        // When this process is PID 1 of a container, it inherits orphaned members of the group.
-        // Reap those that have exited, because zombies would otherwise count as group members
-        // forever.
-        while libc::waitpid(-group, std::ptr::null_mut(), libc::WNOHANG) > 0 {}
-        libc::kill(-group, signal) == 0
-    }
+/// Returns whether a process group whose leader has exited still has members.
+fn has_remaining_members(group: Pid) -> bool {
+    // When this process is PID 1 of a container, it inherits orphaned members of the group. Reap
+    // those that have exited, because zombies would otherwise count as group members forever.
+    while let Ok(Some(_exited)) = process::waitpgid(group, WaitOptions::NOHANG) {}
+    process::test_kill_process_group(group).is_ok()
 }
 
 /// Configures `command` so that the kernel sends SIGTERM to the spawned child when this process
@@ -139,20 +132,17 @@ fn signal_remaining_group_members(group: i32, signal: libc::c_int) -> bool {
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code, reason = "std has no safe way to run code between fork and exec")]
 pub(crate) fn terminate_on_parent_exit(command: &mut Command) {
-    let parent = i32::try_from(std::process::id()).unwrap_or_default();
-    let before_exec = move || {
-        // SAFETY: `prctl` and `getppid` take no pointers here and do not allocate, as required
-        // between fork and exec.
-        let (set, parent_now) =
-            unsafe { (libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGTERM), libc::getppid()) };
-        // If the parent exited before `prctl` took effect, the child would never receive SIGTERM,
+    let parent = process::getpid();
+    let before_exec = move || -> std::io::Result<()> {
+        process::set_parent_process_death_signal(Some(Signal::TERM))?;
+        // If the parent exited before that took effect, the child would never receive SIGTERM,
         // so fail instead of running the command.
-        if set != 0 || parent_now != parent {
-            return Err(std::io::Error::last_os_error());
+        if process::getppid() != Some(parent) {
+            return Err(rustix::io::Errno::SRCH.into());
         }
         Ok(())
     };
-    // SAFETY: the closure only makes the two system calls above.
+    // SAFETY: the closure only makes the two system calls above, and does not allocate.
     unsafe {
         command.pre_exec(before_exec);
     }

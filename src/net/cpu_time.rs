@@ -7,29 +7,27 @@
 
 use std::time::Duration;
 
+use rustix::time::{ClockId, clock_gettime};
+
 use crate::self_wake::absorb_self_wakes;
 
 /// Returns the CPU time that the current thread has used. This makes a system call.
 pub fn thread_cpu_time() -> Duration {
-    read_clock(libc::CLOCK_THREAD_CPUTIME_ID)
+    read_clock(ClockId::ThreadCPUTime)
 }
 
 /// Returns the time since the machine booted, including the time for which it was suspended.
 pub fn time_since_boot() -> Duration {
     #[cfg(target_os = "linux")]
-    const CLOCK: libc::clockid_t = libc::CLOCK_BOOTTIME;
+    const CLOCK: ClockId = ClockId::Boottime;
     // On macOS, this clock keeps running during sleep.
     #[cfg(not(target_os = "linux"))]
-    const CLOCK: libc::clockid_t = libc::CLOCK_MONOTONIC;
+    const CLOCK: ClockId = ClockId::Monotonic;
     read_clock(CLOCK)
 }
 
-#[allow(unsafe_code, reason = "std cannot read these clocks")]
-fn read_clock(clock: libc::clockid_t) -> Duration {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: The pointer is valid for writes. The call cannot fail, because the clock exists on
-    // all supported platforms.
-    unsafe { libc::clock_gettime(clock, &raw mut time) };
+fn read_clock(clock: ClockId) -> Duration {
+    let time = clock_gettime(clock);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 

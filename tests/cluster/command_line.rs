@@ -2,9 +2,8 @@
 
 use std::fs::File;
 use std::io::Read;
-use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
-use std::{env, io, ptr};
+use std::{env, io};
 
 use coterie_proto::v1;
 use coterie_test_support::binary::{coterie_command, isolated_command};
@@ -12,6 +11,8 @@ use coterie_test_support::harness::{
     Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, run_to_completion, wait_for,
     wait_until,
 };
+use rustix::fs::{Mode, OFlags};
+use rustix::{process, pty};
 use serde_json::Value;
 
 use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
@@ -128,27 +129,26 @@ fn bench_at_a_fixed_rate_does_not_preload() {
 }
 
 #[test]
-#[allow(unsafe_code, reason = "std cannot create a pseudo-terminal")]
+#[allow(unsafe_code, reason = "std has no safe way to run code between fork and exec")]
 fn q_quits_top() {
     let cluster = Cluster::start_with(1, &["--partitions=8"]);
-    let mut fds = [0; 2];
-    // SAFETY: `openpty` writes two descriptors, which nothing else owns.
-    let (mut keyboard, terminal) = unsafe {
-        let [first, second] = &mut fds;
-        assert_eq!(libc::openpty(first, second, ptr::null_mut(), ptr::null(), ptr::null()), 0);
-        // Unlike the originals, clones are not inherited by child processes. If the test fails,
-        // closing the keyboard therefore hangs up the terminal and stops `top`.
-        let clone = |fd| OwnedFd::from_raw_fd(fd).try_clone().expect("a descriptor");
-        (File::from(clone(*first)), clone(*second))
-    };
+    // Child processes do not inherit the keyboard. If the test fails, closing it therefore hangs up
+    // the terminal and stops `top`.
+    let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let keyboard = rustix::fs::open("/dev/ptmx", flags, Mode::empty()).expect("a pseudo-terminal");
+    let mut keyboard = File::from(keyboard);
+    pty::grantpt(&keyboard).expect("access to the terminal");
+    pty::unlockpt(&keyboard).expect("an unlocked terminal");
+    let path = pty::ptsname(&keyboard, Vec::<u8>::new()).expect("the terminal's path");
+    let terminal = rustix::fs::open(path, flags, Mode::empty()).expect("the terminal");
     let mut top = coterie_command();
     top.args(["top", "--node", &cluster.nodes[0].spec.client_address.to_string()]);
     top.stdin(terminal.try_clone().expect("a descriptor")).stdout(terminal);
     // SAFETY: the closure makes two system calls, which make stdin the controlling terminal.
     unsafe {
-        top.pre_exec(|| match libc::setsid() >= 0 && libc::ioctl(0, libc::TIOCSCTTY, 0) == 0 {
-            true => Ok(()),
-            false => Err(io::Error::last_os_error()),
+        top.pre_exec(|| {
+            process::setsid()?;
+            Ok(process::ioctl_tiocsctty(rustix::stdio::stdin())?)
         });
     }
     let mut child = top.spawn().expect("the coterie binary runs");

@@ -408,12 +408,10 @@ fn total_file_size<'t>(tables: impl Iterator<Item = &'t Table>) -> u64 {
 
 /// Lowers the priority of the current thread, so that it gets about a quarter of a CPU core when it
 /// competes with a thread of normal priority.
-#[allow(unsafe_code, reason = "the standard library cannot set thread priorities")]
 fn lower_thread_priority() {
     // Only Linux applies `nice` to the calling thread. On other platforms, it would affect the
     // whole process.
     if cfg!(target_os = "linux") {
-        // SAFETY: `nice` takes only an integer. On failure, the priority is unchanged.
-        unsafe { libc::nice(5) };
+        let _best_effort = rustix::process::nice(5);
     }
 }
