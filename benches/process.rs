@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use coterie_net::tls::public::http_client_builder;
 
 /// One clock tick in the CPU times of `/proc`. `USER_HZ` is 100 on all supported architectures.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
@@ -114,6 +115,12 @@ pub(crate) fn free_address() -> Result<SocketAddr> {
         }
     }
     bail!("all ports in {PORTS:?} are in use")
+}
+
+/// Returns the body of the response to a plaintext `GET` request. Fails on an error status.
+pub(crate) async fn http_get(url: &str) -> Result<String> {
+    let client = http_client_builder(Vec::new()).no_proxy().build()?;
+    Ok(client.get(url).send().await?.error_for_status()?.text().await?)
 }
 
 /// Repeats `attempt` until it succeeds. After [`READY_TIMEOUT`], returns its last error.

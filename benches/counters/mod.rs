@@ -80,11 +80,11 @@ async fn measure(binary: &Path, tool: Tool, pipeline: usize, report: &mut Report
         let measure_path = async || {
             let mut load = Load::connect(&nodes.addresses(), path, pipeline).await?;
             load.warm_up().await?;
-            let hints = nodes.hint_activity()?;
-            let window = tool.start_window(&nodes)?;
+            let hints = nodes.hint_activity().await?;
+            let window = tool.start_window(&nodes).await?;
             let operations = load.run_for(tool.window_duration()).await?;
-            let totals = window.finish(&nodes)?;
-            ensure!(nodes.hint_activity()? == hints, "a replica has missed writes");
+            let totals = window.finish(&nodes).await?;
+            ensure!(nodes.hint_activity().await? == hints, "a replica has missed writes");
             anyhow::Ok((totals, operations))
         };
         let give_up_at = Instant::now() + MAX_RETRY_TIME;

@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use crate::compare::cluster::prepare_coterie;
-use crate::process::{ServerProcess, free_address};
+use crate::process::{ServerProcess, free_address, http_get};
 
 const NODES: usize = 3;
 
@@ -68,17 +68,16 @@ impl Nodes {
 
     /// Returns the number of hints that were stored or delivered. It changes only if a replica has
     /// missed writes, which distorts the counts.
-    pub(super) fn hint_activity(&self) -> Result<u64> {
-        let stored = self.sum_metric("coterie_hints_stored_total")?;
-        Ok(stored + self.sum_metric("coterie_hints_delivered_total")?)
+    pub(super) async fn hint_activity(&self) -> Result<u64> {
+        let stored = self.sum_metric("coterie_hints_stored_total").await?;
+        Ok(stored + self.sum_metric("coterie_hints_delivered_total").await?)
     }
 
     /// Returns the sum of a Prometheus counter over all nodes and labels.
-    pub(super) fn sum_metric(&self, name: &str) -> Result<u64> {
+    pub(super) async fn sum_metric(&self, name: &str) -> Result<u64> {
         let mut sum = 0;
         for address in self.addresses() {
-            let mut response = ureq::get(format!("http://{address}/metrics")).call()?;
-            let text = response.body_mut().read_to_string()?;
+            let text = http_get(&format!("http://{address}/metrics")).await?;
             sum += sum_series(&text, name).with_context(|| format!("no metric {name}"))?;
         }
         Ok(sum)

@@ -115,11 +115,11 @@ impl Tool {
     }
 
     /// Starts counting.
-    pub(super) fn start_window(self, nodes: &Nodes) -> Result<Window> {
+    pub(super) async fn start_window(self, nodes: &Nodes) -> Result<Window> {
         Ok(match self {
             Tool::Proc => Window::Proc {
                 // Serving the metrics takes CPU time, so that happens outside of the other samples.
-                peer_messages: peer_messages(nodes)?,
+                peer_messages: peer_messages(nodes).await?,
                 switches: context_switches_by_thread(nodes)?,
                 cpu: cpu_time(nodes)?,
             },
@@ -143,7 +143,7 @@ pub(super) enum Window {
 
 impl Window {
     /// Stops counting, and returns the totals of all nodes.
-    pub(super) fn finish(self, nodes: &Nodes) -> Result<Vec<(Counter, u64)>> {
+    pub(super) async fn finish(self, nodes: &Nodes) -> Result<Vec<(Counter, u64)>> {
         Ok(match self {
             Window::Proc { peer_messages: messages_before, switches: switches_before, cpu } => {
                 let cpu = cpu_time(nodes)? - cpu;
@@ -154,7 +154,7 @@ impl Window {
                 vec![
                     (Counter::CpuMicroseconds, u64::try_from(cpu.as_micros())?),
                     (Counter::ContextSwitches, switches.sum()),
-                    (Counter::PeerMessages, peer_messages(nodes)? - messages_before),
+                    (Counter::PeerMessages, peer_messages(nodes).await? - messages_before),
                 ]
             }
             Window::Perf(perf) => vec![(Counter::SystemCalls, finish_perf(perf)?)],
@@ -170,8 +170,8 @@ impl Window {
     }
 }
 
-fn peer_messages(nodes: &Nodes) -> Result<u64> {
-    nodes.sum_metric("coterie_peer_messages_sent_total")
+async fn peer_messages(nodes: &Nodes) -> Result<u64> {
+    nodes.sum_metric("coterie_peer_messages_sent_total").await
 }
 
 fn cpu_time(nodes: &Nodes) -> Result<Duration> {

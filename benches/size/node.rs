@@ -12,7 +12,7 @@ use coterie_proto::v1::kv_client::KvClient;
 use tempfile::TempDir;
 use tonic::transport::Channel;
 
-use crate::process::{ServerProcess, free_address, server_command, wait_until};
+use crate::process::{ServerProcess, free_address, http_get, server_command, wait_until};
 
 /// How many times to repeat the 30-second wait for a node to become ready. One wait may be too
 /// short, because a joining node may have to receive its partitions first.
@@ -50,8 +50,7 @@ impl Node {
 
     async fn wait_ready(&self) -> Result<()> {
         let url = format!("http://{}/readyz", self.address);
-        let ready =
-            || wait_until("the node is ready", async || Ok(ureq::get(&url).call().map(drop)?));
+        let ready = || wait_until("the node is ready", async || http_get(&url).await.map(drop));
         for _ in 1..READY_WAITS {
             if ready().await.is_ok() {
                 return Ok(());

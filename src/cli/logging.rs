@@ -195,7 +195,7 @@ mod tests {
         let filter = directives.parse::<Targets>().expect("a filter").to_string();
         assert!(filter.contains("coterie=error") && !filter.contains("coterie=info"), "{filter}");
         assert!(filter.contains("coterie_net=debug"), "{filter}");
-        for other in ["h2=trace", "debug,ureq=trace", "=trace", "coterie::[x]=trace", "h2", ""] {
+        for other in ["h2=trace", "debug,hyper=trace", "=trace", "coterie::[x]=trace", "h2", ""] {
             assert!(filter_directives_for_runtime_level(other).is_err(), "{other}");
         }
     }

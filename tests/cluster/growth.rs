@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coterie_test_support::harness::{
-    Cluster, HTTP_TIMEOUT, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_until,
+    Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, send_http_request, wait_until,
 };
 use serde_json::{Value, json};
 
@@ -41,20 +41,15 @@ fn run_writer(
 
 /// Writes `number` to `key`, trying each node in turn from index `first` until one succeeds.
 fn put_with_retry(addresses: &[SocketAddr], keyspace: &str, first: usize, number: u64, key: &str) {
-    let agent: ureq::Agent = ureq::Agent::config_builder()
-        .proxy(None)
-        .http_status_as_error(false)
-        .timeout_global(Some(HTTP_TIMEOUT))
-        .build()
-        .into();
+    let headers = [("content-type", "application/json")];
     let body = format!("{{\"value\":\"{number}\"}}");
     let mut attempts = (first..).map(|attempt| addresses[attempt % addresses.len()]);
     wait_until(&format!("{key} is written"), WAIT_TIMEOUT, || {
         let address = attempts.next().expect("an endless sequence");
         let url = format!("http://{address}/v1/kv/{keyspace}/{key}");
-        match agent.put(&url).content_type("application/json").send(&body) {
-            Ok(response) if response.status() == 200 => Ok(()),
-            Ok(mut response) => Err(response.body_mut().read_to_string().unwrap_or_default()),
+        match send_http_request("PUT", &url, &headers, body.as_bytes()) {
+            Ok(reply) if reply.status == 200 => Ok(()),
+            Ok(reply) => Err(reply.text()),
             Err(error) => Err(error.to_string()),
         }
     });

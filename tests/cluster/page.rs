@@ -4,7 +4,7 @@
 use std::process::{Child, Command, Stdio};
 
 use coterie_test_support::harness::{
-    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, send_http_request, wait_for, wait_until,
 };
 use coterie_test_support::ports::free_address;
 use serde_json::{Value, json};
@@ -43,10 +43,10 @@ impl Browser {
     }
 
     fn post_webdriver_command(&self, path: &str, body: &Value) -> Result<Value, String> {
-        let response = ureq::post(format!("{}{path}", self.session)).send(body.to_string());
-        let text = response.and_then(|mut response| response.body_mut().read_to_string());
-        let text = text.map_err(|error| error.to_string())?;
-        Ok(serde_json::from_str::<Value>(&text).expect("JSON")["value"].take())
+        let url = format!("{}{path}", self.session);
+        let reply = send_http_request("POST", &url, &[], body.to_string().as_bytes());
+        let reply = reply.map_err(|error| error.to_string())?;
+        if reply.status == 200 { Ok(reply.json()["value"].take()) } else { Err(reply.text()) }
     }
 
     fn evaluate_javascript(&self, expression: &str) -> Value {
@@ -138,7 +138,7 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        let _ = ureq::delete(&self.session).call();
+        let _ = send_http_request("DELETE", &self.session, &[], b"");
         let _ = self.driver.kill();
         let _ = self.driver.wait();
     }

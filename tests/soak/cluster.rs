@@ -5,12 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use coterie_net::tls::public::external_tls_config;
-use coterie_test_support::harness::HTTP_TIMEOUT;
+use coterie_net::tls::public::{http_client_builder, trusted_ca_certificates};
+use coterie_test_support::harness::run_http_exchange;
 use coterie_test_support::network::RegionNetwork;
 use parking_lot::Mutex;
 use serde_json::Value;
-use ureq::http::Request;
 
 use crate::access::REGIONS;
 use crate::machine::{Machine, new_key, write_secret};
@@ -32,7 +31,7 @@ pub(crate) struct SoakCluster {
 
 #[derive(Clone)]
 struct Session {
-    agent: ureq::Agent,
+    client: reqwest::Client,
     token: String,
 }
 
@@ -65,33 +64,24 @@ impl SoakCluster {
     /// Reads `ca.pem` and `admin.token` for all further requests.
     pub(crate) fn load_credentials(&self) -> Result<()> {
         let ca = self.dir.join("ca.pem").display().to_string();
-        let config = ureq::Agent::config_builder()
-            .tls_config(external_tls_config(Some(ca), "ca.pem")?)
-            .http_status_as_error(false)
-            .proxy(None)
-            .timeout_global(Some(HTTP_TIMEOUT));
+        let roots = trusted_ca_certificates(Some(ca), "ca.pem")?;
+        let client = http_client_builder(roots).no_proxy().build()?;
         let token = std::fs::read_to_string(self.dir.join("admin.token"))?;
-        *self.session.lock() = Some(Session { agent: config.build().into(), token });
+        *self.session.lock() = Some(Session { client, token });
         Ok(())
     }
 
     /// Sends a request with an empty body, and fails unless the response has the status 200.
     pub(crate) fn request(&self, machine: &Machine, method: &str, path: &str) -> Result<String> {
         let session = self.session.lock().clone().context("the cluster has no administrator")?;
-        let request = Request::builder()
-            .method(method)
-            .uri(format!("https://{}{path}", machine.address))
-            .header("authorization", format!("Bearer {}", session.token))
-            .body(())?;
-        let mut response = session.agent.run(request).with_context(|| machine.name.clone())?;
-        let body = response.body_mut().read_to_string()?;
-        ensure!(
-            response.status() == 200,
-            "{}: {} {}",
-            machine.name,
-            response.status(),
-            body.trim()
-        );
+        let url = format!("https://{}{path}", machine.address);
+        let request = session.client.request(method.parse()?, url).bearer_auth(&session.token);
+        let reply = run_http_exchange(async move {
+            let response = request.send().await?;
+            Ok((response.status(), response.text().await?))
+        });
+        let (status, body) = reply.with_context(|| machine.name.clone())?;
+        ensure!(status == 200, "{}: {status} {}", machine.name, body.trim());
         Ok(body)
     }
 

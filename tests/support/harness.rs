@@ -10,15 +10,21 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::{LazyLock, mpsc};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use coterie_proto::v1::admin_client::AdminClient;
 use coterie_proto::v1::kv_client::KvClient;
+use http::{HeaderMap, Request};
+use http_body_util::{BodyExt, Full};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioExecutor;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
-use ureq::http::{HeaderMap, Request};
 
 use crate::binary::{coterie_binary, coterie_command, isolated_command};
 use crate::ports::free_address;
@@ -211,17 +217,8 @@ impl NodeProcess {
         path: &str,
         headers: &[(&str, &str)],
         body: &[u8],
-    ) -> Result<HttpReply, ureq::Error> {
-        let mut request = Request::builder().method(method).uri(self.url(path));
-        for (name, value) in headers {
-            request = request.header(*name, *value);
-        }
-        let response = if body.is_empty() && method != "PUT" && method != "POST" {
-            http_agent().run(request.body(()).expect("a request"))?
-        } else {
-            http_agent().run(request.body(body).expect("a request"))?
-        };
-        HttpReply::read_from_response(response)
+    ) -> anyhow::Result<HttpReply> {
+        send_http_request(method, &self.url(path), headers, body)
     }
 
     /// Sends a `GET` request.
@@ -399,15 +396,6 @@ pub struct HttpReply {
 }
 
 impl HttpReply {
-    fn read_from_response(
-        mut response: ureq::http::Response<ureq::Body>,
-    ) -> Result<Self, ureq::Error> {
-        let body = response.body_mut().with_config().limit(u64::MAX).read_to_vec()?;
-        let status = response.status().as_u16();
-        let headers = response.headers().clone();
-        Ok(HttpReply { status, headers, body })
-    }
-
     /// Returns the body as text.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
@@ -432,19 +420,40 @@ impl HttpReply {
     }
 }
 
-/// Returns an HTTP client without connection pooling, so that it never reuses a connection to a
-/// killed process.
-fn http_agent() -> ureq::Agent {
-    let config = ureq::Agent::config_builder()
-        .http_status_as_error(false)
-        // Ignore `HTTP_PROXY` and similar variables.
-        .proxy(None)
-        .timeout_global(Some(HTTP_TIMEOUT))
-        // Return 3xx responses instead of following them.
-        .max_redirects(0)
-        .max_idle_connections(0)
-        .build();
-    config.into()
+/// Sends a plaintext HTTP request on a new connection. A response with any status is `Ok`.
+///
+/// This uses the hyper client that underlies reqwest, because reqwest normalizes URLs. It would
+/// remove a key such as `%2E%2E` from the path.
+pub fn send_http_request(
+    method: &str,
+    url: &str,
+    headers: &[(&str, &str)],
+    body: &[u8],
+) -> anyhow::Result<HttpReply> {
+    let mut request = Request::builder().method(method).uri(url);
+    for (name, value) in headers {
+        request = request.header(*name, *value);
+    }
+    let request = request.body(Full::new(Bytes::copy_from_slice(body))).expect("a request");
+    run_http_exchange(async move {
+        let mut connector = HttpConnector::new();
+        connector.set_nodelay(true);
+        let client: Client<_, Full<Bytes>> = Client::builder(TokioExecutor::new()).build(connector);
+        let (head, body) = client.request(request).await?.into_parts();
+        let body = body.collect().await?.to_bytes().into();
+        Ok(HttpReply { status: head.status.as_u16(), headers: head.headers, body })
+    })
+}
+
+/// Blocks until `exchange` completes, for at most [`HTTP_TIMEOUT`]. It runs on a separate runtime,
+/// so async tests can also call this function.
+pub fn run_http_exchange<T: Send + 'static>(
+    exchange: impl Future<Output = anyhow::Result<T>> + Send + 'static,
+) -> anyhow::Result<T> {
+    static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().expect("a runtime"));
+    let (sender, receiver) = mpsc::channel();
+    RUNTIME.spawn(async move { sender.send(tokio::time::timeout(HTTP_TIMEOUT, exchange).await) });
+    receiver.recv().expect("the exchange does not panic")?
 }
 
 /// gRPC clients for one node, and the runtime that drives them.

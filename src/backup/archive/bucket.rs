@@ -113,10 +113,10 @@ impl BucketStore {
             return Err(DestinationError::InvalidBucket { scheme });
         }
         let runtime = PrivateRuntime::new()?;
-        let connector = || {
+        let connector = || -> Result<Connector, DestinationError> {
             let roots = trusted_ca_certificates(env_var("SSL_CERT_FILE"), "SSL_CERT_FILE");
             let roots = roots.map_err(|error| DestinationError::Tls(error.into()))?;
-            Connector::new(roots, policy.idle_timeout)
+            Ok(Connector { roots, idle_timeout: policy.idle_timeout })
         };
         let connect_timeout = humantime::format_duration(CONNECT_TIMEOUT).to_string();
         let client: Box<dyn object_store::ObjectStore> = match service {
@@ -267,7 +267,7 @@ fn open_s3(
     };
     let mut builder = builder
         .with_client_options(ClientOptions::new().with_connect_timeout(CONNECT_TIMEOUT))
-        .with_http_connector(Connector::new(roots, policy.idle_timeout)?);
+        .with_http_connector(Connector { roots, idle_timeout: policy.idle_timeout });
     if settings.credentials.is_none() {
         let retry = RetryConfig { max_retries: MAX_CREDENTIAL_RETRIES, ..policy.retry.clone() };
         let provider = builder.clone().with_retry(retry).build()?.credentials().clone();

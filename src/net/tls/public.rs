@@ -1,9 +1,9 @@
-//! TLS configuration for external servers, such as object storage or a trace collector.
+//! The HTTP client for external servers, such as object storage or a trace collector.
 
 use std::path::Path;
 
 use rustls::pki_types::CertificateDer;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use rustls::{ClientConfig, RootCertStore};
 
 use crate::tls::{self, TlsError};
 
@@ -15,18 +15,25 @@ const SYSTEM_CA_BUNDLES: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// Builds a configuration that trusts the CAs in the file `ca`, or the system CA bundle if `ca` is
-/// `None`. `variable` names the environment variable that sets `ca`, and is used only in the error
-/// message.
-pub fn external_tls_config(ca: Option<String>, variable: &str) -> Result<TlsConfig, TlsError> {
-    let certificates = trusted_ca_certificates(ca, variable)?;
-    let roots =
-        certificates.iter().map(|certificate| Certificate::from_der(certificate).to_owned());
-    let config = TlsConfig::builder().root_certs(RootCerts::from(roots));
-    Ok(config.unversioned_rustls_crypto_provider(tls::crypto_provider()).build())
+/// Starts to build an HTTP client that trusts only the CAs in `roots`. Unlike reqwest's default
+/// client, it needs no process-wide rustls provider.
+///
+/// It does not follow redirects, so that credentials are never sent to another host.
+pub fn http_client_builder(roots: Vec<CertificateDer<'static>>) -> reqwest::ClientBuilder {
+    let mut store = RootCertStore::empty();
+    store.add_parsable_certificates(roots);
+    let config = ClientConfig::builder_with_provider(tls::crypto_provider())
+        .with_safe_default_protocol_versions()
+        .expect("invariant: the provider supports the default TLS versions")
+        .with_root_certificates(store)
+        .with_no_client_auth();
+    reqwest::Client::builder()
+        .tls_backend_preconfigured(config)
+        .redirect(reqwest::redirect::Policy::none())
 }
 
-/// Loads the CA certificates that [`external_tls_config`] trusts, for other HTTP clients.
+/// Loads the CA certificates in the file `ca`, or the system CA bundle if `ca` is `None`.
+/// `variable` names the environment variable that sets `ca`, and is used only in the error message.
 pub fn trusted_ca_certificates(
     ca: Option<String>,
     variable: &str,

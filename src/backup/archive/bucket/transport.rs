@@ -5,20 +5,16 @@
 //! configuration as a value and scales the timeout with the size of the upload. It also limits the
 //! size of responses, because the library reads listings, errors and credentials into memory whole.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use coterie_net::tls;
+use coterie_net::tls::public::http_client_builder;
 use futures_util::TryStreamExt;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
 use object_store::{ClientConfigKey, ClientOptions};
 use rustls::pki_types::CertificateDer;
-use rustls::{ClientConfig, RootCertStore};
-
-use crate::archive::DestinationError;
 
 /// Timeout for establishing a connection to the storage service.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,25 +45,9 @@ struct ResponseTooLarge;
 /// Creates the HTTP clients for a storage service and for its credential endpoints.
 #[derive(Clone, Debug)]
 pub(super) struct Connector {
-    tls: Arc<ClientConfig>,
-    idle_timeout: Duration,
-}
-
-impl Connector {
-    /// Creates a connector that trusts only the CAs in `roots`.
-    pub(super) fn new(
-        roots: Vec<CertificateDer<'static>>,
-        idle_timeout: Duration,
-    ) -> Result<Connector, DestinationError> {
-        let mut store = RootCertStore::empty();
-        store.add_parsable_certificates(roots);
-        let tls = ClientConfig::builder_with_provider(tls::crypto_provider())
-            .with_safe_default_protocol_versions()
-            .map_err(|error| DestinationError::Tls(error.into()))?
-            .with_root_certificates(store)
-            .with_no_client_auth();
-        Ok(Connector { tls: Arc::new(tls), idle_timeout })
-    }
+    /// The only CAs that the clients trust.
+    pub(super) roots: Vec<CertificateDer<'static>>,
+    pub(super) idle_timeout: Duration,
 }
 
 impl HttpConnector for Connector {
@@ -78,11 +58,7 @@ impl HttpConnector for Connector {
             .and_then(|text| humantime::parse_duration(&text).ok())
             .unwrap_or(CONNECT_TIMEOUT);
         let builder = || {
-            reqwest::Client::builder()
-                .tls_backend_preconfigured(ClientConfig::clone(&self.tls))
-                // A signature is valid for only one host, and a session token must not be sent to
-                // another.
-                .redirect(reqwest::redirect::Policy::none())
+            http_client_builder(self.roots.clone())
                 .connect_timeout(connect_timeout)
                 .timeout(REQUEST_TIMEOUT)
         };

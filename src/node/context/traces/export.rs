@@ -7,19 +7,18 @@
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
+use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::cluster::membership::MemberSet;
 use coterie_core::types::NodeId;
 use coterie_core::types::trace::TraceParent;
-use coterie_net::tls::public::external_tls_config;
+use coterie_net::tls::public::{http_client_builder, trusted_ca_certificates};
 use coterie_proto::v1::Activity;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
-use ureq::Agent;
-use ureq::tls::TlsConfig;
 
 use crate::context::env::{Env, run_blocking};
 use crate::context::start_error::StartError;
@@ -77,7 +76,7 @@ pub(crate) struct SpanQueue {
     pub(super) env: Arc<dyn Env>,
     pub(super) metrics: Arc<Metrics>,
     url: String,
-    agent: Agent,
+    client: reqwest::Client,
     /// The OTLP resource attributes of this node.
     resource: Value,
     records: Mutex<VecDeque<SpanRecord>>,
@@ -89,10 +88,18 @@ pub(crate) struct SpanQueue {
 /// The reason why a batch of spans was not exported.
 #[derive(Debug, thiserror::Error)]
 enum ExportError {
-    #[error(transparent)]
-    Request(#[from] ureq::Error),
+    #[error("{}", root_cause(.0))]
+    Request(#[from] reqwest::Error),
     #[error("the collector responded with http status: {0}")]
-    Status(ureq::http::StatusCode),
+    Status(http::StatusCode),
+}
+
+/// Returns the innermost cause of `error`. The message of a reqwest error names only the URL.
+fn root_cause(error: &dyn Error) -> String {
+    match error.source() {
+        Some(cause) => root_cause(cause),
+        None => error.to_string(),
+    }
 }
 
 impl SpanQueue {
@@ -105,14 +112,14 @@ impl SpanQueue {
         env: Arc<dyn Env>,
         metrics: Arc<Metrics>,
     ) -> Result<SpanQueue, StartError> {
-        let tls = match endpoint.starts_with("https:") {
-            true => external_tls_config(std::env::var("SSL_CERT_FILE").ok(), "SSL_CERT_FILE")
-                .map_err(|error| {
-                    StartError::new("cannot export traces (--otlp-endpoint)", &error)
-                })?,
-            false => TlsConfig::default(),
+        const FAILURE: &str = "cannot export traces (--otlp-endpoint)";
+        let roots = match endpoint.starts_with("https:") {
+            true => trusted_ca_certificates(std::env::var("SSL_CERT_FILE").ok(), "SSL_CERT_FILE")
+                .map_err(|error| StartError::new(FAILURE, &error))?,
+            false => Vec::new(),
         };
-        let config = Agent::config_builder().tls_config(tls).timeout_global(Some(EXPORT_TIMEOUT));
+        let client = http_client_builder(roots).timeout(EXPORT_TIMEOUT).build();
+        let client = client.map_err(|error| StartError::new(FAILURE, &error))?;
         let resource = to_otlp_attributes([
             ("service.name", Some("coterie")),
             ("service.version", Some(env!("CARGO_PKG_VERSION"))),
@@ -124,7 +131,7 @@ impl SpanQueue {
             env,
             metrics,
             url: format!("{base}/v1/traces"),
-            agent: config.max_redirects(0).build().into(),
+            client,
             resource,
             records: Mutex::default(),
             batch_full: Notify::new(),
@@ -171,8 +178,8 @@ impl SpanQueue {
         }
         let queue = Arc::clone(self);
         let count = batch.len() as u64;
-        let posted = run_blocking(&*self.env, move || queue.post_to_collector(&batch, &members));
-        let last_error = posted.await.err().map(|error| error.to_string());
+        let body = run_blocking(&*self.env, move || queue.encode_batch(&batch, &members)).await;
+        let last_error = self.post_to_collector(body).await.err().map(|error| error.to_string());
         let Metrics { trace_spans_sent: sent, trace_spans_dropped: dropped, .. } = &*self.metrics;
         if last_error.is_none() { sent } else { dropped }.inc_by(count);
         let before = std::mem::replace(&mut *self.last_error.lock(), last_error.clone());
@@ -196,21 +203,21 @@ impl SpanQueue {
         Activity::new("traces", state, detail)
     }
 
-    fn post_to_collector(
-        &self,
-        batch: &[SpanRecord],
-        members: &MemberSet,
-    ) -> Result<(), ExportError> {
+    fn encode_batch(&self, batch: &[SpanRecord], members: &MemberSet) -> String {
         let spans: Vec<Value> = batch.iter().map(|record| record.to_json(members)).collect();
         let mut body = json!({ "resourceSpans": [{
             "resource": { "attributes": self.resource },
             "scopeSpans": [{ "scope": { "name": "coterie" } }],
         }] });
         body["resourceSpans"][0]["scopeSpans"][0]["spans"] = spans.into();
-        let request = self.agent.post(&self.url).content_type("application/json");
-        let mut response = request.send(body.to_string())?;
+        body.to_string()
+    }
+
+    async fn post_to_collector(&self, body: String) -> Result<(), ExportError> {
+        let request = self.client.post(&self.url).header("content-type", "application/json");
+        let mut response = request.body(body).send().await?;
         // The connection is reused only if the response body has been read.
-        let _unread = response.body_mut().read_to_vec();
+        while let Ok(Some(_discarded)) = response.chunk().await {}
         let status = response.status();
         if status.is_success() { Ok(()) } else { Err(ExportError::Status(status)) }
     }
