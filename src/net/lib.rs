@@ -30,6 +30,7 @@ pub mod budget;
 pub mod codec;
 pub mod connections;
 pub mod cpu_time;
+pub mod file_watch;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod gossip;

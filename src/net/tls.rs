@@ -34,7 +34,6 @@ use std::time::Duration;
 
 use coterie_core::load::rate_limiter::RateLimiter;
 use coterie_core::types::Moment;
-use coterie_file_watch::{FileVersion, file_version, wait_for_next_check};
 pub use coterie_primitives::NODE_NAME;
 use http::Uri;
 use hyper_util::rt::TokioIo;
@@ -58,6 +57,7 @@ pub use self::error::TlsError;
 pub use self::options::{TlsMode, TlsOptions};
 use self::peer_certificate::{MemberKeys, PeerCertificate};
 use self::sealed_keys::{KeySealer, unseal_keys};
+use crate::file_watch::{FileVersion, file_version, wait_for_next_check};
 
 /// The first byte of a TLS connection (RFC 8446, section 5.1). No plaintext request starts with
 /// this byte.

@@ -16,11 +16,10 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use coterie_core::types::Moment;
 use coterie_core::types::sealing::{KEY_BYTES, SecretKey};
-use coterie_file_watch::{FileVersion, file_version};
 use zeroize::Zeroizing;
 
 use crate::encryption::{Cipher, RandomSource};
@@ -183,15 +182,16 @@ pub struct KeyRotation {
     pub rotated_at: Moment,
     /// The error from the last rotation attempt, if it failed.
     pub failure: Option<String>,
-    /// The key file's metadata at the last poll, used to detect changes.
-    key_file_version: FileVersion,
+    /// The key file's modification time and length at the last poll, used to detect changes.
+    key_file_version: Option<(SystemTime, u64)>,
 }
 
 impl KeyRotation {
     /// Rotates the data key if it is a day old, the key file may have changed, or the last attempt
     /// failed. The first call always assumes that the key file has changed.
     pub fn rotate_if_due(&mut self, files: &dyn Files, key_file: &Path, now: Moment) {
-        let key_file_mark = file_version(key_file);
+        let metadata = key_file.metadata().ok();
+        let key_file_mark = metadata.and_then(|file| Some((file.modified().ok()?, file.len())));
         let should_rotate =
             now.since(self.rotated_at) >= ROTATION_INTERVAL || self.failure.is_some();
         let Some(cipher) =

@@ -14,7 +14,7 @@ use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::quorum::feed::log::log_location;
 use coterie_core::types::KeyspacePartition;
-use coterie_file_watch::wait_for_next_check;
+use coterie_net::file_watch::wait_for_next_check;
 use coterie_proto::v1::Activity;
 use coterie_storage::store::StoreError;
 
