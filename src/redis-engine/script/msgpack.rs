@@ -2,7 +2,15 @@
 //!
 //! As in Redis, the binary and extension types are not supported.
 
+use std::fmt::Debug;
+use std::io::Cursor;
+
 use mlua::{Lua, LuaString, MultiValue, Result, Table, Value};
+use rmp::Marker;
+use rmp::encode::{
+    write_array_len, write_bool, write_f32, write_f64, write_map_len, write_nil, write_sint,
+    write_str_len,
+};
 
 use crate::script::budget::{Buffer, Meter, VALUE_UNITS};
 use crate::script::native::{Call, MAX_RESULTS, define};
@@ -12,8 +20,6 @@ const MAX_ENCODE_DEPTH: usize = 16;
 
 /// The maximum nesting of the input, which bounds the recursion of the decoder.
 const MAX_DECODE_DEPTH: usize = 200;
-
-const NIL: u8 = 0xc0;
 
 /// Creates the library.
 pub(super) fn library(lua: &Lua) -> Result<Table> {
@@ -43,47 +49,31 @@ fn pack(call: &Call<'_>) -> Result<LuaString> {
 fn encode(output: &mut Buffer<'_>, value: &Value, depth: usize) -> Result<()> {
     output.meter.charge(VALUE_UNITS)?;
     match value {
-        Value::Boolean(flag) => output.push(&[0xc2 + u8::from(*flag)]),
-        Value::Integer(number) => encode_integer(output, *number),
-        Value::Number(number) if *number == 0.0 => encode_integer(output, 0),
+        Value::Boolean(flag) => push_head(output, |head| write_bool(head, *flag)),
+        Value::Integer(number) => push_head(output, |head| write_sint(head, *number)),
+        Value::Number(number) if *number == 0.0 => push_head(output, |head| write_sint(head, 0)),
         Value::Number(number) if f64::from(*number as f32) == *number => {
-            encode_tagged(output, 0xca, (*number as f32).to_bits().into(), 4)
+            push_head(output, |head| write_f32(head, *number as f32))
         }
-        Value::Number(number) => encode_tagged(output, 0xcb, number.to_bits(), 8),
+        Value::Number(number) => push_head(output, |head| write_f64(head, *number)),
         Value::String(text) => {
             let text = text.as_bytes();
-            match text.len() as u64 {
-                length @ ..32 => output.push(&[0xa0 | length as u8])?,
-                length @ ..0x100 => encode_tagged(output, 0xd9, length, 1)?,
-                length @ ..0x1_0000 => encode_tagged(output, 0xda, length, 2)?,
-                length => encode_tagged(output, 0xdb, length, 4)?,
-            }
+            push_head(output, |head| write_str_len(head, text.len() as u32))?;
             output.push(&text)
         }
         Value::Table(table) if depth < MAX_ENCODE_DEPTH => encode_table(output, table, depth + 1),
-        _ => output.push(&[NIL]),
+        _ => push_head(output, write_nil),
     }
 }
 
-/// Writes `tag`, followed by the low `size` bytes of `bits`.
-fn encode_tagged(output: &mut Buffer<'_>, tag: u8, bits: u64, size: usize) -> Result<()> {
-    output.push(&[tag])?;
-    output.push(&bits.to_be_bytes()[8 - size..])
-}
-
-fn encode_integer(output: &mut Buffer<'_>, number: i64) -> Result<()> {
-    let (tag, size) = match number {
-        -32..0x80 => return output.push(&[number as u8]),
-        0x80..0x100 => (0xcc, 1),
-        0x100..0x1_0000 => (0xcd, 2),
-        0x1_0000..0x1_0000_0000 => (0xce, 4),
-        0x1_0000_0000.. => (0xcf, 8),
-        -0x80..-32 => (0xd0, 1),
-        -0x8000..-0x80 => (0xd1, 2),
-        -0x8000_0000..-0x8000 => (0xd2, 4),
-        _ => (0xd3, 8),
-    };
-    encode_tagged(output, tag, number as u64, size)
+/// Appends the marker and the number or length that `write` encodes.
+fn push_head<T, E: Debug>(
+    output: &mut Buffer<'_>,
+    write: impl FnOnce(&mut Cursor<[u8; 9]>) -> std::result::Result<T, E>,
+) -> Result<()> {
+    let mut head = Cursor::new([0; 9]);
+    write(&mut head).expect("invariant: a marker and a number fit in 9 bytes");
+    output.push(&head.get_ref()[..head.position() as usize])
 }
 
 /// Encodes a table as an array if its keys are exactly 1 to n, and otherwise as a map.
@@ -99,16 +89,11 @@ fn encode_table(output: &mut Buffer<'_>, table: &Table, depth: usize) -> Result<
         });
         output.meter.charge(VALUE_UNITS)
     })?;
-    let is_array = max_index == count;
-    let (short_tag, long_tag) = if is_array { (0x90, 0xdc) } else { (0x80, 0xde) };
-    match count {
-        ..16 => output.push(&[short_tag | count as u8])?,
-        16..0x1_0000 => encode_tagged(output, long_tag, count, 2)?,
-        _ => encode_tagged(output, long_tag + 1, count, 4)?,
-    }
-    if is_array {
+    if max_index == count {
+        push_head(output, |head| write_array_len(head, count as u32))?;
         return (1..=count).try_for_each(|index| encode(output, &table.raw_get(index)?, depth));
     }
+    push_head(output, |head| write_map_len(head, count as u32))?;
     table.for_each(|key: Value, value: Value| {
         encode(output, &key, depth)?;
         encode(output, &value, depth)
@@ -157,21 +142,22 @@ impl<'a> Decoder<'a> {
             return Err(self.call.error("Found too many nested data structures in input."));
         }
         self.meter.charge(VALUE_UNITS)?;
-        let tag = self.unsigned(1)? as u8;
-        let length = match tag {
-            0x80..=0x9f => u64::from(tag & 0x0f),
-            0xa0..=0xbf => u64::from(tag & 0x1f),
-            0xd9 => self.unsigned(1)?,
-            0xda | 0xdc | 0xde => self.unsigned(2)?,
-            0xdb | 0xdd | 0xdf => self.unsigned(4)?,
-            _ => return self.scalar(tag),
+        let marker = Marker::from_u8(self.unsigned(1)? as u8);
+        let length = match marker {
+            Marker::FixStr(length) | Marker::FixArray(length) | Marker::FixMap(length) => {
+                u64::from(length)
+            }
+            Marker::Str8 => self.unsigned(1)?,
+            Marker::Str16 | Marker::Array16 | Marker::Map16 => self.unsigned(2)?,
+            Marker::Str32 | Marker::Array32 | Marker::Map32 => self.unsigned(4)?,
+            _ => return self.scalar(marker),
         };
-        if matches!(tag, 0xa0..=0xbf | 0xd9..=0xdb) {
+        if matches!(marker, Marker::FixStr(_) | Marker::Str8 | Marker::Str16 | Marker::Str32) {
             return self.call.lua.create_string(self.take(length as usize)?).map(Value::String);
         }
         // The table grows with the elements that are present, whatever the length says.
         let table = self.call.lua.create_table()?;
-        let is_map = matches!(tag, 0x80..=0x8f | 0xde | 0xdf);
+        let is_map = matches!(marker, Marker::FixMap(_) | Marker::Map16 | Marker::Map32);
         for index in 1..=length {
             let key = if is_map { self.value(depth + 1)? } else { Value::Number(index as f64) };
             table.raw_set(key, self.value(depth + 1)?)?;
@@ -179,18 +165,22 @@ impl<'a> Decoder<'a> {
         Ok(Value::Table(table))
     }
 
-    fn scalar(&mut self, tag: u8) -> Result<Value> {
-        Ok(Value::Number(match tag {
-            NIL => return Ok(Value::Nil),
-            0xc2 | 0xc3 => return Ok(Value::Boolean(tag == 0xc3)),
-            0x00..=0x7f | 0xe0..=0xff => (tag as i8).into(),
-            0xca => f32::from_bits(self.unsigned(4)? as u32).into(),
-            0xcb => f64::from_bits(self.unsigned(8)?),
-            0xcc..=0xcf => self.unsigned(1 << (tag - 0xcc))? as f64,
-            0xd0 => (self.unsigned(1)? as i8).into(),
-            0xd1 => (self.unsigned(2)? as i16).into(),
-            0xd2 => (self.unsigned(4)? as i32).into(),
-            0xd3 => self.unsigned(8)? as i64 as f64,
+    fn scalar(&mut self, marker: Marker) -> Result<Value> {
+        Ok(Value::Number(match marker {
+            Marker::Null => return Ok(Value::Nil),
+            Marker::False | Marker::True => return Ok(Value::Boolean(marker == Marker::True)),
+            Marker::FixPos(number) => number.into(),
+            Marker::FixNeg(number) => number.into(),
+            Marker::F32 => f32::from_bits(self.unsigned(4)? as u32).into(),
+            Marker::F64 => f64::from_bits(self.unsigned(8)?),
+            Marker::U8 => self.unsigned(1)? as f64,
+            Marker::U16 => self.unsigned(2)? as f64,
+            Marker::U32 => self.unsigned(4)? as f64,
+            Marker::U64 => self.unsigned(8)? as f64,
+            Marker::I8 => (self.unsigned(1)? as i8).into(),
+            Marker::I16 => (self.unsigned(2)? as i16).into(),
+            Marker::I32 => (self.unsigned(4)? as i32).into(),
+            Marker::I64 => self.unsigned(8)? as i64 as f64,
             _ => return Err(self.call.error("Bad data format in input.")),
         }))
     }
