@@ -3,8 +3,10 @@
 
 use std::process::{Child, Command, Stdio};
 
+use coterie_net::tls::public::http_client_builder;
 use coterie_test_support::harness::{
-    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, send_http_request, wait_for, wait_until,
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, run_http_exchange, send_http_request,
+    wait_for, wait_until,
 };
 use coterie_test_support::ports::free_address;
 use serde_json::{Value, json};
@@ -44,9 +46,14 @@ impl Browser {
 
     fn post_webdriver_command(&self, path: &str, body: &Value) -> Result<Value, String> {
         let url = format!("{}{path}", self.session);
-        let reply = send_http_request("POST", &url, &[], body.to_string().as_bytes());
-        let reply = reply.map_err(|error| error.to_string())?;
-        if reply.status == 200 { Ok(reply.json()["value"].take()) } else { Err(reply.text()) }
+        let client = http_client_builder(Vec::new()).no_proxy().build().expect("an HTTP client");
+        let request = client.post(url).body(body.to_string());
+        // Starting the browser can take long on a busy machine.
+        let text = run_http_exchange(4 * WAIT_TIMEOUT, async move {
+            Ok(request.send().await?.error_for_status()?.text().await?)
+        });
+        let text = text.map_err(|error| format!("{error:#}"))?;
+        Ok(serde_json::from_str::<Value>(&text).expect("JSON")["value"].take())
     }
 
     fn evaluate_javascript(&self, expression: &str) -> Value {

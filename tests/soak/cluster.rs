@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use coterie_net::tls::public::{http_client_builder, trusted_ca_certificates};
-use coterie_test_support::harness::run_http_exchange;
+use coterie_test_support::harness::{HTTP_TIMEOUT, run_http_exchange};
 use coterie_test_support::network::RegionNetwork;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -76,7 +76,7 @@ impl SoakCluster {
         let session = self.session.lock().clone().context("the cluster has no administrator")?;
         let url = format!("https://{}{path}", machine.address);
         let request = session.client.request(method.parse()?, url).bearer_auth(&session.token);
-        let reply = run_http_exchange(async move {
+        let reply = run_http_exchange(HTTP_TIMEOUT, async move {
             let response = request.send().await?;
             Ok((response.status(), response.text().await?))
         });

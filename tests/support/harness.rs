@@ -207,7 +207,7 @@ impl NodeProcess {
         body: &[u8],
     ) -> HttpReply {
         let reply = self.try_http_request(method, path, headers, body);
-        reply.unwrap_or_else(|error| panic!("{} {method} {path}: {error}", self.spec.name))
+        reply.unwrap_or_else(|error| panic!("{} {method} {path}: {error:#}", self.spec.name))
     }
 
     /// Sends an HTTP request. A response with any status is `Ok`.
@@ -435,7 +435,7 @@ pub fn send_http_request(
         request = request.header(*name, *value);
     }
     let request = request.body(Full::new(Bytes::copy_from_slice(body))).expect("a request");
-    run_http_exchange(async move {
+    run_http_exchange(HTTP_TIMEOUT, async move {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         let client: Client<_, Full<Bytes>> = Client::builder(TokioExecutor::new()).build(connector);
@@ -445,14 +445,15 @@ pub fn send_http_request(
     })
 }
 
-/// Blocks until `exchange` completes, for at most [`HTTP_TIMEOUT`]. It runs on a separate runtime,
+/// Blocks until `exchange` completes, for at most `timeout`. It runs on a separate runtime,
 /// so async tests can also call this function.
 pub fn run_http_exchange<T: Send + 'static>(
+    timeout: Duration,
     exchange: impl Future<Output = anyhow::Result<T>> + Send + 'static,
 ) -> anyhow::Result<T> {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().expect("a runtime"));
     let (sender, receiver) = mpsc::channel();
-    RUNTIME.spawn(async move { sender.send(tokio::time::timeout(HTTP_TIMEOUT, exchange).await) });
+    RUNTIME.spawn(async move { sender.send(tokio::time::timeout(timeout, exchange).await) });
     receiver.recv().expect("the exchange does not panic")?
 }
 

@@ -7,13 +7,13 @@
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
-use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::cluster::membership::MemberSet;
 use coterie_core::types::NodeId;
 use coterie_core::types::trace::TraceParent;
+use coterie_net::peer::link::format_error_chain;
 use coterie_net::tls::public::{http_client_builder, trusted_ca_certificates};
 use coterie_proto::v1::Activity;
 use parking_lot::Mutex;
@@ -88,18 +88,10 @@ pub(crate) struct SpanQueue {
 /// The reason why a batch of spans was not exported.
 #[derive(Debug, thiserror::Error)]
 enum ExportError {
-    #[error("{}", root_cause(.0))]
+    #[error("{}", format_error_chain(.0))]
     Request(#[from] reqwest::Error),
     #[error("the collector responded with http status: {0}")]
     Status(http::StatusCode),
-}
-
-/// Returns the innermost cause of `error`. The message of a reqwest error names only the URL.
-fn root_cause(error: &dyn Error) -> String {
-    match error.source() {
-        Some(cause) => root_cause(cause),
-        None => error.to_string(),
-    }
 }
 
 impl SpanQueue {
