@@ -164,10 +164,13 @@ grpc_service! { Kv for KvService as (node, origin),
         let mut watch = node.watches().watch(WatchRequest { selection, from, snapshot }, options).await?;
         let kind = Some(WatchResponseKind::Created(v1::WatchCreated {}));
         let created = v1::WatchResponse { kind, token: watch.resume_token(), partial: watch.is_partial() };
-        idle_streams::respond::<v1::WatchResponse>(move |connection| {
+        let budget = watch.budget();
+        let mut response = idle_streams::respond::<v1::WatchResponse>(move |connection| {
             watch.set_connection(connection);
             Box::pin(watch_stream(watch, created))
-        })
+        });
+        response.extensions_mut().insert(budget);
+        response
     }
 }
 

@@ -303,7 +303,8 @@ pub struct ResponseFuture {
 }
 
 impl ResponseFuture {
-    /// Wraps the response to an authenticated request. Its body counts against `limits`.
+    /// Wraps the response to an authenticated request. Its body counts against `limits`, or against
+    /// the `Arc<ByteBudget>` in the response's extensions if there is one.
     pub fn new(
         reply: ServiceFuture,
         connection: &Arc<ConnectionState>,
@@ -358,7 +359,12 @@ impl Future for ResponseFuture {
         let request =
             self.request.take().expect("invariant: a future is not polled after completion");
         let is_grpc = is_grpc(response.headers());
-        let account = std::mem::replace(&mut self.account, ResponseAccount::Exempt);
+        let mut account = std::mem::replace(&mut self.account, ResponseAccount::Exempt);
+        if let ResponseAccount::Budget((budget, _)) = &mut account
+            && let Some(own_budget) = response.extensions().get::<Arc<ByteBudget>>()
+        {
+            *budget = Arc::clone(own_budget);
+        }
         let is_exempt = self.exemption.as_ref().is_some_and(LimitExemption::is_granted);
         let account = if is_exempt { ResponseAccount::Exempt } else { account };
         let is_read_only = response.extensions().get::<ReadOnlyMarker>().is_some();

@@ -1,15 +1,16 @@
-//! A shared limit on the memory that clients and peers can make this node buffer.
+//! A shared limit on bytes in memory, and the reservations that count against it.
 //!
-//! The limit covers partially received requests, responses that clients have not read yet, and peer
-//! requests whose processing has been deferred. A message is rejected if buffering it would exceed
-//! the limit. [`ByteBudget::for_user`] restricts a budget to one user's share.
+//! A reservation either fails when the limit is reached ([`ByteReservation::try_grow`]), or waits
+//! ([`ByteReservation::grow`]). [`ByteBudget::for_user`] restricts a budget to one user's share.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
+use bytes::Bytes;
 use coterie_core::load::shares::UserId;
 use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore};
 
 /// The largest message that counts as small. Small messages may exceed the byte budget by up to
 /// 25%, so that a completed write can still be acknowledged while large messages are being
@@ -25,6 +26,12 @@ pub struct ByteBudget {
     used: AtomicUsize,
     rejected: AtomicU64,
     owner: BudgetOwner,
+    /// Orders the reservations that wait. The oldest one holds the only permit. Each share has its
+    /// own queue, so that a user who has exhausted a share delays no other user.
+    queue: Semaphore,
+    /// Whether the next release must notify `released`. Other releases take no lock.
+    has_waiters: AtomicBool,
+    released: Notify,
 }
 
 /// Whether a [`ByteBudget`] is the whole budget or one user's share of it.
@@ -52,7 +59,15 @@ impl ByteBudget {
 
     fn with_owner(max_bytes: usize, owner: BudgetOwner) -> Arc<ByteBudget> {
         let used = AtomicUsize::new(0);
-        Arc::new(ByteBudget { max_bytes, used, rejected: AtomicU64::new(0), owner })
+        Arc::new(ByteBudget {
+            max_bytes,
+            used,
+            rejected: AtomicU64::new(0),
+            owner,
+            queue: Semaphore::new(1),
+            has_waiters: AtomicBool::new(false),
+            released: Notify::new(),
+        })
     }
 
     /// Returns a view of this budget that is limited to the [share](coterie_core::load::shares) of
@@ -111,7 +126,7 @@ impl ByteBudget {
 
     /// Returns the value of [`used_bytes`](Self::used_bytes) after `added` more bytes are reserved.
     fn used_bytes_with(&self, added: usize) -> usize {
-        let used = |budget: &ByteBudget| budget.used.load(Ordering::Relaxed).saturating_add(added);
+        let used = |budget: &ByteBudget| budget.used.load(Ordering::SeqCst).saturating_add(added);
         match &self.owner {
             BudgetOwner::AllUsers(_) => used(self),
             BudgetOwner::User { user, whole } => user.effective_usage(used(self), used(whole)),
@@ -127,6 +142,14 @@ impl ByteBudget {
     /// Creates a reservation of zero bytes in this budget. It grows as a message is buffered.
     pub fn new_reservation(self: &Arc<Self>) -> ByteReservation {
         ByteReservation { budget: Arc::clone(self), bytes: 0 }
+    }
+
+    /// Waits like [`ByteReservation::grow`] for a new reservation of `bytes`, or of the whole budget
+    /// if that is smaller.
+    pub async fn reserve(self: &Arc<Self>, bytes: usize) -> ByteReservation {
+        let mut reservation = self.new_reservation();
+        reservation.grow(bytes.min(self.max_message_bytes())).await;
+        reservation
     }
 
     /// Returns whether a message of `bytes` bytes fits in the remaining budget. If it does not, the
@@ -162,6 +185,31 @@ impl ByteReservation {
         fits
     }
 
+    /// Waits until `bytes` more bytes fit, and reserves them. This method is cancel safe.
+    ///
+    /// Waiters are served in arrival order, so small ones cannot starve a large one. Two callers
+    /// that wait while they hold much of the budget could deadlock.
+    pub async fn grow(&mut self, bytes: usize) {
+        let budget = Arc::clone(&self.budget);
+        let whole = budget.for_user(UserId::ANONYMOUS);
+        let _first_in_queue = budget.queue.acquire().await;
+        loop {
+            // Subscribe before the check, so that no release is missed.
+            let released = whole.released.notified();
+            whole.has_waiters.store(true, Ordering::SeqCst);
+            // The first check keeps a wait from being counted as a rejection.
+            if !self.would_exceed_budget(bytes) && self.try_grow(bytes) {
+                return;
+            }
+            released.await;
+        }
+    }
+
+    /// Keeps the reservation until the last reference to `value` is dropped.
+    pub fn attach_to(self, value: Bytes) -> Bytes {
+        Bytes::from_owner(ReservedValue { value, _reservation: self })
+    }
+
     /// Reserves more bytes, even if they exceed the budget.
     pub fn force_grow(&mut self, bytes: usize) {
         for budget in self.budget.with_whole() {
@@ -193,7 +241,11 @@ impl ByteReservation {
     /// Returns `bytes` of the reserved bytes to the budget.
     pub fn release(&mut self, bytes: usize) {
         for budget in self.budget.with_whole() {
-            budget.used.fetch_sub(bytes, Ordering::Relaxed);
+            budget.used.fetch_sub(bytes, Ordering::SeqCst);
+            if budget.has_waiters.load(Ordering::SeqCst) {
+                budget.has_waiters.store(false, Ordering::SeqCst);
+                budget.released.notify_waiters();
+            }
         }
         self.bytes -= bytes;
     }
@@ -205,9 +257,39 @@ impl Drop for ByteReservation {
     }
 }
 
+struct ReservedValue {
+    value: Bytes,
+    _reservation: ByteReservation,
+}
+
+impl AsRef<[u8]> for ReservedValue {
+    fn as_ref(&self) -> &[u8] {
+        &self.value
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+
     use super::*;
+
+    #[tokio::test]
+    async fn waiters_are_served_in_order_and_do_not_delay_other_users() {
+        let budget = ByteBudget::new(400);
+        let share = budget.for_user(UserId(1));
+        let held = share.reserve(200).await;
+        let mut large = pin!(share.reserve(200));
+        assert!(large.as_mut().now_or_never().is_none());
+        assert!(share.reserve(1).now_or_never().is_none());
+        assert!(budget.for_user(UserId(2)).reserve(100).now_or_never().is_some());
+        assert!(large.as_mut().now_or_never().is_none());
+        drop(held);
+        assert!(large.now_or_never().is_some());
+        assert_eq!(budget.used_bytes(), 0);
+    }
 
     #[test]
     fn one_user_leaves_part_of_the_budget_to_others() {

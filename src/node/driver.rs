@@ -436,7 +436,7 @@ impl RaftDriver {
             CallRunner { deps: &self.deps, host: &mut self.host }.advance_calls(group);
         }
         for row_fetch in effects.fetches.drain(..) {
-            let values = effects.values.clone();
+            let values = Arc::clone(&effects.values);
             self.deps.spawn_disk_read(move |store| {
                 DriverEvent::Fetched(Box::new(row_fetch.run(store, &values)))
             });

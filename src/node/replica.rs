@@ -15,7 +15,6 @@ pub(crate) mod rollback;
 pub(crate) mod salvage;
 pub(crate) mod sizes;
 pub(crate) mod usage_scan;
-pub(crate) mod value_budget;
 pub(crate) mod wide_tags;
 pub(crate) mod write_pacer;
 
@@ -349,7 +348,7 @@ impl LocalNode {
                 Some(DataOrVersion::Clock(record.row_version(), Box::new(clock)))
             }
             (Some(record), ReadMode::Value) => {
-                let tracked = self.admission.values.track_record(record);
+                let tracked = self.admission.memory.track_record(record);
                 Some(DataOrVersion::Data(tracked.map_err(|_| ReplicaRejection::Overloaded)?))
             }
         };

@@ -36,7 +36,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use coterie_core::kv::RequestError;
-use coterie_net::budget::ByteBudget;
 use coterie_net::connections::PortConnections;
 use coterie_net::tls::NodeTls;
 use coterie_net::transport::Inbox;
@@ -146,7 +145,7 @@ impl Node {
         };
         let audit_log = config.audit.log.as_ref().map(open).transpose()?;
         let local = LocalNode::open(&config, parts, tls.node_name().map(|name| name.node))?;
-        let pending = ByteBudget::new(config.limits.effective_max_pending_bytes());
+        let pending = Arc::clone(&local.admission.memory.connections);
         let clients = PortConnections::new(config.limits.max_connections, pending);
         let config = Arc::new(config);
         let dispatcher = Arc::new(Dispatcher::default());

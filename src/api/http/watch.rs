@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use axum::Extension;
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{Method, header};
@@ -16,7 +17,6 @@ use coterie_core::types::{Key, hex};
 use coterie_net::budget::ByteBudget;
 use coterie_net::connections::ConnectionState;
 use coterie_node::frontend::admission::memory_budget_exhausted_error;
-use coterie_node::frontend::callers::memory_share;
 use coterie_node::service::Node;
 use coterie_node::service::watch::{LostWatchPosition, Watch, WatchMessage, WatchUpdate};
 use coterie_proto::v1;
@@ -49,7 +49,6 @@ pub(crate) async fn handle_watch_request(
     let request = uri::parse_watch_query(&parts.uri, key)?;
     let keyspace = Some(Arc::from(keyspace));
     let caller = auth::caller_from_extensions(&parts.extensions);
-    let memory = memory_share(node, caller.as_deref());
     let options = RequestOptions { keyspace, caller, ..Default::default() };
     if parts.method == Method::HEAD {
         let problem =
@@ -62,9 +61,11 @@ pub(crate) async fn handle_watch_request(
     }
     let headers = [(header::CONTENT_TYPE, NDJSON), (header::CACHE_CONTROL, "no-store")];
     let created = encode_json_line(&WatchLine::Created { token: watch.resume_token() });
-    let updates = stream::unfold(Some((watch, memory)), next_watch_line);
+    let budget = watch.budget();
+    let updates = stream::unfold(Some((watch, Arc::clone(&budget))), next_watch_line);
     let lines = stream::once(async { created }).chain(updates);
-    Ok((headers, Body::from_stream(lines.map(Ok::<_, Infallible>))).into_response())
+    Ok((headers, Extension(budget), Body::from_stream(lines.map(Ok::<_, Infallible>)))
+        .into_response())
 }
 
 /// Waits for the next message of a watch and returns it as a line of JSON, together with the

@@ -9,6 +9,7 @@ pub mod hangs;
 pub(crate) mod health;
 pub(crate) mod hot_keys;
 pub mod identity;
+pub(crate) mod memory;
 pub(crate) mod meters;
 pub mod observer;
 pub(crate) mod pacing;

@@ -21,7 +21,6 @@ use crate::context::observer::ObserverContext;
 use crate::context::start_error::StartError;
 use crate::context::tasks::NodeTasks;
 use crate::driver::RaftDriver;
-use crate::machine::read_limit::read_concurrency;
 use crate::machine::rewrites::RewriteBudget;
 use crate::machine::turn_job::TurnRunner;
 use crate::peers::calls::PeerCalls;
@@ -78,6 +77,7 @@ pub(crate) fn start_groups(
         topology: Arc::clone(topology),
         tasks: Arc::clone(tasks),
         metrics: Arc::clone(&local.metrics),
+        memory: Arc::clone(&local.admission.memory),
         transaction_fence: AtomicU64::default(),
         relayed: Default::default(),
     });
@@ -96,7 +96,7 @@ pub(crate) fn start_groups(
             &local.env,
             tasks,
             &local.metrics,
-            read_concurrency(&config.limits),
+            local.admission.memory.read_concurrency(config.limits.max_call_value_bytes()),
         ),
         turns: Arc::new(TurnRunner::new(local, tasks, registry, &config.limits)),
         write_pacer: Arc::clone(&write_pacer),
@@ -148,7 +148,7 @@ fn open_group_hosts(
         let options = raft_options(limits.lease_reads);
         let budget = Arc::clone(&rewrite_budget);
         let mut host = GroupHost::new(options, limits, budget, env.random(), now);
-        host.value_budget = local.admission.values.clone();
+        host.value_budget = Arc::clone(&local.admission.memory);
         host.observation = env.group_observer().map(|observer| {
             let logs = Arc::clone(&local.committer.group_logs);
             ObserverContext { observer, node: local_id, logs }

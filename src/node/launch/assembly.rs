@@ -143,8 +143,13 @@ fn build_cluster_components(
     let local = &node.local;
     let transport = Arc::clone(&calls.transport);
     let reap_after = node.config.anti_entropy.reap_after;
-    let ownership =
-        Arc::new(OwnershipCheckedReplica::new(&topology, local, reap_after, &node.tasks));
+    let ownership = Arc::new(OwnershipCheckedReplica::new(
+        &topology,
+        local,
+        reap_after,
+        node.config.limits.max_value_bytes,
+        &node.tasks,
+    ));
     let handoff = HintedHandoff::new(&transport, &members, &ownership);
     let bytes_per_second = &local.live.transfer_bytes_per_second;
     let copy_rate = || PacedRateLimiter::new(&local.admission.pacing, bytes_per_second);

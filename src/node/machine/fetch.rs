@@ -12,6 +12,7 @@
 //! therefore always give the current state, no matter when the store was read.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use coterie_core::listing::ListRange;
 use coterie_core::message::ListPage;
@@ -22,16 +23,16 @@ use coterie_core::shard::watch::WatchPage;
 use coterie_core::types::{
     GroupId, Key, KeyspaceId, KeyspacePartition, ReplicaId, Revision, RowData, cost_bytes,
 };
-use coterie_net::budget::ByteReservation;
+use coterie_net::budget::{ByteBudget, ByteReservation};
 use coterie_storage::store::{Store, StoreError};
 
+use crate::context::memory::{MemoryBudget, reserve_within_limit};
 use crate::machine::feed::FeedRead;
 use crate::machine::pending::{PendingRead, ReadTarget, Requester};
 use crate::machine::range_fetch::{FetchedRange, RangeToFetch};
 use crate::machine::rewrites::fetch_sizes;
 use crate::machine::set_read::read_member_rows;
 use crate::replica::group_rows::GroupError;
-use crate::replica::value_budget::ValueBudget;
 
 /// A row read from the store. An error means that the row is corrupt.
 type FetchedRow = Result<Option<RowData>, StoreError>;
@@ -61,12 +62,13 @@ pub(crate) struct KeysToFetch {
 pub(crate) struct FetchedRows {
     rows: BTreeMap<(KeyspaceId, Key), FetchedRow>,
     /// Whether some rows that the next command needs were discarded, because `MAX_FETCHED_BYTES`
-    /// was reached.
+    /// was reached or the node's pool for fetched rows was full.
     ///
     /// The discarded rows were still read, which loaded them into the storage engine's cache, so
     /// the command can read them again from there. The size limit bounds memory use when many
     /// groups hold fetched rows at the same time.
     is_truncated: bool,
+    reservations: Vec<ByteReservation>,
     range: Option<Box<FetchedRange>>,
 }
 
@@ -129,12 +131,13 @@ pub(crate) struct FetchedRead {
 
 impl RowFetch {
     /// Performs the read. Blocks on the disk.
-    pub(crate) fn run(self, store: &Store, values: &ValueBudget) -> FetchResult {
+    pub(crate) fn run(self, store: &Store, values: &MemoryBudget) -> FetchResult {
         let RowFetch { group, replica, request } = self;
         let data = match request {
-            FetchRequest::Rows(start, keys) => {
-                FetchedData::Rows(start, keys.read_rows_from_store(store, group))
-            }
+            FetchRequest::Rows(start, keys) => FetchedData::Rows(
+                start,
+                keys.read_rows_from_store(store, group, &values.fetched_rows),
+            ),
             FetchRequest::Sizes(start, keys) => {
                 FetchedData::Sizes(start, fetch_sizes(store, group, &keys))
             }
@@ -155,14 +158,14 @@ fn read_for_client(
     store: &Store,
     group: GroupId,
     read: &PendingRead,
-    values: &ValueBudget,
+    values: &MemoryBudget,
 ) -> Result<FetchedRead, GroupError> {
     let location = group.location_of(read.keyspace);
     let record = match &read.target {
         ReadTarget::Key(key) | ReadTarget::Set(key, _) => store.read_monotonic(location, key)?,
         ReadTarget::Range(_) => None,
     };
-    let record = record.map(|record| values.track_record(record)).transpose()?;
+    let record = values.track_group_record(group, record)?;
     let mut reservation = None;
     let page = match &read.target {
         ReadTarget::Key(_) => ListPage { rows: Vec::new(), reached: None },
@@ -182,6 +185,7 @@ impl KeysToFetch {
         self,
         store: &Store,
         group: GroupId,
+        pool: &Arc<ByteBudget>,
     ) -> Result<FetchedRows, StoreError> {
         let range = self.range.map(|range| range.read(store, group).map(Box::new)).transpose()?;
         let mut fetched = FetchedRows { range, ..FetchedRows::default() };
@@ -217,7 +221,15 @@ impl KeysToFetch {
             fetched.is_truncated = is_full;
             if !is_full {
                 let value = row.as_ref().ok().and_then(|row| row.as_ref()?.value.as_ref());
-                bytes += value.map_or(0, |value| value.len());
+                let value_bytes = value.map_or(0, |value| value.len());
+                let Ok(reservation) = reserve_within_limit(pool, pool.max_bytes, value_bytes)
+                else {
+                    fetched.is_truncated = index < required;
+                    bytes = MAX_FETCHED_BYTES;
+                    continue;
+                };
+                fetched.reservations.extend(reservation);
+                bytes += value_bytes;
                 fetched.rows.insert((keyspace, key), row);
             }
         }

@@ -5,18 +5,6 @@
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::config::Limits;
-use crate::context::blocking_reads::MAX_CONCURRENT_READS;
-
-/// Lower bound of the limit, so that one slow read does not delay all others.
-const MIN_CONCURRENT_READS: usize = 4;
-
-/// Returns the number of reads whose values fit in about twice `--max-pending-bytes`.
-pub(crate) fn read_concurrency(limits: &Limits) -> usize {
-    let values = limits.effective_max_pending_bytes().div_ceil(limits.max_call_value_bytes());
-    values.saturating_mul(2).clamp(MIN_CONCURRENT_READS, MAX_CONCURRENT_READS)
-}
-
 /// A semaphore for the reads of turns, which already run on the blocking pool.
 ///
 /// A permit is held only during a read, so a slow script delays no other shard. A simulation runs

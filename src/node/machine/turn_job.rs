@@ -34,7 +34,7 @@ use crate::context::fair_semaphore::FairSemaphore;
 use crate::context::tasks::NodeTasks;
 use crate::context::turns::RunningTurn;
 use crate::machine::overlay::RowOverlay;
-use crate::machine::read_limit::{ReadSemaphore, read_concurrency};
+use crate::machine::read_limit::ReadSemaphore;
 use crate::machine::turn_memory::{TurnBudget, TurnGrant};
 use crate::replica::LocalNode;
 use crate::replica::group_rows::GroupError;
@@ -128,8 +128,10 @@ impl TurnRunner {
             local: Arc::clone(local),
             tasks: Arc::clone(tasks),
             running: FairSemaphore::new(MAX_CONCURRENT_TURNS),
-            memory: TurnBudget::new(limits.effective_max_pending_bytes()),
-            reads: Arc::new(ReadSemaphore::new(read_concurrency(limits))),
+            memory: TurnBudget::new(Arc::clone(&local.admission.memory.turns)),
+            reads: Arc::new(ReadSemaphore::new(
+                local.admission.memory.read_concurrency(limits.max_call_value_bytes()),
+            )),
             procedures,
             limits: CallLimits {
                 max_key_bytes: limits.max_key_bytes,
@@ -306,7 +308,7 @@ impl TurnResources for NodeResources<'_> {
     }
 
     fn track_reply(&self, reply: Bytes) -> Option<Bytes> {
-        self.local.admission.values.track_value(reply).ok()
+        self.local.admission.memory.track_value(reply).ok()
     }
 }
 

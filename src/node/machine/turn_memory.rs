@@ -32,11 +32,14 @@ pub(crate) struct TurnBudget {
 }
 
 impl TurnBudget {
-    pub(crate) fn new(pool_bytes: usize) -> TurnBudget {
+    pub(crate) fn new(pool: Arc<ByteBudget>) -> TurnBudget {
         TurnBudget {
-            pool: ByteBudget::new(pool_bytes),
             large_grant: Arc::new(FairSemaphore::new(1)),
-            max_call_bytes: pool_bytes.saturating_mul(CALL_LIMIT_FACTOR).max(MIN_CALL_LIMIT_BYTES),
+            max_call_bytes: pool
+                .max_bytes
+                .saturating_mul(CALL_LIMIT_FACTOR)
+                .max(MIN_CALL_LIMIT_BYTES),
+            pool,
         }
     }
 
@@ -110,7 +113,7 @@ mod tests {
 
     #[test]
     fn turns_of_one_user_leave_part_of_the_pool_to_others() {
-        let budget = TurnBudget::new(POOL_BYTES);
+        let budget = TurnBudget::new(ByteBudget::new(POOL_BYTES));
         let greedy: Vec<_> = (0..20).map(|_| budget.new_grant(UserId(1))).collect();
         assert!(greedy.iter().any(|grant| !grant.try_grant(2 * GRANT_BYTES)));
         assert!(budget.new_grant(UserId(2)).try_grant(2 * GRANT_BYTES));
@@ -118,7 +121,7 @@ mod tests {
 
     #[tokio::test]
     async fn one_turn_at_a_time_exceeds_the_pool() {
-        let budget = TurnBudget::new(POOL_BYTES);
+        let budget = TurnBudget::new(ByteBudget::new(POOL_BYTES));
         let large = budget.new_grant(UserId::ANONYMOUS);
         assert!(large.try_grant(POOL_BYTES));
         assert!(large.try_grant(MIN_CALL_LIMIT_BYTES));

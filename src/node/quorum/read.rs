@@ -12,7 +12,8 @@ use coterie_core::kv::{
 };
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
-    Message, Read, ReadMode, ReadReply, ReplicaReadResult, ReplicaRejection, Write, WriteAck,
+    DataOrVersion, Message, Read, ReadMode, ReadReply, ReplicaReadResult, ReplicaRejection, Write,
+    WriteAck,
 };
 use coterie_core::plant;
 use coterie_core::quorum::owners::{OwnerQuorums, OwnerRole, ReplicaSet};
@@ -393,10 +394,16 @@ impl Coordinator {
 
     /// Handles a replica's reply to a read request, which arrived at `now`.
     pub(crate) fn on_read_reply(&self, from: NodeId, reply: ReadReply, now: Moment) {
-        let ReadReply { request, outcome } = reply;
+        let ReadReply { request, mut outcome } = reply;
         let Some((RequestKind::Read, op_id)) = RequestKind::split_request_id(request) else {
             return;
         };
+        if let Ok(found) = &mut outcome
+            && let Some(DataOrVersion::Data(record)) = &mut found.record
+            && self.ownership.replica.admission.memory.track_peer_record(record).is_err()
+        {
+            outcome = Err(ReplicaRejection::Overloaded);
+        }
         let mut sent_at = None;
         self.apply_read_event(op_id, now, |core| {
             sent_at = core.in_flight_requests().find(|(node, _)| *node == from).map(|(_, at)| at);

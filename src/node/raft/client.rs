@@ -38,6 +38,7 @@ use futures_util::future::BoxFuture;
 
 use crate::context::env::Env;
 use crate::context::hangs::HangDetector;
+use crate::context::memory::MemoryBudget;
 use crate::context::tasks::NodeTasks;
 use crate::context::traces::{RAFT_SPAN, Span};
 use crate::machine::pending::{GroupResult, Requester};
@@ -90,6 +91,7 @@ pub(crate) struct GroupClient {
     pub(crate) topology: Arc<TopologyCell>,
     pub(crate) tasks: Arc<NodeTasks>,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) memory: Arc<MemoryBudget>,
     /// The highest fence that a home shard has reported. Transactions across shards get a start
     /// time above it, even if this node's clock is behind.
     pub(crate) transaction_fence: AtomicU64,
@@ -573,7 +575,16 @@ impl RetriedRequest for LeaderSearch<'_> {
                 true => AbandonPolicy::Immediately,
                 false => AbandonPolicy::AfterGracePeriod(grace_period_of(&request)),
             };
-            match client.send_attempt(route, group, request, deadline, abandon).await {
+            let mut result = client.send_attempt(route, group, request, deadline, abandon).await;
+            // A local replica has already charged the record.
+            if let Ok(GroupResponse::Read { record: Some(record), .. }) = &mut result
+                && route.node != client.local_id
+                && group != GroupId::SYSTEM
+                && client.memory.track_peer_record(record).is_err()
+            {
+                result = Err(ForwardRejection::Overloaded);
+            }
+            match result {
                 Ok(response) => {
                     if !self.is_stale_read && self.leader_hint != self.known_leader {
                         client.gateway.record_leader_hint(group, self.leader_hint);

@@ -29,6 +29,7 @@ use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Term};
 use coterie_storage::store::Store;
 use coterie_storage::wal::{GroupChange, GroupRecord, WalRecord};
 
+use crate::context::memory::MemoryBudget;
 use crate::context::observer::AppliedEntry;
 use crate::machine::fetch::{FetchTracker, RowFetch};
 use crate::machine::overlay::{GroupRows, RowOverlay};
@@ -44,7 +45,6 @@ use crate::raft::report::GroupStatus;
 use crate::raft::snapshot::incoming::{ChunkAction, IncomingSnapshot};
 use crate::raft::timers::duration_to_ticks;
 use crate::replica::group_rows::{GroupError, log_start_of};
-use crate::replica::value_budget::ValueBudget;
 use crate::shard::turns::{CallOrigin, HeldProposal, LeaderCalls};
 use crate::system::shrinks::PendingShrink;
 
@@ -66,7 +66,7 @@ const MAX_LEARNED_REPLICAS: usize = 64;
 pub(crate) struct StepEffects {
     pub(crate) max_record_bytes: usize,
     /// The memory budget to which the values in responses are charged.
-    pub(crate) values: ValueBudget,
+    pub(crate) values: Arc<MemoryBudget>,
     /// The remaining budget, in bytes, for row changes made by applying committed entries. `None`
     /// means unlimited.
     pub(crate) apply_budget_bytes: Option<usize>,

@@ -38,6 +38,7 @@ use coterie_storage::store::Store;
 use coterie_storage::wal::WalRecord;
 
 use crate::config::GroupOptions;
+use crate::context::memory::MemoryBudget;
 use crate::context::observer::{GroupObservation, ObserverContext};
 use crate::machine::fetch::{FetchResult, FetchedData};
 use crate::machine::pending::{GroupResult, PendingRead, ReadTarget, Requester};
@@ -51,7 +52,6 @@ use crate::raft::log::batch::WalBatch;
 use crate::raft::system_state::SystemStateVersions;
 use crate::raft::timers::{GroupTimers, duration_to_ticks};
 use crate::replica::group_rows::GroupError;
-use crate::replica::value_budget::ValueBudget;
 use crate::shard::turns::HeldProposal;
 
 /// Groups stop applying Raft entries while at least this many bytes of changed rows are waiting to
@@ -86,7 +86,7 @@ pub(crate) struct GroupHost {
     pub(crate) watches: WatchPolls,
     /// The feed settings of the keyspaces that have or had a change feed.
     pub(crate) feed_settings: BTreeMap<KeyspaceId, FeedSettings>,
-    pub(crate) value_budget: ValueBudget,
+    pub(crate) value_budget: Arc<MemoryBudget>,
     rewrite_budget: Arc<RewriteBudget>,
     /// The number of bytes waiting to be flushed to the storage engine, and the limit on that
     /// number.
@@ -148,7 +148,7 @@ impl GroupHost {
             timers: GroupTimers::default(),
             watches: WatchPolls::new(limits.watch_history),
             feed_settings: BTreeMap::new(),
-            value_budget: ValueBudget::default(),
+            value_budget: Arc::default(),
             rewrite_budget,
             flush_backlog: Utilization { used: 0, max: usize::MAX },
             projected_memtable_bytes: 0,

@@ -17,10 +17,10 @@ use coterie_core::load::shares::UserId;
 use coterie_proto::v1::Activity;
 
 use crate::config::live::Live;
+use crate::context::memory::MemoryBudget;
 use crate::context::pacing::BackgroundPacer;
 use crate::context::slots::{NoSlot, Slot, Slots};
 use crate::replica::committer::Committer;
-use crate::replica::value_budget::ValueBudget;
 
 /// How often background work that was deferred because of high load checks the load again.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,7 +31,7 @@ pub(crate) struct AdmissionControl {
     /// The client requests in flight.
     pub(crate) requests: Slots,
     pub(crate) max_requests: Live<usize>,
-    pub(crate) values: ValueBudget,
+    pub(crate) memory: Arc<MemoryBudget>,
     /// Slows down background work that has already been admitted, by scaling its configured rates.
     pub(crate) pacing: Arc<BackgroundPacer>,
 }

@@ -13,7 +13,7 @@ use coterie_core::types::{
 use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::WalRecord;
 
-use crate::replica::value_budget::ValueBudgetExceeded;
+use crate::context::memory::ValueBudgetExceeded;
 
 /// The key of the row that stores a [`RowsMarker`].
 const MARKER_KEY: &str = "installing";

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use coterie_core::cluster::membership::MemberSet;
 use coterie_core::cluster::rollback::RunPosition;
 use coterie_core::types::{Incarnation, Lsn, MAX_ROW_BYTES, NodeId, Timestamp};
-use coterie_net::budget::ByteBudget;
 use coterie_storage::files::Files;
 use coterie_storage::group_log::GroupLogs;
 use coterie_storage::hint_log::HintLog;
@@ -24,6 +23,7 @@ use crate::context::hangs::HangDetector;
 use crate::context::health::NodeHealth;
 use crate::context::hot_keys::HotKeySampler;
 use crate::context::identity::IdentityStore;
+use crate::context::memory::MemoryBudget;
 use crate::context::pacing::BackgroundPacer;
 use crate::context::start_error::StartError;
 use crate::context::traces::Tracer;
@@ -32,7 +32,6 @@ use crate::replica::admission::AdmissionControl;
 use crate::replica::committer::{Committer, DotGenerator, Logs};
 pub use crate::replica::replay::NodeResources;
 use crate::replica::replay::RowReplay;
-use crate::replica::value_budget::ValueBudget;
 use crate::replica::{rollback, salvage};
 use crate::telemetry::Condition;
 
@@ -89,7 +88,7 @@ impl LocalNode {
             committer: Arc::clone(&committer),
             requests: Default::default(),
             max_requests: live.max_requests_in_flight.clone(),
-            values: ValueBudget(ByteBudget::new(config.limits.effective_max_pending_bytes())),
+            memory: Arc::new(MemoryBudget::new(config.limits.effective_max_pending_bytes())),
             pacing: Arc::new(BackgroundPacer::new(Arc::clone(&env), Arc::clone(metrics))),
         };
         Ok(Arc::new(LocalNode {

@@ -20,9 +20,10 @@ use coterie_core::plant;
 use coterie_core::types::{
     Epoch, KeyspacePartition, NodeId, PartitionId, Row, RowData, Timestamp, Version, WriteRows,
 };
+use coterie_core::version::dvv::MAX_RECORD_BYTES;
 use tokio::sync::oneshot;
 
-use crate::context::blocking_reads::{BlockingReadLimiter, MAX_CONCURRENT_READS};
+use crate::context::blocking_reads::BlockingReadLimiter;
 use crate::context::env::{Env, run_blocking};
 use crate::context::tasks::NodeTasks;
 use crate::replica::committer::{self, ReplyTo};
@@ -51,6 +52,7 @@ impl OwnershipCheckedReplica {
         topology: &Arc<TopologyCell>,
         replica: &Arc<LocalNode>,
         reap_after: Duration,
+        max_value_bytes: usize,
         tasks: &Arc<NodeTasks>,
     ) -> OwnershipCheckedReplica {
         OwnershipCheckedReplica {
@@ -64,7 +66,7 @@ impl OwnershipCheckedReplica {
                 &replica.env,
                 tasks,
                 &replica.metrics,
-                MAX_CONCURRENT_READS,
+                replica.admission.memory.read_concurrency(max_value_bytes.max(MAX_RECORD_BYTES)),
             ),
         }
     }

@@ -26,7 +26,6 @@ use coterie_core::version::fields::{FieldValue, Fields};
 use coterie_net::budget::ByteReservation;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::context::slots::Slot;
 use crate::context::tasks::NodeTasks;
@@ -40,16 +39,6 @@ use crate::telemetry::OperationKind;
 
 /// The maximum number of shards that one listing reads concurrently.
 const MAX_CONCURRENT_SHARDS: usize = 32;
-
-/// Limits the memory that concurrent listings may reserve, as a multiple of `--max-pending-bytes`.
-///
-/// Before a listing reads from a replica, it reserves memory for the largest possible response.
-/// Most responses are much smaller, so the limit can exceed `--max-pending-bytes`.
-const READ_MEMORY_FACTOR: usize = 2;
-
-/// Lower bound of the memory budget for the reads of all listings. A read reserves about 1 MiB
-/// regardless of its result, so with a smaller budget a few slow reads would delay all listings.
-const MIN_READ_MEMORY_BYTES: usize = 32 << 20;
 
 /// A request to list or count the keys of a range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -171,9 +160,6 @@ pub struct ListingService {
     local: Arc<LocalNode>,
     tasks: Arc<NodeTasks>,
     requests: Arc<RequestService>,
-    /// The memory for pages that are being read. One permit is one KiB.
-    read_memory: Semaphore,
-    max_read_kib: u32,
     max_quorum_value_bytes: usize,
     max_strong_value_bytes: usize,
 }
@@ -181,12 +167,7 @@ pub struct ListingService {
 impl ListingService {
     pub(super) fn new(shared: &SharedComponents, requests: &Arc<RequestService>) -> Self {
         let limits = &shared.config.limits;
-        let max_bytes = limits.effective_max_pending_bytes().saturating_mul(READ_MEMORY_FACTOR);
-        let max_bytes = max_bytes.max(MIN_READ_MEMORY_BYTES);
-        let max_read_kib = u32::try_from(max_bytes.div_ceil(1024)).unwrap_or(u32::MAX);
         ListingService {
-            read_memory: Semaphore::new(max_read_kib as usize),
-            max_read_kib,
             max_quorum_value_bytes: limits.max_value_bytes,
             max_strong_value_bytes: limits.max_call_value_bytes(),
             local: Arc::clone(&shared.local),
@@ -283,7 +264,7 @@ impl ListingService {
                 let partitions = sources[source];
                 reads.push(async move {
                     let page = match self.reserve_read_memory(context, &read).await {
-                        Ok(_permit) => self.read_source(context, partitions, read, dead_rows).await,
+                        Ok(_memory) => self.read_source(context, partitions, read, dead_rows).await,
                         Err(error) => Err(error),
                     };
                     (source, page)
@@ -318,21 +299,17 @@ impl ListingService {
         &self,
         context: &RangeContext<'_>,
         read: &ListRange,
-    ) -> Result<SemaphorePermit<'_>, RequestError> {
+    ) -> Result<ByteReservation, RequestError> {
         // The last row of a page may exceed its size limit.
         let last_row_bytes = match context.admitted.keyspace {
             _ if read.keys_only => 0,
             ResolvedKeyspace::Quorum(_) => self.max_quorum_value_bytes,
             ResolvedKeyspace::Strong(_) => self.max_strong_value_bytes,
         };
-        let kib = (read.max_bytes as usize + last_row_bytes).div_ceil(1024);
-        let kib = u32::try_from(kib).unwrap_or(u32::MAX).min(self.max_read_kib);
-        if let Ok(permit) = self.read_memory.try_acquire_many(kib) {
-            return Ok(permit);
-        }
+        let bytes = read.max_bytes as usize + last_row_bytes;
         let Admitted { deadline, timeout, .. } = context.admitted;
         tokio::select! { biased;
-            Ok(permit) = self.read_memory.acquire_many(kib) => Ok(permit),
+            reservation = self.local.admission.memory.listings.reserve(bytes) => Ok(reservation),
             () = self.local.env.sleep_until(deadline) => Err(RequestError::Timeout {
                 required: 1,
                 received: 0,
@@ -347,9 +324,9 @@ impl ListingService {
         context: &RangeContext<'_>,
         bytes: usize,
     ) -> Result<Option<ByteReservation>, RequestError> {
-        let values = &self.local.admission.values;
-        values.reserve_for_user(context.admitted.user, bytes, false).map_err(|_| {
-            RequestError::Overloaded { limit: "--max-pending-bytes", max: values.0.max_bytes }
+        let memory = &self.local.admission.memory;
+        memory.reserve_for_user(context.admitted.user, bytes, false).map_err(|_| {
+            RequestError::Overloaded { limit: "--max-pending-bytes", max: memory.values.max_bytes }
         })
     }
 

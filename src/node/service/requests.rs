@@ -384,14 +384,14 @@ impl RequestService {
         };
         let bytes = bytes + operations * OPERATION_MEMORY_BYTES;
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-        let values = &self.local.admission.values;
-        let max = values.0.max_bytes;
+        let memory = &self.local.admission.memory;
+        let max = memory.values.max_bytes;
         let must_fit = may_wait && user != UserId::ANONYMOUS;
         if must_fit && bytes > user.max_share(max) {
             let limit = "one user's share of --max-pending-bytes";
             return Err(RequestError::TooLarge { limit, max: user.max_share(max), got: bytes });
         }
-        let reserved = values.reserve_for_user(user, bytes, must_fit);
+        let reserved = memory.reserve_for_user(user, bytes, must_fit);
         reserved.map_err(|_| RequestError::Overloaded { limit: "--max-pending-bytes", max })
     }
 

@@ -211,7 +211,7 @@ pub struct Watch {
     source: WatchSource,
     is_finished: bool,
     local: Arc<LocalNode>,
-    _permit: Slot,
+    permit: Slot,
 }
 
 /// The source of a watch's updates.
@@ -232,8 +232,6 @@ pub struct WatchService {
     memory: Arc<WatchMemory>,
     strong_hubs: Hubs<ShardPage>,
     quorum_hubs: Hubs<NodePage>,
-    /// The budget for responses that clients have not read.
-    responses: Arc<ByteBudget>,
     limits: Limits,
 }
 
@@ -244,7 +242,7 @@ impl WatchService {
         requests: &Arc<RequestService>,
     ) -> Self {
         let limits = shared.config.limits.clone();
-        let memory = WatchMemory::new(limits.effective_max_pending_bytes(), &shared.tasks);
+        let memory = WatchMemory::new(&shared.local.admission.memory, &shared.tasks);
         WatchService {
             local: Arc::clone(&shared.local),
             access: Arc::clone(access),
@@ -255,7 +253,6 @@ impl WatchService {
             strong_hubs: Hubs::new(&memory, Some(KeySelection::Prefix(Bytes::new()))),
             quorum_hubs: Hubs::new(&memory, None),
             memory,
-            responses: Arc::clone(&shared.clients.pending),
             limits,
         }
     }
@@ -323,7 +320,7 @@ impl WatchService {
             user: admitted.user,
             keyspace_name: keyspace.name.clone(),
             memory: Arc::clone(&self.memory),
-            responses: self.responses.for_user(admitted.user),
+            responses: self.local.admission.memory.watch_events.for_user(admitted.user),
             max_page_bytes,
         };
         // Subscribe to system state changes and then check the caller's permission again, so that
@@ -395,7 +392,7 @@ impl WatchService {
             })
         };
         let source = source.unwrap_or(WatchSource::OtherOrigin(request.from.unwrap_or_default()));
-        Ok(Watch { source, is_finished: false, local, _permit: permit })
+        Ok(Watch { source, is_finished: false, local, permit })
     }
 }
 
@@ -445,6 +442,12 @@ async fn fetch_start_point(
 }
 
 impl Watch {
+    /// Returns the budget that the watch's unread messages must be charged to. It is separate from
+    /// that of other responses, so that stalled watches cannot make requests fail.
+    pub fn budget(&self) -> Arc<ByteBudget> {
+        self.local.admission.memory.watch_events.for_user(self.permit.user())
+    }
+
     /// Sets the connection that carries the watch. Its unread responses then pause this watch before
     /// they affect those of other connections.
     pub fn set_connection(&mut self, connection: Arc<ConnectionState>) {

@@ -11,6 +11,7 @@ use coterie_core::shard::apply_batch::ApplyBatch;
 use coterie_core::types::{GroupId, LogIndex, Revision, Row, RowData};
 use coterie_storage::store::Store;
 
+use crate::context::memory::{MemoryBudget, attach_reservation};
 use crate::context::observer::AppliedEntry;
 use crate::machine::fetch::{
     FetchRequest, FetchedData, FetchedRead, KeysToFetch, RowFetch, read_page,
@@ -22,7 +23,6 @@ use crate::machine::set_read::inline_members;
 use crate::raft::group::{GroupReplica, StepEffects};
 use crate::raft::log::batch::AppliedChanges;
 use crate::replica::group_rows::GroupError;
-use crate::replica::value_budget::{ValueBudget, attach_reservation};
 
 /// Maximum number of unapplied entries whose rows are fetched together.
 const MAX_PREFETCH_ENTRIES: usize = 256;
@@ -136,7 +136,7 @@ impl GroupReplica {
         &self,
         reply: Option<Bytes>,
         changed: &[Row],
-        values: &ValueBudget,
+        values: &MemoryBudget,
     ) -> GroupResult {
         let reply = reply.ok_or(ForwardRejection::Unknown)?;
         let held = match changed {
@@ -414,16 +414,13 @@ fn try_serve_read(
     rows: &GroupRows<'_>,
     read: &PendingRead,
     applied: &AppliedState,
-    values: &ValueBudget,
+    values: &MemoryBudget,
 ) -> Result<GroupResponse, GroupError> {
     match &read.target {
         ReadTarget::Key(key) => {
             let record = rows.try_read_record(read.keyspace, key)?;
             let record = record.ok_or(GroupError::NeedsPrefetch)?;
-            Ok(build_point_read_response(
-                record.map(|record| values.track_record(record)).transpose()?,
-                applied,
-            ))
+            Ok(build_point_read_response(values.track_group_record(rows.group, record)?, applied))
         }
         ReadTarget::Set(..) => Err(GroupError::NeedsPrefetch),
         ReadTarget::Range(_) if rows.store.is_dirty() => Err(GroupError::NeedsPrefetch),

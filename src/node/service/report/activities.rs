@@ -101,7 +101,7 @@ pub(super) fn memory_usage(service: &ReportService) -> Option<(u64, u64)> {
 
 fn memory_activity_status(service: &ReportService) -> Option<Activity> {
     let (used, max) = memory_usage(service)?;
-    let held = &service.local.admission.values.0;
+    let held = &service.local.admission.memory.values;
     let [used, max, held, max_held] =
         [used, max, held.used_bytes() as u64, held.max_bytes as u64].map(human_size);
     let detail = format!("{used} of {max} used; {held} of {max_held} held by requests in flight");

@@ -141,8 +141,12 @@ fn refresh_client_gauges(service: &ReportService) {
     metrics.client_connections.set(clients.open_and_idle_counts().0 as u64);
     raise_counter_to(&metrics.client_connections_closed, clients.closed_connection_count());
     metrics.client_connections_limit.set(clients.limit() as u64);
-    metrics.pending_bytes.set(pending.used_bytes() as u64);
-    raise_counter_to(&metrics.pending_bytes_rejections, pending.rejected_count());
+    let events = &service.local.admission.memory.watch_events;
+    metrics.pending_bytes.set((pending.used_bytes() + events.used_bytes()) as u64);
+    raise_counter_to(
+        &metrics.pending_bytes_rejections,
+        pending.rejected_count() + events.rejected_count(),
+    );
 }
 
 fn refresh_cluster_gauges(service: &ReportService, attached: &ClusterComponents) {

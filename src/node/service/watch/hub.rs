@@ -417,12 +417,13 @@ mod tests {
     use coterie_core::types::{ClusterId, LogIndex, PartitionId};
 
     use super::*;
+    use crate::context::memory::MemoryBudget;
     use crate::context::tasks::NodeTasks;
     use crate::service::watch::pollers::ShardPage;
 
     #[tokio::test]
     async fn slow_watch_skips_evicted_pages_but_not_its_changes_or_a_gap() {
-        let memory = WatchMemory::new(0, &Arc::new(NodeTasks::new()));
+        let memory = WatchMemory::new(&MemoryBudget::new(0), &Arc::new(NodeTasks::new()));
         let all = KeySelection::Prefix(Bytes::new());
         let hubs = Hubs::<ShardPage>::new(&memory, Some(all.clone()));
         let selection = KeySelection::Key(Key::from("watched"));

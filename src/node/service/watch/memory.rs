@@ -12,14 +12,11 @@ use coterie_core::types::NodeId;
 use coterie_net::budget::ByteBudget;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 
+use crate::context::memory::MemoryBudget;
 use crate::context::tasks::NodeTasks;
 
-/// Lower bound of the memory for reads. It fits four pages with the largest log entry.
-const MIN_READ_BYTES: usize = 40 << 20;
-/// Upper bound of the memory for reads.
-const MAX_READ_BYTES: usize = 256 << 20;
 /// Lower bound of the size of the cache.
 const MIN_CACHE_BYTES: usize = 12 << 20;
 /// Upper bound of the size of the cache.
@@ -58,10 +55,9 @@ pub(super) struct WatchMemory {
     pub(super) versions: Arc<ByteBudget>,
     cache: Mutex<PageCache>,
     max_cache_bytes: usize,
-    /// One permit for each byte that reads may return.
-    reads: Semaphore,
-    classes: Mutex<BTreeMap<ReadClass, Weak<Semaphore>>>,
-    max_class_bytes: usize,
+    /// The memory for the pages that reads may return.
+    reads: Arc<ByteBudget>,
+    classes: Mutex<BTreeMap<ReadClass, Weak<ByteBudget>>>,
 }
 
 #[derive(Default)]
@@ -80,16 +76,15 @@ pub(super) struct Cached<T> {
 }
 
 impl WatchMemory {
-    pub(super) fn new(max_pending_bytes: usize, tasks: &Arc<NodeTasks>) -> Arc<WatchMemory> {
-        let read_bytes = max_pending_bytes.clamp(MIN_READ_BYTES, MAX_READ_BYTES);
+    pub(super) fn new(budget: &MemoryBudget, tasks: &Arc<NodeTasks>) -> Arc<WatchMemory> {
+        let max_pending_bytes = budget.watch_events.max_bytes;
         Arc::new(WatchMemory {
             tasks: Arc::clone(tasks),
             versions: ByteBudget::new(max_pending_bytes / 2),
             cache: Mutex::default(),
             max_cache_bytes: (max_pending_bytes / 2).clamp(MIN_CACHE_BYTES, MAX_CACHE_BYTES),
-            reads: Semaphore::new(read_bytes),
+            reads: Arc::clone(&budget.watch_reads),
             classes: Mutex::default(),
-            max_class_bytes: read_bytes / 2,
         })
     }
 
@@ -121,10 +116,9 @@ impl WatchMemory {
         let (mut sender, receiver) = oneshot::channel();
         let memory = Arc::clone(self);
         let share = self.share_of(class);
-        let permits = max_bytes.min(self.max_class_bytes) as u32;
         let read = async move {
-            let _share = share.acquire_many(permits).await;
-            let _reserved = memory.reads.acquire_many(permits).await;
+            let in_class = share.reserve(max_bytes).await;
+            let _reserved = memory.reads.reserve(in_class.bytes()).await;
             let page = start().await;
             memory.insert(page)
         };
@@ -139,13 +133,13 @@ impl WatchMemory {
         receiver
     }
 
-    fn share_of(&self, class: ReadClass) -> Arc<Semaphore> {
+    fn share_of(&self, class: ReadClass) -> Arc<ByteBudget> {
         let mut classes = self.classes.lock();
         if let Some(share) = classes.get(&class).and_then(Weak::upgrade) {
             return share;
         }
         classes.retain(|_, share| share.strong_count() > 0);
-        let share = Arc::new(Semaphore::new(self.max_class_bytes));
+        let share = ByteBudget::new(self.reads.max_bytes / 2);
         classes.insert(class, Arc::downgrade(&share));
         share
     }
@@ -198,7 +192,7 @@ mod tests {
 
     #[tokio::test]
     async fn stalled_watches_and_nodes_do_not_block_reads_or_keep_pages() {
-        let memory = WatchMemory::new(0, &Arc::new(NodeTasks::new()));
+        let memory = WatchMemory::new(&MemoryBudget::new(0), &Arc::new(NodeTasks::new()));
         let class = |node| ReadClass { user: UserId::ANONYMOUS, node: Some(NodeId(node)) };
         let hang = |()| memory.read(class(1), MIN_CACHE_BYTES, || pending::<usize>().boxed());
         let _hung = [(); 8].map(hang);

@@ -65,8 +65,7 @@ impl SendGate {
         Some(delay - delay / 2 * self.jitter / JITTER_STEPS)
     }
 
-    /// Watches leave a quarter of the budget for other requests, and for small events to clients
-    /// that keep up.
+    /// A quarter of the budget is left for small events to clients that keep up.
     fn fits(&self, bytes: usize) -> bool {
         let unread = self.connection.as_ref().map_or(0, |connection| connection.unread_bytes());
         let usage = self.responses.used_bytes() + FREE_PER_UNREAD * unread;

@@ -24,7 +24,6 @@ use coterie_core::types::{
     ClientId, Expiry, GroupId, Key, KeyspaceId, Lsn, Moment, NodeId, PartitionId, ReplicaId,
     Timestamp,
 };
-use coterie_net::budget::ByteBudget;
 use coterie_storage::engine::Engine;
 use coterie_storage::memory::{MemoryDisk, MemoryEngine};
 use coterie_storage::sled::SledEngine;
@@ -47,7 +46,7 @@ struct TestReplica {
     /// Applied changes, with their rows, that have not been written to the store yet.
     unpublished: Vec<(AppliedChanges, Vec<(PartitionId, Row)>)>,
     lsn: u64,
-    values: ValueBudget,
+    values: Arc<MemoryBudget>,
     responses: Vec<GroupResult>,
     is_write_paused: bool,
 }
@@ -96,7 +95,7 @@ impl TestReplica {
     /// Steps the group until it is idle, treating every WAL write as immediately durable.
     fn step_until_idle(&mut self) {
         loop {
-            let values = self.values.clone();
+            let values = Arc::clone(&self.values);
             let mut effects =
                 StepEffects { max_record_bytes: 1 << 20, values, ..StepEffects::default() };
             effects.is_write_paused = self.is_write_paused;
@@ -358,11 +357,11 @@ fn small_members_of_a_set_count_against_the_value_budget() {
     let update = SetUpdate { add, ..SetUpdate::default() };
     replica.propose_transaction(&[("s", Action::UpdateSet(update))]);
     replica.step_and_write_changes();
-    replica.values = ValueBudget(ByteBudget::new(1));
+    replica.values = Arc::new(MemoryBudget::new(1));
     let response = read_set(&mut replica).unwrap();
     assert_eq!(read_set(&mut replica).unwrap_err(), ForwardRejection::Overloaded);
     drop(response);
-    assert_eq!(replica.values.0.used_bytes(), 0);
+    assert_eq!(replica.values.values.used_bytes(), 0);
 }
 
 #[test]
@@ -666,7 +665,7 @@ fn responses_over_memory_limit_report_whether_request_was_applied() {
     use ForwardRejection::{Overloaded, ResponseDropped};
     let mut replica = TestReplica::new();
     replica.put_values_that_each_fill_a_fetch(&["a", "b", "c"]);
-    replica.values = ValueBudget(ByteBudget::new(MAX_FETCHED_BYTES));
+    replica.values = Arc::new(MemoryBudget::new(MAX_FETCHED_BYTES));
     replica.start_read(ReadTarget::Key(Key::from("a")));
     replica.start_read(ReadTarget::Key(Key::from("a")));
     replica.propose_transaction(&[("a", Action::Read)]);
@@ -683,7 +682,7 @@ fn responses_over_memory_limit_report_whether_request_was_applied() {
         "the write was applied despite the unknown outcome"
     );
     replica.responses.clear();
-    assert_eq!(replica.values.0.used_bytes(), 0);
+    assert_eq!(replica.values.values.used_bytes(), 0);
 
     replica.flush_memtable();
     replica.start_read(ReadTarget::Key(Key::from("a")));
