@@ -16,8 +16,8 @@ use coterie_core::plant;
 use coterie_core::shard::WriteRejection;
 use coterie_core::shard::command::{Command, Operation};
 use coterie_core::shard::cross_shard::{
-    CrossShardCommand, CrossShardReply, Participant, PreparedParts, Priority, Resolution,
-    TransactionId, TransactionPlan,
+    CrossShardCommand, CrossShardReply, MAX_CROSS_SHARD_BYTES, Participant, PreparedParts,
+    Priority, Resolution, TransactionId, TransactionPlan,
 };
 use coterie_core::shard::reply::{CommandReply, TxnOpResult};
 use coterie_core::types::{GroupId, Moment, PartitionId, Timestamp};
@@ -33,6 +33,15 @@ const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The results of a transaction's operations, or the reason why it changed nothing.
 type TransactionResult = Result<Vec<TxnOpResult>, WriteRejection>;
+
+/// Returns the size of the stored values in the reply to a prepare.
+fn returned_bytes(reply: &CommandReply) -> u64 {
+    let CommandReply::CrossShard(CrossShardReply::Prepared { results, .. }) = reply else {
+        return 0;
+    };
+    let values = results.iter().filter_map(|result| result.previous.as_ref());
+    values.map(|value| value.len() as u64).sum()
+}
 
 /// Runs one client request that spans several shards.
 pub(crate) struct TransactionCoordinator<'a> {
@@ -128,6 +137,7 @@ impl<'a> TransactionCoordinator<'a> {
     ) -> Result<Vec<CommandReply>, RequestError> {
         let mut replies = BTreeMap::new();
         let mut remaining: Vec<PartitionId> = self.plan.participants().collect();
+        let mut total_bytes = 0;
         while !remaining.is_empty() {
             let shards = std::mem::take(&mut remaining);
             let mut prepares = Vec::new();
@@ -136,8 +146,9 @@ impl<'a> TransactionCoordinator<'a> {
             }
             let results = join_all(prepares).await;
             let has_progressed = results.iter().any(Result::is_ok);
-            let is_rejected =
-                results.iter().any(|result| matches!(result, Ok(CommandReply::Rejected(_))));
+            total_bytes += results.iter().flatten().map(returned_bytes).sum::<u64>();
+            let is_rejected = total_bytes > MAX_CROSS_SHARD_BYTES
+                || results.iter().any(|result| matches!(result, Ok(CommandReply::Rejected(_))));
             for (shard, result) in shards.into_iter().zip(results) {
                 let is_overloaded = matches!(result, Err(RequestError::GroupOverloaded { .. }));
                 if is_overloaded && is_rejected {

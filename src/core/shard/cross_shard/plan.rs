@@ -108,24 +108,35 @@ impl<'a> TransactionPlan<'a> {
                 }),
             }
         }
+        let bytes = returned_bytes(&combined) as u64;
+        let max_bytes = MAX_CROSS_SHARD_BYTES;
+        if bytes > max_bytes {
+            rejections.push(WriteRejection::ValueTooLarge { op_index: 0, bytes, max_bytes });
+        }
         let rank = |rejection: &WriteRejection| {
-            (*rejection == WriteRejection::Conflict, rejection.op_index())
+            // The limit on the returned values concerns no particular operation.
+            let returns_too_much = matches!(
+                rejection,
+                WriteRejection::ValueTooLarge { max_bytes: MAX_CROSS_SHARD_BYTES, .. }
+            );
+            (*rejection == WriteRejection::Conflict, returns_too_much, rejection.op_index())
         };
         let rejection = rejections.into_iter().min_by_key(rank);
         // The home shard applies the limit too, but a busy leader might never admit the commit.
         let max_bytes = max_txn_write_bytes(max_value_bytes);
         if total.written_bytes > max_bytes
-            && matches!(rejection, None | Some(WriteRejection::Conflict))
+            && matches!(
+                rejection,
+                None | Some(
+                    WriteRejection::Conflict
+                        | WriteRejection::ValueTooLarge { max_bytes: MAX_CROSS_SHARD_BYTES, .. }
+                )
+            )
         {
             return Err(WriteRejection::WritesTooLarge { bytes: total.written_bytes, max_bytes });
         }
         if let Some(rejection) = rejection {
             return Err(rejection);
-        }
-        let bytes = returned_bytes(&combined) as u64;
-        let max_bytes = MAX_CROSS_SHARD_BYTES;
-        if bytes > max_bytes {
-            return Err(WriteRejection::ValueTooLarge { op_index: 0, bytes, max_bytes });
         }
         Ok(PreparedParts { participants, results: combined, size: total })
     }

@@ -15,8 +15,8 @@ use crate::plant;
 use crate::shard::apply_batch::EntryRows;
 use crate::shard::command::{Command, TxnOp};
 use crate::shard::cross_shard::{
-    CrossShardCommand, CrossShardReply, KeyLock, Participant, PreparedTransaction, PreparedWrite,
-    Resolution, TransactionId, WriteSize,
+    CrossShardCommand, CrossShardReply, KeyLock, MAX_CROSS_SHARD_BYTES, Participant,
+    PreparedTransaction, PreparedWrite, Resolution, TransactionId, WriteSize,
 };
 use crate::shard::machine::{ApplyOutcome, StateMachine};
 use crate::shard::rejection::WriteRejection;
@@ -100,6 +100,14 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
             self.machine.start_execution(self.command, ops, self.revision, self.time_ms, self.rows);
         let reply = execution.run(ops, |row, replaced| rows.push((row, replaced)))?;
         let CommandReply::Written { results, .. } = reply else { return Ok(reply) };
+        // The coordinator would reject these values, but only after it had collected all of them.
+        let values = results.iter().filter_map(|result| result.previous.as_ref());
+        let bytes: u64 = values.map(|value| value.len() as u64).sum();
+        let max_bytes = MAX_CROSS_SHARD_BYTES;
+        if bytes > max_bytes {
+            let rejection = WriteRejection::ValueTooLarge { op_index: 0, bytes, max_bytes };
+            return Ok(CommandReply::Rejected(rejection));
+        }
         let mut locks = BTreeMap::<Key, KeyLock>::new();
         let mut kept_bytes = BTreeMap::new();
         for state in &execution.keys {
