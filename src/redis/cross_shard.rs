@@ -23,7 +23,9 @@ use coterie_redis_engine::command::{Argument, Command, Effect};
 use coterie_redis_engine::options::key_groups;
 use coterie_redis_engine::reply::{OK, RespValue};
 use coterie_redis_engine::route::CrossShardOperation;
+use futures_util::StreamExt;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 
 use crate::database::{Database, MAX_CONCURRENT_READS};
 use crate::errors::{combine_parts, error_reply, read_error_reply};
@@ -170,19 +172,25 @@ async fn read_values(
 }
 
 /// Reads the keys of `reads` independently of each other, and returns the large values.
+///
+/// Once a value does not fit in memory, the rest are only measured. Their total size decides whether
+/// a retry can succeed.
 async fn read_large_values(
     database: &Database<'_>,
     reads: &[(Key, Action)],
     reservation: &mut ByteReservation,
 ) -> Result<Vec<LargeValue>, RequestError> {
     let mut large_values = Vec::new();
-    let mut position = 0;
-    for chunk in reads.chunks(MAX_CONCURRENT_READS) {
-        let mut calls = Vec::new();
-        for (key, _) in chunk {
-            calls.push(database.request(key.clone(), Operation::Get { one: false }));
+    let replies = database.client.replies;
+    let mut total_bytes = 0;
+    let mut fits = true;
+    for (index, chunk) in reads.chunks(MAX_CONCURRENT_READS).enumerate() {
+        let mut calls = FuturesUnordered::new();
+        for (offset, (key, _)) in chunk.iter().enumerate() {
+            let read = database.read(key.clone(), Operation::Get { one: false });
+            calls.push(async move { (index * MAX_CONCURRENT_READS + offset, read.await) });
         }
-        for reply in join_all(calls).await {
+        while let Some((position, reply)) = calls.next().await {
             let reply = match reply {
                 // The key holds a set that a get cannot return. The transaction reads its header.
                 Err(RequestError::WrongValue { .. }) => Reply::default(),
@@ -191,13 +199,21 @@ async fn read_large_values(
             if let Some(value) = reply.value.filter(|value| value.len() > MAX_SMALL_VALUE_BYTES)
                 && let Some(revision) = reply.receipt.version.and_then(Revision::from_version)
             {
-                database.client.replies.reserve(reservation, value.len())?;
-                large_values.push(LargeValue { position, revision, value });
+                total_bytes += value.len();
+                if total_bytes > replies.budget().max_message_bytes() {
+                    return Err(replies.drop_read(total_bytes));
+                }
+                fits = fits && replies.reserve(reservation, total_bytes);
+                if fits {
+                    large_values.push(LargeValue { position, revision, value });
+                } else {
+                    large_values.clear();
+                    reservation.release_all();
+                }
             }
-            position += 1;
         }
     }
-    Ok(large_values)
+    if fits { Ok(large_values) } else { Err(replies.drop_read(total_bytes)) }
 }
 
 /// Runs a command as one transaction, and returns the results of its operations.
@@ -294,8 +310,12 @@ async fn execute_in_each_shard(
         part.extend(positions.iter().flat_map(|position| items[*position].iter().cloned()));
         calls.push(shard::execute_one(database, *shard, Unit::Command(part)));
     }
+    database.client.replies.start_command();
     let replies = join_all(calls).await;
     if command.cross_shard == Some(CrossShardOperation::Get) {
+        if let Err(error) = database.client.replies.check_read_size() {
+            return error;
+        }
         let mut values = vec![RespValue::Null; items.len()];
         for (positions, reply) in positions_by_shard.values().zip(replies) {
             let RespValue::Array(found) = reply else { return reply };

@@ -12,15 +12,12 @@ use coterie_net::budget::ByteReservation;
 use coterie_node::config::Limits;
 use coterie_redis_engine::batch::Unit;
 
-/// How long a command waits for the memory to receive a large value.
+/// How long a command waits for the memory to receive or return a large value.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(10);
 
 /// How long a client may send nothing before it loses the memory that was reserved in advance. This
 /// is well below [`MAX_MEMORY_WAIT`], so that a stalled client does not make waiting commands fail.
 pub(crate) const MAX_SENDER_PAUSE: Duration = Duration::from_secs(3);
-
-/// How often a waiting command checks for free memory.
-const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The largest amount of memory that is reserved before its data has arrived.
 const MAX_ADVANCE_BYTES: usize = 12 << 20;
@@ -40,13 +37,7 @@ pub(crate) async fn reserve_in_advance(reservation: &mut ByteReservation, bytes:
     {
         return false;
     }
-    let wait = async {
-        // The first check keeps a wait from being counted as a rejection.
-        while reservation.would_exceed_budget(bytes) || !reservation.try_grow(bytes) {
-            tokio::time::sleep(MEMORY_POLL_INTERVAL).await;
-        }
-    };
-    tokio::time::timeout(MAX_MEMORY_WAIT, wait).await.is_ok()
+    tokio::time::timeout(MAX_MEMORY_WAIT, reservation.grow(bytes)).await.is_ok()
 }
 
 /// Returns whether `unit` has a large value, and has failed without effect because of overload.

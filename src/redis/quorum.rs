@@ -224,7 +224,13 @@ async fn execute_multi_key(database: &Database<'_>, command: &ParsedCommand<'_>)
         }
     }
     let mut replies = Vec::new();
+    database.client.replies.start_command();
     execute_concurrently(database, &parts, Argument::clone, &mut replies).await;
+    if command.returns_array()
+        && let Err(error) = database.client.replies.check_read_size()
+    {
+        return error;
+    }
     let succeeded = replies.iter().filter(|reply| reply.error_text().is_none()).count();
     if command.returns_array() && succeeded == parts.len() {
         return RespValue::Array(replies);
@@ -246,10 +252,13 @@ async fn execute_read(
     read: KeyRead,
 ) -> Result<RespValue, RespValue> {
     check_merge_strategy(database, command)?;
+    if read == KeyRead::StringElement {
+        database.client.replies.check_read_size()?;
+    }
     // Siblings share their existence, type and expiry.
     let one = !matches!(read, KeyRead::Exists | KeyRead::Type | KeyRead::Expiry(_));
     let get = Operation::Get { one };
-    let current = database.request(to_key(command.key), get).await.map_err(read_error_reply)?;
+    let current = database.read(to_key(command.key), get).await.map_err(read_error_reply)?;
     database.recorder().count_lookups(KeyLookups::single(current.value.is_some()));
     let reply = read_reply(database, command, read, current).await?;
     Ok(database.client.replies.admit(reply, true))
@@ -270,7 +279,7 @@ async fn execute_write(
     let mut deletes_value = false;
     if write == KeyWrite::Persist || (counts_delete && !is_record_keyspace(database)) {
         let get = Operation::Get { one: false };
-        let current = database.request(to_key(command.key), get).await.map_err(read_error_reply)?;
+        let current = database.read(to_key(command.key), get).await.map_err(read_error_reply)?;
         if write == KeyWrite::Persist && current.receipt.expires_at.is_none() {
             return Ok(RespValue::Integer(0));
         }

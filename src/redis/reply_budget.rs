@@ -9,9 +9,10 @@ use coterie_net::budget::{ByteBudget, ByteReservation};
 use coterie_node::frontend::admission::{memory_budget_exhausted_error, response_dropped_error};
 use coterie_redis_engine::reply::RespValue;
 use parking_lot::Mutex;
+use tokio::sync::RwLock;
 
 use crate::errors::error_reply;
-use crate::large_values::is_large_value;
+use crate::large_values::{is_large_value, reserve_in_advance};
 
 /// Maximum size of a command, of a transaction or of a connection's replies that is accepted even if
 /// the memory budget is exhausted. The connection limit bounds the total.
@@ -26,12 +27,30 @@ const MAX_ERROR_BYTES: usize = 1 << 10;
 /// A connection's reservation for the replies that it has received but not encoded and sent.
 pub(crate) struct ReplyBudget {
     budget: Arc<ByteBudget>,
-    reservation: Mutex<ByteReservation>,
+    held: Mutex<HeldReplies>,
+    /// Shared by the connection's reads of single keys. A read takes it exclusively to run alone.
+    pub(crate) reads: RwLock<()>,
+}
+
+struct HeldReplies {
+    reservation: ByteReservation,
+    /// The part of the reservation that was made in advance, and that no reply uses yet.
+    advance_bytes: usize,
+    /// The size of the current command's reply so far, including the parts that were dropped.
+    command_bytes: usize,
+    /// Whether a part of the current command's reply was dropped.
+    has_dropped: bool,
 }
 
 impl ReplyBudget {
     pub(crate) fn new(budget: &Arc<ByteBudget>) -> ReplyBudget {
-        ReplyBudget { budget: Arc::clone(budget), reservation: budget.new_reservation().into() }
+        let held = HeldReplies {
+            reservation: budget.new_reservation(),
+            advance_bytes: 0,
+            command_bytes: 0,
+            has_dropped: false,
+        };
+        ReplyBudget { budget: Arc::clone(budget), held: Mutex::new(held), reads: RwLock::new(()) }
     }
 
     /// Returns the connection user's share of the node's memory budget.
@@ -54,11 +73,15 @@ impl ReplyBudget {
         if bytes <= if reply.error_text().is_some() { MAX_ERROR_BYTES } else { MAX_TINY_BYTES } {
             return reply;
         }
-        let mut reservation = self.reservation.lock();
-        let is_small = reservation.bytes() + bytes <= MAX_SMALL_BYTES;
-        if is_small || (!is_read_only && self.fits_twice(bytes)) {
-            reservation.force_grow(bytes);
-        } else if !reservation.try_grow(bytes) {
+        let mut held = self.held.lock();
+        held.command_bytes += bytes;
+        let added = bytes.saturating_sub(held.advance_bytes);
+        held.advance_bytes -= bytes - added;
+        let is_small = held.reservation.bytes() + added <= MAX_SMALL_BYTES;
+        if added == 0 || is_small || (!is_read_only && self.fits_twice(added)) {
+            held.reservation.force_grow(added);
+        } else if !held.reservation.try_grow(added) {
+            held.has_dropped = true;
             let max_bytes = self.budget.max_message_bytes();
             let dropped = DroppedResponse { bytes, max_bytes, is_read_only };
             return error_reply(response_dropped_error(dropped));
@@ -66,7 +89,7 @@ impl ReplyBudget {
         // Small elements occupy several times their encoded size in memory. This overhead is
         // charged unconditionally, so that a reply as large as the budget still fits. It can only
         // delay other requests.
-        reservation.force_grow(reply.memory_bytes().saturating_sub(bytes));
+        held.reservation.force_grow(reply.memory_bytes().saturating_sub(bytes));
         reply
     }
 
@@ -74,7 +97,7 @@ impl ReplyBudget {
     /// dropped. A pipeline of pops is thus rejected before it removes an element that it cannot return.
     pub(crate) fn check_write(&self, reply_bytes: usize) -> Result<(), RequestError> {
         let max_bytes = self.budget.max_bytes;
-        if is_large_value(self.reservation.lock().bytes())
+        if is_large_value(self.held.lock().reservation.bytes())
             && !self.fits_twice(reply_bytes.min(max_bytes))
         {
             return Err(memory_budget_exhausted_error(max_bytes));
@@ -91,18 +114,59 @@ impl ReplyBudget {
         self.budget.new_reservation()
     }
 
-    /// Adds `bytes` bytes to the reservation of a read, or fails if they do not fit.
-    pub(crate) fn reserve(
-        &self,
-        reservation: &mut ByteReservation,
-        bytes: usize,
-    ) -> Result<(), RequestError> {
-        if reservation.try_grow(bytes) {
-            return Ok(());
-        }
-        let bytes = reservation.bytes() + bytes;
+    /// Grows the reservation of a read to cover `total_bytes`, and returns whether they fit.
+    pub(crate) fn reserve(&self, reservation: &mut ByteReservation, total_bytes: usize) -> bool {
+        let covered = reservation.bytes() + self.held.lock().advance_bytes;
+        total_bytes <= covered || reservation.try_grow(total_bytes - covered)
+    }
+
+    /// Records that a read's reply of at least `bytes` was dropped, and returns the error for it.
+    pub(crate) fn drop_read(&self, bytes: usize) -> RequestError {
+        let mut held = self.held.lock();
+        held.command_bytes = bytes;
+        held.has_dropped = true;
         let max_bytes = self.budget.max_message_bytes();
-        Err(response_dropped_error(DroppedResponse { bytes, max_bytes, is_read_only: true }))
+        response_dropped_error(DroppedResponse { bytes, max_bytes, is_read_only: true })
+    }
+
+    /// Starts to measure the reply of a command. Returns the memory that earlier replies hold.
+    pub(crate) fn start_command(&self) -> usize {
+        let mut held = self.held.lock();
+        held.command_bytes = 0;
+        held.has_dropped = false;
+        held.reservation.bytes()
+    }
+
+    /// Fails if the parts of the current read's reply can never fit in the budget together.
+    pub(crate) fn check_read_size(&self) -> Result<(), RespValue> {
+        let got = self.held.lock().command_bytes;
+        let max = self.budget.max_message_bytes();
+        if got > max {
+            return Err(error_reply(RequestError::ResponseTooLarge { max, got }));
+        }
+        Ok(())
+    }
+
+    /// If the current read has failed because its large reply was dropped, waits for the memory to
+    /// execute it again. Returns whether that memory is reserved.
+    ///
+    /// The connection's reservation is released first, so its earlier replies must be small.
+    pub(crate) async fn reserve_for_dropped_read(&self) -> bool {
+        let bytes = {
+            let mut held = self.held.lock();
+            if !held.has_dropped || !is_large_value(held.command_bytes) {
+                return false;
+            }
+            held.reservation.release_all();
+            held.advance_bytes = 0;
+            held.command_bytes + MAX_SMALL_BYTES
+        };
+        let mut reservation = self.budget.new_reservation();
+        let is_reserved = reserve_in_advance(&mut reservation, bytes).await;
+        let mut held = self.held.lock();
+        held.advance_bytes = reservation.bytes();
+        held.reservation = reservation;
+        is_reserved
     }
 
     /// Fails if the budget is exhausted and a transaction of `bytes` bytes is not small.
@@ -115,6 +179,8 @@ impl ReplyBudget {
 
     /// Releases the reservation. The connection charges the encoded replies itself.
     pub(crate) fn release(&mut self) {
-        self.reservation.get_mut().release_all();
+        let held = self.held.get_mut();
+        held.reservation.release_all();
+        held.advance_bytes = 0;
     }
 }

@@ -8,12 +8,14 @@ use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::types::{Key, PartitionId};
 use coterie_node::config::PipelineOrder;
 use coterie_redis_engine::batch::{CommandArguments, Unit};
-use coterie_redis_engine::command::KeySpec;
+use coterie_redis_engine::command::{Effect, KeySpec};
 use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::route::Route;
 use coterie_redis_engine::table;
 use futures_util::future::join_all;
 
 use crate::database::Database;
+use crate::reply_budget::MAX_SMALL_BYTES;
 use crate::shard::{self, Attempt, PopOutcomeUnknown};
 use crate::{cross_shard, quorum};
 
@@ -26,14 +28,36 @@ struct RoutedUnit {
 
 /// Executes units, and returns one reply for each. Blocking commands do not wait.
 pub(crate) async fn execute(database: &Database<'_>, units: Vec<Unit>) -> Vec<RespValue> {
-    if database.layout.mode == Mode::Quorum {
-        return quorum::execute(database, &units).await;
-    }
     if database.layout.shard_count() > 1 && units.len() > 1 {
         return execute_on_shards(database, units).await;
     }
+    let budget = database.client.replies;
+    let earlier_bytes = budget.start_command();
+    let replies = execute_in_order(database, &units).await;
+    // Large writes wait for memory. They would starve large reads if those did not wait too.
+    let may_retry = matches!(&replies[..], [reply] if reply.error_text().is_some())
+        && earlier_bytes <= MAX_SMALL_BYTES
+        && is_repeatable(&units[0]);
+    if may_retry && Box::pin(budget.reserve_for_dropped_read()).await {
+        return Box::pin(execute_in_order(database, &units)).await;
+    }
+    replies
+}
+
+/// Returns whether a unit has no effect. Even a read-only script can publish messages.
+fn is_repeatable(unit: &Unit) -> bool {
+    let Unit::Command(arguments) = unit else { return false };
+    table::find(&arguments[0])
+        .is_some_and(|command| command.effect == Effect::Read && command.route != Route::Script)
+}
+
+/// Executes a single unit, or the units of a keyspace that has at most one shard.
+async fn execute_in_order(database: &Database<'_>, units: &[Unit]) -> Vec<RespValue> {
+    if database.layout.mode == Mode::Quorum {
+        return quorum::execute(database, units).await;
+    }
     match units.first().map(|first| (first, find_shard(database, first))) {
-        Some((_, Some(shard))) => shard::execute(database, shard, &units).await,
+        Some((_, Some(shard))) => shard::execute(database, shard, units).await,
         Some((unit, None)) => vec![execute_across_shards(database, unit).await],
         None => Vec::new(),
     }

@@ -108,13 +108,16 @@ impl Transaction {
         for keys in Vec::from_iter(keys).chunks(MAX_CONCURRENT_READS) {
             let mut reads = Vec::new();
             for key in keys {
-                reads.push(database.request(key.clone(), Operation::Exists));
+                let read = database.read(key.clone(), Operation::Exists);
+                // Keep no large value while the other keys are read.
+                reads.push(async move {
+                    read.await.map(|reply| (reply.value.is_some(), reply.read_revision))
+                });
             }
             for (key, reply) in keys.iter().zip(join_all(reads).await) {
-                let reply = reply.map_err(read_error_reply)?;
+                let (existed, revision) = reply.map_err(read_error_reply)?;
                 self.charge(key.0.len() + ENTRY_OVERHEAD_BYTES)?;
-                let existed = reply.value.is_some();
-                let revision = reply.read_revision.unwrap_or_default();
+                let revision = revision.unwrap_or_default();
                 self.watched
                     .insert(key.clone(), WatchedKey { key: key.clone(), existed, revision });
             }

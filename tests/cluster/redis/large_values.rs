@@ -162,18 +162,150 @@ fn many_clients_with_large_values_stay_below_the_memory_limit() {
                         let reply = call_with_value(&mut client, &format!("SET {number}"), value);
                         if reply == "OK" { Ok(()) } else { Err(reply) }
                     });
+                    assert_returns(&mut client, &format!("GET {number}"), value);
                 });
-            }
-        });
-        // Read only now, because waiting writers take the memory before a rejected read is retried.
-        thread::scope(|scope| {
-            for (number, node) in cluster.nodes.iter().cycle().take(24).enumerate() {
-                let mut client = connect(node, "0");
-                scope.spawn(move || assert_returns(&mut client, &format!("GET {number}"), value));
             }
         });
         let peaks: Vec<u64> = cluster.nodes.iter().map(peak_memory_mib).collect();
         println!("{engine}: peak memory {peaks:?} MiB");
         assert!(peaks.iter().all(|peak| *peak < MEMORY_MIB));
+    }
+}
+
+/// Sends a write, and retries it while the node is overloaded.
+fn store(client: &mut RespConnection, command: &str, value: &[u8]) {
+    wait_until(command, 4 * WAIT_TIMEOUT, || {
+        let reply = call_with_value(client, command, value);
+        if matches!(reply.as_str(), "OK" | "0" | "1") { Ok(()) } else { Err(reply) }
+    });
+}
+
+fn numbered_keys(count: usize) -> String {
+    (0..count).map(|key| key.to_string()).collect::<Vec<_>>().join(" ")
+}
+
+/// Starts a node with 2 MiB for requests and responses.
+fn start_with_smallest_budget() -> Cluster {
+    Cluster::start_with(1, &["--max-pending-bytes=2MiB", "--partitions=4", "--request-timeout=20s"])
+}
+
+fn wait_for_pending_bytes(node: &NodeProcess, min_bytes: u64) {
+    wait_until("the memory is in use", WAIT_TIMEOUT, || {
+        let bytes = metric(node, "coterie_pending_bytes");
+        if bytes >= min_bytes { Ok(()) } else { Err(bytes) }
+    });
+}
+
+#[test]
+fn mget_that_can_never_fit_is_not_retryable() {
+    let cluster = start_with_smallest_budget();
+    let node = &cluster.nodes[0];
+    let value = value_of_size(900_000);
+    let keys = numbered_keys(6);
+    for database in ["default", "0"] {
+        let mut client = connect(node, database);
+        keys.split(' ').for_each(|key| store(&mut client, &format!("SET {key}"), &value));
+        assert_eq!(client.pipeline(&format!("EXISTS {keys}")), "6");
+        assert_is_too_large(&mut client, &format!("MGET {keys}"));
+    }
+}
+
+fn assert_is_too_large(client: &mut RespConnection, command: &str) {
+    let reply = format!("{:?}", client.call(command));
+    assert!(reply.contains("-ERR response too large"), "{reply:.300}");
+}
+
+#[test]
+fn large_read_waits_for_the_memory_of_a_large_write() {
+    let cluster = start_with_smallest_budget();
+    let node = &cluster.nodes[0];
+    let value = value_of_size(1_200_000);
+    let mut reader = connect(node, "0");
+    store(&mut reader, "SET k", &value);
+    // This client holds the memory for its value until the node notices that it has stalled.
+    let mut writer = connect(node, "0");
+    writer.send(b"*3\r\n$3\r\nSET\r\n$1\r\nw\r\n$1500000\r\n");
+    wait_for_pending_bytes(node, 1_500_000);
+    reader.send(&encode_command("GET k"));
+    assert_eq!(read_value(&mut reader, &value), Ok(()));
+}
+
+#[test]
+fn stalled_watch_does_not_make_writes_fail() {
+    let cluster = start_with_smallest_budget();
+    let node = &cluster.nodes[0];
+    let mut client = connect(node, "0");
+    store(&mut client, "SET k", b"small");
+    let mut watch = RespConnection::open(node.spec.client_address);
+    watch.send(b"GET /v1/kv/redis-0/k?watch=true HTTP/1.0\r\n\r\n");
+    assert!((&mut watch.0).lines().any(|line| line.expect("a line").contains("created")));
+    // JSON makes this value six times as large, which exceeds the buffers of the sockets.
+    store(&mut client, "SET k", &vec![1; 1_500_000]);
+    wait_for_pending_bytes(node, 8_000_000);
+    assert_eq!(call_with_value(&mut client, "SET other", &value_of_size(1_000_000)), "OK");
+}
+
+/// Reads up to 256 MB in each kind of keyspace. The peak resident size is what a hard limit enforces.
+#[test]
+#[ignore = "slow; run by cargo xtask extended"]
+fn reads_of_values_of_all_sizes_stay_below_the_memory_limit() {
+    const SHARDED: &str = "--mode strong --shards 16";
+    const RECORDS: &str = "--merge record";
+    let cases = [
+        (RECORDS, 64, 4_000_000),
+        (RECORDS, 200, 100_000),
+        ("--mode quorum", 200, 1 << 20),
+        ("--merge siblings", 200, 5_000),
+        ("--mode strong --shards 1", 20, MAX_MESSAGE_BYTES),
+        (SHARDED, 200, 100_000),
+        (SHARDED, 40, 3_000_000),
+        (SHARDED, 20, MAX_MESSAGE_BYTES),
+    ];
+    for engine in ["--engine=lsm", "--engine=sled"] {
+        for (options, count, bytes) in cases {
+            let cluster = Cluster::start_with(1, &[&SMALL_NODE[..], &[engine]].concat());
+            let node = &cluster.nodes[0];
+            run_expecting_success(node, &format!("keyspace create data {options}"));
+            let mut client = connect(node, "data");
+            let value = value_of_size(bytes);
+            for key in 0..count {
+                if options != RECORDS {
+                    store(&mut client, &format!("SET {key}"), &value);
+                    continue;
+                }
+                for (field, chunk) in value.chunks(1_000_000).enumerate() {
+                    store(&mut client, &format!("HSET {key} {field}"), chunk);
+                }
+            }
+            let keys = numbered_keys(count);
+            if options == RECORDS {
+                assert_eq!(client.pipeline(&format!("EXISTS {keys}")), count.to_string());
+            } else if options == SHARDED && bytes == MAX_MESSAGE_BYTES {
+                assert_is_too_large(&mut client, &format!("MGET {keys}"));
+            }
+            thread::scope(|scope| {
+                for _ in 0..24 {
+                    scope.spawn(|| send_reads(node, &keys));
+                }
+            });
+            let peak = peak_memory_mib(node);
+            println!("{engine} {options}, {count} values of {bytes} bytes: {peak} MiB");
+            assert!(peak < MEMORY_MIB);
+        }
+    }
+}
+
+/// Sends each kind of read. The node may reject them, but must respond.
+fn send_reads(node: &NodeProcess, keys: &str) {
+    let mut client = connect(node, "data");
+    client.0.get_ref().set_read_timeout(Some(4 * WAIT_TIMEOUT)).expect("an open socket");
+    let on_all_keys = ["MGET", "EXISTS", "WATCH"].map(|name| format!("{name} {keys}"));
+    let others = ["GET 0", "STRLEN 1", "TTL 2", "HGETALL 3", "SCAN 0"].map(str::to_owned);
+    for command in on_all_keys.iter().chain(&others) {
+        assert!(client.pipeline(command) != "closed", "{command}");
+    }
+    for path in ["/v1/kv/data/4", "/v1/kv/data"] {
+        let status = node.get(path).status;
+        assert!(matches!(status, 200 | 413 | 429 | 503 | 504), "{path}: {status}");
     }
 }
