@@ -34,12 +34,12 @@ use self::parts::{CopyMode, OpenCopy, PartitionBackupRequest};
 use crate::config::Config;
 use crate::context::env::run_blocking;
 use crate::context::pacing::PacedRateLimiter;
-use crate::driver::startup::GroupHandles;
 use crate::quorum::Coordinator;
 use crate::quorum::lists::ListService;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::replica::write_pacer::WritePacer;
 use crate::shard::procedure_client::ProcedureClient;
+use crate::system::GroupHandles;
 
 /// Maximum number of backup parts that a node processes concurrently, across all backups. A part is
 /// the backup of one partition of one keyspace. The limit bounds memory use: processing a part

@@ -57,10 +57,10 @@ use crate::context::env::run_blocking;
 use crate::quorum::lists::PageQuery;
 use crate::quorum::rule::level_for_backups;
 use crate::raft::client::GroupRoute;
+use crate::raft::events::KeyspaceCopyHandle;
 use crate::shard::coordinator::{
     MAX_TRANSACTION_BYTES, StrongKeyspaceCoordinator, raise_group_revision,
 };
-use crate::shard::copies::KeyspaceCopyHandle;
 use crate::topology::AccessKind;
 
 /// Maximum size of one page of rows that a backup reads.

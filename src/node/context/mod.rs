@@ -17,5 +17,6 @@ pub mod quotas;
 pub mod slots;
 pub mod start_error;
 pub(crate) mod tasks;
+pub(crate) mod ticks;
 pub(crate) mod traces;
 pub mod turns;

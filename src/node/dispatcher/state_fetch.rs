@@ -26,7 +26,7 @@ use coterie_core::types::{Epoch, Moment, NodeId};
 
 use crate::context::env::run_blocking;
 use crate::dispatcher::{ClusterComponents, Dispatcher};
-use crate::raft::gateway::DriverEvent;
+use crate::raft::events::DriverEvent;
 
 /// The interval between two requests of a node that may have an outdated state.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

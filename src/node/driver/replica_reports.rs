@@ -8,13 +8,13 @@ use coterie_core::cluster::system::SystemState;
 use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId};
 use coterie_proto::v1::{ReplicaProgress, ReplicaReport};
 
+use crate::context::ticks::{TICK_US, duration_to_ticks};
 use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::frozen::diverged_groups;
 use crate::raft::group::GroupReplica;
 use crate::raft::host::GroupHost;
 use crate::raft::report::{GroupStats, GroupStatus, LaggingReplica, LeaderlessTracker};
 use crate::raft::snapshot::Snapshots;
-use crate::raft::timers::{TICK_US, duration_to_ticks};
 use crate::shard::housekeeping::{leads_transactions, needs_expiry_scan, needs_leader};
 
 /// A replica has caught up if it is at most this far behind the commit index, in addition to two

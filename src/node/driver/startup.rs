@@ -20,32 +20,23 @@ use crate::context::blocking_reads::BlockingReadLimiter;
 use crate::context::observer::ObserverContext;
 use crate::context::start_error::StartError;
 use crate::context::tasks::NodeTasks;
+use crate::context::ticks::TICK_US;
 use crate::driver::RaftDriver;
+use crate::machine::pending::MAX_UNCOMMITTED_BYTES;
 use crate::machine::rewrites::RewriteBudget;
 use crate::machine::turn_job::TurnRunner;
 use crate::peers::calls::PeerCalls;
 use crate::raft::client::GroupClient;
 use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::gateway::{MAX_DRIVERS, RaftGateway, driver_index_of};
-use crate::raft::group::MAX_UNCOMMITTED_BYTES;
 use crate::raft::host::GroupHost;
 use crate::raft::open;
 use crate::raft::system_state::load_fetched_state;
-use crate::raft::timers::TICK_US;
 use crate::replica::LocalNode;
 use crate::replica::write_pacer::WritePacer;
+use crate::system::GroupHandles;
 use crate::system::client::SystemClient;
 use crate::topology::TopologyCell;
-
-/// The handles through which the rest of the node uses its Raft groups.
-#[derive(Clone)]
-pub(crate) struct GroupHandles {
-    pub(crate) gateway: Arc<RaftGateway>,
-    pub(crate) client: Arc<GroupClient>,
-    pub(crate) system: Arc<SystemClient>,
-    /// The pacer from which the groups learn the write pressure of their replicas.
-    pub(crate) write_pacer: Arc<WritePacer>,
-}
 
 /// Opens the Raft groups that have a log in the WAL and creates their drivers, one for every two
 /// worker threads.

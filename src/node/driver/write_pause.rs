@@ -12,7 +12,8 @@ use crate::context::hangs::HangDetector;
 use crate::machine::fetch::FetchedData;
 use crate::machine::pending::Requester;
 use crate::raft::client::cancellation::is_cancellable;
-use crate::raft::gateway::{DriverEvent, MAX_QUEUED_REQUESTS};
+use crate::raft::events::DriverEvent;
+use crate::raft::gateway::MAX_QUEUED_REQUESTS;
 
 /// The pause of one driver, and the events that wait for its end.
 #[derive(Default)]

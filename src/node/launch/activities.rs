@@ -20,7 +20,7 @@ use crate::driver::RaftDriver;
 use crate::launch::startup_wait::wait_until_caught_up;
 use crate::quorum::rebalance::Rebalancer;
 use crate::quorum::{cleanup, run_scan};
-use crate::raft::gateway::DriverEvent;
+use crate::raft::events::DriverEvent;
 use crate::replica::committer::CommitListener;
 use crate::service::Node;
 use crate::shard::{expiry_scan, feed_trim, tombstone_sweep, transaction_recovery};

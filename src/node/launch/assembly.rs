@@ -24,7 +24,7 @@ use crate::dispatcher::ClusterComponents;
 use crate::dispatcher::broadcasts::BroadcastQueue;
 use crate::dispatcher::leader_contact::LeaderContact;
 use crate::dispatcher::non_members::NON_MEMBER_LOG_INTERVAL;
-use crate::driver::startup::{GroupHandles, start_groups};
+use crate::driver::startup::start_groups;
 use crate::launch::activities::spawn_background_tasks;
 use crate::peers::calls::PeerCalls;
 use crate::peers::deferred_requests::DeferredRequests;
@@ -44,6 +44,7 @@ use crate::replica::rollback::RollbackDetector;
 use crate::service::{Node, PeerShutdownFuture};
 use crate::shard::procedure_client::ProcedureClient;
 use crate::shard::verifier::ReplicaVerifier;
+use crate::system::GroupHandles;
 use crate::topology::TopologyCell;
 use crate::topology::members::{MembershipDependencies, MembershipTracker};
 

@@ -1,6 +1,7 @@
 //! What a Raft replica holds besides its log: its [`state`] machine, its rows and its queued
 //! requests. Nothing here depends on the host.
 
+pub(crate) mod calls;
 pub(crate) mod evictor;
 pub(crate) mod feed;
 pub(crate) mod fetch;
@@ -14,4 +15,5 @@ pub(crate) mod set_read;
 pub(crate) mod state;
 pub(crate) mod turn_job;
 pub(crate) mod turn_memory;
+pub(crate) mod verification;
 pub(crate) mod watches;

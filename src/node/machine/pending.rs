@@ -18,6 +18,14 @@ use tokio::sync::oneshot;
 
 use crate::context::slots::{NoSlot, Slot, Slots};
 
+/// Limit on the size of a group's uncommitted entries, and also of its committed but unapplied
+/// entries.
+pub(crate) const MAX_UNCOMMITTED_BYTES: usize = 16 << 20;
+
+/// The minimum number of bytes that a proposal is charged to its user's share. Without it, one user
+/// could reach the limit on the number of held proposals with many small proposals.
+pub(crate) const MIN_PROPOSAL_SHARE_BYTES: usize = 2 << 10;
+
 /// The result of a request to a Raft group.
 pub(crate) type GroupResult = Result<GroupResponse, ForwardRejection>;
 

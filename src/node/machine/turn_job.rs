@@ -33,12 +33,12 @@ use crate::context::env::run_blocking;
 use crate::context::fair_semaphore::FairSemaphore;
 use crate::context::tasks::NodeTasks;
 use crate::context::turns::RunningTurn;
+use crate::machine::calls::ShardTombstoneRuns;
 use crate::machine::overlay::RowOverlay;
 use crate::machine::read_limit::ReadSemaphore;
 use crate::machine::turn_memory::{TurnBudget, TurnGrant};
 use crate::replica::LocalNode;
 use crate::replica::group_rows::GroupError;
-use crate::shard::turns::ShardTombstoneRuns;
 
 /// The maximum number of turns that a node executes at once. The limit leaves threads free for WAL
 /// commits and reads.

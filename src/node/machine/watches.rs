@@ -9,17 +9,18 @@
 use std::collections::BTreeMap;
 
 use coterie_core::message::GroupResponse;
+use coterie_core::raft::Raft;
 use coterie_core::shard::ForwardRejection;
+use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::shard::apply_batch::EntryRows;
 use coterie_core::shard::watch::history::{HistoryLimits, WatchHistory};
 use coterie_core::shard::watch::{WatchPage, WatchPoll, WatchTarget};
 use coterie_core::types::{GroupId, LogIndex};
 
 use crate::context::slots::{Slot, Slots};
+use crate::context::ticks::duration_to_ticks;
 use crate::machine::feed::FeedRead;
 use crate::machine::pending::{GroupResult, Requester};
-use crate::raft::group::GroupReplica;
-use crate::raft::timers::duration_to_ticks;
 
 /// Maximum number of watch polls (long-poll requests for changes) waiting on one Raft driver.
 ///
@@ -39,12 +40,22 @@ pub(crate) struct WatchPolls {
 
 /// The properties of a replica that determine how it serves polls.
 #[derive(Clone, Copy, Debug)]
-struct ReplicaCondition {
+pub(crate) struct ReplicaCondition {
     /// Whether the replica receives newly committed entries.
     is_live: bool,
     /// Whether the replica is waiting for a snapshot, which may bring a change feed.
     is_installing: bool,
     has_feed: bool,
+}
+
+impl ReplicaCondition {
+    pub(crate) fn new(raft: &Raft, state: &AppliedState, is_installing: bool) -> Self {
+        // A replica that has no leader or is installing a snapshot does not receive new commits. It
+        // must reject polls instead of reporting "no changes", because the rest of the group may
+        // still be committing changes.
+        let is_live = raft.leader().is_some() && !is_installing;
+        ReplicaCondition { is_live, is_installing, has_feed: state.feed.is_enabled }
+    }
 }
 
 /// The polls that wait on one group.
@@ -113,10 +124,9 @@ impl WatchPolls {
 
     /// Brings the change history up to date with a group's last applied index. Call it before the
     /// group applies more entries.
-    pub(crate) fn sync_history_before_apply(&mut self, group: &GroupReplica) {
-        if group.id != GroupId::SYSTEM {
-            let applied = group.machine.applied_state();
-            self.history.track_group(group.id, applied.position.index, || applied.feed.last_change);
+    pub(crate) fn sync_history_before_apply(&mut self, group: GroupId, applied: &AppliedState) {
+        if group != GroupId::SYSTEM {
+            self.history.track_group(group, applied.position.index, || applied.feed.last_change);
         }
     }
 
@@ -124,26 +134,20 @@ impl WatchPolls {
     /// entries, has timed out, or cannot be served by this replica.
     pub(crate) fn on_entries_applied(
         &mut self,
-        group: &GroupReplica,
+        group: GroupId,
+        state: &AppliedState,
+        condition: ReplicaCondition,
         applied: &[(GroupId, LogIndex, EntryRows)],
         now: u64,
     ) -> Vec<(Requester, GroupResult)> {
-        if group.id == GroupId::SYSTEM {
-            return self.remove_group(group.id);
+        if group == GroupId::SYSTEM {
+            return self.remove_group(group);
         }
         for (_, index, rows) in applied {
-            self.history.record_applied_entry(group.id, *index, rows);
+            self.history.record_applied_entry(group, *index, rows);
         }
-        self.history.advance_applied_index(group.id, group.machine.applied_state().position.index);
-        // A replica that has no leader or is installing a snapshot does not receive new commits. It
-        // must reject polls instead of reporting "no changes", because the rest of the group may
-        // still be committing changes.
-        let condition = ReplicaCondition {
-            is_live: group.raft.leader().is_some() && !group.installing,
-            is_installing: group.installing,
-            has_feed: group.machine.applied_state().feed.is_enabled,
-        };
-        self.resolve_polls(group.id, condition, now)
+        self.history.advance_applied_index(group, state.position.index);
+        self.resolve_polls(group, condition, now)
     }
 
     /// Checks the waiting polls of a group, and returns the responses to those that complete.

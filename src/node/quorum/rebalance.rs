@@ -27,9 +27,9 @@ use coterie_core::types::{Epoch, GroupId, Moment, NodeId};
 use coterie_net::connections::PortConnections;
 
 use crate::config::{Config, Trigger};
-use crate::driver::startup::GroupHandles;
 use crate::quorum::hints::HintedHandoff;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
+use crate::system::GroupHandles;
 use crate::topology::members::MembershipTracker;
 
 /// How often to check for the next step while a transfer, leave or upgrade is in progress.

@@ -42,11 +42,11 @@ use parking_lot::Mutex;
 use crate::config::units::human_millis;
 use crate::context::env::run_blocking;
 use crate::context::tasks::StopSignal;
-use crate::driver::startup::GroupHandles;
 use crate::overview::join_names;
 use crate::quorum::anti_entropy::{AntiEntropy, replica_pairs};
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::replica::{SWEEP_BATCH_ROWS, SWEEP_BURST};
+use crate::system::GroupHandles;
 use crate::system::client::SYSTEM_PROPOSAL_TIMEOUT;
 use crate::topology::Topology;
 

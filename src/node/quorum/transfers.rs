@@ -29,8 +29,8 @@ use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
 
 use crate::config::units::human_size;
-use crate::driver::startup::GroupHandles;
 use crate::quorum::copying::{CopySources, PartitionCopier, QuorumOverlap};
+use crate::system::GroupHandles;
 use crate::system::client::SYSTEM_PROPOSAL_TIMEOUT;
 use crate::topology::members::MembershipTracker;
 use crate::topology::{Placement, Topology, WriteRings};

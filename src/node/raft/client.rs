@@ -41,13 +41,13 @@ use crate::context::hangs::HangDetector;
 use crate::context::memory::MemoryBudget;
 use crate::context::tasks::NodeTasks;
 use crate::context::traces::{RAFT_SPAN, Span};
-use crate::machine::pending::{GroupResult, Requester};
+use crate::machine::pending::{GroupResult, MAX_UNCOMMITTED_BYTES, Requester};
 use crate::peers::calls::{PeerCall, PeerCalls};
 use crate::peers::silence::PING_INTERVAL;
 use crate::raft::client::cancellation::{CancelOnDrop, RelayedRequests, is_cancellable};
 use crate::raft::client::retry::{Attempt, AttemptResult, RetriedRequest, RetryState};
-use crate::raft::gateway::{DriverEvent, MAX_QUEUED_REQUESTS, RaftGateway};
-use crate::raft::group::MAX_UNCOMMITTED_BYTES;
+use crate::raft::events::DriverEvent;
+use crate::raft::gateway::{MAX_QUEUED_REQUESTS, RaftGateway};
 use crate::telemetry::Metrics;
 use crate::topology::TopologyCell;
 

@@ -10,25 +10,16 @@ use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::state::FormationProgress;
 use coterie_core::kv::RequestError;
 use coterie_core::load::shares::Shares;
-use coterie_core::message::{GroupMessage, GroupRequest, SnapshotChunk, SnapshotReply};
-use coterie_core::raft::liveness::NodeHeartbeat;
+use coterie_core::message::GroupRequest;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::cross_shard::PendingTransaction;
-use coterie_core::shard::expiry::ExpiryScanEvent;
-use coterie_core::types::{GroupId, KeyspaceId, NodeId, ReplicaId};
+use coterie_core::types::{GroupId, KeyspaceId, NodeId};
 use coterie_proto::v1::ReplicaReport;
-use coterie_storage::store::StoreError;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot, watch};
 
-use crate::machine::fetch::FetchResult;
 use crate::machine::pending::{GroupResult, Requester};
-use crate::machine::turn_job::FinishedTurn;
-use crate::raft::log::archive::ArchiveJob;
 use crate::raft::report::{GroupStats, GroupStatus};
-use crate::raft::snapshot::source::FetchedRows;
-use crate::shard::copies::{ChangedRows, KeyspaceCopyHandle};
-use crate::shard::verification::{ReplicaSummary, VerifyEvent};
 
 /// Maximum number of drivers per node. Each can have one WAL batch in flight.
 pub(crate) const MAX_DRIVERS: usize = 8;
@@ -40,103 +31,6 @@ pub(crate) const MAX_QUEUED_REQUESTS: usize = 8192;
 /// Maximum number of peer messages queued for one driver. Further messages are dropped, which Raft
 /// tolerates like any network loss.
 const MAX_QUEUED_MESSAGES: usize = 65_536;
-
-/// An event for a Raft driver task to process.
-pub(crate) enum DriverEvent {
-    /// A Raft message from a replica on another node.
-    Message(NodeId, GroupMessage),
-    /// A chunk of an incoming snapshot, with the node that sent it.
-    Snapshot(NodeId, SnapshotChunk),
-    /// A peer's reply to a snapshot chunk.
-    SnapshotReply(SnapshotReply),
-    Request(GroupId, GroupRequest, Requester),
-    Disconnected(NodeId),
-    /// A heartbeat from another node, for the idle groups of all drivers.
-    NodeHeartbeat(NodeId, Box<NodeHeartbeat>),
-    /// Node heartbeats show a change in these idle groups, which all belong to one driver.
-    GroupsAffected(Vec<GroupId>),
-    /// Starts this node's replica of the system group, with the replica ID that the system group
-    /// has assigned to it.
-    StartSystemReplica(ReplicaId),
-    /// A new system state is durable on this node. Not sent to the system group's own driver, which
-    /// already has it.
-    SystemStateChanged,
-    /// Another member has sent its system state, which may be newer than this node's.
-    SystemStateFetched(Arc<SystemState>),
-    /// Forces recovery of the system group from this node, after the permanent loss of its
-    /// majority.
-    RecoverSystem,
-    /// Transfers the leadership of a group to the given node.
-    Transfer(GroupId, NodeId, oneshot::Sender<Result<(), RequestError>>),
-    /// Transfers the leadership of this node's groups to other nodes, because this node is being
-    /// drained.
-    Drain(oneshot::Sender<usize>),
-    /// A disk read for a group has completed.
-    Fetched(Box<FetchResult>),
-    /// A read of the log archive has completed.
-    ArchiveRead(Box<ArchiveJob>),
-    /// A turn has executed its calls.
-    TurnFinished(Box<FinishedTurn>),
-    /// A group has collected calls for long enough to start its next turn.
-    TurnDelayElapsed(GroupId),
-    /// Rows of an outgoing snapshot have been read from disk. The fields are the group and replica
-    /// that receive the snapshot, the ID of the snapshot transfer, and the rows.
-    SnapshotRows((GroupId, ReplicaId), u64, Result<FetchedRows, StoreError>),
-    /// A task on this node starts copying the rows of a keyspace from a group. The driver then
-    /// tracks the rows that change during the copy.
-    StartCopy(GroupId, KeyspaceId, oneshot::Sender<Result<KeyspaceCopyHandle, ForwardRejection>>),
-    /// Requests the rows that have changed since a keyspace copy started. Sent by the task that
-    /// makes the copy.
-    TakeChanges(GroupId, u64, oneshot::Sender<Result<ChangedRows, ForwardRejection>>),
-    /// Progress of the task that scans a group's rows for values with a TTL.
-    ExpiryScan(GroupId, ExpiryScanEvent),
-    /// A step in the verification of a group's local replica.
-    Verify(GroupId, VerifyEvent),
-    /// Requests a summary of each of the driver's replicas, for scheduling their verification.
-    Summarize(oneshot::Sender<Vec<ReplicaSummary>>),
-    /// Requests the transactions across shards of each group that the driver leads.
-    ListTransactions(oneshot::Sender<Vec<(GroupId, Vec<PendingTransaction>)>>),
-    /// Requests the status of each of the driver's groups.
-    Report(oneshot::Sender<Vec<GroupStatus>>),
-    /// Requests whether each of the driver's replicas, and their followers, have caught up.
-    ReportReplicas(oneshot::Sender<Vec<ReplicaReport>>),
-}
-
-impl DriverEvent {
-    /// Returns the Raft group that this event is for, which determines the driver that receives the
-    /// event. An event that is broadcast to all drivers has no group. For such an event this method
-    /// returns the system group as a placeholder.
-    fn group(&self) -> GroupId {
-        match self {
-            DriverEvent::Message(_, message) => message.group,
-            DriverEvent::Snapshot(_, chunk) => chunk.group,
-            DriverEvent::GroupsAffected(groups) => *groups.first().unwrap_or(&GroupId::SYSTEM),
-            DriverEvent::SnapshotReply(reply) => reply.group,
-            DriverEvent::Fetched(fetched) => fetched.group,
-            DriverEvent::ArchiveRead(job) => job.group,
-            DriverEvent::TurnFinished(turn) => turn.group,
-            DriverEvent::SnapshotRows((group, _), ..)
-            | DriverEvent::TurnDelayElapsed(group)
-            | DriverEvent::Request(group, ..)
-            | DriverEvent::Transfer(group, ..)
-            | DriverEvent::StartCopy(group, ..)
-            | DriverEvent::TakeChanges(group, ..)
-            | DriverEvent::Verify(group, _)
-            | DriverEvent::ExpiryScan(group, _) => *group,
-            DriverEvent::StartSystemReplica(_)
-            | DriverEvent::RecoverSystem
-            | DriverEvent::SystemStateChanged
-            | DriverEvent::SystemStateFetched(_)
-            | DriverEvent::Disconnected(_)
-            | DriverEvent::NodeHeartbeat(..)
-            | DriverEvent::Summarize(_)
-            | DriverEvent::ListTransactions(_)
-            | DriverEvent::Drain(_)
-            | DriverEvent::ReportReplicas(_)
-            | DriverEvent::Report(_) => GroupId::SYSTEM,
-        }
-    }
-}
 
 /// Returns the index of the driver that runs `group`. Driver 0 runs the system group.
 ///
@@ -563,6 +457,11 @@ mod tests {
     use bytes::Bytes;
     use coterie_core::load::shares::UserId;
     use coterie_core::message::RequestId;
+
+    use coterie_core::shard::expiry::ExpiryScanEvent;
+
+    use crate::machine::verification::ReplicaSummary;
+    use crate::raft::events::{ChangedRows, DriverEvent, KeyspaceCopyHandle};
 
     use super::*;
 

@@ -5,6 +5,7 @@
 //! [`GroupReplica::add_write_to_batch`] takes what must be persisted when a WAL batch is submitted.
 
 mod apply;
+mod rewrites;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::shard::apply_batch::EntryRows;
 use coterie_core::shard::cross_shard::TransactionRole;
 use coterie_core::shard::expiry::ExpiryIndex;
-use coterie_core::shard::procedure::call::Call;
+use coterie_core::shard::verification::RowCondition;
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId, Term};
 use coterie_storage::store::Store;
@@ -31,9 +32,14 @@ use coterie_storage::wal::{GroupChange, GroupRecord, WalRecord};
 
 use crate::context::memory::MemoryBudget;
 use crate::context::observer::AppliedEntry;
+use crate::context::ticks::duration_to_ticks;
+use crate::machine::calls::{HeldProposal, LeaderCalls};
 use crate::machine::fetch::{FetchTracker, RowFetch};
 use crate::machine::overlay::{GroupRows, RowOverlay};
-use crate::machine::pending::{GroupResult, PendingRead, PendingRequests, Requester};
+use crate::machine::pending::{
+    GroupResult, MAX_UNCOMMITTED_BYTES, MIN_PROPOSAL_SHARE_BYTES, PendingRead, PendingRequests,
+    Requester,
+};
 use crate::machine::reservations::Reservations;
 use crate::machine::rewrites::{
     ParkReason, ProposalTicket, RewriteAdmission, RewriteBudget, RewriteDecision,
@@ -43,18 +49,7 @@ use crate::raft::log::batch::{AppliedChanges, WalBatch};
 use crate::raft::log::in_flight::InFlightEstimate;
 use crate::raft::report::GroupStatus;
 use crate::raft::snapshot::incoming::{ChunkAction, IncomingSnapshot};
-use crate::raft::timers::duration_to_ticks;
 use crate::replica::group_rows::{GroupError, log_start_of};
-use crate::shard::turns::{CallOrigin, HeldProposal, LeaderCalls};
-use crate::system::shrinks::PendingShrink;
-
-/// Limit on the size of a group's uncommitted entries, and also of its committed but unapplied
-/// entries.
-pub(crate) const MAX_UNCOMMITTED_BYTES: usize = 16 << 20;
-
-/// The minimum number of bytes that a proposal is charged to its user's share. Without it, one user
-/// could reach the limit on the number of held proposals with many small proposals.
-pub(crate) const MIN_PROPOSAL_SHARE_BYTES: usize = 2 << 10;
 
 /// Maximum number of replica-to-node mappings that a replica remembers from incoming messages. It
 /// exceeds the size of any real group, and only guards against unbounded growth.
@@ -268,35 +263,6 @@ impl GroupReplica {
             Some(calls) => calls.hold(HeldProposal::Request(command, requester, ticket)),
             None => self.append_proposal(command, requester, ticket),
         }
-    }
-
-    /// Queues a call for the next turn. `is_behind` is whether storage cannot keep up with writes.
-    /// If the call is rejected immediately, returns the requester and the rejection.
-    pub(crate) fn submit_call(
-        &mut self,
-        call: Call,
-        requester: Requester,
-        is_behind: bool,
-        now: u64,
-    ) -> Option<(Requester, GroupResult)> {
-        // Earlier attempts of the cancelled call would otherwise be executed first.
-        if let Some(calls) = self.calls.as_mut().filter(|_| call.is_cancellation()) {
-            calls.scheduler.cancel(|pending| {
-                pending.call.session == call.session && !pending.call.is_cancellation()
-            });
-        }
-        let rejection = if self.id == GroupId::SYSTEM {
-            ForwardRejection::NotReplica
-        } else if !self.raft.is_leader() || self.installing {
-            let leader = self.leader_node().filter(|_| !self.raft.is_leader());
-            ForwardRejection::NotLeader { leader }
-        } else if is_behind && call.session.is_some() || !self.pending.can_accept_call() {
-            ForwardRejection::Overloaded
-        } else {
-            self.leader_calls().submit(call, CallOrigin::Request(requester), now);
-            return None;
-        };
-        Some((requester, Err(rejection)))
     }
 
     /// Returns the calls of this replica, which must be the leader.
@@ -734,6 +700,29 @@ impl GroupReplica {
             _ => ForwardRejection::NotLeader { leader: self.leader_node() },
         }
     }
+
+    /// Returns whether the replica has work that is retried whenever the group is stepped, such as
+    /// applying an entry after a storage error.
+    pub(crate) fn has_unfinished_work(&self) -> bool {
+        self.machine.applied_state().position.index < self.raft.commit_index()
+            || self.pending_request_count() > 0
+            || self.installing
+            || self.finishing_snapshot
+    }
+
+    /// Returns what this replica knows about the integrity of its rows.
+    pub(crate) fn row_condition(&self) -> RowCondition {
+        match &self.machine {
+            _ if self.installing => RowCondition::Installing,
+            GroupStateMachine::Strong(machine) => machine.verification().condition(),
+            GroupStateMachine::System(_) => RowCondition::Unverified,
+        }
+    }
+
+    /// Returns whether verification has found that rows are missing, outdated or unreadable.
+    pub(crate) fn has_failed_verification(&self) -> bool {
+        self.row_condition() == RowCondition::Corrupt
+    }
 }
 
 /// Returns the total size of those `entries` whose index is at most `through`.
@@ -785,4 +774,14 @@ impl ApplyBacklog {
             self.pop();
         }
     }
+}
+
+/// A membership change that only removes voters, and that has not been proposed yet.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PendingShrink {
+    /// The generation of the placement that requires the change.
+    pub(crate) generation: u64,
+    /// The tick at which the change no longer needs approval.
+    pub(crate) deadline: u64,
+    pub(crate) is_approved: bool,
 }

@@ -28,7 +28,7 @@ use bytes::Bytes;
 use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::feed::FeedSettings;
 use coterie_core::load::admission::Utilization;
-use coterie_core::message::{GroupMessage, GroupRequest, SnapshotChunk};
+use coterie_core::message::{GroupMessage, SnapshotChunk};
 use coterie_core::raft::RaftOptions;
 use coterie_core::raft::message::Body;
 use coterie_core::raft::retention::LogRetention;
@@ -40,19 +40,20 @@ use coterie_storage::wal::WalRecord;
 use crate::config::GroupOptions;
 use crate::context::memory::MemoryBudget;
 use crate::context::observer::{GroupObservation, ObserverContext};
+use crate::context::ticks::duration_to_ticks;
+use crate::machine::calls::HeldProposal;
 use crate::machine::fetch::{FetchResult, FetchedData};
-use crate::machine::pending::{GroupResult, PendingRead, ReadTarget, Requester};
+use crate::machine::pending::{GroupResult, Requester};
 use crate::machine::rewrites::RewriteBudget;
 use crate::machine::state::GroupStateMachine;
-use crate::machine::watches::WatchPolls;
+use crate::machine::watches::{ReplicaCondition, WatchPolls};
 use crate::raft::group::{GroupReplica, ReplicaInitialState, StepEffects};
 use crate::raft::leadership::campaigns::CampaignLimiter;
-use crate::raft::leadership::peer_monitor::QuietGroups;
+use crate::raft::leadership::quiet::QuietGroups;
 use crate::raft::log::batch::WalBatch;
 use crate::raft::system_state::SystemStateVersions;
-use crate::raft::timers::{GroupTimers, duration_to_ticks};
+use crate::raft::timers::GroupTimers;
 use crate::replica::group_rows::GroupError;
-use crate::shard::turns::HeldProposal;
 
 /// Groups stop applying Raft entries while at least this many bytes of changed rows are waiting to
 /// be written to the WAL.
@@ -79,7 +80,7 @@ const MAX_RETAINED_DIRTY_GROUPS: usize = 1024;
 pub(crate) struct GroupHost {
     pub(crate) options: RaftOptions,
     pub(crate) quiet: QuietGroups,
-    campaigns: CampaignLimiter,
+    pub(crate) campaigns: CampaignLimiter,
     pub(crate) limits: GroupOptions,
     pub(crate) groups: BTreeMap<GroupId, GroupReplica>,
     pub(crate) timers: GroupTimers,
@@ -365,10 +366,12 @@ impl GroupHost {
         }
     }
 
-    /// Returns whether the flush backlog is over its limit, so that group `id` must reject
-    /// proposals. Always `false` for the system group.
-    fn is_engine_behind(&self, id: GroupId) -> bool {
-        id != GroupId::SYSTEM && self.flush_backlog.used > self.flush_backlog.max
+    /// Returns whether the flush backlog is over its limit or group `id` has been throttled for too
+    /// long, so that it must reject proposals. The system group ignores the backlog.
+    pub(crate) fn is_storage_behind(&self, id: GroupId) -> bool {
+        let max_ticks = duration_to_ticks(MAX_THROTTLE_TIME);
+        self.throttled.get(&id).is_some_and(|since| since + max_ticks < self.now)
+            || (id != GroupId::SYSTEM && self.flush_backlog.used > self.flush_backlog.max)
     }
 
     /// Returns whether group `id` may accept a snapshot chunk or entries that it has missed, or
@@ -400,7 +403,7 @@ impl GroupHost {
     /// Returns whether the flush backlog exceeds 1.5 times its limit. At that point, groups stop
     /// accepting entries from their leader and stop applying entries.
     ///
-    /// Leaders start to reject new proposals at a smaller backlog (see `is_engine_behind`). The two
+    /// Leaders start to reject new proposals at a smaller backlog (see `is_storage_behind`). The
     /// thresholds differ so that clients slow down before a follower has to drop entries.
     fn is_engine_far_behind(&self) -> bool {
         self.flush_backlog.used / 3 > self.flush_backlog.max / 2
@@ -432,84 +435,6 @@ impl GroupHost {
 
     fn can_resume_throttled_groups(&self) -> bool {
         !self.throttled.is_empty() && self.apply_budget_bytes() > 0
-    }
-
-    /// Handles a client request. Returns the response if it is available immediately.
-    pub(crate) fn handle_request(
-        &mut self,
-        id: GroupId,
-        request: GroupRequest,
-        requester: Requester,
-    ) -> Option<(Requester, GroupResult)> {
-        if request == GroupRequest::Digests {
-            return Some((requester, self.report_digests(id)));
-        }
-        let now = self.now;
-        let is_stalled = self
-            .throttled
-            .get(&id)
-            .is_some_and(|since| since + duration_to_ticks(MAX_THROTTLE_TIME) < now);
-        if self.group(id).is_some_and(|group| group.raft.leader().is_none()) {
-            self.campaigns.on_request(id);
-        }
-        self.propose_feed_settings(id);
-        let is_behind = is_stalled || self.is_engine_behind(id);
-        let Some(group) = self.group_mut(id) else {
-            return Some((requester, Err(ForwardRejection::NotReplica)));
-        };
-        if group.is_suspect() {
-            let leader = group.leader_node().filter(|_| !group.raft.is_leader());
-            return Some((requester, Err(ForwardRejection::NotLeader { leader })));
-        }
-        let (keyspace, target, consistency, user) = match request {
-            GroupRequest::Propose(..) if is_behind && group.raft.is_leader() => {
-                return Some((requester, Err(ForwardRejection::Overloaded)));
-            }
-            GroupRequest::Propose(command, user) => {
-                return match group.reservations.reject_prepare(&command, now) {
-                    Some(conflict) => Some((requester, Ok(conflict))),
-                    None => group.propose(command, user, requester),
-                };
-            }
-            GroupRequest::Reserve(reservation) => {
-                return group.reserve_keys(*reservation, requester, now);
-            }
-            GroupRequest::Release(priority) => {
-                return Some((requester, group.release_keys(priority)));
-            }
-            GroupRequest::Call(call) => return group.submit_call(*call, requester, is_behind, now),
-            GroupRequest::Cancel(request) => {
-                if let Requester::Peer(from, _) = requester {
-                    group.rewrites.cancel_request(from, request);
-                    group.calls.as_mut()?.cancel_request(from, request);
-                }
-                return None;
-            }
-            GroupRequest::Read { keyspace, key, consistency, user } => {
-                (keyspace, ReadTarget::Key(key), consistency, user)
-            }
-            GroupRequest::ReadSet { key, id: set, consistency, user } => {
-                (id.keyspace, ReadTarget::Set(key, *set), consistency, user)
-            }
-            GroupRequest::List { keyspace, range, consistency, user } => {
-                (keyspace, ReadTarget::Range(range), consistency, user)
-            }
-            GroupRequest::Digests => unreachable!("served above, without stepping the group"),
-            // Queue the watch poll. The group's next step responds to it if there are changes to
-            // report.
-            GroupRequest::Watch(request) => {
-                return self.watches.add_poll(id, *request, requester, now);
-            }
-        };
-        // A backup reads an element row that it found corrupt, so that the replica detects it too.
-        let is_element = keyspace == KeyspaceId::ELEMENTS && matches!(target, ReadTarget::Key(_));
-        if keyspace != id.keyspace && !is_element {
-            return Some((requester, Err(ForwardRejection::NotReplica)));
-        }
-        let Ok(share) = group.pending.acquire_read_share(user) else {
-            return Some((requester, Err(ForwardRejection::Overloaded)));
-        };
-        group.queue_read(PendingRead { keyspace, target, requester, share }, consistency, now)
     }
 
     /// Proposes a command to a local replica without tracking its result.
@@ -567,7 +492,7 @@ impl GroupHost {
                 self.throttled.remove(&id);
                 continue;
             };
-            self.watches.sync_history_before_apply(group);
+            self.watches.sync_history_before_apply(id, group.machine.applied_state());
             let now = self.now;
             let sent_before = effects.messages.len();
             let applied_before = effects.applied.len();
@@ -602,7 +527,10 @@ impl GroupHost {
                 notify_simulation_observer(observation, group, effects, sent_before);
             }
             let applied = &effects.applied[applied_before..];
-            effects.responses.extend(self.watches.on_entries_applied(group, applied, self.now));
+            let state = group.machine.applied_state();
+            let condition = ReplicaCondition::new(&group.raft, state, group.installing);
+            let polls = self.watches.on_entries_applied(id, state, condition, applied, now);
+            effects.responses.extend(polls);
             for read in self.watches.feed_reads.drain(..) {
                 group.start_feed_read(read, effects);
             }
@@ -753,6 +681,12 @@ impl GroupHost {
         !self.dirty.is_empty()
             || !self.newly_stopped.is_empty()
             || self.can_resume_throttled_groups()
+    }
+
+    /// Copies the feed settings of the keyspaces from the system state.
+    pub(crate) fn update_feed_settings(&mut self, state: &SystemState) {
+        let keyspaces = state.keyspaces().filter(|keyspace| !keyspace.feed.is_unset());
+        self.feed_settings = keyspaces.map(|keyspace| (keyspace.id, keyspace.feed)).collect();
     }
 }
 

@@ -11,6 +11,7 @@
 
 pub(crate) mod campaigns;
 pub(crate) mod peer_monitor;
+pub(crate) mod quiet;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,14 +21,17 @@ use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::planner::{is_in_leader_region, leader_preference_order};
 use coterie_core::kv::RequestError;
 use coterie_core::plant;
-use coterie_core::types::{GroupId, NodeId, ReplicaId};
+use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId};
 
+use crate::context::ticks::duration_to_ticks;
 use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::group::GroupReplica;
 use crate::raft::host::GroupHost;
 use crate::raft::snapshot::Snapshots;
-use crate::raft::timers::duration_to_ticks;
-use crate::system::membership::is_caught_up;
+
+/// A learner can be promoted once it is at most this many entries behind, in addition to those that
+/// are in flight because of its distance.
+const MAX_CATCH_UP_ENTRIES: u64 = 64;
 
 /// Maximum number of leadership transfers that a node starts for balancing in one housekeeping
 /// round. It is small because each transfer leaves its group briefly without a leader.
@@ -524,6 +528,14 @@ fn voter_on_node(group: &GroupReplica, node: NodeId) -> Option<ReplicaId> {
 fn voting_nodes(group: &GroupReplica) -> BTreeSet<NodeId> {
     let membership = group.raft.log().membership();
     membership.voters.iter().filter_map(|replica| membership.node_hosting(*replica)).collect()
+}
+
+/// Returns whether `replica` is at most [`MAX_CATCH_UP_ENTRIES`] entries behind the end of the
+/// leader's log, apart from the entries in flight. `group` is the leader's replica.
+pub(crate) fn is_caught_up(group: &GroupReplica, replica: Option<ReplicaId>) -> bool {
+    let matched = replica.and_then(|replica| group.match_index_of(replica)).unwrap_or(LogIndex(0));
+    let max_lag = MAX_CATCH_UP_ENTRIES + group.in_flight_estimate.entries();
+    matched.0 + max_lag >= group.raft.log().last_index().0 && matched > LogIndex(0)
 }
 
 #[cfg(test)]

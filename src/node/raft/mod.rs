@@ -11,6 +11,7 @@
 
 pub(crate) mod client;
 pub(crate) mod dependencies;
+pub(crate) mod events;
 pub(crate) mod frozen;
 pub(crate) mod gateway;
 pub(crate) mod group;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use coterie_core::raft::Role;
 use coterie_core::types::{GroupId, LogIndex, NodeId, PartitionId, ReplicaId, Term};
 
-use crate::raft::timers::duration_to_ticks;
+use crate::context::ticks::duration_to_ticks;
 
 /// The status of a group, as seen by its local replica.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -19,13 +19,13 @@ use coterie_storage::store::StoreError;
 
 use crate::machine::state::{GroupStateMachine, is_valid_snapshot_row};
 use crate::raft::dependencies::RaftDriverDependencies;
-use crate::raft::gateway::DriverEvent;
+use crate::raft::events::{DriverEvent, FetchedRows};
 use crate::raft::host::GroupHost;
 use crate::raft::leadership::LeaderBalancer;
 use crate::raft::open;
 use crate::raft::snapshot::incoming::{ChunkAction, wal_records_for_chunk};
 use crate::raft::snapshot::outgoing::{OutgoingSnapshot, SnapshotStep};
-use crate::raft::snapshot::source::{FetchedRows, SnapshotLimits, SnapshotSource};
+use crate::raft::snapshot::source::{SnapshotLimits, SnapshotSource};
 use crate::replica::group_rows::{GroupError, RowsMarker, read_applied_state};
 
 /// Maximum number of snapshots that a node sends concurrently.

@@ -2,16 +2,8 @@
 //! that idle groups use no CPU time.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use coterie_core::types::GroupId;
-
-/// The length of a tick in microseconds (50 ms).
-pub(crate) const TICK_US: u64 = 50_000;
-
-pub(crate) fn duration_to_ticks(duration: Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX) / TICK_US
-}
 
 /// The next tick at which each Raft group must be stepped.
 ///

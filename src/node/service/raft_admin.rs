@@ -11,7 +11,7 @@ use coterie_core::types::{GroupId, NodeId};
 use futures_util::future::join_all;
 
 use crate::dispatcher::ClusterComponents;
-use crate::raft::gateway::DriverEvent;
+use crate::raft::events::DriverEvent;
 use crate::raft::report::GroupStatus;
 use crate::replica::LocalNode;
 use crate::service::SharedComponents;

@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coterie_core::shard::ForwardRejection;
-use coterie_core::types::{GroupId, Key, KeyspaceId, Revision, Row, Term};
+use coterie_core::types::{GroupId, Key, KeyspaceId, Row, Term};
 use coterie_storage::store::Store;
 use tokio::sync::oneshot;
-use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::raft::dependencies::RaftDriverDependencies;
+use crate::raft::events::{ChangedRows, KeyspaceCopyHandle};
 use crate::raft::group::GroupReplica;
 use crate::raft::host::GroupHost;
 use crate::raft::leadership::LeaderBalancer;
@@ -115,17 +115,6 @@ impl KeyspaceCopies {
     }
 }
 
-/// A batch of rows, including tombstones, that must be copied again because they changed during a
-/// keyspace copy.
-#[derive(Debug)]
-pub(crate) struct ChangedRows {
-    pub(crate) rows: Vec<Row>,
-    /// The revision as of which the whole copy is consistent. Set only on the final batch.
-    pub(crate) through: Option<Revision>,
-    /// The group's current tombstone watermark.
-    pub(crate) watermark: Revision,
-}
-
 /// Removes a batch of keys from `changed` and returns their current rows.
 fn take_changed_rows(
     changed: &mut BTreeSet<(KeyspaceId, Key)>,
@@ -147,26 +136,6 @@ fn take_changed_rows(
     let is_final = fits_final_chunk && changed.is_empty();
     let through = is_final.then_some(applied.revision);
     Ok(ChangedRows { rows, through, watermark: applied.tombstones.watermark })
-}
-
-/// A handle to a keyspace copy from a Raft group. A local task, such as a backup, holds the handle
-/// for the duration of the copy. When the handle is dropped, the driver stops tracking changed rows
-/// for the copy.
-#[derive(Debug)]
-pub(crate) struct KeyspaceCopyHandle {
-    pub(crate) group: GroupId,
-    pub(crate) id: u64,
-    /// The group's tombstone watermark when the copy started.
-    pub(crate) watermark: Revision,
-    leadership: oneshot::Receiver<()>,
-}
-
-impl KeyspaceCopyHandle {
-    /// Returns whether this node has led the group without interruption since the copy started, as
-    /// of the driver's last check.
-    pub(crate) fn is_still_leader(&mut self) -> bool {
-        self.leadership.try_recv() != Err(TryRecvError::Closed)
-    }
 }
 
 /// The number of changed keys at which a complete copy is no longer kept open. The task that

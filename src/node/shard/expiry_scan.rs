@@ -22,10 +22,10 @@ use coterie_core::types::{GroupId, Key, RowData};
 
 use crate::config::Limits;
 use crate::context::env::run_blocking;
-use crate::driver::startup::GroupHandles;
-use crate::raft::gateway::DriverEvent;
+use crate::raft::events::DriverEvent;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::shard::coordinator::StrongKeyspaceCoordinator;
+use crate::system::GroupHandles;
 
 /// How often to check for shards that need an expiry scan. The list of such shards comes
 /// from the Raft driver's statistics, which can be up to half a second old.

@@ -18,13 +18,14 @@ use coterie_core::shard::session_expiry::{SessionExpiry, SessionPolicy, SessionU
 use coterie_core::shard::tombstones::{TombstoneRetention, WatermarkScheduler};
 use coterie_core::types::{GroupId, Timestamp};
 
+use crate::machine::calls::HeldProposal;
 use crate::machine::state::GroupStateMachine;
 use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::group::GroupReplica;
 use crate::raft::host::GroupHost;
 use crate::shard::copies::KeyspaceCopies;
 use crate::shard::housekeeping::has_expired_values;
-use crate::shard::turns::{CallRunner, HeldProposal};
+use crate::shard::turns::CallRunner;
 
 /// Maximum number of commands that a node proposes in one housekeeping round to expire sessions.
 const MAX_SESSION_COMMANDS_PER_ROUND: usize = 256;
@@ -218,6 +219,41 @@ impl GroupReplica {
             if let Ok(entry) = self.raft.propose(command.encode()) {
                 self.expiry_index.on_deletion_proposed(entry, expiries);
             }
+        }
+    }
+}
+
+impl GroupHost {
+    /// Proposes the keyspace's feed settings to a group that this node leads, unless they are in
+    /// its log already.
+    ///
+    /// This precedes every client proposal, so a keyspace that is created with a feed records even
+    /// its first write.
+    pub(crate) fn propose_feed_settings(&mut self, id: GroupId) {
+        let Some(&settings) = self.feed_settings.get(&id.keyspace) else { return };
+        let generation = settings.generation;
+        let is_due = |group: &GroupReplica| {
+            group.raft.is_leader()
+                && group.machine.applied_state().feed.generation < generation
+                // A leader's entries stay in its log for the rest of its term.
+                && group.proposed_feed != Some((group.raft.term(), generation))
+        };
+        if !self.group(id).is_some_and(is_due) {
+            return;
+        }
+        let Some(group) = self.group_mut(id) else { return };
+        let operation = Operation::SetFeed { generation, is_enabled: settings.retention.is_some() };
+        if group.raft.propose(Command::new(operation).encode()).is_ok() {
+            group.proposed_feed = Some((group.raft.term(), generation));
+        }
+    }
+
+    /// Calls [`GroupHost::propose_feed_settings`] for every group, including those without writes.
+    pub(crate) fn propose_all_feed_settings(&mut self) {
+        for id in
+            self.group_ids_matching(|group| self.feed_settings.contains_key(&group.id.keyspace))
+        {
+            self.propose_feed_settings(id);
         }
     }
 }

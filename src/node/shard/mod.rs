@@ -22,6 +22,7 @@ pub(crate) mod housekeeping;
 mod lock_waiter;
 pub(crate) mod maintenance;
 pub(crate) mod procedure_client;
+pub(crate) mod requests;
 pub(crate) mod tombstone_sweep;
 pub(crate) mod transaction_recovery;
 pub(crate) mod transactions;

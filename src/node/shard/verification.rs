@@ -10,121 +10,29 @@ use std::collections::BTreeSet;
 use coterie_core::collection::store::rows::Table;
 use coterie_core::message::GroupResponse;
 use coterie_core::plant;
-use coterie_core::raft::membership::Membership;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::command::{Command, Operation, TxnOps};
 use coterie_core::shard::digest::StateDigest;
-use coterie_core::shard::verification::{
-    DigestPage, DigestSample, ReplicaReport, RowCondition, ScanMismatch,
-};
-use coterie_core::types::{GroupId, Key, LogIndex, NodeId, ReplicaId};
+use coterie_core::shard::verification::{DigestPage, DigestSample, ReplicaReport, RowCondition};
+use coterie_core::types::{GroupId, Key, NodeId, ReplicaId};
 use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::WalRecord;
 use tokio::sync::oneshot;
 
-use crate::machine::fetch::FetchStartState;
 use crate::machine::pending::GroupResult;
 use crate::machine::state::GroupStateMachine;
+use crate::machine::verification::{
+    PageRead, ReplicaSummary, ReplicaView, ScanProgress, VerifyEvent,
+};
 use crate::raft::dependencies::RaftDriverDependencies;
-use crate::raft::gateway::DriverEvent;
+use crate::raft::events::DriverEvent;
 use crate::raft::group::GroupReplica;
 use crate::raft::host::GroupHost;
-use crate::raft::leadership::LeaderBalancer;
+use crate::raft::leadership::{LeaderBalancer, is_caught_up};
 use crate::raft::snapshot::Snapshots;
 use crate::replica::group_rows::RowsMarker;
-use crate::system::membership::is_caught_up;
-
-/// A request to the driver of a replica that is being verified. If the driver cannot serve the
-/// request, it drops the reply channel.
-pub(crate) enum VerifyEvent {
-    /// Returns the replica's digests and membership.
-    Inspect(oneshot::Sender<ReplicaView>),
-    /// Scans the next page, or the first page if `restart` is set.
-    ScanPage { restart: bool, reply: oneshot::Sender<ScanProgress> },
-    /// A page of the scan has been read from disk. The driver sends this event to itself.
-    PageRead(Box<PageRead>),
-    /// Takes the next step toward rebuilding the replica from one of the given voters. The reply is
-    /// `true` if the replica now waits for a snapshot.
-    Rebuild(BTreeSet<ReplicaId>, oneshot::Sender<bool>),
-    /// Makes the group continue with the stored rows of its corrupt leader. The reply is `false` if
-    /// some of the rows are unreadable.
-    AcceptLoss(oneshot::Sender<bool>),
-    /// Allows the leader to remove the voters that are not in the placement with this generation.
-    ApproveShrink(u64),
-}
-
-/// What the verifier needs to know to schedule the checks of a replica.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ReplicaSummary {
-    pub(crate) group: GroupId,
-    pub(crate) replica: ReplicaId,
-    pub(crate) applied: LogIndex,
-    pub(crate) condition: RowCondition,
-    pub(crate) is_suspect: bool,
-    /// The number of times that a replica with corrupt or incomplete rows has requested a snapshot.
-    pub(crate) snapshot_requests: u64,
-    /// The generation of the placement, if the replica leads a group that is waiting to shrink.
-    pub(crate) unapproved_shrink: Option<u64>,
-}
-
-/// What the verifier needs to know to compare a replica with the others.
-#[derive(Debug)]
-pub(crate) struct ReplicaView {
-    pub(crate) report: ReplicaReport,
-    pub(crate) mismatch: Option<ScanMismatch>,
-    pub(crate) membership: Membership,
-    pub(crate) leader: Option<ReplicaId>,
-    /// The index of the last compacted entry.
-    pub(crate) log_start: LogIndex,
-    /// On the leader: the followers that need entries that are neither in its log nor archived.
-    pub(crate) lagging: BTreeSet<ReplicaId>,
-}
-
-impl ReplicaView {
-    /// Returns whether `peer` can continue only after it has received a snapshot.
-    pub(crate) fn needs_snapshot(&self, peer: &ReplicaReport) -> bool {
-        // The follower may just have installed a snapshot, so check its applied index too.
-        let is_behind = self.lagging.contains(&peer.replica)
-            && peer.samples.iter().all(|sample| sample.index < self.log_start);
-        is_behind || peer.condition == RowCondition::Installing
-    }
-}
-
-/// The result of scanning one page.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ScanProgress {
-    pub(crate) bytes_read: u64,
-    pub(crate) is_complete: bool,
-}
-
-/// A completed disk read of a scan.
-pub(crate) struct PageRead {
-    replica: ReplicaId,
-    start: FetchStartState,
-    /// The table that was read.
-    table: Table,
-    /// The scan's cursor when the read started.
-    after: Option<Key>,
-    /// The page and its size in bytes.
-    result: Result<(DigestPage, u64), StoreError>,
-    reply: oneshot::Sender<ScanProgress>,
-}
 
 impl GroupReplica {
-    /// Returns what this replica knows about the integrity of its rows.
-    pub(crate) fn row_condition(&self) -> RowCondition {
-        match &self.machine {
-            _ if self.installing => RowCondition::Installing,
-            GroupStateMachine::Strong(machine) => machine.verification().condition(),
-            GroupStateMachine::System(_) => RowCondition::Unverified,
-        }
-    }
-
-    /// Returns whether verification has found that rows are missing, outdated or unreadable.
-    pub(crate) fn has_failed_verification(&self) -> bool {
-        self.row_condition() == RowCondition::Corrupt
-    }
-
     fn view_for_comparison(&self) -> Option<ReplicaView> {
         let GroupStateMachine::Strong(machine) = &self.machine else { return None };
         let applied = machine.applied_state();

@@ -33,11 +33,11 @@ use self::findings::{Findings, describe_mismatch};
 pub use self::runs::ShardRepairProgress;
 use self::runs::{RepairRequest, RepairRuns, VerifyError};
 use crate::context::pacing::PacedRateLimiter;
+use crate::machine::verification::{ReplicaSummary, ReplicaView, VerifyEvent};
 use crate::overview::events::EventLog;
 use crate::raft::client::{GroupClient, GroupRoute};
-use crate::raft::gateway::DriverEvent;
+use crate::raft::events::DriverEvent;
 use crate::replica::LocalNode;
-use crate::shard::verification::{ReplicaSummary, ReplicaView, VerifyEvent};
 
 /// How often the task looks for due checks. It is also the longest time for which the task works
 /// before it looks for more urgent ones.

@@ -22,17 +22,14 @@ use coterie_core::raft::membership::{Membership, TargetMembership};
 use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId};
 use tokio::sync::oneshot;
 
+use crate::context::ticks::duration_to_ticks;
 use crate::machine::pending::Requester;
 use crate::peers::pending::RequestKind;
 use crate::raft::dependencies::RaftDriverDependencies;
-use crate::raft::gateway::DriverEvent;
+use crate::raft::events::DriverEvent;
 use crate::raft::group::GroupReplica;
 use crate::raft::host::GroupHost;
-use crate::raft::timers::duration_to_ticks;
-
-/// A learner can be promoted once it is at most this many entries behind, in addition to those that
-/// are in flight because of its distance.
-const MAX_CATCH_UP_ENTRIES: u64 = 64;
+use crate::raft::leadership::is_caught_up;
 
 /// Maximum number of groups, among those that a node leads, that move to other nodes at once.
 const MAX_MOVES_IN_PROGRESS: usize = 128;
@@ -206,14 +203,6 @@ fn leads_group_with_assigned_membership(group: &GroupReplica, state: &SystemStat
         && membership.learners.is_empty()
         && membership.voters.iter().eq(placement.replicas.keys())
         && log.membership_index() <= group.raft.commit_index()
-}
-
-/// Returns whether `replica` is at most [`MAX_CATCH_UP_ENTRIES`] entries behind the end of the
-/// leader's log, apart from the entries in flight. `group` is the leader's replica.
-pub(crate) fn is_caught_up(group: &GroupReplica, replica: Option<ReplicaId>) -> bool {
-    let matched = replica.and_then(|replica| group.match_index_of(replica)).unwrap_or(LogIndex(0));
-    let max_lag = MAX_CATCH_UP_ENTRIES + group.in_flight_estimate.entries();
-    matched.0 + max_lag >= group.raft.log().last_index().0 && matched > LogIndex(0)
 }
 
 /// Returns the nodes in `up` that are eligible to be voters of the system group: current voters,

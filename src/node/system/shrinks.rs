@@ -10,23 +10,13 @@ use coterie_core::cluster::system::SystemState;
 use coterie_core::plant;
 use coterie_core::types::ReplicaId;
 
+use crate::context::ticks::duration_to_ticks;
 use crate::machine::state::GroupStateMachine;
-use crate::raft::group::GroupReplica;
+use crate::raft::group::{GroupReplica, PendingShrink};
 use crate::raft::host::GroupHost;
-use crate::raft::timers::duration_to_ticks;
 
 /// A shrink proceeds without approval after this time, in case a scan or a rebuild never finishes.
 const MAX_SHRINK_DELAY: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// A membership change that only removes voters, and that has not been proposed yet.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct PendingShrink {
-    /// The generation of the placement that requires the change.
-    generation: u64,
-    /// The tick at which the change no longer needs approval.
-    deadline: u64,
-    is_approved: bool,
-}
 
 impl GroupReplica {
     /// Returns the generation of the group's placement, if this replica is the leader and must wait

@@ -8,18 +8,23 @@ use coterie_core::message::GroupResponse;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::shard::apply_batch::ApplyBatch;
-use coterie_core::types::{GroupId, LogIndex, Revision, Row, RowData};
-use coterie_storage::store::Store;
+use coterie_core::shard::feed::FeedRow;
+use coterie_core::shard::watch::WatchPage;
+use coterie_core::shard::watch::feed::page_from_feed_rows;
+use coterie_core::types::{GroupId, KeyspaceId, LogIndex, Revision, Row, RowData};
+use coterie_storage::store::{Store, StoreError};
 
 use crate::context::memory::{MemoryBudget, attach_reservation};
 use crate::context::observer::AppliedEntry;
+use crate::machine::feed::FeedRead;
 use crate::machine::fetch::{
-    FetchRequest, FetchedData, FetchedRead, KeysToFetch, RowFetch, read_page,
+    FetchRequest, FetchStartState, FetchedData, FetchedRead, KeysToFetch, RowFetch, read_page,
 };
 use crate::machine::overlay::GroupRows;
 use crate::machine::pending::{GroupResult, PendingRead, ReadTarget, Requester};
 use crate::machine::range_fetch::RangeToFetch;
 use crate::machine::set_read::inline_members;
+use crate::machine::state::GroupStateMachine;
 use crate::raft::group::{GroupReplica, StepEffects};
 use crate::raft::log::batch::AppliedChanges;
 use crate::replica::group_rows::GroupError;
@@ -392,6 +397,64 @@ impl GroupReplica {
         tracing::warn!(%error, "the stored cluster metadata is corrupt; using the copy in memory");
         let row = self.machine.metadata_rows().into_iter().find(|row| row.key == *key);
         Ok(build_point_read_response(Some(row.ok_or(error)?.record), self.machine.applied_state()))
+    }
+
+    /// Responds to the requests that no longer need to wait for locks.
+    ///
+    /// A replica that has lost its leadership redirects all waiting requests, so that they reserve
+    /// their keys at the new leader.
+    pub(crate) fn wake_lock_waiters(
+        &mut self,
+        now: u64,
+        responses: &mut Vec<(Requester, GroupResult)>,
+    ) {
+        if self.reservations.queue.is_empty() {
+            return;
+        }
+        if let GroupStateMachine::Strong(machine) = &self.machine
+            && self.raft.is_leader()
+        {
+            let queue = &mut self.reservations.queue;
+            queue.remove_expired(now);
+            let woken = queue.take_woken(machine.transactions(), machine.applied_state().time_ms);
+            responses.extend(woken.into_iter().map(|to| (to, Ok(GroupResponse::Done))));
+        } else {
+            let rejection = ForwardRejection::NotLeader { leader: self.leader_node() };
+            responses.extend(self.reservations.fail_all(rejection));
+        }
+    }
+
+    /// Serves a poll from the feed rows that are not in the store yet, if they include its next
+    /// change. Otherwise that change can only be in the store, and a background read is started.
+    pub(crate) fn start_feed_read(&mut self, read: FeedRead, effects: &mut StepEffects) {
+        let after = FeedRow::key_for(read.after);
+        let recent = self.overlay.rows_after(KeyspaceId::FEED, Some(&after));
+        if let Some(page) = page_from_feed_rows(recent, read.after, &read.selection, read.max_bytes)
+        {
+            effects.responses.push((read.requester, Ok(GroupResponse::Watched(page))));
+        } else if self.pending.can_accept_read(self.fetches.in_flight_count()) {
+            let start = self.fetches.start_fetch(self.overlay.published);
+            let request = FetchRequest::Feed(start, read);
+            effects.fetches.push(RowFetch { group: self.id, replica: self.replica, request });
+        } else {
+            effects.responses.push((read.requester, Err(ForwardRejection::Overloaded)));
+        }
+    }
+
+    /// Returns the response to a poll whose background read has completed.
+    pub(crate) fn finish_feed_read(
+        &mut self,
+        start: FetchStartState,
+        page: Result<WatchPage, StoreError>,
+    ) -> GroupResult {
+        // A snapshot drops the rows before it replaces them, so the read may have missed some.
+        if !self.fetches.finish_fetch(start) || self.installing {
+            return Err(ForwardRejection::NotLeader { leader: None });
+        }
+        page.map(GroupResponse::Watched).map_err(|error| {
+            tracing::error!(group = %self.id, %error, "failed to read the change feed for a watch");
+            ForwardRejection::Storage
+        })
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use coterie_core::load::shares::UserId;
-use coterie_core::message::RequestId;
+use coterie_core::message::{GroupRequest, RequestId};
 use coterie_core::raft::entry::{Entry, Payload};
 use coterie_core::raft::membership::Membership;
 use coterie_core::raft::message::{Append, Body, Message};

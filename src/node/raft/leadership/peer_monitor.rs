@@ -13,70 +13,17 @@ use std::sync::atomic::Ordering;
 
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::Message;
-use coterie_core::raft::RaftOptions;
 use coterie_core::raft::liveness::{NodeHeartbeat, NodeLiveness};
 use coterie_core::types::{GroupId, NodeId};
-use parking_lot::Mutex;
 
 use crate::raft::dependencies::RaftDriverDependencies;
-use crate::raft::gateway::{DriverEvent, driver_index_of};
-use crate::raft::group::GroupReplica;
+use crate::raft::events::DriverEvent;
+use crate::raft::gateway::driver_index_of;
 use crate::raft::host::GroupHost;
 
 /// A node stops its heartbeats if one of its drivers has not run for this many ticks, so that other
 /// nodes take over that driver's groups. An idle driver runs every 10 ticks.
 const MAX_DRIVER_DELAY_TICKS: u64 = 30;
-
-/// Maximum number of idle groups that a driver steps in one tick because of node heartbeats. When a
-/// node fails, this spreads the elections of thousands of groups over several ticks. A group that
-/// receives a request or a message does not wait for its turn.
-const MAX_AFFECTED_PER_TICK: usize = 512;
-
-/// Connects the replicas of one driver to the node's [`NodeLiveness`].
-pub(crate) struct QuietGroups {
-    pub(crate) liveness: Arc<Mutex<NodeLiveness>>,
-    /// The groups that must be stepped because the status of another replica has changed.
-    pub(crate) affected: BTreeSet<GroupId>,
-    /// The tick in which `stepped` groups were taken from `affected`.
-    tick: u64,
-    stepped: usize,
-}
-
-impl QuietGroups {
-    pub(crate) fn new(options: &RaftOptions, seed: u64) -> QuietGroups {
-        let liveness = Arc::new(Mutex::new(NodeLiveness::new(options, seed)));
-        QuietGroups { liveness, affected: BTreeSet::new(), tick: 0, stepped: 0 }
-    }
-
-    /// Publishes the replica's idle report, and suspends or resumes its timers. Must be called
-    /// after each step, before the resulting messages are sent.
-    pub(crate) fn sync(&self, group: &mut GroupReplica) {
-        if group.id != GroupId::SYSTEM && group.raft.needs_liveness_sync() {
-            self.liveness.lock().sync(group.id, &mut group.raft);
-        }
-    }
-
-    /// Brings a replica up to date before it handles a message or a request. A quiet replica has
-    /// not seen the node heartbeats since its last step.
-    pub(crate) fn advance_to(&self, group: &mut GroupReplica, now: u64) {
-        group.raft.tick(now);
-        if group.raft.is_quiet() {
-            self.sync(group);
-        }
-    }
-
-    /// Returns the affected groups that may be stepped in tick `now`.
-    pub(crate) fn take_affected(&mut self, now: u64) -> Vec<GroupId> {
-        if std::mem::replace(&mut self.tick, now) != now {
-            self.stepped = 0;
-        }
-        let limit = MAX_AFFECTED_PER_TICK - self.stepped;
-        let groups: Vec<GroupId> =
-            std::iter::from_fn(|| self.affected.pop_first()).take(limit).collect();
-        self.stepped += groups.len();
-        groups
-    }
-}
 
 /// Exchanges node heartbeats, and reports silent and disconnected nodes to one driver's groups.
 pub(crate) struct PeerMonitor {
@@ -188,16 +135,5 @@ impl PeerMonitor {
             self.deps.gateway.push_event(DriverEvent::GroupsAffected(groups));
         }
         result
-    }
-}
-
-impl GroupReplica {
-    /// Returns whether the replica has work that is retried whenever the group is stepped, such as
-    /// applying an entry after a storage error.
-    pub(crate) fn has_unfinished_work(&self) -> bool {
-        self.machine.applied_state().position.index < self.raft.commit_index()
-            || self.pending_request_count() > 0
-            || self.installing
-            || self.finishing_snapshot
     }
 }

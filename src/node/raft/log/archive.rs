@@ -8,12 +8,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use coterie_core::raft::ArchiveRead;
-use coterie_core::raft::entry::LogSlice;
 use coterie_core::raft::window::SendWindow;
 use coterie_core::types::{GroupId, LogIndex, NodeId, ReplicaId};
 
 use crate::raft::dependencies::RaftDriverDependencies;
-use crate::raft::gateway::DriverEvent;
+use crate::raft::events::{ArchiveJob, DriverEvent};
 use crate::raft::host::GroupHost;
 
 /// The reads of one driver for the followers on one node.
@@ -33,17 +32,6 @@ struct SentAppend {
     to: ReplicaId,
     last: LogIndex,
     sent_tick: u64,
-}
-
-/// A read of the archive that has been started, and eventually its result.
-pub(crate) struct ArchiveJob {
-    pub(crate) group: GroupId,
-    /// The local replica whose entries were read.
-    pub(crate) replica: ReplicaId,
-    /// The follower's node.
-    pub(crate) node: NodeId,
-    pub(crate) read: ArchiveRead,
-    pub(crate) slice: Option<LogSlice>,
 }
 
 impl ArchiveReads {

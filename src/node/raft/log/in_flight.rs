@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use coterie_core::types::LogIndex;
 
-use crate::raft::timers::TICK_US;
+use crate::context::ticks::TICK_US;
 
 /// The number of entries that a group appends in two round trips. The second round trip allows for
 /// bursts and jitter.

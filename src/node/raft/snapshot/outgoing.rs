@@ -15,9 +15,9 @@ use coterie_core::message::{ChunkRoute, SnapshotChunk};
 use coterie_core::raft::window::SendWindow;
 use coterie_core::types::{LogIndex, NodeId, Row};
 
+use crate::context::ticks::duration_to_ticks;
 use crate::raft::group::GroupReplica;
 use crate::raft::snapshot::source::{ChunkContents, SnapshotFetch, SnapshotSource};
-use crate::raft::timers::duration_to_ticks;
 
 /// How long a snapshot can be resumed after the receiver's last reply.
 const MAX_SILENCE: Duration = Duration::from_secs(60);

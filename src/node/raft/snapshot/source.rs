@@ -25,6 +25,7 @@ use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::types::{GroupId, Key, KeyspaceId, ROW_OVERHEAD_BYTES, Row, RowData, cost_bytes};
 use coterie_storage::store::{Store, StoreError};
 
+use crate::raft::events::{FetchedRows, RowKey};
 use crate::raft::group::GroupReplica;
 use crate::replica::group_rows::{GroupError, log_start_of};
 
@@ -38,8 +39,6 @@ const MANY_UNREAD_BYTES: usize = MAX_UNREAD_BYTES / 32;
 /// Above this size of the unread keys, the snapshot is canceled. That happens only if the receiver is
 /// far slower than the writes.
 const MAX_UNREAD_BYTES: usize = 64 << 20;
-
-type RowKey = (KeyspaceId, Key);
 
 // Unread keys are fetched in order, and those of the feed must not hold up the others.
 const _: () = assert!(
@@ -95,16 +94,6 @@ pub(crate) enum SnapshotFetch {
     Page(KeyspaceId, Option<Key>),
     /// Reads changed rows. Those that may not be in the store yet come with their record.
     Changed(Vec<(RowKey, Option<RowData>)>),
-}
-
-/// The result of a [`SnapshotFetch`].
-pub(crate) enum FetchedRows {
-    Page(ScanPage),
-    Changed {
-        rows: Vec<(RowKey, Option<RowData>)>,
-        /// The keys that were not read, because the chunk was full.
-        rest: Vec<RowKey>,
-    },
 }
 
 impl SnapshotFetch {
