@@ -3,6 +3,7 @@
 //! The contents of a destination are untrusted, so every read and every listing has a limit.
 
 mod bucket;
+mod destination_error;
 mod directory;
 
 use std::collections::BTreeMap;
@@ -12,8 +13,8 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-pub use self::bucket::ServiceError;
 use self::bucket::{BucketStore, RequestPolicy, Service};
+pub use self::destination_error::{DestinationError, ServiceError};
 use self::directory::DirectoryStore;
 
 /// Maximum number of objects in one listing, which bounds its memory use. The largest manifest
@@ -102,83 +103,6 @@ pub enum ArchiveError {
         /// The underlying error.
         cause: Box<dyn Error + Send + Sync>,
     },
-}
-
-/// Why a destination cannot be opened.
-#[derive(Debug, thiserror::Error)]
-pub enum DestinationError {
-    /// The destination is neither an absolute path nor a supported URL.
-    #[error(
-        "expected an absolute directory path, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or \
-         az://CONTAINER/PREFIX"
-    )]
-    Unrecognized,
-    /// The destination is not under any of these allowed destinations.
-    #[error("--backup-destinations allows only destinations under {}", .0.join(", "))]
-    NotAllowed(Vec<String>),
-    /// The destination is the node's data directory or is inside it.
-    #[error("it is in the node's data directory; choose a directory outside of it")]
-    InDataDirectory,
-    /// The bucket name or the prefix is malformed.
-    #[error("invalid bucket or prefix; expected {scheme}BUCKET/PREFIX")]
-    InvalidBucket {
-        /// The start of the destination, such as `s3://`.
-        scheme: &'static str,
-    },
-    /// The S3 endpoint is not an HTTP or HTTPS URL.
-    #[error("invalid S3 endpoint {endpoint:?}; expected a URL such as https://s3.example.com")]
-    InvalidEndpoint {
-        /// The configured endpoint, or the one derived from the region.
-        endpoint: String,
-    },
-    /// The S3 endpoint contains a user name or a password, which would appear in errors.
-    #[error(
-        "the S3 endpoint must not contain credentials; set AWS_ACCESS_KEY_ID and \
-         AWS_SECRET_ACCESS_KEY instead"
-    )]
-    CredentialsInEndpoint,
-    /// The token for the container credentials service cannot be sent in an HTTP header.
-    #[error(
-        "the file in AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE contains a line break or another \
-         control character; it must contain only the token"
-    )]
-    InvalidTokenFile,
-    /// An Azure destination has no storage account.
-    #[error("no Azure storage account is configured; set AZURE_STORAGE_ACCOUNT_NAME")]
-    NoAzureAccount,
-    /// An S3 setting cannot be sent in an HTTP header.
-    #[error("the AWS access key ID, session token or region contains a control character")]
-    ControlCharacter,
-    /// `AWS_PROFILE` names a profile that does not exist, and there is no other access key.
-    #[error(
-        "no S3 credentials found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or add them to \
-         profile {profile:?} in ~/.aws/credentials"
-    )]
-    UnknownProfile {
-        /// The name of the profile.
-        profile: String,
-    },
-    /// There is no access key, and temporary credentials cannot be obtained.
-    #[error(
-        "no S3 credentials found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, add them to \
-         profile {profile:?} in ~/.aws/credentials, or assign an IAM role to the instance or pod \
-         (the request for role credentials failed: {cause})"
-    )]
-    NoCredentials {
-        /// The name of the profile.
-        profile: String,
-        /// Why the request for temporary credentials failed.
-        cause: ServiceError,
-    },
-    /// TLS cannot be configured, for example because there is no CA bundle.
-    #[error(transparent)]
-    Tls(Box<dyn Error + Send + Sync>),
-    /// `object_store` rejected its configuration.
-    #[error(transparent)]
-    Client(ServiceError),
-    /// The runtime for the HTTP client cannot be created.
-    #[error("cannot start the storage client: {0}")]
-    Runtime(io::Error),
 }
 
 /// A store of named objects. All methods block on the disk or the network, and must not be called

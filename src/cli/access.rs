@@ -11,12 +11,12 @@ use coterie_proto::v1;
 use serde_json::json;
 
 use crate::cli::connection::{ClusterEndpoints, ca_verification_flag};
+use crate::cli::duration_arg::positive_duration;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::keyspace::{confirm_irreversible_action, find_unique};
 use crate::cli::login::{create_join_token, format_login_command, generate_join_token};
 use crate::cli::operator::select_node;
 use crate::cli::output::{OutputFormat, columns};
-use crate::cli::positive_duration;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum UserCommand {

@@ -12,9 +12,9 @@ use coterie_proto::v1;
 use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
+use crate::cli::duration_arg::positive_duration;
 use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
 use crate::cli::output::{self, OutputFormat, columns};
-use crate::cli::positive_duration;
 
 /// How often `backup schedule --wait` repeats its request.
 const SCHEDULE_RETRY_INTERVAL: Duration = Duration::from_secs(5);

@@ -15,6 +15,7 @@ use coterie_proto::v1;
 use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
+use crate::cli::duration_arg::positive_duration;
 use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
 use crate::cli::field_args::{FieldArgs, SetChange, split_argument};
 use crate::cli::key_arg::KeyArg;
@@ -22,7 +23,6 @@ use crate::cli::output::{
     self, OutputFormat, format_receipt, key_json_field, key_response_json, print_receipt,
     value_json_field,
 };
-use crate::cli::positive_duration;
 use crate::cli::row_format::fields_json;
 
 /// Timeout for the status request that translates the node IDs in a [`Receipt`] (the metadata of a

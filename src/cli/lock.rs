@@ -11,9 +11,10 @@ use tokio::process::Command;
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::KeyspaceArg;
+use crate::cli::duration_arg::positive_duration;
 use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
+use crate::cli::output;
 use crate::cli::signal::{self, StopSignals};
-use crate::cli::{output, positive_duration};
 
 /// How long the child command may take to exit after SIGTERM before it is killed. It receives
 /// SIGTERM when the lock is lost, for example. Service managers use a similar grace period.

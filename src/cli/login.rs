@@ -20,7 +20,6 @@ use coterie_node::service::Node;
 use coterie_proto::v1;
 use serde_json::json;
 
-use crate::cli::build_current_thread_runtime;
 use crate::cli::connection::{
     ClusterEndpoints, SecurityArgs, TlsProbe, fetch_ca_certs, format_file_flags, init_security,
     probe_tls,
@@ -28,6 +27,7 @@ use crate::cli::connection::{
 use crate::cli::credentials::{CredentialStore, SavedLogin};
 use crate::cli::failure::{Failure, RequestKind, Result};
 use crate::cli::output::{self, OutputFormat};
+use crate::cli::runtime::build_current_thread_runtime;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct LoginArgs {

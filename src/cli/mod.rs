@@ -14,6 +14,7 @@ mod credentials;
 mod data;
 mod delete_range;
 mod dev;
+mod duration_arg;
 mod elements;
 mod events;
 mod export;
@@ -41,6 +42,7 @@ mod repair;
 mod replication_args;
 mod restart;
 mod row_format;
+mod runtime;
 mod scan;
 mod serve;
 mod settings;
@@ -61,15 +63,15 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use coterie_client::low_level::validate_address;
-use coterie_node::config::units::parse_duration;
-use tokio::runtime::{Builder, Runtime};
 
 use crate::cli::connection::{ClusterEndpoints, SecurityArgs};
-use crate::cli::failure::{Failure, Result};
+use crate::cli::duration_arg::positive_duration;
+use crate::cli::failure::Result;
 use crate::cli::groups::view::parse_group;
 #[doc(hidden)]
 pub use crate::cli::import::decoder::decode_import_file;
 use crate::cli::output::OutputFormat;
+use crate::cli::runtime::build_current_thread_runtime;
 
 /// The output of `--version`, after the name.
 const VERSION: &str =
@@ -115,36 +117,6 @@ struct ClientArgs {
     /// Output format.
     #[arg(short, long, global = true, value_enum, default_value_t)]
     output: OutputFormat,
-}
-
-/// Parses a duration argument that must be greater than zero.
-fn positive_duration(text: &str) -> anyhow::Result<Duration> {
-    match parse_duration(text)? {
-        Duration::ZERO => anyhow::bail!("must be greater than 0"),
-        duration => Ok(duration),
-    }
-}
-
-/// Creates a multi-threaded runtime with `threads` workers, or with one worker per core if
-/// `threads` is `None`.
-fn build_multi_thread_runtime(threads: Option<usize>) -> Result<Runtime> {
-    // Tokio's blocking pool grows whenever its threads wake up late, and does not shrink while jobs
-    // keep arriving. Each thread holds memory, so the default limit of 512 is too high. This limit
-    // is twice the number of concurrent disk reads, which leaves threads for WAL commits.
-    const MAX_BLOCKING_THREADS: usize = 128;
-    let mut runtime = Builder::new_multi_thread();
-    runtime.max_blocking_threads(MAX_BLOCKING_THREADS);
-    if let Some(threads) = threads {
-        runtime.worker_threads(threads);
-    }
-    runtime.enable_all().build().map_err(Failure::with_action_context("start the async runtime"))
-}
-
-fn build_current_thread_runtime() -> Result<Runtime> {
-    Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(Failure::with_action_context("start the async runtime"))
 }
 
 #[derive(Debug, Subcommand)]

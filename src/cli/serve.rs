@@ -28,8 +28,9 @@ use crate::cli::config_file;
 use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::login::print_next_steps;
 use crate::cli::restart::Restarter;
+use crate::cli::runtime::build_multi_thread_runtime;
 use crate::cli::signal::StopSignals;
-use crate::cli::{build_multi_thread_runtime, logging, output};
+use crate::cli::{logging, output};
 
 /// How long the process waits for a drained node to stop. When this timeout elapses, the process
 /// exits anyway. Exiting before the node has stopped does not lose data.

@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::{KeyspaceArg, conditional_write_failure, replace_node_ids_with_names};
+use crate::cli::duration_arg::positive_duration;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::key_arg::decode_key;
 use crate::cli::output::{OutputFormat, format_receipt, value_json_field};
-use crate::cli::positive_duration;
 use crate::cli::row_format::{format_entry, format_row};
 
 const OPERATIONS: &str = "put, append, replace, delete, read, get-and-delete, add, insert, remove, \

@@ -338,15 +338,6 @@ impl Config {
             format!("node-{}-{}", address.ip(), address.port())
         }
     }
-
-    /// Returns the formatted values of the settings that must match on all nodes, by name.
-    pub(crate) fn cluster_wide_settings(&self) -> BTreeMap<String, String> {
-        let draft =
-            settings::ConfigDraft { config: self.clone(), ..settings::ConfigDraft::default() };
-        let shared =
-            settings::all().filter(|setting| CLUSTER_WIDE_SETTINGS.contains(&setting.name));
-        shared.map(|setting| (setting.name.to_owned(), (setting.show)(&draft))).collect()
-    }
 }
 
 impl Limits {

@@ -12,6 +12,7 @@ pub mod audit;
 pub mod backup;
 pub mod broadcast;
 pub mod cluster;
+mod components;
 pub mod drain;
 pub mod elements;
 pub mod endpoints;
@@ -49,6 +50,7 @@ use self::backup::BackupService;
 use self::backup::schedules::BackupScheduler;
 use self::broadcast::BroadcastService;
 use self::cluster::ClusterService;
+use self::components::SharedComponents;
 use self::drain::DrainService;
 use self::elements::ElementService;
 use self::enrollment::EnrollmentService;
@@ -70,10 +72,8 @@ use crate::context::audit::AuditLog;
 use crate::context::start_error::StartError;
 use crate::context::tasks::NodeTasks;
 use crate::dispatcher::Dispatcher;
-use crate::overview::events::EventLog;
 use crate::replica::LocalNode;
 use crate::replica::local::NodeResources;
-use crate::replica::sizes::SizeEstimator;
 
 /// A running node.
 pub struct Node {
@@ -116,19 +116,6 @@ pub struct Node {
 
 /// A future that shuts down a node's peer network.
 pub type PeerShutdownFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
-
-/// The components from which the services are built. Each service keeps only those that it uses.
-pub(crate) struct SharedComponents {
-    config: Arc<Config>,
-    local: Arc<LocalNode>,
-    tasks: Arc<NodeTasks>,
-    tls: Arc<NodeTls>,
-    clients: Arc<PortConnections>,
-    dispatcher: Arc<Dispatcher>,
-    sizes: Arc<SizeEstimator>,
-    events: Arc<EventLog>,
-    cluster: Arc<ClusterService>,
-}
 
 impl Node {
     /// Opens and recovers a node's storage, and creates its services. Blocks on disk I/O.

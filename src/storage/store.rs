@@ -38,6 +38,7 @@
 
 mod flush;
 mod reap;
+mod reap_schedule;
 mod run_cache;
 mod scan;
 mod trees;
@@ -57,7 +58,8 @@ use parking_lot::{Mutex, RwLock};
 pub use self::flush::FlushProgress;
 use self::flush::FlushState;
 pub(crate) use self::flush::unknown_watermark_row;
-pub use self::reap::{ReapProgress, TombstoneSummary};
+pub use self::reap::ReapProgress;
+pub use self::reap_schedule::TombstoneSummary;
 use self::run_cache::RunCache;
 use self::trees::MerkleTreeCache;
 pub use self::trees::{MerkleRefreshResult, RefreshMode};

@@ -8,8 +8,6 @@
 mod aws;
 mod transport;
 
-use std::error::Error;
-use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
@@ -25,8 +23,9 @@ use tokio::runtime::{self, Runtime};
 
 use self::aws::AwsSettings;
 use self::transport::{CONNECT_TIMEOUT, Connector, ObjectDownload};
+use crate::archive::destination_error::{DestinationError, ServiceError, xml_element_text};
 use crate::archive::{
-    ArchiveError, DestinationError, MAX_LISTED_OBJECTS, ObjectSizes, ObjectStore, check_listing,
+    ArchiveError, MAX_LISTED_OBJECTS, ObjectSizes, ObjectStore, check_listing,
     is_valid_object_name, not_found_error, operation_error, too_large_error, validate_object_name,
 };
 
@@ -315,30 +314,6 @@ impl Drop for PrivateRuntime {
     }
 }
 
-/// An error from `object_store`, displayed without secrets.
-///
-/// The library's messages include the whole response body. Amazon S3 echoes the signed request in
-/// some responses, including the session token, so only the error code and message are displayed.
-/// For the same reason, the library's error is not exposed as a source.
-pub struct ServiceError(Box<object_store::Error>);
-
-impl ServiceError {
-    /// Returns the message of the innermost error.
-    fn root_cause(&self) -> String {
-        let mut error: &dyn Error = &*self.0;
-        while let Some(source) = error.source() {
-            error = source;
-        }
-        error.to_string()
-    }
-}
-
-impl From<object_store::Error> for ServiceError {
-    fn from(error: object_store::Error) -> ServiceError {
-        ServiceError(Box::new(error))
-    }
-}
-
 impl From<object_store::Error> for DestinationError {
     fn from(error: object_store::Error) -> DestinationError {
         // The library does not export its configuration errors, so recognize this one by its text.
@@ -347,43 +322,6 @@ impl From<object_store::Error> for DestinationError {
         }
         DestinationError::Client(error.into())
     }
-}
-
-impl fmt::Display for ServiceError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The library does not export its HTTP error type, so recognize a response by its text.
-        // For other errors, keep the outer message, which names the server.
-        let cause = self.root_cause();
-        let text = match self.0.to_string() {
-            outer if outer.contains(&cause) => outer,
-            outer => format!("{outer}: {cause}"),
-        };
-        match cause.strip_prefix("Server returned non-2xx status code: ") {
-            // The status, such as `403 Forbidden`, is followed by the body.
-            Some(response) => f.write_str(response.split(':').next().unwrap_or_default())?,
-            // Errors about a malformed response quote the body after the word "response".
-            None => match text.split_once(" response: ") {
-                Some((before_body, _)) => write!(f, "{before_body} response")?,
-                None => f.write_str(text.split('<').next().unwrap_or_default())?,
-            },
-        }
-        let details = ["Code", "Message"].map(|name| xml_element_text(&text, name));
-        details.iter().filter(|text| !text.is_empty()).try_for_each(|text| write!(f, ": {text}"))
-    }
-}
-
-impl fmt::Debug for ServiceError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
-impl Error for ServiceError {}
-
-/// Returns the text of an XML element, or an empty string if it is missing.
-fn xml_element_text<'a>(xml: &'a str, name: &str) -> &'a str {
-    let inside = xml.split_once(format!("<{name}>").as_str()).map_or("", |(_, inside)| inside);
-    inside.split("</").next().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -16,11 +16,12 @@ use crate::cli::bench::report::BenchReport;
 use crate::cli::bench::run as run_load;
 use crate::cli::bench::{BenchMonitor, BenchPlan, StopCondition};
 use crate::cli::connection::ClusterEndpoints;
+use crate::cli::duration_arg::positive_duration;
 use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::output::{self, OutputFormat};
 use crate::cli::replication_args::ReplicationArgs;
+use crate::cli::runtime::build_multi_thread_runtime;
 use crate::cli::signal::StopSignals;
-use crate::cli::{build_multi_thread_runtime, positive_duration};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Default number of workers in a closed-loop benchmark, in which each worker starts an operation

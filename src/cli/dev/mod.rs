@@ -29,13 +29,14 @@ use crate::cli::connection::{ClusterEndpoints, SecurityArgs, format_file_flags, 
 use crate::cli::credentials::SavedLogin;
 use crate::cli::dev::layout::{DevLayout, NodeLayout, remove_dir_if_exists};
 use crate::cli::dev::process::{NodeProcess, PER_NODE_ENV_VARS, serve_command_arguments};
+use crate::cli::duration_arg::positive_duration;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::keyspace::{describe_guarantee, format_keyspace_summary};
 use crate::cli::output::{self, OutputFormat, columns, json_array};
 use crate::cli::replication_args::ReplicationArgs;
+use crate::cli::runtime::build_current_thread_runtime;
 use crate::cli::serve::ServeArgs;
 use crate::cli::signal::StopSignals;
-use crate::cli::{build_current_thread_runtime, positive_duration};
 
 /// How long to wait at startup for every node to be ready and to report all other nodes as up.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);

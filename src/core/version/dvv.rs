@@ -246,18 +246,6 @@ impl CrdtRow {
         values
     }
 
-    /// Returns the causal context of a client that has read the whole row.
-    pub fn context(&self) -> Context {
-        self.context_for(&BTreeSet::new())
-    }
-
-    /// Returns the causal context of a client that has read the `selected` fields, or all fields if
-    /// none is selected.
-    pub fn context_for(&self, selected: &BTreeSet<Bytes>) -> Context {
-        let is_selected = |entry: &&Entry| selected.is_empty() || selected.contains(&entry.field);
-        Context::new(self.clock.clone(), self.entries.iter().filter(is_selected))
-    }
-
     /// Merges two rows of the same key.
     ///
     /// An entry that is in both rows is kept. An entry that is in only one row is dropped if the

@@ -19,7 +19,8 @@ use crate::config::live::LiveSettings;
 use crate::config::memory::DERIVED_SETTINGS;
 use crate::config::units::{format_duration, format_size, parse_duration, parse_size};
 use crate::config::{
-    Config, LogFormat, LogOptions, ParseError, PipelineOrder, RedisOptions, Trigger,
+    CLUSTER_WIDE_SETTINGS, Config, LogFormat, LogOptions, ParseError, PipelineOrder, RedisOptions,
+    Trigger,
 };
 
 /// The name of the log level setting. Unlike the other dynamic settings, its current value is held
@@ -600,4 +601,13 @@ fn is_host(text: &str) -> bool {
 
 fn is_port(text: &str) -> bool {
     text.parse::<u16>().is_ok_and(|port| port > 0)
+}
+
+impl Config {
+    /// Returns the formatted values of the settings that must match on all nodes, by name.
+    pub(crate) fn cluster_wide_settings(&self) -> BTreeMap<String, String> {
+        let draft = ConfigDraft { config: self.clone(), ..ConfigDraft::default() };
+        let shared = all().filter(|setting| CLUSTER_WIDE_SETTINGS.contains(&setting.name));
+        shared.map(|setting| (setting.name.to_owned(), (setting.show)(&draft))).collect()
+    }
 }

@@ -14,6 +14,7 @@
 //! (copying their partitions back after data loss). Transfers and refills copy all rows anyway.
 
 mod missed_writes;
+mod outcome;
 mod runs;
 pub(crate) mod serving;
 mod status;
@@ -45,6 +46,7 @@ use self::serving::{MAX_CONCURRENT_QUERIES, ScrubSchedule};
 use self::status::ComparisonResults;
 use crate::context::pacing::PacedRateLimiter;
 use crate::peers::calls::PeerCalls;
+use crate::quorum::anti_entropy::outcome::{AntiEntropyError, AntiEntropyStats};
 use crate::quorum::hints::HintedHandoff;
 use crate::replica::KeyLookup;
 use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
@@ -66,58 +68,6 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often the schedule is checked if nothing else wakes the task.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The reason that an exchange failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum AntiEntropyError {
-    #[error("{0}")]
-    Rejected(#[from] ReplicaRejection),
-    #[error(
-        "a replica is still refilling after losing its data; repair again when the refill has \
-         finished"
-    )]
-    Incomplete,
-    #[error("{0}")]
-    InvalidResponse(#[from] UnexpectedResponse),
-    #[error(
-        "the other replica is not connected; repair again when `coterie status` shows all \
-         members as up"
-    )]
-    NotConnected,
-    /// The partition is being transferred, which copies its rows anyway.
-    #[error(
-        "the partition is being transferred; repair again when `coterie cluster transfers` shows \
-         no moving partitions"
-    )]
-    Moving,
-}
-
-impl AntiEntropyError {
-    /// Returns true if the exchange failed only because of a ring change or a busy replica, so that
-    /// a retry may succeed without intervention.
-    ///
-    /// Such failures are common even when membership is stable, because the ring epoch also
-    /// advances whenever tombstone GC raises a reap floor (the timestamp up to which tombstones may
-    /// be purged).
-    fn is_transient(self) -> bool {
-        let transient = [
-            ReplicaRejection::StaleRing,
-            ReplicaRejection::NotServing,
-            ReplicaRejection::Overloaded,
-        ];
-        matches!(self, AntiEntropyError::Rejected(rejection) if transient.contains(&rejection))
-    }
-}
-
-/// The row counts of a completed exchange.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct AntiEntropyStats {
-    differing: u64,
-    /// Rows that were copied to the peer.
-    sent: u64,
-    /// Rows that were copied from the peer.
-    fetched: u64,
-}
 
 /// Runs anti-entropy exchanges and serves the queries of peers.
 pub(crate) struct AntiEntropy {

@@ -17,10 +17,11 @@ use coterie_core::time::ttl::{Ttl, expiry_from_ttl};
 use coterie_core::types::{Key, KeyspaceId, Row, RowData, Timestamp, Version, WriteRows};
 use futures_util::future::{BoxFuture, try_join_all};
 
+use crate::quorum::Coordinator;
 use crate::quorum::crdt_write::Applied;
+use crate::quorum::key_request::KeyRequest;
 use crate::quorum::read::MAX_CONCURRENT_READS;
 use crate::quorum::write::WriteOrigin;
-use crate::quorum::{Coordinator, KeyRequest};
 
 impl Coordinator {
     /// Executes a batch that has passed [`coterie_core::kv::batch::check_batch`], and waits for its

@@ -19,7 +19,7 @@ use coterie_core::version::dvv::NEVER;
 use coterie_core::version::fields::{FieldAction, FieldOperation};
 use coterie_core::version::update::{CrdtChange, RowUpdate, TypeMismatch};
 
-use crate::quorum::KeyRequest;
+use crate::quorum::key_request::KeyRequest;
 
 /// An error quotes at most this many bytes of an invalid field name or element.
 const MAX_QUOTED_BYTES: usize = 64;

@@ -38,10 +38,11 @@ use futures_util::future::{BoxFuture, try_join_all};
 use tokio::sync::oneshot;
 
 use crate::context::traces::{CRDT_UPDATE_SPAN, Span};
+use crate::quorum::Coordinator;
 use crate::quorum::crdt_request::{error_for_rejection, to_row_update};
+use crate::quorum::key_request::KeyRequest;
 use crate::quorum::read::MAX_CONCURRENT_READS;
 use crate::quorum::write::WriteOrigin;
-use crate::quorum::{Coordinator, KeyRequest};
 use crate::replica::committer::ReplyTo;
 
 /// The maximum number of a batch's rows in flight to an owner that lacks earlier writes.

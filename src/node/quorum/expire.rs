@@ -9,8 +9,9 @@ use coterie_core::plant;
 use coterie_core::time::ttl::{Ttl, expiry_from_ttl};
 use coterie_core::types::RowData;
 
+use crate::quorum::Coordinator;
+use crate::quorum::key_request::KeyRequest;
 use crate::quorum::write::WriteOrigin;
-use crate::quorum::{Coordinator, KeyRequest};
 
 impl Coordinator {
     /// Sets the TTL of a key's value, unless the key is absent or has expired.

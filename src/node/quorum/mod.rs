@@ -30,6 +30,7 @@ pub(crate) mod deadlines;
 mod expire;
 pub(crate) mod feed;
 pub(crate) mod hints;
+mod key_request;
 pub(crate) mod list_stats;
 pub(crate) mod lists;
 mod old_rows;
@@ -57,8 +58,7 @@ use coterie_core::quorum::fan_out::SuspectForwarders;
 use coterie_core::quorum::{PrimaryReplica, has_rejection};
 use coterie_core::time::ttl::Ttl;
 use coterie_core::types::{
-    Epoch, Incarnation, Key, KeyspaceId, Moment, NodeId, PartitionId, ReplicaList, Row, RowData,
-    WriteRows,
+    Epoch, Incarnation, Key, KeyspaceId, Moment, NodeId, PartitionId, ReplicaList,
 };
 use parking_lot::Mutex;
 
@@ -70,6 +70,7 @@ use crate::peers::calls::PeerCalls;
 use crate::peers::pending::{PendingOperations, RequestKind};
 use crate::quorum::deadlines::DeadlineTimer;
 use crate::quorum::hints::HintedHandoff;
+use crate::quorum::key_request::KeyRequest;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::topology::{AccessKind, Topology};
 
@@ -108,23 +109,6 @@ pub(crate) struct Coordinator {
     /// response, oldest first. Entries are not removed when a request finishes, so most of them
     /// refer to finished requests.
     pub(crate) awaiting_replicas: Mutex<VecDeque<RequestId>>,
-}
-
-/// A client request for one key, with its start time and deadline.
-#[derive(Clone, Copy)]
-struct KeyRequest<'r> {
-    keyspace: KeyspaceId,
-    key: &'r Key,
-    options: &'r RequestOptions,
-    started: Moment,
-    deadline: Moment,
-}
-
-impl KeyRequest<'_> {
-    /// Returns the write that stores `record` under the request's key.
-    fn rows_with(&self, record: RowData) -> WriteRows {
-        Row { keyspace: self.keyspace, key: self.key.clone(), record }.into()
-    }
 }
 
 impl Coordinator {

@@ -33,8 +33,9 @@ use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
 use crate::context::traces::{READ_SPAN, Span};
+use crate::quorum::key_request::KeyRequest;
 use crate::quorum::rule::QuorumRule;
-use crate::quorum::{Coordinator, KeyRequest, RequestKind};
+use crate::quorum::{Coordinator, RequestKind};
 use crate::replica::KeyLookup;
 use crate::replica::committer::ReplyTo;
 use crate::replica::ownership_check::RejectReason;

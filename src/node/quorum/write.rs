@@ -31,9 +31,9 @@ use coterie_core::version::merging::row_to_restore;
 use coterie_net::transport::SendError;
 use tokio::sync::oneshot;
 
-use self::full_rows::FullRowRecipient;
+use crate::quorum::key_request::KeyRequest;
 use crate::quorum::rule::QuorumSummary;
-use crate::quorum::{Coordinator, KeyRequest, RequestKind};
+use crate::quorum::{Coordinator, RequestKind};
 use crate::replica::committer::ReplyTo;
 use crate::replica::ownership_check::RejectReason;
 use crate::topology::{AccessKind, Topology, WriteRings};
@@ -705,4 +705,12 @@ fn with_unknown_outcome(mut error: RequestError) -> RequestError {
     let rejections = Vec::new();
     let outcome = Outcome::Unknown;
     RequestError::quorum_failed(required, received, rejections, outcome)
+}
+
+/// A node that needs the full row.
+struct FullRowRecipient {
+    node: NodeId,
+    hint_for: Option<NodeId>,
+    /// Whether the node waits for a fetch that is in progress.
+    is_waiting: bool,
 }

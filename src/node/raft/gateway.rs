@@ -19,6 +19,8 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::machine::pending::{GroupResult, Requester};
+use crate::machine::verification::ReplicaSummary;
+use crate::raft::events::{ChangedRows, DriverEvent, KeyspaceCopyHandle};
 use crate::raft::report::{GroupStats, GroupStatus};
 
 /// Maximum number of drivers per node. Each can have one WAL batch in flight.
@@ -459,9 +461,6 @@ mod tests {
     use coterie_core::message::RequestId;
 
     use coterie_core::shard::expiry::ExpiryScanEvent;
-
-    use crate::machine::verification::ReplicaSummary;
-    use crate::raft::events::{ChangedRows, DriverEvent, KeyspaceCopyHandle};
 
     use super::*;
 

@@ -25,8 +25,8 @@ use crate::config::Config;
 use crate::context::env::run_blocking;
 use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
-use crate::service::SharedComponents;
 use crate::service::cluster::{ClusterService, stale_permissions_warning};
+use crate::service::components::SharedComponents;
 use crate::system::client::SYSTEM_READ_TIMEOUT;
 
 /// Prefix of every token, so that people and secret scanners can recognize one.

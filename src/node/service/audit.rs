@@ -12,8 +12,8 @@ use crate::context::audit::{
     AuditEvent, AuditLog, OUTCOME_DENIED, OUTCOME_DONE, OUTCOME_FAILED, OUTCOME_PARTIAL,
     OUTCOME_REJECTED,
 };
-use crate::service::SharedComponents;
 use crate::service::access::AccessService;
+use crate::service::components::SharedComponents;
 use crate::telemetry::OperationKind;
 
 /// The placeholder keyspace name for a request that was rejected before its keyspace was known.

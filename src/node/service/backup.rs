@@ -29,10 +29,10 @@ use crate::backup::coordinator::BackupCoordinator;
 use crate::backup::coordinator::error::unfinished_backup_error;
 use crate::overview::events::{EventLog, Severity, new_event};
 use crate::replica::LocalNode;
-use crate::service::SharedComponents;
 use crate::service::access::AccessService;
 use crate::service::backup::restore::BackupRestorer;
 use crate::service::cluster::ClusterService;
+use crate::service::components::SharedComponents;
 use crate::service::listing::ListingService;
 
 /// A backup, restore or verification that this node coordinates. The string names the kind of

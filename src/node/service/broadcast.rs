@@ -37,10 +37,10 @@ use crate::context::audit::AuditEvent;
 use crate::context::tasks::NodeTasks;
 use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
-use crate::service::SharedComponents;
 use crate::service::access::AccessService;
 use crate::service::audit::AuditService;
 use crate::service::cluster::ClusterService;
+use crate::service::components::SharedComponents;
 use crate::service::requests::find_keyspace;
 
 /// How long a publisher waits for a member to count its deliveries.

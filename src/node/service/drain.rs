@@ -22,8 +22,8 @@ use coterie_proto::v1::CheckStopRequest;
 
 use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
-use crate::service::SharedComponents;
 use crate::service::cluster::{ClusterService, DRAINED_REASON};
+use crate::service::components::SharedComponents;
 use crate::service::report::ReportService;
 use crate::service::watch::WatchService;
 

@@ -40,10 +40,10 @@ use crate::context::audit::{AuditEvent, OUTCOME_REJECTED};
 use crate::context::env::run_blocking;
 use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
-use crate::service::SharedComponents;
 use crate::service::access::{AccessService, is_member_certificate, node_audit_name};
 use crate::service::audit::AuditService;
 use crate::service::cluster::ClusterService;
+use crate::service::components::SharedComponents;
 use crate::service::raft_admin::RaftAdminService;
 
 /// How far a node's clock may be ahead of the members' clocks when it signs a certificate: half of

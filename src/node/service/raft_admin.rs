@@ -14,8 +14,8 @@ use crate::dispatcher::ClusterComponents;
 use crate::raft::events::DriverEvent;
 use crate::raft::report::GroupStatus;
 use crate::replica::LocalNode;
-use crate::service::SharedComponents;
 use crate::service::cluster::ClusterService;
+use crate::service::components::SharedComponents;
 use crate::shard::coordinator::reset_group_time;
 use crate::topology::Topology;
 

@@ -22,8 +22,8 @@ use futures_util::future::join_all;
 
 use crate::overview::events::{EventLog, Severity, new_event};
 use crate::replica::LocalNode;
-use crate::service::SharedComponents;
 use crate::service::audit::DataAccess;
+use crate::service::components::SharedComponents;
 use crate::service::listing::{KeyBounds, ListedRow, ListingService, RangeContext};
 use crate::service::requests::idempotency::{claim_key, require_strong_keyspace, to_key_error};
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};

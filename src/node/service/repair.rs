@@ -9,8 +9,8 @@ use coterie_core::types::{GroupId, PartitionId};
 
 pub use crate::quorum::anti_entropy::RepairProgress;
 use crate::quorum::anti_entropy::RepairScope;
-use crate::service::SharedComponents;
 use crate::service::cluster::ClusterService;
+use crate::service::components::SharedComponents;
 pub use crate::shard::verifier::ShardRepairProgress;
 
 /// The progress of a repair on this node.

@@ -13,6 +13,7 @@ mod members;
 mod quorums;
 mod replication_lag;
 mod sampler;
+mod state;
 mod stop_check;
 mod usage;
 mod warnings;
@@ -25,8 +26,6 @@ use coterie_core::cluster::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
 use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::kv::RequestError;
 use coterie_core::types::{Key, KeyspaceId, NodeId, PartitionId};
-use coterie_net::connections::PortConnections;
-use coterie_net::tls::NodeTls;
 use coterie_proto::v1::{
     CheckStopRequest, EngineReport, EventsResponse, HotKey, KeyspaceReport, NodeReport, Overview,
     OverviewRequest, Partition, Quorums, RingResponse, RingSummary, StopCheck, WideTag,
@@ -36,62 +35,20 @@ use futures_util::FutureExt;
 use parking_lot::Mutex;
 
 use self::collect::ReportScope;
-use self::sampler::Samples;
+pub use self::state::ReportService;
+pub(crate) use self::state::ReportSources;
 use self::stop_check::StopQuery;
-use crate::config::Config;
 use crate::config::replication::format_quorum;
-use crate::context::tasks::NodeTasks;
-use crate::dispatcher::Dispatcher;
 use crate::overview::events::{EventLog, Severity, merge_events, new_event};
 use crate::overview::replicas::group_of;
 use crate::overview::{aggregate_reports_with_details, encode_report, finalize_report};
-use crate::replica::LocalNode;
-use crate::replica::sizes::SizeEstimator;
-use crate::replica::usage_scan::UsageScanner;
-use crate::service::SharedComponents;
-use crate::service::access::AccessService;
-use crate::service::audit::AuditService;
-use crate::service::backup::BackupService;
-use crate::service::backup::schedules::BackupScheduler;
-use crate::service::cluster::ClusterService;
-use crate::service::enrollment::EnrollmentService;
+use crate::service::components::SharedComponents;
 use crate::service::intact_replicas::IntactReplicas;
 use crate::service::requests::find_keyspace;
-use crate::service::ring_admin::RingService;
-use crate::service::upgrade::UpgradeService;
-use crate::service::watch::WatchService;
 
 /// How long a report waits for the Raft drivers. If one hangs, the report lists no replicas, so that
 /// none of them counts as caught up. This is shorter than the time that the requester waits.
 const REPLICA_REPORT_TIMEOUT: Duration = Duration::from_millis(800);
-
-/// The services whose state appears in the reports.
-pub(crate) struct ReportSources {
-    pub(crate) access: Arc<AccessService>,
-    pub(crate) audit: Arc<AuditService>,
-    pub(crate) watches: Arc<WatchService>,
-    pub(crate) ring: Arc<RingService>,
-    pub(crate) upgrades: Arc<UpgradeService>,
-    pub(crate) enrollment: Arc<EnrollmentService>,
-    pub(crate) backups: Arc<BackupService>,
-    pub(crate) backup_schedules: Arc<BackupScheduler>,
-}
-
-/// Builds this node's report, the cluster overview and the metrics.
-pub struct ReportService {
-    config: Arc<Config>,
-    local: Arc<LocalNode>,
-    tasks: Arc<NodeTasks>,
-    tls: Arc<NodeTls>,
-    clients: Arc<PortConnections>,
-    dispatcher: Arc<Dispatcher>,
-    sizes: Arc<SizeEstimator>,
-    usage_scanner: Arc<UsageScanner>,
-    events: Arc<EventLog>,
-    cluster: Arc<ClusterService>,
-    sources: ReportSources,
-    samples: Mutex<Samples>,
-}
 
 impl ReportService {
     pub(crate) fn new(shared: &SharedComponents, sources: ReportSources) -> ReportService {

@@ -61,10 +61,10 @@ use crate::context::slots::Slot;
 use crate::context::traces::RequestSpan;
 use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
-use crate::service::SharedComponents;
 use crate::service::access::AccessService;
 use crate::service::audit::{AuditService, CallPart, DataAccess, UNPARSED_KEYSPACE};
 use crate::service::cluster::ClusterService;
+use crate::service::components::SharedComponents;
 use crate::shard::coordinator::StrongKeyspaceCoordinator;
 use crate::telemetry::OperationKind;
 

@@ -26,8 +26,8 @@ use futures_util::future::BoxFuture;
 use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
 use crate::replica::sizes::SizeEstimator;
-use crate::service::SharedComponents;
 use crate::service::cluster::{ClusterService, NO_PLACEMENT_REASON};
+use crate::service::components::SharedComponents;
 use crate::service::intact_replicas::IntactReplicas;
 use crate::system::client::{SYSTEM_PROPOSAL_TIMEOUT, to_request_error};
 

@@ -8,8 +8,8 @@ use crate::config::load::SettingSource;
 use crate::config::replication::format_quorum;
 use crate::config::running::{RunningSettings, SettingError, SettingView};
 use crate::replica::LocalNode;
-use crate::service::SharedComponents;
 use crate::service::cluster::ClusterService;
+use crate::service::components::SharedComponents;
 
 /// Lists and changes the node's settings.
 pub struct SettingsService {

@@ -10,8 +10,8 @@ use coterie_proto::v1::Activity;
 
 use crate::config::Config;
 use crate::dispatcher::ClusterComponents;
-use crate::service::SharedComponents;
 use crate::service::cluster::ClusterService;
+use crate::service::components::SharedComponents;
 
 /// Reports and finalizes rolling upgrades.
 pub struct UpgradeService {

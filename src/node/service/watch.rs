@@ -36,7 +36,7 @@ use tokio::sync::watch;
 
 use self::hub::Hubs;
 use self::memory::WatchMemory;
-use self::pollers::{NodePage, ShardPage};
+use self::pollers::{MAX_MESSAGE_BYTES, NodePage, ShardPage};
 pub use self::quorum::{QuorumEvent, QuorumProgress};
 use self::quorum::{QuorumWatch, QuorumWatchSetup};
 use self::shard_reader::ShardReader;
@@ -48,28 +48,15 @@ use crate::context::slots::{Slot, Slots};
 use crate::dispatcher::ClusterComponents;
 use crate::raft::client::GroupClient;
 use crate::replica::LocalNode;
-use crate::service::SharedComponents;
 use crate::service::access::AccessService;
 use crate::service::audit::DataAccess;
 use crate::service::cluster::DRAINED_REASON;
+use crate::service::components::SharedComponents;
 use crate::service::requests::{Admitted, DataRequest, KeyBounds, RequestService, Scope};
 use crate::telemetry::OperationKind;
 
 /// How long a watch may be idle before the client is sent a progress message.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Maximum size of the changes in a watch message, unless it has only one event. This is well below
-/// the 4 MiB that gRPC libraries accept by default.
-const MAX_MESSAGE_BYTES: usize = 1 << 20;
-
-/// How long past the long-poll timeout to wait before a replica is considered unreachable.
-const RESPONSE_GRACE: Duration = Duration::from_secs(2);
-
-/// Delay before polling again when no replica is reachable.
-const RETRY_BACKOFF: Duration = Duration::from_millis(100);
-
-/// Delay before a node's log of a quorum keyspace is polled again after a failure.
-const POLL_BACKOFF: Duration = Duration::from_millis(500);
 
 /// A client's request to watch keys.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -22,7 +22,6 @@ use coterie_core::types::{NodeId, WriteRows};
 
 use crate::encryption::Cipher;
 use crate::files::Files;
-use crate::hint_log::Hint;
 use crate::wal::encoding::{CRC_BYTES, decode_header, encode_header};
 
 pub(crate) const HINTS_DIR: &str = "hints";
@@ -199,6 +198,18 @@ impl SegmentId {
 /// Returns the encoded size of a hint entry that holds `rows`, excluding encryption overhead.
 pub(super) fn encoded_entry_size(rows: &WriteRows) -> usize {
     ENTRY_HEADER_BYTES + encoded_len(&|writer| rows.write(writer))
+}
+
+/// A write stored on behalf of a replica that missed it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hint {
+    /// The hint's position in the queue for its target node. Sequence numbers are consecutive and
+    /// start at 1. They may start again from 1 if the node restarts while the queue is empty.
+    pub sequence: u64,
+    /// The row to deliver, or all rows of a batch.
+    pub rows: WriteRows,
+    /// When the hint was created, in Unix milliseconds.
+    pub created_wall_ms: u64,
 }
 
 #[cfg(test)]

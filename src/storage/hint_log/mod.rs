@@ -28,21 +28,9 @@ mod target;
 #[cfg(test)]
 mod tests;
 
-pub use entry::HintLogError;
 use entry::{HINTS_DIR, QUARANTINE_SUFFIX};
+pub use entry::{Hint, HintLogError};
 use target::TargetHintQueue;
-
-/// A write stored on behalf of a replica that missed it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Hint {
-    /// The hint's position in the queue for its target node. Sequence numbers are consecutive and
-    /// start at 1. They may start again from 1 if the node restarts while the queue is empty.
-    pub sequence: u64,
-    /// The row to deliver, or all rows of a batch.
-    pub rows: WriteRows,
-    /// When the hint was created, in Unix milliseconds.
-    pub created_wall_ms: u64,
-}
 
 /// The number and size of the hints stored for one target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -15,9 +15,9 @@ use tracing::{error, warn};
 
 use crate::encryption::Cipher;
 use crate::files::{FileHandle, Files};
-use crate::hint_log::entry::{HINTS_DIR, HintLogError, SegmentId};
+use crate::hint_log::HintRecoveryReport;
+use crate::hint_log::entry::{HINTS_DIR, Hint, HintLogError, SegmentId};
 use crate::hint_log::target::HintSegment;
-use crate::hint_log::{Hint, HintRecoveryReport};
 use crate::wal::encoding::SEGMENT_HEADER_BYTES;
 
 /// The recovered hint segments for each target node, oldest first.

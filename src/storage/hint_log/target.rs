@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 use tracing::error;
 
 use crate::files::FileHandle;
-use crate::hint_log::entry::{HINTS_DIR, HintLogError, SegmentId, encoded_entry_size};
-use crate::hint_log::{Hint, HintLogSharedState, TargetHintStats};
+use crate::hint_log::entry::{HINTS_DIR, Hint, HintLogError, SegmentId, encoded_entry_size};
+use crate::hint_log::{HintLogSharedState, TargetHintStats};
 use crate::wal::encoding::SEGMENT_HEADER_BYTES;
 
 /// The metadata of a segment file.

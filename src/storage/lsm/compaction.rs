@@ -21,13 +21,13 @@ use lsm_tree::compaction::{CompactionStrategy, Leveled, MoveDown, PullDown};
 use lsm_tree::{AbstractTree, Guard as _, Table};
 use parking_lot::{Condvar, Mutex};
 
-use super::LATEST_SEQNO;
 use super::layout::{self, KeyspacePrefix};
 use super::tree::{LsmTree, ROW_OVERHEAD_BYTES};
 use crate::StorageOptions;
 use crate::disk::free_bytes;
 use crate::engine::EngineError;
 use crate::engine::guard::ErrorContext;
+use crate::lsm::view::LATEST_SEQNO;
 
 const OPERATION: &str = "compacting";
 

@@ -28,7 +28,7 @@ use std::thread::JoinHandle;
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
-use lsm_tree::{AbstractTree, Guard as _, SeqNo};
+use lsm_tree::{AbstractTree, Guard as _};
 use parking_lot::Mutex;
 
 use self::compaction::Compactor;
@@ -37,11 +37,8 @@ pub(crate) use self::salvage::salvage;
 use self::tree::LsmTree;
 use crate::engine::guard::ErrorContext;
 use crate::engine::{Engine, EngineError, EngineStats, MAX_PAGE_BYTES, RowChange, partition_at};
+use crate::lsm::view::LATEST_SEQNO;
 use crate::{EngineKind, StorageOptions};
-
-/// The sequence number for all reads and compactions. Reads see the newest version of a key, and
-/// compactions keep only that version.
-const LATEST_SEQNO: SeqNo = SeqNo::MAX;
 
 /// An `Engine` backed by an LSM tree.
 pub(crate) struct LsmEngine {

@@ -19,11 +19,10 @@ use lsm_tree::{
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rlimit::Resource;
 
-use super::LATEST_SEQNO;
 use super::garbage::GarbageEstimate;
 use super::layout::{self, CHUNK_BYTES, KeyspacePrefix, META_PREFIX};
 use super::manifest::{self, TABLES_DIR};
-use super::view::ReadView;
+use super::view::{LATEST_SEQNO, ReadView};
 use super::writeback::WritebackPacer;
 use crate::disk::{sync_dir, sync_parent_dir};
 use crate::engine::EngineError;

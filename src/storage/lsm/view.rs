@@ -7,9 +7,11 @@
 use std::sync::Arc;
 
 use lsm_tree::table::filter::standard_bloom::Builder;
-use lsm_tree::{AbstractTree, AnyTree, Memtable, Slice, Table};
+use lsm_tree::{AbstractTree, AnyTree, Memtable, SeqNo, Slice, Table};
 
-use super::LATEST_SEQNO;
+/// The sequence number for all reads and compactions. Reads see the newest version of a key, and
+/// compactions keep only that version.
+pub(super) const LATEST_SEQNO: SeqNo = SeqNo::MAX;
 
 /// A snapshot of the tree's memtables and tables. It keeps the table files from being deleted.
 pub(super) struct ReadView {

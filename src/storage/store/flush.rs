@@ -22,11 +22,11 @@ use coterie_core::types::{
 };
 use coterie_core::version::lww::supersedes;
 
-use super::reap::ReapSchedule;
 use super::{Store, StoreError};
 use crate::engine::{Engine, EngineError, RowChange, for_each_row};
 use crate::memtable::Memtable;
 use crate::record_codec;
+use crate::store::reap_schedule::ReapSchedule;
 
 /// A flush batch ends once its values total this many bytes. The limit bounds memory use, because
 /// each value is copied when it is encoded for the engine.

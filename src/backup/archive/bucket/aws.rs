@@ -11,7 +11,7 @@ use http::{HeaderValue, Uri};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential, Checksum};
 use reqwest::Url;
 
-use crate::archive::DestinationError;
+use crate::archive::destination_error::DestinationError;
 
 /// The environment variables that configure temporary credentials: web identity tokens, ECS task
 /// roles, EKS Pod Identity and EC2 instance profiles.

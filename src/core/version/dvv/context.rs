@@ -4,7 +4,7 @@
 //! CRC32C, and uses base64url without padding (RFC 4648, section 5). The checksum also includes the
 //! keyspace ID and the key, so that a context that belongs to another key or keyspace is detected.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -185,4 +185,18 @@ fn subtotal_key(subtotal: &Entry) -> (Writer, u64) {
 fn checksum(keyspace: KeyspaceId, key: &Key, body: &[u8]) -> u32 {
     let parts = [&keyspace.0.to_be_bytes()[..], key.as_bytes(), body];
     parts.into_iter().fold(0, crc32c::crc32c_append)
+}
+
+impl CrdtRow {
+    /// Returns the causal context of a client that has read the whole row.
+    pub fn context(&self) -> Context {
+        self.context_for(&BTreeSet::new())
+    }
+
+    /// Returns the causal context of a client that has read the `selected` fields, or all fields if
+    /// none is selected.
+    pub fn context_for(&self, selected: &BTreeSet<Bytes>) -> Context {
+        let is_selected = |entry: &&Entry| selected.is_empty() || selected.contains(&entry.field);
+        Context::new(self.clock.clone(), self.entries.iter().filter(is_selected))
+    }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::types::{KeyspaceId, PartitionId, ReplicaPair};
 
-use crate::quorum::anti_entropy::{AntiEntropyError, AntiEntropyStats};
+use crate::quorum::anti_entropy::outcome::{AntiEntropyError, AntiEntropyStats};
 
 /// The number of recent on-demand repairs whose progress is kept.
 const MAX_RUNS: usize = 32;

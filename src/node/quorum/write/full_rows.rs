@@ -10,19 +10,11 @@ use coterie_core::version::delta::replication::{context_of_delta, is_delta};
 use coterie_core::version::dvv::Context;
 use futures_util::future::join_all;
 
-use super::{WriteAction, WriteOperation};
+use super::{FullRowRecipient, WriteAction, WriteOperation};
 use crate::quorum::Coordinator;
 
 /// The maximum number of a batch's rows that are fetched concurrently.
 const MAX_CONCURRENT_FETCHES: usize = 16;
-
-/// A node that needs the full row.
-pub(super) struct FullRowRecipient {
-    node: NodeId,
-    hint_for: Option<NodeId>,
-    /// Whether the node waits for a fetch that is in progress.
-    is_waiting: bool,
-}
 
 impl WriteOperation {
     pub(super) fn has_delta(&self) -> bool {

@@ -25,9 +25,9 @@ use crate::backup::coordinator::error::{BackupError, unfinished_backup_error};
 use crate::backup::coordinator::{BackupCoordinator, FileLocations};
 use crate::backup::users::UsersSnapshot;
 use crate::replica::LocalNode;
-use crate::service::SharedComponents;
 use crate::service::access::AccessService;
 use crate::service::cluster::{ClusterService, check_cluster_formed, reachable_members};
+use crate::service::components::SharedComponents;
 use crate::service::listing::{ListRequest, ListingService};
 
 const NEWER_WRITES_WIN_NOTE: &str = "in quorum keyspaces, writes and deletes made after the backup take precedence over restored \

@@ -17,9 +17,9 @@ use coterie_proto::v1::{Activity, Warning};
 use crate::config::units::{format_duration, human_millis};
 use crate::context::tasks::StopSignal;
 use crate::replica::LocalNode;
-use crate::service::SharedComponents;
 use crate::service::backup::BackupService;
 use crate::service::cluster::ClusterService;
+use crate::service::components::SharedComponents;
 use crate::telemetry::Condition;
 
 /// How often to check whether a backup is due.

@@ -9,17 +9,11 @@ use coterie_core::types::GroupId;
 
 use crate::dispatcher::ClusterComponents;
 use crate::overview::events::{ClusterView, EventDetector};
-use crate::overview::load::{CounterSample, LoadHistory, SAMPLE_INTERVAL};
-use crate::overview::tasks::{TaskSample, TaskTracker};
+use crate::overview::load::{CounterSample, SAMPLE_INTERVAL};
+use crate::overview::tasks::TaskSample;
 use crate::service::cluster::reachable_members;
-use crate::service::report::{ReportService, quorums};
-
-/// Recent samples of the node's counters, and the progress of its long-running tasks.
-#[derive(Default)]
-pub(super) struct Samples {
-    pub(super) history: LoadHistory,
-    pub(super) tracker: TaskTracker,
-}
+use crate::service::report::quorums;
+use crate::service::report::state::ReportService;
 
 /// Takes a sample every [`SAMPLE_INTERVAL`] until the service is dropped.
 pub(super) async fn run(service: Weak<ReportService>) {

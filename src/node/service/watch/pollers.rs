@@ -16,9 +16,21 @@ use coterie_core::types::{
 
 use super::hub::{Hub, LogPage};
 use super::memory::Page;
-use super::{MAX_MESSAGE_BYTES, POLL_BACKOFF, RESPONSE_GRACE, RETRY_BACKOFF};
 use crate::quorum::feed::{FeedResult, FeedService};
 use crate::raft::client::{GroupClient, GroupRoute};
+
+/// Maximum size of the changes in a watch message, unless it has only one event. This is well below
+/// the 4 MiB that gRPC libraries accept by default.
+pub(super) const MAX_MESSAGE_BYTES: usize = 1 << 20;
+
+/// How long past the long-poll timeout to wait before a replica is considered unreachable.
+pub(super) const RESPONSE_GRACE: Duration = Duration::from_secs(2);
+
+/// Delay before polling again when no replica is reachable.
+pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Delay before a node's log of a quorum keyspace is polled again after a failure.
+pub(super) const POLL_BACKOFF: Duration = Duration::from_millis(500);
 
 /// The changes in a shard up to a log index.
 #[derive(Default)]

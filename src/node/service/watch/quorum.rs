@@ -29,12 +29,12 @@ use tokio::sync::watch;
 
 use super::hub::{HubTask, NextStep, Subscription};
 use super::memory::{Cached, PendingRead, ReadClass, wait_for_read};
-use super::pollers::{NodeHead, NodePage, call_node, observe_ring, poll_node, rows_size_bytes};
-use super::send_gate::SendGate;
-use super::{
-    POLL_BACKOFF, PROGRESS_INTERVAL, RESPONSE_GRACE, RETRY_BACKOFF, StepResult, WatchContext,
-    WatchEnd, WatchLoss, WatchUpdate,
+use super::pollers::{
+    NodeHead, NodePage, POLL_BACKOFF, RESPONSE_GRACE, RETRY_BACKOFF, call_node, observe_ring,
+    poll_node, rows_size_bytes,
 };
+use super::send_gate::SendGate;
+use super::{PROGRESS_INTERVAL, StepResult, WatchContext, WatchEnd, WatchLoss, WatchUpdate};
 use crate::quorum::feed::{FeedResult, FeedService, MAX_PAGE_BYTES};
 use crate::service::requests::AdmittedStream;
 use crate::topology::{Topology, WriteRings};

@@ -24,12 +24,14 @@ use tokio::sync::watch;
 
 use super::hub::{HubTask, NextStep, Subscription};
 use super::memory::{Cached, Page, PendingRead, ReadClass, wait_for_read};
-use super::pollers::{ShardError, ShardPage, ShardResult, poll_replica, poll_shard};
+use super::pollers::{
+    MAX_MESSAGE_BYTES, RETRY_BACKOFF, ShardError, ShardPage, ShardResult, poll_replica, poll_shard,
+};
 use super::send_gate::SendGate;
 use super::shard_reader::ShardReader;
 use super::{
-    LogEntryChanges, LostWatchPosition, MAX_MESSAGE_BYTES, PROGRESS_INTERVAL, RETRY_BACKOFF,
-    StepResult, WatchContext, WatchEnd, WatchLoss, WatchUpdate,
+    LogEntryChanges, LostWatchPosition, PROGRESS_INTERVAL, StepResult, WatchContext, WatchEnd,
+    WatchLoss, WatchUpdate,
 };
 use crate::replica::LocalNode;
 

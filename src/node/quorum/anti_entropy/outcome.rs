@@ -1,0 +1,56 @@
+//! The outcome of an exchange between two replicas.
+
+use coterie_core::message::ReplicaRejection;
+use coterie_core::quorum::anti_entropy::UnexpectedResponse;
+
+/// The reason that an exchange failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum AntiEntropyError {
+    #[error("{0}")]
+    Rejected(#[from] ReplicaRejection),
+    #[error(
+        "a replica is still refilling after losing its data; repair again when the refill has \
+         finished"
+    )]
+    Incomplete,
+    #[error("{0}")]
+    InvalidResponse(#[from] UnexpectedResponse),
+    #[error(
+        "the other replica is not connected; repair again when `coterie status` shows all \
+         members as up"
+    )]
+    NotConnected,
+    /// The partition is being transferred, which copies its rows anyway.
+    #[error(
+        "the partition is being transferred; repair again when `coterie cluster transfers` shows \
+         no moving partitions"
+    )]
+    Moving,
+}
+
+impl AntiEntropyError {
+    /// Returns true if the exchange failed only because of a ring change or a busy replica, so that
+    /// a retry may succeed without intervention.
+    ///
+    /// Such failures are common even when membership is stable, because the ring epoch also
+    /// advances whenever tombstone GC raises a reap floor (the timestamp up to which tombstones may
+    /// be purged).
+    pub(super) fn is_transient(self) -> bool {
+        let transient = [
+            ReplicaRejection::StaleRing,
+            ReplicaRejection::NotServing,
+            ReplicaRejection::Overloaded,
+        ];
+        matches!(self, AntiEntropyError::Rejected(rejection) if transient.contains(&rejection))
+    }
+}
+
+/// The row counts of a completed exchange.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct AntiEntropyStats {
+    pub(super) differing: u64,
+    /// Rows that were copied to the peer.
+    pub(super) sent: u64,
+    /// Rows that were copied from the peer.
+    pub(super) fetched: u64,
+}
