@@ -1,28 +1,49 @@
 //! Finds import cycles among the files in `src/`. A file in a cycle cannot be understood, moved or
 //! tested without the other files in that cycle.
 //!
-//! Crates whose modules have an order are checked module by module instead. See `modules.rs`.
+//! A file imports another if it names an item that the other defines, by any path and through any
+//! re-exports. A `mod` declaration, a re-export that the file does not use, and test modules do not
+//! count. Method calls are not followed, because that would require type inference.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::modules::module_order_of;
 use crate::scanner::SourceFile;
 
 /// The import graph: for each file, the indexes of the files that it imports.
 type ImportGraph = Vec<BTreeSet<usize>>;
 
-/// Returns the import cycles, largest first, each as a list of paths.
+/// The segments of a path such as `crate::a::B`.
+type Path<'a> = Vec<&'a str>;
+
+/// Bounds the resolution of an import that appears to refer to itself, such as `use time::time`.
+const MAX_RE_EXPORTS: usize = 8;
+
+/// The names in one file.
+#[derive(Default)]
+struct Module<'a> {
+    /// The index of the file.
+    file: usize,
+    /// The path behind each name that a `use` declaration introduces.
+    bindings: BTreeMap<&'a str, Path<'a>>,
+    /// The paths in the code and in private `use` declarations.
+    references: BTreeSet<Path<'a>>,
+}
+
+/// Returns the import cycles, largest first, each as a list of paths. Cycles that share a file
+/// count as one.
 pub(crate) fn find_import_cycles(sources: &[SourceFile]) -> Vec<Vec<String>> {
     let is_production = |source: &&SourceFile| source.path.starts_with("src/") && !source.test_only;
-    let is_unordered = |source: &&SourceFile| module_order_of(source).is_none();
-    let files: Vec<&SourceFile> =
-        sources.iter().filter(is_production).filter(is_unordered).collect();
-    let modules: BTreeMap<String, usize> = files
-        .iter()
-        .enumerate()
-        .map(|(index, file)| (module_path_of_file(&file.path), index))
-        .collect();
-    let imports: ImportGraph = files.iter().map(|file| imports_of(file, &modules)).collect();
+    let files: Vec<&SourceFile> = sources.iter().filter(is_production).collect();
+    let mut modules = BTreeMap::new();
+    for (index, &file) in files.iter().enumerate() {
+        modules.insert(module_path_of_file(&file.path), parse_module(index, &tokenize(file)));
+    }
+    let mut imports: ImportGraph = vec![BTreeSet::new(); files.len()];
+    for (scope, module) in &modules {
+        for path in &module.references {
+            imports[module.file].extend(defining_file(&modules, scope.clone(), path, 0));
+        }
+    }
     let reachable: Vec<BTreeSet<usize>> =
         (0..files.len()).map(|index| transitive_imports(index, &imports)).collect();
     let mut components: Vec<Vec<String>> = Vec::new();
@@ -40,69 +61,140 @@ pub(crate) fn find_import_cycles(sources: &[SourceFile]) -> Vec<Vec<String>> {
     components
 }
 
-/// Converts a path to a module path: `src/net/peer/mod.rs` becomes `net::peer`, and
-/// `src/net/lib.rs` becomes `net`.
-fn module_path_of_file(path: &str) -> String {
-    let path = path.trim_start_matches("src/").trim_end_matches(".rs");
-    let path = path.strip_suffix("/mod").or(path.strip_suffix("/lib")).unwrap_or(path);
-    path.replace('/', "::")
+/// Returns a file's module path, starting with its crate: `net::peer` for `src/net/peer/mod.rs`. The
+/// root package, which consists of `src/cli` and the files directly in `src`, is named `src`.
+fn module_path_of_file(file: &str) -> Path<'_> {
+    let mut path: Path<'_> = file.trim_end_matches(".rs").split('/').collect();
+    if path.len() > 2 && path[1] != "cli" {
+        path.remove(0);
+        path.retain(|segment| *segment != "main");
+    }
+    path.retain(|segment| !matches!(*segment, "mod" | "lib"));
+    path
 }
 
-/// Returns the module path that `crate::` stands for in a file: `net::` in `src/net/tls.rs`. It is
-/// empty for the root package, which consists of `src/cli` and the files directly in `src`.
-fn crate_prefix(path: &str) -> String {
-    match path.trim_start_matches("src/").split_once('/') {
-        Some((directory, _)) if directory != "cli" => format!("{directory}::"),
-        _ => String::new(),
-    }
+fn is_word_char(c: char) -> bool {
+    c.is_alphanumeric() || c == '_'
 }
 
-/// Returns the files that `file` refers to through `crate::` paths. A `mod` declaration is not an
-/// import.
-fn imports_of(file: &SourceFile, modules: &BTreeMap<String, usize>) -> BTreeSet<usize> {
-    let code: Vec<&str> = file.production_code().map(|(_, line)| line).collect();
-    let code = code.join(" ");
-    let mut found = BTreeSet::new();
-    for (offset, start) in code.match_indices("crate::") {
-        let mut paths = Vec::new();
-        expand_import_path(&crate_prefix(&file.path), &code[offset + start.len()..], &mut paths);
-        found.extend(paths.iter().filter_map(|path| defining_file(path, modules)));
-    }
-    found
-}
-
-/// Expands the import path at the start of `text` and appends the results to `paths`. For example,
-/// `a::{b, c::{d, e}}` yields `a::b`, `a::c::d` and `a::c::e`. Returns the text after the import
-/// path.
-fn expand_import_path<'a>(prefix: &str, text: &'a str, paths: &mut Vec<String>) -> &'a str {
-    let end = text.find(|c: char| !(c.is_alphanumeric() || "_:".contains(c)));
-    let (word, mut rest) = text.split_at(end.unwrap_or(text.len()));
-    let path = format!("{prefix}{word}");
-    if !(rest.starts_with('{') && (word.is_empty() || word.ends_with("::"))) {
-        paths.push(path);
-        return rest;
-    }
-    while rest.starts_with(['{', ',']) {
-        rest = rest[1..].trim_start();
-        if !rest.starts_with('}') {
-            rest = expand_import_path(&path, rest, paths);
-            // Skip a trailing ` as name`.
-            rest = &rest[rest.find([',', '}']).unwrap_or(rest.len())..];
+/// Splits the production code into words, `::`, `..` and single characters. In an inline module,
+/// `super` stays within the file, so it becomes `self`.
+fn tokenize(file: &SourceFile) -> Vec<&str> {
+    let mut tokens: Vec<&str> = Vec::new();
+    // For each open brace, whether it starts an inline module.
+    let mut braces: Vec<bool> = Vec::new();
+    for (_, line) in file.production_code() {
+        let mut rest = line.trim_start();
+        while let Some(first) = rest.chars().next() {
+            let length = match rest.find(|c: char| !is_word_char(c)) {
+                Some(0) if rest.starts_with("::") || rest.starts_with("..") => 2,
+                Some(0) => first.len_utf8(),
+                end => end.unwrap_or(rest.len()),
+            };
+            let mut token = &rest[..length];
+            match token {
+                "{" => braces.push(matches!(tokens[..], [.., "mod", _])),
+                "}" => _ = braces.pop(),
+                "super" if braces.contains(&true) => token = "self",
+                _ => {}
+            }
+            tokens.push(token);
+            rest = rest[length..].trim_start();
         }
     }
-    rest.strip_prefix('}').unwrap_or(rest)
+    tokens
 }
 
-/// Returns the index of the file that defines the item at `path`. That is the file of the longest
-/// prefix of `path` that names a module.
-fn defining_file(path: &str, modules: &BTreeMap<String, usize>) -> Option<usize> {
-    let mut path = path.trim_end_matches("::self").trim_end_matches("::");
-    loop {
-        if let Some(file) = modules.get(path) {
-            return Some(*file);
+fn parse_module<'a>(file: usize, tokens: &[&'a str]) -> Module<'a> {
+    let mut module = Module { file, ..Module::default() };
+    let mut position = 0;
+    while let Some(&token) = tokens.get(position) {
+        let previous = tokens[..position].last().copied().unwrap_or_default();
+        position += 1;
+        if token == "use" && tokens[position] != "<" {
+            let mut bindings = Vec::new();
+            position = parse_use_tree(tokens, position, Vec::new(), &mut bindings);
+            for (name, path) in bindings {
+                if !matches!(previous, "pub" | ")") {
+                    module.references.insert(path.clone());
+                }
+                if path != ["self", name] {
+                    module.bindings.insert(name, path);
+                }
+            }
+        } else if token.starts_with(is_word_char) && !matches!(previous, "mod" | "fn" | "::" | ".")
+        {
+            let mut path = vec![token];
+            while let ["::", segment, ..] = tokens[position..] {
+                path.push(segment);
+                position += 2;
+            }
+            module.references.insert(path);
         }
-        path = &path[..path.rfind("::")?];
     }
+    module
+}
+
+/// Parses a tree such as `a::{self, b::{C, D as E}}`, and appends each name that it introduces to
+/// `bindings`. `path` is the tree's prefix. Returns the position after the tree.
+fn parse_use_tree<'a>(
+    tokens: &[&'a str],
+    mut position: usize,
+    mut path: Path<'a>,
+    bindings: &mut Vec<(&'a str, Path<'a>)>,
+) -> usize {
+    if tokens[position] == "{" {
+        while matches!(tokens[position], "{" | ",") {
+            position += 1;
+            if tokens[position] != "}" {
+                position = parse_use_tree(tokens, position, path.clone(), bindings);
+            }
+        }
+        return position + 1;
+    }
+    if tokens[position] != "self" || path.is_empty() {
+        path.push(tokens[position]);
+    }
+    let (name, length) = match tokens[position + 1] {
+        "::" => return parse_use_tree(tokens, position + 2, path, bindings),
+        "as" => (tokens[position + 2], 3),
+        _ => (path[path.len() - 1], 1),
+    };
+    bindings.push((name, path));
+    position + length
+}
+
+/// Returns the file that defines the item at `path`, as seen from the module `scope`. Returns `None`
+/// for a local name, for an item of another crate, and for a module.
+fn defining_file<'a>(
+    modules: &BTreeMap<Path<'a>, Module<'a>>,
+    mut scope: Path<'a>,
+    path: &[&'a str],
+    re_exports: usize,
+) -> Option<usize> {
+    for (index, &segment) in path.iter().enumerate() {
+        match segment {
+            "crate" => scope.truncate(1),
+            "super" => _ = scope.pop(),
+            "self" => {}
+            _ => {
+                scope.push(segment);
+                if modules.contains_key(&scope) {
+                    continue;
+                }
+                scope.pop();
+                let module = modules.get(&scope)?;
+                return match module.bindings.get(segment) {
+                    Some(target) if re_exports < MAX_RE_EXPORTS => {
+                        let path = [target.as_slice(), &path[index + 1..]].concat();
+                        defining_file(modules, scope, &path, re_exports + 1)
+                    }
+                    _ => (index > 0).then_some(module.file),
+                };
+            }
+        }
+    }
+    None
 }
 
 /// Returns all files that `from` imports transitively. Includes `from` only if it is in a cycle.
@@ -116,17 +208,32 @@ fn transitive_imports(from: usize, imports: &ImportGraph) -> BTreeSet<usize> {
 }
 
 #[test]
-fn cycle_is_found_through_grouped_and_transitive_imports() {
-    let files = [
-        ("src/x/a.rs", "use crate::{b::{C, d::E as F}, types::Key};"),
-        ("src/x/b.rs", "mod d;"),
-        ("src/x/b/d.rs", "fn f() { crate::g::h() }"),
-        ("src/x/g/mod.rs", "use crate::a::A;"),
-        ("src/x/types.rs", ""),
-        // The same import in another crate refers to another file.
-        ("src/y/g.rs", "use crate::a::A;"),
+fn every_kind_of_import_closes_a_cycle_and_nothing_else_does() {
+    let cases = [
+        ("use crate::{b::{c::C as D, Other}, Key};", true),
+        ("use super::b::c::*;", true),
+        ("fn f() { crate::b::c::g::<u8>() }", true),
+        ("use crate::b::{self}; fn f() { 0..b::c::MAX }", true),
+        ("use crate::Renamed;", true),
+        ("pub use crate::b::C; struct A(C);", true),
+        ("pub use crate::b::C; pub(crate) use crate::Renamed;", false),
+        ("use crate::b::Other;", false),
+        ("use y::b::c::C; // crate::b::C", false),
+        ("mod inner { use super::Renamed; }", false),
+        ("#[cfg(test)]\nmod tests {\nuse crate::b::C;\n}", false),
     ];
-    let sources: Vec<SourceFile> =
-        files.iter().map(|(path, text)| SourceFile::new(path, text)).collect();
-    assert_eq!(find_import_cycles(&sources), [["src/x/a.rs", "src/x/b/d.rs", "src/x/g/mod.rs"]]);
+    for (text, is_cycle) in cases {
+        let sources = [
+            SourceFile::new("src/x/lib.rs", "mod a; mod b; pub use b::C as Renamed;"),
+            SourceFile::new("src/x/a.rs", text),
+            SourceFile::new("src/x/b/mod.rs", "mod c; pub use self::c::C;"),
+            SourceFile::new("src/x/b/c.rs", "use crate::d::D;"),
+            SourceFile::new("src/x/d.rs", "use crate::a::A;"),
+            // The same import in another crate refers to another file.
+            SourceFile::new("src/y/a.rs", "use crate::b::C;"),
+        ];
+        let expected =
+            Vec::from_iter(is_cycle.then_some(["src/x/a.rs", "src/x/b/c.rs", "src/x/d.rs"]));
+        assert_eq!(find_import_cycles(&sources), expected, "{text}");
+    }
 }

@@ -1,7 +1,7 @@
 //! Checks the order of the top-level modules of `coterie-core` and `coterie-node` (decision 0035).
 //!
 //! A module may import only the modules before it, so the modules cannot form a cycle. The files
-//! inside one module may import each other freely.
+//! inside one module are checked by `cycles.rs`.
 
 use crate::scanner::SourceFile;
 
@@ -59,7 +59,7 @@ pub(crate) const MODULE_ORDERS: [ModuleOrder; 2] = [
 ];
 
 /// Returns the order of the crate that contains `source`, if that crate has one.
-pub(crate) fn module_order_of(source: &SourceFile) -> Option<&'static ModuleOrder> {
+fn module_order_of(source: &SourceFile) -> Option<&'static ModuleOrder> {
     MODULE_ORDERS.iter().find(|order| source.path.starts_with(order.dir))
 }
 

@@ -459,7 +459,6 @@ mod tests {
     use bytes::Bytes;
     use coterie_core::load::shares::UserId;
     use coterie_core::message::RequestId;
-
     use coterie_core::shard::expiry::ExpiryScanEvent;
 
     use super::*;

@@ -278,9 +278,9 @@ mod tests {
     use std::sync::Arc;
 
     use bytes::Bytes;
-    use coterie_core::types::{Epoch, Expiry, Incarnation, Lsn, Moment, PartitionId, Row, Version};
-
-    use coterie_core::types::KeyspaceId;
+    use coterie_core::types::{
+        Epoch, Expiry, Incarnation, KeyspaceId, Lsn, Moment, PartitionId, Row, Version,
+    };
 
     use crate::store::reap_schedule::{ReapDeadline, ReapSchedule};
 
