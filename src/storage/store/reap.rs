@@ -26,7 +26,7 @@ use coterie_core::types::{Key, KeyspacePartition, ROW_OVERHEAD_BYTES, RowData, T
 use super::{Store, StoreError};
 use crate::engine::RowChange;
 use crate::record_codec;
-use crate::store::reap_schedule::TombstoneSummary;
+use crate::store::reap_schedule::{ReapDeadline, ReapSchedule, TombstoneSummary};
 
 /// The result of one [`Store::reap`] call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -281,8 +281,6 @@ mod tests {
     use coterie_core::types::{
         Epoch, Expiry, Incarnation, KeyspaceId, Lsn, Moment, PartitionId, Row, Version,
     };
-
-    use crate::store::reap_schedule::{ReapDeadline, ReapSchedule};
 
     use super::*;
     use crate::engine::Engine;
