@@ -11,6 +11,7 @@ use bytes::Bytes;
 use coterie_core::kv::{Operation, Reply, Request, RequestError, RequestOptions};
 use coterie_core::shard::command::Action;
 use coterie_core::shard::reply::TxnOpResult;
+use coterie_core::time::ttl::Ttl;
 use coterie_core::types::{Key, NodeId};
 use coterie_net::bodies::ReadOnlyMarker;
 use coterie_node::config::Limits;
@@ -32,12 +33,20 @@ pub(crate) trait KeyCall {
     /// Validates the message and converts it.
     fn parse(self, origin: RequestOrigin, limits: &Limits) -> Result<ParsedCall>;
 
-    /// Builds the response from the keyspace and key of the call, and the node's reply.
+    /// Builds the response from the summary and key of the call, and the node's reply.
     fn respond(
-        keyspace: Option<&str>,
+        call: CallSummary<'_>,
         key: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status>;
+}
+
+/// The properties of a call that its response depends on.
+#[derive(Clone, Copy)]
+pub(crate) struct CallSummary<'a> {
+    keyspace: Option<&'a str>,
+    omits_value: bool,
+    is_transaction: bool,
 }
 
 /// A valid call.
@@ -71,15 +80,16 @@ impl ParsedCall {
         Ok(ParsedCall { key, request })
     }
 
-    /// Creates a transaction with a single operation.
+    /// Creates a transaction that applies one action, and then the TTL.
     fn for_action(
         key: String,
         key_bytes: &[u8],
         action: Action,
+        ttl: Option<Ttl>,
         options: RequestOptions,
     ) -> Result<ParsedCall> {
         let operation =
-            Operation::Transact(vec![(codec::parse_key_fields(&key, key_bytes)?, action)]);
+            Operation::for_action(&codec::parse_key_fields(&key, key_bytes)?, action, ttl)?;
         ParsedCall::new(key, key_bytes, operation, options)
     }
 
@@ -92,16 +102,20 @@ impl ParsedCall {
     pub(crate) async fn execute<T>(
         self,
         node: &Node,
-        respond: fn(Option<&str>, KeyFields, Reply) -> Result<T, Status>,
+        respond: fn(CallSummary<'_>, KeyFields, Reply) -> Result<T, Status>,
     ) -> Result<CallReply<T>, Status> {
         codec::check_expiry_times(&self.request, || node.local.env.wall_ms())
             .map_err(error_to_status)?;
         let key = self.request.key.clone();
         let keyspace = self.request.options.keyspace.clone();
+        let omits_value = matches!(self.request.operation, Operation::Exists);
+        let is_transaction = matches!(self.request.operation, Operation::Transact(_));
         let (response, leader) = match node.kv().call(self.request).await {
             Ok(reply) => {
                 let leader = leader_address(node, reply.receipt.leader);
-                (respond(keyspace.as_deref(), self.key, reply), leader)
+                let call =
+                    CallSummary { keyspace: keyspace.as_deref(), omits_value, is_transaction };
+                (respond(call, self.key, reply), leader)
             }
             Err(error) => {
                 let leader = leader_for_error(node, keyspace.as_deref(), &key, &error);
@@ -189,16 +203,29 @@ impl KeyCall for v1::PutRequest {
         let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?
             .combine(codec::write_guarantee(self.session, self.condition)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
+        if self.return_previous {
+            let action = Action::GetAndSet(codec::parse_value(self.data)?);
+            let ttl = codec::parse_ttl(self.ttl_ms, self.no_ttl)?;
+            return ParsedCall::for_action(self.key, &self.key_bytes, action, ttl, options);
+        }
         let operation = put_operation(self.data, self.ttl_ms, self.no_ttl)?;
         ParsedCall::new(self.key, &self.key_bytes, operation, options)
     }
 
     fn respond(
-        _keyspace: Option<&str>,
+        call: CallSummary<'_>,
         KeyFields { key, key_bytes }: KeyFields,
-        reply: Reply,
+        mut reply: Reply,
     ) -> Result<Self::Response, Status> {
-        Ok(v1::PutResponse { key, key_bytes, receipt: Some(reply.receipt.to_proto()) })
+        // A plain put needs no permission to read, so it must not reveal whether the key existed.
+        let TxnOpResult { existed, previous, .. } = if call.is_transaction {
+            reply.take_get_and_set_result()
+        } else {
+            TxnOpResult::default()
+        };
+        let data = previous.map(Into::into);
+        let receipt = Some(reply.receipt.to_proto());
+        Ok(v1::PutResponse { key, key_bytes, receipt, existed, data })
     }
 }
 
@@ -209,21 +236,29 @@ impl KeyCall for v1::GetRequest {
         let guarantee = codec::quorum_guarantee(self.level, self.r, None)?
             .combine(codec::read_guarantee(self.consistency, self.max_staleness_ms)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
-        let operation = record::read_operation(self.one, self.fields, limits)?;
+        let operation = match record::read_operation(self.one, self.fields, limits)? {
+            operation if !self.omit_value => operation,
+            Operation::Get { one: false } => Operation::Exists,
+            _ => return Err(invalid("omit_value", "cannot be combined with one or fields")),
+        };
         ParsedCall::new(self.key, &self.key_bytes, operation, options)
     }
 
     fn respond(
-        keyspace: Option<&str>,
+        call: CallSummary<'_>,
         KeyFields { key, key_bytes }: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status> {
+        if call.omits_value && reply.value.is_some() {
+            let receipt = Some(reply.receipt.to_proto());
+            return Ok(v1::GetResponse { key, key_bytes, receipt, ..Default::default() });
+        }
         let elements = reply.elements();
         let value = reply.reported_value();
         let Reply { siblings, receipt, .. } = reply;
         if !value.exists() {
             let key = Key::new(select_key(&key, &key_bytes));
-            return Err(key_not_found_status(keyspace, &key, &receipt));
+            return Err(key_not_found_status(call.keyspace, &key, &receipt));
         }
         let data = value.bytes.map(Into::into);
         let siblings = siblings.into_iter().map(Into::into).collect();
@@ -240,26 +275,6 @@ impl KeyCall for v1::GetRequest {
     }
 }
 
-impl KeyCall for v1::ExistsRequest {
-    type Response = v1::ExistsResponse;
-
-    fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
-        let guarantee = codec::quorum_guarantee(self.level, self.r, None)?
-            .combine(codec::read_guarantee(self.consistency, self.max_staleness_ms)?)?;
-        let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
-        ParsedCall::new(self.key, &self.key_bytes, Operation::Exists, options)
-    }
-
-    fn respond(
-        _keyspace: Option<&str>,
-        KeyFields { key, key_bytes }: KeyFields,
-        reply: Reply,
-    ) -> Result<Self::Response, Status> {
-        let exists = reply.value.is_some();
-        Ok(v1::ExistsResponse { key, key_bytes, exists, receipt: Some(reply.receipt.to_proto()) })
-    }
-}
-
 impl KeyCall for v1::DeleteRequest {
     type Response = v1::DeleteResponse;
 
@@ -271,7 +286,7 @@ impl KeyCall for v1::DeleteRequest {
     }
 
     fn respond(
-        _keyspace: Option<&str>,
+        _call: CallSummary<'_>,
         KeyFields { key, key_bytes }: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status> {
@@ -293,7 +308,7 @@ impl KeyCall for v1::IncrementRequest {
     }
 
     fn respond(
-        _keyspace: Option<&str>,
+        _call: CallSummary<'_>,
         KeyFields { key, key_bytes }: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status> {
@@ -302,47 +317,33 @@ impl KeyCall for v1::IncrementRequest {
     }
 }
 
-impl KeyCall for v1::UpdateSetRequest {
-    type Response = v1::UpdateSetResponse;
+impl KeyCall for v1::UpdateRequest {
+    type Response = v1::UpdateResponse;
 
     fn parse(self, origin: RequestOrigin, limits: &Limits) -> Result<ParsedCall> {
         let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?
             .combine(codec::write_guarantee(self.session, self.condition)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
         let ttl = codec::parse_ttl(self.ttl_ms, self.no_ttl)?;
-        let operation = batch::build_set_update(self.add, self.remove, ttl, limits)?;
+        let operation = if self.add.is_empty() && self.remove.is_empty() {
+            record::update_operation(self.operations, ttl, limits)?
+        } else if self.operations.is_empty() {
+            batch::build_set_update(self.add, self.remove, ttl, limits)?
+        } else {
+            return Err(invalid("operations", "cannot be combined with add or remove"));
+        };
         ParsedCall::new(self.key, &self.key_bytes, operation, options)
     }
 
     fn respond(
-        _keyspace: Option<&str>,
-        KeyFields { key, key_bytes }: KeyFields,
-        reply: Reply,
-    ) -> Result<Self::Response, Status> {
-        let size = reply.count.unsigned_abs();
-        Ok(v1::UpdateSetResponse { key, key_bytes, size, receipt: Some(reply.receipt.to_proto()) })
-    }
-}
-
-impl KeyCall for v1::UpdateRequest {
-    type Response = v1::UpdateResponse;
-
-    fn parse(self, origin: RequestOrigin, limits: &Limits) -> Result<ParsedCall> {
-        let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?;
-        let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
-        let ttl = codec::parse_ttl(self.ttl_ms, self.no_ttl)?;
-        let operation = record::update_operation(self.operations, ttl, limits)?;
-        ParsedCall::new(self.key, &self.key_bytes, operation, options)
-    }
-
-    fn respond(
-        _keyspace: Option<&str>,
+        _call: CallSummary<'_>,
         KeyFields { key, key_bytes }: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status> {
         Ok(v1::UpdateResponse {
             key,
             key_bytes,
+            size: if reply.field_results.is_empty() { reply.count.unsigned_abs() } else { 0 },
             results: reply.field_results.to_proto(),
             receipt: Some(reply.receipt.to_proto()),
         })
@@ -362,7 +363,7 @@ impl KeyCall for v1::ExpireRequest {
     }
 
     fn respond(
-        _keyspace: Option<&str>,
+        _call: CallSummary<'_>,
         KeyFields { key, key_bytes }: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status> {
@@ -381,12 +382,13 @@ impl KeyCall for v1::AppendRequest {
             self.key,
             &self.key_bytes,
             Action::Append(codec::parse_value(self.data)?),
+            codec::parse_ttl(self.ttl_ms, self.no_ttl)?,
             options,
         )
     }
 
     fn respond(
-        _keyspace: Option<&str>,
+        _call: CallSummary<'_>,
         KeyFields { key, key_bytes }: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status> {
@@ -395,64 +397,6 @@ impl KeyCall for v1::AppendRequest {
             key,
             key_bytes,
             value_bytes,
-            receipt: Some(reply.receipt.to_proto()),
-        })
-    }
-}
-
-impl KeyCall for v1::CompareAndSetRequest {
-    type Response = v1::CompareAndSetResponse;
-
-    fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
-        let guarantee = codec::write_guarantee(self.session, None)?;
-        let options = codec::request_options(self.keyspace, guarantee, "", origin)?;
-        let missing =
-            || invalid("expect", "a condition is required; use Put or Delete to write without one");
-        let expect = codec::parse_condition(self.expect.ok_or_else(missing)?)?;
-        let new_value = self.data.map(Into::into);
-        ParsedCall::for_action(
-            self.key,
-            &self.key_bytes,
-            Action::CompareAndSet { expect, new_value },
-            options,
-        )
-    }
-
-    fn respond(
-        _keyspace: Option<&str>,
-        KeyFields { key, key_bytes }: KeyFields,
-        reply: Reply,
-    ) -> Result<Self::Response, Status> {
-        Ok(v1::CompareAndSetResponse { key, key_bytes, receipt: Some(reply.receipt.to_proto()) })
-    }
-}
-
-impl KeyCall for v1::GetAndSetRequest {
-    type Response = v1::GetAndSetResponse;
-
-    fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
-        let guarantee = codec::write_guarantee(self.session, self.condition)?;
-        let options = codec::request_options(self.keyspace, guarantee, "", origin)?;
-        ParsedCall::for_action(
-            self.key,
-            &self.key_bytes,
-            Action::GetAndSet(codec::parse_value(self.data)?),
-            options,
-        )
-    }
-
-    fn respond(
-        _keyspace: Option<&str>,
-        KeyFields { key, key_bytes }: KeyFields,
-        mut reply: Reply,
-    ) -> Result<Self::Response, Status> {
-        let TxnOpResult { existed, previous, .. } = reply.results.pop().unwrap_or_default();
-        let data = previous.map(Into::into);
-        Ok(v1::GetAndSetResponse {
-            key,
-            key_bytes,
-            existed,
-            data,
             receipt: Some(reply.receipt.to_proto()),
         })
     }
@@ -471,7 +415,7 @@ impl KeyCall for v1::WriteBatchRequest {
     }
 
     fn respond(
-        _keyspace: Option<&str>,
+        _call: CallSummary<'_>,
         _key: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status> {
@@ -491,7 +435,7 @@ impl KeyCall for v1::TransactRequest {
     }
 
     fn respond(
-        _keyspace: Option<&str>,
+        _call: CallSummary<'_>,
         _key: KeyFields,
         reply: Reply,
     ) -> Result<Self::Response, Status> {

@@ -74,7 +74,9 @@ pub(crate) async fn append_entry(
     let guarantee = codec::write_guarantee(request.session, None)?;
     let options = codec::request_options(request.keyspace, guarantee, "", origin)?;
     let key = codec::parse_key_fields(&request.key, &request.key_bytes)?;
-    let entry = NewEntry { fields: parse_fields(request.fields)?, max_len: request.max_length };
+    let ttl = codec::parse_ttl(request.ttl_ms, request.no_ttl)?;
+    let entry =
+        NewEntry { fields: parse_fields(request.fields)?, max_len: request.max_length, ttl };
     let id = node.elements().append_entry(key.clone(), entry, options.clone()).await?;
     let leader = node.cluster().leader_for_key(options.keyspace_name(), &key);
     let mut response = Response::new(v1::AppendEntryResponse { id: id.to_string() });

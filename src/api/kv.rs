@@ -54,19 +54,11 @@ grpc_service! { Kv for KvService as (node, origin),
         serve_unary(node, request, origin).await?
     }
 
-    async fn exists(request: v1::ExistsRequest) -> v1::ExistsResponse {
-        serve_unary(node, request, origin).await?
-    }
-
     async fn delete(request: v1::DeleteRequest) -> v1::DeleteResponse {
         serve_unary(node, request, origin).await?
     }
 
     async fn increment(request: v1::IncrementRequest) -> v1::IncrementResponse {
-        serve_unary(node, request, origin).await?
-    }
-
-    async fn update_set(request: v1::UpdateSetRequest) -> v1::UpdateSetResponse {
         serve_unary(node, request, origin).await?
     }
 
@@ -79,14 +71,6 @@ grpc_service! { Kv for KvService as (node, origin),
     }
 
     async fn append(request: v1::AppendRequest) -> v1::AppendResponse {
-        serve_unary(node, request, origin).await?
-    }
-
-    async fn compare_and_set(request: v1::CompareAndSetRequest) -> v1::CompareAndSetResponse {
-        serve_unary(node, request, origin).await?
-    }
-
-    async fn get_and_set(request: v1::GetAndSetRequest) -> v1::GetAndSetResponse {
         serve_unary(node, request, origin).await?
     }
 

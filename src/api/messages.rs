@@ -422,10 +422,10 @@ mod tests {
 
     #[test]
     fn nested_elements_are_counted_and_values_are_not_parsed() {
-        let update = v1::UpdateSetRequest { add: vec![String::new(); 7], ..Default::default() };
+        let update = v1::UpdateRequest { add: vec![String::new(); 7], ..Default::default() };
         let data = Some(v1::put_request::Data::Value("\x12\0".repeat(1000)));
         let put = v1::PutRequest { data, ..Default::default() };
-        let calls = [Request::UpdateSet(update), Request::Put(put)].map(|request| {
+        let calls = [Request::Update(update), Request::Put(put)].map(|request| {
             let request = Some(Box::new(v1::AnyRequest { request: Some(request) }));
             v1::PipelinedCall { number: 1, timeout_ms: 0, request }
         });

@@ -58,7 +58,7 @@ use tonic::metadata::{AsciiMetadataValue, GRPC_CONTENT_TYPE};
 use tonic::{Code, Status};
 
 use self::results::ResultQueue;
-use crate::calls::{CallReply, KeyCall, ParsedCall};
+use crate::calls::{CallReply, CallSummary, KeyCall, ParsedCall};
 use crate::codec::RequestOrigin;
 use crate::error::error_to_status;
 use crate::messages::{CheckedMessage, MessageReader, STREAM_WINDOW_BYTES};
@@ -81,7 +81,7 @@ const CALL_OVERHEAD_BYTES: usize = 1 << 10;
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Builds the response to a call from its key and the node's reply.
-type RespondFn = fn(Option<&str>, KeyFields, Reply) -> Result<CallResponse, Status>;
+type RespondFn = fn(CallSummary<'_>, KeyFields, Reply) -> Result<CallResponse, Status>;
 
 /// A key in a keyspace. Calls that share one run in order.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -506,8 +506,8 @@ fn parse_call(
                 $(CallRequest::$kind(message) => {
                     *method = stringify!($kind);
                     note_keyspace(&message.keyspace);
-                    let respond: RespondFn = |keyspace, key, reply| {
-                        v1::$message::respond(keyspace, key, reply).map(CallResponse::$kind)
+                    let respond: RespondFn = |call, key, reply| {
+                        v1::$message::respond(call, key, reply).map(CallResponse::$kind)
                     };
                     Ok((message.parse(origin, node.limits()).map_err(error_to_status)?, respond))
                 })*
@@ -515,10 +515,8 @@ fn parse_call(
         };
     }
     by_type! {
-        Put PutRequest Get GetRequest Exists ExistsRequest Delete DeleteRequest
-        Increment IncrementRequest UpdateSet UpdateSetRequest Append AppendRequest
-        CompareAndSet CompareAndSetRequest GetAndSet GetAndSetRequest Transact TransactRequest
-        Update UpdateRequest Expire ExpireRequest
+        Put PutRequest Get GetRequest Delete DeleteRequest Increment IncrementRequest
+        Append AppendRequest Transact TransactRequest Update UpdateRequest Expire ExpireRequest
     }
 }
 
@@ -544,7 +542,7 @@ fn qualified_keys(request: &CallRequest) -> Vec<QualifiedKey> {
         };
     }
     single_key_calls! {
-        Put Get Exists Delete Increment UpdateSet Append CompareAndSet GetAndSet Update Expire
+        Put Get Delete Increment Append Update Expire
     }
 }
 

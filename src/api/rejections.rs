@@ -17,18 +17,15 @@ use crate::auth;
 use crate::http::{self, ErrorCode};
 
 /// Maps each method of the `Kv` service, except `Pipeline`, to its operation.
-const KV_OPERATIONS: [(&str, OperationKind); 22] = [
+const KV_OPERATIONS: [(&str, OperationKind); 18] = [
     ("Append", OperationKind::Transact),
     ("AppendEntry", OperationKind::WriteCall),
     ("BatchGet", OperationKind::Get),
     ("BatchPut", OperationKind::Put),
-    ("CompareAndSet", OperationKind::Transact),
     ("Delete", OperationKind::Delete),
     ("DeleteRange", OperationKind::DeleteRange),
-    ("Exists", OperationKind::Exists),
     ("Expire", OperationKind::Expire),
     ("Get", OperationKind::Get),
-    ("GetAndSet", OperationKind::Transact),
     ("Increment", OperationKind::Increment),
     ("List", OperationKind::List),
     ("ListElements", OperationKind::ReadCall),
@@ -37,7 +34,6 @@ const KV_OPERATIONS: [(&str, OperationKind); 22] = [
     ("Scan", OperationKind::List),
     ("Transact", OperationKind::Transact),
     ("Update", OperationKind::Update),
-    ("UpdateSet", OperationKind::UpdateSet),
     ("Watch", OperationKind::Watch),
     ("WriteBatch", OperationKind::WriteBatch),
 ];

@@ -514,8 +514,7 @@ fn status_for_exceeded_body_limit(excess: LimitExceeded) -> Status {
 }
 
 /// The read-only methods of the `Kv` service.
-const READ_METHODS: [&str; 7] =
-    ["BatchGet", "Exists", "Get", "List", "ListElements", "Scan", "Watch"];
+const READ_METHODS: [&str; 6] = ["BatchGet", "Get", "List", "ListElements", "Scan", "Watch"];
 
 /// Returns the function that creates the error for an oversized response of the gRPC method `path`.
 /// A response is oversized if it does not fit in the memory budget.
@@ -631,7 +630,7 @@ mod tests {
             let outcome = status.metadata().get(OUTCOME_TRAILER)?.to_str().ok()?.to_owned();
             Some(outcome)
         };
-        for method in ["Put", "BatchPut", "GetAndSet", "Transact"] {
+        for method in ["Put", "BatchPut", "Append", "Transact"] {
             assert_eq!(outcome(method).as_deref(), Some("unknown"), "{method}");
         }
         for method in READ_METHODS {

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clap::ArgGroup;
 use coterie_client::{
     ClientError, Condition, Consistency, GetAndSetResult, Level, Receipt, Ttl, Value as Found,
 };
@@ -57,10 +56,8 @@ pub(crate) async fn run(
     out: OutputFormat,
 ) -> Result<()> {
     match command {
-        DataCommand::Put(args) if args.append => append(cluster, args.entry, out).await,
-        DataCommand::Put(args) if args.print_previous => {
-            get_and_set(cluster, args.entry, out).await
-        }
+        DataCommand::Put(args) if args.append => append(cluster, args, out).await,
+        DataCommand::Put(args) if args.print_previous => get_and_set(cluster, args, out).await,
         DataCommand::Put(args) => put(cluster, args, out).await,
         DataCommand::Get(args) if args.exists => {
             check_exists(cluster, args.target, args.read, out).await
@@ -75,7 +72,6 @@ pub(crate) async fn run(
 }
 
 #[derive(Debug, clap::Args)]
-#[command(group(ArgGroup::new("expiry").arg("ttl").conflicts_with("condition")))]
 pub(crate) struct PutArgs {
     #[command(flatten)]
     entry: KeyValueArgs,
@@ -84,10 +80,10 @@ pub(crate) struct PutArgs {
     #[command(flatten)]
     expiry: TtlArg,
     /// Append to the current value, creating the key if needed. Requires a strong keyspace.
-    #[arg(long, conflicts_with_all = ["quorum", "ttl", "condition", "print_previous"])]
+    #[arg(long, conflicts_with_all = ["quorum", "print_previous"])]
     append: bool,
     /// Print the value that the write replaces (get-and-set). Requires a strong keyspace.
-    #[arg(long, conflicts_with_all = ["quorum", "ttl", "condition"])]
+    #[arg(long, conflicts_with_all = ["quorum"])]
     print_previous: bool,
     #[command(flatten)]
     condition: ConditionArgs,
@@ -273,6 +269,8 @@ pub(crate) struct AppendEntryArgs {
     /// Remove the oldest entries, so that at most this many remain.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     max_length: Option<u64>,
+    #[command(flatten)]
+    expiry: TtlArg,
 }
 
 #[derive(Debug, clap::Args)]
@@ -342,13 +340,9 @@ async fn put(cluster: &ClusterEndpoints, args: PutArgs, out: OutputFormat) -> Re
     let WriteArgs { level, w, sloppy, context } = args.write;
     let value = read_value_from_arg_or_stdin(value.as_deref())?;
     let keyspace = cluster.client()?.keyspace(target.keyspace.name);
-    let result = match args.condition.into_condition() {
-        Some(condition) => keyspace.compare_and_set(&key, condition).put(value).await,
-        None => {
-            let put = keyspace.put(&key, value).ttl(args.expiry.ttl.unwrap_or_default());
-            put.level(level).w(w).sloppy(sloppy).context(context).await
-        }
-    };
+    let put = keyspace.put(&key, value).only_if(args.condition.into_condition());
+    let put = put.ttl(args.expiry.ttl.unwrap_or_default());
+    let result = put.level(level).w(w).sloppy(sloppy).context(context).await;
     let receipt = result.map_err(conditional_write_failure)?;
     print_receipt(out, "written", &key, &replace_node_ids_with_names(cluster, out, receipt).await)
 }
@@ -357,10 +351,8 @@ async fn delete(cluster: &ClusterEndpoints, args: DeleteArgs, out: OutputFormat)
     let WriteArgs { level, w, sloppy, context } = args.write;
     let key = args.target.key.decode()?;
     let keyspace = cluster.client()?.keyspace(args.target.keyspace.name);
-    let result = match args.condition.into_condition() {
-        Some(condition) => keyspace.compare_and_set(&key, condition).delete().await,
-        None => keyspace.delete(&key).level(level).w(w).sloppy(sloppy).context(context).await,
-    };
+    let delete = keyspace.delete(&key).only_if(args.condition.into_condition());
+    let result = delete.level(level).w(w).sloppy(sloppy).context(context).await;
     let receipt = result.map_err(conditional_write_failure)?;
     print_receipt(out, "deleted", &key, &replace_node_ids_with_names(cluster, out, receipt).await)
 }
@@ -461,11 +453,14 @@ async fn check_exists(
     }
 }
 
-async fn append(cluster: &ClusterEndpoints, args: KeyValueArgs, out: OutputFormat) -> Result<()> {
-    let key = args.target.key.decode()?;
-    let value = read_value_from_arg_or_stdin(args.value.as_deref())?;
-    let request = cluster.client()?.keyspace(args.target.keyspace.name).append(&key, value);
-    let appended = request.await.map_err(write_error_to_failure)?;
+async fn append(cluster: &ClusterEndpoints, args: PutArgs, out: OutputFormat) -> Result<()> {
+    let KeyValueArgs { target, value } = args.entry;
+    let key = target.key.decode()?;
+    let value = read_value_from_arg_or_stdin(value.as_deref())?;
+    let request = cluster.client()?.keyspace(target.keyspace.name).append(&key, value);
+    let request =
+        request.only_if(args.condition.into_condition()).ttl(args.expiry.ttl.unwrap_or_default());
+    let appended = request.await.map_err(conditional_write_failure)?;
     let summary =
         format!("appended, new size {}", output::format_count(appended.value_bytes, "byte"));
     let receipt = replace_node_ids_with_names(cluster, out, appended.receipt).await;
@@ -482,20 +477,20 @@ async fn append_entry(
     for (name, value) in args.fields {
         request = request.field(name, value);
     }
+    let request = request.ttl(args.expiry.ttl.unwrap_or_default());
     let id = request.max_length(args.max_length).await.map_err(write_error_to_failure)?;
     out.print_result(|| json!({ "id": id }), || id.clone())
 }
 
-async fn get_and_set(
-    cluster: &ClusterEndpoints,
-    args: KeyValueArgs,
-    out: OutputFormat,
-) -> Result<()> {
-    let key = args.target.key.decode()?;
-    let value = read_value_from_arg_or_stdin(args.value.as_deref())?;
-    let request = cluster.client()?.keyspace(args.target.keyspace.name).get_and_set(&key, value);
+async fn get_and_set(cluster: &ClusterEndpoints, args: PutArgs, out: OutputFormat) -> Result<()> {
+    let KeyValueArgs { target, value } = args.entry;
+    let key = target.key.decode()?;
+    let value = read_value_from_arg_or_stdin(value.as_deref())?;
+    let request = cluster.client()?.keyspace(target.keyspace.name).get_and_set(&key, value);
+    let request =
+        request.only_if(args.condition.into_condition()).ttl(args.expiry.ttl.unwrap_or_default());
     let GetAndSetResult { existed, previous, receipt, .. } =
-        request.await.map_err(write_error_to_failure)?;
+        request.await.map_err(conditional_write_failure)?;
     if out == OutputFormat::Json {
         let mut body = key_response_json(&key, previous.as_deref().map(value_json_field), &receipt);
         body["existed"] = existed.into();

@@ -112,7 +112,7 @@ builders! {
     /// A request to load elements, returned by [`Keyspace::put_elements`].
     PutElements(PutElementsRequest key) => ();
     /// A request to append to a stream, returned by [`Keyspace::append_entry`].
-    AppendEntry(AppendEntryRequest key) => String = |response| response.id;
+    AppendEntry(AppendEntryRequest key ttl) => String = |response| response.id;
 }
 
 impl AppendEntry {

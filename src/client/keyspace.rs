@@ -263,6 +263,17 @@ macro_rules! call_option {
             self
         }
     };
+    (only_if) => {
+        /// Applies the write only if `condition` holds (compare-and-set). Strong keyspaces only.
+        ///
+        /// Otherwise the request fails with [`ClientError::ConditionFailed`], which includes the
+        /// current state of the key.
+        pub fn only_if(mut self, condition: impl Into<Option<Condition>>) -> Self {
+            let condition: Option<Condition> = condition.into();
+            self.call.request.condition = condition.map(Into::into);
+            self
+        }
+    };
     (ttl) => {
         /// Sets the key's time to live, as a [`Duration`](std::time::Duration) or as
         /// [`Ttl::Never`](crate::Ttl::Never). Defaults to

@@ -16,8 +16,7 @@
 //! let accounts = client.keyspace("accounts");
 //! accounts.put("alice", "100").await?;
 //! if let Some(value) = accounts.get("alice").await? {
-//!     let change = accounts.compare_and_set("alice", Condition::Version(value.version));
-//!     change.put("90").await?;
+//!     accounts.put("alice", "90").only_if(Condition::Version(value.version)).await?;
 //! }
 //! # Ok(())
 //! # }
@@ -136,9 +135,8 @@ pub use self::transport::Call;
 use self::transport::{BearerToken, bearer_token, validate_address};
 pub use self::watch::{ChangeBatch, Watch, WatchEvent, WatchStream};
 pub use self::write::{
-    Append, AppendResult, CompareAndSet, Condition, ConditionalWrite, Delete, Expire, ExpireResult,
-    GetAndSet, GetAndSetResult, Increment, IncrementResult, Put, Transaction, TransactionResult,
-    UpdateSet, UpdateSetResult,
+    Append, AppendResult, Condition, Delete, Expire, ExpireResult, GetAndSet, GetAndSetResult,
+    Increment, IncrementResult, Put, Transaction, TransactionResult, UpdateSet, UpdateSetResult,
 };
 pub use self::write_batch::{BatchWrite, FieldChange, WriteBatch};
 

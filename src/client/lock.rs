@@ -209,7 +209,7 @@ impl Lock {
         let valid_until = watch::Sender::new(expires_at);
         let publisher = valid_until.clone();
         let held = Condition::Value(self.holder.clone().into());
-        let release = self.keyspace.compare_and_set(&self.key, held).delete().send();
+        let release = self.keyspace.delete(&self.key).only_if(held).send();
         LockGuard::new(
             token,
             valid_until,

@@ -87,7 +87,6 @@ impl Keyspace {
 
 calls! { "coterie.v1.Kv":
     GetRequest => v1::GetResponse, Get 2 key reads;
-    ExistsRequest => v1::ExistsResponse, Exists 3 key reads;
     ListRequest => v1::ListResponse, List reads;
 }
 
@@ -95,9 +94,20 @@ builders! {
     /// A request to read a key, returned by [`Keyspace::get`].
     Get(GetRequest key level r read_context consistency) => Option<Value>;
     /// A request to check whether a key has a value, returned by [`Keyspace::exists`].
-    Exists(ExistsRequest key level r read_context consistency) => bool = |response| response.exists;
+    Exists(GetRequest key level r read_context consistency) => bool;
     /// A request to list keys, returned by [`Keyspace::list`].
     List(ListRequest range level r consistency) => Page;
+}
+
+impl Exists {
+    /// Sends the request.
+    ///
+    /// # Errors
+    /// See [`Keyspace::exists`].
+    pub async fn send(mut self) -> Result<bool, ClientError> {
+        self.call.request.omit_value = true;
+        Ok(Get { call: self.call }.send().await?.is_some())
+    }
 }
 
 impl Get {

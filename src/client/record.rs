@@ -40,7 +40,7 @@ impl Keyspace {
 }
 
 calls! { "coterie.v1.Kv":
-    UpdateRequest => v1::UpdateResponse, Update 11 key;
+    UpdateRequest => v1::UpdateResponse, Update 7 key session;
 }
 
 builders! {

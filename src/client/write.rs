@@ -156,37 +156,6 @@ impl Keyspace {
         UpdateSet::for_key(self, key)
     }
 
-    /// Writes or deletes a key if the condition `expect` holds. Strong keyspaces only.
-    ///
-    /// Call [`put`](CompareAndSet::put) or [`delete`](CompareAndSet::delete) on the returned
-    /// builder to choose the write.
-    ///
-    /// # Errors
-    /// Fails with [`ClientError::ConditionFailed`] if the condition does not hold, and with the
-    /// code `not_available` in a quorum keyspace. For other errors, [`ClientError::outcome`]
-    /// reports whether the write may have taken effect.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// use coterie_client::{ClientError, Condition};
-    ///
-    /// # use coterie_client::Keyspace;
-    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
-    /// match keyspace.compare_and_set("43", Condition::Absent).put("placed").await {
-    ///     Ok(receipt) => println!("created at version {}", receipt.version),
-    ///     Err(ClientError::ConditionFailed { .. }) => println!("the order already exists"),
-    ///     Err(error) => return Err(error.into()),
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn compare_and_set(&self, key: impl AsRef<[u8]>, expect: Condition) -> CompareAndSet {
-        let mut write = ConditionalWrite::for_key(self, key);
-        write.call.request.expect = Some(expect.into());
-        CompareAndSet { write }
-    }
-
     /// Sets the value of a key and returns the previous value. Strong keyspaces only.
     ///
     /// # Errors
@@ -206,7 +175,8 @@ impl Keyspace {
     /// ```
     pub fn get_and_set(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> GetAndSet {
         let mut write = GetAndSet::for_key(self, key);
-        write.call.request.data = Some(v1::get_and_set_request::Data::ValueBytes(value.into()));
+        write.call.request.data = Some(v1::put_request::Data::ValueBytes(value.into()));
+        write.call.request.return_previous = true;
         write
     }
 
@@ -241,35 +211,32 @@ impl Keyspace {
 
 calls! { "coterie.v1.Kv":
     PutRequest => v1::PutResponse, Put 1 key session;
-    DeleteRequest => v1::DeleteResponse, Delete 4 key session;
-    IncrementRequest => v1::IncrementResponse, Increment 5 key session;
-    UpdateSetRequest => v1::UpdateSetResponse, UpdateSet 6 key session;
-    AppendRequest => v1::AppendResponse, Append 7 key session;
-    CompareAndSetRequest => v1::CompareAndSetResponse, CompareAndSet 8 key session;
-    GetAndSetRequest => v1::GetAndSetResponse, GetAndSet 9 key session;
-    TransactRequest => v1::TransactResponse, Transact 10 operations session;
-    ExpireRequest => v1::ExpireResponse, Expire 12 key session;
+    DeleteRequest => v1::DeleteResponse, Delete 3 key session;
+    IncrementRequest => v1::IncrementResponse, Increment 4 key session;
+    AppendRequest => v1::AppendResponse, Append 5 key session;
+    TransactRequest => v1::TransactResponse, Transact 6 operations session;
+    ExpireRequest => v1::ExpireResponse, Expire 8 key session;
 }
 
 builders! {
     /// A request to write a value, returned by [`Keyspace::put`].
-    Put(PutRequest key level w sloppy write_context ttl idempotent) => Receipt =
+    Put(PutRequest key only_if level w sloppy write_context ttl idempotent) => Receipt =
         |response| response.receipt.unwrap_or_default();
     /// A request to delete a key, returned by [`Keyspace::delete`].
-    Delete(DeleteRequest key level w sloppy write_context idempotent) => Receipt =
+    Delete(DeleteRequest key only_if level w sloppy write_context idempotent) => Receipt =
         |response| response.receipt.unwrap_or_default();
     /// A request to change the TTL of a key, returned by [`Keyspace::expire`].
-    Expire(ExpireRequest key level w idempotent) => ExpireResult = |response| ExpireResult {
+    Expire(ExpireRequest key only_if level w idempotent) => ExpireResult = |response| ExpireResult {
         existed: response.existed,
         receipt: response.receipt.unwrap_or_default(),
     };
     /// A request to append to a value, returned by [`Keyspace::append`].
-    Append(AppendRequest key) => AppendResult = |response| AppendResult {
+    Append(AppendRequest key only_if ttl) => AppendResult = |response| AppendResult {
         value_bytes: response.value_bytes,
         receipt: response.receipt.unwrap_or_default(),
     };
     /// A request to swap a value, returned by [`Keyspace::get_and_set`].
-    GetAndSet(GetAndSetRequest key) => GetAndSetResult = |response| GetAndSetResult {
+    GetAndSet(PutRequest key only_if ttl) => GetAndSetResult = |response| GetAndSetResult {
         existed: response.existed,
         previous: response.data.map(Into::into),
         receipt: response.receipt.unwrap_or_default(),
@@ -279,21 +246,17 @@ builders! {
     /// In a quorum keyspace, the client retries an increment only if the failed attempt was
     /// certainly not applied. After an error with an unknown outcome, the increment may or may not
     /// have been counted.
-    Increment(IncrementRequest key level w sloppy write_context ttl) => IncrementResult =
+    Increment(IncrementRequest key only_if level w sloppy write_context ttl) => IncrementResult =
         |response| IncrementResult {
             total: response.total,
             receipt: response.receipt.unwrap_or_default(),
         };
     /// A request to update a set, returned by [`Keyspace::update_set`].
-    UpdateSet(UpdateSetRequest key level w sloppy write_context ttl idempotent) => UpdateSetResult =
-        |response| UpdateSetResult {
+    UpdateSet(UpdateRequest key only_if level w sloppy write_context ttl idempotent)
+        => UpdateSetResult = |response| UpdateSetResult {
             size: response.size,
             receipt: response.receipt.unwrap_or_default(),
         };
-    /// A compare-and-set request that is ready to send. If the condition does not hold, the request
-    /// fails with [`ClientError::ConditionFailed`], which includes the current state of the key.
-    ConditionalWrite(CompareAndSetRequest key) => Receipt =
-        |response| response.receipt.unwrap_or_default();
     /// A list of operations that are applied atomically and in order, returned by
     /// [`Keyspace::transact`].
     Transaction(TransactRequest) => TransactionResult;
@@ -336,15 +299,6 @@ impl From<Condition> for v1::Condition {
             Condition::AtLeast(number) => Expect::AtLeast(number),
         };
         v1::Condition { expect: Some(expect) }
-    }
-}
-
-impl Put {
-    /// Makes the put conditional on `expect`. Unlike a compare-and-set request, a conditional put
-    /// can also set a TTL. Strong keyspaces only.
-    pub(crate) fn only_if(mut self, expect: Condition) -> Self {
-        self.call.request.condition = Some(expect.into());
-        self
     }
 }
 
@@ -482,28 +436,6 @@ fn extend_unique(list: &mut Vec<String>, elements: impl IntoIterator<Item = impl
     list.extend(elements.into_iter().map(Into::into));
     list.sort_unstable();
     list.dedup();
-}
-
-/// An incomplete compare-and-set request, returned by [`Keyspace::compare_and_set`]. It holds the
-/// condition; call [`put`](Self::put) or [`delete`](Self::delete) to choose the write.
-#[derive(Clone, Debug)]
-#[must_use = "a request does nothing until it is awaited"]
-pub struct CompareAndSet {
-    write: ConditionalWrite,
-}
-
-impl CompareAndSet {
-    /// Sets the key to `value` if the condition holds.
-    pub fn put(self, value: impl Into<Bytes>) -> ConditionalWrite {
-        let mut write = self.write;
-        write.call.request.data = Some(v1::compare_and_set_request::Data::ValueBytes(value.into()));
-        write
-    }
-
-    /// Deletes the key if the condition holds.
-    pub fn delete(self) -> ConditionalWrite {
-        self.write
-    }
 }
 
 fn new_operation(key: &[u8], action: Action) -> v1::Operation {

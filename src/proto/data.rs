@@ -39,8 +39,8 @@ macro_rules! impl_data_conversions {
 }
 
 impl_data_conversions! {
-    put_request append_request compare_and_set_request get_and_set_request get_and_set_response
-    sibling get_response listed_row batch_get_result batch_put_item watch_event
+    put_request put_response append_request sibling get_response listed_row batch_get_result
+    batch_put_item watch_event
 }
 
 impl From<Bytes> for v1::Sibling {

@@ -408,14 +408,15 @@ async fn check_sessions_are_per_user(
     ];
     for (user, key, sequence, acknowledged, is_rejected) in cases {
         let client = "00112233aabbccdd".to_owned();
-        let request = v1::GetAndSetRequest {
+        let request = v1::PutRequest {
+            return_previous: true,
             keyspace: STRONG.to_owned(),
             key: key.to_owned(),
             data: data(),
             session: Some(v1::Session { client, started_ms: 1, sequence, acknowledged }),
             ..Default::default()
         };
-        let case = grpc("coterie.v1.Kv/GetAndSet", &request, READ_ALL);
+        let case = grpc("coterie.v1.Kv/Put", &request, READ_ALL);
         let response = connection.send(&case, &tokens[user]).await;
         // A gRPC error response has no body and carries `grpc-status` in its headers. A successful
         // response carries `grpc-status` in its trailers instead, so the header is absent.

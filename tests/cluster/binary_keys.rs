@@ -38,7 +38,7 @@ async fn check_client(node: &NodeProcess) {
     let strong = client.keyspace("lists");
     for (key, value) in KEYS.into_iter().zip(["first", "second"]) {
         client.keyspace("default").put(key, value).level(Level::All).await.expect("written");
-        strong.compare_and_set(key, Condition::Absent).put(value).await.expect("written");
+        strong.put(key, value).only_if(Condition::Absent).await.expect("written");
     }
     let key = b"{\xff}n";
     assert_eq!(strong.increment(key, 1).await.expect("counted").total, 1);

@@ -43,12 +43,9 @@ fn unknown_command_suggests_its_equivalent() {
 fn flags_that_a_request_would_ignore_are_rejected() {
     for line in [
         "put k v --expect-absent --expect-value old",
-        "put k v --expect-absent --ttl 1h",
         "put k v --expect-absent --level all",
-        "put k v --append --expect-absent",
         "put k v --append --print-previous",
         "put k v --append -w 2",
-        "put k v --print-previous --ttl 1h",
         "delete k --expect-value old --context 01",
         "get k --exists --field f",
         "update k --add a --remove b",

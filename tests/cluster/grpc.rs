@@ -73,20 +73,21 @@ fn text_and_bytes_are_written_read_and_deleted() {
 #[track_caller]
 pub(crate) fn key_exists_via_grpc_and_cli(node: &NodeProcess, keyspace: &str, key: &str) -> bool {
     let grpc = node.grpc_clients();
-    let named = keyspace.to_owned();
-    let key = key.to_owned();
-    let request = v1::ExistsRequest { key: key.clone(), keyspace: named, ..Default::default() };
-    let response =
-        grpc.block_on(grpc.kv().exists(request)).expect("the request succeeds").into_inner();
-    assert!(response.receipt.is_some_and(|receipt| receipt.required > 0), "no receipt");
-    let (code, text, stderr) = run_coterie_cli(node, &["get", "--exists", &key, "-k", keyspace]);
+    let request =
+        v1::GetRequest { keyspace: keyspace.to_owned(), omit_value: true, ..get_request(key) };
+    let result = get(&grpc, request);
+    match &result {
+        Ok(response) => assert!(response.data.is_none() && response.receipt.is_some()),
+        Err(status) => assert_eq!(trailer_value(status, "coterie-code"), "not_found"),
+    }
+    let (code, text, stderr) = run_coterie_cli(node, &["get", "--exists", key, "-k", keyspace]);
     let name = if keyspace.is_empty() { "default" } else { keyspace };
-    let expected = match response.exists {
+    let expected = match result.is_ok() {
         true => (0, format!("{key} exists\n"), String::new()),
         false => (3, String::new(), format!("error: key {key:?} not found in keyspace {name:?}\n")),
     };
     assert_eq!((code, text, stderr), expected);
-    response.exists
+    result.is_ok()
 }
 
 #[test]
@@ -98,9 +99,9 @@ fn exists_reports_whether_key_has_value() {
     assert!(key_exists_via_grpc_and_cli(node, "default", "k"), "an empty value is a value");
     node.delete("/kv/k").expect_status(200);
     assert!(!key_exists_via_grpc_and_cli(node, "default", "k"));
-    let strict = v1::ExistsRequest { key: "k".to_owned(), consistency: 1, ..Default::default() };
+    let strict = v1::GetRequest { omit_value: true, consistency: 1, ..get_request("k") };
     let grpc = node.grpc_clients();
-    let result = grpc.block_on(grpc.kv().exists(strict));
+    let result = grpc.block_on(grpc.kv().get(strict));
     assert_grpc_error(
         result,
         Code::FailedPrecondition,

@@ -185,10 +185,16 @@ fn unread_results_beyond_memory_limit_report_unknown_outcome() {
     let grpc = cluster.nodes[0].grpc_clients();
     let mut calls = PipelineStream::open(&grpc);
     let swap = |number: usize| {
-        let data = Some(v1::get_and_set_request::Data::Value("new".to_owned()));
+        let data = Some(v1::put_request::Data::Value("new".to_owned()));
         let key = number.to_string();
         let keyspace = "firm".to_owned();
-        RequestKind::GetAndSet(v1::GetAndSetRequest { key, data, keyspace, ..Default::default() })
+        RequestKind::Put(v1::PutRequest {
+            key,
+            data,
+            keyspace,
+            return_previous: true,
+            ..Default::default()
+        })
     };
     calls.send((0..KEYS).map(swap).collect(), 10_000);
     // Leave the large results unread until all writes are done, so that the results exceed the

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import grpc
 
 from coterie.v1.admin_pb2 import OwnersRequest, OwnersResponse
-from coterie.v1.kv_pb2 import ExistsRequest
+from coterie.v1.kv_pb2 import GetRequest
 
 REPOSITORY = Path(__file__).parents[3]
 BINARY = os.environ.get("COTERIE_TEST_BINARY", str(REPOSITORY / "target/debug/coterie"))
@@ -88,13 +88,16 @@ class Cluster:
     def leader_of(self, keyspace: str, key: str) -> Node:
         def find() -> Node | None:
             with grpc.insecure_channel(self.addresses[0]) as channel:
-                request = ExistsRequest(keyspace=keyspace, key=key).SerializeToString()
-                send: Any = channel.unary_unary("/coterie.v1.Kv/Exists")
+                request = GetRequest(keyspace=keyspace, key=key).SerializeToString()
+                send: Any = channel.unary_unary("/coterie.v1.Kv/Get")
                 try:
                     _, call = send.with_call(request, timeout=TIMEOUT)
-                except grpc.RpcError:
-                    return None
-            leader = dict(call.initial_metadata()).get("coterie-leader")
+                    metadata = call.initial_metadata()
+                except grpc.RpcError as error:
+                    if error.code() != grpc.StatusCode.NOT_FOUND:
+                        return None
+                    metadata = error.trailing_metadata()
+            leader = dict(metadata).get("coterie-leader")
             return next((node for node in self.nodes if node.address == leader), None)
 
         return eventually(find)

@@ -208,6 +208,17 @@ def test_transfers_across_shards_keep_the_total(strong: Keyspace) -> None:
     assert [value_of(strong, account) for account in accounts] == before
 
 
+def test_appends_and_get_and_set_take_a_ttl(strong: Keyspace) -> None:
+    strong.append("ttl/append", "a", ttl=3600)
+    strong.append_entry("ttl/entry", {"a": "b"}, ttl=3600)
+    strong.get_and_set("ttl/swap", "a", ttl=3600)
+    for key in "ttl/append", "ttl/entry", "ttl/swap":
+        entry = strong.get(key)
+        assert entry
+        assert entry.receipt
+        assert entry.receipt.expires_at_ms > 0
+
+
 def test_get_and_set_returns_the_previous_value(strong: Keyspace) -> None:
     previous = [strong.get_and_set("swapped", value).value for value in ("", "a", "b")]
     assert previous == [None, b"", b"a"]

@@ -98,8 +98,7 @@ async fn increment_counter(keyspace: &Keyspace) -> Result<(), ClientError> {
         let Some(value) = keyspace.get("counter").await? else { return Ok(()) };
         let number: u64 = String::from_utf8_lossy(&value.bytes).parse().unwrap_or(0);
         let next = (number + 1).to_string();
-        let change = keyspace.compare_and_set("counter", Condition::Version(value.version));
-        match change.put(next).await {
+        match keyspace.put("counter", next).only_if(Condition::Version(value.version)).await {
             Err(ClientError::ConditionFailed { .. }) => continue,
             other => return other.map(|_| ()),
         }

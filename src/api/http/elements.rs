@@ -10,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use coterie_core::collection::entries::NewEntry;
 use coterie_core::kv::RequestOptions;
+use coterie_core::time::ttl::Ttl;
 use coterie_core::types::{Key, from_hex, hex};
 use coterie_node::service::Node;
 use coterie_proto::{NOT_FOUND, text_or_bytes, v1};
@@ -189,6 +190,7 @@ pub(crate) async fn append_entry(
     node: &Node,
     key: Key,
     body: &[u8],
+    ttl: Option<Ttl>,
     options: RequestOptions,
 ) -> Result<Response, HttpError> {
     let usage = r#"expected {"fields":[{"name":"n","value":"v"}]}, and optionally max_length"#;
@@ -197,7 +199,7 @@ pub(crate) async fn append_entry(
         let name = parse_text_or_hex("name", field.name, field.name_hex)?;
         Ok((name, parse_text_or_hex("value", field.value, field.value_hex)?))
     });
-    let entry = NewEntry { fields: fields.collect::<Result<_>>()?, max_len: max_length };
+    let entry = NewEntry { fields: fields.collect::<Result<_>>()?, max_len: max_length, ttl };
     let id = node.elements().append_entry(key.clone(), entry, options.clone()).await?;
     let leader = node.cluster().leader_for_key(options.keyspace_name(), &key);
     let response = Json(AppendedEntryBody { id: id.to_string() }).into_response();

@@ -80,12 +80,12 @@ enum PostOperation {
 
 /// The values of the `op` parameter, each with its operation and the query parameters it accepts.
 const POST_OPERATIONS: [(&str, (PostOperation, AllowedParams)); 6] = [
-    ("append", (PostOperation::Append, AllowedParams { name: "an append", allowed: POST_PARAMS })),
+    ("append", (PostOperation::Append, AllowedParams { name: "an append", allowed: WRITE_PARAMS })),
     (
         "append-entry",
         (
             PostOperation::AppendEntry,
-            AllowedParams { name: "an append to a stream", allowed: &["op", "timeout"] },
+            AllowedParams { name: "an append to a stream", allowed: &["op", "timeout", "ttl"] },
         ),
     ),
     (
@@ -94,7 +94,7 @@ const POST_OPERATIONS: [(&str, (PostOperation, AllowedParams)); 6] = [
     ),
     (
         "get-and-set",
-        (PostOperation::GetAndSet, AllowedParams { name: "get-and-set", allowed: POST_PARAMS }),
+        (PostOperation::GetAndSet, AllowedParams { name: "get-and-set", allowed: WRITE_PARAMS }),
     ),
     (
         "increment",
@@ -103,16 +103,11 @@ const POST_OPERATIONS: [(&str, (PostOperation, AllowedParams)); 6] = [
             AllowedParams { name: "an increment", allowed: INCREMENT_PARAMS },
         ),
     ),
-    (
-        "update",
-        (PostOperation::Update, AllowedParams { name: "an update", allowed: UPDATE_PARAMS }),
-    ),
+    ("update", (PostOperation::Update, AllowedParams { name: "an update", allowed: WRITE_PARAMS })),
 ];
-/// The query parameters of an append and a get-and-set.
-const POST_PARAMS: &[&str] = &["op", "w", "level", "timeout", "sloppy", "context"];
 const INCREMENT_PARAMS: &[&str] =
     &["op", "by", "min", "max", "w", "level", "timeout", "sloppy", "context", "ttl"];
-const UPDATE_PARAMS: &[&str] = &["op", "w", "level", "timeout", "sloppy", "context", "ttl"];
+const WRITE_PARAMS: &[&str] = &["op", "w", "level", "timeout", "sloppy", "context", "ttl"];
 const EXPIRE_PARAMS: &[&str] = &["op", "ttl", "w", "level", "timeout"];
 
 /// A single-key request, parsed from the path, query and headers.
@@ -304,7 +299,8 @@ async fn handle_post(node: &Node, parts: &Parts, body: Body) -> Result<Response,
         }
         PostOperation::AppendEntry => {
             let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
-            return elements::append_entry(node, request.key, &body, request.query.options).await;
+            return elements::append_entry(node, request.key, &body, ttl, request.query.options)
+                .await;
         }
         PostOperation::Update => {
             let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
@@ -315,14 +311,14 @@ async fn handle_post(node: &Node, parts: &Parts, body: Body) -> Result<Response,
             let (value, _) = read_value_from_body(node, parts, body).await?;
             let is_append = post == PostOperation::Append;
             let action = if is_append { Action::Append(value) } else { Action::GetAndSet(value) };
-            Operation::Transact(vec![(request.key.clone(), action)])
+            Operation::for_action(&request.key, action, ttl)?
         }
     };
     let requested = operation.clone();
     let keyspace = request.query.options.keyspace.clone();
     let (key, mut executed) = request.execute(node, operation).await?;
     if post == PostOperation::GetAndSet {
-        let result = executed.results.pop().unwrap_or_default();
+        let result = executed.take_get_and_set_result();
         return Ok(add_leader_header(
             node,
             &executed,
@@ -381,8 +377,8 @@ pub(crate) fn build_response_body<'a>(
         }
         (Operation::Expire(_), _) => reply::KeyResponse { existed: Some(executed.existed), ..body },
         (Operation::Transact(operations), _) => match operations.as_slice() {
-            [(_, Action::GetAndSet(_))] => {
-                previous_value_body(key, executed.results.pop().unwrap_or_default())
+            [(_, Action::GetAndSet(_)), ..] => {
+                previous_value_body(key, executed.take_get_and_set_result())
             }
             _ => reply::KeyResponse { value_bytes: Some(executed.final_value_bytes()), ..body },
         },

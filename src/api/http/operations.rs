@@ -135,6 +135,7 @@ enum BatchOperation {
         key_hex: Option<String>,
         value: Option<String>,
         value_hex: Option<String>,
+        ttl: Option<String>,
     },
     /// Writes a key and returns its previous value.
     #[schema(title = "BatchGetAndSet")]
@@ -143,6 +144,7 @@ enum BatchOperation {
         key_hex: Option<String>,
         value: Option<String>,
         value_hex: Option<String>,
+        ttl: Option<String>,
     },
 }
 
@@ -162,8 +164,9 @@ impl BatchOperation {
     fn into_operation(self, limits: &Limits) -> Result<(Key, Operation)> {
         let parse_key = parse_text_or_hex_key;
         let parse_ttl = |ttl: Option<String>| ttl.as_deref().map(uri::parse_ttl).transpose();
-        let single_operation =
-            |key: Key, action| (key.clone(), Operation::Transact(vec![(key, action)]));
+        let single_operation = |key: Key, action, ttl| {
+            Operation::for_action(&key, action, ttl).map(|operation| (key, operation))
+        };
         Ok(match self {
             BatchOperation::Get { key, key_hex, fields } => {
                 (parse_key(key, key_hex)?, record::read_operation(false, fields, limits)?)
@@ -192,13 +195,17 @@ impl BatchOperation {
             BatchOperation::Expire { key, key_hex, ttl } => {
                 (parse_key(key, key_hex)?, Operation::Expire(uri::parse_ttl(&ttl)?))
             }
-            BatchOperation::Append { key, key_hex, value, value_hex } => {
+            BatchOperation::Append { key, key_hex, value, value_hex, ttl } => {
                 let value = parse_text_or_hex_value(value, value_hex)?;
-                single_operation(parse_key(key, key_hex)?, Action::Append(value))
+                single_operation(parse_key(key, key_hex)?, Action::Append(value), parse_ttl(ttl)?)?
             }
-            BatchOperation::GetAndSet { key, key_hex, value, value_hex } => {
+            BatchOperation::GetAndSet { key, key_hex, value, value_hex, ttl } => {
                 let value = parse_text_or_hex_value(value, value_hex)?;
-                single_operation(parse_key(key, key_hex)?, Action::GetAndSet(value))
+                single_operation(
+                    parse_key(key, key_hex)?,
+                    Action::GetAndSet(value),
+                    parse_ttl(ttl)?,
+                )?
             }
         })
     }

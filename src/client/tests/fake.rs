@@ -421,11 +421,11 @@ impl Kv for FakeNode {
         self.handle_key_request(request, |message| message.session.clone(), handler).await
     }
 
-    async fn compare_and_set(
+    async fn delete(
         &self,
-        request: Request<v1::CompareAndSetRequest>,
-    ) -> Result<Response<v1::CompareAndSetResponse>, Status> {
-        let handler = |store: &mut FakeClusterState, message: &v1::CompareAndSetRequest| {
+        request: Request<v1::DeleteRequest>,
+    ) -> Result<Response<v1::DeleteResponse>, Status> {
+        let handler = |store: &mut FakeClusterState, message: &v1::DeleteRequest| {
             // The fake node ignores the condition in the request, and always behaves as if the
             // condition were "the key is absent".
             if let Some(value) = store.values.get(&message.key) {
@@ -446,12 +446,7 @@ impl Kv for FakeNode {
                 let trailers = rejection.metadata().clone();
                 return Err(details.into_status(code, message.to_owned(), trailers));
             }
-            let receipt = store.put(&message.key, b"set");
-            Ok(v1::CompareAndSetResponse {
-                key: message.key.clone(),
-                receipt,
-                ..Default::default()
-            })
+            Ok(v1::DeleteResponse { key: message.key.clone(), ..Default::default() })
         };
         self.handle_key_request(request, |message| message.session.clone(), handler).await
     }

@@ -411,7 +411,7 @@ async fn concurrent_writes_get_distinct_sequence_numbers_and_execute_once() {
 async fn condition_failed_error_includes_current_value() {
     let cluster = FakeCluster::start(1);
     let strong = connect_client(&cluster).keyspace("strong");
-    strong.compare_and_set("k", Condition::Absent).put("set").await.expect("the key is absent");
+    strong.put("k", "set").only_if(Condition::Absent).await.expect("the key is absent");
     // The first attempt is rejected, and the response to the second is lost. The third attempt must
     // still return a `ConditionFailed` error that includes the key's current value.
     cluster.script_behaviors(
@@ -421,7 +421,7 @@ async fn condition_failed_error_includes_current_value() {
             ScriptedBehavior::ExecuteAndFail(unknown_outcome_status()),
         ],
     );
-    let deletion = strong.compare_and_set("k", Condition::Absent).delete();
+    let deletion = strong.delete("k").only_if(Condition::Absent);
     let error = deletion.await.expect_err("present");
     let value = Some(bytes::Bytes::from("set"));
     let expected = Some(CurrentValue { value, collection: None, version: "v7".to_owned() });

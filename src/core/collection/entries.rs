@@ -1,14 +1,17 @@
 //! The operations on streams that the gRPC and HTTP APIs offer: appends and range reads.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
-use crate::codec::codec_structs;
+use crate::codec::{codec_enum, codec_structs};
 use crate::collection::header::CollectionError;
 use crate::collection::store::transaction::ShardTransaction;
 use crate::collection::stream::Stream;
 use crate::collection::stream::entry::{EntryId, StreamEntry};
 use crate::listing::Direction;
-use crate::types::Key;
+use crate::time::ttl::Ttl;
+use crate::types::{Expiry, Key};
 
 /// What each field adds to the size of a page, beyond its name and value. Without it, a page could
 /// hold millions of empty fields.
@@ -21,6 +24,8 @@ pub struct NewEntry {
     pub fields: Vec<(Bytes, Bytes)>,
     /// The length to which the stream is trimmed after the append.
     pub max_len: Option<u64>,
+    /// The new TTL of the stream. `None` keeps its expiry.
+    pub ttl: Option<Ttl>,
 }
 
 impl NewEntry {
@@ -37,14 +42,20 @@ impl NewEntry {
         key: &Key,
     ) -> Result<Option<EntryId>, CollectionError> {
         let mut stream = Stream::load_or_new(transaction, key)?;
-        let Some(id) = stream.next_id(transaction.environment().ttl_start_ms()) else {
+        let now_ms = transaction.environment().ttl_start_ms();
+        let Some(id) = stream.next_id(now_ms) else {
             return Ok(None);
         };
         stream.append(transaction, &StreamEntry { id, fields: self.fields })?;
         if let Some(max_len) = self.max_len {
             stream.trim(transaction, stream.len().saturating_sub(max_len))?;
         }
-        stream.store(transaction, key)?;
+        let mut header = stream.flush(transaction)?;
+        if let Some(ttl) = self.ttl {
+            let expiry = |ttl: Duration| Expiry(now_ms.saturating_add(ttl.as_millis() as u64));
+            header.expires_at = ttl.duration().map(expiry);
+        }
+        header.store(transaction, key)?;
         Ok(Some(id))
     }
 }
@@ -107,7 +118,12 @@ impl EntryRange {
     }
 }
 
+codec_enum! { Ttl {
+    0 => (Ttl::Never);
+    1 => (Ttl::After(duration)) duration;
+} }
+
 codec_structs! {
-    NewEntry { fields, max_len }
+    NewEntry { fields, max_len, ttl }
     EntryRange { first, last, reverse }
 }

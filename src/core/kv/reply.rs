@@ -65,6 +65,13 @@ impl Reply {
     pub fn final_value_bytes(&self) -> u64 {
         self.results.last().map_or(0, |result| result.value_bytes)
     }
+
+    /// Takes the result of a get-and-set, which may be between those of a condition and a TTL.
+    pub fn take_get_and_set_result(&mut self) -> TxnOpResult {
+        // Without a previous value, the first result still shows whether the key existed.
+        let index = self.results.iter().position(|result| result.previous.is_some()).unwrap_or(0);
+        self.results.get_mut(index).map(std::mem::take).unwrap_or_default()
+    }
 }
 
 /// Describes how a request was served: the version, the replicas involved, and the guarantee that

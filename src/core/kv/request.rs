@@ -12,7 +12,7 @@ use crate::kv::error::{CONDITIONAL_WRITE, KeyspaceFeature, RequestError};
 use crate::kv::idempotency::IdempotencyKey;
 use crate::shard::command::{Action, Precondition, SessionTag, SetUpdate};
 use crate::shard::integer::IntegerBounds;
-use crate::time::ttl::Ttl;
+use crate::time::ttl::{Ttl, ttl_to_ms};
 use crate::types::consistency::Consistency;
 use crate::types::level::Level;
 use crate::types::{Key, KeyspaceId, MergeStrategy, Version};
@@ -246,7 +246,10 @@ impl Request {
         let unsupported = match (mode, &self.operation) {
             (Mode::Quorum, Operation::Transact(operations)) => {
                 let name = match operations.as_slice() {
-                    [(_, action)] => action.strong_only_call_name(),
+                    [(_, action)]
+                    | [(_, action), (_, Action::SetTtl(_) | Action::SetExpiry(None))] => {
+                        action.strong_only_call_name()
+                    }
                     _ => None,
                 };
                 Some(KeyspaceFeature::StrongOnly(name.unwrap_or("a transaction")))
@@ -271,7 +274,30 @@ impl Request {
     }
 }
 
+/// Returns the action that gives a key in a strong keyspace this TTL.
+///
+/// # Errors
+/// Returns [`RequestError::Invalid`] if the TTL is out of range.
+pub fn ttl_action(ttl: Ttl) -> Result<Action, RequestError> {
+    let Ttl::After(duration) = ttl else { return Ok(Action::SetExpiry(None)) };
+    let ttl_ms = ttl_to_ms(duration).map_err(|error| RequestError::invalid_field("ttl", error))?;
+    Ok(Action::SetTtl(ttl_ms))
+}
+
 impl Operation {
+    /// Returns a transaction that applies `action` to `key`, and then sets the TTL, if there is one.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::Invalid`] if the TTL is out of range.
+    pub fn for_action(
+        key: &Key,
+        action: Action,
+        ttl: Option<Ttl>,
+    ) -> Result<Operation, RequestError> {
+        let actions = std::iter::once(action).chain(ttl.map(ttl_action).transpose()?);
+        Ok(Operation::Transact(actions.map(|action| (key.clone(), action)).collect()))
+    }
+
     /// Returns whether the operation stores a value, a field or an element, even in place of another.
     pub fn adds_data(&self) -> bool {
         match self {

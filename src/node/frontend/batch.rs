@@ -288,7 +288,9 @@ fn is_read(operation: &Operation) -> bool {
 fn returns_value(operation: &Operation) -> bool {
     match operation {
         Operation::Get { .. } | Operation::GetFields(_) => true,
-        Operation::Transact(operations) => matches!(operations[..], [(_, Action::GetAndSet(_))]),
+        Operation::Transact(operations) => {
+            matches!(operations[..], [(_, Action::GetAndSet(_)), ..])
+        }
         _ => false,
     }
 }

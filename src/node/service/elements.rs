@@ -18,6 +18,7 @@ use coterie_core::shard::procedure::elements::{
     CollectionPage, ElementBatch, ElementCursor, ElementOperation, ElementReply, ElementRequest,
     MAX_PAGE_ELEMENTS,
 };
+use coterie_core::time::ttl::{Ttl, ttl_to_ms};
 use coterie_core::types::Key;
 
 use crate::service::audit::DataAccess;
@@ -122,6 +123,9 @@ impl ElementService {
     ) -> Result<EntryId, RequestError> {
         if entry.fields.is_empty() {
             return Err(RequestError::invalid_field("fields", "an entry needs at least one field"));
+        }
+        if let Some(Ttl::After(ttl)) = entry.ttl {
+            ttl_to_ms(ttl).map_err(|error| RequestError::invalid_field("ttl", error))?;
         }
         if entry.max_len == Some(0) {
             let problem = "must be at least 1, got 0; omit it to keep all entries";

@@ -11,6 +11,7 @@ use coterie_core::collection::ValueKind;
 use coterie_core::collection::header::CollectionHeader;
 use coterie_core::collection::set::MAX_INLINE_MEMBERS;
 use coterie_core::kv::error::KeyspaceFeature;
+use coterie_core::kv::request::ttl_action;
 use coterie_core::kv::{
     BatchWrite, Guarantee, Operation, Receipt, Reply, Request, RequestError, RequestOptions,
 };
@@ -30,7 +31,6 @@ use coterie_core::shard::reply::{CommandReply as GroupReply, TxnOpResult};
 use coterie_core::shard::stored::StoredValue;
 use coterie_core::shard::value::find_bound_violation;
 use coterie_core::shard::{ValueError, WriteRejection};
-use coterie_core::time::ttl::{Ttl, ttl_to_ms};
 use coterie_core::types::MAX_ROW_BYTES;
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, Key, LogIndex, Moment, PartitionId, Revision, RowData};
@@ -72,13 +72,6 @@ fn check_set_element_count(operations: &[TxnOp]) -> Result<(), RequestError> {
          split it"
     );
     Err(RequestError::invalid_field("operations", problem))
-}
-
-/// Returns the action that gives a key this TTL. Fails if the TTL is out of range.
-fn ttl_action(ttl: Ttl) -> Result<Action, RequestError> {
-    let Ttl::After(duration) = ttl else { return Ok(Action::SetExpiry(None)) };
-    let ttl_ms = ttl_to_ms(duration).map_err(|error| RequestError::invalid_field("ttl", error))?;
-    Ok(Action::SetTtl(ttl_ms))
 }
 
 /// The record of a key, and the point in the group's history at which it was read.

@@ -93,7 +93,7 @@ fn kv_calls() -> Vec<AccessCase> {
         "Put" READ_AND_WRITE QUORUM PutRequest { key: key(), data: data(), context: version }
         "Put" READ_AND_WRITE SIBLINGS PutRequest { key: key(), data: data() }
         "Get" READ QUORUM GetRequest { key: key() }
-        "Exists" READ STRONG ExistsRequest { key: key() }
+        "Get" READ STRONG GetRequest { key: key(), omit_value: true }
         "Delete" WRITE QUORUM DeleteRequest { key: key() }
         "Delete" READ_AND_WRITE STRONG DeleteRequest { key: key() }
         "BatchGet" READ QUORUM BatchGetRequest { keys: vec![key()] }
@@ -125,14 +125,14 @@ fn kv_calls() -> Vec<AccessCase> {
         "Scan" READ STRONG ListRequest { prefix: prefix() }
         "Scan" READ_ALL STRONG ListRequest {}
         "Increment" READ_AND_WRITE QUORUM IncrementRequest { key: key() }
-        "UpdateSet" READ_AND_WRITE QUORUM UpdateSetRequest { key: key(), add: vec![key()] }
+        "Update" READ_AND_WRITE QUORUM UpdateRequest { key: key(), add: vec![key()] }
         "Get" READ QUORUM GetRequest { key: key(), fields: vec![key()] }
         "Update" READ_AND_WRITE QUORUM UpdateRequest { key: key(), operations: vec![removal] }
         "Expire" READ_AND_WRITE QUORUM ExpireRequest { key: key(), no_ttl: true }
         "Expire" READ_AND_WRITE SIBLINGS ExpireRequest { key: key(), no_ttl: true }
         "Append" READ_AND_WRITE STRONG AppendRequest { key: key(), data: data() }
-        "CompareAndSet" READ_AND_WRITE STRONG CompareAndSetRequest { key: key(), expect: absent() }
-        "GetAndSet" READ_AND_WRITE STRONG GetAndSetRequest { key: key(), data: data() }
+        "Delete" READ_AND_WRITE STRONG DeleteRequest { key: key(), condition: absent() }
+        "Put" READ_AND_WRITE STRONG PutRequest { key: key(), data: data(), return_previous: true }
         "Transact" READ STRONG TransactRequest {
             operations: operations(Action::Check(absent().unwrap_or_default()))
         }

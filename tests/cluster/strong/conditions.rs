@@ -70,7 +70,7 @@ async fn check_client_comparisons(keyspace: &Keyspace) {
         }
     }
     keyspace.put("text", "one").await.expect("written");
-    let error = keyspace.compare_and_set("text", Condition::AtLeast(0)).delete().await;
+    let error = keyspace.delete("text").only_if(Condition::AtLeast(0)).await;
     assert_eq!(error.expect_err("not an integer").code(), "wrong_value");
 }
 

@@ -1,8 +1,8 @@
 //! Tests of strong keyspaces over gRPC.
 
 use bytes::Bytes;
-use coterie_proto::v1::{self, append_request, compare_and_set_request, condition, operation};
-use coterie_test_support::harness::{Cluster, GrpcClients};
+use coterie_proto::v1::{self, append_request, condition, operation};
+use coterie_test_support::harness::{Cluster, GrpcClients, run_coterie_cli};
 use tonic::{Code, Status};
 
 use crate::grpc::{get_request, key_exists_via_grpc_and_cli, put_text_request};
@@ -22,18 +22,19 @@ fn condition_expecting(expect: condition::Expect) -> Option<v1::Condition> {
 fn compare_and_set(
     grpc: &GrpcClients,
     key: &str,
-    expect: Option<v1::Condition>,
+    condition: Option<v1::Condition>,
     new_value: Option<&str>,
 ) -> Result<v1::Receipt, Status> {
-    let request = v1::CompareAndSetRequest {
-        key: key.to_owned(),
-        expect,
-        data: new_value.map(|text| compare_and_set_request::Data::Value(text.to_owned())),
-        keyspace: NAME.to_owned(),
-        ..Default::default()
+    let keyspace = NAME.to_owned();
+    let receipt = if let Some(value) = new_value {
+        let request = v1::PutRequest { keyspace, condition, ..put_text_request(key, value) };
+        grpc.block_on(grpc.kv().put(request))?.into_inner().receipt
+    } else {
+        let key = key.to_owned();
+        let request = v1::DeleteRequest { key, keyspace, condition, ..Default::default() };
+        grpc.block_on(grpc.kv().delete(request))?.into_inner().receipt
     };
-    let reply = grpc.block_on(grpc.kv().compare_and_set(request))?.into_inner();
-    Ok(reply.receipt.expect("a receipt"))
+    Ok(receipt.expect("a receipt"))
 }
 
 fn read_key(grpc: &GrpcClients, key: &str) -> Result<v1::GetResponse, Status> {
@@ -79,6 +80,7 @@ fn strong_keyspace_operations_work_over_grpc() {
     let cluster = start_cluster_with_strong_keyspace();
     check_writes_are_visible_on_every_node(&cluster);
     check_compare_and_set(&cluster);
+    check_every_write_takes_a_ttl(&cluster);
     check_retried_write_is_deduplicated(&cluster);
     check_session_spans_keys(&cluster);
     check_transactions_are_atomic(&cluster);
@@ -120,6 +122,44 @@ fn check_writes_are_visible_on_every_node(cluster: &Cluster) {
         let status = assert_rejected(read_key(&clients[0], &key), Code::NotFound, "not_found");
         assert_eq!(status.metadata().get("coterie-context"), Some(&deleted));
     }
+}
+
+/// The CLI uses the Rust client, and therefore gRPC.
+fn check_every_write_takes_a_ttl(cluster: &Cluster) {
+    let node = &cluster.nodes[0];
+    let grpc = node.grpc_clients();
+    let expires = |key: &str| {
+        let receipt = read_key(&grpc, key).expect("a value").receipt.expect("a receipt");
+        receipt.expires_at_ms.is_some()
+    };
+    for (line, output, has_ttl) in [
+        ("put ttl a --expect-absent --ttl 1h", "written", true),
+        ("put ttl b --append --ttl none", "appended, new size 2", false),
+        ("put ttl c --append --expect-value ab --ttl 1h", "appended, new size 3", true),
+        ("put ttl d --print-previous --expect-value abc --ttl 1h", "abc", true),
+        ("append-entry ttl-stream a=b --ttl 1h", "", true),
+        ("append-entry ttl-stream a=b", "", true),
+        ("append-entry ttl-stream a=b --ttl none", "", false),
+    ] {
+        let args: Vec<&str> = line.split(' ').chain(["-k", NAME]).collect();
+        let (code, out, error) = run_coterie_cli(node, &args);
+        assert!(code == 0 && out.starts_with(output), "{line}: {out}{error}");
+        assert_eq!(expires(args[1]), has_ttl, "{line}");
+    }
+    let post = |target: &str, body: &str| {
+        let path = format!("/v1/kv/{NAME}{target}");
+        node.http_request("POST", &path, &[], body.as_bytes()).expect_status(200).json()
+    };
+    post("/ttl-a?op=append&ttl=1h", r#"{"value":"v"}"#);
+    post("/ttl-b?op=append-entry&ttl=1h", r#"{"fields":[{"name":"n","value":"v"}]}"#);
+    assert_eq!(post("/ttl-c?op=get-and-set&ttl=1h", r#"{"value":"v"}"#)["existed"], false);
+    let batch = r#"{"operations":[{"op":"get-and-set","key":"ttl","value":"e","ttl":"1h"}]}"#;
+    assert_eq!(post("?op=batch", batch)["results"][0]["value"], "d");
+    assert_eq!(["ttl", "ttl-a", "ttl-b", "ttl-c"].map(expires), [true; 4]);
+
+    let put = v1::PutRequest { keyspace: NAME.to_owned(), ..put_text_request("ttl", "f") };
+    let response = grpc.block_on(grpc.kv().put(put)).expect("written").into_inner();
+    assert!(!response.existed, "a plain put must not reveal the previous state");
 }
 
 fn check_session_spans_keys(cluster: &Cluster) {
@@ -167,7 +207,7 @@ fn check_compare_and_set(cluster: &Cluster) {
     compare_and_set(&grpc, "cas", is_two, None).expect("deleted");
     assert_rejected(read_key(&other, "cas"), Code::NotFound, "not_found");
     assert_rejected(
-        compare_and_set(&grpc, "cas", None, None),
+        compare_and_set(&grpc, "cas", Some(v1::Condition::default()), None),
         Code::InvalidArgument,
         "invalid_argument",
     );

@@ -122,8 +122,8 @@ fn check_wrong_type_is_rejected(cluster: &Cluster) {
     let key = "text".to_owned();
     let keyspace = NAME.to_owned();
     let add = vec!["a".to_owned()];
-    let request = v1::UpdateSetRequest { key, keyspace, add, ..Default::default() };
-    let status = grpc.block_on(grpc.kv().update_set(request)).expect_err("the value is not a set");
+    let request = v1::UpdateRequest { key, keyspace, add, ..Default::default() };
+    let status = grpc.block_on(grpc.kv().update(request)).expect_err("the value is not a set");
     assert_eq!(status.code(), Code::FailedPrecondition, "{status:?}");
     assert!(status.message().contains("the value is not a set"), "{status:?}");
     assert_eq!(read_as_json(node, "text")["value"], "one");

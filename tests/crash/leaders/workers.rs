@@ -326,10 +326,9 @@ impl Worker {
         new: Option<Bytes>,
     ) {
         let condition = expect.clone().map_or(Condition::Absent, Condition::Value);
-        let request = self.keyspace.compare_and_set(key, condition);
         let write = match new.clone() {
-            Some(value) => request.put(value),
-            None => request.delete(),
+            Some(value) => self.keyspace.put(key, value).only_if(condition).into_future(),
+            None => self.keyspace.delete(key).only_if(condition).into_future(),
         };
         let invoked = self.shared.now();
         let result = write.await;

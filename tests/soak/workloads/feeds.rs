@@ -121,7 +121,7 @@ impl Feed {
         let (receipt, value) = match current.filter(|_| context.rng.chance(300)) {
             // Deleting a key that is already absent would cause no event.
             Some(value) if self.is_strong => {
-                (keyspace.compare_and_set(key, Condition::Value(value)).delete().await?, None)
+                (keyspace.delete(key).only_if(Condition::Value(value)).await?, None)
             }
             Some(_) => (keyspace.delete(key).await?, None),
             None if self.is_strong => {

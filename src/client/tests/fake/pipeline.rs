@@ -50,9 +50,9 @@ impl FakeNode {
                 self.append(pipelined_request(message, timeout_ms)).await,
                 CallResponse::Append,
             ),
-            Some(CallRequest::CompareAndSet(message)) => {
-                let result = self.compare_and_set(pipelined_request(message, timeout_ms)).await;
-                to_pipelined_response(result, CallResponse::CompareAndSet)
+            Some(CallRequest::Delete(message)) => {
+                let result = self.delete(pipelined_request(message, timeout_ms)).await;
+                to_pipelined_response(result, CallResponse::Delete)
             }
             Some(CallRequest::Transact(message)) => to_pipelined_response(
                 self.transact(pipelined_request(message, timeout_ms)).await,

@@ -18,7 +18,7 @@ use crate::collection::summary::CollectionSummary;
 use crate::shard::procedure::{Procedure, ProcedureOutput};
 use crate::types::{Expiry, Key, from_hex};
 
-const REQUEST_FORMAT: Format = Format { name: "a request for elements", version: 5 };
+const REQUEST_FORMAT: Format = Format { name: "a request for elements", version: 6 };
 const REPLY_FORMAT: Format = Format { name: "a reply with elements", version: 3 };
 
 /// The maximum number of elements in a page, and in a request that puts elements.

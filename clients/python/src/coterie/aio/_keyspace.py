@@ -169,11 +169,12 @@ class Keyspace:
             raise CoterieError(message, "wrong_value", Outcome.FAILED)
         return entry.fields if entry else {}
 
-    async def _get(self, key: Key, names: Iterable[str], context: str | None) -> Entry | None:
+    async def _get(self, key: Key, names: Iterable[str], context: str | None, omit_value: bool = False) -> Entry | None:
         request = kv_pb2.GetRequest(
             keyspace=self.name,
             key_bytes=to_bytes(key),
             fields=names,
+            omit_value=omit_value,
             context=context,
             **self._options.read_fields(),
         )
@@ -187,11 +188,7 @@ class Keyspace:
 
     async def exists(self, key: Key) -> bool:
         """Returns whether a key has a value."""
-        request = kv_pb2.ExistsRequest(
-            keyspace=self.name, key_bytes=to_bytes(key), **self._options.read_fields()
-        )
-        response = await self._read("Exists", request, kv_pb2.ExistsResponse, request.key_bytes)
-        return response.exists
+        return await self._get(key, (), None, omit_value=True) is not None
 
     async def put(
         self,
@@ -250,17 +247,19 @@ class Keyspace:
         return [result.receipt for result in response.results]
 
     async def get_and_set(
-        self, key: Key, value: Value, *, condition: Condition | None = None
+        self, key: Key, value: Value, *, ttl: Ttl | None = None, condition: Condition | None = None
     ) -> OperationResult:
         """Sets a value, and returns the previous one in `value`. Strong keyspaces only."""
-        request = kv_pb2.GetAndSetRequest(
+        request = kv_pb2.PutRequest(
             keyspace=self.name,
             key_bytes=to_bytes(key),
             value_bytes=to_bytes(value),
             condition=condition.message if condition else None,
+            return_previous=True,
+            **ttl_fields(ttl),
         )
         response = await self._write(
-            "GetAndSet", request, kv_pb2.GetAndSetResponse, request.key_bytes
+            "Put", request, kv_pb2.PutResponse, request.key_bytes
         )
         previous = response.value_bytes or response.value.encode()
         return OperationResult(response.existed, previous if response.HasField("data") else None, 0)
@@ -325,7 +324,7 @@ class Keyspace:
         context: str | None = None,
     ) -> int:
         """Changes a set and returns its new size. Requires a record or strong keyspace."""
-        request = kv_pb2.UpdateSetRequest(
+        request = kv_pb2.UpdateRequest(
             keyspace=self.name,
             key_bytes=to_bytes(key),
             add=set_elements(add),
@@ -336,7 +335,7 @@ class Keyspace:
             **ttl_fields(ttl),
         )
         key = request.key_bytes
-        return (await self._write("UpdateSet", request, kv_pb2.UpdateSetResponse, key)).size
+        return (await self._write("Update", request, kv_pb2.UpdateResponse, key)).size
 
     async def update(
         self,
@@ -367,7 +366,7 @@ class Keyspace:
             **self._options.write_fields(),
             **ttl_fields(ttl),
         )
-        # An update has no session, so it is not passed a key that could select a strong shard.
+        # Strong keyspaces have no fields, so the call needs no key to select a shard.
         response = await self._call(
             "Update", request, kv_pb2.UpdateResponse, Idempotency.NON_IDEMPOTENT, None
         )
@@ -385,19 +384,20 @@ class Keyspace:
         response = await self._write("Expire", request, kv_pb2.ExpireResponse, request.key_bytes)
         return response.existed
 
-    async def append(self, key: Key, value: Value, *, condition: Condition | None = None) -> int:
+    async def append(self, key: Key, value: Value, *, ttl: Ttl | None = None, condition: Condition | None = None) -> int:
         """Appends to a value and returns its new size in bytes. Strong keyspaces only."""
         request = kv_pb2.AppendRequest(
             keyspace=self.name,
             key_bytes=to_bytes(key),
             value_bytes=to_bytes(value),
             condition=condition.message if condition else None,
+            **ttl_fields(ttl),
         )
         response = await self._write("Append", request, kv_pb2.AppendResponse, request.key_bytes)
         return response.value_bytes
 
     async def append_entry(
-        self, key: Key, fields: Mapping[str, Value], *, max_length: int | None = None
+        self, key: Key, fields: Mapping[str, Value], *, max_length: int | None = None, ttl: Ttl | None = None
     ) -> str:
         """Appends an entry to a stream and returns its ID. Strong keyspaces only.
 
@@ -405,7 +405,7 @@ class Keyspace:
         entries are removed, so that at most that many remain. `elements` reads the entries.
         """
         request = kv_pb2.AppendEntryRequest(
-            keyspace=self.name, key_bytes=to_bytes(key), max_length=max_length
+            keyspace=self.name, key_bytes=to_bytes(key), max_length=max_length, **ttl_fields(ttl)
         )
         for name, value in fields.items():
             request.fields.add(name_bytes=to_bytes(name), value_bytes=to_bytes(value))
