@@ -8,6 +8,7 @@ use std::error::Error;
 use std::path::PathBuf;
 
 use protox::prost_reflect::prost::Message;
+use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind};
 
 /// The client API. Imported files are compiled too.
 const PUBLIC: [&str; 2] = ["coterie/v1/kv.proto", "coterie/v1/admin.proto"];
@@ -20,83 +21,59 @@ const REGION_MAPS: [&str; 4] = [
     "KeyspaceReport.region_replicas",
 ];
 
-/// The fields whose JSON form differs from the default. Each entry has the name of the constant that
-/// exports the list from `coterie_proto::json`, a serde attribute, and the fields.
-const JSON_ATTRIBUTES: [(&str, &str, &[&str]); 5] = [
-    (
-        "SKIPPED",
-        "#[serde(skip)]",
-        &[
-            "NodeReport.tasks",
-            "NodeReport.events",
-            "NodeReport.replicas",
-            "Load.buckets_per_second",
-        ],
-    ),
-    (
-        "NULL_IF_EMPTY",
-        r#"#[serde(serialize_with = "crate::or_null")]"#,
-        &["NodeReport.cluster_id", "RaftSummary.system_leader", "Receipt.version"],
-    ),
-    ("AS_STRING", r#"#[serde(serialize_with = "crate::as_string")]"#, &["OwnersResponse.token"]),
-    (
-        "KEY_HEX",
-        r#"#[serde(rename = "key_hex", serialize_with = "crate::as_hex")]"#,
-        &["HotKey.key_bytes", "InspectResponse.key_bytes", "OwnersResponse.key_bytes"],
-    ),
-    (
-        "OMITTED_IF_EMPTY",
-        r#"#[serde(skip_serializing_if = "crate::is_empty")]"#,
-        &[
-            "HotKey.key",
-            "HotKey.key_bytes",
-            "InspectResponse.key",
-            "InspectResponse.key_bytes",
-            "OwnersResponse.key",
-            "OwnersResponse.key_bytes",
-            "Member.report",
-            "NodeReport.history",
-            "NodeReport.replication_lag",
-            "NodeReport.wide_tags",
-            "Overview.replication_lag",
-            "Receipt.consistency",
-            "Receipt.leader",
-            "Receipt.expires_at_ms",
-            "Receipt.unseen",
-            "Receipt.siblings",
-            "Receipt.context",
-            "Receipt.level",
-            "Receipt.region",
-            "Member.region",
-            "Owner.region",
-            "InspectedReplica.region",
-            "InspectedReplica.collection",
-            "KeyspaceReport.region_replicas",
-            "Keyspace.replicas",
-            "Keyspace.leader_region",
-            "Keyspace.read_level",
-            "Keyspace.write_level",
-            "Keyspace.default_ttl_ms",
-            "Keyspace.quota_bytes",
-            "Keyspace.quota_policy",
-            "Keyspace.quota_used_bytes",
-            "CreateKeyspaceRequest.replicas",
-            "CreateKeyspaceRequest.leader_region",
-            "CreateKeyspaceRequest.read_level",
-            "CreateKeyspaceRequest.write_level",
-            "CreateKeyspaceRequest.default_ttl_ms",
-            "CreateKeyspaceRequest.quota_bytes",
-            "CreateKeyspaceRequest.quota_policy",
-            "AlterKeyspaceRequest.replicas",
-            "AlterKeyspaceRequest.leader_region",
-            "AlterKeyspaceRequest.read_level",
-            "AlterKeyspaceRequest.write_level",
-            "AlterKeyspaceRequest.default_ttl_ms",
-            "AlterKeyspaceRequest.quota_bytes",
-            "AlterKeyspaceRequest.quota_policy",
-        ],
-    ),
+/// Selects the fields to which a rule applies.
+type FieldFilter = fn(&FieldDescriptor) -> bool;
+
+/// The rules for the JSON form of fields. Each has the name of the constant that lists its fields in
+/// `coterie_proto::json`, and a serde attribute.
+///
+/// The canonical JSON mapping of protobuf is not used, because it writes all 64-bit numbers as
+/// strings and bytes as base64, unlike the rest of the HTTP API.
+const JSON_RULES: [(&str, &str, FieldFilter); 5] = [
+    // Nodes exchange these fields only to compute the overview.
+    ("SKIPPED", "skip", |field| {
+        matches!(
+            short_name(field),
+            "NodeReport.tasks"
+                | "NodeReport.events"
+                | "NodeReport.replicas"
+                | "Load.buckets_per_second"
+        )
+    }),
+    ("NULL_IF_EMPTY", r#"serialize_with = "crate::or_null""#, |field| {
+        matches!(
+            short_name(field),
+            "NodeReport.cluster_id" | "RaftSummary.system_leader" | "Receipt.version"
+        )
+    }),
+    // A `fixed64` is a hash or an ID, which uses all 64 bits.
+    ("AS_STRING", r#"serialize_with = "crate::as_string""#, |field| field.kind() == Kind::Fixed64),
+    ("KEY_HEX", r#"rename = "key_hex", serialize_with = "crate::as_hex""#, |field| {
+        field.name() == "key_bytes"
+    }),
+    ("OMITTED_IF_EMPTY", r#"skip_serializing_if = "crate::is_empty""#, |field| {
+        field.supports_presence()
+            || field.is_map()
+            || field.kind().as_enum().is_some()
+            || matches!(field.name(), "key" | "key_bytes" | "unseen")
+    }),
 ];
+
+/// Returns the name of a field as `Message.field`.
+fn short_name(field: &FieldDescriptor) -> &str {
+    field.full_name().trim_start_matches("coterie.v1.")
+}
+
+/// Returns the fields of all messages, except for the members of oneofs.
+fn struct_fields(pool: &DescriptorPool) -> Vec<FieldDescriptor> {
+    let mut fields = Vec::new();
+    for message in pool.all_messages().filter(|message| !message.is_map_entry()) {
+        fields.extend(message.fields().filter(|field| {
+            field.containing_oneof().is_none() || field.field_descriptor_proto().proto3_optional()
+        }));
+    }
+    fields
+}
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
@@ -116,12 +93,23 @@ fn main() -> Result<(), Box<dyn Error>> {
     code = code.boxed(".coterie.v1.PipelinedCall.request");
     // Backup manifests embed this message, so it must be deserializable too.
     code = code.type_attribute(".coterie.v1.Backup", "#[derive(serde::Deserialize)]");
+    let fields = struct_fields(&DescriptorPool::from_file_descriptor_set(descriptors.clone())?);
+    for field in &fields {
+        if let Kind::Enum(kind) = field.kind() {
+            let attribute =
+                format!(r#"#[serde(serialize_with = "{}::serialize_field")]"#, kind.name());
+            code = code.field_attribute(format!(".{}", field.full_name()), attribute);
+        }
+    }
     let mut constants = String::new();
-    for (name, attribute, fields) in JSON_ATTRIBUTES {
-        constants += &format!("/// The fields that have the attribute `{attribute}`.\n");
-        constants += &format!("pub const {name}: &[&str] = &{fields:?};\n");
-        for field in fields {
-            code = code.field_attribute(format!(".coterie.v1.{field}"), attribute);
+    for (name, attribute, applies) in JSON_RULES {
+        let selected: Vec<&str> =
+            fields.iter().filter(|field| applies(field)).map(short_name).collect();
+        constants += &format!("/// The fields that have the serde attribute `{attribute}`.\n");
+        constants += &format!("pub const {name}: &[&str] = &{selected:?};\n");
+        for field in selected {
+            code = code
+                .field_attribute(format!(".coterie.v1.{field}"), format!("#[serde({attribute})]"));
         }
     }
     std::fs::write(out.join("json.rs"), constants)?;

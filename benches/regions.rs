@@ -179,8 +179,8 @@ impl RegionalCluster {
     async fn create_local_keyspace(&self) -> Result<Keyspace> {
         self.create_keyspace(v1::CreateKeyspaceRequest {
             name: LOCAL_KEYSPACE.to_owned(),
-            read_level: Some("local_quorum".to_owned()),
-            write_level: Some("local_quorum".to_owned()),
+            read_level: v1::Level::LocalQuorum.into(),
+            write_level: v1::Level::LocalQuorum.into(),
             ..Default::default()
         })
         .await
@@ -190,7 +190,7 @@ impl RegionalCluster {
     async fn create_strong_keyspace(&self) -> Result<Keyspace> {
         let request = v1::CreateKeyspaceRequest {
             name: STRONG_KEYSPACE.to_owned(),
-            mode: "strong".to_owned(),
+            mode: v1::Mode::Strong.into(),
             shards: Some(1),
             leader_region: Some(HOME_REGION.to_owned()),
             ..Default::default()

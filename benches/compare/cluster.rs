@@ -279,7 +279,7 @@ pub(crate) async fn prepare_coterie(nodes: &[SocketAddr]) -> Result<()> {
     wait_for_coterie(nodes).await?;
     let request = v1::CreateKeyspaceRequest {
         name: "strong".to_owned(),
-        mode: "strong".to_owned(),
+        mode: v1::Mode::Strong.into(),
         ..Default::default()
     };
     connect_admin(nodes[0]).await?.create_keyspace(request).await?;

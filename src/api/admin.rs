@@ -24,7 +24,6 @@ use coterie_core::cluster::system::{SystemCommand, SystemReply, SystemState};
 use coterie_core::kv::{Guarantee, RequestError};
 use coterie_core::load::limits::LimitOptions;
 use coterie_core::load::quota::QuotaPolicy;
-use coterie_core::types::level::Level;
 use coterie_core::types::{GroupId, MergeStrategy, NodeId, ReplicaId};
 use coterie_node::config::running::SettingView;
 use coterie_node::raft::report::GroupStatus;
@@ -148,10 +147,10 @@ grpc_service! { Admin for AdminService as (node, origin),
             operations_per_second: request.limit_operations_per_second,
             bytes_per_second: request.limit_bytes_per_second,
             quota_bytes: request.quota_bytes,
-            quota_policy: request.quota_policy.as_deref().map(parse_quota_policy).transpose()?,
+            quota_policy: parse_quota_policy(request.quota_policy)?,
         };
-        let mode = parse_keyspace_mode(&request.mode)?;
-        let merge = parse_merge_strategy(&request.merge)?;
+        let mode = parse_keyspace_mode(request.mode)?;
+        let merge = parse_merge_strategy(request.merge)?;
         let replication =
             to_replication_options(request.replication_factor, request.read_quorum, request.write_quorum);
         let name = request.name;
@@ -160,8 +159,8 @@ grpc_service! { Admin for AdminService as (node, origin),
         let regions = RegionOptions {
             replicas: to_region_replicas(request.replicas),
             leader_region: request.leader_region,
-            read_level: parse_default_level("read_level", request.read_level)?,
-            write_level: parse_default_level("write_level", request.write_level)?,
+            read_level: codec::parse_level("read_level", request.read_level)?,
+            write_level: codec::parse_level("write_level", request.write_level)?,
         };
         let default_ttl_ms = request.default_ttl_ms;
         let options = KeyspaceOptions { replication, regions, limits, feed, default_ttl_ms };
@@ -183,14 +182,14 @@ grpc_service! { Admin for AdminService as (node, origin),
             operations_per_second: request.limit_operations_per_second,
             bytes_per_second: request.limit_bytes_per_second,
             quota_bytes: request.quota_bytes,
-            quota_policy: request.quota_policy.as_deref().map(parse_quota_policy).transpose()?,
+            quota_policy: parse_quota_policy(request.quota_policy)?,
         };
         let feed = FeedOptions { retention_ms: request.feed_retention_ms, max_bytes: request.feed_max_bytes };
         let regions = RegionOptions {
             replicas: to_region_replicas(request.replicas),
             leader_region: request.leader_region,
-            read_level: parse_default_level("read_level", request.read_level)?,
-            write_level: parse_default_level("write_level", request.write_level)?,
+            read_level: codec::parse_level("read_level", request.read_level)?,
+            write_level: codec::parse_level("write_level", request.write_level)?,
         };
         let keeps_replication = replication == ReplicationOptions::default() && regions.is_empty();
         let default_ttl_ms = request.default_ttl_ms;
@@ -514,29 +513,27 @@ fn check_fixed_settings(
     Err(RequestError::Rejected { reason })
 }
 
-/// Parses a keyspace mode. The empty string selects `quorum`.
-fn parse_keyspace_mode(name: &str) -> Result<Mode> {
-    let found = Mode::named(name).or(name.is_empty().then_some(Mode::Quorum));
-    found.ok_or_else(|| {
-        let problem = format!("unknown mode {name:?}; use \"quorum\" or \"strong\"");
-        codec::invalid("mode", problem)
-    })
+fn parse_keyspace_mode(number: i32) -> Result<Mode> {
+    match v1::Mode::try_from(number) {
+        Ok(v1::Mode::Unspecified | v1::Mode::Quorum) => Ok(Mode::Quorum),
+        Ok(v1::Mode::Strong) => Ok(Mode::Strong),
+        Err(_) => {
+            let hint = "MODE_QUORUM or MODE_STRONG";
+            Err(codec::invalid("mode", format!("unknown mode {number}; use {hint}")))
+        }
+    }
 }
 
-/// Parses a merge strategy. The empty string selects `lww`.
-fn parse_merge_strategy(name: &str) -> Result<MergeStrategy> {
-    if matches!(name, "counter" | "set") {
-        let problem = format!(
-            "there is no merge strategy {name:?}; use \"record\", which stores counters and sets"
-        );
-        return Err(codec::invalid("merge", problem));
+fn parse_merge_strategy(number: i32) -> Result<MergeStrategy> {
+    match v1::Merge::try_from(number) {
+        Ok(v1::Merge::Unspecified | v1::Merge::Lww) => Ok(MergeStrategy::Lww),
+        Ok(v1::Merge::Siblings) => Ok(MergeStrategy::Siblings),
+        Ok(v1::Merge::Record) => Ok(MergeStrategy::Record),
+        Err(_) => {
+            let hint = "MERGE_LWW, MERGE_SIBLINGS or MERGE_RECORD";
+            Err(codec::invalid("merge", format!("unknown merge strategy {number}; use {hint}")))
+        }
     }
-    let found = MergeStrategy::ALL.into_iter().find(|merge| merge.name() == name);
-    found.or(name.is_empty().then_some(MergeStrategy::Lww)).ok_or_else(|| {
-        let hint = MergeStrategy::ALL.map(|merge| format!("{:?}", merge.name())).join(", ");
-        let problem = format!("unknown merge strategy {name:?}; use one of {hint}");
-        codec::invalid("merge", problem)
-    })
 }
 
 /// Builds replication options from a request's replication factor (N), read quorum (R) and write
@@ -551,17 +548,16 @@ fn to_region_replicas(replicas: BTreeMap<String, u32>) -> Option<RegionReplicas>
     (!replicas.is_empty()).then(|| replicas.into_iter().collect())
 }
 
-/// Parses the default level of a keyspace from the request field `field`.
-fn parse_default_level(field: &'static str, name: Option<String>) -> Result<Option<Level>> {
-    let level = name.map(|name| name.parse::<Level>()).transpose();
-    level.map_err(|error| codec::invalid(field, error.to_string()))
-}
-
-fn parse_quota_policy(name: &str) -> Result<QuotaPolicy> {
-    QuotaPolicy::named(name).ok_or_else(|| {
-        let problem = format!("unknown policy {name:?}; use \"reject\" or \"evict\"");
-        codec::invalid("quota_policy", problem)
-    })
+fn parse_quota_policy(number: i32) -> Result<Option<QuotaPolicy>> {
+    match v1::QuotaPolicy::try_from(number) {
+        Ok(v1::QuotaPolicy::Unspecified) => Ok(None),
+        Ok(v1::QuotaPolicy::Reject) => Ok(Some(QuotaPolicy::Reject)),
+        Ok(v1::QuotaPolicy::Evict) => Ok(Some(QuotaPolicy::Evict)),
+        Err(_) => {
+            let hint = "QUOTA_POLICY_REJECT or QUOTA_POLICY_EVICT";
+            Err(codec::invalid("quota_policy", format!("unknown policy {number}; use {hint}")))
+        }
+    }
 }
 
 /// Returns whether each of N, R and W that is set in `requested` has the same value in `current`.
@@ -581,14 +577,14 @@ impl ToProto<v1::Keyspace> for &Keyspace {
         v1::Keyspace {
             name: self.name.clone(),
             id: self.id.number(),
-            mode: self.mode.name().to_owned(),
+            mode: v1::Mode::named(self.mode.name()).into(),
             replication_factor: self.replication.factor,
             read_quorum: self.replication.read_quorum,
             write_quorum: self.replication.write_quorum,
             weak: self.allows_stale_reads(),
             limit_operations_per_second: self.limits.operations_per_second,
             limit_bytes_per_second: self.limits.bytes_per_second,
-            merge: self.id.merge_strategy().name().to_owned(),
+            merge: v1::Merge::named(self.id.merge_strategy().name()).into(),
             shards: self.shards,
             feed_retention_ms: self.feed.retention.map(|retention| retention.max_age_ms),
             feed_max_bytes: self.feed.retention.map(|retention| retention.max_bytes),
@@ -598,7 +594,7 @@ impl ToProto<v1::Keyspace> for &Keyspace {
             write_level: self.regions.write_level.to_proto(),
             default_ttl_ms: self.default_ttl_ms,
             quota_bytes: self.limits.quota_bytes,
-            quota_policy: has_policy.then(|| policy.name().to_owned()),
+            quota_policy: if has_policy { v1::QuotaPolicy::named(policy.name()).into() } else { 0 },
             quota_used_bytes: None,
         }
     }
@@ -700,14 +696,14 @@ mod tests {
         let expected = v1::Keyspace {
             name: "orders".to_owned(),
             id: 7,
-            mode: "quorum".to_owned(),
+            mode: v1::Mode::Quorum.into(),
             replication_factor: 5,
             read_quorum: 1,
             write_quorum: 3,
             weak: true,
             limit_operations_per_second: Some(9),
             limit_bytes_per_second: Some(10),
-            merge: "siblings".to_owned(),
+            merge: v1::Merge::Siblings.into(),
             shards: None,
             feed_retention_ms: None,
             feed_max_bytes: None,
@@ -720,24 +716,20 @@ mod tests {
     #[test]
     fn unknown_mode_error_lists_valid_modes() {
         assert_eq!(
-            (parse_keyspace_mode(""), parse_keyspace_mode("strong")),
+            (parse_keyspace_mode(0), parse_keyspace_mode(2)),
             (Ok(Mode::Quorum), Ok(Mode::Strong))
         );
-        let error = parse_keyspace_mode("Strong").expect_err("invalid mode").to_string();
-        assert_eq!(error, "mode: unknown mode \"Strong\"; use \"quorum\" or \"strong\"");
+        let error = parse_keyspace_mode(9).expect_err("invalid mode").to_string();
+        assert_eq!(error, "mode: unknown mode 9; use MODE_QUORUM or MODE_STRONG");
     }
 
     #[test]
     fn unknown_merge_error_lists_valid_strategies() {
         let lww = Ok(MergeStrategy::Lww);
         let siblings = Ok(MergeStrategy::Siblings);
-        assert_eq!((parse_merge_strategy(""), parse_merge_strategy("siblings")), (lww, siblings));
-        let error = parse_merge_strategy("newest").expect_err("invalid merge strategy").to_string();
-        assert!(error.ends_with("use one of \"lww\", \"siblings\", \"record\""), "{error}");
-        for name in ["counter", "set"] {
-            let error = parse_merge_strategy(name).expect_err("a type of field").to_string();
-            assert!(error.contains("use \"record\""), "{error}");
-        }
+        assert_eq!((parse_merge_strategy(0), parse_merge_strategy(2)), (lww, siblings));
+        let error = parse_merge_strategy(9).expect_err("invalid merge strategy").to_string();
+        assert!(error.ends_with("MERGE_LWW, MERGE_SIBLINGS or MERGE_RECORD"), "{error}");
     }
 
     #[test]

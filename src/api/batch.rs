@@ -75,7 +75,7 @@ pub(crate) fn item_error_to_proto(error: &BatchItemError) -> v1::Error {
         BatchItemError::TimedOutWaiting | BatchItemError::TimedOutRunning { .. } => v1::Error {
             code: "timeout".to_owned(),
             message: error.to_string(),
-            outcome: error.outcome().name().to_owned(),
+            outcome: v1::Outcome::named(error.outcome().name()).into(),
             retry_after_ms: None,
         },
     }
@@ -186,7 +186,7 @@ mod tests {
         let failed = BatchGetEncoder::encode_error(&key, &error);
         let proto = failed.error.expect("an error");
         assert_eq!(proto.code, "quorum_unavailable");
-        assert_eq!(proto.outcome, "not-attempted");
+        assert_eq!(proto.outcome().name(), "not-attempted");
         assert!(failed.receipt.is_none() && !failed.found && failed.data.is_none());
         let put = Operation::Put { value: Bytes::new(), ttl: None };
         let written = BatchPutEncoder::encode_reply(None, &key, &put, Reply::default());
@@ -212,7 +212,7 @@ mod tests {
             (BatchItemError::TimedOutRunning { is_read: false }, "unknown"),
         ] {
             let proto = item_error_to_proto(&error);
-            assert_eq!((proto.code.as_str(), proto.outcome.as_str()), ("timeout", outcome));
+            assert_eq!((proto.code.as_str(), proto.outcome().name()), ("timeout", outcome));
         }
     }
 }

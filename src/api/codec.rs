@@ -87,7 +87,7 @@ impl_to_proto! {
     Term => u64: |term| term.0;
     Token => u64: |token| token.0;
     String, &str, NodeId, Key, Role, SocketAddr => String: |value| value.to_string();
-    Level => String: |level| level.name().to_owned();
+    Option<Level> => i32: |level| v1::Level::named(level.map_or("", Level::name)).into();
     CollectionSummary => v1::Collection: |summary| {
         v1::Collection { r#type: summary.collection_type.name().to_owned(), length: summary.len }
     };
@@ -259,7 +259,14 @@ pub(crate) fn quorum_guarantee(
     replica_count: u32,
     sloppy: Option<bool>,
 ) -> Result<Guarantee> {
-    let level = match v1::Level::try_from(level) {
+    let level = parse_level("level", level)?;
+    let count = (replica_count > 0).then_some(QuorumSize::Count(replica_count));
+    Ok(Guarantee::for_quorum(count.or(level.map(QuorumSize::Level)), sloppy))
+}
+
+/// Parses the level in the request field `field`. Returns `None` if it is unspecified.
+pub(crate) fn parse_level(field: &'static str, level: i32) -> Result<Option<Level>> {
+    Ok(match v1::Level::try_from(level) {
         Ok(v1::Level::Unspecified) => None,
         Ok(v1::Level::One) => Some(Level::One),
         Ok(v1::Level::Quorum) => Some(Level::Quorum),
@@ -270,11 +277,9 @@ pub(crate) fn quorum_guarantee(
         Err(_) => {
             let hint = "LEVEL_ONE (1), LEVEL_QUORUM (2), LEVEL_ALL (3), LEVEL_LOCAL_ONE (4), \
                         LEVEL_LOCAL_QUORUM (5) or LEVEL_EACH_QUORUM (6)";
-            return Err(invalid("level", format!("unknown level {level}; use {hint}")));
+            return Err(invalid(field, format!("unknown level {level}; use {hint}")));
         }
-    };
-    let count = (replica_count > 0).then_some(QuorumSize::Count(replica_count));
-    Ok(Guarantee::for_quorum(count.or(level.map(QuorumSize::Level)), sloppy))
+    })
 }
 
 /// Converts the protobuf fields of a read from a strong keyspace into consistency options
@@ -530,7 +535,8 @@ impl ToProto<v1::Receipt> for Receipt {
         let receipt = self;
         same_fields!(v1::Receipt, receipt =>
             version required replicas acknowledged hinted fallbacks repaired under_replicated
-            consistency leader unseen siblings context level region,
+            leader unseen siblings context level region,
+            consistency: v1::Consistency::named(receipt.consistency.unwrap_or_default()).into(),
             expires_at_ms: receipt.expires_at.to_proto(),
         )
     }

@@ -134,7 +134,7 @@ pub(crate) fn to_batch_item_error(error: &RequestError) -> v1::Error {
     v1::Error {
         code: error.code().to_owned(),
         message: error.to_string(),
-        outcome: error.outcome().name().to_owned(),
+        outcome: v1::Outcome::named(error.outcome().name()).into(),
         retry_after_ms: error.retry_after().map(retry_delay_ms),
     }
 }

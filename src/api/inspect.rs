@@ -28,7 +28,7 @@ pub(crate) async fn inspect(
         keyspace,
         key,
         key_bytes,
-        mode: inspection.mode.name().to_owned(),
+        mode: v1::Mode::named(inspection.mode.name()).into(),
         partition: inspection.partition.to_proto(),
         agree: !replicas.is_empty() && replicas.iter().all(|replica| replica.newest),
         summary: inspection.summary,

@@ -72,7 +72,10 @@ pub(crate) async fn run_import(
         || Failure::invalid_usage(format!("keyspace {name:?} not found; create it first"));
     let existing = existing.ok_or_else(missing)?;
     let mut importer = Importer {
-        kind: if existing.mode == "strong" { existing.mode } else { existing.merge },
+        kind: match existing.mode() {
+            mode @ coterie_proto::v1::Mode::Strong => mode.to_string(),
+            _ => existing.merge().to_string(),
+        },
         keyspace: client.keyspace(name),
         quorum: Quorum { level: args.level, w: args.w },
         concurrency: MAX_BATCH_ROWS,

@@ -48,7 +48,7 @@ pub(crate) async fn run(
 }
 
 fn format_inspect_response(response: &v1::InspectResponse) -> String {
-    let v1::InspectResponse { keyspace, key, mode, partition, summary, replicas, .. } = response;
+    let v1::InspectResponse { keyspace, key, partition, summary, replicas, .. } = response;
     let key = Key::new(select_key(key, &response.key_bytes)).quoted();
     let time = |ms| human_duration(Duration::from_millis(ms));
     let cell = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
@@ -70,7 +70,8 @@ fn format_inspect_response(response: &v1::InspectResponse) -> String {
     }
     let separator = if summary.len() > MAX_SUMMARY_WIDTH { ";\n" } else { "; " };
     let summary = summary.replace("; ", separator);
-    let unit = if mode == "strong" { "shard" } else { "partition" };
+    let mode = response.mode();
+    let unit = if mode == v1::Mode::Strong { "shard" } else { "partition" };
     let location = format!("key {key} in keyspace {keyspace} ({mode}), {unit} {partition}");
     format!("{summary}\n{location}\n\n{table}\n{notes}")
 }

@@ -5,6 +5,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use coterie_client::Level;
+use coterie_client::low_level::level_to_proto;
 use coterie_core::cluster::system::regions::RegionReplicas;
 use coterie_node::config::units::{
     format_duration, format_size, human_size, parse_duration, parse_size,
@@ -88,11 +89,6 @@ pub(crate) enum MergeArg {
     Siblings,
     /// Each key has fields, which are values, counters or sets. Concurrent updates are merged.
     Record,
-    // The server rejects these two with an error that recommends `record`.
-    #[value(hide = true)]
-    Counter,
-    #[value(hide = true)]
-    Set,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -190,6 +186,10 @@ impl KeyspaceSettingArgs {
         self.replicas.clone().unwrap_or_default().into()
     }
 
+    fn quota_policy(&self) -> v1::QuotaPolicy {
+        v1::QuotaPolicy::named(&self.quota_policy.as_ref().map(value_name).unwrap_or_default())
+    }
+
     fn feed_retention_ms(&self) -> Option<u64> {
         self.feed_retention.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
     }
@@ -205,7 +205,7 @@ pub(crate) async fn run(
         KeyspaceCommand::Create { name, mode, merge, shards, settings, if_not_exists } => {
             let request = v1::CreateKeyspaceRequest {
                 name,
-                mode: value_name(&mode),
+                mode: v1::Mode::named(&value_name(&mode)).into(),
                 replication_factor: settings.replication.n.unwrap_or(0),
                 read_quorum: settings.replication.r.unwrap_or(0),
                 write_quorum: settings.replication.w.unwrap_or(0),
@@ -215,13 +215,13 @@ pub(crate) async fn run(
                 feed_max_bytes: settings.feed_max_size,
                 default_ttl_ms: settings.default_ttl_ms,
                 quota_bytes: settings.quota,
-                quota_policy: settings.quota_policy.as_ref().map(value_name),
+                quota_policy: settings.quota_policy().into(),
                 replicas: settings.replicas_by_region(),
                 force: settings.force,
                 leader_region: settings.leader_region.clone(),
-                read_level: settings.read_level.map(|level| level.to_string()),
-                write_level: settings.write_level.map(|level| level.to_string()),
-                merge: value_name(&merge),
+                read_level: level_to_proto(settings.read_level),
+                write_level: level_to_proto(settings.write_level),
+                merge: v1::Merge::named(&value_name(&merge)).into(),
                 shards,
                 if_not_exists,
             };
@@ -252,12 +252,12 @@ pub(crate) async fn run(
                 feed_max_bytes: settings.feed_max_size,
                 default_ttl_ms: settings.default_ttl_ms,
                 quota_bytes: settings.quota,
-                quota_policy: settings.quota_policy.as_ref().map(value_name),
+                quota_policy: settings.quota_policy().into(),
                 replicas: settings.replicas_by_region(),
                 force: settings.force,
                 leader_region: settings.leader_region.clone(),
-                read_level: settings.read_level.map(|level| level.to_string()),
-                write_level: settings.write_level.map(|level| level.to_string()),
+                read_level: level_to_proto(settings.read_level),
+                write_level: level_to_proto(settings.write_level),
             };
             let response = cluster.call(request).await?;
             settings.warn_about_missing_replicas(&response);
@@ -363,21 +363,21 @@ pub(crate) fn find_unique<T>(
 }
 
 fn format_keyspaces_table(keyspaces: &[v1::Keyspace]) -> String {
-    let quorum = |keyspace: &v1::Keyspace, level, count| match keyspace.mode.as_str() {
-        "strong" => "-".to_owned(),
+    let quorum = |keyspace: &v1::Keyspace, level, count| match keyspace.mode() {
+        v1::Mode::Strong => "-".to_owned(),
         _ => format_quorum(level, count),
     };
-    columns!(keyspaces, keyspace => "NAME" name, ">ID" id, "MODE" mode,
+    columns!(keyspaces, keyspace => "NAME" name, ">ID" id, "MODE" (keyspace.mode()),
         ">SHARDS" (format_shards(keyspace.shards)), ">N" replication_factor,
-        ">R" (quorum(keyspace, &keyspace.read_level, keyspace.read_quorum)),
-        ">W" (quorum(keyspace, &keyspace.write_level, keyspace.write_quorum)),
+        ">R" (quorum(keyspace, keyspace.read_level(), keyspace.read_quorum)),
+        ">W" (quorum(keyspace, keyspace.write_level(), keyspace.write_quorum)),
         "?REPLICAS" (format_region_replicas(&keyspace.replicas).as_deref().unwrap_or("-")),
         "NOTES" (notes(keyspace)))
 }
 
 /// Formats a default quorum: the level if there is one, or else the number of replicas.
-fn format_quorum(level: &Option<String>, count: u32) -> String {
-    level.clone().unwrap_or_else(|| count.to_string())
+fn format_quorum(level: v1::Level, count: u32) -> String {
+    if level == v1::Level::Unspecified { count.to_string() } else { level.to_string() }
 }
 
 /// Formats replicas per region as `eu=3,us=3`. Returns `None` if no region is listed.
@@ -401,8 +401,8 @@ fn notes(keyspace: &v1::Keyspace) -> String {
 /// Returns display notes for the keyspace's merge strategy (omitted if it is the default) and for
 /// its leader region, default TTL, rate limits, quota and change feed, if it has them.
 fn setting_notes(keyspace: &v1::Keyspace) -> impl Iterator<Item = String> {
-    let merge =
-        Some(keyspace.merge.clone()).filter(|strategy| !["", "lww"].contains(&strategy.as_str()));
+    let is_default = matches!(keyspace.merge(), v1::Merge::Unspecified | v1::Merge::Lww);
+    let merge = (!is_default).then(|| keyspace.merge().to_string());
     let operations = keyspace.limit_operations_per_second.map(|limit| format!("{limit} ops/s"));
     let bytes = keyspace.limit_bytes_per_second.map(|limit| format!("{}/s", format_size(limit)));
     let limits: Vec<String> = operations.into_iter().chain(bytes).collect();
@@ -426,7 +426,7 @@ fn setting_notes(keyspace: &v1::Keyspace) -> impl Iterator<Item = String> {
 
 /// Describes the keyspace's quota and, if it is known, its usage.
 fn quota_note(keyspace: &v1::Keyspace) -> Option<String> {
-    let evicts = keyspace.quota_policy.as_deref() == Some("evict");
+    let evicts = keyspace.quota_policy() == v1::QuotaPolicy::Evict;
     let Some(quota) = keyspace.quota_bytes.map(format_size) else {
         return evicts.then(|| String::from("evicts keys once it has a quota"));
     };
@@ -436,12 +436,14 @@ fn quota_note(keyspace: &v1::Keyspace) -> Option<String> {
 }
 
 pub(crate) fn format_keyspace_summary(keyspace: &v1::Keyspace) -> String {
-    let v1::Keyspace { name, mode, replication_factor, .. } = keyspace;
+    let v1::Keyspace { name, replication_factor, .. } = keyspace;
+    let mode = keyspace.mode();
     let regions = format_region_replicas(&keyspace.replicas);
     let regions = regions.map(|replicas| format!(" ({replicas})")).unwrap_or_default();
-    let read = format_quorum(&keyspace.read_level, keyspace.read_quorum);
-    let write = format_quorum(&keyspace.write_level, keyspace.write_quorum);
-    let quorums = if mode == "strong" { String::new() } else { format!(" R={read} W={write}") };
+    let read = format_quorum(keyspace.read_level(), keyspace.read_quorum);
+    let write = format_quorum(keyspace.write_level(), keyspace.write_quorum);
+    let quorums =
+        if mode == v1::Mode::Strong { String::new() } else { format!(" R={read} W={write}") };
     let text = format!("{name}: {mode}, N={replication_factor}{regions}{quorums}");
     let shards = keyspace.shards.map(|shards| output::format_count(shards as usize, "shard"));
     let parts = [text].into_iter().chain(shards).chain(setting_notes(keyspace));
@@ -455,17 +457,19 @@ fn describe_keyspace_with_guarantee(keyspace: &v1::Keyspace) -> String {
 
 /// States what requests at the keyspace's defaults can rely on, or what they give up.
 pub(crate) fn describe_guarantee(keyspace: &v1::Keyspace) -> &'static str {
-    let levels = [keyspace.read_level.as_deref(), keyspace.write_level.as_deref()];
-    match (keyspace.mode.as_str(), keyspace.weak) {
-        ("strong", _) => "linearizable reads and writes; each requires a majority of the replicas",
-        (_, true) if levels == [Some(Level::LocalQuorum.name()); 2] => {
+    let levels = [keyspace.read_level(), keyspace.write_level()];
+    match (keyspace.mode(), keyspace.weak) {
+        (v1::Mode::Strong, _) => {
+            "linearizable reads and writes; each requires a majority of the replicas"
+        }
+        (_, true) if levels == [v1::Level::LocalQuorum; 2] => {
             "reads see all writes previously acknowledged in the same region, unless a sloppy \
              quorum is used; they may miss writes from other regions"
         }
         (_, false) => {
             "reads see all previously acknowledged writes, unless a sloppy quorum is used"
         }
-        (_, true) if levels != [None; 2] => {
+        (_, true) if levels != [v1::Level::Unspecified; 2] => {
             "reads may miss the latest acknowledged write, because their quorums may not overlap"
         }
         (_, true) if keyspace.write_quorum == 1 => {
@@ -487,11 +491,11 @@ mod tests {
 
     fn sample_keyspace(name: &str, mode: &str, weak: bool) -> v1::Keyspace {
         let name = name.to_owned();
-        let mode = mode.to_owned();
+        let mode = v1::Mode::named(mode).into();
         let replication_factor = 3;
         let read_quorum = 1;
         let write_quorum = 2;
-        let merge = "lww".to_owned();
+        let merge = v1::Merge::Lww.into();
         let keyspace = v1::Keyspace { name, id: 4, mode, merge, weak, ..Default::default() };
         v1::Keyspace { replication_factor, read_quorum, write_quorum, ..keyspace }
     }
@@ -520,7 +524,7 @@ mod tests {
         };
         let text = format_keyspace_summary(&limited);
         assert_eq!(text, "k: quorum, N=3 R=1 W=2, limited to 100 ops/s and 1MiB/s per node");
-        let siblings = v1::Keyspace { merge: "siblings".to_owned(), ..limited.clone() };
+        let siblings = v1::Keyspace { merge: v1::Merge::Siblings.into(), ..limited.clone() };
         let text = format_keyspace_summary(&siblings);
         assert!(text.starts_with("k: quorum, N=3 R=1 W=2, siblings, limited to"), "{text}");
         let table = format_keyspaces_table(std::slice::from_ref(&limited));
@@ -552,8 +556,8 @@ mod tests {
     fn region_settings_appear_in_description_and_table() {
         let keyspace = v1::Keyspace {
             replicas: [("us".to_owned(), 1), ("eu".to_owned(), 2)].into(),
-            read_level: Some("local_quorum".to_owned()),
-            write_level: Some("local_quorum".to_owned()),
+            read_level: v1::Level::LocalQuorum.into(),
+            write_level: v1::Level::LocalQuorum.into(),
             ..sample_keyspace("k", "quorum", true)
         };
         let text = describe_keyspace_with_guarantee(&keyspace);
@@ -570,15 +574,10 @@ mod tests {
             "id": 4,
             "mode": "quorum",
             "merge": "lww",
-            "shards": null,
             "replication_factor": 3,
             "read_quorum": 1,
             "write_quorum": 2,
             "weak": true,
-            "limit_operations_per_second": null,
-            "limit_bytes_per_second": null,
-            "feed_retention_ms": null,
-            "feed_max_bytes": null,
         });
         assert_eq!(json!(sample_keyspace("k", "quorum", true)), expected);
     }

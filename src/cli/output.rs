@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use comfy_table::{CellAlignment, Table, presets};
 use coterie_client::Receipt;
 use coterie_core::types::{Key, hex};
+use coterie_proto::v1::{Consistency, Level};
 use indicatif::{ProgressBar, ProgressStyle};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};
@@ -190,12 +191,12 @@ pub(crate) fn key_response_json(
 /// time or under-replication.
 pub(crate) fn format_receipt(summary: &str, receipt: &Receipt) -> String {
     let version = if receipt.version.is_empty() { "none" } else { &receipt.version };
-    let guarantee = match (&receipt.consistency, &receipt.leader) {
-        (None, _) => format_quorum_details(receipt),
+    let guarantee = match (receipt.consistency(), &receipt.leader) {
+        (Consistency::Unspecified, _) => format_quorum_details(receipt),
         // Only receipts from strong keyspaces have a consistency level. Strong keyspaces always use
         // a Raft majority, so print the consistency level instead of replica counts.
-        (Some(consistency), None) => consistency.clone(),
-        (Some(consistency), Some(leader)) => format!("{consistency}, leader {leader}"),
+        (consistency, None) => consistency.to_string(),
+        (consistency, Some(leader)) => format!("{consistency}, leader {leader}"),
     };
     let under_replicated = if receipt.under_replicated { ", under-replicated" } else { "" };
     let expiry = |expires_at_ms| format!(", expires at {expires_at_ms} (Unix time in ms)");
@@ -208,10 +209,10 @@ fn format_quorum_details(receipt: &Receipt) -> String {
     let Receipt { acknowledged, replicas, required, .. } = receipt;
     let mut text = format!("{} of {replicas} replicas ({required} required)", acknowledged.len());
     // The counts alone do not show that a level counted replicas by region.
-    match (receipt.level.as_deref(), &receipt.region) {
-        (Some(level), Some(region)) => text.push_str(&format!(", {level} in region {region}")),
-        (None, Some(region)) => text.push_str(&format!(", in region {region}")),
-        (Some(level @ "each_quorum"), None) => text.push_str(&format!(", {level}")),
+    match (receipt.level(), &receipt.region) {
+        (Level::Unspecified, Some(region)) => text.push_str(&format!(", in region {region}")),
+        (level, Some(region)) => text.push_str(&format!(", {level} in region {region}")),
+        (level @ Level::EachQuorum, None) => text.push_str(&format!(", {level}")),
         (_, None) => {}
     }
     let mut add = |label: &str, nodes: &[String]| {
@@ -343,7 +344,7 @@ mod tests {
 
     #[test]
     fn receipt_from_strong_keyspace_shows_consistency_and_leader() {
-        let consistency = Some("linearizable".into());
+        let consistency = Consistency::Linearizable.into();
         let leader = Some("a".into());
         let strong = Receipt { version: "01-02".into(), consistency, leader, ..sample_receipt() };
         let text = format_receipt("written", &strong);

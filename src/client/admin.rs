@@ -151,7 +151,7 @@ impl Admin {
     /// ```
     pub async fn create_keyspace(&self, name: &str, mode: Mode) -> Result<v1::Keyspace> {
         let name = name.to_owned();
-        let mode = mode.name().to_owned();
+        let mode = v1::Mode::named(mode.name()).into();
         self.send_create_request(v1::CreateKeyspaceRequest { name, mode, ..Default::default() })
             .await
     }
@@ -181,7 +181,7 @@ impl Admin {
     ) -> Result<v1::Keyspace> {
         let request = v1::CreateKeyspaceRequest {
             name: name.to_owned(),
-            mode: mode.name().to_owned(),
+            mode: v1::Mode::named(mode.name()).into(),
             if_not_exists: true,
             ..Default::default()
         };
@@ -207,7 +207,7 @@ impl Admin {
     pub async fn create_strong_keyspace(&self, name: &str, shards: u32) -> Result<v1::Keyspace> {
         let request = v1::CreateKeyspaceRequest {
             name: name.to_owned(),
-            mode: Mode::Strong.name().to_owned(),
+            mode: v1::Mode::Strong.into(),
             shards: Some(shards),
             ..Default::default()
         };
@@ -233,8 +233,8 @@ impl Admin {
     pub async fn create_record_keyspace(&self, name: &str) -> Result<v1::Keyspace> {
         let request = v1::CreateKeyspaceRequest {
             name: name.to_owned(),
-            mode: Mode::Quorum.name().to_owned(),
-            merge: "record".to_owned(),
+            mode: v1::Mode::Quorum.into(),
+            merge: v1::Merge::Record.into(),
             ..Default::default()
         };
         self.send_create_request(request).await
@@ -350,7 +350,7 @@ impl Admin {
     /// # use coterie_client::Client;
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// for keyspace in client.admin().list_keyspaces().await? {
-    ///     println!("{} ({})", keyspace.name, keyspace.mode);
+    ///     println!("{} ({})", keyspace.name, keyspace.mode());
     /// }
     /// # Ok(())
     /// # }

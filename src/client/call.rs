@@ -474,7 +474,7 @@ impl KeyspaceInfo {
 impl KeyspaceCache {
     pub(crate) fn insert(&self, keyspace: &v1::Keyspace) {
         // Ignore modes that this client version does not know.
-        let Some(mode) = Mode::named(&keyspace.mode) else { return };
+        let Some(mode) = Mode::named(keyspace.mode().name()) else { return };
         let mut entries = self.entries.lock();
         if entries.len() >= MAX_CACHED_KEYSPACES {
             entries.clear();

@@ -32,6 +32,7 @@
 mod collection;
 mod data;
 mod details;
+mod enums;
 mod key;
 mod reports;
 

@@ -61,7 +61,7 @@ fn invalid_batch_item_does_not_affect_other_items() {
         .collect();
     assert_eq!(codes, ["", "invalid_argument", "too_large", "invalid_argument"]);
     let errors = results.iter().filter_map(|result| result.error.as_ref());
-    errors.for_each(|error| assert_eq!(error.outcome, "not-attempted"));
+    errors.for_each(|error| assert_eq!(error.outcome().name(), "not-attempted"));
     let read = batch_get(&grpc, &["a", "b", "a"]).expect("the batch succeeds");
     let found: Vec<bool> = read.iter().map(|result| result.found).collect();
     assert_eq!(found, [true, false, true]);

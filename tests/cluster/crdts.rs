@@ -169,7 +169,7 @@ fn check_record_interfaces(node: &NodeProcess) {
 
         let admin = client.admin();
         let created = admin.create_record_keyspace("users").await.expect("created");
-        assert_eq!(created.merge, "record");
+        assert_eq!(created.merge().name(), "record");
         for (ttl, ttl_ms) in [(Some(Duration::from_secs(2)), Some(2000)), (None, None)] {
             let altered = admin.set_default_ttl("users", ttl).await.expect("altered");
             assert_eq!(altered.default_ttl_ms, ttl_ms);

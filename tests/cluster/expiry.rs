@@ -129,7 +129,7 @@ fn batch_items_have_separate_ttls() {
     let rejected = results[3].error.as_ref().expect("a zero TTL is rejected");
     assert!(rejected.message.starts_with("ttl: must be between 1 ms"), "{rejected:?}");
     assert_eq!(
-        (rejected.code.as_str(), rejected.outcome.as_str()),
+        (rejected.code.as_str(), rejected.outcome().name()),
         ("invalid_argument", "not-attempted")
     );
     let keys: Vec<String> = ["a", "b", "c"].map(str::to_owned).into();

@@ -9,6 +9,7 @@ use coterie_test_support::harness::{
 use serde_json::Value;
 use tonic::{Code, Status};
 
+/// `mode` is a name, or the number of an enum value.
 fn create_keyspace(
     grpc: &GrpcClients,
     name: &str,
@@ -16,7 +17,7 @@ fn create_keyspace(
     [replication_factor, read_quorum, write_quorum]: [u32; 3],
 ) -> Result<v1::Keyspace, Status> {
     let name = name.to_owned();
-    let mode = mode.to_owned();
+    let mode = mode.parse::<i32>().unwrap_or_else(|_| v1::Mode::named(mode).into());
     let base = v1::CreateKeyspaceRequest { name, mode, ..Default::default() };
     let request =
         v1::CreateKeyspaceRequest { replication_factor, read_quorum, write_quorum, ..base };
@@ -88,7 +89,7 @@ fn new_keyspace_is_usable_immediately_and_reaches_other_nodes() {
         let name = format!("k{node}");
         let created = create_keyspace(&all[node], &name, mode, [0; 3]).expect("created");
         let expected = if mode.is_empty() { "quorum" } else { mode };
-        assert_eq!((created.mode.as_str(), created.replication_factor), (expected, 3));
+        assert_eq!((created.mode().name(), created.replication_factor), (expected, 3));
         if expected == "quorum" {
             put(&all[node], &name, "k").expect("the keyspace must be usable immediately");
         }
@@ -157,7 +158,7 @@ fn invalid_keyspace_definitions_are_rejected() {
         ("system", "quorum", [0; 3], "invalid name (system): the name is reserved"),
         ("Orders", "quorum", [0; 3], "invalid name (Orders)"),
         ("", "quorum", [0; 3], "invalid name (empty)"),
-        ("k", "weak", [0; 3], "unknown mode \"weak\""),
+        ("k", "9", [0; 3], "unknown mode 9"),
         ("k", "quorum", [2, 3, 0], "invalid r (3): must be between 1 and n (2)"),
         ("k", "quorum", [2, 1, 3], "invalid w (3): must be between 1 and n (2)"),
         ("k", "quorum", [16, 0, 0], "invalid n (16): must be between 1 and 15"),

@@ -376,7 +376,7 @@ fn strong_keyspace_is_listed_through_leaders() {
     let cluster = Cluster::start_with(3, &["--partitions", "8", LONG_REQUEST_TIMEOUT]);
     let grpc = cluster.nodes[0].grpc_clients();
     let name = "lists".to_owned();
-    let mode = "strong".to_owned();
+    let mode = v1::Mode::Strong.into();
     let request = v1::CreateKeyspaceRequest { name, mode, ..v1::CreateKeyspaceRequest::default() };
     grpc.block_on(grpc.admin().create_keyspace(request)).expect("created");
     let nodes: Vec<&NodeProcess> = cluster.nodes.iter().collect();

@@ -99,16 +99,13 @@ fn check_grpc(eu: &NodeProcess) {
         };
         let response = grpc.block_on(grpc.kv().get(request)).expect("a value").into_inner();
         let receipt = response.receipt.expect("a receipt");
-        assert_eq!((receipt.level(), receipt.region.as_deref()), (name, region));
+        assert_eq!((receipt.level().name(), receipt.region.as_deref()), (name, region));
     }
-    let request = v1::AlterKeyspaceRequest {
-        name: "carts".to_owned(),
-        read_level: Some("most".to_owned()),
-        ..Default::default()
-    };
+    let request =
+        v1::AlterKeyspaceRequest { name: "carts".to_owned(), read_level: 9, ..Default::default() };
     let status = grpc.block_on(grpc.admin().alter_keyspace(request)).expect_err("invalid level");
     assert_eq!(status.code(), Code::InvalidArgument);
-    assert_contains(status.message(), "read_level: invalid level \"most\"");
+    assert_contains(status.message(), "read_level: unknown level 9");
 }
 
 fn check_redis(eu: &NodeProcess, us: &NodeProcess) {

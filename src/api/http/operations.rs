@@ -362,8 +362,7 @@ impl BatchEncoder for JsonEncoder {
                 StatusCode::GATEWAY_TIMEOUT
             }
         };
-        let v1::Error { message, code, outcome, retry_after_ms } =
-            batch::item_error_to_proto(error);
+        let v1::Error { message, code, retry_after_ms, .. } = batch::item_error_to_proto(error);
         let condition = match error {
             BatchItemError::Request(error) => FailedCondition::from_error(error),
             _ => None,
@@ -373,7 +372,7 @@ impl BatchEncoder for JsonEncoder {
             status: status.as_u16(),
             error: message,
             code,
-            outcome,
+            outcome: error.outcome().name().to_owned(),
             retry_after_ms,
             key,
             condition,

@@ -197,7 +197,7 @@ async fn run_in_temporary_keyspace(
     let name = format!("bench-{:016x}", SystemEnv::new().random());
     let request = v1::CreateKeyspaceRequest {
         name: name.clone(),
-        mode: "quorum".to_owned(),
+        mode: v1::Mode::Quorum.into(),
         replication_factor: replication_factor.unwrap_or(0),
         read_quorum: request_options.r,
         write_quorum: request_options.w,

@@ -27,8 +27,10 @@ pub(super) async fn apply_flags(
     let keyspace = find_unique("keyspace", name, all, |keyspace| keyspace.name == name)?;
     let current = ReplicationOptions {
         factor: Some(keyspace.replication_factor),
-        read_quorum: keyspace.read_level.is_none().then_some(keyspace.read_quorum),
-        write_quorum: keyspace.write_level.is_none().then_some(keyspace.write_quorum),
+        read_quorum: (keyspace.read_level() == v1::Level::Unspecified)
+            .then_some(keyspace.read_quorum),
+        write_quorum: (keyspace.write_level() == v1::Level::Unspecified)
+            .then_some(keyspace.write_quorum),
     };
     let Some(change) = change_to_match(flags, current) else { return Ok(keyspace) };
     output::print_diagnostic(format_args!("running `{}`", alter_command(change)));

@@ -458,7 +458,7 @@ async fn write_to_new_keyspace_is_retried_until_nodes_know_keyspace() {
     let cluster = FakeCluster::start(2);
     let client = connect_client(&cluster);
     let created = client.admin().create_keyspace("fresh", Mode::Strong).await.expect("created");
-    assert_eq!((created.name.as_str(), created.mode.as_str()), ("fresh", "strong"));
+    assert_eq!((created.name.as_str(), created.mode().name()), ("fresh", "strong"));
     let unknown_keyspace = || {
         ScriptedBehavior::Reject(status_with_trailers(
             Code::NotFound,

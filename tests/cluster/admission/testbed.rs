@@ -138,9 +138,9 @@ impl Testbed {
             let mut request = v1::CreateKeyspaceRequest::default();
             request.replicas.insert("back".to_owned(), 1);
             match kind {
-                Kind::Quorum { merge } => request.merge = merge.to_owned(),
+                Kind::Quorum { merge } => request.merge = v1::Merge::named(merge).into(),
                 Kind::Strong { shards } => {
-                    request.mode = "strong".to_owned();
+                    request.mode = v1::Mode::Strong.into();
                     request.shards = Some(shards);
                 }
             }

@@ -105,7 +105,7 @@ fn check_writes_are_visible_on_every_node(cluster: &Cluster) {
             let read = read_key(other, &key).expect("read");
             assert_eq!(read.data, Some(v1::get_response::Data::Value("ab".to_owned())));
             let receipt = read.receipt.expect("a receipt");
-            assert_eq!(receipt.consistency.as_deref(), Some("linearizable"));
+            assert_eq!(receipt.consistency(), v1::Consistency::Linearizable);
             assert_eq!(receipt.leader.map(|leader| leader.len()), Some(16));
         }
         assert!(key_exists_via_grpc_and_cli(&cluster.nodes[number], NAME, &key));

@@ -37,12 +37,12 @@ pub(crate) fn start_strong_cluster_with_arguments(arguments: &[&str]) -> Cluster
     let grpc = cluster.nodes[0].grpc_clients();
     let request = v1::CreateKeyspaceRequest {
         name: NAME.to_owned(),
-        mode: "strong".to_owned(),
+        mode: v1::Mode::Strong.into(),
         ..v1::CreateKeyspaceRequest::default()
     };
     let created =
         grpc.block_on(grpc.admin().create_keyspace(request)).expect("created").into_inner();
-    assert_eq!(created.keyspace.expect("a keyspace").mode, "strong");
+    assert_eq!(created.keyspace.expect("a keyspace").mode(), v1::Mode::Strong);
     cluster.nodes.iter().for_each(wait_until_serving);
     cluster
 }

@@ -46,6 +46,11 @@ Ttl = float | timedelta | NoTtl
 """A TTL in seconds or as a `timedelta`, or `NO_TTL`."""
 
 
+def enum_name(prefix: str, name: str | None) -> str | None:
+    """Returns the protobuf name of an enum value, such as `LEVEL_ONE` for `one`."""
+    return name and f"{prefix}_{name.upper()}"
+
+
 def to_bytes(data: str | bytes) -> bytes:
     if isinstance(data, str):
         return data.encode(errors="surrogateescape")

@@ -1,8 +1,8 @@
 //! Derives the JSON schemas of protobuf messages from their descriptors.
 //!
 //! The schemas describe the output of the messages' `serde::Serialize` implementations, which is
-//! not the canonical JSON mapping of protobuf: field names are unchanged, 64-bit integers and enums
-//! are numbers, and an absent field is `null`. [`coterie_proto::json`] lists the exceptions.
+//! not the canonical JSON mapping of protobuf: field names are unchanged, 64-bit integers are
+//! numbers, enums are short names, and absent fields are omitted. See [`coterie_proto::json`].
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -93,10 +93,8 @@ fn message_schema(
             object = object.property(name, ObjectBuilder::new().schema_type(kind));
             continue;
         }
-        let is_optional = field.proto3_optional()
-            || (field.r#type() == FieldType::Message && field.label() != Label::Repeated);
         let is_omitted = is_in(OMITTED_IF_EMPTY);
-        let is_nullable = is_in(NULL_IF_EMPTY) || (is_optional && !is_omitted);
+        let is_nullable = is_in(NULL_IF_EMPTY);
         let description = comment(file, &[FILE_MESSAGE, index, MESSAGE_FIELD, number]);
         let schema: RefOr<Schema> = match is_in(AS_STRING) {
             true => ObjectBuilder::new().schema_type(Type::String).into(),
@@ -122,7 +120,7 @@ fn field_schema(message: &DescriptorProto, field: &FieldDescriptorProto) -> RefO
     let unsigned = || scalar(Type::Integer).minimum(Some(0));
     let element: RefOr<Schema> = match field.r#type() {
         FieldType::Message | FieldType::Group => Ref::from_schema_name(type_name).into(),
-        FieldType::String => scalar(Type::String).into(),
+        FieldType::String | FieldType::Enum => scalar(Type::String).into(),
         FieldType::Bool => scalar(Type::Boolean).into(),
         FieldType::Double | FieldType::Float => scalar(Type::Number).into(),
         FieldType::Bytes => ArrayBuilder::new().items(unsigned()).into(),

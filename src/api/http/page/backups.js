@@ -16,12 +16,12 @@ function scheduleTable(schedules) {
   }
   const lastResult = ({ error, last_success_ms }) => {
     if (error) return failure("failed", error);
-    return last_success_ms === null ? badge("neutral", "pending") : badge("ok", "succeeded");
+    return last_success_ms === undefined ? badge("neutral", "pending") : badge("ok", "succeeded");
   };
   return table(schedules, {
     Destination: ({ destination }) => h("a", { class: "key", href: pageUrl("backups", { destination }) }, destination),
     "Last attempt": lastResult,
-    "Last success": ({ last_success_ms }) => (last_success_ms === null ? "never" : formatAge(last_success_ms)),
+    "Last success": ({ last_success_ms }) => (last_success_ms === undefined ? "never" : formatAge(last_success_ms)),
     Keyspaces: ({ keyspaces }) => keyspaces.join(", ") || "all",
     ">Interval": ({ interval_ms }) => formatDuration(interval_ms),
     ">Keeps": ({ keep }) => keep,
@@ -34,8 +34,8 @@ function backupTable(backups) {
   // An unreadable backup has only a name and an error.
   const ifReadable = (cell) => (backup) => (backup.cluster_id ? cell(backup) : null);
   const state = ({ error, completed_ms }) => {
-    if (error) return failure(completed_ms === null ? "unreadable" : "broken", error);
-    return completed_ms === null ? badge("warning", "incomplete") : badge("ok", "complete");
+    if (error) return failure(completed_ms === undefined ? "unreadable" : "broken", error);
+    return completed_ms === undefined ? badge("warning", "incomplete") : badge("ok", "complete");
   };
   return table(backups.toSorted((a, b) => b.started_ms - a.started_ms), {
     Name: ({ name }) => h("span", { class: "key" }, name),

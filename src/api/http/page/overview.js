@@ -129,7 +129,7 @@ export function taskCard(tasks) {
     Progress: ({ done, total, unit }) => [h("progress", { value: done, max: total }), `${done} of ${total} ${unit}`],
     ">Bytes": ({ bytes }) => (bytes ? formatSize(bytes) : null),
     ">Rate": ({ bytes_per_second }) => (bytes_per_second ? `${formatSize(bytes_per_second)}/s` : null),
-    ">Time left": ({ remaining_ms }) => (remaining_ms === null ? "unknown" : formatDuration(remaining_ms)),
+    ">Time left": ({ remaining_ms }) => (remaining_ms === undefined ? "unknown" : formatDuration(remaining_ms)),
   }));
 }
 

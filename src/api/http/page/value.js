@@ -247,8 +247,8 @@ function replicaSection({ agree, summary, replicas }) {
       Role: ({ role }) => role,
       State: state,
       Version: ({ version }) => version && h("code", { class: "long" }, version),
-      ">Size": ({ size_bytes, collection }) => (collection ? plural(collection.length, "element") : size_bytes === null ? null : formatSize(size_bytes)),
-      ">Written": ({ age_ms }) => (age_ms === null ? null : `${formatDuration(age_ms)} ago`),
+      ">Size": ({ size_bytes, collection }) => (collection ? plural(collection.length, "element") : size_bytes === undefined ? null : formatSize(size_bytes)),
+      ">Written": ({ age_ms }) => (age_ms === undefined ? null : `${formatDuration(age_ms)} ago`),
     }),
   ];
 }

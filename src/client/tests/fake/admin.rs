@@ -10,7 +10,7 @@ use super::FakeNode;
 fn default_keyspaces() -> Vec<v1::Keyspace> {
     let named = |name: &str, mode: &str| v1::Keyspace {
         name: name.to_owned(),
-        mode: mode.to_owned(),
+        mode: v1::Mode::named(mode).into(),
         shards: (mode == "strong").then_some(256),
         ..Default::default()
     };

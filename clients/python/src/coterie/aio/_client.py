@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Literal, Self
 
-from coterie._model import Consistency, Level, NoTtl, Ttl, to_milliseconds
+from coterie._model import Consistency, Level, NoTtl, Ttl, enum_name, to_milliseconds
 from coterie._retry import Deadline, Idempotency, RetryState
 from coterie._routing import Locality, RoutingTable
 from coterie._transport import FilePath, TransportSettings
@@ -152,20 +152,20 @@ class Client:
         """
         request = keyspace_pb2.CreateKeyspaceRequest(
             name=name,
-            mode=mode,
-            merge=merge,
+            mode=enum_name("MODE", mode),
+            merge=enum_name("MERGE", merge),
             replication_factor=replication_factor,
             read_quorum=read_quorum,
             write_quorum=write_quorum,
             replicas=replicas,
             leader_region=leader_region,
-            read_level=read_level,
-            write_level=write_level,
+            read_level=enum_name("LEVEL", read_level),
+            write_level=enum_name("LEVEL", write_level),
             shards=shards,
             feed_retention_ms=to_milliseconds(feed_retention),
             default_ttl_ms=default_ttl_ms(default_ttl),
             quota_bytes=quota_bytes,
-            quota_policy=quota_policy,
+            quota_policy=enum_name("QUOTA_POLICY", quota_policy),
             force=force,
             if_not_exists=exist_ok,
         )

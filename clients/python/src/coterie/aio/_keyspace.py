@@ -28,6 +28,7 @@ from coterie._model import (
     element_to_message,
     entry_from_get,
     entry_from_row,
+    enum_name,
     field_operations,
     set_elements,
     to_bytes,
@@ -42,12 +43,16 @@ from coterie.aio._core import ClientCore, Response
 from coterie.aio._locks import Lease, Lock
 from coterie.aio._watch import Watch
 from coterie.op import Operation
-from coterie.v1 import batch_pb2, collection_pb2, kv_pb2, watch_pb2, write_batch_pb2
+from coterie.v1 import batch_pb2, collection_pb2, kv_pb2, receipt_pb2, watch_pb2, write_batch_pb2
 
 # The largest page that a node returns.
 MAX_PAGE_ROWS = 1000
 # These errors suggest that the keyspace was dropped, or recreated with another mode or shard count.
 STALE_KEYSPACE_ERRORS = ("unknown_keyspace", "not_available", "session_window_exceeded")
+OUTCOMES = {
+    receipt_pb2.OUTCOME_NOT_ATTEMPTED: Outcome.NOT_ATTEMPTED,
+    receipt_pb2.OUTCOME_FAILED: Outcome.FAILED,
+}
 
 AnyKey = TypeVar("AnyKey", bound=Key)
 
@@ -82,14 +87,14 @@ class KeyspaceOptions:
         return self.level in (None, "local_one", "local_quorum")
 
     def level_name(self) -> str | None:
-        return self.level and f"LEVEL_{self.level.upper()}"
+        return enum_name("LEVEL", self.level)
 
     def read_fields(self) -> dict[str, Any]:
         """Returns the fields that all read requests share."""
         return {
             "level": self.level_name(),
             "r": self.read_quorum,
-            "consistency": self.consistency and f"CONSISTENCY_{self.consistency.upper()}",
+            "consistency": enum_name("CONSISTENCY", self.consistency),
             "max_staleness_ms": to_milliseconds(self.max_staleness),
         }
 
@@ -169,7 +174,9 @@ class Keyspace:
             raise CoterieError(message, "wrong_value", Outcome.FAILED)
         return entry.fields if entry else {}
 
-    async def _get(self, key: Key, names: Iterable[str], context: str | None, omit_value: bool = False) -> Entry | None:
+    async def _get(
+        self, key: Key, names: Iterable[str], context: str | None, omit_value: bool = False
+    ) -> Entry | None:
         request = kv_pb2.GetRequest(
             keyspace=self.name,
             key_bytes=to_bytes(key),
@@ -235,7 +242,9 @@ class Keyspace:
         )
         errors: dict[Key, CoterieError] = {
             key: CoterieError(
-                result.error.message, result.error.code, Outcome(result.error.outcome)
+                result.error.message,
+                result.error.code,
+                OUTCOMES.get(result.error.outcome, Outcome.UNKNOWN),
             )
             for key, result in zip(keys, response.results, strict=True)
             if result.HasField("error")
@@ -258,9 +267,7 @@ class Keyspace:
             return_previous=True,
             **ttl_fields(ttl),
         )
-        response = await self._write(
-            "Put", request, kv_pb2.PutResponse, request.key_bytes
-        )
+        response = await self._write("Put", request, kv_pb2.PutResponse, request.key_bytes)
         previous = response.value_bytes or response.value.encode()
         return OperationResult(response.existed, previous if response.HasField("data") else None, 0)
 
@@ -384,7 +391,9 @@ class Keyspace:
         response = await self._write("Expire", request, kv_pb2.ExpireResponse, request.key_bytes)
         return response.existed
 
-    async def append(self, key: Key, value: Value, *, ttl: Ttl | None = None, condition: Condition | None = None) -> int:
+    async def append(
+        self, key: Key, value: Value, *, ttl: Ttl | None = None, condition: Condition | None = None
+    ) -> int:
         """Appends to a value and returns its new size in bytes. Strong keyspaces only."""
         request = kv_pb2.AppendRequest(
             keyspace=self.name,
@@ -397,7 +406,12 @@ class Keyspace:
         return response.value_bytes
 
     async def append_entry(
-        self, key: Key, fields: Mapping[str, Value], *, max_length: int | None = None, ttl: Ttl | None = None
+        self,
+        key: Key,
+        fields: Mapping[str, Value],
+        *,
+        max_length: int | None = None,
+        ttl: Ttl | None = None,
     ) -> str:
         """Appends an entry to a stream and returns its ID. Strong keyspaces only.
 
