@@ -15,9 +15,9 @@ const PUBLIC: [&str; 2] = ["coterie/v1/kv.proto", "coterie/v1/admin.proto"];
 
 /// The fields that map regions to replica counts.
 const REGION_MAPS: [&str; 4] = [
-    "Keyspace.replicas",
-    "CreateKeyspaceRequest.replicas",
-    "AlterKeyspaceRequest.replicas",
+    "Keyspace.region_replicas",
+    "CreateKeyspaceRequest.region_replicas",
+    "AlterKeyspaceRequest.region_replicas",
     "KeyspaceReport.region_replicas",
 ];
 
@@ -36,7 +36,7 @@ const JSON_RULES: [(&str, &str, FieldFilter); 5] = [
             short_name(field),
             "NodeReport.tasks"
                 | "NodeReport.events"
-                | "NodeReport.replicas"
+                | "NodeReport.replica_reports"
                 | "Load.buckets_per_second"
         )
     }),

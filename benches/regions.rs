@@ -201,7 +201,7 @@ impl RegionalCluster {
     /// Creates a keyspace with a replica on every node, and waits until it accepts writes.
     async fn create_keyspace(&self, mut request: v1::CreateKeyspaceRequest) -> Result<Keyspace> {
         let replicas = self.regions.iter().map(|(region, count)| ((*region).to_owned(), *count));
-        request.replicas = replicas.collect();
+        request.region_replicas = replicas.collect();
         let keyspace = self.client.keyspace(&request.name);
         self.client.admin().send(request).await?;
         wait_until("the keyspace accepts writes", async || Ok(keyspace.put("ready", "1").await?))

@@ -107,7 +107,7 @@ grpc_service! { Admin for AdminService as (node, origin),
     }
 
     async fn create_join_token(request: v1::CreateJoinTokenRequest) -> v1::CreateJoinTokenResponse {
-        let token = node.enrollment().create_join_token(request.nodes, origin.caller.as_deref()).await?;
+        let token = node.enrollment().create_join_token(request.node_count, origin.caller.as_deref()).await?;
         v1::CreateJoinTokenResponse { token: token.to_string() }
     }
 
@@ -157,7 +157,7 @@ grpc_service! { Admin for AdminService as (node, origin),
         let shards = request.shards;
         let feed = FeedOptions { retention_ms: request.feed_retention_ms, max_bytes: request.feed_max_bytes };
         let regions = RegionOptions {
-            replicas: to_region_replicas(request.replicas),
+            replicas: to_region_replicas(request.region_replicas),
             leader_region: request.leader_region,
             read_level: codec::parse_level("read_level", request.read_level)?,
             write_level: codec::parse_level("write_level", request.write_level)?,
@@ -186,7 +186,7 @@ grpc_service! { Admin for AdminService as (node, origin),
         };
         let feed = FeedOptions { retention_ms: request.feed_retention_ms, max_bytes: request.feed_max_bytes };
         let regions = RegionOptions {
-            replicas: to_region_replicas(request.replicas),
+            replicas: to_region_replicas(request.region_replicas),
             leader_region: request.leader_region,
             read_level: codec::parse_level("read_level", request.read_level)?,
             write_level: codec::parse_level("write_level", request.write_level)?,
@@ -412,7 +412,7 @@ pub(crate) fn list_backup_schedules(node: &Node) -> Result<v1::ScheduleBackupsRe
         same_fields!(v1::BackupSchedule, schedule => interval_ms keep full_every last_success_ms,
             destination: destination.clone(),
             keyspaces: schedule.keyspaces.iter().cloned().collect(),
-            error: schedule.error.clone().unwrap_or_default())
+            error_message: schedule.error.clone().unwrap_or_default())
     };
     let state = node.cluster().require_system_state()?;
     let schedules = state.backups().schedules.iter().map(to_proto).collect();
@@ -481,7 +481,7 @@ fn to_keyspace_response(keyspace: &Keyspace, state: &SystemState) -> v1::Keyspac
     let shortages = state.replica_shortages().into_iter().filter(|it| it.keyspace == keyspace.name);
     let missing_replicas = shortages.map(|it| it.missing_replicas()).sum();
     v1::KeyspaceResponse {
-        keyspace: Some(keyspace.to_proto()),
+        definition: Some(keyspace.to_proto()),
         missing_replicas,
         already_existed: false,
     }
@@ -576,7 +576,7 @@ impl ToProto<v1::Keyspace> for &Keyspace {
         let has_policy = self.limits.quota_bytes.is_some() || !policy.is_default();
         v1::Keyspace {
             name: self.name.clone(),
-            id: self.id.number(),
+            keyspace_id: self.id.number(),
             mode: v1::Mode::named(self.mode.name()).into(),
             replication_factor: self.replication.factor,
             read_quorum: self.replication.read_quorum,
@@ -588,7 +588,7 @@ impl ToProto<v1::Keyspace> for &Keyspace {
             shards: self.shards,
             feed_retention_ms: self.feed.retention.map(|retention| retention.max_age_ms),
             feed_max_bytes: self.feed.retention.map(|retention| retention.max_bytes),
-            replicas: self.regions.replicas.clone().into(),
+            region_replicas: self.regions.replicas.clone().into(),
             leader_region: self.regions.leader_region.clone(),
             read_level: self.regions.read_level.to_proto(),
             write_level: self.regions.write_level.to_proto(),
@@ -652,7 +652,7 @@ fn group_to_proto(name: String, status: GroupStatus) -> v1::Group {
         group: name,
         first_index: status.log.0.to_proto(),
         last_index: status.log.1.to_proto(),
-        replicas: status.replicas.iter().map(replica).collect(),
+        members: status.replicas.iter().map(replica).collect(),
         prepared_by_home: status.prepared_by_home.iter().map(|(shard, count)| (shard.0.into(), *count)).collect(),
         committed_by_participant: status.committed_by_participant.iter().map(|(shard, count)| (shard.0.into(), *count)).collect(),
     )
@@ -695,7 +695,7 @@ mod tests {
             .to_proto();
         let expected = v1::Keyspace {
             name: "orders".to_owned(),
-            id: 7,
+            keyspace_id: 7,
             mode: v1::Mode::Quorum.into(),
             replication_factor: 5,
             read_quorum: 1,
@@ -786,7 +786,7 @@ mod tests {
             applied: 5,
             first_index: 6,
             last_index: 7,
-            replicas,
+            members: replicas,
             waiting: 11,
             installing: true,
             last_term: 10,

@@ -104,7 +104,7 @@ impl BatchEncoder for BatchGetEncoder {
             data: value.bytes.map(Into::into),
             collection: value.collection.to_proto(),
             fields: record::fields_to_proto(value.fields),
-            siblings: reply.siblings.into_iter().map(Into::into).collect(),
+            values: reply.siblings.into_iter().map(Into::into).collect(),
             receipt: Some(reply.receipt.to_proto()),
             ..v1::BatchGetResult::default()
         }

@@ -236,10 +236,10 @@ impl KeyCall for v1::GetRequest {
         let guarantee = codec::quorum_guarantee(self.level, self.r, None)?
             .combine(codec::read_guarantee(self.consistency, self.max_staleness_ms)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
-        let operation = match record::read_operation(self.one, self.fields, limits)? {
+        let operation = match record::read_operation(self.one, self.field_names, limits)? {
             operation if !self.omit_value => operation,
             Operation::Get { one: false } => Operation::Exists,
-            _ => return Err(invalid("omit_value", "cannot be combined with one or fields")),
+            _ => return Err(invalid("omit_value", "cannot be combined with one or field_names")),
         };
         ParsedCall::new(self.key, &self.key_bytes, operation, options)
     }
@@ -267,7 +267,7 @@ impl KeyCall for v1::GetRequest {
             key_bytes,
             data,
             receipt: Some(receipt.to_proto()),
-            siblings,
+            values: siblings,
             elements,
             collection: value.collection.to_proto(),
             fields: record::fields_to_proto(value.fields),
@@ -396,7 +396,7 @@ impl KeyCall for v1::AppendRequest {
         Ok(v1::AppendResponse {
             key,
             key_bytes,
-            value_bytes,
+            size_bytes: value_bytes,
             receipt: Some(reply.receipt.to_proto()),
         })
     }

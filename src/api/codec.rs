@@ -338,7 +338,7 @@ pub(crate) fn parse_session(session: &v1::Session) -> Result<SessionTag> {
         let hint = "use 16 hexadecimal digits, chosen at random for each session";
         invalid("session", format!("invalid client ID {:?}; {hint}", session.client))
     })?;
-    let v1::Session { started_ms, sequence, acknowledged, .. } = *session;
+    let v1::Session { started_ms, sequence, acknowledged_sequence: acknowledged, .. } = *session;
     if sequence == 0 {
         return Err(invalid("session", "invalid sequence number 0; sequence numbers start at 1"));
     }
@@ -353,7 +353,12 @@ pub(crate) fn parse_session(session: &v1::Session) -> Result<SessionTag> {
 impl ToProto<v1::Session> for SessionTag {
     fn to_proto(self) -> v1::Session {
         let SessionTag { client, started_ms, sequence, acknowledged, .. } = self;
-        v1::Session { client: client.to_string(), started_ms, sequence, acknowledged }
+        v1::Session {
+            client: client.to_string(),
+            started_ms,
+            sequence,
+            acknowledged_sequence: acknowledged,
+        }
     }
 }
 
@@ -459,15 +464,15 @@ fn parse_operation(operation: v1::Operation) -> Result<(Key, Action)> {
         if flag { Ok(action) } else { Err(problem()) }
     };
     let action = match operation.action {
-        Some(ProtoAction::Put(value)) => Action::Put(value),
-        Some(ProtoAction::Append(suffix)) => Action::Append(suffix),
+        Some(ProtoAction::PutBytes(value)) => Action::Put(value),
+        Some(ProtoAction::AppendBytes(suffix)) => Action::Append(suffix),
         Some(ProtoAction::Delete(flag)) => require_true(flag, "delete", Action::Delete)?,
         Some(ProtoAction::Check(condition)) => Action::Check(parse_condition(condition)?),
         Some(ProtoAction::Read(flag)) => require_true(flag, "read", Action::Read)?,
         Some(ProtoAction::GetAndDelete(flag)) => {
             require_true(flag, "get_and_delete", Action::GetAndDelete)?
         }
-        Some(ProtoAction::Replace(value)) => Action::Replace(value),
+        Some(ProtoAction::ReplaceBytes(value)) => Action::Replace(value),
         Some(ProtoAction::Add(by)) => Action::increment(by, bounds),
         Some(ProtoAction::ChangeSet(v1::SetChange { add, remove })) => {
             Action::UpdateSet(build_set_update(add, remove))
@@ -504,8 +509,9 @@ impl ToProto<v1::OperationResult> for TxnOpResult {
         let result = self;
         let ReportedValue { bytes, collection, .. } =
             ReportedValue::new(result.kind, result.previous);
-        same_fields!(v1::OperationResult, result => existed count elements,
-            value_bytes: if result.kind == ValueKind::Collection { 0 } else { result.value_bytes },
+        same_fields!(v1::OperationResult, result => existed count,
+            size: result.elements,
+            size_bytes: if result.kind == ValueKind::Collection { 0 } else { result.value_bytes },
             previous: bytes,
             collection: collection.to_proto(),
             expires_at_ms: result.expires_at.to_proto(),
@@ -525,7 +531,9 @@ pub(crate) fn condition_failed_details(
         collection: collection.to_proto(),
         operation_index: u32::try_from(operation_index).unwrap_or(u32::MAX),
         found: current.is_some(),
-        value: value.filter(|value| value.len() <= MAX_DETAIL_VALUE_BYTES).unwrap_or_default(),
+        value_bytes: value
+            .filter(|value| value.len() <= MAX_DETAIL_VALUE_BYTES)
+            .unwrap_or_default(),
         version: current.map(|current| current.modified.to_string()).unwrap_or_default(),
     }
 }

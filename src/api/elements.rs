@@ -138,7 +138,7 @@ fn parse_element(
     index: usize,
     element: v1::Element,
 ) -> Result<Element> {
-    let v1::Element { member, value, score, id, fields } = element;
+    let v1::Element { member, value_bytes: value, score, id, fields } = element;
     let parsed = match (member, value, score, id) {
         (None, None, None, Some(id)) if !fields.is_empty() => Some(Element::Entry(StreamEntry {
             id: parse_id("id", &id, 0)?,
@@ -182,13 +182,13 @@ fn element_to_proto(element: Element) -> v1::Element {
     let empty = v1::Element::default();
     match element {
         Element::Field { name, value } => {
-            v1::Element { member: Some(name), value: Some(value), ..empty }
+            v1::Element { member: Some(name), value_bytes: Some(value), ..empty }
         }
         Element::Entry(StreamEntry { id, fields }) => {
             let fields = fields.into_iter().map(|(name, value)| v1::EntryField::new(name, value));
             v1::Element { id: Some(id.to_string()), fields: fields.collect(), ..empty }
         }
-        Element::Item(item) => v1::Element { value: Some(item), ..empty },
+        Element::Item(item) => v1::Element { value_bytes: Some(item), ..empty },
         Element::Member(member) => v1::Element { member: Some(member), ..empty },
         Element::Scored { member, score } => {
             v1::Element { member: Some(member), score: Some(score), ..empty }

@@ -402,7 +402,7 @@ mod tests {
             Some(v1::ConditionFailed {
                 operation_index: 1,
                 found: true,
-                value,
+                value_bytes: value,
                 version,
                 collection: None
             })

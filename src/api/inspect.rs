@@ -32,7 +32,7 @@ pub(crate) async fn inspect(
         partition: inspection.partition.to_proto(),
         agree: !replicas.is_empty() && replicas.iter().all(|replica| replica.newest),
         summary: inspection.summary,
-        replicas,
+        replica_states: replicas,
     })
 }
 

@@ -328,7 +328,7 @@ fn changes_to_proto(events: Vec<FlatEvent>) -> WatchResponseKind {
             snapshot: event.is_snapshot,
             context: event.quorum.context.unwrap_or_default(),
             expires_at_ms: event.quorum.expires_at.map_or(0, |expiry| expiry.0),
-            siblings: event.quorum.siblings.into_iter().map(Into::into).collect(),
+            values: event.quorum.siblings.into_iter().map(Into::into).collect(),
             elements: event.quorum.elements,
             fields: record::fields_to_proto(event.value.fields),
         }

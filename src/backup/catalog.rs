@@ -139,7 +139,7 @@ impl BackupRepository {
             if let Some((name, _)) = file.split_once('/') {
                 let unreadable = |error: RepositoryError| Backup {
                     name: name.to_owned(),
-                    error: error.to_string(),
+                    error_message: error.to_string(),
                     ..Backup::default()
                 };
                 let backup = self.read_summary(name, &file);
@@ -163,7 +163,7 @@ impl BackupRepository {
         for backup in complete {
             let result = self.load_lineage(&backups, &backup.name, &mut loaded);
             if let Err(error) = result.and_then(|()| loaded.check_files()) {
-                backup.error = format!("cannot be restored: {error}");
+                backup.error_message = format!("cannot be restored: {error}");
             }
         }
         Ok(checked)
@@ -260,7 +260,7 @@ impl BackupRepository {
         for keyspace in &manifests[0].summary.keyspaces {
             for (backup, part) in resolve_part_chains(&manifests, keyspace)?.into_iter().flatten() {
                 self.verify_part(backup, part)?;
-                progress.rows += part.rows;
+                progress.row_count += part.rows;
                 progress.bytes += part.stored_bytes();
             }
         }
@@ -363,8 +363,8 @@ pub fn backup_lineage(backups: &BackupCatalog, name: &str) -> Result<Vec<String>
     while let Some(name) = next {
         let backup =
             backups.get(name).ok_or_else(|| RepositoryError::UnknownBackup(name.to_owned()))?;
-        if !backup.error.is_empty() {
-            return Err(RepositoryError::Unreadable { reason: backup.error.clone() });
+        if !backup.error_message.is_empty() {
+            return Err(RepositoryError::Unreadable { reason: backup.error_message.clone() });
         }
         if backup.completed_ms.is_none() {
             return Err(RepositoryError::Incomplete(name.to_owned()));
@@ -400,7 +400,8 @@ pub fn resolve_backup_name<'b>(
     if !name.is_empty() {
         return Ok((name, String::new()));
     }
-    let errors = backups.values().map(|backup| &backup.error).filter(|error| !error.is_empty());
+    let errors =
+        backups.values().map(|backup| &backup.error_message).filter(|error| !error.is_empty());
     let errors: Vec<String> = errors.cloned().collect();
     let complete = || backups.values().filter(|backup| backup.completed_ms.is_some());
     let clusters: BTreeSet<&String> = complete().map(|backup| &backup.cluster_id).collect();
@@ -480,7 +481,7 @@ pub fn backups_to_prune(
     keep: usize,
     now_ms: u64,
 ) -> Vec<String> {
-    let summaries = || backups.values().rev().filter(|backup| backup.error.is_empty());
+    let summaries = || backups.values().rev().filter(|backup| backup.error_message.is_empty());
     let is_own_scheduled = |summary: &&Backup| {
         summary.cluster_id == cluster_id
             && summary.name.starts_with(SCHEDULED_PREFIX)
@@ -514,7 +515,7 @@ pub fn backups_to_prune(
     let oldest = needed.iter().copied().find(|name| may_be_own(name));
     let may_need_bases = |backup: &Backup| {
         let is_recent = oldest.is_some_and(|oldest| &*backup.name >= oldest);
-        !backup.error.is_empty() && may_be_own(&backup.name) && is_recent
+        !backup.error_message.is_empty() && may_be_own(&backup.name) && is_recent
     };
     if backups.values().any(may_need_bases) {
         return Vec::new();
@@ -563,7 +564,7 @@ mod tests {
     fn unreadable_backup(name: &str, error: &str) -> (String, Backup) {
         let name = name.to_owned();
         let error = error.to_owned();
-        (name.clone(), Backup { name, error, ..Backup::default() })
+        (name.clone(), Backup { name, error_message: error, ..Backup::default() })
     }
 
     #[test]

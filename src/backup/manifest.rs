@@ -71,7 +71,7 @@ pub(crate) struct ManifestSummary {
 impl ManifestSummary {
     /// Returns the summary if it is well-formed and describes the backup called `name`.
     pub(crate) fn validate(self, name: &str) -> Result<Backup, BackupFileError> {
-        let Backup { cluster_id, base, keyspaces, error, .. } = &self.summary;
+        let Backup { cluster_id, base, keyspaces, error_message: error, .. } = &self.summary;
         let is_valid = error.is_empty()
             && keyspaces.len() <= MAX_KEYSPACES
             && keyspaces.iter().chain([cluster_id]).all(|name| is_valid_name(name))
@@ -192,7 +192,7 @@ impl Manifest {
             && ids.len() == self.parts.len()
             && ids.len() as u64 == expected
             && self.parts.iter().all(BackupPart::is_consistent)
-            && self.parts.iter().map(|part| part.rows).sum::<u64>() == self.summary.rows
+            && self.parts.iter().map(|part| part.rows).sum::<u64>() == self.summary.row_count
     }
 }
 

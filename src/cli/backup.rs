@@ -257,7 +257,7 @@ pub(crate) async fn restore(
         into: args.into.unwrap_or_default(),
         overwrite: args.overwrite,
         force: args.force,
-        users: args.users,
+        users_only: args.users,
         shards: args.shards,
         ..backup_request_for_action("restore")
     };
@@ -290,7 +290,7 @@ async fn run_job_to_completion(
     verb: &str,
     out: OutputFormat,
 ) -> Result<()> {
-    let restores_rows = request.action == "restore" && !request.users;
+    let restores_rows = request.action == "restore" && !request.users_only;
     // Add all live members to the client's list of endpoints, so that the client can fail over to
     // them.
     let members =
@@ -314,7 +314,7 @@ async fn run_job_to_completion(
     };
     bar.finish_and_clear();
     let progress = progress.map_err(admin_error_to_failure)?;
-    if restores_rows && progress.rows == 0 {
+    if restores_rows && progress.row_count == 0 {
         output::print_diagnostic(format_args!(
             "warning: backup {} has no rows for these keyspaces; to restore an earlier backup, pass \
              --name",
@@ -334,14 +334,16 @@ fn print_job_result(progress: &v1::BackupProgress, verb: &str, out: OutputFormat
     }
     let text = match progress.bytes {
         0 => format!("{verb} {}", progress.name),
-        bytes => format!("{verb} {}: {} rows, {}", progress.name, progress.rows, human_size(bytes)),
+        bytes => {
+            format!("{verb} {}: {} rows, {}", progress.name, progress.row_count, human_size(bytes))
+        }
     };
     out.print_result(|| json!(progress), || text)
 }
 
 fn format_backups_table(backups: &[v1::Backup]) -> String {
     let now_ms = SystemEnv::new().wall_ms();
-    let notes = |backup: &v1::Backup| match (backup.error.as_str(), backup.completed_ms) {
+    let notes = |backup: &v1::Backup| match (backup.error_message.as_str(), backup.completed_ms) {
         ("", None) => "incomplete".to_owned(),
         ("", Some(_)) if backup.base.is_empty() => String::new(),
         ("", Some(_)) => format!("incremental, based on {}", backup.base),
@@ -357,7 +359,7 @@ fn format_backups_table(backups: &[v1::Backup]) -> String {
     columns!(backups, backup => "NAME" name,
         "CLUSTER" (if_readable(backup, backup.cluster_id.clone())),
         "STARTED" (if_readable(backup, started(backup))), "KEYSPACES" (if_readable(backup, backup.keyspaces.join(" "))),
-        ">ROWS" (if_readable(backup, backup.rows.to_string())), ">SIZE" (if_readable(backup, human_size(backup.bytes))),
+        ">ROWS" (if_readable(backup, backup.row_count.to_string())), ">SIZE" (if_readable(backup, human_size(backup.bytes))),
         "NOTES" (notes(backup)))
 }
 
@@ -369,5 +371,5 @@ fn format_schedules_table(schedules: &[v1::BackupSchedule]) -> String {
     };
     columns!(schedules, schedule => "DESTINATION" destination,
         "EVERY" (format_duration(Duration::from_millis(schedule.interval_ms))), ">KEEP" keep,
-        ">FULL" full_every, "KEYSPACES" (schedule.keyspaces.join(" ")), "LAST" (last(schedule)), "ERROR" error)
+        ">FULL" full_every, "KEYSPACES" (schedule.keyspaces.join(" ")), "LAST" (last(schedule)), "ERROR" error_message)
 }

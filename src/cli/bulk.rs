@@ -36,7 +36,7 @@ pub(crate) fn is_back_pressure(error: &ClientError) -> bool {
 pub(crate) fn element_bytes(element: &Element) -> usize {
     let fields =
         element.fields.iter().map(|field| field.raw_name().len() + field.raw_value().len());
-    element.member.iter().chain(&element.value).map(|bytes| bytes.len()).chain(fields).sum()
+    element.member.iter().chain(&element.value_bytes).map(|bytes| bytes.len()).chain(fields).sum()
 }
 
 /// Returns the size of the names and the contents of a record's fields.

@@ -462,7 +462,7 @@ async fn append(cluster: &ClusterEndpoints, args: PutArgs, out: OutputFormat) ->
         request.only_if(args.condition.into_condition()).ttl(args.expiry.ttl.unwrap_or_default());
     let appended = request.await.map_err(conditional_write_failure)?;
     let summary =
-        format!("appended, new size {}", output::format_count(appended.value_bytes, "byte"));
+        format!("appended, new size {}", output::format_count(appended.size_bytes, "byte"));
     let receipt = replace_node_ids_with_names(cluster, out, appended.receipt).await;
     print_receipt(out, &summary, &key, &receipt)
 }

@@ -48,7 +48,8 @@ pub(crate) async fn run(
 }
 
 fn format_inspect_response(response: &v1::InspectResponse) -> String {
-    let v1::InspectResponse { keyspace, key, partition, summary, replicas, .. } = response;
+    let v1::InspectResponse { keyspace, key, partition, summary, replica_states: replicas, .. } =
+        response;
     let key = Key::new(select_key(key, &response.key_bytes)).quoted();
     let time = |ms| human_duration(Duration::from_millis(ms));
     let cell = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
@@ -78,7 +79,7 @@ fn format_inspect_response(response: &v1::InspectResponse) -> String {
 
 /// Formats the output of `coterie inspect --owners KEY`.
 fn format_key_owners(owners: &v1::OwnersResponse) -> String {
-    let v1::OwnersResponse { key, key_bytes, token, partition, group, owners } = owners;
+    let v1::OwnersResponse { key, key_bytes, ring_token: token, partition, group, owners } = owners;
     let key = Key::new(select_key(key, key_bytes)).quoted();
     let location = match group {
         Some(group) => format!("shard {group}"),
@@ -105,7 +106,7 @@ mod tests {
         };
         let text = format_key_owners(&v1::OwnersResponse {
             key: "k".into(),
-            token: 255,
+            ring_token: 255,
             partition: 7,
             owners: vec![owner("a", "primary"), owner("b", "fallback")],
             ..Default::default()

@@ -216,7 +216,7 @@ pub(crate) async fn run(
                 default_ttl_ms: settings.default_ttl_ms,
                 quota_bytes: settings.quota,
                 quota_policy: settings.quota_policy().into(),
-                replicas: settings.replicas_by_region(),
+                region_replicas: settings.replicas_by_region(),
                 force: settings.force,
                 leader_region: settings.leader_region.clone(),
                 read_level: level_to_proto(settings.read_level),
@@ -230,7 +230,7 @@ pub(crate) async fn run(
             // Wait until each shard's Raft group has elected a leader, so that the strong
             // keyspace is usable when this command returns.
             if mode == ModeArg::Strong
-                && let Some(keyspace) = &response.keyspace
+                && let Some(keyspace) = &response.definition
                 && let Err(reason) = groups::wait_for_leaders(cluster, keyspace).await
             {
                 let consequence = "writes to a shard wait until it has elected a leader";
@@ -253,7 +253,7 @@ pub(crate) async fn run(
                 default_ttl_ms: settings.default_ttl_ms,
                 quota_bytes: settings.quota,
                 quota_policy: settings.quota_policy().into(),
-                replicas: settings.replicas_by_region(),
+                region_replicas: settings.replicas_by_region(),
                 force: settings.force,
                 leader_region: settings.leader_region.clone(),
                 read_level: level_to_proto(settings.read_level),
@@ -287,7 +287,7 @@ pub(crate) async fn run(
         }
         KeyspaceCommand::Drop { name, yes } => return drop_keyspace(cluster, name, yes, out).await,
     };
-    let keyspace = response.keyspace.unwrap_or_default();
+    let keyspace = response.definition.unwrap_or_default();
     if keyspace.weak {
         output::print_diagnostic(format_args!("note: {}", describe_guarantee(&keyspace)));
     }
@@ -367,11 +367,11 @@ fn format_keyspaces_table(keyspaces: &[v1::Keyspace]) -> String {
         v1::Mode::Strong => "-".to_owned(),
         _ => format_quorum(level, count),
     };
-    columns!(keyspaces, keyspace => "NAME" name, ">ID" id, "MODE" (keyspace.mode()),
+    columns!(keyspaces, keyspace => "NAME" name, ">ID" keyspace_id, "MODE" (keyspace.mode()),
         ">SHARDS" (format_shards(keyspace.shards)), ">N" replication_factor,
         ">R" (quorum(keyspace, keyspace.read_level(), keyspace.read_quorum)),
         ">W" (quorum(keyspace, keyspace.write_level(), keyspace.write_quorum)),
-        "?REPLICAS" (format_region_replicas(&keyspace.replicas).as_deref().unwrap_or("-")),
+        "?REPLICAS" (format_region_replicas(&keyspace.region_replicas).as_deref().unwrap_or("-")),
         "NOTES" (notes(keyspace)))
 }
 
@@ -438,7 +438,7 @@ fn quota_note(keyspace: &v1::Keyspace) -> Option<String> {
 pub(crate) fn format_keyspace_summary(keyspace: &v1::Keyspace) -> String {
     let v1::Keyspace { name, replication_factor, .. } = keyspace;
     let mode = keyspace.mode();
-    let regions = format_region_replicas(&keyspace.replicas);
+    let regions = format_region_replicas(&keyspace.region_replicas);
     let regions = regions.map(|replicas| format!(" ({replicas})")).unwrap_or_default();
     let read = format_quorum(keyspace.read_level(), keyspace.read_quorum);
     let write = format_quorum(keyspace.write_level(), keyspace.write_quorum);
@@ -452,7 +452,7 @@ pub(crate) fn format_keyspace_summary(keyspace: &v1::Keyspace) -> String {
 
 fn describe_keyspace_with_guarantee(keyspace: &v1::Keyspace) -> String {
     let summary = format_keyspace_summary(keyspace);
-    format!("{summary} (id {})\n{}", keyspace.id, describe_guarantee(keyspace))
+    format!("{summary} (id {})\n{}", keyspace.keyspace_id, describe_guarantee(keyspace))
 }
 
 /// States what requests at the keyspace's defaults can rely on, or what they give up.
@@ -496,7 +496,8 @@ mod tests {
         let read_quorum = 1;
         let write_quorum = 2;
         let merge = v1::Merge::Lww.into();
-        let keyspace = v1::Keyspace { name, id: 4, mode, merge, weak, ..Default::default() };
+        let keyspace =
+            v1::Keyspace { name, keyspace_id: 4, mode, merge, weak, ..Default::default() };
         v1::Keyspace { replication_factor, read_quorum, write_quorum, ..keyspace }
     }
 
@@ -555,7 +556,7 @@ mod tests {
     #[test]
     fn region_settings_appear_in_description_and_table() {
         let keyspace = v1::Keyspace {
-            replicas: [("us".to_owned(), 1), ("eu".to_owned(), 2)].into(),
+            region_replicas: [("us".to_owned(), 1), ("eu".to_owned(), 2)].into(),
             read_level: v1::Level::LocalQuorum.into(),
             write_level: v1::Level::LocalQuorum.into(),
             ..sample_keyspace("k", "quorum", true)
@@ -571,7 +572,7 @@ mod tests {
     fn keyspace_json_uses_api_field_names() {
         let expected = json!({
             "name": "k",
-            "id": 4,
+            "keyspace_id": 4,
             "mode": "quorum",
             "merge": "lww",
             "replication_factor": 3,

@@ -147,7 +147,7 @@ pub(crate) async fn log_in(
     nodes.extend(members.into_iter().map(|member| member.client_address));
     nodes.sort();
     nodes.dedup();
-    let user = created.token.unwrap_or_default().user;
+    let user = created.info.unwrap_or_default().user;
     let path = credentials.insert_login(SavedLogin { nodes, ca, token: created.secret })?;
     let file = path.to_string_lossy();
     let node = cluster.first_node();
@@ -213,7 +213,7 @@ pub(crate) async fn create_join_token(
     nodes: u32,
     out: OutputFormat,
 ) -> Result<()> {
-    let created = cluster.call(v1::CreateJoinTokenRequest { nodes }).await?;
+    let created = cluster.call(v1::CreateJoinTokenRequest { node_count: nodes }).await?;
     out.print_result(|| json!(created), || created.token.clone())
 }
 

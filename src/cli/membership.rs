@@ -232,7 +232,7 @@ async fn nodes_to_poll(
 }
 
 fn format_ring_change_plan(plan: &v1::RingPlan) -> String {
-    let v1::RingPlan { epoch, partitions, copies, groups, .. } = plan;
+    let v1::RingPlan { epoch, partitions, copies, group_count: groups, .. } = plan;
     let size = human_size(plan.bytes_estimated);
     let mut text = format!(
         "At epoch {epoch}, this change reassigns {partitions} partitions ({copies} replica copies, \
@@ -259,8 +259,8 @@ fn format_transfers(snapshot: &RingSnapshot) -> String {
     if !transfers.moves.is_empty() {
         let names = |ids: &[String]| format_node_names(ids, &snapshot.members);
         let moves = columns!(&transfers.moves, transfer => ">PARTITION" partition, "PHASE" phase,
-            "FROM" (names(&transfer.from)), "TO" (names(&transfer.to)),
-            "WAITING FOR" (names(&transfer.waiting)));
+            "FROM" (names(&transfer.old_owners)), "TO" (names(&transfer.new_owners)),
+            "WAITING FOR" (names(&transfer.waiting_for)));
         text += &format!("\n\n{moves}");
     }
     for v1::MemberRingState { name, ring_state, holds, .. } in &transfers.members {
@@ -367,7 +367,7 @@ impl RingSnapshot {
         // Transfers reported at an older ring epoch may predate the membership change. An empty
         // list would then wrongly suggest that the change is complete.
         let is_current = transfers.epoch >= conditions.epoch.max(self.epoch);
-        let is_settled = transfers.settled && transfers.groups == 0 && !leaving;
+        let is_settled = transfers.settled && transfers.group_count == 0 && !leaving;
         is_current && is_settled && self.describe_nodes_not_on_ring(&conditions.nodes).is_empty()
     }
 
@@ -431,7 +431,8 @@ fn settled_partition_count(transfers: &v1::TransfersResponse) -> u32 {
 }
 
 fn format_transfer_progress(transfers: &v1::TransfersResponse) -> String {
-    let v1::TransfersResponse { epoch, partitions, pending, moves, groups, .. } = transfers;
+    let v1::TransfersResponse { epoch, partitions, pending, moves, group_count: groups, .. } =
+        transfers;
     if transfers.settled && *groups == 0 {
         return format!(
             "no transfers in progress: all {partitions} partitions are in place (epoch {epoch})"
@@ -583,7 +584,7 @@ mod tests {
         let expected = "no transfers in progress: all 256 partitions are in place (epoch 3)\n\
                         2 members are on the ring: n1, n2 (down)";
         assert_eq!(snapshot.format_summary(), expected);
-        snapshot.transfers.groups = 2;
+        snapshot.transfers.group_count = 2;
         assert!(
             snapshot.format_summary().starts_with("256 of 256 partitions"),
             "{}",

@@ -96,7 +96,7 @@ fn format_member_roles_table(members: &[v1::Member], system: &v1::Group) -> Stri
 
 /// Returns a member's role in the system group: `leader`, `voter`, `learner` or `none`.
 fn system_group_role(member: &v1::Member, system: &v1::Group) -> &'static str {
-    let replica = system.replicas.iter().find(|replica| replica.node_id == member.node_id);
+    let replica = system.members.iter().find(|replica| replica.node_id == member.node_id);
     match replica {
         Some(_) if system.leader == member.node_id => "leader",
         Some(replica) if replica.voter => "voter",
@@ -163,7 +163,7 @@ mod tests {
         };
         let system = v1::Group {
             leader: "a-id".into(),
-            replicas: vec![replica("a", true), replica("b", true), replica("c", false)],
+            members: vec![replica("a", true), replica("b", true), replica("c", false)],
             ..v1::Group::default()
         };
         let roles = ["a", "b", "c", "d"]

@@ -103,7 +103,7 @@ fn format_results_table(reports: &[NodeRepairResult]) -> String {
         Err(_) => "-".to_owned(),
     };
     columns!(reports, report => "NODE" (report.0),
-        ">COMPARED" (count(report, |response| response.compared)), ">FAILED" (count(report, |response| response.failed)),
+        ">COMPARED" (count(report, |response| response.compared)), ">FAILED" (count(report, |response| response.pairs_failed)),
         ">DIFFERING ROWS" (count(report, |response| response.rows_differing)),
         ">SENT" (count(report, |response| response.rows_sent)), ">FETCHED" (count(report, |response| response.rows_fetched)))
 }
@@ -126,11 +126,11 @@ fn repair_error_message(result: &NodeRepairResult) -> Option<String> {
     let (name, outcome) = result;
     match outcome {
         Err(failure) => Some(format!("repair failed on {name}: {}", failure.message)),
-        Ok(response) if response.failed == 0 => None,
+        Ok(response) if response.pairs_failed == 0 => None,
         Ok(response) => {
             let reasons: Vec<&str> =
                 response.failures.iter().map(|failure| failure.reason.as_str()).collect();
-            let failed = response.failed;
+            let failed = response.pairs_failed;
             let pairs = response.pairs;
             let reasons = reasons.join(", ");
             Some(format!("{failed} of {pairs} replica comparisons failed on {name}: {reasons}"))
@@ -143,7 +143,7 @@ fn shard_error_messages(result: &NodeRepairResult) -> Vec<String> {
     let (name, outcome) = result;
     let mut by_reason = BTreeMap::<&str, Vec<&str>>::new();
     for failure in outcome.iter().flat_map(|response| &response.shard_failures) {
-        by_reason.entry(&failure.reason).or_default().push(&failure.shard);
+        by_reason.entry(&failure.reason).or_default().push(&failure.group);
     }
     let message = |(reason, shards): (&str, Vec<&str>)| {
         format!("cannot verify {} on {name}: {reason}", shards.join(", "))
@@ -158,7 +158,8 @@ mod tests {
     fn sample_repair_result_with_failures(failed: u64) -> NodeRepairResult {
         let reason = "no connection".to_owned();
         let failures = vec![v1::RepairFailure { reason, pairs: failed }];
-        let counts = v1::RepairResponse { pairs: 4, failed, failures, ..Default::default() };
+        let counts =
+            v1::RepairResponse { pairs: 4, pairs_failed: failed, failures, ..Default::default() };
         ("n1".to_owned(), Ok(counts))
     }
 

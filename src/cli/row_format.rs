@@ -47,7 +47,7 @@ pub(super) fn format_entry(
 
 /// Formats the parts that an element has, separated by tabs.
 pub(super) fn format_element(element: &Element) -> String {
-    let data = element.member.iter().chain(&element.value).map(|bytes| format_bytes(bytes));
+    let data = element.member.iter().chain(&element.value_bytes).map(|bytes| format_bytes(bytes));
     let fields = element.fields.iter().map(|field| {
         format!("{}={}", format_bytes(field.raw_name()), format_bytes(field.raw_value()))
     });
@@ -65,7 +65,7 @@ pub(super) fn element_json(element: &Element) -> Value {
         Ok(text) => ("member", text.to_owned()),
         Err(_) => ("member_hex", hex(member)),
     });
-    let value = element.value.as_deref().map(value_json_field);
+    let value = element.value_bytes.as_deref().map(value_json_field);
     let score = element.score_text().map(|score| ("score", score));
     [member, value, score].into_iter().flatten().collect()
 }

@@ -121,7 +121,7 @@ async fn draw_top_frames(
     for frame in 0..count.unwrap_or(u64::MAX) {
         ticks.tick().await;
         let mut request = pin!(admin.send(v1::OverviewRequest {
-            history: out == OutputFormat::Table,
+            include_history: out == OutputFormat::Table,
             ..Default::default()
         }));
         let overview = match timeout(SAMPLE_INTERVAL, &mut request).await {
@@ -207,16 +207,16 @@ fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
         "?REGION" (or_dash(&node.region)), "ZONE" (or_dash(&node.zone)),
         "VERSION" (report_cell(node, |report| report.binary_version.clone())),
         ">PARTITIONS" partitions,
-        ">KEYS" (report_cell(node, |report| human_count(report.keys as f64))),
+        ">KEYS" (report_cell(node, |report| human_count(report.key_count as f64))),
         ">DATA" (report_cell(node, |report| human_size(report.data_bytes))),
         ">DISK FREE" (report_cell(node, |report| size_or_dash(report.disk_free_bytes, ""))),
         ">REQ/S" (load_cell(node, |load| human_count(request_rate(load)))));
     let keyspaces = columns!(&overview.keyspaces, keyspace => "KEYSPACE" name, "KIND" (format_keyspace_kind(keyspace)),
         ">SHARDS" (format_shards(keyspace.shards)),
         ">REPLICAS" (format_region_replicas(&keyspace.region_replicas).unwrap_or_else(|| keyspace.replicas.to_string())),
-        ">R" (keyspace.read_quorum.as_deref().unwrap_or("-")),
-        ">W" (keyspace.write_quorum.as_deref().unwrap_or("-")),
-        ">KEYS" (human_count(keyspace.keys as f64)),
+        ">R" (keyspace.read_default.as_deref().unwrap_or("-")),
+        ">W" (keyspace.write_default.as_deref().unwrap_or("-")),
+        ">KEYS" (human_count(keyspace.key_count as f64)),
         ">DATA" (human_size(keyspace.data_bytes)), ">REQ/S" (human_count(request_rate(&load_or_default(&keyspace.load)))));
     text.push_str(&format_status_tables(overview, &nodes, &keyspaces));
     text + &format_recommendations(overview, if verbose { usize::MAX } else { MAX_FINDINGS })
@@ -266,7 +266,7 @@ fn format_top_screen(overview: &Overview) -> String {
         ">WRITES/S" (human_count(load_or_default(&keyspace.load).writes_per_second)),
         ">ERRORS/S" (human_count(load_or_default(&keyspace.load).errors_per_second)),
         ">P50" (format_latency(load_or_default(&keyspace.load).p50_us)), ">P99" (format_latency(load_or_default(&keyspace.load).p99_us)),
-        ">KEYS" (human_count(keyspace.keys as f64)), ">DATA" (human_size(keyspace.data_bytes)));
+        ">KEYS" (human_count(keyspace.key_count as f64)), ">DATA" (human_size(keyspace.data_bytes)));
     text + &format_status_tables(overview, &nodes, &keyspaces)
 }
 
@@ -314,7 +314,7 @@ fn format_quorum_availability(overview: &Overview, max_degraded: usize) -> Strin
         text.push_str(&word_wrap("  ", &format_degraded_partitions(degraded, partitions)));
     }
     let omitted = overview.degraded.iter().skip(max_degraded);
-    let more: usize = omitted.map(|degraded| degraded.partitions.len()).sum();
+    let more: usize = omitted.map(|degraded| degraded.partition_numbers.len()).sum();
     if more > 0 && max_degraded > 0 {
         text.push_str(&format!("  {more} more are missing other nodes\n"));
     }
@@ -359,7 +359,7 @@ fn format_fault_tolerance(overview: &Overview) -> String {
         return String::new();
     };
     let more = if overview.is_degraded() { " more" } else { "" };
-    let nodes = match tolerance.nodes {
+    let nodes = match tolerance.node_count {
         0 => {
             let names = Vec::from_iter(tolerance.outages.iter().map(|it| it.keyspace.clone()));
             let noun = if names.len() == 1 { "keyspace" } else { "keyspaces" };
@@ -396,7 +396,12 @@ fn format_fault_tolerance(overview: &Overview) -> String {
 }
 
 fn format_degraded_partitions(degraded: &DegradedPartitions, total_partitions: u32) -> String {
-    let DegradedPartitions { missing, partitions, readable, writable } = degraded;
+    let DegradedPartitions {
+        missing,
+        partition_numbers: partitions,
+        is_readable: readable,
+        is_writable: writable,
+    } = degraded;
     let missing_names =
         if missing.is_empty() { "a leader".to_owned() } else { join_names(missing) };
     let effect = match (readable, writable) {
@@ -433,7 +438,7 @@ fn format_status_tables(overview: &Overview, nodes: &str, keyspaces: &str) -> St
         text.push_str(&format!("{line}\n"));
     }
     let tasks = columns!(&overview.tasks, task => "IN PROGRESS" (task_name(task)),
-        "DONE" (format!("{} of {} {}", task.done, task.total, task.unit)),
+        "DONE" (format!("{} of {} {}", task.completed, task.total, task.unit)),
         ">BYTES" (size_or_dash(task.bytes, "")), ">RATE" (size_or_dash(task.bytes_per_second, "/s")),
         ">TIME LEFT" (task.remaining_ms.map_or_else(|| "unknown".to_owned(), human_millis)));
     for table in [&tasks, keyspaces] {

@@ -100,12 +100,12 @@ impl OperationLabel<'_> {
 
 /// Converts a result to a JSON object with the same fields as the HTTP API uses.
 fn result_to_json(result: &OperationResult) -> Value {
-    let mut body = json!({ "existed": result.existed, "value_bytes": result.value_bytes });
+    let mut body = json!({ "existed": result.existed, "size_bytes": result.size_bytes });
     let optional_fields = [
         result.previous.as_deref().map(value_json_field).map(|(name, text)| (name, json!(text))),
         result.collection.as_ref().map(|collection| ("collection", json!(collection))),
         (result.count != 0).then(|| ("count", json!(result.count))),
-        (result.elements != 0).then(|| ("elements", json!(result.elements))),
+        (result.size != 0).then(|| ("size", json!(result.size))),
         result.expires_at_ms.map(|expiry| ("expires_at_ms", json!(expiry))),
     ];
     for (name, value) in optional_fields.into_iter().flatten() {

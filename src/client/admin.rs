@@ -269,7 +269,7 @@ impl Admin {
             default_ttl_ms: Some(ttl_ms.unwrap_or(0)),
             ..Default::default()
         };
-        Ok(self.send(request).await?.keyspace.unwrap_or_default())
+        Ok(self.send(request).await?.definition.unwrap_or_default())
     }
 
     /// Enables the change feed of a keyspace, or changes its limits. The change feed keeps changes
@@ -304,14 +304,14 @@ impl Admin {
             feed_max_bytes: Some(max_bytes),
             ..Default::default()
         };
-        Ok(self.send(request).await?.keyspace.unwrap_or_default())
+        Ok(self.send(request).await?.definition.unwrap_or_default())
     }
 
     async fn send_create_request(
         &self,
         request: v1::CreateKeyspaceRequest,
     ) -> Result<v1::Keyspace> {
-        let keyspace = self.core.call_any_node(request).await?.keyspace.unwrap_or_default();
+        let keyspace = self.core.call_any_node(request).await?.definition.unwrap_or_default();
         self.core.keyspace_cache.insert(&keyspace);
         Ok(keyspace)
     }

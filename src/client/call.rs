@@ -336,7 +336,7 @@ fn ticket_to_proto_session(ticket: &Option<SessionTicket>) -> Option<v1::Session
         client: tag.client.to_string(),
         started_ms: tag.started_ms,
         sequence: tag.sequence,
-        acknowledged: tag.acknowledged,
+        acknowledged_sequence: tag.acknowledged,
     })
 }
 
@@ -483,7 +483,7 @@ impl KeyspaceCache {
         // the nodes route each request themselves.
         let shards = keyspace.shards.and_then(PartitionCount::new).or(PartitionCount::new(1));
         let shards = shards.filter(|_| mode == Mode::Strong);
-        let info = KeyspaceInfo { id: keyspace.id, mode, shards, is_new: true };
+        let info = KeyspaceInfo { id: keyspace.keyspace_id, mode, shards, is_new: true };
         entries.insert(keyspace.name.clone(), (info, now()));
     }
 

@@ -28,7 +28,7 @@ impl Keyspace {
     /// let mut cursor = None;
     /// while let Some(page) = keyspace.list_elements("user:42").cursor(cursor).await? {
     ///     for element in page.elements {
-    ///         println!("{:?} = {:?}", element.member, element.value);
+    ///         println!("{:?} = {:?}", element.member, element.value_bytes);
     ///     }
     ///     cursor = page.cursor;
     ///     if cursor.is_none() {

@@ -386,7 +386,7 @@ pub fn root_cause_message(error: &(dyn Error + 'static)) -> String {
 fn parse_condition_details(details: &[u8]) -> (u32, Option<CurrentValue>) {
     let failed = v1::ConditionFailed::from_details(details).unwrap_or_default();
     // Protobuf does not distinguish an empty value from an omitted one, so report both as `None`.
-    let value = Some(failed.value).filter(|value| !value.is_empty());
+    let value = Some(failed.value_bytes).filter(|value| !value.is_empty());
     let collection = failed.collection.map(Box::new);
     let current = CurrentValue { value, collection, version: failed.version };
     (failed.operation_index, failed.found.then_some(current))

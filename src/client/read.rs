@@ -132,7 +132,7 @@ impl Get {
     /// # }
     /// ```
     pub fn fields(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        self.call.request.fields.extend(names.into_iter().map(Into::into));
+        self.call.request.field_names.extend(names.into_iter().map(Into::into));
         self
     }
 
@@ -184,7 +184,7 @@ fn value_from_proto(response: v1::GetResponse) -> Value {
     let bytes: Bytes = response.data.map(Into::into).unwrap_or_default();
     let receipt: Receipt = response.receipt.unwrap_or_default();
     let sibling = |proto: v1::Sibling| proto.data.map(Into::into).unwrap_or_default();
-    let mut siblings: Vec<Bytes> = response.siblings.into_iter().map(sibling).collect();
+    let mut siblings: Vec<Bytes> = response.values.into_iter().map(sibling).collect();
     if siblings.is_empty() {
         siblings.push(bytes.clone());
     }

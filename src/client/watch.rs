@@ -298,7 +298,7 @@ fn event_from_proto(event: v1::WatchEvent) -> WatchEvent {
         value: data.map(Into::into).or_else(|| has_parts.then(Bytes::new)),
         collection,
         fields: fields_from_proto(event.fields),
-        siblings: event.siblings.into_iter().map(sibling_value).collect(),
+        siblings: event.values.into_iter().map(sibling_value).collect(),
         elements: event.elements,
         version,
         context: Some(event.context).filter(|context| !context.is_empty()),

@@ -100,7 +100,7 @@ impl Keyspace {
     /// # use coterie_client::Keyspace;
     /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
     /// let result = keyspace.append("log", "started\n").await?;
-    /// println!("the log has {} bytes", result.value_bytes);
+    /// println!("the log has {} bytes", result.size_bytes);
     /// # Ok(())
     /// # }
     /// ```
@@ -232,7 +232,7 @@ builders! {
     };
     /// A request to append to a value, returned by [`Keyspace::append`].
     Append(AppendRequest key only_if ttl) => AppendResult = |response| AppendResult {
-        value_bytes: response.value_bytes,
+        size_bytes: response.size_bytes,
         receipt: response.receipt.unwrap_or_default(),
     };
     /// A request to swap a value, returned by [`Keyspace::get_and_set`].
@@ -374,7 +374,7 @@ pub struct UpdateSetResult {
 #[non_exhaustive]
 pub struct AppendResult {
     /// The length of the value after the append, in bytes.
-    pub value_bytes: u64,
+    pub size_bytes: u64,
     /// The version that the write created, the replicas involved, and the consistency guarantee
     /// that held.
     pub receipt: Receipt,
@@ -446,12 +446,12 @@ fn new_operation(key: &[u8], action: Action) -> v1::Operation {
 impl Transaction {
     /// Sets the value of a key.
     pub fn put(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
-        self.push_operation(key, Action::Put(value.into()))
+        self.push_operation(key, Action::PutBytes(value.into()))
     }
 
     /// Appends to the value of a key.
     pub fn append(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
-        self.push_operation(key, Action::Append(value.into()))
+        self.push_operation(key, Action::AppendBytes(value.into()))
     }
 
     /// Deletes a key.
@@ -480,7 +480,7 @@ impl Transaction {
 
     /// Sets the value of a key and keeps its expiry time.
     pub fn replace(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
-        self.push_operation(key, Action::Replace(value.into()))
+        self.push_operation(key, Action::ReplaceBytes(value.into()))
     }
 
     /// Adds `by` to an integer value. A missing value counts as 0.

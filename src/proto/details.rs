@@ -137,7 +137,7 @@ mod tests {
 
     fn status_with_value(message: &str, value_bytes: usize) -> Status {
         let value = vec![0; value_bytes].into();
-        let condition = Some(ConditionFailed { value, ..ConditionFailed::default() });
+        let condition = Some(ConditionFailed { value_bytes: value, ..ConditionFailed::default() });
         let details = ErrorDetails { condition, ..ErrorDetails::default() };
         details.into_status(Code::FailedPrecondition, message.to_owned(), MetadataMap::new())
     }

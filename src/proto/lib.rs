@@ -127,7 +127,7 @@ mod outcomes {
                     let code = status.code().into();
                     let message = status.message().to_owned();
                     let details = Bytes::copy_from_slice(status.details());
-                    let error = CallError { code, message, details };
+                    let error = CallError { grpc_code: code, message, details };
                     (std::mem::take(status.metadata_mut()), Outcome::Error(error))
                 }
             };
@@ -153,8 +153,11 @@ mod outcomes {
                     trailers.insert(name, value);
                 }
             }
-            let CallError { code, message, details } = self;
+            let CallError { grpc_code: code, message, details } = self;
             Status::with_details_and_metadata(Code::from_i32(code), message, details, trailers)
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -413,7 +413,12 @@ async fn check_sessions_are_per_user(
             keyspace: STRONG.to_owned(),
             key: key.to_owned(),
             data: data(),
-            session: Some(v1::Session { client, started_ms: 1, sequence, acknowledged }),
+            session: Some(v1::Session {
+                client,
+                started_ms: 1,
+                sequence,
+                acknowledged_sequence: acknowledged,
+            }),
             ..Default::default()
         };
         let case = grpc("coterie.v1.Kv/Put", &request, READ_ALL);
@@ -519,7 +524,7 @@ async fn check_token_revocation_ends_streams(
     next_chunk(&mut scan).await.expect("the scan starts");
 
     // Revoke the token. All three streams must fail.
-    let id = created.token.unwrap_or_default().id;
+    let id = created.info.unwrap_or_default().id;
     root.admin().send(v1::DropTokenRequest { id }).await.expect("dropped");
     let rejected = get().await.expect_err("the pipeline must fail after revocation");
     assert_eq!(rejected.code(), "unauthenticated", "{rejected}");
@@ -549,7 +554,7 @@ async fn check_token_revocation_ends_streams(
 async fn check_deny_list(root: &Client, client: impl Fn(&str) -> Client) {
     let created = create_token(root, "reader").await;
     let reader = client(&created.secret);
-    let id = created.token.unwrap_or_default().id;
+    let id = created.info.unwrap_or_default().id;
     let deny = async |kind: &str, name: &str, allow| {
         let kind = kind.to_owned();
         let name = name.to_owned();

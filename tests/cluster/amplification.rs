@@ -207,7 +207,7 @@ fn grpc_requests() -> Vec<(String, Bytes)> {
     let keyspace = "redis-0";
     let read = json!({ "key": "string", "read": true });
     let get = json!({ "request": { "get": { "keyspace": keyspace, "key": "string" } } });
-    let append = json!({ "key": "string", "append": "x" });
+    let append = json!({ "key": "string", "append_bytes": "x" });
     let amplifying = [
         ("Kv/Get", json!({ "keyspace": keyspace, "key": "string" })),
         ("Kv/BatchGet", json!({ "keyspace": keyspace, "keys": vec!["string"; 1000] })),

@@ -102,7 +102,7 @@ fn list_agrees_with_restore_if_only_one_member_can_read_the_destination() {
     cluster.nodes[1].start();
     cluster.wait_until_formed();
     let node = &cluster.nodes[0];
-    assert_eq!(list_entry(node, &path, "a")["error"], "");
+    assert_eq!(list_entry(node, &path, "a")["error_message"], "");
     run_expecting_success(node, &format!("restore {path} --into copy"));
     assert_eq!(run_expecting_success(node, "get k -k copy"), "v");
 }
@@ -167,10 +167,10 @@ fn incremental_backup_is_full_if_its_base_cannot_be_restored() {
     };
     assert_eq!([create("a"), create("b")], ["", "a"]);
     let assert_broken = |name: &str, reason: &str| {
-        let error = list_entry(node, &path, name)["error"].to_string();
+        let error = list_entry(node, &path, name)["error_message"].to_string();
         assert!(error.contains("cannot be restored") && error.contains(reason), "{name}: {error}");
     };
-    assert_eq!(list_entry(node, &path, "b")["error"], "");
+    assert_eq!(list_entry(node, &path, "b")["error_message"], "");
     fs::remove_dir_all(destination.join("a")).expect("removed");
     assert_broken("b", "does not exist");
     assert_eq!(create("c"), "", "the base of the base is missing");
@@ -271,7 +271,7 @@ fn hostile_files_are_reported_without_being_read() {
         create_directory(&destination.join(name));
         destination.join(name).join("manifest.json")
     };
-    let error_of = |name: &str| list_entry(node, &path, name)["error"].to_string();
+    let error_of = |name: &str| list_entry(node, &path, name)["error_message"].to_string();
     let create_sparse = |file: &Path| {
         File::create(file).and_then(|file| file.set_len(1 << 30)).expect("a sparse file");
     };

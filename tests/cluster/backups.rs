@@ -357,7 +357,7 @@ fn backups_are_taken_on_schedule() {
     let listed: Value = serde_json::from_str(&listed).expect("JSON");
     let backup = &listed["backups"][0];
     assert!(backup["name"].as_str().is_some_and(|name| name.starts_with("scheduled-")), "{listed}");
-    assert_eq!((&backup["rows"], &backup["keyspaces"][0]), (&1.into(), &"default".into()));
+    assert_eq!((&backup["row_count"], &backup["keyspaces"][0]), (&1.into(), &"default".into()));
     let metrics = node.get("/metrics").text();
     assert!(metrics.contains(&format!("coterie_backup_age_seconds{{destination=\"{path}\"}}")));
     assert!(run_expecting_success(node, "backup schedule").contains(" ago"));

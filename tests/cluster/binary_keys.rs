@@ -42,7 +42,7 @@ async fn check_client(node: &NodeProcess) {
     }
     let key = b"{\xff}n";
     assert_eq!(strong.increment(key, 1).await.expect("counted").total, 1);
-    assert_eq!(strong.append(key, "0").await.expect("appended").value_bytes, 2);
+    assert_eq!(strong.append(key, "0").await.expect("appended").size_bytes, 2);
     assert_eq!(strong.get_and_set(key, "7").await.expect("set").previous, Some("10".into()));
     assert_eq!(strong.update_set(b"{\xff}s").insert(["a"]).await.expect("added").size, 1);
     let read = strong.transact().read(key).delete(b"{\xff}s").await.expect("committed");

@@ -352,7 +352,7 @@ fn http_and_cli_report_collections_without_their_headers() {
         node.get("/v1/kv/data/list").expect_status(200).json(),
         node.get("/v1/kv/data?prefix=list").json()["rows"][0].take(),
         node.get("/v1/kv/data?prefix=list&keys_only=true").json()["rows"][0].take(),
-        node.get("/v1/admin/inspect?keyspace=data&key=list").json()["replicas"][0].take(),
+        node.get("/v1/admin/inspect?keyspace=data&key=list").json()["replica_states"][0].take(),
         post("/v1/kv/data?op=batch", json!({ "op": "get", "key": "list" })).json()["results"][0]
             .take(),
         transact(json!({ "key": "list", "read": true })).json()["results"][0].take(),

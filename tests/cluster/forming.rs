@@ -138,7 +138,7 @@ fn status_and_ring_describe_four_nodes_in_two_zones() {
         let tolerance = first.get("/v1/admin/overview").json()["fault_tolerance"].take();
         let zones = tolerance["zones"].as_array().into_iter().flatten();
         let lost: u64 = zones.filter_map(|zone| zone["unavailable_partitions"].as_u64()).sum();
-        if lost == 16 && tolerance["nodes"] == 1 { Ok(()) } else { Err(tolerance) }
+        if lost == 16 && tolerance["node_count"] == 1 { Ok(()) } else { Err(tolerance) }
     });
 
     // The same holds for the shards of a strong keyspace, which are placed independently.
@@ -147,6 +147,6 @@ fn status_and_ring_describe_four_nodes_in_two_zones() {
         let tolerance = first.get("/v1/admin/overview").json()["fault_tolerance"].take();
         let zones = tolerance["zones"].as_array().into_iter().flatten();
         let lost: u64 = zones.filter_map(|zone| zone["unavailable_shards"].as_u64()).sum();
-        if lost == 16 && tolerance["nodes"] == 1 { Ok(()) } else { Err(tolerance) }
+        if lost == 16 && tolerance["node_count"] == 1 { Ok(()) } else { Err(tolerance) }
     });
 }

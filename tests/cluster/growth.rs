@@ -113,7 +113,7 @@ fn wait_for_transfers(node: &NodeProcess) {
     wait_until("all transfers finish", TRANSFER_TIMEOUT, || {
         let transfers = node.get("/v1/admin/transfers").expect_status(200).json();
         let left = transfers["members"].as_array().is_none_or(|members| !members.is_empty());
-        let moving = transfers["settled"] != true || transfers["groups"] != 0 || left;
+        let moving = transfers["settled"] != true || transfers["group_count"] != 0 || left;
         if moving { Err(transfers) } else { Ok(()) }
     });
 }
@@ -259,7 +259,7 @@ fn transfers_watch_command_times_out_for_unknown_node() {
 /// Returns the primaries of each partition, as seen by `node`.
 fn primaries_per_partition(node: &NodeProcess) -> Vec<Value> {
     let ring = node.get("/v1/admin/ring").expect_status(200).json();
-    let partitions = ring["partitions"].as_array().expect("partitions").clone();
+    let partitions = ring["assignments"].as_array().expect("partitions").clone();
     partitions.into_iter().map(|partition| partition["primaries"].clone()).collect()
 }
 

@@ -23,7 +23,7 @@ fn fetch_inspection_report(node: &NodeProcess, keyspace: &str, key: &str) -> Val
 /// Returns the entry of an inspection report for the replica on the named node, or null if there is
 /// none.
 fn replica_entry_for_node(report: &Value, name: &str) -> Value {
-    let mut replicas = report["replicas"].as_array().expect("a list").iter();
+    let mut replicas = report["replica_states"].as_array().expect("a list").iter();
     replicas.find(|replica| replica["name"] == name).cloned().unwrap_or_default()
 }
 

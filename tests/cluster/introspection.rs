@@ -160,12 +160,12 @@ fn every_node_shows_the_same_ring_and_the_same_owners() {
         .iter()
         .map(|node| node.get("/v1/admin/ring").expect_status(200).json())
         .collect();
-    let partitions = rings[0]["partitions"].as_array().expect("a list");
+    let partitions = rings[0]["assignments"].as_array().expect("a list");
     assert_eq!(partitions.len(), 256);
     for partition in partitions {
         assert_eq!(partition["primaries"].as_array().map(Vec::len), Some(3), "{partition}");
     }
-    assert!(rings.iter().all(|ring| ring["partitions"] == rings[0]["partitions"]));
+    assert!(rings.iter().all(|ring| ring["assignments"] == rings[0]["assignments"]));
     for node in &cluster.nodes {
         let grpc = node.grpc_clients();
         let request = v1::OwnersRequest { key: "a/b".to_owned(), ..Default::default() };

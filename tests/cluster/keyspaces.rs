@@ -22,7 +22,7 @@ fn create_keyspace(
     let request =
         v1::CreateKeyspaceRequest { replication_factor, read_quorum, write_quorum, ..base };
     let response = grpc.block_on(grpc.admin().create_keyspace(request))?.into_inner();
-    Ok(response.keyspace.expect("a keyspace"))
+    Ok(response.definition.expect("a keyspace"))
 }
 
 fn alter_keyspace(
@@ -38,7 +38,7 @@ fn alter_keyspace(
         ..Default::default()
     };
     let response = grpc.block_on(grpc.admin().alter_keyspace(request))?.into_inner();
-    Ok(response.keyspace.expect("a keyspace"))
+    Ok(response.definition.expect("a keyspace"))
 }
 
 fn drop_keyspace(grpc: &GrpcClients, name: &str) -> Result<(), Status> {
@@ -193,7 +193,12 @@ fn dropping_keyspace_deletes_keys_and_frees_the_name() {
         assert_rejected(get(&grpc, "k", "a"), Code::NotFound, "keyspace \"k\" does not exist");
         assert_rejected(drop_keyspace(&grpc, "k"), Code::NotFound, "keyspace \"k\" does not exist");
         let recreated = create_keyspace(&grpc, "k", mode, [0; 3]).expect("created again");
-        assert!(recreated.id > before.id, "{mode}: {} after {}", recreated.id, before.id);
+        assert!(
+            recreated.keyspace_id > before.keyspace_id,
+            "{mode}: {} after {}",
+            recreated.keyspace_id,
+            before.keyspace_id
+        );
         wait_until("the old keys are gone", WAIT_TIMEOUT, || match get(&grpc, "k", "a") {
             Err(status) if is_key_not_found(&status) => Ok(()),
             other => Err(format!("{other:?}")),
@@ -218,7 +223,7 @@ fn create_write_drop_cycles_leave_no_groups_or_rows() {
     let mut ids = Vec::new();
     for cycle in 0..5 {
         let creator = &all[cycle % 3];
-        ids.push(create_keyspace(creator, "k", "strong", [0; 3]).expect("created").id);
+        ids.push(create_keyspace(creator, "k", "strong", [0; 3]).expect("created").keyspace_id);
         // Do not wait for the other nodes or for elections: the first requests must succeed.
         for number in 0..24 {
             put(&all[number % 3], "k", &format!("key-{number}")).expect("written");

@@ -57,7 +57,7 @@ fn burst_of_appends_to_large_values_is_limited() {
 
     let grpc = node.grpc_clients();
     let append_to_all_keys = async |_: usize| {
-        let action = Some(Action::Append(Bytes::from("x")));
+        let action = Some(Action::AppendBytes(Bytes::from("x")));
         let append = |key| v1::Operation { key, action: action.clone(), ..Default::default() };
         let keyspace = "firm".to_owned();
         let operations = keys().map(append).collect();
@@ -77,7 +77,7 @@ fn burst_of_appends_to_large_values_is_limited() {
         if reply.status == 429 {
             return Err(reply.text());
         }
-        assert_eq!(reply.expect_status(200).json()["value_bytes"], VALUE_BYTES + accepted + 1);
+        assert_eq!(reply.expect_status(200).json()["size_bytes"], VALUE_BYTES + accepted + 1);
         Ok(())
     });
 }
@@ -104,7 +104,7 @@ fn transaction_is_limited_by_the_real_size_of_its_writes() {
     let append_to = |keys: &[String]| {
         let append = |key: &String| v1::Operation {
             key: key.clone(),
-            action: Some(Action::Append(Bytes::from("x"))),
+            action: Some(Action::AppendBytes(Bytes::from("x"))),
             ..Default::default()
         };
         let operations = keys.iter().map(append).collect();

@@ -83,7 +83,7 @@ fn every_node_reports_its_groups() {
         let names: BTreeSet<String> = groups.iter().map(|group| group.group.clone()).collect();
         assert_eq!(names, (0..8).map(group_name).chain([SYSTEM_GROUP.to_owned()]).collect());
         for group in &groups {
-            assert_eq!(group.replicas.len(), 3, "{group:?}");
+            assert_eq!(group.members.len(), 3, "{group:?}");
             assert_eq!(group.role == "leader", group.leader == node.node_id(), "{group:?}");
             assert!(group.applied <= group.commit && group.commit <= group.last_index, "{group:?}");
         }
@@ -92,7 +92,7 @@ fn every_node_reports_its_groups() {
         let counts = |node: &NodeProcess| {
             let status = node.status().expect("a status");
             let count = |name: &str| status["raft"][name].as_u64().unwrap_or_default();
-            (count("groups"), count("led"), count("leaderless"))
+            (count("group_count"), count("led"), count("leaderless"))
         };
         let all: Vec<_> = cluster.nodes.iter().map(counts).collect();
         let is_correct = all.iter().all(|(groups, _, leaderless)| (*groups, *leaderless) == (9, 0))

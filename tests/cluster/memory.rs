@@ -144,7 +144,7 @@ fn requests_with_large_responses_stay_below_memory_limit() {
     println!("puts: {} MiB", peak_memory_mib(node));
     let mut results = grpc.block_on(join_all((0..200).map(batch)));
     println!("batches: {} MiB", peak_memory_mib(node));
-    for action in [Action::Read(true), Action::Append(Bytes::from("x"))] {
+    for action in [Action::Read(true), Action::AppendBytes(Bytes::from("x"))] {
         results
             .extend(grpc.block_on(join_all((0..50).map(|tag| transaction(tag, action.clone())))));
         println!("{action:?}: {} MiB", peak_memory_mib(node));

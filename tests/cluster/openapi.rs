@@ -91,7 +91,7 @@ fn requests_of_generated_clients_are_accepted() {
     node.http_request("POST", path, &[], b"null\n").expect_status(200);
     node.http_request("POST", path, &[], b"5").expect_status(400);
     // Half of all tokens exceed `i64::MAX`.
-    assert!(node.get("/v1/admin/ring?key=key").json()["token"].is_string());
+    assert!(node.get("/v1/admin/ring?key=key").json()["ring_token"].is_string());
 }
 
 fn assert_numbers_have_formats(value: &Value) {

@@ -211,5 +211,5 @@ fn wait_until_fully_replicated(cluster: &Cluster) {
 /// Returns the number of voters in a Raft group. Returns 0 while a membership change is
 /// uncommitted, because the group then still depends on its previous voters.
 fn voter_count(group: &coterie_proto::v1::Group) -> usize {
-    group.replicas.iter().filter(|replica| replica.voter && group.membership_committed).count()
+    group.members.iter().filter(|replica| replica.voter && group.membership_committed).count()
 }

@@ -166,7 +166,7 @@ fn read_locally(node: &NodeProcess, key: &str) -> Option<String> {
 fn inspect_replicas(node: &NodeProcess, key: &str) -> Vec<Value> {
     let inspected =
         node.get(&format!("/v1/admin/inspect?keyspace=carts&key={key}")).expect_status(200);
-    let replicas = inspected.json()["replicas"].as_array().cloned().expect("replicas");
+    let replicas = inspected.json()["replica_states"].as_array().cloned().expect("replicas");
     assert_eq!(replicas.len(), NODE_REGIONS.len(), "{replicas:?}");
     replicas
 }

@@ -79,7 +79,7 @@ fn check_http(eu: &NodeProcess, us: &NodeProcess) {
     }
     assert_contains(&eu.get("/v1/kv/carts/ada?level=local").expect_status(400).text(), "local_one");
     let carts = eu.get("/v1/admin/keyspaces").json()["keyspaces"][0].take();
-    assert_eq!(carts["replicas"], json!({ "eu": 2, "us": 1 }), "{carts}");
+    assert_eq!(carts["region_replicas"], json!({ "eu": 2, "us": 1 }), "{carts}");
     assert!(carts["read_level"] == "local_quorum" && carts["weak"] == true, "{carts}");
 }
 

@@ -44,7 +44,7 @@ impl AdminToken {
         assert_eq!(code, 0, "{stderr}");
         let created: Value = serde_json::from_str(&created).expect("JSON");
         let text = |value: &Value| value.as_str().expect("a string").to_owned();
-        AdminToken { id: text(&created["token"]["id"]), secret: text(&created["secret"]) }
+        AdminToken { id: text(&created["info"]["id"]), secret: text(&created["secret"]) }
     }
 
     fn revoke(&self, cluster: &Cluster) {

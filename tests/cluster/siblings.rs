@@ -194,7 +194,7 @@ fn grpc_client_and_cli_return_all_siblings() {
         ..v1::GetRequest::default()
     };
     let read = grpc.block_on(grpc.kv().get(request.clone())).expect("read").into_inner();
-    assert_eq!((read.siblings.len(), &read.data), (2, &Some(Data::Value("b".to_owned()))));
+    assert_eq!((read.values.len(), &read.data), (2, &Some(Data::Value("b".to_owned()))));
     let rejected = grpc.block_on(grpc.kv().get(v1::GetRequest { one: true, ..request }));
     let rejected = rejected.expect_err("the key has two siblings");
     assert_eq!(rejected.metadata().get("coterie-code").expect("an error code"), "several_siblings");

@@ -89,7 +89,7 @@ fn wait_until_rebalanced(compose: &ComposeProject) {
         let transfers =
             compose.cluster.nodes[0].get("/v1/admin/transfers").expect_status(200).json();
         let is_leaving = transfers["members"].as_array().is_none_or(|members| !members.is_empty());
-        let moving = transfers["settled"] != true || transfers["groups"] != 0 || is_leaving;
+        let moving = transfers["settled"] != true || transfers["group_count"] != 0 || is_leaving;
         if moving { Err(transfers) } else { Ok(()) }
     });
 }

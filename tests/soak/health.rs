@@ -23,7 +23,7 @@ pub(crate) fn probe(operator: &mut Operator) -> Result<()> {
     let viewer = operator.pick_member();
     operator.wait_for("the cluster claims to survive the loss of a node", || {
         let overview = cluster.get_json(viewer, "/v1/admin/overview")?;
-        let is_tolerant = overview["fault_tolerance"]["nodes"].as_u64() >= Some(1);
+        let is_tolerant = overview["fault_tolerance"]["node_count"].as_u64() >= Some(1);
         ensure!(overview["health"] == "ok" || is_tolerant, "{}", overview["findings"]);
         Ok(())
     })?;

@@ -138,12 +138,12 @@ def test_unfinished_write_is_not_acknowledged_and_does_not_block_others() -> Non
     slow = sessions.begin(SHARD)
     for _ in range(SESSION_WINDOW - 1):
         fast = sessions.begin(SHARD)
-        assert (fast.client, fast.acknowledged) == (slow.client, 0)
+        assert (fast.client, fast.acknowledged_sequence) == (slow.client, 0)
         sessions.finish(SHARD, fast)
     assert sessions.begin(SHARD).client != slow.client
     sessions.finish(SHARD, slow)
     resumed = sessions.begin(SHARD)
-    assert (resumed.client, resumed.acknowledged) == (slow.client, SESSION_WINDOW)
+    assert (resumed.client, resumed.acknowledged_sequence) == (slow.client, SESSION_WINDOW)
 
 
 def test_forked_process_starts_its_own_sessions(monkeypatch: pytest.MonkeyPatch) -> None:

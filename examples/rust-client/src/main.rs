@@ -52,7 +52,7 @@ async fn put_and_get(keyspace: &Keyspace) -> Result<(), ClientError> {
 async fn append_lines(keyspace: &Keyspace) -> Result<(), ClientError> {
     for line in ["one\n", "two\n", "three\n"] {
         let appended = keyspace.append("log", line).await?;
-        println!("the log has {} bytes", appended.value_bytes);
+        println!("the log has {} bytes", appended.size_bytes);
     }
     Ok(())
 }

@@ -12,8 +12,8 @@ use crate::codec::{self, Result, ToProto, impl_to_proto, same_fields};
 impl_to_proto! {
     KeyOwners => v1::OwnersResponse: |found| {
         let KeyFields { key, key_bytes } = KeyFields::new(found.key.as_bytes());
-        same_fields!(v1::OwnersResponse, found => token partition group owners,
-            key: key, key_bytes: key_bytes)
+        same_fields!(v1::OwnersResponse, found => partition group owners,
+            ring_token: found.token.to_proto(), key: key, key_bytes: key_bytes)
     };
     PreferenceListEntryView => v1::Owner:
         |entry| same_fields!(v1::Owner, entry => node_id name role state client_address region);
@@ -55,9 +55,10 @@ impl ToProto<v1::RepairResponse> for RepairStatus {
     fn to_proto(self) -> v1::RepairResponse {
         let done = self.is_done();
         let RepairStatus { partitions: progress, shards } = self;
-        let shard_failure = |(shard, reason)| v1::ShardFailure { shard, reason };
+        let shard_failure = |(shard, reason)| v1::ShardFailure { group: shard, reason };
         let failure = |(reason, pairs)| v1::RepairFailure { reason, pairs };
-        same_fields!(v1::RepairResponse, progress => run pairs compared failed,
+        same_fields!(v1::RepairResponse, progress => run pairs compared,
+            pairs_failed: progress.failed.to_proto(),
             done: done,
             rows_differing: progress.differing,
             rows_sent: progress.sent,

@@ -81,6 +81,6 @@ fn token_to_proto(hash: &Sha256, token: &access::Token) -> v1::Token {
 
 impl ToProto<v1::NewToken> for NewToken {
     fn to_proto(self) -> v1::NewToken {
-        v1::NewToken { token: Some(token_to_proto(&self.hash, &self.token)), secret: self.secret }
+        v1::NewToken { info: Some(token_to_proto(&self.hash, &self.token)), secret: self.secret }
     }
 }

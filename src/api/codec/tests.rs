@@ -110,7 +110,12 @@ fn proto_receipt_has_same_json_as_http_receipt() {
 const CLIENT_ID: &str = "0123456789abcdef";
 
 fn proto_session(client: &str, sequence: u64, acknowledged: u64) -> v1::Session {
-    v1::Session { client: client.to_owned(), started_ms: 5, sequence, acknowledged }
+    v1::Session {
+        client: client.to_owned(),
+        started_ms: 5,
+        sequence,
+        acknowledged_sequence: acknowledged,
+    }
 }
 
 fn proto_condition(expect: ProtoExpect) -> v1::Condition {
@@ -238,13 +243,13 @@ fn transaction_operations_are_parsed() {
     let one = Bytes::from_static(b"1");
     let check = proto_condition(ProtoExpect::Present(true));
     let operations = vec![
-        operation("a", ProtoAction::Put(one.clone())),
-        operation("b", ProtoAction::Append(one.clone())),
+        operation("a", ProtoAction::PutBytes(one.clone())),
+        operation("b", ProtoAction::AppendBytes(one.clone())),
         operation("c", ProtoAction::Delete(true)),
         operation("d", ProtoAction::Check(check)),
         operation("e", ProtoAction::Read(true)),
         operation("f", ProtoAction::GetAndDelete(true)),
-        operation("g", ProtoAction::Replace(one.clone())),
+        operation("g", ProtoAction::ReplaceBytes(one.clone())),
         operation("h", ProtoAction::Add(-2)),
         operation(
             "i",
@@ -310,7 +315,7 @@ fn transaction_operations_are_parsed() {
 fn results_and_failed_conditions_convert_to_proto() {
     let result = TxnOpResult { existed: true, value_bytes: 5, ..TxnOpResult::default() };
     let proto =
-        v1::OperationResult { existed: true, value_bytes: 5, ..v1::OperationResult::default() };
+        v1::OperationResult { existed: true, size_bytes: 5, ..v1::OperationResult::default() };
     assert_eq!(result.to_proto(), proto);
     assert_eq!(
         condition_failed_details(2, None),
@@ -323,10 +328,10 @@ fn results_and_failed_conditions_convert_to_proto() {
         ..StoredValue::default()
     };
     let proto = condition_failed_details(0, Some(&current(MAX_DETAIL_VALUE_BYTES)));
-    assert_eq!((proto.found, proto.value.len()), (true, MAX_DETAIL_VALUE_BYTES));
+    assert_eq!((proto.found, proto.value_bytes.len()), (true, MAX_DETAIL_VALUE_BYTES));
     assert_eq!(proto.version, "0000000000000007-0000000000000000");
     let too_long = condition_failed_details(0, Some(&current(MAX_DETAIL_VALUE_BYTES + 1)));
-    assert_eq!((too_long.found, too_long.value.len()), (true, 0));
+    assert_eq!((too_long.found, too_long.value_bytes.len()), (true, 0));
 }
 
 proptest! {

@@ -131,7 +131,12 @@ fn parse_session(text: &str) -> Option<v1::Session> {
     let started_ms = parse_digits(start)?;
     let sequence = parse_digits(parts.next()?)?;
     let acknowledged = parts.next().map_or(Some(0), parse_digits)?;
-    parts.next().is_none().then_some(v1::Session { client, started_ms, sequence, acknowledged })
+    parts.next().is_none().then_some(v1::Session {
+        client,
+        started_ms,
+        sequence,
+        acknowledged_sequence: acknowledged,
+    })
 }
 
 /// Returns the value of a header that may appear at most once.

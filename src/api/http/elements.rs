@@ -104,7 +104,7 @@ impl From<v1::Element> for ElementBody {
             Ok(text) => (text, None),
             Err(bytes) => (None, Some(hex(&bytes))),
         };
-        let value = element.value.map(ValueBody::from).unwrap_or_default();
+        let value = element.value_bytes.map(ValueBody::from).unwrap_or_default();
         let fields = element.fields.into_iter().map(EntryFieldBody::from);
         let fields = element.id.is_some().then(|| fields.collect());
         ElementBody { member, member_hex, value, score, id: element.id, fields }

@@ -437,13 +437,13 @@ fn parse_operation(body: OperationBody) -> Result<v1::Operation> {
         Action::ChangeSet(v1::SetChange { add, remove })
     };
     let actions = [
-        body.put.map(|text| Action::Put(Bytes::from(text))),
-        body.append.map(|text| Action::Append(Bytes::from(text))),
+        body.put.map(|text| Action::PutBytes(Bytes::from(text))),
+        body.append.map(|text| Action::AppendBytes(Bytes::from(text))),
         body.delete.map(Action::Delete),
         check.map(Action::Check),
         body.read.map(Action::Read),
         body.get_and_delete.map(Action::GetAndDelete),
-        body.replace.map(|text| Action::Replace(Bytes::from(text))),
+        body.replace.map(|text| Action::ReplaceBytes(Bytes::from(text))),
         body.add.map(Action::Add),
         body.change_set.map(set),
         body.expires_at_ms.map(Action::ExpiresAtMs),

@@ -380,7 +380,7 @@ pub(crate) fn build_response_body<'a>(
             [(_, Action::GetAndSet(_)), ..] => {
                 previous_value_body(key, executed.take_get_and_set_result())
             }
-            _ => reply::KeyResponse { value_bytes: Some(executed.final_value_bytes()), ..body },
+            _ => reply::KeyResponse { size_bytes: Some(executed.final_value_bytes()), ..body },
         },
         (Operation::Exists | Operation::Put { .. } | Operation::Delete, _) => body,
         (Operation::WriteBatch(_), _) => reply::KeyResponse::default(),

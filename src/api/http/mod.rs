@@ -317,7 +317,7 @@ async fn handle_cluster_overview(
     request: Request,
 ) -> Result<Response, HttpError> {
     let selected = uri::parse_single_param(request.uri(), "node")?.unwrap_or_default();
-    let request = coterie_proto::v1::OverviewRequest { history: true, node: selected };
+    let request = coterie_proto::v1::OverviewRequest { include_history: true, node: selected };
     Ok(Json(node.reports().cluster_overview(&request).await).into_response())
 }
 

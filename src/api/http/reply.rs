@@ -236,7 +236,7 @@ pub(crate) struct KeyResponse<'a> {
     pub(crate) size: Option<i64>,
     /// Size of the value in bytes after an append.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) value_bytes: Option<u64>,
+    pub(crate) size_bytes: Option<u64>,
     /// The result of each operation of a transaction.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) results: Option<Vec<OperationResult>>,
@@ -345,7 +345,7 @@ pub(crate) struct OperationResult {
     /// Whether the key had a value before the operation.
     existed: bool,
     /// Size of the value in bytes after the operation. 0 for a collection.
-    value_bytes: u64,
+    size_bytes: u64,
     #[serde(flatten)]
     previous: ValueBody,
     /// Present instead of a value if `read` found a collection.
@@ -357,7 +357,7 @@ pub(crate) struct OperationResult {
     count: Option<i64>,
     /// The number of elements in the set. Omitted if 0.
     #[serde(skip_serializing_if = "Option::is_none")]
-    elements: Option<u32>,
+    size: Option<u32>,
     /// The expiry time of the value, in Unix milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_ms: Option<u64>,
@@ -368,11 +368,11 @@ impl From<&TxnOpResult> for OperationResult {
         let result: v1::OperationResult = result.clone().to_proto();
         OperationResult {
             existed: result.existed,
-            value_bytes: result.value_bytes,
+            size_bytes: result.size_bytes,
             previous: result.previous.map(ValueBody::from).unwrap_or_default(),
             collection: result.collection,
             count: (result.count != 0).then_some(result.count),
-            elements: (result.elements != 0).then_some(result.elements),
+            size: (result.size != 0).then_some(result.size),
             expires_at_ms: result.expires_at_ms,
         }
     }

@@ -92,18 +92,17 @@ async fn append_and_transaction_report_operation_results() {
     };
     let executed =
         Reply { results: vec![result(false, 0), result(true, 9)], receipt, ..Reply::default() };
-    let value_bytes = Some(executed.final_value_bytes());
+    let size_bytes = Some(executed.final_value_bytes());
     let key = Key::from("k");
-    let appended = reply::KeyResponse { value_bytes, ..reply::KeyResponse::new(&key) };
+    let appended = reply::KeyResponse { size_bytes, ..reply::KeyResponse::new(&key) };
     let response = reply::json_response(appended, &executed.receipt);
     assert_eq!(response.headers()[header::ETAG], "\"0000000000000007-0000000000000000\"");
     let body = parse_json_body(response).await;
-    assert_eq!((&body["key"], &body["value_bytes"]), (&json!("k"), &json!(9)));
+    assert_eq!((&body["key"], &body["size_bytes"]), (&json!("k"), &json!(9)));
     assert_eq!(body["consistency"], "linearizable");
     assert_eq!(body["leader"], "0000000000000005");
     let body = parse_json_body(reply::transaction_response(&executed)).await;
-    let expected =
-        json!([{"existed": false, "value_bytes": 0}, {"existed": true, "value_bytes": 9}]);
+    let expected = json!([{"existed": false, "size_bytes": 0}, {"existed": true, "size_bytes": 9}]);
     assert_eq!(body["results"], expected);
     assert_eq!(body["version"], "0000000000000007-0000000000000000");
 }

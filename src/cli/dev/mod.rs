@@ -179,7 +179,7 @@ async fn write_join_token(cluster: &ClusterEndpoints, layout: &DevLayout) -> Res
     }
     // The request fails until the system group has a leader.
     loop {
-        if let Ok(created) = cluster.call(v1::CreateJoinTokenRequest { nodes }).await {
+        if let Ok(created) = cluster.call(v1::CreateJoinTokenRequest { node_count: nodes }).await {
             let written = write_secret(&layout.join_token_file(), &created.token);
             return written.map_err(Failure::with_action_context("write the join token"));
         }

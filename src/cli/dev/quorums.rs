@@ -49,7 +49,7 @@ pub(super) async fn apply_flags(
     let mut backoff = StallBackoff::new(max_wait);
     loop {
         match cluster.call(request.clone()).await {
-            Ok(response) => return Ok(response.keyspace.unwrap_or_default()),
+            Ok(response) => return Ok(response.definition.unwrap_or_default()),
             Err(Failure { exit, .. }) if exit != CliExitCode::Usage && backoff.wait().await => {}
             Err(failure) => return Err(failure),
         }

@@ -99,7 +99,7 @@ pub(crate) async fn transfer_leadership(
     let mut transferred = Vec::new();
     let mut leader = None;
     for group in &snapshot.groups {
-        if group.most_recent().group.replicas.iter().any(is_target) {
+        if group.most_recent().group.members.iter().any(is_target) {
             leader = Some(transfer_group(cluster, &group.name, to).await?);
             transferred.push(&group.name);
         }

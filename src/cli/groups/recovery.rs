@@ -192,7 +192,7 @@ fn plan_group_recovery(snapshot: &GroupsSnapshot, group: &GroupView) -> Option<R
     if group.leader_report().is_some() || best.has_majority {
         return None;
     }
-    let voters = best.replicas.iter().filter(|replica| replica.voter);
+    let voters = best.members.iter().filter(|replica| replica.voter);
     let is_lost =
         |name: &&str| snapshot.unreachable.iter().any(|(unreachable, _)| unreachable == name);
     let lost = voters.map(|replica| snapshot.name(&replica.node_id)).filter(is_lost);
@@ -211,7 +211,7 @@ fn plan_group_recovery(snapshot: &GroupsSnapshot, group: &GroupView) -> Option<R
 /// replica on the same node.
 fn is_group_member(group: &v1::Group) -> bool {
     group.group == SYSTEM_GROUP
-        || group.replicas.iter().any(|replica| replica.replica == group.replica)
+        || group.members.iter().any(|replica| replica.replica == group.replica)
 }
 
 /// Formats the plan, followed by a warning about data loss.
@@ -315,7 +315,7 @@ mod tests {
             role: "follower".to_owned(),
             last_term,
             last_index,
-            replicas: (1..=3).map(replica).collect(),
+            members: (1..=3).map(replica).collect(),
             ..v1::Group::default()
         };
         (member, vec![group])

@@ -202,7 +202,7 @@ fn format_groups_table(snapshot: &GroupsSnapshot, groups: Vec<&GroupView>) -> St
 
 /// Formats the output of `coterie raft status GROUP`.
 pub(crate) fn format_group(snapshot: &GroupsSnapshot, group: &GroupView) -> String {
-    let v1::Group { term, commit, replicas, .. } = &group.most_recent().group;
+    let v1::Group { term, commit, members: replicas, .. } = &group.most_recent().group;
     let leader = leader(snapshot, group).map(|leader| format!("leader {leader}"));
     let leader = leader.unwrap_or_else(|| "no leader".to_owned());
     let cell = |replica: &v1::GroupReplica, format: fn(&v1::Group) -> String| {
@@ -237,7 +237,7 @@ fn replicas(snapshot: &GroupsSnapshot, group: &v1::Group) -> String {
         let name = snapshot.name(&replica.node_id);
         if replica.voter { name.to_owned() } else { format!("({name})") }
     };
-    let mut names: Vec<String> = group.replicas.iter().map(name).collect();
+    let mut names: Vec<String> = group.members.iter().map(name).collect();
     names.sort_by_key(|name| (name.starts_with('('), name.clone()));
     names.join(" ")
 }
@@ -251,7 +251,7 @@ fn notes(snapshot: &GroupsSnapshot, group: &GroupView) -> String {
             (lag > MAX_NORMAL_LAG)
                 .then(|| format!("{} is {lag} entries behind", snapshot.name(&replica.node_id)))
         };
-        notes.extend(leader.group.replicas.iter().filter_map(behind));
+        notes.extend(leader.group.members.iter().filter_map(behind));
     }
     let installing = group.views.iter().filter(|view| view.group.installing);
     notes.extend(installing.map(|view| format!("{} is installing a snapshot", view.reporter.name)));
@@ -303,7 +303,7 @@ fn group_to_json(group: &GroupView) -> Value {
     fields!(most_recent => term commit applied,
         "group": group.name,
         "leader": group.leader_id(),
-        "replicas": most_recent.replicas,
+        "replicas": most_recent.members,
         "views": json_array(&group.views, replica_view_to_json))
 }
 
@@ -343,7 +343,7 @@ mod tests {
             applied: 99,
             first_index: 1,
             last_index: 101,
-            replicas: (1..=3).map(replica).collect(),
+            members: (1..=3).map(replica).collect(),
             ..v1::Group::default()
         };
         (reporter, group)

@@ -130,7 +130,7 @@ impl ExportedElement {
             id: self.id,
             fields: fields.collect::<anyhow::Result<_>>()?,
             member: optional("member", self.member, self.member_hex)?,
-            value: optional("value", self.value, self.value_hex)?,
+            value_bytes: optional("value", self.value, self.value_hex)?,
             score: score
                 .map_err(|_| anyhow!("`score` is not a decimal number, `inf` or `-inf`"))?,
         })

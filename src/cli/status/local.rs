@@ -127,7 +127,7 @@ fn format_raft_status_line(status: &v1::NodeReport) -> String {
     };
     let text = format!(
         "system group {system}; this node hosts {} groups and leads {}",
-        raft.groups, raft.led
+        raft.group_count, raft.led
     );
     match raft.leaderless {
         0 => text,
@@ -152,7 +152,7 @@ fn format_hot_keys_table(keys: &[v1::HotKey]) -> String {
 }
 
 fn format_wide_tags_table(tags: &[v1::WideTag]) -> String {
-    columns!(tags, wide => "KEYSPACE" keyspace, "TAG" tag, ">ROWS" rows)
+    columns!(tags, wide => "KEYSPACE" keyspace, "TAG" tag, ">ROWS" row_count)
 }
 
 fn format_activities_table(activities: &[v1::Activity]) -> String {
@@ -190,7 +190,7 @@ mod tests {
             members: vec![local_member()],
             replication: Some(replication),
             raft: Some(v1::RaftSummary {
-                groups: 3,
+                group_count: 3,
                 led: 2,
                 leaderless: 1,
                 system_leader: "a-id".into(),

@@ -26,9 +26,9 @@ fn overview_with_outage() -> Overview {
         Some(v1::Quorums { partitions: 8, readable: 1, writable: 1, ..Default::default() });
     let degraded = |missing: &[&str], partitions, served| DegradedPartitions {
         missing: missing.iter().map(|name| (*name).to_owned()).collect(),
-        partitions,
-        readable: served,
-        writable: served,
+        partition_numbers: partitions,
+        is_readable: served,
+        is_writable: served,
     };
     let unavailable = degraded(&["n4", "n5"], (0..7).collect(), false);
     overview.degraded = vec![unavailable, degraded(&["n4"], vec![7], true)];
@@ -107,7 +107,7 @@ fn status_output_fits_in_100_columns() {
         if let Some(report) = &mut node.report {
             report.data_bytes = 999 << 30;
             report.disk_free_bytes = 999 << 30;
-            report.keys = 123_456_789;
+            report.key_count = 123_456_789;
         }
     }
     overview.history = vec![Load::default(); 150];
@@ -124,7 +124,7 @@ fn task_shows_bytes_rate_and_remaining_time() {
     let mut overview = aggregate_overview(healthy_cluster_overview(1));
     overview.tasks = vec![Task {
         kind: "transfer".to_owned(),
-        done: 10,
+        completed: 10,
         total: 40,
         unit: "partitions".to_owned(),
         bytes: 3 << 29,

@@ -322,7 +322,8 @@ impl FakeClusterState {
     /// Rejects an expired session, and records a violation if the sequence number is outside the
     /// session's window.
     fn check_session_window(&mut self, session: &v1::Session) -> Result<(), Status> {
-        let v1::Session { client, started_ms, sequence, acknowledged } = session;
+        let v1::Session { client, started_ms, sequence, acknowledged_sequence: acknowledged } =
+            session;
         if let Some(time_ms) = self.time_ms.filter(|now| now.abs_diff(*started_ms) > 60_000) {
             let mut status =
                 status_with_trailers(Code::FailedPrecondition, "session_unknown", "failed");
@@ -413,7 +414,7 @@ impl Kv for FakeNode {
             let value_bytes = value.len() as u64;
             Ok(v1::AppendResponse {
                 key: message.key.clone(),
-                value_bytes,
+                size_bytes: value_bytes,
                 receipt,
                 ..Default::default()
             })
@@ -434,7 +435,7 @@ impl Kv for FakeNode {
                 let failed = v1::ConditionFailed {
                     operation_index: 0,
                     found: true,
-                    value,
+                    value_bytes: value,
                     version,
                     collection: None,
                 };
@@ -460,7 +461,7 @@ impl Kv for FakeNode {
             for operation in &message.operations {
                 receipt = store.put(&operation.key, b"stepped");
             }
-            let result = v1::OperationResult { value_bytes: 7, ..v1::OperationResult::default() };
+            let result = v1::OperationResult { size_bytes: 7, ..v1::OperationResult::default() };
             Ok(v1::TransactResponse { results: vec![result; message.operations.len()], receipt })
         };
         self.handle_key_request(request, |message| message.session.clone(), handler).await

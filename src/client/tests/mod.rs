@@ -48,7 +48,7 @@ async fn strong_write_with_lost_response_is_retried_and_applied_once() {
     let strong = connect_client(&cluster).keyspace("strong");
     let appended = strong.append("k", "x").await.expect("a response");
     assert_eq!(
-        appended.value_bytes, 2,
+        appended.size_bytes, 2,
         "the fake node recomputes the length from the current value"
     );
     assert_eq!(

@@ -119,7 +119,7 @@ impl BackupCoordinator<'_> {
             // different times and may not share the directory. Prefer a complete backup over an
             // incomplete or unreadable one, and then one without an error. One member's intact view
             // is enough, because a restore reads each file through any member that can read it.
-            let rank = |it: &Backup| (it.completed_ms, it.error.is_empty());
+            let rank = |it: &Backup| (it.completed_ms, it.error_message.is_empty());
             if backups.get(&name).is_none_or(|known| rank(&backup) > rank(known)) {
                 backups.insert(name, backup);
             }
@@ -423,7 +423,7 @@ impl BackupCoordinator<'_> {
     pub(crate) fn record_part_done(&self, part: &BackupPart) {
         let mut progress = self.progress.lock();
         progress.parts_done += 1;
-        progress.rows += part.rows;
+        progress.row_count += part.rows;
         progress.bytes += part.stored_bytes();
     }
 
@@ -705,7 +705,7 @@ impl BackupCoordinator<'_> {
             );
             add_note(&mut self.progress.lock(), &note);
         }
-        let Backup { keyspaces, rows, bytes, .. } = &mut started.summary;
+        let Backup { keyspaces, row_count: rows, bytes, .. } = &mut started.summary;
         keyspaces.retain(|name| !dropped.contains(name));
         parts.retain(|part| !dropped.contains(&part.keyspace));
         let written = |name: &str| parts.iter().filter(|part| part.keyspace == name).count();

@@ -87,7 +87,7 @@ impl ReplicaReporter {
         let has_rows = !group.installing || raft.is_leader();
         let is_committed = |index: LogIndex| index <= raft.commit_index();
         ReplicaReport {
-            keyspace: group.id.keyspace.0,
+            keyspace_id: group.id.keyspace.0,
             shard: group.id.shard.0.into(),
             replica: group.replica.0,
             term: raft.term().0,
@@ -126,7 +126,7 @@ impl ReplicaReporter {
         };
         let describe = |state: FollowerState| ReplicaProgress {
             replica: state.replica.0,
-            node: state.node.0,
+            raw_node_id: state.node.0,
             voter: membership.voters.contains(&state.replica),
             outgoing_voter: membership.outgoing.contains(&state.replica),
             caught_up: state.is_caught_up,

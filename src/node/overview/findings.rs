@@ -253,7 +253,7 @@ fn check_node_not_serving(node: &Member) -> Option<Finding> {
 }
 
 fn describe_lagging_node(lagging: &LaggingNode) -> Finding {
-    let LaggingNode { node, groups, examples, lag_ms } = lagging;
+    let LaggingNode { node, group_count: groups, examples, lag_ms } = lagging;
     let more = if *groups as usize > examples.len() { ", …" } else { "" };
     let noun = if *groups == 1 { "group" } else { "groups" };
     let mut text = format!("{node} is catching up in {groups} Raft {noun} ");
@@ -311,7 +311,7 @@ fn find_critical_zones(overview: &Overview) -> Option<Finding> {
     let tolerance = overview.fault_tolerance.as_ref()?;
     let critical = tolerance.zones.iter().filter(|loss| loss.causes_outage());
     let zones: Vec<String> = critical.map(|loss| loss.zone.clone()).collect();
-    if zones.is_empty() || tolerance.nodes == 0 || overview.is_degraded() {
+    if zones.is_empty() || tolerance.node_count == 0 || overview.is_degraded() {
         return None;
     }
     let subject = match zones.as_slice() {

@@ -83,7 +83,7 @@ pub(crate) fn aggregate_reports_with_details(overview: &mut Overview, node_id: &
 /// needed only for aggregation.
 pub(crate) fn finalize_report(report: &mut NodeReport) {
     report.tasks.clear();
-    report.replicas.clear();
+    report.replica_reports.clear();
     report.history.clear();
     let keyspace_loads = report.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.load);
     keyspace_loads.chain(&mut report.load).for_each(load::finalize_for_display);
@@ -187,15 +187,15 @@ fn sum_reports(overview: &mut Overview) {
                 name: keyspace.name.clone(),
                 kind: keyspace.kind.clone(),
                 replicas: keyspace.replicas,
-                read_quorum: keyspace.read_quorum.clone(),
-                write_quorum: keyspace.write_quorum.clone(),
+                read_default: keyspace.read_default.clone(),
+                write_default: keyspace.write_default.clone(),
                 region_replicas: keyspace.region_replicas.clone(),
                 shards: keyspace.shards,
                 ..KeyspaceReport::default()
             };
             let sum = keyspaces.entry(&keyspace.name).or_insert_with(empty);
             sum.partitions = sum.partitions.saturating_add(keyspace.partitions);
-            sum.keys = sum.keys.saturating_add(keyspace.keys);
+            sum.key_count = sum.key_count.saturating_add(keyspace.key_count);
             sum.data_bytes = sum.data_bytes.saturating_add(keyspace.data_bytes);
             sum.wide_tag_rows = sum.wide_tag_rows.max(keyspace.wide_tag_rows);
             sum.dead_rows_per_page = sum.dead_rows_per_page.max(keyspace.dead_rows_per_page);
@@ -214,9 +214,9 @@ fn sum_reports(overview: &mut Overview) {
                 copies.filter(|keyspace| keyspace.name == sum.name).map(field).max().unwrap_or(0);
             largest.max((field(&sum) as f64 * share).round() as u64)
         };
-        let keys = size(|keyspace| keyspace.keys);
+        let keys = size(|keyspace| keyspace.key_count);
         let data_bytes = size(|keyspace| keyspace.data_bytes);
-        KeyspaceReport { keys, data_bytes, partitions, ..sum }
+        KeyspaceReport { key_count: keys, data_bytes, partitions, ..sum }
     };
     overview.keyspaces = keyspaces.into_values().map(deduplicate).collect();
     overview.tasks = tasks::merge_tasks(reports(&overview.nodes).flat_map(|node| &node.tasks));
@@ -230,7 +230,7 @@ fn average_partition_bytes(overview: &Overview) -> f64 {
     let copied = overview.keyspaces.iter().filter(|keyspace| keyspace.kind != "strong");
     let row_bytes = ROW_OVERHEAD_BYTES as f64;
     let bytes =
-        copied.map(|keyspace| keyspace.data_bytes as f64 + keyspace.keys as f64 * row_bytes);
+        copied.map(|keyspace| keyspace.data_bytes as f64 + keyspace.key_count as f64 * row_bytes);
     bytes.sum::<f64>() / f64::from(partition_count(overview).max(1))
 }
 

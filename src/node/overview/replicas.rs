@@ -34,7 +34,7 @@ pub(crate) struct GroupHealth {
 
 /// Returns the group that a report describes.
 pub(crate) fn group_of(report: &ReplicaReport) -> GroupId {
-    GroupId { keyspace: KeyspaceId(report.keyspace), shard: PartitionId(report.shard as u16) }
+    GroupId { keyspace: KeyspaceId(report.keyspace_id), shard: PartitionId(report.shard as u16) }
 }
 
 /// Returns the health of each group that has a replica among `reports`.
@@ -69,7 +69,7 @@ fn assess_group(replicas: &BTreeMap<NodeId, &ReplicaReport>) -> GroupHealth {
     };
     let is_caught_up = |member: &ReplicaProgress| {
         plant!(LaggingReplicaCounted, return true);
-        let follows_leader = replicas.get(&NodeId(member.node)).is_some_and(|own| {
+        let follows_leader = replicas.get(&NodeId(member.raw_node_id)).is_some_and(|own| {
             own.replica == member.replica
                 && own.term == leader.term
                 && own.has_leader
@@ -79,13 +79,13 @@ fn assess_group(replicas: &BTreeMap<NodeId, &ReplicaReport>) -> GroupHealth {
     };
     let nodes_where = |is_included: fn(&ReplicaProgress) -> bool| -> Vec<NodeId> {
         let members = leader.members.iter().filter(|member| is_included(member));
-        members.map(|member| NodeId(member.node)).collect()
+        members.map(|member| NodeId(member.raw_node_id)).collect()
     };
     let voters = [nodes_where(|member| member.voter), nodes_where(|member| member.outgoing_voter)];
     let behind = leader.members.iter().filter(|member| !is_caught_up(member));
     GroupHealth {
         voters: voters.into_iter().filter(|nodes| !nodes.is_empty()).collect(),
-        behind: behind.map(|member| (NodeId(member.node), member.lag_ms)).collect(),
+        behind: behind.map(|member| (NodeId(member.raw_node_id), member.lag_ms)).collect(),
         is_stable: leader.stable,
         is_stuck: leader.stuck,
         ..GroupHealth::default()
@@ -100,7 +100,7 @@ mod tests {
     fn healthy_reports() -> Vec<ReplicaReport> {
         let member = |id| ReplicaProgress {
             replica: id,
-            node: id,
+            raw_node_id: id,
             voter: true,
             caught_up: true,
             ..ReplicaProgress::default()

@@ -90,7 +90,7 @@ impl TaskHistory {
             kind: kind.to_owned(),
             node,
             name,
-            done,
+            completed: done,
             total: done + remaining,
             unit: unit.to_owned(),
             bytes,

@@ -232,14 +232,15 @@ fn outage_is_always_explained_by_a_finding() {
 fn replicated_keys_are_counted_once_despite_missing_node_report() {
     let mut overview = healthy_cluster_overview(3);
     let keyspace =
-        KeyspaceReport { partitions: 8, keys: 100, data_bytes: 900, ..Default::default() };
+        KeyspaceReport { partitions: 8, key_count: 100, data_bytes: 900, ..Default::default() };
     overview.nodes.iter_mut().for_each(|node| report_mut(node).keyspaces = vec![keyspace.clone()]);
     kill_node(&mut overview.nodes, 2);
-    let KeyspaceReport { keys, data_bytes, .. } = aggregate_overview(overview.clone()).keyspaces[0];
+    let KeyspaceReport { key_count: keys, data_bytes, .. } =
+        aggregate_overview(overview.clone()).keyspaces[0];
     assert_eq!((keys, data_bytes), (100, 900));
-    report_mut(&mut overview.nodes[1]).keyspaces[0].keys = 0;
+    report_mut(&mut overview.nodes[1]).keyspaces[0].key_count = 0;
     assert_eq!(
-        aggregate_overview(overview).keyspaces[0].keys,
+        aggregate_overview(overview).keyspaces[0].key_count,
         100,
         "a lagging replica must not lower the count"
     );
@@ -312,7 +313,7 @@ fn task_progress_and_time_estimate_use_recent_rate() {
         let sample = TaskSample { kind: "transfer", remaining, bytes, ..TaskSample::default() };
         tracker.record_samples(Moment::default() + Duration::from_secs(second), vec![sample]);
         let fields = |task: &Task| {
-            (task.done, task.total, task.bytes, task.bytes_per_second, task.remaining_ms)
+            (task.completed, task.total, task.bytes, task.bytes_per_second, task.remaining_ms)
         };
         tracker.tasks.first().map(fields)
     };
@@ -340,7 +341,7 @@ fn cluster_wide_tasks_are_merged() {
 fn transfer_has_time_estimate_before_first_partition_completes() {
     let mut overview = healthy_cluster_overview(1);
     let stored =
-        KeyspaceReport { partitions: 8, keys: 8, data_bytes: 8 * 936, ..Default::default() };
+        KeyspaceReport { partitions: 8, key_count: 8, data_bytes: 8 * 936, ..Default::default() };
     let kind = "transfer".to_owned();
     let bytes = 1_000;
     let bytes_per_second = 100;

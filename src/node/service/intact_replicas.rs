@@ -37,7 +37,7 @@ impl IntactReplicas {
                 continue;
             };
             intact.nodes.insert(*node);
-            for group in report.replicas.iter().map(group_of) {
+            for group in report.replica_reports.iter().map(group_of) {
                 if intact.groups.get(&group).is_some_and(|it| !it.behind.contains_key(node)) {
                     intact.holders.entry(group).or_default().insert(*node);
                 }

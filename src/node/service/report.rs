@@ -164,7 +164,8 @@ impl ReportService {
     /// Collects a report from every member and summarizes the health of the cluster. Waits up to
     /// one second for a member that does not respond.
     pub async fn cluster_overview(&self, request: &OverviewRequest) -> Overview {
-        let scope = if request.history { ReportScope::History } else { ReportScope::Summary };
+        let scope =
+            if request.include_history { ReportScope::History } else { ReportScope::Summary };
         let mut overview = collect::collect_reports(self, scope).await;
         aggregate_reports_with_details(&mut overview, &request.node);
         overview
@@ -213,7 +214,7 @@ impl ReportService {
     /// Returns the members of the ring and the owners of each partition.
     pub fn ring_view(&self) -> RingResponse {
         let Some(attached) = self.cluster.attached() else {
-            return RingResponse { summary: Some(RingSummary::default()), ..Default::default() };
+            return RingResponse { ring: Some(RingSummary::default()), ..Default::default() };
         };
         let topology = attached.topology.load();
         let describe = |partition: PartitionId| {
@@ -224,9 +225,9 @@ impl ReportService {
             }
         };
         RingResponse {
-            summary: Some(members::ring_summary(attached)),
+            ring: Some(members::ring_summary(attached)),
             members: members::describe_members(self, attached).into_values().collect(),
-            partitions: partition_ids(topology.ring.partition_count()).map(describe).collect(),
+            assignments: partition_ids(topology.ring.partition_count()).map(describe).collect(),
         }
     }
 
@@ -268,7 +269,7 @@ impl ReportService {
         for replica in &mut replicas {
             replica.stuck = stuck.contains(&group_of(replica));
         }
-        NodeReport { replicas, ..self.node_report(scope) }
+        NodeReport { replica_reports: replicas, ..self.node_report(scope) }
     }
 
     /// Builds the report that this node sends to its peers. Never blocks on disk I/O, so that the
@@ -297,7 +298,7 @@ impl ReportService {
             concurrent_writes_discarded: local.metrics.concurrent_writes_discarded.get(),
             uptime_ms: local.env.now().0 / 1000,
             failed: local.health.failure_cause().is_some(),
-            keys: keyspaces.iter().map(|keyspace| keyspace.keys).sum(),
+            key_count: keyspaces.iter().map(|keyspace| keyspace.key_count).sum(),
             data_bytes: keyspaces.iter().map(|keyspace| keyspace.data_bytes).sum(),
             disk_used_bytes: engine.disk_bytes + local.committer.wal_stats().bytes,
             engine: engine.kind.map(|kind| EngineReport {
@@ -357,15 +358,15 @@ impl ReportService {
                 name: keyspace.name.clone(),
                 kind: kind.to_owned(),
                 replicas: keyspace.replication.factor,
-                read_quorum: quorum(keyspace.regions.read_level, keyspace.replication.read_quorum),
-                write_quorum: quorum(
+                read_default: quorum(keyspace.regions.read_level, keyspace.replication.read_quorum),
+                write_default: quorum(
                     keyspace.regions.write_level,
                     keyspace.replication.write_quorum,
                 ),
                 region_replicas: keyspace.regions.replicas.clone().into(),
                 shards: keyspace.shards,
                 partitions,
-                keys: size.keys,
+                key_count: size.keys,
                 data_bytes: size.bytes,
                 wide_tag_rows: self.sizes.wide_tag(keyspace.id).map_or(0, |tag| tag.rows),
                 dead_rows_per_page: list_stats
@@ -384,7 +385,7 @@ impl ReportService {
             is_visible(keyspace.id, &size.key).then(|| WideTag {
                 keyspace: keyspace.name.clone(),
                 tag: size.tag().escape_ascii().to_string(),
-                rows: size.rows,
+                row_count: size.rows,
             })
         });
         tags.collect()

@@ -114,7 +114,7 @@ impl RingService {
             });
             let report = reported.iter().find(|report| report.name == keyspace.name);
             let remote =
-                report.map(|it| bytes_per_partition(it.data_bytes, it.keys, it.partitions));
+                report.map(|it| bytes_per_partition(it.data_bytes, it.key_count, it.partitions));
             bytes += local.max(remote).unwrap_or(0) * copies as u64;
         }
         let uncounted = describe_uncounted_nodes(attached, &planned, intact);
@@ -252,7 +252,7 @@ impl RingService {
             pending: state.partition_map().partitions_awaiting_move(state.partitions()).count()
                 as u32,
             moves: moves.collect(),
-            groups: count_moving_groups(&state) as u32,
+            group_count: count_moving_groups(&state) as u32,
             members: members
                 .filter(|(_, record)| record.ring_state != RingState::Active)
                 .map(|(node, record)| MemberRingState {
@@ -576,7 +576,7 @@ fn to_ring_plan(
         partitions: planned.moves.len() as u32,
         copies: copies as u32,
         bytes_estimated,
-        groups: planned.groups as u32,
+        group_count: planned.groups as u32,
         shares: partitions_gained_and_lost_per_node(&planned.moves)
             .into_iter()
             .map(share)
@@ -597,9 +597,9 @@ fn to_partition_move(
     let ids = |nodes: &[NodeId]| nodes.iter().map(NodeId::to_string).collect();
     PartitionMove {
         partition: partition_move.partition.0.into(),
-        to: ids(&partition_move.gained),
-        from: ids(&partition_move.lost),
+        new_owners: ids(&partition_move.gained),
+        old_owners: ids(&partition_move.lost),
         phase: phase.to_owned(),
-        waiting: ids(&waiting),
+        waiting_for: ids(&waiting),
     }
 }

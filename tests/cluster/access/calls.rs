@@ -126,7 +126,7 @@ fn kv_calls() -> Vec<AccessCase> {
         "Scan" READ_ALL STRONG ListRequest {}
         "Increment" READ_AND_WRITE QUORUM IncrementRequest { key: key() }
         "Update" READ_AND_WRITE QUORUM UpdateRequest { key: key(), add: vec![key()] }
-        "Get" READ QUORUM GetRequest { key: key(), fields: vec![key()] }
+        "Get" READ QUORUM GetRequest { key: key(), field_names: vec![key()] }
         "Update" READ_AND_WRITE QUORUM UpdateRequest { key: key(), operations: vec![removal] }
         "Expire" READ_AND_WRITE QUORUM ExpireRequest { key: key(), no_ttl: true }
         "Expire" READ_AND_WRITE SIBLINGS ExpireRequest { key: key(), no_ttl: true }
@@ -137,7 +137,7 @@ fn kv_calls() -> Vec<AccessCase> {
             operations: operations(Action::Check(absent().unwrap_or_default()))
         }
         "Transact" READ STRONG TransactRequest { operations: operations(Action::Read(true)) }
-        "Transact" READ_AND_WRITE STRONG TransactRequest { operations: operations(Action::Put("v".into())) }
+        "Transact" READ_AND_WRITE STRONG TransactRequest { operations: operations(Action::PutBytes("v".into())) }
         "Watch" READ QUORUM WatchRequest { selection: Some(Selection::Prefix(prefix())) }
         "Watch" READ_ALL QUORUM WatchRequest {}
         "Watch" READ STRONG WatchRequest { selection: Some(Selection::Prefix(prefix())) }

@@ -136,7 +136,7 @@ impl Testbed {
         let mut admin = self.connect(Node::Coordinator, User::Admin);
         for kind in Kind::ALL {
             let mut request = v1::CreateKeyspaceRequest::default();
-            request.replicas.insert("back".to_owned(), 1);
+            request.region_replicas.insert("back".to_owned(), 1);
             match kind {
                 Kind::Quorum { merge } => request.merge = v1::Merge::named(merge).into(),
                 Kind::Strong { shards } => {

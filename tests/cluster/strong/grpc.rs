@@ -100,7 +100,7 @@ fn check_writes_are_visible_on_every_node(cluster: &Cluster) {
         assert!(addresses.iter().any(|address| leader == address.as_str()), "{leader:?}");
         let appended =
             grpc.block_on(grpc.kv().append(append_request_for(NAME, &key, "b"))).expect("appended");
-        assert_eq!(appended.into_inner().value_bytes, 2);
+        assert_eq!(appended.into_inner().size_bytes, 2);
         for other in &clients {
             let read = read_key(other, &key).expect("read");
             assert_eq!(read.data, Some(v1::get_response::Data::Value("ab".to_owned())));
@@ -166,12 +166,16 @@ fn check_session_spans_keys(cluster: &Cluster) {
     let grpc = cluster.nodes[0].grpc_clients();
     let client = "00000000000000aa".to_owned();
     let append = |sequence| {
-        let session =
-            v1::Session { client: client.clone(), started_ms: 1, sequence, acknowledged: 0 };
+        let session = v1::Session {
+            client: client.clone(),
+            started_ms: 1,
+            sequence,
+            acknowledged_sequence: 0,
+        };
         let key = format!("session-{}", sequence % 20);
         let request =
             v1::AppendRequest { session: Some(session), ..append_request_for(NAME, &key, "x") };
-        grpc.block_on(grpc.kv().append(request)).expect("appended").into_inner().value_bytes
+        grpc.block_on(grpc.kv().append(request)).expect("appended").into_inner().size_bytes
     };
     // Append twice to each of twenty keys, then retry every append with its original sequence
     // number. The retries must return the original lengths, which shows that they were not applied
@@ -197,7 +201,13 @@ fn check_compare_and_set(cluster: &Cluster) {
     let value = Bytes::from_static(b"1");
     assert_eq!(
         found,
-        v1::ConditionFailed { operation_index: 0, found: true, value, version, collection: None }
+        v1::ConditionFailed {
+            operation_index: 0,
+            found: true,
+            value_bytes: value,
+            version,
+            collection: None
+        }
     );
     let same = condition_expecting(condition::Expect::Version(created.version));
     compare_and_set(&other, "cas", same.clone(), Some("2")).expect("the version must match");
@@ -216,7 +226,7 @@ fn check_compare_and_set(cluster: &Cluster) {
 fn check_retried_write_is_deduplicated(cluster: &Cluster) {
     let session = |sequence| {
         let client = "00000000000000ef".to_owned();
-        Some(v1::Session { client, started_ms: 1, sequence, acknowledged: 0 })
+        Some(v1::Session { client, started_ms: 1, sequence, acknowledged_sequence: 0 })
     };
     let request =
         v1::AppendRequest { session: session(1), ..append_request_for(NAME, "once", "x") };
@@ -225,7 +235,7 @@ fn check_retried_write_is_deduplicated(cluster: &Cluster) {
         let grpc = node.grpc_clients();
         let reply =
             grpc.block_on(grpc.kv().append(request.clone())).expect("a response").into_inner();
-        assert_eq!(reply.value_bytes, 1);
+        assert_eq!(reply.size_bytes, 1);
         versions.push(reply.receipt.expect("a receipt").version);
     }
     versions.dedup();
@@ -243,8 +253,8 @@ fn check_transactions_are_atomic(cluster: &Cluster) {
     let present = v1::Condition { expect: Some(condition::Expect::Present(true)) };
     let operations = |condition: v1::Condition| {
         vec![
-            transaction_operation("{t}a", operation::Action::Put(one.clone())),
-            transaction_operation("{t}b", operation::Action::Append(one.clone())),
+            transaction_operation("{t}a", operation::Action::PutBytes(one.clone())),
+            transaction_operation("{t}b", operation::Action::AppendBytes(one.clone())),
             transaction_operation("{t}c", operation::Action::Check(condition)),
         ]
     };
@@ -258,7 +268,7 @@ fn check_transactions_are_atomic(cluster: &Cluster) {
     assert_rejected(read_key(&grpc, "{t}a"), Code::NotFound, "not_found");
     let absent = v1::Condition { expect: Some(condition::Expect::Absent(true)) };
     let results = run_transaction(&grpc, operations(absent)).expect("done").results;
-    assert_eq!(results.iter().map(|result| result.value_bytes).collect::<Vec<_>>(), [1, 1, 0]);
+    assert_eq!(results.iter().map(|result| result.size_bytes).collect::<Vec<_>>(), [1, 1, 0]);
     assert!(read_key(&grpc, "{t}b").is_ok());
     let cross_shard = (0..101)
         .map(|n| transaction_operation(&format!("apart-{n}"), operation::Action::Delete(true)))

@@ -83,7 +83,7 @@ fn check_every_node_serves_every_key(cluster: &Cluster) {
             assert_eq!(read_value(other, &key), "one");
         }
         let appended = append_to_key(node, &key, &[], ", two").expect_status(200).json();
-        assert_eq!(appended["value_bytes"], 8, "{appended}");
+        assert_eq!(appended["size_bytes"], 8, "{appended}");
         for other in &cluster.nodes {
             assert_eq!(read_value(other, &key), "one, two");
         }
@@ -145,7 +145,7 @@ fn check_retried_append_is_deduplicated(cluster: &Cluster) {
     let original = append_to_key(first, "log", &session, "x").expect_status(200).json();
     for node in [first, second, third] {
         let again = append_to_key(node, "log", &session, "x").expect_status(200).json();
-        assert_eq!((&again["version"], &again["value_bytes"]), (&original["version"], &1.into()));
+        assert_eq!((&again["version"], &again["size_bytes"]), (&original["version"], &1.into()));
     }
     assert_rejected(&append_to_key(second, "log", &session, "other"), 409, "session_reused");
     let deleted = third.http_request("DELETE", &key_path("log"), &session, b"");
@@ -234,7 +234,7 @@ fn check_batch_supports_all_operations(cluster: &Cluster) {
     assert_eq!(field_of_each_result(&results, "status"), statuses, "{results:?}");
     let values = json!([null, "1", null, "5", null, "one, two", null, null]);
     assert_eq!(field_of_each_result(&results, "value"), values);
-    let sizes = json!([results[0]["value_bytes"], results[2]["value_bytes"], results[4]["size"]]);
+    let sizes = json!([results[0]["size_bytes"], results[2]["size_bytes"], results[4]["size"]]);
     assert_eq!(sizes, json!([3, 8, 2]));
     assert_eq!(
         (&results[5]["existed"], &results[6]["elements"]),
@@ -282,9 +282,9 @@ fn check_transactions_are_atomic(cluster: &Cluster) {
     ]);
     let done = run_transaction(first, &order).expect_status(200).json();
     let results = json!([
-        {"existed": false, "value_bytes": 4},
-        {"existed": false, "value_bytes": 0},
-        {"existed": false, "value_bytes": 1},
+        {"existed": false, "size_bytes": 4},
+        {"existed": false, "size_bytes": 0},
+        {"existed": false, "size_bytes": 1},
     ]);
     assert_eq!(done["results"], results, "{done}");
     let again = run_transaction(second, &order);

@@ -42,7 +42,7 @@ pub(crate) fn start_strong_cluster_with_arguments(arguments: &[&str]) -> Cluster
     };
     let created =
         grpc.block_on(grpc.admin().create_keyspace(request)).expect("created").into_inner();
-    assert_eq!(created.keyspace.expect("a keyspace").mode(), v1::Mode::Strong);
+    assert_eq!(created.definition.expect("a keyspace").mode(), v1::Mode::Strong);
     cluster.nodes.iter().for_each(wait_until_serving);
     cluster
 }

@@ -37,7 +37,7 @@ fn wait_for_placement(cluster: &Cluster, keyspaces: &[(&str, usize, usize)]) {
             groups.retain(|group| group.role == "leader" && group.membership_committed);
             leaders.push(groups.len());
             for group in groups {
-                let count = group.replicas.iter().filter(|replica| replica.voter).count();
+                let count = group.members.iter().filter(|replica| replica.voter).count();
                 voters.insert(group.group, count);
             }
         }

@@ -23,7 +23,7 @@ fn append_via_grpc(node: &NodeProcess, client: u64, started_ms: u64) -> Result<(
         keyspace: NAME.to_owned(),
         key: KEY.to_owned(),
         data: Some(v1::append_request::Data::Value("g".to_owned())),
-        session: Some(v1::Session { client, started_ms, sequence: 1, acknowledged: 0 }),
+        session: Some(v1::Session { client, started_ms, sequence: 1, acknowledged_sequence: 0 }),
         ..v1::AppendRequest::default()
     };
     let grpc = node.grpc_clients();
@@ -71,7 +71,7 @@ fn retry_in_expired_session_is_rejected_with_a_usable_start_time() {
     // This client's clock is a day ahead.
     let ahead = append_via_http(node, 3, now_ms() + 86_400_000, 409);
     let started_ms = ahead["session_start_ms"].as_u64().expect("a start time");
-    assert_eq!(append_via_http(node, 4, started_ms, 200)["value_bytes"], 3);
+    assert_eq!(append_via_http(node, 4, started_ms, 200)["size_bytes"], 3);
 
     let missing = append_via_grpc(node, 5, 0).expect_err("the start time is required");
     assert!(missing.message().contains("started_ms"), "{missing}");
@@ -89,7 +89,7 @@ fn retry_after_restore_is_not_executed_again() {
     run_expecting_success(node, &format!("keyspace create {NAME} --mode strong --shards 1 -n 1"));
     wait_until_serving(node);
     let started_ms = now_ms();
-    assert_eq!(append_via_http(node, 1, started_ms, 200)["value_bytes"], 1);
+    assert_eq!(append_via_http(node, 1, started_ms, 200)["size_bytes"], 1);
 
     let destination = tempfile::tempdir().expect("a directory");
     let path = destination.path().display();
@@ -98,5 +98,5 @@ fn retry_after_restore_is_not_executed_again() {
     run_expecting_success(node, &format!("restore {path} -k {NAME}"));
 
     assert_eq!(append_via_http(node, 1, started_ms, 409)["code"], "session_unknown");
-    assert_eq!(append_via_http(node, 2, now_ms(), 200)["value_bytes"], 2);
+    assert_eq!(append_via_http(node, 2, now_ms(), 200)["size_bytes"], 2);
 }

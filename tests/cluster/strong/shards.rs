@@ -132,7 +132,7 @@ fn transactions_on_any_keys_are_atomic_with_one_shard() {
                 let reads = reads.load(Ordering::SeqCst);
                 if reads > round { Ok(()) } else { Err(reads) }
             });
-            transact_over_grpc(&grpc, &Action::Put(Bytes::from(format!("grpc-{round}"))));
+            transact_over_grpc(&grpc, &Action::PutBytes(Bytes::from(format!("grpc-{round}"))));
             put_all_over_http(second, &format!("http-{round}"));
             let replies = run_multi(&mut redis, |key| format!("SET {key} multi-{round}"));
             assert_eq!(array_items(replies), ["+OK"; KEYS.len()]);

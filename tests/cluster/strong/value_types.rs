@@ -154,7 +154,7 @@ fn check_transaction_with_mixed_operations(cluster: &Cluster) {
     let operations = vec![
         operation("n", operation::Action::Add(5)),
         operation("n", operation::Action::ExpiresAtMs(expiry_ms)),
-        operation("n", operation::Action::Replace("7".into())),
+        operation("n", operation::Action::ReplaceBytes("7".into())),
         operation("n", operation::Action::Read(true)),
         operation("s", set(&["a", "b"])),
         operation("s", operation::Action::Read(true)),
@@ -176,8 +176,8 @@ fn check_transaction_with_mixed_operations(cluster: &Cluster) {
     );
     let results = reply.expect_status(200).json()["results"].clone();
     let expected = json!([
-        {"existed": true, "value_bytes": 1, "value": "7", "expires_at_ms": expiry_ms},
-        {"existed": true, "value_bytes": 1},
+        {"existed": true, "size_bytes": 1, "value": "7", "expires_at_ms": expiry_ms},
+        {"existed": true, "size_bytes": 1},
     ]);
     assert_eq!(results, expected);
 }

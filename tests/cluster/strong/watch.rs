@@ -246,7 +246,7 @@ fn check_transaction_is_one_batch(cluster: &Cluster) {
     next_non_progress_message(&grpc, &mut stream);
     let operation = |key: &str| v1::Operation {
         key: format!("t:{{a}}:{key}"),
-        action: Some(Action::Put(key.to_owned().into())),
+        action: Some(Action::PutBytes(key.to_owned().into())),
         ..Default::default()
     };
     let operations = vec![operation("one"), operation("two"), operation("three")];

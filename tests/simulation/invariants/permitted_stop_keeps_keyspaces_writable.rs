@@ -118,7 +118,8 @@ async fn exemptions_in_status(cluster: &SimCluster, machine: usize) -> Option<BT
         overview = node.reports().cluster_overview(&request) => overview,
     };
     let tolerance = overview.fault_tolerance.unwrap_or_default();
-    (overview.health == "ok" || tolerance.nodes > 0).then(|| keyspace_names(&tolerance.outages))
+    (overview.health == "ok" || tolerance.node_count > 0)
+        .then(|| keyspace_names(&tolerance.outages))
 }
 
 pub(crate) fn keyspace_names(outages: &[KeyspaceOutage]) -> BTreeSet<String> {

@@ -291,7 +291,7 @@ def element_from_message(element: collection_pb2.Element) -> Element:
     }
     return Element(
         element.member if element.HasField("member") else None,
-        element.value if element.HasField("value") else None,
+        element.value_bytes if element.HasField("value_bytes") else None,
         element.score if element.HasField("score") else None,
         element.id,
         fields,
@@ -300,7 +300,7 @@ def element_from_message(element: collection_pb2.Element) -> Element:
 
 def element_to_message(element: Element) -> collection_pb2.Element:
     message = collection_pb2.Element(
-        member=element.member, value=element.value, score=element.score, id=element.id or None
+        member=element.member, value_bytes=element.value, score=element.score, id=element.id or None
     )
     for name, value in element.fields.items():
         message.fields.add(name_bytes=to_bytes(name), value_bytes=value)
@@ -329,7 +329,7 @@ def field_to_json(value: FieldValue) -> str | int | list[str]:
 
 def entry_from_get(key: bytes, response: ReadResponse) -> Entry:
     receipt = response.receipt
-    siblings = tuple(value_of(sibling) for sibling in response.siblings)
+    siblings = tuple(value_of(sibling) for sibling in response.values)
     expires_at_ms = receipt.expires_at_ms or None
     return Entry(
         key,
@@ -367,7 +367,7 @@ def batch_from_response(response: watch_pb2.WatchResponse) -> ChangeBatch:
             expired=event.expired,
             snapshot=event.snapshot,
             expires_at_ms=event.expires_at_ms or None,
-            siblings=tuple(value_of(sibling) for sibling in event.siblings),
+            siblings=tuple(value_of(sibling) for sibling in event.values),
             context=event.context or None,
             fields=fields_of(event),
         )

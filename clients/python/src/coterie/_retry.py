@@ -262,5 +262,5 @@ def parse_condition_failure(error: AttemptError) -> ConditionFailedError:
         if field.field_number == STATUS_DETAILS_FIELD:
             AnyMessage.FromString(field.data).Unpack(failed)
     return ConditionFailedError(
-        error.message, failed.operation_index, failed.version or None, failed.value or None
+        error.message, failed.operation_index, failed.version or None, failed.value_bytes or None
     )

@@ -63,7 +63,7 @@ class Sessions:
                 client=window.client,
                 started_ms=window.started_ms,
                 sequence=window.next_sequence,
-                acknowledged=window.acknowledged(),
+                acknowledged_sequence=window.acknowledged(),
             )
             window.in_flight.add(session.sequence)
             window.next_sequence += 1

@@ -95,12 +95,12 @@ def get(key: Key) -> Operation:
 def put(key: Key, value: Value, *, ttl: Ttl | None = None, context: str | None = None) -> Operation:
     """Sets the value, and replaces any TTL."""
     data = to_bytes(value)
-    return Operation(key, {"put": data}, {"put_bytes": data}, ttl, context)
+    return Operation(key, {"put_bytes": data}, {"put_bytes": data}, ttl, context)
 
 
 def replace(key: Key, value: Value) -> Operation:
     """Sets the value, and keeps the key's expiry."""
-    return Operation(key, {"replace": to_bytes(value)})
+    return Operation(key, {"replace_bytes": to_bytes(value)})
 
 
 def expire_at(key: Key, expires_at_ms: int) -> Operation:
@@ -117,7 +117,7 @@ def expire(key: Key, ttl: Ttl) -> Operation:
 
 def append(key: Key, value: Value) -> Operation:
     """Appends to the value. A missing value counts as empty."""
-    return Operation(key, {"append": to_bytes(value)})
+    return Operation(key, {"append_bytes": to_bytes(value)})
 
 
 def delete(key: Key, *, context: str | None = None) -> Operation:

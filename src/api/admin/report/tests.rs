@@ -34,7 +34,7 @@ fn owners_convert_to_proto() {
         client_address: "127.0.0.1:2".to_owned(),
         region: "eu".to_owned(),
     };
-    assert_eq!((proto.key.as_str(), proto.token, proto.partition), ("k", u64::MAX, 7));
+    assert_eq!((proto.key.as_str(), proto.ring_token, proto.partition), ("k", u64::MAX, 7));
     assert_eq!(proto.owners, [owner]);
 }
 

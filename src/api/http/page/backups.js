@@ -14,7 +14,7 @@ function scheduleTable(schedules) {
   if (!schedules.length) {
     return placeholder("No backups are scheduled. See ", h("code", {}, "coterie backup schedule --help"), ".");
   }
-  const lastResult = ({ error, last_success_ms }) => {
+  const lastResult = ({ error_message: error, last_success_ms }) => {
     if (error) return failure("failed", error);
     return last_success_ms === undefined ? badge("neutral", "pending") : badge("ok", "succeeded");
   };
@@ -33,7 +33,7 @@ function backupTable(backups) {
   if (!backups.length) return placeholder("This destination has no backups.");
   // An unreadable backup has only a name and an error.
   const ifReadable = (cell) => (backup) => (backup.cluster_id ? cell(backup) : null);
-  const state = ({ error, completed_ms }) => {
+  const state = ({ error_message: error, completed_ms }) => {
     if (error) return failure(completed_ms === undefined ? "unreadable" : "broken", error);
     return completed_ms === undefined ? badge("warning", "incomplete") : badge("ok", "complete");
   };
@@ -44,7 +44,7 @@ function backupTable(backups) {
     Started: ifReadable(({ started_ms }) => h("time", {}, formatTime(started_ms))),
     Keyspaces: ifReadable(({ keyspaces }) => keyspaces.join(", ")),
     ">Duration": ifReadable(({ started_ms, completed_ms }) => completed_ms && formatDuration(Math.max(0, completed_ms - started_ms))),
-    ">Rows": ifReadable(({ rows }) => formatCount(rows)),
+    ">Rows": ifReadable(({ row_count }) => formatCount(row_count)),
     ">Size": ifReadable(({ bytes }) => formatSize(bytes)),
   });
 }

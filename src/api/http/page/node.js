@@ -25,7 +25,7 @@ function identityFacts(node) {
     Partitions: node.partitions,
     "Virtual nodes": node.vnodes,
     "Hints waiting for it": formatSize(node.hint_bytes),
-    "Raft groups": report && `${report.raft.groups}, leads ${report.raft.led}`,
+    "Raft groups": report && `${report.raft.group_count}, leads ${report.raft.led}`,
     "Disk sync latency": report && formatLatency(report.disk_sync_us),
   });
 }
@@ -33,7 +33,7 @@ function identityFacts(node) {
 function reportTiles(report) {
   return [
     loadTiles(report.load),
-    statTile("Keys", formatCount(report.keys), `${formatSize(report.data_bytes)} of data`),
+    statTile("Keys", formatCount(report.key_count), `${formatSize(report.data_bytes)} of data`),
     statTile("Disk used", formatSize(report.disk_used_bytes), `${formatSize(report.disk_free_bytes)} free`),
   ];
 }

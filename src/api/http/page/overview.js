@@ -33,7 +33,7 @@ export function findingLines({ text, remedy }, label) {
   ];
 }
 
-function degradedLine({ missing, partitions, readable, writable }) {
+function degradedLine({ missing, partition_numbers: partitions, is_readable: readable, is_writable: writable }) {
   let effect = "unavailable";
   if (readable && writable) effect = "served by the other replicas";
   else if (readable) effect = "not writable";
@@ -82,7 +82,7 @@ function summaryTiles({ nodes, keyspaces, load, replication_lag }) {
   return [
     statTile("Nodes up", `${up} of ${nodes.length}`, domains.length ? `in ${domains.join(" and ")}` : "no zones configured"),
     loadTiles(load),
-    statTile("Keys", formatCount(sum("keys")), `${formatSize(sum("data_bytes"))} in ${plural(keyspaces.length, "keyspace")}`),
+    statTile("Keys", formatCount(sum("key_count")), `${formatSize(sum("data_bytes"))} in ${plural(keyspaces.length, "keyspace")}`),
     replicationLagTile(replication_lag),
   ];
 }
@@ -110,9 +110,9 @@ export function keyspaceTable(keyspaces) {
     Kind: ({ kind }) => formatKeyspaceKind(kind),
     ">Shards": ({ shards }) => shards,
     ">Replicas": ({ replicas, region_replicas }) => (region_replicas ? formatRegionReplicas(region_replicas) : replicas),
-    ">R": ({ read_quorum }) => read_quorum,
-    ">W": ({ write_quorum }) => write_quorum,
-    ">Keys": ({ keys }) => formatCount(keys),
+    ">R": ({ read_default }) => read_default,
+    ">W": ({ write_default }) => write_default,
+    ">Keys": ({ key_count }) => formatCount(key_count),
     ">Data": ({ data_bytes }) => formatSize(data_bytes),
     ">Reads/s": ({ load }) => formatCount(load.reads_per_second),
     ">Writes/s": ({ load }) => formatCount(load.writes_per_second),
@@ -126,7 +126,7 @@ export function taskCard(tasks) {
   return tasks.length > 0 && card("In progress", table(tasks, {
     Task: ({ kind, name }) => h("span", { class: "long" }, `${kind.replace("_", " ")} ${name}`),
     Node: ({ node }) => node || "all",
-    Progress: ({ done, total, unit }) => [h("progress", { value: done, max: total }), `${done} of ${total} ${unit}`],
+    Progress: ({ completed: done, total, unit }) => [h("progress", { value: done, max: total }), `${done} of ${total} ${unit}`],
     ">Bytes": ({ bytes }) => (bytes ? formatSize(bytes) : null),
     ">Rate": ({ bytes_per_second }) => (bytes_per_second ? `${formatSize(bytes_per_second)}/s` : null),
     ">Time left": ({ remaining_ms }) => (remaining_ms === undefined ? "unknown" : formatDuration(remaining_ms)),

@@ -63,10 +63,10 @@ function nodeLabel({ node, start, share }) {
 
 // Counts the partitions in each state of health. Each partition is counted once.
 function partitionHealth({ degraded, quorums }, total) {
-  const count = (groups) => groups.reduce((sum, group) => sum + group.partitions.length, 0);
+  const count = (groups) => groups.reduce((sum, group) => sum + group.partition_numbers.length, 0);
   // A cluster whose nodes are all drained has no degraded partitions, but serves none of them.
   const served = quorums ? Math.min(quorums.readable, quorums.writable) : 0;
-  const unavailable = Math.max(total - served, count(degraded.filter((group) => !(group.readable && group.writable))));
+  const unavailable = Math.max(total - served, count(degraded.filter((group) => !(group.is_readable && group.is_writable))));
   const incomplete = Math.max(0, count(degraded) - unavailable);
   return [
     { label: "fully replicated", tone: "ok", size: total - unavailable - incomplete },
@@ -78,8 +78,8 @@ function partitionHealth({ degraded, quorums }, total) {
 // Describes the further failures after which every partition still has a quorum.
 function faultTolerance({ fault_tolerance: tolerance }) {
   if (!tolerance) return null;
-  if (!tolerance.nodes) return `Losing one more node can interrupt ${tolerance.outages.map((outage) => outage.keyspace).join(", ")}.`;
-  const nodes = tolerance.nodes === 1 ? "one node" : `${tolerance.nodes} nodes`;
+  if (!tolerance.node_count) return `Losing one more node can interrupt ${tolerance.outages.map((outage) => outage.keyspace).join(", ")}.`;
+  const nodes = tolerance.node_count === 1 ? "one node" : `${tolerance.node_count} nodes`;
   const critical = tolerance.zones
     .filter((loss) => loss.unavailable_partitions || loss.unavailable_shards).map((loss) => loss.zone);
   const zones = critical.length ? `, but not of zone ${critical.join(" or ")}`
@@ -95,7 +95,7 @@ export function shardAvailability({ shards, available_shards }) {
   return `Strong keyspaces: ${available_shards} of ${plural(shards, "shard")} available.`;
 }
 
-export function drawRing(overview, { partitions, summary }) {
+export function drawRing(overview, { assignments: partitions, ring }) {
   if (!partitions.length) return h("p", { class: "placeholder" }, "This node has not joined a cluster.");
   const byZone = overview.nodes.toSorted((a, b) => (a.region ?? "").localeCompare(b.region ?? "") || a.zone.localeCompare(b.zone));
   const nodeArcs = layOut(byZone.map((node) => ({ node, size: node.partitions })));
@@ -121,7 +121,7 @@ export function drawRing(overview, { partitions, summary }) {
     drawing,
     h("p", { class: "legend" },
       health.map(({ tone, label, size }) => dot(tone, label, h("b", {}, size))),
-      summary.moving > 0 && dot("neutral", "moving", h("b", {}, summary.moving))),
+      ring.moving > 0 && dot("neutral", "moving", h("b", {}, ring.moving))),
     overview.quorums?.shards > 0 && h("p", { class: "note" }, shardAvailability(overview.quorums)),
     h("p", { class: "note" }, faultTolerance(overview)),
   ];

@@ -222,7 +222,7 @@ function valueSection(keyspace, { values, elements, fields, collection, path }) 
 }
 
 function metadata(receipt, inspection) {
-  const newest = inspection?.replicas.find((replica) => replica.newest);
+  const newest = inspection?.replica_states.find((replica) => replica.newest);
   // Prefer the replica's measurement, which does not depend on the browser's clock.
   const ttlMs = newest?.expires_in_ms ?? Math.max(0, receipt.expires_at_ms - Date.now());
   const expiry = receipt.expires_at_ms ? `${formatDuration(ttlMs)} (${formatTime(receipt.expires_at_ms)})` : "none";
@@ -234,7 +234,7 @@ function metadata(receipt, inspection) {
   });
 }
 
-function replicaSection({ agree, summary, replicas }) {
+function replicaSection({ agree, summary, replica_states: replicas }) {
   const state = (replica) => [
     badge(replica.newest ? "ok" : "warning", replica.state === "value" ? (replica.newest ? "current" : "stale") : replica.state),
     replica.note && h("p", { class: "note" }, replica.note),

@@ -50,6 +50,6 @@ impl Admin for FakeNode {
     ) -> Result<Response<v1::KeyspaceResponse>, Status> {
         let v1::CreateKeyspaceRequest { name, mode, shards, .. } = request.into_inner();
         let keyspace = Some(v1::Keyspace { name, mode, shards, ..Default::default() });
-        Ok(Response::new(v1::KeyspaceResponse { keyspace, ..Default::default() }))
+        Ok(Response::new(v1::KeyspaceResponse { definition: keyspace, ..Default::default() }))
     }
 }

@@ -56,7 +56,7 @@ impl BackupRestorer {
         }
     }
 
-    /// Restores the keyspaces in a backup. If `request.users` is set, restores the users and roles
+    /// Restores the keyspaces in a backup. If `request.users_only` is set, restores the users and roles
     /// instead.
     ///
     /// # Errors
@@ -72,7 +72,7 @@ impl BackupRestorer {
         let (manifests, files) =
             coordinator.load_manifests(&request.name).await.map_err(unfinished_backup_error)?;
         let backup = &manifests[0];
-        if request.users {
+        if request.users_only {
             let users = coordinator
                 .read_document(&files, object_name(&backup.summary.name, USERS_FILE))
                 .await;

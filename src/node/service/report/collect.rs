@@ -124,7 +124,7 @@ impl Survey {
                 };
                 let new = || LaggingNode { node: member.name.clone(), ..LaggingNode::default() };
                 let lagging = nodes.entry(&member.name).or_insert_with(new);
-                lagging.groups += 1;
+                lagging.group_count += 1;
                 lagging.lag_ms = lagging.lag_ms.max(*lag_ms);
                 if lagging.examples.len() < MAX_SHARD_EXAMPLES {
                     lagging.examples.push(state.group_name(*group));
@@ -194,7 +194,11 @@ pub(super) async fn survey_members(
 
 fn assess_replicas(members: &BTreeMap<NodeId, Member>) -> BTreeMap<GroupId, GroupHealth> {
     assess_groups(members.iter().flat_map(|(id, member)| {
-        member.report.iter().flat_map(|report| &report.replicas).map(move |replica| (*id, replica))
+        member
+            .report
+            .iter()
+            .flat_map(|report| &report.replica_reports)
+            .map(move |replica| (*id, replica))
     }))
 }
 

@@ -104,7 +104,7 @@ fn refresh_keyspace_size_gauges(service: &ReportService) {
     bytes.clear();
     for keyspace in service.keyspace_reports() {
         let labels = [("keyspace", keyspace.name)];
-        keys.get_or_create(&labels).set(keyspace.keys);
+        keys.get_or_create(&labels).set(keyspace.key_count);
         bytes.get_or_create(&labels).set(keyspace.data_bytes);
         wide_tag_rows.get_or_create(&labels).set(keyspace.wide_tag_rows);
     }

@@ -23,11 +23,11 @@ pub(super) fn raft_status(
     let metrics = &service.local.metrics;
     let system_leader = gateway.known_leader_of(GroupId::SYSTEM);
     RaftSummary {
-        groups: metrics.groups.get(),
+        group_count: metrics.groups.get(),
         led: metrics.groups_led.get(),
         leaderless: metrics.groups_leaderless.get(),
         waiting: metrics.group_requests_waiting.get(),
-        installing: gateway.stats().installing,
+        groups_installing: gateway.stats().installing,
         system_leader: system_leader.map(|id| id.to_string()).unwrap_or_default(),
         snapshots_sent: metrics.group_snapshots_sent.get(),
         snapshots_installed: metrics.group_snapshots_installed.get(),
@@ -37,7 +37,7 @@ pub(super) fn raft_status(
 pub(super) fn raft_activity_status(status: &RaftSummary) -> Activity {
     let state = if status.leaderless > 0 {
         "waiting"
-    } else if status.waiting > 0 || status.installing > 0 {
+    } else if status.waiting > 0 || status.groups_installing > 0 {
         "busy"
     } else {
         "idle"
@@ -45,7 +45,7 @@ pub(super) fn raft_activity_status(status: &RaftSummary) -> Activity {
     let detail = format!(
         "{} groups, {} led by this node, {} without a leader, {} requests waiting, {} snapshots \
          sent, {} installed",
-        status.groups,
+        status.group_count,
         status.led,
         status.leaderless,
         status.waiting,
@@ -172,10 +172,10 @@ mod tests {
     #[test]
     fn raft_activity_status_reflects_pending_work() {
         let state = |status: RaftSummary| raft_activity_status(&status).state;
-        let healthy = RaftSummary { groups: 5, led: 2, ..RaftSummary::default() };
+        let healthy = RaftSummary { group_count: 5, led: 2, ..RaftSummary::default() };
         assert_eq!(state(healthy.clone()), "idle");
         assert_eq!(state(RaftSummary { waiting: 1, ..healthy.clone() }), "busy");
-        assert_eq!(state(RaftSummary { installing: 1, ..healthy.clone() }), "busy");
+        assert_eq!(state(RaftSummary { groups_installing: 1, ..healthy.clone() }), "busy");
         assert_eq!(state(RaftSummary { leaderless: 1, waiting: 1, ..healthy }), "waiting");
     }
 }

@@ -104,9 +104,13 @@ pub(super) fn describe_availability(
     let missing = degraded.keys().map(|degradation| &degradation.missing);
     let missing = missing.chain(degraded_shards.keys().map(|degradation| &degradation.missing));
     quorums.missing = names(missing.flatten().copied().collect());
-    let describe = |(PartitionDegradation { readable, writable, missing }, partitions)| {
-        DegradedPartitions { missing: names(missing), partitions, readable, writable }
-    };
+    let describe =
+        |(PartitionDegradation { readable, writable, missing }, partitions)| DegradedPartitions {
+            missing: names(missing),
+            partition_numbers: partitions,
+            is_readable: readable,
+            is_writable: writable,
+        };
     let describe_shards = |(degradation, groups): (ShardDegradation, Vec<GroupId>)| {
         let examples = groups.iter().take(MAX_SHARD_EXAMPLES);
         DegradedShards {
@@ -303,7 +307,7 @@ impl AvailableNodes {
         let surpluses = self.surpluses_without(&BTreeSet::new(), topology, state);
         let smallest = surpluses.iter().map(|(_, surplus)| surplus.now).min().flatten();
         FaultTolerance {
-            nodes: smallest.unwrap_or(0) as u32,
+            node_count: smallest.unwrap_or(0) as u32,
             zones: zones.collect(),
             regions: regions.collect(),
             outages: Self::find_outages(&surpluses, 1, state),
@@ -674,7 +678,7 @@ mod tests {
         let tolerated = |replication, up: &[u64]| {
             let create = create_keyspace_command("other", Mode::Quorum, Some(replication));
             let topology = build_test_topology(state_after_commands(vec![create]), 3);
-            available_nodes(up).fault_tolerance(&topology, &topology.state).nodes
+            available_nodes(up).fault_tolerance(&topology, &topology.state).node_count
         };
         assert_eq!(tolerated(new_replication_options(3, 2, 2), &[1, 2, 3]), 1);
         assert_eq!(tolerated(new_replication_options(3, 2, 2), &[1, 2]), 0);

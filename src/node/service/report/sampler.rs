@@ -87,7 +87,7 @@ fn task_progress(service: &ReportService, attached: &ClusterComponents) -> Vec<T
         TaskSample { kind, node, unit, remaining, total, bytes, ..TaskSample::default() }
     };
     let moving = topology.state.partition_map().unfinished_move_count(topology.state.partitions());
-    let groups = service.sources.ring.transfer_progress().map_or(0, |it| it.groups as usize);
+    let groups = service.sources.ring.transfer_progress().map_or(0, |it| it.group_count as usize);
     let refills = service.local.health.is_rebuilding().then(|| attached.refill.refill_progress());
     let refill = refills.map_or((0, 0), |(done, total)| ((total - done) as u64, total as u64));
     let is_drained = topology.drained.contains(&attached.ownership.local_id);

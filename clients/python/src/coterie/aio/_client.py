@@ -157,7 +157,7 @@ class Client:
             replication_factor=replication_factor,
             read_quorum=read_quorum,
             write_quorum=write_quorum,
-            replicas=replicas,
+            region_replicas=replicas,
             leader_region=leader_region,
             read_level=enum_name("LEVEL", read_level),
             write_level=enum_name("LEVEL", write_level),
@@ -175,7 +175,7 @@ class Client:
         response = await self._core.call(
             "Admin/CreateKeyspace", request, keyspace_pb2.KeyspaceResponse, retry
         )
-        self._core.cache_keyspace(response.keyspace)
+        self._core.cache_keyspace(response.definition)
         return self.keyspace(name)
 
     async def alter_keyspace(

@@ -187,7 +187,9 @@ class ClientCore:
         raise CoterieError(message, "unknown_keyspace", Outcome.NOT_ATTEMPTED)
 
     def cache_keyspace(self, keyspace: keyspace_pb2.Keyspace) -> KeyspaceInfo:
-        info = KeyspaceInfo(keyspace.id, keyspace.shards, Deadline(KEYSPACE_PROPAGATION_TIME))
+        info = KeyspaceInfo(
+            keyspace.keyspace_id, keyspace.shards, Deadline(KEYSPACE_PROPAGATION_TIME)
+        )
         self._keyspaces[keyspace.name] = info
         return info
 

@@ -180,7 +180,7 @@ class Keyspace:
         request = kv_pb2.GetRequest(
             keyspace=self.name,
             key_bytes=to_bytes(key),
-            fields=names,
+            field_names=names,
             omit_value=omit_value,
             context=context,
             **self._options.read_fields(),
@@ -403,7 +403,7 @@ class Keyspace:
             **ttl_fields(ttl),
         )
         response = await self._write("Append", request, kv_pb2.AppendResponse, request.key_bytes)
-        return response.value_bytes
+        return response.size_bytes
 
     async def append_entry(
         self,
