@@ -230,10 +230,67 @@ fn http_page_is_current() {
         let _ = writeln!(page, "| `{name}` | {} |", cell(text(&header["description"])));
     }
     page.push_str("\n## Schemas\n\nA field that is marked as optional may be absent.\n");
+    let files = FileDescriptorSet::decode(DESCRIPTORS).unwrap().file;
+    let messages: BTreeSet<&str> =
+        files.iter().flat_map(|file| &file.message_type).map(|message| message.name()).collect();
+    let mut linked = Vec::new();
     for (name, schema) in entries(&document["components"]["schemas"]) {
-        write_schema(&mut page, "###", name, schema);
+        if messages.contains(name.as_str()) && !HTTP_SCHEMAS.contains(&name.as_str()) {
+            linked.push(name.to_lowercase());
+        } else {
+            write_schema(&mut page, "###", name, schema);
+        }
     }
-    check_page("http.md", &page);
+    for anchor in linked {
+        page = page.replace(&format!("](#{anchor})"), &format!("](grpc.md#{anchor})"));
+    }
+    let page = extract_common_rows(&page, "Parameter", 2);
+    check_page("http.md", &extract_common_rows(&page, "Field", 3));
+}
+
+/// The schemas that have the name of a protobuf message, but their own definition.
+const HTTP_SCHEMAS: [&str; 4] = ["Field", "FieldOperation", "OperationResult", "WatchEvent"];
+
+/// Moves the rows that occur in at least `min_count` tables to a final section, and leaves their
+/// names behind. Applies to the tables whose first column is called `column`.
+fn extract_common_rows(page: &str, column: &str, min_count: usize) -> String {
+    fn name_of(row: &str) -> &str {
+        row.split('|').nth(1).unwrap_or_default().trim()
+    }
+    let is_table = |block: &str| block.starts_with(&format!("| {column} |"));
+    let mut counts = BTreeMap::<&str, usize>::new();
+    let mut header = Vec::new();
+    for table in page.split("\n\n").filter(|block| is_table(block)) {
+        header = table.lines().take(2).collect();
+        table.lines().skip(2).for_each(|row| *counts.entry(row).or_default() += 1);
+    }
+    // A name must identify one row, so only its most frequent row is moved.
+    let mut frequent: Vec<_> =
+        counts.into_iter().filter(|(_, count)| *count >= min_count).collect();
+    frequent.sort_by_key(|(_, count)| *count);
+    let mut common = BTreeMap::new();
+    for (row, _) in frequent {
+        common.insert(name_of(row), row);
+    }
+    let noun = column.to_lowercase();
+    let mut blocks = Vec::new();
+    for block in page.trim_end().split("\n\n") {
+        if !is_table(block) {
+            blocks.push(block.to_owned());
+            continue;
+        }
+        let (moved, kept): (Vec<&str>, Vec<&str>) =
+            block.lines().partition(|row| common.get(name_of(row)) == Some(row));
+        if !moved.is_empty() {
+            let names: Vec<&str> = moved.into_iter().map(name_of).collect();
+            blocks.push(format!("[Common {noun}s](#common-{noun}s): {}.", names.join(", ")));
+        }
+        if kept.len() > header.len() {
+            blocks.push(kept.join("\n"));
+        }
+    }
+    let table: Vec<&str> = header.into_iter().chain(common.into_values()).collect();
+    format!("{}\n\n## Common {noun}s\n\n{}\n", blocks.join("\n\n"), table.join("\n"))
 }
 
 fn write_operation(page: &mut String, operation: &Value) {
@@ -391,7 +448,7 @@ fn grpc_page_is_current() {
     for (name, text) in types {
         let _ = writeln!(page, "\n### {name}\n\n{}", text.trim());
     }
-    check_page("grpc.md", &page);
+    check_page("grpc.md", &extract_common_rows(&page, "Field", 3));
 }
 
 fn describe_message(file: &FileDescriptorProto, index: i32, message: &DescriptorProto) -> String {
