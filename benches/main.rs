@@ -31,10 +31,12 @@ enum Benchmark {
     Redis(redis::Args),
     /// Measure the latency of local quorums and strong writes with distant regions.
     Regions(regions::Args),
-    /// Measure how one node scales with the amount of data, on each storage engine.
+    /// Restart, repair, grow, back up and restore a cluster with gigabytes per node.
     Size(size::Args),
     /// Measure contended updates of one key, and the latency of a transaction on two shards.
     Transactions(transactions::Args),
+    /// Compare two Coterie binaries in a few minutes.
+    Versus(compare::versus::Args),
 }
 
 #[tokio::main]
@@ -49,6 +51,7 @@ async fn main() -> Result<()> {
             Benchmark::Regions(args) => regions::run(args).await,
             Benchmark::Size(args) => size::run(args).await,
             Benchmark::Transactions(args) => transactions::run(args).await,
+            Benchmark::Versus(args) => compare::versus::run(args).await,
         }
     };
     // Dropping the benchmark kills its servers and deletes their data. The default action of these

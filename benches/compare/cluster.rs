@@ -177,7 +177,7 @@ pub(super) fn describe_durability(product: Product) -> &'static str {
         Product::Valkey => {
             "One primary and two replicas, all with `appendfsync always`. A write is acknowledged \
              when the primary alone has synced it, so a failover can lose it. Reads involve only \
-             the primary"
+             the primary. With `WAIT 1`, one replica has also received the write"
         }
         Product::Minimal => {
             "Three processes that only append to a log. A write is acknowledged when the leader \
@@ -309,7 +309,7 @@ async fn find_database_leader(node: SocketAddr) -> Result<SocketAddr> {
 }
 
 /// Returns a channel that connects when it is first used. Coterie and etcd get the same options.
-pub(super) fn grpc_channel(server: SocketAddr) -> Result<Channel> {
+pub(crate) fn grpc_channel(server: SocketAddr) -> Result<Channel> {
     Ok(Endpoint::from_shared(format!("http://{server}"))?.tcp_nodelay(true).connect_lazy())
 }
 

@@ -68,7 +68,8 @@ fn readme_section(results: &Results) -> String {
     page.paragraph(&format!(
         "{} Each system has three servers with default settings, except that Valkey is set to sync \
          every write (`appendfsync always`). Coterie and etcd acknowledge a write after two servers \
-         have synced it, and Valkey after one. Each figure in the first table is the median of {} \
+         have synced it, unless W is given. Valkey does so after one, and with `WAIT 1` also waits \
+         until a replica has received it. Each figure in the first table is the median of {} \
          rounds of {} seconds on {} keys.",
         describe_run(results),
         results.rounds,
@@ -77,7 +78,7 @@ fn readme_section(results: &Results) -> String {
     ));
     let cases = results.parts().flat_map(|part| results.cases(part));
     let rows = cases.filter(|case| case.is_in_readme).map(|case| summarize_case(results, case));
-    let header = ["Load", "Coterie", "Compared with", "Operations per second", "Ratio"];
+    let header = ["Load", "Coterie", "Compared with", "Operations per second", "Ratio", "p99 (ms)"];
     page.table(&header, 3, rows.collect());
     if !results.sustained.is_empty() {
         write_sustained(&mut page, &results.sustained);
@@ -96,17 +97,24 @@ fn summarize_case(results: &Results, case: &Case) -> Vec<String> {
         Some(spread) => format!("{}{unit}", format_number(spread.median)),
         None => "failed".to_owned(),
     };
-    let throughput = |system: System| {
-        median(results.find(case, system).and_then(|series| series.spread(Metric::Throughput)), "")
+    let mut systems = vec![case.subject, case.reference];
+    systems.dedup();
+    let figures = |metric: Metric| {
+        let spreads = systems.iter().map(|&system| results.find(case, system)?.spread(metric));
+        spreads.map(|spread| median(spread, "")).collect::<Vec<String>>().join(" / ")
     };
+    let if_compared = |cell: String| if systems.len() > 1 { cell } else { String::new() };
     let both = results.find(case, case.subject).zip(results.find(case, case.reference));
     let ratio = both.and_then(|(ours, theirs)| ours.ratio(theirs, Metric::Throughput));
+    let product = case.reference.product;
+    let versioned = format!("{} {}", product.name(), version_of(results, product));
     vec![
         case.name.clone(),
         case.subject.keyspace.label().to_owned(),
-        format!("{} {}", case.reference.name(), version_of(results, case.reference.product)),
-        format!("{} / {}", throughput(case.subject), throughput(case.reference)),
-        median(ratio, "×"),
+        if_compared(case.reference.name().replace(product.name(), &versioned)),
+        figures(Metric::Throughput),
+        if_compared(median(ratio, "×")),
+        figures(if case.read_ratio < 1.0 { Metric::WriteP99 } else { Metric::ReadP99 }),
     ]
 }
 
@@ -130,9 +138,12 @@ fn describe_run(results: &Results) -> String {
 
 fn describe_part(part: Part) -> String {
     match part {
+        Part::Quorum => "Closed loop with uniform keys, three replicas, and one gRPC call per \
+             operation. A write is sent to all replicas, and acknowledged when W have synced it."
+            .to_owned(),
         Part::Operations => {
             "Closed loop with uniform keys. Both systems receive one gRPC call per \
-             operation, over one connection to each server. The last two cases are not a \
+             operation, over one connection to each server. Cases in which only Coterie batches are not a \
              comparison of equal clients: they use Coterie's Rust client, which combines \
              concurrent operations into one message."
                 .to_owned()
@@ -288,7 +299,7 @@ fn format_ratio(ratio: f64) -> String {
     if ratio.is_finite() { format_number(ratio) } else { "n/a".to_owned() }
 }
 
-fn format_spread(spread: Spread, unit: &str) -> String {
+pub(super) fn format_spread(spread: Spread, unit: &str) -> String {
     let [median, min, max] = [spread.median, spread.min, spread.max].map(format_number);
     if min == max { format!("{median}{unit}") } else { format!("{median}{unit} ({min}–{max})") }
 }

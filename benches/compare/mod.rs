@@ -14,11 +14,12 @@ pub(crate) mod minimal;
 pub(crate) mod plan;
 pub(crate) mod resp;
 mod results;
-mod setup;
+pub(crate) mod setup;
 mod sustained;
 mod svg;
 mod target;
 mod testbed;
+pub(crate) mod versus;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -57,6 +58,9 @@ pub(crate) struct Args {
     /// Run only these parts, separated by commas.
     #[arg(long, value_name = "PART", value_delimiter = ',', requires = "output")]
     only: Vec<Part>,
+    /// Run only the cases in the README, and sustained runs of 30 seconds.
+    #[arg(long, requires = "output")]
+    readme: bool,
     /// Check that the comparison works, with one short round and short sustained runs.
     #[arg(long, requires = "output")]
     quick: bool,
@@ -64,13 +68,14 @@ pub(crate) struct Args {
     #[arg(long, default_value_t = 3, default_value_if("quick", "true", "1"))]
     rounds: usize,
     /// Run each measurement for this long.
-    #[arg(long, default_value = "1500ms", default_value_if("quick", "true", "300ms"))]
+    #[arg(long, default_value = "5s", default_value_if("quick", "true", "300ms"))]
     duration: humantime::Duration,
     /// Measure latency at these offered loads, in operations per second.
     #[arg(long, value_delimiter = ',', default_value = "1000,3000,10000")]
     rates: Vec<u32>,
     /// Run the sustained load for this long on each engine.
     #[arg(long, default_value = "10m", default_value_if("quick", "true", "3s"))]
+    #[arg(default_value_if("readme", "true", "30s"))]
     sustained_duration: humantime::Duration,
     /// Run the sustained load on these engines, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "sled,lsm")]
@@ -87,9 +92,17 @@ pub(crate) struct Args {
 }
 
 impl Args {
+    /// Returns the selected cases of a part.
+    fn cases(&self, part: Part) -> Vec<Case> {
+        let mut cases = part.cases(&self.rates);
+        cases.retain(|case| case.is_in_readme || !self.readme);
+        cases
+    }
+
     /// Returns the systems that run a case.
     fn systems(&self, case: &Case) -> Vec<System> {
         let mut systems = vec![case.subject, case.reference];
+        systems.dedup();
         if self.baseline.is_some() && case.subject.product == Product::Coterie {
             systems.push(System { product: Product::Baseline, ..case.subject });
         }
@@ -146,7 +159,7 @@ impl<'a> Comparison<'a> {
         let is_selected = |part: &Part| args.only.is_empty() || args.only.contains(part);
         let parts: Vec<Part> = Part::ALL.into_iter().filter(is_selected).collect();
         let mut products = BTreeSet::from([Product::Coterie]);
-        for case in parts.iter().flat_map(|part| part.cases(&args.rates)) {
+        for case in parts.iter().flat_map(|&part| args.cases(part)) {
             products.extend(args.systems(&case).iter().map(|system| system.product));
         }
 
@@ -189,7 +202,7 @@ impl<'a> Comparison<'a> {
     /// Runs all rounds of a part. Fails only if its clusters cannot be started and loaded.
     async fn measure_cases(&mut self, part: Part) -> Result<()> {
         let args = self.args;
-        let cases = part.cases(&args.rates);
+        let cases = args.cases(part);
         let systems: BTreeSet<System> = cases.iter().flat_map(|case| args.systems(case)).collect();
         let mut testbed = Testbed::start(&systems, &self.binaries).await?;
         for round in 0..args.rounds {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 pub(super) const NODES: usize = 3;
 /// Number of keys that the cases read and write.
 pub(super) const KEYS: u64 = 10_000;
-pub(super) const KEY_BYTES: usize = 16;
+pub(crate) const KEY_BYTES: usize = 16;
 pub(super) const VALUE_BYTES: usize = 100;
 /// Number of commands that a pipelining connection sends before it reads their replies.
 pub(super) const PIPELINE_DEPTH: u64 = 16;
@@ -17,7 +17,7 @@ const ZIPFIAN_SKEW: f64 = 0.99;
 /// Number of callers in a closed loop, unless the case's name has another number.
 const CALLERS: usize = 64;
 /// The default number of connections of `redis-benchmark`.
-const REDIS_CALLERS: usize = 50;
+pub(super) const REDIS_CALLERS: usize = 50;
 /// Maximum number of requests in flight in an open loop. Further requests wait, and that time
 /// counts as latency.
 const OPEN_LOOP_CALLERS: usize = 1024;
@@ -57,13 +57,18 @@ impl Product {
 /// A storage engine of Coterie.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Engine {
+pub(crate) enum Engine {
     Sled,
     Lsm,
 }
 
 impl Engine {
-    pub(super) fn name(self) -> &'static str {
+    /// Returns the flag of `coterie serve` that selects this engine.
+    pub(crate) fn flag(self) -> String {
+        format!("--engine={}", self.name().to_lowercase())
+    }
+
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Engine::Sled => "sled",
             Engine::Lsm => "LSM",
@@ -74,13 +79,13 @@ impl Engine {
 /// The order in which a sustained run writes its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum KeyOrder {
+pub(crate) enum KeyOrder {
     Random,
     Ascending,
 }
 
 impl KeyOrder {
-    pub(super) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             KeyOrder::Random => "random",
             KeyOrder::Ascending => "ascending",
@@ -147,29 +152,40 @@ pub(super) struct System {
     pub(super) client: ClientKind,
     /// Whether the nodes flush a full memtable during each measurement.
     pub(super) is_flushing: bool,
+    /// How many servers must respond to a request, or 0 for the default. This is R or W over gRPC.
+    /// Valkey gets a `WAIT` for that many servers, less the primary.
+    #[serde(default)]
+    pub(super) quorum: u32,
 }
 
-const STRONG: System = System::new(Product::Coterie, KeyspaceKind::Strong, ClientKind::Grpc);
+pub(super) const STRONG: System =
+    System::new(Product::Coterie, KeyspaceKind::Strong, ClientKind::Grpc);
+pub(super) const QUORUM: System = System { keyspace: KeyspaceKind::Quorum, ..STRONG };
 const BATCHING: System = System { client: ClientKind::Batching, ..STRONG };
 const ETCD: System = System { product: Product::Etcd, ..STRONG };
-const DATABASE: System = System::new(Product::Coterie, KeyspaceKind::Database, ClientKind::Resp);
+pub(super) const DATABASE: System =
+    System::new(Product::Coterie, KeyspaceKind::Database, ClientKind::Resp);
 const QUORUM_RESP: System = System { keyspace: KeyspaceKind::Quorum, ..DATABASE };
 const STRONG_RESP: System = System { keyspace: KeyspaceKind::Strong, ..DATABASE };
 const FLUSHING: System = System { is_flushing: true, ..QUORUM_RESP };
 const VALKEY: System = System { product: Product::Valkey, ..DATABASE };
+const VALKEY_WAIT: System = System { quorum: 2, ..VALKEY };
 const MINIMAL: System = System { product: Product::Minimal, ..DATABASE };
 const REGIONS_RESP: System = System { product: Product::Regions, ..DATABASE };
 const REGIONS_GRPC: System = System { client: ClientKind::Grpc, ..REGIONS_RESP };
 
 impl System {
     const fn new(product: Product, keyspace: KeyspaceKind, client: ClientKind) -> System {
-        System { product, keyspace, client, is_flushing: false }
+        System { product, keyspace, client, is_flushing: false, quorum: 0 }
     }
 
     pub(super) fn name(self) -> String {
         let product = self.product.name();
         let keyspace = self.keyspace.label();
         match (self.product, self.client) {
+            (Product::Valkey, _) if self.quorum > 0 => {
+                format!("{product} with WAIT {}", self.quorum - 1)
+            }
             (Product::Etcd | Product::Valkey | Product::Minimal, _) => product.to_owned(),
             (Product::Regions, ClientKind::Resp) => "Coterie, Redis protocol".to_owned(),
             (Product::Regions, _) => "Coterie, gRPC".to_owned(),
@@ -183,6 +199,8 @@ impl System {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Part {
+    /// Writes and reads in a quorum keyspace, with quorums of 1, 2 and 3.
+    Quorum,
     /// Writes and linearizable reads, compared with etcd.
     Operations,
     /// The latency of one client, compared with etcd and a minimal replicated write.
@@ -202,7 +220,8 @@ pub(super) enum Part {
 }
 
 impl Part {
-    pub(super) const ALL: [Part; 8] = [
+    pub(super) const ALL: [Part; 9] = [
+        Part::Quorum,
         Part::Operations,
         Part::OneClient,
         Part::Ycsb,
@@ -215,6 +234,7 @@ impl Part {
 
     pub(super) fn title(self) -> &'static str {
         match self {
+            Part::Quorum => "Quorum writes and reads",
             Part::Operations => "Writes and linearizable reads",
             Part::OneClient => "One client",
             Part::Ycsb => "YCSB",
@@ -229,6 +249,7 @@ impl Part {
     /// Returns the name of the part's chart in `docs/images`.
     pub(super) fn chart_file(self) -> &'static str {
         match self {
+            Part::Quorum => "performance-quorum.svg",
             Part::Operations => "performance-operations.svg",
             Part::OneClient => "performance-one-client.svg",
             Part::Ycsb => "performance-ycsb.svg",
@@ -258,10 +279,20 @@ impl Part {
             ..write(name, subject, reference)
         };
         match self {
+            Part::Quorum => {
+                let systems = [1, 2, 3].map(|quorum| System { quorum, ..QUORUM });
+                let writes = systems.map(|system| {
+                    write(&format!("PUT, W = {}, 64 callers", system.quorum), system, system)
+                });
+                let reads = systems.map(|system| {
+                    read(&format!("GET, R = {}, 64 callers", system.quorum), system, system)
+                });
+                writes.into_iter().chain(reads).map(Case::in_readme).collect()
+            }
             Part::Operations => vec![
                 write("PUT, 64 callers", STRONG, ETCD).in_readme(),
                 read("GET, 64 callers", STRONG, ETCD).in_readme(),
-                write("PUT, 64 callers, only Coterie batches", BATCHING, ETCD).in_readme(),
+                write("PUT, 64 callers, only Coterie batches", BATCHING, ETCD),
                 read("GET, 64 callers, only Coterie batches", BATCHING, ETCD),
             ],
             Part::OneClient => vec![
@@ -284,6 +315,9 @@ impl Part {
                 rates.iter().map(at_rate).collect()
             }
             Part::Redis => vec![
+                write("Replicated SET, 50 callers", DATABASE, VALKEY_WAIT)
+                    .with_callers(REDIS_CALLERS)
+                    .in_readme(),
                 write("SET, 50 callers", DATABASE, VALKEY).with_callers(REDIS_CALLERS).in_readme(),
                 read("GET, 50 callers", DATABASE, VALKEY).with_callers(REDIS_CALLERS),
                 write("Pipelined quorum SET", QUORUM_RESP, VALKEY).pipelined().in_readme(),
@@ -308,7 +342,7 @@ pub(super) struct Case {
     pub(super) name: String,
     /// The numerator of the case's ratios.
     pub(super) subject: System,
-    /// The system that the subject is compared with.
+    /// The system that the subject is compared with, or the subject itself if there is none.
     pub(super) reference: System,
     pub(super) read_ratio: f64,
     pub(super) callers: usize,
@@ -339,7 +373,7 @@ impl Case {
 }
 
 /// Formats a number with three significant digits, at most two decimals, and thousands separators.
-pub(super) fn format_number(number: f64) -> String {
+pub(crate) fn format_number(number: f64) -> String {
     if number < 99.95 {
         return format!("{number:.*}", if number < 9.995 { 2 } else { 1 });
     }

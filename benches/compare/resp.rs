@@ -27,6 +27,14 @@ pub(super) async fn replication_info(server: SocketAddr) -> Result<String> {
     Ok(String::from_utf8(connection.buffer)?)
 }
 
+/// The kind of a reply.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Reply {
+    Value,
+    Null,
+    Error(String),
+}
+
 /// A connection with one user.
 pub(crate) struct Connection {
     stream: BufReader<TcpStream>,
@@ -64,7 +72,7 @@ impl Connection {
     }
 
     /// Sends encoded commands without reading their replies.
-    pub(super) async fn send(&mut self, commands: &[u8]) -> Result<()> {
+    pub(crate) async fn send(&mut self, commands: &[u8]) -> Result<()> {
         Ok(self.stream.get_mut().write_all(commands).await?)
     }
 
@@ -78,23 +86,37 @@ impl Connection {
 
     /// Reads a reply. Returns `false` if it is null, and fails if it is or contains an error.
     async fn read(&mut self) -> Result<bool> {
+        match self.read_reply().await? {
+            Reply::Error(message) => bail!("the server replied {message}"),
+            reply => Ok(reply == Reply::Value),
+        }
+    }
+
+    /// Returns the contents of the last reply, which must have been a bulk string.
+    pub(crate) fn bulk_string(&self) -> &[u8] {
+        self.buffer.strip_suffix(b"\r\n").unwrap_or_default()
+    }
+
+    /// Reads a reply. Fails if it is an array that contains an error.
+    pub(crate) async fn read_reply(&mut self) -> Result<Reply> {
         match self.read_line().await? {
-            [b'+' | b':', ..] => Ok(true),
+            [b'+' | b':', ..] => Ok(Reply::Value),
             [b'*', digits @ ..] => {
                 let length: usize = str::from_utf8(digits)?.parse()?;
                 for _ in 0..length {
-                    Box::pin(self.read()).await?;
+                    let element = Box::pin(self.read_reply()).await?;
+                    ensure!(!matches!(element, Reply::Error(_)), "the server replied {element:?}");
                 }
-                Ok(true)
+                Ok(Reply::Value)
             }
-            b"$-1" => Ok(false),
+            b"$-1" => Ok(Reply::Null),
             [b'$', digits @ ..] => {
                 let length: usize = str::from_utf8(digits)?.parse()?;
                 self.buffer.resize(length + b"\r\n".len(), 0);
                 self.stream.read_exact(&mut self.buffer).await?;
-                Ok(true)
+                Ok(Reply::Value)
             }
-            reply => bail!("the server replied {}", String::from_utf8_lossy(reply)),
+            reply => Ok(Reply::Error(String::from_utf8_lossy(reply).into_owned())),
         }
     }
 }

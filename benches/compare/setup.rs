@@ -9,13 +9,13 @@ use std::{env, fs, thread};
 use anyhow::{Context, Result, ensure};
 
 /// Returns the current date in UTC, such as `2026-12-27`.
-pub(super) fn today() -> String {
+pub(crate) fn today() -> String {
     let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
     now.split('T').next().unwrap_or_default().to_owned()
 }
 
 /// Describes the CPU, the memory, the kernel, and the file system that holds the servers' data.
-pub(super) fn describe_machine() -> String {
+pub(crate) fn describe_machine() -> String {
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
     let model = read_field("/proc/cpuinfo", "model name").unwrap_or(env::consts::ARCH.to_owned());
     let memory = read_field("/proc/meminfo", "MemTotal");
@@ -32,8 +32,15 @@ pub(super) fn describe_machine() -> String {
     format!("{cores} cores ({model}), {gib:.0} GiB of memory, Linux {kernel}, {file_system}")
 }
 
+/// Returns the free space of the file system that holds the servers' data.
+pub(crate) fn free_megabytes() -> Result<u64> {
+    let df =
+        read_output(Command::new("df").args(["--output=avail", "-B1000000"]).arg(env::temp_dir()))?;
+    Ok(df.lines().last().unwrap_or_default().trim().parse()?)
+}
+
 /// Returns the version of a server. Coterie's version includes its commit.
-pub(super) fn read_version(binary: &Path) -> Result<String> {
+pub(crate) fn read_version(binary: &Path) -> Result<String> {
     Ok(parse_version(&read_output(Command::new(binary).arg("--version"))?).to_owned())
 }
 
@@ -43,7 +50,7 @@ fn parse_version(output: &str) -> &str {
     version.split(" sha=").next().unwrap_or(version)
 }
 
-fn read_output(command: &mut Command) -> Result<String> {
+pub(super) fn read_output(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
     ensure!(output.status.success(), "{command:?} failed ({})", output.status);
     Ok(String::from_utf8(output.stdout)?)

@@ -78,7 +78,7 @@ impl SustainedRun {
         key_order: KeyOrder,
         seconds: usize,
     ) -> Result<SustainedRun> {
-        let flag = format!("--engine={}", engine.name().to_lowercase());
+        let flag = engine.flag();
         let mut cluster = BenchCluster::start(Product::Coterie, binary, &[flag.as_str()]).await?;
         let nodes = cluster.addresses();
         write_new_keys(&nodes, keyspace, key_order, WARMUP_SECONDS).await?;

@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 
 use crate::compare::cluster::grpc_channel;
 use crate::compare::etcd::EtcdClient;
-use crate::compare::plan::{ClientKind, KeyspaceKind, Product, System, VALUE_BYTES};
+use crate::compare::plan::{ClientKind, Product, System, VALUE_BYTES};
 use crate::compare::resp::{Connection, encode_command};
 
 /// Values start at a random offset below this in a random buffer, so they cannot be compressed.
@@ -26,20 +26,19 @@ const DISTINCT_VALUES: usize = 1 << 20;
 #[derive(Clone)]
 pub(super) enum Target {
     /// A client of each node. A caller sends its operations to the nodes in turn.
-    Coterie { nodes: Vec<KvClient<Channel>>, keyspace: KeyspaceKind },
+    Coterie { nodes: Vec<KvClient<Channel>>, system: System },
     /// The same for the members of etcd.
     Etcd(Vec<EtcdClient>),
     /// One client that all callers share, as the tasks of an application do.
     Batching(Keyspace),
     /// Each caller opens a connection to one of the servers. Each of its operations is a pipeline,
     /// and the key number selects a block of `depth` keys.
-    Resp { servers: Vec<SocketAddr>, keyspace: KeyspaceKind, depth: u64 },
+    Resp { servers: Vec<SocketAddr>, system: System, depth: u64 },
 }
 
 impl Target {
     /// Creates clients that connect when they are first used. Only Redis clients use `depth`.
     pub(super) fn new(system: System, servers: Vec<SocketAddr>, depth: u64) -> Result<Target> {
-        let keyspace = system.keyspace;
         Ok(match system.client {
             ClientKind::Grpc => {
                 let channels = servers.into_iter().map(grpc_channel);
@@ -47,15 +46,15 @@ impl Target {
                 if system.product == Product::Etcd {
                     Target::Etcd(channels.map(EtcdClient::new).collect())
                 } else {
-                    Target::Coterie { nodes: channels.map(KvClient::new).collect(), keyspace }
+                    Target::Coterie { nodes: channels.map(KvClient::new).collect(), system }
                 }
             }
             ClientKind::Batching => {
                 let nodes = servers.iter().map(SocketAddr::to_string);
                 let client = Client::builder().nodes(nodes).connect()?;
-                Target::Batching(client.keyspace(keyspace.name()))
+                Target::Batching(client.keyspace(system.keyspace.name()))
             }
-            ClientKind::Resp => Target::Resp { servers, keyspace, depth },
+            ClientKind::Resp => Target::Resp { servers, system, depth },
         })
     }
 }
@@ -97,9 +96,9 @@ impl Caller {
         let position = self.position;
         self.position += 1;
         Ok(match &mut self.target {
-            Target::Coterie { nodes, keyspace } => {
+            Target::Coterie { nodes, system } => {
                 let node = position % nodes.len();
-                call_coterie(&mut nodes[node], *keyspace, kind, format_key(key)).await?
+                call_coterie(&mut nodes[node], *system, kind, format_key(key)).await?
             }
             Target::Etcd(members) => {
                 let member = position % members.len();
@@ -115,15 +114,21 @@ impl Caller {
                 OpKind::Get => keyspace.get(format_key(key)).await?.is_some(),
                 OpKind::Put => keyspace.put(format_key(key), random_value()).await.map(|_| true)?,
             },
-            Target::Resp { servers, keyspace, depth } => {
+            Target::Resp { servers, system, depth } => {
                 let server = servers[position % servers.len()];
                 // After an error, replies may be unread, so the connection is not put back.
                 let mut connection = match self.connection.take() {
                     Some(connection) => connection,
-                    None => Connection::open(server, keyspace.selector()).await?,
+                    None => Connection::open(server, system.keyspace.selector()).await?,
                 };
-                let commands = encode_pipeline(kind, key, *depth);
-                let found = connection.pipeline(&commands, *depth).await?;
+                let mut commands = encode_pipeline(kind, key, *depth);
+                let mut replies = *depth;
+                if system.quorum > 0 {
+                    let replicas = (system.quorum - 1).to_string();
+                    encode_command(&mut commands, &[b"WAIT", replicas.as_bytes(), b"0"]);
+                    replies += 1;
+                }
+                let found = connection.pipeline(&commands, replies).await?;
                 self.connection = Some(connection);
                 found
             }
@@ -134,14 +139,14 @@ impl Caller {
 /// Sends one operation as one gRPC call. Returns `false` if it read a key that does not exist.
 async fn call_coterie(
     node: &mut KvClient<Channel>,
-    keyspace: KeyspaceKind,
+    system: System,
     kind: OpKind,
     key: String,
 ) -> Result<bool> {
-    let keyspace = keyspace.name().to_owned();
+    let keyspace = system.keyspace.name().to_owned();
     match kind {
         OpKind::Get => {
-            let request = v1::GetRequest { key, keyspace, ..Default::default() };
+            let request = v1::GetRequest { key, keyspace, r: system.quorum, ..Default::default() };
             match node.get(request).await {
                 Ok(_) => Ok(true),
                 Err(status) if status.code() == Code::NotFound => Ok(false),
@@ -150,7 +155,14 @@ async fn call_coterie(
         }
         OpKind::Put => {
             let data = Some(v1::put_request::Data::ValueBytes(random_value()));
-            node.put(v1::PutRequest { key, data, keyspace, ..Default::default() }).await?;
+            node.put(v1::PutRequest {
+                key,
+                data,
+                keyspace,
+                w: system.quorum,
+                ..Default::default()
+            })
+            .await?;
             Ok(true)
         }
     }

@@ -1,137 +1,109 @@
-//! The operations of a workload, sent through `coterie_client::Client` or as unary gRPC calls.
+//! The client load during the steps: one gRPC call per operation, without retries.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
-use coterie::cli::bench::{BenchClient, BenchMonitor, BenchOp, BenchTarget, OpError, OpSuccess};
-use coterie_client::Keyspace;
+use anyhow::Result;
+use coterie::cli::bench::report::BenchReport;
+use coterie::cli::bench::{
+    self, BenchClient, BenchMonitor, BenchOp, BenchPlan, BenchTarget, OpError, OpKind, OpSuccess,
+    StopCondition,
+};
+use coterie_proto::v1;
 use coterie_proto::v1::kv_client::KvClient;
-use coterie_proto::v1::put_request::Data;
-use coterie_proto::v1::{GetRequest, PutRequest};
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
-use tonic::Code;
+use tokio::sync::Mutex;
 use tonic::transport::Channel;
+use tonic::{Code, Status};
 
-/// Number of distinct values. Each is a slice of one random buffer at a different offset.
-const DISTINCT_VALUES: u64 = 1 << 20;
+use crate::compare::cluster::grpc_channel;
+use crate::size::rows::{row_key, row_value};
 
-const OVERLOADED: &str = "overloaded";
-const RETRY_AFTER: Duration = Duration::from_millis(20);
+pub(super) const VALUE_BYTES: usize = 1000;
+const READ_RATIO: f64 = 0.8;
+const CALLERS: usize = 63;
 
-/// The operation that a workload performs.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum OperationKind {
-    /// Writes each row once, in order of row number.
-    PutEach,
-    /// Overwrites randomly chosen rows.
-    Put,
-    /// Reads randomly chosen rows.
-    Get,
-    /// Deletes each even-numbered row once, which removes half of the rows.
-    DeleteEach,
-}
-
-/// The state needed to issue one kind of operation against a node. Each concurrent caller holds a
-/// clone.
+/// Reads and checks the loaded rows with even numbers, which are never deleted, and writes new rows.
 #[derive(Clone)]
-pub(crate) struct Workload {
-    keyspace: Keyspace,
-    /// If set, each put and get is a separate gRPC call on this client. Otherwise, operations go
-    /// through `keyspace`, whose `coterie_client::Client` batches them.
-    pub(crate) unary: Option<KvClient<Channel>>,
-    operation: OperationKind,
-    next_sequence: Arc<AtomicU64>,
-    /// Handle for stopping the benchmark run early. The run is stopped at the first failed
-    /// operation, because the failure may mean that the node has exited.
-    pub(crate) monitor: Arc<BenchMonitor>,
-    values: Bytes,
+pub(super) struct ClientLoad {
+    client: KvClient<Channel>,
+    loaded_rows: u64,
+    next_row: Arc<AtomicU64>,
+    acknowledged: Arc<Mutex<Vec<u64>>>,
 }
 
-impl Workload {
-    pub(crate) fn new(keyspace: Keyspace, operation: OperationKind, value_bytes: usize) -> Self {
-        let mut values = vec![0; value_bytes + DISTINCT_VALUES as usize];
-        StdRng::seed_from_u64(1).fill_bytes(&mut values);
-        let (next_sequence, monitor) = Default::default();
-        Workload { keyspace, unary: None, operation, next_sequence, monitor, values: values.into() }
+impl ClientLoad {
+    pub(super) fn new(node: SocketAddr, loaded_rows: u64) -> Result<ClientLoad> {
+        Ok(ClientLoad {
+            client: KvClient::new(grpc_channel(node)?),
+            loaded_rows,
+            next_row: Arc::new(AtomicU64::new(loaded_rows)),
+            acknowledged: Arc::default(),
+        })
     }
 
-    /// Performs one operation. Returns `true` if it was a read that found no value.
-    async fn send_once(&self, sequence: u64, random_key: u64) -> Result<bool, OpError> {
-        let offset = (sequence * 7919 % DISTINCT_VALUES) as usize;
-        let value =
-            self.values.slice(offset..self.values.len() - DISTINCT_VALUES as usize + offset);
-        if let Some(client) = self.unary.clone() {
-            return call_unary(client, self.operation, key_for_row(random_key), value).await;
-        }
-        let result = match self.operation {
-            OperationKind::PutEach => {
-                self.keyspace.put(key_for_row(sequence), value).await.map(|_| false)
-            }
-            OperationKind::Put => {
-                self.keyspace.put(key_for_row(random_key), value).await.map(|_| false)
-            }
-            OperationKind::Get => {
-                self.keyspace.get(key_for_row(random_key)).await.map(|found| found.is_none())
-            }
-            OperationKind::DeleteEach => {
-                self.keyspace.delete(key_for_row(2 * sequence)).await.map(|_| false)
-            }
+    /// Runs until `monitor` is stopped, at a fixed `rate` or else as fast as possible.
+    pub(super) async fn run(&self, rate: Option<f64>, monitor: &Arc<BenchMonitor>) -> BenchReport {
+        let plan = BenchPlan {
+            read_ratio: READ_RATIO,
+            keys: self.loaded_rows / 2,
+            skew: None,
+            rate,
+            concurrency: CALLERS,
+            stop: StopCondition::Operations(u64::MAX),
+            warmup: Duration::ZERO,
+            preload: false,
+            // With a fixed seed, each step would find the keys of the previous one in the caches.
+            seed: rand::random(),
         };
-        result.map_err(|error| OpError { kind: error.code().into(), message: error.to_string() })
+        bench::run(&plan, self, monitor).await
+    }
+
+    /// Returns the rows whose writes have been acknowledged so far.
+    pub(super) async fn acknowledged_rows(&self) -> Vec<u64> {
+        self.acknowledged.lock().await.clone()
+    }
+
+    /// Returns whether the row has the correct value.
+    async fn check_row(&mut self, row: u64) -> Result<bool, Status> {
+        let expected = v1::get_response::Data::ValueBytes(row_value(row, VALUE_BYTES).into());
+        match self.client.get(v1::GetRequest { key: row_key(row), ..Default::default() }).await {
+            Ok(response) => Ok(response.into_inner().data == Some(expected)),
+            Err(status) if status.code() == Code::NotFound => Ok(false),
+            Err(status) => Err(status),
+        }
+    }
+
+    async fn write_new_row(&mut self) -> Result<(), Status> {
+        let row = self.next_row.fetch_add(1, Ordering::Relaxed);
+        let data = Some(v1::put_request::Data::ValueBytes(row_value(row, VALUE_BYTES).into()));
+        self.client.put(v1::PutRequest { key: row_key(row), data, ..Default::default() }).await?;
+        self.acknowledged.lock().await.push(row);
+        Ok(())
     }
 }
 
-/// Performs a get or a put as a unary gRPC call.
-async fn call_unary(
-    mut client: KvClient<Channel>,
-    operation: OperationKind,
-    key: String,
-    value: Bytes,
-) -> Result<bool, OpError> {
-    let data = Some(Data::ValueBytes(value));
-    let result = match operation {
-        OperationKind::Get => {
-            client.get(GetRequest { key, ..GetRequest::default() }).await.map(drop)
-        }
-        _ => client.put(PutRequest { key, data, ..PutRequest::default() }).await.map(drop),
-    };
-    result.map(|()| false).map_err(|status| {
-        let kind = if status.code() == Code::ResourceExhausted { OVERLOADED } else { "unary" };
-        OpError { kind: kind.to_owned(), message: status.to_string() }
-    })
-}
+impl BenchTarget for ClientLoad {
+    type Client = ClientLoad;
 
-/// Returns the key for a row number. The number is hashed so that keys are written in random order,
-/// because sequential keys are an unrealistically easy case for a storage engine.
-fn key_for_row(number: u64) -> String {
-    format!("{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15))
-}
-
-impl BenchTarget for Workload {
-    type Client = Workload;
-
-    fn new_client(&self, _: usize) -> Workload {
+    fn new_client(&self, _: usize) -> ClientLoad {
         self.clone()
     }
 }
 
-impl BenchClient for Workload {
-    async fn execute(&mut self, step: BenchOp) -> Result<OpSuccess, OpError> {
-        let sequence = self.next_sequence.fetch_add(1, Ordering::Relaxed);
-        loop {
-            match self.send_once(sequence, step.key).await {
-                Ok(missing) => return Ok(OpSuccess { missing, ..OpSuccess::default() }),
-                // Retry when the node is overloaded. If the storage engine cannot keep up, the
-                // benchmark then reports higher latency instead of failing.
-                Err(error) if error.kind == OVERLOADED => tokio::time::sleep(RETRY_AFTER).await,
-                Err(error) => {
-                    self.monitor.stop();
-                    return Err(error);
-                }
-            }
+impl BenchClient for ClientLoad {
+    async fn execute(&mut self, operation: BenchOp) -> Result<OpSuccess, OpError> {
+        let result = match operation.kind {
+            OpKind::Get => self.check_row(2 * operation.key).await,
+            OpKind::Put => self.write_new_row().await.map(|()| true),
+        };
+        match result {
+            Ok(is_correct) => Ok(OpSuccess { missing: !is_correct, ..OpSuccess::default() }),
+            Err(status) => Err(OpError {
+                kind: format!("{:?}", status.code()),
+                message: status.message().to_owned(),
+            }),
         }
     }
 }

@@ -45,6 +45,8 @@ fn sustained(engine: &str, successes: [u64; 2]) -> Value {
 fn sample_results() -> Value {
     let mut failed = series("operations", None, "etcd", [0.0; 2]);
     failed["rounds"] = json!([{"Err": "a server exited"}]);
+    let mut alone = series("quorum", None, "coterie", [7000.0; 2]);
+    alone["case"]["reference"] = system("coterie");
     let product = json!({"version": "1.2.3", "durability": "Synced"});
     json!({
         "format": 2, "date": "2026-01-01", "machine": "2 cores", "rounds": 2, "seconds": 1.0,
@@ -52,6 +54,7 @@ fn sample_results() -> Value {
         "series": [
             series("operations", None, "coterie", [1000.0, 1500.0]),
             failed,
+            alone,
             series("ycsb", None, "coterie", [4000.0, 6000.0]),
             series("ycsb", None, "etcd", [2000.0, 3000.0]),
             series("latency", Some(1000), "coterie", [500.0, 500.0]),
@@ -99,7 +102,9 @@ fn only_the_generated_section_of_the_readme_is_replaced() {
     fs::write(&path, README).unwrap();
     assert!(render(&sample_results(), root.path()).status.success());
     let updated = fs::read_to_string(&path).unwrap();
-    let row = "| ycsb case | strong keyspace | etcd 1.2.3 | 5,000 / 2,500 | 2.00× |";
+    let row = "| ycsb case | strong keyspace | etcd 1.2.3 | 5,000 / 2,500 | 2.00× | 5.00 / 5.00 |";
+    assert!(updated.contains(row), "{updated}");
+    let row = "| quorum case | strong keyspace |  | 7,000 |  | 5.00 |\n| operations case |";
     assert!(updated.contains(row), "{updated}");
     assert!(updated.contains("| 1,250 / failed | failed |"), "{updated}");
     assert!(updated.contains("| LSM | 4,000 | 1.00 |"), "{updated}");

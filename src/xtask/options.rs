@@ -15,8 +15,9 @@ Benchmarks, which have their own options (see `cargo xtask compare --help`):
   counters      Count the work that the nodes do per operation
   redis         Measure a Redis database: a rate limiter and large collections
   regions       Measure the latency of local quorums and strong writes with distant regions
-  size          Measure how one node scales with the amount of data
+  size          Restart, repair, grow, back up and restore a cluster with gigabytes per node
   transactions  Measure contended updates and transactions across shards
+  versus        Compare two Coterie binaries in a few minutes
 
 Environment:
   COTERIE_SIM_SEEDS          Number of seeds for each kind of simulation [default: 8, extended 50]

@@ -44,7 +44,7 @@ pub(crate) const SLEEP_ALLOWLIST: &[(&str, &str)] = &[
     ("tests/cluster/large_cluster.rs", "polls 50 nodes sparingly, and measures their idle cost"),
     ("tests/cluster/idle.rs", "measures idle cost over a fixed period"),
     ("tests/cluster/memory.rs", "callers back off after a rejection"),
-    ("benches/size/load.rs", "callers back off after a rejection"),
+    ("benches/size/", "backs off after a rejection, and measures over fixed periods"),
     ("tests/soak/", "paces its workloads, faults and samples in real time"),
     ("tests/crash/plan.rs", "lets real nodes run for a random time before killing them"),
     ("tests/crash/engine_rewrite.rs", "polls for a file that exists for only milliseconds"),
