@@ -4,11 +4,11 @@
 //! numbers (etcd v3 API, `rpc.proto` and `kv.proto`).
 
 use bytes::Bytes;
-use http::uri::PathAndQuery;
+use tonic::Status;
 use tonic::client::Grpc;
 use tonic::transport::Channel;
-use tonic::{Request, Status};
-use tonic_prost::ProstCodec;
+
+use crate::compare::kv::call_unary;
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct RangeRequest {
@@ -50,25 +50,15 @@ impl EtcdClient {
 
     pub(super) async fn put(&mut self, key: String, value: Bytes) -> Result<(), Status> {
         let request = PutRequest { key: key.into(), value };
-        let PutResponse {} = self.call("/etcdserverpb.KV/Put", request).await?;
+        let PutResponse {} = call_unary(&mut self.0, "/etcdserverpb.KV/Put", request).await?;
         Ok(())
     }
 
     /// Performs a linearizable read, and returns whether the key exists.
     pub(super) async fn get(&mut self, key: String) -> Result<bool, Status> {
         let request = RangeRequest { key: key.into() };
-        let RangeResponse { kvs } = self.call("/etcdserverpb.KV/Range", request).await?;
+        let RangeResponse { kvs } =
+            call_unary(&mut self.0, "/etcdserverpb.KV/Range", request).await?;
         Ok(!kvs.is_empty())
-    }
-
-    async fn call<T, U>(&mut self, path: &'static str, request: T) -> Result<U, Status>
-    where
-        T: prost::Message + 'static,
-        U: prost::Message + Default + 'static,
-    {
-        self.0.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        let path = PathAndQuery::from_static(path);
-        let codec = ProstCodec::<T, U>::default();
-        Ok(self.0.unary(Request::new(request), path, codec).await?.into_inner())
     }
 }

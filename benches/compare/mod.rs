@@ -9,6 +9,7 @@
 mod chart;
 pub(crate) mod cluster;
 mod etcd;
+pub(crate) mod kv;
 mod markdown;
 pub(crate) mod minimal;
 pub(crate) mod plan;

@@ -8,14 +8,13 @@ use bytes::Bytes;
 use coterie::cli::bench::{BenchClient, BenchOp, BenchTarget, OpError, OpKind, OpSuccess};
 use coterie_client::{Client, Keyspace};
 use coterie_proto::v1;
-use coterie_proto::v1::kv_client::KvClient;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::compare::cluster::grpc_channel;
 use crate::compare::etcd::EtcdClient;
+use crate::compare::kv::KvClient;
 use crate::compare::plan::{ClientKind, Product, System, VALUE_BYTES};
 use crate::compare::resp::{Connection, encode_command};
 
@@ -26,7 +25,7 @@ const DISTINCT_VALUES: usize = 1 << 20;
 #[derive(Clone)]
 pub(super) enum Target {
     /// A client of each node. A caller sends its operations to the nodes in turn.
-    Coterie { nodes: Vec<KvClient<Channel>>, system: System },
+    Coterie { nodes: Vec<KvClient>, system: System },
     /// The same for the members of etcd.
     Etcd(Vec<EtcdClient>),
     /// One client that all callers share, as the tasks of an application do.
@@ -138,7 +137,7 @@ impl Caller {
 
 /// Sends one operation as one gRPC call. Returns `false` if it read a key that does not exist.
 async fn call_coterie(
-    node: &mut KvClient<Channel>,
+    node: &mut KvClient,
     system: System,
     kind: OpKind,
     key: String,
@@ -147,11 +146,7 @@ async fn call_coterie(
     match kind {
         OpKind::Get => {
             let request = v1::GetRequest { key, keyspace, r: system.quorum, ..Default::default() };
-            match node.get(request).await {
-                Ok(_) => Ok(true),
-                Err(status) if status.code() == Code::NotFound => Ok(false),
-                Err(status) => Err(status.into()),
-            }
+            Ok(node.get(request).await?.is_some())
         }
         OpKind::Put => {
             let data = Some(v1::put_request::Data::ValueBytes(random_value()));

@@ -12,12 +12,11 @@ use coterie::cli::bench::{
     StopCondition,
 };
 use coterie_proto::v1;
-use coterie_proto::v1::kv_client::KvClient;
 use tokio::sync::Mutex;
-use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::compare::cluster::grpc_channel;
+use crate::compare::kv::KvClient;
 use crate::size::rows::{row_key, row_value};
 
 pub(super) const VALUE_BYTES: usize = 1000;
@@ -27,7 +26,7 @@ const CALLERS: usize = 63;
 /// Reads and checks the loaded rows with even numbers, which are never deleted, and writes new rows.
 #[derive(Clone)]
 pub(super) struct ClientLoad {
-    client: KvClient<Channel>,
+    client: KvClient,
     loaded_rows: u64,
     next_row: Arc<AtomicU64>,
     acknowledged: Arc<Mutex<Vec<u64>>>,
@@ -67,12 +66,12 @@ impl ClientLoad {
 
     /// Returns whether the row has the correct value.
     async fn check_row(&mut self, row: u64) -> Result<bool, Status> {
-        let expected = v1::get_response::Data::ValueBytes(row_value(row, VALUE_BYTES).into());
-        match self.client.get(v1::GetRequest { key: row_key(row), ..Default::default() }).await {
-            Ok(response) => Ok(response.into_inner().data == Some(expected)),
-            Err(status) if status.code() == Code::NotFound => Ok(false),
-            Err(status) => Err(status),
-        }
+        let request = v1::GetRequest { key: row_key(row), ..Default::default() };
+        Ok(self
+            .client
+            .get(request)
+            .await?
+            .is_some_and(|value| value == row_value(row, VALUE_BYTES)))
     }
 
     async fn write_new_row(&mut self) -> Result<(), Status> {
