@@ -1,5 +1,6 @@
 //! Identifies the peer messages that background work must not delay.
 
+use coterie_core::listing::ListMode;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Forward, GroupMessage, GroupRequest, Message};
 use coterie_core::raft::message::Body;
@@ -9,7 +10,7 @@ use crate::peers::pending::RequestKind;
 
 /// Returns whether a client of another node is probably waiting for `message` to be served.
 ///
-/// Backups and restores send the same requests as clients, and count as such.
+/// Restores and Raft catch-up use the same messages as client writes, and can count as such.
 pub(super) fn is_client_work(message: &Message) -> bool {
     match message {
         Message::Write(write) => write.class == TrafficClass::Client,
@@ -17,10 +18,9 @@ pub(super) fn is_client_work(message: &Message) -> bool {
         Message::Read(read) => {
             matches!(RequestKind::split_request_id(read.request), Some((RequestKind::Read, _)))
         }
-        Message::FanOutWrite(_)
-        | Message::ForwardedWrite(_)
-        | Message::CrdtUpdate(_)
-        | Message::List(_) => true,
+        // Only backups list all rows. If they counted, the nodes would throttle each other's backups.
+        Message::List(list) => list.mode != ListMode::AllRows,
+        Message::FanOutWrite(_) | Message::ForwardedWrite(_) | Message::CrdtUpdate(_) => true,
         Message::Forward(Forward { group, operation, .. }) => {
             *group != GroupId::SYSTEM
                 && !matches!(operation, GroupRequest::Watch(_) | GroupRequest::Digests)
@@ -37,10 +37,31 @@ mod tests {
     use std::time::Duration;
 
     use bytes::Bytes;
+    use coterie_core::listing::ListRange;
     use coterie_core::load::shares::UserId;
-    use coterie_core::message::{RelayMode, RequestId};
+    use coterie_core::message::{List, RelayMode, RequestId};
+    use coterie_core::types::{Epoch, KeyspaceId, Timestamp};
 
     use super::*;
+
+    #[test]
+    fn listing_for_a_backup_is_not_client_work() {
+        let list = |mode| {
+            Message::List(List {
+                request: RequestId(1),
+                keyspace: KeyspaceId(1),
+                partitions: Vec::new(),
+                range: ListRange::default(),
+                epoch: Epoch(1),
+                time_left: Duration::ZERO,
+                floor: Timestamp(0),
+                unverified: None,
+                mode,
+            })
+        };
+        assert!(is_client_work(&list(ListMode::SkipRuns { now_ms: 0 })));
+        assert!(!is_client_work(&list(ListMode::AllRows)));
+    }
 
     #[test]
     fn maintenance_of_groups_is_not_client_work() {
