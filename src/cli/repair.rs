@@ -113,7 +113,7 @@ fn repair_result_json(result: &NodeRepairResult) -> Value {
     match outcome {
         Err(failure) => json!({ "name": name, "error": failure.message }),
         Ok(response) => {
-            fields!(response => pairs compared failed rows_differing rows_sent rows_fetched
+            fields!(response => pairs compared pairs_failed rows_differing rows_sent rows_fetched
             shards shards_verified shards_rebuilt shards_accepted shard_failures,
             "name": name,
             "failures": response.failures)

@@ -302,7 +302,7 @@ fn groups_reject_writes_while_flush_backlog_is_over_limit() {
         node.propose_empty_write(led).try_recv().unwrap(),
         Err(ForwardRejection::Overloaded)
     );
-    assert!(!node.host.is_engine_behind(GroupId::SYSTEM));
+    assert!(!node.host.is_storage_behind(GroupId::SYSTEM));
 
     let raft = &node.host.group(followed).unwrap().raft;
     let previous = raft.log().last_position();
