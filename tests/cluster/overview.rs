@@ -166,8 +166,11 @@ fn status_command_counts_each_key_once_and_top_command_shows_load() {
             items.map(|item| item.pointer(path).cloned().unwrap_or_default()).collect()
         };
         let bytes = column("keyspaces", "/data_bytes");
-        let counts =
-            json!([column("keyspaces", "/keys"), column("nodes", "/report/keys"), bytes[0]]);
+        let counts = json!([
+            column("keyspaces", "/key_count"),
+            column("nodes", "/report/key_count"),
+            bytes[0]
+        ]);
         if counts == json!([[19, 19, 18], [56, 56, 56], 190]) { Ok(()) } else { Err(counts) }
     });
     let metrics = node.get("/metrics").text();
