@@ -234,13 +234,6 @@ pub enum Action {
     Delete,
     /// Appends to the value. A missing value is treated as empty.
     Append(Bytes),
-    /// Sets or deletes the value if a condition holds, and rejects the transaction otherwise.
-    CompareAndSet {
-        /// The condition that the key must meet.
-        expect: Precondition,
-        /// The new value, or `None` to delete the key.
-        new_value: Option<Bytes>,
-    },
     /// Rejects the transaction unless the condition holds.
     Check(Precondition),
     /// Sets the value and returns the previous one.
@@ -326,7 +319,6 @@ impl Action {
             Action::Put(_)
             | Action::Delete
             | Action::Append(_)
-            | Action::CompareAndSet { .. }
             | Action::Check(_)
             | Action::GetAndSet(_)
             | Action::Read
@@ -347,7 +339,6 @@ impl Action {
             | Action::Append(value)
             | Action::GetAndSet(value)
             | Action::Replace(value) => value.len(),
-            Action::CompareAndSet { new_value, .. } => new_value.as_ref().map_or(0, Bytes::len),
             Action::UpdateSet(update) => update.value_bytes(),
             _ => 0,
         }
@@ -366,7 +357,6 @@ impl Action {
     pub(crate) fn strong_only_call_name(&self) -> Option<&'static str> {
         match self {
             Action::Append(_) => Some("append"),
-            Action::CompareAndSet { .. } => Some("compare-and-set"),
             Action::GetAndSet(_) => Some("get-and-set"),
             _ => None,
         }
@@ -399,12 +389,7 @@ impl Action {
 
     /// Returns whether the action stores a value without keeping the key's expiry.
     pub(crate) fn replaces_key(&self) -> bool {
-        matches!(
-            self,
-            Action::Put(_)
-                | Action::GetAndSet(_)
-                | Action::CompareAndSet { new_value: Some(_), .. }
-        )
+        matches!(self, Action::Put(_) | Action::GetAndSet(_))
     }
 
     /// Returns whether the action changes only the key's expiry.
@@ -432,13 +417,9 @@ impl Action {
             | Action::Replace(_)
             | Action::Add(_)
             | Action::BoundedAdd { .. } => DiskSpace::Available,
-            Action::CompareAndSet { new_value: Some(_), .. } => DiskSpace::Available,
             Action::UpdateSet(update) if !update.add.is_empty() => DiskSpace::Available,
             Action::SetExpiry(_) | Action::SetTtl(_) => DiskSpace::ReserveOnly,
-            Action::CompareAndSet { .. }
-            | Action::UpdateSet(_)
-            | Action::Delete
-            | Action::GetAndDelete => DiskSpace::DeletesOnly,
+            Action::UpdateSet(_) | Action::Delete | Action::GetAndDelete => DiskSpace::DeletesOnly,
             Action::Check(_) | Action::Read => DiskSpace::Exhausted,
         }
     }
@@ -662,7 +643,6 @@ codec_enum! { Action {
     1 => (Action::Put(value)) value;
     2 => (Action::Delete);
     3 => (Action::Append(suffix)) suffix;
-    4 => (Action::CompareAndSet { expect, new_value }) expect, new_value;
     5 => (Action::Check(expect)) expect;
     6 => (Action::GetAndSet(value)) value;
     7 => (Action::Read);

@@ -973,9 +973,7 @@ fn is_action_allowed(
     last_modified: Revision,
 ) -> Result<bool, ValueError> {
     match action {
-        Action::CompareAndSet { expect, .. } | Action::Check(expect) => {
-            condition_holds(expect, before, last_modified)
-        }
+        Action::Check(expect) => condition_holds(expect, before, last_modified),
         Action::BoundedAdd { by, bounds } => {
             plant!(BoundsCheckedBeforeAdding, let by = &0);
             Ok(bounds.allows_sum(parse_integer_value(before)?, *by))

@@ -70,9 +70,6 @@ impl ActionOutcome {
                 let appended = Bytes::from([string_value(current)?, suffix].concat());
                 ActionOutcome { expires_at: expiry, ..new(&appended) }
             }
-            Action::CompareAndSet { new_value, .. } => {
-                ActionOutcome { value: new_value.clone(), ..ActionOutcome::default() }
-            }
             Action::Delete => ActionOutcome::default(),
             Action::GetAndDelete => {
                 reject_collection(current)?;

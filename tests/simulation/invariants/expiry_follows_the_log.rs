@@ -115,10 +115,8 @@ impl GroupModel {
             Action::Check(_) | Action::Read => before,
             Action::SetExpiry(expiry) => before.map(|_| *expiry),
             Action::SetTtl(ttl_ms) => before.map(|_| Some(Expiry(ttl_start_ms + ttl_ms))),
-            Action::Delete
-            | Action::GetAndDelete
-            | Action::CompareAndSet { new_value: None, .. } => None,
-            Action::Put(_) | Action::GetAndSet(_) | Action::CompareAndSet { .. } => Some(None),
+            Action::Delete | Action::GetAndDelete => None,
+            Action::Put(_) | Action::GetAndSet(_) => Some(None),
             // These actions always leave the key with a value, and do not change its expiry. A set
             // update could delete the key by removing the last element, but simulated clients never
             // do that.

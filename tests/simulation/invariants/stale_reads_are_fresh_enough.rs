@@ -131,7 +131,6 @@ fn written_values<'a>(
         Action::Put(value) | Action::Append(value) | Action::GetAndSet(value) => {
             Some(Some(value.clone()))
         }
-        Action::CompareAndSet { new_value, .. } => Some(new_value.clone()),
         Action::Delete => Some(None),
         _ => None,
     })

@@ -202,18 +202,15 @@ fn decode_successful_write(
 fn expected_value(action: Action, result: TxnOpResult) -> Option<ExpectedValue> {
     let deleted = result.existed.then_some(ExpectedValue::Deleted);
     match action {
-        Action::Put(value)
-        | Action::GetAndSet(value)
-        | Action::Replace(value)
-        | Action::CompareAndSet { new_value: Some(value), .. } => Some(ExpectedValue::Value(value)),
+        Action::Put(value) | Action::GetAndSet(value) | Action::Replace(value) => {
+            Some(ExpectedValue::Value(value))
+        }
         Action::Append(suffix) => Some(ExpectedValue::EndsWith(suffix)),
         Action::Add(_) | Action::BoundedAdd { .. } => {
             Some(ExpectedValue::Value(result.count.to_string().into()))
         }
         Action::UpdateSet(_) => Some(ExpectedValue::SetOfLength(result.elements.into())),
-        Action::Delete | Action::GetAndDelete | Action::CompareAndSet { new_value: None, .. } => {
-            deleted
-        }
+        Action::Delete | Action::GetAndDelete => deleted,
         // Setting an expiry time does not change the value, so a watch reports nothing. If the new
         // time has already passed, the key is deleted, which a watch does report.
         Action::SetExpiry(_) | Action::SetTtl(_) => deleted.filter(|_| result.created.is_none()),

@@ -271,14 +271,11 @@ impl StrongClient {
                     0..35 => Action::Put(value),
                     35..45 => Action::GetAndSet(value),
                     45..55 => Action::Delete,
-                    55..60 => Action::CompareAndSet {
-                        expect: self.last_seen_value_precondition(key),
-                        new_value: None,
-                    },
-                    _ => Action::CompareAndSet {
-                        expect: self.last_seen_value_precondition(key),
-                        new_value: Some(value),
-                    },
+                    choice => {
+                        let check = Action::Check(self.last_seen_value_precondition(key));
+                        let write = if choice < 60 { Action::Delete } else { Action::Put(value) };
+                        return vec![(key.clone(), check), (key.clone(), write)];
+                    }
                 };
                 vec![(key.clone(), action)]
             }
@@ -331,10 +328,9 @@ impl StrongClient {
             0..40 => vec![put(left), put(right)],
             40..75 => {
                 let expect = self.last_seen_value_precondition(left);
-                let set = Action::CompareAndSet { expect, new_value: Some(value.clone()) };
                 // Put the conditional write last, so that if its condition fails, the transaction
                 // has to roll back the preceding put.
-                vec![put(right), (left.clone(), set)]
+                vec![put(right), (left.clone(), Action::Check(expect)), put(left)]
             }
             _ => {
                 let expect = self.last_seen_value_precondition(left);

@@ -55,19 +55,9 @@ impl LinearizabilityHistories {
         operations: &[(Key, Action)],
         command_outcome: &CommandOutcome,
     ) {
-        // A write to a lease key (a lock with a short TTL) consists of three operations: a check, a
-        // write, and setting the expiry. Model it as one compare-and-set, followed by the value's
-        // expiry.
-        if let [(key, Action::Check(expect)), (_, write), (_, Action::SetExpiry(_))] = operations
-            && let Action::Put(value) | Action::Replace(value) = write
+        if let [.., (key, Action::Put(value) | Action::Replace(value)), (_, Action::SetExpiry(_))] =
+            operations
         {
-            self.add_expiry(command, key, value);
-            let expect = expect.clone();
-            let new_value = Some(value.clone());
-            let combined = (key.clone(), Action::CompareAndSet { expect, new_value });
-            return self.add_write(command, &[combined], command_outcome);
-        }
-        if let [(key, Action::Put(value)), (_, Action::SetExpiry(_))] = operations {
             self.add_expiry(command, key, value);
         }
         match command_outcome {
@@ -89,15 +79,10 @@ impl LinearizabilityHistories {
             }
             CommandOutcome::Completed(position, result_info) => {
                 let AttemptResult::Written(_, results) = result_info else { return };
-                for (number, (key, action)) in operations.iter().enumerate() {
-                    let result = results.get(number).cloned().unwrap_or_default();
-                    self.add_operation(command, key, action, Some((position.number, result)));
-                }
+                self.add_operations(command, operations, Some(position.number), results);
             }
             CommandOutcome::Unknown => {
-                for (key, action) in operations {
-                    self.add_operation(command, key, action, None);
-                }
+                self.add_operations(command, operations, None, &[]);
             }
             CommandOutcome::NoEffect => {}
         }
@@ -111,6 +96,35 @@ impl LinearizabilityHistories {
         let outcome = CasOutcome::Succeeded;
         let expiry = Call::CompareAndSet { expect, new: None, outcome };
         self.registers.push(history_operation(command, key, expiry, None));
+    }
+
+    /// Adds the operations of a command. A check and a following write of the same key become one
+    /// compare-and-set.
+    fn add_operations(
+        &mut self,
+        command: &RecordedCommand,
+        operations: &[(Key, Action)],
+        returned: Option<u64>,
+        results: &[TxnOpResult],
+    ) {
+        let mut operations = operations.iter().enumerate().peekable();
+        while let Some((number, (key, action))) = operations.next() {
+            if let Action::Check(expect) = action
+                && let Some((_, (_, write))) = operations.next_if(|(_, (next, _))| next == key)
+            {
+                let new = match write {
+                    Action::Put(value) | Action::Replace(value) => Some(value.clone()),
+                    Action::Delete => None,
+                    other => unreachable!("simulated clients never send {other:?} after a check"),
+                };
+                let expect = value_required_by_precondition(expect);
+                let call = Call::CompareAndSet { expect, new, outcome: CasOutcome::Succeeded };
+                self.registers.push(history_operation(command, key, call, returned));
+            } else {
+                let result = results.get(number).cloned().unwrap_or_default();
+                self.add_operation(command, key, action, returned.map(|at| (at, result)));
+            }
+        }
     }
 
     fn add_operation(
@@ -134,11 +148,6 @@ impl LinearizabilityHistories {
                 None => Call::Write(value.clone()),
             },
             Action::Delete => Call::Delete,
-            Action::CompareAndSet { expect, new_value } => Call::CompareAndSet {
-                expect: value_required_by_precondition(expect),
-                new: new_value.clone(),
-                outcome: CasOutcome::Succeeded,
-            },
             Action::Check(expect) if returned.is_some() => {
                 Call::Read(value_required_by_precondition(expect))
             }

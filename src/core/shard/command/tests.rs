@@ -31,8 +31,6 @@ fn any_txn_op() -> impl Strategy<Value = TxnOp> {
         Just(Action::Delete),
         any_bytes().prop_map(Action::Append),
         any_bytes().prop_map(Action::GetAndSet),
-        (any_precondition(), proptest::option::of(any_bytes()))
-            .prop_map(|(expect, new_value)| Action::CompareAndSet { expect, new_value }),
         any_precondition().prop_map(Action::Check),
         Just(Action::Read),
         Just(Action::GetAndDelete),

@@ -395,9 +395,7 @@ impl ReferenceModel {
         let current = self.values.get(&row_key).cloned();
         let changed = self.last_changed_at.get(&row_key).copied().unwrap_or_default();
         let is_allowed = match &op.action {
-            Action::CompareAndSet { expect, .. } | Action::Check(expect) => {
-                condition_holds(expect, current.as_ref(), changed)
-            }
+            Action::Check(expect) => condition_holds(expect, current.as_ref(), changed),
             // The generated numbers are small, so the sum cannot overflow.
             Action::BoundedAdd { by, bounds } => integer_value(current.as_ref()).map(|number| {
                 let allowed = bounds.min.unwrap_or(i64::MIN)..=bounds.max.unwrap_or(i64::MAX);
@@ -486,9 +484,6 @@ fn action_outcome(
         Action::Delete | Action::GetAndDelete => None,
         Action::Append(suffix) => {
             Some(([bytes.unwrap_or_default(), suffix.to_vec()].concat(), None, expiry))
-        }
-        Action::CompareAndSet { new_value, .. } => {
-            new_value.as_ref().map(|value| (value.to_vec(), None, None))
         }
         Action::Check(_) | Action::Read => current,
         Action::SetExpiry(expiry) => current.map(|(bytes, members, _)| (bytes, members, *expiry)),

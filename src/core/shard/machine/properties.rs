@@ -53,13 +53,11 @@ fn any_set_update() -> impl Strategy<Value = SetUpdate> {
 
 fn any_txn_op() -> impl Strategy<Value = TxnOp> {
     let action = prop_oneof![
-        3 => any_value().prop_map(Action::Put),
+        4 => any_value().prop_map(Action::Put),
         2 => Just(Action::Delete),
         3 => any_value().prop_map(Action::Append),
         2 => any_value().prop_map(Action::GetAndSet),
-        3 => (any_precondition(), option::of(any_value()))
-            .prop_map(|(expect, new_value)| Action::CompareAndSet { expect, new_value }),
-        1 => any_precondition().prop_map(Action::Check),
+        4 => any_precondition().prop_map(Action::Check),
         1 => select(vec![Action::Read, Action::GetAndDelete]),
         1 => any_value().prop_map(Action::Replace),
         2 => (-2..3_i64).prop_map(Action::Add),

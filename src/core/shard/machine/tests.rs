@@ -47,10 +47,6 @@ fn check_op(key: &str, expect: Precondition) -> TxnOp {
     txn_op(key, Action::Check(expect))
 }
 
-fn compare_and_set_action(expect: Precondition, new_value: Option<&str>) -> Action {
-    Action::CompareAndSet { expect, new_value: new_value.map(bytes) }
-}
-
 fn txn_op_result(existed: bool, created: Option<u64>, value_bytes: u64) -> TxnOpResult {
     TxnOpResult { existed, created: created.map(Revision), value_bytes, ..TxnOpResult::default() }
 }
@@ -221,12 +217,11 @@ fn failed_condition_returns_current_value() {
         (InitialState::Value, Precondition::Value(bytes("older")), old),
     ];
     for (before, expect, current) in cases {
-        let actions =
-            [Action::Check(expect.clone()), compare_and_set_action(expect.clone(), Some("new"))];
-        for action in actions {
+        let check = || check_op("k", expect.clone());
+        for ops in [vec![check()], vec![check(), put_op("k", "new")]] {
             let mut replica = replica_with_initial_state(before);
             let values_before = live_user_values(&replica.table);
-            let reply = replica.apply_command(&write_command(30, vec![txn_op("k", action)]));
+            let reply = replica.apply_command(&write_command(30, ops));
             assert_eq!(reply, condition_failed_reply(0, current), "{before:?} {expect:?}");
             assert_eq!(live_user_values(&replica.table), values_before);
         }
@@ -259,7 +254,7 @@ fn oversized_value_is_rejected() {
     let cases = [
         (Action::Put(bytes("0123456789a")), 11),
         (Action::Append(bytes("3456789ab")), 12),
-        (compare_and_set_action(Precondition::Present, Some("0123456789abc")), 13),
+        (Action::GetAndSet(bytes("0123456789abc")), 13),
     ];
     for (action, bytes) in cases {
         let mut replica = replica_with_initial_state(InitialState::Value);

@@ -125,7 +125,10 @@ fn every_way_to_remove_a_header_marks_its_elements() {
         write(20, Action::Put(bytes("v"))),
         write(20, Action::Replace(bytes("v"))),
         write(20, Action::Delete),
-        write(20, compare_and_set_action(Precondition::Revision(Revision(10)), None)),
+        write_command(
+            20,
+            vec![check_op("k", Precondition::Revision(Revision(10))), txn_op("k", Action::Delete)],
+        ),
         write(20, Action::SetExpiry(Some(Expiry(0)))),
         write(at_ms(100), Action::Read),
         write(at_ms(100), Action::Add(1)),
@@ -187,7 +190,7 @@ fn actions_on_the_content_of_a_header_are_rejected() {
         Action::GetAndSet(bytes("v")),
         Action::GetAndDelete,
         Action::Add(1),
-        compare_and_set_action(Precondition::Value(header(1, None).unwrap().bytes), None),
+        Action::Check(Precondition::Value(header(1, None).unwrap().bytes)),
     ] {
         let command = write_command(20, vec![txn_op("k", action)]);
         let expected =

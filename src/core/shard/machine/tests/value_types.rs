@@ -171,11 +171,7 @@ fn action_on_wrong_type_is_rejected() {
         assert_eq!(apply_action(&mut replica, 2, action.clone()), Err(error), "{action:?}");
         assert_eq!(read_from_replica(&replica, "k"), original);
     }
-    for action in [
-        text("t"),
-        Action::Replace(bytes("t")),
-        compare_and_set_action(Precondition::Present, Some("t")),
-    ] {
+    for action in [text("t"), Action::Replace(bytes("t"))] {
         let mut replica = new_replica();
         apply_action(&mut replica, 1, set()).unwrap();
         assert_eq!(apply_action(&mut replica, 2, action).unwrap().kind, ValueKind::String);
@@ -389,7 +385,6 @@ fn updates_keep_expiry_and_overwrites_clear_it() {
         (Action::Check(Precondition::Present), expiry),
         (Action::Put(bytes("2")), None),
         (Action::GetAndSet(bytes("2")), None),
-        (compare_and_set_action(Precondition::Present, Some("2")), None),
         (Action::SetExpiry(None), None),
         (Action::SetExpiry(Some(Expiry(9))), Some(Expiry(9))),
     ];
@@ -435,11 +430,6 @@ fn default_ttl_applies_to_created_and_replaced_keys() {
     let cases = [
         (put(), default, default),
         (Action::GetAndSet(bytes("1")), default, default),
-        (
-            compare_and_set_action(Precondition::Compare(Comparison::AtLeast, 0), Some("1")),
-            default,
-            default,
-        ),
         (Action::Replace(bytes("1")), default, None),
         (Action::Append(bytes("1")), default, None),
         (Action::Add(1), default, None),

@@ -479,7 +479,7 @@ fn refetch_includes_rows_fetched_earlier() {
     }
     replica.flush_memtable();
     let expect = Precondition::Value(Bytes::from_static(b"something else"));
-    replica.propose_transaction(&[("a", Action::CompareAndSet { expect, new_value: None })]);
+    replica.propose_transaction(&[("a", Action::Check(expect)), ("a", Action::Delete)]);
     replica.step_until_idle();
     let fetched = replica.run_fetches();
     replica.propose_transaction(&[("a", append_action("2")), ("b", append_action("2"))]);
