@@ -378,7 +378,7 @@ grpc_service! { Admin for AdminService as (node, origin),
     }
 
     async fn deny(request: v1::DenyRequest) -> v1::DenyResponse {
-        node.access().update_deny_list(&request.kind, &request.name, request.allow).await?;
+        node.access().update_deny_list(request.identity_kind(), &request.name, request.allow).await?;
         v1::DenyResponse { node: node.cluster().initial_gossip_metadata().name }
     }
 

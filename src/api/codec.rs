@@ -89,7 +89,8 @@ impl_to_proto! {
     String, &str, NodeId, Key, Role, SocketAddr => String: |value| value.to_string();
     Option<Level> => i32: |level| v1::Level::named(level.map_or("", Level::name)).into();
     CollectionSummary => v1::Collection: |summary| {
-        v1::Collection { r#type: summary.collection_type.name().to_owned(), length: summary.len }
+        let r#type = v1::CollectionType::named(summary.collection_type.name()).into();
+        v1::Collection { r#type, length: summary.len }
     };
     // Every receipt has a version. `to_string` would grow its buffer several times.
     Version => String: |version| {

@@ -40,11 +40,11 @@ pub(crate) async fn put_elements(
     request: v1::PutElementsRequest,
     origin: RequestOrigin,
 ) -> Result<v1::PutElementsResponse> {
+    let type_name = request.r#type().name();
     let options = codec::request_options(request.keyspace, Guarantee::Default, "", origin)?;
     let key = codec::parse_key_fields(&request.key, &request.key_bytes)?;
-    let collection_type = CollectionType::named(&request.r#type).ok_or_else(|| {
-        let name: String = request.r#type.chars().take(MAX_QUOTED_CHARS).collect();
-        invalid("type", format!("unknown type {name:?}; use hash, list, set, zset or stream"))
+    let collection_type = CollectionType::named(type_name).ok_or_else(|| {
+        invalid("type", "missing or unknown; use hash, list, set, zset or stream")
     })?;
     let elements = request.elements.into_iter().enumerate();
     let elements = elements.map(|(index, element)| parse_element(collection_type, index, element));
@@ -129,7 +129,7 @@ fn parse_fields(fields: Vec<v1::EntryField>) -> Result<Vec<(Bytes, Bytes)>> {
     fields.into_iter().map(parse).collect()
 }
 
-/// The maximum number of characters of an invalid type or ID that an error message quotes.
+/// The maximum number of characters of an invalid ID that an error message quotes.
 const MAX_QUOTED_CHARS: usize = 48;
 
 /// Converts the element at `index` of a request. It must have exactly the fields of its type.

@@ -290,7 +290,8 @@ pub(crate) async fn update_deny_list(
 ) -> Result<()> {
     let DenyArgs { kind, name, member } = args;
     let (member, _) = select_node(cluster, member.as_deref()).await?;
-    let request = v1::DenyRequest { kind: kind.clone(), name: name.clone(), allow };
+    let identity_kind = v1::IdentityKind::named(&kind).into();
+    let request = v1::DenyRequest { identity_kind, name: name.clone(), allow };
     let node = member.call(request).await?.node;
     let state = match allow {
         true => "is allowed again",
@@ -342,12 +343,12 @@ impl GrantArgs {
         let GrantArgs { permissions, keyspace, prefix, .. } = self;
         let keyspace = keyspace.unwrap_or_default();
         let prefix = prefix.unwrap_or_default();
-        let grant = |permission| v1::Grant {
-            permission,
+        let grant = |permission: &String| v1::Grant {
+            permission: v1::Permission::named(permission).into(),
             keyspace: keyspace.clone(),
             prefix: prefix.clone(),
         };
-        permissions.into_iter().map(grant).collect()
+        permissions.iter().map(grant).collect()
     }
 }
 
@@ -362,10 +363,14 @@ fn format_role(role: &v1::Role) -> String {
 
 /// Formats the grants of a role, such as `observe, read orders, write orders/user:*`.
 fn format_grants(role: &v1::Role) -> String {
-    let text = |v1::Grant { permission, keyspace, prefix }: &v1::Grant| match prefix.is_empty() {
-        true => format!("{permission} {keyspace}").trim_end().to_owned(),
-        // Escape the prefix, because keys can contain control characters.
-        false => format!("{permission} {keyspace}/{}*", prefix.escape_debug()),
+    let text = |grant: &v1::Grant| {
+        let permission = grant.permission();
+        let v1::Grant { keyspace, prefix, .. } = grant;
+        match prefix.is_empty() {
+            true => format!("{permission} {keyspace}").trim_end().to_owned(),
+            // Escape the prefix, because keys can contain control characters.
+            false => format!("{permission} {keyspace}/{}*", prefix.escape_debug()),
+        }
     };
     let grants: Vec<String> = role.grants.iter().map(text).collect();
     if grants.is_empty() { "no permissions".to_owned() } else { grants.join(", ") }
@@ -395,7 +400,7 @@ mod tests {
     #[test]
     fn formatted_role_shows_grant_scopes() {
         let grant = |permission: &str, keyspace: &str, prefix: &str| v1::Grant {
-            permission: permission.to_owned(),
+            permission: v1::Permission::named(permission).into(),
             keyspace: keyspace.to_owned(),
             prefix: prefix.to_owned(),
         };

@@ -152,7 +152,7 @@ pub(crate) async fn run(
                 name,
                 keyspaces,
                 incremental,
-                ..backup_request_for_action("create")
+                ..backup_request_for_action(v1::BackupAction::Create)
             };
             run_job_to_completion(cluster, request, "wrote", out).await
         }
@@ -186,7 +186,7 @@ pub(crate) async fn run(
             let request = v1::BackupRequest {
                 destination: location.source,
                 name,
-                ..backup_request_for_action("verify")
+                ..backup_request_for_action(v1::BackupAction::Verify)
             };
             run_job_to_completion(cluster, request, "read", out).await
         }
@@ -228,8 +228,8 @@ fn may_end_with_rollout(failure: &Failure) -> bool {
     failure.exit == CliExitCode::Unavailable || failure.code == "unfinished"
 }
 
-fn backup_request_for_action(action: &str) -> v1::BackupRequest {
-    v1::BackupRequest { action: action.to_owned(), ..v1::BackupRequest::default() }
+fn backup_request_for_action(action: v1::BackupAction) -> v1::BackupRequest {
+    v1::BackupRequest { action: action.into(), ..v1::BackupRequest::default() }
 }
 
 pub(crate) async fn restore(
@@ -241,7 +241,7 @@ pub(crate) async fn restore(
         let keyspaces = args.scope.keyspaces;
         let request = v1::BackupRequest {
             keyspaces: keyspaces.clone(),
-            ..backup_request_for_action("abort_restore")
+            ..backup_request_for_action(v1::BackupAction::AbortRestore)
         };
         let mut operation = cluster.client()?.admin().run_backup(request);
         while !operation.next().await.map_err(admin_error_to_failure)?.done {}
@@ -259,7 +259,7 @@ pub(crate) async fn restore(
         force: args.force,
         users_only: args.users,
         shards: args.shards,
-        ..backup_request_for_action("restore")
+        ..backup_request_for_action(v1::BackupAction::Restore)
     };
     let verb = if args.users { "restored users and roles of" } else { "restored" };
     run_job_to_completion(cluster, request, verb, out).await
@@ -290,7 +290,7 @@ async fn run_job_to_completion(
     verb: &str,
     out: OutputFormat,
 ) -> Result<()> {
-    let restores_rows = request.action == "restore" && !request.users_only;
+    let restores_rows = request.action() == v1::BackupAction::Restore && !request.users_only;
     // Add all live members to the client's list of endpoints, so that the client can fail over to
     // them.
     let members =

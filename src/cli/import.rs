@@ -12,7 +12,9 @@ use std::io::{self, BufRead};
 use std::mem;
 use std::time::Duration;
 
-use coterie_client::{ClientError, Element, Keyspace, Level, Outcome, StatusCode, Ttl};
+use coterie_client::{
+    ClientError, CollectionType, Element, Keyspace, Level, Outcome, StatusCode, Ttl,
+};
 use coterie_core::shard::procedure::elements::MAX_PAGE_ELEMENTS;
 use coterie_core::time::ttl::MAX_TTL;
 use coterie_node::config::units::parse_duration;
@@ -312,7 +314,7 @@ fn check_row_is_supported(kind: &str, row: &Row) -> Result<(), ClientError> {
         return unsupported("is_set", "sets", "record or strong");
     }
     let is_supported = |part: &CollectionPart| {
-        kind == "strong" || (kind == "record" && part.collection_type == "set")
+        kind == "strong" || (kind == "record" && part.collection_type == CollectionType::Set)
     };
     if row.collection.as_ref().is_some_and(|part| !is_supported(part)) {
         let problem = "the keyspace does not support this type of collection; import into a strong \
@@ -340,7 +342,7 @@ async fn import_row(
         return Ok(RowOutcome::Imported);
     }
     if let Some(part) = row.collection.as_ref().filter(|_| kind == "strong") {
-        let put = keyspace.put_elements(&row.key, &part.collection_type, part.elements.clone());
+        let put = keyspace.put_elements(&row.key, part.collection_type, part.elements.clone());
         let put = put.last_id(part.last_id.clone());
         put.offset(part.offset).expires_at_ms(row.expires_at_ms).await?;
         return Ok(RowOutcome::Imported);
@@ -358,7 +360,7 @@ async fn put_set(keyspace: &Keyspace, row: &Row) -> Result<(), ClientError> {
     let mut offset = 0;
     loop {
         let page = elements.by_ref().take(MAX_PAGE_ELEMENTS as usize).collect();
-        let put = keyspace.put_elements(&row.key, "set", page);
+        let put = keyspace.put_elements(&row.key, CollectionType::Set, page);
         put.offset(offset).expires_at_ms(row.expires_at_ms).await?;
         if elements.peek().is_none() {
             return Ok(());

@@ -42,8 +42,8 @@ impl Keyspace {
         ListElements::for_key(self, key)
     }
 
-    /// Replaces the value of a key with a collection of up to 1000 elements. `collection_type` is
-    /// `hash`, `list`, `set`, `zset` or `stream`. To load a larger collection, send the remaining
+    /// Replaces the value of a key with a collection of up to 1000 elements. To load a larger
+    /// collection, send the remaining
     /// elements with an [offset](PutElements::offset). The call is idempotent.
     ///
     /// # Errors
@@ -58,14 +58,14 @@ impl Keyspace {
     /// # use coterie_client::Keyspace;
     /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
     /// let ada = Element { member: Some("ada".into()), score: Some(12.5), ..Element::default() };
-    /// keyspace.put_elements("scores", "zset", vec![ada]).await?;
+    /// keyspace.put_elements("scores", coterie_client::CollectionType::Zset, vec![ada]).await?;
     /// # Ok(())
     /// # }
     /// ```
     pub fn put_elements(
         &self,
         key: impl AsRef<[u8]>,
-        collection_type: impl Into<String>,
+        collection_type: v1::CollectionType,
         elements: Vec<Element>,
     ) -> PutElements {
         let mut builder = PutElements::for_key(self, key);

@@ -10,7 +10,7 @@ use crate::v1::{Collection, Element, EntryField};
 impl fmt::Display for Collection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let plural = if self.length == 1 { "" } else { "s" };
-        write!(f, "{} with {} element{plural}", self.r#type, self.length)
+        write!(f, "{} with {} element{plural}", self.r#type(), self.length)
     }
 }
 

@@ -41,7 +41,12 @@ macro_rules! enum_names {
 }
 
 enum_names! {
+    BackupAction {
+        Create "create", Verify "verify", Restore "restore", AbortRestore "abort_restore"
+    }
+    CollectionType { Hash "hash", List "list", Set "set", Zset "zset", Stream "stream" }
     Consistency { Linearizable "linearizable", Lease "lease", Stale "stale" }
+    IdentityKind { User "user", Token "token", Node "node" }
     Level {
         One "one", Quorum "quorum", All "all",
         LocalOne "local_one", LocalQuorum "local_quorum", EachQuorum "each_quorum"
@@ -49,5 +54,6 @@ enum_names! {
     Merge { Lww "lww", Siblings "siblings", Record "record" }
     Mode { Quorum "quorum", Strong "strong" }
     Outcome { NotAttempted "not-attempted", Failed "failed", Unknown "unknown" }
+    Permission { Read "read", Write "write", Admin "admin", Operate "operate", Observe "observe" }
     QuotaPolicy { Reject "reject", Evict "evict" }
 }

@@ -282,7 +282,7 @@ async fn create_test_users(root: &Client) -> BTreeMap<&'static str, String> {
     let grants = |permissions: &[&str], prefix: &str| -> Vec<v1::Grant> {
         let grant = |permission: &&str| {
             [QUORUM, STRONG, SIBLINGS].map(|keyspace| v1::Grant {
-                permission: (*permission).to_owned(),
+                permission: v1::Permission::named(permission).into(),
                 keyspace: keyspace.to_owned(),
                 prefix: prefix.to_owned(),
             })
@@ -556,10 +556,10 @@ async fn check_deny_list(root: &Client, client: impl Fn(&str) -> Client) {
     let reader = client(&created.secret);
     let id = created.info.unwrap_or_default().id;
     let deny = async |kind: &str, name: &str, allow| {
-        let kind = kind.to_owned();
+        let identity_kind = v1::IdentityKind::named(kind).into();
         let name = name.to_owned();
         root.admin()
-            .send(v1::DenyRequest { kind, name, allow })
+            .send(v1::DenyRequest { identity_kind, name, allow })
             .await
             .expect("the deny request succeeds")
             .node

@@ -410,7 +410,7 @@ fn grpc_reads_and_watches_report_collections() {
     let node = &cluster.nodes[0];
     let mut database = Database::create(node, "data", 1);
     database.run("HSET hash a 1");
-    let hash_of = |length| Some(v1::Collection { r#type: "hash".to_owned(), length });
+    let hash_of = |length| Some(v1::Collection { r#type: v1::CollectionType::Hash.into(), length });
     let grpc = node.grpc_clients();
     let keyspace = || "data".to_owned();
     let key = || "hash".to_owned();

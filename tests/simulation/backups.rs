@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use coterie_core::kv::RequestError;
 use coterie_node::service::Node;
-use coterie_proto::v1::BackupRequest;
+use coterie_proto::v1::{BackupAction, BackupRequest};
 use coterie_test_support::rng::SimRng;
 use tempfile::{Builder, TempDir};
 
@@ -44,7 +44,7 @@ impl BackupDestination {
     /// backup `name`.
     pub(crate) fn request(&self, action: &str, name: &str, keyspace: &str) -> BackupRequest {
         BackupRequest {
-            action: action.to_owned(),
+            action: BackupAction::named(action).into(),
             destination: self.path().display().to_string(),
             name: name.to_owned(),
             keyspaces: vec![keyspace.to_owned()],

@@ -37,18 +37,19 @@ pub(crate) fn roles_to_proto(state: &SystemState) -> Vec<v1::Role> {
 fn grant_to_proto(state: &SystemState, Grant { permission, keyspace, prefix }: Grant) -> v1::Grant {
     let keyspace = keyspace.and_then(|id| state.keyspace(id));
     let keyspace = keyspace.map(|keyspace| keyspace.name.clone()).unwrap_or_default();
-    v1::Grant { permission: permission.name().to_owned(), keyspace, prefix }
+    v1::Grant { permission: v1::Permission::named(permission.name()).into(), keyspace, prefix }
 }
 
 /// Parses grants and resolves their keyspace names to IDs.
 pub(super) fn parse_grants(node: &Node, protos: Vec<v1::Grant>) -> Result<BTreeSet<Grant>> {
-    let grant = |v1::Grant { permission: name, keyspace, prefix }: v1::Grant| {
+    let grant = |grant: v1::Grant| {
+        let name = grant.permission().name();
         let permission = Permission::ALL.into_iter().find(|permission| permission.name() == name);
         let valid_names = Permission::ALL.map(Permission::name).join(", ");
         let permission = permission.ok_or_else(|| {
-            invalid("permission", format!("unknown permission {name:?}; use one of {valid_names}"))
+            invalid("permission", format!("missing or unknown; use one of {valid_names}"))
         })?;
-        node.access().build_grant(permission, keyspace, prefix)
+        node.access().build_grant(permission, grant.keyspace, grant.prefix)
     };
     protos.into_iter().map(grant).collect()
 }

@@ -20,6 +20,7 @@ use coterie_core::types::{NodeId, Sha256, hex, random_bytes};
 use coterie_net::tls::NODE_NAME;
 use coterie_net::tls::ca::{NodeDnsName, is_reserved_for_nodes};
 use coterie_net::tls::peer_certificate::PeerCertificate;
+use coterie_proto::v1::IdentityKind;
 
 use crate::config::Config;
 use crate::context::env::run_blocking;
@@ -124,17 +125,23 @@ impl AccessService {
     /// list cannot be persisted.
     pub async fn update_deny_list(
         &self,
-        kind: &str,
+        kind: IdentityKind,
         name: &str,
         allow: bool,
     ) -> Result<(), RequestError> {
         let attached = self.cluster.require_cluster_components()?;
         let state = self.cluster.require_system_state()?;
         let denied = match kind {
-            "user" if state.access().users().contains_key(name) => DenyEntry::User(name.to_owned()),
-            "token" => DenyEntry::Token(self.find_token_hash_by_prefix(name)?),
-            "node" => DenyEntry::Node(self.cluster.find_member(name)?),
-            _ => {
+            IdentityKind::User if state.access().users().contains_key(name) => {
+                DenyEntry::User(name.to_owned())
+            }
+            IdentityKind::Token => DenyEntry::Token(self.find_token_hash_by_prefix(name)?),
+            IdentityKind::Node => DenyEntry::Node(self.cluster.find_member(name)?),
+            IdentityKind::Unspecified => {
+                let problem = "missing or unknown; use user, token or node";
+                return Err(RequestError::invalid_field("identity_kind", problem));
+            }
+            IdentityKind::User => {
                 return Err(RequestError::invalid_field(
                     "name",
                     format!("{kind} {name:?} does not exist"),

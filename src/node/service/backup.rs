@@ -21,6 +21,7 @@ use coterie_backup::chunk::object_name;
 use coterie_backup::manifest::{MAX_BACKUP_NAME_BYTES, Manifest, START_FILE, is_valid_name};
 use coterie_backup::{Backup, BackupProgress, BackupRequest};
 use coterie_core::kv::RequestError;
+use coterie_proto::v1::BackupAction;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
@@ -71,40 +72,40 @@ impl BackupService {
         progress: &'a Arc<Mutex<BackupProgress>>,
     ) -> BoxFuture<'a, Result<(), RequestError>> {
         Box::pin(async move {
-            if request.action == "abort_restore" {
+            let action = request.action();
+            if action == BackupAction::AbortRestore {
                 return self.restorer.abort_restore(&request.keyspaces).await;
             }
             let coordinator = self.backup_coordinator(&request.destination, progress)?;
-            let kind = ["restore", "verify"].into_iter().find(|kind| *kind == request.action);
+            let kind = ["restore", "verify"].into_iter().find(|kind| *kind == action.name());
             self.track_backup(kind.unwrap_or("backup"), progress);
-            let result = match &*request.action {
-                "create" => self.create_backup(&coordinator, request).await,
-                "restore" => self.restorer.restore_backup(&coordinator, request).await,
-                "verify" => {
+            let result = match action {
+                BackupAction::Create => self.create_backup(&coordinator, request).await,
+                BackupAction::Restore => self.restorer.restore_backup(&coordinator, request).await,
+                BackupAction::Verify => {
                     coordinator.verify_backup(&request.name).await.map_err(unfinished_backup_error)
                 }
-                other => {
-                    let problem = format!(
-                        "unknown action {other:?}; expected create, verify, restore or abort_restore"
-                    );
+                _ => {
+                    let problem =
+                        "missing or unknown; use create, verify, restore or abort_restore";
                     Err(RequestError::invalid_field("action", problem))
                 }
             };
-            self.record_backup_event(&request.action, &progress.lock().name, result.is_ok());
+            self.record_backup_event(action, &progress.lock().name, result.is_ok());
             result
         })
     }
 
     /// Adds the outcome of a backup operation to the event log. The event omits the destination and
     /// the error, because users without the admin permission can read it.
-    fn record_backup_event(&self, action: &str, name: &str, succeeded: bool) {
+    fn record_backup_event(&self, action: BackupAction, name: &str, succeeded: bool) {
         // A request that failed before it selected a backup had no effect.
         if check_backup_name(name).is_err() {
             return;
         }
         let operation = match action {
-            "restore" => format!("restore of backup {name}"),
-            "verify" => format!("verification of backup {name}"),
+            BackupAction::Restore => format!("restore of backup {name}"),
+            BackupAction::Verify => format!("verification of backup {name}"),
             _ => format!("backup {name}"),
         };
         let (severity, outcome) =

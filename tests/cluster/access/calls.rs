@@ -120,7 +120,7 @@ fn kv_calls() -> Vec<AccessCase> {
             key: "user:stream".to_owned(), fields: vec![v1::EntryField::new("n", "v")]
         }
         "PutElements" WRITE STRONG PutElementsRequest {
-            key: "user:none".to_owned(), r#type: "set".to_owned()
+            key: "user:none".to_owned(), r#type: v1::CollectionType::Set.into()
         }
         "Scan" READ STRONG ListRequest { prefix: prefix() }
         "Scan" READ_ALL STRONG ListRequest {}

@@ -114,7 +114,7 @@ impl Testbed {
             let mut grant = Vec::new();
             for keyspace in all_keyspaces().chain(["default".to_owned()]) {
                 grant.extend(permissions.split(' ').map(|permission| v1::Grant {
-                    permission: permission.to_owned(),
+                    permission: v1::Permission::named(permission).into(),
                     keyspace: keyspace.clone(),
                     prefix: prefix.to_owned(),
                 }));

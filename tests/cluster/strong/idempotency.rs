@@ -236,7 +236,7 @@ fn retry_returns_the_first_result_although_the_data_has_changed() {
     let load = v1::PutElementsRequest {
         keyspace: NAME.to_owned(),
         key: "loaded".to_owned(),
-        r#type: "set".to_owned(),
+        r#type: v1::CollectionType::Set.into(),
         elements: vec![v1::Element { member: Some("m".into()), ..v1::Element::default() }],
         ..v1::PutElementsRequest::default()
     };

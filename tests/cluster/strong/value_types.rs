@@ -164,7 +164,10 @@ fn check_transaction_with_mixed_operations(cluster: &Cluster) {
     assert_eq!(done.iter().map(|result| result.count).collect::<Vec<_>>(), [5, 0, 0, 0, 2, 0]);
     assert_eq!(done[3].previous.as_deref(), Some(&b"7"[..]));
     assert_eq!(done[3].expires_at_ms, Some(expiry_ms), "the replace must keep the expiry");
-    assert_eq!(done[5].collection, Some(v1::Collection { r#type: "set".to_owned(), length: 2 }));
+    assert_eq!(
+        done[5].collection,
+        Some(v1::Collection { r#type: v1::CollectionType::Set.into(), length: 2 })
+    );
     assert_eq!(read_as_json(&cluster.nodes[0], "%7Bs%7Ds")["elements"], json!(["a", "b"]));
     let operations =
         r#"{"operations":[{"key":"{s}n","read":true},{"key":"{s}n","expires_at_ms":0}]}"#;

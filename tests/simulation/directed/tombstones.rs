@@ -15,7 +15,7 @@ use coterie_core::shard::command::{Action, Precondition};
 use coterie_core::types::{GroupId, Key, Row};
 use coterie_node::config::GroupOptions;
 use coterie_node::service::Node;
-use coterie_proto::v1::BackupRequest;
+use coterie_proto::v1::{BackupAction, BackupRequest};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use tempfile::TempDir;
@@ -257,7 +257,7 @@ fn condition_on_a_missing_key_fails_after_its_tombstone_is_removed() {
 /// Runs a backup action. A new backup is incremental if possible.
 async fn run_backup(fixture: &Fixture, destination: &TempDir, action: &str, name: &str) {
     let request = BackupRequest {
-        action: action.to_owned(),
+        action: BackupAction::named(action).into(),
         destination: destination.path().display().to_string(),
         name: name.to_owned(),
         keyspaces: vec![strong::KEYSPACE.to_owned()],

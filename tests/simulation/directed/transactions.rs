@@ -14,7 +14,7 @@ use coterie_core::kv::{Guarantee, Operation, Reply, Request, RequestOptions};
 use coterie_core::planted::PlantedBug;
 use coterie_core::shard::command::{Action, SessionTag};
 use coterie_core::types::{ClientId, Expiry, Key, Moment};
-use coterie_proto::v1::BackupRequest;
+use coterie_proto::v1::{BackupAction, BackupRequest};
 use coterie_test_support::parallel::map_in_parallel;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
@@ -371,7 +371,7 @@ async fn backups_during_transfers_balance() -> bool {
     let node = cluster.session(0).expect("node is running").node;
     let run = async |action: &str, number: usize| {
         let request = BackupRequest {
-            action: action.to_owned(),
+            action: BackupAction::named(action).into(),
             destination: destination.path().display().to_string(),
             name: format!("b{number}"),
             keyspaces: vec![KEYSPACE.to_owned()],

@@ -128,7 +128,8 @@ impl Operator {
     }
 
     async fn run_backup_request(&self, request: BackupRequest, is_done: impl Fn() -> bool) {
-        let BackupRequest { action, name, keyspaces, into, overwrite, incremental, .. } = &request;
+        let action = request.action();
+        let BackupRequest { name, keyspaces, into, overwrite, incremental, .. } = &request;
         self.cluster.log(format_args!(
             "operator: {action} {name} {keyspaces:?} into={into} overwrite={overwrite} \
              incremental={incremental}"

@@ -281,7 +281,8 @@ def collection_of(
 ) -> Collection | None:
     if not message.HasField("collection"):
         return None
-    return Collection(message.collection.type, message.collection.length)
+    name = collection_pb2.CollectionType.Name(message.collection.type)
+    return Collection(name.removeprefix("COLLECTION_TYPE_").lower(), message.collection.length)
 
 
 def element_from_message(element: collection_pb2.Element) -> Element:

@@ -12,6 +12,7 @@ use coterie_core::cluster::system::backups::{BackupCommand, BackupSchedule};
 use coterie_core::cluster::system::{SystemCommand, SystemState};
 use coterie_core::kv::RequestError;
 use coterie_core::types::GroupId;
+use coterie_proto::v1::BackupAction;
 use coterie_proto::v1::{Activity, Warning};
 
 use crate::config::units::{format_duration, human_millis};
@@ -144,7 +145,7 @@ impl BackupScheduler {
     ) -> Result<(), RequestError> {
         let cluster_id = self.cluster.require_system_state()?.settings().cluster_id.to_string();
         let request = BackupRequest {
-            action: "create".to_owned(),
+            action: BackupAction::Create.into(),
             destination: destination.to_owned(),
             name: scheduled_backup_name(scheduled_ms, &cluster_id),
             keyspaces: schedule.keyspaces.iter().cloned().collect(),

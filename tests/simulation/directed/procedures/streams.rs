@@ -19,7 +19,7 @@ use coterie_core::planted::PlantedBug;
 use coterie_core::shard::procedure::call::CallMode;
 use coterie_core::types::{GroupId, KeyspaceId, Moment, PartitionId, Row};
 use coterie_node::service::Node;
-use coterie_proto::v1::BackupRequest;
+use coterie_proto::v1::{BackupAction, BackupRequest};
 use coterie_redis_engine::batch::BatchReply;
 use coterie_redis_engine::reply::RespValue;
 use coterie_test_support::parallel::map_in_parallel;
@@ -281,7 +281,8 @@ impl StreamRun {
         let deadline = self.cluster.scheduler.now() + TIMEOUT;
         loop {
             let machine = self.random_machine();
-            let timeout = if request.action == "create" { BACKUP_TIMEOUT } else { TIMEOUT };
+            let timeout =
+                if request.action() == BackupAction::Create { BACKUP_TIMEOUT } else { TIMEOUT };
             let result = tokio::select! { biased;
                 result = Box::pin(run_backup_request(&self.cluster, machine, &request)) => result,
                 () = self.cluster.scheduler.sleep(timeout) => None,
