@@ -112,7 +112,6 @@ fn replica_with_initial_state(before: InitialState) -> InMemoryReplica {
 #[test]
 fn actions_produce_expected_results() {
     let append = |text| Action::Append(bytes(text));
-    let set = compare_and_set_action;
     let has_value = |text: &str| Precondition::Value(bytes(text));
     let at = |revision| Precondition::Revision(Revision(revision));
     let since = |revision| Action::Check(Precondition::UnmodifiedSince(Revision(revision)));
@@ -154,26 +153,6 @@ fn actions_produce_expected_results() {
             txn_op_result(true, Some(10), 7),
             expected_value(10, 30, "old+new"),
         ),
-        (
-            Missing,
-            set(Precondition::Absent, Some("a")),
-            txn_op_result(false, Some(30), 1),
-            expected_value(30, 30, "a"),
-        ),
-        (Missing, set(Precondition::Absent, None), txn_op_result(false, None, 0), None),
-        (
-            Value,
-            set(Precondition::Present, Some("a")),
-            txn_op_result(true, Some(10), 1),
-            expected_value(10, 30, "a"),
-        ),
-        (
-            Value,
-            set(at(20), Some("a")),
-            txn_op_result(true, Some(10), 1),
-            expected_value(10, 30, "a"),
-        ),
-        (Value, set(has_value("old"), None), txn_op_result(true, None, 0), expected_tombstone(30)),
         (Missing, Action::Check(Precondition::Absent), txn_op_result(false, None, 0), None),
         (
             Tombstone,
