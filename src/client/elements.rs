@@ -43,8 +43,8 @@ impl Keyspace {
     }
 
     /// Replaces the value of a key with a collection of up to 1000 elements. To load a larger
-    /// collection, send the remaining
-    /// elements with an [offset](PutElements::offset). The call is idempotent.
+    /// collection, send the remaining elements with an [offset](PutElements::offset). The call is
+    /// idempotent.
     ///
     /// # Errors
     /// Fails with a [`ClientError`] if the keyspace is not a strong keyspace or is unavailable. The

@@ -111,7 +111,7 @@ use std::time::Duration;
 
 pub use bytes::Bytes;
 pub use coterie_proto::v1::{
-    Collection, Element, EntryField, FieldResult, OperationResult, Receipt,
+    Collection, CollectionType, Element, EntryField, FieldResult, OperationResult, Receipt,
 };
 use rustls::ClientConfig;
 

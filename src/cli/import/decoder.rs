@@ -5,7 +5,7 @@ use std::io::{self, BufRead, Read};
 
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
-use coterie_client::{Element, EntryField, Field};
+use coterie_client::{CollectionType, Element, EntryField, Field};
 use coterie_core::types::{Key, from_hex};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -140,7 +140,7 @@ impl ExportedElement {
 /// The elements in one line of a collection.
 #[derive(Debug)]
 pub(super) struct CollectionPart {
-    pub(super) collection_type: v1::CollectionType,
+    pub(super) collection_type: CollectionType,
     /// The number of elements in earlier lines. The line at offset 0 replaces the key.
     pub(super) offset: u64,
     pub(super) elements: Vec<Element>,
@@ -251,7 +251,7 @@ fn parse_line(line: u64, text: &[u8]) -> anyhow::Result<Row> {
             bail!("the row has both a value and `elements`; keep only one of them");
         }
         (Some(collection), Some(elements)) => Some(CollectionPart {
-            collection_type: v1::CollectionType::named(&collection.r#type),
+            collection_type: CollectionType::named(&collection.r#type),
             offset: row.offset.unwrap_or(0),
             last_id: row.last_id,
             elements: elements

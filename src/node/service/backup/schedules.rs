@@ -12,8 +12,7 @@ use coterie_core::cluster::system::backups::{BackupCommand, BackupSchedule};
 use coterie_core::cluster::system::{SystemCommand, SystemState};
 use coterie_core::kv::RequestError;
 use coterie_core::types::GroupId;
-use coterie_proto::v1::BackupAction;
-use coterie_proto::v1::{Activity, Warning};
+use coterie_proto::v1::{Activity, BackupAction, Warning};
 
 use crate::config::units::{format_duration, human_millis};
 use crate::context::tasks::StopSignal;
