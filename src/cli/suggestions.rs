@@ -31,9 +31,16 @@ const SUGGESTIONS: &[(&[&str], &str)] = &[
     (&["role describe", "role show"], "role list NAME"),
 ];
 
-/// Replaces an error about an unknown command if [`SUGGESTIONS`] has an entry for it. `args` is the
-/// command line, including the name of the binary.
+/// Replaces an error about an unknown command if [`SUGGESTIONS`] has an entry for it, or about a
+/// data type given to `--merge`. `args` is the command line, including the name of the binary.
 pub(super) fn add_suggestion(error: clap::Error, cli: &Command, args: &[OsString]) -> clap::Error {
+    let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    if context(ContextKind::InvalidArg).starts_with("--merge ")
+        && matches!(context(ContextKind::InvalidValue).as_str(), "counter" | "set")
+    {
+        let message = "counters and sets are stored in record keyspaces; use `--merge record`\n";
+        return clap::Error::raw(ErrorKind::InvalidValue, message);
+    }
     let name = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string);
     let Some(name) = name.filter(|_| error.kind() == ErrorKind::InvalidSubcommand) else {
         return error;
@@ -61,6 +68,15 @@ pub(super) fn add_suggestion(error: clap::Error, cli: &Command, args: &[OsString
 mod tests {
     use super::*;
     use crate::cli::parse_command_line;
+
+    #[test]
+    fn data_type_as_merge_strategy_suggests_records() {
+        for name in ["counter", "set"] {
+            let line = format!("coterie keyspace create k --merge {name}");
+            let message = parse_command_line(line.split(' ')).expect_err(&line).to_string();
+            assert!(message.contains("use `--merge record`"), "{message}");
+        }
+    }
 
     #[test]
     fn every_suggestion_is_shown_and_names_an_existing_command() {
