@@ -7,7 +7,6 @@ import pytest
 from cluster import Cluster, eventually
 from coterie import Client, Condition, ConditionFailedError, CoterieError, Keyspace, Outcome, op
 from coterie._routing import shard_number
-from coterie.v1.receipt_pb2 import CONSISTENCY_STALE
 
 
 def value_of(keyspace: Keyspace, key: str | bytes) -> bytes | None:
@@ -42,7 +41,7 @@ def test_handle_options_reach_the_node(client: Client, strong: Keyspace) -> None
     stale = client.keyspace("strong", consistency="stale", max_staleness=30)
     entry = eventually(lambda: stale.get("freshness"))
     assert entry.receipt is not None
-    assert entry.receipt.consistency == CONSISTENCY_STALE
+    assert entry.receipt.consistency == "stale"
 
 
 def test_numeric_quorums_apply_to_keyspaces_and_handles(client: Client) -> None:

@@ -2,7 +2,7 @@
 
 import enum
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Final, Literal
@@ -28,10 +28,48 @@ Consistency = Literal["linearizable", "lease", "stale"]
 FieldValue = bytes | int | set[str]
 """The content of a field of a record: a value, a counter or a set."""
 
-Receipt = receipt_pb2.Receipt
-"""How a request was served: the `Receipt` message of the gRPC API."""
-
 ReadResponse = kv_pb2.GetResponse | batch_pb2.BatchGetResult
+
+
+@dataclass(frozen=True)
+class Receipt:
+    """How a request was served. The gRPC message `Receipt` describes the fields."""
+
+    version: str
+    required: int
+    replicas: int
+    acknowledged: Sequence[str]
+    hinted: Sequence[str]
+    fallbacks: Sequence[str]
+    repaired: Sequence[str]
+    under_replicated: bool
+    consistency: Consistency | None
+    leader: str
+    expires_at_ms: int
+    unseen: Sequence[str]
+    siblings: int
+    context: str
+    level: Level | None
+    region: str
+
+
+def receipt_from_message(message: receipt_pb2.Receipt) -> Receipt:
+    values = {name: getattr(message, name) for name in Receipt.__dataclass_fields__}
+    for name in "acknowledged", "hinted", "fallbacks", "repaired", "unseen":
+        values[name] = list(values[name])
+    values["consistency"] = CONSISTENCY_NAMES.get(message.consistency)
+    values["level"] = LEVEL_NAMES.get(message.level)
+    return Receipt(**values)
+
+
+def short_names(prefix: str, values: Iterable[tuple[str, int]]) -> dict[int, str]:
+    """Maps the numbers of an enum to names, such as `one` for `LEVEL_ONE`."""
+    return {number: name.removeprefix(prefix).lower() for name, number in values if number}
+
+
+COLLECTION_NAMES = short_names("COLLECTION_TYPE_", collection_pb2.CollectionType.items())
+CONSISTENCY_NAMES = short_names("CONSISTENCY_", receipt_pb2.Consistency.items())
+LEVEL_NAMES = short_names("LEVEL_", receipt_pb2.Level.items())
 
 
 class NoTtl(enum.Enum):
@@ -281,8 +319,7 @@ def collection_of(
 ) -> Collection | None:
     if not message.HasField("collection"):
         return None
-    name = collection_pb2.CollectionType.Name(message.collection.type)
-    return Collection(name.removeprefix("COLLECTION_TYPE_").lower(), message.collection.length)
+    return Collection(COLLECTION_NAMES.get(message.collection.type, ""), message.collection.length)
 
 
 def element_from_message(element: collection_pb2.Element) -> Element:
@@ -329,7 +366,7 @@ def field_to_json(value: FieldValue) -> str | int | list[str]:
 
 
 def entry_from_get(key: bytes, response: ReadResponse) -> Entry:
-    receipt = response.receipt
+    receipt = receipt_from_message(response.receipt)
     siblings = tuple(value_of(sibling) for sibling in response.values)
     expires_at_ms = receipt.expires_at_ms or None
     return Entry(
@@ -397,7 +434,7 @@ def transaction_result(response: kv_pb2.TransactResponse, origins: list[int]) ->
         for index, result in enumerate(response.results)
         if index == 0 or origins[index] != origins[index - 1]
     ]
-    return TransactionResult(results, response.receipt)
+    return TransactionResult(results, receipt_from_message(response.receipt))
 
 
 def field_operations(
@@ -430,7 +467,7 @@ def update_result(request: kv_pb2.UpdateRequest, response: kv_pb2.UpdateResponse
         for operation, result in zip(request.operations, response.results, strict=True)
         if operation.WhichOneof("action") in ("increment", "add_elements", "remove_elements")
     }
-    return UpdateResult(counts, response.receipt)
+    return UpdateResult(counts, receipt_from_message(response.receipt))
 
 
 def set_elements(elements: Iterable[str]) -> list[str]:

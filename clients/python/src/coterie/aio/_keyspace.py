@@ -30,6 +30,7 @@ from coterie._model import (
     entry_from_row,
     enum_name,
     field_operations,
+    receipt_from_message,
     set_elements,
     to_bytes,
     to_milliseconds,
@@ -216,7 +217,8 @@ class Keyspace:
             **self._options.write_fields(),
             **ttl_fields(ttl),
         )
-        return (await self._write("Put", request, kv_pb2.PutResponse, request.key_bytes)).receipt
+        response = await self._write("Put", request, kv_pb2.PutResponse, request.key_bytes)
+        return receipt_from_message(response.receipt)
 
     async def put_many(
         self, values: Mapping[AnyKey, Value], *, ttl: Ttl | None = None
@@ -253,7 +255,7 @@ class Keyspace:
             first = next(iter(errors))
             message = f"{len(errors)} of {len(keys)} writes failed; key {first!r}: {errors[first]}"
             raise BatchError(message, errors)
-        return [result.receipt for result in response.results]
+        return [receipt_from_message(result.receipt) for result in response.results]
 
     async def get_and_set(
         self, key: Key, value: Value, *, ttl: Ttl | None = None, condition: Condition | None = None
@@ -283,7 +285,7 @@ class Keyspace:
             **self._options.write_fields(),
         )
         response = await self._write("Delete", request, kv_pb2.DeleteResponse, request.key_bytes)
-        return response.receipt
+        return receipt_from_message(response.receipt)
 
     async def increment(
         self,
@@ -453,7 +455,7 @@ class Keyspace:
             Idempotency.NON_IDEMPOTENT,
             writes[0].key_bytes,
         )
-        return response.receipt
+        return receipt_from_message(response.receipt)
 
     async def transact(self, *operations: Operation) -> TransactionResult:
         """Applies operations from `coterie.op` atomically and in order. Strong keyspaces only.
@@ -579,7 +581,7 @@ class Keyspace:
         request = collection_pb2.PutElementsRequest(
             keyspace=self.name,
             key_bytes=to_bytes(key),
-            type=type,
+            type=enum_name("COLLECTION_TYPE", type),
             elements=map(element_to_message, elements),
             offset=offset,
             expires_at_ms=None if isinstance(expires_at_ms, NoTtl) else expires_at_ms,
