@@ -356,7 +356,7 @@ impl KeyCall for v1::ExpireRequest {
     fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
         let guarantee = codec::quorum_guarantee(self.level, self.w, None)?
             .combine(codec::write_guarantee(self.session, self.condition)?)?;
-        let options = codec::request_options(self.keyspace, guarantee, "", origin)?;
+        let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
         let missing = || invalid("ttl_ms", "missing; set ttl_ms, or no_ttl to remove the TTL");
         let ttl = codec::parse_ttl(self.ttl_ms, self.no_ttl)?.ok_or_else(missing)?;
         ParsedCall::new(self.key, &self.key_bytes, Operation::Expire(ttl), options)

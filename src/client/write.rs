@@ -226,10 +226,11 @@ builders! {
     Delete(DeleteRequest key only_if level w sloppy write_context idempotent) => Receipt =
         |response| response.receipt.unwrap_or_default();
     /// A request to change the TTL of a key, returned by [`Keyspace::expire`].
-    Expire(ExpireRequest key only_if level w idempotent) => ExpireResult = |response| ExpireResult {
-        existed: response.existed,
-        receipt: response.receipt.unwrap_or_default(),
-    };
+    Expire(ExpireRequest key only_if level w write_context idempotent)
+        => ExpireResult = |response| ExpireResult {
+            existed: response.existed,
+            receipt: response.receipt.unwrap_or_default(),
+        };
     /// A request to append to a value, returned by [`Keyspace::append`].
     Append(AppendRequest key only_if ttl) => AppendResult = |response| AppendResult {
         size_bytes: response.size_bytes,

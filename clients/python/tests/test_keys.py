@@ -66,6 +66,11 @@ def test_siblings_are_merged_with_the_context_of_a_read(client: Client) -> None:
     entry = drafts.get("draft")
     assert entry is not None and entry.receipt is not None
     assert set(entry.siblings) == {b"a", b"b"}
+    assert drafts.expire("draft", 3600, context=entry.receipt.context)
+    expiring = drafts.get("draft")
+    assert expiring is not None and set(expiring.siblings) == {b"a", b"b"}
+    with pytest.raises(CoterieError, match="context"):
+        drafts.expire("draft", 3600, context="malformed")
     drafts.put("draft", "ab", context=entry.receipt.context)
     merged = drafts.get("draft")
     assert merged is not None

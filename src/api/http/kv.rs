@@ -108,7 +108,7 @@ const POST_OPERATIONS: [(&str, (PostOperation, AllowedParams)); 6] = [
 const INCREMENT_PARAMS: &[&str] =
     &["op", "by", "min", "max", "w", "level", "timeout", "sloppy", "context", "ttl"];
 const WRITE_PARAMS: &[&str] = &["op", "w", "level", "timeout", "sloppy", "context", "ttl"];
-const EXPIRE_PARAMS: &[&str] = &["op", "ttl", "w", "level", "timeout"];
+const EXPIRE_PARAMS: &[&str] = &["op", "ttl", "w", "level", "timeout", "context"];
 
 /// A single-key request, parsed from the path, query and headers.
 struct KeyRequest {

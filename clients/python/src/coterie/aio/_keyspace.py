@@ -381,12 +381,15 @@ class Keyspace:
         )
         return update_result(request, response)
 
-    async def expire(self, key: Key, ttl: Ttl, *, condition: Condition | None = None) -> bool:
+    async def expire(
+        self, key: Key, ttl: Ttl, *, condition: Condition | None = None, context: str | None = None
+    ) -> bool:
         """Changes the TTL of a key. Returns `False`, and changes nothing, if the key is missing."""
         request = kv_pb2.ExpireRequest(
             keyspace=self.name,
             key_bytes=to_bytes(key),
             condition=condition.message if condition else None,
+            context=context,
             **self._options.write_fields(),
             **ttl_fields(ttl),
         )
