@@ -3,8 +3,8 @@
 use anyhow::{Context, Result};
 
 use crate::compare::plan::{
-    Case, Engine, KEY_BYTES, KEYS, PIPELINE_DEPTH, Part, Product, ROUND_TRIP_MS, System,
-    VALUE_BYTES, format_number,
+    Case, Engine, KEY_BYTES, KEYS, PIPELINE_DEPTH, Part, Product, ROUND_TRIP_MS, VALUE_BYTES,
+    format_number,
 };
 use crate::compare::results::{MIN_COMPLETED_SHARE, Metric, Results, Series, Spread};
 use crate::compare::sustained::{CONNECTIONS, SustainedRun};
