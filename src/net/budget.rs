@@ -32,6 +32,8 @@ pub struct ByteBudget {
     /// Whether the next release must notify `released`. Other releases take no lock.
     has_waiters: AtomicBool,
     released: Notify,
+    /// The part of `used` that belongs to reservations that wait for more.
+    held_by_waiters: AtomicUsize,
 }
 
 /// Whether a [`ByteBudget`] is the whole budget or one user's share of it.
@@ -67,6 +69,7 @@ impl ByteBudget {
             queue: Semaphore::new(1),
             has_waiters: AtomicBool::new(false),
             released: Notify::new(),
+            held_by_waiters: AtomicUsize::new(0),
         })
     }
 
@@ -187,12 +190,22 @@ impl ByteReservation {
 
     /// Waits until `bytes` more bytes fit, and reserves them. This method is cancel safe.
     ///
-    /// Waiters are served in arrival order, so small ones cannot starve a large one. Two callers
-    /// that wait while they hold much of the budget could deadlock.
+    /// Waiters are served in arrival order, so small ones cannot starve a large one. If they could
+    /// only wait for each other's memory, the oldest one exceeds the budget instead.
     pub async fn grow(&mut self, bytes: usize) {
         let budget = Arc::clone(&self.budget);
         let whole = budget.for_user(UserId::ANONYMOUS);
-        let _first_in_queue = budget.queue.acquire().await;
+        whole.held_by_waiters.fetch_add(self.bytes, Ordering::SeqCst);
+        let _waiter = Waiter { whole: &whole, held_bytes: self.bytes };
+        // Waiting would spend the task's cooperative budget even if the queue is empty.
+        let _first_in_queue = match budget.queue.try_acquire() {
+            Ok(permit) => Ok(permit),
+            Err(_) => {
+                // The oldest waiter may have been waiting for this reservation.
+                whole.released.notify_waiters();
+                budget.queue.acquire().await
+            }
+        };
         loop {
             // Subscribe before the check, so that no release is missed.
             let released = whole.released.notified();
@@ -200,6 +213,11 @@ impl ByteReservation {
             // The first check keeps a wait from being counted as a rejection.
             if !self.would_exceed_budget(bytes) && self.try_grow(bytes) {
                 return;
+            }
+            // A busy node always has some small requests in flight, so a sixteenth is ignored.
+            let stuck = whole.held_by_waiters.load(Ordering::SeqCst);
+            if stuck > 0 && whole.used_bytes() <= stuck + whole.max_bytes / 16 {
+                return self.force_grow(bytes);
             }
             released.await;
         }
@@ -240,6 +258,9 @@ impl ByteReservation {
 
     /// Returns `bytes` of the reserved bytes to the budget.
     pub fn release(&mut self, bytes: usize) {
+        if bytes == 0 {
+            return;
+        }
         for budget in self.budget.with_whole() {
             budget.used.fetch_sub(bytes, Ordering::SeqCst);
             if budget.has_waiters.load(Ordering::SeqCst) {
@@ -254,6 +275,18 @@ impl ByteReservation {
 impl Drop for ByteReservation {
     fn drop(&mut self) {
         self.release_all();
+    }
+}
+
+/// Removes a reservation from `held_by_waiters` when its wait ends or is cancelled.
+struct Waiter<'a> {
+    whole: &'a ByteBudget,
+    held_bytes: usize,
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.whole.held_by_waiters.fetch_sub(self.held_bytes, Ordering::SeqCst);
     }
 }
 
@@ -289,6 +322,22 @@ mod tests {
         drop(held);
         assert!(large.now_or_never().is_some());
         assert_eq!(budget.used_bytes(), 0);
+    }
+
+    #[tokio::test]
+    async fn waiters_that_hold_the_budget_proceed_one_at_a_time() {
+        let budget = ByteBudget::new(400);
+        let mut first = budget.reserve(150).await;
+        let mut second = budget.reserve(150).await;
+        assert!(second.grow(200).now_or_never().is_none());
+        let mut first_wait = Box::pin(first.grow(200));
+        let mut second_wait = pin!(second.grow(200));
+        assert!(first_wait.as_mut().now_or_never().is_none());
+        assert!(second_wait.as_mut().now_or_never().is_none());
+        assert!(first_wait.now_or_never().is_some());
+        assert!(second_wait.as_mut().now_or_never().is_none());
+        drop(first);
+        assert!(second_wait.now_or_never().is_some());
     }
 
     #[test]

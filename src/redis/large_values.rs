@@ -29,7 +29,7 @@ pub(crate) fn is_large_value(bytes: usize) -> bool {
 
 /// Waits until `reservation` can grow by `bytes`, and returns whether it has grown.
 ///
-/// A connection that already holds much memory does not wait, because two of them could deadlock.
+/// A connection that already holds much memory does not wait, because it would delay the others.
 pub(crate) async fn reserve_in_advance(reservation: &mut ByteReservation, bytes: usize) -> bool {
     if bytes > MAX_ADVANCE_BYTES
         || reservation.bytes() + bytes > reservation.budget().max_message_bytes()
