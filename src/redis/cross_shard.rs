@@ -187,7 +187,7 @@ async fn read_large_values(
     for (index, chunk) in reads.chunks(MAX_CONCURRENT_READS).enumerate() {
         let mut calls = FuturesUnordered::new();
         for (offset, (key, _)) in chunk.iter().enumerate() {
-            let read = database.read(key.clone(), Operation::Get { one: false });
+            let read = database.request(key.clone(), Operation::Get { one: false });
             calls.push(async move { (index * MAX_CONCURRENT_READS + offset, read.await) });
         }
         while let Some((position, reply)) = calls.next().await {

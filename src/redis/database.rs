@@ -7,8 +7,6 @@ use coterie_core::cluster::access::{Caller, Permission, RequiredAccess};
 use coterie_core::cluster::system::SystemCommand;
 use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::kv::{Operation, Reply, Request, RequestError, RequestOptions};
-use coterie_core::message::ReplicaRejection;
-use coterie_core::quorum::has_rejection;
 use coterie_core::types::{Key, MergeStrategy};
 use coterie_node::config::RedisOptions;
 use coterie_node::context::audit::{AuditEvent, OUTCOME_DONE};
@@ -254,27 +252,6 @@ impl<'a> Database<'a> {
         let node = self.client.node;
         let request = Request { key, operation, options: self.options.clone() };
         self.client.unless_abandoned(move || node.kv().call(request))
-    }
-
-    /// Executes a read of one key.
-    ///
-    /// The concurrent reads of one command or pipeline can fill a node's memory for values, and would
-    /// do so again if the client retried. A read that is rejected is therefore repeated alone.
-    pub(crate) async fn read(&self, key: Key, operation: Operation) -> Result<Reply, RequestError> {
-        let reads = &self.client.replies.reads;
-        // Waiting would spend the task's cooperative budget even if the lock is free.
-        let shared = match reads.try_read() {
-            Ok(shared) => shared,
-            Err(_) => reads.read().await,
-        };
-        match self.request(key.clone(), operation.clone()).await {
-            Err(RequestError::GroupOverloaded { .. }) => {}
-            Err(error) if has_rejection(&error, ReplicaRejection::Overloaded) => {}
-            result => return result,
-        }
-        drop(shared);
-        let _alone = reads.write().await;
-        Box::pin(self.request(key, operation)).await
     }
 
     /// Returns the recorder for commands that fail before they become requests.

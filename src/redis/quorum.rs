@@ -258,7 +258,7 @@ async fn execute_read(
     // Siblings share their existence, type and expiry.
     let one = !matches!(read, KeyRead::Exists | KeyRead::Type | KeyRead::Expiry(_));
     let get = Operation::Get { one };
-    let current = database.read(to_key(command.key), get).await.map_err(read_error_reply)?;
+    let current = database.request(to_key(command.key), get).await.map_err(read_error_reply)?;
     database.recorder().count_lookups(KeyLookups::single(current.value.is_some()));
     let reply = read_reply(database, command, read, current).await?;
     Ok(database.client.replies.admit(reply, true))
@@ -279,7 +279,7 @@ async fn execute_write(
     let mut deletes_value = false;
     if write == KeyWrite::Persist || (counts_delete && !is_record_keyspace(database)) {
         let get = Operation::Get { one: false };
-        let current = database.read(to_key(command.key), get).await.map_err(read_error_reply)?;
+        let current = database.request(to_key(command.key), get).await.map_err(read_error_reply)?;
         if write == KeyWrite::Persist && current.receipt.expires_at.is_none() {
             return Ok(RespValue::Integer(0));
         }

@@ -9,7 +9,6 @@ use coterie_net::budget::{ByteBudget, ByteReservation};
 use coterie_node::frontend::admission::{memory_budget_exhausted_error, response_dropped_error};
 use coterie_redis_engine::reply::RespValue;
 use parking_lot::Mutex;
-use tokio::sync::RwLock;
 
 use crate::errors::error_reply;
 use crate::large_values::{is_large_value, reserve_in_advance};
@@ -28,8 +27,6 @@ const MAX_ERROR_BYTES: usize = 1 << 10;
 pub(crate) struct ReplyBudget {
     budget: Arc<ByteBudget>,
     held: Mutex<HeldReplies>,
-    /// Shared by the connection's reads of single keys. A read takes it exclusively to run alone.
-    pub(crate) reads: RwLock<()>,
 }
 
 struct HeldReplies {
@@ -50,7 +47,7 @@ impl ReplyBudget {
             command_bytes: 0,
             has_dropped: false,
         };
-        ReplyBudget { budget: Arc::clone(budget), held: Mutex::new(held), reads: RwLock::new(()) }
+        ReplyBudget { budget: Arc::clone(budget), held: Mutex::new(held) }
     }
 
     /// Returns the connection user's share of the node's memory budget.

@@ -108,7 +108,7 @@ impl Transaction {
         for keys in Vec::from_iter(keys).chunks(MAX_CONCURRENT_READS) {
             let mut reads = Vec::new();
             for key in keys {
-                let read = database.read(key.clone(), Operation::Exists);
+                let read = database.request(key.clone(), Operation::Exists);
                 // Keep no large value while the other keys are read.
                 reads.push(async move {
                     read.await.map(|reply| (reply.value.is_some(), reply.read_revision))

@@ -5,11 +5,13 @@ use std::io::{BufRead, Read};
 use std::thread;
 
 use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
+use serde_json::json;
 
 use super::blocking::leader_of_database;
 use super::databases::connect;
 use super::{RespConnection, encode_command};
 use crate::backups::run_expecting_success;
+use crate::batches::send_http_batch;
 use crate::churn::metric;
 use crate::memory::peak_memory_mib;
 
@@ -208,6 +210,21 @@ fn mget_that_can_never_fit_is_not_retryable() {
         assert_eq!(client.pipeline(&format!("EXISTS {keys}")), "6");
         assert_is_too_large(&mut client, &format!("MGET {keys}"));
     }
+}
+
+#[test]
+fn reads_of_one_batch_do_not_reject_each_other() {
+    let cluster = start_with_smallest_budget();
+    let node = &cluster.nodes[0];
+    let mut client = connect(node, "0");
+    let keys = numbered_keys(8);
+    let value = value_of_size(900_000);
+    keys.split(' ').for_each(|key| store(&mut client, &format!("SET {key}"), &value));
+    let reads = keys.split(' ').map(|key| json!({ "op": "exists", "key": key })).collect();
+    for result in send_http_batch(node, "redis-0", &reads) {
+        assert_eq!(result["status"], 200, "{result}");
+    }
+    assert!(!node.get("/metrics").text().contains(r#"operation="exists",result="overloaded""#));
 }
 
 fn assert_is_too_large(client: &mut RespConnection, command: &str) {
