@@ -11,6 +11,7 @@ use coterie_core::types::{GroupId, RowData};
 use coterie_net::budget::{ByteBudget, ByteReservation};
 
 use crate::context::blocking_reads::MAX_CONCURRENT_READS;
+use crate::context::fair_semaphore::FairSemaphore;
 
 /// Lower bound of the concurrent reads, so that one slow read does not delay all others.
 const MIN_CONCURRENT_READS: usize = 4;
@@ -40,6 +41,8 @@ pub(crate) struct MemoryBudget {
     pub(crate) fetched_rows: Arc<ByteBudget>,
     /// The working memory of procedures.
     pub(crate) turns: Arc<ByteBudget>,
+    /// The permit with which one turn at a time may exceed `turns`.
+    pub(crate) large_turn: FairSemaphore,
     /// The pages that listings are reading. Most are much smaller than their reservations.
     pub(crate) listings: Arc<ByteBudget>,
     /// The pages that watches are reading.
@@ -67,6 +70,7 @@ impl MemoryBudget {
             values: ByteBudget::new(pending_bytes),
             fetched_rows: ByteBudget::new(pending_bytes),
             turns: ByteBudget::new(pending_bytes),
+            large_turn: FairSemaphore::new(1),
             listings: ByteBudget::new(pending_bytes.saturating_mul(2).max(MIN_LISTING_BYTES)),
             watch_reads: ByteBudget::new(
                 pending_bytes.clamp(MIN_WATCH_READ_BYTES, MAX_WATCH_READ_BYTES),

@@ -314,8 +314,6 @@ struct ResponseBudget {
     permits: Semaphore,
     /// This response's share of the node-wide budget for unsent responses.
     unsent: Mutex<ByteReservation>,
-    /// Size of the node-wide budget for unsent responses. Used only in error messages.
-    max_unsent_bytes: usize,
 }
 
 impl ResponseBudget {
@@ -329,7 +327,6 @@ impl ResponseBudget {
             max_bytes,
             permits: Semaphore::new((max_bytes / item_bytes).min(MAX_CONCURRENCY)),
             unsent: Mutex::new(pending.new_reservation()),
-            max_unsent_bytes: pending.max_bytes,
         }
     }
 
@@ -411,8 +408,9 @@ impl ResponseBudget {
 
     /// Reserves memory from the node-wide budget for unsent responses, or fails if it is exhausted.
     fn reserve_node_memory(&self, bytes: usize) -> Result<(), RequestError> {
-        let fits = self.unsent.lock().try_grow(bytes);
-        if fits { Ok(()) } else { Err(memory_budget_exhausted_error(self.max_unsent_bytes)) }
+        let mut unsent = self.unsent.lock();
+        let fits = unsent.try_grow(bytes);
+        if fits { Ok(()) } else { Err(memory_budget_exhausted_error(unsent.budget().max_bytes)) }
     }
 }
 

@@ -36,7 +36,7 @@ use crate::context::turns::RunningTurn;
 use crate::machine::calls::ShardTombstoneRuns;
 use crate::machine::overlay::RowOverlay;
 use crate::machine::read_limit::ReadSemaphore;
-use crate::machine::turn_memory::{TurnBudget, TurnGrant};
+use crate::machine::turn_memory::TurnGrant;
 use crate::replica::LocalNode;
 use crate::replica::group_rows::GroupError;
 
@@ -111,7 +111,6 @@ pub(crate) struct TurnRunner {
     local: Arc<LocalNode>,
     tasks: Arc<NodeTasks>,
     running: FairSemaphore,
-    memory: TurnBudget,
     reads: Arc<ReadSemaphore>,
     pub(crate) procedures: ProcedureRegistry,
     pub(crate) limits: CallLimits,
@@ -128,7 +127,6 @@ impl TurnRunner {
             local: Arc::clone(local),
             tasks: Arc::clone(tasks),
             running: FairSemaphore::new(MAX_CONCURRENT_TURNS),
-            memory: TurnBudget::new(Arc::clone(&local.admission.memory.turns)),
             reads: Arc::new(ReadSemaphore::new(
                 local.admission.memory.read_concurrency(limits.max_call_value_bytes()),
             )),
@@ -156,7 +154,7 @@ impl TurnRunner {
             return None;
         }
         let started = self.local.env.now();
-        let grant = self.memory.new_grant(job.user());
+        let grant = TurnGrant::new(&self.local.admission.memory, job.user());
         let turn = job.run(&self.local, &self.reads, grant, TurnThread::Inline);
         if turn.read_error.is_some() || turn.output.outcomes.is_empty() {
             job.tombstone_runs = turn.tombstone_runs;
@@ -185,16 +183,17 @@ impl TurnRunner {
     /// Executes a turn. If its first call lacks memory, it is executed again with the large grant.
     async fn run(&self, job: Box<TurnJob>) -> Box<FinishedTurn> {
         let user = job.user();
-        let (mut job, mut turn) = self.execute(job, self.memory.new_grant(user)).await;
+        let memory = &self.local.admission.memory;
+        let (mut job, mut turn) = self.execute(job, TurnGrant::new(memory, user)).await;
         if !turn.output.outcomes.is_empty() {
             return turn;
         }
         // Release the memory before waiting for more, so that turns cannot deadlock.
-        turn.grant = self.memory.new_grant(user);
+        turn.grant = TurnGrant::new(memory, user);
         let env = &self.local.env;
         let time_left = job.calls.first().map_or(Duration::ZERO, |first| first.call.time_left);
         let grant = tokio::select! { biased;
-            grant = self.memory.acquire_large_grant(user) => grant,
+            grant = TurnGrant::acquire_large(memory, user) => grant,
             () = env.sleep_until(env.now() + time_left.min(MAX_MEMORY_WAIT)) => {
                 turn.output.outcomes.push(CallOutcome::Rejected(Err(ForwardRejection::Overloaded)));
                 return turn;

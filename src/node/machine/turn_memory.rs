@@ -12,11 +12,11 @@ use std::sync::Arc;
 
 use coterie_core::collection::store::working_memory::{GRANT_BYTES, MemorySource, WorkingMemory};
 use coterie_core::load::shares::UserId;
-use coterie_net::budget::{ByteBudget, ByteReservation};
+use coterie_net::budget::ByteReservation;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::context::fair_semaphore::FairSemaphore;
+use crate::context::memory::MemoryBudget;
 
 /// The per-call memory limit, as a multiple of the pool size.
 const CALL_LIMIT_FACTOR: usize = 4;
@@ -24,53 +24,10 @@ const CALL_LIMIT_FACTOR: usize = 4;
 /// Lower bound of the per-call memory limit, so that the largest reply and its encoding always fit.
 const MIN_CALL_LIMIT_BYTES: usize = 64 << 20;
 
-/// The working memory of all turns on a node.
-pub(crate) struct TurnBudget {
-    pool: Arc<ByteBudget>,
-    large_grant: Arc<FairSemaphore>,
-    max_call_bytes: usize,
-}
-
-impl TurnBudget {
-    pub(crate) fn new(pool: Arc<ByteBudget>) -> TurnBudget {
-        TurnBudget {
-            large_grant: Arc::new(FairSemaphore::new(1)),
-            max_call_bytes: pool
-                .max_bytes
-                .saturating_mul(CALL_LIMIT_FACTOR)
-                .max(MIN_CALL_LIMIT_BYTES),
-            pool,
-        }
-    }
-
-    /// Creates an empty grant, which grows on demand within the share of `user`.
-    pub(crate) fn new_grant(&self, user: UserId) -> Arc<TurnGrant> {
-        self.grant_with(user, None)
-    }
-
-    /// Waits for the large grant on behalf of `user`. The caller must hold no other grant.
-    pub(crate) async fn acquire_large_grant(&self, user: UserId) -> Arc<TurnGrant> {
-        let large = self.large_grant.acquire(user).await;
-        self.grant_with(user, Some(large))
-    }
-
-    fn grant_with(&self, user: UserId, large: Option<OwnedSemaphorePermit>) -> Arc<TurnGrant> {
-        Arc::new(TurnGrant {
-            large_grant: Arc::clone(&self.large_grant),
-            max_call_bytes: self.max_call_bytes,
-            held: Mutex::new(HeldMemory {
-                pooled: self.pool.for_user(user).new_reservation(),
-                large,
-            }),
-        })
-    }
-}
-
 /// The memory that has been granted to one turn. Dropping it returns the memory to the budget.
 #[derive(Debug)]
 pub(crate) struct TurnGrant {
-    large_grant: Arc<FairSemaphore>,
-    max_call_bytes: usize,
+    budget: Arc<MemoryBudget>,
     held: Mutex<HeldMemory>,
 }
 
@@ -81,9 +38,25 @@ struct HeldMemory {
 }
 
 impl TurnGrant {
+    /// Creates an empty grant, which grows on demand within the share of `user`.
+    pub(crate) fn new(budget: &Arc<MemoryBudget>, user: UserId) -> Arc<TurnGrant> {
+        let held =
+            HeldMemory { pooled: budget.turns.for_user(user).new_reservation(), large: None };
+        Arc::new(TurnGrant { budget: Arc::clone(budget), held: Mutex::new(held) })
+    }
+
+    /// Waits for the large grant on behalf of `user`. The caller must hold no other grant.
+    pub(crate) async fn acquire_large(budget: &Arc<MemoryBudget>, user: UserId) -> Arc<TurnGrant> {
+        let large = budget.large_turn.acquire(user).await;
+        let grant = TurnGrant::new(budget, user);
+        grant.held.lock().large = Some(large);
+        grant
+    }
+
     /// Returns the handle through which calls reserve memory from this grant.
     pub(crate) fn working_memory(self: &Arc<Self>) -> WorkingMemory {
-        WorkingMemory::new(Arc::<TurnGrant>::clone(self), self.max_call_bytes)
+        let max_bytes = self.budget.turns.max_bytes.saturating_mul(CALL_LIMIT_FACTOR);
+        WorkingMemory::new(Arc::<TurnGrant>::clone(self), max_bytes.max(MIN_CALL_LIMIT_BYTES))
     }
 }
 
@@ -97,7 +70,7 @@ impl MemorySource for TurnGrant {
         if missing_bytes == 0 || held.large.is_some() || held.pooled.try_grow(missing_bytes) {
             return true;
         }
-        held.large = self.large_grant.try_acquire();
+        held.large = self.budget.large_turn.try_acquire();
         if held.large.is_some() {
             held.pooled.release_all();
         }
@@ -113,27 +86,27 @@ mod tests {
 
     #[test]
     fn turns_of_one_user_leave_part_of_the_pool_to_others() {
-        let budget = TurnBudget::new(ByteBudget::new(POOL_BYTES));
-        let greedy: Vec<_> = (0..20).map(|_| budget.new_grant(UserId(1))).collect();
+        let budget = Arc::new(MemoryBudget::new(POOL_BYTES));
+        let greedy: Vec<_> = (0..20).map(|_| TurnGrant::new(&budget, UserId(1))).collect();
         assert!(greedy.iter().any(|grant| !grant.try_grant(2 * GRANT_BYTES)));
-        assert!(budget.new_grant(UserId(2)).try_grant(2 * GRANT_BYTES));
+        assert!(TurnGrant::new(&budget, UserId(2)).try_grant(2 * GRANT_BYTES));
     }
 
     #[tokio::test]
     async fn one_turn_at_a_time_exceeds_the_pool() {
-        let budget = TurnBudget::new(ByteBudget::new(POOL_BYTES));
-        let large = budget.new_grant(UserId::ANONYMOUS);
+        let budget = Arc::new(MemoryBudget::new(POOL_BYTES));
+        let large = TurnGrant::new(&budget, UserId::ANONYMOUS);
         assert!(large.try_grant(POOL_BYTES));
         assert!(large.try_grant(MIN_CALL_LIMIT_BYTES));
 
-        let pooled = budget.new_grant(UserId::ANONYMOUS);
+        let pooled = TurnGrant::new(&budget, UserId::ANONYMOUS);
         assert!(pooled.try_grant(POOL_BYTES + GRANT_BYTES), "the large grant should free the pool");
-        let small = budget.new_grant(UserId::ANONYMOUS);
+        let small = TurnGrant::new(&budget, UserId::ANONYMOUS);
         assert!(small.try_grant(GRANT_BYTES));
         assert!(!small.try_grant(2 * GRANT_BYTES));
 
         drop(large);
-        let next = budget.acquire_large_grant(UserId::ANONYMOUS).await;
+        let next = TurnGrant::acquire_large(&budget, UserId::ANONYMOUS).await;
         assert!(next.try_grant(MIN_CALL_LIMIT_BYTES));
         assert!(!small.try_grant(2 * GRANT_BYTES));
     }
