@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coterie_core::load::shares::UserId;
+use coterie_core::message::GroupResponse;
 use coterie_core::types::{GroupId, RowData};
 use coterie_net::budget::{ByteBudget, ByteReservation};
 
@@ -145,14 +146,25 @@ impl MemoryBudget {
     /// client cannot simply retry it, so such a reply is rejected only once usage has reached twice
     /// the normal limit.
     pub(crate) fn track_write_reply(&self, reply: Bytes) -> Result<Bytes, ValueBudgetExceeded> {
-        Ok(attach_reservation(
-            reserve_within_limit(
-                &self.values,
-                self.values.max_bytes.saturating_mul(2),
-                reply.len(),
-            )?,
-            reply,
-        ))
+        let max_bytes = self.values.max_bytes.saturating_mul(2);
+        Ok(attach_reservation(reserve_within_limit(&self.values, max_bytes, reply.len())?, reply))
+    }
+
+    /// Charges the response of another node's Raft group. The result of a proposal is never
+    /// rejected, because it has taken effect. Pages and the results of calls have other pools.
+    pub(crate) fn track_peer_response(
+        &self,
+        response: &mut GroupResponse,
+    ) -> Result<(), ValueBudgetExceeded> {
+        match response {
+            GroupResponse::Read { record: Some(record), .. } => self.track_peer_record(record)?,
+            GroupResponse::Proposed(reply) => {
+                let reservation = reserve_within_limit(&self.values, usize::MAX, reply.len())?;
+                *reply = attach_reservation(reservation, std::mem::take(reply));
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Charges a record that a peer has returned. The limit is that of a write's reply, because a

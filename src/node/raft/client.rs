@@ -576,11 +576,11 @@ impl RetriedRequest for LeaderSearch<'_> {
                 false => AbandonPolicy::AfterGracePeriod(grace_period_of(&request)),
             };
             let mut result = client.send_attempt(route, group, request, deadline, abandon).await;
-            // A local replica has already charged the record.
-            if let Ok(GroupResponse::Read { record: Some(record), .. }) = &mut result
+            // A local replica has already charged its response.
+            if let Ok(response) = &mut result
                 && route.node != client.local_id
                 && group != GroupId::SYSTEM
-                && client.memory.track_peer_record(record).is_err()
+                && client.memory.track_peer_response(response).is_err()
             {
                 result = Err(ForwardRejection::Overloaded);
             }

@@ -20,8 +20,9 @@ use crate::context::slots::Slots;
 use crate::service::requests::idempotency::{claim_key, require_strong_keyspace, to_key_error};
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace};
 
-/// How many rejected reads may wait for a retry. Each keeps its request slot meanwhile.
-const MAX_WAITING_READS: usize = 128;
+/// How many rejected reads may wait for a retry. Each keeps its request slot meanwhile. One user's
+/// share fits the concurrent reads of a Redis command.
+const MAX_WAITING_READS: usize = 192;
 
 /// How many rejected reads are retried at once. The smallest node fits two of the largest values.
 const MAX_RETRIED_READS: usize = 2;
