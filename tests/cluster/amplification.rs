@@ -32,7 +32,8 @@ use crate::redis::{RespConnection, RespReply, encode_command};
 const MAX_PEAK_MIB: u64 = 320;
 
 /// Limits the node's data segment to 1 GiB. The limit includes thread stacks and untouched buffers.
-const MEMORY_LIMIT_WRAPPER: &[&str] = &["sh", "-c", r#"ulimit -d 1048576 && exec "$0" "$@""#];
+pub(crate) const MEMORY_LIMIT_WRAPPER: &[&str] =
+    &["sh", "-c", r#"ulimit -d 1048576 && exec "$0" "$@""#];
 
 const COMMANDS: &str = include_str!("amplification/commands.txt");
 const DATABASES: usize = 4;

@@ -4,12 +4,15 @@ use std::fs;
 use std::io::{BufRead, Read};
 use std::thread;
 
+use coterie_proto::v1;
 use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
 use serde_json::json;
+use tonic::Code;
 
 use super::blocking::leader_of_database;
 use super::databases::connect;
 use super::{RespConnection, encode_command};
+use crate::amplification::MEMORY_LIMIT_WRAPPER;
 use crate::backups::run_expecting_success;
 use crate::batches::send_http_batch;
 use crate::churn::metric;
@@ -262,54 +265,107 @@ fn stalled_watch_does_not_make_writes_fail() {
     assert_eq!(call_with_value(&mut client, "SET other", &value_of_size(1_000_000)), "OK");
 }
 
-/// Reads up to 256 MB in each kind of keyspace. The peak resident size is what a hard limit enforces.
+const SHARDED: &str = "--mode strong --shards 16";
+const RECORDS: &str = "--merge record";
+
+#[test]
+#[ignore = "slow; run by cargo xtask extended"]
+fn exists_of_64_records_of_4_mb_stays_below_the_memory_limit() {
+    check_reads(RECORDS, 64, 4_000_000, |client, keys| {
+        assert_eq!(client.pipeline(&format!("EXISTS {keys}")), "64");
+    });
+}
+
+#[test]
+#[ignore = "slow; run by cargo xtask extended"]
+fn mgets_of_20_strings_of_8_mib_on_16_shards_stay_below_the_memory_limit() {
+    check_reads(SHARDED, 20, MAX_MESSAGE_BYTES, |client, keys| {
+        assert_is_too_large(client, &format!("MGET {keys}"));
+    });
+}
+
 #[test]
 #[ignore = "slow; run by cargo xtask extended"]
 fn reads_of_values_of_all_sizes_stay_below_the_memory_limit() {
-    const SHARDED: &str = "--mode strong --shards 16";
-    const RECORDS: &str = "--merge record";
-    let cases = [
-        (RECORDS, 64, 4_000_000),
+    for (options, count, bytes) in [
         (RECORDS, 200, 100_000),
         ("--mode quorum", 200, 1 << 20),
         ("--merge siblings", 200, 5_000),
         ("--mode strong --shards 1", 20, MAX_MESSAGE_BYTES),
         (SHARDED, 200, 100_000),
         (SHARDED, 40, 3_000_000),
-        (SHARDED, 20, MAX_MESSAGE_BYTES),
-    ];
-    for engine in ["--engine=lsm", "--engine=sled"] {
-        for (options, count, bytes) in cases {
-            let cluster = Cluster::start_with(1, &[&SMALL_NODE[..], &[engine]].concat());
-            let node = &cluster.nodes[0];
-            run_expecting_success(node, &format!("keyspace create data {options}"));
-            let mut client = connect(node, "data");
-            let value = value_of_size(bytes);
-            for key in 0..count {
-                if options != RECORDS {
-                    store(&mut client, &format!("SET {key}"), &value);
-                    continue;
-                }
-                for (field, chunk) in value.chunks(1_000_000).enumerate() {
-                    store(&mut client, &format!("HSET {key} {field}"), chunk);
-                }
-            }
-            let keys = numbered_keys(count);
-            if options == RECORDS {
-                assert_eq!(client.pipeline(&format!("EXISTS {keys}")), count.to_string());
-            } else if options == SHARDED && bytes == MAX_MESSAGE_BYTES {
-                assert_is_too_large(&mut client, &format!("MGET {keys}"));
-            }
-            thread::scope(|scope| {
-                for _ in 0..24 {
-                    scope.spawn(|| send_reads(node, &keys));
-                }
-            });
-            let peak = peak_memory_mib(node);
-            println!("{engine} {options}, {count} values of {bytes} bytes: {peak} MiB");
-            assert!(peak < MEMORY_MIB);
-        }
+    ] {
+        check_reads(options, count, bytes, |client, _| {
+            assert_eq!(client.pipeline("EXISTS 0"), "1");
+        });
     }
+}
+
+/// Stores `count` values of `bytes`, and calls `read_alone` with their keys. Then 24 clients send
+/// every kind of read at once.
+///
+/// A `ulimit` also counts untouched memory, so the peak resident size is the stricter check.
+fn check_reads(
+    options: &str,
+    count: usize,
+    bytes: usize,
+    read_alone: fn(&mut RespConnection, &str),
+) {
+    for engine in ["--engine=lsm", "--engine=sled"] {
+        let mut cluster = Cluster::prepare(1, &[&SMALL_NODE[..], &[engine]].concat());
+        cluster.nodes[0].spec.wrapper = MEMORY_LIMIT_WRAPPER;
+        cluster.nodes[0].start();
+        cluster.wait_until_formed();
+        let node = &cluster.nodes[0];
+        run_expecting_success(node, &format!("keyspace create data {options}"));
+        let mut client = connect(node, "data");
+        let value = value_of_size(bytes);
+        for key in 0..count {
+            if options != RECORDS {
+                store(&mut client, &format!("SET {key}"), &value);
+                continue;
+            }
+            for (field, chunk) in value.chunks(1_000_000).enumerate() {
+                store(&mut client, &format!("HSET {key} {field}"), chunk);
+            }
+        }
+        let has_collections = options.contains("strong");
+        if has_collections {
+            (0..4).for_each(|field| store(&mut client, &format!("HSET hash {field}"), &value));
+        }
+        let keys = numbered_keys(count);
+        read_alone(&mut client, &keys);
+        thread::scope(|scope| {
+            for _ in 0..24 {
+                scope.spawn(|| {
+                    send_reads(node, &keys);
+                    send_grpc_reads(node, &keys, has_collections);
+                });
+            }
+        });
+        let peak = peak_memory_mib(node);
+        println!("{engine} {options}, {count} values of {bytes} bytes: {peak} MiB");
+        assert!(peak < MEMORY_MIB);
+    }
+}
+
+fn send_grpc_reads(node: &NodeProcess, keys: &str, has_collections: bool) {
+    let grpc = node.grpc_clients();
+    let keyspace = || "data".to_owned();
+    let keys = keys.split(' ').map(str::to_owned).collect();
+    let get = v1::GetRequest { keyspace: keyspace(), key: "5".into(), ..Default::default() };
+    let batch = v1::BatchGetRequest { keyspace: keyspace(), keys, ..Default::default() };
+    let mut errors = Vec::new();
+    errors.extend(grpc.block_on(grpc.kv().get(get)).err());
+    errors.extend(grpc.block_on(grpc.kv().batch_get(batch)).err());
+    if has_collections {
+        let key = "hash".into();
+        let list = v1::ListElementsRequest { keyspace: keyspace(), key, ..Default::default() };
+        errors.extend(grpc.block_on(grpc.kv().list_elements(list)).err());
+    }
+    let rejections =
+        [Code::ResourceExhausted, Code::Unavailable, Code::DeadlineExceeded, Code::OutOfRange];
+    assert!(errors.iter().all(|error| rejections.contains(&error.code())), "{errors:?}");
 }
 
 /// Sends each kind of read. The node may reject them, but must respond.
@@ -317,7 +373,8 @@ fn send_reads(node: &NodeProcess, keys: &str) {
     let mut client = connect(node, "data");
     client.0.get_ref().set_read_timeout(Some(4 * WAIT_TIMEOUT)).expect("an open socket");
     let on_all_keys = ["MGET", "EXISTS", "WATCH"].map(|name| format!("{name} {keys}"));
-    let others = ["GET 0", "STRLEN 1", "TTL 2", "HGETALL 3", "SCAN 0"].map(str::to_owned);
+    let others =
+        ["GET 0", "STRLEN 1", "TTL 2", "HGETALL 3", "HGETALL hash", "SCAN 0"].map(str::to_owned);
     for command in on_all_keys.iter().chain(&others) {
         assert!(client.pipeline(command) != "closed", "{command}");
     }
