@@ -13,6 +13,10 @@ use coterie_net::budget::{ByteBudget, ByteReservation};
 
 use crate::context::blocking_reads::MAX_CONCURRENT_READS;
 use crate::context::fair_semaphore::FairSemaphore;
+use crate::context::slots::Slots;
+
+/// How many rejected reads are retried at once. The smallest node fits two of the largest values.
+const MAX_RETRIED_READS: usize = 2;
 
 /// Lower bound of the concurrent reads, so that one slow read does not delay all others.
 const MIN_CONCURRENT_READS: usize = 4;
@@ -38,6 +42,9 @@ pub(crate) struct MemoryBudget {
     pub(crate) connections: Arc<ByteBudget>,
     /// The values of requests in flight, from clients, from the store and from peers.
     pub(crate) values: Arc<ByteBudget>,
+    /// The rejected reads that wait for a permit of `retried_reads`, or hold one.
+    pub(crate) waiting_reads: Slots,
+    pub(crate) retried_reads: FairSemaphore,
     /// The rows that were fetched for committed Raft entries.
     pub(crate) fetched_rows: Arc<ByteBudget>,
     /// The working memory of procedures.
@@ -69,6 +76,8 @@ impl MemoryBudget {
         MemoryBudget {
             connections: ByteBudget::new(pending_bytes),
             values: ByteBudget::new(pending_bytes),
+            waiting_reads: Slots::default(),
+            retried_reads: FairSemaphore::new(MAX_RETRIED_READS),
             fetched_rows: ByteBudget::new(pending_bytes),
             turns: ByteBudget::new(pending_bytes),
             large_turn: FairSemaphore::new(1),

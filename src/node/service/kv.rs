@@ -15,8 +15,6 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-use crate::context::fair_semaphore::FairSemaphore;
-use crate::context::slots::Slots;
 use crate::service::requests::idempotency::{claim_key, require_strong_keyspace, to_key_error};
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace};
 
@@ -24,25 +22,16 @@ use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKe
 /// share fits the concurrent reads of a Redis command.
 const MAX_WAITING_READS: usize = 192;
 
-/// How many rejected reads are retried at once. The smallest node fits two of the largest values.
-const MAX_RETRIED_READS: usize = 2;
-
 const READ_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Serves key-value requests.
 pub struct KvService {
     requests: Arc<RequestService>,
-    waiting_reads: Slots,
-    retried_reads: FairSemaphore,
 }
 
 impl KvService {
     pub(super) fn new(requests: &Arc<RequestService>) -> Self {
-        KvService {
-            requests: Arc::clone(requests),
-            waiting_reads: Slots::default(),
-            retried_reads: FairSemaphore::new(MAX_RETRIED_READS),
-        }
+        KvService { requests: Arc::clone(requests) }
     }
 
     /// Serves a key-value request.
@@ -54,67 +43,8 @@ impl KvService {
     pub fn call(&self, request: Request) -> impl Future<Output = Result<Reply, RequestError>> {
         async move {
             let described = DataRequest::key_value(&request);
-            self.requests.serve(&described, |admitted| self.execute(admitted, &request)).await
+            self.requests.serve(&described, |admitted| execute(admitted, &request)).await
         }
-    }
-
-    #[allow(clippy::manual_async_fn, reason = "an `async fn` would store `admitted` twice")]
-    fn execute(
-        &self,
-        admitted: Admitted<'_>,
-        request: &Request,
-    ) -> impl Future<Output = Result<Reply, RequestError>> {
-        async move {
-            check_request(&admitted, request)?;
-            if let Some(key) = request.options.idempotency_key
-                && !request.operation.is_read_only()
-            {
-                return execute_once(&admitted, request, key).await;
-            }
-            let retry = {
-                let result = coordinate(&admitted, request).await;
-                match result {
-                    Err(error) if is_rejected_read(request, &error) => {
-                        self.retry_read(admitted, request, error)
-                    }
-                    result => return result,
-                }
-            };
-            retry.await
-        }
-    }
-
-    /// Queues a read that was rejected with `error`, and retries it for most of its timeout.
-    ///
-    /// The concurrent reads of one command, batch or pipeline can fill a node's memory for values,
-    /// and would do so again if the client retried.
-    fn retry_read<'a>(
-        &'a self,
-        mut admitted: Admitted<'a>,
-        request: &'a Request,
-        error: RequestError,
-    ) -> BoxFuture<'a, Result<Reply, RequestError>> {
-        Box::pin(async move {
-            let Admitted { attached, user, deadline, timeout, .. } = admitted;
-            let env = &attached.groups.client.env;
-            let last_start = deadline - timeout / 4;
-            let Ok(_slot) = self.waiting_reads.acquire(user, MAX_WAITING_READS) else {
-                return Err(error);
-            };
-            let _permit = tokio::select! { biased;
-                permit = self.retried_reads.acquire(user) => permit,
-                () = env.sleep_until(last_start) => return Err(error),
-            };
-            while env.now() < last_start {
-                admitted.timeout = deadline.since(env.now());
-                match coordinate(&admitted, request).await {
-                    Err(error) if is_rejected_read(request, &error) => {}
-                    result => return result,
-                }
-                env.sleep_until(last_start.min(env.now() + READ_RETRY_DELAY)).await;
-            }
-            Err(error)
-        })
     }
 
     /// Serves the write at position `index` of a batch that has an idempotency key.
@@ -222,6 +152,64 @@ async fn execute_part(
     let reply = strong.serve(request).await.map_err(|error| to_key_error(error, key))?;
     admitted.charge_reply(&reply);
     Ok(reply)
+}
+
+#[allow(clippy::manual_async_fn, reason = "an `async fn` would store `admitted` twice")]
+fn execute(
+    admitted: Admitted<'_>,
+    request: &Request,
+) -> impl Future<Output = Result<Reply, RequestError>> {
+    async move {
+        check_request(&admitted, request)?;
+        if let Some(key) = request.options.idempotency_key
+            && !request.operation.is_read_only()
+        {
+            return execute_once(&admitted, request, key).await;
+        }
+        let retry = {
+            let result = coordinate(&admitted, request).await;
+            match result {
+                Err(error) if is_rejected_read(request, &error) => {
+                    retry_read(admitted, request, error)
+                }
+                result => return result,
+            }
+        };
+        retry.await
+    }
+}
+
+/// Queues a read that was rejected with `error`, and retries it for most of its timeout.
+///
+/// The concurrent reads of one command, batch or pipeline can fill a node's memory for values,
+/// and would do so again if the client retried.
+fn retry_read<'a>(
+    mut admitted: Admitted<'a>,
+    request: &'a Request,
+    error: RequestError,
+) -> BoxFuture<'a, Result<Reply, RequestError>> {
+    Box::pin(async move {
+        let Admitted { attached, user, deadline, timeout, .. } = admitted;
+        let env = &attached.groups.client.env;
+        let memory = &attached.groups.client.memory;
+        let last_start = deadline - timeout / 4;
+        let Ok(_slot) = memory.waiting_reads.acquire(user, MAX_WAITING_READS) else {
+            return Err(error);
+        };
+        let _permit = tokio::select! { biased;
+            permit = memory.retried_reads.acquire(user) => permit,
+            () = env.sleep_until(last_start) => return Err(error),
+        };
+        while env.now() < last_start {
+            admitted.timeout = deadline.since(env.now());
+            match coordinate(&admitted, request).await {
+                Err(error) if is_rejected_read(request, &error) => {}
+                result => return result,
+            }
+            env.sleep_until(last_start.min(env.now() + READ_RETRY_DELAY)).await;
+        }
+        Err(error)
+    })
 }
 
 /// Passes a request to the coordinator for its keyspace's mode.
