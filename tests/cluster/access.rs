@@ -445,7 +445,8 @@ async fn check_idempotency_keys_are_per_user(
     }
 }
 
-/// Checks that a dropped user's idempotency key is rejected for a new user with the same name.
+/// Checks that a dropped user's idempotency key and session are rejected for a new user with the
+/// same name.
 async fn check_idempotency_keys_are_not_inherited(connection: &mut RawConnection, root: &Client) {
     const USER: &str = "recreated";
     let idempotency_key = new_key();
@@ -458,6 +459,8 @@ async fn check_idempotency_keys_are_not_inherited(connection: &mut RawConnection
             let token = create_token(root, USER).await.secret;
             assert_eq!(delete_once(connection, &token, &idempotency_key, "a").await, status);
             assert_eq!(delete_once(connection, &token, &new_key(), "a").await, 200);
+            let session = ("coterie-session", "00000000000000ab@1/1");
+            assert_eq!(delete_with_header(connection, &token, session, "a").await, status);
         }
         root.admin().send(v1::DropUserRequest { name: USER.to_owned() }).await.expect("dropped");
     }
@@ -470,10 +473,19 @@ async fn delete_once(
     idempotency_key: &str,
     key: &str,
 ) -> u16 {
+    delete_with_header(connection, token, ("idempotency-key", idempotency_key), key).await
+}
+
+async fn delete_with_header(
+    connection: &mut RawConnection,
+    token: &str,
+    (name, value): (&str, &str),
+    key: &str,
+) -> u16 {
     let uri = format!("https://coterie-node/v1/kv/{STRONG}/user:once-{key}?timeout=30s");
     let request = hyper::Request::delete(uri)
         .header("authorization", format!("Bearer {token}"))
-        .header("idempotency-key", idempotency_key)
+        .header(name, value)
         .body(Body::empty())
         .expect("a request");
     connection.0.ready().await.expect("a connection");

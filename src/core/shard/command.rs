@@ -115,6 +115,17 @@ impl SessionTag {
         SessionTag { request: Some(fingerprint), ..self }
     }
 
+    /// Adds the generation of the session's user to the fingerprint, which must already be set.
+    ///
+    /// A user that is created again keeps its ID, so it finds the sessions of its predecessor. Their
+    /// requests must not match, or it would receive that user's results.
+    pub fn with_user_generation(mut self, generation: u64) -> SessionTag {
+        if let Some(request) = &mut self.request {
+            request.operation ^= generation;
+        }
+        self
+    }
+
     /// Returns the user that owns the session.
     pub fn user(&self) -> UserId {
         UserId(self.id().user)

@@ -23,7 +23,7 @@ use coterie_core::types::Key;
 
 use crate::service::audit::DataAccess;
 use crate::service::procedures::call_leader;
-use crate::service::requests::idempotency::{claim_key, to_key_error};
+use crate::service::requests::idempotency::{claim_key, to_key_error, user_generation};
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
 use crate::shard::procedure_client::{CallSession, ShardCall};
 use crate::telemetry::OperationKind;
@@ -200,7 +200,8 @@ async fn execute(
             CallSession::Client(key.part_session(0).with_fingerprint(admitted.user, &digest.0))
         }
         (None, Guarantee::StrongWrite { session: Some(tag), .. }) => {
-            CallSession::Client(tag.with_fingerprint(admitted.user, &input))
+            let tag = tag.with_fingerprint(admitted.user, &input);
+            CallSession::Client(tag.with_user_generation(user_generation(&admitted)?))
         }
         _ => CallSession::Pooled,
     };

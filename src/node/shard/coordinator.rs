@@ -254,6 +254,9 @@ impl StrongKeyspaceCoordinator<'_> {
         });
         let user_name = user_name.unwrap_or_default();
         command.set_fingerprint(user_name);
+        if let Some(user) = state.as_ref().and_then(|state| state.access().users().get(user_name)) {
+            command.session = command.session.map(|tag| tag.with_user_generation(user.generation));
+        }
         command.set_seeds(&|| self.client.env.random());
         let deadline = self.request_deadline(options);
         Ok(PreparedWrite { group, spans_shards, command, deadline, is_single, is_single_key })

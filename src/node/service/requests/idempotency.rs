@@ -49,11 +49,8 @@ pub(in crate::service) async fn claim_key(
         return Err(RequestError::IdempotencyKeyExpired { created_ms });
     }
     plant!(IdempotencyKeyNotClaimed, return Ok(()));
-    // A user that is created again keeps its ID, so it finds the claims of its predecessor. They
-    // must not match, or it would receive that user's results.
-    let mut claim = digest.0.to_vec();
-    claim.extend(user_generation(admitted)?.to_be_bytes());
-    let session = key.claim_session().with_fingerprint(admitted.user, &claim);
+    let session = key.claim_session().with_fingerprint(admitted.user, &digest.0);
+    let session = session.with_user_generation(user_generation(admitted)?);
     let strong = admitted.strong_coordinator(keyspace);
     let claimed = strong.open_session(&key.claim_location(), session, admitted.deadline).await;
     let lead_ms = created_ms.saturating_sub(now_ms);
@@ -73,7 +70,7 @@ pub(in crate::service) async fn claim_key(
 
 /// Returns the generation of the request's user. An anonymous request has generation 0, so its
 /// retry still matches after authentication has been enabled.
-fn user_generation(admitted: &Admitted<'_>) -> Result<u64, RequestError> {
+pub(in crate::service) fn user_generation(admitted: &Admitted<'_>) -> Result<u64, RequestError> {
     let state = admitted.attached.groups.gateway.system_state_if_auth_enabled();
     let Some(state) = state.filter(|_| admitted.user != UserId::ANONYMOUS) else { return Ok(0) };
     let caller = admitted.options().caller.as_deref();
