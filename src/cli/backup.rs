@@ -253,8 +253,9 @@ pub(crate) async fn restore(
     let request = v1::BackupRequest {
         destination: args.source.unwrap_or_default(),
         name: args.name.unwrap_or_default(),
+        overwrite_all: args.overwrite && args.scope.keyspaces.is_empty(),
         keyspaces: args.scope.keyspaces,
-        into: args.into.unwrap_or_default(),
+        into: args.into,
         overwrite: args.overwrite,
         force: args.force,
         users_only: args.users,

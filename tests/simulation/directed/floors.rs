@@ -138,7 +138,8 @@ impl Fixture {
     async fn restore(&self) {
         for keyspace in KEYSPACES {
             let request = self.destination.request("restore", keyspace, keyspace);
-            self.run_backup(&BackupRequest { into: restored_name(keyspace), ..request }).await;
+            self.run_backup(&BackupRequest { into: Some(restored_name(keyspace)), ..request })
+                .await;
         }
     }
 

@@ -223,7 +223,7 @@ impl Fixture {
     async fn assert_backup_is_current(&self, from: &BackupDestination, name: &str, keyspace: &str) {
         let copy = format!("{keyspace}-{name}");
         let restore = from.request("restore", name, keyspace);
-        self.run_backup_request(BackupRequest { into: copy.clone(), ..restore }).await;
+        self.run_backup_request(BackupRequest { into: Some(copy.clone()), ..restore }).await;
         let node = self.node(0);
         let read = async |keyspace: &str, key: &Key| {
             let options =

@@ -448,7 +448,7 @@ impl Client {
         for model in &mut backed_up {
             let restore = destination.request("restore", &model.name, &model.name);
             model.name.push_str("copy");
-            self.run_backup(&BackupRequest { into: model.name.clone(), ..restore }).await?;
+            self.run_backup(&BackupRequest { into: Some(model.name.clone()), ..restore }).await?;
             let is_known = || keyspace_is_on_all_nodes(&cluster, &model.name);
             self.wait_for("the restored keyspace", is_known).await?;
         }

@@ -84,8 +84,9 @@ impl Operator {
                 if self.datasets.ids().len() >= MAX_DATASETS {
                     self.drop_any_keyspace().await;
                 }
-                request.into = format!("{}{}", copy.mode.name(), self.datasets.tick());
-                let copy = BackedUpKeyspace { name: request.into.clone(), ..copy };
+                let name = format!("{}{}", copy.mode.name(), self.datasets.tick());
+                request.into = Some(name.clone());
+                let copy = BackedUpKeyspace { name, ..copy };
                 self.restore_as_new(copy, request, None).await;
             }
         }
@@ -131,7 +132,7 @@ impl Operator {
         let action = request.action();
         let BackupRequest { name, keyspaces, into, overwrite, incremental, .. } = &request;
         self.cluster.log(format_args!(
-            "operator: {action} {name} {keyspaces:?} into={into} overwrite={overwrite} \
+            "operator: {action} {name} {keyspaces:?} into={into:?} overwrite={overwrite} \
              incremental={incremental}"
         ));
         let is_retry = Cell::new(false);

@@ -169,8 +169,8 @@ impl BackupRestorer {
         let mut overwritten = Vec::new();
         for copy in copies {
             let mut keyspace = copy.keyspace.clone();
-            if !request.into.is_empty() {
-                keyspace.name.clone_from(&request.into);
+            if let Some(name) = &request.into {
+                keyspace.name.clone_from(name);
             }
             let existing = state.keyspace_named(&keyspace.name);
             check_regions_reachable(existing.unwrap_or(&keyspace), &state, &reachable)?;
@@ -279,6 +279,16 @@ fn select_keyspaces_to_restore(
     request: &BackupRequest,
 ) -> Result<Vec<BackupKeyspace>, RequestError> {
     let requested = &request.keyspaces;
+    // A value that is empty by mistake must not select other keyspaces to overwrite.
+    if request.into.as_deref() == Some("") {
+        let problem = "must not be empty; omit it to keep the keyspace's name";
+        return Err(RequestError::invalid_field("into", problem));
+    }
+    if request.overwrite && !request.overwrite_all && requested.is_empty() && request.into.is_none()
+    {
+        let problem = "name the keyspaces to overwrite, or set overwrite_all";
+        return Err(RequestError::invalid_field("keyspaces", problem));
+    }
     let Manifest { summary, keyspaces, .. } = backup;
     if let Some(name) = requested.iter().find(|name| !summary.keyspaces.contains(name)) {
         let problem = format!(
@@ -291,7 +301,7 @@ fn select_keyspaces_to_restore(
     let is_selected =
         |entry: &&BackupKeyspace| requested.is_empty() || requested.contains(&entry.keyspace.name);
     let selected: Vec<BackupKeyspace> = keyspaces.iter().filter(is_selected).cloned().collect();
-    if !request.into.is_empty() && selected.len() != 1 {
+    if request.into.is_some() && selected.len() != 1 {
         let problem = format!(
             "restoring under a new name requires exactly one keyspace, but {} are selected; name \
              the one to restore",
@@ -355,6 +365,19 @@ mod tests {
     use coterie_core::cluster::system::regions::RegionOptions;
 
     use super::*;
+
+    #[test]
+    fn empty_fields_select_nothing_to_overwrite() {
+        let select = |into: Option<&str>, overwrite_all| {
+            let into = into.map(str::to_owned);
+            let request =
+                BackupRequest { into, overwrite: true, overwrite_all, ..BackupRequest::default() };
+            select_keyspaces_to_restore(&Manifest::default(), &request).map(drop)
+        };
+        assert!(select(None, false).is_err());
+        assert!(select(Some(""), true).unwrap_err().to_string().contains("must not be empty"));
+        assert!(select(None, true).is_ok());
+    }
 
     #[test]
     fn restore_needs_a_reachable_node_in_the_regions_of_the_keyspace() {

@@ -300,7 +300,8 @@ impl StreamRun {
 
     async fn restore(&self, backup: &Backup) -> Checked {
         let request = self.destination.request("restore", &backup.name, KEYSPACE);
-        self.run_backup_request(BackupRequest { into: backup.name.clone(), ..request }).await?;
+        self.run_backup_request(BackupRequest { into: Some(backup.name.clone()), ..request })
+            .await?;
         let group = GroupId::new(keyspace(&self.cluster, &backup.name).id, SHARD);
         for node in self.cluster.running_nodes() {
             let has_garbage =
