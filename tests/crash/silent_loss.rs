@@ -114,6 +114,14 @@ fn row_removed_from_a_stopped_node_is_restored() {
 fn row_removed_from_the_only_replica_is_reported_until_the_loss_is_accepted() {
     let mut cluster = start_cluster(1);
     write_keys(&cluster);
+    let backups = tempfile::tempdir().expect("a directory");
+    let path = backups.path().to_str().expect("UTF-8");
+    let run = |node: &NodeProcess, command: &[&str]| {
+        let (code, _, error) = run_coterie_cli(node, command);
+        assert_eq!(code, 0, "{error}");
+    };
+    let back_up = ["backup", "create", path, "-k", "firm", "--incremental"];
+    run(&cluster.nodes[0], &back_up);
     restart_without_one_row(&mut cluster.nodes[0]);
     let node = &cluster.nodes[0];
     let warnings = || node.status().expect("a status")["warnings"].to_string();
@@ -129,4 +137,10 @@ fn row_removed_from_the_only_replica_is_reported_until_the_loss_is_accepted() {
     assert!(!warnings().contains("corrupt"), "{}", warnings());
     node.get(&key_path(0)).expect_status(404);
     node.get(&key_path(1)).expect_status(200);
+
+    // The next backup must match the shard, although the lost row has left no tombstone.
+    run(node, &back_up);
+    run(node, &["restore", path, "--into", "copy"]);
+    node.get("/v1/kv/copy/key-0").expect_status(404);
+    node.get("/v1/kv/copy/key-1").expect_status(200);
 }

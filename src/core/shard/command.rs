@@ -175,6 +175,9 @@ pub enum Operation {
     /// [`is_time_ahead`](crate::shard::applied_state::AppliedState::is_time_ahead)). Revisions are
     /// not affected. The reply has one result, whose `count` is the correction in milliseconds.
     ResetTime,
+    /// Records that rows were lost without tombstones, by raising the tombstone watermark to this
+    /// command's revision. The next backup of the shard is then a full one.
+    RecordLoss,
     /// Raises the group's revision, so that the versions in a restored keyspace are higher than
     /// those in its backup. The group's time is not affected. Also raises the
     /// [session watermark](crate::shard::session_watermarks), so that a retry of a write in the
@@ -505,7 +508,7 @@ impl Command {
             Operation::RaiseWatermark { .. } | Operation::SetFeed { .. } => false,
             Operation::HoldTombstones { .. } => true,
             Operation::ResetTime => true,
-            Operation::RaiseRevision { .. } => false,
+            Operation::RaiseRevision { .. } | Operation::RecordLoss => false,
             Operation::ExpireSessions { .. } => false,
         }
     }
@@ -648,6 +651,7 @@ codec_enum! { Operation {
     8 => (Operation::RaiseWatermark { watermark }) watermark;
     9 => (Operation::HoldTombstones { holder, above }) holder, above;
     10 => (Operation::SetFeed { generation, is_enabled }) generation, is_enabled;
+    11 => (Operation::RecordLoss);
 } }
 
 codec_enum! { Action {

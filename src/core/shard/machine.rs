@@ -419,6 +419,10 @@ impl StateMachine {
                 self.applied.tombstones.place_hold(*holder, *above, time_ms);
                 CommandReply::without_results(revision)
             }
+            Operation::RecordLoss => {
+                self.applied.tombstones.record_loss(revision);
+                CommandReply::without_results(revision)
+            }
             Operation::ResetTime => {
                 let before_ms = time_ms;
                 if self.applied.is_time_ahead(command.ttl_start_ms) {
@@ -449,7 +453,7 @@ impl StateMachine {
             Operation::CrossShard(_) | Operation::Effects { .. } => {}
             Operation::RaiseWatermark { .. } | Operation::HoldTombstones { .. } => {}
             Operation::Write(_) | Operation::ResetTime | Operation::RaiseRevision { .. } => {}
-            Operation::SetFeed { .. } => {}
+            Operation::SetFeed { .. } | Operation::RecordLoss => {}
             Operation::ExpireSessions { idle_since, max_bytes } => {
                 let watermarks = &mut self.applied.session_watermarks;
                 let rows =

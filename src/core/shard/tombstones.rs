@@ -77,6 +77,12 @@ impl TombstoneState {
         self.holds.retain(|_, hold| hold.above >= self.watermark);
     }
 
+    /// Treats lost rows as if they had been deleted at `revision`, and their tombstones removed.
+    pub(super) fn record_loss(&mut self, revision: Revision) {
+        self.newest = revision;
+        self.raise_watermark(revision);
+    }
+
     /// Replaces the hold of `holder`. `time_ms` is the group's time.
     pub(super) fn place_hold(&mut self, holder: u64, above: Revision, time_ms: u64) {
         self.holds.remove(&holder);

@@ -11,7 +11,7 @@ use coterie_core::collection::store::rows::Table;
 use coterie_core::message::GroupResponse;
 use coterie_core::plant;
 use coterie_core::shard::ForwardRejection;
-use coterie_core::shard::command::{Command, Operation, TxnOps};
+use coterie_core::shard::command::{Command, Operation};
 use coterie_core::shard::digest::StateDigest;
 use coterie_core::shard::verification::{DigestPage, DigestSample, ReplicaReport, RowCondition};
 use coterie_core::types::{GroupId, Key, NodeId, ReplicaId};
@@ -230,9 +230,9 @@ fn accept_loss(host: &mut GroupHost, id: GroupId, reply: oneshot::Sender<bool>) 
     let Some(group) = host.group_mut(id) else { return };
     let is_corrupt_leader = group.raft.is_leader() && group.has_failed_verification();
     let GroupStateMachine::Strong(machine) = &mut group.machine else { return };
-    // The applied state is stored only after an entry, so an empty command makes the new digest
+    // The applied state is stored only after an entry, so this command also makes the new digest
     // durable. After a crash before then, the replica reports the same loss again.
-    let command = Command::new(Operation::Write(TxnOps::new()));
+    let command = Command::new(Operation::RecordLoss);
     if is_corrupt_leader && group.raft.propose(command.encode()).is_ok() {
         _ = reply.send(machine.accept_stored_rows());
         // A row that the engine has reverted may have an expiry time that the old digest lacked.

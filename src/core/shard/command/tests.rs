@@ -93,6 +93,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         3 => (any_writes(), proptest::option::of(any_bytes()))
             .prop_map(|(writes, reply)| Operation::Effects { writes, reply }),
         1 => Just(Operation::ResetTime),
+        1 => Just(Operation::RecordLoss),
         1 => any::<(u64, bool)>()
             .prop_map(|(generation, is_enabled)| Operation::SetFeed { generation, is_enabled }),
         1 => any::<u64>().prop_map(|at| Operation::RaiseRevision { floor: Revision(at) }),

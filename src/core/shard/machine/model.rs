@@ -273,6 +273,7 @@ impl ReferenceModel {
             Operation::RaiseWatermark { .. } | Operation::HoldTombstones { .. } => {
                 unreachable!("the model keeps all tombstones")
             }
+            Operation::RecordLoss => unreachable!("the model loses no rows"),
             Operation::ResetTime | Operation::RaiseRevision { .. } => {
                 unreachable!("the model derives the time from the revision")
             }
