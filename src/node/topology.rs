@@ -31,7 +31,7 @@ use coterie_core::load::distance::Distances;
 use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
 use coterie_core::ring::{ReplicationFactor, Ring, RingError};
-use coterie_core::types::level::{Level, default_quorum_size};
+use coterie_core::types::level::{Level, default_quorum_size, majority_size};
 use coterie_core::types::{
     Epoch, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId, Timestamp,
 };
@@ -166,7 +166,7 @@ impl Placement {
     /// `region` is the region in which the node will serve reads, or `None` if the cluster has no
     /// regions.
     ///
-    /// The first is the default write quorum. While the replication factor is being changed, rings
+    /// The first is the default write quorum, or a majority if smaller. While N is changing, rings
     /// with the old factor keep the old W. The node's own region adds its local quorum, so that
     /// `LOCAL_QUORUM` reads keep seeing the region's writes. The other regions add theirs only if
     /// these are default write quorums. Otherwise a single failed node in a region with one replica
@@ -178,8 +178,10 @@ impl Placement {
         region: Option<&str>,
     ) -> Vec<OwnerThreshold> {
         let count = self.replication_for_ring(ring).write_quorum;
-        let mut quorums =
-            vec![OwnerThreshold::of_all_owners(ring, partition, self.write_level, count)];
+        let mut default = OwnerThreshold::of_all_owners(ring, partition, self.write_level, count);
+        // Writes from before W was raised, and those at `QUORUM`, may be on only a majority.
+        default.size = default.size.min(majority_size(ring.replicas_per_partition()) as usize);
+        let mut quorums = vec![default];
         if let Some(region) = region {
             let is_default = self.write_level == Some(Level::LocalQuorum);
             let local = OwnerThreshold::per_region(ring, partition).into_iter();

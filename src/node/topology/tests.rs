@@ -211,7 +211,7 @@ fn each_ring_keeps_its_quorums_during_replication_factor_change() {
             placement.write_quorums_to_copy(ring, partition, None)[0].size,
         )
     };
-    assert_eq!((quorums(current), quorums(next)), ((3, 2, 2, 2), (5, 2, 4, 4)));
+    assert_eq!((quorums(current), quorums(next)), ((3, 2, 2, 2), (5, 2, 4, 3)));
 }
 
 #[test]

@@ -89,7 +89,8 @@ fn refilling_node_does_not_count_itself_as_copy_source() {
     let plan = plan_refill(&build_test_topology(keyspaces(), 5), LOCAL_ID);
     assert!(
         copy_sources_for_keyspace(&plan, 1)
-            .all(|sources| holders_and_required(sources) == [(3, 1)])
+            .all(|sources| holders_and_required(sources) == [(3, 2)]),
+        "W may have been 3 when a row was written"
     );
 }
 
