@@ -648,7 +648,7 @@ fn group_to_proto(name: String, status: GroupStatus) -> v1::Group {
     };
     same_fields!(v1::Group, status =>
         replica role term leader commit applied waiting installing last_term has_majority
-        membership_committed,
+        membership_committed corrupt,
         group: name,
         first_index: status.log.0.to_proto(),
         last_index: status.log.1.to_proto(),
@@ -764,6 +764,7 @@ mod tests {
             matched: [(ReplicaId(8), LogIndex(9))].into(),
             waiting: 11,
             installing: true,
+            corrupt: true,
             prepared_by_home: Default::default(),
             committed_by_participant: Default::default(),
         }
@@ -789,6 +790,7 @@ mod tests {
             members: replicas,
             waiting: 11,
             installing: true,
+            corrupt: true,
             last_term: 10,
             has_majority: true,
             membership_committed: true,

@@ -183,10 +183,10 @@ fn plan_group_recovery(snapshot: &GroupsSnapshot, group: &GroupView) -> Option<R
     // be recovered from them.
     let complete = group.views.iter().filter(|view| !view.group.installing);
     // Choose the replica to recover from. Prefer a current member of the group, and then the
-    // replica with the most up-to-date log (Raft §5.4.1).
+    // replica with the most up-to-date log (Raft §5.4.1). Among equal logs, prefer intact rows.
     let rank = |view: &&ReplicaView| {
         let group = &view.group;
-        (is_group_member(group), group.last_term, group.last_index)
+        (is_group_member(group), group.last_term, group.last_index, !group.corrupt)
     };
     let ReplicaView { reporter, group: best } = complete.max_by_key(rank)?;
     if group.leader_report().is_some() || best.has_majority {
@@ -363,6 +363,15 @@ mod tests {
                 [step(&["a/4"], survivor, "n1")],
                 "{second:?} {third:?}"
             );
+        }
+    }
+
+    #[test]
+    fn plan_prefers_intact_rows_among_equal_logs() {
+        for (corrupt, survivor) in [(0, "n3"), (1, "n2")] {
+            let mut reports = [2, 3].map(|node| sample_node_report(node, "a/4", 5, 9));
+            reports[corrupt].1[0].corrupt = true;
+            assert_eq!(summarize_recovery_plan(reports.to_vec())[0].1, survivor);
         }
     }
 

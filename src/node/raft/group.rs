@@ -665,6 +665,7 @@ impl GroupReplica {
             matched: self.raft.follower_progress().map(|(id, other)| (id, other.matched)).collect(),
             waiting: self.pending_request_count(),
             installing: self.installing,
+            corrupt: self.has_failed_verification(),
             prepared_by_home,
             committed_by_participant,
         }

@@ -41,6 +41,8 @@ pub struct GroupStatus {
     pub waiting: usize,
     /// Whether the replica is installing a snapshot.
     pub installing: bool,
+    /// Whether the replica has failed verification.
+    pub corrupt: bool,
     /// The number of prepared transactions, by the shard that decides them.
     pub prepared_by_home: BTreeMap<PartitionId, u32>,
     /// The number of committed transactions that each participant has yet to confirm.
