@@ -1,5 +1,6 @@
 //! The manifest, which lists the table files of the tree.
 
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::{fs, io};
 
@@ -15,6 +16,9 @@ pub(super) const TABLES_DIR: &str = "tables";
 
 /// The size of a table's entry after its ID: a checksum with its type, and a sequence number.
 const TABLE_DETAIL_BYTES: usize = 25;
+
+/// An upper bound on the sections of a table file, which has about ten.
+const MAX_SECTIONS: u32 = 1024;
 
 /// Verifies the checksum of the manifest, and returns the IDs of the tables.
 ///
@@ -35,6 +39,30 @@ pub(super) fn read_table_ids(dir: &Path) -> Result<Vec<u64>, EngineError> {
         return Err(corrupt());
     }
     decode_table_ids(&manifest).ok_or_else(corrupt)
+}
+
+/// Rejects a table whose section count is implausible.
+///
+/// The `sfa` crate allocates memory for that many sections before it verifies their checksum, and a
+/// failed allocation aborts the process. It reports all other faults of the file itself.
+pub(super) fn check_section_count(dir: &Path, table: u64) -> Result<(), EngineError> {
+    match read_section_count(&dir.join(TABLES_DIR).join(table.to_string())) {
+        Ok(count) if count > MAX_SECTIONS => Err(EngineError::Corrupt {
+            detail: format!("lsm: table {table} has an invalid section count of {count}"),
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// A table ends with the position and the length of its section list, as 64-bit numbers. The list
+/// starts with four magic bytes and the count.
+fn read_section_count(table: &Path) -> io::Result<u32> {
+    let file = fs::File::open(table)?;
+    let mut position = [0; 8];
+    file.read_exact_at(&mut position, file.metadata()?.len().saturating_sub(16))?;
+    let mut count = [0; 4];
+    file.read_exact_at(&mut count, u64::from_le_bytes(position).saturating_add(4))?;
+    Ok(u32::from_le_bytes(count))
 }
 
 fn decode_table_ids(manifest: &[u8]) -> Option<Vec<u64>> {

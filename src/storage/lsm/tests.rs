@@ -402,6 +402,21 @@ fn every_corrupt_manifest_byte_is_detected() {
 }
 
 #[test]
+fn huge_section_count_is_corruption() {
+    let mut harness = LsmHarness::start();
+    harness.write_and_checkpoint(MAIN_PARTITION, 10, Some(1));
+    harness.engine = None;
+    for table in fs::read_dir(harness.path().join(manifest::TABLES_DIR)).unwrap() {
+        let path = table.unwrap().path();
+        let mut bytes = fs::read(&path).unwrap();
+        let list = bytes.windows(4).rposition(|magic| magic == b"TOC!").unwrap();
+        bytes[list + 4..list + 8].fill(u8::MAX);
+        fs::write(path, bytes).unwrap();
+    }
+    assert!(matches!(harness.reopen(), Err(EngineError::Corrupt { .. })));
+}
+
+#[test]
 fn missing_manifest_is_corruption_and_keeps_tables() {
     let mut harness = LsmHarness::start();
     harness.write_and_checkpoint(MAIN_PARTITION, 10, Some(1000));

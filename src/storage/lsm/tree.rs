@@ -79,7 +79,9 @@ impl LsmTree {
     /// corrupt.
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> Result<(Self, Lsn), EngineError> {
         let guard = EngineGuard::new(dir)?;
-        manifest::read_table_ids(dir)?;
+        for table in manifest::read_table_ids(dir)? {
+            manifest::check_section_count(dir, table)?;
+        }
         let durable = guard.last_checkpoint()?.lsn;
         // Split the cache memory evenly between the row cache and the block cache. The block cache
         // also holds the index blocks, which take about 1% of the data size.
