@@ -15,7 +15,7 @@ use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
 use crate::cluster::{ClusterSpec, RepairMode, SimCluster};
-use crate::convergence::wait_for_convergence;
+use crate::convergence::{read_local_record, wait_for_convergence};
 use crate::history::RecordedRun;
 use crate::invariants::replicas_converge_without_reads;
 use crate::requests::{NodeClient, RequestOptions};
@@ -38,6 +38,36 @@ const BUGS: [PlantedBug; 4] = [
 #[test]
 fn anti_entropy_repairs_replica_without_reads_or_hints() {
     assert_eq!(keys_still_diverged_after_anti_entropy(None), Vec::<String>::new());
+}
+
+#[test]
+fn restarted_nodes_repair_each_other_without_the_system_group() {
+    run_in_virtual_time(async {
+        let spec = ClusterSpec {
+            machines: 3,
+            repair_mode: RepairMode::AntiEntropy,
+            ..crate::directed::SPEC
+        };
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+        start_initial_nodes(&cluster).await;
+        let key = Key::from("missed");
+        set_partitioned(&cluster, true);
+        let node = cluster.session(0).expect("the node is running").node;
+        write_with_retries(&cluster, &node, &key, Some("value"), Level::Quorum).await;
+        drop(node);
+        cluster.shut_down();
+        for machine in 0..3 {
+            cluster.network.set_raft_blocked(machine, true);
+            cluster.start_node(machine);
+        }
+        set_partitioned(&cluster, false);
+        let has_row = || {
+            let session = cluster.session(PARTITIONED);
+            session.is_some_and(|it| matches!(read_local_record(&it.node, None, &key), Ok(Some(_))))
+        };
+        assert!(wait_until(&cluster, Duration::from_secs(120), has_row).await);
+        cluster.shut_down();
+    });
 }
 
 #[test]

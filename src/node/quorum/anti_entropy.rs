@@ -327,7 +327,8 @@ impl AntiEntropy {
         let ReplicaPair { keyspace, partition, peer } = pair;
         // Raise the reap fence before reading the hash tree. Writes at or below the fence are
         // rejected from then on, so the tree reflects a fixed set of writes up to that timestamp.
-        let local_fence = self.raise_reap_fence_if_root_query(&query).await?;
+        let local_fence =
+            self.raise_reap_fence_if_root_query((keyspace, partition), &query).await?;
         let peer_query = query.clone();
         // Send the query to the peer before running it locally, so that both replicas compute their
         // responses in parallel.
@@ -370,7 +371,7 @@ impl AntiEntropy {
         let ReplicaPair { keyspace, partition, .. } = pair;
         let want = ReadMode::Value;
         let deadline = self.ownership.env.now() + COPY_TIMEOUT;
-        // Only a node that has passed its rollback check takes part in an exchange.
+        // The peer of an exchange knows no higher reap floor than this node.
         let floor = Timestamp::default();
         let lookup =
             KeyLookup { keyspace, partition, key: key.clone(), want, epoch, floor, deadline };
@@ -411,7 +412,7 @@ impl AntiEntropy {
                     seen: no_context,
                     class,
                     time_left,
-                    unverified: None,
+                    unverified: self.ownership.unverified_sender(epoch),
                 })
             })?;
             calls.push(call);

@@ -77,7 +77,7 @@ impl AntiEntropy {
         let complete = ownership.replica.has_all_data();
         // Raise the reap fence before reading the hash tree. Writes at or below the fence are
         // rejected from then on, so the tree reflects a fixed set of writes up to that timestamp.
-        let fence = self.raise_reap_fence_if_root_query(&query).await?;
+        let fence = self.raise_reap_fence_if_root_query(partition_key, &query).await?;
         let outcome = Ok(self.query_local_tree(partition_key, query).await?);
         Ok(TreeReply { request, outcome, complete, fence })
     }
@@ -87,12 +87,22 @@ impl AntiEntropy {
     ///
     /// The reap fence is a timestamp at or below which this node rejects new writes, so that the
     /// exchange compares a fixed set of writes up to that timestamp.
+    ///
+    /// Until its rollback check, a node keeps its fence and returns zero, so the exchange repairs
+    /// rows but lets no tombstone be purged. Both sides of an exchange know the same reap floor, so
+    /// this node's own floor reveals whether it may have rows whose tombstones the peer has purged.
     pub(super) async fn raise_reap_fence_if_root_query(
         &self,
+        location: KeyspacePartition,
         query: &TreeQuery,
     ) -> Result<Timestamp, ReplicaRejection> {
+        self.ownership
+            .check_rows_are_current(&self.ownership.topology.load(), location, Timestamp::default())
+            .map_err(RejectReason::into_rejection)?;
         match query {
-            TreeQuery::Root => self.ownership.fence.raise().await,
+            TreeQuery::Root if self.ownership.fence.may_be_raised() => {
+                self.ownership.fence.raise().await
+            }
             _ => Ok(Timestamp::default()),
         }
     }
