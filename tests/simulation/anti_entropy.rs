@@ -79,6 +79,25 @@ fn planted_anti_entropy_bugs_are_caught() {
     }
 }
 
+#[test]
+fn node_without_peers_keeps_scrubbing_its_rows() {
+    run_in_virtual_time(async {
+        let spec = ClusterSpec {
+            machines: 1,
+            replication: Replication { factor: 1, read_quorum: 1, write_quorum: 1 },
+            repair_mode: RepairMode::Everything,
+            ..crate::directed::SPEC
+        };
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+        start_initial_nodes(&cluster).await;
+        let node = cluster.session(0).expect("the node is running").node;
+        write_with_retries(&cluster, &node, &Key::from("cold"), Some("value"), Level::One).await;
+        let is_read_twice = || node.local.metrics.anti_entropy_rows_hashed.get() >= 2;
+        assert!(wait_until(&cluster, Duration::from_secs(200), is_read_twice).await);
+        cluster.shut_down();
+    });
+}
+
 /// Cuts one of three replicas off from the network, so that it misses inserts, updates and deletes.
 /// Returns the keys on which the replicas still differ after the network has healed and
 /// anti-entropy has run.

@@ -76,6 +76,7 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     tasks.spawn_until_stop(Arc::clone(&attached.rollback_detector).run());
     tasks.spawn(Arc::clone(&attached.handoff).run(hint_completions, stop()));
     tasks.spawn_until_stop(Arc::clone(&attached.anti_entropy).run());
+    tasks.spawn_until_stop(Arc::clone(&attached.anti_entropy).scrub_unreplicated_partitions());
     tasks.spawn_until_stop(Arc::clone(&attached.verifier).run());
     tasks.spawn(Arc::clone(&attached.reaper).run(stop()));
     tasks.spawn_until_stop(tombstone_sweep::run(Arc::clone(&node.local)));

@@ -218,10 +218,17 @@ impl AntiEntropy {
         let started = self.ownership.env.now();
         let before = replica.store.anti_entropy_bytes_read();
         join_all(pairs.iter().map(|pair| self.compare_replica_pair(*pair))).await;
+        let cost = self.cost_of_reads_since(before);
+        self.schedule.lock().on_batch_read(pairs.len(), started, cost);
+    }
+
+    /// Returns the time that the rate limit allots to the reads since the store's count of
+    /// anti-entropy bytes was `before`.
+    fn cost_of_reads_since(&self, before: u64) -> Duration {
+        let replica = &self.ownership.replica;
         let read = replica.store.anti_entropy_bytes_read() - before;
         let rate = replica.live.anti_entropy_read_bytes_per_second.get().max(1);
-        let cost = Duration::from_millis(read.saturating_mul(1000) / rate);
-        self.schedule.lock().on_batch_read(pairs.len(), started, cost);
+        Duration::from_millis(read.saturating_mul(1000) / rate)
     }
 
     /// Runs an exchange for a pair and records its outcome.

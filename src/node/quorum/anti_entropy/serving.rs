@@ -24,6 +24,10 @@ pub(super) const MAX_CONCURRENT_QUERIES: usize = 32;
 /// How long a peer's query waits for this node to receive the newer ring that the peer already has.
 const RING_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The longest time from a node's start to the first scrub of its unreplicated partitions. With a
+/// whole interval, a node that is restarted regularly might never scrub them.
+const FIRST_SCRUB_DELAY: Duration = Duration::from_secs(3600);
+
 impl AntiEntropy {
     /// Serves a peer's query in a background task. Rejects the query if this node does not own the
     /// partition or is overloaded.
@@ -119,6 +123,30 @@ impl AntiEntropy {
         let (keyspace, partition) = partition_key;
         run_blocking(&**env, move || replica.serve_tree_query(keyspace, partition, &query, pass))
             .await
+    }
+
+    /// Periodically scrubs the partitions that have no other owner, and therefore no exchanges.
+    pub(crate) async fn scrub_unreplicated_partitions(self: Arc<Self>) {
+        let env = &self.ownership.env;
+        let replica = &self.ownership.replica;
+        let mut delay = self.scrubs.interval.min(FIRST_SCRUB_DELAY);
+        while !delay.is_zero() {
+            env.sleep_until(env.now() + delay).await;
+            delay = self.scrubs.interval;
+            for location in self.unreplicated_partitions() {
+                replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
+                let before = replica.store.anti_entropy_bytes_read();
+                // The replica itself reports any corruption that the query finds.
+                _ = self.query_local_tree(location, TreeQuery::Root).await;
+                env.sleep_until(env.now() + self.cost_of_reads_since(before)).await;
+            }
+        }
+    }
+
+    fn unreplicated_partitions(&self) -> Vec<KeyspacePartition> {
+        let topology = self.ownership.topology.load();
+        let owned = topology.partitions_owned_by(self.ownership.local_id);
+        owned.filter(|(_, owners, _)| owners.len() == 1).map(|(location, ..)| location).collect()
     }
 
     fn send_tree_reply(&self, to: NodeId, reply: TreeReply) {
