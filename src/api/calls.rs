@@ -5,6 +5,7 @@
 //! [`KeyCall`] defines how a call is parsed and how its response is built, so that both ways behave
 //! the same.
 
+use std::mem;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
@@ -13,13 +14,12 @@ use coterie_core::shard::command::Action;
 use coterie_core::shard::reply::TxnOpResult;
 use coterie_core::time::ttl::Ttl;
 use coterie_core::types::{Key, NodeId};
-use coterie_net::bodies::ReadOnlyMarker;
 use coterie_node::config::Limits;
 use coterie_node::frontend::admission::check_item_count;
 use coterie_node::service::Node;
 use coterie_proto::{KeyFields, select_key, v1};
+use tonic::Status;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
-use tonic::{Response, Status};
 
 use crate::codec::{self, RequestOrigin, Result, ToProto, invalid};
 use crate::error::{error_to_status, key_not_found_status};
@@ -97,28 +97,32 @@ impl ParsedCall {
         self.request.operation.is_read_only()
     }
 
+    pub(crate) fn is_transaction(&self) -> bool {
+        matches!(self.request.operation, Operation::Transact(_))
+    }
+
     /// Executes the call and builds its response with `respond`. An error status names the leader
     /// in its metadata, if there is one.
+    ///
+    /// Call this only once. It borrows the call so that its future does not store another copy.
     pub(crate) async fn execute<T>(
-        self,
+        &mut self,
         node: &Node,
         respond: fn(CallSummary<'_>, KeyFields, Reply) -> Result<T, Status>,
     ) -> Result<CallReply<T>, Status> {
         codec::check_expiry_times(&self.request, || node.local.env.wall_ms())
             .map_err(error_to_status)?;
-        let key = self.request.key.clone();
-        let keyspace = self.request.options.keyspace.clone();
+        let keyspace = self.request.options.keyspace.as_deref();
         let omits_value = matches!(self.request.operation, Operation::Exists);
-        let is_transaction = matches!(self.request.operation, Operation::Transact(_));
-        let (response, leader) = match node.kv().call(self.request).await {
+        let is_transaction = self.is_transaction();
+        let (response, leader) = match node.kv().call_by_ref(&self.request).await {
             Ok(reply) => {
                 let leader = leader_address(node, reply.receipt.leader);
-                let call =
-                    CallSummary { keyspace: keyspace.as_deref(), omits_value, is_transaction };
-                (respond(call, self.key, reply), leader)
+                let call = CallSummary { keyspace, omits_value, is_transaction };
+                (respond(call, mem::take(&mut self.key), reply), leader)
             }
             Err(error) => {
-                let leader = leader_for_error(node, keyspace.as_deref(), &key, &error);
+                let leader = leader_for_error(node, keyspace, &self.request.key, &error);
                 (Err(error_to_status(error)), leader)
             }
         };
@@ -127,25 +131,6 @@ impl ParsedCall {
             status
         })
     }
-}
-
-/// Serves a call that arrived as a unary RPC.
-pub(crate) async fn serve_unary<C: KeyCall>(
-    node: &Node,
-    call: C,
-    origin: RequestOrigin,
-) -> Result<Response<C::Response>, Status> {
-    let call = call.parse(origin, node.limits()).map_err(error_to_status)?;
-    // The server recognizes other reads by their method, which saves an allocation.
-    let is_read_only_transaction =
-        matches!(call.request.operation, Operation::Transact(_)) && call.is_read_only();
-    let CallReply { message, leader } = call.execute(node, C::respond).await?;
-    let mut response = Response::new(message);
-    if is_read_only_transaction {
-        response.extensions_mut().insert(ReadOnlyMarker);
-    }
-    insert_leader_address(response.metadata_mut(), leader);
-    Ok(response)
 }
 
 /// Returns the client address of `leader`, or `None` if there is no leader or it is not a cluster

@@ -1,7 +1,8 @@
 //! The `coterie.v1.Kv` gRPC service. It converts each gRPC call into a request for the node, and
 //! converts the node's reply into the gRPC response.
 //!
-//! The server passes `Kv/Pipeline` streams directly to the `pipeline` module instead.
+//! The server passes `Kv/Pipeline` streams directly to the `pipeline` module instead, and the
+//! calls that become a single request, such as `Put` and `Get`, to the `unary` module.
 
 use std::sync::Arc;
 
@@ -31,7 +32,7 @@ use tonic::Status;
 use tonic::codegen::BoxStream;
 
 use crate::batch::{self, BatchGetEncoder, BatchPutEncoder};
-use crate::calls::{put_operation, serve_unary};
+use crate::calls::put_operation;
 use crate::codec::{self, RequestOrigin, Result, ToProto, same_fields};
 use crate::deadline::grpc_service;
 use crate::error::error_to_status;
@@ -45,42 +46,6 @@ pub(crate) struct KvService {
 
 grpc_service! { Kv for KvService as (node, origin),
     inspect(message) note_keyspace(&message.keyspace);
-
-    async fn put(request: v1::PutRequest) -> v1::PutResponse {
-        serve_unary(node, request, origin).await?
-    }
-
-    async fn get(request: v1::GetRequest) -> v1::GetResponse {
-        serve_unary(node, request, origin).await?
-    }
-
-    async fn delete(request: v1::DeleteRequest) -> v1::DeleteResponse {
-        serve_unary(node, request, origin).await?
-    }
-
-    async fn increment(request: v1::IncrementRequest) -> v1::IncrementResponse {
-        serve_unary(node, request, origin).await?
-    }
-
-    async fn update(request: v1::UpdateRequest) -> v1::UpdateResponse {
-        serve_unary(node, request, origin).await?
-    }
-
-    async fn expire(request: v1::ExpireRequest) -> v1::ExpireResponse {
-        serve_unary(node, request, origin).await?
-    }
-
-    async fn append(request: v1::AppendRequest) -> v1::AppendResponse {
-        serve_unary(node, request, origin).await?
-    }
-
-    async fn transact(request: v1::TransactRequest) -> v1::TransactResponse {
-        serve_unary(node, request, origin).await?
-    }
-
-    async fn write_batch(request: v1::WriteBatchRequest) -> v1::WriteBatchResponse {
-        serve_unary(node, request, origin).await?
-    }
 
     async fn batch_get(request: v1::BatchGetRequest) -> v1::BatchGetResponse {
         let v1::BatchGetRequest { keys, keys_bytes, level, r, keyspace } = request;

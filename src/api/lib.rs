@@ -15,8 +15,8 @@
 //!   each path requires, and `audit` logs admin calls. `rejections` records the data requests that
 //!   cannot be parsed.
 //! * `kv`, `admin` and `health` implement the gRPC services. `deadline` extracts the caller and the
-//!   timeout of a call. `calls` defines the `Kv` calls for one key, and `pipeline` multiplexes them
-//!   over one stream. `relay` connects a client to another member.
+//!   timeout of a call. `calls` defines the `Kv` calls for one key, `unary` serves them singly, and
+//!   `pipeline` multiplexes them over one stream. `relay` connects a client to another member.
 //! * `messages` limits the decoded size of gRPC requests.
 //! * `http` serves the HTTP API, the monitoring endpoints and the web console.
 //!   [`openapi_document`] describes them.
@@ -50,6 +50,7 @@ mod record;
 mod rejections;
 mod relay;
 pub mod server;
+mod unary;
 mod write_batch;
 
 #[cfg(feature = "testing")]

@@ -6,7 +6,6 @@
 //! its elements would use too much. The repeated fields are found in the descriptors of the API, so
 //! new methods and fields are covered automatically.
 
-use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::mem;
@@ -22,13 +21,14 @@ use coterie_net::budget::{ByteBudget, ByteReservation};
 use coterie_node::config::Limits;
 use coterie_node::frontend::admission::memory_budget_exhausted_error;
 use coterie_proto::v1;
-use hyper::body::{Frame, SizeHint};
+use hyper::body::Frame;
 use parking_lot::Mutex;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 use prost::{DecodeError, Message, decode_length_delimiter};
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, FileDescriptorSet};
 use tonic::Status;
+use tonic::metadata::AsciiMetadataValue;
 
 use crate::batch;
 use crate::codec::invalid;
@@ -132,7 +132,8 @@ pub(crate) struct MessageLimits {
 }
 
 impl MessageLimits {
-    /// Returns the limits of each method whose request has a repeated field, by request path.
+    /// Returns the limits of each method whose request has a repeated field, by request path. All
+    /// `Kv` methods are included, because tonic's own size error has no code and no outcome.
     pub(crate) fn by_path(
         limits: &Limits,
     ) -> Result<BTreeMap<String, Arc<MessageLimits>>, DecodeError> {
@@ -151,7 +152,7 @@ impl MessageLimits {
             for service in &file.service {
                 for method in &service.method {
                     let fields = RepeatedFields::find(method.input_type(), &types);
-                    if fields.0.is_empty() {
+                    if fields.0.is_empty() && service.name() != "Kv" {
                         continue;
                     }
                     let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
@@ -183,9 +184,12 @@ impl MessageLimits {
 /// Returns the length of the message that starts with `prefix`, if it is acceptable.
 fn check_prefix(mut prefix: &[u8], max: usize) -> Result<usize, Status> {
     if prefix.get_u8() != 0 {
-        return Err(Status::unimplemented(
+        let mut status = Status::unimplemented(
             "compressed messages are not supported; disable compression in the client",
-        ));
+        );
+        let accepted = AsciiMetadataValue::from_static("identity");
+        status.metadata_mut().insert("grpc-accept-encoding", accepted);
+        return Err(status);
     }
     let length = prefix.get_u32() as usize;
     if length > max {
@@ -193,60 +197,6 @@ fn check_prefix(mut prefix: &[u8], max: usize) -> Result<usize, Status> {
         return Err(error_to_status(RequestError::TooLarge { limit, max, got: length }));
     }
     Ok(length)
-}
-
-/// The body of a gRPC request that has a single message without repeated fields. It checks the
-/// message's prefix and passes the data through.
-///
-/// The decoder of `tonic` enforces the same size limit, but its error has no code and no outcome.
-pub(crate) struct PrefixCheckedBody {
-    body: LimitedBody,
-    max_bytes: usize,
-    prefix: [u8; PREFIX_BYTES],
-    /// The number of bytes of `prefix` that have been received.
-    received: usize,
-}
-
-impl PrefixCheckedBody {
-    pub(crate) fn new(body: LimitedBody, limits: &Limits) -> PrefixCheckedBody {
-        let max_bytes = batch::max_request_bytes(limits);
-        PrefixCheckedBody { body, max_bytes, prefix: [0; PREFIX_BYTES], received: 0 }
-    }
-
-    fn inspect(&mut self, data: &[u8]) -> Result<(), Status> {
-        let count = data.len().min(PREFIX_BYTES - self.received);
-        self.prefix[self.received..][..count].copy_from_slice(&data[..count]);
-        self.received += count;
-        if count > 0 && self.received == PREFIX_BYTES {
-            check_prefix(&self.prefix, self.max_bytes)?;
-        }
-        Ok(())
-    }
-}
-
-impl HttpBody for PrefixCheckedBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        Poll::Ready(frame.map(|frame| {
-            let frame = frame?;
-            frame.data_ref().map_or(Ok(()), |data| self.inspect(data))?;
-            Ok(frame)
-        }))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
 }
 
 /// A complete request message that is within its limits.
@@ -284,6 +234,20 @@ impl MessageReader {
         poll_fn(|context| self.poll_message(context)).await
     }
 
+    /// Reads the whole body of a unary call, and returns its message after reserving `memory` for
+    /// the decoded elements. Like tonic, it ignores any further messages.
+    pub(crate) async fn read_unary(
+        mut self,
+        memory: &ElementMemory,
+    ) -> Result<CheckedMessage, Status> {
+        let Some(message) = self.next().await? else {
+            return Err(error_to_status(invalid("body", "the request has no message")));
+        };
+        while self.next().await?.is_some() {}
+        memory.reserve_for(&message)?;
+        Ok(message)
+    }
+
     fn poll_message(
         &mut self,
         context: &mut Context<'_>,
@@ -306,7 +270,7 @@ impl MessageReader {
 
     /// Returns a body that yields each message after checking it and reserving `memory` for its
     /// decoded elements.
-    pub(crate) fn into_body<M: Borrow<ElementMemory>>(mut self, memory: M) -> CheckedBody<M> {
+    pub(crate) fn into_body(mut self, memory: Arc<ElementMemory>) -> CheckedBody {
         // The decoder copies each message, so none of them keeps the connection's buffer alive.
         self.buffer.may_share_chunk = true;
         CheckedBody { reader: self, memory }
@@ -333,10 +297,14 @@ impl MessageBuffer {
     }
 
     fn take_framed(&mut self, max_bytes: usize) -> Result<Option<Bytes>, Status> {
-        if self.may_share_chunk && self.message.is_empty() && self.chunk.len() >= PREFIX_BYTES {
+        if self.message.is_empty() && self.chunk.len() >= PREFIX_BYTES {
             let bytes = PREFIX_BYTES + check_prefix(&self.chunk, max_bytes)?;
             if bytes <= self.chunk.len() {
-                return Ok(Some(self.chunk.split_to(bytes)));
+                let framed = self.chunk.split_to(bytes);
+                return Ok(Some(match self.may_share_chunk {
+                    true => framed,
+                    false => Bytes::copy_from_slice(&framed),
+                }));
             }
         }
         // Allocate nothing until a message starts.
@@ -358,12 +326,12 @@ impl MessageBuffer {
 }
 
 /// A request body that consists of checked messages.
-pub(crate) struct CheckedBody<M> {
+pub(crate) struct CheckedBody {
     reader: MessageReader,
-    memory: M,
+    memory: Arc<ElementMemory>,
 }
 
-impl<M: Borrow<ElementMemory> + Unpin> HttpBody for CheckedBody<M> {
+impl HttpBody for CheckedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -372,10 +340,9 @@ impl<M: Borrow<ElementMemory> + Unpin> HttpBody for CheckedBody<M> {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let message = ready!(self.reader.poll_message(context)).transpose();
-        let memory: &ElementMemory = self.memory.borrow();
         Poll::Ready(message.map(|message| {
             let message = message?;
-            memory.reserve_for(&message)?;
+            self.memory.reserve_for(&message)?;
             Ok(Frame::data(message.framed))
         }))
     }
@@ -384,7 +351,7 @@ impl<M: Borrow<ElementMemory> + Unpin> HttpBody for CheckedBody<M> {
 /// The memory reservation for the decoded elements of a request.
 ///
 /// The body is dropped as soon as the message is decoded. The caller must therefore keep the
-/// reservation until the handler has finished, unless the handler reserves that memory itself.
+/// reservation until the handler has finished.
 pub(crate) struct ElementMemory {
     reservation: Mutex<ByteReservation>,
     max_budget_bytes: usize,

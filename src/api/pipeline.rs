@@ -457,7 +457,7 @@ async fn run_call(accepted: AcceptedCall) -> FinishedCall {
     let mut method = "";
     let (outcome, progress) = {
         let handler = pin!(async {
-            let (call, respond) =
+            let (mut call, respond) =
                 parse_call(&node, call, caller.clone(), received_at, timeout, &mut method)?;
             is_read_only = call.is_read_only();
             with_arrival_time(received_at, timeout, call.execute(&node, respond)).await

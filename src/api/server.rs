@@ -71,14 +71,10 @@ use crate::health::{self, HealthService};
 use crate::hosts::find_disallowed_host;
 use crate::http::HttpError;
 use crate::kv::KvService;
-use crate::messages::{
-    ElementMemory, MessageLimits, MessageReader, PrefixCheckedBody, STREAM_WINDOW_BYTES,
-};
+use crate::messages::{ElementMemory, MessageLimits, MessageReader, STREAM_WINDOW_BYTES};
 use crate::rejections::RequestHead;
+use crate::unary::UnaryMethod;
 use crate::{audit, auth, batch, http, idle_streams, pipeline, relay};
-
-/// The request path of the unary gRPC method `Get`.
-const GET_PATH: &str = "/coterie.v1.Kv/Get";
 
 /// The request path of the gRPC method `Watch`.
 const WATCH_PATH: &str = "/coterie.v1.Kv/Watch";
@@ -239,26 +235,22 @@ impl RequestRouter {
         let (head, body) = LimitedBody::wrap(request, limits, None).into_parts();
         let is_kv = is_service_path(KvServer::<KvService>::NAME, head.uri.path());
         let message_limits = self.message_limits.get(head.uri.path());
-        let is_get = head.uri.path() == GET_PATH;
-        let call = |body: Body| match is_kv {
-            true => self.kv.clone().call(Request::from_parts(head, body)),
-            false => self.route_to_http_router(Request::from_parts(head, body), &limits.budget),
+        let call = |request: Request<Body>| match is_kv {
+            true => self.kv.clone().call(request),
+            false => self.route_to_http_router(request, &limits.budget),
         };
         let Some(message_limits) = message_limits else {
-            return call(match is_kv {
-                true => Body::new(PrefixCheckedBody::new(body, self.node.limits())),
-                false => Body::new(body),
-            });
+            return call(Request::from_parts(head, Body::new(body)));
         };
         let memory = ElementMemory::new(&limits.budget);
         let reader = MessageReader::new(body, message_limits);
-        if is_get {
-            // The node reserves memory for a read's field names when it admits the request. The
-            // body can therefore own this reservation, which saves two allocations for each get.
-            return call(Body::new(reader.into_body(memory)));
+        if let Some(method) = UnaryMethod::for_path(head.uri.path()) {
+            let head = Request::from_parts(head, ());
+            return method.serve(Arc::clone(&self.node), head, reader, memory);
         }
         let memory = Arc::new(memory);
-        let reply = call(Body::new(reader.into_body(Arc::clone(&memory))));
+        let body = Body::new(reader.into_body(Arc::clone(&memory)));
+        let reply = call(Request::from_parts(head, body));
         Box::pin(async move {
             let _memory = memory;
             reply.await

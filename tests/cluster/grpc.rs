@@ -1,10 +1,12 @@
 //! Single-key requests to the gRPC data service.
 
+use std::future::poll_fn;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_proto::v1::{self, get_response, put_request};
 use coterie_test_support::harness::{Cluster, GrpcClients, NodeProcess, run_coterie_cli};
+use tonic::codegen::Service;
 use tonic::{Code, Request, Status};
 
 /// Builds a put request for a text value at the default consistency level.
@@ -292,4 +294,29 @@ fn client_accepts_causal_context_and_reports_conflicts() {
         let never = keyspace.get("k").context("ffffffffffffffff-0000000000000001").await;
         assert_eq!(never.expect_err("no replica has that version").code(), "context_not_reached");
     });
+}
+
+#[test]
+fn malformed_unary_body_is_rejected() {
+    let cluster = Cluster::start(1);
+    let grpc = cluster.nodes[0].grpc_clients();
+    let cases: [(&'static [u8], Code, &str); 4] = [
+        (b"", Code::InvalidArgument, "no message"),
+        (b"\0\0\0\0\x03\x0a", Code::InvalidArgument, "incomplete"),
+        (b"\0\0\0\0\x01\x0a", Code::InvalidArgument, "not a valid Protobuf message"),
+        (b"\x01\0\0\0\0", Code::Unimplemented, "disable compression"),
+    ];
+    for (body, code, part) in cases {
+        let request = http::Request::post("/coterie.v1.Kv/Put")
+            .header("content-type", "application/grpc")
+            .body(tonic::body::Body::new(axum::body::Body::from(body)))
+            .expect("a valid request");
+        let mut channel = grpc.channel.clone();
+        let response = grpc.block_on(async {
+            poll_fn(|context| channel.poll_ready(context)).await.expect("the node is running");
+            channel.call(request).await.expect("a response")
+        });
+        let status = Status::from_header_map(response.headers()).expect("a status");
+        assert_grpc_error::<()>(Err(status), code, part);
+    }
 }

@@ -47,6 +47,15 @@ impl KvService {
         }
     }
 
+    /// Like [`Self::call`], for a caller that keeps the request. The future is smaller.
+    ///
+    /// # Errors
+    /// The same as for [`Self::call`].
+    pub async fn call_by_ref(&self, request: &Request) -> Result<Reply, RequestError> {
+        let described = DataRequest::key_value(request);
+        self.requests.serve(&described, |admitted| execute(admitted, request)).await
+    }
+
     /// Serves the write at position `index` of a batch that has an idempotency key.
     pub(crate) fn call_in_batch<'a>(
         &'a self,
