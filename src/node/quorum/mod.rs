@@ -123,22 +123,10 @@ impl Coordinator {
         request: &Request,
         timeout: Duration,
     ) -> Result<Reply, RequestError> {
-        let key_request = self.new_key_request(keyspace, &request.key, &request.options, timeout);
-        self.execute_operation(&key_request, &request.operation).await.map_err(|error| {
-            let partition = self.ownership.topology.load().ring.partition_of(&request.key);
-            let is_read = request.operation.is_read_only();
-            let access = if is_read { AccessKind::Read } else { AccessKind::Write };
-            self.with_unreachable_replicas(error, keyspace, partition, access, &request.options)
-        })
-    }
-
-    async fn execute_operation(
-        &self,
-        key_request: &KeyRequest<'_>,
-        operation: &Operation,
-    ) -> Result<Reply, RequestError> {
-        let is_crdt = key_request.keyspace.merge_strategy().is_crdt();
-        match operation {
+        let key_request = &self.new_key_request(keyspace, &request.key, &request.options, timeout);
+        let operation = &request.operation;
+        let is_crdt = keyspace.merge_strategy().is_crdt();
+        let result = match operation {
             Operation::Get { one } => self.read(key_request, *one).await,
             Operation::Exists => self.read(key_request, false).await,
             Operation::GetFields(names) => {
@@ -156,7 +144,13 @@ impl Coordinator {
             Operation::WriteBatch(writes) => self.write_batch(key_request, writes).await,
             // This also rejects the operations that the keyspace does not support.
             _ => self.write_crdt(key_request, operation).await,
-        }
+        };
+        result.map_err(|error| {
+            let partition = self.ownership.topology.load().ring.partition_of(&request.key);
+            let is_read = operation.is_read_only();
+            let access = if is_read { AccessKind::Read } else { AccessKind::Write };
+            self.with_unreachable_replicas(error, keyspace, partition, access, &request.options)
+        })
     }
 
     /// Returns the TTL for the writes to `keyspace` that create or replace a key and specify none.

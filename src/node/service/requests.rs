@@ -34,6 +34,7 @@ mod keyspaces;
 mod pacing;
 pub mod rejections;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -135,27 +136,19 @@ impl RequestService {
         let outcome = if audit_event.as_deref().is_some_and(AuditEvent::is_rejected) {
             Err(queue_full_error())
         } else {
+            // This future has several kilobytes, so it is pinned in place and never moved.
+            let run = pin!(async move {
+                let admitted = self.admit(request, started).await?;
+                execute(admitted).await
+            });
             match self.start_span(request) {
-                Some(span) => Box::pin(span.instrument(self.run(request, started, execute))).await,
-                None => self.run(request, started, execute).await,
+                Some(span) => Box::pin(span.instrument(run)).await,
+                None => run.await,
             }
         };
         let parts = parts(outcome.as_ref().ok());
         self.record_outcome(request, started, audit_event, parts, outcome.as_ref().err());
         outcome
-    }
-
-    async fn run<'r, T, F>(
-        self: &'r Arc<Self>,
-        request: &'r DataRequest<'r>,
-        started: Moment,
-        execute: impl FnOnce(Admitted<'r>) -> F,
-    ) -> Result<T, RequestError>
-    where
-        F: Future<Output = Result<T, RequestError>>,
-    {
-        let admitted = self.admit(request, started).await?;
-        execute(admitted).await
     }
 
     async fn admit<'r>(
