@@ -19,7 +19,7 @@ use coterie_core::types::sealing::{NONCE_BYTES, SecretKey, TAG_BYTES};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId, random_bytes};
 use parking_lot::RwLock;
 
-use crate::engine::{Engine, EngineError, EngineStats, RowChange};
+use crate::engine::{Engine, EngineError, EngineStats, FlushPlan, RowChange};
 use crate::record_codec::FORMAT_ENCRYPTED;
 
 /// The number of bytes that encryption adds to a plaintext.
@@ -130,6 +130,16 @@ impl Engine for EncryptedEngine {
         let batch: Vec<RowChange> =
             batch.iter().map(|change| self.encrypt_row_change(change)).collect();
         self.engine.apply(&batch, last_lsn)
+    }
+
+    fn apply_as_table(&self, batch: &[RowChange], last_lsn: Lsn) -> Result<(), EngineError> {
+        let batch: Vec<RowChange> =
+            batch.iter().map(|change| self.encrypt_row_change(change)).collect();
+        self.engine.apply_as_table(&batch, last_lsn)
+    }
+
+    fn flush_plan(&self) -> FlushPlan {
+        self.engine.flush_plan()
     }
 
     fn get(&self, location: KeyspacePartition, key: &Key) -> Result<Option<Bytes>, EngineError> {

@@ -1,7 +1,7 @@
 //! The interface to the storage engine, which keeps rows on disk.
 //!
-//! Writes go to the WAL first. They are later flushed to the engine in WAL order, by one caller at
-//! a time. The engine only has to make them durable at a checkpoint, because everything since the
+//! Writes go to the WAL first. They are later flushed to the engine, one memtable at a time.
+//! The engine only has to make them durable at a checkpoint, because everything since the
 //! last checkpoint can be replayed from the WAL. Engines store opaque bytes. Record encoding,
 //! versions and checksums are handled by [`crate::store`].
 
@@ -93,6 +93,24 @@ pub struct EngineStats {
     pub cache_misses: u64,
 }
 
+/// How a memtable is best flushed to an engine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FlushPlan {
+    /// The number of partitions to work on in parallel.
+    pub threads: usize,
+    /// If set, rows go to [`Engine::apply_as_table`] in batches of up to this size.
+    pub table_bytes: Option<usize>,
+}
+
+impl FlushPlan {
+    /// Returns a plan that uses the cores of this machine.
+    pub(crate) fn parallel(table_bytes: Option<usize>) -> FlushPlan {
+        const MAX_THREADS: usize = 4;
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        FlushPlan { threads: cores.min(MAX_THREADS), table_bytes }
+    }
+}
+
 /// An ordered store of rows, addressed by keyspace, partition and key. A keyspace that does not
 /// exist reads as empty.
 pub trait Engine: Send + Sync {
@@ -111,8 +129,19 @@ pub trait Engine: Send + Sync {
     /// Applies `batch` in order and records that everything up to `last_lsn` has been applied.
     ///
     /// The changes are visible on return but not yet durable. Applying a batch is idempotent. After
-    /// an error, part of the batch may have been applied.
+    /// an error, part of the batch may have been applied. Concurrent calls must change different
+    /// partitions.
     fn apply(&self, batch: &[RowChange], last_lsn: Lsn) -> Result<(), EngineError>;
+
+    /// Like [`Engine::apply`], for a batch of distinct keys that is worth a file of its own.
+    fn apply_as_table(&self, batch: &[RowChange], last_lsn: Lsn) -> Result<(), EngineError> {
+        self.apply(batch, last_lsn)
+    }
+
+    /// Returns how to flush to this engine. The default starts no thread, and so is deterministic.
+    fn flush_plan(&self) -> FlushPlan {
+        FlushPlan { threads: 1, table_bytes: None }
+    }
 
     /// Returns the WAL position (LSN) up to which changes have been applied: the highest `last_lsn`
     /// passed to [`Engine::apply`]. After a crash the position may be lower than before the crash,

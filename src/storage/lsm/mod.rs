@@ -1,9 +1,9 @@
 //! The LSM engine: a log-structured merge tree for data sets that are larger than memory.
 //!
-//! It uses the `lsm-tree` crate without a journal, because the WAL already has every row. Changes
-//! go into the tree's own memtable, and a checkpoint flushes that memtable atomically. After a
-//! crash, the engine therefore holds a prefix of the applied changes together with the matching
-//! LSN.
+//! It uses the `lsm-tree` crate without a journal, because the node has its own WAL. The rows of a
+//! flush go straight into a table. Other changes wait in the tree's own memtable, which becomes
+//! part of the next table. Tables are added atomically, so after a crash the engine holds a prefix
+//! of the applied changes together with the matching LSN.
 //!
 //! All keyspaces share one tree, as described in the `layout` module. The `tree` module opens and
 //! flushes the tree, and `view` serves the point reads that miss the row cache. `compaction` limits
@@ -36,7 +36,9 @@ use self::layout::{KeyspacePrefix, PREFIX_BYTES};
 pub(crate) use self::salvage::salvage;
 use self::tree::LsmTree;
 use crate::engine::guard::ErrorContext;
-use crate::engine::{Engine, EngineError, EngineStats, MAX_PAGE_BYTES, RowChange, partition_at};
+use crate::engine::{
+    Engine, EngineError, EngineStats, FlushPlan, MAX_PAGE_BYTES, RowChange, partition_at,
+};
 use crate::lsm::view::LATEST_SEQNO;
 use crate::{EngineKind, StorageOptions};
 
@@ -74,9 +76,7 @@ impl LsmEngine {
         let thread = Some(thread.with_operation_context("starting the compaction thread")?);
         let applied = AtomicU64::new(applied.0);
         let (create_lock, delete_cursor) = Default::default();
-        // Let the LSM tree's memtable grow to twice the size of the node's own memtable. It can
-        // then hold all rows that the node flushes to the engine at once, so that each checkpoint
-        // writes only one table file.
+        // The node's memtable can exceed its limit, and should still fit into one table.
         let max_memtable_bytes = (options.max_memtable_bytes as u64).saturating_mul(2);
         Ok(LsmEngine {
             tree,
@@ -200,6 +200,31 @@ impl Engine for LsmEngine {
             }
             self.flush_if_memtable_full()
         })
+    }
+
+    fn apply_as_table(&self, batch: &[RowChange], last_lsn: Lsn) -> Result<(), EngineError> {
+        // The lock also keeps other writers of rows out until the table is visible.
+        let mut delete_cursor = self.delete_cursor.lock();
+        *delete_cursor = None;
+        self.tree.guard.write_and_mark_dirty("writing a table", || {
+            let mut rows = Vec::with_capacity(batch.len());
+            for RowChange { keyspace, partition, key, value } in batch {
+                let unknown = EngineError::UnknownKeyspace { keyspace: *keyspace };
+                let area = self.keyspace_prefix(*keyspace).ok_or(unknown)?;
+                let key = layout::row_key(area, *partition, key.as_bytes());
+                rows.extend(self.tree.prepare_table_row(key, value.as_deref())?);
+            }
+            rows.sort_by(|a, b| a.key.cmp(&b.key));
+            self.compactor.wait_for_l0_capacity();
+            self.tree.flush_with(&rows, (last_lsn > self.applied_lsn()).then_some(last_lsn))?;
+            self.applied.fetch_max(last_lsn.0, Ordering::AcqRel);
+            self.compactor.notify();
+            Ok(())
+        })
+    }
+
+    fn flush_plan(&self) -> FlushPlan {
+        FlushPlan::parallel(usize::try_from(self.max_memtable_bytes).ok())
     }
 
     fn applied_lsn(&self) -> Lsn {

@@ -13,8 +13,8 @@ use lsm_tree::compaction::filter::Context;
 use lsm_tree::compaction::{CompactionFilter, Factory, ItemAccessor, Verdict};
 use lsm_tree::config::PinningPolicy;
 use lsm_tree::{
-    AbstractTree, AnyTree, Cache, Config, DescriptorTable, Guard as _, Memtable,
-    SequenceNumberCounter, Slice,
+    AbstractTree, AnyTree, Cache, Config, DescriptorTable, Guard as _, InternalValue, Memtable,
+    SequenceNumberCounter, Slice, ValueType,
 };
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rlimit::Resource;
@@ -36,6 +36,12 @@ pub(super) const ROW_OVERHEAD_BYTES: u64 = 24;
 /// The maximum number of sorted runs in level 0. Flushes fail at this limit, because the manifest
 /// stores the number of runs in one byte.
 const MAX_L0_RUNS: usize = 250;
+
+/// A row that goes into a table without passing through the tree's memtable.
+pub(super) struct TableRow<'v> {
+    pub(super) key: Vec<u8>,
+    value: &'v [u8],
+}
 
 /// The LSM tree, shared by the engine and the compaction thread.
 pub(super) struct LsmTree {
@@ -267,6 +273,22 @@ impl LsmTree {
         Ok(())
     }
 
+    /// Returns a row for [`LsmTree::flush_with`]. A removal, or a change that involves several
+    /// chunks, is written to the memtable instead.
+    pub(super) fn prepare_table_row<'v>(
+        &self,
+        key: Vec<u8>,
+        value: Option<&'v [u8]>,
+    ) -> Result<Option<TableRow<'v>>, EngineError> {
+        match value {
+            Some(value) if value.len() < CHUNK_BYTES && self.count_further_chunks(&key)? == 0 => {
+                self.estimate_garbage(&mut self.garbage.lock(), &key, Some(value))?;
+                Ok(Some(TableRow { key, value }))
+            }
+            _ => self.put(&key, value).map(|()| None),
+        }
+    }
+
     /// Returns the number of stored chunks of a row, excluding the first.
     fn count_further_chunks(&self, key: &[u8]) -> Result<usize, EngineError> {
         let mut count = 0;
@@ -304,6 +326,16 @@ impl LsmTree {
 
     /// Flushes the memtable to table files, atomically and durably.
     pub(super) fn flush(&self) -> Result<(), EngineError> {
+        self.flush_with(&[], None)
+    }
+
+    /// Like [`LsmTree::flush`], and includes the sorted `rows` and a new applied LSN. No row may be
+    /// written concurrently.
+    pub(super) fn flush_with(
+        &self,
+        rows: &[TableRow<'_>],
+        applied: Option<Lsn>,
+    ) -> Result<(), EngineError> {
         let _flush_guard = self.lsm.get_flush_lock();
         if self.lsm.l0_run_count() >= MAX_L0_RUNS {
             let detail = format!(
@@ -311,6 +343,10 @@ impl LsmTree {
                  its limit of {MAX_L0_RUNS} sorted runs; free some disk space"
             );
             return Err(EngineError::Failed { during: "flushing", detail });
+        }
+        // Under the flush lock, no other flush can persist the LSN without the rows.
+        if let Some(applied) = applied {
+            self.put_meta(layout::APPLIED_KEY, applied.0);
         }
         // Store the garbage estimate in the memtable being flushed, so that both persist together.
         let persisted = self.get_meta(layout::GARBAGE_KEY)?.unwrap_or(0);
@@ -326,7 +362,7 @@ impl LsmTree {
         let sealed = self.lsm.rotate_memtable();
         self.replace_read_view(garbage, sealed.clone());
         // A flush reads no existing table, so its failure is no sign of corruption.
-        match sealed.map_or(Ok(()), |sealed| self.write_tables(&sealed)) {
+        match self.write_tables(sealed.as_deref(), rows) {
             Err(lsm_tree::Error::Io(error)) => {
                 return Err(error).with_operation_context("flushing");
             }
@@ -337,16 +373,39 @@ impl LsmTree {
         let mut garbage = self.garbage.lock();
         garbage.bytes = garbage.bytes.saturating_add(new_garbage);
         self.replace_read_view(garbage, None);
+        rows.iter().for_each(|row| self.row_cache.invalidate(&row.key));
         Ok(())
     }
 
-    /// Writes a sealed memtable to table files, and replaces the memtable with those tables in the
-    /// tree.
-    fn write_tables(&self, sealed: &Memtable) -> lsm_tree::Result<()> {
+    /// Writes a sealed memtable and the newer `rows` to table files, and replaces the memtable with
+    /// those tables in the tree.
+    fn write_tables(
+        &self,
+        sealed: Option<&Memtable>,
+        rows: &[TableRow<'_>],
+    ) -> lsm_tree::Result<()> {
+        if sealed.is_none() && rows.is_empty() {
+            return Ok(());
+        }
+        let seqno = self.seqnos.next();
+        let mut older = sealed.into_iter().flat_map(|sealed| sealed.iter()).peekable();
+        let mut newer = rows.iter().peekable();
+        let merged = std::iter::from_fn(|| {
+            let bound = older.peek().map(|old| &old.key.user_key[..]);
+            match newer.next_if(|row| bound.is_none_or(|bound| row.key.as_slice() <= bound)) {
+                Some(row) => Some(InternalValue::from_components(
+                    row.key.as_slice(),
+                    row.value,
+                    seqno,
+                    ValueType::Value,
+                )),
+                None => older.next(),
+            }
+        });
         let mut writeback = self.shared.writeback.get().cloned();
         let mut last_key = None;
         // Keep only the newest version of each key, which the iterator yields first.
-        let newest = sealed.iter().filter(|row| {
+        let newest = merged.filter(|row| {
             last_key.replace(row.key.user_key.clone()).is_none_or(|last| last != row.key.user_key)
         });
         let rows = newest.inspect(|row| {
@@ -355,7 +414,8 @@ impl LsmTree {
             });
         });
         let Some((tables, _)) = self.lsm.flush_to_tables(rows.map(Ok))? else { return Ok(()) };
-        self.lsm.register_tables(&tables, None, None, &[sealed.id], LATEST_SEQNO)
+        let sealed_id = sealed.map(|sealed| sealed.id);
+        self.lsm.register_tables(&tables, None, None, sealed_id.as_slice(), LATEST_SEQNO)
     }
 
     /// Publishes the result of a compaction to readers and subtracts `freed_bytes` from the garbage

@@ -51,7 +51,7 @@ pub(super) struct PartitionState {
     pub(super) changed_after: u64,
 }
 
-/// The current digests. A writer must keep them locked until its rows are written.
+/// The current digests. No checkpoint may start between an intent and the last of its writes.
 pub(super) struct Digests {
     pub(super) intents: Tree,
     /// The number of the last checkpoint that has started.

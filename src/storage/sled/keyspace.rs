@@ -2,7 +2,7 @@
 //!
 //! A large value is written in three steps: write the chunks, write the row with a manifest that
 //! refers to them, and delete the old chunks. sled recovers a prefix of its log, so a crash leaves
-//! either the old or the new value, plus the orphaned chunks of at most one value. Orphans are
+//! either the old or the new value, plus the orphaned chunks of one value per writer. Orphans are
 //! deleted when a large value is next written to or removed from the key, or when the partition is
 //! deleted. A reader that races with an overwrite may find a chunk missing, in which case it reads
 //! the row again.
@@ -14,6 +14,7 @@ use ::sled::{IVec, Tree};
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{KeyspacePartition, PartitionId};
+use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::digests::Digests;
@@ -59,7 +60,7 @@ impl KeyspaceTrees {
     pub(super) fn write_rows(
         &self,
         changes: &[&RowChange],
-        digests: &mut Digests,
+        digests: &Mutex<Digests>,
         next_generation: &AtomicU64,
     ) -> Result<(), EngineError> {
         let Some(first) = changes.first() else { return Ok(()) };
@@ -72,7 +73,7 @@ impl KeyspaceTrees {
             hashes.push((old.as_deref().map_or(0, layout::stored_hash), new.unwrap_or(0)));
         }
         let location = (first.keyspace, first.partition);
-        digests.prepare_writes(location, hashes.iter().map(|(old, new)| old ^ new))?;
+        digests.lock().prepare_writes(location, hashes.iter().map(|(old, new)| old ^ new))?;
         for (change, (_, hash)) in changes.iter().zip(hashes) {
             self.write_row(change, hash, next_generation)?;
         }

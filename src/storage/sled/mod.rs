@@ -56,7 +56,7 @@ use self::watchdog::Watchdog;
 use crate::EngineKind;
 use crate::engine::cache::RowCache;
 use crate::engine::guard::{EngineGuard, ErrorContext};
-use crate::engine::{Engine, EngineError, EngineStats, RowChange, partition_at};
+use crate::engine::{Engine, EngineError, EngineStats, FlushPlan, RowChange, partition_at};
 
 /// An `Engine` backed by sled.
 pub struct SledEngine {
@@ -66,6 +66,9 @@ pub struct SledEngine {
     row_cache: Arc<RowCache>,
     applied: AtomicU64,
     digests: Mutex<Digests>,
+    /// Shared by the batches that are being applied, whose digests are ahead of their rows. All
+    /// other users of `digests` hold it exclusively.
+    write_lock: RwLock<()>,
     /// The next chunk generation, which is the unique ID that tags the chunks of one large value.
     next_generation: AtomicU64,
     guard: EngineGuard,
@@ -112,6 +115,7 @@ impl Engine for SledEngine {
             return Ok(());
         }
         drop(removed);
+        let _exclusive = self.write_lock.write();
         let mut digests = self.digests.lock();
         self.guard.write_and_mark_dirty("dropping a keyspace", || {
             digests.prepare_drop(keyspace)?;
@@ -128,17 +132,21 @@ impl Engine for SledEngine {
     }
 
     fn apply(&self, batch: &[RowChange], last_lsn: Lsn) -> Result<(), EngineError> {
-        let mut digests = self.digests.lock();
+        let _shared = self.write_lock.read();
         let keyspaces = self.keyspaces.read();
         let _call = self.watchdog.track_call();
         self.guard.write_and_mark_dirty("applying a batch", || {
-            self.write_rows(&keyspaces, &mut digests, batch)?;
+            self.write_rows(&keyspaces, batch)?;
             // Each thread keeps up to 64 replaced pages until it has enough to free them together.
             // Batches run on many threads, so hand this thread's pages over for collection now.
             ::sled::pin().flush();
             self.applied.fetch_max(last_lsn.0, Ordering::AcqRel);
             Ok(())
         })
+    }
+
+    fn flush_plan(&self) -> FlushPlan {
+        FlushPlan::parallel(None)
     }
 
     fn applied_lsn(&self) -> Lsn {
@@ -224,13 +232,13 @@ impl Engine for SledEngine {
         location: KeyspacePartition,
         max_rows: usize,
     ) -> Result<bool, EngineError> {
-        let mut digests = self.digests.lock();
+        let _exclusive = self.write_lock.write();
         let keyspaces = self.keyspaces.read();
         let Some(trees) = keyspaces.get(&location.0) else { return Ok(true) };
         let _call = self.watchdog.track_call();
         self.guard.write_and_mark_dirty("deleting a partition", || {
             let removals = trees.removals_of_first_rows(location, max_rows)?;
-            self.write_rows(&keyspaces, &mut digests, &removals)?;
+            self.write_rows(&keyspaces, &removals)?;
             trees.remove_orphaned_chunks(location.1, max_rows)
         })
     }
@@ -239,6 +247,7 @@ impl Engine for SledEngine {
         self.guard.checkpoint(|| {
             // Capture the state before flushing, because batches that are applied during the flush
             // may not be made durable by it.
+            let exclusive = self.write_lock.write();
             let mut digests = self.digests.lock();
             let _call = self.watchdog.track_call();
             // A batch that has failed in the meantime has left the digests ahead of the rows.
@@ -247,6 +256,7 @@ impl Engine for SledEngine {
             })?;
             let checkpoint = digests.start_checkpoint(self.applied_lsn());
             drop(digests);
+            drop(exclusive);
             // Persist the size counters in the same flush as the rows.
             for (keyspace, trees) in &*self.keyspaces.read() {
                 let size_bytes = trees.stored_bytes().to_be_bytes();
@@ -302,7 +312,6 @@ impl SledEngine {
     fn write_rows(
         &self,
         keyspaces: &BTreeMap<KeyspaceId, KeyspaceTrees>,
-        digests: &mut Digests,
         batch: &[RowChange],
     ) -> Result<(), EngineError> {
         let mut changes: Vec<&RowChange> = batch.iter().rev().collect();
@@ -314,7 +323,7 @@ impl SledEngine {
             let keyspace = group[0].keyspace;
             let trees =
                 keyspaces.get(&keyspace).ok_or(EngineError::UnknownKeyspace { keyspace })?;
-            trees.write_rows(group, digests, &self.next_generation)?;
+            trees.write_rows(group, &self.digests, &self.next_generation)?;
         }
         Ok(())
     }

@@ -111,6 +111,7 @@ impl SledEngine {
                 row_cache,
                 applied: AtomicU64::new(checkpoint.lsn.0),
                 digests: Mutex::new(digests),
+                write_lock: Default::default(),
                 next_generation: AtomicU64::new(open_count << GENERATION_COUNTER_BITS),
                 guard,
                 garbage_limit: GarbageLimit::default(),

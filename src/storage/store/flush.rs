@@ -5,7 +5,8 @@
 //! 1. Persist the watermark, an upper bound on the timestamps of the engine's rows, and create any
 //!    missing keyspaces.
 //! 2. Delete the engine's rows in partitions that were dropped.
-//! 3. Write the memtable's rows, one batch per call.
+//! 3. Write the memtable's rows, one batch per call. The partitions are divided among *lanes*,
+//!    and each lane's part of a batch has its own thread.
 //! 4. With the last batch, drop keyspaces, advance the engine's applied LSN and free the memtable.
 //!
 //! The LSN advances last, so after a crash at any point the whole memtable is replayed from the
@@ -23,7 +24,7 @@ use coterie_core::types::{
 use coterie_core::version::lww::supersedes;
 
 use super::{Store, StoreError};
-use crate::engine::{Engine, EngineError, RowChange, for_each_row};
+use crate::engine::{Engine, EngineError, FlushPlan, RowChange, for_each_row};
 use crate::memtable::Memtable;
 use crate::record_codec;
 use crate::store::reap_schedule::ReapSchedule;
@@ -31,6 +32,11 @@ use crate::store::reap_schedule::ReapSchedule;
 /// A flush batch ends once its values total this many bytes. The limit bounds memory use, because
 /// each value is copied when it is encoded for the engine.
 const MAX_BATCH_BYTES: usize = 1 << 20;
+
+/// The smallest part of a batch that is worth a thread.
+const MIN_LANE_ROWS: usize = 32;
+
+type FlushedRow = (KeyspacePartition, Key, RowData);
 
 /// The result of one [`Store::flush_batch`] call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +70,7 @@ impl FlushState {
 
 impl Store {
     /// Flushes the next batch of up to `max_rows` rows from the frozen memtable, and frees the
-    /// memtable after the last batch.
+    /// memtable after the last batch. A batch that becomes a table has no row limit.
     ///
     /// A `max_rows` of 0 is treated as 1. After an error, the next call writes the same rows again.
     /// Blocks on disk I/O.
@@ -88,22 +94,32 @@ impl Store {
             flush_state.cursor = Some(cursor);
             return Ok(FlushProgress { rows: 0, done: false });
         }
-        let rows = cursor.next_batch(&frozen, max_rows);
-        debug_assert!(rows.len() <= max_rows, "invariant: a batch is within its row limit");
+        let parts = cursor.next_batch(&frozen, max_rows);
+        let rows = || parts.iter().flatten();
         debug_assert!(
-            rows.iter().all(|(.., record)| record.version.timestamp <= flush_state.watermark),
+            rows().all(|(.., record)| record.version.timestamp <= flush_state.watermark),
             "invariant: the watermark is stored before the rows that it bounds"
         );
-        let changes = to_engine_changes(self, &frozen, &rows)?;
+        let is_table = cursor.plan.table_bytes.is_some();
+        let applies_in_lanes = !is_table && parts.len() > 1;
+        let changes = run_lanes(&parts, &|part| {
+            let mut changes = to_engine_changes(self, &frozen, part)?;
+            if applies_in_lanes {
+                self.engine.apply(&std::mem::take(&mut changes), self.engine.applied_lsn())?;
+            }
+            Ok(changes)
+        })?;
         // These rows may include tombstones and expiring values. Record the earliest time at which
         // they can be purged, so that their partitions are not scanned for garbage before then.
-        rows.iter().for_each(|(location, _, record)| {
+        rows().for_each(|(location, _, record)| {
             flush_state.reap_schedule.track_row(*location, record)
         });
+        let rows = rows().count();
+        drop(parts);
         // Only the last batch advances the engine's applied LSN. Rows are flushed in key order and
         // not in WAL order, so until the last batch the engine may lack rows from any LSN in this
         // memtable.
-        let done = cursor.index == cursor.locations.len();
+        let done = cursor.lanes.is_empty();
         let covered = frozen.totals().highest_lsn.filter(|_| done);
         if done {
             // Drop keyspaces in the engine before advancing its applied LSN. Once the LSN has
@@ -113,7 +129,11 @@ impl Store {
                 flush_state.reap_schedule.remove_keyspace(keyspace);
             }
         }
-        self.engine.apply(&changes, covered.unwrap_or_else(|| self.engine.applied_lsn()))?;
+        let last_lsn = covered.unwrap_or_else(|| self.engine.applied_lsn());
+        match is_table {
+            true => self.engine.apply_as_table(&changes, last_lsn)?,
+            false => self.engine.apply(&changes, last_lsn)?,
+        }
         if done {
             // The engine now has every row, so readers no longer need the frozen memtable.
             let flushed = self.tables.write().frozen.take();
@@ -128,7 +148,7 @@ impl Store {
             self.flushed_bytes.store(cursor.passed_bytes, Ordering::Relaxed);
             flush_state.cursor = Some(cursor);
         }
-        Ok(FlushProgress { rows: rows.len(), done })
+        Ok(FlushProgress { rows, done })
     }
 }
 
@@ -195,13 +215,20 @@ impl Store {
 struct FlushCursor {
     /// The partitions to delete from the engine before any row is flushed.
     to_clear: Vec<KeyspacePartition>,
-    locations: Vec<KeyspacePartition>,
-    /// The index of the current partition in `locations`.
-    index: usize,
-    /// The last key flushed from the current partition.
-    after: Option<Key>,
+    plan: FlushPlan,
+    /// The lanes that have rows left.
+    lanes: Vec<Lane>,
     /// The total size of the rows before this position.
     passed_bytes: usize,
+}
+
+/// A share of the partitions, which is flushed in key order.
+#[derive(Debug)]
+struct Lane {
+    /// The remaining partitions. The last is the current one.
+    locations: Vec<KeyspacePartition>,
+    /// The last key flushed from the current partition.
+    after: Option<Key>,
 }
 
 /// Prepares the engine for a flush and returns a cursor at the first row.
@@ -223,7 +250,12 @@ fn start_flush(
     let keyspaces: BTreeSet<KeyspaceId> = locations.iter().map(|(keyspace, _)| *keyspace).collect();
     keyspaces.into_iter().try_for_each(|keyspace| store.create_keyspace(keyspace))?;
     let to_clear = frozen.cleared_partitions().into_iter().collect();
-    Ok(FlushCursor { to_clear, locations, index: 0, after: None, passed_bytes: 0 })
+    let plan = store.engine.flush_plan();
+    let lanes = (0..plan.threads.min(locations.len())).map(|lane| {
+        let share = locations.iter().rev().skip(lane).step_by(plan.threads);
+        Lane { locations: share.copied().collect(), after: None }
+    });
+    Ok(FlushCursor { to_clear, plan, lanes: lanes.collect(), passed_bytes: 0 })
 }
 
 impl FlushCursor {
@@ -241,34 +273,83 @@ impl FlushCursor {
         Ok(true)
     }
 
-    /// Returns the next rows in engine order and advances the cursor past them.
-    fn next_batch(
+    /// Returns the next rows of some lanes, and advances the cursor past them.
+    fn next_batch(&mut self, frozen: &Memtable, max_rows: usize) -> Vec<Vec<FlushedRow>> {
+        let lanes = self.lanes.len().min(max_rows / MIN_LANE_ROWS).max(1);
+        let mut bytes_left = self.plan.table_bytes.unwrap_or(MAX_BATCH_BYTES).max(1);
+        let mut parts = Vec::new();
+        for lane in &mut self.lanes {
+            let rows = match self.plan.table_bytes {
+                _ if bytes_left == 0 => break,
+                Some(_) => lane.next_rows(frozen, frozen.totals().rows + 1, bytes_left),
+                None if parts.len() == lanes => break,
+                None => lane.next_rows(frozen, max_rows / lanes, MAX_BATCH_BYTES / lanes),
+            };
+            let bytes: usize = rows.iter().map(|(_, key, record)| cost_bytes(key, record)).sum();
+            self.passed_bytes += bytes;
+            bytes_left = bytes_left.saturating_sub(bytes);
+            parts.push(rows);
+        }
+        self.lanes.retain(|lane| !lane.locations.is_empty());
+        parts
+    }
+}
+
+impl Lane {
+    /// Returns the next rows in engine order, and advances past them.
+    fn next_rows(
         &mut self,
         frozen: &Memtable,
         max_rows: usize,
-    ) -> Vec<(KeyspacePartition, Key, RowData)> {
-        let mut rows = Vec::with_capacity(max_rows.min(frozen.totals().rows));
+        max_bytes: usize,
+    ) -> Vec<FlushedRow> {
+        let mut rows = Vec::new();
         let mut bytes = 0;
         while rows.len() < max_rows
-            && let Some(&location) = self.locations.get(self.index)
+            && let Some(&location) = self.locations.last()
         {
             let keys = KeyRange::above(self.after.as_ref());
             let page = frozen.scan_page(location, &keys, Direction::Forward, max_rows - rows.len());
             for (key, record) in page.rows {
-                if bytes >= MAX_BATCH_BYTES {
+                if bytes >= max_bytes {
                     return rows;
                 }
                 bytes += record.value.as_ref().map_or(0, |value| value.len());
-                self.passed_bytes += cost_bytes(&key, &record);
                 self.after = Some(key.clone());
                 rows.push((location, key, record));
             }
             // Move on to the next partition once this one is exhausted.
-            self.index += usize::from(page.reached.is_none());
+            if page.reached.is_none() {
+                self.locations.pop();
+            }
             self.after = page.reached;
         }
         rows
     }
+}
+
+/// Processes one lane's part of a batch, and returns the changes that remain to be applied.
+type LaneJob<'j> = &'j (dyn Fn(&[FlushedRow]) -> Result<Vec<RowChange>, StoreError> + Sync);
+
+/// Runs `job` on all parts in parallel, and concatenates the results. This thread takes the first
+/// part, and any for which no thread can be started.
+fn run_lanes(parts: &[Vec<FlushedRow>], job: LaneJob<'_>) -> Result<Vec<RowChange>, StoreError> {
+    let Some((first, others)) = parts.split_first() else { return Ok(Vec::new()) };
+    std::thread::scope(|scope| -> Result<Vec<RowChange>, StoreError> {
+        let mut threads = Vec::new();
+        for part in others {
+            let thread = std::thread::Builder::new().name("flush".to_owned());
+            threads.push(thread.spawn_scoped(scope, move || job(part)));
+        }
+        let mut changes = job(first)?;
+        for (thread, part) in threads.into_iter().zip(others) {
+            changes.extend(match thread {
+                Ok(thread) => thread.join().unwrap_or_else(|it| std::panic::resume_unwind(it))?,
+                Err(_) => job(part)?,
+            });
+        }
+        Ok(changes)
+    })
 }
 
 /// Encodes `rows` as changes for the engine. Skips rows of dropped keyspaces, and rows for which
@@ -276,7 +357,7 @@ impl FlushCursor {
 fn to_engine_changes(
     store: &Store,
     frozen: &Memtable,
-    rows: &[(KeyspacePartition, Key, RowData)],
+    rows: &[FlushedRow],
 ) -> Result<Vec<RowChange>, StoreError> {
     let mut changes = Vec::with_capacity(rows.len());
     let dropped = store.tables.read().dropped.clone();

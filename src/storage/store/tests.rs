@@ -2,6 +2,7 @@
 
 mod corruption;
 mod dropping;
+mod engines;
 mod list;
 mod probe;
 mod runs;

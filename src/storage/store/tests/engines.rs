@@ -1,0 +1,37 @@
+//! Tests of flushes to the on-disk engines, which use several threads.
+
+use super::*;
+use crate::engine_dir::EngineDir;
+use crate::{EngineKind, StorageOptions};
+
+/// The second round replaces cached rows, a chunked row, and rows that the engine has just deleted.
+#[test]
+fn flushed_rows_replace_older_ones_and_survive_reopening() {
+    let large = "x".repeat(600 << 10);
+    for kind in [EngineKind::Sled, EngineKind::Lsm] {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StorageOptions { engine: Some(kind), ..StorageOptions::default() };
+        let open = || Store::new(EngineDir::new(dir.path(), options).unwrap().open().unwrap());
+        let expected = |round: u64, number: u64| {
+            record(round, 1, Some(if number == round { large.as_str() } else { "small" }))
+        };
+        let check = |store: &Store, round: u64| {
+            assert_eq!(store.applied_lsn(), Lsn(round));
+            for number in 0..1500_u64 {
+                let found = read_record(store, &number.to_string());
+                assert!(found == Some(expected(round, number)), "{kind:?}, key {number}");
+            }
+        };
+        let store = open().unwrap();
+        for round in 1..=2 {
+            store.drop_partition((KEYSPACE, PartitionId(0)), Moment(0));
+            let rows =
+                (0..1500_u64).map(|number| row(&number.to_string(), expected(round, number)));
+            publish_rows(&store, round, &Vec::from_iter(rows));
+            store.flush_and_checkpoint().unwrap();
+            check(&store, round);
+        }
+        drop(store);
+        check(&open().unwrap(), 2);
+    }
+}
