@@ -231,6 +231,12 @@ impl CrdtRow {
         last_lifetime(self).is_none()
     }
 
+    /// Returns an estimate of the memory that the entries use, without their names and values.
+    pub fn entry_overhead_bytes(&self) -> usize {
+        // The nodes of a B-tree are at least half full.
+        2 * self.entries.len() * size_of::<Entry>()
+    }
+
     /// Returns the bare values (siblings) with their dots, oldest first, even if the key has expired.
     pub fn values(&self) -> Vec<(Version, Bytes)> {
         let lifetime = last_lifetime(self).unwrap_or_default();

@@ -1,8 +1,8 @@
 //! Updates of rows in siblings and record keyspaces.
 //!
 //! The coordinator builds a [`RowUpdate`], reads the key first if the update requires it, and sends
-//! the update to one owner. That owner calls [`RowUpdate::apply`], which takes these steps under a
-//! single dot:
+//! the update to one owner. That owner calls [`RowUpdate::apply_to_row`], which takes these steps
+//! under a single dot:
 //!
 //! 1. It prunes the expired lifetimes that it need not keep any longer.
 //! 2. It applies the change.
@@ -76,6 +76,8 @@ pub struct OwnerState {
 pub struct AppliedUpdate {
     /// The new row.
     pub record: RowData,
+    /// The decoded form of `record`.
+    pub row: CrdtRow,
     /// Whether the key had unexpired content before the update.
     pub existed: bool,
     /// Whether the update has left the key without content.
@@ -238,31 +240,38 @@ impl RowUpdate {
         codec::decode_update(bytes)
     }
 
-    /// Applies the update to the owner's stored row.
-    ///
-    /// # Errors
-    /// Returns an [`UpdateError`] if the update cannot be applied. It then has no effect.
+    /// Calls [`RowUpdate::apply_to_row`] with the row that `stored` encodes.
+    #[cfg(any(test, feature = "testing"))]
     pub fn apply(
         &self,
         stored: Option<&RowData>,
         owner: OwnerState,
     ) -> Result<AppliedUpdate, UpdateError> {
+        let row = stored.map(CrdtRow::from_record).transpose().map_err(|_| UpdateError::Corrupt)?;
+        self.apply_to_row(&row.unwrap_or_default(), owner)
+    }
+
+    /// Applies the update to the owner's stored row, which is empty for a missing key.
+    ///
+    /// # Errors
+    /// Returns an [`UpdateError`] if the update cannot be applied. It then has no effect.
+    pub fn apply_to_row(
+        &self,
+        stored: &CrdtRow,
+        owner: OwnerState,
+    ) -> Result<AppliedUpdate, UpdateError> {
         if !self.change.is_valid_for(owner.merge) {
             return Err(UpdateError::Corrupt);
         }
-        // An update may be tried several times, so check the clock before decoding the entries.
-        let clock = stored.map(Context::from_clock_of).transpose();
-        let clock = clock.map_err(|_| UpdateError::Corrupt)?.unwrap_or_default();
+        let clock = Context::new(stored.clock.clone(), []);
         // The owner may have reaped the writes at or below the floor, and would never cover them.
         if !clock.covers(&self.observed.clone().retain_entries_later_than(owner.floor)) {
             return Err(UpdateError::ContextNotReached);
         }
-        let row = stored.map(CrdtRow::from_record).transpose().map_err(|_| UpdateError::Corrupt)?;
-        let row = row.unwrap_or_default();
         let nothing = Context::default();
         let is_siblings = owner.merge == MergeStrategy::Siblings;
         let context = self.context.as_ref().or(is_siblings.then_some(&nothing));
-        let mut editor = RowEditor::new(row, owner, context);
+        let mut editor = RowEditor::new(stored.clone(), owner, context);
         let size_before = RowSize::of(&editor);
         let existed = size_before.items > 0;
         let mut results = Vec::new();
@@ -295,7 +304,7 @@ impl RowUpdate {
             self.check_limits(owner.merge, size_before, size)?;
         }
         let record = row.to_record().ok_or(UpdateError::Corrupt)?;
-        Ok(AppliedUpdate { record, existed, is_empty: size.items == 0, results, adds_content })
+        Ok(AppliedUpdate { record, row, existed, is_empty: size.items == 0, results, adds_content })
     }
 
     /// Rejects an update that grows the row beyond a limit. Merges can exceed the limits, so an

@@ -1,6 +1,8 @@
 //! Group commit. Queued writes are first made durable with one `fdatasync`, then made visible to
 //! reads, and finally acknowledged.
 //!
+//! CRDT rows are merged beside the commits, so that a large record delays no other write.
+//!
 //! With few concurrent writers, each write is committed immediately. With many, a commit waits
 //! briefly for more writes, which adds a little latency and avoids most syncs. Raft records do not
 //! wait, because the Raft driver has already batched them.
@@ -14,6 +16,7 @@ pub(crate) mod batching;
 mod conflict_detection;
 mod crdt_merge;
 mod held;
+mod hot_rows;
 mod queue;
 mod ranking;
 
@@ -26,13 +29,14 @@ use coterie_core::load::disk_space::DiskSpace;
 use coterie_core::load::write_control::{WritePressure, projected_memtable_bytes};
 use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
-use coterie_core::types::{Lsn, Moment, PartitionId, Row};
+use coterie_core::types::{Lsn, PartitionId, Row};
 use coterie_storage::StorageOptions;
 use coterie_storage::group_log;
 use coterie_storage::group_log::{CommitError, GroupLogs};
 use coterie_storage::log_archive::LogArchive;
 use coterie_storage::store::{Store, SupersededRow};
 use coterie_storage::wal::{SegmentPreparer, Wal, WalError, WalRecord, WalStats};
+use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
@@ -44,10 +48,13 @@ use crate::replica::change_log::ChangeLogs;
 use crate::replica::committer::batching::{GroupCommitPacer, TARGET_BATCH_WRITES};
 pub(crate) use crate::replica::committer::crdt_merge::DotGenerator;
 use crate::replica::committer::held::HeldEntries;
+use crate::replica::committer::hot_rows::HotRows;
 pub(crate) use crate::replica::committer::queue::{
     ClientCrdtUpdate, CommittedWrite, ReplyTo, RowSubmission,
 };
-use crate::replica::committer::queue::{CommitQueue, QueueEntry, RowStatus};
+use crate::replica::committer::queue::{
+    CommitQueue, QueueEntry, RowStatus, reject_expired_rows, row_bytes,
+};
 use crate::replica::committer::ranking::RecentVersions;
 use crate::telemetry::Metrics;
 
@@ -67,6 +74,9 @@ const NORMAL_MEMTABLES: usize = 2;
 /// The two lists that alternate between the queue and the commit in progress shrink back to this
 /// many entries after a large commit. Each list then takes about 256 KiB.
 const MAX_RETAINED_QUEUE_ENTRIES: usize = 1024;
+
+/// The number of concurrent merges in partitions with a hot row, and also in all others.
+const MERGES_PER_CLASS: usize = 2;
 
 /// Receives the outcome of each write that was submitted to the commit queue.
 pub(crate) trait CommitListener: Send + Sync {
@@ -104,6 +114,7 @@ pub(crate) struct Committer {
     pub(super) store: Arc<Store>,
     pub(crate) change_logs: ChangeLogs,
     dot_generator: DotGenerator,
+    hot_rows: HotRows,
     recent_versions: Mutex<RecentVersions>,
     pub(super) health: Arc<NodeHealth>,
     pub(super) metrics: Arc<Metrics>,
@@ -111,6 +122,8 @@ pub(crate) struct Committer {
     queue: Mutex<CommitQueue>,
     /// Wakes the commit task when the queue becomes non-empty or holds a complete batch.
     queued: Notify,
+    /// Wakes the idle merge loops when a merge may be able to start.
+    mergeable: Notify,
     /// Wakes the flusher when the active memtable reaches its size limit.
     pub(crate) memtable_full: Notify,
     /// Wakes the task that preallocates WAL segments.
@@ -142,20 +155,22 @@ impl Committer {
             store: Arc::new(store),
             change_logs: ChangeLogs::default(),
             dot_generator,
+            hot_rows: HotRows::new(options.max_memtable_bytes),
             recent_versions: Mutex::default(),
             health,
             metrics: Arc::new(Metrics::default()),
             quotas: Arc::default(),
             queue: Mutex::default(),
             queued: Notify::new(),
+            mergeable: Notify::new(),
             memtable_full: Notify::new(),
             segment_needed: Notify::new(),
             under_pressure: Notify::new(),
         }
     }
 
-    /// Queues rows so that they all become part of one WAL commit. The outcome of each row is sent
-    /// to its `reply_to`.
+    /// Queues rows of one partition so that they all become part of one WAL commit. The outcome of
+    /// each row is sent to its `reply_to`.
     ///
     /// # Errors
     /// Returns a [`ReplicaRejection`] if none of the rows was queued. `reply_to` is not notified in
@@ -175,23 +190,22 @@ impl Committer {
         {
             return Err(ReplicaRejection::Overloaded);
         }
-        let before = queue.records;
-        let bytes_before = queue.bytes;
-        let waiting = queue.waiting.len();
-        for submission in submissions {
-            queue.bytes += submission.queue_cost_bytes();
-            queue.records += 1;
-            queue.waiting.push(QueueEntry::Row(submission.into()));
+        let before = queue.ready_records();
+        let unmerged_before = queue.unmerged_rows();
+        let entries = submissions.into_iter().map(|submission| QueueEntry::Row(submission.into()));
+        if let Err(rejection) = self.health.check_writable() {
+            // When the disk is nearly full, the rows are accepted only if all of them are deletes.
+            let mut entries: Vec<QueueEntry> = entries.collect();
+            if !entries.iter_mut().all(QueueEntry::admit_on_full_disk) {
+                return Err(rejection);
+            }
+            entries.into_iter().for_each(|entry| queue.push(entry));
+        } else {
+            entries.for_each(|entry| queue.push(entry));
         }
-        // When the disk is nearly full, the node accepts only deletes. In that case, if any of the
-        // new rows is not a delete, remove all of the new rows from the queue.
-        if let Err(rejection) = self.health.check_writable()
-            && !queue.waiting[waiting..].iter_mut().all(QueueEntry::admit_on_full_disk)
-        {
-            queue.waiting.truncate(waiting);
-            queue.records = before;
-            queue.bytes = bytes_before;
-            return Err(rejection);
+        if queue.unmerged_rows() > unmerged_before {
+            self.mergeable.notify_waiters();
+            return Ok(());
         }
         self.wake_commit_task(queue, before);
         Ok(())
@@ -228,10 +242,8 @@ impl Committer {
         if queue.closed {
             return Err(ReplicaRejection::NotServing);
         }
-        let before = queue.records;
-        queue.records += records.len();
-        queue.has_raft_records = true;
-        queue.waiting.push(QueueEntry::Groups(records, reply_to));
+        let before = queue.ready_records();
+        queue.push(QueueEntry::Groups(records, reply_to));
         self.wake_commit_task(queue, before);
         Ok(())
     }
@@ -291,42 +303,85 @@ impl Committer {
     }
 
     pub(crate) fn queued_record_count(&self) -> usize {
-        self.queue.lock().records
+        let queue = self.queue.lock();
+        queue.ready_records() + queue.unmerged_rows()
     }
 
     /// Commits batches until shutdown is requested and the queue is empty.
     pub(crate) async fn run(
         self: Arc<Self>,
         completions: Arc<dyn CommitListener>,
-        mut stop: StopSignal,
+        stop: StopSignal,
     ) {
+        let mut merges = Vec::new();
+        for _ in 0..MERGES_PER_CLASS {
+            merges.extend([self.run_merges(false), self.run_merges(true)]);
+        }
+        tokio::select! { biased;
+            _ = join_all(merges) => {}
+            () = self.run_commits(&*completions, stop) => {}
+        }
+    }
+
+    /// Merges the CRDT rows of the partitions that have a hot row, or those of all others. Never
+    /// returns.
+    async fn run_merges(self: &Arc<Self>, takes_hot_rows: bool) {
+        loop {
+            let mergeable = self.mergeable.notified();
+            let mut batch = self.start_merge(takes_hot_rows);
+            if batch.is_empty() {
+                mergeable.await;
+                continue;
+            }
+            self.run_blocking_step(&mut batch, |committer, batch| committer.merge(batch)).await;
+            self.queue.lock().merged.append(&mut batch);
+            self.queued.notify_one();
+        }
+    }
+
+    fn start_merge(&self, takes_hot_rows: bool) -> Vec<QueueEntry> {
+        let hot = self.hot_rows.locations();
+        let mut queue = self.queue.lock();
+        // Merged rows can be much larger than their updates, and must not pile up before the WAL.
+        if row_bytes(&queue.merged) >= crdt_merge::MAX_REWRITTEN_BYTES {
+            return Vec::new();
+        }
+        queue.start_merge(|location| hot.contains(&location) == takes_hot_rows)
+    }
+
+    /// Merges the CRDT rows of `batch` with the stored rows. Blocks on the disk.
+    fn merge(&self, batch: &mut [QueueEntry]) {
+        reject_expired_rows(batch, self.env.now());
+        let failure =
+            crdt_merge::merge_batch(&self.store, &self.dot_generator, &self.hot_rows, batch);
+        if let Some(error) = failure {
+            self.health.mark_failed(format!("the storage engine failed: {error}"));
+        }
+    }
+
+    async fn run_commits(self: &Arc<Self>, completions: &dyn CommitListener, mut stop: StopSignal) {
         let mut batching = GroupCommitPacer::default();
         let mut batch = Vec::new();
         let mut held = HeldEntries::default();
         loop {
-            // Take the whole queue, and leave the previous batch's empty list in its place. Writes
-            // that arrive during the commit form the next batch.
-            let empty = CommitQueue { waiting: batch, ..CommitQueue::default() };
-            batch = std::mem::replace(&mut *self.queue.lock(), empty).waiting;
             let is_stopping = stop.is_stop_requested();
-            held.release(&mut batch, &*self.env, is_stopping);
+            let may_retry = self.start_commit(&mut batch, &mut held, is_stopping);
             if batch.is_empty() {
-                if is_stopping && self.close_queue_if_empty() {
+                if is_stopping && held.is_empty() && self.close_queue_if_empty() {
                     return;
                 }
                 tokio::select! { biased;
                     () = self.queued.notified() => {}
-                    () = stop.wait_for_stop() => {}
-                    () = held.wait_for_retry(&*self.env) => {}
+                    () = stop.wait_for_stop(), if !is_stopping => {}
+                    () = held.wait_for_retry(&*self.env), if may_retry => {}
                 }
                 self.wait_for_batch(&batching).await;
                 continue;
             }
-            let started = self.env.now();
-            reject_expired_rows(&mut batch, started, &*completions);
-            batching.on_commit_started(batch.len(), started);
+            batching.on_commit_started(batch.len(), self.env.now());
             let result = self.commit_batch(&mut batch).await;
-            batching.on_commit_finished(self.queue.lock().waiting.len());
+            batching.on_commit_finished(self.queue.lock().ready_entries());
+            self.finish_commit(&batch);
             if result.is_ok() && !is_stopping {
                 held.hold(&mut batch, &*self.env);
             }
@@ -336,9 +391,44 @@ impl Committer {
                 completions.on_committed(reply_to, outcome);
             }
             batch.shrink_to(MAX_RETAINED_QUEUE_ENTRIES);
-            if self.queued_record_count() > 0 {
+            if self.queue.lock().ready_records() > 0 {
                 self.wait_for_batch(&batching).await;
             }
+        }
+    }
+
+    /// Fills the empty list `batch` with the next commit's entries, and retries the held entries
+    /// that are due. Returns false if those must wait for the commit of a barrier.
+    fn start_commit(
+        &self,
+        batch: &mut Vec<QueueEntry>,
+        held: &mut HeldEntries,
+        is_stopping: bool,
+    ) -> bool {
+        let now = self.env.now();
+        let mut queue = self.queue.lock();
+        queue.start_commit(batch, now);
+        if queue.has_barrier() {
+            if batch.iter().any(QueueEntry::is_barrier) {
+                held.release(batch, &*self.env, is_stopping);
+            }
+            return false;
+        }
+        let mut due = Vec::new();
+        held.release(&mut due, &*self.env, is_stopping);
+        if !due.is_empty() {
+            queue.retry_merges(due);
+            self.mergeable.notify_waiters();
+        }
+        true
+    }
+
+    /// Starts the merges that have waited for `batch`, which is visible or has failed.
+    fn finish_commit(&self, batch: &[QueueEntry]) {
+        let mut queue = self.queue.lock();
+        queue.finish_commit(batch);
+        if queue.unmerged_rows() > 0 {
+            self.mergeable.notify_waiters();
         }
     }
 
@@ -358,7 +448,7 @@ impl Committer {
     /// rejects submissions, because the commit task has exited and would never commit them.
     fn close_queue_if_empty(&self) -> bool {
         let mut queue = self.queue.lock();
-        queue.closed = queue.waiting.is_empty();
+        queue.closed = queue.is_idle();
         queue.closed
     }
 
@@ -391,7 +481,7 @@ impl Committer {
         self: &Arc<Self>,
         batch: &mut Vec<QueueEntry>,
     ) -> Result<(), ReplicaRejection> {
-        if batch.iter().all(|entry| entry.wal_records().next().is_none())
+        if batch.iter().all(|entry| !entry.has_records())
             && self.change_logs.unapplied_topology().is_none()
         {
             return Ok(());
@@ -422,8 +512,8 @@ impl Committer {
         result
     }
 
-    /// Detects conflicts, merges CRDT rows and makes the resulting records durable. Blocks on the
-    /// disk.
+    /// Detects conflicts, merges the CRDT rows ahead of a barrier, and makes the records durable.
+    /// Blocks on the disk.
     ///
     /// Returns the LSN of the last record, or `None` if nothing had to be written because all rows
     /// were CRDT rows that were unchanged or rejected.
@@ -431,10 +521,10 @@ impl Committer {
         // At this point the rows of all earlier commits are visible in the store, and the rows of
         // this commit are not. Conflict detection and CRDT merges therefore see exactly the state
         // before this commit.
-        conflict_detection::find_conflicts(&self.store, batch);
-        if let Some(error) = crdt_merge::merge_batch(&self.store, &self.dot_generator, batch) {
-            self.health.mark_failed(format!("the storage engine failed: {error}"));
+        if batch.iter().any(QueueEntry::is_barrier) {
+            self.merge(batch);
         }
+        conflict_detection::find_conflicts(&self.store, batch);
         atomic::build_batch_records(batch);
         self.prepend_change_log_records(batch);
         let records = batch.iter().flat_map(QueueEntry::wal_records);
@@ -553,18 +643,7 @@ impl Committer {
 /// A queue that contains Raft records is always ready. The Raft driver submits its next batch only
 /// after the previous one is durable, so no more Raft records can arrive during a wait.
 fn is_batch_ready(queue: &CommitQueue) -> bool {
-    queue.has_raft_records || queue.records >= TARGET_BATCH_WRITES
-}
-
-/// Removes the rows whose deadline has passed from `batch`, and reports them as expired.
-fn reject_expired_rows(batch: &mut Vec<QueueEntry>, now: Moment, completions: &dyn CommitListener) {
-    let is_expired =
-        |entry: &mut QueueEntry| entry.as_row().is_some_and(|queued| queued.deadline < now);
-    for expired in batch.extract_if(.., is_expired) {
-        let (reply_to, outcome) =
-            expired.into_outcome(Err(ReplicaRejection::Expired), &mut Vec::new());
-        completions.on_committed(reply_to, outcome);
-    }
+    queue.has_raft_records || queue.ready_records() >= TARGET_BATCH_WRITES
 }
 
 /// Discards the rows that precede a drop of their partition in `batch`.

@@ -301,3 +301,21 @@ fn fallback_gets_the_full_row() {
         fixture.cluster.shut_down();
     });
 }
+
+#[test]
+fn merge_sees_the_increments_that_are_being_committed() {
+    assert_detects_planted_bug(PlantedBug::MergeIgnoresPendingRows, async || {
+        let fixture = Fixture::start(SPEC, 1).await;
+        let shared = &fixture;
+        let client = |number: u64| async move {
+            shared.cluster.scheduler.sleep(Duration::from_millis(3 * number)).await;
+            for _ in 0..10 {
+                let _outcome =
+                    shared.send(shared.owners[0], options(Level::One), increment(1)).await;
+            }
+        };
+        fixture.cluster.machine(fixture.owners[0]).set_max_disk_job_ms(Some(10));
+        join_all((0..8).map(client)).await;
+        fixture.finish("count").await == Some(FieldValue::Counter(80))
+    });
+}

@@ -31,16 +31,15 @@ pub enum DeltaError {
 /// row of `after_record`. Returns `None` if the full row must be replicated.
 pub fn delta_record(
     merge: MergeStrategy,
-    before: Option<&RowData>,
+    before: Option<&CrdtRow>,
     after: &CrdtRow,
     after_record: &RowData,
 ) -> Option<RowData> {
     if merge != MergeStrategy::Record || after_record.value_len() <= MAX_FULL_ROW_BYTES {
         return None;
     }
-    let before = CrdtRow::from_record(before?).ok()?;
     let mut value = vec![DELTA_MARKER];
-    value.extend_from_slice(&Delta::between(&before, after)?.encode());
+    value.extend_from_slice(&Delta::between(before?, after)?.encode());
     let is_smaller = value.len() < after_record.value_len();
     is_smaller.then(|| RowData { value: Some(Bytes::from(value)), ..after_record.clone() })
 }
@@ -70,35 +69,28 @@ pub fn context_of_delta(delta: &RowData) -> Option<Context> {
     Some(Context::new(with_dot(&VersionVector::default(), decode(delta)?.dot), []))
 }
 
-/// Applies a delta to the stored row of the replica whose incarnation is `local`.
+/// Applies a delta to the stored row of the replica whose incarnation is `local`. Returns the new
+/// row, both encoded and decoded, or `None` if the stored row already reflects the delta.
 ///
 /// # Errors
 /// Returns a [`DeltaError`] if the delta cannot be applied.
 pub fn merge_delta(
-    stored: Option<&RowData>,
+    stored: &CrdtRow,
     incoming: &RowData,
     local: Incarnation,
-) -> Result<MergedRow, DeltaError> {
+) -> Result<Option<(MergedRow, CrdtRow)>, DeltaError> {
     let delta = decode(incoming).ok_or(DeltaError::Malformed)?;
-    // The clock suffices to detect duplicates and gaps, and is much cheaper to decode than the row.
-    let clock = stored.and_then(|record| CrdtRow::clock_of(record).ok()).unwrap_or_default();
-    let mut outcome = delta.apply(&CrdtRow { clock, ..CrdtRow::default() });
-    if matches!(outcome, DeltaOutcome::Applied(_)) {
-        let row = stored.and_then(|record| CrdtRow::from_record(record).ok());
-        outcome = delta.apply(&row.unwrap_or_default());
-    }
-    match outcome {
+    match delta.apply(stored) {
         DeltaOutcome::Gap => Err(DeltaError::Gap),
-        DeltaOutcome::Duplicate => Ok(MergedRow {
-            record: stored.cloned().ok_or(DeltaError::Gap)?,
-            adds_content: false,
-            has_lost_writes: false,
-        }),
-        DeltaOutcome::Applied(row) => Ok(MergedRow {
-            record: row.to_record().ok_or(DeltaError::Malformed)?,
-            adds_content: delta.added.iter().any(Entry::is_content),
-            has_lost_writes: delta.dot.writer.incarnation == local,
-        }),
+        DeltaOutcome::Duplicate => Ok(None),
+        DeltaOutcome::Applied(row) => {
+            let merged = MergedRow {
+                record: row.to_record().ok_or(DeltaError::Malformed)?,
+                adds_content: delta.added.iter().any(Entry::is_content),
+                has_lost_writes: delta.dot.writer.incarnation == local,
+            };
+            Ok(Some((merged, row)))
+        }
     }
 }
 
@@ -132,7 +124,8 @@ mod tests {
         let dot = Version { timestamp: Timestamp(timestamp), incarnation: OWNER };
         let after = row.with_change(MERGE, dot, CrdtChange::Fields(vec![operation]), None);
         let record = after.to_record().unwrap();
-        let delta = delta_record(MERGE, before, &after, &record);
+        let before = before.map(|record| CrdtRow::from_record(record).unwrap());
+        let delta = delta_record(MERGE, before.as_ref(), &after, &record);
         (record, delta)
     }
 
@@ -150,7 +143,11 @@ mod tests {
         let (third, delta) = update(Some(&second), 3, 10);
         let delta = delta.unwrap();
         assert!(is_valid_row_or_delta(MERGE, &delta) && !is_valid_record(MERGE, &delta));
-        let merge = |stored| merge_delta(stored, &delta, REPLICA).map(|merged| merged.record);
+        let row_of = |record: &RowData| CrdtRow::from_record(record).unwrap();
+        let merge = |stored: Option<&RowData>| {
+            let merged = merge_delta(&stored.map(row_of).unwrap_or_default(), &delta, REPLICA);
+            merged.map(|merged| merged.map_or_else(|| stored.unwrap().clone(), |it| it.0.record))
+        };
         assert_eq!(merge(None), Err(DeltaError::Gap));
         assert_eq!(merge(Some(&first)), Err(DeltaError::Gap));
         assert_eq!(merge(Some(&second)), Ok(third.clone()));
@@ -158,9 +155,9 @@ mod tests {
         assert!(is_new_delta(MERGE, Some(&second), &delta));
         assert!(!is_new_delta(MERGE, Some(&third), &delta));
         assert!(!is_new_delta(MERGE, Some(&second), &third));
-        assert!(merge_delta(Some(&second), &delta, OWNER).unwrap().has_lost_writes);
+        assert!(merge_delta(&row_of(&second), &delta, OWNER).unwrap().unwrap().0.has_lost_writes);
 
         let disguised = RowData { version: second.version, ..delta.clone() };
-        assert_eq!(merge_delta(Some(&second), &disguised, REPLICA), Err(DeltaError::Malformed));
+        assert_eq!(merge_delta(&row_of(&second), &disguised, REPLICA), Err(DeltaError::Malformed));
     }
 }

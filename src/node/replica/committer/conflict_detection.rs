@@ -25,7 +25,8 @@ pub(super) fn find_conflicts(store: &Store, batch: &mut [QueueEntry]) {
     let Some(last_checked) = batch.iter().rposition(is_checked) else { return };
     // The highest version of each key among the earlier rows of this commit.
     let mut earlier_versions: BTreeMap<(KeyspaceId, Key), Version> = BTreeMap::new();
-    for queued in batch[..=last_checked].iter_mut().filter_map(QueueEntry::as_row_mut) {
+    let rows = batch[..=last_checked].iter_mut().filter_map(QueueEntry::as_row_mut);
+    for queued in rows.filter(|queued| queued.is_accepted()) {
         let key = (queued.row.keyspace, queued.row.key.clone());
         let version = queued.row.record.version;
         if let Some(seen) = queued.version_seen_by_client() {

@@ -1,8 +1,8 @@
 //! Merges incoming CRDT rows with the stored rows before the result is written to the WAL, and
 //! applies clients' CRDT updates.
 //!
-//! Commits are sequential and each is visible before the next starts, so merges of a key are
-//! serialized without a lock. If a merge leaves the stored row unchanged, nothing is written. If a
+//! The [commit queue](super::queue) starts a partition's next merge only when the previous one is
+//! visible or has failed. If a merge leaves the stored row unchanged, nothing is written. If a
 //! commit changes a key several times, only the final row and the rows of atomic batches are
 //! written. The rows of a batch are accepted or rejected together, and its updates share one dot.
 //!
@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
 use coterie_core::kv::batch::MAX_BATCH_ROW_BYTES;
 use coterie_core::message::{ReplicaRejection, UpdatedRow};
 use coterie_core::plant;
@@ -26,29 +27,27 @@ use coterie_core::types::{
     Incarnation, Key, KeyspacePartition, MergeStrategy, RowData, Timestamp, Version,
 };
 use coterie_core::version::delta::replication::{
-    DeltaError, delta_record, is_delta, is_new_delta, merge_delta,
+    DeltaError, delta_record, is_delta, is_new_delta, is_valid_row_or_delta, merge_delta,
 };
 use coterie_core::version::dvv::CrdtRow;
-use coterie_core::version::merging::merge_incoming;
-use coterie_core::version::update::{CrdtChange, OwnerState, UpdateError};
+use coterie_core::version::merging::{MergedRow, merge_incoming};
+use coterie_core::version::update::{CrdtChange, OwnerState, RowUpdate, UpdateError};
 use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::WalRecord;
 
 use crate::context::clock::Clock;
 use crate::context::env::Env;
 use crate::replica::committer::atomic::split_into_writes;
+use crate::replica::committer::hot_rows::{HotRows, MAX_SMALL_ROW_BYTES};
 use crate::replica::committer::queue::{
     ClientCrdtUpdate, QueueEntry, QueuedRow, RowOrigin, RowStatus,
 };
 
-/// The limit on the total size of the large rows that updates and deltas rewrite in one commit.
+/// The limit on the total size of the large rows that updates and deltas rewrite in one merge.
 ///
 /// The commit queue counts only the size of an update or a delta, but each copies its whole row,
-/// and all other writes wait for the commit.
-const MAX_REWRITTEN_BYTES: usize = 16 << 20;
-
-/// Updates of rows up to this size are exempt from [`MAX_REWRITTEN_BYTES`].
-const MAX_SMALL_ROW_BYTES: usize = 4 << 10;
+/// and all other writes wait for the WAL to store it.
+pub(super) const MAX_REWRITTEN_BYTES: usize = 16 << 20;
 
 /// Assigns dots to the CRDT updates that this node applies. A dot is the unique ID of a write: a
 /// timestamp and the writer's incarnation.
@@ -101,6 +100,7 @@ struct LatestRow<'s> {
 struct BatchMerger<'s> {
     store: &'s Store,
     dot_generator: &'s DotGenerator,
+    hot_rows: &'s HotRows,
     /// The latest row of each CRDT key that this commit changes. It holds the merged record.
     rows: BTreeMap<(KeyspacePartition, Key), LatestRow<'s>>,
     /// Partitions that this commit has dropped.
@@ -118,15 +118,23 @@ struct BatchMerger<'s> {
 pub(super) fn merge_batch(
     store: &Store,
     dot_generator: &DotGenerator,
+    hot_rows: &HotRows,
     batch: &mut [QueueEntry],
 ) -> Option<StoreError> {
     let rows = BTreeMap::new();
     let dropped = BTreeSet::new();
-    let mut merger =
-        BatchMerger { store, dot_generator, rows, dropped, rewritten_bytes: 0, engine_error: None };
+    let mut merger = BatchMerger {
+        store,
+        dot_generator,
+        hot_rows,
+        rows,
+        dropped,
+        rewritten_bytes: 0,
+        engine_error: None,
+    };
     for write in split_into_writes(batch) {
         write[0].raft_records().iter().for_each(|record| merger.track_partition_drop(record));
-        if write[0].as_row().is_some_and(|queued| queued.origin == RowOrigin::Crdt) {
+        if write[0].as_row().is_some_and(|it| it.origin == RowOrigin::Crdt && it.is_accepted()) {
             merger.add_write(write.iter_mut().filter_map(QueueEntry::as_row_mut).collect());
         }
     }
@@ -271,11 +279,12 @@ impl<'s> BatchMerger<'s> {
         stored: Option<&RowData>,
         dot: Option<Version>,
     ) -> Result<RowData, ReplicaRejection> {
+        let location = queued.location();
         let row = &queued.row;
         let merge = row.keyspace.merge_strategy();
         let NewRow { record, adds_content } = match queued.update.as_deref_mut().zip(dot) {
-            Some((client, dot)) => self.apply_update(merge, stored, client, dot)?,
-            None => self.merge_with_stored_record(merge, stored, &row.record)?,
+            Some((client, dot)) => self.apply_update(location, stored, client, dot)?,
+            None => self.merge_with_stored_record(location, stored, &row.record)?,
         };
         if stored == Some(&record) {
             return Ok(record);
@@ -308,16 +317,14 @@ impl<'s> BatchMerger<'s> {
     /// Validates an incoming row or delta, and merges it with the stored one.
     fn merge_with_stored_record(
         &self,
-        merge: MergeStrategy,
+        location: KeyspacePartition,
         stored: Option<&RowData>,
         incoming: &RowData,
     ) -> Result<NewRow, ReplicaRejection> {
+        let merge = location.0.merge_strategy();
         let local = self.dot_generator.incarnation();
         let merged = match is_delta(merge, incoming) {
-            true => merge_delta(stored, incoming, local).map_err(|error| match error {
-                DeltaError::Malformed => ReplicaRejection::Corrupt,
-                DeltaError::Gap => ReplicaRejection::ContextNotReached,
-            })?,
+            true => self.apply_delta(location, stored, incoming, local)?,
             false => {
                 merge_incoming(merge, stored, incoming, local).ok_or(ReplicaRejection::Corrupt)?
             }
@@ -333,24 +340,74 @@ impl<'s> BatchMerger<'s> {
         Ok(NewRow { record, adds_content: merged.adds_content })
     }
 
+    fn apply_delta(
+        &self,
+        location: KeyspacePartition,
+        stored: Option<&RowData>,
+        delta: &RowData,
+        local: Incarnation,
+    ) -> Result<MergedRow, ReplicaRejection> {
+        let before = stored.and_then(|record| self.hot_rows.decode(location, record));
+        // A hot row must not keep the peer's frame alive.
+        let delta = RowData { value: delta.value.as_deref().map(Bytes::copy_from_slice), ..*delta };
+        let missing = CrdtRow::default();
+        match merge_delta(before.as_ref().map_or(&missing, |it| &it.row), &delta, local) {
+            Err(DeltaError::Malformed) => Err(ReplicaRejection::Corrupt),
+            Err(DeltaError::Gap) => Err(ReplicaRejection::ContextNotReached),
+            Ok(None) => Ok(MergedRow {
+                record: stored.cloned().ok_or(ReplicaRejection::ContextNotReached)?,
+                adds_content: false,
+                has_lost_writes: false,
+            }),
+            Ok(Some((merged, row))) => {
+                if let Some(before) = &before {
+                    self.hot_rows.replace(before, &merged.record, row, delta.value_len());
+                }
+                Ok(merged)
+            }
+        }
+    }
+
     /// Applies a client's update to the stored record under `dot`, and saves the update's
     /// results in `client`.
     fn apply_update(
         &self,
-        merge: MergeStrategy,
+        location: KeyspacePartition,
         stored: Option<&RowData>,
         client: &mut ClientCrdtUpdate,
         dot: Version,
     ) -> Result<NewRow, ReplicaRejection> {
         plant!(CrdtUpdateIgnoresContext, client.update.context = None);
         let now_ms = self.dot_generator.clock.expiry_check_ms().max(client.fence.wall_ms());
+        let merge = location.0.merge_strategy();
         let owner = OwnerState { merge, dot, now_ms, floor: client.floor };
-        let applied = client.update.apply(stored, owner).map_err(to_rejection)?;
+        let before = stored.map(|record| self.hot_rows.decode(location, record));
+        let before = before.map(|it| it.ok_or(ReplicaRejection::Corrupt)).transpose()?;
+        let mut added_bytes = 0;
+        if stored.is_some_and(|record| record.value_len() > MAX_SMALL_ROW_BYTES) {
+            // Copy the change, because a hot row must not keep the request's buffer alive.
+            let copy = RowUpdate::new(client.update.change.clone()).encode();
+            added_bytes = copy.len();
+            client.update.change =
+                RowUpdate::decode(copy).map_err(|_| ReplicaRejection::Corrupt)?.change;
+        }
+        let row_before = before.as_ref().map(|it| &it.row);
+        let missing = CrdtRow::default();
+        let applied = client.update.apply_to_row(row_before.unwrap_or(&missing), owner);
+        let applied = applied.map_err(to_rejection)?;
         if client.update.change == CrdtChange::Expire && !applied.existed {
             return Err(ReplicaRejection::KeyNotFound);
         }
-        let row = CrdtRow::from_record(&applied.record).map_err(|_| ReplicaRejection::Corrupt)?;
-        let delta = delta_record(merge, stored, &row, &applied.record);
+        let row = applied.row;
+        let delta = delta_record(merge, row_before, &row, &applied.record);
+        // A forged context must not leave a row that cannot be decoded. A delta has all that is new.
+        let is_decodable = match &delta {
+            Some(delta) => is_valid_row_or_delta(merge, delta),
+            None => CrdtRow::from_record(&applied.record).is_ok(),
+        };
+        if !is_decodable {
+            return Err(ReplicaRejection::Corrupt);
+        }
         // The subtotals of all counters could be much larger than the delta.
         let context = match (&delta, &client.update.change) {
             (Some(_), CrdtChange::Fields(operations)) => {
@@ -365,6 +422,9 @@ impl<'s> BatchMerger<'s> {
             existed: applied.existed,
             results: applied.results,
         });
+        if let Some(before) = &before {
+            self.hot_rows.replace(before, &applied.record, row, added_bytes);
+        }
         Ok(NewRow { record: applied.record, adds_content: applied.adds_content })
     }
 }

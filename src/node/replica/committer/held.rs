@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use coterie_core::message::ReplicaRejection;
 use coterie_core::types::{Key, Moment};
-use coterie_storage::wal::WalRecord;
 
 use crate::context::env::Env;
 use crate::replica::committer::queue::{QueueEntry, QueuedRow, RowStatus};
@@ -33,7 +32,7 @@ pub(super) struct HeldEntries {
 }
 
 impl HeldEntries {
-    fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
@@ -53,7 +52,7 @@ impl HeldEntries {
         is_stopping: bool,
     ) {
         let Some(retry_at) = self.retry_at else { return };
-        if is_stopping || retry_at <= env.now() || batch.iter().any(is_barrier) {
+        if is_stopping || retry_at <= env.now() || batch.iter().any(QueueEntry::is_barrier) {
             for queued in self.entries.iter_mut().filter_map(QueueEntry::as_row_mut) {
                 queued.status = RowStatus::Accepted;
             }
@@ -74,8 +73,8 @@ impl HeldEntries {
         };
         let waiting = || rows(&self.entries).chain(rows(batch).filter(|queued| may_wait(queued)));
         let fits = waiting().count() <= MAX_HELD_ROWS
-            && waiting().map(cost_bytes).sum::<usize>() <= MAX_HELD_BYTES;
-        if fits && !batch.iter().any(is_barrier) {
+            && waiting().map(QueuedRow::cost_bytes).sum::<usize>() <= MAX_HELD_BYTES;
+        if fits && !batch.iter().any(QueueEntry::is_barrier) {
             let taken = batch.extract_if(.., |entry| entry.as_row().is_some_and(may_wait));
             self.entries.extend(taken);
         }
@@ -117,18 +116,6 @@ fn rows(entries: &[QueueEntry]) -> impl Iterator<Item = &QueuedRow> {
 
 fn lacks_earlier_writes(queued: &QueuedRow) -> bool {
     queued.status == RowStatus::Rejected(ReplicaRejection::ContextNotReached)
-}
-
-fn cost_bytes(queued: &QueuedRow) -> usize {
-    queued.row.cost_bytes() + queued.update.as_ref().map_or(0, |client| client.update.size_bytes())
-}
-
-fn is_barrier(entry: &QueueEntry) -> bool {
-    let QueueEntry::Groups(records, _) = entry else { return false };
-    let drops_rows = |record: &WalRecord| {
-        matches!(record, WalRecord::DropPartition(..) | WalRecord::DropKeyspace(_))
-    };
-    records.is_empty() || records.iter().any(drops_rows)
 }
 
 #[cfg(test)]

@@ -3,10 +3,21 @@
 //!
 //! A commit takes all waiting entries as its batch. Each step of the commit reads the entries in
 //! place and records its result in them, so a row is not moved or cloned until it is acknowledged.
+//!
+//! A CRDT row is first merged with the stored row, while the commits of other rows continue. Its
+//! partition is *busy* from the start of that merge until the result is visible or has failed, so a
+//! merge builds only on durable rows, and sees all earlier merges.
+//!
+//! Other entries can therefore overtake a CRDT row, but a [barrier](QueueEntry::is_barrier) must
+//! not. It pauses the merges and waits for those in flight. Its own commit then merges the rows
+//! that are still ahead of it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coterie_core::message::{ReplicaRejection, RequestId, UpdatedRow, WriteAck};
+use coterie_core::plant;
+use coterie_core::quorum::feed::log::log_location;
 use coterie_core::types::{
     KeyspacePartition, Moment, NodeId, PartitionId, Row, Timestamp, Version,
 };
@@ -95,17 +106,6 @@ pub(crate) struct RowSubmission {
     pub(crate) reply_to: ReplyTo,
 }
 
-impl RowSubmission {
-    /// Returns the number of bytes that this submission counts toward the commit queue's size
-    /// limit.
-    pub(super) fn queue_cost_bytes(&self) -> usize {
-        match &self.update {
-            Some(client) => self.row.key.0.len() + client.update.size_bytes(),
-            None => self.row.cost_bytes(),
-        }
-    }
-}
-
 /// A row in the commit queue or in a batch, with its outcome so far.
 #[derive(Debug)]
 pub(super) struct QueuedRow {
@@ -190,6 +190,11 @@ impl QueuedRow {
         QueuedRow::from(RowSubmission { row, update: None, partition, deadline, reply_to })
     }
 
+    /// Returns the number of bytes that the row counts toward the commit queue's size limit.
+    pub(super) fn cost_bytes(&self) -> usize {
+        self.row.cost_bytes() + self.update.as_ref().map_or(0, |client| client.update.size_bytes())
+    }
+
     pub(super) fn location(&self) -> KeyspacePartition {
         (self.row.keyspace, self.partition)
     }
@@ -201,7 +206,9 @@ impl QueuedRow {
     /// Returns the version of the key that the client had read before this write, if it supplied
     /// one. Used to detect conflicting writes in last-write-wins keyspaces.
     pub(super) fn version_seen_by_client(&self) -> Option<Version> {
-        self.reply_to.version_seen_by_client().filter(|_| self.origin != RowOrigin::Crdt)
+        self.reply_to.version_seen_by_client().filter(|_| {
+            self.origin != RowOrigin::Crdt && !matches!(self.status, RowStatus::Rejected(_))
+        })
     }
 }
 
@@ -235,12 +242,33 @@ impl QueueEntry {
         self.as_row().is_some_and(|queued| matches!(queued.reply_to, ReplyTo::NextRow(_)))
     }
 
+    /// Returns whether the entry drops rows, or waits for all queued writes.
+    pub(super) fn is_barrier(&self) -> bool {
+        let QueueEntry::Groups(records, _) = self else { return false };
+        // A commit adds the drop of a change log itself, and no queued row is in that partition.
+        let drops_rows = |record: &WalRecord| match record {
+            WalRecord::DropPartition(id, partition) => (*id, *partition) != log_location(*id),
+            record => matches!(record, WalRecord::DropKeyspace(_)),
+        };
+        records.is_empty() || records.iter().any(drops_rows)
+    }
+
+    /// Returns the partition of a CRDT row.
+    fn crdt_location(&self) -> Option<KeyspacePartition> {
+        self.as_row().filter(|queued| queued.origin == RowOrigin::Crdt).map(QueuedRow::location)
+    }
+
     /// Returns the entry's Raft records. A row has none.
     pub(super) fn raft_records(&self) -> &[WalRecord] {
         match self {
             QueueEntry::Row(_) => &[],
             QueueEntry::Groups(records, _) => records,
         }
+    }
+
+    /// Returns whether the entry has anything to store.
+    pub(super) fn has_records(&self) -> bool {
+        self.as_row().map_or(!self.raft_records().is_empty(), QueuedRow::is_accepted)
     }
 
     /// Returns the records that the entry adds to the WAL.
@@ -296,7 +324,10 @@ impl QueueEntry {
                 status: RowStatus::Rejected(rejection), reply_to, ..
             }) => {
                 updated.clear();
-                (reply_to, commit.and(Err(rejection)))
+                match rejection {
+                    ReplicaRejection::Expired => (reply_to, Err(rejection)),
+                    _ => (reply_to, commit.and(Err(rejection))),
+                }
             }
             QueueEntry::Row(QueuedRow { update, ack, reply_to, .. }) => {
                 updated.extend(update.and_then(|client| client.result));
@@ -313,19 +344,128 @@ impl QueueEntry {
     }
 }
 
-/// The entries waiting for the next commit, in arrival order.
+/// The entries that wait for a merge or for the next commit. Each list is in arrival order.
 #[derive(Default)]
 pub(super) struct CommitQueue {
-    pub(super) waiting: Vec<QueueEntry>,
+    /// The entries for the next commit. Any CRDT rows are unmerged, and precede a barrier.
+    waiting: Vec<QueueEntry>,
+    /// The CRDT rows that wait for a merge.
+    unmerged: Vec<QueueEntry>,
+    /// The merged CRDT rows for the next commit.
+    pub(super) merged: Vec<QueueEntry>,
+    busy: BTreeSet<KeyspacePartition>,
+    /// The number of barriers that are queued or being committed.
+    barriers: usize,
     /// The total number of WAL records in `waiting`.
-    pub(super) records: usize,
+    records: usize,
     /// Whether `waiting` contains Raft records, which are committed without delay.
     pub(super) has_raft_records: bool,
-    /// The total size in bytes of the `QueueEntry::Row` entries in `waiting`. Raft records are not
-    /// counted.
+    /// The total size of the rows in `waiting` and `unmerged`. Raft records are not counted.
     pub(super) bytes: usize,
     /// Whether the commit task has exited, so that new submissions must be rejected.
     pub(super) closed: bool,
+}
+
+impl CommitQueue {
+    pub(super) fn push(&mut self, entry: QueueEntry) {
+        self.bytes += entry.as_row().map_or(0, QueuedRow::cost_bytes);
+        if entry.crdt_location().is_some() {
+            return self.unmerged.push(entry);
+        }
+        if entry.is_barrier() {
+            self.barriers += 1;
+            plant!(BarrierOvertakesMerges, return self.waiting.push(entry));
+            self.records += self.unmerged.len();
+            self.waiting.append(&mut self.unmerged);
+        }
+        self.records += entry.as_row().map_or(entry.raft_records().len(), |_| 1);
+        self.has_raft_records |= entry.as_row().is_none();
+        self.waiting.push(entry);
+    }
+
+    /// Queues CRDT rows for another merge, ahead of those that have arrived since.
+    pub(super) fn retry_merges(&mut self, entries: Vec<QueueEntry>) {
+        debug_assert!(!self.has_barrier(), "invariant: a barrier overtakes no row");
+        self.bytes += row_bytes(&entries);
+        self.unmerged.splice(..0, entries);
+    }
+
+    /// Returns the number of records that wait for a commit.
+    pub(super) fn ready_records(&self) -> usize {
+        self.records + self.merged.len()
+    }
+
+    /// Returns the number of entries that wait for a commit.
+    pub(super) fn ready_entries(&self) -> usize {
+        self.waiting.len() + self.merged.len()
+    }
+
+    pub(super) fn unmerged_rows(&self) -> usize {
+        self.unmerged.len()
+    }
+
+    pub(super) fn has_barrier(&self) -> bool {
+        self.barriers > 0
+    }
+
+    /// Returns whether no entry is queued or being merged.
+    pub(super) fn is_idle(&self) -> bool {
+        self.ready_entries() == 0 && self.unmerged.is_empty() && self.busy.is_empty()
+    }
+
+    /// Takes the rows that can be merged now in the selected partitions, which become busy. All of
+    /// the rows must be added to `merged` later.
+    pub(super) fn start_merge(
+        &mut self,
+        is_selected: impl Fn(KeyspacePartition) -> bool,
+    ) -> Vec<QueueEntry> {
+        if self.has_barrier() {
+            return Vec::new();
+        }
+        plant!(MergeIgnoresPendingRows, self.busy.clear());
+        let can_merge = |entry: &mut QueueEntry| {
+            entry.crdt_location().is_some_and(|it| !self.busy.contains(&it) && is_selected(it))
+        };
+        let batch: Vec<QueueEntry> = self.unmerged.extract_if(.., can_merge).collect();
+        self.busy.extend(batch.iter().filter_map(QueueEntry::crdt_location));
+        self.bytes -= row_bytes(&batch);
+        batch
+    }
+
+    /// Moves the entries of the next commit into the empty list `batch`, and rejects those whose
+    /// deadline has passed. A batch never has both a barrier and merged rows.
+    pub(super) fn start_commit(&mut self, batch: &mut Vec<QueueEntry>, now: Moment) {
+        if !self.has_barrier() || self.busy.is_empty() {
+            std::mem::swap(&mut self.waiting, batch);
+            self.bytes -= row_bytes(batch);
+            self.records = 0;
+            self.has_raft_records = false;
+            reject_expired_rows(batch, now);
+        }
+        // A merged row no longer expires, because it may include the writes of other rows.
+        batch.append(&mut self.merged);
+    }
+
+    /// Records that `batch` is visible or has failed, so that the merges behind it can start.
+    pub(super) fn finish_commit(&mut self, batch: &[QueueEntry]) {
+        self.barriers -= batch.iter().filter(|entry| entry.is_barrier()).count();
+        for location in batch.iter().filter_map(QueueEntry::crdt_location) {
+            self.busy.remove(&location);
+        }
+    }
+}
+
+/// Returns the total size of the rows among `entries`.
+pub(super) fn row_bytes(entries: &[QueueEntry]) -> usize {
+    entries.iter().filter_map(QueueEntry::as_row).map(QueuedRow::cost_bytes).sum()
+}
+
+/// Rejects the rows whose deadline has passed. The rows of an atomic batch have the same deadline.
+pub(super) fn reject_expired_rows(batch: &mut [QueueEntry], now: Moment) {
+    let rows = batch.iter_mut().filter_map(QueueEntry::as_row_mut);
+    for queued in rows.filter(|queued| queued.deadline < now) {
+        queued.status = RowStatus::Rejected(ReplicaRejection::Expired);
+    }
 }
 
 /// The outcome of a write that was committed, and so is durable and visible to reads.

@@ -8,10 +8,13 @@ use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     ReadMode, ReplicaReadResult, ReplicaRejection, RequestId, Scan, ScanPage,
 };
+use coterie_core::planted::PlantedBug;
 use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, Payload};
 use coterie_core::raft::membership::Membership;
 use coterie_core::types::{Epoch, GroupId, Key, LogIndex, ReplicaId, RowData, Term, Version};
-use coterie_core::types::{KeyspaceId, Moment, PartitionId, Row};
+use coterie_core::types::{KeyspaceId, MergeStrategy, Moment, PartitionId, Row};
+use coterie_core::version::dvv::CrdtRow;
+use coterie_core::version::update::CrdtChange;
 use coterie_storage::encryption::testing::fixed_key_cipher;
 use coterie_storage::files::testing::MemoryFiles;
 use coterie_storage::group_log::StoredLog;
@@ -397,6 +400,8 @@ async fn raft_records_bypass_queue_limit_until_wal_fails() {
 struct EnvWithoutTimers {
     system: SystemEnv,
     now_us: AtomicU64,
+    /// If set, the next blocking job waits until the sender is dropped.
+    gate: Mutex<Option<oneshot::Receiver<()>>>,
 }
 
 impl Env for EnvWithoutTimers {
@@ -418,7 +423,13 @@ impl Env for EnvWithoutTimers {
 
     fn run_blocking(&self, job: BlockingJob) -> BoxFuture<'static, ()> {
         self.now_us.fetch_add(100, Ordering::Relaxed);
-        Box::pin(async move { job() })
+        let gate = self.gate.lock().take();
+        Box::pin(async move {
+            if let Some(gate) = gate {
+                let _closed = gate.await;
+            }
+            job();
+        })
     }
 }
 
@@ -525,4 +536,61 @@ fn node_started_from_copied_directory_gets_distinct_generation() {
     let starts: std::collections::BTreeSet<u64> = starts.collect();
     assert!(starts.len() > 15, "{starts:?}");
     assert!(starts.first().is_some_and(|first| *first > identity.generation));
+}
+
+impl LocalStorageFixture {
+    /// Commits `row`, but stalls its first blocking job until the returned sender is dropped.
+    async fn stalled_on(row: Row) -> (LocalStorageFixture, oneshot::Sender<()>, CommitOutcome) {
+        let (gate, closed) = oneshot::channel();
+        let env =
+            Arc::new(EnvWithoutTimers { gate: Mutex::new(Some(closed)), ..Default::default() });
+        let fixture =
+            LocalStorageFixture::with_env(MemoryFiles::default(), MemoryDisk::new(), env.clone());
+        fixture.start_committer();
+        let outcome = fixture.submit_row(row);
+        while env.gate.lock().is_some() {
+            tokio::task::yield_now().await;
+        }
+        (fixture, gate, outcome)
+    }
+
+    fn submit_row(&self, row: Row) -> CommitOutcome {
+        let (sender, outcome) = oneshot::channel();
+        let reply_to = ReplyTo::Waiter(sender);
+        let deadline = Moment(u64::MAX);
+        let row = RowSubmission { row, update: None, partition: PARTITION, deadline, reply_to };
+        self.replica.committer.submit([row]).unwrap();
+        outcome
+    }
+}
+
+fn sibling_row(writer: u64) -> Row {
+    let merge = MergeStrategy::Siblings;
+    let dot = Version { timestamp: Timestamp(writer), incarnation: Incarnation(writer) };
+    let row = CrdtRow::default().with_change(merge, dot, CrdtChange::Put("v".into()), None);
+    let record = row.to_record().unwrap();
+    Row { keyspace: KeyspaceId::from_parts(1, merge), key: Key::from("k"), record }
+}
+
+#[tokio::test]
+async fn slow_merge_does_not_delay_other_writes() {
+    let (fixture, gate, mut merged) = LocalStorageFixture::stalled_on(sibling_row(1)).await;
+    wait_until_committed(fixture.submit_rows(1)).await;
+    assert!(merged.try_recv().is_err());
+    drop(gate);
+    wait_until_committed(vec![merged]).await;
+}
+
+#[tokio::test]
+async fn partition_drop_removes_the_rows_that_await_their_merge() {
+    for bug in [Some(PlantedBug::BarrierOvertakesMerges), None] {
+        PlantedBug::set(bug);
+        let row = sibling_row(1);
+        let (fixture, gate, first) = LocalStorageFixture::stalled_on(row.clone()).await;
+        let second = fixture.submit_row(sibling_row(2));
+        drop(gate);
+        fixture.commit(vec![WalRecord::DropPartition(row.keyspace, PARTITION)]).await.unwrap();
+        wait_until_committed(vec![first, second]).await;
+        assert_eq!(fixture.stored_value(&row).is_some(), bug.is_some());
+    }
 }

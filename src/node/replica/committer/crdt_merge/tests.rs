@@ -33,6 +33,7 @@ struct CrdtTestReplica {
     keyspace: KeyspaceId,
     store: Store,
     dot_generator: DotGenerator,
+    hot_rows: HotRows,
     commits: u64,
 }
 
@@ -58,6 +59,7 @@ impl CrdtTestReplica {
             keyspace: test_keyspace_id(),
             store,
             dot_generator: DotGenerator::new(env, clock, MAX_ROW_BYTES),
+            hot_rows: HotRows::new(100 << 10),
             commits: 0,
         }
     }
@@ -80,7 +82,9 @@ impl CrdtTestReplica {
             let queued = QueuedRow::for_test(PARTITION, row, None);
             batch.push(QueueEntry::Row(QueuedRow { update, ..queued }));
         }
-        assert!(merge_batch(&self.store, &self.dot_generator, &mut batch).is_none());
+        assert!(
+            merge_batch(&self.store, &self.dot_generator, &self.hot_rows, &mut batch).is_none()
+        );
         self.commits += 1;
         let mut written = 0;
         for record in batch.iter().flat_map(QueueEntry::wal_records) {
@@ -185,7 +189,10 @@ fn deltas_beyond_the_rewrite_limit_wait_for_a_later_commit() {
     for _ in 0..300 {
         let next = update("count", FieldAction::Increment(1));
         let after = CrdtRow::from_record(&next).expect("a row");
-        deltas.push(delta_record(MergeStrategy::Record, Some(&row), &after, &next).expect("large"));
+        let before = decode_siblings(&row);
+        deltas.push(
+            delta_record(MergeStrategy::Record, Some(&before), &after, &next).expect("large"),
+        );
         row = next;
     }
     let inputs = || deltas.iter().cloned().map(CommitInput::Row).collect::<Vec<_>>();
@@ -412,7 +419,23 @@ fn full_disk_accepts_a_replicated_row_only_if_it_adds_no_values() {
         let queued = QueuedRow { reply_to, ..QueuedRow::for_test(PARTITION, row, None) };
         let mut batch = [QueueEntry::Row(queued)];
         assert!(batch[0].admit_on_full_disk());
-        assert!(merge_batch(&full.store, &full.dot_generator, &mut batch).is_none());
+        assert!(
+            merge_batch(&full.store, &full.dot_generator, &full.hot_rows, &mut batch).is_none()
+        );
         assert_eq!(batch[0].as_row().map(|queued| queued.status), Some(expected));
     }
+}
+
+#[test]
+fn large_row_stays_decoded_until_it_is_evicted() {
+    let mut replica = CrdtTestReplica::new();
+    replica.commit_one(put_input(vec![7_u8; 30 << 10], None)).expect("taken");
+    let record = replica.commit_one(put_input("a", None)).expect("taken");
+    let location = (replica.keyspace, PARTITION);
+    let decode = |location| replica.hot_rows.decode(location, &record).expect("valid");
+    assert_eq!(replica.hot_rows.locations(), [location]);
+    assert!(Arc::ptr_eq(&decode(location), &decode(location)));
+    let other = (replica.keyspace, PartitionId(0));
+    decode(other);
+    assert_eq!(replica.hot_rows.locations(), [other]);
 }
