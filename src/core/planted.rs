@@ -34,6 +34,10 @@ pub enum PlantedBug {
     /// Bug: a node that is receiving a partition reports it as copied after reading from only one
     /// of its owners.
     SyncedAfterOneSource,
+    /// Bug: a commit detects conflicts before the previous commit is visible.
+    CommitReadsStaleStore,
+    /// Bug: a commit continues the change log without the entries of the commit being published.
+    ChangeLogForked,
     /// Bug: a partition drop or a wait for queued writes overtakes rows that await their merge.
     BarrierOvertakesMerges,
     /// Bug: a record is merged while the previous merge of its partition is not visible yet.

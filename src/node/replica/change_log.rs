@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 use coterie_core::cluster::system::feed::FeedRetention;
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::listing::{Direction, KeyRange, ListRange};
+use coterie_core::plant;
 use coterie_core::quorum::feed::PartitionFloors;
 use coterie_core::quorum::feed::log::{LogHeader, LogPosition, LogRow, log_location};
 use coterie_core::ring::partition_ids;
@@ -41,8 +42,6 @@ pub(crate) struct ChangeLogs {
     writer: OnceLock<LogWriter>,
     /// The logs as of the last commit.
     committed: Mutex<Option<LogSet>>,
-    /// The logs as of the commit in progress, if it changes them.
-    staged: Mutex<Option<LogSet>>,
     /// The last key that was trimmed from each log. Skipping deleted rows is slow in an LSM tree.
     trimmed_through: Mutex<BTreeMap<KeyspaceId, Key>>,
     /// Notified after each commit that changes a log.
@@ -54,6 +53,15 @@ pub(crate) struct ChangeLogs {
 struct LogSet {
     topology: Arc<Topology>,
     logs: BTreeMap<KeyspaceId, ChangeLog>,
+}
+
+/// The logs as of a commit that is not visible yet.
+#[derive(Default)]
+pub(super) struct StagedLogs {
+    set: Option<LogSet>,
+    /// The topology that the commit must apply. Applying it reads the store.
+    pub(super) new_topology: Option<Arc<Topology>>,
+    is_changed: bool,
 }
 
 /// The state of one log.
@@ -117,7 +125,7 @@ impl ChangeLogs {
 
     /// Returns the current topology if the next commit must apply it to the logs. Only the commit
     /// task may call this.
-    pub(super) fn unapplied_topology(&self) -> Option<Arc<Topology>> {
+    fn unapplied_topology(&self) -> Option<Arc<Topology>> {
         let topology = self.writer.get()?.topology.load();
         if self.is_up_to_date_with(&topology) {
             return None;
@@ -129,28 +137,36 @@ impl ChangeLogs {
         None
     }
 
-    /// Returns the WAL records that must precede the `rows` of a commit. The commit must end with
-    /// [`ChangeLogs::finish_commit`]. May block on the disk.
+    /// Returns the logs that a commit continues, once it has taken its rows from the queue.
+    /// `previous` belongs to the commit that is durable but not yet visible, if there is one.
+    pub(super) fn start_commit(&self, previous: Option<&StagedLogs>) -> StagedLogs {
+        let new_topology = self.unapplied_topology();
+        plant!(ChangeLogForked, let previous = None);
+        let set = match previous.filter(|previous| previous.is_changed) {
+            Some(previous) => previous.set.clone(),
+            None => self.committed.lock().clone(),
+        };
+        StagedLogs { set, new_topology, is_changed: false }
+    }
+
+    /// Adds the `rows` of a commit to its logs, and returns the WAL records that must precede the
+    /// rows. May block on the disk.
     pub(super) fn prepare_commit<'r>(
         &self,
+        commit: &mut StagedLogs,
         store: &Store,
         rows: impl Iterator<Item = &'r Row>,
         time_ms: impl Fn() -> u64,
     ) -> Vec<WalRecord> {
-        debug_assert!(self.staged.lock().is_none(), "the previous commit was not finished");
         let mut records = Vec::new();
-        let unapplied = self.unapplied_topology();
-        if unapplied.is_none() && self.is_empty() {
-            return records;
-        }
         let Some(writer) = self.writer.get() else { return records };
-        let mut staged = self.committed.lock().clone();
-        let is_topology_new = unapplied.is_some();
-        if let Some(topology) = unapplied {
-            let logs = staged.map(|set| set.logs).unwrap_or_default();
-            staged = Some(writer.apply_topology(logs, topology, store, &mut records));
+        if let Some(topology) = commit.new_topology.take() {
+            let logs = commit.set.take().map(|set| set.logs).unwrap_or_default();
+            commit.set = Some(writer.apply_topology(logs, topology, store, &mut records));
+            commit.is_changed = true;
         }
-        let Some(mut staged) = staged else { return records };
+        let staged = commit.set.as_mut().filter(|set| !set.logs.is_empty());
+        let Some(staged) = staged else { return records };
 
         let mut entries: BTreeMap<KeyspaceId, Vec<(Key, RowData)>> = BTreeMap::new();
         for row in rows.filter(|row| staged.logs.contains_key(&row.keyspace)) {
@@ -172,18 +188,14 @@ impl ChangeLogs {
                 records.push(to_wal_record(row.to_row(*keyspace)));
             }
         }
-        if is_topology_new || !records.is_empty() {
-            *self.staged.lock() = Some(staged);
-        }
+        commit.is_changed |= !records.is_empty();
         records
     }
 
-    /// Publishes the prepared changes to readers if the commit's rows have become visible, and
-    /// otherwise discards them.
-    pub(super) fn finish_commit(&self, is_visible: bool) {
-        let staged = self.staged.lock().take();
-        if staged.is_some() && is_visible {
-            *self.committed.lock() = staged;
+    /// Publishes a commit's changes to readers, once its rows are visible.
+    pub(super) fn finish_commit(&self, commit: StagedLogs) {
+        if commit.is_changed {
+            *self.committed.lock() = commit.set;
             self.changed.notify_waiters();
         }
     }

@@ -1,7 +1,14 @@
 //! Group commit. Queued writes are first made durable with one `fdatasync`, then made visible to
 //! reads, and finally acknowledged.
 //!
-//! CRDT rows are merged beside the commits, so that a large record delays no other write.
+//! A write passes three stages, which work on different batches at the same time:
+//!
+//! 1. *Merge.* CRDT rows are merged in parallel, so that a large record delays no other write.
+//! 2. *Log.* One batch at a time is written to the WAL and synced.
+//! 3. *Publish.* The previous batch is inserted into the memtable and acknowledged.
+//!
+//! An acknowledged write survives a power loss, and every later read sees it. No reply depends on
+//! a write that is still being logged.
 //!
 //! With few concurrent writers, each write is committed immediately. With many, a commit waits
 //! briefly for more writes, which adds a little latency and avoids most syncs. Raft records do not
@@ -36,7 +43,7 @@ use coterie_storage::group_log::{CommitError, GroupLogs};
 use coterie_storage::log_archive::LogArchive;
 use coterie_storage::store::{Store, SupersededRow};
 use coterie_storage::wal::{SegmentPreparer, Wal, WalError, WalRecord, WalStats};
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
@@ -44,7 +51,7 @@ use crate::context::env::{Env, run_blocking};
 use crate::context::health::NodeHealth;
 use crate::context::quotas::KeyspaceQuotas;
 use crate::context::tasks::StopSignal;
-use crate::replica::change_log::ChangeLogs;
+use crate::replica::change_log::{ChangeLogs, StagedLogs};
 use crate::replica::committer::batching::{GroupCommitPacer, TARGET_BATCH_WRITES};
 pub(crate) use crate::replica::committer::crdt_merge::DotGenerator;
 use crate::replica::committer::held::HeldEntries;
@@ -71,7 +78,7 @@ const MIN_GROUP_BACKLOG_BYTES: usize = 16 << 20;
 /// The number of memtables in normal operation: one active and one being flushed.
 const NORMAL_MEMTABLES: usize = 2;
 
-/// The two lists that alternate between the queue and the commit in progress shrink back to this
+/// The three lists that rotate between the queue and the commits in progress shrink back to this
 /// many entries after a large commit. Each list then takes about 256 KiB.
 const MAX_RETAINED_QUEUE_ENTRIES: usize = 1024;
 
@@ -90,6 +97,25 @@ pub(crate) struct Logs {
     pub(crate) wal: Wal,
     pub(crate) group_logs: Mutex<GroupLogs>,
     pub(crate) archive: LogArchive,
+}
+
+/// A batch between the log stage and the publish stage.
+struct LoggedBatch {
+    entries: Vec<QueueEntry>,
+    change_logs: StagedLogs,
+    /// The result of [`Committer::write_to_wal`].
+    written: Result<Option<Lsn>, ReplicaRejection>,
+}
+
+/// The state of the publish stage.
+struct Publisher {
+    completions: Arc<dyn CommitListener>,
+    /// The batch to publish next.
+    logged: Option<LoggedBatch>,
+    held: HeldEntries,
+    is_stopping: bool,
+    /// Empty lists for later batches.
+    spare_lists: Vec<Vec<QueueEntry>>,
 }
 
 /// The write path of a node: the commit queue, the WAL and the store.
@@ -319,7 +345,7 @@ impl Committer {
         }
         tokio::select! { biased;
             _ = join_all(merges) => {}
-            () = self.run_commits(&*completions, stop) => {}
+            () = self.run_commits(completions, stop) => {}
         }
     }
 
@@ -359,42 +385,60 @@ impl Committer {
         }
     }
 
-    async fn run_commits(self: &Arc<Self>, completions: &dyn CommitListener, mut stop: StopSignal) {
+    async fn run_commits(
+        self: &Arc<Self>,
+        completions: Arc<dyn CommitListener>,
+        mut stop: StopSignal,
+    ) {
         let mut batching = GroupCommitPacer::default();
-        let mut batch = Vec::new();
-        let mut held = HeldEntries::default();
+        let mut publisher = Publisher {
+            completions,
+            logged: None,
+            held: HeldEntries::default(),
+            is_stopping: false,
+            spare_lists: Vec::new(),
+        };
         loop {
             let is_stopping = stop.is_stop_requested();
-            let may_retry = self.start_commit(&mut batch, &mut held, is_stopping);
+            publisher.is_stopping = is_stopping;
+            let mut batch = publisher.spare_lists.pop().unwrap_or_default();
+            let may_retry = self.start_commit(&mut batch, &mut publisher.held, is_stopping);
             if batch.is_empty() {
-                if is_stopping && held.is_empty() && self.close_queue_if_empty() {
+                publisher.spare_lists.push(batch);
+                if publisher.logged.is_some() {
+                    self.track_commit(self.publish(&mut publisher)).await;
+                    continue;
+                }
+                if is_stopping && publisher.held.is_empty() && self.close_queue_if_empty() {
                     return;
                 }
                 tokio::select! { biased;
                     () = self.queued.notified() => {}
                     () = stop.wait_for_stop(), if !is_stopping => {}
-                    () = held.wait_for_retry(&*self.env), if may_retry => {}
+                    () = publisher.held.wait_for_retry(&*self.env), if may_retry => {}
                 }
                 self.wait_for_batch(&batching).await;
                 continue;
             }
             batching.on_commit_started(batch.len(), self.env.now());
-            let result = self.commit_batch(&mut batch).await;
+            self.track_commit(self.log_and_publish_previous(batch, &mut publisher)).await;
             batching.on_commit_finished(self.queue.lock().ready_entries());
-            self.finish_commit(&batch);
-            if result.is_ok() && !is_stopping {
-                held.hold(&mut batch, &*self.env);
-            }
-            let mut updated = Vec::new();
-            for entry in batch.drain(..) {
-                let (reply_to, outcome) = entry.into_outcome(result, &mut updated);
-                completions.on_committed(reply_to, outcome);
-            }
-            batch.shrink_to(MAX_RETAINED_QUEUE_ENTRIES);
-            if self.queue.lock().ready_records() > 0 {
-                self.wait_for_batch(&batching).await;
+            // A durable batch never waits for the next one to fill.
+            let is_ready = is_batch_ready(&self.queue.lock());
+            if !is_ready && batching.next_commit_deadline(self.env.now()).is_some() {
+                self.track_commit(self.publish(&mut publisher)).await;
+                if self.queue.lock().ready_records() > 0 {
+                    self.wait_for_batch(&batching).await;
+                }
             }
         }
+    }
+
+    /// Runs `work`, and reports it as the [commit in progress](Committer::commit_in_progress).
+    async fn track_commit(&self, work: impl Future<Output = ()>) {
+        self.commit_sequence.fetch_add(1, Ordering::Relaxed);
+        work.await;
+        self.commit_sequence.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Fills the empty list `batch` with the next commit's entries, and retries the held entries
@@ -414,13 +458,22 @@ impl Committer {
             }
             return false;
         }
+        self.retry_held_entries(&mut queue, held, is_stopping);
+        true
+    }
+
+    fn retry_held_entries(
+        &self,
+        queue: &mut CommitQueue,
+        held: &mut HeldEntries,
+        is_stopping: bool,
+    ) {
         let mut due = Vec::new();
         held.release(&mut due, &*self.env, is_stopping);
         if !due.is_empty() {
             queue.retry_merges(due);
             self.mergeable.notify_waiters();
         }
-        true
     }
 
     /// Starts the merges that have waited for `batch`, which is visible or has failed.
@@ -476,26 +529,72 @@ impl Committer {
         Lsn(self.last_durable_lsn.load(Ordering::Relaxed))
     }
 
-    /// Writes a batch to the WAL and makes it visible. Records the outcome of each row in its entry.
-    async fn commit_batch(
+    /// Logs `batch` while the previous batch is published, and makes it the next one to publish.
+    async fn log_and_publish_previous(
         self: &Arc<Self>,
-        batch: &mut Vec<QueueEntry>,
-    ) -> Result<(), ReplicaRejection> {
-        if batch.iter().all(|entry| !entry.has_records())
-            && self.change_logs.unapplied_topology().is_none()
-        {
-            return Ok(());
+        batch: Vec<QueueEntry>,
+        publisher: &mut Publisher,
+    ) {
+        let previous = publisher.logged.as_ref().filter(|logged| logged.written.is_ok());
+        let mut change_logs = self.change_logs.start_commit(previous.map(|it| &it.change_logs));
+        let reads_store = change_logs.new_topology.is_some()
+            || batch
+                .iter()
+                .any(|entry| entry.is_barrier() || conflict_detection::is_checked(entry));
+        plant!(CommitReadsStaleStore, let reads_store = false);
+        if reads_store && publisher.logged.is_some() {
+            self.publish(publisher).await;
+            change_logs = self.change_logs.start_commit(None);
         }
-        self.commit_sequence.fetch_add(1, Ordering::Relaxed);
-        let written = self.run_blocking_step(batch, Committer::write_to_wal).await;
-        // Add the rows to the store only after the WAL sync has succeeded, so that reads never see
-        // a row that is not durable.
+        let (logged, ()) = join(self.log(batch, change_logs), self.publish(publisher)).await;
+        publisher.logged = Some(logged);
+    }
+
+    /// Makes a batch durable.
+    async fn log(
+        self: &Arc<Self>,
+        mut entries: Vec<QueueEntry>,
+        mut change_logs: StagedLogs,
+    ) -> LoggedBatch {
+        if !entries.iter().any(QueueEntry::has_records) && change_logs.new_topology.is_none() {
+            return LoggedBatch { entries, change_logs, written: Ok(None) };
+        }
+        let committer = Arc::clone(self);
+        let job = move || {
+            let written = committer.write_to_wal(&mut entries, &mut change_logs);
+            LoggedBatch { entries, change_logs, written }
+        };
+        run_blocking(&*self.env, job).await
+    }
+
+    /// Makes the logged batch visible unless it has failed, and then reports its outcomes.
+    async fn publish(self: &Arc<Self>, publisher: &mut Publisher) {
+        let Some(LoggedBatch { mut entries, change_logs, written }) = publisher.logged.take()
+        else {
+            return;
+        };
         if let Ok(Some(last_lsn)) = written {
-            self.apply_to_store(last_lsn, batch).await;
+            self.apply_to_store(last_lsn, &mut entries).await;
         }
-        self.change_logs.finish_commit(written.is_ok());
-        self.commit_sequence.fetch_add(1, Ordering::Relaxed);
-        written.map(drop)
+        self.finish_commit(&entries);
+        if written.is_ok() {
+            self.change_logs.finish_commit(change_logs);
+            if !publisher.is_stopping {
+                publisher.held.hold(&mut entries, &*self.env);
+            }
+            // The entries that have waited for this batch go ahead of the next merge's rows.
+            let mut queue = self.queue.lock();
+            if !queue.has_barrier() {
+                self.retry_held_entries(&mut queue, &mut publisher.held, publisher.is_stopping);
+            }
+        }
+        let mut updated = Vec::new();
+        for entry in entries.drain(..) {
+            let (reply_to, outcome) = entry.into_outcome(written.map(drop), &mut updated);
+            publisher.completions.on_committed(reply_to, outcome);
+        }
+        entries.shrink_to(MAX_RETAINED_QUEUE_ENTRIES);
+        publisher.spare_lists.push(entries);
     }
 
     /// Lends `batch` to a step of its commit that may block on the disk.
@@ -517,16 +616,19 @@ impl Committer {
     ///
     /// Returns the LSN of the last record, or `None` if nothing had to be written because all rows
     /// were CRDT rows that were unchanged or rejected.
-    fn write_to_wal(&self, batch: &mut Vec<QueueEntry>) -> Result<Option<Lsn>, ReplicaRejection> {
-        // At this point the rows of all earlier commits are visible in the store, and the rows of
-        // this commit are not. Conflict detection and CRDT merges therefore see exactly the state
-        // before this commit.
+    fn write_to_wal(
+        &self,
+        batch: &mut Vec<QueueEntry>,
+        change_logs: &mut StagedLogs,
+    ) -> Result<Option<Lsn>, ReplicaRejection> {
+        // If any of these steps reads the store, all earlier commits are visible by now. The steps
+        // therefore see exactly the state before this commit.
         if batch.iter().any(QueueEntry::is_barrier) {
             self.merge(batch);
         }
         conflict_detection::find_conflicts(&self.store, batch);
         atomic::build_batch_records(batch);
-        self.prepend_change_log_records(batch);
+        self.prepend_change_log_records(batch, change_logs);
         let records = batch.iter().flat_map(QueueEntry::wal_records);
         let record_count = records.clone().count();
         if record_count == 0 {
@@ -550,7 +652,11 @@ impl Committer {
     }
 
     /// Adds the change log's records for the rows that `batch` stores, ahead of those rows.
-    fn prepend_change_log_records(&self, batch: &mut Vec<QueueEntry>) {
+    fn prepend_change_log_records(
+        &self,
+        batch: &mut Vec<QueueEntry>,
+        change_logs: &mut StagedLogs,
+    ) {
         let logged = batch.as_slice();
         plant!(
             RepairsNotLogged if logged.iter().filter_map(QueueEntry::as_row).all(|queued| {
@@ -559,7 +665,8 @@ impl Committer {
             let logged = &logged[..0]
         );
         let rows = rows_to_publish(logged).map(|(_, row)| row);
-        let records = self.change_logs.prepare_commit(&self.store, rows, || self.env.wall_ms());
+        let records =
+            self.change_logs.prepare_commit(change_logs, &self.store, rows, || self.env.wall_ms());
         if !records.is_empty() {
             batch.insert(0, QueueEntry::Groups(Arc::new(records), ReplyTo::Discard));
         }

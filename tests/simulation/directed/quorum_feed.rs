@@ -9,6 +9,7 @@ use bytes::Bytes;
 use coterie_core::cluster::system::feed::FeedOptions;
 use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::planted::PlantedBug;
+use coterie_core::quorum::feed::log::{LogPosition, LogRow, log_location};
 use coterie_core::types::level::Level;
 use coterie_core::types::{Key, KeyspaceId, MergeStrategy};
 use coterie_node::service::Node;
@@ -16,6 +17,7 @@ use coterie_node::service::ring_admin::RingChange;
 use coterie_node::service::watch::WatchUpdate;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
+use futures_util::future::join_all;
 
 use super::moves::assert_detects_planted_bug;
 use super::regions::{self, EU, TIMEOUT, US};
@@ -421,4 +423,33 @@ fn snapshot_reads_the_whole_log_of_an_owner_that_it_could_not_list() {
         fixture.finish(0).await == Outcome::CaughtUp
     };
     assert_detects_planted_bug(PlantedBug::SnapshotKeepsUnlistedPosition, scenario);
+}
+
+#[test]
+fn overlapping_commits_leave_no_gap_in_the_change_log() {
+    assert_detects_planted_bug(PlantedBug::ChangeLogForked, async || {
+        let cluster = start_cluster(SPEC).await;
+        enable_feed(&cluster, DEFAULT_KEYSPACE_NAME, UNTRIMMED).await;
+        let consumer = Consumer::new(&cluster, DEFAULT_KEYSPACE_NAME);
+        let fixture = Fixture { cluster, consumer, expected: RefCell::default() };
+        fixture.assert_catches_up(0).await;
+        let shared = &fixture;
+        let writer = |number: u64| async move {
+            shared.cluster.scheduler.sleep(Duration::from_millis(2 * number)).await;
+            shared.write(0, &format!("k{number}"), Some("value"), Level::All).await;
+        };
+        for machine in 0..SPEC.machines {
+            fixture.cluster.machine(machine).set_max_disk_job_ms(Some(10));
+        }
+        join_all((0..40).map(writer)).await;
+        // A broken chain would hide a trimmed row from consumers.
+        let node = fixture.node(0);
+        let store = node.store().expect("the store is open");
+        let header = LogPosition::ORIGIN.key();
+        let page = store.scan(log_location(KeyspaceId::DEFAULT), Some(&header), 1 << 20);
+        let rows = page.expect("the log is readable").rows;
+        let rows = Vec::from_iter(rows.iter().filter_map(|(_, record)| LogRow::decode(record)));
+        let is_chained = rows.windows(2).all(|pair| pair[1].previous == pair[0].last);
+        fixture.finish(0).await == Outcome::CaughtUp && is_chained
+    });
 }

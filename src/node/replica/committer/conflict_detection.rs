@@ -2,7 +2,7 @@
 //! version that the writing client had not read.
 //!
 //! A write is checked only if its client supplied the version that the client had read. The check
-//! runs before any row of the commit becomes visible. Commits are sequential, so each write is
+//! runs before any row of the commit is visible, and after all earlier commits are, so each write is
 //! compared with exactly the state that results from the preceding writes. A stored row that cannot
 //! be read counts as absent.
 
@@ -14,14 +14,17 @@ use coterie_storage::store::Store;
 
 use crate::replica::committer::queue::{QueueEntry, QueuedRow};
 
+/// Returns whether the entry is a write that is checked for conflicts.
+pub(super) fn is_checked(entry: &QueueEntry) -> bool {
+    entry.as_row().and_then(QueuedRow::version_seen_by_client).is_some()
+}
+
 /// Finds the conflicting writes in a commit. A write conflicts with an existing version of its key
 /// if the client had not seen that version. Records that version in the write's acknowledgment.
 pub(super) fn find_conflicts(store: &Store, batch: &mut [QueueEntry]) {
     // A row is checked only if its client supplied a previously read version, and a row is compared
     // only with earlier rows. The rows after the last checked row are therefore irrelevant, so skip
     // them.
-    let is_checked =
-        |entry: &QueueEntry| entry.as_row().and_then(QueuedRow::version_seen_by_client).is_some();
     let Some(last_checked) = batch.iter().rposition(is_checked) else { return };
     // The highest version of each key among the earlier rows of this commit.
     let mut earlier_versions: BTreeMap<(KeyspaceId, Key), Version> = BTreeMap::new();

@@ -594,3 +594,57 @@ async fn partition_drop_removes_the_rows_that_await_their_merge() {
         assert_eq!(fixture.stored_value(&row).is_some(), bug.is_some());
     }
 }
+
+/// Reports the conflict in each acknowledgment.
+struct ConflictForwarder(tokio::sync::mpsc::Sender<Option<Version>>);
+
+impl CommitListener for ConflictForwarder {
+    fn on_committed(&self, _: ReplyTo, outcome: Result<CommittedWrite, ReplicaRejection>) {
+        self.0.try_send(outcome.unwrap().stored.conflict).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn write_conflicts_with_the_commit_ahead_of_it() {
+    for bug in [Some(PlantedBug::CommitReadsStaleStore), None] {
+        PlantedBug::set(bug);
+        let (gate, closed) = oneshot::channel();
+        let env =
+            Arc::new(EnvWithoutTimers { gate: Mutex::new(Some(closed)), ..Default::default() });
+        let fixture =
+            LocalStorageFixture::with_env(MemoryFiles::default(), MemoryDisk::new(), env.clone());
+        let (sender, mut conflicts) = tokio::sync::mpsc::channel(2);
+        let committer = Arc::clone(&fixture.replica.committer);
+        let stop = fixture.tasks.stop_signal();
+        fixture.tasks.spawn(committer.run(Arc::new(ConflictForwarder(sender)), stop));
+        let first = numbered_row(5);
+        fixture.write(first.clone()).unwrap();
+        while env.gate.lock().is_some() {
+            tokio::task::yield_now().await;
+        }
+        let second = RowSubmission {
+            row: Row { key: first.key.clone(), ..numbered_row(9) },
+            update: None,
+            partition: PARTITION,
+            deadline: Moment(u64::MAX),
+            reply_to: ReplyTo::Local(RequestId(0), Some(numbered_row(4).record.version)),
+        };
+        fixture.replica.committer.submit([second]).unwrap();
+        drop(gate);
+        assert_eq!(conflicts.recv().await, Some(None));
+        assert_eq!(conflicts.recv().await, Some(bug.is_none().then_some(first.record.version)));
+    }
+}
+
+#[tokio::test]
+async fn failed_commit_affects_neither_reads_nor_the_commit_ahead_of_it() {
+    let (fixture, gate, first) = LocalStorageFixture::stalled_on(numbered_row(1)).await;
+    let second = fixture.submit_row(numbered_row(2));
+    drop(gate);
+    let gap = vec![initial_raft_group_record(), raft_append_record(vec![raft_entry_at(5)])];
+    assert_eq!(fixture.commit(gap).await, Err(ReplicaRejection::InDoubt));
+    assert_eq!(first.await.unwrap(), Ok(()));
+    assert_eq!(second.await.unwrap(), Err(ReplicaRejection::InDoubt));
+    assert!(fixture.stored_value(&numbered_row(1)).is_some());
+    assert_eq!(fixture.stored_value(&numbered_row(2)), None);
+}
