@@ -34,6 +34,10 @@ pub enum PlantedBug {
     /// Bug: a node that is receiving a partition reports it as copied after reading from only one
     /// of its owners.
     SyncedAfterOneSource,
+    /// Bug: a lost engine is rebuilt from the WAL alone, although some rows bypassed the WAL.
+    WalReplacesUnloggedRows,
+    /// Bug: a transfer or refill completes while its unlogged rows are not durable.
+    CopyCompletesBeforeSync,
     /// Bug: a commit detects conflicts before the previous commit is visible.
     CommitReadsStaleStore,
     /// Bug: a commit continues the change log without the entries of the commit being published.

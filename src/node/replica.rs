@@ -2,6 +2,7 @@
 //! node's store.
 
 pub(crate) mod admission;
+pub(crate) mod bulk;
 pub(crate) mod change_log;
 pub(crate) mod committer;
 pub mod encryption;
@@ -52,6 +53,7 @@ use crate::context::quotas::KeyspaceQuotas;
 use crate::context::traces::Tracer;
 use crate::context::turns::RunningTurns;
 use crate::replica::admission::AdmissionControl;
+use crate::replica::bulk::BulkPath;
 use crate::replica::committer::{ClientCrdtUpdate, Committer, ReplyTo, RowSubmission};
 use crate::telemetry::Metrics;
 
@@ -81,6 +83,7 @@ pub struct LocalNode {
     pub clock: Arc<Clock>,
     pub(crate) store: Arc<Store>,
     pub(crate) committer: Arc<Committer>,
+    pub(crate) bulk: BulkPath,
     pub(crate) admission: AdmissionControl,
     pub(crate) hint_log: Arc<HintLog>,
     pub(crate) meters: Arc<KeyspaceRateLimiters>,

@@ -13,7 +13,7 @@ use coterie_core::cluster::bootstrap::Ballot;
 use coterie_core::cluster::membership::MemberSet;
 use coterie_core::cluster::rollback::RollbackState;
 use coterie_core::cluster::system::settings::ClusterSettings;
-use coterie_core::types::{Incarnation, Lsn, NodeId, Timestamp};
+use coterie_core::types::{Epoch, Incarnation, Lsn, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::files::{Files, load_either_copy, replace_both_copies};
@@ -22,7 +22,7 @@ use crate::partition_set::PartitionSet;
 /// The path of the identity file, relative to the data directory.
 pub const FILE_NAME: &str = "identity.json";
 /// The format of the file, which also identifies the layout of the whole data directory.
-const FORMAT: u32 = 10;
+const FORMAT: u32 = 11;
 const ENVELOPE_PREFIX: &str = "{\"magic\":\"COTR-IDN\",\"format\":";
 
 /// The contents of `identity.json`.
@@ -63,6 +63,10 @@ pub struct NodeIdentity {
     /// Whether the `incomplete` partitions may have rows whose deletion was lost. They are not
     /// served until they have been compared with another replica.
     pub has_suspect_rows: bool,
+    /// Whether the engine may have rows that bypassed the WAL, so that a replay cannot rebuild it.
+    pub has_unlogged_rows: bool,
+    /// The ring epoch of the latest transfer that the node may have reported as copied.
+    pub reported_epoch: Epoch,
     /// Whether all user data in the directory is encrypted.
     pub encrypted: bool,
     /// Whether the node has ever had a certificate from the cluster's CA. If so, it never uses
@@ -216,6 +220,8 @@ mod tests {
             checkpoint_lsn: Lsn(5),
             incomplete: PartitionSet::all(),
             has_suspect_rows: true,
+            has_unlogged_rows: true,
+            reported_epoch: Epoch(3),
             encrypted: true,
             certified: true,
             denied: [
@@ -276,12 +282,13 @@ mod tests {
     #[test]
     fn identity_encoding_is_stable() {
         let bytes = files_with_identity(7).file_contents(FILE_NAME);
-        assert!(bytes.starts_with(br#"{"magic":"COTR-IDN","format":10,"crc32c":""#));
+        assert!(bytes.starts_with(br#"{"magic":"COTR-IDN","format":11,"crc32c":""#));
         let file: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
         let keys = file["identity"].as_object().unwrap().keys().map(String::as_str);
         let expected = "node_id incarnation generation cluster is_bootstrap_node members \
                         clock_floor reap_fence rollback incomplete encrypted certified denied \
-                        lagging_replicas bootstrap_vote checkpoint_lsn has_suspect_rows";
+                        lagging_replicas bootstrap_vote checkpoint_lsn has_suspect_rows \
+                        has_unlogged_rows reported_epoch";
         assert_eq!(keys.collect::<BTreeSet<_>>(), expected.split(' ').collect::<BTreeSet<_>>());
     }
 
@@ -314,7 +321,7 @@ mod tests {
         files.edit_file(FILE_NAME, |bytes| bytes.insert(ENVELOPE_PREFIX.len(), b'1'));
         let error = NodeIdentity::load(&files).unwrap_err();
         assert!(
-            matches!(error, IdentityError::UnknownFormat { got: 110, supported: 10 }),
+            matches!(error, IdentityError::UnknownFormat { got: 111, supported: 11 }),
             "{error}"
         );
     }

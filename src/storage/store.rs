@@ -260,7 +260,8 @@ impl Store {
     }
 
     /// Makes rows visible to reads by inserting them into the active memtable. The rows must
-    /// already be durable in the WAL, in records up to `last_lsn`.
+    /// already be durable in the WAL, in records up to `last_lsn`, or else a crash before their
+    /// checkpoint loses them.
     ///
     /// Must be called by a single task in WAL order. Rows that were already inserted, or that
     /// belong to a dropped keyspace, have no effect.

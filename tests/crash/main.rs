@@ -15,6 +15,7 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "these tests run real processes in real time")]
 
+mod bulk_path;
 mod disk;
 mod engine_rewrite;
 mod engine_selection;

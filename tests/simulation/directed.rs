@@ -2,6 +2,7 @@
 
 mod abandonment;
 mod batches;
+mod bulk_path;
 mod catch_up;
 mod confinement;
 mod corruption;

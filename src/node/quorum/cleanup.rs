@@ -78,6 +78,8 @@ async fn drop_unowned_partitions(
     plant!(LeftoversKept, return Ok(()));
     // The scans must see the rows that were accepted under earlier rings.
     ownership.replica.wait_for_queued_commits().await?;
+    // An unlogged tombstone of an aborted transfer could hide a row that a crash would bring back.
+    ownership.replica.bulk.sync().await?;
     let unowned = topology
         .keyspace_partitions()
         .filter(|(partition_key, _)| !must_keep_rows(topology, ownership.local_id, *partition_key));

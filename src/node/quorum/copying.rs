@@ -10,6 +10,9 @@
 //! corrupt rows does not count toward that set. If all sources have been copied, the copy is
 //! complete regardless, because no other node has more data.
 //!
+//! The rows take the [bulk path](crate::replica::bulk) where possible. An interrupted copy resumes by
+//! comparing digests, so it fetches only the key ranges that did not become durable.
+//!
 //! A copy only adds rows. A source may lack a row of any age, for example because it was down during
 //! a restore, so the absence of a row never shows that it was deleted.
 
@@ -263,7 +266,7 @@ impl PartitionCopier {
                 }
             });
             after = last.or(after);
-            self.store_page(partition_key, page).await?;
+            self.store_page(partition_key, page, epoch).await?;
             if !done {
                 continue;
             }
@@ -347,12 +350,13 @@ impl PartitionCopier {
         }
     }
 
-    /// Stores a page durably, and updates the metrics and the rate limit. Then waits until the
+    /// Stores a page, and updates the metrics and the rate limit. Then waits until the
     /// storage engine has capacity for the next page.
     async fn store_page(
         &self,
         partition_key: KeyspacePartition,
         page: ScanPage,
+        epoch: Epoch,
     ) -> Result<(), ReplicaRejection> {
         let metrics = &self.ownership.replica.metrics;
         let rows = page.rows.len() as u64;
@@ -369,21 +373,29 @@ impl PartitionCopier {
             }
         }
         self.rate.charge(bytes);
-        self.store_rows(partition_key, page.rows).await?;
+        self.store_rows(partition_key, page.rows, epoch).await?;
         let nodes = std::iter::once(self.ownership.local_id).collect();
         let needs = vec![NeededReplicas { nodes, count: 1 }];
         self.write_pacer.pace_background_write(partition_key.0, bytes, needs).await;
         Ok(())
     }
 
-    /// Stores rows and waits until they are durable.
+    /// Stores rows and waits until they are visible. `epoch` is that of the transfer, if any.
     async fn store_rows(
         &self,
         partition_key: KeyspacePartition,
         rows: Vec<(Key, RowData)>,
+        epoch: Epoch,
     ) -> Result<(), ReplicaRejection> {
         let (keyspace, partition) = partition_key;
         let Some(last) = rows.len().checked_sub(1) else { return Ok(()) };
+        let replica = &self.ownership.replica;
+        replica.bulk.prepare().await?;
+        // The clock floor must cover the rows, because no replay will.
+        let latest = rows.iter().map(|(_, record)| record.latest_timestamp()).max();
+        replica.clock.observe_remote_timestamp(latest.unwrap_or_default());
+        // After a report, even one that seemed to fail, reads can move to this node at any time.
+        let is_unreported = epoch > replica.identity.get().reported_epoch;
         let mut waiting = Vec::new();
         let submissions = rows.into_iter().enumerate().map(|(index, (key, record))| {
             // The rows are committed together, so waiting for the last row is enough. In a CRDT
@@ -401,12 +413,16 @@ impl PartitionCopier {
         // The transfer may have been aborted since the page was read. Rows that were stored after
         // the cleanup of the partition would never be dropped.
         self.ownership.topology.with_current(|topology| {
-            let placement = topology.placement(keyspace);
-            match placement
-                .is_some_and(|it| it.is_partition_owner(self.ownership.local_id, partition))
+            let local_id = self.ownership.local_id;
+            let placement = (topology.placement(keyspace))
+                .filter(|it| it.is_partition_owner(local_id, partition))
+                .ok_or(ReplicaRejection::StaleRing)?;
+            let readers = placement.ring_for_reads(partition).primaries(partition);
+            match self.reason == CopyReason::Refill
+                || (is_unreported && !readers.contains(&local_id))
             {
-                true => self.ownership.replica.committer.submit(submissions),
-                false => Err(ReplicaRejection::StaleRing),
+                true => replica.bulk.submit(submissions),
+                false => replica.committer.submit(submissions),
             }
         })?;
         for durable in waiting {

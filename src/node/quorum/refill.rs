@@ -43,7 +43,7 @@ impl PartitionCopier {
             ownership.topology.wait_until(|topology| topology.is_registered).await;
             let plan = self.plan(&ownership.topology.load());
             self.copy_from_pending_sources(&plan).await;
-            if self.is_refill_complete(&plan) {
+            if ownership.replica.bulk.sync().await.is_ok() && self.is_refill_complete(&plan) {
                 return completed();
             }
             self.forget_copies_from_refilled_sources(&plan).await;

@@ -130,6 +130,15 @@ impl TransferReceiver {
         if !ownership.fence.may_be_raised() {
             return;
         }
+        let bulk = &ownership.replica.bulk;
+        let newest = partitions.values().copied().max().unwrap_or_default();
+        let is_first_report = newest > ownership.replica.identity.get().reported_epoch;
+        if bulk.sync().await.is_err()
+            || (is_first_report
+                && bulk.persist(move |it| it.reported_epoch = newest).await.is_err())
+        {
+            return;
+        }
         let node = ownership.local_id;
         let incarnation = ownership.replica.identity.incarnation();
         let command = SystemCommand::ReportCopied { node, incarnation, partitions };

@@ -60,7 +60,7 @@ pub(crate) use crate::replica::committer::queue::{
     ClientCrdtUpdate, CommittedWrite, ReplyTo, RowSubmission,
 };
 use crate::replica::committer::queue::{
-    CommitQueue, QueueEntry, RowStatus, reject_expired_rows, row_bytes,
+    CommitQueue, QueueEntry, QueuedRow, RowStatus, reject_expired_rows, row_bytes,
 };
 use crate::replica::committer::ranking::RecentVersions;
 use crate::telemetry::Metrics;
@@ -205,6 +205,21 @@ impl Committer {
         &self,
         submissions: impl IntoIterator<Item = RowSubmission>,
     ) -> Result<(), ReplicaRejection> {
+        self.queue_rows(submissions.into_iter().map(QueuedRow::from))
+    }
+
+    /// Like [`Committer::submit`], but last-write-wins rows are not written to the WAL.
+    pub(super) fn submit_unlogged(
+        &self,
+        submissions: impl IntoIterator<Item = RowSubmission>,
+    ) -> Result<(), ReplicaRejection> {
+        self.queue_rows(submissions.into_iter().map(|submission| {
+            let is_logged = submission.row.keyspace.merge_strategy().is_crdt();
+            QueuedRow { is_logged, ..QueuedRow::from(submission) }
+        }))
+    }
+
+    fn queue_rows(&self, rows: impl Iterator<Item = QueuedRow>) -> Result<(), ReplicaRejection> {
         self.health.check_disk_space(DiskSpace::DeletesOnly)?;
         let unflushed_backlog = self.unflushed_bytes_utilization();
         let mut queue = self.queue.lock();
@@ -218,7 +233,7 @@ impl Committer {
         }
         let before = queue.ready_records();
         let unmerged_before = queue.unmerged_rows();
-        let entries = submissions.into_iter().map(|submission| QueueEntry::Row(submission.into()));
+        let entries = rows.map(QueueEntry::Row);
         if let Err(rejection) = self.health.check_writable() {
             // When the disk is nearly full, the rows are accepted only if all of them are deletes.
             let mut entries: Vec<QueueEntry> = entries.collect();
@@ -614,7 +629,7 @@ impl Committer {
     /// Detects conflicts, merges the CRDT rows ahead of a barrier, and makes the records durable.
     /// Blocks on the disk.
     ///
-    /// Returns the LSN of the last record, or `None` if nothing had to be written because all rows
+    /// Returns the LSN of the last record, or `None` if there is nothing to publish because all rows
     /// were CRDT rows that were unchanged or rejected.
     fn write_to_wal(
         &self,
@@ -632,7 +647,8 @@ impl Committer {
         let records = batch.iter().flat_map(QueueEntry::wal_records);
         let record_count = records.clone().count();
         if record_count == 0 {
-            return Ok(None);
+            let has_unlogged_rows = batch.iter().any(QueueEntry::has_records);
+            return Ok(has_unlogged_rows.then(|| self.last_durable_lsn()));
         }
         let mut wal = self.wal.lock();
         let started = self.env.now();
@@ -796,7 +812,6 @@ mod tests {
     use coterie_core::types::{Key, KeyspaceId, RowData, Version};
 
     use super::*;
-    use crate::replica::committer::queue::QueuedRow;
 
     #[test]
     fn partition_drop_discards_only_earlier_rows_of_its_partition() {

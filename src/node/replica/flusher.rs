@@ -173,6 +173,7 @@ impl LocalNode {
     ///
     /// - The memtable is too large or too old.
     /// - An earlier flush is unfinished.
+    /// - A copy is waiting for its unlogged rows to become durable.
     /// - The disk is full, and the flush would free the space of a dropped keyspace or of the WAL.
     /// - Plaintext WAL segments are waiting for a flush so that they can be deleted.
     async fn needs_flush(&self) -> bool {
@@ -182,6 +183,7 @@ impl LocalNode {
         let large = self.store.active_memtable_bytes() >= self.committer.options.max_memtable_bytes;
         let is_needed = aged
             || large
+            || self.bulk.needs_flush()
             || self.store.frozen_memtable_bytes() > 0
             || (self.health.is_disk_full()
                 && (self.store.has_unflushed_keyspace_drop()
@@ -420,6 +422,7 @@ impl LocalNode {
             Ok((through, segments))
         });
         let (through, segments) = dropped.await?;
+        self.bulk.on_checkpoint(through);
         if self.committer.segment_preparer.needs_segment() {
             self.committer.segment_needed.notify_one();
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coterie_core::cluster::membership::MemberSet;
 use coterie_core::cluster::rollback::RunPosition;
+use coterie_core::plant;
 use coterie_core::types::{Incarnation, Lsn, MAX_ROW_BYTES, NodeId, Timestamp};
 use coterie_storage::files::Files;
 use coterie_storage::group_log::GroupLogs;
@@ -29,6 +30,7 @@ use crate::context::start_error::StartError;
 use crate::context::traces::Tracer;
 use crate::replica::LocalNode;
 use crate::replica::admission::AdmissionControl;
+use crate::replica::bulk::BulkPath;
 use crate::replica::committer::{Committer, DotGenerator, Logs};
 pub use crate::replica::replay::NodeResources;
 use crate::replica::replay::RowReplay;
@@ -92,6 +94,7 @@ impl LocalNode {
             pacing: Arc::new(BackgroundPacer::new(Arc::clone(&env), Arc::clone(metrics))),
         };
         Ok(Arc::new(LocalNode {
+            bulk: BulkPath::new(&committer, &identity),
             live,
             tracer: Tracer::open(config, identity.node_id(), &env, metrics)?,
             identity,
@@ -146,6 +149,8 @@ pub(crate) fn load_or_create_identity(
         checkpoint_lsn: Lsn(0),
         incomplete: PartitionSet::default(),
         has_suspect_rows: false,
+        has_unlogged_rows: false,
+        reported_epoch: Default::default(),
         encrypted: files.cipher().is_some(),
         certified: false,
         lagging_replicas: Default::default(),
@@ -203,7 +208,10 @@ fn recover(
     }
     let ReplayedWal { wal, mut group_logs, first_lsn } =
         replayed.map_err(|error| StartError::new("cannot recover the write-ahead log", &error))?;
-    if replay.store.applied_lsn() == Lsn(0) && first_lsn > Lsn(1) {
+    let wal_lacks_rows =
+        first_lsn > Lsn(1) || (identity.has_unlogged_rows && identity.checkpoint_lsn > Lsn(0));
+    plant!(WalReplacesUnloggedRows, let wal_lacks_rows = first_lsn > Lsn(1));
+    if replay.store.applied_lsn() == Lsn(0) && wal_lacks_rows {
         let cause = "the files of the storage engine are missing";
         salvage::record_loss(config, &**files, identity, &PartitionSet::all(), cause)?;
         loss = Some(cause.to_owned());

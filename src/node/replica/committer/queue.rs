@@ -117,6 +117,8 @@ pub(super) struct QueuedRow {
     pub(super) partition: PartitionId,
     pub(super) deadline: Moment,
     pub(super) origin: RowOrigin,
+    /// False if the row bypasses the WAL.
+    pub(super) is_logged: bool,
     /// Whether a CRDT row may add values to the stored row. False on a full disk.
     pub(super) may_add_values: bool,
     /// The deadline for the preceding writes to arrive. Set when the row is first held.
@@ -171,6 +173,7 @@ impl From<RowSubmission> for QueuedRow {
             partition,
             deadline,
             origin,
+            is_logged: true,
             may_add_values: true,
             held_until: None,
             batch_record: None,
@@ -273,12 +276,13 @@ impl QueueEntry {
 
     /// Returns the records that the entry adds to the WAL.
     pub(super) fn wal_records(&self) -> impl Iterator<Item = WalRecordRef<'_>> + Clone {
-        let row = self.as_row().filter(|_| !self.has_next_row()).and_then(|queued| {
-            match &queued.batch_record {
-                Some(record) => Some(WalRecordRef::Record(record)),
-                None => queued.is_accepted().then_some(WalRecordRef::Row(&queued.row)),
-            }
-        });
+        let row =
+            self.as_row().filter(|it| it.is_logged && !self.has_next_row()).and_then(|queued| {
+                match &queued.batch_record {
+                    Some(record) => Some(WalRecordRef::Record(record)),
+                    None => queued.is_accepted().then_some(WalRecordRef::Row(&queued.row)),
+                }
+            });
         row.into_iter().chain(self.raft_records().iter().map(WalRecordRef::Record))
     }
 

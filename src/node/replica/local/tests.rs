@@ -648,3 +648,27 @@ async fn failed_commit_affects_neither_reads_nor_the_commit_ahead_of_it() {
     assert!(fixture.stored_value(&numbered_row(1)).is_some());
     assert_eq!(fixture.stored_value(&numbered_row(2)), None);
 }
+
+#[tokio::test]
+async fn write_that_duplicates_a_copied_row_is_logged() {
+    for row in [numbered_row(1), sibling_row(1)] {
+        let fixture = LocalStorageFixture::start_without_timers();
+        let (sender, copied) = oneshot::channel();
+        let reply_to = ReplyTo::Waiter(sender);
+        let deadline = Moment(u64::MAX);
+        let copy = RowSubmission {
+            row: row.clone(),
+            update: None,
+            partition: PARTITION,
+            deadline,
+            reply_to,
+        };
+        fixture.replica.bulk.submit([copy]).unwrap();
+        wait_until_committed(vec![copied]).await;
+        assert_eq!(fixture.stored_value(&row), row.record.value);
+        let logged = || fixture.replica.metrics.wal_records.get();
+        assert_eq!(logged(), u64::from(row.keyspace.merge_strategy().is_crdt()));
+        wait_until_committed(vec![fixture.submit_row(row)]).await;
+        assert_eq!(logged(), 1);
+    }
+}
