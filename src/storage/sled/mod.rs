@@ -7,6 +7,7 @@
 //! * `durability` checks that the system call with which sled flushes has been replaced.
 //! * `watchdog` detects calls that never return.
 //! * `garbage` limits the memory that readers use while a call is stalled.
+//! * `cleaner` makes sled reuse segments that are almost empty.
 //! * `keyspace` splits large values into chunks.
 //! * `verify` compares the rows with their `digests` before sled opens its file, and salvages a
 //!   corrupt one. It reads the file through `log` and `pages`.
@@ -24,6 +25,7 @@
 //! Limitation: the files never shrink. Space freed by drops and deletes is reused for new rows
 //! after later checkpoints.
 
+mod cleaner;
 mod digests;
 mod durability;
 mod failure;
@@ -48,6 +50,7 @@ use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 use parking_lot::{Mutex, RwLock};
 
+use self::cleaner::Cleaner;
 use self::digests::{Digests, MAX_INTENT_ROWS};
 use self::garbage::{GarbageLimit, GarbageMarker};
 use self::keyspace::KeyspaceTrees;
@@ -73,6 +76,8 @@ pub struct SledEngine {
     next_generation: AtomicU64,
     guard: EngineGuard,
     garbage_limit: GarbageLimit,
+    /// Locked while it runs, because concurrent writers would compete for the same page.
+    cleaner: Mutex<Cleaner>,
     disk_bytes: AtomicU64,
     /// The watchdog that detects stalled sled calls. This field is declared last so that it is
     /// dropped last. Dropping the watchdog stops its thread. That thread holds a clone of the
@@ -325,7 +330,9 @@ impl SledEngine {
                 keyspaces.get(&keyspace).ok_or(EngineError::UnknownKeyspace { keyspace })?;
             trees.write_rows(group, &self.digests, &self.next_generation)?;
         }
-        Ok(())
+        let disk_bytes = self.disk_bytes.load(Ordering::Relaxed);
+        let stored_bytes = keyspaces.values().map(KeyspaceTrees::stored_bytes).sum();
+        self.cleaner.lock().run_after_batch(&self.db, batch, disk_bytes, stored_bytes)
     }
 }
 

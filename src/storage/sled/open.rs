@@ -115,6 +115,7 @@ impl SledEngine {
                 next_generation: AtomicU64::new(open_count << GENERATION_COUNTER_BITS),
                 guard,
                 garbage_limit: GarbageLimit::default(),
+                cleaner: Mutex::default(),
                 disk_bytes: AtomicU64::new(db.size_on_disk().unwrap_or(0)),
                 watchdog: watchdog.with_operation_context("starting the watchdog thread")?,
             })

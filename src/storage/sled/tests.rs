@@ -415,6 +415,23 @@ fn keyspace_size_is_tracked_and_survives_restart() {
     assert_eq!(stored(&harness), before);
 }
 
+/// The extended check `churn` tests the effect on the file, which takes gigabytes of writes.
+#[test]
+fn cleaner_runs_only_if_the_file_is_larger_than_its_rows_ever_required() {
+    let mut harness = start_with_rows();
+    let engine = harness.sled();
+    let trees = engine.keyspaces.read()[&KEYSPACE].clone();
+    for (disk_mib, stored_mib, runs) in [(250, 100, false), (250, 1, false), (300, 1, true)] {
+        engine.disk_bytes.store(disk_mib << 20, Ordering::Relaxed);
+        trees.stored_bytes.store(stored_mib << 20, Ordering::Relaxed);
+        engine.apply(&[put_row_change("k", random_value(1, 10))], Lsn(600)).unwrap();
+        assert_eq!(engine.db.contains_key(b"").unwrap(), runs, "{stored_mib} of {disk_mib} MiB");
+    }
+    drop(trees);
+    harness.stop();
+    harness.open().unwrap();
+}
+
 #[test]
 fn most_of_a_small_file_is_reusable_once_its_rows_are_gone() {
     assert_eq!(reusable_bytes(1 << 30, 100 << 20), (1024 - 2 * 100 - 64) << 20);

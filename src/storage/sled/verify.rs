@@ -10,6 +10,7 @@ use std::path::Path;
 use bytes::Bytes;
 use coterie_core::types::{KeyspaceId, KeyspacePartition};
 
+use super::cleaner::DEFAULT_TREE;
 use super::digests::{INTENTS_TREE, Intent, PartitionState};
 use super::layout::{self, CHUNKS_PREFIX, DATA_FILE, ROWS_PREFIX, StoredValue};
 use super::log::SledLog;
@@ -98,6 +99,8 @@ fn scan_rows(
             visit((keyspace, partition), row_key, value)
         })?;
     }
+    // This tree has no rows, but a missing page would make a later write fail.
+    trees.for_each_entry(DEFAULT_TREE, &mut |_, _| Ok(()))?;
     let mut expected = checkpoint.digests.clone();
     trees.for_each_entry(INTENTS_TREE, &mut |key, value| {
         let Some(intent) = Intent::decode(key, &value.bytes) else { return Ok(()) };
