@@ -1,6 +1,7 @@
 //! `coterie serve`: loads the configuration, runs a node, and shuts it down gracefully on a signal.
 
 use std::convert::Infallible;
+use std::ffi::c_long;
 use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
@@ -46,21 +47,14 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// returned to the OS.
 const TRIM_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Used to cap the number of malloc arenas, which is at most the node's memory limit divided by
-/// this value.
-const BYTES_PER_ARENA: u64 = 128 << 20;
+/// How long the allocator keeps free pages for reuse before it returns them to the OS.
+const PURGE_DELAY_MS: c_long = 100;
 
-/// A node whose memory limit is at most this size keeps large buffers out of the heap.
+/// A memory limit of at most this size has no margin for large buffers that wait to be purged.
 const MAX_SMALL_MEMORY_BYTES: u64 = 512 << 20;
 
-/// On a node with little memory, a buffer of at least this size gets its own memory mapping.
-#[cfg(target_env = "gnu")]
-const MMAP_THRESHOLD_BYTES: i32 = 256 << 10;
-
-/// On a node with little memory, the heap shrinks once this much is free at its end. With a fixed
-/// mmap threshold, glibc would otherwise shrink it at 128 KiB, which causes many system calls.
-#[cfg(target_env = "gnu")]
-const TRIM_THRESHOLD_BYTES: i32 = 4 << 20;
+/// On a node with little memory, a free range of at least this size is returned to the OS at once.
+const MIN_IMMEDIATE_PURGE_KIB: c_long = 256;
 
 /// Runs a node until it receives a stop signal.
 pub(crate) fn run(args: &ServeArgs) -> Result<()> {
@@ -68,12 +62,7 @@ pub(crate) fn run(args: &ServeArgs) -> Result<()> {
     let set_log_level = logging::init_logging(&loaded.log)?;
     logging::copy_rust_log_into_config(&mut loaded);
     loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    if let Some(max_bytes) = loaded.config.memory {
-        limit_malloc_arenas(max_bytes);
-        if max_bytes <= MAX_SMALL_MEMORY_BYTES {
-            map_large_buffers_separately();
-        }
-    }
+    configure_allocator(loaded.config.memory);
     let runtime = build_multi_thread_runtime(loaded.worker_threads)?;
     let result = runtime.block_on(serve(loaded, set_log_level));
     runtime.shutdown_timeout(BLOCKING_SHUTDOWN_TIMEOUT);
@@ -140,53 +129,24 @@ async fn retire(node: &Node) {
     node.local.wait_for_disk_space().await;
 }
 
-/// Limits the number of malloc arenas according to the node's memory limit, `max_bytes`.
-///
-/// By default, glibc creates up to eight arenas per CPU core. Free memory in one arena cannot be
-/// used by the others, so many arenas increase the resident memory.
-#[allow(unsafe_code, reason = "mallopt has no safe wrapper in std")]
-fn limit_malloc_arenas(max_bytes: u64) {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
-    let _arenas = i32::try_from((max_bytes / BYTES_PER_ARENA).min(8 * cores)).unwrap_or(i32::MAX);
-    // SAFETY: `mallopt` takes two integers, and no other thread is allocating yet.
-    #[cfg(target_env = "gnu")]
-    let _best_effort = unsafe { libc::mallopt(libc::M_ARENA_MAX, _arenas) };
-}
-
-/// Makes glibc return each large buffer to the OS as soon as it is freed.
-///
-/// By default, glibc moves buffers of up to 32 MiB into the heap once it has seen one freed. Large
-/// values then fragment the heap faster than periodic trimming can release it. Separate mappings
-/// cost page faults, so they are used only when the memory limit has no margin for fragmentation.
-#[allow(unsafe_code, reason = "mallopt has no safe wrapper in std")]
-fn map_large_buffers_separately() {
-    // SAFETY: `mallopt` takes two integers, and no other thread is allocating yet.
-    #[cfg(target_env = "gnu")]
-    unsafe {
-        libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES);
-        libc::mallopt(libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES);
+/// Makes the allocator return free memory to the OS promptly, given the node's memory limit.
+fn configure_allocator(max_bytes: Option<u64>) {
+    mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, PURGE_DELAY_MS);
+    mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_mult, 1);
+    if max_bytes.is_some_and(|bytes| bytes <= MAX_SMALL_MEMORY_BYTES) {
+        let option = mimalloc::sys::mi_option_arena_purge_immediate_size;
+        mimalloc::option_set(option, MIN_IMMEDIATE_PURGE_KIB);
     }
 }
 
-/// Periodically returns free heap memory to the OS whenever the process uses more than half of its
-/// memory limit, `max_bytes`. Without this trimming, each malloc arena would stay at its peak size.
-#[allow(unsafe_code, reason = "malloc_trim has no safe wrapper in std")]
+/// Periodically returns free pages to the OS while the process uses more than half of its memory
+/// limit, `max_bytes`. The allocator has no thread of its own, so it rarely purges on an idle node.
 async fn trim_heap_periodically(max_bytes: u64) {
-    let mut after_last_trim = 0;
     loop {
         tokio::time::sleep(TRIM_INTERVAL).await;
-        // Trimming has a cost: memory that was returned to the OS causes page faults when it is
-        // allocated again. So trim only if resident memory has grown by 1/16 of the limit since the
-        // last trim, or if it exceeds 15/16 of the limit.
-        let used = resident_bytes().unwrap_or(0);
-        let min_gain = max_bytes / 16;
-        if used > (max_bytes / 2).max(after_last_trim + min_gain).min(max_bytes - min_gain) {
-            // SAFETY: `malloc_trim` takes an integer and only touches free memory.
-            #[cfg(target_env = "gnu")]
-            let _released = tokio::task::spawn_blocking(|| unsafe { libc::malloc_trim(0) }).await;
-            after_last_trim = resident_bytes().unwrap_or(0);
+        if resident_bytes().unwrap_or(0) > max_bytes / 2 {
+            let _best_effort = tokio::task::spawn_blocking(|| mimalloc::collect(true)).await;
         }
-        after_last_trim = after_last_trim.min(used);
     }
 }
 
