@@ -208,11 +208,12 @@ fn recover(
     }
     let ReplayedWal { wal, mut group_logs, first_lsn } =
         replayed.map_err(|error| StartError::new("cannot recover the write-ahead log", &error))?;
-    let wal_lacks_rows =
-        first_lsn > Lsn(1) || (identity.has_unlogged_rows && identity.checkpoint_lsn > Lsn(0));
-    plant!(WalReplacesUnloggedRows, let wal_lacks_rows = first_lsn > Lsn(1));
-    if replay.store.applied_lsn() == Lsn(0) && wal_lacks_rows {
-        let cause = "the files of the storage engine are missing";
+    let applied = replay.store.applied_lsn();
+    // No replay restores the unlogged rows of a checkpoint that the engine has lost.
+    let lacks_unlogged_rows = identity.has_unlogged_rows && applied < identity.checkpoint_lsn;
+    plant!(WalReplacesUnloggedRows, let lacks_unlogged_rows = false);
+    if lacks_unlogged_rows || (applied == Lsn(0) && first_lsn > Lsn(1)) {
+        let cause = "the files of the storage engine are missing or outdated";
         salvage::record_loss(config, &**files, identity, &PartitionSet::all(), cause)?;
         loss = Some(cause.to_owned());
     }

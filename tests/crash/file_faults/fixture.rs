@@ -175,7 +175,7 @@ impl Fixture {
     }
 }
 
-pub(super) fn metric(node: &NodeProcess, name: &str) -> u64 {
+pub(crate) fn metric(node: &NodeProcess, name: &str) -> u64 {
     let text = node.get("/metrics").text();
     text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect(name)
 }

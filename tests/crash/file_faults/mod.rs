@@ -4,7 +4,7 @@
 //! copies and the cluster has reported that. `COTERIE_FAULT_CASE` selects one case by its number.
 
 mod deleted_keys;
-mod fixture;
+pub(crate) mod fixture;
 mod model;
 mod operator;
 mod table;
