@@ -51,30 +51,30 @@ grpc_service! { Admin for AdminService as (node, origin),
     inspect(_message) {};
 
     async fn status(_: v1::StatusRequest) -> v1::NodeReport {
-        let status = node.reports().status_for_caller(origin.caller.as_deref());
+        let status = node.reports.status_for_caller(origin.caller.as_deref());
         // Callers without the observe permission get only what a client needs for routing.
-        match node.access().authorize(origin.caller.as_deref(), RequiredAccess::Cluster(Permission::Observe)) {
+        match node.access.authorize(origin.caller.as_deref(), RequiredAccess::Cluster(Permission::Observe)) {
             Ok(_) => status,
             Err(_) => report::retain_routing_fields(status),
         }
     }
 
     async fn overview(request: v1::OverviewRequest) -> v1::Overview {
-        node.reports().cluster_overview(&request).await
+        node.reports.cluster_overview(&request).await
     }
 
     async fn events(_: v1::EventsRequest) -> v1::EventsResponse {
-        node.reports().cluster_events().await
+        node.reports.cluster_events().await
     }
 
     async fn ring(_: v1::RingRequest) -> v1::RingResponse {
-        node.reports().ring_view()
+        node.reports.ring_view()
     }
 
     async fn owners(request: v1::OwnersRequest) -> v1::OwnersResponse {
         let options = codec::request_options(request.keyspace, Guarantee::Default, "", origin)?;
         let key = codec::parse_key_fields(&request.key, &request.key_bytes)?;
-        Response::new(node.inspection().owners_in_keyspace(&key, options).await?.to_proto())
+        Response::new(node.inspection.owners_in_keyspace(&key, options).await?.to_proto())
     }
 
     async fn inspect(request: v1::InspectRequest) -> v1::InspectResponse {
@@ -82,57 +82,57 @@ grpc_service! { Admin for AdminService as (node, origin),
     }
 
     async fn list_settings(request: v1::ListSettingsRequest) -> v1::ListSettingsResponse {
-        let settings = node.settings().list_settings(request.name.as_deref())?.into_iter().map(ToProto::to_proto);
-        v1::ListSettingsResponse { node: node.cluster().initial_gossip_metadata().name, settings: settings.collect() }
+        let settings = node.settings.list_settings(request.name.as_deref())?.into_iter().map(ToProto::to_proto);
+        v1::ListSettingsResponse { node: node.cluster.initial_gossip_metadata().name, settings: settings.collect() }
     }
 
     async fn change_setting(request: v1::ChangeSettingRequest) -> v1::ChangeSettingResponse {
-        let (setting, previous_value) = node.settings().change_setting(&request.name, request.value.as_deref())?;
+        let (setting, previous_value) = node.settings.change_setting(&request.name, request.value.as_deref())?;
         let setting = Some(setting.to_proto());
-        v1::ChangeSettingResponse { node: node.cluster().initial_gossip_metadata().name, setting, previous_value }
+        v1::ChangeSettingResponse { node: node.cluster.initial_gossip_metadata().name, setting, previous_value }
     }
 
     async fn plan_ring(request: v1::RingChange) -> v1::RingPlan {
-        let overview = node.reports().cluster_overview(&v1::OverviewRequest::default()).await;
-        node.ring().plan_ring_change(&report::ring_change_from_proto(request), &overview.keyspaces).await?
+        let overview = node.reports.cluster_overview(&v1::OverviewRequest::default()).await;
+        node.ring.plan_ring_change(&report::ring_change_from_proto(request), &overview.keyspaces).await?
     }
 
     async fn change_ring(request: v1::RingChange) -> v1::ChangeRingResponse {
-        let epoch = node.ring().change_ring(&report::non_empty_ring_change_from_proto(request)?).await?;
+        let epoch = node.ring.change_ring(&report::non_empty_ring_change_from_proto(request)?).await?;
         v1::ChangeRingResponse { epoch: epoch.0 }
     }
 
     async fn finalize_upgrade(_: v1::FinalizeUpgradeRequest) -> v1::FinalizeUpgradeResponse {
-        v1::FinalizeUpgradeResponse { protocol_version: node.upgrades().finalize_upgrade().await?.0 }
+        v1::FinalizeUpgradeResponse { protocol_version: node.upgrades.finalize_upgrade().await?.0 }
     }
 
     async fn create_join_token(request: v1::CreateJoinTokenRequest) -> v1::CreateJoinTokenResponse {
-        let token = node.enrollment().create_join_token(request.node_count, origin.caller.as_deref()).await?;
+        let token = node.enrollment.create_join_token(request.node_count, origin.caller.as_deref()).await?;
         v1::CreateJoinTokenResponse { token: token.to_string() }
     }
 
     async fn get_ca(_: v1::GetCaRequest) -> v1::GetCaResponse {
-        v1::GetCaResponse { certificates: node.enrollment().ca_bundle()? }
+        v1::GetCaResponse { certificates: node.enrollment.ca_bundle()? }
     }
 
     async fn rotate_ca(_: v1::RotateCaRequest) -> v1::RotateCaResponse {
-        node.enrollment().rotate_ca().await?;
+        node.enrollment.rotate_ca().await?;
         v1::RotateCaResponse {}
     }
 
     async fn transfers(_: v1::TransfersRequest) -> v1::TransfersResponse {
-        node.ring().transfer_progress()?
+        node.ring.transfer_progress()?
     }
 
     async fn repair(request: v1::RepairRequest) -> v1::RepairResponse {
         let progress = match request.run {
-            Some(run) => node.repairs().repair_progress(run)?,
+            Some(run) => node.repairs.repair_progress(run)?,
             None => {
                 if let Some(name) = request.keyspace.as_ref().filter(|_| request.accept_loss) {
                     check_keyspace_admin(node, name, &origin)?;
                 }
                 let keyspace = request.keyspace.as_deref();
-                node.repairs().start_repair(keyspace, request.partition, request.accept_loss)?
+                node.repairs.start_repair(keyspace, request.partition, request.accept_loss)?
             }
         };
         Response::new(progress.to_proto())
@@ -170,8 +170,8 @@ grpc_service! { Admin for AdminService as (node, origin),
             check_fixed_settings(keyspace, mode, merge, shards)
                 .map(|()| v1::KeyspaceResponse { already_existed, ..to_keyspace_response(keyspace, state) })
         };
-        let response = node.cluster().create_keyspace(command, request.if_not_exists, origin.timeout, describe).await??;
-        node.cluster().wait_for_members_to_apply_changes(origin.timeout).await;
+        let response = node.cluster.create_keyspace(command, request.if_not_exists, origin.timeout, describe).await??;
+        node.cluster.wait_for_members_to_apply_changes(origin.timeout).await;
         response
     }
 
@@ -203,10 +203,10 @@ grpc_service! { Admin for AdminService as (node, origin),
         let options = KeyspaceOptions { replication, regions: regions.clone(), limits, feed, default_ttl_ms };
         let command = SystemCommand::AlterKeyspace { name: request.name, options };
         let command = command.forced_if(request.force);
-        let bypass = node.ring().bypass_for_keyspace_change(&command, request.force)?;
+        let bypass = node.ring.bypass_for_keyspace_change(&command, request.force)?;
         if bypass.is_some() {
             // Bypassing a region also affects the transfers of other keyspaces.
-            node.access().authorize(origin.caller.as_deref(), RequiredAccess::Cluster(Permission::Operate))?;
+            node.access.authorize(origin.caller.as_deref(), RequiredAccess::Cluster(Permission::Operate))?;
         }
         let is_altered = |keyspace: &&Keyspace| {
             replication_matches_request(keyspace.replication, replication)
@@ -216,11 +216,11 @@ grpc_service! { Admin for AdminService as (node, origin),
                 && keyspace.default_ttl_ms_after(default_ttl_ms) == keyspace.default_ttl_ms
         };
         let applied = |reply: &_, state: &_| keyspace_from_reply(reply, state).filter(is_altered).map(|it| to_keyspace_response(it, state));
-        let response = node.cluster().propose_and_wait_until_applied(command, origin.timeout, applied).await?;
+        let response = node.cluster.propose_and_wait_until_applied(command, origin.timeout, applied).await?;
         if let Some(bypass) = bypass {
-            node.ring().commit_bypass(bypass).await?;
+            node.ring.commit_bypass(bypass).await?;
         }
-        node.cluster().wait_for_members_to_apply_changes(origin.timeout).await;
+        node.cluster.wait_for_members_to_apply_changes(origin.timeout).await;
         response
     }
 
@@ -231,55 +231,55 @@ grpc_service! { Admin for AdminService as (node, origin),
         };
         check_keyspace_admin(node, &request.name, &origin)?;
         let command = SystemCommand::DropKeyspace { name: request.name };
-        node.cluster().propose_and_wait_until_applied(command, origin.timeout, is_dropped).await?;
-        node.cluster().wait_for_members_to_apply_changes(origin.timeout).await;
+        node.cluster.propose_and_wait_until_applied(command, origin.timeout, is_dropped).await?;
+        node.cluster.wait_for_members_to_apply_changes(origin.timeout).await;
         v1::DropKeyspaceResponse {}
     }
 
     async fn groups(request: v1::GroupsRequest) -> v1::GroupsResponse {
         // A node that has stopped serving runs no replicas, but may have the most up-to-date logs.
         // An empty list would let a forced recovery proceed without them.
-        node.cluster().require_cluster_components()?;
+        node.cluster.require_cluster_components()?;
         list_groups(node, request.group.as_deref()).await
     }
 
     async fn transfer_leader(request: v1::TransferLeaderRequest) -> v1::TransferLeaderResponse {
-        let group = parse_group_name(&*node.cluster().require_system_state()?, &request.group)?;
+        let group = parse_group_name(&*node.cluster.require_system_state()?, &request.group)?;
         if request.node.is_empty() {
             return Err(codec::invalid("node", "specify the name or ID of the new leader").into());
         }
-        node.raft().transfer_leader(group, node.cluster().find_member(&request.node)?).await?;
+        node.raft.transfer_leader(group, node.cluster.find_member(&request.node)?).await?;
         v1::TransferLeaderResponse {}
     }
 
     async fn check_stop(request: v1::CheckStopRequest) -> v1::StopCheck {
-        node.reports().check_stop(&request).await?
+        node.reports.check_stop(&request).await?
     }
 
     async fn drain_node(request: v1::DrainNodeRequest) -> v1::DrainNodeResponse {
-        node.cluster().require_cluster_components()?;
+        node.cluster.require_cluster_components()?;
         if request.resume {
-            node.draining().resume();
+            node.draining.resume();
             v1::DrainNodeResponse::default()
         } else {
             if !request.force {
-                node.draining().require_safe_stop(request.allow_unavoidable).await?;
+                node.draining.require_safe_stop(request.allow_unavoidable).await?;
             }
-            node.draining().drain().await.to_proto()
+            node.draining.drain().await.to_proto()
         }
     }
 
     async fn recover_groups(request: v1::RecoverGroupsRequest) -> v1::RecoverGroupsResponse {
-        let state = node.cluster().require_system_state()?;
+        let state = node.cluster.require_system_state()?;
         let groups: Result<BTreeSet<GroupId>> =
             request.groups.iter().map(|name| parse_group_name(&state, name)).collect();
-        node.raft().recover_groups(&groups?).await?;
+        node.raft.recover_groups(&groups?).await?;
         v1::RecoverGroupsResponse {}
     }
 
     async fn reset_group_time(_request: v1::ResetGroupTimeRequest) -> v1::ResetGroupTimeResponse {
-        let groups = node.raft().reset_time().await?;
-        let state = node.cluster().require_system_state()?;
+        let groups = node.raft.reset_time().await?;
+        let state = node.cluster.require_system_state()?;
         let groups = groups.iter().map(|group| state.group_name(*group)).collect();
         v1::ResetGroupTimeResponse { groups }
     }
@@ -289,12 +289,12 @@ grpc_service! { Admin for AdminService as (node, origin),
     }
 
     async fn list_backups(request: v1::ListBackupsRequest) -> v1::ListBackupsResponse {
-        let backups = node.backups().check_backups(&request.destination).await?;
+        let backups = node.backups.check_backups(&request.destination).await?;
         v1::ListBackupsResponse { backups: backups.into_values().collect() }
     }
 
     async fn delete_backup(request: v1::DeleteBackupRequest) -> v1::DeleteBackupResponse {
-        node.backups().delete_backup(&request.destination, &request.name).await?;
+        node.backups.delete_backup(&request.destination, &request.name).await?;
         v1::DeleteBackupResponse {}
     }
 
@@ -302,22 +302,22 @@ grpc_service! { Admin for AdminService as (node, origin),
         if let Some(proto) = request.schedule {
             let schedule = same_fields!(BackupSchedule, proto => interval_ms keep full_every,
                 keyspaces: proto.keyspaces.into_iter().collect(), last_scheduled_ms: None, last_success_ms: None, error: None);
-            node.backup_schedules().set_backup_schedule(proto.destination, Some(schedule).filter(|_| !request.drop)).await?;
+            node.backup_schedules.set_backup_schedule(proto.destination, Some(schedule).filter(|_| !request.drop)).await?;
         }
         list_backup_schedules(node)?
     }
 
     async fn log_in(request: v1::LogInRequest) -> v1::NewToken {
-        Response::new(node.access().log_in(&request.code).await?.to_proto())
+        Response::new(node.access.log_in(&request.code).await?.to_proto())
     }
 
     async fn who_am_i(_: v1::WhoAmIRequest) -> v1::User {
-        let name = node.access().authorize(origin.caller.as_deref(), RequiredAccess::Authenticated)?.unwrap_or_default();
-        users::user_to_proto(&*node.cluster().require_system_state()?, &name)
+        let name = node.access.authorize(origin.caller.as_deref(), RequiredAccess::Authenticated)?.unwrap_or_default();
+        users::user_to_proto(&*node.cluster.require_system_state()?, &name)
     }
 
     async fn list_users(_: v1::ListUsersRequest) -> v1::ListUsersResponse {
-        v1::ListUsersResponse { users: users::users_to_proto(&*node.cluster().require_system_state()?) }
+        v1::ListUsersResponse { users: users::users_to_proto(&*node.cluster.require_system_state()?) }
     }
 
     async fn change_user(request: v1::ChangeUserRequest) -> v1::User {
@@ -325,17 +325,17 @@ grpc_service! { Admin for AdminService as (node, origin),
         let grant = grant.into_iter().collect();
         let revoke = revoke.into_iter().collect();
         let command = AccessCommand::ChangeUser { name: name.clone(), create, grant, revoke };
-        node.access().apply_access_command(command).await?;
-        users::user_to_proto(&*node.cluster().require_system_state()?, &name)
+        node.access.apply_access_command(command).await?;
+        users::user_to_proto(&*node.cluster.require_system_state()?, &name)
     }
 
     async fn drop_user(request: v1::DropUserRequest) -> v1::DropUserResponse {
-        node.access().apply_access_command(AccessCommand::DropUser { name: request.name }).await?;
+        node.access.apply_access_command(AccessCommand::DropUser { name: request.name }).await?;
         v1::DropUserResponse {}
     }
 
     async fn list_roles(_: v1::ListRolesRequest) -> v1::ListRolesResponse {
-        v1::ListRolesResponse { roles: users::roles_to_proto(&*node.cluster().require_system_state()?) }
+        v1::ListRolesResponse { roles: users::roles_to_proto(&*node.cluster.require_system_state()?) }
     }
 
     async fn change_role(request: v1::ChangeRoleRequest) -> v1::Role {
@@ -343,23 +343,23 @@ grpc_service! { Admin for AdminService as (node, origin),
         let grant = users::parse_grants(node, grant)?;
         let revoke = users::parse_grants(node, revoke)?;
         let command = AccessCommand::ChangeRole { name: name.clone(), create, grant, revoke };
-        node.access().apply_access_command(command).await?;
-        let mut roles = users::roles_to_proto(&*node.cluster().require_system_state()?).into_iter();
+        node.access.apply_access_command(command).await?;
+        let mut roles = users::roles_to_proto(&*node.cluster.require_system_state()?).into_iter();
         roles.find(|role| role.name == name).unwrap_or_default()
     }
 
     async fn drop_role(request: v1::DropRoleRequest) -> v1::DropRoleResponse {
-        node.access().apply_access_command(AccessCommand::DropRole { name: request.name }).await?;
+        node.access.apply_access_command(AccessCommand::DropRole { name: request.name }).await?;
         v1::DropRoleResponse {}
     }
 
     async fn list_tokens(_: v1::ListTokensRequest) -> v1::ListTokensResponse {
-        v1::ListTokensResponse { tokens: users::tokens_to_proto(&*node.cluster().require_system_state()?) }
+        v1::ListTokensResponse { tokens: users::tokens_to_proto(&*node.cluster.require_system_state()?) }
     }
 
     async fn create_token(request: v1::CreateTokenRequest) -> v1::NewToken {
         let v1::CreateTokenRequest { user, ttl_ms, login } = request;
-        Response::new(node.access().create_token(user, ttl_ms, login).await?.to_proto())
+        Response::new(node.access.create_token(user, ttl_ms, login).await?.to_proto())
     }
 
     async fn drop_token(request: v1::DropTokenRequest) -> v1::DropTokenResponse {
@@ -369,21 +369,21 @@ grpc_service! { Admin for AdminService as (node, origin),
         let hash = match own_token.filter(|own_token| own_token.to_string() == request.id) {
             Some(own_token) => own_token,
             None => {
-                node.access().authorize(origin.caller.as_deref(), RequiredAccess::Cluster(Permission::Admin))?;
-                node.access().find_token_hash_by_prefix(&request.id)?
+                node.access.authorize(origin.caller.as_deref(), RequiredAccess::Cluster(Permission::Admin))?;
+                node.access.find_token_hash_by_prefix(&request.id)?
             }
         };
-        node.access().apply_access_command(AccessCommand::DropToken { hash }).await?;
+        node.access.apply_access_command(AccessCommand::DropToken { hash }).await?;
         v1::DropTokenResponse {}
     }
 
     async fn deny(request: v1::DenyRequest) -> v1::DenyResponse {
-        node.access().update_deny_list(request.identity_kind(), &request.name, request.allow).await?;
-        v1::DenyResponse { node: node.cluster().initial_gossip_metadata().name }
+        node.access.update_deny_list(request.identity_kind(), &request.name, request.allow).await?;
+        v1::DenyResponse { node: node.cluster.initial_gossip_metadata().name }
     }
 
     async fn enable_auth(_: v1::EnableAuthRequest) -> v1::EnableAuthResponse {
-        node.access().enable_auth().await?;
+        node.access.enable_auth().await?;
         v1::EnableAuthResponse {}
     }
 
@@ -396,7 +396,7 @@ grpc_service! { Admin for AdminService as (node, origin),
 
 /// Returns all keyspaces, sorted by name.
 pub(crate) fn list_keyspaces(node: &Node) -> Result<v1::ListKeyspacesResponse> {
-    let state = node.cluster().require_system_state()?;
+    let state = node.cluster.require_system_state()?;
     let describe = |keyspace: &Keyspace| v1::Keyspace {
         quota_used_bytes: node.local.quotas.usage(keyspace.id).map(|usage| usage.used_bytes),
         ..keyspace.to_proto()
@@ -414,7 +414,7 @@ pub(crate) fn list_backup_schedules(node: &Node) -> Result<v1::ScheduleBackupsRe
             keyspaces: schedule.keyspaces.iter().cloned().collect(),
             error_message: schedule.error.clone().unwrap_or_default())
     };
-    let state = node.cluster().require_system_state()?;
+    let state = node.cluster.require_system_state()?;
     let schedules = state.backups().schedules.iter().map(to_proto).collect();
     Ok(v1::ScheduleBackupsResponse { schedules })
 }
@@ -430,9 +430,7 @@ fn backup_progress_stream(
     let shared_progress = Arc::new(Mutex::new(v1::BackupProgress::default()));
     let task_progress = Arc::clone(&shared_progress);
     let task =
-        Box::pin(
-            async move { node.backups().run_backup_operation(&request, &task_progress).await },
-        );
+        Box::pin(async move { node.backups.run_backup_operation(&request, &task_progress).await });
     // Send the first progress message without delay. It carries the backup's name, which the client
     // needs to resume the backup on another node if this node fails.
     let initial = (Some(task), shared_progress, Duration::ZERO);
@@ -459,9 +457,9 @@ fn backup_progress_stream(
 /// If the keyspace does not exist, the cluster-wide admin permission is required instead. An
 /// unauthorized caller is therefore denied in both cases, and cannot learn which keyspaces exist.
 fn check_keyspace_admin(node: &Node, keyspace: &str, origin: &RequestOrigin) -> Result<()> {
-    let state = node.cluster().require_system_state()?;
+    let state = node.cluster.require_system_state()?;
     let found = state.keyspace_named(keyspace).map(|found| RequiredAccess::Keyspace(found.id));
-    node.access().authorize(
+    node.access.authorize(
         origin.caller.as_deref(),
         found.unwrap_or(RequiredAccess::Cluster(Permission::Admin)),
     )?;
@@ -623,8 +621,8 @@ fn parse_group_name(state: &SystemState, name: &str) -> Result<GroupId> {
 /// Returns the groups with a replica on this node. `selector` restricts them to one group or to the
 /// groups of one keyspace.
 async fn list_groups(node: &Node, selector: Option<&str>) -> v1::GroupsResponse {
-    let statuses = node.raft().group_statuses().await;
-    let state = node.cluster().system_state();
+    let statuses = node.raft.group_statuses().await;
+    let state = node.cluster.system_state();
     let describe = |status: GroupStatus| {
         let name = match &state {
             _ if status.group == GroupId::SYSTEM => status.group.to_string(),

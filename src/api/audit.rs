@@ -104,7 +104,7 @@ pub(crate) async fn audit_middleware(
 ) -> Response {
     let event = audit_event_name(request.uri().path());
     let call = AUDITED_CALLS.iter().find(|(name, _)| *name == event);
-    let (Some(log), Some((_, decode))) = (node.audit().log(), call) else {
+    let (Some(log), Some((_, decode))) = (node.audit.log(), call) else {
         return next.run(request).await;
     };
     // Buffer the body, because both the audit log and the handler need it.
@@ -115,7 +115,7 @@ pub(crate) async fn audit_middleware(
         Err(error) => {
             let mut rejection =
                 AuditEvent::new(log, event, caller.as_ref().and_then(|caller| caller.address));
-            rejection.user = node.access().caller_name(caller.as_deref());
+            rejection.user = node.access.caller_name(caller.as_deref());
             rejection.outcome = Some(OUTCOME_REJECTED);
             return Status::from_error(error.into()).into_http();
         }
@@ -128,7 +128,7 @@ pub(crate) async fn audit_middleware(
     audit_event.user = if event == LOG_IN {
         user_for_login_code(&node, message)
     } else {
-        node.access().caller_name(caller.as_deref())
+        node.access.caller_name(caller.as_deref())
     };
     audit_event.request = decode(message);
     if let Some(request) = &audit_event.request {
@@ -150,7 +150,7 @@ pub(crate) async fn audit_middleware(
 /// Returns the user that the login code in `message` belongs to.
 fn user_for_login_code(node: &Node, message: &[u8]) -> Option<String> {
     let code = Sha256::digest(v1::LogInRequest::decode(message).ok()?.code.trim().as_bytes());
-    Some(node.cluster().system_state()?.access().tokens().get(&code)?.user.clone())
+    Some(node.cluster.system_state()?.access().tokens().get(&code)?.user.clone())
 }
 
 /// Returns the outcome of a call from its response headers, which carry the error code on failure.

@@ -96,7 +96,7 @@ pub(crate) fn check_path_access(node: &Node, path: &str, caller: &Caller) -> Res
         AccessRequirement::Keys | AccessRequirement::Authenticated => RequiredAccess::Authenticated,
         AccessRequirement::Permission(permission) => RequiredAccess::Cluster(permission),
     };
-    node.access().authorize(Some(caller), demand)?;
+    node.access.authorize(Some(caller), demand)?;
     Ok(())
 }
 

@@ -115,7 +115,7 @@ impl ParsedCall {
         let keyspace = self.request.options.keyspace.as_deref();
         let omits_value = matches!(self.request.operation, Operation::Exists);
         let is_transaction = self.is_transaction();
-        let (response, leader) = match node.kv().call_by_ref(&self.request).await {
+        let (response, leader) = match node.kv.call_by_ref(&self.request).await {
             Ok(reply) => {
                 let leader = leader_address(node, reply.receipt.leader);
                 let call = CallSummary { keyspace, omits_value, is_transaction };
@@ -138,7 +138,7 @@ impl ParsedCall {
 pub(crate) fn leader_address(node: &Node, leader: Option<NodeId>) -> Option<SocketAddr> {
     // Fast path: most requests go to quorum keyspaces, which have no leader.
     let leader = leader?;
-    Some(node.cluster().system_state()?.members().get(&leader)?.member.client_address)
+    Some(node.cluster.system_state()?.members().get(&leader)?.member.client_address)
 }
 
 /// Returns the client address of the leader of `key`'s shard, to attach to an error response.
@@ -157,7 +157,7 @@ pub(crate) fn leader_for_error(
         | RequestError::Session(_)
         | RequestError::NoLeader { .. }
         | RequestError::OutcomeUnknown { .. } => {
-            leader_address(node, node.cluster().leader_for_key(keyspace?, key))
+            leader_address(node, node.cluster.leader_for_key(keyspace?, key))
         }
         // All other errors can also occur in quorum keyspaces, which have no leader to report.
         _ => None,

@@ -30,7 +30,7 @@ pub(crate) async fn list_elements(
     let key = codec::parse_key_fields(&key, &key_bytes)?;
     let cursor = Some(cursor.as_str()).filter(|cursor| !cursor.is_empty());
     let limit = (limit > 0).then_some(limit);
-    let page = node.elements().list_elements(key, cursor, limit, range, false, options).await?;
+    let page = node.elements.list_elements(key, cursor, limit, range, false, options).await?;
     Ok(page.map(page_to_proto).unwrap_or_default())
 }
 
@@ -61,7 +61,7 @@ pub(crate) async fn put_elements(
         last_id: request.last_id.map(|id| parse_id("last_id", &id, 0)).transpose()?,
         elements: elements.collect::<Result<_>>()?,
     };
-    node.elements().put_elements(key, batch, !request.no_ttl, options).await?;
+    node.elements.put_elements(key, batch, !request.no_ttl, options).await?;
     Ok(v1::PutElementsResponse {})
 }
 
@@ -77,8 +77,8 @@ pub(crate) async fn append_entry(
     let ttl = codec::parse_ttl(request.ttl_ms, request.no_ttl)?;
     let entry =
         NewEntry { fields: parse_fields(request.fields)?, max_len: request.max_length, ttl };
-    let id = node.elements().append_entry(key.clone(), entry, options.clone()).await?;
-    let leader = node.cluster().leader_for_key(options.keyspace_name(), &key);
+    let id = node.elements.append_entry(key.clone(), entry, options.clone()).await?;
+    let leader = node.cluster.leader_for_key(options.keyspace_name(), &key);
     let mut response = Response::new(v1::AppendEntryResponse { id: id.to_string() });
     insert_leader_address(response.metadata_mut(), leader_address(node, leader));
     Ok(response)

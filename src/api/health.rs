@@ -54,7 +54,7 @@ impl Health for HealthService {
     grpc_method! {
         async fn check(health: &HealthService, request: HealthCheckRequest) -> HealthCheckResponse {
             let service = request.into_inner().service;
-            match service_status(&service, health.node.cluster().readiness().ready) {
+            match service_status(&service, health.node.cluster.readiness().ready) {
                 ServingStatus::ServiceUnknown => Err(Status::not_found(format!(
                     "unknown health check service {service:?}; use \"coterie.v1.Kv\", \
                          \"coterie.v1.Admin\" or the empty string"
@@ -67,7 +67,7 @@ impl Health for HealthService {
     grpc_method! {
         async fn watch(health: &HealthService, request: HealthCheckRequest) -> StatusStream {
             let caller = auth::caller_from_extensions(request.extensions());
-            let user = health.node.access().user_id(caller.as_deref());
+            let user = health.node.access.user_id(caller.as_deref());
             let permit = health.watches.acquire(user, MAX_WATCHES).map_err(|_| {
                 Status::resource_exhausted(format!(
                     "this user's share of the node's {MAX_WATCHES} health watches is in use; use \
@@ -76,7 +76,7 @@ impl Health for HealthService {
             })?;
             let node = Arc::clone(&health.node);
             let service = request.into_inner().service;
-            let poll = move || service_status(&service, node.cluster().readiness().ready);
+            let poll = move || service_status(&service, node.cluster.readiness().ready);
             let changes = stream::unfold((None, poll, permit), |(last, poll, permit)| async move {
                 let status = wait_for_status_change(last, &poll).await;
                 Some((Ok(health_response(status)), (Some(status), poll, permit)))

@@ -17,7 +17,7 @@ pub(crate) async fn inspect(
     let options = codec::request_options(request.keyspace, Guarantee::Default, "", origin)?;
     let keyspace = options.keyspace_name().to_owned();
     let key = codec::parse_key_fields(&request.key, &request.key_bytes)?;
-    let inspection = node.inspection().inspect_key(&key, options).await?;
+    let inspection = node.inspection.inspect_key(&key, options).await?;
     let replicas: Vec<_> = inspection
         .replicas
         .into_iter()

@@ -64,7 +64,7 @@ grpc_service! { Kv for KvService as (node, origin),
 
     async fn list(message: v1::ListRequest) -> v1::ListResponse {
         let (request, options) = parse_list_request(message, origin)?;
-        page_to_proto(node.listing().list_keys(request, options).await?)
+        page_to_proto(node.listing.list_keys(request, options).await?)
     }
 
     async fn scan(message: v1::ListRequest) -> BoxStream<v1::ListResponse> {
@@ -100,7 +100,7 @@ grpc_service! { Kv for KvService as (node, origin),
 
     async fn delete_range(message: v1::DeleteRangeRequest) -> v1::DeleteRangeResponse {
         let (request, options) = parse_delete_range_request(message, origin)?;
-        let DeletedBatch { deleted, cursor } = node.range_deletes().delete_range(request, options).await?;
+        let DeletedBatch { deleted, cursor } = node.range_deletes.delete_range(request, options).await?;
         v1::DeleteRangeResponse { deleted, cursor: cursor.unwrap_or_default() }
     }
 
@@ -110,7 +110,7 @@ grpc_service! { Kv for KvService as (node, origin),
         let options = codec::request_options(keyspace, Guarantee::Default, "", origin)?;
         let selection = parse_watch_selection(selection)?;
         let from = (!from.is_empty()).then_some(from);
-        let mut watch = node.watches().watch(WatchRequest { selection, from, snapshot }, options).await?;
+        let mut watch = node.watches.watch(WatchRequest { selection, from, snapshot }, options).await?;
         let kind = Some(WatchResponseKind::Created(v1::WatchCreated {}));
         let created = v1::WatchResponse { kind, token: watch.resume_token(), partial: watch.is_partial() };
         let budget = watch.budget();
@@ -198,11 +198,10 @@ async fn next_page(
     request: ListRequest,
     options: RequestOptions,
 ) -> Result<(v1::ListResponse, Option<ListRequest>)> {
-    node.draining().check_not_drained()?;
+    node.draining.check_not_drained()?;
     let page_rows = request.limit.unwrap_or(MAX_LIST_ROWS).min(MAX_LIST_ROWS);
     let limit = if request.count_only { request.limit } else { Some(page_rows) };
-    let listing =
-        node.listing().list_keys(ListRequest { limit, ..request.clone() }, options).await?;
+    let listing = node.listing.list_keys(ListRequest { limit, ..request.clone() }, options).await?;
     let rows = u32::try_from(listing.count).unwrap_or(u32::MAX);
     let limit = request.limit.map(|limit| limit.saturating_sub(rows));
     let cursor = listing.cursor.clone().filter(|_| limit != Some(0));

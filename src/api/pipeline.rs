@@ -210,7 +210,7 @@ struct Pipeline<F: Future> {
 impl<F: Future<Output = FinishedCall>> Pipeline<F> {
     async fn run(mut self, calls: MessageReader, frames: mpsc::Sender<Frame<Bytes>>) {
         let mut calls = Some(calls);
-        let mut ending = self.node.watches().registry().subscribe_closing();
+        let mut ending = self.node.watches.registry().subscribe_closing();
         let mut interval = tokio::time::interval(IDLE_INTERVAL);
         // If the process was paused, do not fire the missed ticks in a burst. Two ticks in quick
         // succession would end the stream as idle without giving the client a full interval to
@@ -284,7 +284,7 @@ impl<F: Future<Output = FinishedCall>> Pipeline<F> {
         let is_denied = matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied);
         if let Some(code) = rejection_code(&status).filter(|_| !is_denied) {
             let rejected = RejectedRequest::new(OperationKind::Unparsed, self.caller.clone());
-            self.node.requests().record_rejection(rejected, code);
+            self.node.requests.record_rejection(rejected, code);
         }
         self.end = Some(Err(status));
     }
@@ -335,11 +335,11 @@ impl<F: Future<Output = FinishedCall>> Pipeline<F> {
     /// Each of the client's calls would be rejected anyway. Ending the whole stream also prevents
     /// an unauthenticated client from filling the node's memory with requests.
     fn check_caller_is_authenticated(&self) -> Result<(), RequestError> {
-        if !self.node.access().requires_auth() {
+        if !self.node.access.requires_auth() {
             return Ok(());
         }
         let permitted =
-            self.node.access().authorize(self.caller.as_deref(), RequiredAccess::Authenticated);
+            self.node.access.authorize(self.caller.as_deref(), RequiredAccess::Authenticated);
         if let (Some(caller), Err(denial)) = (&self.caller, &permitted) {
             log_denied_request(&self.node, audit::audit_event_name(PATH), caller, denial);
         }
@@ -450,7 +450,7 @@ async fn run_call(accepted: AcceptedCall) -> FinishedCall {
     drop((accepted.message_memory, accepted.waiting_share));
     let number = call.number;
     let timeout = match call.timeout_ms {
-        0 => node.requests().request_timeout(),
+        0 => node.requests.request_timeout(),
         ms => deadline::capped_timeout(Duration::from_millis(ms), node.limits()),
     };
     let mut is_read_only = false;
@@ -472,7 +472,7 @@ async fn run_call(accepted: AcceptedCall) -> FinishedCall {
         let keyspace = progress.keyspace();
         let rejected =
             RejectedRequest { keyspace, ..RejectedRequest::new(kv_operation(method), caller) };
-        node.requests().record_rejection(rejected, code);
+        node.requests.record_rejection(rejected, code);
     }
     FinishedCall { number, request_bytes, is_read_only, outcome }
 }
@@ -492,7 +492,7 @@ fn parse_call(
     if waited >= timeout {
         return Err(error_to_status(queue_timeout_error(waited)));
     }
-    node.draining().check_not_drained().map_err(error_to_status)?;
+    node.draining.check_not_drained().map_err(error_to_status)?;
     let Some(request) = call.request.and_then(|any| any.request) else {
         return Err(Status::unimplemented(
             "this node does not support the pipelined request type; if the client is newer than \

@@ -76,13 +76,13 @@ impl RequestHead {
                 && let Some(code) = known_code(code.as_bytes())
             {
                 let rejected = http::describe_rejected_request(&method, &uri, caller);
-                node.requests().record_rejection(rejected, code);
+                node.requests.record_rejection(rejected, code);
             } else if let Some(code) = grpc_error_code(response.headers()) {
                 let operation = kv_operation(uri.path().rsplit('/').next().unwrap_or_default());
                 let keyspace = progress.keyspace();
                 let rejected =
                     RejectedRequest { keyspace, ..RejectedRequest::new(operation, caller) };
-                node.requests().record_rejection(rejected, code);
+                node.requests.record_rejection(rejected, code);
             }
             Ok(response)
         })

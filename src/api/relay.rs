@@ -58,19 +58,19 @@ impl Relays {
         let mut requests = request.into_inner();
         let first = requests.message().await?.unwrap_or_default();
         let address = member_address(node, &first).map_err(error_to_status)?;
-        let user = node.access().user_id(caller.as_deref());
+        let user = node.access.user_id(caller.as_deref());
         let slot = self.slots.acquire(user, MAX_RELAYS).map_err(|error| {
-            let name = node.access().caller_name(caller.as_deref());
+            let name = node.access.caller_name(caller.as_deref());
             error_to_status(error.into_error("the limit on relayed connections", name))
         })?;
         let socket = connect(address).await.map_err(|error| {
             Status::unavailable(format!("cannot relay to {} at {address}: {error}", first.node))
         })?;
         // The member's audit log shows this node's address, so record the caller's address here.
-        if let Some(log) = node.audit().log() {
+        if let Some(log) = node.audit.log() {
             let mut event =
                 AuditEvent::new(log, "Relay", caller.as_ref().and_then(|it| it.address));
-            event.user = node.access().caller_name(caller.as_deref());
+            event.user = node.access.caller_name(caller.as_deref());
             event.request = Some(serde_json::json!({ "node": first.node }));
             event.outcome = Some(OUTCOME_DONE);
         }
@@ -88,8 +88,8 @@ impl Relays {
 fn member_address(node: &Node, request: &v1::RelayRequest) -> Result<SocketAddr> {
     // An ID is resolved even if this node has stopped serving, so that a client can follow a
     // `cluster leave` of this very node to its end.
-    let id = request.node.parse().or_else(|_| node.cluster().find_member(&request.node))?;
-    let address = node.cluster().members().get(id).map(|member| member.client_address);
+    let id = request.node.parse().or_else(|_| node.cluster.find_member(&request.node))?;
+    let address = node.cluster.members().get(id).map(|member| member.client_address);
     let address = address.ok_or_else(|| invalid("node", format!("{id} is not a member")))?;
     if request.loopback_only && !address.ip().is_loopback() {
         let problem = format!(

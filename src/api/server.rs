@@ -128,7 +128,7 @@ pub async fn serve(
         shutdown.await;
         // Close the watch streams, which would otherwise keep their connections open during
         // shutdown. They are already closed if the node was drained first.
-        node.watches().registry().set_closed(true);
+        node.watches.registry().set_closed(true);
     };
     let protocol = configure_http(node.limits());
     let listener_tls = (Arc::clone(&node.tls), PortKind::Clients);
@@ -319,8 +319,8 @@ impl ConnectionHandler for RequestRouter {
         // because authentication may be enabled while the stream is open.
         let needs_caller = !is_data
             || is_pipeline
-            || self.node.access().requires_auth()
-            || self.node.audit().log().is_some();
+            || self.node.access.requires_auth()
+            || self.node.audit.log().is_some();
         let trace = self.node.local.tracer.as_ref().and_then(|_| parse_trace_parent(&request));
         let denied = (needs_caller || trace.is_some()).then(|| {
             let mut caller =
@@ -337,7 +337,7 @@ impl ConnectionHandler for RequestRouter {
             denied
         });
         let caller = auth::caller_from_extensions(request.extensions());
-        let limits = &limits.for_user(self.node.access().user_id(caller.as_deref()));
+        let limits = &limits.for_user(self.node.access.user_id(caller.as_deref()));
         // A public endpoint is used without credentials even where none are required, so such a
         // request says nothing about the client unless it carries a token.
         if !connection.is_authenticated()
@@ -359,7 +359,7 @@ impl ConnectionHandler for RequestRouter {
             return ResponseFuture::rejection(error_reply(error, &request), connection);
         } else if let Some(denial) = denied.flatten() {
             return ResponseFuture::rejection(error_reply(denial, &request), connection);
-        } else if is_data && let Err(rejection) = self.node.draining().check_not_drained() {
+        } else if is_data && let Err(rejection) = self.node.draining.check_not_drained() {
             error_reply(rejection, &request)
         } else if is_data && let Err(rejection) = check_connection_limit(&self.node, connection) {
             error_reply(rejection, &request)
@@ -401,7 +401,7 @@ impl ConnectionHandler for RequestRouter {
     }
 
     fn on_connection_rejected(&self, address: Option<SocketAddr>) {
-        self.node.audit().audit_rejected_connection("connect", address);
+        self.node.audit.audit_rejected_connection("connect", address);
     }
 
     fn serve_redis(&self, client: RedisClient) -> RedisFuture {
@@ -573,7 +573,7 @@ impl Peer for EnrollmentService {
             let peer = (address, PeerCertificate::default());
             enrollment_result_to_response(
                 service.node
-                    .enrollment()
+                    .enrollment
                     .enroll_node_and_audit(decode_certificate_request(request.into_inner()), &peer)
                     .await,
             )

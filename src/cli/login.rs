@@ -241,8 +241,7 @@ pub(crate) async fn print_next_steps(node: &Node) {
 /// Returns the getting-started message if `node` is the bootstrap node of a secure cluster that no
 /// user has logged in to yet. Returns an empty string otherwise.
 async fn getting_started_message(node: &Node) -> Result<String, RequestError> {
-    let state =
-        node.cluster().system_state().filter(|_| node.local.identity.get().is_bootstrap_node);
+    let state = node.cluster.system_state().filter(|_| node.local.identity.get().is_bootstrap_node);
     // The cluster counts as new only if it has no tokens and no user besides the initial one.
     // Checking the tokens is not enough, because users who authenticate with certificates have
     // none.
@@ -273,7 +272,7 @@ async fn login_instructions(node: &Node, may_show_secrets: bool) -> Result<Strin
             command_as_node(node)
         ));
     }
-    let code = node.access().create_token(INITIAL_USER.to_owned(), None, true).await?.secret;
+    let code = node.access.create_token(INITIAL_USER.to_owned(), None, true).await?.secret;
     let credentials = node_credentials(node);
     let trust_flag = if let Some(data_dir) = &credentials.as_node {
         let fingerprint = KeyDir::new(data_dir).ca_fingerprint();
@@ -283,17 +282,17 @@ async fn login_instructions(node: &Node, may_show_secrets: bool) -> Result<Strin
     } else {
         format_file_flags(&[("--ca", &credentials.ca)])
     };
-    let address = node.cluster().initial_gossip_metadata().client_address.to_string();
+    let address = node.cluster.initial_gossip_metadata().client_address.to_string();
     let login = format_login_command(&address, Some(trust_flag), &code);
     Ok(format!("Log in within 30 minutes:\n  {login}"))
 }
 
 async fn join_instructions(node: &Node, may_show_secrets: bool) -> Result<String, RequestError> {
     let flags = if node.tls.node_name().is_none() {
-        let seed = node.cluster().initial_gossip_metadata().peer_address;
+        let seed = node.cluster.initial_gossip_metadata().peer_address;
         format!("--seeds {seed} --tls-cert FILE --tls-key FILE --tls-ca FILE")
     } else if may_show_secrets {
-        format!("--join-token {}", node.enrollment().create_join_token(0, None).await?)
+        format!("--join-token {}", node.enrollment.create_join_token(0, None).await?)
     } else {
         return Ok(format!(
             "To create a join token for more nodes, run:\n  {} token create --join",
@@ -307,7 +306,7 @@ async fn join_instructions(node: &Node, may_show_secrets: bool) -> Result<String
 
 /// Returns the start of a command that connects to this node with the node's own identity.
 fn command_as_node(node: &Node) -> String {
-    let address = node.cluster().initial_gossip_metadata().client_address;
+    let address = node.cluster.initial_gossip_metadata().client_address;
     format!("coterie {} --node {address}", node_credentials(node).to_flags())
 }
 

@@ -98,7 +98,7 @@ async fn serve(loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Result<()
         }
         Err(error) => return Err(Failure::from_message(error.to_string())),
     };
-    node.settings().install(RunningSettings::new(loaded, &node.config, set_log_level));
+    node.settings.install(RunningSettings::new(loaded, &node.config, set_log_level));
     let listener = socket.listen(BACKLOG).map_err(listen_error_mapper(address))?;
     let (stop, stopped) = oneshot::channel::<()>();
     let shutdown = async { stopped.await.unwrap_or(()) };
@@ -116,7 +116,7 @@ async fn serve(loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Result<()
     // second stop signal skips the rest of the drain.
     tokio::select! { biased;
         signal = signals.recv() => tracing::warn!(signal, "received a second stop signal; stopping the node before the drain has finished"),
-        _ = node.draining().drain() => {}
+        _ = node.draining.drain() => {}
     }
     stop.send(()).unwrap_or(());
     shut_down(&mut signals, &node, server).await
@@ -195,7 +195,7 @@ fn describe_listen_addresses(config: &Config) -> String {
 /// Prints a message once the node is ready to serve requests. The future then stays pending
 /// forever, so that it does not end the caller's `select!`.
 async fn print_message_when_ready(name: &str, node: &Node) -> Infallible {
-    let cluster = node.cluster();
+    let cluster = &node.cluster;
     while !cluster.readiness().ready && !cluster.is_waiting_for_expected_nodes() {
         tokio::time::sleep(READY_POLL_INTERVAL).await;
     }

@@ -247,7 +247,7 @@ async fn enter_cluster(
         node: node.local.identity.node_id(),
         generation: node.local.identity.startup_count(),
         cluster: cluster.cluster_id,
-        address: node.cluster().initial_gossip_metadata().peer_address,
+        address: node.cluster.initial_gossip_metadata().peer_address,
         seeds: node.config.seeds.clone(),
         tls: Arc::clone(&node.tls),
         recent_callers,
@@ -262,7 +262,7 @@ async fn enter_cluster(
     if let Err(error) = start_networking(&node, &server, cluster, members, start_mode, sealer).await
     {
         tracing::error!(%error, "failed to join the cluster");
-        node.cluster().set_not_joined_reason(error.to_string());
+        node.cluster.set_not_joined_reason(error.to_string());
         return;
     }
     if let Some(attached) = node.dispatcher.attached.get() {
@@ -270,16 +270,16 @@ async fn enter_cluster(
         let clients = Arc::clone(&node.clients);
         node.tasks.spawn_until_stop(file_budget.follow_member_count(topology, clients));
     }
-    node.reports().start_sampling();
-    if let Some(warning) = node.reports().replication_mismatch_warning() {
+    node.reports.start_sampling();
+    if let Some(warning) = node.reports.replication_mismatch_warning() {
         tracing::warn!("{warning}");
     }
     node.tasks.spawn(check.run(Arc::downgrade(&node), node.tasks.stop_signal()));
     node.tasks.spawn_until_stop(enrollment::run_certificate_renewal(Arc::downgrade(&node)));
-    let scheduler = Arc::downgrade(node.backup_schedules());
+    let scheduler = Arc::downgrade(&node.backup_schedules);
     node.tasks.spawn(schedules::run_scheduler(scheduler, node.tasks.stop_signal()));
-    node.access().sync_permissions().await;
-    if let Some(warning) = node.access().auth_disabled_warning() {
+    node.access.sync_permissions().await;
+    if let Some(warning) = node.access.auth_disabled_warning() {
         tracing::warn!("{warning}");
     }
 }
@@ -327,7 +327,7 @@ async fn poll_seeds(node: &Node) -> Option<ClusterInfo> {
     let mut log = WaitLog::default();
     let mut report = |reason: String| {
         log.report(&reason);
-        node.cluster().set_not_joined_reason(reason);
+        node.cluster.set_not_joined_reason(reason);
     };
     loop {
         match poller.poll().await {
@@ -444,7 +444,7 @@ async fn start_gossip(
     introduced: &MemberSet,
     sealer: &Arc<GossipSealer>,
 ) -> Result<Arc<ChitchatDiscovery>, StartError> {
-    let metadata = node.cluster().initial_gossip_metadata();
+    let metadata = node.cluster.initial_gossip_metadata();
     let local_address = metadata.peer_address;
     let known = node.local.identity.get().members;
     let addresses = known.iter().chain(introduced.iter()).map(|(_, member)| member.peer_address);
@@ -526,7 +526,7 @@ impl ClusterInfoProvider for NodeIntroducer {
 
     fn on_connection_rejected(&self, from: Option<SocketAddr>) {
         if let Some(node) = self.node.upgrade() {
-            node.audit().audit_rejected_connection("connect_peer", from);
+            node.audit.audit_rejected_connection("connect_peer", from);
         }
     }
 
@@ -540,11 +540,11 @@ impl ClusterInfoProvider for NodeIntroducer {
                 .node
                 .upgrade()
                 .ok_or_else(|| RequestError::not_serving("node is shutting down"))?;
-            node.enrollment().enroll_node_and_audit(application, from).await
+            node.enrollment.enroll_node_and_audit(application, from).await
         })
     }
 
     fn client_address(&self) -> Option<SocketAddr> {
-        Some(self.node.upgrade()?.cluster().initial_gossip_metadata().client_address)
+        Some(self.node.upgrade()?.cluster.initial_gossip_metadata().client_address)
     }
 }

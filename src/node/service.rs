@@ -2,7 +2,7 @@
 //!
 //! Each submodule defines one service, a type that holds its own state and references to the
 //! components and services that it uses. [`Node`] creates the services and owns them. For example,
-//! `node.kv().call(request)` serves a key-value request.
+//! `node.kv.call(request)` serves a key-value request.
 //!
 //! A service can depend only on services that were created before it, and never on the [`Node`].
 //! Dropping a node does not stop its background tasks, so shut the node down first.
@@ -88,28 +88,50 @@ pub struct Node {
     pub clients: Arc<PortConnections>,
     /// The node's certificate and the CAs that it trusts.
     pub tls: Arc<NodeTls>,
-    reports: Arc<ReportService>,
-    backup_schedules: Arc<BackupScheduler>,
-    backups: Arc<BackupService>,
-    enrollment: Arc<EnrollmentService>,
-    upgrades: Arc<UpgradeService>,
-    settings: Arc<SettingsService>,
-    repairs: Arc<RepairService>,
-    raft: Arc<RaftAdminService>,
-    ring: Arc<RingService>,
-    inspection: Arc<InspectionService>,
-    listing: Arc<ListingService>,
-    range_deletes: RangeDeleteService,
-    kv: KvService,
-    procedures: ProcedureService,
-    elements: ElementService,
-    draining: Arc<DrainService>,
-    watches: Arc<WatchService>,
-    broadcasts: BroadcastService,
-    requests: Arc<RequestService>,
-    audit: Arc<AuditService>,
-    access: Arc<AccessService>,
-    cluster: Arc<ClusterService>,
+    /// The service for status reports and metrics.
+    pub reports: Arc<ReportService>,
+    /// The service for scheduled backups.
+    pub backup_schedules: Arc<BackupScheduler>,
+    /// The service for backups and restores.
+    pub backups: Arc<BackupService>,
+    /// The service for join tokens and node certificates.
+    pub enrollment: Arc<EnrollmentService>,
+    /// The service for rolling upgrades.
+    pub upgrades: Arc<UpgradeService>,
+    /// The service for listing and changing settings.
+    pub settings: Arc<SettingsService>,
+    /// The service for repairs that an operator requests.
+    pub repairs: Arc<RepairService>,
+    /// The service for the administration of Raft groups.
+    pub raft: Arc<RaftAdminService>,
+    /// The service for ring changes.
+    pub ring: Arc<RingService>,
+    /// The service for locating and inspecting a key's replicas.
+    pub inspection: Arc<InspectionService>,
+    /// The service for listing keys.
+    pub listing: Arc<ListingService>,
+    /// The service for deleting ranges of keys.
+    pub range_deletes: RangeDeleteService,
+    /// The service for key-value requests.
+    pub kv: KvService,
+    /// The service for calls to procedures.
+    pub procedures: ProcedureService,
+    /// The service for the elements of collections.
+    pub elements: ElementService,
+    /// The service for draining and resuming the node.
+    pub draining: Arc<DrainService>,
+    /// The service for watches.
+    pub watches: Arc<WatchService>,
+    /// The service for publishing messages to subscribers on all nodes.
+    pub broadcasts: BroadcastService,
+    /// The service that admits and records all requests for data.
+    pub requests: Arc<RequestService>,
+    /// The service for audit events.
+    pub audit: Arc<AuditService>,
+    /// The service for authentication, permissions, users and tokens.
+    pub access: Arc<AccessService>,
+    /// The service for membership, readiness and the cluster metadata.
+    pub cluster: Arc<ClusterService>,
     /// A future that shuts down the peer network. Set once the node has joined a cluster.
     pub(crate) close: Mutex<Option<PeerShutdownFuture>>,
 }
@@ -212,116 +234,6 @@ impl Node {
             cluster,
             close: Mutex::default(),
         }))
-    }
-
-    /// Returns the service for membership, readiness and the cluster metadata.
-    pub fn cluster(&self) -> &ClusterService {
-        &self.cluster
-    }
-
-    /// Returns the service for authentication, permissions, users and tokens.
-    pub fn access(&self) -> &Arc<AccessService> {
-        &self.access
-    }
-
-    /// Returns the service for audit events.
-    pub fn audit(&self) -> &AuditService {
-        &self.audit
-    }
-
-    /// Returns the service that admits and records all requests for data.
-    pub fn requests(&self) -> &RequestService {
-        &self.requests
-    }
-
-    /// Returns the service for key-value requests.
-    pub fn kv(&self) -> &KvService {
-        &self.kv
-    }
-
-    /// Returns the service for the elements of collections.
-    pub fn elements(&self) -> &ElementService {
-        &self.elements
-    }
-
-    /// Returns the service for calls to procedures.
-    pub fn procedures(&self) -> &ProcedureService {
-        &self.procedures
-    }
-
-    /// Returns the service for listing keys.
-    pub fn listing(&self) -> &ListingService {
-        &self.listing
-    }
-
-    /// Returns the service for deleting ranges of keys.
-    pub fn range_deletes(&self) -> &RangeDeleteService {
-        &self.range_deletes
-    }
-
-    /// Returns the service for watches.
-    pub fn watches(&self) -> &WatchService {
-        &self.watches
-    }
-
-    /// Returns the service for publishing messages to subscribers on all nodes.
-    pub fn broadcasts(&self) -> &BroadcastService {
-        &self.broadcasts
-    }
-
-    /// Returns the service for locating and inspecting a key's replicas.
-    pub fn inspection(&self) -> &InspectionService {
-        &self.inspection
-    }
-
-    /// Returns the service for draining and resuming the node.
-    pub fn draining(&self) -> &DrainService {
-        &self.draining
-    }
-
-    /// Returns the service for ring changes.
-    pub fn ring(&self) -> &RingService {
-        &self.ring
-    }
-
-    /// Returns the service for the administration of Raft groups.
-    pub fn raft(&self) -> &RaftAdminService {
-        &self.raft
-    }
-
-    /// Returns the service for repairs that an operator requests.
-    pub fn repairs(&self) -> &RepairService {
-        &self.repairs
-    }
-
-    /// Returns the service for listing and changing settings.
-    pub fn settings(&self) -> &SettingsService {
-        &self.settings
-    }
-
-    /// Returns the service for rolling upgrades.
-    pub fn upgrades(&self) -> &UpgradeService {
-        &self.upgrades
-    }
-
-    /// Returns the service for join tokens and node certificates.
-    pub fn enrollment(&self) -> &EnrollmentService {
-        &self.enrollment
-    }
-
-    /// Returns the service for backups and restores.
-    pub fn backups(&self) -> &BackupService {
-        &self.backups
-    }
-
-    /// Returns the service for scheduled backups.
-    pub fn backup_schedules(&self) -> &Arc<BackupScheduler> {
-        &self.backup_schedules
-    }
-
-    /// Returns the service for status reports and metrics.
-    pub fn reports(&self) -> &Arc<ReportService> {
-        &self.reports
     }
 
     /// Returns the limits on client requests.

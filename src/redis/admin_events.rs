@@ -113,8 +113,8 @@ impl AdminEvent {
         keyspace: &str,
         name: &'static str,
     ) -> Option<AdminEvent> {
-        let mut event = Box::new(AuditEvent::new(node.audit().log()?, name, caller.address));
-        event.user = node.access().caller_name(Some(caller));
+        let mut event = Box::new(AuditEvent::new(node.audit.log()?, name, caller.address));
+        event.user = node.access.caller_name(Some(caller));
         event.keyspace = name.starts_with("FLUSH").then(|| Arc::from(keyspace));
         Some(AdminEvent { name, event })
     }
@@ -127,7 +127,7 @@ impl AdminEvent {
         keyspace: &str,
         arguments: &[Argument],
     ) -> Option<AdminEvent> {
-        node.audit().log()?;
+        node.audit.log()?;
         let mut started = AdminEvent::new(node, caller, keyspace, event_name(arguments)?)?;
         let logged = logged_arguments(started.name, arguments);
         if !logged.is_empty() {

@@ -70,7 +70,7 @@ impl Client {
 
     fn user(&self, node: &Node) -> String {
         let caller = Arc::clone(&self.activity.lock().caller);
-        node.access().caller_name(Some(&caller)).unwrap_or_else(|| "default".to_owned())
+        node.access.caller_name(Some(&caller)).unwrap_or_else(|| "default".to_owned())
     }
 
     fn is_subscribed(&self) -> bool {
@@ -174,7 +174,7 @@ impl ClientRegistry {
     ) -> Vec<Arc<Client>> {
         let mut clients = self.all();
         let caller = Arc::clone(&current.activity.lock().caller);
-        if node.access().authorize(Some(&caller), RequiredAccess::Cluster(permission)).is_err() {
+        if node.access.authorize(Some(&caller), RequiredAccess::Cluster(permission)).is_err() {
             let user = current.user(node);
             clients.retain(|client| client.user(node) == user);
         }

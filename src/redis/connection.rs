@@ -328,8 +328,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
     ) -> Result<(), CloseReason> {
         let node = self.node;
         let env = &node.local.env;
-        let is_stopping =
-            self.is_shutting_down || node.draining().check_clients_may_stay().is_err();
+        let is_stopping = self.is_shutting_down || node.draining.check_clients_may_stay().is_err();
         // Most clients look for another node only when they lose their connection. After a write,
         // closing it could make the client repeat that write.
         let must_move = replies.has_loading_error()

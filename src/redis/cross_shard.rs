@@ -232,7 +232,7 @@ async fn run_transaction(
         let operation = Operation::Transact(actions.to_vec());
         let is_read_only = operation.is_read_only();
         let request = Request { key: actions[0].0.clone(), operation, options: options.clone() };
-        let error = match database.client.unless_abandoned(|| node.kv().call(request)).await {
+        let error = match database.client.unless_abandoned(|| node.kv.call(request)).await {
             Ok(reply) => return Ok(reply.results),
             Err(error) => error,
         };

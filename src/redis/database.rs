@@ -140,7 +140,7 @@ impl Databases {
         let DatabaseClient { node, caller, .. } = client;
         let keyspace = &name.keyspace;
         let required = RequiredAccess::Cluster(Permission::Admin);
-        let user = node.access().authorize(Some(caller), required).map_err(|error| {
+        let user = node.access.authorize(Some(caller), required).map_err(|error| {
             log_denied_request(node, "redis", caller, &error);
             match error {
                 RequestError::Denied(_) => RespValue::error(format!(
@@ -164,7 +164,7 @@ impl Databases {
             return Ok(database);
         }
         let created = propose_keyspace(node, keyspace).await;
-        if let (Some(log), Ok(())) = (node.audit().log(), &created) {
+        if let (Some(log), Ok(())) = (node.audit.log(), &created) {
             let mut event = AuditEvent::new(log, "CreateKeyspace", caller.address);
             event.user = user;
             event.keyspace = Some(Arc::clone(keyspace));
@@ -184,7 +184,7 @@ impl Databases {
         let options =
             RequestOptions { timeout: Some(CREATION_TIMEOUT), ..database.options.clone() };
         let read = Request { key: Key::from("leader"), operation: Operation::Exists, options };
-        let _has_leader = node.kv().call(read).await;
+        let _has_leader = node.kv.call(read).await;
         Ok(database)
     }
 }
@@ -199,7 +199,7 @@ async fn propose_keyspace(node: &Node, name: &str) -> Result<(), RequestError> {
         options: Default::default(),
     };
     let timeout = Some(CREATION_TIMEOUT);
-    let cluster = node.cluster();
+    let cluster = &node.cluster;
     cluster
         .propose_and_wait_until_applied(command, timeout, |_, state| {
             state.keyspace_named(name).map(drop)
@@ -218,10 +218,10 @@ impl<'a> Database<'a> {
         let mut options = RequestOptions {
             keyspace: Some(Arc::clone(&name.keyspace)),
             caller: Some(Arc::clone(client.caller)),
-            timeout: Some(client.node.requests().request_timeout() + FAILOVER_ALLOWANCE),
+            timeout: Some(client.node.requests.request_timeout() + FAILOVER_ALLOWANCE),
             ..RequestOptions::default()
         };
-        match client.node.procedures().layout(&options).await {
+        match client.node.procedures.layout(&options).await {
             Ok(layout) => {
                 if layout.mode != Mode::Strong {
                     options.timeout = None;
@@ -240,7 +240,7 @@ impl<'a> Database<'a> {
 
     /// Returns how long a request to the keyspace may take.
     pub(crate) fn timeout(&self) -> Duration {
-        self.options.timeout.unwrap_or_else(|| self.client.node.requests().request_timeout())
+        self.options.timeout.unwrap_or_else(|| self.client.node.requests.request_timeout())
     }
 
     /// Executes an ordinary key-value request.
@@ -251,7 +251,7 @@ impl<'a> Database<'a> {
     ) -> impl Future<Output = Result<Reply, RequestError>> + use<'a> {
         let node = self.client.node;
         let request = Request { key, operation, options: self.options.clone() };
-        self.client.unless_abandoned(move || node.kv().call(request))
+        self.client.unless_abandoned(move || node.kv.call(request))
     }
 
     /// Returns the recorder for commands that fail before they become requests.
@@ -271,7 +271,7 @@ impl<'a> Database<'a> {
         for group in groups {
             let value_bytes = group.get(1).map_or(0, |value| value.len());
             if let Err(error) =
-                self.client.node.requests().check_sizes(&to_key(&group[0]), value_bytes)
+                self.client.node.requests.check_sizes(&to_key(&group[0]), value_bytes)
             {
                 let error = error_reply(error);
                 let rejected = [std::slice::from_ref(name), group].concat();
@@ -294,7 +294,7 @@ impl<'a> Database<'a> {
             operation: operation.clone(),
             options: self.options.clone(),
         });
-        let service = self.client.node.requests();
+        let service = &self.client.node.requests;
         service.authorize_batch(&self.options, &mut requests).map_err(error_reply)
     }
 
@@ -302,6 +302,6 @@ impl<'a> Database<'a> {
     pub(crate) fn authorize_all_keys(&self, writes: bool) -> Result<(), RequestError> {
         let required =
             RequiredAccess::Keys { keyspace: self.layout.id, prefix: b"", reads: true, writes };
-        self.client.node.access().authorize(Some(self.client.caller), required).map(drop)
+        self.client.node.access.authorize(Some(self.client.caller), required).map(drop)
     }
 }

@@ -125,7 +125,7 @@ fn section_fields(
             ]
         }
         "Persistence" => vec![
-            ("loading", u8::from(!node.cluster().readiness().ready).to_string()),
+            ("loading", u8::from(!node.cluster.readiness().ready).to_string()),
             ("aof_enabled", "1".to_owned()),
         ],
         "Stats" => {
@@ -177,7 +177,7 @@ fn describe_command(name: &str, CommandTotals { calls, time }: CommandTotals) ->
 /// and that the caller may read. The average TTL is not known, but parsers require the field.
 async fn describe_database(client: DatabaseClient<'_>, name: &DatabaseName) -> Option<String> {
     // Consult the local state first, because opening an unknown keyspace queries the system group.
-    let state = client.node.cluster().system_state()?;
+    let state = client.node.cluster.system_state()?;
     state.keyspace_named(&name.keyspace).filter(|keyspace| keyspace.mode == Mode::Strong)?;
     let mut database = Database::open(client, name).await.ok()??;
     database.authorize_all_keys(false).ok()?;

@@ -94,7 +94,7 @@ impl PubSub {
 
     /// Returns the number of distinct channels and patterns that have subscribers on this node.
     pub(crate) fn counts(&self) -> SubscriptionCounts {
-        SubscriptionCounts::from_fn(|scope| self.node.broadcasts().local_name_count(scope))
+        SubscriptionCounts::from_fn(|scope| self.node.broadcasts.local_name_count(scope))
     }
 
     /// Checks that `caller` may publish `message`.
@@ -103,7 +103,7 @@ impl PubSub {
         caller: &Caller,
         message: &TopicMessage,
     ) -> Result<(), RespValue> {
-        self.node.broadcasts().check_message_size(message).map_err(error_reply)?;
+        self.node.broadcasts.check_message_size(message).map_err(error_reply)?;
         self.authorize(caller, TopicAction::Publish, message.topic.as_bytes())?;
         if is_event_channel(message.topic.as_bytes()) {
             return Err(RespValue::error(
@@ -130,7 +130,7 @@ impl PubSub {
             return checks.into_iter().filter_map(Result::err).collect();
         }
         let namespace = if is_sharded { SHARD_CHANNEL_NAMESPACE } else { CHANNEL_NAMESPACE };
-        let published = self.node.broadcasts().publish(namespace, messages).await;
+        let published = self.node.broadcasts.publish(namespace, messages).await;
         let mut counts = published.map(Vec::into_iter).map_err(error_reply);
         let replies = checks.into_iter().map(|check| match (check, &mut counts) {
             (Err(error), _) => error,
@@ -179,7 +179,7 @@ impl PubSub {
         }
         check_pattern(pattern)?;
         let prefix = Key::new(literal_prefix(pattern));
-        let channels = self.node.broadcasts().list_topics(namespace, prefix).await;
+        let channels = self.node.broadcasts.list_topics(namespace, prefix).await;
         let channels = Vec::from_iter(channels.map_err(error_reply)?);
         let is_listed =
             |name: &&Key| glob_match(pattern, &name.0) && self.may_read(caller, &name.0);
@@ -201,7 +201,7 @@ impl PubSub {
             .iter()
             .try_for_each(|name| self.authorize(caller, TopicAction::Subscribe, name))?;
         let names: Vec<Key> = channels.iter().map(to_key).collect();
-        let counts = self.node.broadcasts().count_subscribers(namespace, names.clone()).await;
+        let counts = self.node.broadcasts.count_subscribers(namespace, names.clone()).await;
         let pairs = names.iter().zip(counts.map_err(error_reply)?);
         let pairs = pairs.flat_map(|(name, count)| [bulk_name(name), RespValue::count(count)]);
         Ok(RespValue::Array(pairs.collect()))
@@ -209,14 +209,14 @@ impl PubSub {
 
     /// Counts the distinct patterns to which `caller` could subscribe itself.
     async fn count_patterns(&self, caller: &Caller) -> Result<RespValue, RespValue> {
-        let patterns = self.node.broadcasts().list_patterns(CHANNEL_NAMESPACE).await;
+        let patterns = self.node.broadcasts.list_patterns(CHANNEL_NAMESPACE).await;
         let mut patterns = patterns.map_err(error_reply)?;
         patterns.retain(|pattern| self.may_read(caller, literal_prefix(&pattern.0)));
         Ok(RespValue::count(patterns.len()))
     }
 
     fn may_read(&self, caller: &Caller, prefix: &[u8]) -> bool {
-        let broadcasts = self.node.broadcasts();
+        let broadcasts = &self.node.broadcasts;
         broadcasts.check_access(caller, TopicAction::Subscribe, &self.keyspace, prefix).is_ok()
     }
 
@@ -228,7 +228,7 @@ impl PubSub {
         prefix: &[u8],
     ) -> Result<(), RespValue> {
         let keyspace = &self.keyspace;
-        match self.node.broadcasts().authorize(caller, action, keyspace, prefix) {
+        match self.node.broadcasts.authorize(caller, action, keyspace, prefix) {
             Err(denial @ RequestError::Denied(AccessError::Forbidden { .. })) => {
                 Err(RespValue::error(format!(
                     "NOPERM {denial}; a channel requires the same grant as the key of that name \
@@ -246,7 +246,7 @@ impl PubSub {
         name: &[u8],
     ) -> Result<(), RespValue> {
         if scope == CHANNELS && is_event_channel(name) {
-            let user = self.node.access().authorize(Some(caller), RequiredAccess::Authenticated);
+            let user = self.node.access.authorize(Some(caller), RequiredAccess::Authenticated);
             return user.map(drop).map_err(error_reply);
         }
         let prefix = if scope == PATTERNS { literal_prefix(name) } else { name };
@@ -319,7 +319,7 @@ impl Subscriber {
             }
             let _is_idle =
                 tokio::time::timeout(IDLE_CHECK_INTERVAL, active.subscriber.ready()).await;
-            self.pubsub.node.draining().check_clients_may_stay().map_err(error_reply)?;
+            self.pubsub.node.draining.check_clients_may_stay().map_err(error_reply)?;
             active.check_permissions(&self.pubsub)?;
             let frames = active.take_frames(MAX_WRITE_BYTES)?;
             if !frames.is_empty() {
@@ -344,8 +344,8 @@ impl Subscriber {
         let active = self.active.get_or_insert_with(|| Subscriptions {
             subscriber: pubsub
                 .node
-                .broadcasts()
-                .subscriber(pubsub.node.access().user_id(Some(caller)), glob_match),
+                .broadcasts
+                .subscriber(pubsub.node.access.user_id(Some(caller)), glob_match),
             caller: Arc::clone(caller),
             checked_state: None,
             announcer: None,
@@ -416,16 +416,16 @@ impl Subscriptions {
     /// Checks that the caller may still hold all subscriptions.
     fn check_permissions(&mut self, pubsub: &PubSub) -> Result<(), RespValue> {
         let node = &pubsub.node;
-        node.cluster().require_cluster_components().map_err(error_reply)?;
-        node.cluster().check_permissions_not_outdated().map_err(error_reply)?;
-        if !node.access().requires_auth() {
+        node.cluster.require_cluster_components().map_err(error_reply)?;
+        node.cluster.check_permissions_not_outdated().map_err(error_reply)?;
+        if !node.access.requires_auth() {
             return Ok(());
         }
         // Grants change only with the system state. Credentials can also expire or be denied.
-        let state = node.cluster().system_state();
+        let state = node.cluster.system_state();
         let is_unchanged = state.as_ref().map(Arc::as_ptr)
             == self.checked_state.as_ref().map(Arc::as_ptr)
-            && node.access().authorize(Some(&self.caller), RequiredAccess::Authenticated).is_ok();
+            && node.access.authorize(Some(&self.caller), RequiredAccess::Authenticated).is_ok();
         if is_unchanged {
             return Ok(());
         }

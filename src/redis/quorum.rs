@@ -154,7 +154,7 @@ async fn execute_pipeline(
     let node = database.client.node;
     let is_concurrent =
         commands.len() > 1 && node.config.redis.pipeline_order == PipelineOrder::Partition;
-    if is_concurrent && let Ok(attached) = node.cluster().require_cluster_components() {
+    if is_concurrent && let Ok(attached) = node.cluster.require_cluster_components() {
         let partitioning = ResolvedKeyspace::Quorum(database.layout.id).partitioning(attached);
         let partition = |key: &Argument| partitioning.partition_for_key(&to_key(key));
         return execute_concurrently(database, commands, partition, replies).await;

@@ -34,7 +34,7 @@ impl Recorder<'_> {
     /// Returns one part for each command that a call has executed, or for every command if the call
     /// has no reply. Units that the leader did not execute are omitted, because they are resent.
     pub(crate) fn describe_call(self, units: &[Unit], reply: Option<&BatchReply>) -> Vec<CallPart> {
-        let needs_keys = reply.is_none() || self.node.audit().is_keyspace_audited(self.keyspace);
+        let needs_keys = reply.is_none() || self.node.audit.is_keyspace_audited(self.keyspace);
         let executed = reply.map_or(units.len(), |reply| reply.replies.len());
         let mut reports = reply.into_iter().flat_map(|reply| &reply.reports).peekable();
         let mut parts = Vec::with_capacity(executed);
@@ -118,7 +118,7 @@ impl Recorder<'_> {
         if command.accepts_argument_count(arguments.len()) {
             rejected.keys = command.key_arguments(arguments).map(to_key).collect();
         }
-        self.node.requests().record_rejection(rejected, error_code(error));
+        self.node.requests.record_rejection(rejected, error_code(error));
     }
 
     /// Records that this node has rejected all commands of a unit, and returns `error`.
@@ -130,7 +130,7 @@ impl Recorder<'_> {
     /// Records that this node has rejected input without parsing it.
     pub(crate) fn reject_input(self, error: &RespValue) {
         let rejected = self.describe(OperationKind::Unparsed);
-        self.node.requests().record_rejection(rejected, error_code(error));
+        self.node.requests.record_rejection(rejected, error_code(error));
     }
 
     fn describe(self, operation: OperationKind) -> RejectedRequest {

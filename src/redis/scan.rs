@@ -133,7 +133,7 @@ impl<'a> KeyPages<'a> {
                  connection to iterate over a large keyspace",
             ));
         }
-        let list = || node.listing().list_keys(request.clone(), self.database.options.clone());
+        let list = || node.listing.list_keys(request.clone(), self.database.options.clone());
         let listed = self.database.client.unless_abandoned(list).await;
         let page = listed.map_err(read_error_reply)?;
         if page.cursor.is_some() {
@@ -312,7 +312,7 @@ async fn delete_all_keys(
     database: &Database<'_>,
     has_deleted: &mut bool,
 ) -> Result<(), RequestError> {
-    let deletes = database.client.node.range_deletes();
+    let deletes = &database.client.node.range_deletes;
     // Fall back to batches only if the leader has replied with an error. A call that failed without
     // a reply may still take effect, and could then delete keys that were written after the
     // fallback.

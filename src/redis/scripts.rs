@@ -67,10 +67,10 @@ impl ScriptCache {
     pub(crate) fn new(node: Arc<Node>) -> ScriptCache {
         let scripts = Arc::new(SharedScripts::default());
         let listener: Weak<SharedScripts> = Arc::downgrade(&scripts);
-        node.broadcasts().add_listener(SCRIPT_NAMESPACE, listener);
+        node.broadcasts.add_listener(SCRIPT_NAMESPACE, listener);
         let killer = Arc::new(ScriptKiller(Arc::clone(&node)));
         let listener: Weak<ScriptKiller> = Arc::downgrade(&killer);
-        node.broadcasts().add_listener(SCRIPT_NAMESPACE, listener);
+        node.broadcasts.add_listener(SCRIPT_NAMESPACE, listener);
         ScriptCache { compiler: Compiler::new(Arc::clone(&node)), node, scripts, _killer: killer }
     }
 
@@ -115,7 +115,7 @@ impl ScriptCache {
         if subcommand.eq_ignore_ascii_case(b"flush") || subcommand.eq_ignore_ascii_case(b"kill") {
             // These subcommands affect the scripts of all databases.
             let required = RequiredAccess::Cluster(Permission::Write);
-            self.node.access().authorize(Some(caller), required).map_err(error_reply)?;
+            self.node.access.authorize(Some(caller), required).map_err(error_reply)?;
         }
         Ok(())
     }
@@ -162,8 +162,8 @@ impl ScriptCache {
     /// Returns whether `caller` may add scripts to the cache.
     fn may_add_scripts(&self, caller: &Caller) -> bool {
         let now_ms = self.node.local.env.wall_ms();
-        let state = self.node.cluster().system_state();
-        !self.node.access().requires_auth()
+        let state = self.node.cluster.system_state();
+        !self.node.access.requires_auth()
             || state.is_some_and(|state| state.access().may_access_any_key(caller, now_ms))
     }
 
@@ -193,7 +193,7 @@ impl ScriptCache {
 
     /// Appends the caller's user ID to a topic, so that all nodes charge the script to that user.
     fn topic_for(&self, topic: &[u8], caller: &Caller) -> Vec<u8> {
-        let user = self.node.access().user_id(Some(caller));
+        let user = self.node.access.user_id(Some(caller));
         [topic, user.0.to_be_bytes().as_slice()].concat()
     }
 
@@ -210,7 +210,7 @@ impl ScriptCache {
     async fn broadcast(&self, topic: &[u8], payload: &[u8]) -> Result<u64, RespValue> {
         let payload = Bytes::copy_from_slice(payload);
         let messages = vec![TopicMessage { topic: Key::new(topic), payload }];
-        let published = self.node.broadcasts().publish(SCRIPT_NAMESPACE, messages).await;
+        let published = self.node.broadcasts.publish(SCRIPT_NAMESPACE, messages).await;
         published.map(|counts| counts.iter().sum()).map_err(error_reply)
     }
 }

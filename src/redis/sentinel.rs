@@ -85,7 +85,7 @@ struct Sentinel<'a> {
 
 impl<'a> Sentinel<'a> {
     fn new(node: &'a Node) -> Result<Self, RequestError> {
-        Ok(Sentinel { node, endpoints: Endpoints::new(node.cluster())? })
+        Ok(Sentinel { node, endpoints: Endpoints::new(&node.cluster)? })
     }
 
     /// Returns the node that the clients of `service` should use.

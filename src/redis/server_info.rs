@@ -58,7 +58,7 @@ pub(crate) fn config_reply(node: &Node, keyspace: &str, arguments: &[Argument]) 
 
 /// Returns the storage quota of a database, which clients see as `maxmemory`.
 pub(crate) fn quota_usage(node: &Node, keyspace: &str) -> Option<QuotaUsage> {
-    node.local.quotas.usage(node.cluster().system_state()?.keyspace_named(keyspace)?.id)
+    node.local.quotas.usage(node.cluster.system_state()?.keyspace_named(keyspace)?.id)
 }
 
 /// Returns the `maxmemory-policy` of a database. Job queues warn unless it is `noeviction`.
@@ -73,7 +73,7 @@ pub(crate) fn eviction_policy(usage: Option<QuotaUsage>) -> &'static str {
 /// write quorum minus one, because Redis does not count the primary. There is no need to wait,
 /// because a write quorum has already stored each acknowledged write.
 pub(crate) fn wait_command_reply(node: &Node, keyspace: &str) -> RespValue {
-    let state = node.cluster().system_state();
+    let state = node.cluster.system_state();
     // A database that is not created yet will have the replication of the default keyspace.
     let find = |name| state.as_ref()?.keyspace_named(name);
     let keyspace = find(keyspace).or_else(|| find(DEFAULT_KEYSPACE_NAME));
@@ -110,7 +110,7 @@ fn assign_slots(nodes: Vec<(NodeId, SocketAddr)>) -> Vec<SlotRange> {
 /// Returns the nodes in this node's region that are up and not drained.
 fn serving_nodes(node: &Node) -> Vec<(NodeId, SocketAddr)> {
     let (Some(state), Ok(attached)) =
-        (node.cluster().system_state(), node.cluster().require_cluster_components())
+        (node.cluster.system_state(), node.cluster.require_cluster_components())
     else {
         return Vec::new();
     };

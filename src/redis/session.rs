@@ -151,7 +151,7 @@ impl<'a> Session<'a> {
         };
         // A client certificate may already identify the user. Set the user now, because each user
         // has a share of the connection limit.
-        connection.set_user(server.node.access().user_id(Some(&session.caller)));
+        connection.set_user(server.node.access.user_id(Some(&session.caller)));
         session.denial = session.check_may_send_commands().err();
         session
     }
@@ -167,7 +167,7 @@ impl<'a> Session<'a> {
     /// Charges the connection's memory to its authenticated user. If the credentials are no longer
     /// valid, the previous user is still charged.
     pub(crate) fn update_user(&mut self) {
-        let user = self.server.node.access().user_id(Some(&self.caller));
+        let user = self.server.node.access.user_id(Some(&self.caller));
         if user != UserId::ANONYMOUS {
             self.replies.set_user(user);
         }
@@ -218,7 +218,7 @@ impl<'a> Session<'a> {
 
     /// Returns whether this node reaches too few nodes to serve the selected database.
     pub(crate) fn is_cut_off(&self) -> bool {
-        Endpoints::new(self.server.node.cluster())
+        Endpoints::new(&self.server.node.cluster)
             .is_ok_and(|endpoints| endpoints.is_cut_off(&self.database.keyspace))
     }
 
@@ -256,10 +256,10 @@ impl<'a> Session<'a> {
         let node = &self.server.node;
         check_connection_limit(node, &self.client.connection)?;
         if !self.tracker.is_exempt_from_drain(node.local.env.now()) {
-            node.draining().check_not_drained()?;
+            node.draining.check_not_drained()?;
         }
-        if node.access().requires_auth() {
-            node.access().authorize(Some(&self.caller), RequiredAccess::Authenticated)?;
+        if node.access.requires_auth() {
+            node.access.authorize(Some(&self.caller), RequiredAccess::Authenticated)?;
         }
         Ok(())
     }
@@ -358,7 +358,7 @@ impl<'a> Session<'a> {
         command: &BlockedCommand,
     ) -> Result<Option<RespValue>, PopOutcomeUnknown> {
         // A drain cannot wait for a blocked command, even if it is part of a pipeline.
-        let may_stay = self.server.node.draining().check_clients_may_stay();
+        let may_stay = self.server.node.draining.check_clients_may_stay();
         if let Err(error) = may_stay.and_then(|()| self.check_may_send_commands()) {
             return Ok(Some(error_reply(error)));
         }
@@ -467,7 +467,7 @@ impl<'a> Session<'a> {
         // Check each command here, because rejecting a batch would fail the commands around it too.
         let max = node.limits().max_key_bytes;
         if let Some(key) = command.key_arguments(arguments).find(|key| key.len() > max) {
-            node.requests().check_sizes(&to_key(key), 0).map_err(error_reply)?;
+            node.requests.check_sizes(&to_key(key), 0).map_err(error_reply)?;
         }
         if self.transaction.queue.is_some() {
             self.validate_in_transaction(command, arguments)?;
@@ -597,7 +597,7 @@ impl<'a> Session<'a> {
             }
             // `PING` is the usual health check, so it must fail until the node has joined.
             (ServerCommand::Ping, []) => {
-                node.cluster().require_cluster_components().map_err(error_reply)?;
+                node.cluster.require_cluster_components().map_err(error_reply)?;
                 RespValue::simple("PONG")
             }
             (ServerCommand::Ping | ServerCommand::Echo, [text]) => RespValue::Bulk(to_value(text)),
@@ -745,7 +745,7 @@ impl<'a> Session<'a> {
     fn authenticate(&mut self, user: Option<&[u8]>, token: &[u8]) -> Result<(), RespValue> {
         let node = &self.server.node;
         let caller = identify_caller(node, Some(token), &self.client.connection);
-        let found = node.access().authorize(Some(&caller), RequiredAccess::Authenticated);
+        let found = node.access.authorize(Some(&caller), RequiredAccess::Authenticated);
         if let Err(error) = &found {
             log_denied_request(node, "redis", &caller, error);
         }
@@ -755,7 +755,7 @@ impl<'a> Session<'a> {
         match found {
             Err(error) if !matches!(error, RequestError::Denied(_)) => Err(error_reply(error)),
             Ok(found) if found.as_deref().is_none_or(matches_user) => {
-                self.client.connection.set_user(node.access().user_id(Some(&caller)));
+                self.client.connection.set_user(node.access.user_id(Some(&caller)));
                 self.caller = caller;
                 self.denial = self.check_may_send_commands().err();
                 Ok(())

@@ -206,7 +206,7 @@ async fn call(
         let reply = reply.map(|reply| decoded.get_or_init(|| reply));
         database.recorder().describe_call(units, reply)
     };
-    let execute = || client.node.procedures().call(&call, &parts);
+    let execute = || client.node.procedures.call(&call, &parts);
     let result = if let Some(cancellation) = &call.cancellation {
         // Do not start the call if the client has already given up.
         client.unless_abandoned(|| std::future::ready(Ok(()))).await?;
@@ -251,7 +251,7 @@ fn build_call(
     let node = database.client.node;
     let settings = &node.config.redis;
     let script_limits = settings.scripts.then(|| script_limits(&node.config));
-    let is_audited = node.audit().is_keyspace_audited(database.options.keyspace_name());
+    let is_audited = node.audit.is_keyspace_audited(database.options.keyspace_name());
     let mut call = ProcedureCall {
         procedure: ProcedureId::REDIS,
         shard,

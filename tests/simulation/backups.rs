@@ -60,7 +60,6 @@ pub(crate) async fn run_backup_request(
     machine: usize,
     request: &BackupRequest,
 ) -> Option<Result<(), RequestError>> {
-    let run =
-        async |node: &Node| node.backups().run_backup_operation(request, &Arc::default()).await;
+    let run = async |node: &Node| node.backups.run_backup_operation(request, &Arc::default()).await;
     cluster.call(machine, run).await
 }

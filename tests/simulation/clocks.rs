@@ -55,8 +55,7 @@ impl ClockFixture {
     }
 
     fn warns_about_clock(&self, machine: usize) -> bool {
-        let status =
-            self.cluster.session(machine).expect("node is running").node.reports().status();
+        let status = self.cluster.session(machine).expect("node is running").node.reports.status();
         status.warnings.iter().any(|warning| warning.text.contains("wall clock"))
     }
 }

@@ -521,12 +521,12 @@ impl SimCluster {
         nodes.len() == machines
             && Arc::strong_count(&self.pending_changes) == 1
             && nodes.iter().all(|node| {
-                let status = node.reports().status();
+                let status = node.reports.status();
                 let all_connected = status.members.iter().all(|member| {
                     member.agrees && (member.is_self || (member.connected && member.state == "up"))
                 });
                 let settled = status.ring.as_ref().is_some_and(|ring| ring.moving == 0)
-                    && (node.cluster().system_state())
+                    && (node.cluster.system_state())
                         .is_some_and(|state| state.partition_map().outages().is_empty());
                 status.is_ready() && settled && status.members.len() == machines && all_connected
             })
@@ -535,7 +535,7 @@ impl SimCluster {
     /// Describes the state of each running node, for failure messages.
     pub(crate) fn describe_nodes(&self) -> String {
         let describe = |node: &Arc<Node>| {
-            let status = node.reports().status();
+            let status = node.reports.status();
             let moving = status.ring.as_ref().map(|ring| ring.moving);
             format!(
                 "{} ({:?}, {} members, moving {moving:?}, {:?})",
@@ -551,7 +551,7 @@ impl SimCluster {
     /// Describes the undelivered hints on all nodes.
     pub(crate) fn describe_pending_hints(&self) -> Vec<String> {
         let mut descriptions = Vec::new();
-        for status in self.running_nodes().iter().map(|node| node.reports().status()) {
+        for status in self.running_nodes().iter().map(|node| node.reports.status()) {
             let targets = status.members.iter().filter(|member| member.hint_bytes > 0);
             descriptions.extend(targets.map(|target| {
                 let holder = &status.name;
@@ -598,7 +598,7 @@ impl SimCluster {
         let options = RequestOptions { keyspace: Some(keyspace.into()), ..Default::default() };
         let owners = (0..self.spec.machines).find_map(|machine| {
             let node = self.session(machine)?.node;
-            let owners = node.inspection().owners_in_keyspace(key, options.clone().into());
+            let owners = node.inspection.owners_in_keyspace(key, options.clone().into());
             owners.now_or_never()?.ok()
         });
         let owners = owners.into_iter().flat_map(|found| found.owners);

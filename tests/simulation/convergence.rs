@@ -62,7 +62,7 @@ pub(crate) fn read_local_record(
     key: &Key,
 ) -> Result<Option<RowData>, String> {
     let store = node.store().map_err(|error| error.to_string())?;
-    let state = node.cluster().system_state();
+    let state = node.cluster.system_state();
     let keyspace = match keyspace {
         None => KeyspaceId::DEFAULT,
         Some(name) => {
@@ -70,7 +70,7 @@ pub(crate) fn read_local_record(
             known.ok_or_else(|| format!("there is no keyspace named {name:?}"))?.id
         }
     };
-    let keyspace_partition = (keyspace, node.inspection().owners(key).partition);
+    let keyspace_partition = (keyspace, node.inspection.owners(key).partition);
     store.read(keyspace_partition, key).map_err(|error| error.to_string())
 }
 

@@ -114,13 +114,13 @@ fn hot_key_is_reported_until_requests_stop() {
             "reads should fit in one window"
         );
         cluster.scheduler.sleep(Duration::from_secs(10)).await;
-        let hot = node.reports().status().hot_keys;
+        let hot = node.reports.status().hot_keys;
         let [hottest] = hot.as_slice() else { panic!("{hot:?}") };
         assert_eq!((hottest.keyspace.as_str(), hottest.key.as_str()), ("default", "hot"));
         assert!((60..90).contains(&hottest.share_percent), "{hottest:?}");
         assert!((100..200).contains(&hottest.requests_per_second), "{hottest:?}");
         cluster.scheduler.sleep(Duration::from_secs(20)).await;
-        assert_eq!(node.reports().status().hot_keys, []);
+        assert_eq!(node.reports.status().hot_keys, []);
         cluster.shut_down();
     });
 }
@@ -165,7 +165,7 @@ fn background_work_waits_while_clients_keep_a_node_busy() {
         }
         cluster.start_node(absent);
         let admission = || {
-            let mut activities = node.reports().status().activities.into_iter();
+            let mut activities = node.reports.status().activities.into_iter();
             let admission = activities.find(|activity| activity.name == "admission");
             admission.expect("status should include the admission activity")
         };
@@ -225,7 +225,7 @@ fn unresponsive_replica_does_not_use_client_capacity() {
         // A write can be acknowledged to the client while it still waits for the unresponsive
         // replica. The number of such writes is capped at four times the in-flight limit. Writes
         // beyond the cap stop waiting and store hints instead.
-        let metrics = node.reports().metrics_text();
+        let metrics = node.reports.metrics_text();
         let metric = |name: &str| {
             let line = metrics.lines().find_map(|line| line.strip_prefix(name));
             line.and_then(|value| value.trim().parse::<usize>().ok()).expect(name)
@@ -265,7 +265,7 @@ fn slow_replica_is_reported_and_does_not_delay_writes() {
             }
         };
         let reported = || {
-            let status = node.reports().status();
+            let status = node.reports.status();
             let members = status.members.iter().filter(|member| member.slow);
             let slow: Vec<_> = members.map(|member| member.node_id.clone()).collect();
             let warned = status.warnings.iter().any(|warning| warning.text.contains(" is slow ("));
@@ -297,7 +297,7 @@ fn reads_avoid_a_hung_replica() {
         let is_other = |machine: &usize| !primaries.contains(machine);
         let coordinator = (0..SPEC.machines).find(is_other).expect("five nodes, three replicas");
         let node = cluster.session(coordinator).expect("node is running").node;
-        let first = node.inspection().owners(&key).owners[0].node_id;
+        let first = node.inspection.owners(&key).owners[0].node_id;
         let hung = primaries.iter().find(|machine| cluster.node_ids()[machine] == first);
         cluster.set_paused(*hung.expect("the first owner is a primary"), true);
         let mut hedged = 0;
@@ -310,7 +310,7 @@ fn reads_avoid_a_hung_replica() {
         }
         assert!((1..=2).contains(&hedged), "{hedged} reads waited for the hung replica");
         assert!(
-            node.reports()
+            node.reports
                 .status()
                 .members
                 .iter()
@@ -355,7 +355,7 @@ fn quorum_keyspaces_work_without_system_group_majority() {
             options: Default::default(),
         };
         assert!(
-            node.cluster().propose(command).await.is_err(),
+            node.cluster.propose(command).await.is_err(),
             "the system group committed without a majority"
         );
         cluster.shut_down();

@@ -392,7 +392,7 @@ async fn try_commit_node_removal(
             let result = tokio::select! {
                 biased;
                 () = session.wait_for_crash() => continue,
-                result = node.ring().change_ring(&request) => result,
+                result = node.ring.change_ring(&request) => result,
             };
             cluster.log(format_args!("{coordinator} requests removal of n{machine}: {result:?}"));
             if result.is_ok() || cluster.is_removed(machine) {

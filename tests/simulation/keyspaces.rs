@@ -117,7 +117,7 @@ pub(crate) async fn set_region_options(
 
 async fn wait_for_region_options(cluster: &SimCluster, name: &str, regions: &RegionOptions) {
     let has_options = |node: &Arc<Node>| {
-        let state = node.cluster().system_state();
+        let state = node.cluster.system_state();
         state.as_ref().and_then(|state| state.keyspace_named(name)).is_some_and(|keyspace| {
             regions.apply_to(&keyspace.regions, ReplicationOptions::default()) == keyspace.regions
         })
@@ -154,7 +154,7 @@ pub(crate) async fn create_quorum_keyspace(
         },
     };
     let node = cluster.running_nodes().into_iter().next().expect("a settled cluster has nodes");
-    let created = node.cluster().propose(command.forced_if(true)).await;
+    let created = node.cluster.propose(command.forced_if(true)).await;
     assert!(created.is_ok(), "cannot create a keyspace in a healthy cluster: {created:?}");
 }
 
@@ -205,7 +205,7 @@ async fn alter_keyspace(
             let result = tokio::select! {
                 biased;
                 () = session.wait_for_crash() => continue,
-                result = node.cluster().propose(alter.clone().forced_if(true)) => result,
+                result = node.cluster.propose(alter.clone().forced_if(true)) => result,
             };
             cluster.log(format_args!("{alter:?}: {result:?}"));
             if result.is_ok() {
@@ -229,7 +229,7 @@ pub(crate) fn second_keyspace_is_on_all_nodes(
 pub(crate) fn keyspace_is_on_all_nodes(cluster: &SimCluster, name: &str) -> bool {
     let nodes = cluster.running_nodes();
     nodes.iter().all(|item| {
-        item.cluster().system_state().is_some_and(|item| item.keyspace_named(name).is_some())
+        item.cluster.system_state().is_some_and(|item| item.keyspace_named(name).is_some())
     })
 }
 
@@ -287,8 +287,7 @@ mod tests {
         machines: std::ops::Range<usize>,
     ) {
         machines.for_each(|machine| cluster.start_node(machine));
-        let is_ready =
-            || cluster.running_nodes().iter().all(|node| node.cluster().readiness().ready);
+        let is_ready = || cluster.running_nodes().iter().all(|node| node.cluster.readiness().ready);
         assert_eventually(cluster, is_ready).await;
     }
 
@@ -322,7 +321,7 @@ mod tests {
     }
 
     async fn propose_command(cluster: &SimCluster, command: SystemCommand) {
-        cluster.session(1).unwrap().node.cluster().propose(command).await.unwrap();
+        cluster.session(1).unwrap().node.cluster.propose(command).await.unwrap();
     }
 
     #[test]
@@ -341,7 +340,7 @@ mod tests {
             };
             propose_command(&cluster, alter).await;
             let is_altered = || {
-                let state = cluster.session(0).unwrap().node.cluster().system_state().unwrap();
+                let state = cluster.session(0).unwrap().node.cluster.system_state().unwrap();
                 state.keyspace_named(&second_keyspace_name(SECOND)).unwrap().replication.factor == 3
             };
             assert_eventually(&cluster, is_altered).await;
@@ -400,15 +399,15 @@ mod tests {
             start_nodes_and_wait_until_ready(&cluster, 0..3).await;
             let node = |machine: usize| cluster.session(machine).unwrap().node;
             let leads = |machine: &usize| {
-                let status = node(*machine).reports().status();
+                let status = node(*machine).reports.status();
                 status.raft.unwrap_or_default().system_leader == status.node_id
             };
             let leads = (0..3).find(leads).expect("the system group has a leader");
             let leader = node(leads);
             let lagging = (leads + 1) % 3;
             cluster.network.set_raft_blocked(lagging, true);
-            let state = node(leads).cluster().system_state().unwrap();
-            let epoch = |machine: usize| node(machine).cluster().system_state().unwrap().epoch();
+            let state = node(leads).cluster.system_state().unwrap();
+            let epoch = |machine: usize| node(machine).cluster.system_state().unwrap().epoch();
             let before = epoch(leads);
             // Start a new ring epoch without moving any partition. To do so, report on behalf of
             // every member that partition 0 is in sync. That raises the partition's reap floor (the
@@ -419,17 +418,17 @@ mod tests {
                 let incarnation = entry.member.incarnation;
                 let partitions = BTreeMap::from([(PartitionId(0), share)]);
                 let shared = SystemCommand::ReportSyncMarks { node, incarnation, partitions };
-                leader.cluster().propose(shared).await.unwrap();
+                leader.cluster.propose(shared).await.unwrap();
             }
             assert_eventually(&cluster, || epoch(leads) > before).await;
             assert_eq!(epoch(lagging), before);
             let repairer = if lagging_node_repairs { node(lagging) } else { node(leads) };
-            let started = repairer.repairs().start_repair(None, None, false).unwrap().partitions;
+            let started = repairer.repairs.start_repair(None, None, false).unwrap().partitions;
             cluster.scheduler.sleep(Duration::from_millis(300)).await;
             cluster.network.set_raft_blocked(lagging, false);
-            let done = || repairer.repairs().repair_progress(started.run).unwrap().is_done();
+            let done = || repairer.repairs.repair_progress(started.run).unwrap().is_done();
             assert_eventually(&cluster, done).await;
-            let progress = repairer.repairs().repair_progress(started.run).unwrap().partitions;
+            let progress = repairer.repairs.repair_progress(started.run).unwrap().partitions;
             assert!(progress.compared > 0 && progress.failed == 0, "{progress:?}");
         });
     }
@@ -453,8 +452,7 @@ mod tests {
             start_nodes_and_wait_until_ready(&cluster, 0..3).await;
             create_second_keyspace(&cluster, SECOND).await;
             let knows_keyspace = |machine: &usize| {
-                let state =
-                    cluster.session(*machine).unwrap().node.cluster().system_state().unwrap();
+                let state = cluster.session(*machine).unwrap().node.cluster.system_state().unwrap();
                 state.keyspace_named(&second_keyspace_name(SECOND)).is_some()
             };
             let lagging: Vec<usize> = (0..3).filter(|machine| !knows_keyspace(machine)).collect();
@@ -482,7 +480,7 @@ mod tests {
                 let states = cluster
                     .running_nodes()
                     .into_iter()
-                    .map(|node| node.cluster().system_state().unwrap());
+                    .map(|node| node.cluster.system_state().unwrap());
                 states
                     .into_iter()
                     .all(|state| state.keyspace_named(&second_keyspace_name(SECOND)).is_none())

@@ -145,7 +145,7 @@ impl ListClient {
         let response = tokio::select! {
             biased;
             () = session.wait_for_crash() => None,
-            page = with_permission_check(&node.node, node.node.listing().list_keys(request, options.into())) => Some(page),
+            page = with_permission_check(&node.node, node.node.listing.list_keys(request, options.into())) => Some(page),
             () = self.cluster.scheduler.sleep(RESPONSE_TIMEOUT) => None,
         };
         self.cluster.log(format_args!("list response: {response:?}"));

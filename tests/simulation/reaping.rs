@@ -143,7 +143,7 @@ fn tombstone_is_purged_once_all_owners_have_it() {
         assert_eq!(fixture.read(0).await, (None, false));
         let nodes = fixture.cluster.running_nodes();
         let freed = |node: &Arc<Node>| {
-            let status = node.reports().status();
+            let status = node.reports.status();
             let mut activities = status.activities.iter();
             let reaping = activities
                 .find(|activity| activity.name == "reaping")
@@ -198,7 +198,7 @@ fn keyspace_created_while_a_node_is_down_is_not_mistaken_for_a_rollback() {
 
         cluster.start_node(absent);
         cluster.scheduler.sleep(REAP_AFTER * 4).await;
-        let status = cluster.session(absent).expect("the node is running").node.reports().status();
+        let status = cluster.session(absent).expect("the node is running").node.reports.status();
         assert!(status.is_ready(), "{}", status.serving_reason());
         // The next floor needs a report from the node, which must first pass the rollback check.
         fixture.write(owners[0], None, Level::All).await;
@@ -233,7 +233,7 @@ async fn run_late_hint_scenario() -> bool {
     let ids = fixture.cluster.node_ids();
     let has_hint = || {
         let status =
-            fixture.cluster.session(fallback).expect("the node is running").node.reports().status();
+            fixture.cluster.session(fallback).expect("the node is running").node.reports.status();
         status
             .members
             .iter()
@@ -291,7 +291,7 @@ async fn run_returning_owner_scenario() -> bool {
     let node = |machine: usize| fixture.cluster.session(machine).expect("the node is running").node;
     let step = || {
         let state =
-            node(coordinator).cluster().system_state().expect("the node has the system state");
+            node(coordinator).cluster.system_state().expect("the node has the system state");
         let mut moving = state.partition_map().active_moves();
         let step = moving.find(|(it, ..)| *it == partition).map(|(.., it)| it.phase.clone());
         (step, state.partition_map().is_settled(), state.members().len())
@@ -315,7 +315,7 @@ async fn run_returning_owner_scenario() -> bool {
 
     // Remove the new node, so that the partition returns to the owner with the stale row.
     let leave = RingChange { leave: vec![format!("n{JOINING}")], ..RingChange::default() };
-    node(coordinator).ring().change_ring(&leave).await.expect("the required nodes are up");
+    node(coordinator).ring.change_ring(&leave).await.expect("the required nodes are up");
     fixture.cluster.mark_as_leaving(JOINING);
     fixture.cluster.start_node(lost);
     let has_left = || fixture.cluster.is_settled() && fixture.cluster.session(JOINING).is_none();

@@ -104,7 +104,7 @@ impl NodeClient for Node {
     ) -> RequestResult<ReadResponse> {
         with_permission_check(
             self,
-            self.kv().call(Request { key, operation, options: options.into() }),
+            self.kv.call(Request { key, operation, options: options.into() }),
         )
         .await
     }

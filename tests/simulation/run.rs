@@ -386,7 +386,7 @@ pub(crate) async fn start_initial_nodes(cluster: &SimCluster) {
     }
     let up = wait_until(cluster, START_TIMEOUT, || cluster.is_settled()).await;
     let warnings: Vec<_> =
-        cluster.running_nodes().iter().map(|node| node.reports().status().warnings).collect();
+        cluster.running_nodes().iter().map(|node| node.reports.status().warnings).collect();
     assert!(up, "a cluster without faults did not start within {START_TIMEOUT:?}: {warnings:?}");
 }
 

@@ -49,7 +49,7 @@ pub(super) fn parse_grants(node: &Node, protos: Vec<v1::Grant>) -> Result<BTreeS
         let permission = permission.ok_or_else(|| {
             invalid("permission", format!("missing or unknown; use one of {valid_names}"))
         })?;
-        node.access().build_grant(permission, grant.keyspace, grant.prefix)
+        node.access.build_grant(permission, grant.keyspace, grant.prefix)
     };
     protos.into_iter().map(grant).collect()
 }

@@ -29,7 +29,7 @@ const REQUESTED_WITH_HEADER: &str = "x-requested-with";
     ),
 )]
 pub(super) async fn list_events(State(node): State<Arc<Node>>) -> Json<v1::EventsResponse> {
-    Json(node.reports().cluster_events().await)
+    Json(node.reports.cluster_events().await)
 }
 
 /// Returns all keyspaces, sorted by name.
@@ -85,7 +85,7 @@ pub(super) async fn list_backups(
     }
     let destination = uri::parse_single_param(request.uri(), "destination")?
         .ok_or_else(|| invalid("destination", "required; use a directory or a bucket URL"))?;
-    let backups = node.backups().check_backups(&destination).await?;
+    let backups = node.backups.check_backups(&destination).await?;
     Ok(Json(v1::ListBackupsResponse { backups: backups.into_values().collect() }))
 }
 
@@ -118,7 +118,7 @@ pub(super) async fn who_am_i(
     request: Request,
 ) -> Result<Json<Identity>, HttpError> {
     let caller = auth::caller_from_extensions(request.extensions());
-    let authorize = |required| node.access().authorize(caller.as_deref(), required);
+    let authorize = |required| node.access.authorize(caller.as_deref(), required);
     let name = authorize(RequiredAccess::Authenticated)?.unwrap_or_default();
     let mut identity = Identity {
         name,
@@ -128,7 +128,7 @@ pub(super) async fn who_am_i(
         may_administer: authorize(RequiredAccess::Cluster(Permission::Admin)).is_ok(),
     };
     // A node that has not joined a cluster has no users.
-    if let Some(state) = node.cluster().system_state() {
+    if let Some(state) = node.cluster.system_state() {
         identity.roles = admin::users::user_to_proto(&state, &identity.name).roles;
         let roles = admin::users::roles_to_proto(&state).into_iter();
         let held = roles.filter(|role| identity.roles.contains(&role.name));

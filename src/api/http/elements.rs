@@ -123,7 +123,7 @@ pub(crate) async fn list_elements(node: &Node, parts: &Parts) -> Result<Response
     let keyspace = options.keyspace.clone();
     let cursor = listing.cursor.as_deref();
     let range = ids.parse(listing.reverse)?;
-    let page = node.elements().list_elements(
+    let page = node.elements.list_elements(
         path.key.clone(),
         cursor,
         listing.limit,
@@ -200,8 +200,8 @@ pub(crate) async fn append_entry(
         Ok((name, parse_text_or_hex("value", field.value, field.value_hex)?))
     });
     let entry = NewEntry { fields: fields.collect::<Result<_>>()?, max_len: max_length, ttl };
-    let id = node.elements().append_entry(key.clone(), entry, options.clone()).await?;
-    let leader = node.cluster().leader_for_key(options.keyspace_name(), &key);
+    let id = node.elements.append_entry(key.clone(), entry, options.clone()).await?;
+    let leader = node.cluster.leader_for_key(options.keyspace_name(), &key);
     let response = Json(AppendedEntryBody { id: id.to_string() }).into_response();
     Ok(with_leader_header(response, leader_address(node, leader)))
 }

@@ -107,7 +107,7 @@ async fn list_keys(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
     condition::reject_single_key_headers(&parts.headers, &[CONTEXT_HEADER], "a list request")?;
     let caller = auth::caller_from_extensions(&parts.extensions);
     let options = RequestOptions { keyspace, caller, ..options };
-    Ok(Json(key_page_to_body(node.listing().list_keys(listing, options).await?)).into_response())
+    Ok(Json(key_page_to_body(node.listing.list_keys(listing, options).await?)).into_response())
 }
 
 /// One page of a key listing.
@@ -209,7 +209,7 @@ async fn delete_range(node: &Node, parts: &Parts) -> Result<Response, HttpError>
     let request =
         DeleteRangeRequest { bounds: listing.bounds, all, atomic, dry_run, cursor: listing.cursor };
     let DeletedBatch { deleted, cursor } =
-        node.range_deletes().delete_range(request, options).await?;
+        node.range_deletes.delete_range(request, options).await?;
     Ok(Json(DeletedBatchBody { deleted, cursor }).into_response())
 }
 

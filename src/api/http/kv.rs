@@ -422,7 +422,7 @@ async fn read_value_from_body(
 pub(crate) async fn execute(node: &Node, request: kv::Request) -> Result<Reply, HttpError> {
     let key = request.key.clone();
     let keyspace = request.options.keyspace.clone();
-    node.kv().call(request).await.map_err(|error| {
+    node.kv.call(request).await.map_err(|error| {
         let address = leader_for_error(node, keyspace.as_deref(), &key, &error);
         HttpError::from(error).with_leader(address)
     })

@@ -160,7 +160,7 @@ async fn reject_non_get_method(method: Method) -> Response {
 /// Handles a peer RPC that arrives on the client port, which happens when a joining node is given a
 /// client address as its seed. Responds with an error that names this node's peer address.
 async fn reject_peer_rpc(State(node): State<Arc<Node>>) -> Response {
-    let peer_address = node.cluster().initial_gossip_metadata().peer_address;
+    let peer_address = node.cluster.initial_gossip_metadata().peer_address;
     Status::unimplemented(format!(
         "this is the client port; to join the cluster, use the peer address {peer_address}"
     ))
@@ -258,16 +258,16 @@ pub(crate) async fn handle_readiness_probe(
     request: Request,
 ) -> Result<Response, HttpError> {
     let quorums = if uri::is_quorum_check_requested(request.uri())? {
-        node.reports().partition_availability()
+        node.reports.partition_availability()
     } else {
         None
     };
     let caller = auth::caller_from_extensions(request.extensions());
     let may_observe = node
-        .access()
+        .access
         .authorize(caller.as_deref(), RequiredAccess::Cluster(Permission::Observe))
         .is_ok();
-    let response = readiness_response(node.cluster().readiness(), quorums);
+    let response = readiness_response(node.cluster.readiness(), quorums);
     Ok(if may_observe { response } else { response.status().into_response() })
 }
 
@@ -295,7 +295,7 @@ pub(crate) async fn handle_node_status(
     request: Request,
 ) -> Json<NodeReport> {
     Json(
-        node.reports()
+        node.reports
             .status_for_caller(auth::caller_from_extensions(request.extensions()).as_deref()),
     )
 }
@@ -318,7 +318,7 @@ async fn handle_cluster_overview(
 ) -> Result<Response, HttpError> {
     let selected = uri::parse_single_param(request.uri(), "node")?.unwrap_or_default();
     let request = coterie_proto::v1::OverviewRequest { include_history: true, node: selected };
-    Ok(Json(node.reports().cluster_overview(&request).await).into_response())
+    Ok(Json(node.reports.cluster_overview(&request).await).into_response())
 }
 
 /// Returns 200 if a node can be stopped without making any keyspace unavailable, and otherwise 409.
@@ -341,7 +341,7 @@ async fn handle_stop_check(
     request: Request,
 ) -> Result<Response, HttpError> {
     let check_request = uri::parse_stop_check_query(request.uri())?;
-    let check = node.reports().check_stop(&check_request).await?;
+    let check = node.reports.check_stop(&check_request).await?;
     let status = if check.safe { StatusCode::OK } else { StatusCode::CONFLICT };
     Ok((status, Json(check)).into_response())
 }
@@ -368,13 +368,13 @@ pub(crate) async fn handle_ring_request(
     request: Request,
 ) -> Result<Response, HttpError> {
     let Some((key, options)) = uri::parse_ring_query(request.uri())? else {
-        return Ok(Json(node.reports().ring_view()).into_response());
+        return Ok(Json(node.reports.ring_view()).into_response());
     };
     let options =
         RequestOptions { caller: auth::caller_from_extensions(request.extensions()), ..options };
     let key = codec::parse_key_fields("", &key)?;
     let owners: OwnersResponse =
-        node.inspection().owners_in_keyspace(&key, options).await?.to_proto();
+        node.inspection.owners_in_keyspace(&key, options).await?.to_proto();
     Ok(Json(owners).into_response())
 }
 
@@ -415,7 +415,7 @@ async fn handle_inspect_request(
 pub(crate) async fn handle_transfers_request(
     State(node): State<Arc<Node>>,
 ) -> Result<Response, HttpError> {
-    Ok(Json(node.ring().transfer_progress()?).into_response())
+    Ok(Json(node.ring.transfer_progress()?).into_response())
 }
 
 /// Returns the metrics in the format that the scraper accepts.
@@ -432,7 +432,7 @@ pub(crate) async fn handle_metrics_scrape(
     headers: HeaderMap,
 ) -> Response {
     let format = metrics_content_type(&headers);
-    let text = node.reports().metrics_text();
+    let text = node.reports.metrics_text();
     let text = if format == OPEN_METRICS { text } else { to_prometheus_text(&text) };
     ([(header::CONTENT_TYPE, format)], text).into_response()
 }

@@ -55,7 +55,7 @@ pub(crate) async fn handle_watch_request(
             "a watch request requires GET, because a HEAD response has no body".to_owned();
         return Err(RequestError::Invalid { field: "watch", problem }.into());
     }
-    let mut watch = node.watches().watch(request, options).await?;
+    let mut watch = node.watches.watch(request, options).await?;
     if let Some(connection) = parts.extensions.get::<Arc<ConnectionState>>() {
         watch.set_connection(Arc::clone(connection));
     }

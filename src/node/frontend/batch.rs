@@ -141,7 +141,7 @@ pub async fn execute_batch<E: BatchEncoder>(
     items: Vec<BatchItem>,
     options: &RequestOptions,
 ) -> Result<Vec<E::Encoded>, RequestError> {
-    node.requests()
+    node.requests
         .authorize_batch(options, &mut items.iter().map(|item| to_request(item, options)))?;
     // The coordinator counts only the running items, but all of them are in memory until the end.
     let memory = memory_share(node, options.caller.as_deref());
@@ -150,7 +150,7 @@ pub async fn execute_batch<E: BatchEncoder>(
         return Err(memory_budget_exhausted_error(memory.max_bytes));
     }
     let budget = ResponseBudget::new(node.limits(), &memory);
-    let timeout = options.timeout.unwrap_or_else(|| node.requests().request_timeout());
+    let timeout = options.timeout.unwrap_or_else(|| node.requests.request_timeout());
     let arrived_at = node.local.env.now();
     let idempotent =
         options.idempotency_key.map(|key| idempotent_batch(key, &items)).transpose()?;
@@ -262,9 +262,9 @@ async fn execute_item<E: BatchEncoder>(
     let outcome = match admitted {
         Ok(()) => match idempotent {
             Some(batch) if !is_read(&item.operation) => {
-                node.kv().call_in_batch(to_request(item, options), batch, index).await
+                node.kv.call_in_batch(to_request(item, options), batch, index).await
             }
-            _ => node.kv().call(to_request(item, options)).await,
+            _ => node.kv.call(to_request(item, options)).await,
         },
         Err(error) => {
             let operation = OperationKind::from_request(&item.operation);
@@ -273,7 +273,7 @@ async fn execute_item<E: BatchEncoder>(
                 keys: vec![item.key.clone()],
                 ..RejectedRequest::new(operation, options.caller.clone())
             };
-            node.requests().record_rejection(rejected, error.code());
+            node.requests.record_rejection(rejected, error.code());
             Err(error)
         }
     };

@@ -23,15 +23,15 @@ pub fn identify_caller(
 ) -> Arc<Caller> {
     let token = token.map(Sha256::digest);
     let (address, peer_certificate) = connection.remote_identity();
-    let names = node.access().certificate_user_names(peer_certificate.clone());
-    let certificate = node.access().wrap_peer_certificate(peer_certificate);
+    let names = node.access.certificate_user_names(peer_certificate.clone());
+    let certificate = node.access.wrap_peer_certificate(peer_certificate);
     Arc::new(Caller { certificate, token, names, address, ..Caller::default() })
 }
 
 /// Returns the caller's share of the memory budget for partially received requests and unread
 /// responses.
 pub fn memory_share(node: &Node, caller: Option<&Caller>) -> Arc<ByteBudget> {
-    node.clients.pending.for_user(node.access().user_id(caller))
+    node.clients.pending.for_user(node.access.user_id(caller))
 }
 
 /// Marks `connection` as authenticated if `caller` has valid credentials or the cluster needs none.
@@ -40,8 +40,8 @@ pub fn authenticate_connection(node: &Node, caller: Option<&Caller>, connection:
     if connection.is_authenticated() {
         return;
     }
-    let access = node.access();
-    let is_authenticated = if node.cluster().system_state().is_none() {
+    let access = &node.access;
+    let is_authenticated = if node.cluster.system_state().is_none() {
         // The node does not know the users yet. Authentication requires TLS, so a node that accepts
         // plaintext is not going to ask for credentials.
         !node.tls.is_required()
@@ -62,7 +62,7 @@ pub fn log_denied_request(
     caller: &Caller,
     denial: &RequestError,
 ) {
-    if let (Some(log), RequestError::Denied(_)) = (node.audit().log(), denial) {
+    if let (Some(log), RequestError::Denied(_)) = (node.audit.log(), denial) {
         AuditEvent::new(log, event, caller.address).set_outcome(Some(denial));
     }
 }

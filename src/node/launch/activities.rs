@@ -107,7 +107,7 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     tasks.spawn_until_stop(
         Arc::clone(&attached.refill).refill_partitions(node.config.salvage, completed),
     );
-    let reports = Arc::clone(node.reports());
+    let reports = Arc::clone(&node.reports);
     tasks.spawn_until_stop(wait_until_caught_up(Arc::clone(&node.dispatcher), reports));
     tasks.spawn_until_stop(track_distances(Arc::clone(&node.dispatcher)));
     tasks.spawn_until_stop(monitor_disk(Arc::clone(&node.dispatcher)));

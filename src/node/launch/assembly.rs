@@ -100,7 +100,7 @@ pub fn attach_to_cluster(
     let (members, topology) = MembershipTracker::new(
         &settings,
         known_members,
-        node.cluster().initial_gossip_metadata(),
+        node.cluster.initial_gossip_metadata(),
         dependencies,
     )
     .map_err(|error| StartError::new("cannot build a ring from the cluster settings", &error))?;
@@ -127,7 +127,7 @@ pub fn attach_to_cluster(
     *node.close.lock() = Some(close);
     let first = node.dispatcher.attached.set(attached).is_ok();
     assert!(first, "invariant: a node is attached to its cluster only once");
-    node.reports().serve_report_requests();
+    node.reports.serve_report_requests();
     spawn_background_tasks(node, drivers);
     Ok(())
 }
@@ -159,7 +159,7 @@ fn build_cluster_components(
         |reason| PartitionCopier::new(&ownership, &calls, &write_pacer, copy_rate(), reason);
     let scrub_interval = node.config.anti_entropy.scrub_interval;
     let anti_entropy = AntiEntropy::new(&calls, &ownership, &handoff, scrub_interval);
-    let events = node.reports().event_log();
+    let events = node.reports.event_log();
     let verifier = ReplicaVerifier::new(
         local,
         &groups.client,
@@ -215,7 +215,7 @@ fn build_cluster_components(
             incoming: Mutex::default(),
         }),
         backups: Arc::new(backups),
-        subscriptions: Arc::clone(&node.broadcasts().registry),
+        subscriptions: Arc::clone(&node.broadcasts.registry),
         broadcasts: BroadcastQueue::new(node.config.limits.effective_max_pending_bytes() / 2),
         verifier: Arc::new(verifier),
         write_pacer,
@@ -246,7 +246,7 @@ fn system_state_for_bootstrap(
     let alone = identity.members.iter().all(|(member, _)| member == identity.node_id);
     let should_bootstrap =
         start_mode == StartMode::Bootstrapping || (identity.is_bootstrap_node && alone);
-    let member = crate::topology::members::to_member(&node.cluster().initial_gossip_metadata());
+    let member = crate::topology::members::to_member(&node.cluster.initial_gossip_metadata());
     let version = node.config.max_protocol_version;
     // A secure cluster requires authentication from the start.
     let access = match node.tls.node_name() {

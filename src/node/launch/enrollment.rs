@@ -395,8 +395,8 @@ pub(super) async fn run_certificate_renewal(node: Weak<Node>) {
     let mut last_logged = String::new();
     let mut failures = 0;
     while let Some(node) = node.upgrade().filter(|node| node.tls.node_name().is_some()) {
-        let rotated = node.enrollment().advance_ca_rotation().await;
-        let renewed = node.enrollment().renew_certificate_if_needed().await.and(rotated);
+        let rotated = node.enrollment.advance_ca_rotation().await;
+        let renewed = node.enrollment.renew_certificate_if_needed().await.and(rotated);
         failures = if renewed.is_err() { failures + 1 } else { 0 };
         if let Err(error) = renewed {
             let reason = error.to_string();

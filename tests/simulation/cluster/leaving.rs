@@ -58,7 +58,7 @@ impl SimCluster {
         let Some(node_id) = *self.hosts[machine].node_id.lock() else { return false };
         let others = (0..self.hosts.len()).filter(|other| *other != machine);
         let mut others = others.filter_map(|other| self.session(other));
-        others.any(|session| session.node.cluster().members().is_removed(node_id))
+        others.any(|session| session.node.cluster.members().is_removed(node_id))
     }
 
     /// Marks a ring change as pending. The cluster does not count as settled until the returned

@@ -28,7 +28,7 @@ impl SimCluster {
     /// Returns whether a machine's node has stopped serving because it has detected a rollback.
     pub(crate) fn has_detected_rollback(&self, machine: usize) -> bool {
         self.session(machine).is_some_and(|session| {
-            session.node.cluster().readiness().reason.contains("rolled back to an earlier state")
+            session.node.cluster.readiness().reason.contains("rolled back to an earlier state")
         })
     }
 
@@ -50,7 +50,7 @@ impl SimCluster {
                 let groups = BTreeSet::from([*group]);
                 let result = tokio::select! { biased;
                     () = session.wait_for_crash() => continue,
-                    result = node.raft().recover_groups(&groups) => result,
+                    result = node.raft.recover_groups(&groups) => result,
                 };
                 self.log(format_args!("{machine} recovers {group}: {result:?}"));
             }

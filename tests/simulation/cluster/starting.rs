@@ -114,7 +114,7 @@ impl SimCluster {
 
     fn attach_started_node(&self, machine: usize, node: Arc<Node>) -> Result<(), StartError> {
         let host = &self.hosts[machine];
-        let node_id = node.cluster().initial_gossip_metadata().node_id;
+        let node_id = node.cluster.initial_gossip_metadata().node_id;
         *host.node_id.lock() = Some(node_id);
         let start_mode = self.start_mode(machine);
         *host.has_joined.lock() = true;
@@ -136,6 +136,6 @@ impl SimCluster {
     fn seed_members(&self, start_mode: StartMode) -> MemberSet {
         let seed =
             self.running_nodes().into_iter().next().filter(|_| start_mode == StartMode::Joining);
-        seed.map(|node| node.cluster().members()).unwrap_or_default()
+        seed.map(|node| node.cluster.members()).unwrap_or_default()
     }
 }

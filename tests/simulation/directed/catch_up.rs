@@ -117,7 +117,7 @@ impl Fixture {
     }
 
     fn metric(&self, machine: usize, name: &str) -> u64 {
-        let text = self.node(machine).reports().metrics_text();
+        let text = self.node(machine).reports.metrics_text();
         text.lines().find_map(|line| line.strip_prefix(name)?.parse().ok()).expect(name)
     }
 

@@ -75,7 +75,7 @@ async fn run_redirected_hint_scenario() -> bool {
     alter_region_options(cluster.clone(), DEFAULT_KEYSPACE_NAME, options).await;
     cluster.scheduler.sleep(Duration::from_secs(15)).await;
     let node = cluster.session(US).expect("the node is running").node;
-    assert!(node.ring().transfer_progress().is_ok_and(|it| it.settled));
+    assert!(node.ring.transfer_progress().is_ok_and(|it| it.settled));
     assert!(!cluster.describe_pending_hints().is_empty());
 
     // An owner that is down must not keep the hint in `us`.

@@ -123,7 +123,7 @@ fn set_isolated(cluster: &SimCluster, machine: usize, blocked: bool) {
 
 /// Returns whether, in the system state of `machine`, the partition is being copied to a new owner.
 fn is_partition_being_copied(cluster: &SimCluster, machine: usize, partition: PartitionId) -> bool {
-    let state = cluster.session(machine).expect("node is running").node.cluster().system_state();
+    let state = cluster.session(machine).expect("node is running").node.cluster.system_state();
     state.is_some_and(|state| {
         let mut moving = state.partition_map().active_moves();
         moving.any(|(item, _, moving)| {
@@ -226,7 +226,7 @@ async fn send_transfer_requests(cluster: &SimCluster, group: GroupId, to: NodeId
     for node in cluster.running_nodes() {
         // Ignore the result: every node is asked, and all but the current leader reject the
         // request.
-        let _rejected = node.raft().transfer_leader(group, to).await;
+        let _rejected = node.raft.transfer_leader(group, to).await;
     }
 }
 

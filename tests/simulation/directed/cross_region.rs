@@ -54,7 +54,7 @@ fn node(cluster: &SimCluster, machine: usize) -> Arc<Node> {
 
 /// Returns the value of a time series, which is named without the prefix `coterie_`.
 fn metric(cluster: &SimCluster, machine: usize, series: &str) -> f64 {
-    let text = node(cluster, machine).reports().metrics_text();
+    let text = node(cluster, machine).reports.metrics_text();
     let prefix = format!("coterie_{series} ");
     let value = text.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok());
     value.unwrap_or_else(|| panic!("n{machine} does not export {series}"))
@@ -136,7 +136,7 @@ fn lag_covers_hints_across_a_restart_and_until_they_are_repaired() {
         assert!(lag_to_us(cluster, EU) > outage - DETECTION_TIME);
         for (machine, cause) in [(EU, "region us"), (US, "region eu")] {
             assert_eq!(metric(cluster, machine, "reap_paused_partitions"), 4.0);
-            let activities = node(cluster, machine).reports().status().activities;
+            let activities = node(cluster, machine).reports.status().activities;
             let reaping = activities.iter().find(|activity| activity.name == "reaping");
             let expected = format!("paused for 4 partitions because {cause} is unreachable");
             assert_eq!(reaping.map(|activity| &activity.detail), Some(&expected));

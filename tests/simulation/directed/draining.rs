@@ -51,13 +51,13 @@ fn drained_node_leads_no_groups_until_resumed() {
         cluster.scheduler.sleep(BALANCE_TIME).await;
         assert!(becomes_leader_of_any_group(&cluster, 0).await, "node should lead some groups");
         let node = cluster.session(0).expect("node is running").node;
-        assert_eq!(node.draining().drain().await, DrainOutcome::default());
-        assert!(!node.reports().status().is_ready());
+        assert_eq!(node.draining.drain().await, DrainOutcome::default());
+        assert!(!node.reports.status().is_ready());
         assert!(
             !becomes_leader_of_any_group(&cluster, 0).await,
             "drained node should not lead any group"
         );
-        node.draining().resume();
+        node.draining.resume();
         assert!(
             becomes_leader_of_any_group(&cluster, 0).await,
             "resumed node should lead groups again"
@@ -107,7 +107,7 @@ fn write_latency_stays_low_during_drain() {
             ));
         }
         let node = cluster.session(0).expect("node is running").node;
-        assert_eq!(node.draining().drain().await, DrainOutcome::default());
+        assert_eq!(node.draining.drain().await, DrainOutcome::default());
         let longest = writers.join_all().await.into_iter().max();
         assert!(longest < Some(MAX_LATENCY), "a write took {longest:?}");
         cluster.shut_down();

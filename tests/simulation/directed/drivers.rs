@@ -33,7 +33,7 @@ fn dropped_strong_keyspace_stays_dropped_after_restart() {
         start_initial_nodes(&cluster).await;
         strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
         let node = cluster.session(0).expect("node is running").node;
-        let state = node.cluster().system_state().expect("system state has the strong keyspace");
+        let state = node.cluster.system_state().expect("system state has the strong keyspace");
         let id = state
             .keyspace_named(strong::KEYSPACE)
             .expect("system state has the strong keyspace")
@@ -48,7 +48,7 @@ fn dropped_strong_keyspace_stays_dropped_after_restart() {
             "not all replicas have the data"
         );
         let name = strong::KEYSPACE.to_owned();
-        node.cluster()
+        node.cluster
             .propose(SystemCommand::DropKeyspace { name })
             .await
             .expect("drop should succeed");

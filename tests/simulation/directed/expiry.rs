@@ -198,7 +198,7 @@ fn future_group_time_is_reported_and_reset_without_lowering_versions() {
             cluster.scheduler.sleep(Duration::from_secs(10)).await;
         };
         let is_reported = || {
-            let warnings = |node: Arc<Node>| node.reports().status().warnings;
+            let warnings = |node: Arc<Node>| node.reports.status().warnings;
             let mut all = cluster.running_nodes().into_iter().flat_map(warnings);
             all.any(|warning| warning.text.contains("coterie raft reset-time"))
         };
@@ -211,8 +211,8 @@ fn future_group_time_is_reported_and_reset_without_lowering_versions() {
         assert!(is_locked_on_all_nodes(&cluster, &held).await, "a TTL starts at the group's time");
 
         let node = cluster.session(2).expect("node is running").node;
-        assert_eq!(node.raft().reset_time().await, Ok(vec![group_of(&cluster, &key)]));
-        assert_eq!(node.raft().reset_time().await, Ok(Vec::new()));
+        assert_eq!(node.raft.reset_time().await, Ok(vec![group_of(&cluster, &key)]));
+        assert_eq!(node.raft.reset_time().await, Ok(Vec::new()));
         assert!(wait_until(&cluster, TTL, || !is_reported()).await, "the warning did not clear");
         (0..3).for_each(|machine| cluster.crash(machine, UnsyncedDataSurvival::Everything));
         (0..3).for_each(|machine| cluster.start_node(machine));

@@ -374,7 +374,7 @@ fn proposal_to_a_leader_that_is_removed_is_resent() {
         others.retain(|machine| *machine != leader);
         let propose = |machine: usize, command: SystemCommand| async move {
             let node = cluster.session(machine).expect("node is running").node;
-            node.cluster().propose(command).await
+            node.cluster.propose(command).await
         };
 
         // The leader receives no acknowledgements, so it never learns the proposal's outcome.

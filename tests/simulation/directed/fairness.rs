@@ -97,12 +97,12 @@ async fn send_each_kind_of_write(
         options: strong_options().into(),
         cancellation: None,
     };
-    check("a procedure", node.procedures().call(&call, &|_| Vec::new()).await)?;
+    check("a procedure", node.procedures.call(&call, &|_| Vec::new()).await)?;
 
     cluster.scheduler.sleep(PAUSE).await;
     let bounds = KeyBounds::with_prefix("account-".into());
     let delete = DeleteRangeRequest { bounds, ..Default::default() };
-    let result = node.range_deletes().delete_range(delete, strong_options().into()).await;
+    let result = node.range_deletes.delete_range(delete, strong_options().into()).await;
     check("a range delete", result)
 }
 

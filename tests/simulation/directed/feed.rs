@@ -96,7 +96,7 @@ impl Fixture {
             requested.feed = ONE_HOUR;
         }
         let node = cluster.session(0).expect("node is running").node;
-        node.cluster().propose(create).await.expect("the keyspace is created");
+        node.cluster.propose(create).await.expect("the keyspace is created");
         node.get(key(0), strong_options()).await.expect("the shard elects a leader");
         let group = strong::keyspace(&cluster, strong::KEYSPACE).groups().next().expect("a shard");
         Fixture { cluster, group }
@@ -125,7 +125,7 @@ impl Fixture {
     async fn open(&self, machine: usize, request: WatchRequest) -> Watch {
         let open = || async {
             let node = self.cluster.session(machine).ok_or("not started".to_owned())?.node;
-            let watch = node.watches().watch(request.clone(), strong_options().into()).await;
+            let watch = node.watches.watch(request.clone(), strong_options().into()).await;
             watch.map_err(|error| error.to_string())
         };
         retry(&self.cluster, open).await.expect("a watch")

@@ -116,7 +116,7 @@ impl Fixture {
     async fn wait_for_floors(&self) {
         let now_ms = self.cluster.machine(0).wall_ms();
         let has_floors = |node: &Arc<Node>| {
-            let Some(state) = node.cluster().system_state() else { return false };
+            let Some(state) = node.cluster.system_state() else { return false };
             let passed = state.reap_state().floors().filter(|(_, it)| it.at.wall_ms() > now_ms);
             passed.count() == self.cluster.spec.partitions as usize
         };
@@ -164,7 +164,7 @@ impl Fixture {
     /// Returns whether a listing shows an original value, or `None` if it fails.
     async fn lists_original(&self, machine: usize, level: Level) -> Option<bool> {
         let options = options(KEYSPACES[0], level).into();
-        let page = self.node(machine).listing().list_keys(ListRequest::default(), options).await;
+        let page = self.node(machine).listing.list_keys(ListRequest::default(), options).await;
         Some(page.ok()?.rows.into_iter().any(|row| contains_original(row.value)))
     }
 }
@@ -186,7 +186,7 @@ async fn restored_keys_survive_replacement(is_restored_during_moves: bool) -> bo
     }
     let replace = (0..3).map(|old| (format!("n{old}"), format!("n{}", old + 3))).collect();
     let change = RingChange { replace, force: true, ..RingChange::default() };
-    fixture.node(0).ring().change_ring(&change).await.expect("the system group has a majority");
+    fixture.node(0).ring.change_ring(&change).await.expect("the system group has a majority");
     (0..3).for_each(|machine| cluster.mark_as_leaving(machine));
     cluster.scheduler.sleep(Duration::from_secs(10)).await;
     if is_restored_during_moves {
@@ -371,7 +371,7 @@ fn keys_that_corruption_has_brought_back_are_neither_served_nor_spread() {
 async fn start_with_too_few_sources(fixture: &Fixture) -> Vec<usize> {
     let cluster = &fixture.cluster;
     cluster.scheduler.sleep(Duration::from_secs(10)).await;
-    let leader = fixture.node(0).reports().status().raft.unwrap_or_default().system_leader;
+    let leader = fixture.node(0).reports.status().raft.unwrap_or_default().system_leader;
     let ids = cluster.node_ids();
     let followers =
         (0..5).filter(|machine| *machine != STALE && ids[machine].to_string() != leader);
@@ -399,7 +399,7 @@ async fn image_of_a_refill_is_detected() -> bool {
     cluster.crash(STALE, UnsyncedDataSurvival::Everything);
     cluster.wipe_storage_engine(STALE);
     let blocked = start_with_too_few_sources(&fixture).await;
-    assert!(!fixture.node(STALE).reports().status().is_ready(), "the node is not refilling");
+    assert!(!fixture.node(STALE).reports.status().is_ready(), "the node is not refilling");
     let image = cluster.copy_disks(STALE);
     set_links_blocked(cluster, &blocked, false);
     assert!(wait_until(cluster, TIMEOUT, || cluster.is_settled()).await, "no refill");
@@ -410,7 +410,7 @@ async fn image_of_a_refill_is_detected() -> bool {
     cluster.restore_disks(STALE, &image);
     (0..5).filter(|machine| *machine != STALE).for_each(|machine| cluster.start_node(machine));
     start_with_too_few_sources(&fixture).await;
-    let status = fixture.node(STALE).reports().status();
+    let status = fixture.node(STALE).reports.status();
     cluster.shut_down();
     status.serving_reason().contains("rolled back")
 }

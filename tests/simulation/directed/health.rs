@@ -75,7 +75,7 @@ async fn start_cluster(spec: ClusterSpec, keyspaces: &[KeyspaceSpec]) -> Arc<Sim
 }
 
 async fn status(cluster: &SimCluster) -> Overview {
-    node_on(cluster, 0).reports().cluster_overview(&Default::default()).await
+    node_on(cluster, 0).reports.cluster_overview(&Default::default()).await
 }
 
 async fn wait_for_status(
@@ -95,11 +95,11 @@ async fn wait_for_status(
 
 async fn check_through(cluster: &SimCluster, contacted: usize, machine: usize) -> StopCheck {
     let request = CheckStopRequest { node: format!("n{machine}"), allow_unavoidable: false };
-    node_on(cluster, contacted).reports().check_stop(&request).await.expect("both are members")
+    node_on(cluster, contacted).reports.check_stop(&request).await.expect("both are members")
 }
 
 async fn becomes_ready(cluster: &SimCluster, machine: usize, timeout: Duration) -> bool {
-    wait_until(cluster, timeout, || node_on(cluster, machine).cluster().readiness().ready).await
+    wait_until(cluster, timeout, || node_on(cluster, machine).cluster.readiness().ready).await
 }
 
 /// Stops a node at the first moment at which that is permitted, and checks the invariant.
@@ -221,7 +221,7 @@ fn follower_that_is_cut_off_from_its_leader_reports_no_outage() {
         let cluster = start_cluster(SPEC, &[ONE_SHARD]).await;
         // Let the leader balancer finish.
         cluster.scheduler.sleep(Duration::from_secs(10)).await;
-        let state = node_on(&cluster, 0).cluster().system_state().expect("the node is ready");
+        let state = node_on(&cluster, 0).cluster.system_state().expect("the node is ready");
         let group = *state.groups().keys().next().expect("one shard");
         let leader_id = leader_seen_by(&cluster, group, 0).await.expect("the shard has a leader");
         let node_ids = cluster.node_ids();
@@ -237,12 +237,12 @@ fn follower_that_is_cut_off_from_its_leader_reports_no_outage() {
         let delete = || node.delete(Key::from("k"), strong_options());
         retry(&cluster, delete).await.expect("the third node relays the request");
         let Overview { health, findings, .. } =
-            node.reports().cluster_overview(&Default::default()).await;
+            node.reports.cluster_overview(&Default::default()).await;
         assert_eq!((&*health, &*findings[0].kind), ("warning", "link_cut"), "{findings:?}");
 
         crash(&cluster, relay);
         cluster.scheduler.sleep(Duration::from_secs(5)).await;
-        assert_eq!(node.reports().cluster_overview(&Default::default()).await.health, "outage");
+        assert_eq!(node.reports.cluster_overview(&Default::default()).await.health, "outage");
         cluster.shut_down();
     });
 }
@@ -254,7 +254,7 @@ fn rolling_restart_names_the_keyspaces_that_never_tolerate_a_stop() {
         let cluster = start_cluster(SPEC, &[ONE_SHARD, single]).await;
         let all = RegionOptions { write_level: Some(Level::All), ..RegionOptions::default() };
         let alter = alter_regions_command("default", all);
-        node_on(&cluster, 0).cluster().propose(alter).await.expect("the change is valid");
+        node_on(&cluster, 0).cluster.propose(alter).await.expect("the change is valid");
         let names_both = |status: &Overview| {
             let outages = status.fault_tolerance.iter().flat_map(|tolerance| &tolerance.outages);
             status.health == "ok" && outages.map(|it| &*it.keyspace).eq(["default", "single"])
@@ -319,7 +319,7 @@ fn node_that_restarts_in_a_cut_off_region_becomes_ready() {
             ..RegionOptions::default()
         };
         let alter = alter_regions_command("default", regions);
-        node_on(&cluster, 0).cluster().propose(alter).await.expect("the change is valid");
+        node_on(&cluster, 0).cluster.propose(alter).await.expect("the change is valid");
         cluster.scheduler.sleep(Duration::from_secs(2)).await;
         assert!(wait_until(&cluster, STEP_TIMEOUT, || cluster.is_settled()).await);
 
@@ -357,7 +357,7 @@ fn node_without_quorums_becomes_ready_while_the_system_state_keeps_changing() {
                 let regions = RegionOptions { read_level: Some(level), ..RegionOptions::default() };
                 let alter = alter_regions_command("default", regions);
                 // The system group has no leader at first.
-                let _result = node_on(&cluster, 1).cluster().propose(alter).await;
+                let _result = node_on(&cluster, 1).cluster.propose(alter).await;
             }
         };
         tokio::select! { biased;
@@ -380,7 +380,7 @@ fn requests_avoid_a_former_leader_that_has_left_but_still_runs() {
         for machine in 0..5 {
             delete_through(machine).await;
         }
-        let state = node_on(&cluster, 0).cluster().system_state().expect("the node is ready");
+        let state = node_on(&cluster, 0).cluster.system_state().expect("the node is ready");
         let leader = *state
             .groups()
             .values()
@@ -390,9 +390,9 @@ fn requests_avoid_a_former_leader_that_has_left_but_still_runs() {
         let mut others = cluster.node_ids();
         others.retain(|_, node| *node != leader);
         let leave = RingChange { leave: vec![state.node_name(leader)], ..RingChange::default() };
-        node_on(&cluster, 0).ring().change_ring(&leave).await.expect("four nodes remain");
+        node_on(&cluster, 0).ring.change_ring(&leave).await.expect("four nodes remain");
         let knows_removal = |machine: &usize| {
-            let state = node_on(&cluster, *machine).cluster().system_state();
+            let state = node_on(&cluster, *machine).cluster.system_state();
             state.is_some_and(|state| state.removed_nodes().contains(&leader))
         };
         assert!(wait_until(&cluster, STEP_TIMEOUT, || others.keys().all(knows_removal)).await);

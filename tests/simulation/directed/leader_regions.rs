@@ -69,7 +69,7 @@ async fn start_cluster(spec: ClusterSpec, replicas: &str, leader_region: &str) -
     if let SystemCommand::CreateKeyspace { options: requested, .. } = &mut command {
         requested.regions = region_options(replicas, leader_region);
     }
-    node_on(&cluster, 0).cluster().propose(command).await.expect("the keyspace is valid");
+    node_on(&cluster, 0).cluster.propose(command).await.expect("the keyspace is valid");
     let is_known = || keyspace_is_on_all_nodes(&cluster, KEYSPACE);
     assert!(wait_until(&cluster, STEP_TIMEOUT, is_known).await, "the keyspace did not spread");
     wait_for_leaders(&cluster, |machine| cluster.region_of(machine) == leader_region).await;
@@ -81,7 +81,7 @@ async fn alter_regions(cluster: &SimCluster, regions: RegionOptions) {
         name: KEYSPACE.to_owned(),
         options: KeyspaceOptions { regions, ..Default::default() },
     };
-    node_on(cluster, 0).cluster().propose(command).await.expect("the change is valid");
+    node_on(cluster, 0).cluster.propose(command).await.expect("the change is valid");
 }
 
 /// Returns the machine of each replica that leads a shard, in ascending order.
@@ -160,7 +160,7 @@ fn leaders_stay_in_their_region_if_they_can_and_return_to_it() {
 
         cluster.crash(4, UnsyncedDataSurvival::Everything);
         write_all(&cluster, 0, &strong_options()).await;
-        let overview = node_on(&cluster, 0).reports().cluster_overview(&Default::default()).await;
+        let overview = node_on(&cluster, 0).reports.cluster_overview(&Default::default()).await;
         assert_eq!(overview.findings[0].kind, "region_down", "{:?}", overview.findings);
 
         cluster.start_region("us");
@@ -253,14 +253,14 @@ async fn assert_only_slow_nodes_are_reported(cluster: &SimCluster) {
     let remote_reads = |key| 2 - usize::from(cluster.primary_machines_of(&key).contains(&0));
     assert_eq!(reads.count(), keys().map(remote_reads).sum::<usize>(), "reads were hedged");
     for node in cluster.running_nodes() {
-        assert_eq!(node.reports().status().warnings, []);
+        assert_eq!(node.reports.status().warnings, []);
     }
 
     cluster.machine(1).set_max_disk_job_ms(Some(2_000));
     for _ in 0..4 {
         write_all(cluster, 0, &quorum).await;
     }
-    let slow = node.reports().status().members.into_iter().filter(|member| member.slow);
+    let slow = node.reports.status().members.into_iter().filter(|member| member.slow);
     let slow: Vec<String> = slow.map(|member| member.node_id).collect();
     assert_eq!(slow, [cluster.node_ids()[&1].to_string()]);
 }

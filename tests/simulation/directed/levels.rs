@@ -118,10 +118,10 @@ async fn assert_requests_stay_local(cluster: &SimCluster, machine: usize) {
     }
     let started = cluster.scheduler.now();
     let options = || RequestOptions::default().into();
-    let page = node.listing().list_keys(ListRequest::default(), options()).await;
+    let page = node.listing.list_keys(ListRequest::default(), options()).await;
     assert_eq!(page.expect("the region can list its keys").count, 1);
     let delete = DeleteRangeRequest { all: true, ..DeleteRangeRequest::default() };
-    let batch = node.range_deletes().delete_range(delete, options()).await;
+    let batch = node.range_deletes.delete_range(delete, options()).await;
     assert_eq!(batch.expect("the region can delete its keys").deleted, 1);
     assert!(cluster.scheduler.now().since(started) < 2 * DELAY, "listing through n{machine}");
 }

@@ -71,7 +71,7 @@ fn requests_are_forwarded_around_a_broken_link() {
         }
         let leader = cluster.node_ids()[&leader_machine];
         let is_connected = || {
-            let members = node.reports().status().members;
+            let members = node.reports.status().members;
             members.iter().any(|member| member.node_id == leader.to_string() && member.connected)
         };
         assert!(
@@ -132,11 +132,11 @@ fn non_replica_learns_new_leader_after_failover() {
         let write = || node.put(key.clone(), Bytes::from_static(b"v"), strong_options());
         write().await.expect("write should succeed");
         let previous = cluster.node_ids()[leader_machine];
-        assert_eq!(node.cluster().leader_for_key(strong::KEYSPACE, &key), Some(previous));
+        assert_eq!(node.cluster.leader_for_key(strong::KEYSPACE, &key), Some(previous));
 
         cluster.crash(*leader_machine, UnsyncedDataSurvival::Everything);
         let is_down = || {
-            let members = node.reports().status().members;
+            let members = node.reports.status().members;
             members
                 .iter()
                 .any(|member| member.node_id == previous.to_string() && member.state != "up")
@@ -152,7 +152,7 @@ fn non_replica_learns_new_leader_after_failover() {
             cluster.scheduler.sleep(Duration::from_millis(100)).await;
         }
         write().await.expect("two of three replicas are serving");
-        let leader = node.cluster().leader_for_key(strong::KEYSPACE, &key);
+        let leader = node.cluster.leader_for_key(strong::KEYSPACE, &key);
         assert!(leader.is_some_and(|leader| leader != previous));
         cluster.shut_down();
     });

@@ -94,7 +94,7 @@ impl PartitionMoveFixture {
         }
         let ids = cluster.node_ids();
         let leads = |machine: usize| {
-            let status = cluster.session(machine).expect("node is running").node.reports().status();
+            let status = cluster.session(machine).expect("node is running").node.reports.status();
             status.raft.unwrap_or_default().system_leader == ids[&machine].to_string()
         };
         let leader = (0..JOINER).find(|item| leads(*item)).expect("the system group has a leader");
@@ -135,7 +135,7 @@ impl PartitionMoveFixture {
         condition: impl Fn(Option<&MovePhase>) -> bool,
     ) -> bool {
         let reached = || {
-            let state = self.node(machine).cluster().system_state();
+            let state = self.node(machine).cluster.system_state();
             state.is_some_and(|state| {
                 let mut moving = state.partition_map().active_moves();
                 let phase = moving.find(|(partition, ..)| *partition == self.partition);
@@ -176,8 +176,7 @@ pub(crate) async fn predict_keys_that_move_and_return(
 ) -> Vec<(Key, PartitionId, usize)> {
     let (cluster, mut moved) = simulate_join(spec, joiner).await;
     let ids = cluster.node_ids();
-    let state =
-        cluster.running_nodes()[0].cluster().system_state().expect("the cluster has formed");
+    let state = cluster.running_nodes()[0].cluster.system_state().expect("the cluster has formed");
     let leave = SystemCommand::ChangeRing {
         join: BTreeSet::new(),
         leave: BTreeSet::from([ids[&joiner]]),
@@ -209,7 +208,7 @@ async fn simulate_join(
     let moved = before.into_iter().filter_map(|(key, before)| {
         let after = cluster.primary_machines_of(&key);
         let lost = before.into_iter().find(|machine| !after.contains(machine));
-        let partition = node.inspection().owners(&key).partition;
+        let partition = node.inspection.owners(&key).partition;
         lost.filter(|_| after.contains(&joiner)).map(|lost| (key, partition, lost))
     });
     let moved = moved.collect();
@@ -290,7 +289,7 @@ async fn transfer_uses_enough_sources() -> bool {
     start_initial_nodes(&cluster).await;
     let ids = cluster.node_ids();
     let leads = |machine: &usize| {
-        let status = cluster.session(*machine).expect("node is running").node.reports().status();
+        let status = cluster.session(*machine).expect("node is running").node.reports.status();
         status.raft.unwrap_or_default().system_leader == ids[machine].to_string()
     };
     let leader = (0..NEW_OWNER).find(leads).expect("the system group has a leader");
@@ -372,7 +371,7 @@ async fn change_ring_with_retries(
     change: RingChange,
 ) {
     for _ in 0..MAX_ATTEMPTS {
-        if fixture.node(coordinator).ring().change_ring(&change).await.is_ok() {
+        if fixture.node(coordinator).ring.change_ring(&change).await.is_ok() {
             return;
         }
         fixture.cluster.scheduler.sleep(Duration::from_secs(1)).await;
@@ -394,7 +393,7 @@ async fn leaving_node_delivers_its_hints() -> bool {
     fixture.cluster.plant_bug(Some(NetworkPlanted::BlockedHints));
     fixture.cluster.start_node(fixture.owner);
     let node_id = fixture.cluster.node_ids()[&hint_holder];
-    let is_removed = || fixture.node(coordinator).cluster().members().is_removed(node_id);
+    let is_removed = || fixture.node(coordinator).cluster.members().is_removed(node_id);
     let left_early = wait_until(&fixture.cluster, STEP_TIMEOUT, is_removed).await;
     fixture.cluster.plant_bug(None);
     let left = wait_until(&fixture.cluster, STEP_TIMEOUT * 2, is_removed).await;
@@ -543,8 +542,8 @@ fn writes_reach_a_new_owner_that_gossip_has_not_reported() {
 
         let node = cluster.session(0).expect("the node is running").node;
         let is_moving_to_unseen_member = || {
-            let status = node.reports().status();
-            let state = node.cluster().system_state().expect("the cluster has formed");
+            let status = node.reports.status();
+            let state = node.cluster.system_state().expect("the cluster has formed");
             status.members.iter().any(|member| member.connected && member.state == "unseen")
                 && state.partition_map().active_moves().next().is_some()
         };
@@ -574,7 +573,7 @@ fn plan_without_copies_does_not_wait_for_a_scan() {
         start_initial_nodes(&cluster).await;
         let node = cluster.session(0).expect("the node is running").node;
         let leave = RingChange { leave: vec!["n2".to_owned()], ..RingChange::default() };
-        let plan = node.ring().plan_ring_change(&leave, &[]).now_or_never();
+        let plan = node.ring.plan_ring_change(&leave, &[]).now_or_never();
         let plan = plan.expect("the plan reads no rows").expect("the change is valid");
         assert_eq!((plan.copies, plan.bytes_estimated), (0, 0));
         cluster.shut_down();

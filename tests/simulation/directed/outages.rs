@@ -87,18 +87,18 @@ async fn cut_off_us(cluster: &SimCluster) {
 async fn heal(cluster: &SimCluster) {
     cluster.set_region_cut_off("us", false);
     let is_settled = wait_until(cluster, TIMEOUT, || cluster.is_settled()).await;
-    assert!(is_settled, "{:?}", node(cluster, EU).ring().transfer_progress());
+    assert!(is_settled, "{:?}", node(cluster, EU).ring.transfer_progress());
 }
 
 async fn wait_for_transfers(cluster: &SimCluster) -> bool {
-    let is_settled = || node(cluster, EU).ring().transfer_progress().is_ok_and(|it| it.settled);
+    let is_settled = || node(cluster, EU).ring.transfer_progress().is_ok_and(|it| it.settled);
     wait_until(cluster, MOVE_TIMEOUT, is_settled).await
 }
 
 async fn start_spare_node(cluster: &SimCluster) {
     cluster.start_node(SPARE);
     let has_registered = || {
-        let state = node(cluster, EU).cluster().system_state();
+        let state = node(cluster, EU).cluster.system_state();
         state.is_some_and(|state| state.members().len() == SPEC.machines)
     };
     assert!(wait_until(cluster, TIMEOUT, has_registered).await);
@@ -123,7 +123,7 @@ async fn run_join_scenario() -> bool {
     cut_off_us(cluster).await;
     write_keys(cluster, EU, "in eu", Level::LocalQuorum).await;
     start_spare_node(cluster).await;
-    let is_ready = || node(cluster, SPARE).cluster().readiness().ready;
+    let is_ready = || node(cluster, SPARE).cluster.readiness().ready;
     let has_joined =
         wait_for_transfers(cluster).await && wait_until(cluster, MOVE_TIMEOUT, is_ready).await;
     if has_joined {
@@ -167,12 +167,12 @@ fn dead_node_is_replaced_with_force_and_its_region_survives_a_second_failure() {
             remove: vec![format!("n{DEAD}")],
             ..RingChange::default()
         };
-        let error = node(cluster, EU).ring().change_ring(&change).await.unwrap_err().to_string();
+        let error = node(cluster, EU).ring.change_ring(&change).await.unwrap_err().to_string();
         assert!(error.contains("unreachable region us") && error.contains("--force"), "{error}");
         change.force = true;
-        node(cluster, EU).ring().change_ring(&change).await.expect("the change is forced");
+        node(cluster, EU).ring.change_ring(&change).await.expect("the change is forced");
         let is_done = wait_for_transfers(cluster).await;
-        assert!(is_done, "{:?}", node(cluster, EU).ring().transfer_progress());
+        assert!(is_done, "{:?}", node(cluster, EU).ring.transfer_progress());
 
         cluster.crash(SECOND_FAILURE, UnsyncedDataSurvival::Everything);
         cluster.scheduler.sleep(Duration::from_secs(5)).await;
@@ -203,14 +203,14 @@ fn node_that_joins_after_a_forced_removal_takes_the_replicas_that_waited_for_the
         cluster.scheduler.sleep(Duration::from_secs(15)).await;
         let admin = node(cluster, EU);
         let mut change = RingChange { remove: vec![format!("n{DEAD}")], ..RingChange::default() };
-        let error = admin.ring().change_ring(&change).await.unwrap_err().to_string();
+        let error = admin.ring.change_ring(&change).await.unwrap_err().to_string();
         change.force = true;
-        admin.ring().change_ring(&change).await.expect("the change is forced");
+        admin.ring.change_ring(&change).await.expect("the change is forced");
         assert!(!wait_for_transfers(cluster).await, "no replica moves to us");
-        let notes = admin.ring().transfer_progress().expect("the node has joined").notes;
+        let notes = admin.ring.transfer_progress().expect("the node has joined").notes;
 
         cluster.start_node(SPARE);
-        assert!(wait_for_transfers(cluster).await, "{:?}", admin.ring().transfer_progress());
+        assert!(wait_for_transfers(cluster).await, "{:?}", admin.ring.transfer_progress());
         for text in [error, notes.join("; ")] {
             assert!(text.contains("until you add nodes"), "{text}");
         }
@@ -247,13 +247,13 @@ async fn run_forced_removal_scenario() -> bool {
     cut_off_us(cluster).await;
     let admin = node(cluster, EU);
     let command = confine_to_eu();
-    assert!(admin.ring().bypass_for_keyspace_change(&command, false).is_err());
-    let bypass = admin.ring().bypass_for_keyspace_change(&command, true).expect("it is forced");
-    admin.cluster().propose(command).await.expect("eu and ap are a majority");
+    assert!(admin.ring.bypass_for_keyspace_change(&command, false).is_err());
+    let bypass = admin.ring.bypass_for_keyspace_change(&command, true).expect("it is forced");
+    admin.cluster.propose(command).await.expect("eu and ap are a majority");
     let bypass = bypass.expect("us must be bypassed");
-    admin.ring().commit_bypass(bypass).await.expect("eu and ap are a majority");
+    admin.ring.commit_bypass(bypass).await.expect("eu and ap are a majority");
     cluster.scheduler.sleep(Duration::from_secs(1)).await;
-    assert!(wait_for_transfers(cluster).await, "{:?}", admin.ring().transfer_progress());
+    assert!(wait_for_transfers(cluster).await, "{:?}", admin.ring.transfer_progress());
     write(cluster, EU, "at all", Some("v"), Level::All).await;
     write_keys(cluster, US, "in us", Level::LocalQuorum).await;
     for (machine, key) in deleted {
@@ -267,7 +267,7 @@ async fn run_forced_removal_scenario() -> bool {
     cluster.scheduler.sleep(Duration::from_secs(15)).await;
     cluster.set_region_cut_off("us", false);
     let knows_handover = |machine: &usize| {
-        let state = node(cluster, *machine).cluster().system_state();
+        let state = node(cluster, *machine).cluster.system_state();
         state.is_some_and(|state| !state.partition_map().outages().handovers().is_empty())
     };
     let has_new_ring = || cluster.machines_in("us").iter().all(knows_handover);
@@ -306,9 +306,9 @@ async fn run_unforced_removal_scenario() -> bool {
     let cluster = &start_with_keys(ClusterSpec { partitions: 4, ..SPEC }).await;
     cut_off_us(cluster).await;
     write_keys(cluster, US, "in us", Level::LocalQuorum).await;
-    node(cluster, EU).cluster().propose(confine_to_eu()).await.expect("eu and ap are a majority");
+    node(cluster, EU).cluster.propose(confine_to_eu()).await.expect("eu and ap are a majority");
     cluster.scheduler.sleep(Duration::from_secs(10)).await;
-    let progress = node(cluster, EU).ring().transfer_progress().expect("the node has joined");
+    let progress = node(cluster, EU).ring.transfer_progress().expect("the node has joined");
     assert!(progress.notes.iter().any(|note| note.contains("transfers --force")), "{progress:?}");
     heal(cluster).await;
     let passed = has_keys(cluster, EU, "in us").await;

@@ -27,7 +27,7 @@ const JOINER: usize = 7;
 
 fn state_of(cluster: &SimCluster, machine: usize) -> Arc<SystemState> {
     let node = cluster.session(machine).expect("the node is running").node;
-    node.cluster().system_state().expect("the node is a member")
+    node.cluster.system_state().expect("the node is a member")
 }
 
 /// Returns whether the node gets a new ring and a new keyspace from its neighbors, serves writes,

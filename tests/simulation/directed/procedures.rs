@@ -92,7 +92,7 @@ impl RedisCall<'_> {
             options: RequestOptions { keyspace: Some(keyspace.into()), ..request_options() }.into(),
             cancellation: None,
         };
-        let reply = node.procedures().call(&call, &|_| Vec::new()).await?;
+        let reply = node.procedures.call(&call, &|_| Vec::new()).await?;
         Ok(BatchReply::decode(reply).expect("the procedure's reply is well-formed"))
     }
 }

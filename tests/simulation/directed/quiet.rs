@@ -85,7 +85,7 @@ impl QuietCluster {
     async fn wait_until_quiet(&self, machines: &[usize]) {
         let expected = format!("coterie_groups_quiet {SHARDS}\n");
         let is_quiet =
-            |machine: &usize| self.node(*machine).reports().metrics_text().contains(&expected);
+            |machine: &usize| self.node(*machine).reports.metrics_text().contains(&expected);
         // The metric is up to half a second old.
         self.cluster.scheduler.sleep(Duration::from_secs(1)).await;
         let quiet = wait_until(&self.cluster, SETTLE_TIME, || machines.iter().all(is_quiet)).await;
@@ -199,7 +199,7 @@ fn drained_node_transfers_quiet_groups() {
     run_in_virtual_time(async {
         let quiet = QuietCluster::start(3).await;
         let term = quiet.status(quiet.follower).await.term;
-        assert_eq!(quiet.node(quiet.leader).draining().drain().await.leaders_left, 0);
+        assert_eq!(quiet.node(quiet.leader).draining.drain().await.leaders_left, 0);
         assert!(quiet.elects_successor(term).await);
         quiet.finish().await;
     });

@@ -139,7 +139,7 @@ impl Fixture {
     async fn wait_for_floors(&self) {
         let now_ms = self.cluster.true_wall_ms();
         let has_floors = |node: &Arc<Node>| {
-            let Some(state) = node.cluster().system_state() else { return false };
+            let Some(state) = node.cluster.system_state() else { return false };
             let passed = state.reap_state().floors().filter(|(_, it)| it.at.wall_ms() > now_ms);
             passed.count() == self.cluster.spec.partitions as usize
         };
@@ -278,7 +278,7 @@ fn watch_is_lost_if_all_owners_are_replaced_after_reaping() {
         fixture.wait_for_floors().await;
         let replace = (0..3).map(|old| (format!("n{old}"), format!("n{}", old + 3))).collect();
         let change = RingChange { replace, force: true, ..RingChange::default() };
-        fixture.node(0).ring().change_ring(&change).await.expect("all nodes are up");
+        fixture.node(0).ring.change_ring(&change).await.expect("all nodes are up");
         (0..3).for_each(|machine| cluster.mark_as_leaving(machine));
         let is_replaced = || cluster.is_settled() && cluster.running_machines() == [3, 4, 5];
         fixture.wait_for("the replacement", is_replaced).await;

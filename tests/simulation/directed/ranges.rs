@@ -139,7 +139,7 @@ impl ModelKeyspace {
             let limit = rng.pick(&[1, 3, 10, 40]);
             request.limit = Some(limit);
             let node = random_node(cluster, rng);
-            let list = || node.listing().list_keys(request.clone(), options_for(self.name).into());
+            let list = || node.listing.list_keys(request.clone(), options_for(self.name).into());
             let KeyPage { rows, count, cursor } = retry(cluster, list).await.expect("a page");
             assert!(count <= limit.into(), "{}: {request:?}", self.name);
             listed.extend(rows.into_iter().map(|row| (row.key, row.value)));
@@ -164,7 +164,7 @@ impl ModelKeyspace {
         loop {
             let node = random_node(cluster, rng);
             let options = options_for(self.name).into();
-            let batch = node.range_deletes().delete_range(request.clone(), options).await;
+            let batch = node.range_deletes.delete_range(request.clone(), options).await;
             let batch = batch.expect("the cluster is healthy");
             deleted += batch.deleted;
             request.cursor = batch.cursor;
@@ -247,11 +247,11 @@ async fn range_delete_never_splits_a_transaction() -> bool {
         while is_writing.get() {
             let delete = DeleteRangeRequest { bounds: bounds.clone(), ..Default::default() };
             let options = || options_for(KEYSPACE).into();
-            deleter.range_deletes().delete_range(delete, options()).await.expect("deleted");
+            deleter.range_deletes.delete_range(delete, options()).await.expect("deleted");
             // The limit exceeds the number of values and tombstones, so the page is a single read.
             let list =
                 ListRequest { bounds: bounds.clone(), limit: Some(200), ..Default::default() };
-            let rows = deleter.listing().list_keys(list, options()).await.expect("listed").rows;
+            let rows = deleter.listing.list_keys(list, options()).await.expect("listed").rows;
             let low = rows.iter().filter(|row| row.key.as_bytes().starts_with(b"{t}a")).count();
             is_atomic &= 2 * low == rows.len();
         }

@@ -311,9 +311,9 @@ async fn start_with_default_ttl(merge: MergeStrategy) -> Fixture {
         requested.default_ttl_ms = Some(5_000);
     }
     let node = fixture.node(0);
-    node.cluster().propose(alter).await.expect("all nodes are up");
+    node.cluster.propose(alter).await.expect("all nodes are up");
     let is_known = || {
-        let state = node.cluster().system_state();
+        let state = node.cluster.system_state();
         state.and_then(|state| state.keyspace_named(KEYSPACE)?.default_ttl()).is_some()
     };
     assert!(wait_until(&fixture.cluster, TIMEOUT, is_known).await);

@@ -145,7 +145,7 @@ pub(super) async fn force_recovery(
         let session = cluster.session(machine).expect("node is running");
         // Ignore rejections. A forced recovery is rejected while a majority of the replicas may
         // still be up, and also after the group has a leader again.
-        let _rejected = session.node.raft().recover_groups(&group_ids).await;
+        let _rejected = session.node.raft.recover_groups(&group_ids).await;
         cluster.scheduler.sleep(Duration::from_secs(1)).await;
         let all = node_group_statuses(session).await;
         let mut recovering = all.iter().filter(|item| group_ids.contains(&item.group));

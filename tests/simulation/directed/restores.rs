@@ -61,7 +61,7 @@ impl Fixture {
 
     async fn drop_keyspace(&self) {
         let drop = SystemCommand::DropKeyspace { name: strong::KEYSPACE.to_owned() };
-        self.node(0).cluster().propose(drop).await.expect("all nodes are up");
+        self.node(0).cluster.propose(drop).await.expect("all nodes are up");
     }
 
     async fn write_all_keys(&self, machine: usize, value: Bytes) {
@@ -78,7 +78,7 @@ impl Fixture {
         let target = self.cluster.node_ids()[&to];
         let transfer = || async {
             // The request is rejected if `from` is not the leader.
-            let _rejected = self.node(from).raft().transfer_leader(group, target).await;
+            let _rejected = self.node(from).raft.transfer_leader(group, target).await;
             let leader = leader_seen_by(&self.cluster, group, to).await;
             if leader == Some(target) { Ok(()) } else { Err(leader) }
         };

@@ -148,7 +148,7 @@ async fn append_once(cluster: &SimCluster, machine: usize, key: &Key, uses_redis
         options: options().into(),
         cancellation: None,
     };
-    node.procedures().call(&call, &|_| Vec::new()).await.is_ok()
+    node.procedures.call(&call, &|_| Vec::new()).await.is_ok()
 }
 
 /// Appends to large values ten times as fast as the followers can flush them. Returns whether the

@@ -132,7 +132,7 @@ impl Fixture {
         let cluster = &self.cluster;
         let reasons = || {
             let nodes = cluster.running_nodes();
-            Vec::from_iter(nodes.iter().map(|node| node.cluster().readiness().reason))
+            Vec::from_iter(nodes.iter().map(|node| node.cluster.readiness().reason))
         };
         assert!(wait_until(cluster, TIMEOUT, || cluster.is_settled()).await, "{:?}", reasons());
         let problems = strong::wait_until_groups_healthy(cluster).await;
@@ -160,7 +160,7 @@ impl Fixture {
         self.sleep(ELECTION_TIME).await;
         self.write(1, "new").await;
         let create = KeyspaceSpec { name: LATE_KEYSPACE, shards: Some(1), factor: Some(3) };
-        self.node(1).cluster().propose(create.create_command()).await.expect("a majority is up");
+        self.node(1).cluster.propose(create.create_command()).await.expect("a majority is up");
         self.sleep(Duration::from_secs(1)).await;
         self.stop(1);
         self.roll_back(2, &image);
@@ -198,7 +198,7 @@ impl Fixture {
     }
 
     fn is_refilling(&self, machine: usize) -> bool {
-        let members = self.node(machine).reports().status().members;
+        let members = self.node(machine).reports.status().members;
         members.iter().any(|member| member.is_self && !member.complete)
     }
 
@@ -239,14 +239,14 @@ impl Fixture {
     /// Requests the removal of a stopped node through `machine`, without force.
     async fn remove(&self, machine: usize, removed: usize) -> Result<(), RequestError> {
         let change = RingChange { remove: vec![format!("n{removed}")], ..RingChange::default() };
-        self.node(machine).ring().change_ring(&change).await.map(drop)
+        self.node(machine).ring.change_ring(&change).await.map(drop)
     }
 
     /// Asserts that both the plan and the removal report a risk for the default keyspace, and name
     /// the node that lacks its data.
     async fn assert_removal_is_rejected(&self, machine: usize, removed: usize, lacking: usize) {
         let change = RingChange { remove: vec![format!("n{removed}")], ..RingChange::default() };
-        let plan = self.node(machine).ring().plan_ring_change(&change, &[]).await;
+        let plan = self.node(machine).ring.plan_ring_change(&change, &[]).await;
         let planned = plan.expect("the change is valid").at_risk.join("; ");
         let error = self.remove(machine, removed).await.expect_err("writes may be lost");
         for text in [planned, error.to_string()] {
@@ -264,7 +264,7 @@ impl Fixture {
     }
 
     fn warns_of_only_copy(&self, machine: usize) -> bool {
-        format!("{:?}", self.node(machine).reports().status().warnings).contains("the only copy")
+        format!("{:?}", self.node(machine).reports.status().warnings).contains("the only copy")
     }
 }
 
@@ -280,7 +280,7 @@ fn declared_voter_does_not_elect_a_leader_that_lacks_acknowledged_writes() {
         fixture.cluster.start_node(0);
         // A term starts only if a majority takes part in the pre-vote.
         let terms = async || {
-            let statuses = fixture.node(0).raft().group_statuses().await;
+            let statuses = fixture.node(0).raft.group_statuses().await;
             Vec::from_iter(statuses.iter().map(|status| status.term))
         };
         let terms_at_start = terms().await;
@@ -373,7 +373,7 @@ fn replica_with_the_only_copy_keeps_it_and_can_recover_the_group() {
             assert_eq!(read.value, Some(Bytes::from("new")));
         }
         assert!(!fixture.warns_of_only_copy(1));
-        let state = fixture.node(0).cluster().system_state().expect("the node has joined");
+        let state = fixture.node(0).cluster.system_state().expect("the node has joined");
         assert!(state.keyspace_named(LATE_KEYSPACE).is_some());
         fixture.cluster.shut_down();
     });
@@ -403,7 +403,7 @@ fn diverged_replica_is_the_first_finding_and_is_not_catching_up() {
         fixture.diverge().await;
         let node = fixture.node(0);
         for has_outage in [false, true] {
-            let overview = node.reports().cluster_overview(&OverviewRequest::default()).await;
+            let overview = node.reports.cluster_overview(&OverviewRequest::default()).await;
             assert_eq!(overview.health == "outage", has_outage, "{:?}", overview.findings);
             assert_eq!(overview.findings[0].kind, "replica_diverged", "{:?}", overview.findings);
             assert_eq!(overview.lagging, []);
@@ -428,13 +428,13 @@ fn rolled_back_node_refills_from_a_diverged_node() {
         fixture.sleep(ELECTION_TIME).await;
         fixture.assert_removal_is_rejected(0, 1, 2).await;
         fixture.cluster.start_node(1);
-        let readiness = || fixture.node(2).cluster().readiness();
+        let readiness = || fixture.node(2).cluster.readiness();
         let is_ready = wait_until(&fixture.cluster, TIMEOUT, || readiness().ready).await;
         assert!(is_ready, "{:?}", readiness());
         fixture.stop(1);
         fixture.sleep(ELECTION_TIME).await;
         let change = RingChange { remove: vec!["n1".to_owned()], ..RingChange::default() };
-        let plan = fixture.node(0).ring().plan_ring_change(&change, &[]).await;
+        let plan = fixture.node(0).ring.plan_ring_change(&change, &[]).await;
         assert_eq!(plan.expect("the change is valid").at_risk, [""; 0]);
         assert!(fixture.has_values(0, "diverged").await);
         fixture.cluster.shut_down();
@@ -590,7 +590,7 @@ fn backup_does_not_build_on_rows_that_their_only_owner_lost() {
         let node = fixture.node(0);
         let remove = vec![format!("n{owner}")];
         let change = RingChange { remove, force: true, ..RingChange::default() };
-        retry(&fixture.cluster, || node.ring().change_ring(&change)).await.expect("it is down");
+        retry(&fixture.cluster, || node.ring.change_ring(&change)).await.expect("it is down");
         fixture.sleep(ELECTION_TIME).await;
         fixture.back_up(&destination, "removed", &["default"]).await;
         fixture.assert_backup_is_current(&destination, "removed", "default").await;
@@ -657,8 +657,8 @@ fn cluster_is_restored_although_one_node_has_no_image() {
         let node = fixture.node(0);
         let remove = vec!["n2".to_owned()];
         let change = RingChange { remove, force: true, ..RingChange::default() };
-        retry(&fixture.cluster, || node.ring().change_ring(&change)).await.expect("n2 is down");
-        let is_ready = || (0..2).all(|machine| fixture.node(machine).cluster().readiness().ready);
+        retry(&fixture.cluster, || node.ring.change_ring(&change)).await.expect("n2 is down");
+        let is_ready = || (0..2).all(|machine| fixture.node(machine).cluster.readiness().ready);
         assert!(wait_until(&fixture.cluster, TIMEOUT, is_ready).await);
         assert!(fixture.has_values(0, "kept").await);
         fixture.cluster.shut_down();
@@ -698,7 +698,7 @@ fn refill_copies_a_source_again_once_that_source_has_refilled() {
         let cluster = &fixture.cluster;
         (0..2).for_each(|machine| fixture.stop(machine));
         fixture.sleep(ELECTION_TIME).await;
-        let statuses = fixture.node(2).raft().group_statuses().await;
+        let statuses = fixture.node(2).raft.group_statuses().await;
         let leads =
             statuses.iter().any(|it| it.group == GroupId::SYSTEM && it.role == Role::Leader);
         let unreachable = if leads { 3 } else { 2 };

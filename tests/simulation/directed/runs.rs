@@ -90,14 +90,14 @@ impl Fixture {
         let node = self.node(0);
         let bounds = KeyBounds::with_prefix("{q}".into());
         let request = ListRequest { bounds, limit: Some(limit), ..ListRequest::default() };
-        let list = || node.listing().list_keys(request.clone(), options(Level::All).into());
+        let list = || node.listing.list_keys(request.clone(), options(Level::All).into());
         let page = retry(&self.cluster, list).await.expect("all nodes are up");
         page.rows.into_iter().map(|row| row.key).collect()
     }
 
     fn counter(&self, name: &str) -> u64 {
         let series = format!("coterie_{name}_total{{keyspace=\"default\"}} ");
-        let metrics = self.node(0).reports().metrics_text();
+        let metrics = self.node(0).reports.metrics_text();
         let value = metrics.lines().find_map(|line| line.strip_prefix(&series));
         value.and_then(|value| value.parse().ok()).expect("the metric is exported")
     }

@@ -122,10 +122,10 @@ async fn add_nodes(cluster: &SimCluster, machines: Range<usize>) {
     }
     let node = &cluster.running_nodes()[0];
     let have_registered =
-        || node.cluster().system_state().is_some_and(|state| state.members().len() == machines.end);
+        || node.cluster.system_state().is_some_and(|state| state.members().len() == machines.end);
     assert!(wait_until(cluster, TIMEOUT, have_registered).await, "the nodes did not register");
     let join = machines.map(|machine| format!("n{machine}")).collect();
-    let joined = node.ring().change_ring(&RingChange { join, ..RingChange::default() }).await;
+    let joined = node.ring.change_ring(&RingChange { join, ..RingChange::default() }).await;
     assert!(joined.is_ok(), "cannot add the nodes: {joined:?}");
 }
 
@@ -133,13 +133,13 @@ async fn add_nodes(cluster: &SimCluster, machines: Range<usize>) {
 async fn remove_nodes(cluster: &SimCluster, machines: &[usize]) {
     let node = &cluster.running_nodes()[0];
     let are_down = || {
-        let members = node.reports().status().members;
+        let members = node.reports.status().members;
         members.iter().filter(|member| member.state == "down").count() == machines.len()
     };
     assert!(wait_until(cluster, TIMEOUT, are_down).await, "the lost nodes are not reported down");
     // Each change surveys all members, so remove the nodes in one change.
     let remove = machines.iter().map(|machine| format!("n{machine}")).collect();
-    let removed = node.ring().change_ring(&RingChange { remove, ..RingChange::default() }).await;
+    let removed = node.ring.change_ring(&RingChange { remove, ..RingChange::default() }).await;
     assert!(removed.is_ok(), "cannot remove the lost nodes: {removed:?}");
 }
 
@@ -149,7 +149,7 @@ async fn wait_until_balanced(cluster: &SimCluster, phase: &str) {
     let nodes = cluster.running_nodes();
     let has_settled = || {
         // `SimCluster::is_settled` builds every node's report, so first check what is cheap.
-        let mut states = nodes.iter().map(|node| node.cluster().system_state());
+        let mut states = nodes.iter().map(|node| node.cluster.system_state());
         let is_placed = states.all(|state| {
             state.is_some_and(|state| {
                 let is_active = |member: &SystemMember| member.ring_state == RingState::Active;
@@ -161,11 +161,11 @@ async fn wait_until_balanced(cluster: &SimCluster, phase: &str) {
         is_placed && cluster.is_settled()
     };
     let has_settled = wait_until(cluster, TIMEOUT, has_settled).await;
-    assert!(has_settled, "not {phase}: {:?}", nodes[0].reports().status().warnings);
+    assert!(has_settled, "not {phase}: {:?}", nodes[0].reports.status().warnings);
 
     let mut keys = BTreeMap::new();
     for key in (0..).map(|number: u32| Key::from(number.to_string())) {
-        keys.insert(nodes[0].inspection().owners(&key).partition, key);
+        keys.insert(nodes[0].inspection.owners(&key).partition, key);
         if keys.len() == cluster.spec.partitions as usize {
             break;
         }

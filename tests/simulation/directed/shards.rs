@@ -83,7 +83,7 @@ async fn assert_converges(cluster: &SimCluster) {
 /// Returns the machines on which `group` is placed, according to the node on machine 0.
 fn machines_of(cluster: &SimCluster, group: GroupId) -> BTreeSet<usize> {
     let node = cluster.session(0).expect("node is running").node;
-    let state = node.cluster().system_state().expect("node has the system state");
+    let state = node.cluster.system_state().expect("node has the system state");
     let nodes = state.groups()[&group].nodes();
     let ids = cluster.node_ids().into_iter();
     ids.filter(|(_, id)| nodes.contains(id)).map(|(machine, _)| machine).collect()
@@ -120,7 +120,7 @@ async fn shard_stays_writable_while_new_replica_lags() -> bool {
     // Any node may receive the new replica, so stall all other disks. The system group then cannot
     // commit either, so stall them only once the holder knows the new placement.
     let node = cluster.session(holder).expect("node is running").node;
-    let placed = || node.cluster().system_state().map(|state| state.groups()[&group].nodes().len());
+    let placed = || node.cluster.system_state().map(|state| state.groups()[&group].nodes().len());
     tokio::spawn(change_factor(Arc::clone(&cluster), KEYSPACE, 2));
     let deadline = cluster.scheduler.now() + STEP_TIMEOUT;
     while placed() != Some(2) {
@@ -150,7 +150,7 @@ async fn shard_stays_writable_while_remaining_node_is_down() -> bool {
     create_keyspace(&cluster, 1, 3).await;
     assert_converges(&cluster).await;
     let group = strong::group_of(&cluster, &Key::from("k"));
-    let state = cluster.session(0).expect("node is running").node.cluster().system_state();
+    let state = cluster.session(0).expect("node is running").node.cluster.system_state();
     let preferred = state.expect("node has the system state").groups()[&group].preferred_leader;
     let ids = cluster.node_ids();
     let remaining = (0..3).find(|machine| ids[machine] == preferred).expect("a member");
@@ -192,7 +192,7 @@ fn node_that_missed_a_drop_removes_the_keyspace() {
         let node = cluster.session(0).expect("node is running").node;
         let drop = SystemCommand::DropKeyspace { name: KEYSPACE.to_owned() };
         for command in [drop, keyspace_spec(2, 3).create_command()] {
-            let propose = || node.cluster().propose(command.clone());
+            let propose = || node.cluster.propose(command.clone());
             retry(&cluster, propose).await.expect("a majority is up");
         }
         cluster.start_node(ABSENT);
@@ -217,7 +217,7 @@ fn node_that_learns_of_a_keyspace_late_catches_up() {
         cluster.network.set_system_group_blocked(late, true);
         let node = cluster.session(informed).expect("node is running").node;
         let create = keyspace_spec(4, 3).create_command();
-        node.cluster().propose(create).await.expect("two of three voters are reachable");
+        node.cluster.propose(create).await.expect("two of three voters are reachable");
         assert!(write_all(&cluster, informed, "kept").await);
         cluster.network.set_system_group_blocked(late, false);
         assert_converges(&cluster).await;

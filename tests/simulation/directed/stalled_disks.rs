@@ -95,20 +95,20 @@ async fn faulty_node_gives_up_leadership(set_fault: fn(&Machine, bool)) -> bool 
         let written = healthy.put(key, Bytes::from_static(b"v"), strong_options()).await;
         written.expect("two of three disks are healthy");
         assert_eq!(led_groups(&cluster, faulty).await, []);
-        assert!(!node.cluster().readiness().ready);
+        assert!(!node.cluster.readiness().ready);
         if cluster.scheduler.now() >= until {
             break;
         }
         cluster.scheduler.sleep(Duration::from_millis(200)).await;
     }
-    let name = node.reports().status().name;
+    let name = node.reports.status().name;
     let series = format!(r#"coterie_condition{{condition="disk_stalled",member="{name}"}} 1"#);
-    assert!(node.reports().metrics_text().contains(&series));
-    assert!(healthy.cluster().readiness().ready);
+    assert!(node.reports.metrics_text().contains(&series));
+    assert!(healthy.cluster.readiness().ready);
 
     set_fault(cluster.machine(faulty), false);
     cluster.scheduler.sleep(BALANCE_TIME).await;
-    assert!(node.cluster().readiness().ready);
+    assert!(node.cluster.readiness().ready);
     assert_ne!(led_groups(&cluster, faulty).await, [], "node should lead groups again");
     cluster.shut_down();
     true
@@ -137,7 +137,7 @@ async fn reads_survive_stalls(stalled: usize, expected_ready: [bool; 3]) -> bool
     cluster.gossip.set_max_propagation_ms(400);
     (0..stalled).for_each(|machine| cluster.machine(machine).set_disk_stalled(true));
     cluster.scheduler.sleep(2 * HANDOVER_TIME).await;
-    let ready = [0, 1, 2].map(|machine| node_on(&cluster, machine).cluster().readiness().ready);
+    let ready = [0, 1, 2].map(|machine| node_on(&cluster, machine).cluster.readiness().ready);
     assert_eq!(ready, expected_ready);
     let node = node_on(&cluster, 2);
     let mut all_succeeded = true;

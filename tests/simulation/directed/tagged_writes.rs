@@ -154,7 +154,7 @@ impl Client {
     /// Returns the sum of a counter on all coordinators.
     fn counter(&self, series: &str) -> u64 {
         let read = |machine: usize| -> Option<u64> {
-            let metrics = self.cluster.session(machine)?.node.reports().metrics_text();
+            let metrics = self.cluster.session(machine)?.node.reports.metrics_text();
             let value = metrics.lines().find_map(|line| line.strip_prefix(series))?;
             value.trim().parse().ok()
         };
@@ -259,7 +259,7 @@ impl Client {
         for _ in 0..MAX_PAGES {
             let node = self.coordinator();
             let delete =
-                || node.range_deletes().delete_range(request.clone(), options.clone().into());
+                || node.range_deletes.delete_range(request.clone(), options.clone().into());
             let deleted = self.retry(&what, delete).await?;
             request.cursor = deleted.cursor;
             if request.cursor.is_none() {
@@ -285,7 +285,7 @@ impl Client {
         let mut listed: Vec<String> = Vec::new();
         for _ in 0..MAX_PAGES {
             let node = self.coordinator();
-            let list = || node.listing().list_keys(request.clone(), options.clone().into());
+            let list = || node.listing.list_keys(request.clone(), options.clone().into());
             let page = self.retry(&what, list).await?;
             if page.count > u64::from(limit) {
                 return Err(format!("{what}: a page has {} keys", page.count));
@@ -435,7 +435,7 @@ impl Client {
         self.enter("while a node leaves", Level::LocalQuorum, Level::LocalQuorum);
         let node = self.coordinator();
         let change = RingChange { leave: vec![format!("n{LEAVER}")], ..RingChange::default() };
-        self.retry("the ring change", || node.ring().change_ring(&change)).await?;
+        self.retry("the ring change", || node.ring.change_ring(&change)).await?;
         cluster.mark_as_leaving(LEAVER);
         self.write_during_move(models, || cluster.session(LEAVER).is_none()).await?;
         self.enter("after the node has left", Level::LocalQuorum, Level::All);

@@ -37,7 +37,7 @@ fn level_all_options(keyspace: Option<&str>, timeout: Duration) -> RequestOption
 async fn create_keyspace_without_one_node(cluster: &SimCluster) -> usize {
     let nodes = cluster.running_nodes();
     let leader = nodes.iter().position(|node| {
-        let status = node.reports().status();
+        let status = node.reports.status();
         status.raft.unwrap_or_default().system_leader == status.node_id
     });
     let leader = leader.expect("the system group has a leader");
@@ -50,7 +50,7 @@ async fn create_keyspace_without_one_node(cluster: &SimCluster) -> usize {
         shards: None,
         options: Default::default(),
     };
-    retry(cluster, || nodes[leader].cluster().propose(create.clone()))
+    retry(cluster, || nodes[leader].cluster.propose(create.clone()))
         .await
         .expect("a majority is reachable");
     lagging
@@ -129,7 +129,7 @@ async fn leave_waits_for_long_request() -> bool {
         async move { writer.put(Key::from("k"), value, level_all_options(None, TIMEOUT)).await };
     let request = tokio::spawn(request);
     let leave = RingChange { leave: vec![format!("n{LEAVER}")], ..RingChange::default() };
-    retry(&cluster, || node.ring().change_ring(&leave)).await.expect("leave should be accepted");
+    retry(&cluster, || node.ring.change_ring(&leave)).await.expect("leave should be accepted");
     assert!(!request.is_finished(), "request should still be in flight");
     cluster.mark_as_leaving(LEAVER);
     let is_removed = || cluster.is_removed(LEAVER);
@@ -159,7 +159,7 @@ fn shutdown_does_not_wait_for_a_leader() {
             .for_each(|machine| cluster.crash(machine, UnsyncedDataSurvival::Everything));
         let caller = Arc::clone(&node);
         let request = tokio::spawn(async move {
-            caller.cluster().propose(SystemCommand::DropKeyspace { name: "none".to_owned() }).await
+            caller.cluster.propose(SystemCommand::DropKeyspace { name: "none".to_owned() }).await
         });
         cluster.scheduler.sleep(SOON).await;
         let started = cluster.scheduler.now();

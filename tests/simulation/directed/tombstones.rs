@@ -265,7 +265,7 @@ async fn run_backup(fixture: &Fixture, destination: &TempDir, action: &str, name
         ..BackupRequest::default()
     };
     let node = fixture.node(LEADER);
-    let done = node.backups().run_backup_operation(&request, &Arc::default()).await;
+    let done = node.backups.run_backup_operation(&request, &Arc::default()).await;
     done.expect("all nodes are up");
 }
 
@@ -287,7 +287,7 @@ async fn back_up_deletes_after(interval: Duration) -> (bool, bool) {
 
     let node = fixture.node(LEADER);
     let drop = SystemCommand::DropKeyspace { name: strong::KEYSPACE.to_owned() };
-    node.cluster().propose(drop).await.expect("all nodes are up");
+    node.cluster.propose(drop).await.expect("all nodes are up");
     run_backup(&fixture, &destination, "restore", "next").await;
     let mut is_restored = true;
     for number in 0..KEYS {

@@ -93,7 +93,7 @@ async fn send(cluster: &SimCluster, request: Request, rng: &mut SimRng) -> Optio
             let node = session.node.clone();
             tokio::select! { biased;
                 () = session.wait_for_crash() => {}
-                result = node.kv().call(request.clone()) => if let Ok(reply) = result {
+                result = node.kv.call(request.clone()) => if let Ok(reply) = result {
                     return Some(reply);
                 },
             }
@@ -378,7 +378,7 @@ async fn backups_during_transfers_balance() -> bool {
             incremental: action == "create",
             ..BackupRequest::default()
         };
-        node.backups()
+        node.backups
             .run_backup_operation(&request, &Arc::default())
             .await
             .expect("all nodes are up");
@@ -403,7 +403,7 @@ async fn backups_during_transfers_balance() -> bool {
         let drop = coterie_core::cluster::system::SystemCommand::DropKeyspace {
             name: KEYSPACE.to_owned(),
         };
-        node.cluster().propose(drop).await.expect("all nodes are up");
+        node.cluster.propose(drop).await.expect("all nodes are up");
         run("restore", number).await;
         let (total, ledgers) =
             read_bank(&cluster, &mut rng.fork("audit")).await.expect("no key is locked");

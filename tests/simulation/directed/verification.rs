@@ -150,7 +150,7 @@ impl Fixture {
     /// Returns the value of a metric on each machine.
     fn metric(&self, name: &str) -> Vec<u64> {
         let value = |machine| {
-            let text = self.cluster.session(machine)?.node.reports().metrics_text();
+            let text = self.cluster.session(machine)?.node.reports.metrics_text();
             text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
         };
         (0..SPEC.machines).map(|machine| value(machine).unwrap_or(0)).collect()
@@ -176,13 +176,13 @@ impl Fixture {
     /// Runs a repair on all nodes, and returns the result of each.
     async fn repair(&self, accept_loss: bool) -> Vec<ShardRepairProgress> {
         let start = |node: &Arc<Node>| {
-            let started = node.repairs().start_repair(Some(strong::KEYSPACE), None, accept_loss);
+            let started = node.repairs.start_repair(Some(strong::KEYSPACE), None, accept_loss);
             started.expect("the repair starts").partitions.run
         };
         let nodes = self.cluster.running_nodes();
         let runs: Vec<u64> = nodes.iter().map(start).collect();
         let progress = || -> Vec<ShardRepairProgress> {
-            let of = |(node, run): (&Arc<Node>, &u64)| node.repairs().repair_progress(*run);
+            let of = |(node, run): (&Arc<Node>, &u64)| node.repairs.repair_progress(*run);
             nodes.iter().zip(&runs).map(|run| of(run).expect("the run is known").shards).collect()
         };
         let is_done = || progress().iter().all(ShardRepairProgress::is_done);
@@ -193,7 +193,7 @@ impl Fixture {
     /// Waits until every one of `machines` warns that it has no intact replica to rebuild from.
     async fn warns_of_unrepairable_replica(&self, machines: &[usize]) -> bool {
         let warns = |machine: &usize| {
-            let status = self.cluster.session(*machine).map(|it| it.node.reports().status());
+            let status = self.cluster.session(*machine).map(|it| it.node.reports.status());
             status.is_some_and(|it| it.warnings.iter().any(|it| it.text.contains("--accept-loss")))
         };
         wait_until(&self.cluster, STEP_TIMEOUT, || machines.iter().all(warns)).await

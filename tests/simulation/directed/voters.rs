@@ -46,9 +46,8 @@ async fn unresponsive_nodes_are_not_promoted() -> bool {
         cluster.network.set_raft_blocked(machine, true);
         cluster.start_node(machine);
     }
-    let joined = || {
-        node.cluster().system_state().is_some_and(|state| state.members().len() == SPEC.machines)
-    };
+    let joined =
+        || node.cluster.system_state().is_some_and(|state| state.members().len() == SPEC.machines);
     assert!(
         wait_until(&cluster, Duration::from_secs(60), joined).await,
         "new nodes did not become members"
@@ -69,7 +68,7 @@ async fn system_group_can_commit(cluster: &SimCluster, node: &Node) -> bool {
         shards: None,
         options: Default::default(),
     };
-    retry(cluster, || node.cluster().propose(command.clone())).await.is_ok()
+    retry(cluster, || node.cluster.propose(command.clone())).await.is_ok()
 }
 
 /// Runs a scenario in which three nodes join a three-node cluster. During an outage of one original
@@ -110,7 +109,7 @@ async fn leaving_voters_are_demoted_first() -> bool {
 
     let names = late.map(|machine| format!("n{machine}")).to_vec();
     let leave = RingChange { leave: names, ..RingChange::default() };
-    retry(&cluster, || node.ring().change_ring(&leave)).await.expect("leave should be accepted");
+    retry(&cluster, || node.ring.change_ring(&leave)).await.expect("leave should be accepted");
     late.into_iter().for_each(|machine| cluster.mark_as_leaving(machine));
     let are_removed = || late.into_iter().all(|machine| cluster.is_removed(machine));
     let left = wait_until(&cluster, SETTLE_TIMEOUT, are_removed).await;

@@ -88,7 +88,7 @@ async fn write_for(cluster: &SimCluster, seconds: u64, options: &RequestOptions)
 }
 
 pub(super) fn metric(cluster: &SimCluster, machine: usize, name: &str) -> f64 {
-    let text = cluster.session(machine).expect("node is running").node.reports().metrics_text();
+    let text = cluster.session(machine).expect("node is running").node.reports.metrics_text();
     text.lines().find_map(|line| line.strip_prefix(name)?.parse().ok()).expect(name)
 }
 
@@ -112,7 +112,7 @@ async fn check_overload(shards: u32, options: RequestOptions) {
     }
     let node = cluster.session(0).expect("node is running").node;
     node.get(Key::from("unwritten"), options).await.expect("reads are not paced");
-    assert!(node.cluster().readiness().ready, "a slow engine is not a stalled disk");
+    assert!(node.cluster.readiness().ready, "a slow engine is not a stalled disk");
 
     // Flushing the backlog would take over a minute.
     cluster.set_engine_speed(0, 100_000);
@@ -176,10 +176,10 @@ fn drained_node_does_not_pace_writes_until_resumed() {
     run_in_virtual_time(async {
         let cluster = start_cluster(1).await;
         let node = cluster.session(0).expect("node is running").node;
-        node.draining().drain().await;
+        node.draining.drain().await;
         write_until_delayed(&cluster, 1).await;
         assert_eq!(metric(&cluster, 0, "coterie_writes_delayed_total "), 0.0);
-        node.draining().resume();
+        node.draining.resume();
         write_until_delayed(&cluster, 0).await;
         cluster.shut_down();
     });

@@ -62,7 +62,7 @@ impl Consumer {
             WatchRequest { selection: KeySelection::Prefix(Bytes::new()), from, snapshot };
         let keyspace = Some(self.keyspace.as_str().into());
         let options = RequestOptions { keyspace, ..RequestOptions::default() };
-        node.watches().watch(request, options.into()).await
+        node.watches.watch(request, options.into()).await
     }
 
     /// Applies a message. Returns whether the watch continues.

@@ -43,7 +43,7 @@ pub(crate) async fn enable_feed(cluster: &SimCluster, name: &str, feed: FeedOpti
     let nodes = cluster.running_nodes();
     alter_feed(cluster, name, feed).await;
     let has_feed = |node: &Arc<Node>| {
-        let state = node.cluster().system_state();
+        let state = node.cluster.system_state();
         state.and_then(|state| state.keyspace_named(name)?.feed.retention).is_some()
     };
     let is_known = wait_until(cluster, HEAL_TIMEOUT, || nodes.iter().all(has_feed)).await;
@@ -57,7 +57,7 @@ pub(crate) async fn alter_feed(cluster: &SimCluster, name: &str, feed: FeedOptio
         options: KeyspaceOptions { feed, ..Default::default() },
     };
     let nodes = cluster.running_nodes();
-    let altered = nodes[0].cluster().propose(alter.forced_if(true)).await;
+    let altered = nodes[0].cluster.propose(alter.forced_if(true)).await;
     assert!(altered.is_ok(), "cannot alter the change feed of {name}: {altered:?}");
 }
 
@@ -76,7 +76,7 @@ impl Feeds {
         rng: &SimRng,
     ) -> Feeds {
         let node = cluster.running_nodes().swap_remove(0);
-        let state = node.cluster().system_state().expect("a settled node has the system state");
+        let state = node.cluster.system_state().expect("a settled node has the system state");
         let mut feeds = Vec::new();
         let mut tasks = JoinSet::new();
         for keyspace in state.keyspaces().filter(|keyspace| keyspace.mode == Mode::Quorum) {
@@ -200,7 +200,7 @@ impl Feed {
         let mut facts = self.facts.lock();
         let mut lasting_owners = self.lasting_owners.lock();
         for node in self.cluster.running_nodes().iter().filter(|node| self.is_known_to(node)) {
-            let Some(state) = node.cluster().system_state() else { continue };
+            let Some(state) = node.cluster.system_state() else { continue };
             is_moving |= !state.partition_map().is_settled();
             if self.observed_epochs.lock().contains(&state.epoch()) {
                 continue;

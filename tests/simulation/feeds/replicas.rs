@@ -21,7 +21,7 @@ pub(super) type Owners = BTreeMap<PartitionId, BTreeSet<NodeId>>;
 
 /// Returns the ID of the keyspace that `node` knows as `name`.
 pub(crate) fn keyspace_id(node: &Node, name: &str) -> Option<KeyspaceId> {
-    Some(node.cluster().system_state()?.keyspace_named(name)?.id)
+    Some(node.cluster.system_state()?.keyspace_named(name)?.id)
 }
 
 /// Returns the primaries of all partitions according to `node`, or `None` if they are unknown.
@@ -30,7 +30,7 @@ pub(super) fn owners_known_to(cluster: &SimCluster, node: &Node, keyspace: &str)
     let mut owners = Owners::new();
     for number in 0..MAX_PROBE_KEYS {
         let key = Key::from(number.to_string());
-        let found = node.inspection().owners_in_keyspace(&key, options.clone().into());
+        let found = node.inspection.owners_in_keyspace(&key, options.clone().into());
         let found = found.now_or_never()?.ok()?;
         let primaries = found.owners.iter().filter(|owner| owner.role == "primary");
         owners.insert(found.partition, primaries.map(|owner| owner.node_id).collect());

@@ -19,7 +19,7 @@ pub(crate) const PLAINTEXT_MARKER: &str = " is a secret";
 /// Waits for re-encryption to finish, and then searches the disks for plaintext.
 pub(crate) async fn check(cluster: &SimCluster) -> Vec<Violation> {
     let progress = |node: &Node| {
-        let activities = node.reports().status().activities;
+        let activities = node.reports.status().activities;
         activities
             .into_iter()
             .find(|activity| activity.name == "encryption at rest")
@@ -45,7 +45,7 @@ pub(crate) async fn check(cluster: &SimCluster) -> Vec<Violation> {
     };
     let to_violation = |machine| {
         let activities =
-            cluster.session(machine).map(|session| session.node.reports().status().activities);
+            cluster.session(machine).map(|session| session.node.reports.status().activities);
         let mut activities = activities.into_iter().flatten();
         let status_detail = activities
             .find(|activity| activity.name == "encryption at rest")

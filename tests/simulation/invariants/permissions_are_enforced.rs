@@ -75,8 +75,8 @@ pub(crate) async fn with_permission_check<T>(
 /// none.
 fn access_revision_and_verdict(node: &Node) -> Option<(u64, bool)> {
     let (name, token) = CLIENT.try_with(|client| user_for_client(*client)).ok()?;
-    let state = node.cluster().system_state()?;
-    let node = node.cluster().initial_gossip_metadata().node_id;
+    let state = node.cluster.system_state()?;
+    let node = node.cluster.initial_gossip_metadata().node_id;
     let access = state.access();
     if APPLIED_CHANGES.with_borrow_mut(|applied| applied.insert(node, access.revision()))
         > Some(access.revision())
@@ -127,7 +127,7 @@ pub(crate) async fn run_access_admin_workload(cluster: Arc<SimCluster>, mut rng:
         let node = Arc::clone(&session.node);
         tokio::select! { biased;
             () = session.wait_for_crash() => {}
-            _ = node.access().apply_access_command(command) => {}
+            _ = node.access.apply_access_command(command) => {}
         }
     }
 }

@@ -51,7 +51,7 @@ pub(crate) async fn check_stop(cluster: &SimCluster, machine: usize) -> Option<S
     let request = CheckStopRequest { node: String::new(), allow_unavoidable: true };
     tokio::select! { biased;
         () = session.wait_for_crash() => None,
-        check = node.reports().check_stop(&request) => check.ok(),
+        check = node.reports.check_stop(&request) => check.ok(),
     }
 }
 
@@ -105,7 +105,7 @@ fn ready_nodes(cluster: &SimCluster, excluded: &[usize]) -> Vec<Arc<Node>> {
     // real processes.
     let members = machines.filter(|machine| !cluster.is_removed(*machine));
     let nodes = members.filter_map(|machine| Some(cluster.session(machine)?.node));
-    nodes.filter(|node| node.cluster().readiness().ready).collect()
+    nodes.filter(|node| node.cluster.readiness().ready).collect()
 }
 
 /// Returns the keyspaces that `status` excludes from its claim, or `None` if it permits no stop.
@@ -115,7 +115,7 @@ async fn exemptions_in_status(cluster: &SimCluster, machine: usize) -> Option<BT
     let request = OverviewRequest::default();
     let overview = tokio::select! { biased;
         () = session.wait_for_crash() => return None,
-        overview = node.reports().cluster_overview(&request) => overview,
+        overview = node.reports.cluster_overview(&request) => overview,
     };
     let tolerance = overview.fault_tolerance.unwrap_or_default();
     (overview.health == "ok" || tolerance.node_count > 0)
@@ -141,14 +141,14 @@ async fn write_through(
     exempt: &BTreeSet<String>,
 ) -> Vec<String> {
     let Some(first) = nodes.first() else { return Vec::new() };
-    let state = first.cluster().system_state().expect("a ready node has the system state");
+    let state = first.cluster.system_state().expect("a ready node has the system state");
     let keyspaces = state.keyspaces().filter(|keyspace| !exempt.contains(&keyspace.name));
     let keys = keyspaces.flat_map(|keyspace| {
         one_key_per_partition(first, keyspace).map(move |key| (keyspace.name.as_str(), key))
     });
     let writes = keys.zip(nodes.iter().cycle()).map(|((keyspace, key), node)| async move {
         let error = write_until_failover_ends(cluster, node, keyspace, &key).await.err()?;
-        let coordinator = node.cluster().initial_gossip_metadata().name;
+        let coordinator = node.cluster.initial_gossip_metadata().name;
         Some(format!("{key:?} in {keyspace} is not writable through {coordinator}: {error}"))
     });
     let system_write = async {
@@ -156,7 +156,7 @@ async fn write_through(
             return None;
         }
         let command = SystemCommand::ReportConverged { groups: BTreeMap::new() };
-        let error = first.cluster().propose(command).await.err()?;
+        let error = first.cluster.propose(command).await.err()?;
         Some(format!("the system group is not writable: {error}"))
     };
     let (failures, system_failure) = tokio::join!(join_all(writes), system_write);
@@ -164,7 +164,7 @@ async fn write_through(
 }
 
 fn one_key_per_partition(node: &Node, keyspace: &Keyspace) -> impl Iterator<Item = Key> + use<> {
-    let attached = node.cluster().require_cluster_components().expect("the node is ready");
+    let attached = node.cluster.require_cluster_components().expect("the node is ready");
     let topology = attached.topology.load();
     let with_partition = |key: Key| {
         let shard = keyspace.group_for_key(&key).map(|group| group.shard);

@@ -47,9 +47,9 @@ pub(crate) async fn check_start(
         return violation(format!("n{machine} did not start"));
     };
     let deadline = cluster.scheduler.now() + MAX_UNREADY_TIME;
-    while !session.node.cluster().readiness().ready {
+    while !session.node.cluster.readiness().ready {
         if cluster.scheduler.now() >= deadline {
-            let reason = session.node.cluster().readiness().reason;
+            let reason = session.node.cluster.readiness().reason;
             return violation(format!("n{machine} is still not ready: {reason}"));
         }
         cluster.scheduler.sleep(POLL_INTERVAL).await;

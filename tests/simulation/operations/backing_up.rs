@@ -138,7 +138,7 @@ impl Operator {
         let is_retry = Cell::new(false);
         let run = async |node: &Node| {
             let request = BackupRequest { is_retry: is_retry.replace(true), ..request.clone() };
-            node.backups().run_backup_operation(&request, &Arc::default()).await
+            node.backups.run_backup_operation(&request, &Arc::default()).await
         };
         self.request(run, is_done).await;
     }

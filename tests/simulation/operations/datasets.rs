@@ -135,7 +135,7 @@ impl Datasets {
         // A node that has not learned about a drop yet would use the previous keyspace of this name.
         let knows_keyspace = |machine: &usize| {
             let state =
-                self.cluster.session(*machine).and_then(|it| it.node.cluster().system_state());
+                self.cluster.session(*machine).and_then(|it| it.node.cluster.system_state());
             state.and_then(|state| Some(state.keyspace_named(&name)?.id)) == Some(id)
         };
         let machines: Vec<usize> = (0..self.cluster.spec.machines).filter(knows_keyspace).collect();

@@ -108,7 +108,7 @@ impl Operator {
         let change = RingChange { leave: vec![node_name(machine)], ..RingChange::default() };
         // The default keyspace needs all of these nodes.
         if self.members().len() == MIN_NODES {
-            let leave = async |node: &Node| node.ring().change_ring(&change).await;
+            let leave = async |node: &Node| node.ring.change_ring(&change).await;
             if let Some(Ok(_)) = self.cluster.call(self.pick(&self.members()), leave).await {
                 return self.report([shortage_requires_force::violation(machine)]);
             }
@@ -163,6 +163,6 @@ impl Operator {
         self.cluster.log(format_args!("operator: {change:?}"));
         self.machines.borrow_mut().members.retain(|machine| !old.contains(machine));
         let is_removed = || old.iter().any(|machine| self.cluster.is_removed(*machine));
-        self.request(async |node| node.ring().change_ring(&change).await, is_removed).await;
+        self.request(async |node| node.ring.change_ring(&change).await, is_removed).await;
     }
 }

@@ -315,7 +315,7 @@ impl Operator {
             regions.replicas = Some(choices.swap_remove(self.random_index(choices.len())));
         }
         let alter = keyspaces::alter_command(&name, replication, regions);
-        self.request(async |node| node.cluster().propose(alter.clone()).await, || false).await;
+        self.request(async |node| node.cluster.propose(alter.clone()).await, || false).await;
     }
 
     /// Drops a random keyspace, unless it is the last one.
@@ -331,7 +331,7 @@ impl Operator {
         self.cluster.steps.expect_drop_of(id);
         let command = SystemCommand::DropKeyspace { name: self.datasets.get(id).name };
         let is_dropped = || self.system_states().iter().any(|state| state.is_keyspace_dropped(id));
-        self.request(async |node| node.cluster().propose(command.clone()).await, is_dropped).await;
+        self.request(async |node| node.cluster.propose(command.clone()).await, is_dropped).await;
         self.datasets.live.borrow_mut().remove(&id);
     }
 
@@ -422,7 +422,7 @@ impl Operator {
     /// Returns the system state of each running node.
     pub(super) fn system_states(&self) -> Vec<Arc<SystemState>> {
         let nodes = self.cluster.running_nodes();
-        nodes.iter().filter_map(|node| node.cluster().system_state()).collect()
+        nodes.iter().filter_map(|node| node.cluster.system_state()).collect()
     }
 
     fn random_dataset(&self) -> KeyspaceId {

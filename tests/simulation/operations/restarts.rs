@@ -76,7 +76,7 @@ impl Operator {
             });
             let exempt = keyspace_names(&check.await.outages);
             let is_checked = self.have_faults_ended(DETECTION_TIME);
-            self.cluster.call(machine, async |node: &Node| node.draining().drain().await).await;
+            self.cluster.call(machine, async |node: &Node| node.draining.drain().await).await;
             self.stop(machine);
             if is_checked {
                 self.report(check_after_stop(&self.cluster, machine, &exempt, &[]).await);
@@ -85,7 +85,7 @@ impl Operator {
             self.start(machine).await;
             self.until(async || {
                 let session = self.cluster.session(machine).ok_or("the node is down")?;
-                let serving = session.node.cluster().readiness();
+                let serving = session.node.cluster.readiness();
                 serving.ready.then_some(()).ok_or(format!("n{machine}: {}", serving.reason))
             })
             .await;

@@ -32,7 +32,7 @@ pub(crate) async fn transfer_leaders(cluster: Arc<SimCluster>, machine: usize, s
         let result = tokio::select! {
             biased;
             () = node.wait_for_crash() => return,
-            result = session.node.raft().transfer_leader(status.group, to) => result,
+            result = session.node.raft.transfer_leader(status.group, to) => result,
         };
         cluster.log(format_args!(
             "{machine} transfers leadership of {} to {to}: {result:?}",
@@ -45,7 +45,7 @@ pub(crate) async fn transfer_leaders(cluster: Arc<SimCluster>, machine: usize, s
 /// placements through the node on `machine`.
 pub(crate) async fn move_replicas(cluster: Arc<SimCluster>, machine: usize, seed: u64) {
     let Some(mut session) = cluster.session(machine) else { return };
-    let Some(state) = session.node.cluster().system_state() else { return };
+    let Some(state) = session.node.cluster.system_state() else { return };
     let mut rng = SimRng::new(seed);
     let members: Vec<NodeId> = state.members().keys().copied().collect();
     let statuses = replica_statuses(&cluster).await;
@@ -68,7 +68,7 @@ pub(crate) async fn move_replicas(cluster: Arc<SimCluster>, machine: usize, seed
         let result = tokio::select! {
             biased;
             () = session.wait_for_crash() => return,
-            result = node.cluster().propose(command) => result,
+            result = node.cluster.propose(command) => result,
         };
         cluster.log(format_args!("{machine} {description}: {result:?}"));
     }

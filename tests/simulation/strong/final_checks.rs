@@ -69,7 +69,7 @@ pub(super) async fn replica_statuses(
     let mut all: BTreeMap<GroupId, Vec<(NodeId, GroupStatus)>> = BTreeMap::new();
     for machine in 0..cluster.spec.machines {
         let Some(session) = cluster.session(machine) else { continue };
-        let node = session.node.cluster().initial_gossip_metadata().node_id;
+        let node = session.node.cluster.initial_gossip_metadata().node_id;
         for status in node_group_statuses(session).await {
             all.entry(status.group).or_default().push((node, status));
         }
@@ -84,17 +84,17 @@ pub(super) async fn replica_statuses(
 pub(crate) async fn find_group_health_problems(cluster: &SimCluster) -> Vec<String> {
     cluster.stop_departed_nodes();
     let states: Vec<_> =
-        cluster.running_nodes().iter().map(|node| node.cluster().system_state()).collect();
+        cluster.running_nodes().iter().map(|node| node.cluster.system_state()).collect();
     let Some(Some(state)) = states.iter().max_by_key(|s| s.as_ref().map(|s| s.epoch())) else {
         return vec!["no node has the state of the system group".to_owned()];
     };
     let mut problems = Vec::new();
     for node in cluster.running_nodes() {
-        let serving = node.cluster().readiness();
+        let serving = node.cluster.readiness();
         if !serving.ready {
             problems.push(format!(
                 "{} is not serving: {}",
-                node.cluster().initial_gossip_metadata().name,
+                node.cluster.initial_gossip_metadata().name,
                 serving.reason
             ));
         }
@@ -278,8 +278,8 @@ async fn read_replica_contents(
     let mut copies = Vec::new();
     for machine in 0..cluster.spec.machines {
         let Some(session) = cluster.session(machine) else { continue };
-        let node = session.node.cluster().initial_gossip_metadata().node_id;
-        let placed = session.node.cluster().system_state();
+        let node = session.node.cluster.initial_gossip_metadata().node_id;
+        let placed = session.node.cluster.system_state();
         for status in node_group_statuses(session.clone()).await {
             let group = status.group;
             let replica = status.replica;

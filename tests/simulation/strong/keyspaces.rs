@@ -132,7 +132,7 @@ pub(crate) async fn create_keyspaces(
     let machine = rng.random_index(cluster.running_nodes().len());
     let node = cluster.running_nodes()[machine].clone();
     for spec in specs {
-        let created = node.cluster().propose(spec.create_command().forced_if(true)).await;
+        let created = node.cluster.propose(spec.create_command().forced_if(true)).await;
         assert!(created.is_ok(), "failed to create {spec:?}: {created:?}");
         let is_known = || keyspace_is_on_all_nodes(cluster, spec.name);
         assert!(wait_until(cluster, CREATE_TIMEOUT, is_known).await, "{spec:?} did not spread");
@@ -145,7 +145,7 @@ pub(crate) async fn create_keyspaces(
 /// Returns the newest keyspace with this name that any running node knows.
 pub(crate) fn keyspace(cluster: &SimCluster, name: &str) -> Keyspace {
     let nodes = cluster.running_nodes();
-    let states = nodes.iter().filter_map(|node| node.cluster().system_state());
+    let states = nodes.iter().filter_map(|node| node.cluster.system_state());
     let known = states.filter_map(|state| state.keyspace_named(name).cloned());
     known.max_by_key(|keyspace| keyspace.id).expect("a running node knows the keyspace")
 }
@@ -189,7 +189,7 @@ pub(crate) async fn alter_feed(cluster: &SimCluster, feed: FeedOptions) {
     assert!(propose(cluster, 0, alter).await, "failed to set {feed:?}");
     let is_known = || {
         cluster.running_nodes().iter().all(|node| {
-            let state = node.cluster().system_state();
+            let state = node.cluster.system_state();
             state.and_then(|state| Some(state.keyspace_named(KEYSPACE)?.feed)) == Some(expected)
         })
     };
@@ -204,7 +204,7 @@ async fn propose(cluster: &SimCluster, machine: usize, command: SystemCommand) -
     let result = tokio::select! {
         biased;
         () = session.wait_for_crash() => return false,
-        result = node.cluster().propose(command.forced_if(true)) => result,
+        result = node.cluster.propose(command.forced_if(true)) => result,
     };
     cluster.log(format_args!("{machine} {description}: {result:?}"));
     result.is_ok()

@@ -35,10 +35,10 @@ pub(crate) async fn wait_until_removed(cluster: &SimCluster) -> Vec<String> {
 async fn find_on_node(cluster: &SimCluster, session: Session) -> Vec<String> {
     let running = node_group_statuses(session.clone()).await;
     let node = &session.node;
-    let (Some(state), Ok(store)) = (node.cluster().system_state(), node.store()) else {
+    let (Some(state), Ok(store)) = (node.cluster.system_state(), node.store()) else {
         return Vec::new();
     };
-    let node_id = node.cluster().initial_gossip_metadata().node_id;
+    let node_id = node.cluster.initial_gossip_metadata().node_id;
     let mut leftovers = Vec::new();
     for group in cluster.steps.observed_groups() {
         let placement = state.groups().get(&group);

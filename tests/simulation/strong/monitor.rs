@@ -87,6 +87,6 @@ pub(crate) async fn node_group_statuses(mut session: Session) -> Vec<GroupStatus
     tokio::select! {
         biased;
         () = session.wait_for_crash() => Vec::new(),
-        groups = node.raft().group_statuses() => groups,
+        groups = node.raft.group_statuses() => groups,
     }
 }

@@ -146,7 +146,7 @@ impl Watcher {
         let node = session.node.clone();
         let started = tokio::select! { biased;
             () = session.wait_for_crash() => return,
-            started = node.watches().watch(request, options.into()) => started,
+            started = node.watches.watch(request, options.into()) => started,
         };
         let mut watch = match started {
             Ok(watch) => watch,

@@ -56,7 +56,7 @@ impl BackupFixture {
         };
         let node = launch_node(config).await.unwrap();
         let ready = async {
-            while !node.cluster().readiness().ready {
+            while !node.cluster.readiness().ready {
                 tokio::task::yield_now().await;
             }
         };
@@ -81,7 +81,7 @@ impl BackupFixture {
             options: KeyspaceOptions { limits, ..Default::default() },
         };
         let created =
-            self.node.cluster().propose_and_wait_until_applied(command, None, |_, state| {
+            self.node.cluster.propose_and_wait_until_applied(command, None, |_, state| {
                 Some(state.keyspace_named(name)?.id)
             });
         created.await.unwrap()
@@ -95,7 +95,7 @@ impl BackupFixture {
         base: Option<&BackupPart>,
     ) -> BackupPart {
         let destination = self.dir.path().join("backups").display().to_string();
-        let state = self.node.cluster().system_state().unwrap();
+        let state = self.node.cluster.system_state().unwrap();
         let keyspace = state.keyspace_named(keyspace_name).unwrap();
         let request = PartitionBackupRequest {
             backup: backup.to_owned(),
@@ -117,7 +117,7 @@ impl BackupFixture {
 
     async fn restore_partition(&self, backup: &str, part: &BackupPart, into: KeyspaceId) -> u64 {
         let source = self.dir.path().join("backups").display().to_string();
-        let keyspace = self.node.cluster().system_state().unwrap().keyspace(into).unwrap().clone();
+        let keyspace = self.node.cluster.system_state().unwrap().keyspace(into).unwrap().clone();
         let keyspaces = vec![RestoreTarget::new(keyspace, true)];
         let run = 1;
         self.propose(BackupCommand::Restore { backup: backup.to_owned(), keyspaces, run }).await;
@@ -148,7 +148,7 @@ impl BackupFixture {
     }
 
     async fn propose(&self, command: BackupCommand) {
-        self.node.cluster().propose(SystemCommand::Backup(command)).await.unwrap();
+        self.node.cluster.propose(SystemCommand::Backup(command)).await.unwrap();
     }
 }
 
@@ -156,7 +156,7 @@ async fn execute_operation(node: &Node, keyspace: &str, key: &str, operation: Op
     let keyspace = Some(Arc::from(keyspace));
     let timeout = Some(TIMEOUT);
     let options = RequestOptions { keyspace, timeout, ..RequestOptions::default() };
-    node.kv().call(Request { key: Key::from(key), operation, options }).await.unwrap()
+    node.kv.call(Request { key: Key::from(key), operation, options }).await.unwrap()
 }
 
 async fn read_value(node: &Node, keyspace: &str, key: &str) -> Option<Bytes> {
@@ -315,17 +315,16 @@ async fn forced_recovery_makes_next_backup_non_incremental() {
 
     // Force a recovery of the Raft group from one surviving replica, as if the group had lost its
     // majority.
-    let groups =
-        [(group, node.cluster().system_state().unwrap().groups()[&group].generation)].into();
+    let groups = [(group, node.cluster.system_state().unwrap().groups()[&group].generation)].into();
     let command =
         SystemCommand::RecoverGroups { node: fixture.backup_worker().ownership.local_id, groups };
     let recovered = node
-        .cluster()
+        .cluster
         .propose_and_wait_until_applied(command, None, |_, state| state.groups()[&group].survivor);
     let survivor = recovered.await.unwrap();
     let recovered_leader = async {
         while !node
-            .raft()
+            .raft
             .group_statuses()
             .await
             .iter()
@@ -349,7 +348,7 @@ async fn restore_work_stops_when_superseded_or_finished() {
     let node = &fixture.node;
     let into = [fixture.create_keyspace("strong", Mode::Strong, MergeStrategy::Lww).await];
     let propose = async |command: BackupCommand| {
-        let applied = node.cluster().propose_and_wait_until_applied(
+        let applied = node.cluster.propose_and_wait_until_applied(
             SystemCommand::Backup(command),
             None,
             |_, _| Some(()),
@@ -359,7 +358,7 @@ async fn restore_work_stops_when_superseded_or_finished() {
     // `start` begins the restore attempt with ID `run`. Every attempt uses the same backup, as
     // happens when another node resumes an interrupted restore.
     let start = async |run: u64| {
-        let keyspace = node.cluster().system_state().unwrap().keyspace(into[0]).unwrap().clone();
+        let keyspace = node.cluster.system_state().unwrap().keyspace(into[0]).unwrap().clone();
         let keyspaces = vec![RestoreTarget::new(keyspace, true)];
         let backup = "a".to_owned();
         propose(BackupCommand::Restore { backup, keyspaces, run }).await;
@@ -462,7 +461,7 @@ async fn fenced_transaction_cannot_undo_a_later_put_or_delete() {
     let fixture = BackupFixture::new().await;
     let node = &fixture.node;
     let id = fixture.create_keyspace("strong", Mode::Strong, MergeStrategy::Lww).await;
-    let keyspace = node.cluster().system_state().unwrap().keyspace(id).unwrap().clone();
+    let keyspace = node.cluster.system_state().unwrap().keyspace(id).unwrap().clone();
     let put = || Operation::Put { value: Bytes::from("new"), ttl: None };
     for (number, later_write) in (1..).zip([None, Some(put()), Some(Operation::Delete)]) {
         let version = execute_operation(node, "strong", "k", put()).await.receipt.version;
@@ -475,7 +474,7 @@ async fn fenced_transaction_cannot_undo_a_later_put_or_delete() {
             SessionTag { client, started_ms: 1, sequence: 1, acknowledged: 0, request: None };
         let restored_row = [(Key::from("k"), Action::Put(Bytes::from("old")))];
         let result =
-            node.kv().call(fenced_transaction(&keyspace, &restored_row, fence, session)).await;
+            node.kv.call(fenced_transaction(&keyspace, &restored_row, fence, session)).await;
         match later_write {
             None => drop(result.unwrap()),
             Some(_) => assert!(matches!(result, Err(RequestError::ConditionFailed { .. }))),

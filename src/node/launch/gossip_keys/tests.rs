@@ -62,15 +62,15 @@ async fn assert_ready_despite_invalid_gossip(bootstrap_node: &Node) {
         plaintext_socket
             .send_to(
                 &[0x53, 0xb0, 0, 3],
-                bootstrap_node.cluster().initial_gossip_metadata().peer_address,
+                bootstrap_node.cluster.initial_gossip_metadata().peer_address,
             )
             .unwrap();
         tokio::task::yield_now().await;
     }
     assert!(
-        !bootstrap_node.cluster().readiness().reason.contains("datagrams"),
+        !bootstrap_node.cluster.readiness().reason.contains("datagrams"),
         "{:?}",
-        bootstrap_node.cluster().readiness()
+        bootstrap_node.cluster.readiness()
     );
 }
 
@@ -89,12 +89,12 @@ async fn gossip_is_sealed_with_auth_and_node_with_expired_keys_rejoins() {
         grant: BTreeSet::from([ADMIN_ROLE.to_owned()]),
         revoke: BTreeSet::new(),
     };
-    bootstrap_node.access().apply_access_command(admin).await.unwrap();
-    bootstrap_node.access().enable_auth().await.unwrap();
+    bootstrap_node.access.apply_access_command(admin).await.unwrap();
+    bootstrap_node.access.enable_auth().await.unwrap();
     wait_until(&bootstrap_node, |_, state| state.access().gossip_keys().generation() == 3).await;
 
     assert_ready_despite_invalid_gossip(&bootstrap_node).await;
-    let seeds = [bootstrap_node.cluster().initial_gossip_metadata().peer_address.to_string()];
+    let seeds = [bootstrap_node.cluster.initial_gossip_metadata().peer_address.to_string()];
     let others = [start("b", &seeds).await, start("c", &seeds).await];
     let all_up = |attached: &ClusterComponents, state: &SystemState| {
         state.members().len() == 3 && attached.topology.load().up.len() == 3
@@ -113,7 +113,7 @@ async fn gossip_is_sealed_with_auth_and_node_with_expired_keys_rejoins() {
     for number in 4..8 {
         let key = GossipKey([number; 4]);
         let command = AccessCommand::AddGossipKey { number, key, created_ms: u64::MAX };
-        bootstrap_node.access().apply_access_command(command).await.unwrap();
+        bootstrap_node.access.apply_access_command(command).await.unwrap();
     }
     // The data directory stays locked until the process exits, so restart from a copy.
     let paths = ["c", "d"].map(|name| dir.path().join(name));
@@ -123,7 +123,7 @@ async fn gossip_is_sealed_with_auth_and_node_with_expired_keys_rejoins() {
         wait_until(node, |attached, state| {
             let known = state.members().get(&id).map(|known| known.member.peer_address);
             all_up(attached, state)
-                && known == Some(restarted.cluster().initial_gossip_metadata().peer_address)
+                && known == Some(restarted.cluster.initial_gossip_metadata().peer_address)
         })
         .await;
     }

@@ -122,7 +122,7 @@ impl Fixture {
             ..Config::default()
         };
         let node = launch_node(config).await.unwrap();
-        wait_until(|| node.cluster().readiness().ready).await;
+        wait_until(|| node.cluster.readiness().ready).await;
         for (name, shards) in [("a", 1), ("b", 1), ("sharded", 2)] {
             let command = SystemCommand::CreateKeyspace {
                 name: name.to_owned(),
@@ -131,7 +131,7 @@ impl Fixture {
                 shards: Some(shards),
                 options: Default::default(),
             };
-            node.cluster().propose(command).await.unwrap();
+            node.cluster.propose(command).await.unwrap();
         }
         Fixture { node, release, blocked, _dir: dir }
     }
@@ -148,7 +148,7 @@ impl Fixture {
             options: options(keyspace),
             cancellation: None,
         };
-        self.node.procedures().call(&call, &|_| Vec::new()).await
+        self.node.procedures.call(&call, &|_| Vec::new()).await
     }
 
     async fn call(&self, keyspace: &str, input: &'static str) -> Bytes {
@@ -171,7 +171,7 @@ impl Fixture {
         options: RequestOptions,
         operation: Operation,
     ) -> Result<(), RequestError> {
-        self.node.kv().call(Request { key: Key::from("k"), operation, options }).await.map(drop)
+        self.node.kv.call(Request { key: Key::from("k"), operation, options }).await.map(drop)
     }
 
     async fn request(&self, keyspace: &str, operation: Operation) {

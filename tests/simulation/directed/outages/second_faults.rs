@@ -52,10 +52,10 @@ async fn declare_rollback_of_us_and_heal(cluster: &SimCluster) {
 /// Gives the keyspace `replicas` while `us` is cut off.
 async fn take_us_out_with_force(cluster: &SimCluster, replicas: &str) {
     let admin = node(cluster, EU);
-    let bypass = admin.ring().bypass_for_keyspace_change(&set_replicas(replicas), true);
+    let bypass = admin.ring.bypass_for_keyspace_change(&set_replicas(replicas), true);
     let bypass = bypass.expect("it is forced").expect("us must be bypassed");
-    admin.cluster().propose(set_replicas(replicas)).await.expect("eu and ap are a majority");
-    admin.ring().commit_bypass(bypass).await.expect("eu and ap are a majority");
+    admin.cluster.propose(set_replicas(replicas)).await.expect("eu and ap are a majority");
+    admin.ring.commit_bypass(bypass).await.expect("eu and ap are a majority");
     assert!(wait_for_transfers(cluster).await);
 }
 
@@ -71,7 +71,7 @@ async fn replace_dead_node_with_force(cluster: &SimCluster) {
         force: true,
         ..RingChange::default()
     };
-    node(cluster, EU).ring().change_ring(&change).await.expect("the change is forced");
+    node(cluster, EU).ring.change_ring(&change).await.expect("the change is forced");
     cluster.scheduler.sleep(Duration::from_secs(1)).await;
     assert!(wait_for_transfers(cluster).await);
 }
@@ -167,7 +167,7 @@ async fn run_missing_bypassed_owner_scenario() -> bool {
     cluster.set_region_cut_off("us", false);
     cluster.scheduler.sleep(Duration::from_secs(15)).await;
     let change = RingChange { remove: vec![format!("n{missing}")], ..RingChange::default() };
-    let removed = node(cluster, EU).ring().change_ring(&change).await;
+    let removed = node(cluster, EU).ring.change_ring(&change).await;
     cluster.shut_down();
     removed.is_err_and(|error| error.to_string().contains("acknowledged writes may be lost"))
 }
@@ -190,10 +190,10 @@ fn keyspace_change_is_rejected_if_its_bypass_cannot_be_planned() {
             replace: [].into(),
             expected_epoch: None,
         };
-        admin.cluster().propose(leave.forced_if(true)).await.expect("eu and ap are a majority");
+        admin.cluster.propose(leave.forced_if(true)).await.expect("eu and ap are a majority");
         cluster.scheduler.sleep(Duration::from_secs(1)).await;
         // The moves could end before the change reaches the system group, which would accept it.
-        let checked = admin.ring().bypass_for_keyspace_change(&confine_to_eu(), false);
+        let checked = admin.ring.bypass_for_keyspace_change(&confine_to_eu(), false);
         let error = checked.expect_err("partitions are moving").to_string();
         assert!(error.contains("while partitions are moving"), "{error}");
         cluster.shut_down();
@@ -216,17 +216,17 @@ fn transfers_name_the_live_sources_that_cannot_be_reached() {
         let admin = node(cluster, EU);
         set_link_cut(true);
         cluster.scheduler.sleep(Duration::from_secs(15)).await;
-        admin.cluster().propose(confine_to_eu()).await.expect("eu and ap are a majority");
+        admin.cluster.propose(confine_to_eu()).await.expect("eu and ap are a majority");
         cluster.scheduler.sleep(Duration::from_secs(5)).await;
         let expected = "cannot reach n1, n3 and n5";
-        let progress = admin.ring().transfer_progress().expect("the node has joined");
+        let progress = admin.ring.transfer_progress().expect("the node has joined");
         assert!(progress.notes.iter().any(|note| note.contains(expected)), "{progress:?}");
-        let activities = admin.reports().status().activities;
+        let activities = admin.reports.status().activities;
         let transfers = activities.iter().find(|activity| activity.name == "transfers");
         assert!(transfers.is_some_and(|it| it.detail.contains(expected)), "{transfers:?}");
         set_link_cut(false);
         heal(cluster).await;
-        assert!(admin.ring().transfer_progress().is_ok_and(|it| it.notes.is_empty()));
+        assert!(admin.ring.transfer_progress().is_ok_and(|it| it.notes.is_empty()));
         cluster.shut_down();
     });
 }

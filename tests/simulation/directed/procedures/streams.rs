@@ -532,7 +532,7 @@ fn count_entry_rows(rows: &[Row]) -> usize {
 }
 
 fn has_installed_snapshot(node: &Node) -> bool {
-    let metrics = node.reports().metrics_text();
+    let metrics = node.reports.metrics_text();
     let mut counts = metrics
         .lines()
         .filter_map(|line| line.strip_prefix("coterie_group_snapshots_installed_total "));

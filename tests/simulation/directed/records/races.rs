@@ -117,7 +117,7 @@ impl Run {
             Action::DeleteRange => {
                 let bounds = KeyBounds::with_prefix(KEY.into());
                 let request = DeleteRangeRequest { bounds, ..Default::default() };
-                let batch = node.range_deletes().delete_range(request, options(level).into()).await;
+                let batch = node.range_deletes.delete_range(request, options(level).into()).await;
                 return (unless_restoring(batch)?.deleted > 0).then_some(call);
             }
         };
