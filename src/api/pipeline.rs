@@ -210,7 +210,7 @@ struct Pipeline<F: Future> {
 impl<F: Future<Output = FinishedCall>> Pipeline<F> {
     async fn run(mut self, calls: MessageReader, frames: mpsc::Sender<Frame<Bytes>>) {
         let mut calls = Some(calls);
-        let mut ending = self.node.watches.registry().subscribe_closing();
+        let mut ending = self.node.watches.subscribe_closing();
         let mut interval = tokio::time::interval(IDLE_INTERVAL);
         // If the process was paused, do not fire the missed ticks in a burst. Two ticks in quick
         // succession would end the stream as idle without giving the client a full interval to

@@ -128,7 +128,7 @@ pub async fn serve(
         shutdown.await;
         // Close the watch streams, which would otherwise keep their connections open during
         // shutdown. They are already closed if the node was drained first.
-        node.watches.registry().set_closed(true);
+        node.watches.set_closed(true);
     };
     let protocol = configure_http(node.limits());
     let listener_tls = (Arc::clone(&node.tls), PortKind::Clients);

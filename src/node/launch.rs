@@ -60,6 +60,7 @@ use crate::replica::local::{NodeResources, trim_log_archive_if_disk_is_full};
 use crate::replica::salvage::open_or_salvage_engine;
 use crate::service::Node;
 use crate::service::backup::schedules;
+use crate::service::report::replication_mismatch_warning;
 use crate::telemetry::Condition;
 
 /// Maximum number of remembered caller addresses. A caller is a node that recently requested
@@ -271,13 +272,13 @@ async fn enter_cluster(
         node.tasks.spawn_until_stop(file_budget.follow_member_count(topology, clients));
     }
     node.reports.start_sampling();
-    if let Some(warning) = node.reports.replication_mismatch_warning() {
+    if let Some(warning) = replication_mismatch_warning(&node.reports) {
         tracing::warn!("{warning}");
     }
     node.tasks.spawn(check.run(Arc::downgrade(&node), node.tasks.stop_signal()));
     node.tasks.spawn_until_stop(enrollment::run_certificate_renewal(Arc::downgrade(&node)));
     let scheduler = Arc::downgrade(&node.backup_schedules);
-    node.tasks.spawn(schedules::run_scheduler(scheduler, node.tasks.stop_signal()));
+    node.tasks.spawn_until_stop(schedules::run_scheduler(scheduler));
     node.access.sync_permissions().await;
     if let Some(warning) = node.access.auth_disabled_warning() {
         tracing::warn!("{warning}");

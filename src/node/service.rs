@@ -12,7 +12,6 @@ pub mod audit;
 pub mod backup;
 pub mod broadcast;
 pub mod cluster;
-mod components;
 pub mod drain;
 pub mod elements;
 pub mod endpoints;
@@ -34,7 +33,7 @@ pub mod watch;
 
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use coterie_core::kv::RequestError;
 use coterie_net::connections::PortConnections;
@@ -47,10 +46,10 @@ use parking_lot::Mutex;
 use self::access::AccessService;
 use self::audit::AuditService;
 use self::backup::BackupService;
+use self::backup::restore::BackupRestorer;
 use self::backup::schedules::BackupScheduler;
 use self::broadcast::BroadcastService;
 use self::cluster::ClusterService;
-use self::components::SharedComponents;
 use self::drain::DrainService;
 use self::elements::ElementService;
 use self::enrollment::EnrollmentService;
@@ -61,7 +60,7 @@ use self::procedures::ProcedureService;
 use self::raft_admin::RaftAdminService;
 use self::range_delete::RangeDeleteService;
 use self::repair::RepairService;
-use self::report::{ReportService, ReportSources};
+use self::report::ReportService;
 use self::requests::RequestService;
 use self::ring_admin::RingService;
 use self::settings::SettingsService;
@@ -72,6 +71,7 @@ use crate::context::audit::AuditLog;
 use crate::context::start_error::StartError;
 use crate::context::tasks::NodeTasks;
 use crate::dispatcher::Dispatcher;
+use crate::overview::events::EventLog;
 use crate::replica::LocalNode;
 use crate::replica::local::NodeResources;
 
@@ -99,15 +99,15 @@ pub struct Node {
     /// The service for rolling upgrades.
     pub upgrades: Arc<UpgradeService>,
     /// The service for listing and changing settings.
-    pub settings: Arc<SettingsService>,
+    pub settings: SettingsService,
     /// The service for repairs that an operator requests.
-    pub repairs: Arc<RepairService>,
+    pub repairs: RepairService,
     /// The service for the administration of Raft groups.
     pub raft: Arc<RaftAdminService>,
     /// The service for ring changes.
-    pub ring: Arc<RingService>,
+    pub ring: RingService,
     /// The service for locating and inspecting a key's replicas.
-    pub inspection: Arc<InspectionService>,
+    pub inspection: InspectionService,
     /// The service for listing keys.
     pub listing: Arc<ListingService>,
     /// The service for deleting ranges of keys.
@@ -119,7 +119,7 @@ pub struct Node {
     /// The service for the elements of collections.
     pub elements: ElementService,
     /// The service for draining and resuming the node.
-    pub draining: Arc<DrainService>,
+    pub draining: DrainService,
     /// The service for watches.
     pub watches: Arc<WatchService>,
     /// The service for publishing messages to subscribers on all nodes.
@@ -158,52 +158,127 @@ impl Node {
         let clients = PortConnections::new(config.limits.max_connections, pending);
         let config = Arc::new(config);
         let dispatcher = Arc::new(Dispatcher::default());
-        let shared = SharedComponents {
-            cluster: Arc::new(ClusterService::new(&config, &local, &tls, &dispatcher)),
-            tasks: Arc::new(NodeTasks::new()),
-            sizes: Arc::default(),
-            events: Arc::default(),
-            config,
-            local,
-            tls,
-            clients,
-            dispatcher,
-        };
-        let access = Arc::new(AccessService::new(&shared));
-        let audit = Arc::new(AuditService::new(&shared, &access, audit_log));
-        let requests = Arc::new(RequestService::new(&shared, &access, &audit));
-        let kv = KvService::new(&requests);
-        let procedures = ProcedureService::new(&requests);
-        let elements = ElementService::new(&requests);
-        let listing = Arc::new(ListingService::new(&shared, &requests));
-        let range_deletes = RangeDeleteService::new(&shared, &requests, &listing);
-        let watches = Arc::new(WatchService::new(&shared, &access, &requests));
-        let inspection = Arc::new(InspectionService::new(&shared, &requests));
-        let broadcasts = BroadcastService::new(&shared, &access, &audit);
-        let ring = Arc::new(RingService::new(&shared));
-        let raft = Arc::new(RaftAdminService::new(&shared));
-        let repairs = Arc::new(RepairService::new(&shared));
-        let settings = Arc::new(SettingsService::new(&shared));
-        let upgrades = Arc::new(UpgradeService::new(&shared));
-        let enrollment = Arc::new(EnrollmentService::new(&shared, &access, &audit, &raft));
-        let backups = Arc::new(BackupService::new(&shared, &access, &listing));
-        let backup_schedules = Arc::new(BackupScheduler::new(&shared, &backups));
-        let sources = ReportSources {
+        let tasks = Arc::new(NodeTasks::new());
+        let events = Arc::new(EventLog::default());
+        let not_joined_reason = "node is starting, and has not connected to a cluster yet";
+
+        // The services that other services depend on.
+        let cluster = Arc::new(ClusterService {
+            config: Arc::clone(&config),
+            local: Arc::clone(&local),
+            tls: Arc::clone(&tls),
+            dispatcher: Arc::clone(&dispatcher),
+            not_joined_reason: Mutex::new(not_joined_reason.to_owned()),
+        });
+        let access = Arc::new(AccessService {
+            config: Arc::clone(&config),
+            local: Arc::clone(&local),
+            cluster: Arc::clone(&cluster),
+        });
+        let audit = Arc::new(AuditService {
+            config: Arc::clone(&config),
+            access: Arc::clone(&access),
+            log: audit_log,
+        });
+        let requests = Arc::new(RequestService {
+            config: Arc::clone(&config),
+            local: Arc::clone(&local),
+            cluster: Arc::clone(&cluster),
+            access: Arc::clone(&access),
+            audit: Arc::clone(&audit),
+        });
+        let listing = Arc::new(ListingService {
+            local: Arc::clone(&local),
+            tasks: Arc::clone(&tasks),
+            requests: Arc::clone(&requests),
+        });
+        let watches = Arc::new(WatchService::new(&requests, &tasks));
+        let raft =
+            Arc::new(RaftAdminService { local: Arc::clone(&local), cluster: Arc::clone(&cluster) });
+        let upgrades =
+            Arc::new(UpgradeService { config: Arc::clone(&config), cluster: Arc::clone(&cluster) });
+        let enrollment = Arc::new(EnrollmentService {
+            config: Arc::clone(&config),
+            local: Arc::clone(&local),
+            tls: Arc::clone(&tls),
+            cluster: Arc::clone(&cluster),
+            access: Arc::clone(&access),
+            audit: Arc::clone(&audit),
+            raft: Arc::clone(&raft),
+        });
+        let backups = Arc::new(BackupService {
+            local: Arc::clone(&local),
+            cluster: Arc::clone(&cluster),
+            events: Arc::clone(&events),
+            restorer: BackupRestorer {
+                local: Arc::clone(&local),
+                cluster: Arc::clone(&cluster),
+                access: Arc::clone(&access),
+                listing: Arc::clone(&listing),
+            },
+            running: Mutex::default(),
+        });
+        let backup_schedules = Arc::new(BackupScheduler {
+            local: Arc::clone(&local),
+            cluster: Arc::clone(&cluster),
+            backups: Arc::clone(&backups),
+        });
+        let reports = Arc::new(ReportService {
+            config: Arc::clone(&config),
+            local: Arc::clone(&local),
+            tasks: Arc::clone(&tasks),
+            tls: Arc::clone(&tls),
+            clients: Arc::clone(&clients),
+            dispatcher: Arc::clone(&dispatcher),
+            events: Arc::clone(&events),
+            cluster: Arc::clone(&cluster),
             access: Arc::clone(&access),
             audit: Arc::clone(&audit),
             watches: Arc::clone(&watches),
-            ring: Arc::clone(&ring),
             upgrades: Arc::clone(&upgrades),
             enrollment: Arc::clone(&enrollment),
             backups: Arc::clone(&backups),
             backup_schedules: Arc::clone(&backup_schedules),
-        };
-        let reports = Arc::new(ReportService::new(&shared, sources));
-        reports.serve_replica_surveys();
-        let draining = Arc::new(DrainService::new(&shared, &watches, &reports));
-        let SharedComponents { config, local, tasks, tls, clients, dispatcher, cluster, .. } =
-            shared;
+            sizes: Arc::default(),
+            usage_scanner: Arc::default(),
+            samples: Mutex::default(),
+        });
+
         Ok(Arc::new(Node {
+            settings: SettingsService {
+                local: Arc::clone(&local),
+                cluster: Arc::clone(&cluster),
+                running: OnceLock::new(),
+            },
+            repairs: RepairService { cluster: Arc::clone(&cluster) },
+            ring: RingService {
+                local: Arc::clone(&local),
+                cluster: Arc::clone(&cluster),
+                reports: Arc::clone(&reports),
+            },
+            inspection: InspectionService {
+                local: Arc::clone(&local),
+                cluster: Arc::clone(&cluster),
+                requests: Arc::clone(&requests),
+            },
+            range_deletes: RangeDeleteService {
+                local: Arc::clone(&local),
+                requests: Arc::clone(&requests),
+                listing: Arc::clone(&listing),
+                events,
+            },
+            kv: KvService { requests: Arc::clone(&requests) },
+            procedures: ProcedureService { requests: Arc::clone(&requests) },
+            elements: ElementService { requests: Arc::clone(&requests) },
+            draining: DrainService {
+                local: Arc::clone(&local),
+                clients: Arc::clone(&clients),
+                cluster: Arc::clone(&cluster),
+                watches: Arc::clone(&watches),
+                reports: Arc::clone(&reports),
+                delay: config.drain_delay,
+            },
+            broadcasts: BroadcastService::new(&requests, &tasks),
             config,
             local,
             tasks,
@@ -215,19 +290,9 @@ impl Node {
             backups,
             enrollment,
             upgrades,
-            settings,
-            repairs,
             raft,
-            ring,
-            inspection,
             listing,
-            range_deletes,
-            kv,
-            procedures,
-            elements,
-            draining,
             watches,
-            broadcasts,
             requests,
             audit,
             access,

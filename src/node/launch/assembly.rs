@@ -159,7 +159,7 @@ fn build_cluster_components(
         |reason| PartitionCopier::new(&ownership, &calls, &write_pacer, copy_rate(), reason);
     let scrub_interval = node.config.anti_entropy.scrub_interval;
     let anti_entropy = AntiEntropy::new(&calls, &ownership, &handoff, scrub_interval);
-    let events = node.reports.event_log();
+    let events = Arc::clone(&node.reports.events);
     let verifier = ReplicaVerifier::new(
         local,
         &groups.client,

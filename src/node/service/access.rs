@@ -27,7 +27,6 @@ use crate::context::env::run_blocking;
 use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
 use crate::service::cluster::{ClusterService, stale_permissions_warning};
-use crate::service::components::SharedComponents;
 use crate::system::client::SYSTEM_READ_TIMEOUT;
 
 /// Prefix of every token, so that people and secret scanners can recognize one.
@@ -49,20 +48,12 @@ pub struct NewToken {
 
 /// Authenticates and authorizes callers, and manages users, roles, tokens and the deny list.
 pub struct AccessService {
-    config: Arc<Config>,
-    local: Arc<LocalNode>,
-    cluster: Arc<ClusterService>,
+    pub(super) config: Arc<Config>,
+    pub(super) local: Arc<LocalNode>,
+    pub(super) cluster: Arc<ClusterService>,
 }
 
 impl AccessService {
-    pub(super) fn new(shared: &SharedComponents) -> Self {
-        AccessService {
-            config: Arc::clone(&shared.config),
-            local: Arc::clone(&shared.local),
-            cluster: Arc::clone(&shared.cluster),
-        }
-    }
-
     /// Returns the user to whom the caller's resource usage is charged.
     ///
     /// Returns [`UserId::ANONYMOUS`] if authentication is disabled, the caller is a node, or the

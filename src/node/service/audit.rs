@@ -13,7 +13,6 @@ use crate::context::audit::{
     OUTCOME_REJECTED,
 };
 use crate::service::access::AccessService;
-use crate::service::components::SharedComponents;
 use crate::telemetry::OperationKind;
 
 /// The placeholder keyspace name for a request that was rejected before its keyspace was known.
@@ -55,20 +54,12 @@ pub struct CallPart {
 
 /// Decides which requests and connections are recorded in the audit log.
 pub struct AuditService {
-    config: Arc<Config>,
-    access: Arc<AccessService>,
-    log: Option<Arc<AuditLog>>,
+    pub(super) config: Arc<Config>,
+    pub(super) access: Arc<AccessService>,
+    pub(super) log: Option<Arc<AuditLog>>,
 }
 
 impl AuditService {
-    pub(super) fn new(
-        shared: &SharedComponents,
-        access: &Arc<AccessService>,
-        log: Option<Arc<AuditLog>>,
-    ) -> Self {
-        AuditService { config: Arc::clone(&shared.config), access: Arc::clone(access), log }
-    }
-
     /// Returns the audit log, or `None` if the node runs without one.
     pub fn log(&self) -> Option<&Arc<AuditLog>> {
         self.log.as_ref()

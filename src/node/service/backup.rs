@@ -11,7 +11,7 @@
 //!
 //! Failures are reported as [`RequestError::Unfinished`], whose message states what failed and why.
 
-mod restore;
+pub(super) mod restore;
 pub mod schedules;
 
 use std::sync::{Arc, Weak};
@@ -27,14 +27,11 @@ use parking_lot::Mutex;
 
 use crate::backup::BackupFileJob;
 use crate::backup::coordinator::BackupCoordinator;
-use crate::backup::coordinator::error::unfinished_backup_error;
+use crate::backup::coordinator::error::BackupError;
 use crate::overview::events::{EventLog, Severity, new_event};
 use crate::replica::LocalNode;
-use crate::service::access::AccessService;
 use crate::service::backup::restore::BackupRestorer;
 use crate::service::cluster::ClusterService;
-use crate::service::components::SharedComponents;
-use crate::service::listing::ListingService;
 
 /// A backup, restore or verification that this node coordinates. The string names the kind of
 /// operation. The weak reference points to the operation's progress, and becomes invalid when the
@@ -43,28 +40,14 @@ type TrackedBackupOperation = (&'static str, Weak<Mutex<BackupProgress>>);
 
 /// Creates, lists, verifies, restores and deletes backups.
 pub struct BackupService {
-    local: Arc<LocalNode>,
-    cluster: Arc<ClusterService>,
-    restorer: BackupRestorer,
-    events: Arc<EventLog>,
-    running: Mutex<Vec<TrackedBackupOperation>>,
+    pub(super) local: Arc<LocalNode>,
+    pub(super) cluster: Arc<ClusterService>,
+    pub(super) restorer: BackupRestorer,
+    pub(super) events: Arc<EventLog>,
+    pub(super) running: Mutex<Vec<TrackedBackupOperation>>,
 }
 
 impl BackupService {
-    pub(super) fn new(
-        shared: &SharedComponents,
-        access: &Arc<AccessService>,
-        listing: &Arc<ListingService>,
-    ) -> Self {
-        BackupService {
-            local: Arc::clone(&shared.local),
-            cluster: Arc::clone(&shared.cluster),
-            restorer: BackupRestorer::new(shared, access, listing),
-            events: Arc::clone(&shared.events),
-            running: Mutex::default(),
-        }
-    }
-
     /// Creates, verifies or restores a backup, and publishes the progress in `progress`.
     pub fn run_backup_operation<'a>(
         &'a self,
@@ -76,14 +59,14 @@ impl BackupService {
             if action == BackupAction::AbortRestore {
                 return self.restorer.abort_restore(&request.keyspaces).await;
             }
-            let coordinator = self.backup_coordinator(&request.destination, progress)?;
+            let coordinator = self.coordinator(&request.destination, progress)?;
             let kind = ["restore", "verify"].into_iter().find(|kind| *kind == action.name());
-            self.track_backup(kind.unwrap_or("backup"), progress);
+            self.running.lock().push((kind.unwrap_or("backup"), Arc::downgrade(progress)));
             let result = match action {
                 BackupAction::Create => self.create_backup(&coordinator, request).await,
                 BackupAction::Restore => self.restorer.restore_backup(&coordinator, request).await,
                 BackupAction::Verify => {
-                    coordinator.verify_backup(&request.name).await.map_err(unfinished_backup_error)
+                    coordinator.verify_backup(&request.name).await.map_err(RequestError::from)
                 }
                 _ => {
                     let problem =
@@ -122,8 +105,7 @@ impl BackupService {
     ) -> Result<(), RequestError> {
         // Read the committed cluster metadata, because this node's copy may not include a keyspace
         // that was just created or restored.
-        let state =
-            coordinator.worker.fetch_system_state().await.map_err(unfinished_backup_error)?;
+        let state = coordinator.worker.fetch_system_state().await.map_err(BackupError::Job)?;
         let started_ms = self.local.clock.corrected_wall_ms();
         let random_id = self.local.env.random();
         let name = match &*request.name {
@@ -133,7 +115,7 @@ impl BackupService {
         };
         check_backup_name(&name)?;
         coordinator.progress.lock().name.clone_from(&name);
-        let files = coordinator.list_files(&name).await.map_err(unfinished_backup_error)?;
+        let files = coordinator.list_files(&name).await?;
         // If this is a new backup, check that the requested keyspaces exist. A resumed backup skips
         // the check, because it has already recorded its keyspaces, and some of them may have been
         // dropped since.
@@ -147,47 +129,35 @@ impl BackupService {
         let requested = request.keyspaces.iter().cloned().collect();
         let started =
             Manifest { summary, random_id, requested_keyspaces: requested, ..Manifest::default() };
-        coordinator
-            .write_backup(&state, &files, started, request)
-            .await
-            .map_err(unfinished_backup_error)
+        Ok(coordinator.write_backup(&state, &files, started, request).await?)
     }
 
     /// Checks that every reachable member is configured to use a destination.
     async fn check_destination(&self, destination: &str) -> Result<(), RequestError> {
-        self.backup_coordinator(destination, &Mutex::default())?
-            .check_members_are_configured()
-            .await
-            .map_err(unfinished_backup_error)
+        Ok(self.coordinator(destination, &Mutex::default())?.check_members_are_configured().await?)
     }
 
     /// Lists the backups at a destination, including incomplete and unreadable ones.
     async fn list_backups(&self, destination: &str) -> Result<BackupCatalog, RequestError> {
-        self.backup_coordinator(destination, &Mutex::default())?
-            .list_backups()
-            .await
-            .map_err(unfinished_backup_error)
+        Ok(self.coordinator(destination, &Mutex::default())?.list_backups().await?)
     }
 
     /// Lists the backups at a destination for an operator. A backup that cannot be restored, for
     /// example because its base is missing, has an error.
     pub async fn check_backups(&self, destination: &str) -> Result<BackupCatalog, RequestError> {
-        self.backup_coordinator(destination, &Mutex::default())?
+        Ok(self
+            .coordinator(destination, &Mutex::default())?
             .merge_catalogs(BackupFileJob::CheckBackups)
-            .await
-            .map_err(unfinished_backup_error)
+            .await?)
     }
 
     /// Deletes a complete or incomplete backup, unless an incremental backup depends on it.
     pub async fn delete_backup(&self, destination: &str, name: &str) -> Result<(), RequestError> {
         check_backup_name(name)?;
-        self.backup_coordinator(destination, &Mutex::default())?
-            .delete_backup_files(name)
-            .await
-            .map_err(unfinished_backup_error)
+        Ok(self.coordinator(destination, &Mutex::default())?.delete_backup_files(name).await?)
     }
 
-    fn backup_coordinator<'n>(
+    fn coordinator<'n>(
         &'n self,
         destination: &'n str,
         progress: &'n Mutex<BackupProgress>,
@@ -213,11 +183,6 @@ impl BackupService {
             true
         });
         operations
-    }
-
-    /// Lists an operation in [`Self::running_operations`] until the caller drops `progress`.
-    fn track_backup(&self, kind: &'static str, progress: &Arc<Mutex<BackupProgress>>) {
-        self.running.lock().push((kind, Arc::downgrade(progress)));
     }
 }
 

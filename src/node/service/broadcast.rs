@@ -40,8 +40,7 @@ use crate::replica::LocalNode;
 use crate::service::access::AccessService;
 use crate::service::audit::AuditService;
 use crate::service::cluster::ClusterService;
-use crate::service::components::SharedComponents;
-use crate::service::requests::find_keyspace;
+use crate::service::requests::{RequestService, find_keyspace};
 
 /// How long a publisher waits for a member to count its deliveries.
 const PUBLISH_TIMEOUT: Duration = Duration::from_millis(250);
@@ -85,19 +84,16 @@ pub struct BroadcastService {
 }
 
 impl BroadcastService {
-    pub(super) fn new(
-        shared: &SharedComponents,
-        access: &Arc<AccessService>,
-        audit: &Arc<AuditService>,
-    ) -> Self {
-        let limits = &shared.config.limits;
+    pub(super) fn new(requests: &RequestService, tasks: &Arc<NodeTasks>) -> Self {
+        let RequestService { config, local, cluster, access, audit } = requests;
+        let limits = &config.limits;
         let max_bytes = limits.effective_max_pending_bytes() / 2;
-        let metrics = Arc::clone(&shared.local.metrics);
+        let metrics = Arc::clone(&local.metrics);
         BroadcastService {
             registry: Arc::new(SubscriptionRegistry::new(max_bytes, metrics)),
-            local: Arc::clone(&shared.local),
-            tasks: Arc::clone(&shared.tasks),
-            cluster: Arc::clone(&shared.cluster),
+            local: Arc::clone(local),
+            tasks: Arc::clone(tasks),
+            cluster: Arc::clone(cluster),
             access: Arc::clone(access),
             audit: Arc::clone(audit),
             max_payload_bytes: limits.max_call_value_bytes().max(MIN_PAYLOAD_LIMIT_BYTES),

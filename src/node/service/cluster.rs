@@ -54,32 +54,15 @@ pub(super) const NO_PLACEMENT_REASON: &str =
 /// Tracks whether the node belongs to a cluster and is ready, and reads and changes the cluster
 /// metadata.
 pub struct ClusterService {
-    config: Arc<Config>,
-    local: Arc<LocalNode>,
-    tls: Arc<NodeTls>,
-    dispatcher: Arc<Dispatcher>,
+    pub(super) config: Arc<Config>,
+    pub(super) local: Arc<LocalNode>,
+    pub(super) tls: Arc<NodeTls>,
+    pub(super) dispatcher: Arc<Dispatcher>,
     /// Why the node has not joined a cluster yet.
-    not_joined_reason: Mutex<String>,
+    pub(super) not_joined_reason: Mutex<String>,
 }
 
 impl ClusterService {
-    pub(super) fn new(
-        config: &Arc<Config>,
-        local: &Arc<LocalNode>,
-        tls: &Arc<NodeTls>,
-        dispatcher: &Arc<Dispatcher>,
-    ) -> Self {
-        ClusterService {
-            config: Arc::clone(config),
-            local: Arc::clone(local),
-            tls: Arc::clone(tls),
-            dispatcher: Arc::clone(dispatcher),
-            not_joined_reason: Mutex::new(
-                "node is starting, and has not connected to a cluster yet".to_owned(),
-            ),
-        }
-    }
-
     /// Returns the components that exist only while the node belongs to a cluster, or `None` before
     /// the node has joined. Unlike [`Self::require_cluster_components`], this also returns them
     /// when the node must no longer serve.
@@ -166,12 +149,15 @@ impl ClusterService {
         let started = self.local.env.now();
         let timeout = timeout.unwrap_or(SYSTEM_PROPOSAL_TIMEOUT);
         let reply = attached.groups.system.propose(command, timeout).await?;
-        let applied = self
-            .wait_for_system_state(attached, started + timeout, |state| find_result(&reply, state))
-            .await;
+        let find = |state: &SystemState| find_result(&reply, state);
+        let applied = self.wait_for_system_state(attached, started + timeout, find).await;
+        applied.ok_or_else(|| self.unknown_outcome_error(started))
+    }
+
+    /// Returns the error for a change that was proposed at `started`, and may have been committed.
+    pub(super) fn unknown_outcome_error(&self, started: Moment) -> RequestError {
         let waited_ms = self.local.env.now().since(started).as_millis() as u64;
-        applied
-            .ok_or(RequestError::OutcomeUnknown { group: GroupId::SYSTEM.to_string(), waited_ms })
+        RequestError::OutcomeUnknown { group: GroupId::SYSTEM.to_string(), waited_ms }
     }
 
     /// Proposes a command that creates a keyspace, and waits until this node has applied it. If
@@ -218,8 +204,7 @@ impl ClusterService {
                 None => break,
             }
         }
-        let waited_ms = env.now().since(started).as_millis() as u64;
-        Err(RequestError::OutcomeUnknown { group: GroupId::SYSTEM.to_string(), waited_ms })
+        Err(self.unknown_outcome_error(started))
     }
 
     /// Waits until `find` returns `Some` for this node's copy of the cluster metadata, and until

@@ -23,7 +23,6 @@ use coterie_proto::v1::CheckStopRequest;
 use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
 use crate::service::cluster::{ClusterService, DRAINED_REASON};
-use crate::service::components::SharedComponents;
 use crate::service::report::ReportService;
 use crate::service::watch::WatchService;
 
@@ -59,30 +58,15 @@ pub struct DrainOutcome {
 
 /// Drains and resumes the node.
 pub struct DrainService {
-    delay: Duration,
-    local: Arc<LocalNode>,
-    clients: Arc<PortConnections>,
-    cluster: Arc<ClusterService>,
-    watches: Arc<WatchService>,
-    reports: Arc<ReportService>,
+    pub(super) delay: Duration,
+    pub(super) local: Arc<LocalNode>,
+    pub(super) clients: Arc<PortConnections>,
+    pub(super) cluster: Arc<ClusterService>,
+    pub(super) watches: Arc<WatchService>,
+    pub(super) reports: Arc<ReportService>,
 }
 
 impl DrainService {
-    pub(super) fn new(
-        shared: &SharedComponents,
-        watches: &Arc<WatchService>,
-        reports: &Arc<ReportService>,
-    ) -> Self {
-        DrainService {
-            delay: shared.config.drain_delay,
-            local: Arc::clone(&shared.local),
-            clients: Arc::clone(&shared.clients),
-            cluster: Arc::clone(&shared.cluster),
-            watches: Arc::clone(watches),
-            reports: Arc::clone(reports),
-        }
-    }
-
     /// Checks that this node can be stopped safely. A drain that an operator requests starts with
     /// this check, because it is usually followed by a stop.
     ///
@@ -178,7 +162,7 @@ impl DrainService {
         attached.topology.with_current(|topology| {
             let is_drained = topology.drained.contains(&attached.ownership.local_id);
             self.clients.draining.store(is_drained, Ordering::Relaxed);
-            self.watches.registry().set_closed(is_drained);
+            self.watches.set_closed(is_drained);
             attached.write_pacer.set_draining(is_drained);
         });
     }

@@ -33,14 +33,10 @@ const DEFAULT_PAGE_ELEMENTS: u32 = 100;
 
 /// Serves requests for the elements of collections.
 pub struct ElementService {
-    requests: Arc<RequestService>,
+    pub(super) requests: Arc<RequestService>,
 }
 
 impl ElementService {
-    pub(super) fn new(requests: &Arc<RequestService>) -> Self {
-        ElementService { requests: Arc::clone(requests) }
-    }
-
     /// Reads one page of the collection at `key`. Returns `None` if the key has no value, or no
     /// longer holds the collection that `cursor` refers to. A `range` requires a stream. With
     /// `by_score`, a sorted set is read in score order.

@@ -43,7 +43,6 @@ use crate::replica::LocalNode;
 use crate::service::access::{AccessService, is_member_certificate, node_audit_name};
 use crate::service::audit::AuditService;
 use crate::service::cluster::ClusterService;
-use crate::service::components::SharedComponents;
 use crate::service::raft_admin::RaftAdminService;
 
 /// How far a node's clock may be ahead of the members' clocks when it signs a certificate: half of
@@ -58,33 +57,16 @@ const MAX_TOKEN_MEMBERS: usize = 5;
 
 /// Creates join tokens, issues and renews node certificates, and rotates the built-in CA.
 pub struct EnrollmentService {
-    config: Arc<Config>,
-    local: Arc<LocalNode>,
-    tls: Arc<NodeTls>,
-    cluster: Arc<ClusterService>,
-    access: Arc<AccessService>,
-    audit: Arc<AuditService>,
-    raft: Arc<RaftAdminService>,
+    pub(super) config: Arc<Config>,
+    pub(super) local: Arc<LocalNode>,
+    pub(super) tls: Arc<NodeTls>,
+    pub(super) cluster: Arc<ClusterService>,
+    pub(super) access: Arc<AccessService>,
+    pub(super) audit: Arc<AuditService>,
+    pub(super) raft: Arc<RaftAdminService>,
 }
 
 impl EnrollmentService {
-    pub(super) fn new(
-        shared: &SharedComponents,
-        access: &Arc<AccessService>,
-        audit: &Arc<AuditService>,
-        raft: &Arc<RaftAdminService>,
-    ) -> Self {
-        EnrollmentService {
-            config: Arc::clone(&shared.config),
-            local: Arc::clone(&shared.local),
-            tls: Arc::clone(&shared.tls),
-            cluster: Arc::clone(&shared.cluster),
-            access: Arc::clone(access),
-            audit: Arc::clone(audit),
-            raft: Arc::clone(raft),
-        }
-    }
-
     /// Creates a join token that admits up to `nodes` nodes and expires after 30 minutes. If
     /// `nodes` is 0, the token admits two nodes.
     ///

@@ -32,7 +32,6 @@ use crate::replica::ownership_check::RejectReason;
 use crate::replica::{KeyLookup, LocalNode};
 use crate::service::audit::DataAccess;
 use crate::service::cluster::ClusterService;
-use crate::service::components::SharedComponents;
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
 use crate::telemetry::OperationKind;
 use crate::topology::WriteRings;
@@ -96,20 +95,12 @@ struct KeyReplicas {
 
 /// Reports where a key is stored and what each replica holds.
 pub struct InspectionService {
-    local: Arc<LocalNode>,
-    cluster: Arc<ClusterService>,
-    requests: Arc<RequestService>,
+    pub(super) local: Arc<LocalNode>,
+    pub(super) cluster: Arc<ClusterService>,
+    pub(super) requests: Arc<RequestService>,
 }
 
 impl InspectionService {
-    pub(super) fn new(shared: &SharedComponents, requests: &Arc<RequestService>) -> Self {
-        InspectionService {
-            local: Arc::clone(&shared.local),
-            cluster: Arc::clone(&shared.cluster),
-            requests: Arc::clone(requests),
-        }
-    }
-
     /// Describes each replica's copy of a key. For permissions, rate limits and auditing, an
     /// inspection counts as a read of the key.
     ///

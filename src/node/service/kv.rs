@@ -26,14 +26,10 @@ const READ_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Serves key-value requests.
 pub struct KvService {
-    requests: Arc<RequestService>,
+    pub(super) requests: Arc<RequestService>,
 }
 
 impl KvService {
-    pub(super) fn new(requests: &Arc<RequestService>) -> Self {
-        KvService { requests: Arc::clone(requests) }
-    }
-
     /// Serves a key-value request.
     ///
     /// # Errors

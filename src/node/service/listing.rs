@@ -32,7 +32,6 @@ use crate::context::tasks::NodeTasks;
 use crate::quorum::lists::PageQuery;
 use crate::replica::LocalNode;
 use crate::service::audit::DataAccess;
-use crate::service::components::SharedComponents;
 pub use crate::service::requests::KeyBounds;
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
 use crate::telemetry::OperationKind;
@@ -157,25 +156,12 @@ impl<'r> RangeContext<'r> {
 
 /// Lists the keys of a keyspace.
 pub struct ListingService {
-    local: Arc<LocalNode>,
-    tasks: Arc<NodeTasks>,
-    requests: Arc<RequestService>,
-    max_quorum_value_bytes: usize,
-    max_strong_value_bytes: usize,
+    pub(super) local: Arc<LocalNode>,
+    pub(super) tasks: Arc<NodeTasks>,
+    pub(super) requests: Arc<RequestService>,
 }
 
 impl ListingService {
-    pub(super) fn new(shared: &SharedComponents, requests: &Arc<RequestService>) -> Self {
-        let limits = &shared.config.limits;
-        ListingService {
-            max_quorum_value_bytes: limits.max_value_bytes,
-            max_strong_value_bytes: limits.max_call_value_bytes(),
-            local: Arc::clone(&shared.local),
-            tasks: Arc::clone(&shared.tasks),
-            requests: Arc::clone(requests),
-        }
-    }
-
     /// Returns one page of the keys that have a value.
     ///
     /// # Errors
@@ -303,8 +289,8 @@ impl ListingService {
         // The last row of a page may exceed its size limit.
         let last_row_bytes = match context.admitted.keyspace {
             _ if read.keys_only => 0,
-            ResolvedKeyspace::Quorum(_) => self.max_quorum_value_bytes,
-            ResolvedKeyspace::Strong(_) => self.max_strong_value_bytes,
+            ResolvedKeyspace::Quorum(_) => self.requests.config.limits.max_value_bytes,
+            ResolvedKeyspace::Strong(_) => self.requests.config.limits.max_call_value_bytes(),
         };
         let bytes = read.max_bytes as usize + last_row_bytes;
         let Admitted { deadline, timeout, .. } = context.admitted;

@@ -85,14 +85,10 @@ impl KeyspaceLayout {
 
 /// Serves calls to procedures.
 pub struct ProcedureService {
-    requests: Arc<RequestService>,
+    pub(super) requests: Arc<RequestService>,
 }
 
 impl ProcedureService {
-    pub(super) fn new(requests: &Arc<RequestService>) -> Self {
-        ProcedureService { requests: Arc::clone(requests) }
-    }
-
     /// Returns the layout of the keyspace that `options` names. This needs no I/O if the keyspace
     /// is known to this node.
     ///

@@ -15,7 +15,6 @@ use crate::raft::events::DriverEvent;
 use crate::raft::report::GroupStatus;
 use crate::replica::LocalNode;
 use crate::service::cluster::ClusterService;
-use crate::service::components::SharedComponents;
 use crate::shard::coordinator::reset_group_time;
 use crate::topology::Topology;
 
@@ -27,15 +26,11 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Reports on the local Raft replicas, transfers leadership and recovers groups.
 pub struct RaftAdminService {
-    local: Arc<LocalNode>,
-    cluster: Arc<ClusterService>,
+    pub(super) local: Arc<LocalNode>,
+    pub(super) cluster: Arc<ClusterService>,
 }
 
 impl RaftAdminService {
-    pub(super) fn new(shared: &SharedComponents) -> Self {
-        RaftAdminService { local: Arc::clone(&shared.local), cluster: Arc::clone(&shared.cluster) }
-    }
-
     /// Returns the status of each Raft group with a replica on this node, ordered by group ID.
     pub async fn group_statuses(&self) -> Vec<GroupStatus> {
         match self.cluster.attached() {

@@ -23,7 +23,6 @@ use futures_util::future::join_all;
 use crate::overview::events::{EventLog, Severity, new_event};
 use crate::replica::LocalNode;
 use crate::service::audit::DataAccess;
-use crate::service::components::SharedComponents;
 use crate::service::listing::{KeyBounds, ListedRow, ListingService, RangeContext};
 use crate::service::requests::idempotency::{claim_key, require_strong_keyspace, to_key_error};
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
@@ -88,26 +87,13 @@ impl DeleteProgress {
 
 /// Deletes ranges of keys.
 pub struct RangeDeleteService {
-    local: Arc<LocalNode>,
-    events: Arc<EventLog>,
-    requests: Arc<RequestService>,
-    listing: Arc<ListingService>,
+    pub(super) local: Arc<LocalNode>,
+    pub(super) events: Arc<EventLog>,
+    pub(super) requests: Arc<RequestService>,
+    pub(super) listing: Arc<ListingService>,
 }
 
 impl RangeDeleteService {
-    pub(super) fn new(
-        shared: &SharedComponents,
-        requests: &Arc<RequestService>,
-        listing: &Arc<ListingService>,
-    ) -> Self {
-        RangeDeleteService {
-            local: Arc::clone(&shared.local),
-            events: Arc::clone(&shared.events),
-            requests: Arc::clone(requests),
-            listing: Arc::clone(listing),
-        }
-    }
-
     /// Deletes the next batch of keys in a range.
     ///
     /// # Errors

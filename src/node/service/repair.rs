@@ -10,7 +10,6 @@ use coterie_core::types::{GroupId, PartitionId};
 pub use crate::quorum::anti_entropy::RepairProgress;
 use crate::quorum::anti_entropy::RepairScope;
 use crate::service::cluster::ClusterService;
-use crate::service::components::SharedComponents;
 pub use crate::shard::verifier::ShardRepairProgress;
 
 /// The progress of a repair on this node.
@@ -31,14 +30,10 @@ impl RepairStatus {
 
 /// Starts repairs and reports their progress.
 pub struct RepairService {
-    cluster: Arc<ClusterService>,
+    pub(super) cluster: Arc<ClusterService>,
 }
 
 impl RepairService {
-    pub(super) fn new(shared: &SharedComponents) -> Self {
-        RepairService { cluster: Arc::clone(&shared.cluster) }
-    }
-
     /// Starts repairing this node's replicas, with priority over scheduled background work. Each
     /// partition of a quorum keyspace is compared with its other owners. Each shard of a strong
     /// keyspace is verified, and rebuilt if it is corrupt.

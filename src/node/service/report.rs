@@ -32,17 +32,16 @@ use coterie_proto::v1::{
 };
 use coterie_proto::{KeyFields, select_key};
 use futures_util::FutureExt;
-use parking_lot::Mutex;
 
 use self::collect::ReportScope;
 pub use self::state::ReportService;
-pub(crate) use self::state::ReportSources;
 use self::stop_check::StopQuery;
+pub(crate) use self::warnings::replication_mismatch_warning;
 use crate::config::replication::format_quorum;
-use crate::overview::events::{EventLog, Severity, merge_events, new_event};
+use crate::dispatcher::ClusterComponents;
+use crate::overview::events::{Severity, merge_events, new_event};
 use crate::overview::replicas::group_of;
 use crate::overview::{aggregate_reports_with_details, encode_report, finalize_report};
-use crate::service::components::SharedComponents;
 use crate::service::intact_replicas::IntactReplicas;
 use crate::service::requests::find_keyspace;
 
@@ -51,28 +50,6 @@ use crate::service::requests::find_keyspace;
 const REPLICA_REPORT_TIMEOUT: Duration = Duration::from_millis(800);
 
 impl ReportService {
-    pub(crate) fn new(shared: &SharedComponents, sources: ReportSources) -> ReportService {
-        ReportService {
-            config: Arc::clone(&shared.config),
-            local: Arc::clone(&shared.local),
-            tasks: Arc::clone(&shared.tasks),
-            tls: Arc::clone(&shared.tls),
-            clients: Arc::clone(&shared.clients),
-            dispatcher: Arc::clone(&shared.dispatcher),
-            sizes: Arc::clone(&shared.sizes),
-            usage_scanner: Arc::default(),
-            events: Arc::clone(&shared.events),
-            cluster: Arc::clone(&shared.cluster),
-            sources,
-            samples: Mutex::default(),
-        }
-    }
-
-    /// Returns this node's history of events.
-    pub(crate) fn event_log(&self) -> Arc<EventLog> {
-        Arc::clone(&self.events)
-    }
-
     /// Registers the handler that responds to other nodes' requests for this node's report.
     pub(crate) fn serve_report_requests(self: &Arc<Self>) {
         let service = Arc::downgrade(self);
@@ -91,21 +68,13 @@ impl ReportService {
         });
     }
 
-    /// Lets the ring service find out which replicas are intact.
-    pub(crate) fn serve_replica_surveys(self: &Arc<Self>) {
-        let service = Arc::downgrade(self);
-        self.sources.ring.surveyor.get_or_init(|| {
-            Box::new(move || {
-                let service = service.upgrade();
-                async move { service?.survey_intact_replicas().await }.boxed()
-            })
-        });
-    }
-
-    async fn survey_intact_replicas(&self) -> Option<IntactReplicas> {
-        let attached = self.cluster.attached()?;
+    /// Collects a report from every member, and returns the replicas that have their data.
+    pub(super) async fn survey_intact_replicas(
+        &self,
+        attached: &ClusterComponents,
+    ) -> IntactReplicas {
         let survey = collect::survey_members(self, attached, ReportScope::Summary).await;
-        Some(IntactReplicas::new(&survey.members, survey.groups))
+        IntactReplicas::new(&survey.members, survey.groups)
     }
 
     /// Starts the background tasks that sample the node's counters and count its keys.
@@ -142,22 +111,16 @@ impl ReportService {
     /// may read.
     pub fn status_for_caller(&self, caller: Option<&Caller>) -> NodeReport {
         let mut status = self.status();
+        let may_read = |keyspace: KeyspaceId, prefix: &[u8]| {
+            let required = RequiredAccess::Keys { keyspace, prefix, reads: true, writes: false };
+            self.access.authorize(caller, required).is_ok()
+        };
         status.hot_keys.retain(|hot| {
             let attached = self.cluster.require_cluster_components();
             let target = attached.and_then(|attached| find_keyspace(attached, &hot.keyspace));
-            target.is_ok_and(|target| {
-                let keyspace = target.keyspace_id();
-                let prefix = select_key(&hot.key, &hot.key_bytes);
-                let required =
-                    RequiredAccess::Keys { keyspace, prefix, reads: true, writes: false };
-                self.sources.access.authorize(caller, required).is_ok()
-            })
+            target.is_ok_and(|it| may_read(it.keyspace_id(), select_key(&hot.key, &hot.key_bytes)))
         });
-        status.wide_tags = self.wide_tags(|keyspace, key| {
-            let prefix = key.as_bytes();
-            let required = RequiredAccess::Keys { keyspace, prefix, reads: true, writes: false };
-            self.sources.access.authorize(caller, required).is_ok()
-        });
+        status.wide_tags = self.wide_tags(|keyspace, key| may_read(keyspace, key.as_bytes()));
         status
     }
 
@@ -247,12 +210,6 @@ impl ReportService {
         let _guard = self.local.metrics.scraping.lock();
         gauges::refresh_gauges(self);
         self.local.metrics.encode_open_metrics()
-    }
-
-    /// Returns a warning if the replication flags that this node was started with differ from the
-    /// default keyspace's actual settings.
-    pub(crate) fn replication_mismatch_warning(&self) -> Option<String> {
-        warnings::replication_mismatch_warning(self)
     }
 
     /// Like [`Self::node_report`], with the current state of this node's Raft replicas.

@@ -65,7 +65,6 @@ use crate::replica::LocalNode;
 use crate::service::access::AccessService;
 use crate::service::audit::{AuditService, CallPart, DataAccess, UNPARSED_KEYSPACE};
 use crate::service::cluster::ClusterService;
-use crate::service::components::SharedComponents;
 use crate::shard::coordinator::StrongKeyspaceCoordinator;
 use crate::telemetry::OperationKind;
 
@@ -78,28 +77,14 @@ const MAX_CALL_COPY_BYTES: u64 = 1 << 20;
 
 /// Admits and records the requests of all data services.
 pub struct RequestService {
-    config: Arc<Config>,
-    local: Arc<LocalNode>,
-    cluster: Arc<ClusterService>,
-    access: Arc<AccessService>,
-    audit: Arc<AuditService>,
+    pub(super) config: Arc<Config>,
+    pub(super) local: Arc<LocalNode>,
+    pub(super) cluster: Arc<ClusterService>,
+    pub(super) access: Arc<AccessService>,
+    pub(super) audit: Arc<AuditService>,
 }
 
 impl RequestService {
-    pub(super) fn new(
-        shared: &SharedComponents,
-        access: &Arc<AccessService>,
-        audit: &Arc<AuditService>,
-    ) -> Self {
-        RequestService {
-            config: Arc::clone(&shared.config),
-            local: Arc::clone(&shared.local),
-            cluster: Arc::clone(&shared.cluster),
-            access: Arc::clone(access),
-            audit: Arc::clone(audit),
-        }
-    }
-
     /// Returns the timeout for requests that do not specify one.
     pub fn request_timeout(&self) -> Duration {
         self.local.live.request_timeout.get()

@@ -1,7 +1,7 @@
 //! Ring administration: plans and applies membership changes, and reports their progress.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use coterie_core::cluster::membership::liveness::Liveness;
 use coterie_core::cluster::system::outage_planning::{
@@ -17,18 +17,17 @@ use coterie_core::cluster::system::transfers::moves_in_progress;
 use coterie_core::cluster::system::{SystemCommand, SystemReply};
 use coterie_core::kv::RequestError;
 use coterie_core::ring::OwnerChange;
-use coterie_core::types::{Epoch, GroupId, NodeId, ROW_OVERHEAD_BYTES};
+use coterie_core::types::{Epoch, NodeId, ROW_OVERHEAD_BYTES};
 use coterie_proto::v1::{
     KeyspaceReport, MemberRingState, PartitionMove, RingPlan, RingShare, TransfersResponse,
 };
-use futures_util::future::BoxFuture;
+use futures_util::FutureExt;
 
 use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
-use crate::replica::sizes::SizeEstimator;
 use crate::service::cluster::{ClusterService, NO_PLACEMENT_REASON};
-use crate::service::components::SharedComponents;
 use crate::service::intact_replicas::IntactReplicas;
+use crate::service::report::ReportService;
 use crate::system::client::{SYSTEM_PROPOSAL_TIMEOUT, to_request_error};
 
 /// A ring change requested by an operator. Nodes are given by ID or name.
@@ -53,36 +52,21 @@ pub struct RingChange {
     pub expected_epoch: Option<Epoch>,
 }
 
-/// Collects the members' reports. Returns `None` if this node cannot, because it is stopping.
-type Surveyor = Box<dyn Fn() -> BoxFuture<'static, Option<IntactReplicas>> + Send + Sync>;
-
 /// Plans and applies changes of the ring, and reports their progress.
 pub struct RingService {
-    local: Arc<LocalNode>,
-    sizes: Arc<SizeEstimator>,
-    cluster: Arc<ClusterService>,
-    /// Set by the report service, which is created later because it depends on this one.
-    pub(super) surveyor: OnceLock<Surveyor>,
+    pub(super) local: Arc<LocalNode>,
+    pub(super) cluster: Arc<ClusterService>,
+    pub(super) reports: Arc<ReportService>,
 }
 
 impl RingService {
-    pub(super) fn new(shared: &SharedComponents) -> Self {
-        RingService {
-            local: Arc::clone(&shared.local),
-            sizes: Arc::clone(&shared.sizes),
-            cluster: Arc::clone(&shared.cluster),
-            surveyor: OnceLock::new(),
-        }
-    }
-
     /// Returns the replicas that are known to have their data, if `change` removes a node. Only a
     /// removal gives up data. Any other change waits until the data has been copied.
     async fn survey_intact_replicas(&self, change: &RingChange) -> Option<IntactReplicas> {
         if change.remove.is_empty() {
             return None;
         }
-        let Some(survey) = self.surveyor.get() else { return Some(IntactReplicas::default()) };
-        Some(survey().await.unwrap_or_default())
+        Some(self.reports.survey_intact_replicas(self.cluster.attached()?).boxed().await)
     }
 
     /// Computes which partitions a ring change would move, without applying it. `reported` has the
@@ -103,7 +87,7 @@ impl RingService {
         let (commands, planned) = plan_commands_and_moves(attached, &state, change, intact)?;
         let local_sizes = match planned.copies.is_empty() {
             true => BTreeMap::new(),
-            false => self.sizes.measure_now(&attached.ownership).await,
+            false => self.reports.sizes.measure_now(&attached.ownership).await,
         };
         let mut bytes = 0;
         for keyspace in state.keyspaces() {
@@ -132,7 +116,6 @@ impl RingService {
     /// `allow_fewer_replicas` is not set.
     pub async fn change_ring(&self, change: &RingChange) -> Result<Epoch, RequestError> {
         let attached = self.cluster.require_cluster_components()?;
-        self.cluster.require_cluster_components()?;
         let intact = if change.force { None } else { self.survey_intact_replicas(change).await };
         let intact = intact.as_ref();
         let state = system_state(attached)?;
@@ -163,13 +146,7 @@ impl RingService {
                 // An earlier command of this change is already committed. Report an unknown outcome
                 // instead of this command's error, because that error could suggest that nothing
                 // has changed.
-                Err(_) => {
-                    let waited_ms = self.local.env.now().since(started).as_millis() as u64;
-                    return Err(RequestError::OutcomeUnknown {
-                        group: GroupId::SYSTEM.to_string(),
-                        waited_ms,
-                    });
-                }
+                Err(_) => return Err(self.cluster.unknown_outcome_error(started)),
             };
         }
         // Wait until the change is applied locally, so that a progress query to this node sees it.
@@ -224,10 +201,8 @@ impl RingService {
                 .then_some(())
         };
         let command = bypass.into_command();
-        self.cluster.propose_and_wait_until_applied(command, None, is_applied).await.map_err(|_| {
-            let waited_ms = self.local.env.now().since(started).as_millis() as u64;
-            RequestError::OutcomeUnknown { group: GroupId::SYSTEM.to_string(), waited_ms }
-        })
+        let applied = self.cluster.propose_and_wait_until_applied(command, None, is_applied).await;
+        applied.map_err(|_| self.cluster.unknown_outcome_error(started))
     }
 
     /// Returns the progress of partition transfers according to the local system state.
@@ -401,16 +376,13 @@ fn pending_leave_reason(attached: &ClusterComponents, epoch: Epoch) -> String {
 }
 
 /// Counts the Raft groups whose membership change is pending or in progress.
-fn count_moving_groups(state: &SystemState) -> usize {
+pub(super) fn count_moving_groups(state: &SystemState) -> usize {
     state.groups().values().filter(|placement| placement.is_moving()).count()
 }
 
-fn system_state(attached: &ClusterComponents) -> Result<std::sync::Arc<SystemState>, RequestError> {
-    attached
-        .groups
-        .gateway
-        .durable_system_state()
-        .ok_or_else(|| RequestError::not_serving(NO_PLACEMENT_REASON))
+fn system_state(attached: &ClusterComponents) -> Result<Arc<SystemState>, RequestError> {
+    let state = attached.groups.gateway.durable_system_state();
+    state.ok_or_else(|| RequestError::not_serving(NO_PLACEMENT_REASON))
 }
 
 /// Translates a ring change into commands for the system group.

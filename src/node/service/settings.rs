@@ -9,26 +9,17 @@ use crate::config::replication::format_quorum;
 use crate::config::running::{RunningSettings, SettingError, SettingView};
 use crate::replica::LocalNode;
 use crate::service::cluster::ClusterService;
-use crate::service::components::SharedComponents;
 
 /// Lists and changes the node's settings.
 pub struct SettingsService {
-    local: Arc<LocalNode>,
-    cluster: Arc<ClusterService>,
+    pub(super) local: Arc<LocalNode>,
+    pub(super) cluster: Arc<ClusterService>,
     /// The source of each setting, and the changes made to settings at runtime. Set only if the
     /// node was started by `coterie serve`.
-    running: OnceLock<RunningSettings>,
+    pub(super) running: OnceLock<RunningSettings>,
 }
 
 impl SettingsService {
-    pub(super) fn new(shared: &SharedComponents) -> Self {
-        SettingsService {
-            local: Arc::clone(&shared.local),
-            cluster: Arc::clone(&shared.cluster),
-            running: OnceLock::new(),
-        }
-    }
-
     /// Makes the settings of a server available for listing and changing. Only the first call has
     /// an effect.
     pub fn install(&self, settings: RunningSettings) {

@@ -11,19 +11,14 @@ use coterie_proto::v1::Activity;
 use crate::config::Config;
 use crate::dispatcher::ClusterComponents;
 use crate::service::cluster::ClusterService;
-use crate::service::components::SharedComponents;
 
 /// Reports and finalizes rolling upgrades.
 pub struct UpgradeService {
-    config: Arc<Config>,
-    cluster: Arc<ClusterService>,
+    pub(super) config: Arc<Config>,
+    pub(super) cluster: Arc<ClusterService>,
 }
 
 impl UpgradeService {
-    pub(super) fn new(shared: &SharedComponents) -> Self {
-        UpgradeService { config: Arc::clone(&shared.config), cluster: Arc::clone(&shared.cluster) }
-    }
-
     /// Activates the newest protocol version that all members support, and returns the active
     /// version.
     ///

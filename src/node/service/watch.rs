@@ -42,16 +42,13 @@ use self::quorum::{QuorumWatch, QuorumWatchSetup};
 use self::shard_reader::ShardReader;
 pub use self::shard_reader::SnapshotRow;
 use self::strong::{StrongWatch, StrongWatchSetup};
-use crate::config::Limits;
-use crate::config::live::Live;
 use crate::context::slots::{Slot, Slots};
+use crate::context::tasks::NodeTasks;
 use crate::dispatcher::ClusterComponents;
 use crate::raft::client::GroupClient;
 use crate::replica::LocalNode;
-use crate::service::access::AccessService;
 use crate::service::audit::DataAccess;
 use crate::service::cluster::DRAINED_REASON;
-use crate::service::components::SharedComponents;
 use crate::service::requests::{Admitted, DataRequest, KeyBounds, RequestService, Scope};
 use crate::telemetry::OperationKind;
 
@@ -138,17 +135,12 @@ pub enum WatchLoss {
 impl WatchLoss {
     /// Returns where the watch fell behind. The fields that do not apply are 0.
     pub fn position(self) -> LostWatchPosition {
-        match self {
-            WatchLoss::NotRetained(position) => position,
-            WatchLoss::NotCovered(partition) => {
-                LostWatchPosition { partition, position: LogIndex(0), oldest: LogIndex(0) }
-            }
-            WatchLoss::OtherOrigin => LostWatchPosition {
-                partition: PartitionId(0),
-                position: LogIndex(0),
-                oldest: LogIndex(0),
-            },
-        }
+        let partition = match self {
+            WatchLoss::NotRetained(position) => return position,
+            WatchLoss::NotCovered(partition) => partition,
+            WatchLoss::OtherOrigin => PartitionId(0),
+        };
+        LostWatchPosition { partition, position: LogIndex(0), oldest: LogIndex(0) }
     }
 }
 
@@ -161,36 +153,6 @@ pub struct LostWatchPosition {
     pub position: LogIndex,
     /// The oldest log index from which a replica can still resume a watch.
     pub oldest: LogIndex,
-}
-
-/// Tracks and limits the open watches on a node.
-pub struct WatchRegistry {
-    max: Live<usize>,
-    open: Slots,
-    closing: watch::Sender<bool>,
-}
-
-impl WatchRegistry {
-    pub(crate) fn new(max: Live<usize>) -> WatchRegistry {
-        WatchRegistry { max, open: Slots::default(), closing: watch::Sender::new(false) }
-    }
-
-    /// Returns the number of open watches.
-    pub(crate) fn open_count(&self) -> usize {
-        self.open.used()
-    }
-
-    /// Sets whether this node is closed to watches. Closing it ends all open watches, and any watch
-    /// that is opened while it is closed ends immediately.
-    pub fn set_closed(&self, closed: bool) {
-        self.closing.send_replace(closed);
-    }
-
-    /// Returns a receiver whose value becomes `true` when this node is drained. Watch clients must
-    /// then reconnect to another node.
-    pub fn subscribe_closing(&self) -> watch::Receiver<bool> {
-        self.closing.subscribe()
-    }
 }
 
 /// An open watch. Call [`Watch::next`] for each message, and drop the watch to cancel it.
@@ -213,40 +175,45 @@ enum WatchSource {
 /// Opens watches and limits their number.
 pub struct WatchService {
     local: Arc<LocalNode>,
-    access: Arc<AccessService>,
     requests: Arc<RequestService>,
-    registry: WatchRegistry,
+    open: Slots,
+    closing: watch::Sender<bool>,
     memory: Arc<WatchMemory>,
     strong_hubs: Hubs<ShardPage>,
     quorum_hubs: Hubs<NodePage>,
-    limits: Limits,
 }
 
 impl WatchService {
-    pub(super) fn new(
-        shared: &SharedComponents,
-        access: &Arc<AccessService>,
-        requests: &Arc<RequestService>,
-    ) -> Self {
-        let limits = shared.config.limits.clone();
-        let memory = WatchMemory::new(&shared.local.admission.memory, &shared.tasks);
+    pub(super) fn new(requests: &Arc<RequestService>, tasks: &Arc<NodeTasks>) -> Self {
+        let memory = WatchMemory::new(&requests.local.admission.memory, tasks);
         WatchService {
-            local: Arc::clone(&shared.local),
-            access: Arc::clone(access),
+            local: Arc::clone(&requests.local),
             requests: Arc::clone(requests),
-            registry: WatchRegistry::new(shared.local.live.max_watches.clone()),
+            open: Slots::default(),
+            closing: watch::Sender::new(false),
             // A poller of fewer keys would leave its head behind, and the history of a busy shard
             // might no longer reach back to it when another key is watched.
             strong_hubs: Hubs::new(&memory, Some(KeySelection::Prefix(Bytes::new()))),
             quorum_hubs: Hubs::new(&memory, None),
             memory,
-            limits,
         }
     }
 
-    /// Returns the registry of the open watches.
-    pub fn registry(&self) -> &WatchRegistry {
-        &self.registry
+    /// Returns the number of open watches.
+    pub(crate) fn open_count(&self) -> usize {
+        self.open.used()
+    }
+
+    /// Sets whether this node is closed to watches. Closing it ends all open watches, and any watch
+    /// that is opened while it is closed ends immediately.
+    pub fn set_closed(&self, closed: bool) {
+        self.closing.send_replace(closed);
+    }
+
+    /// Returns a receiver whose value becomes `true` when this node is drained. Watch clients must
+    /// then reconnect to another node.
+    pub fn subscribe_closing(&self) -> watch::Receiver<bool> {
+        self.closing.subscribe()
     }
 
     /// Opens a watch on keys of a strong keyspace, or of a quorum keyspace with a change feed.
@@ -293,10 +260,11 @@ impl WatchService {
         };
         let watched = WatchTarget { keyspace: keyspace.id, selection: request.selection };
         let partitions = watched.selection.candidate_partitions(partitioning);
+        let limits = &self.requests.config.limits;
         // A page ends with the row or the log entry that reaches its size limit.
         let max_page_bytes = match keyspace.mode {
-            Mode::Quorum => MAX_MESSAGE_BYTES + self.limits.max_value_bytes,
-            Mode::Strong => 2 * MAX_MESSAGE_BYTES + self.limits.max_call_value_bytes(),
+            Mode::Quorum => MAX_MESSAGE_BYTES + limits.max_value_bytes,
+            Mode::Strong => 2 * MAX_MESSAGE_BYTES + limits.max_call_value_bytes(),
         };
         let origin = current_origin(&state, keyspace.id);
         let context = WatchContext {
@@ -314,13 +282,12 @@ impl WatchService {
         // a permission revoked since the admission is not missed.
         let system_changes = attached.groups.gateway.subscribe_to_system_state();
         context.check_keyspace_and_permission(&self.local)?;
-        let permit = self.registry.open.acquire(admitted.user, self.registry.max.get());
-        let permit = permit.map_err(|error| {
-            error.into_error("--max-watches", self.access.caller_name(options.caller.as_deref()))
-        })?;
+        let permit = self.open.acquire(admitted.user, self.local.live.max_watches.get());
+        let permit =
+            permit.map_err(|error| error.into_error("--max-watches", admitted.user_name()))?;
         let context = Arc::new(context);
         let stream = admitted.to_stream(keyspace);
-        let closing = self.registry.subscribe_closing();
+        let closing = self.subscribe_closing();
         let local = Arc::clone(&self.local);
         let invalid_token = |error: CursorError| RequestError::invalid_field("from", error);
         let source = if keyspace.mode == Mode::Quorum {
@@ -484,24 +451,15 @@ impl Watch {
             (WatchSource::Quorum(watch), None) => watch.next_update().await,
         };
         self.is_finished = matches!(update, WatchUpdate::Lost(_) | WatchUpdate::Ended(_));
-        match &update {
-            WatchUpdate::Changes(changes) => {
-                let events = changes.iter().map(|changes| changes.entry.events.len() as u64);
-                self.local.metrics.watch_events.inc_by(events.sum());
-            }
-            WatchUpdate::Snapshot(rows) => {
-                self.local.metrics.watch_events.inc_by(rows.len() as u64);
-            }
-            WatchUpdate::Rows(events) => {
-                self.local.metrics.watch_events.inc_by(events.len() as u64);
-            }
-            WatchUpdate::Lost(_) => {
-                self.local.metrics.watches_lost.inc();
-            }
-            WatchUpdate::SnapshotComplete
-            | WatchUpdate::Progress
-            | WatchUpdate::QuorumProgress(_)
-            | WatchUpdate::Ended(_) => {}
+        let events: usize = match &update {
+            WatchUpdate::Changes(changes) => changes.iter().map(|it| it.entry.events.len()).sum(),
+            WatchUpdate::Snapshot(rows) => rows.len(),
+            WatchUpdate::Rows(events) => events.len(),
+            _ => 0,
+        };
+        self.local.metrics.watch_events.inc_by(events as u64);
+        if matches!(update, WatchUpdate::Lost(_)) {
+            self.local.metrics.watches_lost.inc();
         }
         Some(WatchMessage { update, token: self.resume_token(), is_partial: self.is_partial() })
     }

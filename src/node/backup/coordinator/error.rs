@@ -127,7 +127,9 @@ pub(crate) enum TaskError {
     NoResponse,
 }
 
-/// Returns the error for a backup operation that started but did not complete.
-pub(crate) fn unfinished_backup_error(error: impl Into<BackupError>) -> RequestError {
-    RequestError::Unfinished { reason: error.into().to_string() }
+/// Reports a backup operation that started but did not complete.
+impl From<BackupError> for RequestError {
+    fn from(error: BackupError) -> RequestError {
+        RequestError::Unfinished { reason: error.to_string() }
+    }
 }

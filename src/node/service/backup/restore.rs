@@ -21,13 +21,12 @@ use parking_lot::Mutex;
 
 use crate::backup::BackupJob;
 use crate::backup::collections::discard_unpublished_collections;
-use crate::backup::coordinator::error::{BackupError, unfinished_backup_error};
+use crate::backup::coordinator::error::BackupError;
 use crate::backup::coordinator::{BackupCoordinator, FileLocations};
 use crate::backup::users::UsersSnapshot;
 use crate::replica::LocalNode;
 use crate::service::access::AccessService;
 use crate::service::cluster::{ClusterService, check_cluster_formed, reachable_members};
-use crate::service::components::SharedComponents;
 use crate::service::listing::{ListRequest, ListingService};
 
 const NEWER_WRITES_WIN_NOTE: &str = "in quorum keyspaces, writes and deletes made after the backup take precedence over restored \
@@ -35,27 +34,14 @@ const NEWER_WRITES_WIN_NOTE: &str = "in quorum keyspaces, writes and deletes mad
      --into NAME";
 
 /// Restores keyspaces, users and roles from a backup.
-pub(super) struct BackupRestorer {
-    local: Arc<LocalNode>,
-    cluster: Arc<ClusterService>,
-    access: Arc<AccessService>,
-    listing: Arc<ListingService>,
+pub(crate) struct BackupRestorer {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) cluster: Arc<ClusterService>,
+    pub(crate) access: Arc<AccessService>,
+    pub(crate) listing: Arc<ListingService>,
 }
 
 impl BackupRestorer {
-    pub(super) fn new(
-        shared: &SharedComponents,
-        access: &Arc<AccessService>,
-        listing: &Arc<ListingService>,
-    ) -> Self {
-        BackupRestorer {
-            local: Arc::clone(&shared.local),
-            cluster: Arc::clone(&shared.cluster),
-            access: Arc::clone(access),
-            listing: Arc::clone(listing),
-        }
-    }
-
     /// Restores the keyspaces in a backup. If `request.users_only` is set, restores the users and roles
     /// instead.
     ///
@@ -69,16 +55,12 @@ impl BackupRestorer {
         coordinator: &BackupCoordinator<'_>,
         request: &BackupRequest,
     ) -> Result<(), RequestError> {
-        let (manifests, files) =
-            coordinator.load_manifests(&request.name).await.map_err(unfinished_backup_error)?;
+        let (manifests, files) = coordinator.load_manifests(&request.name).await?;
         let backup = &manifests[0];
         if request.users_only {
-            let users = coordinator
-                .read_document(&files, object_name(&backup.summary.name, USERS_FILE))
-                .await;
-            return self
-                .restore_users(users.map_err(unfinished_backup_error)?, coordinator.progress)
-                .await;
+            let name = object_name(&backup.summary.name, USERS_FILE);
+            let users = coordinator.read_document(&files, name).await?;
+            return self.restore_users(users, coordinator.progress).await;
         }
         check_cluster_formed(self.cluster.require_cluster_components()?)?;
         let copies = select_keyspaces_to_restore(backup, request)?;
@@ -118,9 +100,9 @@ impl BackupRestorer {
             coordinator.verify_or_restore_keyspaces(&manifests, &files, &copies, Some(target)).await
         };
         let restored = coordinator.worker.run_unless_superseded(&into, run, restoring).await;
-        restored.map_err(|error| {
-            let cause = Box::new(error);
-            unfinished_backup_error(BackupError::RestoreIncomplete { keyspaces: listed, cause })
+        restored.map_err(|error| BackupError::RestoreIncomplete {
+            keyspaces: listed,
+            cause: Box::new(error),
         })?;
         let keyspaces = into.iter().copied().collect();
         let finish = BackupCommand::Restored { keyspaces, run };
@@ -160,8 +142,7 @@ impl BackupRestorer {
         copies: &[BackupKeyspace],
         request: &BackupRequest,
     ) -> Result<Vec<RestoreTarget>, RequestError> {
-        let state = coordinator.worker.fetch_system_state().await;
-        let state = state.map_err(unfinished_backup_error)?;
+        let state = coordinator.worker.fetch_system_state().await.map_err(BackupError::Job)?;
         let is_own_backup =
             manifests[0].summary.cluster_id == state.settings().cluster_id.to_string();
         let reachable = reachable_members(self.cluster.require_cluster_components()?);
@@ -195,9 +176,7 @@ impl BackupRestorer {
         let progress = coordinator.progress.lock().clone();
         let verified =
             coordinator.verify_or_restore_keyspaces(manifests, files, &overwritten, None);
-        verified.await.map_err(|error| {
-            unfinished_backup_error(BackupError::RestoreNotStarted(Box::new(error)))
-        })?;
+        verified.await.map_err(|error| BackupError::RestoreNotStarted(Box::new(error)))?;
         *coordinator.progress.lock() = progress;
         Ok(targets)
     }
@@ -242,8 +221,7 @@ impl BackupRestorer {
     ) -> Result<(), RequestError> {
         let state = self.cluster.require_system_state()?;
         let lacking = users.roles_lacking_grants(&state);
-        let (commands, existing) =
-            users.into_restore_commands(&state).map_err(unfinished_backup_error)?;
+        let (commands, existing) = users.into_restore_commands(&state)?;
         progress.lock().parts = commands.len() as u64;
         for command in commands {
             self.access.commit_access_command(command).await?;

@@ -15,11 +15,9 @@ use coterie_core::types::GroupId;
 use coterie_proto::v1::{Activity, BackupAction, Warning};
 
 use crate::config::units::{format_duration, human_millis};
-use crate::context::tasks::StopSignal;
 use crate::replica::LocalNode;
 use crate::service::backup::BackupService;
 use crate::service::cluster::ClusterService;
-use crate::service::components::SharedComponents;
 use crate::telemetry::Condition;
 
 /// How often to check whether a backup is due.
@@ -29,34 +27,22 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Runs scheduled backups until the node stops.
-pub(crate) async fn run_scheduler(scheduler: Weak<BackupScheduler>, mut stop: StopSignal) {
-    let run = async {
-        while let Some(scheduler) = scheduler.upgrade() {
-            let delay =
-                if scheduler.run_due_backups().await { POLL_INTERVAL } else { RETRY_BACKOFF };
-            drop(scheduler);
-            tokio::time::sleep(delay).await;
-        }
-    };
-    stop.run_until_stopped(run).await;
+pub(crate) async fn run_scheduler(scheduler: Weak<BackupScheduler>) {
+    while let Some(scheduler) = scheduler.upgrade() {
+        let delay = if scheduler.run_due_backups().await { POLL_INTERVAL } else { RETRY_BACKOFF };
+        drop(scheduler);
+        tokio::time::sleep(delay).await;
+    }
 }
 
 /// Manages the backup schedules and runs the backups that are due.
 pub struct BackupScheduler {
-    local: Arc<LocalNode>,
-    cluster: Arc<ClusterService>,
-    backups: Arc<BackupService>,
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) cluster: Arc<ClusterService>,
+    pub(crate) backups: Arc<BackupService>,
 }
 
 impl BackupScheduler {
-    pub(in crate::service) fn new(shared: &SharedComponents, backups: &Arc<BackupService>) -> Self {
-        BackupScheduler {
-            local: Arc::clone(&shared.local),
-            cluster: Arc::clone(&shared.cluster),
-            backups: Arc::clone(backups),
-        }
-    }
-
     /// Sets or removes the backup schedule for a destination.
     ///
     /// # Errors

@@ -23,7 +23,7 @@ pub(super) fn activity_statuses(
     ];
     activities.extend(memory_activity_status(service));
     activities.push(service.local.encryption_activity_status());
-    activities.extend(service.sources.audit.log().map(|audit| audit.activity_status()));
+    activities.extend(service.audit.log().map(|audit| audit.activity_status()));
     activities.extend(service.local.tracer.as_ref().map(|tracer| tracer.queue.activity_status()));
     if let Some(attached) = attached {
         activities.push(service.local.admission.activity_status());
@@ -34,9 +34,9 @@ pub(super) fn activity_statuses(
         activities.push(attached.transfers.activity_status());
         activities.push(service.sizes.activity_status());
         activities.push(gossip_activity_status(attached));
-        activities.push(service.sources.upgrades.upgrade_activity_status(attached));
-        activities.extend(service.sources.enrollment.ca_rotation_activity(attached));
-        activities.extend(service.sources.backup_schedules.backup_activity());
+        activities.push(service.upgrades.upgrade_activity_status(attached));
+        activities.extend(service.enrollment.ca_rotation_activity(attached));
+        activities.extend(service.backup_schedules.backup_activity());
         activities
             .push(groups::raft_activity_status(&groups::raft_status(service, Some(attached))));
         activities.push(groups::watch_activity_status(service));

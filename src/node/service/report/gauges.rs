@@ -45,14 +45,10 @@ pub(super) fn refresh_gauges(service: &ReportService) {
     metrics.engine_compaction_shortfall_bytes.set(engine.compaction_shortfall_bytes);
     let hottest = local.hot_keys.hottest_key_request_rate(local.env.now());
     metrics.hottest_key_requests_per_second.set(hottest);
-    metrics.watches_open.set(service.sources.watches.registry().open_count() as u64);
+    metrics.watches_open.set(service.watches.open_count() as u64);
     raise_counter_to(&metrics.corrupt_rows, local.store.corrupt_read_count());
-    let (lines, lost) = service
-        .sources
-        .audit
-        .log()
-        .map(|audit| audit.queued_and_dropped_line_counts())
-        .unwrap_or_default();
+    let (lines, lost) =
+        service.audit.log().map(|audit| audit.queued_and_dropped_line_counts()).unwrap_or_default();
     raise_counter_to(&metrics.audit_lines, lines);
     raise_counter_to(&metrics.audit_lines_lost, lost);
     metrics.clock_error_seconds.set(local.clock.skew_ms().unsigned_abs() as f64 / 1000.0);

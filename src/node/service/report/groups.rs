@@ -57,7 +57,7 @@ pub(super) fn raft_activity_status(status: &RaftSummary) -> Activity {
 
 pub(super) fn watch_activity_status(service: &ReportService) -> Activity {
     let metrics = &service.local.metrics;
-    let open = service.sources.watches.registry().open_count();
+    let open = service.watches.open_count();
     let waiting = metrics.watches_waiting.get();
     let state = if open > 0 || waiting > 0 { "busy" } else { "idle" };
     let detail = format!(

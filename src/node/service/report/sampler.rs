@@ -14,6 +14,7 @@ use crate::overview::tasks::TaskSample;
 use crate::service::cluster::reachable_members;
 use crate::service::report::quorums;
 use crate::service::report::state::ReportService;
+use crate::service::ring_admin::count_moving_groups;
 
 /// Takes a sample every [`SAMPLE_INTERVAL`] until the service is dropped.
 pub(super) async fn run(service: Weak<ReportService>) {
@@ -87,7 +88,7 @@ fn task_progress(service: &ReportService, attached: &ClusterComponents) -> Vec<T
         TaskSample { kind, node, unit, remaining, total, bytes, ..TaskSample::default() }
     };
     let moving = topology.state.partition_map().unfinished_move_count(topology.state.partitions());
-    let groups = service.sources.ring.transfer_progress().map_or(0, |it| it.group_count as usize);
+    let groups = service.cluster.system_state().map_or(0, |state| count_moving_groups(&state));
     let refills = service.local.health.is_rebuilding().then(|| attached.refill.refill_progress());
     let refill = refills.map_or((0, 0), |(done, total)| ((total - done) as u64, total as u64));
     let is_drained = topology.drained.contains(&attached.ownership.local_id);
@@ -105,7 +106,7 @@ fn task_progress(service: &ReportService, attached: &ClusterComponents) -> Vec<T
             repaired,
         ),
     ];
-    for (kind, progress) in service.sources.backups.running_operations() {
+    for (kind, progress) in service.backups.running_operations() {
         let BackupProgress { name, parts, parts_done, bytes, .. } = progress;
         let counts = (parts.saturating_sub(parts_done), parts);
         readings.push(TaskSample { name, ..local_task(kind, "partitions", counts, bytes) });

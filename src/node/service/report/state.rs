@@ -21,41 +21,34 @@ use crate::service::backup::BackupService;
 use crate::service::backup::schedules::BackupScheduler;
 use crate::service::cluster::ClusterService;
 use crate::service::enrollment::EnrollmentService;
-use crate::service::ring_admin::RingService;
 use crate::service::upgrade::UpgradeService;
 use crate::service::watch::WatchService;
 
-/// The services whose state appears in the reports.
-pub(crate) struct ReportSources {
+/// Builds this node's report, the cluster overview and the metrics.
+pub struct ReportService {
+    pub(crate) config: Arc<Config>,
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) tasks: Arc<NodeTasks>,
+    pub(crate) tls: Arc<NodeTls>,
+    pub(crate) clients: Arc<PortConnections>,
+    pub(crate) dispatcher: Arc<Dispatcher>,
+    pub(crate) sizes: Arc<SizeEstimator>,
+    pub(crate) usage_scanner: Arc<UsageScanner>,
+    pub(crate) events: Arc<EventLog>,
+    pub(crate) cluster: Arc<ClusterService>,
     pub(crate) access: Arc<AccessService>,
     pub(crate) audit: Arc<AuditService>,
     pub(crate) watches: Arc<WatchService>,
-    pub(crate) ring: Arc<RingService>,
     pub(crate) upgrades: Arc<UpgradeService>,
     pub(crate) enrollment: Arc<EnrollmentService>,
     pub(crate) backups: Arc<BackupService>,
     pub(crate) backup_schedules: Arc<BackupScheduler>,
-}
-
-/// Builds this node's report, the cluster overview and the metrics.
-pub struct ReportService {
-    pub(super) config: Arc<Config>,
-    pub(super) local: Arc<LocalNode>,
-    pub(super) tasks: Arc<NodeTasks>,
-    pub(super) tls: Arc<NodeTls>,
-    pub(super) clients: Arc<PortConnections>,
-    pub(super) dispatcher: Arc<Dispatcher>,
-    pub(super) sizes: Arc<SizeEstimator>,
-    pub(super) usage_scanner: Arc<UsageScanner>,
-    pub(super) events: Arc<EventLog>,
-    pub(super) cluster: Arc<ClusterService>,
-    pub(super) sources: ReportSources,
-    pub(super) samples: Mutex<Samples>,
+    pub(crate) samples: Mutex<Samples>,
 }
 
 /// Recent samples of the node's counters, and the progress of its long-running tasks.
 #[derive(Default)]
-pub(super) struct Samples {
+pub(crate) struct Samples {
     pub(super) history: LoadHistory,
     pub(super) tracker: TaskTracker,
 }

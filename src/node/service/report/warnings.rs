@@ -25,7 +25,7 @@ use crate::telemetry::Condition;
 
 /// Returns a warning if the replication flags that this node was started with differ from the
 /// default keyspace's actual settings.
-pub(super) fn replication_mismatch_warning(service: &ReportService) -> Option<String> {
+pub(crate) fn replication_mismatch_warning(service: &ReportService) -> Option<String> {
     let topology = service.cluster.attached()?.topology.load();
     let placement = topology.default_placement();
     let Replication { factor, read_quorum, write_quorum } = placement.replication;
@@ -70,7 +70,7 @@ pub(super) fn general_warnings(
     let mut warnings = service.local.health.operator_notices();
     warnings.extend(warn(Condition::SettingsMismatch, replication_mismatch_warning(service)));
     warnings.extend(security_warnings(service));
-    warnings.extend(service.sources.backup_schedules.backup_warnings());
+    warnings.extend(service.backup_schedules.backup_warnings());
     warnings.extend(warn(Condition::Quota, quota_warnings(service)));
     warnings.extend(memory_usage(service).filter(|(used, max)| used > max).map(|(used, max)| {
         Condition::Memory.warning(format!(
@@ -160,22 +160,21 @@ fn fence_ahead_warning(attached: &ClusterComponents) -> Option<String> {
 
 /// Returns the warnings about certificates, keys, access control and the audit log.
 fn security_warnings(service: &ReportService) -> Vec<Warning> {
-    let sources = &service.sources;
     let failure = |Activity { name, state, detail }: Activity| {
         (state == "failed").then(|| format!("{name}: {detail}"))
     };
     let (state, detail) = service.tls.status();
     let reload_failure = failure(Activity::new("TLS", state, detail));
     let rotation_failure = failure(service.local.encryption_activity_status());
-    let audit_failure = sources.audit.log().and_then(|audit| failure(audit.activity_status()));
+    let audit_failure = service.audit.log().and_then(|audit| failure(audit.activity_status()));
     let mut warnings = Vec::new();
     warnings.extend(warn(Condition::CertificateExpiring, service.tls.expiry_warning()));
     warnings.extend(warn(Condition::CertificateReloadFailed, reload_failure));
-    warnings.extend(warn(Condition::CaRotation, sources.enrollment.ca_rotation_warning()));
+    warnings.extend(warn(Condition::CaRotation, service.enrollment.ca_rotation_warning()));
     warnings.extend(warn(Condition::KeyRotationFailed, rotation_failure));
     warnings.extend(warn(Condition::AuditLogFailed, audit_failure));
-    warnings.extend(warn(Condition::AuthDisabled, sources.access.auth_disabled_warning()));
-    warnings.extend(warn(Condition::DenyList, sources.access.deny_list_warning()));
+    warnings.extend(warn(Condition::AuthDisabled, service.access.auth_disabled_warning()));
+    warnings.extend(warn(Condition::DenyList, service.access.deny_list_warning()));
     warnings
 }
 
