@@ -25,7 +25,6 @@ use coterie_core::kv::{Guarantee, RequestError};
 use coterie_core::load::limits::LimitOptions;
 use coterie_core::load::quota::QuotaPolicy;
 use coterie_core::types::{GroupId, MergeStrategy, NodeId, ReplicaId};
-use coterie_node::config::running::SettingView;
 use coterie_node::raft::report::GroupStatus;
 use coterie_node::service::Node;
 use coterie_proto::v1;
@@ -82,13 +81,13 @@ grpc_service! { Admin for AdminService as (node, origin),
     }
 
     async fn list_settings(request: v1::ListSettingsRequest) -> v1::ListSettingsResponse {
-        let settings = node.settings.list_settings(request.name.as_deref())?.into_iter().map(ToProto::to_proto);
-        v1::ListSettingsResponse { node: node.cluster.initial_gossip_metadata().name, settings: settings.collect() }
+        let settings = node.settings.list_settings(request.name.as_deref())?;
+        v1::ListSettingsResponse { node: node.cluster.initial_gossip_metadata().name, settings }
     }
 
     async fn change_setting(request: v1::ChangeSettingRequest) -> v1::ChangeSettingResponse {
         let (setting, previous_value) = node.settings.change_setting(&request.name, request.value.as_deref())?;
-        let setting = Some(setting.to_proto());
+        let setting = Some(setting);
         v1::ChangeSettingResponse { node: node.cluster.initial_gossip_metadata().name, setting, previous_value }
     }
 
@@ -265,7 +264,7 @@ grpc_service! { Admin for AdminService as (node, origin),
             if !request.force {
                 node.draining.require_safe_stop(request.allow_unavoidable).await?;
             }
-            node.draining.drain().await.to_proto()
+            node.draining.drain().await
         }
     }
 
@@ -595,14 +594,6 @@ impl ToProto<v1::Keyspace> for &Keyspace {
             quota_policy: if has_policy { v1::QuotaPolicy::named(policy.name()).into() } else { 0 },
             quota_used_bytes: None,
         }
-    }
-}
-
-impl ToProto<v1::Setting> for SettingView {
-    fn to_proto(self) -> v1::Setting {
-        let setting = self;
-        same_fields!(v1::Setting, setting => name value origin start_value can_change,
-            source: setting.source.name().to_proto())
     }
 }
 

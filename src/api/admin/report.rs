@@ -1,7 +1,6 @@
-//! Protobuf conversions for key owners, ring changes, draining and repair progress.
+//! Protobuf conversions for key owners, ring changes and repair progress.
 
 use coterie_core::types::Epoch;
-use coterie_node::service::drain::DrainOutcome;
 use coterie_node::service::inspection::{KeyOwners, PreferenceListEntryView};
 use coterie_node::service::repair::RepairStatus;
 use coterie_node::service::ring_admin::RingChange;
@@ -17,8 +16,6 @@ impl_to_proto! {
     };
     PreferenceListEntryView => v1::Owner:
         |entry| same_fields!(v1::Owner, entry => node_id name role state client_address region);
-    DrainOutcome => v1::DrainNodeResponse:
-        |outcome| same_fields!(v1::DrainNodeResponse, outcome => leaders_left requests_left);
 }
 
 /// Reduces a node's status to the fields that clients need to route requests.

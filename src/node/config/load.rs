@@ -4,6 +4,8 @@
 //! error for an invalid value states where the value came from, the value itself, and what was
 //! expected.
 
+use coterie_core::names;
+
 use crate::config::memory::{
     DERIVED_SETTINGS, derive_internal_sizes, memory_per_node, warning_if_exceeds_machine_memory,
 };
@@ -27,19 +29,8 @@ pub enum SettingSource {
     Cluster,
 }
 
-impl SettingSource {
-    /// Returns the name used in the API and the CLI.
-    pub fn name(self) -> &'static str {
-        match self {
-            SettingSource::Default => "default",
-            SettingSource::File => "file",
-            SettingSource::Environment => "environment",
-            SettingSource::Flag => "flag",
-            SettingSource::ChangedAtRuntime => "changed",
-            SettingSource::Cluster => "cluster",
-        }
-    }
-}
+names!(SettingSource: Default = "default", File = "file", Environment = "environment",
+    Flag = "flag", ChangedAtRuntime = "changed", Cluster = "cluster");
 
 /// An unparsed value of a setting, with its source.
 #[derive(Clone, Debug)]

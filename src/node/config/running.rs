@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use coterie_core::kv::RequestError;
+use coterie_proto::v1;
 use parking_lot::Mutex;
 
 use crate::config::live::LiveSettings;
@@ -24,33 +26,6 @@ pub type LogLevelSetter = Box<dyn Fn(Option<&str>) -> Result<(), LogLevelError> 
 /// The reason why a [`LogLevelSetter`] rejected a level. The logger belongs to the binary, which
 /// chooses the error type.
 pub type LogLevelError = Box<dyn std::error::Error + Send + Sync>;
-
-/// A setting's current state, as shown to operators.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SettingView {
-    /// The name that identifies the setting in requests to read or change it.
-    pub name: &'static str,
-    /// The current value as text, with secrets masked. Empty if the setting has no value.
-    pub value: String,
-    /// Where the current value came from: the default, the configuration file, an environment
-    /// variable, a flag, a change at runtime or the cluster.
-    pub source: SettingSource,
-    /// The flag, environment variable or file key that supplied the value. Empty for the other
-    /// sources.
-    pub origin: String,
-    /// The value at startup.
-    pub start_value: String,
-    /// Whether the setting can be changed at runtime.
-    pub can_change: bool,
-}
-
-/// The reason why a settings request was rejected.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SettingError {
-    /// The invalid request field: `name` or `value`.
-    pub(crate) field: &'static str,
-    pub(crate) reason: String,
-}
 
 /// Values set at runtime, by setting name.
 type RuntimeChanges = BTreeMap<&'static str, String>;
@@ -86,7 +61,7 @@ impl RunningSettings {
     pub(crate) fn setting_views(
         &self,
         name: Option<&str>,
-    ) -> Result<Vec<SettingView>, SettingError> {
+    ) -> Result<Vec<v1::Setting>, RequestError> {
         let selected = match name {
             Some(name) => vec![find_setting(name)?],
             None => settings::all().collect(),
@@ -107,7 +82,7 @@ impl RunningSettings {
         name: &str,
         value: Option<&str>,
         live: &LiveSettings,
-    ) -> Result<(SettingView, String), SettingError> {
+    ) -> Result<(v1::Setting, String), RequestError> {
         let setting = find_dynamic_setting(name)?;
         let mut changes = self.changes.lock();
         let previous = (setting.show)(&self.config_with_changes(&changes)?);
@@ -129,7 +104,7 @@ impl RunningSettings {
     }
 
     /// Returns the startup configuration with `changes` applied.
-    fn config_with_changes(&self, changes: &RuntimeChanges) -> Result<ConfigDraft, SettingError> {
+    fn config_with_changes(&self, changes: &RuntimeChanges) -> Result<ConfigDraft, RequestError> {
         let mut draft = self.startup_config.clone();
         for (name, value) in changes {
             let invalid = |reason| invalid_value_error(format!("{name} is {value:?}: {reason}"));
@@ -143,7 +118,7 @@ impl RunningSettings {
         setting: &'static Setting,
         draft: &ConfigDraft,
         changes: &RuntimeChanges,
-    ) -> SettingView {
+    ) -> v1::Setting {
         let value = self.values.iter().rfind(|value| value.setting.name == setting.name);
         let (source, origin) = match value {
             _ if changes.contains_key(setting.name) => {
@@ -152,10 +127,10 @@ impl RunningSettings {
             Some(value) => (value.source, value.origin.clone()),
             None => (SettingSource::Default, String::new()),
         };
-        SettingView {
-            name: setting.name,
+        v1::Setting {
+            name: setting.name.to_owned(),
             value: (setting.show)(draft),
-            source,
+            source: source.name().to_owned(),
             origin,
             start_value: (setting.show)(&self.startup_config),
             can_change: setting.can_change(),
@@ -169,17 +144,17 @@ pub fn is_changeable_at_runtime(name: &str) -> bool {
 }
 
 /// Looks up a setting. Also accepts the TOML spelling, with a section prefix or underscores.
-fn find_setting(name: &str) -> Result<&'static Setting, SettingError> {
+fn find_setting(name: &str) -> Result<&'static Setting, RequestError> {
     let dashed = check_length("name", name)?.replace('_', "-");
     let found =
         settings::all().find(|setting| setting.name == dashed || setting.toml_path() == dashed);
     let reason =
         || format!("unknown setting {name:?}; run `coterie config show` to list the settings");
-    found.ok_or_else(|| SettingError { field: "name", reason: reason() })
+    found.ok_or_else(|| RequestError::invalid_field("name", reason()))
 }
 
 /// Looks up a setting and checks that it can be changed at runtime.
-fn find_dynamic_setting(name: &str) -> Result<&'static Setting, SettingError> {
+fn find_dynamic_setting(name: &str) -> Result<&'static Setting, RequestError> {
     let setting = find_setting(name)?;
     if setting.can_change() {
         return Ok(setting);
@@ -191,7 +166,7 @@ fn find_dynamic_setting(name: &str) -> Result<&'static Setting, SettingError> {
     let dynamic = dynamic.join(", ");
     let reason =
         format!("{name} cannot be changed at runtime: {explanation}. Dynamic settings: {dynamic}");
-    Err(SettingError { field: "name", reason })
+    Err(RequestError::invalid_field("name", reason))
 }
 
 /// Returns the part of an error message that explains why `setting` cannot be changed at runtime,
@@ -216,18 +191,18 @@ fn reason_not_changeable(setting: &Setting) -> &'static str {
 }
 
 /// Returns `text`, or an error for `field` if the text is longer than `MAX_TEXT_BYTES`.
-fn check_length<'a>(field: &'static str, text: &'a str) -> Result<&'a str, SettingError> {
+fn check_length<'a>(field: &'static str, text: &'a str) -> Result<&'a str, RequestError> {
     match text.len() {
         0..=MAX_TEXT_BYTES => Ok(text),
         len => {
             let reason = format!("is {len} bytes long, but the maximum is {MAX_TEXT_BYTES}");
-            Err(SettingError { field, reason })
+            Err(RequestError::invalid_field(field, reason))
         }
     }
 }
 
-fn invalid_value_error(reason: impl ToString) -> SettingError {
-    SettingError { field: "value", reason: reason.to_string() }
+fn invalid_value_error(reason: impl ToString) -> RequestError {
+    RequestError::invalid_field("value", reason)
 }
 
 #[cfg(test)]
@@ -254,7 +229,7 @@ mod tests {
 
     fn value_and_source(settings: &RunningSettings, name: &str) -> (String, SettingSource) {
         let view = settings.setting_views(Some(name)).expect("a setting").remove(0);
-        (view.value, view.source)
+        (view.value, SettingSource::named(&view.source).expect("a source"))
     }
 
     #[test]
@@ -309,7 +284,7 @@ mod tests {
             ("audit-log", "stderr", "it is a security setting"),
             ("window", "1h", "unknown setting \"window\""),
         ] {
-            let reason = settings.set_or_reset(name, Some(value), &live).unwrap_err().reason;
+            let reason = settings.set_or_reset(name, Some(value), &live).unwrap_err().to_string();
             assert!(reason.contains(expected), "{reason}");
         }
         assert_eq!(settings.setting_views(None), previous);

@@ -44,30 +44,18 @@ pub(super) fn check_config(config: &Config) -> Result<Vec<String>, ConfigError> 
     let EnrollmentOptions { secure, insecure, .. } = config.enrollment;
     check_tls(&config.tls, secure)?;
     check_audit_settings(&config.audit)?;
-    require_valid_setting(
-        !(secure && insecure),
-        "insecure",
-        true,
-        "cannot be combined with --secure",
-    )?;
+    require(!(secure && insecure), "insecure", true, "cannot be combined with --secure")?;
     check_ring_settings(config)?;
     let replication = config.initial_replication();
     check_replication(replication)?;
     check_storage_settings(config)?;
     check_limit_settings(config)?;
     check_durations_and_rates(config)?;
-    require_valid_setting(
-        config.drain_delay <= MAX_DRAIN_DELAY,
-        "drain-delay",
-        format_duration(config.drain_delay),
-        format!("must be at most {}", format_duration(MAX_DRAIN_DELAY)),
-    )?;
-    check_script_limits(config)?;
     Ok(risky_setting_warnings(config, replication))
 }
 
 /// Returns an error that names `setting` and its `value` unless `ok` is true.
-fn require_valid_setting(
+fn require(
     ok: bool,
     setting: &str,
     value: impl Display,
@@ -83,14 +71,17 @@ fn require_valid_setting(
     })
 }
 
-fn check_script_limits(config: &Config) -> Result<(), ConfigError> {
-    let timeout = config.redis.script_timeout;
-    require_valid_setting(
-        (1..=60_000).contains(&timeout.as_millis()),
-        "redis-script-timeout",
-        format_duration(timeout),
-        "must be between 1ms and 60s",
-    )
+fn require_at_least_one(setting: &str, count: usize) -> Result<(), ConfigError> {
+    require(count > 0, setting, count, "must be at least 1")
+}
+
+fn require_positive_rate(setting: &str, rate: u64) -> Result<(), ConfigError> {
+    require(rate > 0, setting, rate, "must be positive")
+}
+
+fn require_min_size(setting: &str, bytes: u64, min: u64) -> Result<(), ConfigError> {
+    let message = format!("must be at least {}", format_size(min));
+    require(bytes >= min, setting, format_size(bytes), message)
 }
 
 fn check_addresses(config: &Config) -> Result<(), ConfigError> {
@@ -99,14 +90,9 @@ fn check_addresses(config: &Config) -> Result<(), ConfigError> {
     // With seeds, the node advertises the address from which it reaches them.
     let is_known = !config.seeds.is_empty() || !config.peer_address().ip().is_unspecified();
     let message = "this address cannot be advertised; set seeds or peer-advertise";
-    require_valid_setting(is_known, "peer-listen", config.peer_listen, message)?;
+    require(is_known, "peer-listen", config.peer_listen, message)?;
     let same = config.listen == config.peer_listen;
-    require_valid_setting(
-        !same,
-        "peer-listen",
-        config.peer_listen,
-        "must use a different port than listen",
-    )
+    require(!same, "peer-listen", config.peer_listen, "must use a different port than listen")
 }
 
 /// Validates a listen address together with the address that is advertised for it. The `_name`
@@ -117,7 +103,7 @@ fn check_address(
     advertise_name: &str,
     advertise: Option<SocketAddr>,
 ) -> Result<(), ConfigError> {
-    require_valid_setting(
+    require(
         listen.port() > 0,
         listen_name,
         listen,
@@ -125,12 +111,8 @@ fn check_address(
     )?;
     let Some(advertise) = advertise else { return Ok(()) };
     let usable = !advertise.ip().is_unspecified() && advertise.port() > 0;
-    require_valid_setting(
-        usable,
-        advertise_name,
-        advertise,
-        "must be an address and port that other hosts can connect to",
-    )
+    let message = "must be an address and port that other hosts can connect to";
+    require(usable, advertise_name, advertise, message)
 }
 
 fn check_seeds(config: &Config) -> Result<(), ConfigError> {
@@ -141,7 +123,7 @@ fn check_seeds(config: &Config) -> Result<(), ConfigError> {
     };
     let only_local = !config.seeds.is_empty() && config.seeds.iter().all(is_local);
     let message = "this is the node's own address; omit seeds to bootstrap a cluster";
-    require_valid_setting(!only_local, "seeds", config.seeds.join(","), message)
+    require(!only_local, "seeds", config.seeds.join(","), message)
 }
 
 fn check_tls(tls: &TlsOptions, secure: bool) -> Result<(), ConfigError> {
@@ -150,17 +132,12 @@ fn check_tls(tls: &TlsOptions, secure: bool) -> Result<(), ConfigError> {
     let any_file = files.iter().any(|(_, file)| file.is_some());
     let uses_tls = any_file || tls.client_certs || tls.mode.is_some();
     if let Some((setting, _)) = missing.filter(|_| uses_tls) {
-        return require_valid_setting(
-            false,
-            setting,
-            "missing",
-            "TLS requires tls-cert, tls-key and tls-ca",
-        );
+        return require(false, setting, "missing", "TLS requires tls-cert, tls-key and tls-ca");
     }
     let allows_plaintext = (tls.client_certs || secure) && tls.mode == Some(TlsMode::Optional);
     let message = "--secure and --tls-client-certs do not allow plaintext connections, which \
          cannot be authenticated; set --tls required";
-    require_valid_setting(!allows_plaintext, "tls", "optional", message)
+    require(!allows_plaintext, "tls", "optional", message)
 }
 
 fn check_audit_settings(
@@ -169,46 +146,36 @@ fn check_audit_settings(
     let is_complete = log.is_some() || (writes.is_empty() && reads.is_empty());
     let message =
         "audit-writes and audit-reads need an audit log; set --audit-log to a file or stderr";
-    require_valid_setting(is_complete, "audit-log", "missing", message)
+    require(is_complete, "audit-log", "missing", message)
 }
 
 fn check_ring_settings(config: &Config) -> Result<(), ConfigError> {
     check_label_syntax("name", &config.name)?;
-    require_valid_setting(
-        !config.name.is_empty(),
-        "name",
-        "empty",
-        "provide a name, or omit the setting",
-    )?;
+    require(!config.name.is_empty(), "name", "empty", "provide a name, or omit the setting")?;
     let is_valid_region = is_valid_region_name(&config.region);
-    require_valid_setting(is_valid_region, "region", &config.region, region_name_requirement())?;
+    require(is_valid_region, "region", &config.region, region_name_requirement())?;
     check_label_syntax("zone", &config.zone)?;
-    require_valid_setting(config.expected_nodes > 0, "expected-nodes", 0, "must be at least 1")?;
+    require(config.expected_nodes > 0, "expected-nodes", 0, "must be at least 1")?;
     let scaled = f64::from(VNODES_PER_CAPACITY) * config.capacity;
     let usable = config.capacity > 0.0 && (0.5..=f64::from(MAX_VNODES)).contains(&scaled);
     let message =
         format!("must be from 1/{VNODES_PER_CAPACITY} to {}", MAX_VNODES / VNODES_PER_CAPACITY);
-    require_valid_setting(usable, "capacity", config.capacity, message)?;
+    require(usable, "capacity", config.capacity, message)?;
     let is_valid = config.partitions.is_power_of_two() && config.partitions <= MAX_PARTITIONS;
     let message = format!("must be a power of two from 1 to {MAX_PARTITIONS}");
-    require_valid_setting(is_valid, "partitions", config.partitions, message)
+    require(is_valid, "partitions", config.partitions, message)
 }
 
 fn check_label_syntax(setting: &str, text: &str) -> Result<(), ConfigError> {
     let message = format!("must be at most {MAX_LABEL_BYTES} bytes, without spaces or commas");
     let is_allowed = |c: char| !c.is_whitespace() && !c.is_control() && c != ',';
-    require_valid_setting(
-        text.len() <= MAX_LABEL_BYTES && text.chars().all(is_allowed),
-        setting,
-        text,
-        message,
-    )
+    require(text.len() <= MAX_LABEL_BYTES && text.chars().all(is_allowed), setting, text, message)
 }
 
 fn check_replication(replication: Replication) -> Result<(), ConfigError> {
     let Replication { factor, read_quorum, write_quorum } = replication;
     let message = format!("must be from 1 to {}", Replication::MAX_FACTOR);
-    require_valid_setting(
+    require(
         (1..=Replication::MAX_FACTOR).contains(&factor),
         "replication-factor",
         factor,
@@ -217,61 +184,31 @@ fn check_replication(replication: Replication) -> Result<(), ConfigError> {
     let message = format!(
         "must be from 1 to the replication factor ({factor}); set --replication-factor too"
     );
-    require_valid_setting(
-        (1..=factor).contains(&read_quorum),
-        "read-quorum",
-        read_quorum,
-        &message,
-    )?;
-    require_valid_setting(
-        (1..=factor).contains(&write_quorum),
-        "write-quorum",
-        write_quorum,
-        &message,
-    )
+    require((1..=factor).contains(&read_quorum), "read-quorum", read_quorum, &message)?;
+    require((1..=factor).contains(&write_quorum), "write-quorum", write_quorum, &message)
 }
 
 fn check_limit_settings(config: &Config) -> Result<(), ConfigError> {
     let limits = &config.limits;
     let key = (1..=MAX_KEY_BYTES).contains(&limits.max_key_bytes);
     let message = format!("must be from 1B to {}", format_size(MAX_KEY_BYTES as u64));
-    require_valid_setting(key, "max-key-size", limits.max_key_bytes, message)?;
+    require(key, "max-key-size", limits.max_key_bytes, message)?;
     let value = (1..=MAX_VALUE_BYTES).contains(&limits.max_value_bytes);
     let message = format!("must be from 1B to {}", format_size(MAX_VALUE_BYTES as u64));
-    require_valid_setting(
-        value,
-        "max-value-size",
-        format_size(limits.max_value_bytes as u64),
-        message,
-    )?;
-    require_valid_setting(limits.max_batch_keys > 0, "max-batch-keys", 0, "must be at least 1")?;
-    require_valid_setting(
-        limits.max_requests_in_flight > 0,
-        "max-requests-in-flight",
-        0,
-        "must be at least 1",
-    )?;
-    require_valid_setting(limits.max_connections > 0, "max-connections", 0, "must be at least 1")?;
+    require(value, "max-value-size", format_size(limits.max_value_bytes as u64), message)?;
+    require_at_least_one("max-batch-keys", limits.max_batch_keys)?;
+    require_at_least_one("max-requests-in-flight", limits.max_requests_in_flight)?;
+    require_at_least_one("max-connections", limits.max_connections)?;
     let sessions = config.groups.sessions;
-    require_valid_setting(
+    require(
         sessions.idle_timeout >= Duration::from_secs(1),
         "session-timeout",
         format_duration(sessions.idle_timeout),
         "must be at least 1s, so that a session outlasts the retries of a write",
     )?;
-    require_valid_setting(
-        sessions.max_bytes > 0,
-        "max-session-memory",
-        0,
-        "must be at least 1 byte",
-    )?;
+    require(sessions.max_bytes > 0, "max-session-memory", 0, "must be at least 1 byte")?;
     let history = config.groups.watch_history;
-    require_valid_setting(
-        history.max_events > 0,
-        "max-watch-history-events",
-        0,
-        "must be at least 1",
-    )
+    require_at_least_one("max-watch-history-events", history.max_events)
 }
 
 fn check_durations_and_rates(config: &Config) -> Result<(), ConfigError> {
@@ -279,13 +216,9 @@ fn check_durations_and_rates(config: &Config) -> Result<(), ConfigError> {
     let timeout = limits.request_timeout;
     let max_timeout = limits.max_request_timeout;
     let message = format!("must be positive and at most {}", format_duration(max_timeout));
-    require_valid_setting(
-        !timeout.is_zero() && timeout <= max_timeout,
-        "request-timeout",
-        format_duration(timeout),
-        message,
-    )?;
-    require_valid_setting(!hints.window.is_zero(), "hint-window", "0ms", "must be positive")?;
+    let is_valid = !timeout.is_zero() && timeout <= max_timeout;
+    require(is_valid, "request-timeout", format_duration(timeout), message)?;
+    require(!hints.window.is_zero(), "hint-window", "0ms", "must be positive")?;
     let reap_after = anti_entropy.reap_after;
     let window = hints.window;
     let message = format!(
@@ -294,64 +227,31 @@ fn check_durations_and_rates(config: &Config) -> Result<(), ConfigError> {
         format_duration(window)
     );
     let after_hints = reap_after.is_zero() || reap_after > window;
-    require_valid_setting(after_hints, "reap-after", format_duration(reap_after), message)?;
-    let message = "must be positive";
-    require_valid_setting(
-        hints.replay_bytes_per_second > 0,
-        "hint-replay-bytes-per-second",
-        0,
-        message,
-    )?;
-    require_valid_setting(
-        anti_entropy.read_bytes_per_second > 0,
-        "anti-entropy-read-bytes-per-second",
-        0,
-        message,
-    )?;
-    require_valid_setting(
-        anti_entropy.bytes_per_second > 0,
-        "anti-entropy-bytes-per-second",
-        0,
-        message,
-    )
+    require(after_hints, "reap-after", format_duration(reap_after), message)?;
+    require_positive_rate("hint-replay-bytes-per-second", hints.replay_bytes_per_second)?;
+    let read_rate = anti_entropy.read_bytes_per_second;
+    require_positive_rate("anti-entropy-read-bytes-per-second", read_rate)?;
+    require_positive_rate("anti-entropy-bytes-per-second", anti_entropy.bytes_per_second)?;
+    let delay = config.drain_delay;
+    let message = format!("must be at most {}", format_duration(MAX_DRAIN_DELAY));
+    require(delay <= MAX_DRAIN_DELAY, "drain-delay", format_duration(delay), message)?;
+    let timeout = config.redis.script_timeout;
+    let is_valid = (1..=60_000).contains(&timeout.as_millis());
+    let message = "must be between 1ms and 60s";
+    require(is_valid, "redis-script-timeout", format_duration(timeout), message)
 }
 
 fn check_storage_settings(config: &Config) -> Result<(), ConfigError> {
     let storage = &config.storage;
-    let memory = config.memory.unwrap_or(u64::MAX);
-    let message = format!("must be at least {}", format_size(MIN_MEMORY_BYTES));
-    require_valid_setting(memory >= MIN_MEMORY_BYTES, "memory", format_size(memory), message)?;
+    require_min_size("memory", config.memory.unwrap_or(u64::MAX), MIN_MEMORY_BYTES)?;
     let sizes = MIN_WAL_SEGMENT_BYTES..=MAX_WAL_SEGMENT_BYTES;
     let message =
         format!("must be from {} to {}", format_size(*sizes.start()), format_size(*sizes.end()));
     let segment = storage.wal_segment_bytes;
-    require_valid_setting(
-        sizes.contains(&segment),
-        "wal-segment-size",
-        format_size(segment),
-        message,
-    )?;
-    let message = format!("must be at least {}", format_size(MIN_BUFFER_BYTES));
-    let memtable = storage.max_memtable_bytes as u64;
-    require_valid_setting(
-        memtable >= MIN_BUFFER_BYTES,
-        "max-memtable-size",
-        format_size(memtable),
-        &message,
-    )?;
-    let cache = storage.engine_cache_bytes;
-    require_valid_setting(
-        cache >= MIN_BUFFER_BYTES,
-        "engine-cache-size",
-        format_size(cache),
-        &message,
-    )?;
-    require_valid_setting(
-        !storage.max_memtable_age.is_zero(),
-        "max-memtable-age",
-        "0ms",
-        "must be positive",
-    )
+    require(sizes.contains(&segment), "wal-segment-size", format_size(segment), message)?;
+    require_min_size("max-memtable-size", storage.max_memtable_bytes as u64, MIN_BUFFER_BYTES)?;
+    require_min_size("engine-cache-size", storage.engine_cache_bytes, MIN_BUFFER_BYTES)?;
+    require(!storage.max_memtable_age.is_zero(), "max-memtable-age", "0ms", "must be positive")
 }
 
 fn risky_setting_warnings(config: &Config, replication: Replication) -> Vec<String> {

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use coterie_core::kv::RequestError;
 use coterie_net::connections::PortConnections;
-use coterie_proto::v1::CheckStopRequest;
+use coterie_proto::v1::{CheckStopRequest, DrainNodeResponse};
 
 use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
@@ -45,16 +45,6 @@ const REJECTION_GRACE: Duration = Duration::from_millis(300);
 
 /// How often a drain checks whether this node still leads Raft groups or has requests in flight.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The work that was still outstanding when a drain returned.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DrainOutcome {
-    /// Number of Raft groups that this node still leads. A group counts only if another node has a
-    /// replica that could take over leadership.
-    pub leaders_left: usize,
-    /// Client requests still in flight.
-    pub requests_left: usize,
-}
 
 /// Drains and resumes the node.
 pub struct DrainService {
@@ -83,9 +73,9 @@ impl DrainService {
     }
 
     /// Moves leadership and clients to other nodes. The node stays drained until [`Self::resume`]
-    /// is called or it restarts.
-    pub async fn drain(&self) -> DrainOutcome {
-        let Some(attached) = self.cluster.attached() else { return DrainOutcome::default() };
+    /// is called or it restarts. Returns the work that is still outstanding.
+    pub async fn drain(&self) -> DrainNodeResponse {
+        let Some(attached) = self.cluster.attached() else { return DrainNodeResponse::default() };
         attached.members.set_drained(true);
         let leaders = move || attached.groups.gateway.drain_leadership();
         self.wait_until_zero(leaders, LEADER_TRANSFER_TIMEOUT).await;
@@ -102,7 +92,7 @@ impl DrainService {
         // before they learned that it is draining.
         let leaders_left = self.wait_until_zero(leaders, LEADER_TRANSFER_TIMEOUT / 10).await;
         tracing::info!(leaders_left, requests_left, "node drained");
-        DrainOutcome { leaders_left, requests_left }
+        DrainNodeResponse { leaders_left: leaders_left as u32, requests_left: requests_left as u32 }
     }
 
     /// Ends a drain: the node accepts clients and leadership again.

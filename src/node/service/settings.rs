@@ -3,10 +3,11 @@
 use std::sync::{Arc, OnceLock};
 
 use coterie_core::kv::RequestError;
+use coterie_proto::v1::Setting;
 
 use crate::config::load::SettingSource;
 use crate::config::replication::format_quorum;
-use crate::config::running::{RunningSettings, SettingError, SettingView};
+use crate::config::running::RunningSettings;
 use crate::replica::LocalNode;
 use crate::service::cluster::ClusterService;
 
@@ -27,14 +28,13 @@ impl SettingsService {
     }
 
     /// Returns the named setting, or all settings if `name` is `None`.
-    pub fn list_settings(&self, name: Option<&str>) -> Result<Vec<SettingView>, RequestError> {
-        let mut views =
-            self.running_settings()?.setting_views(name).map_err(invalid_setting_error)?;
+    pub fn list_settings(&self, name: Option<&str>) -> Result<Vec<Setting>, RequestError> {
+        let mut views = self.running_settings()?.setting_views(name)?;
         for view in &mut views {
-            if let Some(value) = self.cluster_value(view.name).filter(|value| *value != view.value)
+            if let Some(value) = self.cluster_value(&view.name).filter(|value| *value != view.value)
             {
                 view.value = value;
-                view.source = SettingSource::Cluster;
+                view.source = SettingSource::Cluster.name().to_owned();
                 view.origin.clear();
             }
         }
@@ -62,10 +62,10 @@ impl SettingsService {
         &self,
         name: &str,
         value: Option<&str>,
-    ) -> Result<(SettingView, String), RequestError> {
-        let changed = self.running_settings()?.set_or_reset(name, value, &self.local.live);
-        let (setting, before) = changed.map_err(invalid_setting_error)?;
-        let SettingView { name, value, .. } = &setting;
+    ) -> Result<(Setting, String), RequestError> {
+        let (setting, before) =
+            self.running_settings()?.set_or_reset(name, value, &self.local.live)?;
+        let Setting { name, value, .. } = &setting;
         tracing::warn!(setting = name, before, value, "setting changed");
         // Wake the hinted handoff task in case its rate limit changed. It may be sleeping for a
         // duration that was computed from the old rate.
@@ -82,8 +82,4 @@ impl SettingsService {
              manages them";
         self.running.get().ok_or_else(|| RequestError::Rejected { reason: reason.to_owned() })
     }
-}
-
-fn invalid_setting_error(SettingError { field, reason }: SettingError) -> RequestError {
-    RequestError::invalid_field(field, reason)
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::raft::Role;
 use coterie_core::types::{Key, Moment};
-use coterie_node::service::drain::DrainOutcome;
+use coterie_proto::v1::DrainNodeResponse;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use tokio::task::JoinSet;
@@ -51,7 +51,7 @@ fn drained_node_leads_no_groups_until_resumed() {
         cluster.scheduler.sleep(BALANCE_TIME).await;
         assert!(becomes_leader_of_any_group(&cluster, 0).await, "node should lead some groups");
         let node = cluster.session(0).expect("node is running").node;
-        assert_eq!(node.draining.drain().await, DrainOutcome::default());
+        assert_eq!(node.draining.drain().await, DrainNodeResponse::default());
         assert!(!node.reports.status().is_ready());
         assert!(
             !becomes_leader_of_any_group(&cluster, 0).await,
@@ -107,7 +107,7 @@ fn write_latency_stays_low_during_drain() {
             ));
         }
         let node = cluster.session(0).expect("node is running").node;
-        assert_eq!(node.draining.drain().await, DrainOutcome::default());
+        assert_eq!(node.draining.drain().await, DrainNodeResponse::default());
         let longest = writers.join_all().await.into_iter().max();
         assert!(longest < Some(MAX_LATENCY), "a write took {longest:?}");
         cluster.shut_down();
