@@ -288,19 +288,6 @@ metrics! {
 }
 
 impl Metrics {
-    /// Returns the request totals of each keyspace that has its own metric label. The remaining
-    /// keyspaces are summed under the name `other`. That entry is omitted if those keyspaces have
-    /// received no requests. Resets the maximum latencies, so only the sampler may call this.
-    pub(crate) fn requests_by_keyspace(&self) -> Vec<(String, RequestTotals)> {
-        self.requests.sample_by_keyspace()
-    }
-
-    /// Returns the number of WAL group commits whose latency was measured, and their total duration
-    /// in seconds.
-    pub(crate) fn wal_sync_totals(&self) -> (u64, f64) {
-        self.wal_sync_seconds.count_and_sum_seconds()
-    }
-
     /// Records how many rows of a partition differed between replicas in the last anti-entropy
     /// comparison. No time series is created for a partition that has never diverged.
     pub fn record_divergence(&self, partition: PartitionId, rows: u64) {
@@ -391,7 +378,7 @@ mod tests {
         metrics.requests.record_code(Some("a"), OperationKind::Put, None, latency, 1);
         metrics.requests.record_code(Some("a"), OperationKind::Put, Some(code), latency * 1000, 1);
         metrics.wal_sync_seconds.observe(latency);
-        assert_eq!(metrics.wal_sync_totals(), (1, 0.002));
+        assert_eq!(metrics.wal_sync_seconds.count_and_sum_seconds(), (1, 0.002));
         let text = to_prometheus_text(&metrics.encode_open_metrics());
         for line in [
             "# TYPE coterie_requests_total counter",

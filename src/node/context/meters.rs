@@ -1,7 +1,6 @@
 //! Per-keyspace rate limiting of client requests.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use coterie_core::cluster::system::SystemState;
 use coterie_core::load::keyspace_rates::{KeyspaceRateLimiter, RateLimitExceeded, RequestCost};
@@ -11,7 +10,7 @@ use parking_lot::{Mutex, RwLock};
 /// The rate limiters of all keyspaces that have limits.
 #[derive(Default)]
 pub(crate) struct KeyspaceRateLimiters {
-    by_keyspace: RwLock<BTreeMap<KeyspaceId, Arc<Mutex<KeyspaceRateLimiter>>>>,
+    by_keyspace: RwLock<BTreeMap<KeyspaceId, Mutex<KeyspaceRateLimiter>>>,
 }
 
 impl KeyspaceRateLimiters {
@@ -19,15 +18,13 @@ impl KeyspaceRateLimiters {
     /// limiter is kept, along with the usage it has recorded.
     pub(crate) fn update_limits(&self, state: &SystemState) {
         let mut meters = self.by_keyspace.write();
-        let limited = state.keyspaces().filter(|keyspace| keyspace.limits.has_rate_limit());
-        *meters = limited
-            .map(|keyspace| {
-                let existing = meters.get(&keyspace.id).cloned();
-                let unchanged = existing.filter(|meter| meter.lock().limits() == keyspace.limits);
-                let new_meter = || Arc::new(Mutex::new(KeyspaceRateLimiter::new(keyspace.limits)));
-                (keyspace.id, unchanged.unwrap_or_else(new_meter))
-            })
-            .collect();
+        let mut previous = std::mem::take(&mut *meters);
+        for keyspace in state.keyspaces().filter(|keyspace| keyspace.limits.has_rate_limit()) {
+            let existing = previous.remove(&keyspace.id);
+            let unchanged = existing.filter(|meter| meter.lock().limits() == keyspace.limits);
+            let new_meter = || Mutex::new(KeyspaceRateLimiter::new(keyspace.limits));
+            meters.insert(keyspace.id, unchanged.unwrap_or_else(new_meter));
+        }
     }
 
     /// Charges a request to the keyspace's rate limit, or rejects it if the limit on this node is
@@ -38,7 +35,7 @@ impl KeyspaceRateLimiters {
         cost: RequestCost,
         now: impl Fn() -> Moment,
     ) -> Result<(), RateLimitExceeded> {
-        match self.limiter_for_keyspace(keyspace) {
+        match self.by_keyspace.read().get(&keyspace) {
             Some(meter) => meter.lock().try_admit_request(cost, now()),
             None => Ok(()),
         }
@@ -52,16 +49,9 @@ impl KeyspaceRateLimiters {
         cost: RequestCost,
         now: impl Fn() -> Moment,
     ) {
-        if let Some(meter) = self.limiter_for_keyspace(keyspace) {
+        if let Some(meter) = self.by_keyspace.read().get(&keyspace) {
             meter.lock().charge_unconditionally(cost, now());
         }
-    }
-
-    fn limiter_for_keyspace(
-        &self,
-        keyspace: KeyspaceId,
-    ) -> Option<Arc<Mutex<KeyspaceRateLimiter>>> {
-        self.by_keyspace.read().get(&keyspace).cloned()
     }
 }
 

@@ -284,7 +284,7 @@ fn percentiles_are_close_to_the_latency_and_never_above_the_maximum() {
     for latency_us in [25_000_000, 2_100_000, 381_000, 101_000, 1_100] {
         let latency = Duration::from_micros(latency_us);
         metrics.requests.record_code(None, OperationKind::Get, None, latency, 100);
-        let requests = metrics.requests_by_keyspace().into_iter().collect();
+        let requests = metrics.requests.sample_by_keyspace().into_iter().collect();
         history.record_sample(CounterSample { requests, ..CounterSample::default() });
         let mut sampled = history.loads.back().cloned().expect("a load");
         load::finalize_for_display(&mut sampled);

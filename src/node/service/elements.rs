@@ -10,7 +10,6 @@ use bytes::Bytes;
 use coterie_core::collection::entries::{EntryRange, NewEntry};
 use coterie_core::collection::stream::entry::EntryId;
 use coterie_core::kv::digest::RequestDigest;
-use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{Guarantee, RequestError, RequestOptions};
 use coterie_core::shard::ValueError;
 use coterie_core::shard::procedure::ProcedureId;
@@ -24,7 +23,7 @@ use coterie_core::types::Key;
 use crate::service::audit::DataAccess;
 use crate::service::procedures::call_leader;
 use crate::service::requests::idempotency::{claim_key, to_key_error, user_generation};
-use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
+use crate::service::requests::{Admitted, DataRequest, RequestService, Scope};
 use crate::shard::procedure_client::{CallSession, ShardCall};
 use crate::telemetry::OperationKind;
 
@@ -64,10 +63,7 @@ impl ElementService {
         let cursor = cursor.map(|text| ElementCursor::parse(text).ok_or_else(malformed));
         let operation =
             ElementOperation::List { cursor: cursor.transpose()?, limit, range, by_score };
-        match self
-            .call(ElementRequest { key, operation, default_ttl_ms: None }, false, options)
-            .await?
-        {
+        match self.call(key, operation, false, options).await? {
             ElementReply::Page(page) => Ok(Some(page)),
             _ => Ok(None),
         }
@@ -94,9 +90,8 @@ impl ElementService {
             return Err(RequestError::invalid_field("elements", problem));
         }
         let ElementBatch { collection_type, offset, .. } = batch;
-        let request =
-            ElementRequest { key, operation: ElementOperation::Put(batch), default_ttl_ms: None };
-        if self.call(request, applies_default_ttl, options).await? == ElementReply::Written {
+        let operation = ElementOperation::Put(batch);
+        if self.call(key, operation, applies_default_ttl, options).await? == ElementReply::Written {
             return Ok(());
         }
         let problem = format!(
@@ -131,9 +126,7 @@ impl ElementService {
             let problem = "an append to a stream cannot be conditional; omit the condition";
             return Err(RequestError::invalid_field("condition", problem));
         }
-        let operation = ElementOperation::Append(entry);
-        let request = ElementRequest { key, operation, default_ttl_ms: None };
-        match self.call(request, true, options).await? {
+        match self.call(key, ElementOperation::Append(entry), true, options).await? {
             ElementReply::Appended(id) => Ok(id),
             _ => Err(undecodable_reply_error()),
         }
@@ -141,10 +134,12 @@ impl ElementService {
 
     async fn call(
         &self,
-        request: ElementRequest,
+        key: Key,
+        operation: ElementOperation,
         applies_default_ttl: bool,
         options: RequestOptions,
     ) -> Result<ElementReply, RequestError> {
+        let request = ElementRequest { key, operation, default_ttl_ms: None };
         let key = &request.key;
         let writes = !matches!(request.operation, ElementOperation::List { .. });
         let input = request.encode();
@@ -175,15 +170,8 @@ async fn execute(
     input: Bytes,
     applies_default_ttl: bool,
 ) -> Result<ElementReply, RequestError> {
-    let ResolvedKeyspace::Strong(keyspace) = &admitted.keyspace else {
-        let feature = KeyspaceFeature::StrongOnly(match request.operation {
-            ElementOperation::Append(_) => "a stream",
-            _ => "a collection",
-        });
-        let name = admitted.options().keyspace_name();
-        let merge = admitted.keyspace.keyspace_id().merge_strategy();
-        return Err(RequestError::feature_not_available(feature, name, merge));
-    };
+    let is_append = matches!(request.operation, ElementOperation::Append(_));
+    let keyspace = admitted.require_strong(if is_append { "a stream" } else { "a collection" })?;
     let idempotency_key = admitted.options().idempotency_key;
     let mut timeout = admitted.timeout;
     // The fingerprint excludes the default TTL, which may change between two attempts.
@@ -230,10 +218,7 @@ async fn execute(
         }
         Some(ElementReply::NotAStream) => Err(RequestError::wrong_value(ValueError::NotAStream)),
         Some(ElementReply::Failed(reason)) => {
-            let field = match request.operation {
-                ElementOperation::Append(_) => "key",
-                _ => "elements",
-            };
+            let field = if is_append { "key" } else { "elements" };
             Err(RequestError::invalid_field(field, reason))
         }
         Some(reply) => Ok(reply),

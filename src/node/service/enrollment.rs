@@ -87,7 +87,7 @@ impl EnrollmentService {
             None => format!("{NODE_PREFIX}{local_id}"),
         };
         let ca_fingerprint =
-            self.key_directory().ca_fingerprint().map_err(RequestError::not_serving)?;
+            self.config.key_dir().ca_fingerprint().map_err(RequestError::not_serving)?;
         let secret: [u8; 32] = random_bytes(|| self.local.env.random());
         let created_ms = self.local.clock.ttl_start_ms();
         let expires_ms = Some(created_ms + DEFAULT_JOIN_AND_LOGIN_TTL_MS);
@@ -253,13 +253,10 @@ impl EnrollmentService {
         let Some(state) = state else { return Ok(()) };
         let ca_state = state.access().ca_state();
         let ca = self.load_ca(local_name, &ca_state.current).await?;
-        let key_directory = self.key_directory();
         let trusted = ca_state.trusted_certs();
         let chain = ca_state.certificate_chain();
-        let is_current = run_blocking(&*self.local.env, move || {
-            key_directory.has_cas_and_chain(&trusted, &chain)
-        })
-        .await;
+        let is_current =
+            self.with_key_dir(move |dir: KeyDir| dir.has_cas_and_chain(&trusted, &chain)).await;
         // Postpone the renewal while any member is disconnected, unless the certificate is close to
         // expiring. A renewal replaces this node's key pair, and members authenticate each other by
         // the public keys in the system state. If all other nodes renewed while one member was
@@ -283,12 +280,11 @@ impl EnrollmentService {
             Some(_) => self.issue_node_certificate(request, &certificate).await?,
             None => self.request_certificate_from_peers(&request).await?,
         };
-        let key_directory = self.key_directory();
         let tls = Arc::clone(&self.tls);
-        let store = move || {
-            key_directory.store_certificate(&issued, &key).map(|()| tls.reload_if_changed())
+        let store = move |dir: KeyDir| {
+            dir.store_certificate(&issued, &key).map(|()| tls.reload_if_changed())
         };
-        run_blocking(&*self.local.env, store).await.map_err(RequestError::not_serving)?;
+        self.with_key_dir(store).await.map_err(RequestError::not_serving)?;
         tracing::info!("renewed the node certificate");
         Ok(())
     }
@@ -310,19 +306,18 @@ impl EnrollmentService {
     /// as it is after the clock has been corrected. A regular renewal is then impossible, because
     /// the other members reject the node's connections.
     async fn reissue_certificate_if_not_valid(&self) -> Result<(), RequestError> {
-        let key_directory = self.key_directory();
         let addresses = self.config.certificate_addresses();
         let now = std::time::Duration::from_millis(self.local.env.wall_ms());
         let tls = Arc::clone(&self.tls);
-        let reissue = move || {
-            let reissued = key_directory.renew_if_not_valid_at(addresses, now);
+        let reissue = move |dir: KeyDir| {
+            let reissued = dir.renew_if_not_valid_at(addresses, now);
             if matches!(reissued, Ok(true)) {
                 tracing::info!("node certificate was not valid at the current time; reissued it");
                 tls.reload_if_changed();
             }
             reissued.map(drop)
         };
-        run_blocking(&*self.local.env, reissue).await.map_err(RequestError::not_serving)
+        self.with_key_dir(reissue).await.map_err(RequestError::not_serving)
     }
 
     fn is_connected_to_all_members(&self) -> bool {
@@ -396,8 +391,7 @@ impl EnrollmentService {
                 local_name.node,
                 now_ms,
             );
-            let key_directory = self.key_directory();
-            let stored = run_blocking(&*self.local.env, move || key_directory.store_ca(&new)).await;
+            let stored = self.with_key_dir(move |dir: KeyDir| dir.store_ca(&new)).await;
             stored.map_err(RequestError::not_serving)?;
             Some(next)
         } else {
@@ -495,10 +489,9 @@ impl EnrollmentService {
         local_name: NodeDnsName,
         certificate: &str,
     ) -> Result<Option<CertificateAuthority>, RequestError> {
-        let key_directory = self.key_directory();
         let certificate = certificate.to_owned();
-        let find = move || key_directory.load_ca(local_name.cluster, &certificate);
-        run_blocking(&*self.local.env, find).await.map_err(RequestError::not_serving)
+        let find = move |dir: KeyDir| dir.load_ca(local_name.cluster, &certificate);
+        self.with_key_dir(find).await.map_err(RequestError::not_serving)
     }
 
     /// Returns the node name in this node's certificate. Fails if the cluster has no built-in CA.
@@ -508,8 +501,13 @@ impl EnrollmentService {
         self.tls.node_name().ok_or_else(|| RequestError::Rejected { reason: reason.to_owned() })
     }
 
-    fn key_directory(&self) -> KeyDir {
-        self.config.key_dir()
+    /// Runs `job`, which may block on disk I/O, on this node's key directory.
+    async fn with_key_dir<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(KeyDir) -> T + Send + 'static,
+    ) -> T {
+        let key_dir = self.config.key_dir();
+        run_blocking(&*self.local.env, move || job(key_dir)).await
     }
 }
 

@@ -54,6 +54,12 @@ pub struct KeyOwners {
     pub owners: Vec<PreferenceListEntryView>,
 }
 
+impl KeyOwners {
+    fn new(key: &Key, partition: PartitionId, owners: Vec<PreferenceListEntryView>) -> KeyOwners {
+        KeyOwners { key: key.clone(), token: token_of(key), partition, group: None, owners }
+    }
+}
+
 /// One entry of a preference list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PreferenceListEntryView {
@@ -161,7 +167,7 @@ impl InspectionService {
     pub fn owners(&self, key: &Key) -> KeyOwners {
         match self.cluster.attached() {
             Some(attached) => owners_in_quorum_keyspace(attached, KeyspaceId::DEFAULT, key),
-            None => build_key_owners(key, token_of(key), PartitionId(0), Vec::new()),
+            None => KeyOwners::new(key, PartitionId(0), Vec::new()),
         }
     }
 
@@ -200,7 +206,7 @@ fn owners_in_quorum_keyspace(
     let ring = placement.map_or(&*topology.ring, |placement| placement.ring_for_reads(partition));
     let primaries = ring.primaries(partition).iter().map(|node| (*node, "primary"));
     let owners = primaries.chain(ring.fallback_nodes(partition).map(|node| (node, "fallback")));
-    build_key_owners(key, token_of(key), partition, owner_views(attached, owners))
+    KeyOwners::new(key, partition, owner_views(attached, owners))
 }
 
 /// Returns the voters of the key's Raft group, with the leader first.
@@ -218,11 +224,8 @@ fn owners_in_strong_keyspace(
     let mut owners: Vec<(NodeId, &str)> = voters.map(|node| (*node, role(node))).collect();
     owners.sort_by_key(|(node, role)| (*role, *node));
     KeyOwners {
-        key: key.clone(),
-        token: token_of(key),
-        partition: group.shard,
         group: Some(format!("{}/{}", keyspace.name, group.shard.0)),
-        owners: owner_views(attached, owners.into_iter()),
+        ..KeyOwners::new(key, group.shard, owner_views(attached, owners.into_iter()))
     }
 }
 
@@ -245,15 +248,6 @@ fn owner_views(
         })
     };
     owners.filter_map(owner).collect()
-}
-
-fn build_key_owners(
-    key: &Key,
-    token: Token,
-    partition: PartitionId,
-    owners: Vec<PreferenceListEntryView>,
-) -> KeyOwners {
-    KeyOwners { key: key.clone(), token, partition, group: None, owners }
 }
 
 /// Returns the current owners of the key's partition in a quorum keyspace. While the partition

@@ -15,7 +15,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-use crate::service::requests::idempotency::{claim_key, require_strong_keyspace, to_key_error};
+use crate::service::requests::idempotency::{KEY_FEATURE, claim_key, to_key_error};
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace};
 
 /// How many rejected reads may wait for a retry. Each keeps its request slot meanwhile. One user's
@@ -146,7 +146,7 @@ async fn execute_part(
     key: IdempotencyKey,
     part: usize,
 ) -> Result<Reply, RequestError> {
-    let strong = admitted.strong_coordinator(require_strong_keyspace(admitted)?);
+    let strong = admitted.strong_coordinator(admitted.require_strong(KEY_FEATURE)?);
     let expect = match &request.options.guarantee {
         Guarantee::StrongWrite { expect, .. } => expect.clone(),
         _ => None,

@@ -130,12 +130,7 @@ impl<'r> RangeContext<'r> {
         let keyspace = &admitted.keyspace;
         let options = admitted.options();
         if let Some(feature) = options.guarantee.find_unsupported_option(keyspace.mode()) {
-            let merge = keyspace.keyspace_id().merge_strategy();
-            return Err(RequestError::feature_not_available(
-                feature,
-                options.keyspace_name(),
-                merge,
-            ));
+            return Err(admitted.unavailable_error(feature));
         }
         let permit = attached.lists.acquire_list_permit(admitted.user).map_err(|error| {
             error.into_error("the limit on concurrent scans", admitted.user_name())

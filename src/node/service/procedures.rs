@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::cluster::system::keyspace::Mode;
-use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{Outcome, RequestError, RequestOptions};
 use coterie_core::ring::Partitioning;
 use coterie_core::shard::procedure::ProcedureId;
@@ -138,7 +137,7 @@ fn execute(
 ) -> impl Future<Output = Result<Bytes, RequestError>> {
     async move {
         let shard_call = ShardCall {
-            group: group_of(call, KeyspaceLayout::new(&admitted.keyspace))?,
+            group: group_of(call, &admitted)?,
             procedure: call.procedure,
             input: call.input.clone(),
             permissions: admitted.key_permissions()?,
@@ -174,12 +173,9 @@ pub(super) async fn call_leader(
 }
 
 /// Returns the Raft group that executes a call.
-fn group_of(call: &ProcedureCall, layout: KeyspaceLayout) -> Result<GroupId, RequestError> {
-    if layout.mode != Mode::Strong {
-        let feature = KeyspaceFeature::StrongOnly("this command");
-        let name = call.options.keyspace_name();
-        return Err(RequestError::feature_not_available(feature, name, layout.id.merge_strategy()));
-    }
+fn group_of(call: &ProcedureCall, admitted: &Admitted<'_>) -> Result<GroupId, RequestError> {
+    admitted.require_strong("this command")?;
+    let layout = KeyspaceLayout::new(&admitted.keyspace);
     if u32::from(call.shard.0) >= layout.shard_count() {
         let problem = format!("the keyspace has no shard {}", call.shard.0);
         return Err(RequestError::invalid_field("shard", problem));

@@ -24,7 +24,7 @@ use crate::overview::events::{EventLog, Severity, new_event};
 use crate::replica::LocalNode;
 use crate::service::audit::DataAccess;
 use crate::service::listing::{KeyBounds, ListedRow, ListingService, RangeContext};
-use crate::service::requests::idempotency::{claim_key, require_strong_keyspace, to_key_error};
+use crate::service::requests::idempotency::{KEY_FEATURE, claim_key, to_key_error};
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
 use crate::telemetry::OperationKind;
 
@@ -324,7 +324,7 @@ async fn delete_once(
     let admitted = &context.admitted;
     let digest = RequestDigest::of_range_delete(&keys, atomic);
     claim_key(admitted, key, digest).await?;
-    let strong = admitted.strong_coordinator(require_strong_keyspace(admitted)?);
+    let strong = admitted.strong_coordinator(admitted.require_strong(KEY_FEATURE)?);
     let mut progress = DeleteProgress::default();
     for shards in context.partitions.chunks(MAX_CONCURRENT_DELETES) {
         let mut deletes = Vec::new();

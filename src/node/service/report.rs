@@ -96,7 +96,8 @@ impl ReportService {
     pub fn status(&self) -> NodeReport {
         let attached = self.cluster.require_cluster_components().ok();
         let mut report = self.node_report(ReportScope::Summary);
-        report.quorums = attached.map(|attached| quorums::status_availability(self, attached));
+        let stuck = self.local.turns.stuck_groups(self.local.env.now());
+        report.quorums = attached.map(|it| quorums::quorum_availability(self, it, &stuck));
         report.activities = activities::activity_statuses(self, attached);
         report.hot_keys = self.hot_keys();
         report.wide_tags = self.wide_tags(|_, _| true);
@@ -199,7 +200,7 @@ impl ReportService {
     /// fail its readiness check.
     pub fn partition_availability(&self) -> Option<Quorums> {
         let attached = self.cluster.require_cluster_components().ok()?;
-        Some(quorums::quorum_availability(self, attached))
+        Some(quorums::quorum_availability(self, attached, &[]))
     }
 
     /// Returns all metrics in the OpenMetrics text format.
@@ -251,7 +252,7 @@ impl ReportService {
             ring: Some(attached.map(members::ring_summary).unwrap_or_default()),
             replication: Some(members::replication_status(self, attached)),
             warnings: warnings::general_warnings(self, attached),
-            raft: Some(groups::raft_status(self, attached)),
+            raft: Some(attached.map(|it| groups::raft_status(self, it)).unwrap_or_default()),
             concurrent_writes_discarded: local.metrics.concurrent_writes_discarded.get(),
             uptime_ms: local.env.now().0 / 1000,
             failed: local.health.failure_cause().is_some(),

@@ -40,6 +40,7 @@ use std::time::Duration;
 
 use coterie_core::cluster::access::{KeyPermissions, RequiredAccess};
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
+use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{Operation, Reply, Request, RequestError, RequestOptions};
 use coterie_core::load::keyspace_rates::{RateLimitExceeded, RequestCost};
 use coterie_core::load::shares::UserId;
@@ -543,6 +544,20 @@ impl<'r> Admitted<'r> {
     /// Returns the name of the caller's user, for error messages.
     pub(super) fn user_name(&self) -> Option<String> {
         self.service.access.caller_name(self.options().caller.as_deref())
+    }
+
+    /// Returns the error for a feature that the request's keyspace does not have.
+    pub(super) fn unavailable_error(&self, feature: KeyspaceFeature) -> RequestError {
+        let merge = self.keyspace.keyspace_id().merge_strategy();
+        RequestError::feature_not_available(feature, self.options().keyspace_name(), merge)
+    }
+
+    /// Returns the request's keyspace, or an error that names `feature` if it is a quorum keyspace.
+    pub(super) fn require_strong(&self, feature: &'static str) -> Result<&Keyspace, RequestError> {
+        let ResolvedKeyspace::Strong(keyspace) = &self.keyspace else {
+            return Err(self.unavailable_error(KeyspaceFeature::StrongOnly(feature)));
+        };
+        Ok(keyspace)
     }
 
     /// Returns the coordinator for `keyspace`. The argument must be the request's keyspace.

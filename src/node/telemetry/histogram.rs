@@ -62,7 +62,7 @@ impl Histogram {
     }
 
     /// Returns the total count and the sum of all durations in seconds.
-    pub(super) fn count_and_sum_seconds(&self) -> (u64, f64) {
+    pub(crate) fn count_and_sum_seconds(&self) -> (u64, f64) {
         (self.bucket_counts().iter().sum(), self.0.sum_us.load(Relaxed) as f64 / 1e6)
     }
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::kv::error::OVERLOADED;
 use coterie_core::kv::{self, ErrorKind};
+use coterie_core::names;
 use parking_lot::RwLock;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -33,7 +34,7 @@ const MAX_KEYSPACE_LABELS: usize = 32;
 /// keyspace names.
 const OTHER_KEYSPACES_LABEL: &str = "other";
 
-/// A kind of client request.
+/// A kind of client request. The reads precede the writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OperationKind {
     /// A read of one key.
@@ -72,26 +73,12 @@ pub enum OperationKind {
     Unparsed,
 }
 
-/// The operation names, in the order of [`OperationKind`]: reads first, then writes.
-const OPERATIONS: [&str; 17] = [
-    "get",
-    "exists",
-    "list",
-    "watch",
-    "inspect",
-    "read_call",
-    "put",
-    "delete",
-    "delete_range",
-    "increment",
-    "update_set",
-    "update",
-    "expire",
-    "write_batch",
-    "transact",
-    "write_call",
-    "unparsed",
-];
+// The names in metrics, traces and the audit log, in the order of the variants.
+names!(OperationKind: Get = "get", Exists = "exists", List = "list", Watch = "watch",
+    Inspect = "inspect", ReadCall = "read_call", Put = "put", Delete = "delete",
+    DeleteRange = "delete_range", Increment = "increment", UpdateSet = "update_set",
+    Update = "update", Expire = "expire", WriteBatch = "write_batch", Transact = "transact",
+    WriteCall = "write_call", Unparsed = "unparsed");
 
 impl OperationKind {
     pub(crate) fn from_request(operation: &kv::Operation) -> OperationKind {
@@ -117,11 +104,6 @@ impl OperationKind {
     /// Returns whether the operation may write.
     pub(crate) fn writes(self) -> bool {
         self as usize >= OperationKind::Put as usize
-    }
-
-    /// Returns the name used in metrics, traces and the audit log.
-    pub(crate) fn name(self) -> &'static str {
-        OPERATIONS[self as usize]
     }
 }
 
@@ -152,7 +134,7 @@ pub(crate) struct RequestMetrics {
 }
 
 /// The counters of one keyspace, indexed by operation kind.
-type KeyspaceCounts = [OperationCounts; OPERATIONS.len()];
+type KeyspaceCounts = [OperationCounts; OperationKind::ALL.len()];
 
 /// The counters of one operation in one keyspace.
 #[derive(Debug)]
@@ -227,14 +209,14 @@ impl RequestMetrics {
     }
 
     /// Returns the request totals for each value of the `keyspace` label. The catch-all value
-    /// `other` is omitted until it has counted a request. Resets the maximum latencies.
-    pub(super) fn sample_by_keyspace(&self) -> Vec<(String, RequestTotals)> {
+    /// `other` is omitted until it has counted a request. Resets the maximum latencies, so only the
+    /// sampler may call this.
+    pub(crate) fn sample_by_keyspace(&self) -> Vec<(String, RequestTotals)> {
         let mut all = Vec::new();
         for (name, operations) in self.counts_by_label(&self.labeled.read()) {
             let mut totals = RequestTotals::default();
-            for (index, counts) in operations.iter().enumerate() {
-                let is_read = index < OperationKind::Put as usize;
-                let finished = if is_read { &mut totals.reads } else { &mut totals.writes };
+            for (kind, counts) in OperationKind::ALL.into_iter().zip(operations) {
+                let finished = if kind.writes() { &mut totals.writes } else { &mut totals.reads };
                 for (sum, count) in
                     totals.latency_buckets.iter_mut().zip(counts.latency.bucket_counts())
                 {
@@ -281,7 +263,7 @@ impl Collector for RequestCollector {
         let labeled = self.0.labeled.read();
         let mut series = Vec::new();
         for (keyspace, operations) in self.0.counts_by_label(&labeled) {
-            let all = OPERATIONS.into_iter().zip(operations);
+            let all = OperationKind::ALL.map(OperationKind::name).into_iter().zip(operations);
             let used = all.filter(|(_, counts)| {
                 keyspace == DEFAULT_KEYSPACE_NAME || counts.latency.count_and_sum_seconds().0 > 0
             });

@@ -37,8 +37,7 @@ pub(super) fn activity_statuses(
         activities.push(service.upgrades.upgrade_activity_status(attached));
         activities.extend(service.enrollment.ca_rotation_activity(attached));
         activities.extend(service.backup_schedules.backup_activity());
-        activities
-            .push(groups::raft_activity_status(&groups::raft_status(service, Some(attached))));
+        activities.push(groups::raft_activity_status(&groups::raft_status(service, attached)));
         activities.push(groups::watch_activity_status(service));
     }
     activities

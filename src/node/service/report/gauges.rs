@@ -165,7 +165,7 @@ fn refresh_cluster_gauges(service: &ReportService, attached: &ClusterComponents)
     }
     metrics.ring_epoch.set(topology.epoch.0);
     metrics.drained.set(u64::from(topology.drained.contains(&attached.ownership.local_id)));
-    let quorums = quorum_availability(service, attached);
+    let quorums = quorum_availability(service, attached, &[]);
     let available = quorums.readable.min(quorums.writable);
     metrics.partitions_without_quorum.set(u64::from(quorums.partitions - available));
     metrics.shards_without_quorum.set(u64::from(quorums.shards - quorums.available_shards));

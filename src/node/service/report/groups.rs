@@ -14,11 +14,7 @@ use crate::telemetry::Condition;
 /// further groups appear only as a count.
 const MAX_LISTED_GROUPS: usize = 8;
 
-pub(super) fn raft_status(
-    service: &ReportService,
-    attached: Option<&ClusterComponents>,
-) -> RaftSummary {
-    let Some(attached) = attached else { return RaftSummary::default() };
+pub(super) fn raft_status(service: &ReportService, attached: &ClusterComponents) -> RaftSummary {
     let gateway = &attached.groups.gateway;
     let metrics = &service.local.metrics;
     let system_leader = gateway.known_leader_of(GroupId::SYSTEM);

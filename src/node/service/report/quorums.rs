@@ -44,25 +44,16 @@ pub(super) struct Availability {
 }
 
 /// Counts the partitions and shards that have a quorum among the members that this node can
-/// currently reach.
+/// currently reach. The `stuck` shards count as unavailable.
 pub(super) fn quorum_availability(
     service: &ReportService,
     attached: &ClusterComponents,
-) -> Quorums {
-    let reachable = reachable_members(attached);
-    let available = AvailableNodes::new(service, attached, reachable.clone(), reachable);
-    describe_availability(attached, &available).quorums
-}
-
-/// Like [`quorum_availability`], but counts the shards that are stuck on this node as unavailable.
-pub(super) fn status_availability(
-    service: &ReportService,
-    attached: &ClusterComponents,
+    stuck: &[GroupId],
 ) -> Quorums {
     let reachable = reachable_members(attached);
     let mut available = AvailableNodes::new(service, attached, reachable.clone(), reachable);
-    for group in service.local.turns.stuck_groups(service.local.env.now()) {
-        available.groups.entry(group).or_default().is_stuck = true;
+    for group in stuck {
+        available.groups.entry(*group).or_default().is_stuck = true;
     }
     describe_availability(attached, &available).quorums
 }

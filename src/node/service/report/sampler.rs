@@ -44,7 +44,7 @@ fn cluster_view(service: &ReportService) -> Option<ClusterView> {
         state: service.cluster.system_state().filter(is_member)?,
         reachable: reachable_members(attached),
         system_leader: attached.groups.gateway.known_leader_of(GroupId::SYSTEM),
-        has_quorums: quorums::quorum_availability(service, attached).is_fully_available(),
+        has_quorums: quorums::quorum_availability(service, attached, &[]).is_fully_available(),
         is_drained: attached.topology.load().drained.contains(&local_id),
         is_disk_full: health.is_disk_full(),
         has_failed: health.failure_cause().is_some(),
@@ -57,8 +57,8 @@ fn sample_counters_and_tasks(service: &ReportService) {
     let now = service.local.env.now();
     let counters = CounterSample {
         sampled_at: now,
-        requests: metrics.requests_by_keyspace().into_iter().collect(),
-        syncs: metrics.wal_sync_totals(),
+        requests: metrics.requests.sample_by_keyspace().into_iter().collect(),
+        syncs: metrics.wal_sync_seconds.count_and_sum_seconds(),
         is_syncing: service.local.committer.wal.is_locked(),
     };
     let readings = service

@@ -3,9 +3,7 @@
 
 use std::time::Duration;
 
-use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::kv::digest::RequestDigest;
-use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::idempotency::{IDEMPOTENCY_KEY_HEADER, IdempotencyKey};
 use coterie_core::kv::{Guarantee, RequestError};
 use coterie_core::load::shares::UserId;
@@ -13,22 +11,11 @@ use coterie_core::plant;
 use coterie_core::shard::SessionError;
 use coterie_core::shard::session_watermarks::MAX_START_LEAD_MS;
 
-use crate::service::requests::{Admitted, ResolvedKeyspace};
+use crate::service::requests::Admitted;
 
-/// Returns the keyspace of a write that has an idempotency key. Fails for a quorum keyspace, whose
-/// replicas cannot agree on whether a key has been used.
-pub(in crate::service) fn require_strong_keyspace<'a>(
-    admitted: &'a Admitted<'_>,
-) -> Result<&'a Keyspace, RequestError> {
-    match &admitted.keyspace {
-        ResolvedKeyspace::Strong(keyspace) => Ok(keyspace),
-        ResolvedKeyspace::Quorum(keyspace) => Err(RequestError::feature_not_available(
-            KeyspaceFeature::StrongOnly("an idempotency key"),
-            admitted.options().keyspace_name(),
-            keyspace.merge_strategy(),
-        )),
-    }
-}
+/// The name of the feature in the error for a quorum keyspace, whose replicas cannot agree on
+/// whether a key has been used.
+pub(in crate::service) const KEY_FEATURE: &str = "an idempotency key";
 
 /// Binds `key` to the request with this digest. The request may be executed only if this succeeds.
 pub(in crate::service) async fn claim_key(
@@ -36,7 +23,7 @@ pub(in crate::service) async fn claim_key(
     key: IdempotencyKey,
     digest: RequestDigest,
 ) -> Result<(), RequestError> {
-    let keyspace = require_strong_keyspace(admitted)?;
+    let keyspace = admitted.require_strong(KEY_FEATURE)?;
     if matches!(admitted.options().guarantee, Guarantee::StrongWrite { session: Some(_), .. }) {
         let problem = "cannot be combined with a session; send only one of them";
         return Err(RequestError::invalid_field(IDEMPOTENCY_KEY_HEADER, problem));
