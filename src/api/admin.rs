@@ -93,11 +93,12 @@ grpc_service! { Admin for AdminService as (node, origin),
 
     async fn plan_ring(request: v1::RingChange) -> v1::RingPlan {
         let overview = node.reports.cluster_overview(&v1::OverviewRequest::default()).await;
-        node.ring.plan_ring_change(&report::ring_change_from_proto(request), &overview.keyspaces).await?
+        node.ring.plan_ring_change(&request, &overview.keyspaces).await?
     }
 
     async fn change_ring(request: v1::RingChange) -> v1::ChangeRingResponse {
-        let epoch = node.ring.change_ring(&report::non_empty_ring_change_from_proto(request)?).await?;
+        report::check_ring_change(&request)?;
+        let epoch = node.ring.change_ring(&request).await?;
         v1::ChangeRingResponse { epoch: epoch.0 }
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use coterie_core::cluster::system::regions::{RegionOptions, RegionReplicas};
 use coterie_core::cluster::system::replication::Replication;
 use coterie_core::types::Moment;
-use coterie_node::service::ring_admin::RingChange;
+use coterie_proto::v1::{Replacement, RingChange};
 use coterie_test_support::rng::SimRng;
 
 use crate::cluster::SimCluster;
@@ -361,7 +361,8 @@ async fn request_leave(cluster: Arc<SimCluster>, machine: usize) {
 
 async fn request_replacement(cluster: Arc<SimCluster>, old: usize, new: usize) {
     let change = |old: Vec<String>| {
-        let replace = old.into_iter().map(|old| (old, format!("n{new}"))).collect();
+        let replace =
+            old.into_iter().map(|old| Replacement { old, new: format!("n{new}") }).collect();
         RingChange { replace, ..RingChange::default() }
     };
     if try_commit_node_removal(cluster.clone(), old, change).await {

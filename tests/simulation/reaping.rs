@@ -11,7 +11,7 @@ use coterie_core::planted::PlantedBug;
 use coterie_core::types::Key;
 use coterie_core::types::level::Level;
 use coterie_node::service::Node;
-use coterie_node::service::ring_admin::RingChange;
+use coterie_proto::v1::RingChange;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 

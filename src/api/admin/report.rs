@@ -1,9 +1,7 @@
 //! Protobuf conversions for key owners, ring changes and repair progress.
 
-use coterie_core::types::Epoch;
 use coterie_node::service::inspection::{KeyOwners, PreferenceListEntryView};
 use coterie_node::service::repair::RepairStatus;
-use coterie_node::service::ring_admin::RingChange;
 use coterie_proto::{KeyFields, v1};
 
 use crate::codec::{self, Result, ToProto, impl_to_proto, same_fields};
@@ -28,24 +26,16 @@ pub(super) fn retain_routing_fields(status: v1::NodeReport) -> v1::NodeReport {
     v1::NodeReport { cluster_id, node_id, name, members, ring, ..Default::default() }
 }
 
-/// Converts a protobuf ring change to the internal type. An empty change is accepted, because
-/// clients call `PlanRing` with an empty change to list the partition moves that are already in
-/// progress.
-pub(super) fn ring_change_from_proto(proto: v1::RingChange) -> RingChange {
-    same_fields!(RingChange, proto => join leave remove force allow_fewer_replicas,
-        replace: proto.replace.into_iter().map(|pair| (pair.old, pair.new)).collect(),
-        expected_epoch: proto.expected_epoch.map(Epoch))
-}
-
-/// Converts a ring change that is about to be applied, and rejects one that does nothing.
-pub(super) fn non_empty_ring_change_from_proto(proto: v1::RingChange) -> Result<RingChange> {
-    let v1::RingChange { join, leave, replace, remove, force, .. } = &proto;
+/// Rejects a ring change that does nothing. Only `PlanRing` accepts one, and then lists the
+/// partition moves that are already in progress.
+pub(super) fn check_ring_change(change: &v1::RingChange) -> Result<()> {
+    let v1::RingChange { join, leave, replace, remove, force, .. } = change;
     if !force && join.is_empty() && leave.is_empty() && replace.is_empty() && remove.is_empty() {
         let problem = "the ring change lists no nodes; specify at least one node name or ID in \
              the join, leave, replace or remove field";
         return Err(codec::invalid("join", problem));
     }
-    Ok(ring_change_from_proto(proto))
+    Ok(())
 }
 
 impl ToProto<v1::RepairResponse> for RepairStatus {

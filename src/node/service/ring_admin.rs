@@ -19,7 +19,8 @@ use coterie_core::kv::RequestError;
 use coterie_core::ring::OwnerChange;
 use coterie_core::types::{Epoch, NodeId, ROW_OVERHEAD_BYTES};
 use coterie_proto::v1::{
-    KeyspaceReport, MemberRingState, PartitionMove, RingPlan, RingShare, TransfersResponse,
+    KeyspaceReport, MemberRingState, PartitionMove, RingChange, RingPlan, RingShare,
+    TransfersResponse,
 };
 use futures_util::FutureExt;
 
@@ -29,28 +30,6 @@ use crate::service::cluster::{ClusterService, NO_PLACEMENT_REASON};
 use crate::service::intact_replicas::IntactReplicas;
 use crate::service::report::ReportService;
 use crate::system::client::{SYSTEM_PROPOSAL_TIMEOUT, to_request_error};
-
-/// A ring change requested by an operator. Nodes are given by ID or name.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RingChange {
-    /// Members to add to the ring.
-    pub join: Vec<String>,
-    /// Members that leave the ring after transferring their data.
-    pub leave: Vec<String>,
-    /// Pairs of an old member and the new member that takes over its partitions.
-    pub replace: Vec<(String, String)>,
-    /// Members that are permanently lost, and are removed without transferring their data.
-    pub remove: Vec<String>,
-    /// Whether to remove members even if they are up, even if acknowledged writes may be lost, and
-    /// even if a keyspace is left with fewer nodes than replicas. Also bypasses the unreachable
-    /// regions that the transfers depend on.
-    pub force: bool,
-    /// Whether a keyspace may be left with fewer nodes than replicas. Skips no other check.
-    pub allow_fewer_replicas: bool,
-    /// The ring epoch that the change was planned against. If set, the change is rejected unless
-    /// the ring is still at this epoch.
-    pub expected_epoch: Option<Epoch>,
-}
 
 /// Plans and applies changes of the ring, and reports their progress.
 pub struct RingService {
@@ -399,12 +378,12 @@ fn ring_change_commands(
         nodes.iter().map(|node| find(field, node)).collect()
     };
     let replace: Result<BTreeMap<NodeId, NodeId>, RequestError> = (change.replace.iter())
-        .map(|(old, new)| Ok((find("replace", old)?, find("replace", new)?)))
+        .map(|pair| Ok((find("replace", &pair.old)?, find("replace", &pair.new)?)))
         .collect();
     let join = all("join", &change.join)?;
     let leave = all("leave", &change.leave)?;
     let replace = replace?;
-    let expected_epoch = change.expected_epoch;
+    let expected_epoch = change.expected_epoch.map(Epoch);
     let mut commands = Vec::new();
     if !(join.is_empty() && leave.is_empty() && replace.is_empty()) {
         commands.push(SystemCommand::ChangeRing { join, leave, replace, expected_epoch });

@@ -13,8 +13,7 @@ use coterie_core::types::level::Level;
 use coterie_core::types::{Key, KeyspaceId, MergeStrategy, PartitionId};
 use coterie_node::service::Node;
 use coterie_node::service::listing::ListRequest;
-use coterie_node::service::ring_admin::RingChange;
-use coterie_proto::v1::BackupRequest;
+use coterie_proto::v1::{BackupRequest, Replacement, RingChange};
 use coterie_storage::memory::MemoryDisk;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
@@ -184,7 +183,8 @@ async fn restored_keys_survive_replacement(is_restored_during_moves: bool) -> bo
     if !is_restored_during_moves {
         fixture.restore().await;
     }
-    let replace = (0..3).map(|old| (format!("n{old}"), format!("n{}", old + 3))).collect();
+    let pair = |old: u32| Replacement { old: format!("n{old}"), new: format!("n{}", old + 3) };
+    let replace = (0..3).map(pair).collect();
     let change = RingChange { replace, force: true, ..RingChange::default() };
     fixture.node(0).ring.change_ring(&change).await.expect("the system group has a majority");
     (0..3).for_each(|machine| cluster.mark_as_leaving(machine));

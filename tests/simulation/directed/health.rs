@@ -12,8 +12,7 @@ use coterie_core::types::Key;
 use coterie_core::types::level::Level;
 use coterie_node::config::GroupOptions;
 use coterie_node::service::Node;
-use coterie_node::service::ring_admin::RingChange;
-use coterie_proto::v1::{CheckStopRequest, Overview, StopCheck};
+use coterie_proto::v1::{CheckStopRequest, Overview, RingChange, StopCheck};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 

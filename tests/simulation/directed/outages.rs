@@ -14,7 +14,7 @@ use coterie_core::planted::PlantedBug;
 use coterie_core::types::Key;
 use coterie_core::types::level::Level;
 use coterie_node::service::Node;
-use coterie_node::service::ring_admin::RingChange;
+use coterie_proto::v1::{Replacement, RingChange};
 
 use super::moves::assert_detects_planted_bug;
 use super::regions::{
@@ -163,7 +163,7 @@ fn dead_node_is_replaced_with_force_and_its_region_survives_a_second_failure() {
         write_keys(cluster, EU, "in eu", Level::LocalQuorum).await;
 
         let mut change = RingChange {
-            replace: vec![(format!("n{DEAD}"), format!("n{SPARE}"))],
+            replace: vec![Replacement { old: format!("n{DEAD}"), new: format!("n{SPARE}") }],
             remove: vec![format!("n{DEAD}")],
             ..RingChange::default()
         };

@@ -13,8 +13,8 @@ use coterie_core::quorum::feed::log::{LogPosition, LogRow, log_location};
 use coterie_core::types::level::Level;
 use coterie_core::types::{Key, KeyspaceId, MergeStrategy};
 use coterie_node::service::Node;
-use coterie_node::service::ring_admin::RingChange;
 use coterie_node::service::watch::WatchUpdate;
+use coterie_proto::v1::{Replacement, RingChange};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 use futures_util::future::join_all;
@@ -276,7 +276,8 @@ fn watch_is_lost_if_all_owners_are_replaced_after_reaping() {
         }
         fixture.change_keys(0, Level::All).await;
         fixture.wait_for_floors().await;
-        let replace = (0..3).map(|old| (format!("n{old}"), format!("n{}", old + 3))).collect();
+        let pair = |old: u32| Replacement { old: format!("n{old}"), new: format!("n{}", old + 3) };
+        let replace = (0..3).map(pair).collect();
         let change = RingChange { replace, force: true, ..RingChange::default() };
         fixture.node(0).ring.change_ring(&change).await.expect("all nodes are up");
         (0..3).for_each(|machine| cluster.mark_as_leaving(machine));

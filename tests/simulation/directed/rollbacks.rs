@@ -13,8 +13,7 @@ use coterie_core::shard::command::Action;
 use coterie_core::types::level::Level;
 use coterie_core::types::{GroupId, Key};
 use coterie_node::service::Node;
-use coterie_node::service::ring_admin::RingChange;
-use coterie_proto::v1::{BackupRequest, OverviewRequest};
+use coterie_proto::v1::{BackupRequest, OverviewRequest, RingChange};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 

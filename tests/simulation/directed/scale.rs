@@ -10,7 +10,7 @@ use bytes::Bytes;
 use coterie_core::cluster::system::state::{RingState, SystemMember};
 use coterie_core::types::Key;
 use coterie_core::types::level::Level;
-use coterie_node::service::ring_admin::RingChange;
+use coterie_proto::v1::RingChange;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 

@@ -10,7 +10,7 @@ use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::level::Level;
 use coterie_core::types::{Key, MergeStrategy};
-use coterie_node::service::ring_admin::RingChange;
+use coterie_proto::v1::RingChange;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 

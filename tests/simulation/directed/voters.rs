@@ -9,7 +9,7 @@ use coterie_core::cluster::system::voters::MAX_VOTERS;
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::MergeStrategy;
 use coterie_node::service::Node;
-use coterie_node::service::ring_admin::RingChange;
+use coterie_proto::v1::RingChange;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coterie_node::service::Node;
-use coterie_node::service::ring_admin::RingChange;
+use coterie_proto::v1::{Replacement, RingChange};
 
 use super::Operator;
 use crate::cluster::SimCluster;
@@ -127,7 +127,7 @@ impl Operator {
             let Some(new) = self.add_node(self.cluster.region_of(old), true).await else {
                 continue;
             };
-            change.replace.push((node_name(old), node_name(new)));
+            change.replace.push(Replacement { old: node_name(old), new: node_name(new) });
             replaced.push(old);
             added.push(new);
         }
@@ -147,7 +147,7 @@ impl Operator {
             false => None,
         };
         if let Some(new) = new {
-            change.replace.push((node_name(old), node_name(new)));
+            change.replace.push(Replacement { old: node_name(old), new: node_name(new) });
         } else {
             let Some(()) = self.make_dispensable(old).await else { return };
         }

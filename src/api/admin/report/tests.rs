@@ -40,8 +40,8 @@ fn owners_convert_to_proto() {
 
 #[test]
 fn empty_ring_change_is_rejected() {
-    let error = non_empty_ring_change_from_proto(v1::RingChange::default()).unwrap_err();
+    let error = check_ring_change(&v1::RingChange::default()).unwrap_err();
     assert!(error.to_string().contains("join"), "{error}");
     let non_empty = v1::RingChange { remove: vec!["n".to_owned()], ..Default::default() };
-    assert_eq!(non_empty_ring_change_from_proto(non_empty).unwrap().remove, ["n"]);
+    assert!(check_ring_change(&non_empty).is_ok());
 }

@@ -7,7 +7,7 @@ use coterie_core::cluster::system::SystemCommand;
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::Key;
 use coterie_core::types::level::Level;
-use coterie_node::service::ring_admin::RingChange;
+use coterie_proto::v1::{Replacement, RingChange};
 
 use super::{
     SPARE, SPEC, confine_to_eu, cut_off_us, heal, keys, node, set_replicas, start_spare_node,
@@ -66,7 +66,7 @@ async fn replace_dead_node_with_force(cluster: &SimCluster) {
     cluster.destroy_machine(DEAD);
     cluster.scheduler.sleep(Duration::from_secs(15)).await;
     let change = RingChange {
-        replace: vec![(format!("n{DEAD}"), format!("n{SPARE}"))],
+        replace: vec![Replacement { old: format!("n{DEAD}"), new: format!("n{SPARE}") }],
         remove: vec![format!("n{DEAD}")],
         force: true,
         ..RingChange::default()
