@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use coterie_core::types::Key;
 
-use crate::command::{Argument, CommandError};
+use crate::command::{Argument, CommandError, CommandResult};
 
 /// Converts an argument to a key.
 pub fn to_key(argument: &Argument) -> Key {
@@ -25,7 +25,7 @@ pub fn to_upper(argument: &[u8]) -> String {
 ///
 /// # Errors
 /// Fails if `text` is anything else.
-pub fn parse_integer(text: &[u8]) -> Result<i64, CommandError> {
+pub fn parse_integer(text: &[u8]) -> CommandResult<i64> {
     let is_canonical = matches!(text, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
     let number = str::from_utf8(text).ok().and_then(|text| text.parse().ok());
     number.filter(|_| is_canonical).ok_or(CommandError::NotAnInteger)
@@ -35,7 +35,7 @@ pub fn parse_integer(text: &[u8]) -> Result<i64, CommandError> {
 ///
 /// # Errors
 /// Fails if `text` is not a number, is NaN, or is too large or too small for an `f64`.
-pub fn parse_double(text: &[u8]) -> Result<f64, CommandError> {
+pub fn parse_double(text: &[u8]) -> CommandResult<f64> {
     let number = str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok());
     let has_digits = text.iter().any(u8::is_ascii_digit);
     let mut mantissa = text.iter().take_while(|byte| !byte.eq_ignore_ascii_case(&b'e'));
@@ -61,7 +61,7 @@ pub fn parse_lenient_double(text: &[u8]) -> Option<f64> {
 ///
 /// # Errors
 /// Fails if `text` is not a number, is negative or is too large.
-pub fn parse_timeout_ms(text: &[u8]) -> Result<Option<u64>, CommandError> {
+pub fn parse_timeout_ms(text: &[u8]) -> CommandResult<Option<u64>> {
     let seconds = parse_double(text)
         .map_err(|_| CommandError::invalid("timeout is not a float or out of range"))?;
     if seconds < 0.0 {
@@ -97,7 +97,7 @@ const DECIMAL_PLACES: i32 = 17;
 ///
 /// # Errors
 /// Fails if either is not a number, or if the sum is not finite.
-pub fn add_decimals(left: &[u8], right: &[u8]) -> Result<String, CommandError> {
+pub fn add_decimals(left: &[u8], right: &[u8]) -> CommandResult<String> {
     let approximate_sum = parse_double(left)? + parse_double(right)?;
     if !approximate_sum.is_finite() {
         return Err(CommandError::invalid("increment would produce NaN or Infinity"));

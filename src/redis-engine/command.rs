@@ -26,8 +26,8 @@ pub type Argument = coterie_core::types::SmallBytes;
 /// If the handler fails, its writes are rolled back.
 pub type Handler = fn(&mut Context<'_, '_>, &[Argument]) -> CommandResult;
 
-/// The reply to a command, or the reason why it failed.
-pub type CommandResult = Result<RespValue, CommandError>;
+/// The reply to a command or an intermediate result, or the reason why the command failed.
+pub type CommandResult<T = RespValue> = Result<T, CommandError>;
 
 /// What a command may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,6 +146,16 @@ impl Command {
         handler: Handler,
     ) -> Command {
         Command { effect, keys, handler: Some(handler), ..Command::local(name, arity, Route::Keys) }
+    }
+
+    /// Creates a read-only command whose first argument is its only key.
+    pub(crate) const fn read(name: &'static str, arity: i32, handler: Handler) -> Command {
+        Command::new(name, arity, Effect::Read, KeySpec::FIRST, handler)
+    }
+
+    /// Like [`read`](Self::read), but the command may write.
+    pub(crate) const fn write(name: &'static str, arity: i32, handler: Handler) -> Command {
+        Command::new(name, arity, Effect::Write, KeySpec::FIRST, handler)
     }
 
     /// Creates a command that only the client's node executes. It has no keys and does not write.
@@ -398,7 +408,7 @@ impl Publication {
 }
 
 /// Looks up a command and checks its arity.
-pub(crate) type Resolver = fn(&[Argument]) -> Result<&'static Command, CommandError>;
+pub(crate) type Resolver = fn(&[Argument]) -> CommandResult<&'static Command>;
 
 /// Everything that a command can access.
 pub struct Context<'a, 'b> {
@@ -467,21 +477,41 @@ impl Context<'_, '_> {
         self.publications[count..].iter().map(Publication::size_bytes).sum()
     }
 
-    /// Records that a blocking command has nothing to pop. The handler then returns the reply for a
-    /// timeout. In a transaction or script, that reply is sent immediately.
-    pub(crate) fn block(&mut self, keys: Vec<Key>, timeout_ms: Option<u64>) {
+    /// Records that a command has nothing to pop, and returns the reply for a timeout. It is sent
+    /// immediately, unless the command is a blocking one outside of a transaction or script.
+    pub(crate) fn block(&mut self, keys: Vec<Key>, timeout_ms: Option<u64>) -> RespValue {
         let keys = keys.into_iter().map(WaitKey::from).collect();
         self.blocked = Some(Blocked { keys, timeout_ms, replacements: Vec::new() });
+        RespValue::NullArray
+    }
+
+    /// Converts `items` to an array. Fails once it exceeds the reply limit or the working memory.
+    pub(crate) fn collect_replies<T>(
+        &self,
+        items: impl IntoIterator<Item = T>,
+        convert: impl Fn(T) -> CommandResult,
+    ) -> CommandResult {
+        let items = items.into_iter();
+        let mut replies = Vec::with_capacity(items.size_hint().0);
+        let mut bytes = 0;
+        for item in items {
+            let reply = convert(item)?;
+            bytes += reply.size_bytes();
+            self.check_reply_size(bytes)?;
+            self.reserve_for(&reply)?;
+            replies.push(reply);
+        }
+        Ok(RespValue::Array(replies))
     }
 
     /// Reserves working memory for a reply, or a part of one, until the innermost scope ends.
-    pub(crate) fn reserve_for(&self, reply: &RespValue) -> Result<(), CommandError> {
+    pub(crate) fn reserve_for(&self, reply: &RespValue) -> CommandResult<()> {
         Ok(self.transaction.reserve_memory(reply.memory_bytes())?)
     }
 
     /// Checks the size of a reply. A command that builds a large reply calls this as the reply
     /// grows, to bound its memory use.
-    pub(crate) fn check_reply_size(&self, bytes: usize) -> Result<(), CommandError> {
+    pub(crate) fn check_reply_size(&self, bytes: usize) -> CommandResult<()> {
         let max_bytes = self.transaction.environment().limits().max_reply_bytes;
         if bytes > max_bytes {
             return Err(CommandError::ReplyTooLarge { max_bytes });

@@ -4,24 +4,28 @@ use coterie_core::collection::map::{Map, MapEntry};
 use coterie_core::collection::store::transaction::ShardTransaction;
 use coterie_core::types::Key;
 
-use crate::arguments::{parse_integer, to_key};
-use crate::command::{Argument, CommandError};
+use crate::arguments::{parse_integer, parse_timeout_ms, to_key};
+use crate::command::{Argument, CommandError, CommandResult};
 
 /// Parses an integer that is at least `min`.
 ///
 /// # Errors
 /// Fails with `message` if `text` is anything else.
-pub fn parse_at_least(text: &[u8], min: u64, message: &str) -> Result<u64, CommandError> {
+pub fn parse_at_least(text: &[u8], min: u64, message: &str) -> CommandResult<u64> {
     let number = parse_integer(text).ok().and_then(|number| u64::try_from(number).ok());
     number.filter(|number| *number >= min).ok_or_else(|| CommandError::invalid(message))
 }
 
-/// Parses the number of elements to pop, which may be 0.
+/// Parses the count in `COMMAND key [count]`, which may be 0.
 ///
 /// # Errors
-/// Fails if `text` is negative or not an integer.
-pub fn parse_pop_count(text: &[u8]) -> Result<u64, CommandError> {
-    parse_at_least(text, 0, "value is out of range, must be positive")
+/// Fails if the count is negative or not an integer, or if there are further arguments.
+pub fn parse_pop_count(arguments: &[Argument]) -> CommandResult<Option<u64>> {
+    match &arguments[2..] {
+        [] => Ok(None),
+        [count] => parse_at_least(count, 0, "value is out of range, must be positive").map(Some),
+        _ => Err(CommandError::Syntax),
+    }
 }
 
 /// The arguments of `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER` that follow the key.
@@ -43,7 +47,7 @@ impl RandomCount {
     pub fn parse(
         arguments: &[Argument],
         values_keyword: Option<&str>,
-    ) -> Result<RandomCount, CommandError> {
+    ) -> CommandResult<RandomCount> {
         let (count, options) = arguments.split_first().ok_or(CommandError::Syntax)?;
         let count = parse_integer(count)?;
         if count == i64::MIN {
@@ -70,7 +74,7 @@ impl RandomCount {
         self,
         transaction: &mut ShardTransaction<'_>,
         map: &Map,
-    ) -> Result<Vec<MapEntry>, CommandError> {
+    ) -> CommandResult<Vec<MapEntry>> {
         Ok(match self.allows_repeats {
             true => map.sample_with_repeats(transaction, self.count)?,
             false => map.sample(transaction, self.count)?,
@@ -87,15 +91,22 @@ pub struct MultiPop {
     pub is_first_end: bool,
     /// The maximum number of elements to pop.
     pub count: u64,
+    /// How long a blocking form waits, or `None` for no limit.
+    pub timeout_ms: Option<u64>,
 }
 
 impl MultiPop {
-    /// Parses `numkeys key... end [COUNT count]`, where `end` is one of `ends`.
+    /// Parses `name [timeout] numkeys key... end [COUNT count]`, where `end` is one of `ends`.
     ///
     /// # Errors
     /// Fails if the arguments have another form.
-    pub fn parse(arguments: &[Argument], ends: [&str; 2]) -> Result<MultiPop, CommandError> {
-        let (key_count, rest) = arguments.split_first().ok_or(CommandError::Syntax)?;
+    pub fn parse(
+        arguments: &[Argument],
+        ends: [&str; 2],
+        has_timeout: bool,
+    ) -> CommandResult<MultiPop> {
+        let count_at = 1 + usize::from(has_timeout);
+        let (key_count, rest) = arguments[count_at..].split_first().ok_or(CommandError::Syntax)?;
         let key_count = parse_at_least(key_count, 1, "numkeys should be greater than 0")?;
         let split = usize::try_from(key_count).ok().and_then(|count| rest.split_at_checked(count));
         let Some((keys, [end, options @ ..])) = split else {
@@ -112,6 +123,7 @@ impl MultiPop {
         if !unparsed.is_empty() {
             return Err(CommandError::Syntax);
         }
-        Ok(MultiPop { keys: keys.iter().map(to_key).collect(), is_first_end, count })
+        let timeout_ms = if has_timeout { parse_timeout_ms(&arguments[1])? } else { None };
+        Ok(MultiPop { keys: keys.iter().map(to_key).collect(), is_first_end, count, timeout_ms })
     }
 }

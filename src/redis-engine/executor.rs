@@ -87,7 +87,7 @@ fn request_kind(unit: &Unit) -> RequestKind {
 }
 
 /// Decodes a batch, and reserves working memory for its arguments.
-fn decode_batch(input: &Bytes, transaction: &ShardTransaction<'_>) -> Result<Batch, CommandError> {
+fn decode_batch(input: &Bytes, transaction: &ShardTransaction<'_>) -> CommandResult<Batch> {
     transaction.reserve_memory(input.len())?;
     let batch = Batch::decode(input.clone());
     let batch =

@@ -2,7 +2,7 @@
 
 use coterie_core::collection::store::transaction::{ShardTransaction, TransactionError};
 
-use crate::command::CommandError;
+use crate::command::{CommandError, CommandResult};
 
 /// Maximum size of a pattern, not counting its [literal prefix](literal_prefix). The limit bounds
 /// the time needed to match one name.
@@ -12,7 +12,7 @@ const MAX_PATTERN_BYTES: usize = 256;
 ///
 /// # Errors
 /// Fails if the part after the literal prefix is too long.
-pub fn check_pattern(pattern: &[u8]) -> Result<(), CommandError> {
+pub fn check_pattern(pattern: &[u8]) -> CommandResult<()> {
     if pattern.len() - literal_prefix(pattern).len() > MAX_PATTERN_BYTES {
         return Err(CommandError::invalid(format!(
             "pattern exceeds {MAX_PATTERN_BYTES} bytes after its literal prefix; use a shorter \

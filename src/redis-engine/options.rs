@@ -10,7 +10,7 @@ use std::slice::Chunks;
 use coterie_core::types::Expiry;
 
 use crate::arguments::{parse_integer, to_upper};
-use crate::command::{Argument, Command, CommandError, KeySpec};
+use crate::command::{Argument, Command, CommandError, CommandResult, KeySpec};
 use crate::time_unit::TimeUnit;
 
 /// A parsed `SET`, `SETEX` or `PSETEX` command.
@@ -20,10 +20,7 @@ pub struct StringWrite<'a> {
     pub value: &'a Argument,
     /// The expiry time, which may be in the past.
     pub expires_at: Option<Expiry>,
-    /// Whether the key must exist (`XX`) or must not exist (`NX`).
-    pub(crate) must_exist: Option<bool>,
-    pub(crate) returns_previous: bool,
-    pub(crate) keeps_ttl: bool,
+    pub(crate) options: SetOptions<'a>,
 }
 
 impl<'a> StringWrite<'a> {
@@ -31,15 +28,10 @@ impl<'a> StringWrite<'a> {
     ///
     /// # Errors
     /// Fails if an option is unknown or invalid, or conflicts with another.
-    pub fn parse_set(arguments: &'a [Argument], now_ms: u64) -> Result<Self, CommandError> {
+    pub fn parse_set(arguments: &'a [Argument], now_ms: u64) -> CommandResult<Self> {
         let options = SetOptions::parse(&arguments[3..], true)?;
-        Ok(StringWrite {
-            value: &arguments[2],
-            expires_at: options.expiry(&arguments[0], now_ms)?,
-            must_exist: options.must_exist,
-            returns_previous: options.returns_previous,
-            keeps_ttl: matches!(options.ttl, Some(TtlOption::Keep)),
-        })
+        let expires_at = options.expiry(&arguments[0], now_ms)?;
+        Ok(StringWrite { value: &arguments[2], expires_at, options })
     }
 
     /// Parses `SETEX key ttl value` or `PSETEX key ttl value`. The TTL counts from `now_ms`.
@@ -50,24 +42,22 @@ impl<'a> StringWrite<'a> {
         arguments: &'a [Argument],
         unit: TimeUnit,
         now_ms: u64,
-    ) -> Result<Self, CommandError> {
-        Ok(StringWrite {
-            value: &arguments[3],
-            expires_at: Some(parse_expiry(&arguments[2], unit, &arguments[0], now_ms)?),
-            must_exist: None,
-            returns_previous: false,
-            keeps_ttl: false,
-        })
+    ) -> CommandResult<Self> {
+        let ttl = Some(TtlOption::Set(unit, &arguments[2]));
+        let options = SetOptions { ttl, ..SetOptions::default() };
+        let expires_at = options.expiry(&arguments[0], now_ms)?;
+        Ok(StringWrite { value: &arguments[3], expires_at, options })
     }
 
     /// Returns whether the write or its reply depends on the current state of the key.
     pub fn reads_key(&self) -> bool {
-        self.must_exist.is_some() || self.returns_previous || self.keeps_ttl
+        let SetOptions { must_exist, returns_previous, ttl } = self.options;
+        must_exist.is_some() || returns_previous || matches!(ttl, Some(TtlOption::Keep))
     }
 }
 
 /// What `SET` or `GETEX` does with the TTL of the key.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) enum TtlOption<'a> {
     Keep,
     Remove,
@@ -75,21 +65,18 @@ pub(crate) enum TtlOption<'a> {
 }
 
 /// The options of `SET` and `GETEX`.
-#[derive(Default)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SetOptions<'a> {
     /// Whether the key must exist (`XX`) or must not exist (`NX`).
-    must_exist: Option<bool>,
-    returns_previous: bool,
+    pub(crate) must_exist: Option<bool>,
+    pub(crate) returns_previous: bool,
     pub(crate) ttl: Option<TtlOption<'a>>,
 }
 
 impl<'a> SetOptions<'a> {
     /// Parses the options of `SET`, or those of `GETEX` if `is_set` is false. `arguments` has only
     /// the options. An option may be repeated, and its last value is used.
-    pub(crate) fn parse(
-        arguments: &'a [Argument],
-        is_set: bool,
-    ) -> Result<SetOptions<'a>, CommandError> {
+    pub(crate) fn parse(arguments: &'a [Argument], is_set: bool) -> CommandResult<Self> {
         let mut options = SetOptions::default();
         let mut arguments = arguments.iter();
         while let Some(option) = arguments.next() {
@@ -120,27 +107,13 @@ impl<'a> SetOptions<'a> {
         Ok(options)
     }
 
-    /// Returns the expiry time that the options specify, if any.
-    pub(crate) fn expiry(
-        &self,
-        command: &[u8],
-        now_ms: u64,
-    ) -> Result<Option<Expiry>, CommandError> {
+    /// Returns the expiry time that the options specify, if any. The time must be positive.
+    pub(crate) fn expiry(&self, command: &[u8], now_ms: u64) -> CommandResult<Option<Expiry>> {
         let Some(TtlOption::Set(unit, time)) = self.ttl else { return Ok(None) };
-        parse_expiry(time, unit, command, now_ms).map(Some)
+        let time = parse_integer(time)?;
+        let expiry = unit.to_expiry(time, now_ms).filter(|_| time > 0);
+        expiry.map(Some).ok_or_else(|| invalid_time_error(command))
     }
-}
-
-/// Parses the expiry of a command that also reads or writes a value. The time must be positive.
-fn parse_expiry(
-    time: &[u8],
-    unit: TimeUnit,
-    command: &[u8],
-    now_ms: u64,
-) -> Result<Expiry, CommandError> {
-    let time = parse_integer(time)?;
-    let expiry = unit.to_expiry(time, now_ms).filter(|_| time > 0);
-    expiry.ok_or_else(|| invalid_time_error(command))
 }
 
 /// Parses the time of `EXPIRE` or one of its variants. A TTL counts from `now_ms`.
@@ -151,7 +124,7 @@ pub fn parse_expire_time(
     arguments: &[Argument],
     unit: TimeUnit,
     now_ms: u64,
-) -> Result<Expiry, CommandError> {
+) -> CommandResult<Expiry> {
     let expiry = unit.to_expiry(parse_integer(&arguments[2])?, now_ms);
     expiry.ok_or_else(|| invalid_time_error(&arguments[0]))
 }
@@ -165,7 +138,7 @@ fn invalid_time_error(command: &[u8]) -> CommandError {
 ///
 /// # Errors
 /// Fails if the amount is not an integer.
-pub fn parse_increment(arguments: &[Argument]) -> Result<i64, CommandError> {
+pub fn parse_increment(arguments: &[Argument]) -> CommandResult<i64> {
     arguments.get(2).map_or(Ok(1), |amount| parse_integer(amount))
 }
 
@@ -173,7 +146,7 @@ pub fn parse_increment(arguments: &[Argument]) -> Result<i64, CommandError> {
 ///
 /// # Errors
 /// Fails if the amount is not an integer, or cannot be negated.
-pub fn parse_decrement(arguments: &[Argument]) -> Result<i64, CommandError> {
+pub fn parse_decrement(arguments: &[Argument]) -> CommandResult<i64> {
     let by = parse_increment(arguments)?.checked_neg();
     by.ok_or_else(|| CommandError::invalid("decrement would overflow"))
 }
@@ -182,7 +155,7 @@ pub fn parse_decrement(arguments: &[Argument]) -> Result<i64, CommandError> {
 ///
 /// # Errors
 /// Fails if an offset is not an integer.
-pub fn parse_offsets(arguments: &[Argument]) -> Result<[i64; 2], CommandError> {
+pub fn parse_offsets(arguments: &[Argument]) -> CommandResult<[i64; 2]> {
     Ok([parse_integer(&arguments[2])?, parse_integer(&arguments[3])?])
 }
 
@@ -190,7 +163,7 @@ pub fn parse_offsets(arguments: &[Argument]) -> Result<[i64; 2], CommandError> {
 ///
 /// # Errors
 /// Fails if there is an argument other than `SYNC` or `ASYNC`.
-pub fn check_flush_mode(arguments: &[Argument]) -> Result<(), CommandError> {
+pub fn check_flush_mode(arguments: &[Argument]) -> CommandResult<()> {
     match &arguments[1..] {
         [] => Ok(()),
         [mode] if matches!(&*to_upper(mode), "SYNC" | "ASYNC") => Ok(()),
@@ -198,12 +171,15 @@ pub fn check_flush_mode(arguments: &[Argument]) -> Result<(), CommandError> {
     }
 }
 
-/// Splits the arguments after the name into keys and values.
-pub(crate) fn parse_pairs<'a>(
+/// Splits `arguments`, which exclude the name, into keys or fields and their values.
+///
+/// # Errors
+/// Fails if the last value is missing.
+pub fn parse_pairs<'a>(
     arguments: &'a [Argument],
     command: &'static str,
-) -> Result<&'a [[Argument; 2]], CommandError> {
-    match arguments[1..].as_chunks() {
+) -> CommandResult<&'a [[Argument; 2]]> {
+    match arguments.as_chunks() {
         (pairs, []) => Ok(pairs),
         _ => Err(CommandError::WrongArity(command)),
     }
@@ -218,11 +194,11 @@ pub(crate) fn parse_pairs<'a>(
 pub fn key_groups<'a>(
     command: &Command,
     arguments: &'a [Argument],
-) -> Result<Chunks<'a, Argument>, CommandError> {
+) -> CommandResult<Chunks<'a, Argument>> {
     Ok(match command.keys {
         keys if keys.is_single() => arguments[1..].chunks(arguments.len()),
         KeySpec::Range { step: 2, .. } => {
-            parse_pairs(arguments, command.name)?.as_flattened().chunks(2)
+            parse_pairs(&arguments[1..], command.name)?.as_flattened().chunks(2)
         }
         _ => arguments[1..].chunks(1),
     })

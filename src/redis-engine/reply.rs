@@ -65,6 +65,11 @@ impl RespValue {
         bytes.map_or(RespValue::Null, RespValue::Bulk)
     }
 
+    /// Creates an array of bulk strings.
+    pub fn bulks(items: impl IntoIterator<Item = impl Into<Bytes>>) -> RespValue {
+        RespValue::Array(items.into_iter().map(RespValue::bulk).collect())
+    }
+
     /// Creates an integer from a length or a count.
     pub fn count(count: impl TryInto<i64>) -> RespValue {
         RespValue::Integer(count.try_into().unwrap_or(i64::MAX))
@@ -85,6 +90,19 @@ impl RespValue {
         }
     }
 
+    /// Returns the elements of an array or another aggregate. A scalar has none.
+    pub(crate) fn elements(&self) -> &[RespValue] {
+        match self {
+            RespValue::Array(values)
+            | RespValue::Set(values)
+            | RespValue::Map(values)
+            | RespValue::NestedMap(values)
+            | RespValue::Pairs(values)
+            | RespValue::Push(values) => values,
+            _ => &[],
+        }
+    }
+
     /// Returns an upper estimate of the size of the encoded value.
     pub fn size_bytes(&self) -> usize {
         const OVERHEAD_BYTES: usize = 12;
@@ -93,13 +111,7 @@ impl RespValue {
                 RespValue::Simple(text) => text.len(),
                 RespValue::Error(text) => text.len(),
                 RespValue::Bulk(bytes) => bytes.len(),
-                RespValue::Array(values)
-                | RespValue::Set(values)
-                | RespValue::Map(values)
-                | RespValue::NestedMap(values)
-                | RespValue::Pairs(values)
-                | RespValue::Push(values) => values.iter().map(RespValue::size_bytes).sum(),
-                _ => 0,
+                _ => self.elements().iter().map(RespValue::size_bytes).sum(),
             }
     }
 
@@ -113,13 +125,7 @@ impl RespValue {
                     ALLOCATION_BYTES + text.len()
                 }
                 RespValue::Bulk(bytes) => ALLOCATION_BYTES + bytes.len(),
-                RespValue::Array(values)
-                | RespValue::Set(values)
-                | RespValue::Map(values)
-                | RespValue::NestedMap(values)
-                | RespValue::Pairs(values)
-                | RespValue::Push(values) => values.iter().map(RespValue::memory_bytes).sum(),
-                _ => 0,
+                _ => self.elements().iter().map(RespValue::memory_bytes).sum(),
             }
     }
 
@@ -157,12 +163,8 @@ impl RespValue {
                     pair.iter().for_each(|value| value.write(is_resp3, out));
                 }
             }
-            RespValue::Array(values)
-            | RespValue::Set(values)
-            | RespValue::Map(values)
-            | RespValue::NestedMap(values)
-            | RespValue::Pairs(values)
-            | RespValue::Push(values) => {
+            _ => {
+                let values = self.elements();
                 match self {
                     RespValue::Map(_) | RespValue::NestedMap(_) if is_resp3 => {
                         write_line('%', values.len() / 2, out)

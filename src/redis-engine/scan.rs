@@ -3,7 +3,7 @@
 use coterie_core::collection::store::transaction::ShardTransaction;
 
 use crate::arguments::{parse_integer, to_upper};
-use crate::command::{Argument, CommandError};
+use crate::command::{Argument, CommandError, CommandResult};
 use crate::glob::{check_pattern, match_before_deadline};
 use crate::reply::RespValue;
 
@@ -43,7 +43,7 @@ impl ScanOptions {
     ///
     /// # Errors
     /// Fails if an option is unknown or invalid.
-    pub fn parse(options: &[Argument], target: ScanTarget) -> Result<ScanOptions, CommandError> {
+    pub fn parse(options: &[Argument], target: ScanTarget) -> CommandResult<ScanOptions> {
         let count = match target {
             ScanTarget::Keys => DEFAULT_KEY_COUNT,
             ScanTarget::Hash | ScanTarget::Members => DEFAULT_ELEMENT_COUNT,
@@ -73,7 +73,7 @@ impl ScanOptions {
         transaction: &ShardTransaction<'_>,
         items: Vec<T>,
         name: impl Fn(&T) -> &[u8],
-    ) -> Result<Vec<T>, CommandError> {
+    ) -> CommandResult<Vec<T>> {
         let Some(pattern) = &self.pattern else { return Ok(items) };
         let mut matching = Vec::new();
         for item in items {
@@ -90,7 +90,7 @@ impl ScanOptions {
 ///
 /// # Errors
 /// Fails if `text` is not a 64-bit integer.
-pub fn parse_cursor(text: &[u8]) -> Result<u64, CommandError> {
+pub fn parse_cursor(text: &[u8]) -> CommandResult<u64> {
     let cursor = str::from_utf8(text).ok().and_then(|text| match text.strip_prefix('-') {
         Some(magnitude) => magnitude.parse().ok().map(u64::wrapping_neg),
         None if text.is_empty() => Some(0),

@@ -6,7 +6,7 @@
 
 use std::sync::LazyLock;
 
-use crate::command::{Argument, Command, CommandError};
+use crate::command::{Argument, Command, CommandError, CommandResult};
 use crate::commands::{
     bitmaps, expiry, hashes, hyperloglogs, keys, lists, server, sets, sort, sorted_sets, streams,
     strings,
@@ -79,7 +79,7 @@ pub fn find(name: &[u8]) -> Option<&'static Command> {
 ///
 /// # Errors
 /// Fails if the command is unknown or unsupported, or has the wrong number of arguments.
-pub fn resolve(arguments: &[Argument]) -> Result<&'static Command, CommandError> {
+pub fn resolve(arguments: &[Argument]) -> CommandResult<&'static Command> {
     let name = arguments.first().map_or(&[][..], |name| &name[..name.len().min(64)]);
     let command = find(name).ok_or_else(|| unsupported::command_error(name))?;
     if !command.accepts_argument_count(arguments.len()) {

@@ -34,6 +34,7 @@ use coterie_redis_engine::batch::Unit;
 use coterie_redis_engine::command::{Argument, CommandError};
 use coterie_redis_engine::options::{
     StringWrite, key_groups, parse_decrement, parse_expire_time, parse_increment, parse_offsets,
+    parse_pairs,
 };
 use coterie_redis_engine::reply::{OK, RespValue};
 use coterie_redis_engine::route::{HashRead, KeyRead, KeyWrite, QuorumOperation};
@@ -349,9 +350,7 @@ fn build_write(
             update_set(SetUpdate { remove: members(), ..SetUpdate::default() })
         }
         KeyWrite::SetFields | KeyWrite::SetFieldsUncounted => {
-            let (pairs, []) = rest.as_chunks::<2>() else {
-                return Err(CommandError::WrongArity(table::resolve(arguments)?.name).into());
-            };
+            let pairs = parse_pairs(rest, table::resolve(arguments)?.name)?;
             let operations =
                 pairs.iter().map(|[name, value]| on_field(name, FieldAction::Set(to_value(value))));
             update(operations.collect())

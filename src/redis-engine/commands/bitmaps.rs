@@ -8,19 +8,19 @@ use std::ops::{Range, RangeInclusive};
 use coterie_core::cluster::access::Permission;
 
 use crate::arguments::{parse_integer, to_key, to_upper};
-use crate::command::Effect::{Read, Write};
+use crate::command::Effect::Write;
 use crate::command::{Argument, Command, CommandError, CommandResult, Context, KeySpec};
 use crate::commands::strings::{padded_copy, read_string, update};
 use crate::reply::RespValue;
 
 pub(crate) const COMMANDS: &[Command] = &[
-    Command::new("bitcount", -2, Read, KeySpec::FIRST, bitcount),
-    Command::new("bitfield", -2, Write, KeySpec::FIRST, bitfield),
-    Command::new("bitfield_ro", -2, Read, KeySpec::FIRST, bitfield_ro),
+    Command::read("bitcount", -2, bitcount),
+    Command::write("bitfield", -2, bitfield),
+    Command::read("bitfield_ro", -2, bitfield_ro),
     Command::new("bitop", -4, Write, KeySpec::Range { first: 2, last: -1, step: 1 }, bitop),
-    Command::new("bitpos", -3, Read, KeySpec::FIRST, bitpos),
-    Command::new("getbit", 3, Read, KeySpec::FIRST, getbit),
-    Command::new("setbit", 4, Write, KeySpec::FIRST, setbit),
+    Command::read("bitpos", -3, bitpos),
+    Command::read("getbit", 3, getbit),
+    Command::write("setbit", 4, setbit),
 ];
 
 /// Returns the index of the byte that holds the bit at `offset`.
@@ -39,7 +39,7 @@ fn is_set(bytes: &[u8], offset: u64) -> bool {
 
 /// Parses an offset in units of `unit_bits`, and returns it in bits. As in Redis, the result must
 /// fit in 32 bits.
-fn parse_offset(text: &[u8], unit_bits: u8) -> Result<u64, CommandError> {
+fn parse_offset(text: &[u8], unit_bits: u8) -> CommandResult<u64> {
     let offset = parse_integer(text).ok().and_then(|units| units.checked_mul(unit_bits.into()));
     let offset = offset.and_then(|offset| u32::try_from(offset).ok()).map(u64::from);
     offset.ok_or_else(|| CommandError::invalid("bit offset is not an integer or out of range"))
@@ -80,7 +80,7 @@ fn setbit(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResul
 }
 
 /// Parses the optional unit of a range, and returns its size in bits.
-fn parse_unit_bits(unit: Option<&Argument>) -> Result<i64, CommandError> {
+fn parse_unit_bits(unit: Option<&Argument>) -> CommandResult<i64> {
     match unit.map(|unit| to_upper(unit)).as_deref() {
         None | Some("BYTE") => Ok(8),
         Some("BIT") => Ok(1),
@@ -232,7 +232,7 @@ struct Field {
 
 impl Field {
     /// Parses a type such as `u8`, and an offset in bits or, after `#`, in fields of that type.
-    fn parse(type_name: &[u8], offset: &[u8]) -> Result<Field, CommandError> {
+    fn parse(type_name: &[u8], offset: &[u8]) -> CommandResult<Field> {
         let parsed = type_name.split_first().map(|(sign, width)| (*sign, parse_integer(width)));
         let Some((sign @ b'i', Ok(width @ 1..=64)) | (sign @ b'u', Ok(width @ 1..=63))) = parsed
         else {
@@ -336,7 +336,7 @@ impl FieldOperation {
 fn parse_operations(
     context: &Context<'_, '_>,
     mut arguments: &[Argument],
-) -> Result<Vec<FieldOperation>, CommandError> {
+) -> CommandResult<Vec<FieldOperation>> {
     let max_count = arguments.len() / 3;
     let bytes_per_operation = size_of::<FieldOperation>() + size_of::<RespValue>();
     context.transaction.reserve_memory(max_count * bytes_per_operation)?;

@@ -4,47 +4,29 @@ use coterie_core::collection::store::rows::Value;
 use coterie_core::types::Expiry;
 
 use crate::arguments::{to_key, to_upper};
-use crate::command::Effect::{Read, Write};
-use crate::command::{Argument, Command, CommandError, CommandResult, Context, KeySpec};
+use crate::command::{Argument, Command, CommandError, CommandResult, Context};
 use crate::options::parse_expire_time;
 use crate::reply::RespValue;
 use crate::route::{KeyRead, KeyWrite};
-use crate::time_unit::TimeUnit;
+use crate::time_unit::TimeUnit::{self, Milliseconds, Seconds, UnixMilliseconds, UnixSeconds};
 
 pub(crate) const COMMANDS: &[Command] = &[
-    Command::new("expire", -3, Write, KeySpec::FIRST, |context, arguments| {
-        expire(context, arguments, TimeUnit::Seconds)
-    })
-    .quorum_write(KeyWrite::Expire(TimeUnit::Seconds)),
-    Command::new("expireat", -3, Write, KeySpec::FIRST, |context, arguments| {
-        expire(context, arguments, TimeUnit::UnixSeconds)
-    })
-    .quorum_write(KeyWrite::Expire(TimeUnit::UnixSeconds)),
-    Command::new("expiretime", 2, Read, KeySpec::FIRST, |context, arguments| {
-        ttl(context, arguments, TimeUnit::UnixSeconds)
-    })
-    .quorum_read(KeyRead::Expiry(TimeUnit::UnixSeconds)),
-    Command::new("persist", 2, Write, KeySpec::FIRST, persist).quorum_write(KeyWrite::Persist),
-    Command::new("pexpire", -3, Write, KeySpec::FIRST, |context, arguments| {
-        expire(context, arguments, TimeUnit::Milliseconds)
-    })
-    .quorum_write(KeyWrite::Expire(TimeUnit::Milliseconds)),
-    Command::new("pexpireat", -3, Write, KeySpec::FIRST, |context, arguments| {
-        expire(context, arguments, TimeUnit::UnixMilliseconds)
-    })
-    .quorum_write(KeyWrite::Expire(TimeUnit::UnixMilliseconds)),
-    Command::new("pexpiretime", 2, Read, KeySpec::FIRST, |context, arguments| {
-        ttl(context, arguments, TimeUnit::UnixMilliseconds)
-    })
-    .quorum_read(KeyRead::Expiry(TimeUnit::UnixMilliseconds)),
-    Command::new("pttl", 2, Read, KeySpec::FIRST, |context, arguments| {
-        ttl(context, arguments, TimeUnit::Milliseconds)
-    })
-    .quorum_read(KeyRead::Expiry(TimeUnit::Milliseconds)),
-    Command::new("ttl", 2, Read, KeySpec::FIRST, |context, arguments| {
-        ttl(context, arguments, TimeUnit::Seconds)
-    })
-    .quorum_read(KeyRead::Expiry(TimeUnit::Seconds)),
+    Command::write("expire", -3, |c, a| expire(c, a, Seconds))
+        .quorum_write(KeyWrite::Expire(Seconds)),
+    Command::write("expireat", -3, |c, a| expire(c, a, UnixSeconds))
+        .quorum_write(KeyWrite::Expire(UnixSeconds)),
+    Command::read("expiretime", 2, |c, a| ttl(c, a, UnixSeconds))
+        .quorum_read(KeyRead::Expiry(UnixSeconds)),
+    Command::write("persist", 2, persist).quorum_write(KeyWrite::Persist),
+    Command::write("pexpire", -3, |c, a| expire(c, a, Milliseconds))
+        .quorum_write(KeyWrite::Expire(Milliseconds)),
+    Command::write("pexpireat", -3, |c, a| expire(c, a, UnixMilliseconds))
+        .quorum_write(KeyWrite::Expire(UnixMilliseconds)),
+    Command::read("pexpiretime", 2, |c, a| ttl(c, a, UnixMilliseconds))
+        .quorum_read(KeyRead::Expiry(UnixMilliseconds)),
+    Command::read("pttl", 2, |c, a| ttl(c, a, Milliseconds))
+        .quorum_read(KeyRead::Expiry(Milliseconds)),
+    Command::read("ttl", 2, |c, a| ttl(c, a, Seconds)).quorum_read(KeyRead::Expiry(Seconds)),
 ];
 
 /// The conditions of `EXPIRE` and its variants.
@@ -57,7 +39,7 @@ struct ExpireConditions {
 }
 
 impl ExpireConditions {
-    fn parse(options: &[Argument]) -> Result<ExpireConditions, CommandError> {
+    fn parse(options: &[Argument]) -> CommandResult<ExpireConditions> {
         let mut conditions = ExpireConditions::default();
         for option in options {
             match &*to_upper(option) {

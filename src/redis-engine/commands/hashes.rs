@@ -7,50 +7,39 @@ use coterie_core::collection::map::{Map, MapEntry};
 use coterie_core::collection::reader::ReadBudget;
 
 use crate::arguments::{add_decimals, parse_double, parse_integer, to_key};
-use crate::command::Effect::{Read, Write};
-use crate::command::{Argument, Command, CommandError, CommandResult, Context, KeySpec};
+use crate::command::{Argument, Command, CommandError, CommandResult, Context};
+use crate::commands::sets::remove;
 use crate::counts::RandomCount;
+use crate::options::parse_pairs;
 use crate::reply::{OK, RespValue};
 use crate::route::{HashRead, KeyRead, KeyWrite};
 use crate::scan::{ScanOptions, ScanTarget, parse_cursor, scan_reply};
 
 pub(crate) const COMMANDS: &[Command] = &[
-    Command::new("hdel", -3, Write, KeySpec::FIRST, hdel).quorum_write(KeyWrite::RemoveFields),
-    Command::new("hexists", 3, Read, KeySpec::FIRST, hexists)
-        .quorum_read(KeyRead::Hash(HashRead::Exists)),
-    Command::new("hget", 3, Read, KeySpec::FIRST, hget).quorum_read(KeyRead::Hash(HashRead::Value)),
-    Command::new("hgetall", 2, Read, KeySpec::FIRST, hgetall)
-        .quorum_read(KeyRead::Hash(HashRead::Entries)),
-    Command::new("hincrby", 4, Write, KeySpec::FIRST, hincrby)
-        .quorum_write(KeyWrite::IncrementField),
-    Command::new("hincrbyfloat", 4, Write, KeySpec::FIRST, hincrbyfloat),
-    Command::new("hkeys", 2, Read, KeySpec::FIRST, hkeys)
-        .quorum_read(KeyRead::Hash(HashRead::Names)),
-    Command::new("hlen", 2, Read, KeySpec::FIRST, hlen).quorum_read(KeyRead::Hash(HashRead::Count)),
-    Command::new("hmget", -3, Read, KeySpec::FIRST, hmget)
-        .quorum_read(KeyRead::Hash(HashRead::SelectedValues)),
-    Command::new("hmset", -4, Write, KeySpec::FIRST, hmset)
-        .quorum_write(KeyWrite::SetFieldsUncounted),
-    Command::new("hrandfield", -2, Read, KeySpec::FIRST, hrandfield),
-    Command::new("hscan", -3, Read, KeySpec::FIRST, hscan)
-        .quorum_read(KeyRead::Hash(HashRead::Scan)),
-    Command::new("hset", -4, Write, KeySpec::FIRST, hset).quorum_write(KeyWrite::SetFields),
-    Command::new("hsetnx", 4, Write, KeySpec::FIRST, hsetnx),
-    Command::new("hstrlen", 3, Read, KeySpec::FIRST, hstrlen)
-        .quorum_read(KeyRead::Hash(HashRead::ValueLength)),
-    Command::new("hvals", 2, Read, KeySpec::FIRST, hvals)
-        .quorum_read(KeyRead::Hash(HashRead::Values)),
+    Command::write("hdel", -3, hdel).quorum_write(KeyWrite::RemoveFields),
+    Command::read("hexists", 3, hexists).quorum_read(KeyRead::Hash(HashRead::Exists)),
+    Command::read("hget", 3, hget).quorum_read(KeyRead::Hash(HashRead::Value)),
+    Command::read("hgetall", 2, hgetall).quorum_read(KeyRead::Hash(HashRead::Entries)),
+    Command::write("hincrby", 4, hincrby).quorum_write(KeyWrite::IncrementField),
+    Command::write("hincrbyfloat", 4, hincrbyfloat),
+    Command::read("hkeys", 2, hkeys).quorum_read(KeyRead::Hash(HashRead::Names)),
+    Command::read("hlen", 2, hlen).quorum_read(KeyRead::Hash(HashRead::Count)),
+    Command::read("hmget", -3, hmget).quorum_read(KeyRead::Hash(HashRead::SelectedValues)),
+    Command::write("hmset", -4, hmset).quorum_write(KeyWrite::SetFieldsUncounted),
+    Command::read("hrandfield", -2, hrandfield),
+    Command::read("hscan", -3, hscan).quorum_read(KeyRead::Hash(HashRead::Scan)),
+    Command::write("hset", -4, hset).quorum_write(KeyWrite::SetFields),
+    Command::write("hsetnx", 4, hsetnx),
+    Command::read("hstrlen", 3, hstrlen).quorum_read(KeyRead::Hash(HashRead::ValueLength)),
+    Command::read("hvals", 2, hvals).quorum_read(KeyRead::Hash(HashRead::Values)),
 ];
 
-fn load(context: &Context<'_, '_>, key: &Argument) -> Result<Option<Map>, CommandError> {
+fn load(context: &Context<'_, '_>, key: &Argument) -> CommandResult<Option<Map>> {
     Ok(Map::load(context.transaction, &to_key(key), CollectionType::Hash)?)
 }
 
 /// Returns the value of the field in `COMMAND key field`.
-fn read_field(
-    context: &Context<'_, '_>,
-    arguments: &[Argument],
-) -> Result<Option<Bytes>, CommandError> {
+fn read_field(context: &Context<'_, '_>, arguments: &[Argument]) -> CommandResult<Option<Bytes>> {
     let Some(hash) = load(context, &arguments[1])? else { return Ok(None) };
     Ok(hash.get(context.transaction, &arguments[2])?)
 }
@@ -113,7 +102,7 @@ fn read_all(
     let parts = entries.map(|entry| entry.map(|entry| (entry.sequence, select(&entry))));
     let mut parts = ReadBudget::new(context.transaction).collect(parts, |(_, part)| part.len())?;
     parts.sort_unstable_by_key(|(sequence, _)| *sequence);
-    Ok(RespValue::Array(parts.into_iter().map(|(_, part)| RespValue::Bulk(part)).collect()))
+    Ok(RespValue::bulks(parts.into_iter().map(|(_, part)| part)))
 }
 
 fn hset(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
@@ -129,16 +118,13 @@ fn set_fields(
     context: &mut Context<'_, '_>,
     arguments: &[Argument],
     name: &'static str,
-) -> Result<u64, CommandError> {
-    let pairs = arguments[2..].chunks_exact(2);
-    if !pairs.remainder().is_empty() {
-        return Err(CommandError::WrongArity(name));
-    }
+) -> CommandResult<u64> {
+    let pairs = parse_pairs(&arguments[2..], name)?;
     let key = to_key(&arguments[1]);
     let mut hash = Map::load_or_new(context.transaction, &key, CollectionType::Hash)?;
     let previous_len = hash.len();
-    for pair in pairs {
-        hash.insert(context.transaction, &pair[0], &pair[1])?;
+    for [field, value] in pairs {
+        hash.insert(context.transaction, field, value)?;
     }
     hash.store(context.transaction, &key)?;
     Ok(hash.len() - previous_len)
@@ -157,18 +143,7 @@ fn hsetnx(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResul
 
 fn hdel(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
     let key = to_key(&arguments[1]);
-    let Some(mut hash) = Map::load_for_write(context.transaction, &key, CollectionType::Hash)?
-    else {
-        return Ok(RespValue::Integer(0));
-    };
-    let previous_len = hash.len();
-    for field in &arguments[2..] {
-        hash.remove(context.transaction, field)?;
-    }
-    if hash.len() < previous_len {
-        hash.store(context.transaction, &key)?;
-    }
-    Ok(RespValue::count(previous_len - hash.len()))
+    remove(context.transaction, &key, CollectionType::Hash, &arguments[2..]).map(RespValue::count)
 }
 
 fn hincrby(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
@@ -200,8 +175,8 @@ fn hincrbyfloat(context: &mut Context<'_, '_>, arguments: &[Argument]) -> Comman
 fn update_number<T: ToString>(
     context: &mut Context<'_, '_>,
     arguments: &[Argument],
-    update: impl FnOnce(&[u8]) -> Result<T, CommandError>,
-) -> Result<T, CommandError> {
+    update: impl FnOnce(&[u8]) -> CommandResult<T>,
+) -> CommandResult<T> {
     let key = to_key(&arguments[1]);
     context.transaction.check_access(Permission::Read, &key)?;
     let mut hash = Map::load_or_new(context.transaction, &key, CollectionType::Hash)?;

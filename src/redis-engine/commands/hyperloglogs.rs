@@ -11,13 +11,13 @@ use crate::hyperloglog::{DENSE_BYTES, Sketch};
 use crate::reply::{OK, RespValue};
 
 pub(crate) const COMMANDS: &[Command] = &[
-    Command::new("pfadd", -2, Write, KeySpec::FIRST, pfadd),
+    Command::write("pfadd", -2, pfadd),
     Command::new("pfcount", -2, Read, KeySpec::ALL, pfcount),
     Command::new("pfmerge", -2, Write, KeySpec::ALL, pfmerge),
 ];
 
 /// Decodes the value of a key. A missing key is an empty sketch.
-fn decode(context: &Context<'_, '_>, value: Option<&Value>) -> Result<Sketch, CommandError> {
+fn decode(context: &Context<'_, '_>, value: Option<&Value>) -> CommandResult<Sketch> {
     // A sparse value is short, but takes as long to process as a dense one.
     context.transaction.charge_work(DENSE_BYTES)?;
     let Some(value) = value else { return Ok(Sketch::default()) };
@@ -29,7 +29,7 @@ fn read_union(
     context: &Context<'_, '_>,
     first: Option<&Value>,
     other_keys: &[Argument],
-) -> Result<Sketch, CommandError> {
+) -> CommandResult<Sketch> {
     let mut sketch = decode(context, first)?;
     for key in other_keys {
         let other = read_string(context, &to_key(key))?;

@@ -41,18 +41,16 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command::new("memory", -2, Read, KeySpec::Range { first: 2, last: 2, step: 1 }, memory),
     Command::new("randomkey", 1, Read, KeySpec::Database, randomkey)
         .with_route(Database(DatabaseCommand::Randomkey)),
-    Command::new("rename", 3, Write, KeySpec::FIRST_TWO, |context, arguments| {
-        rename(context, arguments, true).map(|_| OK)
-    }),
-    Command::new("renamenx", 3, Write, KeySpec::FIRST_TWO, |context, arguments| {
-        rename(context, arguments, false).map(RespValue::count)
+    Command::new("rename", 3, Write, KeySpec::FIRST_TWO, |c, a| rename(c, a, true).map(|_| OK)),
+    Command::new("renamenx", 3, Write, KeySpec::FIRST_TWO, |c, a| {
+        rename(c, a, false).map(RespValue::count)
     }),
     Command::new("scan", -2, Read, KeySpec::Database, scan)
         .with_route(Database(DatabaseCommand::Scan)),
     Command::new("touch", -2, Read, KeySpec::ALL, exists)
         .across_shards(CrossShardOperation::Exists)
         .quorum_read(KeyRead::Exists),
-    Command::new("type", 2, Read, KeySpec::FIRST, type_of).quorum_read(KeyRead::Type),
+    Command::read("type", 2, type_of).quorum_read(KeyRead::Type),
     Command::new("unlink", -2, Write, KeySpec::ALL, del)
         .across_shards(CrossShardOperation::Delete)
         .quorum_write(KeyWrite::Delete),
@@ -104,7 +102,7 @@ fn exists(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResul
     Ok(RespValue::Integer(count))
 }
 
-fn type_name(value: &Value) -> Result<&'static str, CommandError> {
+fn type_name(value: &Value) -> CommandResult<&'static str> {
     Ok(match value.kind {
         ValueKind::String => "string",
         _ => CollectionHeader::from_value(value)?.collection_type.name(),
@@ -138,7 +136,7 @@ fn memory(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResul
 }
 
 /// Parses the options of `MEMORY USAGE`, and returns the number of elements to read.
-fn parse_samples(options: &[Argument]) -> Result<usize, CommandError> {
+fn parse_samples(options: &[Argument]) -> CommandResult<usize> {
     let mut samples = DEFAULT_SAMPLES;
     for option in options.chunks(2) {
         let count = match option {
@@ -156,7 +154,7 @@ fn rename(
     context: &mut Context<'_, '_>,
     arguments: &[Argument],
     may_replace: bool,
-) -> Result<bool, CommandError> {
+) -> CommandResult<bool> {
     let source = to_key(&arguments[1]);
     let destination = to_key(&arguments[2]);
     let value = context.transaction.get(&source)?;
@@ -211,8 +209,8 @@ fn dbsize(context: &mut Context<'_, '_>, _arguments: &[Argument]) -> CommandResu
 fn for_each_key(
     context: &mut Context<'_, '_>,
     pattern: &[u8],
-    mut visit: impl FnMut(&mut Context<'_, '_>, &Key, &Value) -> Result<(), CommandError>,
-) -> Result<(), CommandError> {
+    mut visit: impl FnMut(&mut Context<'_, '_>, &Key, &Value) -> CommandResult<()>,
+) -> CommandResult<()> {
     check_pattern(pattern)?;
     let mut unread = KeyRange::with_prefix(literal_prefix(pattern));
     loop {
@@ -234,7 +232,7 @@ fn matching_keys(
     context: &mut Context<'_, '_>,
     pattern: &[u8],
     required_type: Option<&[u8]>,
-) -> Result<Vec<RespValue>, CommandError> {
+) -> CommandResult<Vec<RespValue>> {
     let mut keys = Vec::new();
     let mut reply_bytes = 0;
     for_each_key(context, pattern, |context, key, value| {

@@ -2,13 +2,14 @@
 
 use bytes::Bytes;
 use coterie_core::cluster::access::Permission;
-use coterie_core::collection::list::{End, List};
+use coterie_core::collection::list::End::{self, Back, Front};
+use coterie_core::collection::list::List;
 use coterie_core::collection::reader::ReadBudget;
 use coterie_core::listing::Direction;
 use coterie_core::types::Key;
 
 use crate::arguments::{parse_integer, parse_timeout_ms, to_key, to_upper};
-use crate::command::Effect::{Read, Write};
+use crate::command::Effect::Write;
 use crate::command::{Argument, Command, CommandError, CommandResult, Context, KeySpec};
 use crate::counts::{MultiPop, parse_at_least, parse_pop_count};
 use crate::ranges::{resolve_index, resolve_range};
@@ -19,39 +20,38 @@ const BLMPOP_KEYS: KeySpec = KeySpec::Counted { count_at: 2, has_destination: fa
 
 pub(crate) const COMMANDS: &[Command] = &[
     Command::new("blmove", 6, Write, KeySpec::FIRST_TWO, blmove).blocking(),
-    Command::new("blmpop", -5, Write, BLMPOP_KEYS, blmpop).blocking(),
-    Command::new("blpop", -3, Write, KeySpec::ALL_BUT_LAST, blpop).blocking(),
-    Command::new("brpop", -3, Write, KeySpec::ALL_BUT_LAST, brpop).blocking(),
-    Command::new("brpoplpush", 4, Write, KeySpec::FIRST_TWO, brpoplpush).blocking(),
-    Command::new("lindex", 3, Read, KeySpec::FIRST, lindex),
-    Command::new("linsert", 5, Write, KeySpec::FIRST, linsert),
-    Command::new("llen", 2, Read, KeySpec::FIRST, llen),
+    Command::new("blmpop", -5, Write, BLMPOP_KEYS, |c, a| lmpop(c, a, true)).blocking(),
+    Command::new("blpop", -3, Write, KeySpec::ALL_BUT_LAST, |c, a| bpop(c, a, Front)).blocking(),
+    Command::new("brpop", -3, Write, KeySpec::ALL_BUT_LAST, |c, a| bpop(c, a, Back)).blocking(),
+    Command::new("brpoplpush", 4, Write, KeySpec::FIRST_TWO, |c, a| {
+        blocking_move(c, a, Back, Front)
+    })
+    .blocking(),
+    Command::read("lindex", 3, lindex),
+    Command::write("linsert", 5, linsert),
+    Command::read("llen", 2, llen),
     Command::new("lmove", 5, Write, KeySpec::FIRST_TWO, lmove),
-    Command::new("lmpop", -4, Write, LMPOP_KEYS, lmpop),
-    Command::new("lpop", -2, Write, KeySpec::FIRST, lpop),
-    Command::new("lpos", -3, Read, KeySpec::FIRST, lpos),
-    Command::new("lpush", -3, Write, KeySpec::FIRST, lpush).only_adding_elements(),
-    Command::new("lpushx", -3, Write, KeySpec::FIRST, lpushx).only_adding_elements(),
-    Command::new("lrange", 4, Read, KeySpec::FIRST, lrange),
-    Command::new("lrem", 4, Write, KeySpec::FIRST, lrem),
-    Command::new("lset", 4, Write, KeySpec::FIRST, lset),
-    Command::new("ltrim", 4, Write, KeySpec::FIRST, ltrim),
-    Command::new("rpop", -2, Write, KeySpec::FIRST, rpop),
-    Command::new("rpoplpush", 3, Write, KeySpec::FIRST_TWO, rpoplpush),
-    Command::new("rpush", -3, Write, KeySpec::FIRST, rpush).only_adding_elements(),
-    Command::new("rpushx", -3, Write, KeySpec::FIRST, rpushx).only_adding_elements(),
+    Command::new("lmpop", -4, Write, LMPOP_KEYS, |c, a| lmpop(c, a, false)),
+    Command::write("lpop", -2, |c, a| pop(c, a, Front)),
+    Command::read("lpos", -3, lpos),
+    Command::write("lpush", -3, |c, a| push(c, a, Front)).only_adding_elements(),
+    Command::write("lpushx", -3, |c, a| pushx(c, a, Front)).only_adding_elements(),
+    Command::read("lrange", 4, lrange),
+    Command::write("lrem", 4, lrem),
+    Command::write("lset", 4, lset),
+    Command::write("ltrim", 4, ltrim),
+    Command::write("rpop", -2, |c, a| pop(c, a, Back)),
+    Command::new("rpoplpush", 3, Write, KeySpec::FIRST_TWO, |c, a| move_item(c, a, Back, Front)),
+    Command::write("rpush", -3, |c, a| push(c, a, Back)).only_adding_elements(),
+    Command::write("rpushx", -3, |c, a| pushx(c, a, Back)).only_adding_elements(),
 ];
 
-fn parse_end(argument: &[u8]) -> Result<End, CommandError> {
+fn parse_end(argument: &[u8]) -> CommandResult<End> {
     match to_upper(argument).as_str() {
-        "LEFT" => Ok(End::Front),
-        "RIGHT" => Ok(End::Back),
+        "LEFT" => Ok(Front),
+        "RIGHT" => Ok(Back),
         _ => Err(CommandError::Syntax),
     }
-}
-
-fn bulk_array(items: Vec<Bytes>) -> RespValue {
-    RespValue::Array(items.into_iter().map(RespValue::Bulk).collect())
 }
 
 fn llen(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
@@ -75,7 +75,7 @@ fn lrange(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResul
         return Ok(RespValue::Array(Vec::new()));
     };
     let indexes = resolve_range(start, stop, list.len());
-    Ok(bulk_array(list.items(context.transaction, indexes, Direction::Forward)?))
+    Ok(RespValue::bulks(list.items(context.transaction, indexes, Direction::Forward)?))
 }
 
 /// A search for the items that equal `item`.
@@ -98,7 +98,7 @@ impl<'a> Search<'a> {
     }
 
     /// Returns the indexes of the matches, in the order in which they were found.
-    fn run(mut self, context: &Context<'_, '_>, list: &List) -> Result<Vec<u64>, CommandError> {
+    fn run(mut self, context: &Context<'_, '_>, list: &List) -> CommandResult<Vec<u64>> {
         let len = list.len();
         let compared = if self.max_compared == 0 { len } else { self.max_compared.min(len) };
         let indexes = match self.direction {
@@ -226,39 +226,20 @@ fn ltrim(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult
     Ok(OK)
 }
 
-fn lpush(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    let list = List::load_or_new(context.transaction, &to_key(&arguments[1]))?;
-    push(context, arguments, Some(list), End::Front)
-}
-
-fn rpush(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    let list = List::load_or_new(context.transaction, &to_key(&arguments[1]))?;
-    push(context, arguments, Some(list), End::Back)
-}
-
-fn lpushx(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    let list = List::load_for_write(context.transaction, &to_key(&arguments[1]))?;
-    push(context, arguments, list, End::Front)
-}
-
-fn rpushx(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    let list = List::load_for_write(context.transaction, &to_key(&arguments[1]))?;
-    push(context, arguments, list, End::Back)
-}
-
-/// Adds the items in `COMMAND key item...` to `list`, if there is one.
-fn push(
-    context: &mut Context<'_, '_>,
-    arguments: &[Argument],
-    list: Option<List>,
-    end: End,
-) -> CommandResult {
-    let Some(mut list) = list else { return Ok(RespValue::Integer(0)) };
+/// Adds the items in `COMMAND key item...` to the list, which is created if necessary.
+fn push(context: &mut Context<'_, '_>, arguments: &[Argument], end: End) -> CommandResult {
+    let key = to_key(&arguments[1]);
+    let mut list = List::load_or_new(context.transaction, &key)?;
     for item in &arguments[2..] {
         list.push(context.transaction, end, item)?;
     }
-    list.store(context.transaction, &to_key(&arguments[1]))?;
+    list.store(context.transaction, &key)?;
     Ok(RespValue::count(list.len()))
+}
+
+fn pushx(context: &mut Context<'_, '_>, arguments: &[Argument], end: End) -> CommandResult {
+    let exists = List::load_for_write(context.transaction, &to_key(&arguments[1]))?.is_some();
+    if exists { push(context, arguments, end) } else { Ok(RespValue::Integer(0)) }
 }
 
 /// The items that were popped from one list.
@@ -273,7 +254,7 @@ fn pop_first(
     keys: &[Key],
     end: End,
     count: u64,
-) -> Result<Option<Popped>, CommandError> {
+) -> CommandResult<Option<Popped>> {
     // All keys are checked first, so that an error does not depend on which lists are empty.
     for key in keys {
         context.transaction.check_access(Permission::Read, key)?;
@@ -291,97 +272,47 @@ fn pop_first(
     Ok(None)
 }
 
-fn lpop(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    pop(context, arguments, "lpop", End::Front)
-}
-
-fn rpop(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    pop(context, arguments, "rpop", End::Back)
-}
-
-/// Executes `name key [count]`.
-fn pop(
-    context: &mut Context<'_, '_>,
-    arguments: &[Argument],
-    name: &'static str,
-    end: End,
-) -> CommandResult {
-    let keys = [to_key(&arguments[1])];
-    match &arguments[2..] {
-        [] => {
-            let popped = pop_first(context, &keys, end, 1)?;
-            Ok(RespValue::bulk_or_null(popped.and_then(|mut popped| popped.items.pop())))
-        }
-        [count] => {
-            let popped = pop_first(context, &keys, end, parse_pop_count(count)?)?;
-            Ok(popped.map_or(RespValue::NullArray, |popped| bulk_array(popped.items)))
-        }
-        _ => Err(CommandError::WrongArity(name)),
+/// Executes `COMMAND key [count]`.
+fn pop(context: &mut Context<'_, '_>, arguments: &[Argument], end: End) -> CommandResult {
+    if arguments.len() > 3 {
+        return Err(CommandError::WrongArity(if matches!(end, Front) { "lpop" } else { "rpop" }));
     }
-}
-
-fn blpop(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    blocking_pop(context, arguments, End::Front)
-}
-
-fn brpop(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    blocking_pop(context, arguments, End::Back)
+    let count = parse_pop_count(arguments)?;
+    let popped = pop_first(context, &[to_key(&arguments[1])], end, count.unwrap_or(1))?;
+    Ok(match count {
+        Some(_) => popped.map_or(RespValue::NullArray, |popped| RespValue::bulks(popped.items)),
+        None => RespValue::bulk_or_null(popped.and_then(|mut popped| popped.items.pop())),
+    })
 }
 
 /// Executes `COMMAND key... timeout`.
-fn blocking_pop(context: &mut Context<'_, '_>, arguments: &[Argument], end: End) -> CommandResult {
+fn bpop(context: &mut Context<'_, '_>, arguments: &[Argument], end: End) -> CommandResult {
     let timeout_at = arguments.len() - 1;
     let timeout_ms = parse_timeout_ms(&arguments[timeout_at])?;
     let keys: Vec<Key> = arguments[1..timeout_at].iter().map(to_key).collect();
     let Some(Popped { key, mut items }) = pop_first(context, &keys, end, 1)? else {
-        context.block(keys, timeout_ms);
-        return Ok(RespValue::NullArray);
+        return Ok(context.block(keys, timeout_ms));
     };
     items.insert(0, Bytes::copy_from_slice(key.as_bytes()));
-    Ok(bulk_array(items))
+    Ok(RespValue::bulks(items))
 }
 
-fn lmpop(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    let request = MultiPop::parse(&arguments[1..], ["LEFT", "RIGHT"])?;
-    Ok(multi_pop(context, &request)?.unwrap_or(RespValue::NullArray))
-}
-
-fn blmpop(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    let request = MultiPop::parse(&arguments[2..], ["LEFT", "RIGHT"])?;
-    let timeout_ms = parse_timeout_ms(&arguments[1])?;
-    let reply = multi_pop(context, &request)?;
-    if reply.is_none() {
-        context.block(request.keys, timeout_ms);
-    }
-    Ok(reply.unwrap_or(RespValue::NullArray))
-}
-
-/// Returns the reply to `LMPOP`, or `None` if there is nothing to pop.
-fn multi_pop(
-    context: &mut Context<'_, '_>,
-    request: &MultiPop,
-) -> Result<Option<RespValue>, CommandError> {
-    let end = if request.is_first_end { End::Front } else { End::Back };
-    let popped = pop_first(context, &request.keys, end, request.count)?;
-    Ok(popped.map(|Popped { key, items }| {
-        RespValue::Array(vec![RespValue::bulk(key.as_bytes().to_vec()), bulk_array(items)])
-    }))
+/// Executes `LMPOP`, or `BLMPOP` if `blocks` is true.
+fn lmpop(context: &mut Context<'_, '_>, arguments: &[Argument], blocks: bool) -> CommandResult {
+    let request = MultiPop::parse(arguments, ["LEFT", "RIGHT"], blocks)?;
+    let end = if request.is_first_end { Front } else { Back };
+    let Some(Popped { key, items }) = pop_first(context, &request.keys, end, request.count)? else {
+        return Ok(context.block(request.keys, request.timeout_ms));
+    };
+    Ok(RespValue::Array(vec![RespValue::Bulk(key.to_bytes()), RespValue::bulks(items)]))
 }
 
 fn lmove(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
     move_item(context, arguments, parse_end(&arguments[3])?, parse_end(&arguments[4])?)
 }
 
-fn rpoplpush(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    move_item(context, arguments, End::Back, End::Front)
-}
-
 fn blmove(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
     blocking_move(context, arguments, parse_end(&arguments[3])?, parse_end(&arguments[4])?)
-}
-
-fn brpoplpush(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    blocking_move(context, arguments, End::Back, End::Front)
 }
 
 /// Executes `COMMAND source destination ... timeout`.

@@ -22,8 +22,8 @@ use crate::scan::{ScanOptions, ScanTarget, parse_cursor, scan_reply};
 const SINTERCARD_KEYS: KeySpec = KeySpec::Counted { count_at: 1, has_destination: false };
 
 pub(crate) const COMMANDS: &[Command] = &[
-    Command::new("sadd", -3, Write, KeySpec::FIRST, sadd).quorum_write(KeyWrite::AddMembers),
-    Command::new("scard", 2, Read, KeySpec::FIRST, scard).quorum_read(KeyRead::MemberCount),
+    Command::write("sadd", -3, sadd).quorum_write(KeyWrite::AddMembers),
+    Command::read("scard", 2, scard).quorum_read(KeyRead::MemberCount),
     Command::new("sdiff", -2, Read, KeySpec::ALL, |c, a| combine(c, a, difference)),
     Command::new("sdiffstore", -3, Write, KeySpec::ALL, |c, a| combine_and_store(c, a, difference)),
     Command::new("sinter", -2, Read, KeySpec::ALL, |c, a| combine(c, a, intersection)),
@@ -31,25 +31,24 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command::new("sinterstore", -3, Write, KeySpec::ALL, |c, a| {
         combine_and_store(c, a, intersection)
     }),
-    Command::new("sismember", 3, Read, KeySpec::FIRST, sismember).quorum_read(KeyRead::IsMember),
-    Command::new("smembers", 2, Read, KeySpec::FIRST, smembers).quorum_read(KeyRead::Members),
-    Command::new("smismember", -3, Read, KeySpec::FIRST, smismember)
-        .quorum_read(KeyRead::AreMembers),
+    Command::read("sismember", 3, sismember).quorum_read(KeyRead::IsMember),
+    Command::read("smembers", 2, smembers).quorum_read(KeyRead::Members),
+    Command::read("smismember", -3, smismember).quorum_read(KeyRead::AreMembers),
     Command::new("smove", 4, Write, KeySpec::FIRST_TWO, smove),
-    Command::new("spop", -2, Write, KeySpec::FIRST, spop),
-    Command::new("srandmember", -2, Read, KeySpec::FIRST, srandmember),
-    Command::new("srem", -3, Write, KeySpec::FIRST, srem).quorum_write(KeyWrite::RemoveMembers),
-    Command::new("sscan", -3, Read, KeySpec::FIRST, sscan).quorum_read(KeyRead::ScanMembers),
+    Command::write("spop", -2, spop),
+    Command::read("srandmember", -2, srandmember),
+    Command::write("srem", -3, srem).quorum_write(KeyWrite::RemoveMembers),
+    Command::read("sscan", -3, sscan).quorum_read(KeyRead::ScanMembers),
     Command::new("sunion", -2, Read, KeySpec::ALL, |c, a| combine(c, a, union)),
     Command::new("sunionstore", -3, Write, KeySpec::ALL, |c, a| combine_and_store(c, a, union)),
 ];
 
 /// Opens the set at `key` for reading. A missing key is an empty set.
-fn load(context: &Context<'_, '_>, key: &Argument) -> Result<Set, CommandError> {
+fn load(context: &Context<'_, '_>, key: &Argument) -> CommandResult<Set> {
     Ok(Set::load(context.transaction, &to_key(key))?)
 }
 
-fn load_all(context: &Context<'_, '_>, keys: &[Argument]) -> Result<Vec<Set>, CommandError> {
+fn load_all(context: &Context<'_, '_>, keys: &[Argument]) -> CommandResult<Vec<Set>> {
     keys.iter().map(|key| load(context, key)).collect()
 }
 
@@ -101,7 +100,7 @@ fn srem(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult 
     let key = to_key(&arguments[1]);
     // The reply reveals which members the set contained.
     context.transaction.check_access(Permission::Read, &key)?;
-    remove(context.transaction, &key, &arguments[2..]).map(RespValue::count)
+    remove(context.transaction, &key, CollectionType::Set, &arguments[2..]).map(RespValue::count)
 }
 
 /// Adds members to the set at `key`, and returns the number that were new.
@@ -109,7 +108,7 @@ fn add(
     transaction: &mut ShardTransaction<'_>,
     key: &Key,
     members: &[Argument],
-) -> Result<u64, CommandError> {
+) -> CommandResult<u64> {
     let mut map = Map::load_or_new(transaction, key, CollectionType::Set)?;
     let previous_len = map.len();
     for member in members {
@@ -121,18 +120,19 @@ fn add(
     Ok(map.len() - previous_len)
 }
 
-/// Removes members from the set at `key`, and returns the number that it contained.
-fn remove(
+/// Removes members from the set or hash at `key`, and returns the number that it contained.
+pub(super) fn remove(
     transaction: &mut ShardTransaction<'_>,
     key: &Key,
-    members: &[impl AsRef<[u8]>],
-) -> Result<u64, CommandError> {
-    let Some(mut map) = Map::load_for_write(transaction, key, CollectionType::Set)? else {
+    collection_type: CollectionType,
+    members: &[Argument],
+) -> CommandResult<u64> {
+    let Some(mut map) = Map::load_for_write(transaction, key, collection_type)? else {
         return Ok(0);
     };
     let previous_len = map.len();
     for member in members {
-        map.remove(transaction, member.as_ref())?;
+        map.remove(transaction, member)?;
     }
     if map.len() < previous_len {
         map.store(transaction, key)?;
@@ -153,7 +153,7 @@ fn smove(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult
     Map::load_for_write(context.transaction, &destination_key, CollectionType::Set)?;
     let is_member = source.contains(context.transaction, &arguments[3])?;
     if is_member && source_key != destination_key {
-        remove(context.transaction, &source_key, &arguments[3..])?;
+        remove(context.transaction, &source_key, CollectionType::Set, &arguments[3..])?;
         add(context.transaction, &destination_key, &arguments[3..])?;
     }
     Ok(RespValue::count(is_member))
@@ -180,11 +180,7 @@ fn srandmember(context: &mut Context<'_, '_>, arguments: &[Argument]) -> Command
 }
 
 fn spop(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    let count = match &arguments[2..] {
-        [] => None,
-        [count] => Some(parse_pop_count(count)?),
-        _ => return Err(CommandError::Syntax),
-    };
+    let count = parse_pop_count(arguments)?;
     let key = to_key(&arguments[1]);
     context.transaction.check_access(Permission::Write, &key)?;
     let wanted = count.unwrap_or(1);
@@ -209,7 +205,7 @@ fn spop(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult 
 }
 
 /// Computes a set from the sets at several keys.
-type Operation = fn(&ShardTransaction<'_>, &[Set]) -> Result<Vec<Bytes>, CollectionError>;
+type Operation = fn(&ShardTransaction<'_>, &[Set]) -> CommandResult<Vec<Bytes>>;
 
 /// Iterates over the members of `base` that are in all of `others` if `is_in_others` is true, and
 /// in none of them otherwise.
@@ -242,22 +238,16 @@ fn common_members<'t>(
     })
 }
 
-fn intersection(
-    transaction: &ShardTransaction<'_>,
-    sets: &[Set],
-) -> Result<Vec<Bytes>, CollectionError> {
-    ReadBudget::new(transaction).collect(common_members(transaction, sets), Bytes::len)
+fn intersection(transaction: &ShardTransaction<'_>, sets: &[Set]) -> CommandResult<Vec<Bytes>> {
+    Ok(ReadBudget::new(transaction).collect(common_members(transaction, sets), Bytes::len)?)
 }
 
-fn difference(
-    transaction: &ShardTransaction<'_>,
-    sets: &[Set],
-) -> Result<Vec<Bytes>, CollectionError> {
+fn difference(transaction: &ShardTransaction<'_>, sets: &[Set]) -> CommandResult<Vec<Bytes>> {
     let members = filter_members(transaction, &sets[0], sets[1..].iter(), false);
-    ReadBudget::new(transaction).collect(members, Bytes::len)
+    Ok(ReadBudget::new(transaction).collect(members, Bytes::len)?)
 }
 
-fn union(transaction: &ShardTransaction<'_>, sets: &[Set]) -> Result<Vec<Bytes>, CollectionError> {
+fn union(transaction: &ShardTransaction<'_>, sets: &[Set]) -> CommandResult<Vec<Bytes>> {
     let mut budget = ReadBudget::new(transaction);
     let mut members = BTreeSet::new();
     for member in sets.iter().flat_map(|set| set.iter(transaction)) {

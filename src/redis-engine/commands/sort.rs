@@ -27,8 +27,7 @@ pub(crate) const COMMANDS: &[Command] = &[
         sort(c, a, true)
     })
     .with_key_patterns(),
-    Command::new("sort_ro", -2, Effect::Read, KeySpec::FIRST, |c, a| sort(c, a, false))
-        .with_key_patterns(),
+    Command::read("sort_ro", -2, |c, a| sort(c, a, false)).with_key_patterns(),
 ];
 
 /// Returns the positions of the sorted key and of the destination.
@@ -53,7 +52,7 @@ struct SortOptions<'a> {
 }
 
 impl<'a> SortOptions<'a> {
-    fn parse(arguments: &'a [Argument], allows_store: bool) -> Result<Self, CommandError> {
+    fn parse(arguments: &'a [Argument], allows_store: bool) -> CommandResult<Self> {
         let mut options = SortOptions::default();
         let mut unparsed = arguments.get(2..).unwrap_or_default();
         while let [option, rest @ ..] = unparsed {
@@ -138,7 +137,7 @@ fn select_elements(
     transaction: &ShardTransaction<'_>,
     key: &Key,
     options: &SortOptions<'_>,
-) -> Result<Vec<Bytes>, CommandError> {
+) -> CommandResult<Vec<Bytes>> {
     let Some(value) = transaction.get(key)? else { return Ok(Vec::new()) };
     let header = CollectionHeader::from_value(&value).ok();
     let Some(header) = header.filter(|header| header.collection_type != CollectionType::Set) else {
@@ -195,7 +194,7 @@ fn sort_elements(
     transaction: &ShardTransaction<'_>,
     elements: Vec<Bytes>,
     options: &SortOptions<'_>,
-) -> Result<Vec<Bytes>, CommandError> {
+) -> CommandResult<Vec<Bytes>> {
     let mut budget = ReadBudget::new(transaction);
     transaction.reserve_memory(elements.len() * size_of::<(Weight, Bytes)>())?;
     let mut weighted = Vec::with_capacity(elements.len());

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::ops::{Bound, Range};
+use std::ops::{Add, Bound, Range};
 
 use bytes::Bytes;
 use coterie_core::cluster::access::Permission;
@@ -27,26 +27,24 @@ use crate::ranges::resolve_range;
 use crate::reply::{RespValue, format_double};
 use crate::scan::{ScanOptions, ScanTarget, parse_cursor, scan_reply};
 
-const KEY: KeySpec = KeySpec::FIRST;
 const COUNTED_KEYS: KeySpec = KeySpec::Counted { count_at: 1, has_destination: false };
 const TIMEOUT_AND_KEYS: KeySpec = KeySpec::Counted { count_at: 2, has_destination: false };
 const DESTINATION_AND_KEYS: KeySpec = KeySpec::Counted { count_at: 2, has_destination: true };
 
 pub(crate) const COMMANDS: &[Command] = &[
-    Command::new("bzmpop", -5, Write, TIMEOUT_AND_KEYS, bzmpop).blocking(),
+    Command::new("bzmpop", -5, Write, TIMEOUT_AND_KEYS, |c, a| zmpop(c, a, true)).blocking(),
     Command::new("bzpopmax", -3, Write, KeySpec::ALL_BUT_LAST, |c, a| bzpop(c, a, Reverse))
         .blocking(),
     Command::new("bzpopmin", -3, Write, KeySpec::ALL_BUT_LAST, |c, a| bzpop(c, a, Forward))
         .blocking(),
-    Command::new("zadd", -4, Write, KEY, |c, a| zadd(c, a, AddOptions::default()))
-        .only_adding_elements(),
-    Command::new("zcard", 2, Read, KEY, zcard),
-    Command::new("zcount", 4, Read, KEY, |c, a| zcount(c, a, RangeBy::Score)),
+    Command::write("zadd", -4, |c, a| zadd(c, a, AddOptions::default())).only_adding_elements(),
+    Command::read("zcard", 2, zcard),
+    Command::read("zcount", 4, |c, a| zcount(c, a, RangeBy::Score)),
     Command::new("zdiff", -3, Read, COUNTED_KEYS, |c, a| combine(c, a, Operator::Difference)),
     Command::new("zdiffstore", -4, Write, DESTINATION_AND_KEYS, |c, a| {
         combine_and_store(c, a, Operator::Difference)
     }),
-    Command::new("zincrby", 4, Write, KEY, |c, a| {
+    Command::write("zincrby", 4, |c, a| {
         zadd(c, a, AddOptions { is_increment: true, ..AddOptions::default() })
     })
     .only_adding_elements(),
@@ -55,42 +53,34 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command::new("zinterstore", -4, Write, DESTINATION_AND_KEYS, |c, a| {
         combine_and_store(c, a, Operator::Intersection)
     }),
-    Command::new("zlexcount", 4, Read, KEY, |c, a| zcount(c, a, RangeBy::Member)),
-    Command::new("zmpop", -4, Write, COUNTED_KEYS, zmpop),
-    Command::new("zmscore", -3, Read, KEY, |c, a| Ok(RespValue::Array(scores(c, a)?))),
-    Command::new("zpopmax", -2, Write, KEY, |c, a| zpop(c, a, Reverse)),
-    Command::new("zpopmin", -2, Write, KEY, |c, a| zpop(c, a, Forward)),
-    Command::new("zrandmember", -2, Read, KEY, zrandmember),
-    Command::new("zrange", -4, Read, KEY, |c, a| zrange(c, a, None)),
-    Command::new("zrangebylex", -4, Read, KEY, |c, a| {
-        zrange(c, a, Some((RangeBy::Member, Forward)))
-    }),
-    Command::new("zrangebyscore", -4, Read, KEY, |c, a| {
-        zrange(c, a, Some((RangeBy::Score, Forward)))
-    }),
+    Command::read("zlexcount", 4, |c, a| zcount(c, a, RangeBy::Member)),
+    Command::new("zmpop", -4, Write, COUNTED_KEYS, |c, a| zmpop(c, a, false)),
+    Command::read("zmscore", -3, |c, a| Ok(RespValue::Array(scores(c, a)?))),
+    Command::write("zpopmax", -2, |c, a| zpop(c, a, Reverse)),
+    Command::write("zpopmin", -2, |c, a| zpop(c, a, Forward)),
+    Command::read("zrandmember", -2, zrandmember),
+    Command::read("zrange", -4, |c, a| zrange(c, a, None)),
+    Command::read("zrangebylex", -4, |c, a| zrange(c, a, Some((RangeBy::Member, Forward)))),
+    Command::read("zrangebyscore", -4, |c, a| zrange(c, a, Some((RangeBy::Score, Forward)))),
     Command::new("zrangestore", -5, Write, KeySpec::FIRST_TWO, zrangestore),
-    Command::new("zrank", -3, Read, KEY, |c, a| zrank(c, a, Forward)),
-    Command::new("zrem", -3, Write, KEY, zrem),
-    Command::new("zremrangebylex", 4, Write, KEY, |c, a| zremrange(c, a, RangeBy::Member)),
-    Command::new("zremrangebyrank", 4, Write, KEY, |c, a| zremrange(c, a, RangeBy::Rank)),
-    Command::new("zremrangebyscore", 4, Write, KEY, |c, a| zremrange(c, a, RangeBy::Score)),
-    Command::new("zrevrange", -4, Read, KEY, |c, a| zrange(c, a, Some((RangeBy::Rank, Reverse)))),
-    Command::new("zrevrangebylex", -4, Read, KEY, |c, a| {
-        zrange(c, a, Some((RangeBy::Member, Reverse)))
-    }),
-    Command::new("zrevrangebyscore", -4, Read, KEY, |c, a| {
-        zrange(c, a, Some((RangeBy::Score, Reverse)))
-    }),
-    Command::new("zrevrank", -3, Read, KEY, |c, a| zrank(c, a, Reverse)),
-    Command::new("zscan", -3, Read, KEY, zscan),
-    Command::new("zscore", 3, Read, KEY, |c, a| Ok(scores(c, a)?.pop().unwrap_or_default())),
+    Command::read("zrank", -3, |c, a| zrank(c, a, Forward)),
+    Command::write("zrem", -3, zrem),
+    Command::write("zremrangebylex", 4, |c, a| zremrange(c, a, RangeBy::Member)),
+    Command::write("zremrangebyrank", 4, |c, a| zremrange(c, a, RangeBy::Rank)),
+    Command::write("zremrangebyscore", 4, |c, a| zremrange(c, a, RangeBy::Score)),
+    Command::read("zrevrange", -4, |c, a| zrange(c, a, Some((RangeBy::Rank, Reverse)))),
+    Command::read("zrevrangebylex", -4, |c, a| zrange(c, a, Some((RangeBy::Member, Reverse)))),
+    Command::read("zrevrangebyscore", -4, |c, a| zrange(c, a, Some((RangeBy::Score, Reverse)))),
+    Command::read("zrevrank", -3, |c, a| zrank(c, a, Reverse)),
+    Command::read("zscan", -3, zscan),
+    Command::read("zscore", 3, |c, a| Ok(scores(c, a)?.pop().unwrap_or_default())),
     Command::new("zunion", -3, Read, COUNTED_KEYS, |c, a| combine(c, a, Operator::Union)),
     Command::new("zunionstore", -4, Write, DESTINATION_AND_KEYS, |c, a| {
         combine_and_store(c, a, Operator::Union)
     }),
 ];
 
-fn load(context: &Context<'_, '_>, key: &Argument) -> Result<Option<SortedSet>, CommandError> {
+fn load(context: &Context<'_, '_>, key: &Argument) -> CommandResult<Option<SortedSet>> {
     Ok(SortedSet::load(context.transaction, &to_key(key))?)
 }
 
@@ -116,7 +106,7 @@ fn members_reply(entries: Vec<ScoredMember>, has_scores: bool) -> RespValue {
     if has_scores {
         RespValue::Pairs(entries.into_iter().flat_map(member_and_score).collect())
     } else {
-        RespValue::Array(entries.into_iter().map(|entry| RespValue::Bulk(entry.member)).collect())
+        RespValue::bulks(entries.into_iter().map(|entry| entry.member))
     }
 }
 
@@ -140,7 +130,7 @@ struct AddOptions {
 
 impl AddOptions {
     /// Sets the flags at the start of `arguments`, and returns the scores and members after them.
-    fn parse<'a>(&mut self, mut arguments: &'a [Argument]) -> Result<&'a [Argument], CommandError> {
+    fn parse<'a>(&mut self, mut arguments: &'a [Argument]) -> CommandResult<&'a [Argument]> {
         while let [flag, rest @ ..] = arguments {
             match to_upper(flag).as_str() {
                 "NX" => self.only_if_absent = true,
@@ -170,7 +160,7 @@ impl AddOptions {
     }
 
     /// Returns the score that a member gets, or `None` if a condition does not hold.
-    fn new_score(self, current: Option<f64>, given: f64) -> Result<Option<f64>, CommandError> {
+    fn new_score(self, current: Option<f64>, given: f64) -> CommandResult<Option<f64>> {
         let Some(current) = current else { return Ok((!self.only_if_present).then_some(given)) };
         if self.only_if_absent {
             return Ok(None);
@@ -241,10 +231,7 @@ fn zcard(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult
 }
 
 /// `ZSCORE key member` and `ZMSCORE key member ...`
-fn scores(
-    context: &Context<'_, '_>,
-    arguments: &[Argument],
-) -> Result<Vec<RespValue>, CommandError> {
+fn scores(context: &Context<'_, '_>, arguments: &[Argument]) -> CommandResult<Vec<RespValue>> {
     let members = &arguments[2..];
     let Some(set) = load(context, &arguments[1])? else {
         return Ok(vec![RespValue::Null; members.len()]);
@@ -312,36 +299,22 @@ enum RangeBy {
     Member,
 }
 
-/// A part of a sorted set, as a command specifies it.
+/// A part of a sorted set, as a command specifies it: a lower and an upper bound.
 enum Interval<'a> {
     /// Inclusive ranks. Negative ones count from the end.
-    Ranks {
-        start: i64,
-        stop: i64,
-    },
-    Members {
-        lower: Bound<&'a [u8]>,
-        upper: Bound<&'a [u8]>,
-    },
-    Scores {
-        lower: Bound<f64>,
-        upper: Bound<f64>,
-    },
+    Ranks(i64, i64),
+    Members(Bound<&'a [u8]>, Bound<&'a [u8]>),
+    Scores(Bound<f64>, Bound<f64>),
     Empty,
 }
 
 impl<'a> Interval<'a> {
-    fn parse(by: RangeBy, min: &'a [u8], max: &'a [u8]) -> Result<Interval<'a>, CommandError> {
+    fn parse(by: RangeBy, min: &'a [u8], max: &'a [u8]) -> CommandResult<Interval<'a>> {
         Ok(match by {
-            RangeBy::Rank => {
-                Interval::Ranks { start: parse_integer(min)?, stop: parse_integer(max)? }
-            }
-            RangeBy::Score => {
-                Interval::Scores { lower: score_bound(min)?, upper: score_bound(max)? }
-            }
+            RangeBy::Rank => Interval::Ranks(parse_integer(min)?, parse_integer(max)?),
+            RangeBy::Score => Interval::Scores(score_bound(min)?, score_bound(max)?),
             RangeBy::Member => {
-                let members =
-                    Interval::Members { lower: member_bound(min)?, upper: member_bound(max)? };
+                let members = Interval::Members(member_bound(min)?, member_bound(max)?);
                 let is_empty = min == b"+" || max == b"-";
                 if is_empty { Interval::Empty } else { members }
             }
@@ -355,15 +328,15 @@ impl<'a> Interval<'a> {
         set: &SortedSet,
     ) -> Result<Range<u64>, CollectionError> {
         match self {
-            Interval::Ranks { start, stop } => Ok(resolve_range(start, stop, set.len())),
-            Interval::Members { lower, upper } => set.ranks_by_member(transaction, lower, upper),
-            Interval::Scores { lower, upper } => set.ranks_by_score(transaction, lower, upper),
+            Interval::Ranks(start, stop) => Ok(resolve_range(start, stop, set.len())),
+            Interval::Members(lower, upper) => set.ranks_by_member(transaction, lower, upper),
+            Interval::Scores(lower, upper) => set.ranks_by_score(transaction, lower, upper),
             Interval::Empty => Ok(0..0),
         }
     }
 }
 
-fn score_bound(text: &[u8]) -> Result<Bound<f64>, CommandError> {
+fn score_bound(text: &[u8]) -> CommandResult<Bound<f64>> {
     let bound = match text {
         [b'(', score @ ..] => parse_lenient_double(score).map(Bound::Excluded),
         score => parse_lenient_double(score).map(Bound::Included),
@@ -371,7 +344,7 @@ fn score_bound(text: &[u8]) -> Result<Bound<f64>, CommandError> {
     bound.ok_or_else(|| CommandError::invalid("min or max is not a float"))
 }
 
-fn member_bound(text: &[u8]) -> Result<Bound<&[u8]>, CommandError> {
+fn member_bound(text: &[u8]) -> CommandResult<Bound<&[u8]>> {
     match text {
         [b'(', member @ ..] => Ok(Bound::Excluded(member)),
         [b'[', member @ ..] => Ok(Bound::Included(member)),
@@ -418,7 +391,7 @@ impl<'a> RangeQuery<'a> {
         arguments: &'a [Argument],
         implied: Option<(RangeBy, Direction)>,
         allows_scores: bool,
-    ) -> Result<RangeQuery<'a>, CommandError> {
+    ) -> CommandResult<RangeQuery<'a>> {
         let (mut by, mut direction) = implied.unzip();
         let mut has_scores = false;
         let mut offset = 0;
@@ -462,10 +435,10 @@ impl<'a> RangeQuery<'a> {
         Ok(RangeQuery { key: &arguments[0], interval, direction, positions, has_scores })
     }
 
-    fn read(self, context: &Context<'_, '_>) -> Result<Vec<ScoredMember>, CommandError> {
+    fn read(self, context: &Context<'_, '_>) -> CommandResult<Vec<ScoredMember>> {
         let Some(set) = load(context, self.key)? else { return Ok(Vec::new()) };
         let transaction = &*context.transaction;
-        if let Interval::Ranks { start, stop } = self.interval {
+        if let Interval::Ranks(start, stop) = self.interval {
             let ranks = resolve_range(start, stop, set.len());
             return Ok(set.select_ranks(transaction, self.direction, ranks)?);
         }
@@ -504,7 +477,7 @@ fn pop_first(
     keys: &[Key],
     direction: Direction,
     count: u64,
-) -> Result<Option<Popped>, CommandError> {
+) -> CommandResult<Option<Popped>> {
     for key in keys {
         let Some(mut set) = SortedSet::load(transaction, key)? else { continue };
         let entries = set.select_ranks(transaction, direction, 0..count)?;
@@ -526,11 +499,7 @@ fn zpop(
     arguments: &[Argument],
     direction: Direction,
 ) -> CommandResult {
-    let count = match &arguments[2..] {
-        [] => None,
-        [count] => Some(parse_pop_count(count)?),
-        _ => return Err(CommandError::Syntax),
-    };
+    let count = parse_pop_count(arguments)?;
     let keys = [to_key(&arguments[1])];
     let popped = pop_first(context.transaction, &keys, direction, count.unwrap_or(1))?;
     let values = popped.into_iter().flat_map(|popped| popped.entries).flat_map(member_and_score);
@@ -548,45 +517,24 @@ fn bzpop(
     let timeout_ms = parse_timeout_ms(&arguments[timeout_at])?;
     let keys: Vec<Key> = arguments[1..timeout_at].iter().map(to_key).collect();
     let Some(popped) = pop_first(context.transaction, &keys, direction, 1)? else {
-        context.block(keys, timeout_ms);
-        return Ok(RespValue::NullArray);
+        return Ok(context.block(keys, timeout_ms));
     };
     let mut reply = vec![RespValue::Bulk(popped.key)];
     reply.extend(popped.entries.into_iter().flat_map(member_and_score));
     Ok(RespValue::Array(reply))
 }
 
-const POP_ENDS: [&str; 2] = ["MIN", "MAX"];
-
-fn pop_many(
-    transaction: &mut ShardTransaction<'_>,
-    request: &MultiPop,
-) -> Result<Option<RespValue>, CommandError> {
+/// `ZMPOP numkeys key ... MIN | MAX [COUNT count]`, and `BZMPOP`, which starts with a timeout.
+fn zmpop(context: &mut Context<'_, '_>, arguments: &[Argument], blocks: bool) -> CommandResult {
+    let request = MultiPop::parse(arguments, ["MIN", "MAX"], blocks)?;
     let direction = if request.is_first_end { Forward } else { Reverse };
-    let popped = pop_first(transaction, &request.keys, direction, request.count)?;
-    Ok(popped.map(|Popped { key, entries }| {
-        // The pairs are nested in RESP2 as well.
-        let pairs =
-            entries.into_iter().map(|entry| RespValue::Array(member_and_score(entry).into()));
-        RespValue::Array(vec![RespValue::Bulk(key), RespValue::Array(pairs.collect())])
-    }))
-}
-
-/// `ZMPOP numkeys key ... MIN | MAX [COUNT count]`
-fn zmpop(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    let request = MultiPop::parse(&arguments[1..], POP_ENDS)?;
-    Ok(pop_many(context.transaction, &request)?.unwrap_or(RespValue::NullArray))
-}
-
-/// `BZMPOP timeout numkeys key ... MIN | MAX [COUNT count]`
-fn bzmpop(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    let request = MultiPop::parse(&arguments[2..], POP_ENDS)?;
-    let timeout_ms = parse_timeout_ms(&arguments[1])?;
-    let reply = pop_many(context.transaction, &request)?;
-    if reply.is_none() {
-        context.block(request.keys, timeout_ms);
-    }
-    Ok(reply.unwrap_or(RespValue::NullArray))
+    let popped = pop_first(context.transaction, &request.keys, direction, request.count)?;
+    let Some(Popped { key, entries }) = popped else {
+        return Ok(context.block(request.keys, request.timeout_ms));
+    };
+    // The pairs are nested in RESP2 as well.
+    let pairs = entries.into_iter().map(|entry| RespValue::Array(member_and_score(entry).into()));
+    Ok(RespValue::Array(vec![RespValue::Bulk(key), RespValue::Array(pairs.collect())]))
 }
 
 /// The value of an input key of a union, intersection or difference.
@@ -660,31 +608,7 @@ enum Output {
 }
 
 /// How the scores of a member in several inputs are merged.
-#[derive(Clone, Copy, Debug)]
-enum Aggregate {
-    Sum,
-    Min,
-    Max,
-}
-
-impl Aggregate {
-    fn parse(name: &[u8]) -> Result<Aggregate, CommandError> {
-        match to_upper(name).as_str() {
-            "SUM" => Ok(Aggregate::Sum),
-            "MIN" => Ok(Aggregate::Min),
-            "MAX" => Ok(Aggregate::Max),
-            _ => Err(CommandError::Syntax),
-        }
-    }
-
-    fn merge(self, total: f64, score: f64) -> f64 {
-        normalize(match self {
-            Aggregate::Sum => total + score,
-            Aggregate::Min => total.min(score),
-            Aggregate::Max => total.max(score),
-        })
-    }
-}
+type Aggregate = fn(f64, f64) -> f64;
 
 /// Replaces NaN, which results from `inf * 0` and `inf - inf`, and negative zero with zero.
 fn normalize(score: f64) -> f64 {
@@ -709,7 +633,7 @@ impl Combination {
         arguments: &[Argument],
         operator: Operator,
         output: Output,
-    ) -> Result<Combination, CommandError> {
+    ) -> CommandResult<Combination> {
         let count_at = if output == Output::Store { 2 } else { 1 };
         let key_count = usize::try_from(parse_integer(&arguments[count_at])?).unwrap_or(0);
         if key_count == 0 {
@@ -727,7 +651,7 @@ impl Combination {
         let mut combination = Combination {
             operator,
             inputs,
-            aggregate: Aggregate::Sum,
+            aggregate: f64::add,
             has_scores: false,
             max_count: u64::MAX,
         };
@@ -740,11 +664,7 @@ impl Combination {
         Ok(combination)
     }
 
-    fn parse_options(
-        &mut self,
-        mut options: &[Argument],
-        output: Output,
-    ) -> Result<(), CommandError> {
+    fn parse_options(&mut self, mut options: &[Argument], output: Output) -> CommandResult<()> {
         let merges_scores = self.operator != Operator::Difference && output != Output::Count;
         while let [option, rest @ ..] = options {
             options = match (to_upper(option).as_str(), rest) {
@@ -756,7 +676,12 @@ impl Combination {
                     &rest[self.inputs.len()..]
                 }
                 ("AGGREGATE", [name, rest @ ..]) if merges_scores => {
-                    self.aggregate = Aggregate::parse(name)?;
+                    self.aggregate = match to_upper(name).as_str() {
+                        "SUM" => f64::add,
+                        "MIN" => f64::min,
+                        "MAX" => f64::max,
+                        _ => return Err(CommandError::Syntax),
+                    };
                     rest
                 }
                 ("WITHSCORES", _) if output == Output::Reply => {
@@ -786,7 +711,9 @@ impl Combination {
             match (self.operator, input.operand.score(transaction, &entry.member)?) {
                 (Operator::Difference, None) => {}
                 (Operator::Difference, Some(_)) | (_, None) => return Ok(None),
-                (_, Some(score)) => total = self.aggregate.merge(total, score * input.weight),
+                (_, Some(score)) => {
+                    total = normalize((self.aggregate)(total, score * input.weight))
+                }
             }
         }
         Ok(Some(total))
@@ -811,7 +738,7 @@ impl Combination {
                             total.insert(score);
                         }
                         Entry::Occupied(mut total) => {
-                            total.insert(self.aggregate.merge(*total.get(), score));
+                            total.insert(normalize((self.aggregate)(*total.get(), score)));
                         }
                     }
                 }

@@ -9,24 +9,25 @@ use crate::arguments::{add_decimals, parse_double, parse_integer, substring, to_
 use crate::command::Effect::{Read, Write};
 use crate::command::{Argument, Command, CommandError, CommandResult, Context, KeySpec};
 use crate::options::{
-    SetOptions, StringWrite, parse_decrement, parse_increment, parse_offsets, parse_pairs,
+    SetOptions, StringWrite, TtlOption, parse_decrement, parse_increment, parse_offsets,
+    parse_pairs,
 };
 use crate::reply::{OK, RespValue};
 use crate::route::{CrossShardOperation, KeyRead, KeyWrite};
 use crate::time_unit::TimeUnit;
 
 pub(crate) const COMMANDS: &[Command] = &[
-    Command::new("append", 3, Write, KeySpec::FIRST, append),
-    Command::new("decr", 2, Write, KeySpec::FIRST, decr).quorum_write(KeyWrite::Decrement),
-    Command::new("decrby", 3, Write, KeySpec::FIRST, decr).quorum_write(KeyWrite::Decrement),
-    Command::new("get", 2, Read, KeySpec::FIRST, get).quorum_read(KeyRead::String),
-    Command::new("getdel", 2, Write, KeySpec::FIRST, getdel),
-    Command::new("getex", -2, Write, KeySpec::FIRST, getex),
-    Command::new("getrange", 4, Read, KeySpec::FIRST, getrange).quorum_read(KeyRead::Substring),
-    Command::new("getset", 3, Write, KeySpec::FIRST, getset),
-    Command::new("incr", 2, Write, KeySpec::FIRST, incr).quorum_write(KeyWrite::Increment),
-    Command::new("incrby", 3, Write, KeySpec::FIRST, incr).quorum_write(KeyWrite::Increment),
-    Command::new("incrbyfloat", 3, Write, KeySpec::FIRST, incrbyfloat),
+    Command::write("append", 3, append),
+    Command::write("decr", 2, decr).quorum_write(KeyWrite::Decrement),
+    Command::write("decrby", 3, decr).quorum_write(KeyWrite::Decrement),
+    Command::read("get", 2, get).quorum_read(KeyRead::String),
+    Command::write("getdel", 2, getdel),
+    Command::write("getex", -2, getex),
+    Command::read("getrange", 4, getrange).quorum_read(KeyRead::Substring),
+    Command::write("getset", 3, getset),
+    Command::write("incr", 2, incr).quorum_write(KeyWrite::Increment),
+    Command::write("incrby", 3, incr).quorum_write(KeyWrite::Increment),
+    Command::write("incrbyfloat", 3, incrbyfloat),
     Command::new("mget", -2, Read, KeySpec::ALL, mget)
         .across_shards(CrossShardOperation::Get)
         .quorum_read(KeyRead::StringElement),
@@ -35,26 +36,19 @@ pub(crate) const COMMANDS: &[Command] = &[
         .quorum_write(KeyWrite::SetPair),
     Command::new("msetnx", -3, Write, KeySpec::PAIRS, msetnx)
         .across_shards(CrossShardOperation::SetIfAllAbsent),
-    Command::new("psetex", 4, Write, KeySpec::FIRST, |context, arguments| {
-        setex(context, arguments, TimeUnit::Milliseconds)
-    })
-    .quorum_write(KeyWrite::SetWithTtl(TimeUnit::Milliseconds)),
-    Command::new("set", -3, Write, KeySpec::FIRST, set).quorum_write(KeyWrite::Set),
-    Command::new("setex", 4, Write, KeySpec::FIRST, |context, arguments| {
-        setex(context, arguments, TimeUnit::Seconds)
-    })
-    .quorum_write(KeyWrite::SetWithTtl(TimeUnit::Seconds)),
-    Command::new("setnx", 3, Write, KeySpec::FIRST, msetnx),
-    Command::new("setrange", 4, Write, KeySpec::FIRST, setrange),
-    Command::new("strlen", 2, Read, KeySpec::FIRST, strlen).quorum_read(KeyRead::Length),
-    Command::new("substr", 4, Read, KeySpec::FIRST, getrange).quorum_read(KeyRead::Substring),
+    Command::write("psetex", 4, |c, a| setex(c, a, TimeUnit::Milliseconds))
+        .quorum_write(KeyWrite::SetWithTtl(TimeUnit::Milliseconds)),
+    Command::write("set", -3, set).quorum_write(KeyWrite::Set),
+    Command::write("setex", 4, |c, a| setex(c, a, TimeUnit::Seconds))
+        .quorum_write(KeyWrite::SetWithTtl(TimeUnit::Seconds)),
+    Command::write("setnx", 3, msetnx),
+    Command::write("setrange", 4, setrange),
+    Command::read("strlen", 2, strlen).quorum_read(KeyRead::Length),
+    Command::read("substr", 4, getrange).quorum_read(KeyRead::Substring),
 ];
 
 /// Reads a key that must be absent or hold a string.
-pub(super) fn read_string(
-    context: &Context<'_, '_>,
-    key: &Key,
-) -> Result<Option<Value>, CommandError> {
+pub(super) fn read_string(context: &Context<'_, '_>, key: &Key) -> CommandResult<Option<Value>> {
     match context.transaction.get(key)? {
         Some(value) if value.kind != ValueKind::String => Err(CommandError::WrongType),
         value => Ok(value),
@@ -72,7 +66,7 @@ pub(super) fn update(
     key: &Key,
     current: Option<&Value>,
     bytes: impl Into<Bytes>,
-) -> Result<(), CommandError> {
+) -> CommandResult<()> {
     let expires_at = current.map_or(context.transaction.default_expiry(), |value| value.expires_at);
     Ok(context.transaction.put(key, Value { expires_at, ..Value::string(bytes) })?)
 }
@@ -84,7 +78,7 @@ pub(super) fn padded_copy(
     context: &Context<'_, '_>,
     value: Option<&Value>,
     min_len: usize,
-) -> Result<Vec<u8>, CommandError> {
+) -> CommandResult<Vec<u8>> {
     let prefix = value.map_or(&[][..], |value| &value.bytes);
     let length = prefix.len().max(min_len);
     context.transaction.check_value_size(length)?;
@@ -100,17 +94,10 @@ fn get(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
 }
 
 fn mget(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    let mut replies = Vec::with_capacity(arguments.len() - 1);
-    let mut reply_bytes = 0;
-    for key in &arguments[1..] {
+    context.collect_replies(&arguments[1..], |key| {
         let value = context.transaction.get(&to_key(key))?;
-        let reply = string_reply(value.filter(|value| value.kind == ValueKind::String));
-        reply_bytes += reply.size_bytes();
-        context.check_reply_size(reply_bytes)?;
-        context.reserve_for(&reply)?;
-        replies.push(reply);
-    }
-    Ok(RespValue::Array(replies))
+        Ok(string_reply(value.filter(|value| value.kind == ValueKind::String)))
+    })
 }
 
 fn strlen(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
@@ -135,7 +122,8 @@ fn setex(context: &mut Context<'_, '_>, arguments: &[Argument], unit: TimeUnit) 
 }
 
 fn write_string(context: &mut Context<'_, '_>, key: &Key, write: StringWrite<'_>) -> CommandResult {
-    let previous = if write.returns_previous {
+    let SetOptions { must_exist, returns_previous, ttl } = write.options;
+    let previous = if returns_previous {
         read_string(context, key)?
     } else if write.reads_key() {
         context.transaction.get_for_update(key)?
@@ -143,15 +131,15 @@ fn write_string(context: &mut Context<'_, '_>, key: &Key, write: StringWrite<'_>
         None
     };
     let expires_at = match &previous {
-        Some(previous) if write.keeps_ttl => previous.expires_at,
+        Some(previous) if matches!(ttl, Some(TtlOption::Keep)) => previous.expires_at,
         _ => write.expires_at.or(context.transaction.default_expiry()),
     };
-    let is_allowed = write.must_exist.is_none_or(|must_exist| must_exist == previous.is_some());
+    let is_allowed = must_exist.is_none_or(|must_exist| must_exist == previous.is_some());
     if is_allowed {
         let value = Value { expires_at, ..Value::string(to_value(write.value)) };
         context.transaction.put(key, value)?;
     }
-    Ok(match (write.returns_previous, is_allowed) {
+    Ok(match (returns_previous, is_allowed) {
         (true, _) => string_reply(previous),
         (false, true) => OK,
         (false, false) => RespValue::Null,
@@ -183,7 +171,7 @@ fn getex(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult
     Ok(RespValue::Bulk(value.bytes))
 }
 
-fn put_pairs(context: &mut Context<'_, '_>, pairs: &[[Argument; 2]]) -> Result<(), CommandError> {
+fn put_pairs(context: &mut Context<'_, '_>, pairs: &[[Argument; 2]]) -> CommandResult<()> {
     for [key, value] in pairs {
         update(context, &to_key(key), None, to_value(value))?;
     }
@@ -191,12 +179,12 @@ fn put_pairs(context: &mut Context<'_, '_>, pairs: &[[Argument; 2]]) -> Result<(
 }
 
 fn mset(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    put_pairs(context, parse_pairs(arguments, "mset")?)?;
+    put_pairs(context, parse_pairs(&arguments[1..], "mset")?)?;
     Ok(OK)
 }
 
 fn msetnx(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    let pairs = parse_pairs(arguments, "msetnx")?;
+    let pairs = parse_pairs(&arguments[1..], "msetnx")?;
     for [key, _] in pairs {
         if context.transaction.get_for_update(&to_key(key))?.is_some() {
             return Ok(RespValue::Integer(0));

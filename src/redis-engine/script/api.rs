@@ -229,7 +229,7 @@ impl<'c, 'a, 'b> Database<'c, 'a, 'b> {
     }
 
     /// Checks that the script may run a command, and otherwise returns the message of Redis.
-    fn check_command(&self, arguments: &[Argument]) -> std::result::Result<(), CommandError> {
+    fn check_command(&self, arguments: &[Argument]) -> CommandResult<()> {
         Err(CommandError::invalid(match (self.context.resolve)(arguments) {
             Ok(command) if !command.is_allowed_in_scripts() => {
                 "This Redis command is not allowed from script"
@@ -263,7 +263,7 @@ fn reserve_arguments<'a>(lua: &'a Lua, values: &MultiValue) -> Result<Reservatio
 }
 
 /// Converts the arguments of `redis.call`.
-fn to_arguments(values: MultiValue) -> std::result::Result<CommandArguments, CommandError> {
+fn to_arguments(values: MultiValue) -> CommandResult<CommandArguments> {
     if values.is_empty() {
         let problem = "Please specify at least one argument for this redis lib call";
         return Err(CommandError::invalid(problem));

@@ -15,7 +15,7 @@ use coterie_core::collection::store::transaction::TransactionError;
 use coterie_core::collection::store::working_memory::{MemoryReservation, WorkingMemory};
 use mlua::{Error, Lua, LuaString, Result, lua_State};
 
-use crate::command::{CommandError, ScriptLimits};
+use crate::command::{CommandError, CommandResult, ScriptLimits};
 
 /// The heap's reservation grows by at least this much at a time.
 const HEAP_STEP_BYTES: usize = 32 << 10;
@@ -79,7 +79,7 @@ impl Budget<'_> {
     }
 
     /// Raises the limit of the allocator, so that it accepts at least `bytes` more bytes.
-    fn grow_heap(&self, bytes: usize) -> std::result::Result<(), CommandError> {
+    fn grow_heap(&self, bytes: usize) -> CommandResult<()> {
         let needed_bytes = self.lua.used_memory().saturating_add(bytes);
         if needed_bytes > self.max_heap_bytes {
             return Err(self.out_of_memory());
@@ -182,7 +182,7 @@ pub(super) fn enforce<T>(
     allowance: &Allowance<'_>,
     heap: &mut MemoryReservation,
     work: impl FnOnce() -> T,
-) -> std::result::Result<T, CommandError> {
+) -> CommandResult<T> {
     let max_memory_bytes = usize::try_from(allowance.limits.max_memory_bytes).unwrap_or(usize::MAX);
     let budget = Budget {
         lua,

@@ -70,12 +70,7 @@ impl<'a> ReplyToLua<'a> {
                 }
                 Ok(Value::Table(pairs))
             }
-            RespValue::Array(values)
-            | RespValue::Set(values)
-            | RespValue::Map(values)
-            | RespValue::NestedMap(values)
-            | RespValue::Pairs(values)
-            | RespValue::Push(values) => self.array(values),
+            _ => self.array(reply.elements()),
         }
     }
 

@@ -40,7 +40,7 @@ use crate::command::{
 use crate::route::{Route, ServerCommand};
 use crate::script::api::Database;
 use crate::script::budget::Allowance;
-use crate::script::sandbox::Invocation;
+use crate::script::sandbox::{Invocation, with_sandbox};
 use crate::script::source::{DeclaredAccess, Source};
 pub use crate::script::source::{MAX_SCRIPT_BYTES, sha1_hex};
 
@@ -53,14 +53,10 @@ const MAX_START_DELAY_MS: u64 = 100;
 const KEYS: KeySpec = KeySpec::Counted { count_at: 2, has_destination: false };
 
 pub(crate) const COMMANDS: &[Command] = &[
-    Command::new("eval", -3, Effect::Write, KEYS, |context, arguments| {
-        evaluate(context, arguments, Effect::Write)
-    })
-    .with_route(Route::Script),
-    Command::new("eval_ro", -3, Effect::Read, KEYS, |context, arguments| {
-        evaluate(context, arguments, Effect::Read)
-    })
-    .with_route(Route::Script),
+    Command::new("eval", -3, Effect::Write, KEYS, |c, a| evaluate(c, a, Effect::Write))
+        .with_route(Route::Script),
+    Command::new("eval_ro", -3, Effect::Read, KEYS, |c, a| evaluate(c, a, Effect::Read))
+        .with_route(Route::Script),
     Command::local("evalsha", -3, Route::Script).with_access(Effect::Write, KEYS),
     Command::local("evalsha_ro", -3, Route::Script).with_access(Effect::Read, KEYS),
     Command::local("script", -2, Route::Server(ServerCommand::Script)),
@@ -78,12 +74,13 @@ pub fn check_syntax(
     limits: ScriptLimits,
     memory: &WorkingMemory,
     cpu_ms: &dyn Fn() -> u64,
-) -> Result<(), CommandError> {
+) -> CommandResult<()> {
     let max_ms = limits.max_time_ms;
     let deadline_ms = cpu_ms().saturating_add(max_ms);
     let stop_reason = || (cpu_ms() > deadline_ms).then_some(CommandError::ScriptTimeout { max_ms });
     let allowance = Allowance { limits, memory, stop_reason: &stop_reason };
-    sandbox::compile(Source::parse(source)?, &allowance)
+    let source = Source::parse(source)?;
+    with_sandbox(&allowance, |sandbox| sandbox.compile(source).map(drop))
 }
 
 fn evaluate(
@@ -127,7 +124,7 @@ fn evaluate(
     context.transaction.set_cpu_deadline(Some(deadline_ms));
     let database = Database::new(context, is_read_only, limits.max_memory_bytes);
     let allowance = Allowance { limits, memory: environment.memory(), stop_reason: &stop_reason };
-    let result = sandbox::run(&invocation, database, &allowance);
+    let result = with_sandbox(&allowance, |sandbox| sandbox.run(&invocation, database));
     context.transaction.set_cpu_deadline(None);
     environment.set_killable(false);
     match result {

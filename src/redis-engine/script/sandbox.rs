@@ -39,29 +39,12 @@ pub(super) struct Invocation<'a> {
     pub(super) max_reply_bytes: usize,
 }
 
-/// Compiles a script without running it.
-pub(super) fn compile(
-    source: Source<'_>,
-    allowance: &Allowance<'_>,
-) -> std::result::Result<(), CommandError> {
-    with_sandbox(allowance, |sandbox| sandbox.compile(source).map(drop))
-}
-
-/// Runs a script. An error that the script raises is returned as an error reply. `Err` means that
-/// the script was aborted, and that its writes must be discarded.
-pub(super) fn run(
-    invocation: &Invocation<'_>,
-    database: Database<'_, '_, '_>,
-    allowance: &Allowance<'_>,
-) -> CommandResult {
-    with_sandbox(allowance, |sandbox| sandbox.run(invocation, database))
-}
-
 /// Calls `work` with a state from the pool, and enforces the limits while it runs.
-fn with_sandbox<T>(
+/// `Err` means that the script was aborted, and that its writes must be discarded.
+pub(super) fn with_sandbox<T>(
     allowance: &Allowance<'_>,
     work: impl FnOnce(&Sandbox) -> Result<T>,
-) -> std::result::Result<T, CommandError> {
+) -> CommandResult<T> {
     let to_command_error = |error: mlua::Error| CommandError::invalid(describe(&error));
     // Declared before `sandbox`, so that the reservation is released after the state is closed.
     let mut heap = allowance.memory.new_reservation();
@@ -85,7 +68,7 @@ fn with_sandbox<T>(
     Ok(output)
 }
 
-struct Sandbox {
+pub(super) struct Sandbox {
     lua: Lua,
     /// The `redis` library itself, as opposed to its read-only proxy.
     redis: Table,
@@ -120,7 +103,8 @@ impl Sandbox {
         })
     }
 
-    fn compile(&self, source: Source<'_>) -> Result<Function> {
+    /// Compiles a script without running it.
+    pub(super) fn compile(&self, source: Source<'_>) -> Result<Function> {
         let code = self.lua.create_string(source.code())?;
         let (script, problem): (Option<Function>, Value) =
             self.compile.call((code, SCRIPT_CHUNK_NAME))?;
@@ -131,7 +115,8 @@ impl Sandbox {
         })
     }
 
-    fn run(
+    /// Runs a script. An error that the script raises is returned as an error reply.
+    pub(super) fn run(
         &self,
         invocation: &Invocation<'_>,
         database: Database<'_, '_, '_>,

@@ -1,10 +1,9 @@
 //! The source of a script: its digest, and its optional `#!lua` header.
 
-use std::fmt::Write;
-
+use coterie_core::types::hex;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
-use crate::command::CommandError;
+use crate::command::{CommandError, CommandResult};
 
 /// The maximum size of a script's source, in bytes. Scripts cannot compile code at run time, so
 /// this limits all input to the compiler.
@@ -20,11 +19,7 @@ const IGNORED_FLAGS: [&str; 4] =
 
 /// Returns the SHA-1 digest by which `EVALSHA` names a script, as 40 lower-case hex digits.
 pub fn sha1_hex(source: &[u8]) -> String {
-    let mut hex = String::with_capacity(40);
-    for byte in digest(&SHA1_FOR_LEGACY_USE_ONLY, source).as_ref() {
-        let _infallible = write!(hex, "{byte:02x}");
-    }
-    hex
+    hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, source).as_ref())
 }
 
 /// What the header of a script says about writes.
@@ -47,7 +42,7 @@ pub(super) struct Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    pub(super) fn parse(text: &'a [u8]) -> Result<Source<'a>, CommandError> {
+    pub(super) fn parse(text: &'a [u8]) -> CommandResult<Source<'a>> {
         if text.len() > MAX_SCRIPT_BYTES {
             return Err(CommandError::invalid(format_args!(
                 "script has {} bytes, but the limit is {MAX_SCRIPT_BYTES}",
@@ -80,7 +75,7 @@ impl<'a> Source<'a> {
     }
 }
 
-fn parse_header(header: &str) -> Result<DeclaredAccess, CommandError> {
+fn parse_header(header: &str) -> CommandResult<DeclaredAccess> {
     let reject =
         |problem: &str, word: &str| CommandError::invalid(format!("{problem}: {word:.64}"));
     let mut words = header.split_ascii_whitespace();

@@ -1,7 +1,5 @@
 //! The commands that add, list and remove entries.
 
-use std::ops::RangeInclusive;
-
 use coterie_core::collection::header::CollectionError;
 use coterie_core::collection::store::transaction::ShardTransaction;
 use coterie_core::collection::stream::Stream;
@@ -11,7 +9,7 @@ use coterie_core::listing::Direction;
 use crate::arguments::{parse_integer, to_key, to_upper, to_value};
 use crate::command::{Argument, CommandError, CommandResult, Context};
 use crate::commands::streams::ids::{parse_id, parse_range};
-use crate::commands::streams::replies::{collect_replies, entry_reply, id_reply};
+use crate::commands::streams::replies::{entry_reply, id_reply};
 use crate::reply::{OK, RespValue};
 
 /// Trimming with `~` removes a multiple of this many entries, as Redis does with small entries.
@@ -37,7 +35,7 @@ struct WriteOptions {
 
 impl WriteOptions {
     /// Parses the options at the start of `rest`, and advances it past them.
-    fn parse(rest: &mut &[Argument]) -> Result<WriteOptions, CommandError> {
+    fn parse(rest: &mut &[Argument]) -> CommandResult<WriteOptions> {
         let mut options = WriteOptions::default();
         while let [name, values @ ..] = *rest {
             *rest = match (&*to_upper(name), values) {
@@ -69,7 +67,7 @@ impl WriteOptions {
         Ok(options)
     }
 
-    fn set_threshold(&mut self, name: &str, value: &[u8]) -> Result<(), CommandError> {
+    fn set_threshold(&mut self, name: &str, value: &[u8]) -> CommandResult<()> {
         if self.threshold.is_some() {
             return Err(CommandError::invalid("syntax error, give only one MAXLEN or MINID"));
         }
@@ -85,7 +83,7 @@ impl WriteOptions {
         &self,
         transaction: &mut ShardTransaction<'_>,
         stream: &mut Stream,
-    ) -> Result<u64, CommandError> {
+    ) -> CommandResult<u64> {
         let excess = match self.threshold {
             None => return Ok(0),
             Some(Threshold::MaxLen(len)) => stream.len().saturating_sub(len),
@@ -102,7 +100,7 @@ impl WriteOptions {
     }
 }
 
-fn parse_non_negative(option: &str, text: &[u8]) -> Result<u64, CommandError> {
+fn parse_non_negative(option: &str, text: &[u8]) -> CommandResult<u64> {
     let number = u64::try_from(parse_integer(text)?);
     number.map_err(|_| CommandError::invalid(format!("{option} must be positive or 0")))
 }
@@ -118,7 +116,7 @@ enum NewId {
 }
 
 impl NewId {
-    fn parse(text: &[u8]) -> Result<NewId, CommandError> {
+    fn parse(text: &[u8]) -> CommandResult<NewId> {
         match text {
             b"*" => Ok(NewId::Automatic),
             [ms @ .., b'-', b'*'] if !ms.contains(&b'-') => {
@@ -128,7 +126,7 @@ impl NewId {
         }
     }
 
-    fn resolve(self, context: &Context<'_, '_>, stream: &Stream) -> Result<EntryId, CommandError> {
+    fn resolve(self, context: &Context<'_, '_>, stream: &Stream) -> CommandResult<EntryId> {
         let id = match self {
             NewId::Automatic => stream.next_id(context.ttl_start_ms()),
             NewId::InMillisecond(ms) => stream.next_id(ms).filter(|id| id.ms == ms),
@@ -210,20 +208,16 @@ pub(super) fn xlen(context: &mut Context<'_, '_>, arguments: &[Argument]) -> Com
     Ok(RespValue::count(stream.map_or(0, |stream| stream.len())))
 }
 
-pub(super) fn xrange(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    read_range(context, arguments, parse_range(&arguments[2], &arguments[3])?, Direction::Forward)
-}
-
-pub(super) fn xrevrange(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    read_range(context, arguments, parse_range(&arguments[3], &arguments[2])?, Direction::Reverse)
-}
-
-fn read_range(
+/// `XRANGE key start end [COUNT count]`, and `XREVRANGE`, which has the end first.
+pub(super) fn xrange(
     context: &Context<'_, '_>,
     arguments: &[Argument],
-    ids: RangeInclusive<EntryId>,
     direction: Direction,
 ) -> CommandResult {
+    let ids = match direction {
+        Direction::Forward => parse_range(&arguments[2], &arguments[3])?,
+        Direction::Reverse => parse_range(&arguments[3], &arguments[2])?,
+    };
     let mut count = usize::MAX;
     for option in arguments[4..].chunks(2) {
         match (&*to_upper(&option[0]), option.get(1)) {
@@ -238,7 +232,7 @@ fn read_range(
         return Ok(RespValue::NullArray);
     }
     let entries = stream.range(context.transaction, ids, direction)?.take(count);
-    collect_replies(context, entries, |entry| Ok(entry_reply(entry?)))
+    context.collect_replies(entries, |entry| Ok(entry_reply(entry?)))
 }
 
 pub(super) fn xsetid(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {

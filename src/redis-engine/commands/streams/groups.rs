@@ -64,7 +64,7 @@ impl Delivery {
         key: Key,
         group_name: &[u8],
         consumer_name: &[u8],
-    ) -> Result<Delivery, CommandError> {
+    ) -> CommandResult<Delivery> {
         transaction.check_access(Permission::Write, &key)?;
         let missing = || no_group(&key, group_name);
         let stream = Stream::load(transaction, &key)?.ok_or_else(missing)?;
@@ -79,7 +79,7 @@ impl Delivery {
         self,
         transaction: &mut ShardTransaction<'_>,
         has_received: bool,
-    ) -> Result<(), CommandError> {
+    ) -> CommandResult<()> {
         let Delivery { key, mut stream, mut group, mut consumer, now_ms } = self;
         let is_record_due = now_ms.abs_diff(consumer.seen_ms) >= SEEN_INTERVAL_MS
             && transaction.environment().disk_space().allows(DiskSpace::ReserveOnly);
@@ -138,7 +138,7 @@ struct GroupOptions {
 }
 
 impl GroupOptions {
-    fn parse(arguments: &[Argument]) -> Result<GroupOptions, CommandError> {
+    fn parse(arguments: &[Argument]) -> CommandResult<GroupOptions> {
         let mut options = GroupOptions::default();
         let mut arguments = arguments.iter();
         while let Some(name) = arguments.next() {
@@ -160,7 +160,7 @@ impl GroupOptions {
     }
 }
 
-fn load_existing(transaction: &ShardTransaction<'_>, key: &Key) -> Result<Stream, CommandError> {
+fn load_existing(transaction: &ShardTransaction<'_>, key: &Key) -> CommandResult<Stream> {
     let message = "The XGROUP subcommand requires the key to exist. Use CREATE with MKSTREAM";
     Stream::load_for_write(transaction, key)?.ok_or_else(|| CommandError::invalid(message))
 }

@@ -10,7 +10,7 @@ use crate::command::{Argument, CommandError, CommandResult, Context};
 use crate::commands::streams::entries::TRIM_STEP;
 use crate::commands::streams::groups::{invalid_subcommand, no_group};
 use crate::commands::streams::progress::Progress;
-use crate::commands::streams::replies::{collect_replies, entry_reply, id_reply};
+use crate::commands::streams::replies::{entry_reply, id_reply};
 use crate::reply::RespValue;
 
 /// The default length of each list of entries in `XINFO STREAM FULL`.
@@ -23,7 +23,7 @@ const HELP: [&str; 3] =
     ["XINFO CONSUMERS key group", "XINFO GROUPS key", "XINFO STREAM key [FULL [COUNT count]]"];
 
 pub(super) fn xinfo(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    let load = |key: &Argument| -> Result<Stream, CommandError> {
+    let load = |key: &Argument| -> CommandResult<Stream> {
         let stream = Stream::load(context.transaction, &to_key(key))?;
         stream.ok_or_else(|| CommandError::invalid("no such key"))
     };
@@ -42,7 +42,7 @@ pub(super) fn xinfo(context: &mut Context<'_, '_>, arguments: &[Argument]) -> Co
 }
 
 /// Returns the maximum length of each list of entries, or `None` without the option `FULL`.
-fn parse_full_count(options: &[Argument]) -> Result<Option<usize>, CommandError> {
+fn parse_full_count(options: &[Argument]) -> CommandResult<Option<usize>> {
     match options {
         [] => Ok(None),
         [full] if to_upper(full) == "FULL" => Ok(Some(DEFAULT_FULL_COUNT)),
@@ -75,9 +75,9 @@ fn describe_stream(
     let read_all = |direction| stream.range(transaction, EntryId::MIN..=EntryId::MAX, direction);
     if let Some(count) = full_count {
         let entries = read_all(Direction::Forward)?.take(count);
-        let entries = collect_replies(context, entries, |entry| Ok(entry_reply(entry?)))?;
+        let entries = context.collect_replies(entries, |entry| Ok(entry_reply(entry?)))?;
         let describe = |group| describe_group(context, &progress, &group, count);
-        let groups = collect_replies(context, stream.groups(transaction)?, describe)?;
+        let groups = context.collect_replies(stream.groups(transaction)?, describe)?;
         fields.extend([("entries", entries), ("groups", groups)]);
     } else {
         fields.push(("groups", RespValue::count(stream.group_count(transaction)?)));
@@ -99,7 +99,7 @@ fn describe_group(
     count: usize,
 ) -> CommandResult {
     let transaction = &*context.transaction;
-    let consumers = collect_replies(context, group.consumers(transaction)?, |consumer| {
+    let consumers = context.collect_replies(group.consumers(transaction)?, |consumer| {
         Ok(RespValue::map([
             ("name", RespValue::Bulk(consumer.name)),
             ("seen-time", RespValue::count(consumer.seen_ms)),
@@ -127,7 +127,7 @@ fn describe_pending(
 ) -> CommandResult {
     let transaction = &*context.transaction;
     let filter = PendingFilter::starting_at(EntryId::MIN, consumer, count);
-    collect_replies(context, group.select_pending(transaction, &filter)?, |entry| {
+    context.collect_replies(group.select_pending(transaction, &filter)?, |entry| {
         let mut parts = vec![id_reply(entry.id)];
         if consumer.is_none() {
             parts.push(RespValue::Bulk(group.consumer(transaction, entry.consumer)?.name));
@@ -149,7 +149,7 @@ fn cursor_fields(progress: &Progress, group: &Group) -> [(&'static str, RespValu
 fn list_groups(context: &Context<'_, '_>, stream: &Stream) -> CommandResult {
     let transaction = &*context.transaction;
     let progress = Progress::new(transaction, stream)?;
-    collect_replies(context, stream.groups(transaction)?, |group| {
+    context.collect_replies(stream.groups(transaction)?, |group| {
         let fields = [
             ("name", RespValue::Bulk(group.name().clone())),
             ("consumers", RespValue::count(group.consumer_count(transaction)?)),
@@ -163,7 +163,7 @@ fn list_consumers(context: &Context<'_, '_>, group: &Group) -> CommandResult {
     let transaction = &*context.transaction;
     let now_ms = context.ttl_start_ms();
     let since = |time_ms: u64| RespValue::count(now_ms.saturating_sub(time_ms));
-    collect_replies(context, group.consumers(transaction)?, |consumer| {
+    context.collect_replies(group.consumers(transaction)?, |consumer| {
         Ok(RespValue::map([
             ("name", RespValue::Bulk(consumer.name)),
             ("pending", RespValue::count(group.owned_count(transaction, consumer.id)?)),

@@ -11,6 +11,8 @@ mod replies;
 #[cfg(test)]
 mod tests;
 
+use coterie_core::listing::Direction;
+
 use crate::command::Effect::{Read, Write};
 use crate::command::{Command, KeySpec};
 
@@ -20,19 +22,19 @@ const SECOND: KeySpec = KeySpec::Range { first: 2, last: 2, step: 1 };
 const READ_KEYS: KeySpec = KeySpec::Custom(read::key_positions);
 
 pub(crate) const COMMANDS: &[Command] = &[
-    Command::new("xack", -4, Write, KeySpec::FIRST, pending::xack).only_adding_elements(),
-    Command::new("xadd", -5, Write, KeySpec::FIRST, entries::xadd).only_adding_elements(),
-    Command::new("xautoclaim", -6, Write, KeySpec::FIRST, pending::xautoclaim),
-    Command::new("xclaim", -6, Write, KeySpec::FIRST, pending::xclaim),
-    Command::new("xdel", -3, Write, KeySpec::FIRST, entries::xdel),
+    Command::write("xack", -4, pending::xack).only_adding_elements(),
+    Command::write("xadd", -5, entries::xadd).only_adding_elements(),
+    Command::write("xautoclaim", -6, pending::xautoclaim),
+    Command::write("xclaim", -6, pending::xclaim),
+    Command::write("xdel", -3, entries::xdel),
     Command::new("xgroup", -2, Write, SECOND, groups::xgroup),
     Command::new("xinfo", -2, Read, SECOND, info::xinfo),
-    Command::new("xlen", 2, Read, KeySpec::FIRST, entries::xlen),
-    Command::new("xpending", -3, Read, KeySpec::FIRST, pending::xpending),
-    Command::new("xrange", -4, Read, KeySpec::FIRST, entries::xrange),
+    Command::read("xlen", 2, entries::xlen),
+    Command::read("xpending", -3, pending::xpending),
+    Command::read("xrange", -4, |c, a| entries::xrange(c, a, Direction::Forward)),
     Command::new("xread", -4, Read, READ_KEYS, read::xread).blocking(),
     Command::new("xreadgroup", -7, Write, READ_KEYS, read::xreadgroup).blocking(),
-    Command::new("xrevrange", -4, Read, KeySpec::FIRST, entries::xrevrange),
-    Command::new("xsetid", -3, Write, KeySpec::FIRST, entries::xsetid),
-    Command::new("xtrim", -4, Write, KeySpec::FIRST, entries::xtrim),
+    Command::read("xrevrange", -4, |c, a| entries::xrange(c, a, Direction::Reverse)),
+    Command::write("xsetid", -3, entries::xsetid),
+    Command::write("xtrim", -4, entries::xtrim),
 ];

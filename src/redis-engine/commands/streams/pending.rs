@@ -12,7 +12,7 @@ use crate::arguments::{parse_integer, to_key, to_upper};
 use crate::command::{Argument, CommandError, CommandResult, Context};
 use crate::commands::streams::groups::{Delivery, no_group};
 use crate::commands::streams::ids::{parse_id, parse_range, parse_start};
-use crate::commands::streams::replies::{Page, collect_replies, entry_reply, id_reply};
+use crate::commands::streams::replies::{Page, entry_reply, id_reply};
 use crate::reply::RespValue;
 
 const DEFAULT_AUTOCLAIM_COUNT: usize = 100;
@@ -24,7 +24,7 @@ const MAX_AUTOCLAIM_COUNT: i64 = i64::MAX / 16;
 const EXAMINED_PER_CLAIM: usize = 10;
 
 /// Parses an integer, and treats a negative one as 0.
-fn parse_clamped(text: &[u8]) -> Result<u64, CommandError> {
+fn parse_clamped(text: &[u8]) -> CommandResult<u64> {
     Ok(parse_integer(text)?.try_into().unwrap_or(0))
 }
 
@@ -51,30 +51,24 @@ struct PendingQuery<'a> {
     consumer: Option<&'a Argument>,
 }
 
-impl<'a> PendingQuery<'a> {
-    fn parse(mut arguments: &'a [Argument]) -> Result<PendingQuery<'a>, CommandError> {
-        let mut min_idle_ms = 0;
-        if let [name, value, rest @ ..] = arguments
-            && name.eq_ignore_ascii_case(b"IDLE")
-        {
-            min_idle_ms = parse_clamped(value)?;
-            arguments = rest;
-        }
-        let ([start, end, count] | [start, end, count, _]) = arguments else {
-            return Err(CommandError::Syntax);
-        };
-        let limit = parse_clamped(count)? as usize;
-        Ok(PendingQuery {
-            min_idle_ms,
-            ids: parse_range(start, end)?,
-            limit,
-            consumer: arguments.get(3),
-        })
+fn parse_query(mut arguments: &[Argument]) -> CommandResult<PendingQuery<'_>> {
+    let mut min_idle_ms = 0;
+    if let [name, value, rest @ ..] = arguments
+        && name.eq_ignore_ascii_case(b"IDLE")
+    {
+        min_idle_ms = parse_clamped(value)?;
+        arguments = rest;
     }
+    let ([start, end, count] | [start, end, count, _]) = arguments else {
+        return Err(CommandError::Syntax);
+    };
+    let limit = parse_clamped(count)? as usize;
+    let ids = parse_range(start, end)?;
+    Ok(PendingQuery { min_idle_ms, ids, limit, consumer: arguments.get(3) })
 }
 
 pub(super) fn xpending(context: &mut Context<'_, '_>, arguments: &[Argument]) -> CommandResult {
-    let query = (arguments.len() > 3).then(|| PendingQuery::parse(&arguments[3..])).transpose()?;
+    let query = (arguments.len() > 3).then(|| parse_query(&arguments[3..])).transpose()?;
     let key = to_key(&arguments[1]);
     let missing = || no_group(&key, &arguments[2]);
     let stream = Stream::load(context.transaction, &key)?.ok_or_else(missing)?;
@@ -104,7 +98,7 @@ fn list_pending(
         };
         filter.consumer = Some(consumer.id);
     }
-    collect_replies(context, group.select_pending(transaction, &filter)?, |entry| {
+    context.collect_replies(group.select_pending(transaction, &filter)?, |entry| {
         Ok(RespValue::Array(vec![
             id_reply(entry.id),
             RespValue::Bulk(group.consumer(transaction, entry.consumer)?.name),
@@ -168,7 +162,7 @@ enum Claim {
 }
 
 impl ClaimOptions {
-    fn parse(arguments: &[Argument], now_ms: u64) -> Result<ClaimOptions, CommandError> {
+    fn parse(arguments: &[Argument], now_ms: u64) -> CommandResult<ClaimOptions> {
         let mut options = ClaimOptions::default();
         let mut arguments = arguments.iter();
         while let Some(name) = arguments.next() {
@@ -195,7 +189,7 @@ impl ClaimOptions {
         delivery: &mut Delivery,
         id: EntryId,
         pending: Option<PendingEntry>,
-    ) -> Result<Claim, CommandError> {
+    ) -> CommandResult<Claim> {
         let now_ms = delivery.now_ms;
         let Delivery { stream, group, consumer, .. } = delivery;
         let is_idle =

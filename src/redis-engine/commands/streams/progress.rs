@@ -9,7 +9,7 @@ use coterie_core::collection::stream::group::GroupCursor;
 use coterie_core::collection::stream::{Stream, StreamCounters};
 use coterie_core::listing::Direction;
 
-use crate::command::CommandError;
+use crate::command::CommandResult;
 
 /// The state of a stream from which the progress of its groups is derived.
 pub(super) struct Progress {
@@ -22,7 +22,7 @@ impl Progress {
     pub(super) fn new(
         transaction: &ShardTransaction<'_>,
         stream: &Stream,
-    ) -> Result<Progress, CommandError> {
+    ) -> CommandResult<Progress> {
         let first_id = stream.first_id(transaction, Direction::Forward)?;
         Ok(Progress { counters: stream.counters, len: stream.len(), first_id })
     }
@@ -33,7 +33,7 @@ impl Progress {
         stream: &Stream,
         cursor: GroupCursor,
         ids: &[EntryId],
-    ) -> Result<GroupCursor, CommandError> {
+    ) -> CommandResult<GroupCursor> {
         let (Some(&first), Some(&last)) = (ids.first(), ids.last()) else { return Ok(cursor) };
         let entries_read = match cursor.entries_read {
             // The usual case needs no further reads.

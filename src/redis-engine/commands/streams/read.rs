@@ -36,7 +36,7 @@ struct ReadRequest<'a> {
 }
 
 impl<'a> ReadRequest<'a> {
-    fn parse(arguments: &'a [Argument]) -> Result<ReadRequest<'a>, CommandError> {
+    fn parse(arguments: &'a [Argument]) -> CommandResult<ReadRequest<'a>> {
         let mut request = ReadRequest::default();
         let mut rest = arguments.get(1..).unwrap_or_default().iter();
         let mut next = || rest.next().ok_or(CommandError::Syntax);
@@ -65,7 +65,7 @@ impl<'a> ReadRequest<'a> {
     fn read_each(
         &self,
         transaction: &mut ShardTransaction<'_>,
-        mut read: impl FnMut(&mut ShardTransaction<'_>, usize, &mut Page) -> Result<bool, CommandError>,
+        mut read: impl FnMut(&mut ShardTransaction<'_>, usize, &mut Page) -> CommandResult<bool>,
     ) -> CommandResult {
         transaction.reserve_memory(self.keys.len() * WAIT_MEMORY_BYTES)?;
         let mut unused_bytes = Page::max_bytes(transaction);
@@ -92,7 +92,7 @@ impl<'a> ReadRequest<'a> {
     }
 }
 
-fn parse_block_ms(text: &[u8]) -> Result<u64, CommandError> {
+fn parse_block_ms(text: &[u8]) -> CommandResult<u64> {
     let block_ms = parse_integer(text)
         .map_err(|_| CommandError::invalid("timeout is not an integer or out of range"))?;
     block_ms.try_into().map_err(|_| CommandError::invalid("timeout is negative"))
@@ -134,7 +134,7 @@ fn resolve_id(
     transaction: &ShardTransaction<'_>,
     stream: Option<&Stream>,
     text: &[u8],
-) -> Result<EntryId, CommandError> {
+) -> CommandResult<EntryId> {
     match (text, stream) {
         (b"$" | b"+", None) => Ok(EntryId::MIN),
         (b"$", Some(stream)) => Ok(stream.last_id()),
@@ -153,7 +153,7 @@ fn fill_page(
     stream: &Stream,
     after: EntryId,
     page: &mut Page,
-) -> Result<Vec<EntryId>, CommandError> {
+) -> CommandResult<Vec<EntryId>> {
     let mut ids = Vec::new();
     if after >= stream.last_id() {
         return Ok(ids);
@@ -200,7 +200,7 @@ fn deliver_new(
     delivery: &mut Delivery,
     is_noack: bool,
     page: &mut Page,
-) -> Result<bool, CommandError> {
+) -> CommandResult<bool> {
     let Delivery { stream, group, consumer, now_ms, .. } = delivery;
     let ids = fill_page(transaction, stream, group.cursor().last_delivered_id, page)?;
     group.set_cursor(Progress::advance(transaction, stream, group.cursor(), &ids)?);
@@ -221,7 +221,7 @@ fn deliver_again(
     delivery: &mut Delivery,
     ids: RangeInclusive<EntryId>,
     page: &mut Page,
-) -> Result<bool, CommandError> {
+) -> CommandResult<bool> {
     let Delivery { stream, group, consumer, now_ms, .. } = delivery;
     let limit = page.max_redeliveries();
     let filter =

@@ -3,7 +3,7 @@
 use coterie_core::collection::store::transaction::ShardTransaction;
 use coterie_core::collection::stream::entry::{EntryId, StreamEntry};
 
-use crate::command::{CommandError, CommandResult, Context};
+use crate::command::CommandResult;
 use crate::reply::RespValue;
 
 /// A page may use one in this many bytes of the reply limit. The rest leaves space for a last entry
@@ -22,24 +22,6 @@ pub(super) fn entry_reply(entry: StreamEntry) -> RespValue {
     let fields = entry.fields.into_iter().flat_map(|(name, value)| [name, value]);
     let fields = RespValue::Array(fields.map(RespValue::Bulk).collect());
     RespValue::Array(vec![id_reply(entry.id), fields])
-}
-
-/// Converts `items` to an array. Fails as soon as it exceeds the reply limit or the working memory.
-pub(super) fn collect_replies<T>(
-    context: &Context<'_, '_>,
-    items: impl IntoIterator<Item = T>,
-    convert: impl Fn(T) -> CommandResult,
-) -> CommandResult {
-    let mut replies = Vec::new();
-    let mut bytes = 0;
-    for item in items {
-        let reply = convert(item)?;
-        bytes += reply.size_bytes();
-        context.check_reply_size(bytes)?;
-        context.reserve_for(&reply)?;
-        replies.push(reply);
-    }
-    Ok(RespValue::Array(replies))
 }
 
 /// The entries for a command that consumers call in a loop. Such a command returns fewer entries
@@ -75,7 +57,7 @@ impl Page {
         &mut self,
         transaction: &ShardTransaction<'_>,
         reply: RespValue,
-    ) -> Result<(), CommandError> {
+    ) -> CommandResult<()> {
         let bytes = reply.memory_bytes();
         transaction.reserve_memory(bytes)?;
         self.used_bytes += bytes;
