@@ -185,7 +185,10 @@ pub fn parse_pairs<'a>(
     }
 }
 
-/// Splits the arguments after the name into one group for each key. A group starts with its key.
+/// The arguments after the name of a command, in one group for each key. A group starts with its key.
+pub type KeyGroups<'a> = Chunks<'a, Argument>;
+
+/// Splits the arguments of a command by key.
 ///
 /// The command must work in a quorum keyspace or across shards.
 ///
@@ -194,7 +197,7 @@ pub fn parse_pairs<'a>(
 pub fn key_groups<'a>(
     command: &Command,
     arguments: &'a [Argument],
-) -> CommandResult<Chunks<'a, Argument>> {
+) -> CommandResult<KeyGroups<'a>> {
     Ok(match command.keys {
         keys if keys.is_single() => arguments[1..].chunks(arguments.len()),
         KeySpec::Range { step: 2, .. } => {

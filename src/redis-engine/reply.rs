@@ -41,6 +41,9 @@ pub enum RespValue {
     Error(String),
 }
 
+/// A reply or an intermediate result, or the error reply to send instead.
+pub type RespResult<T = RespValue> = Result<T, RespValue>;
+
 /// The reply `OK`.
 pub const OK: RespValue = RespValue::simple("OK");
 

@@ -12,7 +12,7 @@ use coterie_node::context::audit::{
 use coterie_node::service::Node;
 use coterie_redis_engine::arguments::to_upper;
 use coterie_redis_engine::command::Argument;
-use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::reply::{RespResult, RespValue};
 use coterie_redis_engine::route::{DatabaseCommand, Route, ServerCommand};
 use coterie_redis_engine::table;
 
@@ -42,10 +42,7 @@ const SUBCOMMAND_EVENTS: [&str; 9] = [
 
 /// Rejects a subcommand that neither has an event nor is listed here as needing none. A new
 /// subcommand therefore cannot run unaudited by oversight.
-pub(crate) fn check_subcommand(
-    command: ServerCommand,
-    arguments: &[Argument],
-) -> Result<(), RespValue> {
+pub(crate) fn check_subcommand(command: ServerCommand, arguments: &[Argument]) -> RespResult<()> {
     let (name, unaudited) = match command {
         ServerCommand::Client => {
             ("CLIENT", "GETNAME ID INFO LIST NO-EVICT NO-TOUCH SETINFO SETNAME")

@@ -12,7 +12,7 @@ use coterie_net::connections::ConnectionState;
 use coterie_node::service::Node;
 use coterie_redis_engine::arguments::{parse_integer, to_upper, to_value};
 use coterie_redis_engine::command::{Argument, CommandError};
-use coterie_redis_engine::reply::{OK, RespValue};
+use coterie_redis_engine::reply::{OK, RespResult, RespValue};
 use parking_lot::Mutex;
 
 use crate::database::DatabaseName;
@@ -59,7 +59,7 @@ impl Client {
         self.connection.number + 1
     }
 
-    pub(crate) fn set_name(&self, name: &Argument) -> Result<(), RespValue> {
+    pub(crate) fn set_name(&self, name: &Argument) -> RespResult<()> {
         self.labels.lock().name = check_label("Client names", name)?;
         Ok(())
     }
@@ -119,7 +119,7 @@ pub(crate) fn has_subscriptions(counts: SubscriptionCounts) -> bool {
     counts.channels + counts.patterns + counts.shard_channels > 0
 }
 
-fn check_label(subject: &str, label: &Argument) -> Result<Argument, RespValue> {
+fn check_label(subject: &str, label: &Argument) -> RespResult<Argument> {
     if label.iter().all(u8::is_ascii_graphic) {
         return Ok(label.clone());
     }
@@ -129,7 +129,7 @@ fn check_label(subject: &str, label: &Argument) -> Result<Argument, RespValue> {
 }
 
 /// Keeps the clients of the type that `CLIENT LIST TYPE` or `CLIENT KILL TYPE` names.
-fn retain_type(clients: &mut Vec<Arc<Client>>, name: &[u8]) -> Result<(), RespValue> {
+fn retain_type(clients: &mut Vec<Arc<Client>>, name: &[u8]) -> RespResult<()> {
     match &*to_upper(name) {
         "NORMAL" => clients.retain(|client| !client.is_subscribed()),
         "PUBSUB" => clients.retain(|client| client.is_subscribed()),
@@ -187,7 +187,7 @@ impl ClientRegistry {
         node: &Node,
         current: &Client,
         arguments: &[Argument],
-    ) -> Result<RespValue, RespValue> {
+    ) -> RespResult {
         match (&*to_upper(&arguments[1]), &arguments[2..]) {
             ("ID", []) => Ok(RespValue::count(current.id())),
             ("GETNAME", []) => {
@@ -219,12 +219,7 @@ impl ClientRegistry {
         }
     }
 
-    fn list(
-        &self,
-        node: &Node,
-        current: &Client,
-        filter: &[Argument],
-    ) -> Result<RespValue, RespValue> {
+    fn list(&self, node: &Node, current: &Client, filter: &[Argument]) -> RespResult {
         let mut clients = self.accessible(node, current, Permission::Observe);
         match filter {
             [] => {}
@@ -240,12 +235,7 @@ impl ClientRegistry {
     }
 
     /// Closes the connections that match all filters, and returns their number.
-    fn kill(
-        &self,
-        node: &Node,
-        current: &Client,
-        filters: &[Argument],
-    ) -> Result<usize, RespValue> {
+    fn kill(&self, node: &Node, current: &Client, filters: &[Argument]) -> RespResult<usize> {
         let mut clients = self.accessible(node, current, Permission::Operate);
         let mut skips_current = true;
         for filter in filters.chunks(2) {

@@ -1,11 +1,10 @@
 //! Describes the commands in the table, for the `COMMAND` command and for the documentation.
 
-use coterie_core::shard::procedure::call::CallMode;
 use coterie_core::types::MergeStrategy;
 use coterie_redis_engine::arguments::{to_upper, to_value};
 use coterie_redis_engine::command::{Argument, Command, CommandError, Effect, KeySpec};
 use coterie_redis_engine::glob::{check_pattern, glob_match};
-use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::reply::{RespResult, RespValue};
 use coterie_redis_engine::route::{QuorumOperation, Route, SessionCommand};
 use coterie_redis_engine::table::{self, FAMILIES};
 
@@ -13,14 +12,6 @@ use crate::errors::unknown_subcommand;
 
 /// Maximum number of names in `COMMAND INFO` or `COMMAND DOCS`.
 const MAX_DESCRIBED_COMMANDS: usize = 1000;
-
-/// Returns the mode of a procedure call that contains `command`.
-pub(crate) fn call_mode(command: &Command) -> CallMode {
-    match command.effect {
-        Effect::Read => CallMode::ReadOnly,
-        Effect::Write => CallMode::Write,
-    }
-}
 
 /// Returns the title of the family of `command`.
 fn family_of(command: &Command) -> &'static str {
@@ -131,11 +122,11 @@ pub fn commands() -> impl Iterator<Item = CommandInfo> {
 }
 
 /// Executes the Redis `COMMAND` command.
-pub(crate) fn run_command_command(arguments: &[Argument]) -> Result<RespValue, RespValue> {
+pub(crate) fn run_command_command(arguments: &[Argument]) -> RespResult {
     let subcommand = arguments.get(1).map_or_else(|| "INFO".to_owned(), |name| to_upper(name));
     let list = |is_listed: &dyn Fn(&str) -> bool| {
         let names = table::all().map(|command| command.name).filter(|name| is_listed(name));
-        RespValue::Array(names.map(RespValue::bulk).collect())
+        RespValue::bulks(names)
     };
     Ok(match (&*subcommand, arguments.get(2..).unwrap_or_default()) {
         ("INFO" | "DOCS", names) if names.len() > MAX_DESCRIBED_COMMANDS => {
@@ -168,11 +159,9 @@ pub(crate) fn run_command_command(arguments: &[Argument]) -> Result<RespValue, R
         ("DOCS", names) => {
             let entry = |command: &Command| {
                 let group = RespValue::bulk(family_of(command).to_ascii_lowercase());
-                [RespValue::bulk(command.name), RespValue::map([("group", group)])]
+                (command.name, RespValue::map([("group", group)]))
             };
-            RespValue::Map(
-                names.iter().filter_map(|name| table::find(name)).flat_map(entry).collect(),
-            )
+            RespValue::map(names.iter().filter_map(|name| table::find(name)).map(entry))
         }
         ("GETKEYS", command) => {
             let spec = table::resolve(command).map_err(|error| match error {

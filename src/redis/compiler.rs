@@ -15,7 +15,7 @@ use coterie_node::context::env::run_blocking;
 use coterie_node::context::fair_semaphore::FairSemaphore;
 use coterie_node::service::Node;
 use coterie_redis_engine::command::{Argument, CommandError, ScriptLimits};
-use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::reply::RespResult;
 use coterie_redis_engine::script::check_syntax;
 use parking_lot::Mutex;
 
@@ -24,15 +24,10 @@ use crate::errors::error_reply;
 /// The CPU time limit for the first attempt to compile a script, in milliseconds.
 const SHORT_ATTEMPT_MS: u64 = 20;
 
-/// The maximum size of a script's Lua heap.
-const MAX_SCRIPT_MEMORY_BYTES: u64 = 64 << 20;
-
 /// Returns the CPU time and memory limits for scripts.
 pub(crate) fn script_limits(config: &Config) -> ScriptLimits {
-    ScriptLimits {
-        max_time_ms: config.redis.script_timeout.as_millis() as u64,
-        max_memory_bytes: MAX_SCRIPT_MEMORY_BYTES,
-    }
+    let max_time_ms = config.redis.script_timeout.as_millis() as u64;
+    ScriptLimits { max_time_ms, ..ScriptLimits::default() }
 }
 
 /// Schedules script compilations on two queues: one for short attempts and one for long attempts.
@@ -57,7 +52,7 @@ impl Compiler {
         &self,
         source: &Argument,
         budget: &Arc<ByteBudget>,
-    ) -> Result<(), RespValue> {
+    ) -> RespResult<()> {
         let limits = script_limits(&self.node.config);
         let short =
             ScriptLimits { max_time_ms: limits.max_time_ms.min(SHORT_ATTEMPT_MS), ..limits };

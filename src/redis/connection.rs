@@ -173,10 +173,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
             self.session.update_user();
             // The bytes of received commands count against the memory budget until the replies to
             // those commands are sent. The port limits the memory of unauthenticated clients.
-            let budget = self.session.memory_share();
+            let budget = self.session.replies.budget();
             let mut share = self.is_authenticated().then(|| budget.new_reservation());
             if let Some(share) = &mut share {
-                share.force_grow(self.session.transaction_memory_bytes());
+                share.force_grow(self.session.transaction.bytes);
             }
             if self.session.is_subscribed() {
                 self.send_messages_until_input().await?;
@@ -255,7 +255,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
             // Count pipelined commands as two open requests instead of one. When a connection has
             // several open requests, its task lets other tasks run before it continues.
             let pipelined = (commands.len() > 1).then(|| RequestGuard::new(&self.connection));
-            let read_ahead = self.session.memory_share().new_reservation();
+            let read_ahead = self.session.replies.budget().new_reservation();
             let progress = {
                 let abandonment = self.abandonment;
                 let work = pin!(self.session.execute(&mut commands));
@@ -279,7 +279,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
             }
             // This comes first, because a pop with an unknown outcome has no reply. The client would
             // read the error below as that reply.
-            if self.session.must_close() {
+            if self.session.must_close {
                 return Err(None);
             }
             if self.abandonment.has_cancelled() {
@@ -369,7 +369,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
         }
         let request = RequestGuard::new(&self.connection);
         let out = match self.is_authenticated() {
-            true => request.track_response_chunk(Bytes::from(out), self.session.memory_share()),
+            true => request.track_response_chunk(Bytes::from(out), self.session.replies.budget()),
             false => request.track_unauthenticated_response_chunk(Bytes::from(out)),
         };
         drop(request);

@@ -21,7 +21,7 @@ use coterie_redis_engine::arguments::{to_key, to_value};
 use coterie_redis_engine::batch::{CommandArguments, Unit};
 use coterie_redis_engine::command::{Argument, Command, Effect};
 use coterie_redis_engine::options::key_groups;
-use coterie_redis_engine::reply::{OK, RespValue};
+use coterie_redis_engine::reply::{OK, RespResult, RespValue};
 use coterie_redis_engine::route::CrossShardOperation;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -73,33 +73,29 @@ pub(crate) async fn execute(
     command: &Command,
     operation: CrossShardOperation,
     arguments: &[Argument],
-) -> RespValue {
-    let items: Vec<&[Argument]> = match key_groups(command, arguments) {
-        Ok(groups) => groups.collect(),
-        Err(error) => return reject(database, arguments, error.into()),
+) -> RespResult {
+    let reject = |error: RespValue| {
+        database.recorder().reject_command(arguments, &error);
+        error
     };
+    let groups = key_groups(command, arguments).map_err(|error| reject(error.into()))?;
+    let items: Vec<&[Argument]> = groups.clone().collect();
     let is_read_only = command.effect == Effect::Read;
     if items.len() > MAX_CROSS_SHARD_KEYS {
-        if operation == CrossShardOperation::Set
-            && let Err(error) = database.check_sizes(&arguments[0], &mut items.iter().copied())
-        {
-            return error;
+        match operation {
+            CrossShardOperation::Get | CrossShardOperation::Exists => {}
+            CrossShardOperation::Delete => database.authorize_each(&Operation::Delete, groups)?,
+            CrossShardOperation::Set => {
+                database.check_sizes(&arguments[0], groups.clone())?;
+                let put = Operation::Put { value: Bytes::new(), ttl: None };
+                database.authorize_each(&put, groups)?;
+            }
+            CrossShardOperation::SetIfAllAbsent => {
+                let subject = format!("MSETNX with more than {MAX_CROSS_SHARD_KEYS} keys");
+                return Err(reject(cross_slot_error(database, &subject)));
+            }
         }
-        let write = match operation {
-            CrossShardOperation::Set => Some(Operation::Put { value: Bytes::new(), ttl: None }),
-            CrossShardOperation::Delete => Some(Operation::Delete),
-            _ => None,
-        };
-        if let Some(write) = write
-            && let Err(error) = database.authorize_each_key(&write, &mut items.iter().copied())
-        {
-            return error;
-        }
-        if operation != CrossShardOperation::SetIfAllAbsent {
-            return execute_in_each_shard(database, command, &items).await;
-        }
-        let subject = format!("MSETNX with more than {MAX_CROSS_SHARD_KEYS} keys");
-        return reject(database, arguments, cross_slot_error(database, &subject));
+        return execute_in_each_shard(database, command, &items).await;
     }
     let actions = build_transaction(operation, &items);
     let results = match operation {
@@ -117,12 +113,7 @@ pub(crate) async fn execute(
         Err(error) if is_read_only => read_error_reply(error),
         Err(error) => error_reply(error),
     };
-    database.client.replies.admit(reply, is_read_only)
-}
-
-fn reject(database: &Database<'_>, arguments: &[Argument], error: RespValue) -> RespValue {
-    database.recorder().reject_command(arguments, &error);
-    error
+    Ok(database.client.replies.admit(reply, is_read_only))
 }
 
 /// Runs a read-only transaction, even if the values exceed the size limit for its results.
@@ -137,7 +128,7 @@ async fn read_values(
     let env = &database.client.node.local.env;
     let deadline = env.now() + database.timeout();
     let mut large_values: Vec<LargeValue> = Vec::new();
-    let mut reservation = database.client.replies.new_reservation();
+    let mut reservation = database.client.replies.budget().new_reservation();
     let mut backoff = Backoff::new(MIN_REREAD_DELAY, MAX_REREAD_DELAY, env.random());
     let mut has_read_values = false;
     loop {
@@ -298,7 +289,7 @@ async fn execute_in_each_shard(
     database: &Database<'_>,
     command: &Command,
     items: &[&[Argument]],
-) -> RespValue {
+) -> RespResult {
     let mut positions_by_shard: BTreeMap<PartitionId, Vec<usize>> = BTreeMap::new();
     for (position, item) in items.iter().enumerate() {
         let shard = database.layout.shard_of(&to_key(&item[0])).unwrap_or(PartitionId(0));
@@ -313,19 +304,17 @@ async fn execute_in_each_shard(
     database.client.replies.start_command();
     let replies = join_all(calls).await;
     if command.cross_shard == Some(CrossShardOperation::Get) {
-        if let Err(error) = database.client.replies.check_read_size() {
-            return error;
-        }
+        database.client.replies.check_read_size()?;
         let mut values = vec![RespValue::Null; items.len()];
         for (positions, reply) in positions_by_shard.values().zip(replies) {
-            let RespValue::Array(found) = reply else { return reply };
+            let RespValue::Array(found) = reply else { return Err(reply) };
             positions.iter().zip(found).for_each(|(position, value)| values[*position] = value);
         }
-        return RespValue::Array(values);
+        return Ok(RespValue::Array(values));
     }
     let parts = positions_by_shard.values().zip(&replies);
     let applied =
         parts.filter(|(_, reply)| command.effect != Effect::Read && reply.error_text().is_none());
     let applied_keys = applied.map(|(positions, _)| positions.len()).sum();
-    combine_parts(replies, applied_keys, items.len())
+    Ok(combine_parts(replies, applied_keys, items.len()))
 }

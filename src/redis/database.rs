@@ -15,7 +15,8 @@ use coterie_node::service::Node;
 use coterie_node::service::procedures::KeyspaceLayout;
 use coterie_redis_engine::arguments::to_key;
 use coterie_redis_engine::command::Argument;
-use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::options::KeyGroups;
+use coterie_redis_engine::reply::{RespResult, RespValue};
 
 use crate::abandonment::Abandonment;
 use crate::errors::{error_reply, read_error_reply};
@@ -104,7 +105,7 @@ impl Databases {
     }
 
     /// Returns the database that the argument of `SELECT` names: a number or a keyspace name.
-    pub(crate) fn find(&self, argument: &[u8]) -> Result<DatabaseName, RespValue> {
+    pub(crate) fn find(&self, argument: &[u8]) -> RespResult<DatabaseName> {
         if argument.first().is_some_and(u8::is_ascii_alphabetic) {
             let keyspace = String::from_utf8_lossy(argument);
             let numbered = self.names.iter().find(|name| *name.keyspace == *keyspace).cloned();
@@ -125,7 +126,7 @@ impl Databases {
         &self,
         client: DatabaseClient<'a>,
         name: &DatabaseName,
-    ) -> Result<Database<'a>, RespValue> {
+    ) -> RespResult<Database<'a>> {
         match Database::open(client, name).await? {
             Some(database) => Ok(database),
             None => Box::pin(self.create(client, name)).await,
@@ -136,7 +137,7 @@ impl Databases {
         &self,
         client: DatabaseClient<'a>,
         name: &DatabaseName,
-    ) -> Result<Database<'a>, RespValue> {
+    ) -> RespResult<Database<'a>> {
         let DatabaseClient { node, caller, .. } = client;
         let keyspace = &name.keyspace;
         let required = RequiredAccess::Cluster(Permission::Admin);
@@ -212,7 +213,7 @@ impl<'a> Database<'a> {
     pub(crate) async fn open(
         client: DatabaseClient<'a>,
         name: &DatabaseName,
-    ) -> Result<Option<Database<'a>>, RespValue> {
+    ) -> RespResult<Option<Database<'a>>> {
         // Looking up an unknown keyspace reads the system group, so it gets the same timeout as a
         // request to a strong keyspace.
         let mut options = RequestOptions {
@@ -263,11 +264,7 @@ impl<'a> Database<'a> {
     /// Checks all key and value sizes of a command before it is split into requests, so that an
     /// oversized argument cannot leave it partially applied. Each group is a key and, optionally,
     /// its value.
-    pub(crate) fn check_sizes(
-        &self,
-        name: &Argument,
-        groups: &mut dyn Iterator<Item = &[Argument]>,
-    ) -> Result<(), RespValue> {
+    pub(crate) fn check_sizes(&self, name: &Argument, groups: KeyGroups<'_>) -> RespResult<()> {
         for group in groups {
             let value_bytes = group.get(1).map_or(0, |value| value.len());
             if let Err(error) =
@@ -284,11 +281,11 @@ impl<'a> Database<'a> {
 
     /// Checks the permissions for `operation` on all keys of a command before it is split into
     /// requests, so that a denial cannot leave it partially applied. Each group starts with a key.
-    pub(crate) fn authorize_each_key(
+    pub(crate) fn authorize_each(
         &self,
         operation: &Operation,
-        groups: &mut dyn Iterator<Item = &[Argument]>,
-    ) -> Result<(), RespValue> {
+        groups: KeyGroups<'_>,
+    ) -> RespResult<()> {
         let mut requests = groups.map(|group| Request {
             key: to_key(&group[0]),
             operation: operation.clone(),

@@ -22,7 +22,7 @@ use coterie_node::service::broadcast::TopicAction;
 use coterie_redis_engine::arguments::{to_key, to_upper};
 use coterie_redis_engine::command::{Argument, CommandError, Publication};
 use coterie_redis_engine::glob::{check_pattern, glob_match, literal_prefix};
-use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::reply::{RespResult, RespValue};
 
 use crate::errors::{error_reply, unknown_subcommand};
 use crate::sentinel::{SWITCH_CHANNEL, SwitchAnnouncer, is_event_channel};
@@ -98,11 +98,7 @@ impl PubSub {
     }
 
     /// Checks that `caller` may publish `message`.
-    pub(crate) fn check_publish(
-        &self,
-        caller: &Caller,
-        message: &TopicMessage,
-    ) -> Result<(), RespValue> {
+    pub(crate) fn check_publish(&self, caller: &Caller, message: &TopicMessage) -> RespResult<()> {
         self.node.broadcasts.check_message_size(message).map_err(error_reply)?;
         self.authorize(caller, TopicAction::Publish, message.topic.as_bytes())?;
         if is_event_channel(message.topic.as_bytes()) {
@@ -141,15 +137,9 @@ impl PubSub {
     }
 
     /// Executes `PUBSUB`. The replies cover all reachable nodes.
-    pub(crate) async fn run_pubsub_command(
-        &self,
-        caller: &Caller,
-        arguments: &[Argument],
-    ) -> RespValue {
-        let [_, subcommand, rest @ ..] = arguments else {
-            return CommandError::WrongArity("pubsub").into();
-        };
-        let reply = match (to_upper(subcommand).as_str(), rest) {
+    pub(crate) async fn run_command(&self, caller: &Caller, arguments: &[Argument]) -> RespResult {
+        let rest = &arguments[2..];
+        match (to_upper(&arguments[1]).as_str(), rest) {
             ("CHANNELS", [] | [_]) => self.list_channels(caller, CHANNEL_NAMESPACE, rest).await,
             ("SHARDCHANNELS", [] | [_]) => {
                 self.list_channels(caller, SHARD_CHANNEL_NAMESPACE, rest).await
@@ -162,8 +152,7 @@ impl PubSub {
             ("NUMPAT", _) => Err(CommandError::WrongArity("pubsub|numpat").into()),
             ("HELP", []) => Ok(RespValue::Array(PUBSUB_HELP.map(RespValue::simple).into())),
             (name, _) => Err(unknown_subcommand("PUBSUB", name)),
-        };
-        reply.unwrap_or_else(|error| error)
+        }
     }
 
     /// Lists the channels that match an optional pattern and that `caller` may read.
@@ -172,7 +161,7 @@ impl PubSub {
         caller: &Caller,
         namespace: Namespace,
         pattern: &[Argument],
-    ) -> Result<RespValue, RespValue> {
+    ) -> RespResult {
         let pattern = pattern.first().map_or(&b"*"[..], |pattern| pattern);
         if pattern.len() > broadcast::MAX_TOPIC_BYTES {
             return Err(CommandError::invalid("the pattern is too long").into());
@@ -196,7 +185,7 @@ impl PubSub {
         caller: &Caller,
         namespace: Namespace,
         channels: &[Argument],
-    ) -> Result<RespValue, RespValue> {
+    ) -> RespResult {
         channels
             .iter()
             .try_for_each(|name| self.authorize(caller, TopicAction::Subscribe, name))?;
@@ -208,7 +197,7 @@ impl PubSub {
     }
 
     /// Counts the distinct patterns to which `caller` could subscribe itself.
-    async fn count_patterns(&self, caller: &Caller) -> Result<RespValue, RespValue> {
+    async fn count_patterns(&self, caller: &Caller) -> RespResult {
         let patterns = self.node.broadcasts.list_patterns(CHANNEL_NAMESPACE).await;
         let mut patterns = patterns.map_err(error_reply)?;
         patterns.retain(|pattern| self.may_read(caller, literal_prefix(&pattern.0)));
@@ -221,12 +210,7 @@ impl PubSub {
     }
 
     /// Checks that `caller` may use the channels that start with `prefix`, and audits a denial.
-    fn authorize(
-        &self,
-        caller: &Caller,
-        action: TopicAction,
-        prefix: &[u8],
-    ) -> Result<(), RespValue> {
+    fn authorize(&self, caller: &Caller, action: TopicAction, prefix: &[u8]) -> RespResult<()> {
         let keyspace = &self.keyspace;
         match self.node.broadcasts.authorize(caller, action, keyspace, prefix) {
             Err(denial @ RequestError::Denied(AccessError::Forbidden { .. })) => {
@@ -239,12 +223,7 @@ impl PubSub {
         }
     }
 
-    fn authorize_subscription(
-        &self,
-        caller: &Caller,
-        scope: Scope,
-        name: &[u8],
-    ) -> Result<(), RespValue> {
+    fn authorize_subscription(&self, caller: &Caller, scope: Scope, name: &[u8]) -> RespResult<()> {
         if scope == CHANNELS && is_event_channel(name) {
             let user = self.node.access.authorize(Some(caller), RequiredAccess::Authenticated);
             return user.map(drop).map_err(error_reply);
@@ -309,7 +288,7 @@ impl Subscriber {
     /// # Errors
     /// Returns the error to send before closing the connection: the client reads too slowly, has
     /// lost the permission for a subscription, or must move to another node.
-    pub(crate) async fn next_messages(&mut self) -> Result<Vec<RespValue>, RespValue> {
+    pub(crate) async fn next_messages(&mut self) -> RespResult<Vec<RespValue>> {
         let Some(active) = &mut self.active else { return std::future::pending().await };
         loop {
             // This precedes the wait, which starts again whenever the client sends a command.
@@ -335,7 +314,7 @@ impl Subscriber {
         label: &'static str,
         names: &[Argument],
         out: &mut Vec<RespValue>,
-    ) -> Result<(), RespValue> {
+    ) -> RespResult<()> {
         let pubsub = &self.pubsub;
         names.iter().try_for_each(|name| pubsub.authorize_subscription(caller, scope, name))?;
         if scope == PATTERNS {
@@ -371,7 +350,7 @@ impl Subscriber {
         label: &'static str,
         names: &[Argument],
         out: &mut Vec<RespValue>,
-    ) -> Result<(), RespValue> {
+    ) -> RespResult<()> {
         let mut names: Vec<Key> = names.iter().map(to_key).collect();
         let mut confirmations = Vec::new();
         let mut count = 0;
@@ -414,7 +393,7 @@ impl Subscriptions {
     }
 
     /// Checks that the caller may still hold all subscriptions.
-    fn check_permissions(&mut self, pubsub: &PubSub) -> Result<(), RespValue> {
+    fn check_permissions(&mut self, pubsub: &PubSub) -> RespResult<()> {
         let node = &pubsub.node;
         node.cluster.require_cluster_components().map_err(error_reply)?;
         node.cluster.check_permissions_not_outdated().map_err(error_reply)?;
@@ -447,7 +426,7 @@ impl Subscriptions {
         announcer.poll(node).into_iter().map(frame).collect()
     }
 
-    fn take_frames(&self, max_bytes: usize) -> Result<Vec<RespValue>, RespValue> {
+    fn take_frames(&self, max_bytes: usize) -> RespResult<Vec<RespValue>> {
         let deliveries = self.subscriber.take(max_bytes).map_err(CommandError::invalid)?;
         Ok(deliveries.into_iter().map(message_frame).collect())
     }

@@ -10,7 +10,6 @@
 //! The command table maps each command to a request, and the engine parses the command's arguments.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::slice::Chunks;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,10 +32,10 @@ use coterie_redis_engine::arguments::{parse_integer, substring, to_key, to_value
 use coterie_redis_engine::batch::Unit;
 use coterie_redis_engine::command::{Argument, CommandError};
 use coterie_redis_engine::options::{
-    StringWrite, key_groups, parse_decrement, parse_expire_time, parse_increment, parse_offsets,
-    parse_pairs,
+    KeyGroups, StringWrite, key_groups, parse_decrement, parse_expire_time, parse_increment,
+    parse_offsets, parse_pairs,
 };
-use coterie_redis_engine::reply::{OK, RespValue};
+use coterie_redis_engine::reply::{OK, RespResult, RespValue};
 use coterie_redis_engine::route::{HashRead, KeyRead, KeyWrite, QuorumOperation};
 use coterie_redis_engine::scan::{ScanTarget, parse_cursor};
 use coterie_redis_engine::table;
@@ -63,7 +62,7 @@ struct KeyCommand<'a> {
 struct ParsedCommand<'a> {
     operation: QuorumOperation,
     arguments: &'a [Argument],
-    groups: Chunks<'a, Argument>,
+    groups: KeyGroups<'a>,
 }
 
 impl<'a> ParsedCommand<'a> {
@@ -100,7 +99,9 @@ pub(crate) async fn execute(database: &Database<'_>, units: &[Unit]) -> Vec<Resp
         execute_pipeline(database, &pending, &mut replies).await;
         pending.clear();
         replies.push(match parsed {
-            Ok(command) => execute_multi_key(database, &command).await,
+            Ok(command) => {
+                execute_multi_key(database, &command).await.unwrap_or_else(|error| error)
+            }
             Err(error) => database.recorder().reject_unit(unit, error),
         });
     }
@@ -127,10 +128,7 @@ fn is_record_keyspace(database: &Database<'_>) -> bool {
 }
 
 /// Rejects a command that needs a record keyspace in any other keyspace.
-fn check_merge_strategy(
-    database: &Database<'_>,
-    command: &KeyCommand<'_>,
-) -> Result<(), RespValue> {
+fn check_merge_strategy(database: &Database<'_>, command: &KeyCommand<'_>) -> RespResult<()> {
     let missing = command.operation.record_feature().filter(|_| !is_record_keyspace(database));
     let Some(feature) = missing else { return Ok(()) };
     let error = not_available(database, feature);
@@ -139,7 +137,7 @@ fn check_merge_strategy(
 }
 
 /// Parses the command in `unit`. Fails if quorum keyspaces do not support it.
-fn parse_unit<'a>(database: &Database<'_>, unit: &'a Unit) -> Result<ParsedCommand<'a>, RespValue> {
+fn parse_unit<'a>(database: &Database<'_>, unit: &'a Unit) -> RespResult<ParsedCommand<'a>> {
     let Unit::Command(arguments) = unit else { return Err(unsupported(database, "a transaction")) };
     let command = table::resolve(arguments)?;
     let operation = command.quorum.ok_or_else(|| unsupported(database, "this command"))?;
@@ -201,42 +199,33 @@ async fn execute_group<K>(database: &Database<'_>, group: &mut [Slot<'_, K>]) {
 }
 
 /// Executes a multi-key command as one request for each key.
-async fn execute_multi_key(database: &Database<'_>, command: &ParsedCommand<'_>) -> RespValue {
+async fn execute_multi_key(database: &Database<'_>, command: &ParsedCommand<'_>) -> RespResult {
     let parts: Vec<_> = command.parts().collect();
     let is_write = matches!(command.operation, QuorumOperation::Write(_));
-    if let Err(error) = database.check_sizes(&command.arguments[0], &mut command.groups.clone()) {
-        return error;
-    }
+    database.check_sizes(&command.arguments[0], command.groups.clone())?;
     // Authorize all keys of a write first, so that a denial cannot leave it partially applied. A
     // read needs no such check, because it has no effect.
-    let operations = match command.operation {
-        QuorumOperation::Read(_) => Vec::new(),
-        QuorumOperation::Write(KeyWrite::Delete) if is_record_keyspace(database) => {
-            vec![Operation::Delete]
+    let authorize =
+        |operation: Operation| database.authorize_each(&operation, command.groups.clone());
+    if command.operation == QuorumOperation::Write(KeyWrite::Delete) {
+        if !is_record_keyspace(database) {
+            authorize(Operation::Get { one: false })?;
         }
-        QuorumOperation::Write(KeyWrite::Delete) => {
-            vec![Operation::Get { one: false }, Operation::Delete]
-        }
-        QuorumOperation::Write(_) => vec![Operation::Put { value: Bytes::new(), ttl: None }],
-    };
-    for operation in &operations {
-        if let Err(error) = database.authorize_each_key(operation, &mut command.groups.clone()) {
-            return error;
-        }
+        authorize(Operation::Delete)?;
+    } else if is_write {
+        authorize(Operation::Put { value: Bytes::new(), ttl: None })?;
     }
     let mut replies = Vec::new();
     database.client.replies.start_command();
     execute_concurrently(database, &parts, Argument::clone, &mut replies).await;
-    if command.returns_array()
-        && let Err(error) = database.client.replies.check_read_size()
-    {
-        return error;
+    if command.returns_array() {
+        database.client.replies.check_read_size()?;
     }
     let succeeded = replies.iter().filter(|reply| reply.error_text().is_none()).count();
     if command.returns_array() && succeeded == parts.len() {
-        return RespValue::Array(replies);
+        return Ok(RespValue::Array(replies));
     }
-    combine_parts(replies, if is_write { succeeded } else { 0 }, parts.len())
+    Ok(combine_parts(replies, if is_write { succeeded } else { 0 }, parts.len()))
 }
 
 async fn execute_on_key(database: &Database<'_>, command: &KeyCommand<'_>) -> RespValue {
@@ -251,7 +240,7 @@ async fn execute_read(
     database: &Database<'_>,
     command: &KeyCommand<'_>,
     read: KeyRead,
-) -> Result<RespValue, RespValue> {
+) -> RespResult {
     check_merge_strategy(database, command)?;
     if read == KeyRead::StringElement {
         database.client.replies.check_read_size()?;
@@ -269,7 +258,7 @@ async fn execute_write(
     database: &Database<'_>,
     command: &KeyCommand<'_>,
     write: KeyWrite,
-) -> Result<RespValue, RespValue> {
+) -> RespResult {
     let request = build_write(database, command, write)
         .inspect_err(|error| database.recorder().reject_command(command.arguments, error))?;
     check_merge_strategy(database, command)?;
@@ -322,7 +311,7 @@ fn build_write(
     database: &Database<'_>,
     &KeyCommand { arguments, rest, .. }: &KeyCommand<'_>,
     write: KeyWrite,
-) -> Result<Operation, RespValue> {
+) -> RespResult<Operation> {
     let increment = |by| Operation::Increment { by, bounds: IntegerBounds::NONE, ttl: None };
     let update_set = |update| Operation::UpdateSet { update, ttl: None };
     let update = |operations| Operation::Update { operations, ttl: None };
@@ -378,7 +367,7 @@ fn build_put(
     database: &Database<'_>,
     write: StringWrite<'_>,
     now_ms: u64,
-) -> Result<Operation, RespValue> {
+) -> RespResult<Operation> {
     if write.reads_key() {
         return Err(unsupported(database, "SET with NX, XX, GET or KEEPTTL"));
     }
@@ -405,7 +394,7 @@ async fn read_reply(
     &KeyCommand { arguments, rest, .. }: &KeyCommand<'_>,
     read: KeyRead,
     current: Reply,
-) -> Result<RespValue, RespValue> {
+) -> RespResult {
     let exists = current.value.is_some();
     let string = || value_of_kind(&current, ValueKind::String).map(|value| value.cloned());
     Ok(match read {
@@ -443,11 +432,7 @@ async fn read_reply(
 }
 
 /// Returns the reply of a command that reads a hash. `rest` are the arguments after the key.
-async fn hash_reply(
-    read: HashRead,
-    rest: &[Argument],
-    current: &Reply,
-) -> Result<RespValue, RespValue> {
+async fn hash_reply(read: HashRead, rest: &[Argument], current: &Reply) -> RespResult {
     let fields = hash_fields(current)?;
     let value_of = |name: &Argument| fields.get(&**name).map(FieldValue::to_bytes);
     Ok(match read {
@@ -467,10 +452,8 @@ async fn hash_reply(
             RespValue::count(value_of(&rest[0]).map_or(0, |value| value.len()))
         }
         HashRead::Count => RespValue::count(fields.len()),
-        HashRead::Names => RespValue::Array(fields.keys().cloned().map(RespValue::Bulk).collect()),
-        HashRead::Values => RespValue::Array(
-            fields.values().map(|value| RespValue::Bulk(value.to_bytes())).collect(),
-        ),
+        HashRead::Names => RespValue::bulks(fields.keys().cloned()),
+        HashRead::Values => RespValue::bulks(fields.values().map(FieldValue::to_bytes)),
         HashRead::Entries => {
             let parts = fields.iter().flat_map(|(name, value)| [name.clone(), value.to_bytes()]);
             RespValue::Map(parts.map(RespValue::Bulk).collect())

@@ -7,7 +7,7 @@ use coterie_core::load::shares::UserId;
 use coterie_net::bodies::DroppedResponse;
 use coterie_net::budget::{ByteBudget, ByteReservation};
 use coterie_node::frontend::admission::{memory_budget_exhausted_error, response_dropped_error};
-use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::reply::{RespResult, RespValue};
 use parking_lot::Mutex;
 
 use crate::errors::error_reply;
@@ -106,11 +106,6 @@ impl ReplyBudget {
         self.budget.used_bytes() + bytes <= self.budget.max_bytes.saturating_mul(2)
     }
 
-    /// Returns an empty reservation for values that a read holds until its reply is complete.
-    pub(crate) fn new_reservation(&self) -> ByteReservation {
-        self.budget.new_reservation()
-    }
-
     /// Grows the reservation of a read to cover `total_bytes`, and returns whether they fit.
     pub(crate) fn reserve(&self, reservation: &mut ByteReservation, total_bytes: usize) -> bool {
         let covered = reservation.bytes() + self.held.lock().advance_bytes;
@@ -135,7 +130,7 @@ impl ReplyBudget {
     }
 
     /// Fails if the parts of the current read's reply can never fit in the budget together.
-    pub(crate) fn check_read_size(&self) -> Result<(), RespValue> {
+    pub(crate) fn check_read_size(&self) -> RespResult<()> {
         let got = self.held.lock().command_bytes;
         let max = self.budget.max_message_bytes();
         if got > max {
@@ -167,7 +162,7 @@ impl ReplyBudget {
     }
 
     /// Fails if the budget is exhausted and a transaction of `bytes` bytes is not small.
-    pub(crate) fn check_transaction_size(&self, bytes: usize) -> Result<(), RespValue> {
+    pub(crate) fn check_transaction_size(&self, bytes: usize) -> RespResult<()> {
         if bytes > MAX_SMALL_BYTES && self.budget.used_bytes() > self.budget.max_bytes {
             return Err(error_reply(memory_budget_exhausted_error(self.budget.max_bytes)));
         }

@@ -138,7 +138,8 @@ async fn execute_across_shards(database: &Database<'_>, unit: &Unit) -> RespValu
         && let Some(command) = table::find(&arguments[0])
         && let Some(operation) = command.cross_shard
     {
-        return Box::pin(cross_shard::execute(database, command, operation, arguments)).await;
+        let result = Box::pin(cross_shard::execute(database, command, operation, arguments)).await;
+        return result.unwrap_or_else(|error| error);
     }
     reject_cross_slot(database, unit)
 }

@@ -4,6 +4,8 @@
 //! They work in every kind of keyspace. None of them creates a database: one that has not been used
 //! yet is empty.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::collection::ValueKind;
@@ -17,7 +19,7 @@ use coterie_redis_engine::batch::Unit;
 use coterie_redis_engine::command::Argument;
 use coterie_redis_engine::glob::{check_pattern, glob_match, literal_prefix};
 use coterie_redis_engine::options::check_flush_mode;
-use coterie_redis_engine::reply::{OK, RespValue};
+use coterie_redis_engine::reply::{OK, RespResult, RespValue};
 use coterie_redis_engine::scan::{ScanOptions, ScanTarget, parse_cursor, scan_reply};
 use futures_util::future::join_all;
 
@@ -39,7 +41,7 @@ struct KeyPattern<'a> {
 impl<'a> KeyPattern<'a> {
     const ALL: KeyPattern<'static> = KeyPattern { prefix: b"", rest: b"*" };
 
-    fn parse(pattern: &'a [u8]) -> Result<KeyPattern<'a>, RespValue> {
+    fn parse(pattern: &'a [u8]) -> RespResult<KeyPattern<'a>> {
         let (prefix, rest) = pattern.split_at(literal_prefix(pattern).len());
         check_pattern(pattern)?;
         Ok(KeyPattern { prefix, rest })
@@ -75,7 +77,7 @@ pub(crate) async fn scan_entries(
     entries: Vec<(Bytes, Option<Bytes>)>,
     options: &[Argument],
     target: ScanTarget,
-) -> Result<RespValue, RespValue> {
+) -> RespResult {
     // Redis ignores the options if the key is missing.
     if entries.is_empty() {
         return Ok(scan_reply(0, Vec::new()));
@@ -124,7 +126,7 @@ impl<'a> KeyPages<'a> {
     }
 
     /// Returns the next page, which may be empty, or `None` after the last page.
-    async fn next(&mut self) -> Result<Option<KeyPage>, RespValue> {
+    async fn next(&mut self) -> RespResult<Option<KeyPage>> {
         let Some(request) = self.request.take() else { return Ok(None) };
         let node = self.database.client.node;
         if node.local.env.now() > self.deadline {
@@ -148,7 +150,7 @@ pub(crate) async fn scan(
     database: Option<&Database<'_>>,
     cursors: &CursorCache,
     arguments: &[Argument],
-) -> Result<RespValue, RespValue> {
+) -> RespResult {
     let cursor = parse_cursor(&arguments[1])?;
     let options = ScanOptions::parse(&arguments[2..], ScanTarget::Keys)?;
     let count = options.count.min(MAX_LIST_ROWS as usize) as u32;
@@ -183,7 +185,7 @@ async fn find_cursor_key(
     database: &Database<'_>,
     pattern: &KeyPattern<'_>,
     cursor: u64,
-) -> Result<Option<Key>, RespValue> {
+) -> RespResult<Option<Key>> {
     let mut pages = KeyPages::matching(database, pattern, None, MAX_LIST_ROWS);
     while let Some(page) = pages.next().await? {
         if let Some(row) = page.rows.into_iter().find(|row| cursor_after(&row.key) == cursor) {
@@ -211,10 +213,7 @@ pub(crate) fn inline_type_name(kind: ValueKind) -> &'static str {
 
 /// Executes the Redis `KEYS` command. It reads page by page, so it does not stall the shard, and its
 /// result is not a snapshot.
-pub(crate) async fn keys(
-    database: Option<&Database<'_>>,
-    pattern: &[u8],
-) -> Result<RespValue, RespValue> {
+pub(crate) async fn keys(database: Option<&Database<'_>>, pattern: &[u8]) -> RespResult {
     let pattern = KeyPattern::parse(pattern)?;
     let mut keys = Vec::new();
     if let Some(database) = database {
@@ -231,7 +230,7 @@ pub(crate) async fn keys(
 }
 
 /// Executes the Redis `RANDOMKEY` command. In a quorum keyspace, it picks one of the first keys.
-pub(crate) async fn random_key(database: &Database<'_>) -> Result<RespValue, RespValue> {
+pub(crate) async fn random_key(database: &Database<'_>) -> RespResult {
     let random = database.client.node.local.env.random() as usize;
     if database.layout.mode == Mode::Strong {
         authorize_all_keys(database, "randomkey", false)?;
@@ -257,7 +256,7 @@ pub(crate) async fn random_key(database: &Database<'_>) -> Result<RespValue, Res
 
 /// Executes the Redis `DBSIZE` command. The shards of a strong keyspace know their numbers of keys,
 /// whereas the keys of a quorum keyspace must be counted.
-pub(crate) async fn count_keys(database: &Database<'_>) -> Result<RespValue, RespValue> {
+pub(crate) async fn count_keys(database: &Database<'_>) -> RespResult {
     if database.layout.mode == Mode::Strong {
         authorize_all_keys(database, "dbsize", false)?;
         let mut calls = Vec::new();
@@ -281,7 +280,7 @@ pub(crate) async fn flush(
     client: DatabaseClient<'_>,
     names: &[DatabaseName],
     arguments: &[Argument],
-) -> Result<RespValue, RespValue> {
+) -> RespResult {
     check_flush_mode(arguments)?;
     let mut databases = Vec::new();
     for name in names {
@@ -313,11 +312,12 @@ async fn delete_all_keys(
     has_deleted: &mut bool,
 ) -> Result<(), RequestError> {
     let deletes = &database.client.node.range_deletes;
+    let flush = [bare_command("flushdb")];
     // Fall back to batches only if the leader has replied with an error. A call that failed without
     // a reply may still take effect, and could then delete keys that were written after the
     // fallback.
     if database.layout.shard_count() == 1
-        && shard::try_execute_one(database, PartitionId(0), bare_command("flushdb")).await? == OK
+        && shard::call(database, PartitionId(0), &flush, Duration::ZERO).await?.replies == [OK]
     {
         deletes.record_event(database.options.keyspace_name());
         *has_deleted = true;
@@ -336,11 +336,7 @@ async fn delete_all_keys(
     }
 }
 
-fn authorize_all_keys(
-    database: &Database<'_>,
-    command: &str,
-    writes: bool,
-) -> Result<(), RespValue> {
+fn authorize_all_keys(database: &Database<'_>, command: &str, writes: bool) -> RespResult<()> {
     let reject =
         |error| database.recorder().reject_unit(&bare_command(command), error_reply(error));
     database.authorize_all_keys(writes).map_err(reject)

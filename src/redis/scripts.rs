@@ -19,7 +19,8 @@ use coterie_node::service::Node;
 use coterie_redis_engine::arguments::to_upper;
 use coterie_redis_engine::batch::CommandArguments;
 use coterie_redis_engine::command::{Argument, CommandError};
-use coterie_redis_engine::reply::{OK, RespValue};
+use coterie_redis_engine::options::check_flush_mode;
+use coterie_redis_engine::reply::{OK, RespResult, RespValue};
 use coterie_redis_engine::script::{MAX_SCRIPT_BYTES, sha1_hex};
 use parking_lot::Mutex;
 
@@ -57,26 +58,22 @@ const SCRIPT_HELP: [&str; 4] = [
 /// The script cache of one node.
 pub(crate) struct ScriptCache {
     node: Arc<Node>,
-    scripts: Arc<SharedScripts>,
+    scripts: Mutex<Scripts>,
     compiler: Compiler,
-    /// Keeps the listener alive, because the broadcast service holds only a weak reference to it.
-    _killer: Arc<ScriptKiller>,
 }
 
 impl ScriptCache {
-    pub(crate) fn new(node: Arc<Node>) -> ScriptCache {
-        let scripts = Arc::new(SharedScripts::default());
-        let listener: Weak<SharedScripts> = Arc::downgrade(&scripts);
-        node.broadcasts.add_listener(SCRIPT_NAMESPACE, listener);
-        let killer = Arc::new(ScriptKiller(Arc::clone(&node)));
-        let listener: Weak<ScriptKiller> = Arc::downgrade(&killer);
-        node.broadcasts.add_listener(SCRIPT_NAMESPACE, listener);
-        ScriptCache { compiler: Compiler::new(Arc::clone(&node)), node, scripts, _killer: killer }
+    pub(crate) fn new(node: Arc<Node>) -> Arc<ScriptCache> {
+        let compiler = Compiler::new(Arc::clone(&node));
+        let cache = Arc::new(ScriptCache { node, scripts: Mutex::default(), compiler });
+        let listener: Weak<ScriptCache> = Arc::downgrade(&cache);
+        cache.node.broadcasts.add_listener(SCRIPT_NAMESPACE, listener);
+        cache
     }
 
     /// Returns the number of cached scripts.
     pub(crate) fn len(&self) -> usize {
-        self.scripts.0.lock().by_digest.len()
+        self.scripts.lock().by_digest.len()
     }
 
     /// Prepares `EVAL`, `EVALSHA` or their read-only forms for the leader. Caches the script of an
@@ -88,7 +85,7 @@ impl ScriptCache {
         &self,
         caller: &Caller,
         arguments: &mut CommandArguments,
-    ) -> Result<(), RespValue> {
+    ) -> RespResult<()> {
         let [name, script, ..] = &mut arguments[..] else { return Ok(()) };
         let rewritten: &[u8] = if name.eq_ignore_ascii_case(b"evalsha") {
             b"eval"
@@ -105,7 +102,7 @@ impl ScriptCache {
     }
 
     /// Checks that `caller` may run a subcommand of `SCRIPT`.
-    pub(crate) fn authorize(&self, caller: &Caller, subcommand: &[u8]) -> Result<(), RespValue> {
+    pub(crate) fn authorize(&self, caller: &Caller, subcommand: &[u8]) -> RespResult<()> {
         if subcommand.eq_ignore_ascii_case(b"load") && !self.may_add_scripts(caller) {
             return Err(RespValue::error(
                 "NOPERM permission denied: SCRIPT LOAD requires the read or write permission on \
@@ -121,19 +118,9 @@ impl ScriptCache {
     }
 
     /// Executes `SCRIPT`.
-    pub(crate) async fn run_script_command(
-        &self,
-        caller: &Caller,
-        arguments: &[Argument],
-    ) -> RespValue {
-        let [_, subcommand, rest @ ..] = arguments else {
-            return CommandError::WrongArity("script").into();
-        };
-        if let Err(denial) = self.authorize(caller, subcommand) {
-            return denial;
-        }
-        let is_mode = |mode: &Argument| matches!(to_upper(mode).as_str(), "ASYNC" | "SYNC");
-        let reply = match (to_upper(subcommand).as_str(), rest) {
+    pub(crate) async fn run_command(&self, caller: &Caller, arguments: &[Argument]) -> RespResult {
+        self.authorize(caller, &arguments[1])?;
+        match (to_upper(&arguments[1]).as_str(), &arguments[2..]) {
             ("LOAD", [source]) => self.load(caller, source).await,
             ("LOAD", _) => Err(CommandError::WrongArity("script|load").into()),
             ("EXISTS", []) => Err(CommandError::WrongArity("script|exists").into()),
@@ -141,7 +128,7 @@ impl ScriptCache {
                 let exists = |digest: &Argument| self.find(digest).is_some();
                 Ok(RespValue::Array(digests.iter().map(exists).map(RespValue::count).collect()))
             }
-            ("FLUSH", modes) if modes.len() <= 1 && modes.iter().all(is_mode) => {
+            ("FLUSH", _) if check_flush_mode(&arguments[1..]).is_ok() => {
                 self.broadcast(FLUSH_TOPIC, b"").await.map(|_| OK)
             }
             ("FLUSH", _) => Err(RespValue::error("ERR SCRIPT FLUSH accepts only SYNC or ASYNC")),
@@ -149,14 +136,13 @@ impl ScriptCache {
             ("KILL", _) => Err(CommandError::WrongArity("script|kill").into()),
             ("HELP", []) => Ok(RespValue::Array(SCRIPT_HELP.map(RespValue::simple).into())),
             (name, _) => Err(unknown_subcommand("SCRIPT", name)),
-        };
-        reply.unwrap_or_else(|error| error)
+        }
     }
 
     fn find(&self, digest: &[u8]) -> Option<Argument> {
         let mut digest: Digest = digest.try_into().ok()?;
         digest.make_ascii_lowercase();
-        self.scripts.0.lock().get(&digest)
+        self.scripts.lock().get(&digest)
     }
 
     /// Returns whether `caller` may add scripts to the cache.
@@ -180,14 +166,14 @@ impl ScriptCache {
         }
     }
 
-    async fn load(&self, caller: &Caller, source: &Argument) -> Result<RespValue, RespValue> {
+    async fn load(&self, caller: &Caller, source: &Argument) -> RespResult {
         self.check(caller, source).await?;
         // Broadcast a script even if it is cached here, because another node may have restarted.
         self.broadcast(&self.topic_for(LOAD_TOPIC, caller), source).await?;
         Ok(RespValue::bulk(sha1_hex(source)))
     }
 
-    async fn check(&self, caller: &Caller, source: &Argument) -> Result<(), RespValue> {
+    async fn check(&self, caller: &Caller, source: &Argument) -> RespResult<()> {
         self.compiler.check(source, &memory_share(&self.node, Some(caller))).await
     }
 
@@ -199,7 +185,7 @@ impl ScriptCache {
 
     /// Broadcasts `SCRIPT KILL` to all nodes, because any node may lead the shard that runs a
     /// script.
-    async fn kill(&self) -> Result<RespValue, RespValue> {
+    async fn kill(&self) -> RespResult {
         match self.broadcast(KILL_TOPIC, b"").await? {
             0 => Err(RespValue::error("NOTBUSY No scripts in execution right now.")),
             _ => Ok(OK),
@@ -207,7 +193,7 @@ impl ScriptCache {
     }
 
     /// Sends a message to all nodes, including this one. Returns the sum of the listeners' results.
-    async fn broadcast(&self, topic: &[u8], payload: &[u8]) -> Result<u64, RespValue> {
+    async fn broadcast(&self, topic: &[u8], payload: &[u8]) -> RespResult<u64> {
         let payload = Bytes::copy_from_slice(payload);
         let messages = vec![TopicMessage { topic: Key::new(topic), payload }];
         let published = self.node.broadcasts.publish(SCRIPT_NAMESPACE, messages).await;
@@ -215,46 +201,31 @@ impl ScriptCache {
     }
 }
 
-/// The listener that executes `SCRIPT KILL` on a node, and counts the killed scripts.
-struct ScriptKiller(Arc<Node>);
-
-impl Listener for ScriptKiller {
+impl Listener for ScriptCache {
+    /// Returns the number of scripts that the message has killed.
     fn on_message(&self, message: &TopicMessage) -> u64 {
-        let local = &self.0.local;
-        match message.topic.as_bytes() {
-            KILL_TOPIC => local.turns.kill_calls(local.env.now()),
-            _ => 0,
+        if message.topic.as_bytes() == KILL_TOPIC {
+            return self.node.local.turns.kill_calls(self.node.local.env.now());
         }
-    }
-}
-
-/// The scripts of a node, which the broadcast updates.
-#[derive(Default)]
-struct SharedScripts(Mutex<Scripts>);
-
-impl Listener for SharedScripts {
-    fn on_message(&self, message: &TopicMessage) -> u64 {
-        self.apply(message);
+        apply_broadcast(&self.scripts, message);
         0
     }
 }
 
-impl SharedScripts {
-    fn apply(&self, message: &TopicMessage) {
-        let topic = message.topic.as_bytes();
-        let (topic, user) = match topic.split_last_chunk() {
-            Some((topic, user)) => (topic, UserId(u64::from_be_bytes(*user))),
-            None => (topic, UserId::ANONYMOUS),
-        };
-        let origin = match topic {
-            LOAD_TOPIC => Origin::Loaded,
-            EVAL_TOPIC => Origin::Evaluated,
-            FLUSH_TOPIC => return *self.0.lock() = Scripts::default(),
-            _ => return,
-        };
-        if let Ok(digest) = sha1_hex(&message.payload).as_bytes().try_into() {
-            self.0.lock().insert(user, digest, Argument::new(&message.payload), origin);
-        }
+fn apply_broadcast(scripts: &Mutex<Scripts>, message: &TopicMessage) {
+    let topic = message.topic.as_bytes();
+    let (topic, user) = match topic.split_last_chunk() {
+        Some((topic, user)) => (topic, UserId(u64::from_be_bytes(*user))),
+        None => (topic, UserId::ANONYMOUS),
+    };
+    let origin = match topic {
+        LOAD_TOPIC => Origin::Loaded,
+        EVAL_TOPIC => Origin::Evaluated,
+        FLUSH_TOPIC => return *scripts.lock() = Scripts::default(),
+        _ => return,
+    };
+    if let Ok(digest) = sha1_hex(&message.payload).as_bytes().try_into() {
+        scripts.lock().insert(user, digest, Argument::new(&message.payload), origin);
     }
 }
 
@@ -397,15 +368,18 @@ mod tests {
 
     #[test]
     fn broadcasts_add_and_remove_scripts() {
-        let shared = SharedScripts::default();
+        let shared = Mutex::new(Scripts::default());
         let send = |topic: &[u8]| {
-            shared.apply(&TopicMessage { topic: Key::new(topic), payload: "return 1".into() })
+            apply_broadcast(
+                &shared,
+                &TopicMessage { topic: Key::new(topic), payload: "return 1".into() },
+            )
         };
         let digest = *b"e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
         send(&[LOAD_TOPIC, USER.0.to_be_bytes().as_slice()].concat());
-        assert_eq!(shared.0.lock().shares.largest_user(), Some(USER));
-        assert_eq!(shared.0.lock().get(&digest), Some(Argument::new(b"return 1")));
+        assert_eq!(shared.lock().shares.largest_user(), Some(USER));
+        assert_eq!(shared.lock().get(&digest), Some(Argument::new(b"return 1")));
         send(FLUSH_TOPIC);
-        assert_eq!(shared.0.lock().get(&digest), None);
+        assert_eq!(shared.lock().get(&digest), None);
     }
 }

@@ -15,7 +15,7 @@ use coterie_node::service::Node;
 use coterie_node::service::endpoints::{Endpoint, Endpoints};
 use coterie_redis_engine::arguments::to_upper;
 use coterie_redis_engine::command::{Argument, CommandError};
-use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::reply::{RespResult, RespValue};
 
 use crate::errors::{error_reply, unknown_subcommand};
 
@@ -61,7 +61,7 @@ impl Service {
         std::iter::once(Service::Default).chain(databases)
     }
 
-    fn find(name: &[u8]) -> Result<Service, RespValue> {
+    fn find(name: &[u8]) -> RespResult<Service> {
         Service::all().find(|service| service.name().as_bytes() == name).ok_or_else(|| {
             RespValue::error(
                 "ERR No such master with that name; use mymaster, or redis-N for database N",
@@ -89,7 +89,7 @@ impl<'a> Sentinel<'a> {
     }
 
     /// Returns the node that the clients of `service` should use.
-    fn master(&self, service: Service) -> Result<Endpoint, RespValue> {
+    fn master(&self, service: Service) -> RespResult<Endpoint> {
         let options = &self.node.config.redis;
         let exists = |number: &u8| self.endpoints.has_keyspace(&options.keyspace_of(*number));
         let number = match service {
@@ -108,7 +108,7 @@ impl<'a> Sentinel<'a> {
         self.endpoints.healthy().filter(move |endpoint| endpoint.id != local_id)
     }
 
-    fn describe_master(&self, service: Service) -> Result<RespValue, RespValue> {
+    fn describe_master(&self, service: Service) -> RespResult {
         let Endpoint { id, address } = self.master(service)?;
         Ok(RespValue::map([
             ("name", RespValue::bulk(service.name())),
@@ -137,10 +137,7 @@ fn describe_peer(Endpoint { id, address }: Endpoint) -> RespValue {
 }
 
 /// Executes the Redis `SENTINEL` command.
-pub(crate) fn run_sentinel_command(
-    node: &Node,
-    arguments: &[Argument],
-) -> Result<RespValue, RespValue> {
+pub(crate) fn run_sentinel_command(node: &Node, arguments: &[Argument]) -> RespResult {
     let sentinel = Sentinel::new(node).map_err(error_reply)?;
     let service = || match arguments {
         [_, _, name] => Service::find(name),
@@ -152,8 +149,7 @@ pub(crate) fn run_sentinel_command(
         }
         "GET-MASTER-ADDR-BY-NAME" => {
             let address = sentinel.master(service()?)?.address;
-            let parts = [address.ip().to_string(), address.port().to_string()];
-            Ok(RespValue::Array(parts.map(RespValue::bulk).into()))
+            Ok(RespValue::bulks([address.ip().to_string(), address.port().to_string()]))
         }
         "MASTER" => sentinel.describe_master(service()?),
         "MASTERS" | "MYID" if arguments.len() > 2 => {

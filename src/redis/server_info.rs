@@ -46,10 +46,7 @@ pub(crate) fn config_reply(node: &Node, keyspace: &str, arguments: &[Argument]) 
                 let mut patterns = patterns.iter().map(|pattern| pattern.to_ascii_lowercase());
                 patterns.any(|pattern| glob_match(&pattern, name.as_bytes()))
             });
-            let pair = |(name, value): (&'static str, String)| {
-                [RespValue::bulk(name), RespValue::bulk(value)]
-            };
-            RespValue::Map(requested.flat_map(pair).collect())
+            RespValue::map(requested.map(|(name, value)| (name, RespValue::bulk(value))))
         }
         ("RESETSTAT", []) => OK,
         (other, _) => unknown_subcommand("CONFIG", other),
@@ -125,9 +122,8 @@ fn serving_nodes(node: &Node) -> Vec<(NodeId, SocketAddr)> {
 }
 
 /// Formats a node and its hash slot range as one entry of the `CLUSTER SLOTS` reply.
-fn cluster_slots_entry(range: &SlotRange) -> RespValue {
-    let (node, address, slots) = range;
-    let [first, last] = slots.map(|slot| RespValue::Integer(slot as i64));
+fn cluster_slots_entry((node, address, slots): &SlotRange) -> RespValue {
+    let [first, last] = slots.map(RespValue::count);
     let ip = RespValue::bulk(address.ip().to_string());
     let port = RespValue::Integer(address.port().into());
     RespValue::Array(vec![
@@ -138,8 +134,7 @@ fn cluster_slots_entry(range: &SlotRange) -> RespValue {
 }
 
 /// Formats a node and its hash slot range as one entry of the `CLUSTER SHARDS` reply.
-fn cluster_shards_entry(range: &SlotRange) -> RespValue {
-    let (node, address, slots) = range;
+fn cluster_shards_entry((node, address, slots): &SlotRange) -> RespValue {
     let details = RespValue::map([
         ("id", RespValue::bulk(node.to_string())),
         ("port", RespValue::Integer(address.port().into())),
@@ -149,7 +144,7 @@ fn cluster_shards_entry(range: &SlotRange) -> RespValue {
         ("replication-offset", RespValue::Integer(0)),
         ("health", RespValue::bulk("online")),
     ]);
-    let slots = slots.map(|slot| RespValue::Integer(slot as i64));
+    let slots = slots.map(RespValue::count);
     RespValue::map([
         ("slots", RespValue::Array(slots.into())),
         ("nodes", RespValue::Array(vec![details])),

@@ -12,7 +12,6 @@ use coterie_core::kv::RequestError;
 use coterie_core::load::shares::UserId;
 use coterie_core::message::TopicMessage;
 use coterie_core::types::Moment;
-use coterie_net::budget::ByteBudget;
 use coterie_net::connections::ConnectionState;
 use coterie_node::frontend::admission::{check_connection_limit, memory_budget_exhausted_error};
 use coterie_node::frontend::callers::{
@@ -22,7 +21,7 @@ use coterie_node::service::endpoints::Endpoints;
 use coterie_redis_engine::arguments::{parse_integer, to_key, to_upper, to_value};
 use coterie_redis_engine::batch::{CommandArguments, Unit};
 use coterie_redis_engine::command::{Argument, Command, CommandError, Publication};
-use coterie_redis_engine::reply::{OK, RespValue};
+use coterie_redis_engine::reply::{OK, RespResult, RespValue};
 use coterie_redis_engine::route::{DatabaseCommand, Route, ServerCommand, SessionCommand};
 use coterie_redis_engine::table;
 
@@ -53,17 +52,18 @@ pub(crate) struct Session<'a> {
     caller: Arc<Caller>,
     database: DatabaseName,
     is_resp3: bool,
-    transaction: Transaction,
+    pub(crate) transaction: Transaction,
     pub(crate) subscriber: Subscriber,
     /// If set, all commands except `AUTH`, `HELLO`, `QUIT` and `RESET` fail with this error.
     denial: Option<RequestError>,
-    replies: ReplyBudget,
+    pub(crate) replies: ReplyBudget,
     abandonment: &'a Abandonment,
     pub(crate) tracker: PipelineTracker,
     last_command: &'static str,
     /// The names of the accepted commands that are not in the node's statistics yet.
     uncounted_commands: Vec<&'static str>,
-    must_close: bool,
+    /// Whether a command requires the connection to be closed after the pending replies.
+    pub(crate) must_close: bool,
 }
 
 /// Commands that have been accepted but not executed, and their place among the replies.
@@ -173,11 +173,6 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Returns the user's share of the node's memory budget for client data.
-    pub(crate) fn memory_share(&self) -> &Arc<ByteBudget> {
-        self.replies.budget()
-    }
-
     /// Returns the reply to a command that was discarded because it did not fit in the memory
     /// budget. If a transaction is open, or if the command is `WATCH`, the next `EXEC` fails.
     pub(crate) fn reject_discarded_command(&mut self, name: &[u8]) -> RespValue {
@@ -207,11 +202,6 @@ impl<'a> Session<'a> {
         self.denial.is_none().then_some(recorder)
     }
 
-    /// Returns the memory used by the queued transaction and the watched keys.
-    pub(crate) fn transaction_memory_bytes(&self) -> usize {
-        self.transaction.bytes
-    }
-
     pub(crate) fn is_subscribed(&self) -> bool {
         has_subscriptions(self.subscriber.counts())
     }
@@ -220,11 +210,6 @@ impl<'a> Session<'a> {
     pub(crate) fn is_cut_off(&self) -> bool {
         Endpoints::new(&self.server.node.cluster)
             .is_ok_and(|endpoints| endpoints.is_cut_off(&self.database.keyspace))
-    }
-
-    /// Returns whether a command requires the connection to be closed after the pending replies.
-    pub(crate) fn must_close(&self) -> bool {
-        self.must_close
     }
 
     /// Returns a buffer with the reply to a command that was handled outside of
@@ -382,7 +367,7 @@ impl<'a> Session<'a> {
         &mut self,
         mut arguments: CommandArguments,
         pipeline: &mut Pipeline,
-    ) -> Result<Step, RespValue> {
+    ) -> RespResult<Step> {
         let command = self.validate(&arguments).map_err(|rejection| {
             if let Some(recorder) = self.recorder() {
                 recorder.reject_command(&arguments, &rejection);
@@ -437,7 +422,7 @@ impl<'a> Session<'a> {
     }
 
     /// Looks up a command, and checks that the client may send it in its current state.
-    fn validate(&self, arguments: &[Argument]) -> Result<&'static Command, RespValue> {
+    fn validate(&self, arguments: &[Argument]) -> RespResult<&'static Command> {
         let node = &self.server.node;
         let command = table::resolve(arguments)?;
         if let Some(denial) = self.denial.as_ref().filter(|_| !command.allows_unauthenticated()) {
@@ -475,11 +460,7 @@ impl<'a> Session<'a> {
         Ok(command)
     }
 
-    fn validate_in_transaction(
-        &self,
-        command: &Command,
-        arguments: &[Argument],
-    ) -> Result<(), RespValue> {
+    fn validate_in_transaction(&self, command: &Command, arguments: &[Argument]) -> RespResult<()> {
         use SessionCommand::{Auth, Hello, Select, Subscription};
         match command.route {
             Route::Session(Auth | Hello | Select | Subscription)
@@ -511,7 +492,7 @@ impl<'a> Session<'a> {
     }
 
     /// Opens the selected database, and creates it if necessary.
-    async fn open_database(&self) -> Result<Database<'_>, RespValue> {
+    async fn open_database(&self) -> RespResult<Database<'_>> {
         self.server.databases.open_or_create(self.database_client(), &self.database).await
     }
 
@@ -537,7 +518,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    async fn try_blocking(&mut self, arguments: CommandArguments) -> Result<Step, RespValue> {
+    async fn try_blocking(&mut self, arguments: CommandArguments) -> RespResult<Step> {
         let database = self.open_database().await?;
         let attempt = routing::try_blocking(&database, Unit::Command(arguments)).await;
         Ok(match attempt {
@@ -558,7 +539,7 @@ impl<'a> Session<'a> {
         &self,
         command: DatabaseCommand,
         arguments: &[Argument],
-    ) -> Result<RespValue, RespValue> {
+    ) -> RespResult {
         let client = self.database_client();
         let database = Database::open(client, &self.database).await?;
         let mut names = vec![self.database.clone()];
@@ -584,9 +565,10 @@ impl<'a> Session<'a> {
         &mut self,
         command: ServerCommand,
         arguments: &[Argument],
-    ) -> Result<RespValue, RespValue> {
+    ) -> RespResult {
         let server = self.server;
         let node = &*server.node;
+        let keyspace = &*self.database.keyspace;
         check_subcommand(command, arguments)?;
         let reply = match (command, &arguments[1..]) {
             (ServerCommand::Ping, message @ ([] | [_]))
@@ -610,17 +592,9 @@ impl<'a> Session<'a> {
             }
             (ServerCommand::Cluster, _) => server_info::cluster_command_reply(node, arguments),
             (ServerCommand::Command, _) => command_info::run_command_command(arguments)?,
-            (ServerCommand::Config, _) => {
-                server_info::config_reply(node, &self.database.keyspace, arguments)
-            }
+            (ServerCommand::Config, _) => server_info::config_reply(node, keyspace, arguments),
             (ServerCommand::Info, _) => {
-                info::run_info_command(
-                    server,
-                    self.database_client(),
-                    &self.database.keyspace,
-                    arguments,
-                )
-                .await
+                info::run_info_command(server, self.database_client(), keyspace, arguments).await
             }
             (ServerCommand::Publish | ServerCommand::Spublish, _) => {
                 let publication = to_publication(&arguments[1], &arguments[2]);
@@ -631,19 +605,22 @@ impl<'a> Session<'a> {
                 reply
             }
             (ServerCommand::Pubsub, _) => {
-                server.pubsub.run_pubsub_command(&self.caller, arguments).await
+                let result = server.pubsub.run_command(&self.caller, arguments).await;
+                result.unwrap_or_else(|error| error)
             }
             (ServerCommand::Role, _) => sentinel::role_reply(self.is_cut_off()),
             // Cluster clients send these to avoid redirects. Every node serves every key anyway.
             (ServerCommand::RoutingMode, _) => OK,
             (ServerCommand::Script, _) => {
-                server.scripts.run_script_command(&self.caller, arguments).await
+                // A compiler error can be long, so it is charged like any other reply.
+                let result = server.scripts.run_command(&self.caller, arguments).await;
+                result.unwrap_or_else(|error| error)
             }
             (ServerCommand::Sentinel, _) => sentinel::run_sentinel_command(node, arguments)?,
             (ServerCommand::Time, _) => {
                 let time_ms = node.local.clock.corrected_wall_ms();
                 let parts = [time_ms / 1000, time_ms % 1000 * 1000];
-                RespValue::Array(parts.map(|part| RespValue::bulk(part.to_string())).into())
+                RespValue::bulks(parts.map(|part| part.to_string()))
             }
             (ServerCommand::Unwatch, _) => {
                 self.transaction = Transaction::default();
@@ -654,7 +631,7 @@ impl<'a> Session<'a> {
                 if parse_integer(&arguments[2])? < 0 {
                     return Err(RespValue::error("ERR timeout is negative"));
                 }
-                server_info::wait_command_reply(node, &self.database.keyspace)
+                server_info::wait_command_reply(node, keyspace)
             }
         };
         // Most of these commands never wait, so a long transaction would occupy the worker thread.
@@ -673,7 +650,7 @@ impl<'a> Session<'a> {
         command: SessionCommand,
         arguments: &[Argument],
         pipeline: &mut Pipeline,
-    ) -> Result<Step, RespValue> {
+    ) -> RespResult<Step> {
         if !matches!(command, SessionCommand::Multi | SessionCommand::Exec) {
             self.flush(pipeline).await;
         }
@@ -742,7 +719,7 @@ impl<'a> Session<'a> {
 
     /// Authenticates the connection with `token`. Any token is accepted while authentication is
     /// disabled.
-    fn authenticate(&mut self, user: Option<&[u8]>, token: &[u8]) -> Result<(), RespValue> {
+    fn authenticate(&mut self, user: Option<&[u8]>, token: &[u8]) -> RespResult<()> {
         let node = &self.server.node;
         let caller = identify_caller(node, Some(token), &self.client.connection);
         let found = node.access.authorize(Some(&caller), RequiredAccess::Authenticated);
@@ -767,7 +744,7 @@ impl<'a> Session<'a> {
     }
 
     /// Executes the Redis `HELLO` command, which negotiates the protocol version.
-    fn run_hello(&mut self, arguments: &[Argument]) -> Result<RespValue, RespValue> {
+    fn run_hello(&mut self, arguments: &[Argument]) -> RespResult {
         let is_resp3 = match arguments.get(1).map(|version| &**version) {
             None => self.is_resp3,
             Some(b"2") => false,
@@ -805,7 +782,7 @@ impl<'a> Session<'a> {
 
     /// Executes the Redis `SELECT` command. It does not create the database, because monitoring
     /// tools select all of them.
-    async fn run_select(&mut self, argument: &[u8]) -> Result<(), RespValue> {
+    async fn run_select(&mut self, argument: &[u8]) -> RespResult<()> {
         let name = self.server.databases.find(argument)?;
         if !self.transaction.watched.is_empty() && name.keyspace != self.database.keyspace {
             return Err(RespValue::error(
@@ -820,7 +797,7 @@ impl<'a> Session<'a> {
     }
 
     /// Executes the Redis `EXEC` command.
-    async fn run_exec(&mut self, pipeline: &mut Pipeline) -> Result<Step, RespValue> {
+    async fn run_exec(&mut self, pipeline: &mut Pipeline) -> RespResult<Step> {
         let Transaction { queue, is_aborted, has_failed_watch, watched, watched_keyspace, .. } =
             std::mem::take(&mut self.transaction);
         if is_aborted {
@@ -841,25 +818,18 @@ impl<'a> Session<'a> {
         let mut commands = Vec::with_capacity(queue.len());
         let mut sources = Vec::with_capacity(queue.len());
         for (command, mut arguments) in queue {
-            let source = match command.route {
-                Route::Server(ServerCommand::Publish) if has_script => ReplySource::Leader,
-                Route::Server(command) => {
-                    sources.push(ReplySource::Server(command, arguments));
-                    continue;
-                }
-                Route::Script => {
-                    match self.server.scripts.prepare(&self.caller, &mut arguments).await {
-                        Ok(()) => ReplySource::Leader,
-                        Err(error) => {
-                            sources.push(ReplySource::Failed(error));
-                            continue;
-                        }
-                    }
-                }
-                _ => ReplySource::Leader,
-            };
-            sources.push(source);
-            commands.push(arguments);
+            if let Route::Server(command) = command.route
+                && !(has_script && command == ServerCommand::Publish)
+            {
+                sources.push(ReplySource::Server(command, arguments));
+            } else if command.route == Route::Script
+                && let Err(error) = self.server.scripts.prepare(&self.caller, &mut arguments).await
+            {
+                sources.push(ReplySource::Failed(error));
+            } else {
+                sources.push(ReplySource::Leader);
+                commands.push(arguments);
+            }
         }
         let needs_leader = !commands.is_empty() || !watched.is_empty();
         let needs_only_leader = commands.len() == sources.len();

@@ -9,14 +9,13 @@ use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::CallMode;
 use coterie_core::types::{Key, Moment, PartitionId};
 use coterie_node::service::procedures::ProcedureCall;
-use coterie_redis_engine::batch::{Batch, BatchReply, CommandArguments, Unit};
-use coterie_redis_engine::command::{Command, Effect};
+use coterie_redis_engine::batch::{Batch, BatchReply, Unit};
+use coterie_redis_engine::command::Effect;
 use coterie_redis_engine::reply::RespValue;
 use coterie_redis_engine::route::Route;
 use coterie_redis_engine::table;
 use futures_util::FutureExt;
 
-use crate::command_info::call_mode;
 use crate::compiler::script_limits;
 use crate::database::Database;
 use crate::errors::{error_reply, is_transient, read_error_reply};
@@ -107,16 +106,6 @@ pub(crate) async fn execute_one(
     execute(database, shard, &[unit]).await.pop().unwrap_or_default()
 }
 
-/// Like [`execute_one`], but distinguishes a failed call from an error reply by the leader. After a
-/// failed call, the unit may still take effect.
-pub(crate) async fn try_execute_one(
-    database: &Database<'_>,
-    shard: PartitionId,
-    unit: Unit,
-) -> Result<RespValue, RequestError> {
-    Ok(call(database, shard, &[unit], Duration::ZERO).await?.replies.swap_remove(0))
-}
-
 /// Executes a blocking command without waiting.
 pub(crate) async fn try_blocking(
     database: &Database<'_>,
@@ -173,8 +162,8 @@ fn pop_error_reply(unit: &Unit, error: RequestError) -> Result<RespValue, PopOut
 }
 
 /// Sends one batch to the leader, and then publishes its messages. The result has a reply for at
-/// least the first unit.
-async fn call(
+/// least the first unit. After a failed call, the units may still take effect.
+pub(crate) async fn call(
     database: &Database<'_>,
     shard: PartitionId,
     units: &[Unit],
@@ -269,10 +258,14 @@ fn build_call(
         cancellation: None,
     };
     let mut argument_count = 0;
+    let mut has_undeclared_keys = false;
     let mut script_time = Duration::ZERO;
     for arguments in units.iter().flat_map(Unit::commands) {
         let Some(command) = table::find(&arguments[0]) else { continue };
-        call.mode = call.mode.max(call_mode(command));
+        has_undeclared_keys |= command.accesses_undeclared_keys();
+        if command.effect == Effect::Write {
+            call.mode = CallMode::Write;
+        }
         call.operations += 1;
         call.keys.extend(command.key_arguments(arguments).map(|key| Key(key.clone())));
         argument_count += arguments.len() as u32;
@@ -285,18 +278,10 @@ fn build_call(
     call.options.timeout = Some(database.timeout() + extra_time);
     // Only the reply lists the keys that a script or `SORT` has accessed. If the call were dropped,
     // a client could evade the audit log by disconnecting.
-    if is_audited && call.mode == CallMode::Write && has_undeclared_keys(units) {
+    if is_audited && call.mode == CallMode::Write && has_undeclared_keys {
         call.cancellation = Some(Arc::default());
     }
     call
-}
-
-/// Returns whether a command can access keys that it does not declare.
-fn has_undeclared_keys(units: &[Unit]) -> bool {
-    let accesses_undeclared_keys = |arguments: &CommandArguments| {
-        table::find(&arguments[0]).is_some_and(Command::accesses_undeclared_keys)
-    };
-    units.iter().flat_map(Unit::commands).any(accesses_undeclared_keys)
 }
 
 pub(crate) fn is_read_only(unit: &Unit) -> bool {

@@ -19,7 +19,7 @@ pub(crate) struct ServerState {
     pub(crate) node: Arc<Node>,
     pub(crate) databases: Databases,
     pub(crate) pubsub: PubSub,
-    pub(crate) scripts: ScriptCache,
+    pub(crate) scripts: Arc<ScriptCache>,
     pub(crate) clients: ClientRegistry,
     pub(crate) cursors: CursorCache,
     pub(crate) started_at: Moment,

@@ -12,7 +12,7 @@ use coterie_core::types::{Key, KeyspaceId};
 use coterie_redis_engine::arguments::to_key;
 use coterie_redis_engine::batch::{CommandArguments, WatchedKey};
 use coterie_redis_engine::command::{Argument, Command, CommandError};
-use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::reply::{RespResult, RespValue};
 use futures_util::future::join_all;
 
 use crate::database::{Database, MAX_CONCURRENT_READS};
@@ -48,7 +48,7 @@ impl Transaction {
         &mut self,
         command: &'static Command,
         arguments: CommandArguments,
-    ) -> Result<(), RespValue> {
+    ) -> RespResult<()> {
         if !self.is_aborted {
             self.charge(memory_usage(&arguments) + ENTRY_OVERHEAD_BYTES)?;
             self.queue.get_or_insert_default().push((command, arguments));
@@ -56,7 +56,7 @@ impl Transaction {
         Ok(())
     }
 
-    fn charge(&mut self, bytes: usize) -> Result<(), RespValue> {
+    fn charge(&mut self, bytes: usize) -> RespResult<()> {
         if self.bytes + bytes > MAX_TRANSACTION_BYTES {
             return Err(RespValue::error(format!(
                 "ERR transaction exceeds {MAX_TRANSACTION_BYTES} bytes; split it into smaller \
@@ -96,7 +96,7 @@ impl Transaction {
         &mut self,
         database: &Database<'_>,
         names: &[Argument],
-    ) -> Result<(), RespValue> {
+    ) -> RespResult<()> {
         if database.layout.mode == Mode::Quorum {
             return Err(quorum::unsupported(database, "WATCH"));
         }
