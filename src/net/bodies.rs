@@ -133,14 +133,12 @@ impl LimitedBody {
         exemption: Option<LimitExemption>,
     ) -> Request<LimitedBody> {
         let is_http_2 = request.version() == Version::HTTP_2;
-        let reservation = limits.budget.new_reservation();
-        let limits = Arc::clone(limits);
         let consumed = request.extensions().get().cloned();
         request.map(|body| LimitedBody {
             body,
             is_http_2,
-            limits,
-            reservation,
+            limits: Arc::clone(limits),
+            reservation: limits.budget.new_reservation(),
             deadline: None,
             exemption,
             consumed,
@@ -171,15 +169,6 @@ impl LimitedBody {
             self.deadline = None;
         }
         self.reservation.bytes() == 0
-    }
-
-    /// Lifts the limits if the exemption has been granted. Returns whether the body is now
-    /// unlimited.
-    fn lift_limits_if_exempt(&mut self) -> bool {
-        if !self.unlimited && self.exemption.as_ref().is_some_and(LimitExemption::is_granted) {
-            self.lift_limits();
-        }
-        self.unlimited
     }
 
     /// Stops enforcing limits on this body: releases its reserved memory and cancels its deadline.
@@ -228,7 +217,10 @@ impl Body for LimitedBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let unlimited = self.lift_limits_if_exempt();
+        if !self.unlimited && self.exemption.as_ref().is_some_and(LimitExemption::is_granted) {
+            self.lift_limits();
+        }
+        let unlimited = self.unlimited;
         let may_idle = self.is_between_messages() || unlimited;
         match Pin::new(&mut self.body).poll_frame(context) {
             Poll::Pending if may_idle => Poll::Pending,

@@ -148,18 +148,18 @@ impl ChitchatDiscovery {
         let pacer = Arc::new(GossipPacer::new(options.metadata.node_id.0));
         let handle = spawn_gossip_server(&options, &pacer).await?;
         let local = DiscoveredNode { metadata: options.metadata.clone(), alive: true };
-        let (metadata_tx, metadata) = watch::channel(options.metadata.clone());
-        let (discovered, discovered_rx) = watch::channel(Arc::new(vec![local]));
-        let (health, health_rx) = watch::channel(DiscoveryHealth::default());
+        let (metadata, metadata_rx) = watch::channel(options.metadata.clone());
+        let (discovered_tx, discovered) = watch::channel(Arc::new(vec![local]));
+        let (health_tx, health) = watch::channel(DiscoveryHealth::default());
         let stop = watch::Sender::new(false);
         let sealer = Arc::clone(&options.sealer);
         let driver = GossipDriver {
             handle,
             published: serialize_metadata(&options.metadata),
             options,
-            metadata,
-            discovered,
-            health,
+            metadata: metadata_rx,
+            discovered: discovered_tx,
+            health: health_tx,
             pacer,
             failures: 0,
             parsed: BTreeMap::new(),
@@ -167,9 +167,6 @@ impl ChitchatDiscovery {
             reported: BTreeSet::new(),
         };
         let driver = Mutex::new(Some(tokio::spawn(check_polls(driver.run(stop.subscribe())))));
-        let metadata = metadata_tx;
-        let discovered = discovered_rx;
-        let health = health_rx;
         Ok(ChitchatDiscovery { metadata, discovered, health, stop, sealer, driver })
     }
 
@@ -191,11 +188,7 @@ impl Discovery for ChitchatDiscovery {
     }
 
     fn publish_metadata(&self, metadata: NodeMetadata) {
-        self.metadata.send_if_modified(|current| {
-            let changed = *current != metadata;
-            *current = metadata;
-            changed
-        });
+        self.metadata.send_if_modified(|current| std::mem::replace(current, metadata) != *current);
     }
 
     fn health(&self) -> DiscoveryHealth {

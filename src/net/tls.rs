@@ -53,7 +53,7 @@ use tonic::codegen::Service;
 use webpki::EndEntityCert;
 
 use self::ca::{NodeDnsName, server_name};
-pub use self::error::TlsError;
+pub use self::error::{BoxError, TlsError};
 pub use self::options::{TlsMode, TlsOptions};
 use self::peer_certificate::{MemberKeys, PeerCertificate};
 use self::sealed_keys::{KeySealer, unseal_keys};
@@ -123,16 +123,13 @@ pub enum PortKind {
 impl NodeTls {
     /// Loads the certificate files named in `options`, if any.
     pub fn open(options: TlsOptions) -> Result<Arc<NodeTls>, TlsError> {
-        let file_versions = Mutex::new(current_file_versions(&options));
-        let current = RwLock::new(load_configs(&options)?);
-        let (reload_error, member_keys) = Default::default();
         Ok(Arc::new(NodeTls {
+            file_versions: Mutex::new(current_file_versions(&options)),
+            current: RwLock::new(load_configs(&options)?),
             options,
-            current,
-            file_versions,
-            reload_error,
+            reload_error: Mutex::default(),
             rejection_warnings: Mutex::new(RateLimiter::once_per(REJECTION_LOG_INTERVAL)),
-            member_keys,
+            member_keys: RwLock::default(),
         }))
     }
 
@@ -188,14 +185,11 @@ impl NodeTls {
     /// invalid certificate.
     pub fn peer_connector(&self) -> Connector {
         let tls = self.current.read().as_ref().map(|configs| Arc::clone(&configs.to_peers));
-        let allow_plaintext = !self.is_required();
-        let trusts_only_builtin_ca = self.node_name().is_some();
-        let member_keys = self.member_keys();
         Connector {
             tls,
-            allow_plaintext,
-            member_keys,
-            trusts_only_builtin_ca,
+            allow_plaintext: !self.is_required(),
+            member_keys: self.member_keys(),
+            trusts_only_builtin_ca: self.node_name().is_some(),
             ..Connector::default()
         }
     }
@@ -439,7 +433,9 @@ fn load_root_certificates(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in load_certificates(path)? {
         let added = roots.add(certificate);
-        added.map_err(|cause| TlsError::InvalidCa { path: path.to_owned(), cause })?;
+        added.map_err(|cause| {
+            TlsError::unusable(path, "contains an invalid CA certificate", cause)
+        })?;
     }
     Ok(Arc::new(roots))
 }
@@ -454,7 +450,7 @@ fn load_certificate_and_key(
         .map_err(|error| TlsError::Read { path: key.to_owned(), cause: io::Error::other(error) })?;
     let private_key = PrivateKeyDer::from_pem_slice(text.as_bytes());
     let private_key =
-        private_key.map_err(|cause| TlsError::NoPrivateKey { path: key.to_owned(), cause })?;
+        private_key.map_err(|cause| TlsError::unusable(key, "contains no private key", cause))?;
     Ok((load_certificates(cert)?, private_key))
 }
 
@@ -468,7 +464,7 @@ pub fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Tl
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
         Ok(_) => Err(TlsError::NoCertificate { path: path.to_owned() }),
-        Err(cause) => Err(TlsError::InvalidPem { path: path.to_owned(), cause }),
+        Err(cause) => Err(TlsError::unusable(path, "is not valid PEM", cause)),
     }
 }
 

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chitchat::{Chitchat, ChitchatHandle, ChitchatId, NodeState, Version};
-use coterie_core::types::NodeId;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 
@@ -256,7 +255,7 @@ impl GossipDriver {
         before: Option<NodeMetadata>,
     ) -> Option<NodeMetadata> {
         let id = state.chitchat_id();
-        let metadata = parse_node_metadata(id, state).unwrap_or_else(|problem| {
+        let metadata = parse_node_metadata(state).unwrap_or_else(|problem| {
             self.warn_once_about_invalid_state(id, &problem.to_string());
             None
         })?;
@@ -349,28 +348,16 @@ fn interval_skipping_missed_ticks(period: Duration) -> Interval {
     interval
 }
 
-/// The reason that a node's gossiped metadata is ignored.
-#[derive(Debug, thiserror::Error)]
-enum InvalidMetadata {
-    #[error(transparent)]
-    Malformed(#[from] serde_json::Error),
-    #[error(
-        "the gossiped metadata contains node ID {0}, which differs from the ID of the node that \
-         published it"
-    )]
-    WrongNodeId(NodeId),
-}
-
 /// Parses a node's metadata from its gossip state. Returns `None` if the node's heartbeat has
 /// arrived but its metadata has not arrived yet.
-fn parse_node_metadata(
-    id: &ChitchatId,
-    state: &NodeState,
-) -> Result<Option<NodeMetadata>, InvalidMetadata> {
+fn parse_node_metadata(state: &NodeState) -> anyhow::Result<Option<NodeMetadata>> {
     let Some(json) = state.get(METADATA_KEY) else { return Ok(None) };
     let metadata: NodeMetadata = serde_json::from_str(json)?;
-    if metadata.node_id.to_string() != *id.node_id {
-        return Err(InvalidMetadata::WrongNodeId(metadata.node_id));
-    }
+    let node_id = metadata.node_id;
+    anyhow::ensure!(
+        node_id.to_string() == *state.chitchat_id().node_id,
+        "the gossiped metadata contains node ID {node_id}, which differs from the ID of the node \
+         that published it"
+    );
     Ok(Some(metadata))
 }

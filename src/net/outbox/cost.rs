@@ -1,6 +1,6 @@
 //! Estimates the size of a message in memory and on the wire, without encoding it.
 
-use coterie_core::listing::{KeyRange, ListMode, ListRange, ReplicaPage};
+use coterie_core::listing::{KeyRange, ListMode, ReplicaPage};
 use coterie_core::message::{
     BroadcastOperation, DataOrVersion, GroupRequest, GroupResponse, ListPage, Message, TreeQuery,
     TreeResult,
@@ -49,7 +49,7 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         Message::TreeReply(reply) => reply.outcome.as_ref().map_or(0, estimated_tree_result_bytes),
         Message::List(list) => {
             size_of_val(&list.partitions[..])
-                + estimated_list_range_bytes(&list.range)
+                + estimated_bounds_bytes(&list.range.keys)
                 + estimated_list_mode_bytes(&list.mode)
         }
         Message::ListReply(reply) => reply.outcome.as_ref().map_or(0, estimated_replica_page_bytes),
@@ -60,7 +60,7 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         Message::Forward(forward) => match &forward.operation {
             GroupRequest::Propose(command, _) => command.len(),
             GroupRequest::Read { key, .. } | GroupRequest::ReadSet { key, .. } => key.0.len(),
-            GroupRequest::List { range, .. } => estimated_list_range_bytes(range),
+            GroupRequest::List { range, .. } => estimated_bounds_bytes(&range.keys),
             GroupRequest::Watch(request) => request.target.selection.key_or_prefix().len(),
             GroupRequest::Call(call) => call.input.len(),
             GroupRequest::Reserve(reservation) => reservation.keys.size_bytes(),
@@ -113,10 +113,6 @@ fn estimated_rows_bytes(rows: &[(Key, RowData)]) -> usize {
     rows.iter().map(|(key, record)| types::cost_bytes(key, record)).sum()
 }
 
-fn estimated_list_range_bytes(range: &ListRange) -> usize {
-    estimated_bounds_bytes(&range.keys)
-}
-
 fn estimated_bounds_bytes(keys: &KeyRange) -> usize {
     keys.start.0.len() + keys.end.as_ref().map_or(0, |end| end.0.len())
 }
@@ -163,9 +159,7 @@ fn estimated_group_response_bytes(response: &GroupResponse) -> usize {
         GroupResponse::Watched(WatchPage::Changed { entries, .. }) => {
             entries.iter().map(WatchEntry::estimated_size_bytes).sum()
         }
-        GroupResponse::Watched(WatchPage::KeysOnly { keys, .. }) => {
-            keys.iter().map(|key| size_of_val(key) + key.0.len()).sum()
-        }
+        GroupResponse::Watched(WatchPage::KeysOnly { keys, .. }) => estimated_keys_bytes(keys),
         GroupResponse::Watched(WatchPage::Gone { .. }) => 0,
         GroupResponse::Called(CallResponse::Replied { reply, .. }) => reply.len(),
         GroupResponse::Called(CallResponse::Locked(key)) => key.0.len(),

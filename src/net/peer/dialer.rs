@@ -12,10 +12,10 @@ use tonic::transport::{Channel, Endpoint, Error};
 use tonic::{Code, Status, Streaming};
 
 use crate::cpu_time::CheckedExecutor;
-use crate::peer::handshake;
+use crate::peer::handshake::{HandshakeError, check_hello_from_acceptor};
 use crate::peer::link::{
     CONNECTION_WINDOW_BYTES, HANDSHAKE_TIMEOUT, HTTP2_FRAME_BYTES, KEEP_ALIVE_TIMEOUT,
-    MAX_PEER_FRAME_BYTES, PeerInfo, STREAM_WINDOW_BYTES, format_error_chain, keep_alive_interval,
+    MAX_PEER_FRAME_BYTES, STREAM_WINDOW_BYTES, format_error_chain, keep_alive_interval,
 };
 use crate::peer::registry::{PeerConnectionGuard, PeerRegistry};
 use crate::proto::Frame;
@@ -117,7 +117,14 @@ impl PeerDialer {
                     self.rejection_backoff.on_failure()
                 }
                 DialOutcome::Unreachable { cause } => {
-                    self.log_peer_unreachable(&cause, cause != last_cause);
+                    // Log at info level once per outage, and when the cause changes.
+                    let peer = self.peer;
+                    let address = *self.address.borrow();
+                    if cause == last_cause {
+                        tracing::debug!(%peer, %address, %cause, "cannot reach peer");
+                    } else {
+                        tracing::info!(%peer, %address, %cause, "cannot reach peer; retrying");
+                    }
                     last_cause = cause;
                     self.backoff.on_failure()
                 }
@@ -125,18 +132,6 @@ impl PeerDialer {
             if !self.wait_before_reconnect(delay).await {
                 return;
             }
-        }
-    }
-
-    /// Logs that the peer is unreachable: at info level once per outage and when the cause changes,
-    /// and at debug level otherwise.
-    fn log_peer_unreachable(&self, cause: &str, is_new_cause: bool) {
-        let peer = self.peer;
-        let address = *self.address.borrow();
-        if is_new_cause {
-            tracing::info!(%peer, %address, %cause, "cannot reach peer; retrying");
-        } else {
-            tracing::debug!(%peer, %address, %cause, "cannot reach peer");
         }
     }
 
@@ -192,32 +187,23 @@ impl PeerDialer {
             }
         })?;
         let guard = self.registry.create_connection(self.peer, certificate);
-        let handshake = self.perform_handshake(channel, &guard);
-        let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
-        let (client, incoming, peer) = result.map_err(|_| DialOutcome::handshake_timed_out())??;
+        let mut client = PeerClient::new(channel).max_decoding_message_size(MAX_PEER_FRAME_BYTES);
+        let exchange = async {
+            let mut incoming = client.exchange(guard.outgoing_frames()).await?.into_inner();
+            let hello = incoming.message().await?.and_then(|frame| frame.hello);
+            Ok::<_, Status>(hello.map(|hello| (hello, incoming)))
+        };
+        let received =
+            tokio::time::timeout(HANDSHAKE_TIMEOUT, exchange).await.unwrap_or(Ok(None))?;
+        let (hello, incoming) = received.ok_or_else(DialOutcome::handshake_timed_out)?;
+        let rejected = |error: HandshakeError| DialOutcome::Rejected { reason: error.to_string() };
+        let local = self.registry.local_info();
+        let peer = check_hello_from_acceptor(&local, self.peer, &hello).map_err(rejected)?;
+        self.registry.check_not_rejected(self.peer).map_err(rejected)?;
         if !guard.attach(&peer) {
             return Err(DialOutcome::Stopping);
         }
         Ok((guard, client, incoming))
-    }
-
-    async fn perform_handshake(
-        &self,
-        channel: Channel,
-        guard: &PeerConnectionGuard,
-    ) -> Result<(PeerClient<Channel>, Streaming<Frame>, PeerInfo), DialOutcome> {
-        let mut client = PeerClient::new(channel).max_decoding_message_size(MAX_PEER_FRAME_BYTES);
-        let mut incoming = client.exchange(guard.outgoing_frames()).await?.into_inner();
-        let first = incoming.message().await?;
-        let hello =
-            first.and_then(|frame| frame.hello).ok_or_else(DialOutcome::handshake_timed_out)?;
-        let checked =
-            handshake::check_hello_from_acceptor(&self.registry.local_info(), self.peer, &hello);
-        let peer = self
-            .registry
-            .reject_if_removed_or_denied(checked)
-            .map_err(|error| DialOutcome::Rejected { reason: error.to_string() })?;
-        Ok((client, incoming, peer))
     }
 }
 

@@ -65,7 +65,7 @@ pub(crate) enum HandshakeError {
     UnregisteredKey(#[from] UnregisteredKey),
     /// The peer was removed from the cluster or is on the deny list.
     #[error("node {local_id} rejected node {peer_id}: {reason}")]
-    Denied { local_id: NodeId, peer_id: NodeId, reason: String },
+    Denied { local_id: NodeId, peer_id: NodeId, reason: &'static str },
 }
 
 /// Builds the Hello handshake message that this node sends to the node `addressee`.

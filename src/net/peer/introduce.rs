@@ -1,7 +1,6 @@
 //! The `Introduce` RPC, which fetches the cluster's settings and member list from a seed node. A
 //! joining node needs this information before it can open a peer stream.
 
-use std::error::Error;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -9,17 +8,16 @@ use coterie_core::cluster::access::GossipKeys;
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::cluster::membership::MemberSet;
 use coterie_core::cluster::system::keyspace::check_replication;
-use coterie_core::cluster::system::rejection::SystemRejection;
 use coterie_core::cluster::system::replication::Replication;
 use coterie_core::cluster::system::settings::ClusterSettings;
-use coterie_core::ring::{Partitioning, RingError};
+use coterie_core::ring::Partitioning;
 use coterie_core::types::{ClusterId, NodeId};
 
 use crate::peer::dialer::connect;
 use crate::peer::link::format_error_chain;
 use crate::proto as wire;
 use crate::proto::peer_client::PeerClient;
-use crate::tls::NodeTls;
+use crate::tls::{BoxError, NodeTls};
 
 /// The cluster information that a seed returns to a joining node, or to an existing member that is
 /// checking whether it still belongs to the cluster.
@@ -49,7 +47,7 @@ pub enum SeedError {
         /// The seed's address.
         seed: String,
         /// The resolver, transport or timeout error.
-        cause: Box<dyn Error + Send + Sync>,
+        cause: BoxError,
     },
     /// The seed runs a build from before the first release.
     #[error(
@@ -63,17 +61,15 @@ pub enum SeedError {
     /// The cluster uses a protocol version that this binary does not support.
     #[error(
         "the cluster of seed {seed} uses protocol {cluster_version}, but this node supports \
-         {oldest} to {newest}; run the same Coterie version as the cluster"
+         {oldest} to {newest}; run the same Coterie version as the cluster",
+        oldest = ProtocolVersion::OLDEST,
+        newest = ProtocolVersion::NEWEST
     )]
     UnsupportedProtocol {
         /// The seed's address.
         seed: String,
         /// The version that the cluster uses.
         cluster_version: ProtocolVersion,
-        /// The oldest version that this node supports.
-        oldest: ProtocolVersion,
-        /// The newest version that this node supports.
-        newest: ProtocolVersion,
     },
     /// The seed is not a member of any cluster.
     #[error("seed {seed} has not joined a cluster yet")]
@@ -96,26 +92,8 @@ pub enum SeedError {
         /// The seed's address.
         seed: String,
         /// The invalid part of the response.
-        cause: InvalidClusterInfo,
+        cause: BoxError,
     },
-}
-
-/// The invalid part of a seed's response.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum InvalidClusterInfo {
-    /// The partition count is invalid.
-    #[error(transparent)]
-    Partitions(#[from] RingError),
-    /// The replication factor or a quorum size is invalid.
-    #[error(transparent)]
-    Replication(Box<SystemRejection>),
-    /// The member set is malformed.
-    #[error("cannot decode the member set: {0}")]
-    Members(serde_json::Error),
-    /// The gossip keys are malformed. The parser's error is omitted because it could quote a key.
-    #[error("cannot decode the gossip keys")]
-    GossipKeys,
 }
 
 /// Requests the cluster settings and members from a seed, given as `host:port`.
@@ -136,25 +114,17 @@ pub async fn fetch_cluster_info(
 ) -> Result<ClusterInfo, SeedError> {
     let reply =
         with_seed_timeout(seed, timeout, send_cluster_info_request(tls, seed, caller)).await?;
+    let seed = seed.to_owned();
     if reply.magic != wire::MAGIC {
-        return Err(SeedError::Prerelease { seed: seed.to_owned() });
+        return Err(SeedError::Prerelease { seed });
     }
     let cluster_version = ProtocolVersion(reply.protocol_version);
-    let oldest = ProtocolVersion::OLDEST;
-    let newest = ProtocolVersion::NEWEST;
-    if !(oldest..=newest).contains(&cluster_version) {
-        return Err(SeedError::UnsupportedProtocol {
-            seed: seed.to_owned(),
-            cluster_version,
-            oldest,
-            newest,
-        });
+    if !(ProtocolVersion::OLDEST..=ProtocolVersion::NEWEST).contains(&cluster_version) {
+        return Err(SeedError::UnsupportedProtocol { seed, cluster_version });
     }
-    let introduction = reply.introduction;
-    let introduction =
-        introduction.ok_or_else(|| SeedError::NotJoined { seed: seed.to_owned() })?;
+    let Some(introduction) = reply.introduction else { return Err(SeedError::NotJoined { seed }) };
     decode_cluster_info(&introduction, cluster_version)
-        .map_err(|cause| SeedError::InvalidResponse { seed: seed.to_owned(), cause })
+        .map_err(|cause| SeedError::InvalidResponse { seed, cause })
 }
 
 /// Runs an operation on `seed` for at most `timeout`.
@@ -194,7 +164,7 @@ pub(crate) fn encode_cluster_info(introduction: &ClusterInfo) -> wire::Introduct
 pub(super) fn decode_cluster_info(
     introduction: &wire::Introduction,
     version: ProtocolVersion,
-) -> Result<ClusterInfo, InvalidClusterInfo> {
+) -> Result<ClusterInfo, BoxError> {
     let replication = Replication {
         factor: introduction.replication_factor,
         read_quorum: introduction.read_quorum,
@@ -203,20 +173,17 @@ pub(super) fn decode_cluster_info(
     // Validate the partition count and the replication settings, because a joining node persists
     // them permanently.
     Partitioning::new(introduction.partitions)?;
-    check_replication(replication)
-        .map_err(|rejection| InvalidClusterInfo::Replication(Box::new(rejection)))?;
-    let members =
-        serde_json::from_slice(&introduction.members).map_err(InvalidClusterInfo::Members)?;
+    check_replication(replication)?;
+    let members = serde_json::from_slice(&introduction.members)
+        .map_err(|error| format!("cannot decode the member set: {error}"))?;
+    // The parser's error is omitted because it could quote a key.
     let gossip_keys = serde_json::from_slice(&introduction.gossip_keys)
-        .map_err(|_| InvalidClusterInfo::GossipKeys)?;
+        .map_err(|_| "cannot decode the gossip keys")?;
     let cluster_id = ClusterId(introduction.cluster_id);
     let cluster = ClusterSettings { cluster_id, partitions: introduction.partitions, replication };
     let responder = (NodeId(introduction.node_id), introduction.generation);
     Ok(ClusterInfo { responder, cluster, members, version, gossip_keys })
 }
-
-/// An error from the resolver, the transport or TLS.
-pub type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Connects to `seed` and calls its `Introduce` RPC, which returns the cluster settings and
 /// members.

@@ -16,10 +16,10 @@ use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use crate::peer::dialer::connect;
-use crate::peer::introduce::{BoxError, SeedError, with_seed_timeout};
+use crate::peer::introduce::{SeedError, with_seed_timeout};
 use crate::proto::peer_client::PeerClient;
 use crate::proto::{ProbeReply, ProbeRequest};
-use crate::tls::Connector;
+use crate::tls::{BoxError, Connector};
 
 /// The HTTP path of the RPC.
 pub(crate) const PATH: &str = "/coterie.cluster.v1.Peer/Probe";

@@ -96,11 +96,7 @@ impl PeerRegistry {
 
     /// Starts keeping traffic counters for a node that was added to the peer list.
     pub(crate) fn add_peer(&self, peer: NodeId) {
-        let existing = self
-            .live_connections
-            .read()
-            .get(&peer)
-            .map(|live_connections| Arc::clone(&live_connections.counters));
+        let existing = self.live_connections.read().get(&peer).map(|it| Arc::clone(&it.counters));
         self.counters.lock().entry(peer).or_insert_with(|| existing.unwrap_or_default());
     }
 
@@ -142,13 +138,14 @@ impl PeerRegistry {
         certificate: &PeerCertificate,
         incoming: Streaming<Frame>,
     ) -> Result<BoxStream<Frame>, Status> {
-        let checked =
-            handshake::check_hello_from_dialer(&self.local_info(), hello, &certificate.names);
-        let checked = checked.and_then(|peer| {
+        let check = || -> Result<PeerInfo, HandshakeError> {
+            let peer =
+                handshake::check_hello_from_dialer(&self.local_info(), hello, &certificate.names)?;
             self.tls.member_keys().check_peer_key(peer.node_id, certificate)?;
+            self.check_not_rejected(peer.node_id)?;
             Ok(peer)
-        });
-        let peer = self.reject_if_removed_or_denied(checked).map_err(|error| {
+        };
+        let peer = check().map_err(|error| {
             self.rejections.record(NodeId(hello.node_id), error.to_string());
             Status::failed_precondition(error.to_string())
         })?;
@@ -162,21 +159,10 @@ impl PeerRegistry {
         Ok(outgoing.map(Ok).boxed())
     }
 
-    /// Turns a successful handshake check into an error if the peer is on the list of removed or
-    /// denied nodes.
-    pub(crate) fn reject_if_removed_or_denied(
-        &self,
-        checked: Result<PeerInfo, HandshakeError>,
-    ) -> Result<PeerInfo, HandshakeError> {
-        let peer = checked?;
-        if let Some(reason) = self.reject_list.read().get(&peer.node_id) {
-            return Err(HandshakeError::Denied {
-                local_id: self.local.node_id,
-                peer_id: peer.node_id,
-                reason: reason.to_string(),
-            });
-        }
-        Ok(peer)
+    /// Fails if the peer is on the list of removed or denied nodes.
+    pub(crate) fn check_not_rejected(&self, peer_id: NodeId) -> Result<(), HandshakeError> {
+        let Some(reason) = self.reject_list.read().get(&peer_id).copied() else { return Ok(()) };
+        Err(HandshakeError::Denied { local_id: self.local.node_id, peer_id, reason })
     }
 
     /// Registers a connection, replacing any previous one. Returns false if the transport is
@@ -218,7 +204,7 @@ impl PeerRegistry {
 #[error("node {peer} sent a malformed frame: {cause}")]
 pub(crate) struct MalformedFrame {
     peer: NodeId,
-    cause: Box<dyn std::error::Error + Send + Sync>,
+    cause: codec::FrameDecodeError,
 }
 
 /// A guard that closes a peer connection and removes it from the registry when dropped.
@@ -263,8 +249,8 @@ impl PeerConnectionGuard {
                     return Ok(());
                 }
             };
-            let messages = codec::decode(&frame)
-                .map_err(|cause| MalformedFrame { peer: *peer, cause: Box::new(cause) })?;
+            let messages =
+                codec::decode(&frame).map_err(|cause| MalformedFrame { peer: *peer, cause })?;
             counters.lock().messages_received += messages.len() as u64;
             self.registry.inbox.on_messages(*peer, messages);
             // Keep a busy peer from starving other tasks.

@@ -1,10 +1,12 @@
 //! Errors from loading, renewing and fetching certificates.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use coterie_core::types::NodeId;
-use rustls::pki_types::pem;
+
+/// An error from the file system, a parser, the resolver, the transport or TLS.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// An error from loading, renewing or fetching TLS certificates and keys.
 ///
@@ -20,35 +22,21 @@ pub enum TlsError {
         /// The I/O error.
         cause: io::Error,
     },
-    /// A certificate file is malformed.
-    #[error("{path} is not valid PEM: {cause}")]
-    InvalidPem {
+    /// A certificate or key file is malformed, or has expired.
+    #[error("{path} {problem}: {cause}")]
+    Unusable {
         /// The file.
         path: PathBuf,
-        /// The parser's error.
-        cause: pem::Error,
+        /// What is wrong with the file.
+        problem: &'static str,
+        /// The underlying error.
+        cause: BoxError,
     },
     /// A certificate file has no certificate.
     #[error("{path} contains no PEM certificate")]
     NoCertificate {
         /// The file.
         path: PathBuf,
-    },
-    /// A key file has no valid private key.
-    #[error("{path} contains no private key: {cause}")]
-    NoPrivateKey {
-        /// The file.
-        path: PathBuf,
-        /// The parser's error.
-        cause: pem::Error,
-    },
-    /// A certificate in a CA file cannot be used as a trust anchor.
-    #[error("{path} contains an invalid CA certificate: {cause}")]
-    InvalidCa {
-        /// The CA file.
-        path: PathBuf,
-        /// Why the certificate was rejected.
-        cause: rustls::Error,
     },
     /// The node's own certificate fails verification.
     #[error("other nodes would reject {cert} when verifying it against {ca}: {cause}")]
@@ -79,15 +67,7 @@ pub enum TlsError {
         /// The CA key file.
         path: PathBuf,
         /// The I/O or parser error.
-        cause: Box<dyn std::error::Error + Send + Sync>,
-    },
-    /// An expired node certificate cannot be reissued.
-    #[error("{path} has expired and cannot be renewed: {cause}")]
-    Renewal {
-        /// The certificate file.
-        path: PathBuf,
-        /// The I/O or signing error.
-        cause: Box<dyn std::error::Error + Send + Sync>,
+        cause: BoxError,
     },
     /// The node's certificate has expired or is not yet valid, and the node cannot sign a new one.
     #[error(
@@ -120,4 +100,10 @@ pub enum TlsError {
          certificate with --ca"
     )]
     NoCaPresented,
+}
+
+impl TlsError {
+    pub(super) fn unusable(path: &Path, problem: &'static str, cause: impl Into<BoxError>) -> Self {
+        TlsError::Unusable { path: path.to_owned(), problem, cause: cause.into() }
+    }
 }

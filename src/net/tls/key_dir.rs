@@ -23,7 +23,8 @@ use rustls::pki_types::UnixTime;
 use crate::tls::ca::{CertificateAuthority, CertificateRequest, IssuedCertificate, NodeDnsName};
 use crate::tls::sealed_keys::{KeySealer, seal_keys, unseal_keys};
 use crate::tls::{
-    TlsError, TlsOptions, dns_names, load_certificates, load_root_certificates, verify_chain,
+    BoxError, TlsError, TlsOptions, dns_names, load_certificates, load_root_certificates,
+    verify_chain,
 };
 
 /// The name of the key directory within the data directory.
@@ -35,8 +36,6 @@ const SEEDS_FILE: &str = "seeds";
 
 /// The last line of a PEM certificate.
 const PEM_CERTIFICATE_END: &str = "-----END CERTIFICATE-----\n";
-
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A node's key directory.
 #[derive(Clone, Debug)]
@@ -192,7 +191,8 @@ impl KeyDir {
         let path = self.node_certificate_path();
         let trusted = self.trusted_cas();
         let Some(name) = self.node_name_if_not_valid_at(now)? else { return Ok(false) };
-        let unusable = |cause: BoxError| TlsError::Renewal { path: path.clone(), cause };
+        let unusable =
+            |cause: BoxError| TlsError::unusable(&path, "has expired and cannot be renewed", cause);
         // Renew with the first trusted CA whose private key this node has. The CA file lists the
         // current CA first.
         let mut known = trusted.split_inclusive(PEM_CERTIFICATE_END);

@@ -9,10 +9,10 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use coterie_core::cluster::access::join_token::{GeneratedToken, JoinToken};
-use coterie_net::peer::introduce::{BoxError, ClusterInfo};
+use coterie_net::peer::introduce::ClusterInfo;
 use coterie_net::peer::probe::SeedStatus;
 use coterie_net::peer::server::{ClusterInfoProvider, PeerServer, serve};
-use coterie_net::tls::{NodeTls, TlsOptions};
+use coterie_net::tls::{BoxError, NodeTls, TlsOptions};
 use coterie_storage::files::Files;
 
 use crate::config::Config;
