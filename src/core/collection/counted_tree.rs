@@ -35,7 +35,7 @@ use std::ops::Range;
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::collection::discarded::{Detached, DiscardRecord, OwnedRows, Payload, is_eager};
-use crate::collection::header::{CollectionError, CollectionId};
+use crate::collection::header::{CollectionError, CollectionId, Result};
 use crate::collection::reader::maintenance_budget_bytes;
 use crate::collection::store::transaction::ShardTransaction;
 use crate::listing::Direction;
@@ -213,7 +213,7 @@ impl CountedTree {
     }
 
     /// Returns the number of ranks.
-    pub(super) fn len(&self, transaction: &ShardTransaction<'_>) -> Result<u64, CollectionError> {
+    pub(super) fn len(&self, transaction: &ShardTransaction<'_>) -> Result<u64> {
         Ok(self.read_root(transaction)?.count())
     }
 
@@ -222,8 +222,8 @@ impl CountedTree {
     pub(super) fn partition_point(
         &self,
         transaction: &ShardTransaction<'_>,
-        is_before: &dyn Fn(&[u8]) -> Result<bool, CollectionError>,
-    ) -> Result<u64, CollectionError> {
+        is_before: &dyn Fn(&[u8]) -> Result<bool>,
+    ) -> Result<u64> {
         let mut node = self.read_root(transaction)?;
         let mut rank = 0;
         loop {
@@ -247,14 +247,20 @@ impl CountedTree {
         }
     }
 
-    /// Iterates over the entries with the given ranks, all of which must exist.
+    /// Iterates over the entries with the given ranks, all of which must exist. Each node is read
+    /// once.
     pub(super) fn iter<'t>(
         &'t self,
         transaction: &'t ShardTransaction<'_>,
-        ranks: Range<u64>,
+        mut ranks: Range<u64>,
         direction: Direction,
-    ) -> Entries<'t> {
-        Entries { cursor: self.cursor(transaction), ranks, direction }
+    ) -> impl Iterator<Item = Result<Bytes>> + use<'t> {
+        let mut cursor: Cursor<'t> = self.cursor(transaction);
+        std::iter::from_fn(move || {
+            let rank = direction.iterate(&mut ranks).next()?;
+            // An error ends the iteration.
+            Some(cursor.seek(rank).map(|(_, entry)| entry).inspect_err(|_| ranks = 0..0))
+        })
     }
 
     /// Returns a cursor for reading entries by rank.
@@ -268,7 +274,7 @@ impl CountedTree {
         transaction: &mut ShardTransaction<'_>,
         rank: u64,
         entry: Bytes,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         self.insert_counted(transaction, rank, entry, 1)
     }
 
@@ -280,7 +286,7 @@ impl CountedTree {
         rank: u64,
         entry: Bytes,
         count: u64,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         debug_assert!(u8::try_from(entry.len()).is_ok());
         let mut root = self.take_root(transaction)?;
         if rank > root.count() {
@@ -301,7 +307,7 @@ impl CountedTree {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         ranks: Range<u64>,
-    ) -> Result<Vec<Bytes>, CollectionError> {
+    ) -> Result<Vec<Bytes>> {
         Ok(self.cut(transaction, ranks, Removal::Delete)?.entries)
     }
 
@@ -313,7 +319,7 @@ impl CountedTree {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         rank: u64,
-    ) -> Result<Bytes, CollectionError> {
+    ) -> Result<Bytes> {
         let unflushed_bytes = self.changed.len() * NODE_MEMORY_BYTES;
         let has_budget = unflushed_bytes < maintenance_budget_bytes(transaction, 0);
         let removal = if has_budget { Removal::Delete } else { Removal::Hide };
@@ -327,7 +333,7 @@ impl CountedTree {
         transaction: &mut ShardTransaction<'_>,
         ranks: Range<u64>,
         payload: Option<Payload>,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         if !is_eager(transaction, ranks.end.saturating_sub(ranks.start)) {
             return self.detach(transaction, ranks, OwnedRows::Payload(payload));
         }
@@ -346,7 +352,7 @@ impl CountedTree {
         transaction: &mut ShardTransaction<'_>,
         ranks: Range<u64>,
         owned: OwnedRows,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         let detached = self.cut(transaction, ranks, Removal::Detach)?;
         DiscardRecord::Tree { name: self.name.clone(), owned, detached }.add(transaction, self.id)
     }
@@ -357,7 +363,7 @@ impl CountedTree {
         transaction: &mut ShardTransaction<'_>,
         number: u64,
         detached: &mut Detached,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         // The node is missing if a range that contains the whole tree has been reclaimed.
         let Some(node) = self.read(transaction, number)? else { return Ok(()) };
         if node.is_leaf() {
@@ -374,7 +380,7 @@ impl CountedTree {
         transaction: &mut ShardTransaction<'_>,
         ranks: Range<u64>,
         removal: Removal,
-    ) -> Result<Detached, CollectionError> {
+    ) -> Result<Detached> {
         let mut removed = Detached::default();
         if ranks.is_empty() {
             return Ok(removed);
@@ -394,10 +400,7 @@ impl CountedTree {
     }
 
     /// Writes the changed nodes to the transaction.
-    pub(super) fn flush(
-        &mut self,
-        transaction: &mut ShardTransaction<'_>,
-    ) -> Result<(), CollectionError> {
+    pub(super) fn flush(&mut self, transaction: &mut ShardTransaction<'_>) -> Result<()> {
         while let Some((number, node)) = self.changed.pop_first() {
             transaction.put_element(self.node_key(number), node.encode())?;
         }
@@ -412,7 +415,7 @@ impl CountedTree {
         node: &mut Node,
         rank: u64,
         slot: Slot,
-    ) -> Result<Option<Slot>, CollectionError> {
+    ) -> Result<Option<Slot>> {
         // A rank between two children goes to the right one, so this holds only at the tree's end.
         let is_append = rank == node.count();
         if node.is_leaf() {
@@ -444,7 +447,7 @@ impl CountedTree {
         ranks: Range<u64>,
         removal: Removal,
         removed: &mut Detached,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         if node.is_leaf() {
             let slots = node.slots_before(ranks.start)..node.slots_before(ranks.end);
             removed.entries.extend(node.slots.drain(slots).map(|slot| slot.entry));
@@ -499,7 +502,7 @@ impl CountedTree {
         parent: &mut Node,
         index: usize,
         rank: u64,
-    ) -> Result<Bytes, CollectionError> {
+    ) -> Result<Bytes> {
         let mut leaf = self.read_child(transaction, parent, index)?.into_owned();
         let offset = leaf.slot_at(rank);
         let removed = leaf.slots.remove(offset);
@@ -521,7 +524,7 @@ impl CountedTree {
         transaction: &mut ShardTransaction<'_>,
         parent: &mut Node,
         index: usize,
-    ) -> Result<bool, CollectionError> {
+    ) -> Result<bool> {
         if !(1..parent.slots.len()).contains(&index) {
             return Ok(false);
         }
@@ -542,10 +545,7 @@ impl CountedTree {
     }
 
     /// Returns a random node number that is not in use.
-    fn unused_number(
-        &self,
-        transaction: &mut ShardTransaction<'_>,
-    ) -> Result<u64, CollectionError> {
+    fn unused_number(&self, transaction: &mut ShardTransaction<'_>) -> Result<u64> {
         loop {
             let number = transaction.rng().next_u64();
             if number != ROOT && self.read(transaction, number)?.is_none() {
@@ -558,7 +558,7 @@ impl CountedTree {
         &self,
         transaction: &ShardTransaction<'_>,
         number: u64,
-    ) -> Result<Option<Cow<'_, Node>>, CollectionError> {
+    ) -> Result<Option<Cow<'_, Node>>> {
         if let Some(node) = self.changed.get(&number) {
             return Ok(Some(Cow::Borrowed(node)));
         }
@@ -566,10 +566,7 @@ impl CountedTree {
         row.map(|row| Node::decode(row).map(Cow::Owned).ok_or(MALFORMED_NODE)).transpose()
     }
 
-    fn read_root(
-        &self,
-        transaction: &ShardTransaction<'_>,
-    ) -> Result<Cow<'_, Node>, CollectionError> {
+    fn read_root(&self, transaction: &ShardTransaction<'_>) -> Result<Cow<'_, Node>> {
         Ok(self.read(transaction, ROOT)?.unwrap_or_default())
     }
 
@@ -580,7 +577,7 @@ impl CountedTree {
         transaction: &ShardTransaction<'_>,
         parent: &Node,
         index: usize,
-    ) -> Result<Cow<'_, Node>, CollectionError> {
+    ) -> Result<Cow<'_, Node>> {
         let slot = &parent.slots[index];
         let mut child = self.read(transaction, slot.child)?.ok_or(MISSING_NODE)?;
         if slot.hidden != 0 {
@@ -597,7 +594,7 @@ impl CountedTree {
     }
 
     /// Takes the root for modification. The caller must return it with [`Self::put_root`].
-    fn take_root(&mut self, transaction: &ShardTransaction<'_>) -> Result<Node, CollectionError> {
+    fn take_root(&mut self, transaction: &ShardTransaction<'_>) -> Result<Node> {
         match self.changed.remove(&ROOT) {
             Some(root) => Ok(root),
             None => Ok(self.read_root(transaction)?.into_owned()),
@@ -611,7 +608,7 @@ impl CountedTree {
         transaction: &ShardTransaction<'_>,
         parent: &Node,
         index: usize,
-    ) -> Result<Node, CollectionError> {
+    ) -> Result<Node> {
         let slot = &parent.slots[index];
         let mut child = match self.read_child(transaction, parent, index)? {
             Cow::Owned(child) => child,
@@ -636,11 +633,7 @@ impl CountedTree {
     }
 
     /// Completes a change by recording the new root.
-    fn put_root(
-        &mut self,
-        transaction: &mut ShardTransaction<'_>,
-        root: Node,
-    ) -> Result<(), CollectionError> {
+    fn put_root(&mut self, transaction: &mut ShardTransaction<'_>, root: Node) -> Result<()> {
         if root.slots.is_empty() {
             return Ok(transaction.delete_element(self.node_key(ROOT))?);
         }
@@ -673,7 +666,7 @@ pub(super) struct Cursor<'t> {
 
 impl Cursor<'_> {
     /// Returns the ranks that the entry at `rank` occupies, and the entry.
-    pub(super) fn seek(&mut self, rank: u64) -> Result<(Range<u64>, Bytes), CollectionError> {
+    pub(super) fn seek(&mut self, rank: u64) -> Result<(Range<u64>, Bytes)> {
         if self.path.is_empty() {
             let node = self.tree.read_root(self.transaction)?;
             self.path.push(PathNode { ranks: 0..node.count(), node });
@@ -694,25 +687,6 @@ impl Cursor<'_> {
             self.path.push(PathNode { ranks: start..start + child.count(), node: child });
         }
         Err(MISSING_RANK)
-    }
-}
-
-/// An iterator over a range of ranks. It reads each node once.
-pub(super) struct Entries<'t> {
-    cursor: Cursor<'t>,
-    ranks: Range<u64>,
-    direction: Direction,
-}
-
-impl Iterator for Entries<'_> {
-    type Item = Result<Bytes, CollectionError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let rank = match self.direction {
-            Direction::Forward => self.ranks.next(),
-            Direction::Reverse => self.ranks.next_back(),
-        }?;
-        Some(self.cursor.seek(rank).map(|(_, entry)| entry).inspect_err(|_| self.ranks = 0..0))
     }
 }
 

@@ -13,7 +13,7 @@
 use bytes::Bytes;
 
 use crate::codec::{Format, Reader, codec_enum, codec_structs};
-use crate::collection::header::{CollectionError, CollectionId};
+use crate::collection::header::{CollectionError, CollectionId, Result};
 use crate::collection::reader::maintenance_budget_bytes;
 use crate::collection::store::rows::DISCARD_RECORD_TAG;
 use crate::collection::store::transaction::{ShardTransaction, TransactionError};
@@ -102,7 +102,7 @@ impl DiscardRecord {
         &self,
         transaction: &mut ShardTransaction<'_>,
         id: CollectionId,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         let number = transaction.rng().next_u64().to_be_bytes();
         transaction
             .put_element(id.element_key(&[&[DISCARD_RECORD_TAG], &number]), self.encode())?;
@@ -113,7 +113,7 @@ impl DiscardRecord {
         FORMAT.encode(self)
     }
 
-    pub(super) fn decode(row: &[u8]) -> Result<DiscardRecord, CollectionError> {
+    pub(super) fn decode(row: &[u8]) -> Result<DiscardRecord> {
         let record = FORMAT.decode(Reader::new(row));
         record.map_err(|_| CollectionError::Corrupt("malformed discard record"))
     }
@@ -131,7 +131,7 @@ pub(crate) fn discard_prefix(
     transaction: &mut ShardTransaction<'_>,
     id: CollectionId,
     prefix: &[u8],
-) -> Result<(), CollectionError> {
+) -> Result<()> {
     DiscardRecord::Range(KeyRange::with_prefix(prefix)).add(transaction, id)
 }
 

@@ -4,7 +4,9 @@ use bytes::Bytes;
 
 use crate::collection::discarded::has_discarded_rows;
 use crate::collection::entries::EntryRange;
-use crate::collection::header::{CollectionError, CollectionHeader, CollectionId, CollectionType};
+use crate::collection::header::{
+    CollectionError, CollectionHeader, CollectionId, CollectionType, Result,
+};
 use crate::collection::list::{End, List};
 use crate::collection::map::{Map, MapEntry};
 use crate::collection::sorted_set::{ScoredMember, SortedSet};
@@ -98,8 +100,8 @@ pub fn read_page(
     cursor: u128,
     max_count: usize,
     max_bytes: usize,
-) -> Result<ElementPage, CollectionError> {
-    let convert: fn(MapEntry) -> Result<Element, CollectionError> = match header.collection_type {
+) -> Result<ElementPage> {
+    let convert: fn(MapEntry) -> Result<Element> = match header.collection_type {
         CollectionType::List => {
             let list = List::from_header(header.clone())?;
             return read_list_page(transaction, &list, cursor as u64, max_count, max_bytes);
@@ -135,7 +137,7 @@ pub(crate) fn read_stream_page(
     cursor: u128,
     max_count: usize,
     max_bytes: usize,
-) -> Result<ElementPage, CollectionError> {
+) -> Result<ElementPage> {
     let stream = Stream::from_header(header.clone())?;
     let range = if cursor == 0 { range } else { range.resume_at(cursor.into()) };
     let (entries, next_id) = range.read(transaction, &stream, max_count, max_bytes)?;
@@ -151,7 +153,7 @@ pub(crate) fn read_page_by_score(
     cursor: u128,
     max_count: usize,
     max_bytes: usize,
-) -> Result<ElementPage, CollectionError> {
+) -> Result<ElementPage> {
     let set = SortedSet::from_header(header.clone())?;
     let start = set.len().min(cursor as u64);
     let mut elements = Vec::new();
@@ -175,7 +177,7 @@ fn read_list_page(
     cursor: u64,
     max_count: usize,
     max_bytes: usize,
-) -> Result<ElementPage, CollectionError> {
+) -> Result<ElementPage> {
     let start = cursor.saturating_sub(list.first_cursor());
     let indexes = start..start.saturating_add(max_count.max(1) as u64);
     let mut elements = Vec::new();
@@ -202,7 +204,7 @@ pub fn append(
     transaction: &mut ShardTransaction<'_>,
     mut header: CollectionHeader,
     elements: &[Element],
-) -> Result<CollectionHeader, CollectionError> {
+) -> Result<CollectionHeader> {
     if header.len == 0 && header.state.is_empty() {
         header.state = match header.collection_type {
             CollectionType::List => List::new(transaction).flush(transaction)?.state,
@@ -263,7 +265,7 @@ pub fn append(
 pub fn copy(
     transaction: &mut ShardTransaction<'_>,
     header: &CollectionHeader,
-) -> Result<CollectionHeader, CollectionError> {
+) -> Result<CollectionHeader> {
     // Where possible, discarded rows are left out, because they may far outnumber the elements.
     let rows = match header.collection_type {
         CollectionType::List => return List::from_header(header.clone())?.copy(transaction),
@@ -287,7 +289,7 @@ pub(super) fn copy_rows(
     transaction: &mut ShardTransaction<'_>,
     mut unread: KeyRange,
     id: CollectionId,
-) -> Result<(), CollectionError> {
+) -> Result<()> {
     loop {
         let page = transaction.scan_element_page(&unread, Direction::Forward, COPY_PAGE_ROWS)?;
         id.put_copies(transaction, page.rows)?;

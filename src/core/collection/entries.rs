@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::codec::{codec_enum, codec_structs};
-use crate::collection::header::CollectionError;
+use crate::collection::header::Result;
 use crate::collection::store::transaction::ShardTransaction;
 use crate::collection::stream::Stream;
 use crate::collection::stream::entry::{EntryId, StreamEntry};
@@ -40,7 +40,7 @@ impl NewEntry {
         self,
         transaction: &mut ShardTransaction<'_>,
         key: &Key,
-    ) -> Result<Option<EntryId>, CollectionError> {
+    ) -> Result<Option<EntryId>> {
         let mut stream = Stream::load_or_new(transaction, key)?;
         let now_ms = transaction.environment().ttl_start_ms();
         let Some(id) = stream.next_id(now_ms) else {
@@ -102,7 +102,7 @@ impl EntryRange {
         stream: &Stream,
         max_count: usize,
         max_bytes: usize,
-    ) -> Result<(Vec<StreamEntry>, Option<EntryId>), CollectionError> {
+    ) -> Result<(Vec<StreamEntry>, Option<EntryId>)> {
         let direction = if self.reverse { Direction::Reverse } else { Direction::Forward };
         let mut entries = Vec::new();
         let mut page_bytes = 0;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::codec::{Format, Reader, codec_structs};
 use crate::collection::counted_tree::CountedTree;
 use crate::collection::discarded::{Detached, DiscardRecord, OwnedRows, first_record};
-use crate::collection::header::{CollectionError, CollectionId};
+use crate::collection::header::{CollectionError, CollectionId, Result};
 use crate::collection::list_index::{decode_runs, encode_runs, item_key};
 use crate::collection::map::{MapEntry, digest_key};
 use crate::collection::score_index::{ScoreIndex, entry_digest};
@@ -102,7 +102,7 @@ impl Batch<'_, '_> {
         self.rows >= self.max_rows || self.bytes >= self.max_bytes
     }
 
-    fn reclaim_collection(&mut self, marker: Key) -> Result<(), CollectionError> {
+    fn reclaim_collection(&mut self, marker: Key) -> Result<()> {
         if let Some(id) = CollectionId::of_garbage_key(&marker) {
             self.delete_range(id, &mut KeyRange::with_prefix(&[]))?;
         } else if let Some(id) = CollectionId::of_discard_marker_key(&marker) {
@@ -124,7 +124,7 @@ impl Batch<'_, '_> {
         id: CollectionId,
         key: Key,
         mut record: DiscardRecord,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         match &mut record {
             DiscardRecord::Range(suffixes) => self.delete_range(id, suffixes)?,
             DiscardRecord::Tree { name, owned, detached } => {
@@ -138,11 +138,7 @@ impl Batch<'_, '_> {
     }
 
     /// Deletes the rows whose keys are `id` and one of `suffixes`, and advances that range.
-    fn delete_range(
-        &mut self,
-        id: CollectionId,
-        suffixes: &mut KeyRange,
-    ) -> Result<(), CollectionError> {
+    fn delete_range(&mut self, id: CollectionId, suffixes: &mut KeyRange) -> Result<()> {
         let to_key = |suffix: &Key| id.element_key(&[suffix.as_bytes()]);
         let end = suffixes.end.as_ref().map(to_key).or(id.element_range().end);
         while !self.is_full() {
@@ -167,7 +163,7 @@ impl Batch<'_, '_> {
         name: &Key,
         owned: &OwnedRows,
         detached: &mut Detached,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         let tree = CountedTree::open(id, name.as_bytes());
         while !self.is_full() {
             let Some(entry) = detached.entries.pop() else {
@@ -190,12 +186,7 @@ impl Batch<'_, '_> {
     }
 
     /// Deletes the map row for an entry of a sorted set, unless the member has been added again.
-    fn delete_member(
-        &mut self,
-        id: CollectionId,
-        seed: u128,
-        entry: &[u8],
-    ) -> Result<(), CollectionError> {
+    fn delete_member(&mut self, id: CollectionId, seed: u128, entry: &[u8]) -> Result<()> {
         let digest = entry_digest(seed, entry);
         let key = digest_key(id, &digest);
         let Some(row) = self.read(&key)? else { return Ok(()) };
@@ -207,11 +198,7 @@ impl Batch<'_, '_> {
     }
 
     /// Deletes the items in a segment of a list, and returns the rest of the segment.
-    fn delete_items(
-        &mut self,
-        id: CollectionId,
-        segment: &[u8],
-    ) -> Result<Option<Bytes>, CollectionError> {
+    fn delete_items(&mut self, id: CollectionId, segment: &[u8]) -> Result<Option<Bytes>> {
         let mut runs = decode_runs(segment)?;
         for run in &mut runs {
             while !self.is_full()
@@ -224,12 +211,12 @@ impl Batch<'_, '_> {
     }
 
     /// Deletes a row. Its size counts, because every replica reads the rows that it deletes.
-    fn delete(&mut self, key: Key) -> Result<(), CollectionError> {
+    fn delete(&mut self, key: Key) -> Result<()> {
         self.read(&key)?;
         Ok(self.transaction.delete_element(key)?)
     }
 
-    fn read(&mut self, key: &Key) -> Result<Option<Bytes>, CollectionError> {
+    fn read(&mut self, key: &Key) -> Result<Option<Bytes>> {
         let row = self.transaction.get_element(key)?;
         self.rows += 1;
         self.bytes += row.as_ref().map_or(0, Bytes::len);

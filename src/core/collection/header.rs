@@ -162,6 +162,9 @@ impl CollectionId {
     }
 }
 
+/// The result of an operation on a collection.
+pub type Result<T, E = CollectionError> = std::result::Result<T, E>;
+
 /// Why an operation on a collection failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CollectionError {
@@ -237,7 +240,7 @@ impl CollectionHeader {
         transaction: &ShardTransaction<'_>,
         key: &Key,
         expected: CollectionType,
-    ) -> Result<Option<CollectionHeader>, CollectionError> {
+    ) -> Result<Option<CollectionHeader>> {
         transaction.get(key)?.map(|value| Self::expect_type(&value, expected)).transpose()
     }
 
@@ -245,7 +248,7 @@ impl CollectionHeader {
     ///
     /// # Errors
     /// Fails if it is something else.
-    pub fn expect_type(value: &Value, expected: CollectionType) -> Result<Self, CollectionError> {
+    pub fn expect_type(value: &Value, expected: CollectionType) -> Result<Self> {
         let header = Self::from_value(value)?;
         if header.collection_type != expected {
             return Err(CollectionError::WrongType);
@@ -273,7 +276,7 @@ impl CollectionHeader {
     ///
     /// # Errors
     /// Fails if the value is not a collection, or is malformed.
-    pub fn from_value(value: &Value) -> Result<CollectionHeader, CollectionError> {
+    pub fn from_value(value: &Value) -> Result<CollectionHeader> {
         if value.kind != ValueKind::Collection {
             return Err(CollectionError::WrongType);
         }

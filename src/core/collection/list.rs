@@ -14,7 +14,9 @@ use std::ops::Range;
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::collection::discarded::has_discarded_rows;
-use crate::collection::header::{CollectionError, CollectionHeader, CollectionId, CollectionType};
+use crate::collection::header::{
+    CollectionError, CollectionHeader, CollectionId, CollectionType, Result,
+};
 use crate::collection::list_index::{INITIAL_POSITION, ListIndex, Run, item_key};
 use crate::collection::reader::{ReadBudget, RowReader};
 use crate::collection::store::transaction::ShardTransaction;
@@ -62,7 +64,7 @@ impl List {
     ///
     /// # Errors
     /// Fails if the header is malformed.
-    pub fn from_header(mut header: CollectionHeader) -> Result<List, CollectionError> {
+    pub fn from_header(mut header: CollectionHeader) -> Result<List> {
         let mut state = std::mem::take(&mut header.state);
         match (state.try_get_u64_le(), state.try_get_u64_le(), state.try_get_u64_le()) {
             (Ok(head), Ok(start), Ok(end))
@@ -82,10 +84,7 @@ impl List {
     ///
     /// # Errors
     /// Fails if a limit is exceeded.
-    pub fn flush(
-        &mut self,
-        transaction: &mut ShardTransaction<'_>,
-    ) -> Result<CollectionHeader, CollectionError> {
+    pub fn flush(&mut self, transaction: &mut ShardTransaction<'_>) -> Result<CollectionHeader> {
         self.index.flush(transaction)?;
         let mut state = Vec::with_capacity(4 * 8);
         state.put_u64_le(self.index.single_run().map_or(0, |run| run.start));
@@ -99,10 +98,7 @@ impl List {
     ///
     /// # Errors
     /// Fails if the key is not accessible, or holds another type.
-    pub fn load(
-        transaction: &ShardTransaction<'_>,
-        key: &Key,
-    ) -> Result<Option<List>, CollectionError> {
+    pub fn load(transaction: &ShardTransaction<'_>, key: &Key) -> Result<Option<List>> {
         let header = CollectionHeader::load(transaction, key, CollectionType::List)?;
         header.map(List::from_header).transpose()
     }
@@ -111,10 +107,7 @@ impl List {
     ///
     /// # Errors
     /// Fails if the key is not accessible, or holds another type.
-    pub fn load_for_write(
-        transaction: &ShardTransaction<'_>,
-        key: &Key,
-    ) -> Result<Option<List>, CollectionError> {
+    pub fn load_for_write(transaction: &ShardTransaction<'_>, key: &Key) -> Result<Option<List>> {
         let open =
             |value| List::from_header(CollectionHeader::expect_type(&value, CollectionType::List)?);
         transaction.get_for_write(key)?.map(open).transpose()
@@ -124,10 +117,7 @@ impl List {
     ///
     /// # Errors
     /// Fails if the key is not accessible, or holds another type.
-    pub fn load_or_new(
-        transaction: &mut ShardTransaction<'_>,
-        key: &Key,
-    ) -> Result<List, CollectionError> {
+    pub fn load_or_new(transaction: &mut ShardTransaction<'_>, key: &Key) -> Result<List> {
         let existing = List::load_for_write(transaction, key)?;
         Ok(existing.unwrap_or_else(|| List::new(transaction)))
     }
@@ -136,11 +126,7 @@ impl List {
     ///
     /// # Errors
     /// Fails if a row cannot be read or written.
-    pub fn store(
-        &mut self,
-        transaction: &mut ShardTransaction<'_>,
-        key: &Key,
-    ) -> Result<(), CollectionError> {
+    pub fn store(&mut self, transaction: &mut ShardTransaction<'_>, key: &Key) -> Result<()> {
         Ok(self.flush(transaction)?.store(transaction, key)?)
     }
 
@@ -164,11 +150,7 @@ impl List {
     ///
     /// # Errors
     /// Fails if the row cannot be read.
-    pub fn get(
-        &self,
-        transaction: &ShardTransaction<'_>,
-        index: u64,
-    ) -> Result<Bytes, CollectionError> {
+    pub fn get(&self, transaction: &ShardTransaction<'_>, index: u64) -> Result<Bytes> {
         debug_assert!(index < self.len());
         read_item(transaction, self.header.id, self.index.position(transaction, index)?)
     }
@@ -179,7 +161,7 @@ impl List {
         transaction: &'t ShardTransaction<'t>,
         indexes: Range<u64>,
         direction: Direction,
-    ) -> impl Iterator<Item = Result<Bytes, CollectionError>> + use<'t> {
+    ) -> impl Iterator<Item = Result<Bytes>> + use<'t> {
         self.index.runs(transaction, indexes, direction).flat_map(move |run| match run {
             Ok(run) => read_run(transaction, self.header.id, run, direction),
             Err(error) => Box::new(std::iter::once(Err(error))),
@@ -195,7 +177,7 @@ impl List {
         transaction: &ShardTransaction<'_>,
         indexes: Range<u64>,
         direction: Direction,
-    ) -> Result<Vec<Bytes>, CollectionError> {
+    ) -> Result<Vec<Bytes>> {
         ReadBudget::new(transaction).collect(self.iter(transaction, indexes, direction), Bytes::len)
     }
 
@@ -208,7 +190,7 @@ impl List {
         transaction: &mut ShardTransaction<'_>,
         index: u64,
         item: &[u8],
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         debug_assert!(index < self.len());
         let position = self.index.position(transaction, index)?;
         self.write_item(transaction, position, item)
@@ -223,7 +205,7 @@ impl List {
         transaction: &mut ShardTransaction<'_>,
         end: End,
         item: &[u8],
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         self.insert(transaction, if end == End::Front { 0 } else { self.len() }, item)
     }
 
@@ -236,7 +218,7 @@ impl List {
         transaction: &mut ShardTransaction<'_>,
         end: End,
         count: u64,
-    ) -> Result<Vec<Bytes>, CollectionError> {
+    ) -> Result<Vec<Bytes>> {
         let len = self.len();
         let count = count.min(len);
         let items = match end {
@@ -255,7 +237,7 @@ impl List {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         indexes: Range<u64>,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         debug_assert!(indexes.start <= indexes.end && indexes.end <= self.len());
         self.first_cursor += indexes.start;
         self.index.remove_range(transaction, indexes.end..self.len())?;
@@ -271,7 +253,7 @@ impl List {
         transaction: &mut ShardTransaction<'_>,
         index: u64,
         item: &[u8],
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         debug_assert!(index <= self.len());
         // The cursors of the items on the shorter side change.
         let end = if index < self.len() - index { End::Front } else { End::Back };
@@ -289,7 +271,7 @@ impl List {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         indexes: &[u64],
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         self.first_cursor += indexes.partition_point(|index| *index < self.len() / 2) as u64;
         let groups = || indexes.chunk_by(|index, next| index + 1 == *next);
         transaction.reserve_memory(groups().count() * size_of::<Range<u64>>())?;
@@ -299,10 +281,7 @@ impl List {
     }
 
     /// Copies the items into a list with a new ID and the same TTL, and returns its header.
-    pub(super) fn copy(
-        &self,
-        transaction: &mut ShardTransaction<'_>,
-    ) -> Result<CollectionHeader, CollectionError> {
+    pub(super) fn copy(&self, transaction: &mut ShardTransaction<'_>) -> Result<CollectionHeader> {
         let mut copy = List::new(transaction);
         copy.header.expires_at = self.header.expires_at;
         for index in 0..self.len() {
@@ -315,11 +294,7 @@ impl List {
     }
 
     /// Returns a free position beyond one end of the used positions.
-    fn allocate(
-        &mut self,
-        transaction: &ShardTransaction<'_>,
-        end: End,
-    ) -> Result<u64, CollectionError> {
+    fn allocate(&mut self, transaction: &ShardTransaction<'_>, end: End) -> Result<u64> {
         // Reusing the positions of popped items keeps a stack in a single run.
         if let Some(run) = self.index.single_run() {
             let has_gap = match end {
@@ -343,18 +318,14 @@ impl List {
         transaction: &mut ShardTransaction<'_>,
         position: u64,
         item: &[u8],
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         transaction.check_value_size(item.len())?;
         let key = item_key(self.header.id, position);
         Ok(transaction.put_element(key, Bytes::copy_from_slice(item))?)
     }
 }
 
-fn read_item(
-    transaction: &ShardTransaction<'_>,
-    id: CollectionId,
-    position: u64,
-) -> Result<Bytes, CollectionError> {
+fn read_item(transaction: &ShardTransaction<'_>, id: CollectionId, position: u64) -> Result<Bytes> {
     transaction.get_element(&item_key(id, position))?.ok_or(MISSING_ITEM)
 }
 
@@ -363,7 +334,7 @@ fn read_run<'t>(
     id: CollectionId,
     run: Run,
     direction: Direction,
-) -> Box<dyn Iterator<Item = Result<Bytes, CollectionError>> + 't> {
+) -> Box<dyn Iterator<Item = Result<Bytes>> + 't> {
     let len = run.end - run.start;
     if len <= MAX_POINT_READS {
         let read = move |position| read_item(transaction, id, position);

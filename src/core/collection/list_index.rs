@@ -12,7 +12,7 @@ use bytes::Bytes;
 use crate::codec::{Format, Reader};
 use crate::collection::counted_tree::CountedTree;
 use crate::collection::discarded::{Detached, DiscardRecord, OwnedRows, is_eager};
-use crate::collection::header::{CollectionError, CollectionId};
+use crate::collection::header::{CollectionError, CollectionId, Result};
 use crate::collection::store::rows::LIST_INDEX_TAG;
 use crate::collection::store::transaction::ShardTransaction;
 use crate::listing::Direction;
@@ -52,7 +52,7 @@ pub(super) fn encode_runs(runs: &[Run]) -> Bytes {
     FORMAT.encode(&pairs)
 }
 
-pub(super) fn decode_runs(entry: &[u8]) -> Result<Vec<Run>, CollectionError> {
+pub(super) fn decode_runs(entry: &[u8]) -> Result<Vec<Run>> {
     let pairs: Vec<(i64, u64)> =
         FORMAT.decode(Reader::new(entry)).map_err(|_| MALFORMED_SEGMENT)?;
     let mut end = 0_u64;
@@ -115,11 +115,7 @@ impl ListIndex {
     }
 
     /// Returns the position of the item at `index`, which must be below the length.
-    pub(super) fn position(
-        &self,
-        transaction: &ShardTransaction<'_>,
-        index: u64,
-    ) -> Result<u64, CollectionError> {
+    pub(super) fn position(&self, transaction: &ShardTransaction<'_>, index: u64) -> Result<u64> {
         let run = self.segment_at(transaction, index)?.select(index..index + 1).next();
         Ok(run.ok_or(MALFORMED_SEGMENT)?.start)
     }
@@ -130,7 +126,7 @@ impl ListIndex {
         transaction: &'t ShardTransaction<'_>,
         indexes: Range<u64>,
         direction: Direction,
-    ) -> impl Iterator<Item = Result<Run, CollectionError>> + use<'t> {
+    ) -> impl Iterator<Item = Result<Run>> + use<'t> {
         let transaction: &'t ShardTransaction<'t> = transaction;
         let mut unread = indexes.start..indexes.end.min(self.len);
         let segments = std::iter::from_fn(move || {
@@ -155,7 +151,7 @@ impl ListIndex {
         transaction: &mut ShardTransaction<'_>,
         index: u64,
         position: u64,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         let segment = self.segment_at(transaction, index.saturating_sub(1))?;
         let mut runs: Vec<Run> = segment.select(0..index).collect();
         runs.push(position..position + 1);
@@ -168,7 +164,7 @@ impl ListIndex {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         mut indexes: Range<u64>,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         if indexes.is_empty() {
             return Ok(());
         }
@@ -190,7 +186,7 @@ impl ListIndex {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         mut ranges: &[Range<u64>],
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         // Each range adds one kept and one removed run.
         transaction.reserve_memory(2 * size_of_val(ranges))?;
         let mut removed = Vec::with_capacity(ranges.len());
@@ -215,18 +211,11 @@ impl ListIndex {
     }
 
     /// Writes the changes to the tree.
-    pub(super) fn flush(
-        &mut self,
-        transaction: &mut ShardTransaction<'_>,
-    ) -> Result<(), CollectionError> {
+    pub(super) fn flush(&mut self, transaction: &mut ShardTransaction<'_>) -> Result<()> {
         self.tree.flush(transaction)
     }
 
-    fn discard_items(
-        &self,
-        transaction: &mut ShardTransaction<'_>,
-        runs: Vec<Run>,
-    ) -> Result<(), CollectionError> {
+    fn discard_items(&self, transaction: &mut ShardTransaction<'_>, runs: Vec<Run>) -> Result<()> {
         if is_eager(transaction, count_items(&runs)) {
             for position in runs.into_iter().flatten() {
                 transaction.delete_element(item_key(self.id, position))?;
@@ -243,11 +232,7 @@ impl ListIndex {
     }
 
     /// Returns the segment that contains `index`. A single run counts as a segment.
-    fn segment_at(
-        &self,
-        transaction: &ShardTransaction<'_>,
-        index: u64,
-    ) -> Result<Segment, CollectionError> {
+    fn segment_at(&self, transaction: &ShardTransaction<'_>, index: u64) -> Result<Segment> {
         if let Some(run) = self.single_run() {
             return Ok(Segment { indexes: 0..self.len, runs: vec![run] });
         }
@@ -265,7 +250,7 @@ impl ListIndex {
         transaction: &mut ShardTransaction<'_>,
         indexes: Range<u64>,
         mut runs: Vec<Run>,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         runs.dedup_by(|next, previous| {
             let is_adjacent = previous.end == next.start;
             if is_adjacent {

@@ -22,7 +22,9 @@ use std::collections::{BTreeMap, BTreeSet, btree_map};
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::collection::discarded::{DiscardRecord, is_eager};
-use crate::collection::header::{CollectionError, CollectionHeader, CollectionId, CollectionType};
+use crate::collection::header::{
+    CollectionError, CollectionHeader, CollectionId, CollectionType, Result,
+};
 use crate::collection::reader::{ReadBudget, RowReader, maintenance_budget_bytes};
 use crate::collection::store::transaction::ShardTransaction;
 use crate::listing::{Direction, KeyRange};
@@ -93,7 +95,7 @@ struct RowAddress {
 }
 
 impl RowAddress {
-    fn parse(key: &Key) -> Result<RowAddress, CollectionError> {
+    fn parse(key: &Key) -> Result<RowAddress> {
         let malformed = || CollectionError::Corrupt("malformed map key");
         let (prefix, digest) = CollectionId::strip(key).split_last_chunk().ok_or_else(malformed)?;
         let generation = match prefix.strip_prefix(GENERATION_TAG) {
@@ -142,7 +144,7 @@ impl MapEntry {
     ///
     /// # Errors
     /// Fails if the row is malformed.
-    pub fn decode(mut row: Bytes) -> Result<MapEntry, CollectionError> {
+    pub fn decode(mut row: Bytes) -> Result<MapEntry> {
         match (row.try_get_u64_le(), row.try_get_u32_le()) {
             (Ok(sequence), Ok(member_bytes)) if member_bytes as usize <= row.len() => {
                 let mut member = row.split_to(member_bytes as usize);
@@ -168,10 +170,10 @@ pub struct MapPage {
 impl MapPage {
     /// Builds a page from the first of `rows`, which are in the order of their digests.
     fn collect(
-        rows: &mut dyn Iterator<Item = Result<(Key, Bytes), CollectionError>>,
+        rows: &mut dyn Iterator<Item = Result<(Key, Bytes)>>,
         count: usize,
         max_bytes: usize,
-    ) -> Result<MapPage, CollectionError> {
+    ) -> Result<MapPage> {
         let mut page = MapPage::default();
         let mut page_bytes = 0;
         let mut last_cursor = None;
@@ -235,7 +237,7 @@ impl Map {
     ///
     /// # Errors
     /// Fails if the header is malformed.
-    pub fn from_header(header: CollectionHeader) -> Result<Map, CollectionError> {
+    pub fn from_header(header: CollectionHeader) -> Result<Map> {
         Map::decode(header).ok_or(CollectionError::Corrupt("malformed map header"))
     }
 
@@ -274,7 +276,7 @@ impl Map {
         transaction: &ShardTransaction<'_>,
         key: &Key,
         collection_type: CollectionType,
-    ) -> Result<Option<Map>, CollectionError> {
+    ) -> Result<Option<Map>> {
         CollectionHeader::load(transaction, key, collection_type)?.map(Map::from_header).transpose()
     }
 
@@ -286,7 +288,7 @@ impl Map {
         transaction: &ShardTransaction<'_>,
         key: &Key,
         collection_type: CollectionType,
-    ) -> Result<Option<Map>, CollectionError> {
+    ) -> Result<Option<Map>> {
         let open =
             |value| Map::from_header(CollectionHeader::expect_type(&value, collection_type)?);
         transaction.get_for_write(key)?.map(open).transpose()
@@ -300,7 +302,7 @@ impl Map {
         transaction: &mut ShardTransaction<'_>,
         key: &Key,
         collection_type: CollectionType,
-    ) -> Result<Map, CollectionError> {
+    ) -> Result<Map> {
         let existing = Map::load_for_write(transaction, key, collection_type)?;
         Ok(existing.unwrap_or_else(|| Map::new(transaction, collection_type)))
     }
@@ -312,11 +314,7 @@ impl Map {
     ///
     /// # Errors
     /// Fails if a row cannot be read or written.
-    pub fn store(
-        &mut self,
-        transaction: &mut ShardTransaction<'_>,
-        key: &Key,
-    ) -> Result<(), CollectionError> {
+    pub fn store(&mut self, transaction: &mut ShardTransaction<'_>, key: &Key) -> Result<()> {
         if self.removals >= MIN_REMOVALS_BEFORE_MOVE + self.len() {
             self.removals = 0;
             self.pending_moves = self.len();
@@ -365,11 +363,7 @@ impl Map {
     ///
     /// # Errors
     /// Fails if the row cannot be read.
-    pub fn get(
-        &self,
-        transaction: &ShardTransaction<'_>,
-        member: &[u8],
-    ) -> Result<Option<Bytes>, CollectionError> {
+    pub fn get(&self, transaction: &ShardTransaction<'_>, member: &[u8]) -> Result<Option<Bytes>> {
         let entry = self.read_entry(transaction, &self.entry_key(member))?;
         Ok(entry.filter(|entry| entry.member == member).map(|entry| entry.value))
     }
@@ -383,7 +377,7 @@ impl Map {
         transaction: &mut ShardTransaction<'_>,
         member: &[u8],
         value: &[u8],
-    ) -> Result<Option<Bytes>, CollectionError> {
+    ) -> Result<Option<Bytes>> {
         transaction.check_value_size(member.len().max(value.len()))?;
         let key = self.entry_key(member);
         let Some(previous) = self.read_entry(transaction, &key)? else {
@@ -408,7 +402,7 @@ impl Map {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         member: &[u8],
-    ) -> Result<Option<Bytes>, CollectionError> {
+    ) -> Result<Option<Bytes>> {
         let key = self.entry_key(member);
         let entry = self.read_entry(transaction, &key)?.filter(|entry| entry.member == member);
         if entry.is_some() {
@@ -429,7 +423,7 @@ impl Map {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         count: u64,
-    ) -> Result<Vec<MapEntry>, CollectionError> {
+    ) -> Result<Vec<MapEntry>> {
         let max_rows = (maintenance_budget_bytes(transaction, 0) / ROW_COST_BYTES) as u64;
         if count > max_rows && !is_eager(transaction, count) {
             // A move costs two rows and a value.
@@ -448,7 +442,7 @@ impl Map {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         digest: &Digest,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         transaction.delete_element(self.row_key(*digest))?;
         self.count_removal();
         Ok(())
@@ -482,7 +476,7 @@ impl Map {
     pub fn iter<'t>(
         &self,
         transaction: &'t ShardTransaction<'_>,
-    ) -> impl Iterator<Item = Result<MapEntry, CollectionError>> + use<'t> {
+    ) -> impl Iterator<Item = Result<MapEntry>> + use<'t> {
         let rows = self.rows(transaction, 0, None, self.len());
         rows.map(|row| MapEntry::decode(row?.1))
     }
@@ -491,10 +485,7 @@ impl Map {
     ///
     /// # Errors
     /// Fails if they cannot be read, or exceed the [`ReadBudget`].
-    pub fn entries(
-        &self,
-        transaction: &ShardTransaction<'_>,
-    ) -> Result<Vec<MapEntry>, CollectionError> {
+    pub fn entries(&self, transaction: &ShardTransaction<'_>) -> Result<Vec<MapEntry>> {
         let budget = ReadBudget::new(transaction);
         let mut entries = budget.collect(self.iter(transaction), MapEntry::size_bytes)?;
         entries.sort_unstable_by_key(|entry| entry.sequence);
@@ -510,7 +501,7 @@ impl Map {
         transaction: &ShardTransaction<'_>,
         cursor: u64,
         count: usize,
-    ) -> Result<MapPage, CollectionError> {
+    ) -> Result<MapPage> {
         let count = if self.len() <= MAX_SMALL_MAP_LEN { usize::MAX } else { count };
         self.page(transaction, cursor, count, MAX_SCAN_PAGE_BYTES)
     }
@@ -530,7 +521,7 @@ impl Map {
         cursor: u64,
         count: usize,
         max_bytes: usize,
-    ) -> Result<MapPage, CollectionError> {
+    ) -> Result<MapPage> {
         if cursor >> CURSOR_BITS != 0 {
             return Ok(MapPage::default());
         }
@@ -547,7 +538,7 @@ impl Map {
         cursor: u64,
         count: usize,
         max_bytes: usize,
-    ) -> Result<MapPage, CollectionError> {
+    ) -> Result<MapPage> {
         let mut rows = digests.iter().filter(|digest| cursor_of(digest) >= cursor).map(|digest| {
             let key = self.row_key(*digest);
             let row = transaction.get_element(&key)?.ok_or(MISSING_ENTRY)?;
@@ -565,7 +556,7 @@ impl Map {
         &self,
         transaction: &mut ShardTransaction<'_>,
         count: u64,
-    ) -> Result<Vec<MapEntry>, CollectionError> {
+    ) -> Result<Vec<MapEntry>> {
         if count >= self.len() {
             return self.entries(transaction);
         }
@@ -599,7 +590,7 @@ impl Map {
         &self,
         transaction: &mut ShardTransaction<'_>,
         count: u64,
-    ) -> Result<Vec<MapEntry>, CollectionError> {
+    ) -> Result<Vec<MapEntry>> {
         if self.is_empty() {
             return Ok(Vec::new());
         }
@@ -631,7 +622,7 @@ impl Map {
         transaction: &mut ShardTransaction<'_>,
         mut pops: u64,
         mut moves: u64,
-    ) -> Result<Vec<MapEntry>, CollectionError> {
+    ) -> Result<Vec<MapEntry>> {
         let id = self.id();
         let mut rng = SplitMix64(transaction.rng().next_u64());
         let mut read_budget = ReadBudget::new(transaction);
@@ -685,7 +676,7 @@ impl Map {
         &self,
         transaction: &ShardTransaction<'_>,
         ranks: &BTreeSet<u64>,
-    ) -> Result<BTreeMap<u64, MapEntry>, CollectionError> {
+    ) -> Result<BTreeMap<u64, MapEntry>> {
         let mut budget = ReadBudget::new(transaction);
         let mut entries = BTreeMap::new();
         let end = ranks.last().map_or(0, |last| last + 1);
@@ -704,11 +695,7 @@ impl Map {
     /// Taking the first entry after a random digest would favor entries that follow large gaps, and
     /// removing those would widen the gaps further. Rejection sampling is uniform: choose a random
     /// window of digests and a random slot, and retry if the window has no entry in that slot.
-    fn pick(
-        &self,
-        transaction: &ShardTransaction<'_>,
-        rng: &mut SplitMix64,
-    ) -> Result<MapEntry, CollectionError> {
+    fn pick(&self, transaction: &ShardTransaction<'_>, rng: &mut SplitMix64) -> Result<MapEntry> {
         let width = (u64::MAX / self.len()).saturating_mul(WINDOW_MEAN_ENTRIES);
         for _ in 0..MAX_WINDOW_ATTEMPTS {
             let start = rng.next_u64();
@@ -735,7 +722,7 @@ impl Map {
         &self,
         transaction: &ShardTransaction<'_>,
         key: &Key,
-    ) -> Result<Option<MapEntry>, CollectionError> {
+    ) -> Result<Option<MapEntry>> {
         if self.is_empty() {
             return Ok(None);
         }
@@ -761,7 +748,7 @@ impl Map {
         start: u64,
         end: Option<u64>,
         max_rows: u64,
-    ) -> impl Iterator<Item = Result<(Key, Bytes), CollectionError>> + use<'t> {
+    ) -> impl Iterator<Item = Result<(Key, Bytes)>> + use<'t> {
         let id = self.id();
         let next = self.frontier.in_next_generation();
         let live = KeyRange { start: self.frontier.key(id), end: Some(next.key(id)) };

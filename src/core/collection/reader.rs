@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::collection::header::CollectionError;
+use crate::collection::header::{CollectionError, Result};
 use crate::collection::store::transaction::{ShardTransaction, TransactionError};
 use crate::collection::store::working_memory::WorkingMemory;
 use crate::listing::{Direction, KeyRange};
@@ -61,7 +61,7 @@ impl<'t> RowReader<'t> {
         }
     }
 
-    fn read_page(&mut self) -> Result<(), CollectionError> {
+    fn read_page(&mut self) -> Result<()> {
         // The count is restored only after a full page, so an error or a short page is the end.
         let remaining_rows = std::mem::take(&mut self.remaining_rows);
         let limit = remaining_rows.min(self.page_rows as u64) as usize;
@@ -77,7 +77,7 @@ impl<'t> RowReader<'t> {
 }
 
 impl Iterator for RowReader<'_> {
-    type Item = Result<(Key, Bytes), CollectionError>;
+    type Item = Result<(Key, Bytes)>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.page.len() == 0
@@ -121,13 +121,13 @@ impl ReadBudget {
     ///
     /// # Errors
     /// Fails if the budget is exceeded, or if working memory cannot be reserved.
-    pub fn charge(&mut self, bytes: usize) -> Result<(), CollectionError> {
+    pub fn charge(&mut self, bytes: usize) -> Result<()> {
         self.used_bytes = self.used_bytes.saturating_add(bytes + Self::ELEMENT_OVERHEAD_BYTES);
         self.check_count(0)?;
         self.reserve(bytes + Self::ELEMENT_MEMORY_BYTES)
     }
 
-    fn reserve(&self, bytes: usize) -> Result<(), CollectionError> {
+    fn reserve(&self, bytes: usize) -> Result<()> {
         Ok(self.memory.reserve_in_scope(bytes).map_err(TransactionError::from)?)
     }
 
@@ -136,7 +136,7 @@ impl ReadBudget {
     ///
     /// # Errors
     /// Fails if the elements would exceed the budget, or if the memory cannot be reserved.
-    pub fn check_count(&self, count: u64) -> Result<(), CollectionError> {
+    pub fn check_count(&self, count: u64) -> Result<()> {
         let bytes = count.saturating_mul(Self::ELEMENT_OVERHEAD_BYTES as u64);
         if bytes.saturating_add(self.used_bytes as u64) > self.max_bytes as u64 {
             return Err(CollectionError::ReadTooLarge { max_bytes: self.max_bytes });
@@ -150,9 +150,9 @@ impl ReadBudget {
     /// Fails if an element cannot be read, or if the budget is exceeded.
     pub fn collect<T>(
         mut self,
-        elements: impl Iterator<Item = Result<T, CollectionError>>,
+        elements: impl Iterator<Item = Result<T>>,
         size_bytes: impl Fn(&T) -> usize,
-    ) -> Result<Vec<T>, CollectionError> {
+    ) -> Result<Vec<T>> {
         let mut collected = Vec::new();
         for element in elements {
             let element = element?;

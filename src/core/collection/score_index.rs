@@ -7,16 +7,13 @@
 //! search reads a long member from the map only if the search key starts with the stored prefix.
 
 use std::cell::Cell;
-use std::ops::Range;
 
 use bytes::{Buf, Bytes};
 
-use crate::collection::counted_tree::{CountedTree, Cursor};
-use crate::collection::discarded::OwnedRows;
-use crate::collection::header::{CollectionError, CollectionId};
+use crate::collection::counted_tree::CountedTree;
+use crate::collection::header::{CollectionError, CollectionId, Result};
 use crate::collection::map::{DIGEST_BYTES, Digest, MapEntry, digest_key, member_digest};
 use crate::collection::store::transaction::ShardTransaction;
-use crate::listing::Direction;
 
 const TREE_NAME: &[u8] = b"n";
 
@@ -43,7 +40,7 @@ pub(super) fn encode_score(score: f64) -> u64 {
 }
 
 /// Decodes the score at the start of `bytes`.
-pub(super) fn decode_score(mut bytes: &[u8]) -> Result<f64, CollectionError> {
+pub(super) fn decode_score(mut bytes: &[u8]) -> Result<f64> {
     let encoded = bytes.try_get_u64().map_err(|_| MALFORMED_SCORE)?;
     Ok(f64::from_bits(if encoded & SIGN_BIT == 0 { !encoded } else { encoded ^ SIGN_BIT }))
 }
@@ -93,7 +90,8 @@ pub(super) fn entry_digest(seed: u128, entry: &[u8]) -> Digest {
 #[derive(Debug)]
 pub(super) struct ScoreIndex {
     id: CollectionId,
-    tree: CountedTree,
+    /// The entries in rank order. Add and remove single members with [`Self::update`].
+    pub(super) tree: CountedTree,
 }
 
 impl ScoreIndex {
@@ -107,7 +105,7 @@ impl ScoreIndex {
         &self,
         transaction: &ShardTransaction<'_>,
         bound: &[u8],
-    ) -> Result<u64, CollectionError> {
+    ) -> Result<u64> {
         self.tree.partition_point(transaction, &|entry| self.is_below(transaction, entry, bound))
     }
 
@@ -118,7 +116,7 @@ impl ScoreIndex {
         member: &[u8],
         digest: &dyn Fn() -> Digest,
         score: &[u8],
-    ) -> Result<bool, CollectionError> {
+    ) -> Result<bool> {
         let key = [score, member].concat();
         let own = to_entry(&key, digest);
         // A binary search always examines the entry at the rank that it returns.
@@ -141,7 +139,7 @@ impl ScoreIndex {
         digest: &dyn Fn() -> Digest,
         from: Option<f64>,
         to: Option<f64>,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         if from == to {
             return Ok(());
         }
@@ -164,47 +162,12 @@ impl ScoreIndex {
         Ok(())
     }
 
-    /// Removes the entries with the given ranks, and returns them.
-    pub(super) fn remove_ranks(
-        &mut self,
-        transaction: &mut ShardTransaction<'_>,
-        ranks: Range<u64>,
-    ) -> Result<Vec<Bytes>, CollectionError> {
-        self.tree.remove(transaction, ranks)
-    }
-
-    /// Removes the entries with the given ranks. Their rows in the map, whose hash key is `seed`,
-    /// are deleted in the background.
-    pub(super) fn detach_ranks(
-        &mut self,
-        transaction: &mut ShardTransaction<'_>,
-        ranks: Range<u64>,
-        seed: u128,
-    ) -> Result<(), CollectionError> {
-        self.tree.detach(transaction, ranks, OwnedRows::Member { seed })
-    }
-
-    /// Returns a cursor for reading entries by rank.
-    pub(super) fn cursor<'t>(&'t self, transaction: &'t ShardTransaction<'_>) -> Cursor<'t> {
-        self.tree.cursor(transaction)
-    }
-
-    /// Iterates over the entries with the given ranks.
-    pub(super) fn entries<'t>(
-        &'t self,
-        transaction: &'t ShardTransaction<'_>,
-        ranks: Range<u64>,
-        direction: Direction,
-    ) -> impl Iterator<Item = Result<Bytes, CollectionError>> + use<'t> {
-        self.tree.iter(transaction, ranks, direction)
-    }
-
     /// Returns the member that `entry` refers to. A long member is read from the map.
     pub(super) fn read_member(
         &self,
         transaction: &ShardTransaction<'_>,
         entry: &[u8],
-    ) -> Result<Bytes, CollectionError> {
+    ) -> Result<Bytes> {
         match IndexedMember::of_entry(entry) {
             IndexedMember::Inline(member) => {
                 transaction.charge_work(member.len())?;
@@ -218,21 +181,13 @@ impl ScoreIndex {
         }
     }
 
-    /// Writes the changes to the index.
-    pub(super) fn flush(
-        &mut self,
-        transaction: &mut ShardTransaction<'_>,
-    ) -> Result<(), CollectionError> {
-        self.tree.flush(transaction)
-    }
-
     /// Returns whether the sort key of an entry's member is less than `bound`.
     fn is_below(
         &self,
         transaction: &ShardTransaction<'_>,
         entry: &[u8],
         bound: &[u8],
-    ) -> Result<bool, CollectionError> {
+    ) -> Result<bool> {
         if entry.len() <= MAX_INLINE_BYTES {
             return Ok(entry < bound);
         }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::collection::header::{CollectionError, CollectionHeader, CollectionType};
+use crate::collection::header::{CollectionHeader, CollectionType, Result};
 use crate::collection::map::{MAX_SMALL_MAP_LEN, Map, MapEntry};
 use crate::collection::store::rows::Value;
 use crate::collection::store::transaction::ShardTransaction;
@@ -25,7 +25,7 @@ impl Set {
     ///
     /// # Errors
     /// Fails if the value is not a set.
-    pub fn from_value(value: &Value) -> Result<Set, CollectionError> {
+    pub fn from_value(value: &Value) -> Result<Set> {
         let header = CollectionHeader::expect_type(value, CollectionType::Set)?;
         Ok(Set { map: Some(Map::from_header(header)?) })
     }
@@ -34,7 +34,7 @@ impl Set {
     ///
     /// # Errors
     /// Fails if the key is not accessible, or holds another type.
-    pub fn load(transaction: &ShardTransaction<'_>, key: &Key) -> Result<Set, CollectionError> {
+    pub fn load(transaction: &ShardTransaction<'_>, key: &Key) -> Result<Set> {
         Ok(Set { map: Map::load(transaction, key, CollectionType::Set)? })
     }
 
@@ -52,11 +52,7 @@ impl Set {
     ///
     /// # Errors
     /// Fails if the row cannot be read.
-    pub fn contains(
-        &self,
-        transaction: &ShardTransaction<'_>,
-        member: &[u8],
-    ) -> Result<bool, CollectionError> {
+    pub fn contains(&self, transaction: &ShardTransaction<'_>, member: &[u8]) -> Result<bool> {
         let Some(map) = &self.map else {
             // A command can look up every member of a large set in thousands of empty ones.
             transaction.charge_work(member.len())?;
@@ -69,7 +65,7 @@ impl Set {
     pub fn iter<'t>(
         &'t self,
         transaction: &'t ShardTransaction<'_>,
-    ) -> Box<dyn Iterator<Item = Result<Bytes, CollectionError>> + 't> {
+    ) -> Box<dyn Iterator<Item = Result<Bytes>> + 't> {
         match &self.map {
             None => Box::new(std::iter::empty()),
             Some(map) => Box::new(map.iter(transaction).map(|entry| Ok(entry?.member))),
@@ -80,10 +76,7 @@ impl Set {
     ///
     /// # Errors
     /// Fails if the members cannot be read, or are too large to collect.
-    pub fn members(
-        &self,
-        transaction: &ShardTransaction<'_>,
-    ) -> Result<Vec<Bytes>, CollectionError> {
+    pub fn members(&self, transaction: &ShardTransaction<'_>) -> Result<Vec<Bytes>> {
         let Some(map) = &self.map else { return Ok(Vec::new()) };
         let mut members = into_members(map.entries(transaction)?);
         sort_small_integer_set(&mut members);

@@ -14,8 +14,8 @@ use std::ops::{Bound, Range, RangeBounds};
 
 use bytes::Bytes;
 
-use crate::collection::discarded::{has_discarded_rows, is_eager};
-use crate::collection::header::{CollectionError, CollectionHeader, CollectionType};
+use crate::collection::discarded::{OwnedRows, has_discarded_rows, is_eager};
+use crate::collection::header::{CollectionError, CollectionHeader, CollectionType, Result};
 use crate::collection::map::{
     MAX_SCAN_PAGE_BYTES, MAX_SMALL_MAP_LEN, Map, MapEntry, MapPage, distinct_ranks,
 };
@@ -41,7 +41,7 @@ impl ScoredMember {
     ///
     /// # Errors
     /// Fails if the entry's value is not a score.
-    pub fn from_map_entry(entry: MapEntry) -> Result<ScoredMember, CollectionError> {
+    pub fn from_map_entry(entry: MapEntry) -> Result<ScoredMember> {
         Ok(ScoredMember { score: decode_score(&entry.value)?, member: entry.member })
     }
 }
@@ -63,7 +63,7 @@ impl SortedSet {
     ///
     /// # Errors
     /// Fails if the header is of another type, or is malformed.
-    pub fn from_header(header: CollectionHeader) -> Result<SortedSet, CollectionError> {
+    pub fn from_header(header: CollectionHeader) -> Result<SortedSet> {
         if header.collection_type != CollectionType::SortedSet {
             return Err(CollectionError::WrongType);
         }
@@ -78,10 +78,7 @@ impl SortedSet {
     ///
     /// # Errors
     /// Fails if the key cannot be read, or holds another type.
-    pub fn load(
-        transaction: &ShardTransaction<'_>,
-        key: &Key,
-    ) -> Result<Option<SortedSet>, CollectionError> {
+    pub fn load(transaction: &ShardTransaction<'_>, key: &Key) -> Result<Option<SortedSet>> {
         Ok(Map::load(transaction, key, CollectionType::SortedSet)?.map(SortedSet::from_map))
     }
 
@@ -89,10 +86,7 @@ impl SortedSet {
     ///
     /// # Errors
     /// Fails if the key cannot be written, or holds another type.
-    pub fn load_or_new(
-        transaction: &mut ShardTransaction<'_>,
-        key: &Key,
-    ) -> Result<SortedSet, CollectionError> {
+    pub fn load_or_new(transaction: &mut ShardTransaction<'_>, key: &Key) -> Result<SortedSet> {
         Map::load_or_new(transaction, key, CollectionType::SortedSet).map(SortedSet::from_map)
     }
 
@@ -101,11 +95,8 @@ impl SortedSet {
     ///
     /// # Errors
     /// Fails if a limit is exceeded.
-    pub fn flush(
-        &mut self,
-        transaction: &mut ShardTransaction<'_>,
-    ) -> Result<CollectionHeader, CollectionError> {
-        self.order.flush(transaction)?;
+    pub fn flush(&mut self, transaction: &mut ShardTransaction<'_>) -> Result<CollectionHeader> {
+        self.order.tree.flush(transaction)?;
         Ok(self.members.to_header())
     }
 
@@ -113,11 +104,7 @@ impl SortedSet {
     ///
     /// # Errors
     /// Fails if the key cannot be written, or if a limit is exceeded.
-    pub fn store(
-        &mut self,
-        transaction: &mut ShardTransaction<'_>,
-        key: &Key,
-    ) -> Result<(), CollectionError> {
+    pub fn store(&mut self, transaction: &mut ShardTransaction<'_>, key: &Key) -> Result<()> {
         Ok(self.flush(transaction)?.store(transaction, key)?)
     }
 
@@ -140,7 +127,7 @@ impl SortedSet {
         transaction: &ShardTransaction<'_>,
         cursor: u64,
         count: usize,
-    ) -> Result<MapPage, CollectionError> {
+    ) -> Result<MapPage> {
         let count = if self.len() <= MAX_SMALL_MAP_LEN { usize::MAX } else { count };
         self.page(transaction, cursor, count, MAX_SCAN_PAGE_BYTES)
     }
@@ -152,11 +139,11 @@ impl SortedSet {
         mut cursor: u64,
         count: usize,
         max_bytes: usize,
-    ) -> Result<MapPage, CollectionError> {
+    ) -> Result<MapPage> {
         if self.len() <= MAX_SMALL_MAP_LEN {
             // The few members may be among any number of stale rows and tombstones.
             let mut digests = BTreeSet::new();
-            for entry in self.order.entries(transaction, 0..self.len(), Direction::Forward) {
+            for entry in self.order.tree.iter(transaction, 0..self.len(), Direction::Forward) {
                 digests.insert(entry_digest(self.members.seed(), &entry?));
             }
             return self.members.page_of(transaction, &digests, cursor, count, max_bytes);
@@ -188,7 +175,7 @@ impl SortedSet {
         transaction: &mut ShardTransaction<'_>,
         count: u64,
         allows_repeats: bool,
-    ) -> Result<Vec<ScoredMember>, CollectionError> {
+    ) -> Result<Vec<ScoredMember>> {
         let count = if allows_repeats { count } else { count.min(self.len()) };
         let mut budget = ReadBudget::new(transaction);
         budget.check_count(count)?;
@@ -198,7 +185,7 @@ impl SortedSet {
             false => distinct_ranks(rng, self.len(), count).into_iter().collect(),
         };
         // In ascending order, each node is read once.
-        let mut cursor = self.order.cursor(transaction);
+        let mut cursor = self.order.tree.cursor(transaction);
         let mut members = BTreeMap::new();
         for rank in ranks.iter().collect::<BTreeSet<_>>() {
             let (_, entry) = cursor.seek(*rank)?;
@@ -217,11 +204,7 @@ impl SortedSet {
     ///
     /// # Errors
     /// Fails if a row cannot be read.
-    pub fn score(
-        &self,
-        transaction: &ShardTransaction<'_>,
-        member: &[u8],
-    ) -> Result<Option<f64>, CollectionError> {
+    pub fn score(&self, transaction: &ShardTransaction<'_>, member: &[u8]) -> Result<Option<f64>> {
         let row = self.members.get(transaction, member)?;
         self.live_score(transaction, member, row.as_deref())
     }
@@ -232,7 +215,7 @@ impl SortedSet {
         transaction: &ShardTransaction<'_>,
         member: &[u8],
         value: Option<&[u8]>,
-    ) -> Result<Option<f64>, CollectionError> {
+    ) -> Result<Option<f64>> {
         let Some(score) = value else { return Ok(None) };
         if has_discarded_rows(transaction, self.members.id())?
             && !self.is_indexed(transaction, member, score)?
@@ -247,7 +230,7 @@ impl SortedSet {
         transaction: &ShardTransaction<'_>,
         member: &[u8],
         score: &[u8],
-    ) -> Result<bool, CollectionError> {
+    ) -> Result<bool> {
         self.order.contains(transaction, member, &|| self.members.digest(member), score)
     }
 
@@ -260,7 +243,7 @@ impl SortedSet {
         transaction: &mut ShardTransaction<'_>,
         member: &[u8],
         score: f64,
-    ) -> Result<Option<f64>, CollectionError> {
+    ) -> Result<Option<f64>> {
         if score.is_nan() {
             return Err(CollectionError::Corrupt("a score is not a number"));
         }
@@ -283,7 +266,7 @@ impl SortedSet {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         member: &[u8],
-    ) -> Result<Option<f64>, CollectionError> {
+    ) -> Result<Option<f64>> {
         let previous = self.score(transaction, member)?;
         if previous.is_some() {
             let digest = self.members.digest(member);
@@ -301,29 +284,26 @@ impl SortedSet {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         ranks: Range<u64>,
-    ) -> Result<u64, CollectionError> {
+    ) -> Result<u64> {
         let ranks = self.clamp(ranks);
         let count = ranks.end - ranks.start;
         let seed = self.members.seed();
         if is_eager(transaction, count) {
-            for entry in self.order.remove_ranks(transaction, ranks)? {
+            for entry in self.order.tree.remove(transaction, ranks)? {
                 self.members.remove_by_digest(transaction, &entry_digest(seed, &entry))?;
             }
         } else {
-            self.order.detach_ranks(transaction, ranks, seed)?;
+            self.order.tree.detach(transaction, ranks, OwnedRows::Member { seed })?;
             self.members.count_discarded(count);
         }
         Ok(count)
     }
 
     /// Copies the members into a set with a new ID, and returns its header.
-    pub(super) fn copy(
-        &self,
-        transaction: &mut ShardTransaction<'_>,
-    ) -> Result<CollectionHeader, CollectionError> {
+    pub(super) fn copy(&self, transaction: &mut ShardTransaction<'_>) -> Result<CollectionHeader> {
         let mut copy = SortedSet::new(transaction);
         for rank in 0..self.len() {
-            let (_, entry) = self.order.cursor(transaction).seek(rank)?;
+            let (_, entry) = self.order.tree.cursor(transaction).seek(rank)?;
             let member = self.order.read_member(transaction, &entry)?;
             copy.insert(transaction, &member, decode_score(&entry)?)?;
         }
@@ -338,8 +318,8 @@ impl SortedSet {
         transaction: &'t ShardTransaction<'t>,
         ranks: Range<u64>,
         direction: Direction,
-    ) -> impl Iterator<Item = Result<ScoredMember, CollectionError>> + use<'t> {
-        self.order.entries(transaction, self.clamp(ranks), direction).map(move |entry| {
+    ) -> impl Iterator<Item = Result<ScoredMember>> + use<'t> {
+        self.order.tree.iter(transaction, self.clamp(ranks), direction).map(move |entry| {
             let entry = entry?;
             let member = self.order.read_member(transaction, &entry)?;
             Ok(ScoredMember { member, score: decode_score(&entry)? })
@@ -357,7 +337,7 @@ impl SortedSet {
         ranks: Range<u64>,
         direction: Direction,
         positions: Range<u64>,
-    ) -> Result<Vec<ScoredMember>, CollectionError> {
+    ) -> Result<Vec<ScoredMember>> {
         let Range { start, end } = self.clamp(ranks);
         let skipped = positions.start.min(end - start);
         let last = positions.end.min(end - start);
@@ -378,7 +358,7 @@ impl SortedSet {
         transaction: &ShardTransaction<'_>,
         direction: Direction,
         ranks: Range<u64>,
-    ) -> Result<Vec<ScoredMember>, CollectionError> {
+    ) -> Result<Vec<ScoredMember>> {
         self.select(transaction, 0..self.len(), direction, ranks)
     }
 
@@ -391,7 +371,7 @@ impl SortedSet {
         transaction: &ShardTransaction<'_>,
         member: &[u8],
         score: f64,
-    ) -> Result<u64, CollectionError> {
+    ) -> Result<u64> {
         self.order.count_below(transaction, &sort_key(score, member))
     }
 
@@ -404,7 +384,7 @@ impl SortedSet {
         transaction: &ShardTransaction<'_>,
         lower: Bound<f64>,
         upper: Bound<f64>,
-    ) -> Result<Range<u64>, CollectionError> {
+    ) -> Result<Range<u64>> {
         self.ranks_between(lower, upper, |score, is_after| {
             let bound = encode_score(score).saturating_add(u64::from(is_after));
             self.order.count_below(transaction, &bound.to_be_bytes())
@@ -423,12 +403,12 @@ impl SortedSet {
         transaction: &ShardTransaction<'_>,
         lower: Bound<&[u8]>,
         upper: Bound<&[u8]>,
-    ) -> Result<Range<u64>, CollectionError> {
+    ) -> Result<Range<u64>> {
         if (lower, upper) == (Bound::Unbounded, Bound::Unbounded) {
             return Ok(0..self.len());
         }
         let outermost_score = |end: Direction| {
-            let entry = self.order.entries(transaction, 0..self.len(), end).next();
+            let entry = self.order.tree.iter(transaction, 0..self.len(), end).next();
             entry.transpose()?.as_deref().map_or(Ok(0.0), decode_score)
         };
         let score = outermost_score(Direction::Forward)?;
@@ -451,8 +431,8 @@ impl SortedSet {
         &self,
         lower: Bound<T>,
         upper: Bound<T>,
-        rank_at: impl Fn(T, bool) -> Result<u64, CollectionError>,
-    ) -> Result<Range<u64>, CollectionError> {
+        rank_at: impl Fn(T, bool) -> Result<u64>,
+    ) -> Result<Range<u64>> {
         let start = match lower {
             Bound::Included(value) => rank_at(value, false)?,
             Bound::Excluded(value) => rank_at(value, true)?,
@@ -471,7 +451,7 @@ impl SortedSet {
         &self,
         transaction: &ShardTransaction<'_>,
         bounds: (Bound<&[u8]>, Bound<&[u8]>),
-    ) -> Result<Range<u64>, CollectionError> {
+    ) -> Result<Range<u64>> {
         let mut run = 0..0;
         for entry in self.iter(transaction, 0..self.len(), Direction::Forward) {
             if RangeBounds::<[u8]>::contains(&bounds, &entry?.member[..]) {
@@ -507,7 +487,7 @@ mod tests {
     /// Runs `change` on the set at a fixed key, and stores the set.
     fn with_set<T>(
         shard: &mut MemoryShard,
-        change: impl FnOnce(&mut SortedSet, &mut ShardTransaction<'_>) -> Result<T, CollectionError>,
+        change: impl FnOnce(&mut SortedSet, &mut ShardTransaction<'_>) -> Result<T>,
     ) -> T {
         let key = Key::from("set");
         let output = shard.transact(|transaction| {
@@ -592,7 +572,7 @@ mod tests {
         transaction: &ShardTransaction<'_>,
         ranks: Range<u64>,
         mut expected: Vec<ScoredMember>,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         assert_eq!(ranks.end - ranks.start, expected.len() as u64);
         for direction in [Direction::Forward, Direction::Reverse] {
             assert_eq!(set.select(transaction, ranks.clone(), direction, 0..u64::MAX)?, expected);
@@ -608,7 +588,7 @@ mod tests {
         transaction: &mut ShardTransaction<'_>,
         model: &mut BTreeMap<Bytes, f64>,
         operation: Operation,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         let mut ordered = in_order(model);
         match operation {
             Operation::Insert(member, score) => {

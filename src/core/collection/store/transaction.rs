@@ -528,13 +528,8 @@ impl<'a> ShardTransaction<'a> {
         let mut unread = keys.clone();
         let mut found_bytes = 0;
         while found.len() < limit && found_bytes < MAX_SCAN_BYTES {
-            let page = self.view().scan(Table::Keys, &unread, Direction::Forward, limit);
-            let page = self.abort_if_failed(page)?;
-            let is_last_page = !is_full_page(&page, limit);
-            if let Some((last_key, _)) = page.last() {
-                unread = unread.after(last_key, Direction::Forward);
-            }
-            for (key, value) in page {
+            let page = self.scan_stored_keys(&unread, limit)?;
+            for (key, value) in page.rows {
                 self.charge_work(value.bytes.len())?;
                 if found.len() < limit
                     && self.environment.is_allowed(Permission::Read, &key)
@@ -545,9 +540,8 @@ impl<'a> ShardTransaction<'a> {
                     found.push((key, value));
                 }
             }
-            if is_last_page {
-                break;
-            }
+            let Some(last_key) = page.reached else { break };
+            unread = unread.after(&last_key, Direction::Forward);
         }
         Ok(found)
     }

@@ -61,7 +61,7 @@ pub struct WorkingMemory(Arc<Account>);
 /// The shared state of a [`WorkingMemory`].
 ///
 /// Only one thread uses an account at a time. The fields are atomic only to make handles `Send`.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Account {
     source: Option<Arc<dyn MemorySource>>,
     max_bytes: usize,
@@ -76,23 +76,12 @@ struct Account {
 impl WorkingMemory {
     /// Creates an account that obtains up to `max_bytes` from `source`.
     pub fn new(source: Arc<dyn MemorySource>, max_bytes: usize) -> WorkingMemory {
-        WorkingMemory::from_parts(Some(source), max_bytes)
+        WorkingMemory(Arc::new(Account { source: Some(source), max_bytes, ..Account::default() }))
     }
 
     /// Creates a standalone account of `max_bytes` that does not use a node's memory budget.
     pub fn with_limit(max_bytes: usize) -> WorkingMemory {
-        WorkingMemory::from_parts(None, max_bytes)
-    }
-
-    fn from_parts(source: Option<Arc<dyn MemorySource>>, max_bytes: usize) -> WorkingMemory {
-        WorkingMemory(Arc::new(Account {
-            source,
-            max_bytes,
-            used_bytes: AtomicUsize::new(0),
-            scoped_bytes: AtomicUsize::new(0),
-            granted_bytes: AtomicUsize::new(0),
-            is_unavailable: AtomicBool::new(false),
-        }))
+        WorkingMemory(Arc::new(Account { max_bytes, ..Account::default() }))
     }
 
     /// Returns how many more bytes can be reserved before the limit is exceeded.

@@ -21,7 +21,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 use crate::codec::{codec_newtypes, codec_structs};
-use crate::collection::header::{CollectionError, CollectionId};
+use crate::collection::header::{CollectionError, CollectionId, Result};
 use crate::collection::reader::{ReadBudget, maintenance_budget_bytes};
 use crate::collection::store::transaction::{Savepoint, ShardTransaction};
 use crate::collection::stream::entry::EntryId;
@@ -156,7 +156,7 @@ impl Group {
         prefix: &[u8],
         name: &[u8],
         cursor: GroupCursor,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         let record =
             GroupRecord { name: Bytes::copy_from_slice(name), cursor, ..GroupRecord::default() };
         Ok(transaction
@@ -167,7 +167,7 @@ impl Group {
         transaction: &ShardTransaction<'_>,
         id: CollectionId,
         prefix: Vec<u8>,
-    ) -> Result<Group, CollectionError> {
+    ) -> Result<Group> {
         let record: GroupRecord =
             read_record(transaction, &id.element_key(&[&prefix, RECORD_TAG]))?;
         Ok(Group {
@@ -200,10 +200,7 @@ impl Group {
     }
 
     /// Returns the number of consumers.
-    pub fn consumer_count(
-        &self,
-        transaction: &ShardTransaction<'_>,
-    ) -> Result<u64, CollectionError> {
+    pub fn consumer_count(&self, transaction: &ShardTransaction<'_>) -> Result<u64> {
         self.directory().len(transaction)
     }
 
@@ -212,17 +209,13 @@ impl Group {
         &self,
         transaction: &ShardTransaction<'_>,
         name: &[u8],
-    ) -> Result<Option<Consumer>, CollectionError> {
+    ) -> Result<Option<Consumer>> {
         let number = self.directory().get(transaction, name)?;
         number.map(|number| self.consumer(transaction, ConsumerId(number))).transpose()
     }
 
     /// Returns the consumer with this ID, which must exist.
-    pub fn consumer(
-        &self,
-        transaction: &ShardTransaction<'_>,
-        id: ConsumerId,
-    ) -> Result<Consumer, CollectionError> {
+    pub fn consumer(&self, transaction: &ShardTransaction<'_>, id: ConsumerId) -> Result<Consumer> {
         read_record(transaction, &self.consumer_key(id))
     }
 
@@ -230,10 +223,7 @@ impl Group {
     ///
     /// # Errors
     /// Fails if they exceed the [`ReadBudget`].
-    pub fn consumers(
-        &self,
-        transaction: &ShardTransaction<'_>,
-    ) -> Result<Vec<Consumer>, CollectionError> {
+    pub fn consumers(&self, transaction: &ShardTransaction<'_>) -> Result<Vec<Consumer>> {
         let directory = self.directory();
         let numbers = directory.numbers(transaction)?;
         let consumers = numbers.map(|number| self.consumer(transaction, ConsumerId(number?)));
@@ -252,7 +242,7 @@ impl Group {
         transaction: &mut ShardTransaction<'_>,
         name: &[u8],
         now_ms: u64,
-    ) -> Result<Consumer, CollectionError> {
+    ) -> Result<Consumer> {
         if let Some(consumer) = self.find_consumer(transaction, name)? {
             return Ok(consumer);
         }
@@ -271,7 +261,7 @@ impl Group {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         consumer: &Consumer,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         self.is_consuming = true;
         Ok(transaction.put_element(self.consumer_key(consumer.id), FORMAT.encode(consumer))?)
     }
@@ -281,7 +271,7 @@ impl Group {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         name: &[u8],
-    ) -> Result<u64, CollectionError> {
+    ) -> Result<u64> {
         let Some(number) = self.directory().remove(transaction, name)? else { return Ok(0) };
         let id = ConsumerId(number);
         transaction.delete_element(self.consumer_key(id))?;
@@ -293,10 +283,7 @@ impl Group {
     }
 
     /// Returns the number of pending entries.
-    pub fn pending_count(
-        &self,
-        transaction: &ShardTransaction<'_>,
-    ) -> Result<u64, CollectionError> {
+    pub fn pending_count(&self, transaction: &ShardTransaction<'_>) -> Result<u64> {
         let mut count = self.pending.len(transaction)?;
         for consumer in &self.record.removed {
             count = count.saturating_sub(self.owned_count(transaction, *consumer)?);
@@ -309,7 +296,7 @@ impl Group {
         &self,
         transaction: &ShardTransaction<'_>,
         consumer: ConsumerId,
-    ) -> Result<u64, CollectionError> {
+    ) -> Result<u64> {
         match self.owned.get(&consumer) {
             Some(changed) => changed.len(transaction),
             None => self.open_owned(consumer).len(transaction),
@@ -322,7 +309,7 @@ impl Group {
         transaction: &ShardTransaction<'_>,
         consumer: ConsumerId,
         direction: Direction,
-    ) -> Result<Option<EntryId>, CollectionError> {
+    ) -> Result<Option<EntryId>> {
         Ok(self.open_owned(consumer).first_key(transaction, direction)?.map(EntryId::from))
     }
 
@@ -331,7 +318,7 @@ impl Group {
         &self,
         transaction: &ShardTransaction<'_>,
         id: EntryId,
-    ) -> Result<Option<PendingEntry>, CollectionError> {
+    ) -> Result<Option<PendingEntry>> {
         let value = self.pending.get(transaction, id.into())?;
         let entry = value.map(|value| PendingEntry::from_slot((id.into(), value)));
         Ok(entry.filter(|entry| !self.record.removed.contains(&entry.consumer)))
@@ -345,8 +332,8 @@ impl Group {
         &self,
         transaction: &ShardTransaction<'_>,
         filter: &PendingFilter,
-    ) -> Result<Vec<PendingEntry>, CollectionError> {
-        let select = |entries: &mut dyn Iterator<Item = Result<PendingEntry, CollectionError>>| {
+    ) -> Result<Vec<PendingEntry>> {
+        let select = |entries: &mut dyn Iterator<Item = Result<PendingEntry>>| {
             let is_skipped = |entry: &PendingEntry| {
                 entry.delivered_ms > filter.max_delivered_ms
                     || self.record.removed.contains(&entry.consumer)
@@ -372,7 +359,7 @@ impl Group {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         entry: PendingEntry,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         self.is_consuming = true;
         let key = entry.id.into();
         let value = [entry.consumer.0, entry.delivered_ms, entry.deliveries];
@@ -396,7 +383,7 @@ impl Group {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         id: EntryId,
-    ) -> Result<bool, CollectionError> {
+    ) -> Result<bool> {
         let Some([owner, ..]) = self.pending.remove(transaction, id.into())? else {
             return Ok(false);
         };
@@ -405,10 +392,7 @@ impl Group {
     }
 
     /// Writes the changes, and returns whether there were any.
-    pub(super) fn flush(
-        mut self,
-        transaction: &mut ShardTransaction<'_>,
-    ) -> Result<bool, CollectionError> {
+    pub(super) fn flush(mut self, transaction: &mut ShardTransaction<'_>) -> Result<bool> {
         if !self.is_consuming && self.owned.is_empty() {
             return Ok(false);
         }
@@ -430,7 +414,7 @@ impl Group {
     }
 
     /// Deletes some entries of removed consumers, or all if no other entries are pending.
-    fn sweep(&mut self, transaction: &mut ShardTransaction<'_>) -> Result<(), CollectionError> {
+    fn sweep(&mut self, transaction: &mut ShardTransaction<'_>) -> Result<()> {
         let budget_entries = maintenance_budget_bytes(transaction, 0) / SWEEP_COST_BYTES;
         if self.record.removed.len() <= budget_entries && self.pending_count(transaction)? == 0 {
             for consumer in std::mem::take(&mut self.record.removed) {

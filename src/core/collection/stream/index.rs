@@ -11,7 +11,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::collection::counted_tree::CountedTree;
 use crate::collection::discarded::Payload;
-use crate::collection::header::{CollectionError, CollectionId};
+use crate::collection::header::{CollectionError, CollectionId, Result};
 use crate::collection::store::transaction::ShardTransaction;
 use crate::listing::Direction;
 use crate::load::disk_space::DiskSpace;
@@ -34,16 +34,12 @@ impl<const N: usize> Index<N> {
         Index(CountedTree::open(id, prefix))
     }
 
-    pub(super) fn len(&self, transaction: &ShardTransaction<'_>) -> Result<u64, CollectionError> {
+    pub(super) fn len(&self, transaction: &ShardTransaction<'_>) -> Result<u64> {
         self.0.len(transaction)
     }
 
     /// Returns the number of keys that are less than `key`.
-    pub(super) fn count_below(
-        &self,
-        transaction: &ShardTransaction<'_>,
-        key: u128,
-    ) -> Result<u64, CollectionError> {
+    pub(super) fn count_below(&self, transaction: &ShardTransaction<'_>, key: u128) -> Result<u64> {
         if key == 0 {
             return Ok(0);
         }
@@ -57,8 +53,7 @@ impl<const N: usize> Index<N> {
         transaction: &'t ShardTransaction<'_>,
         keys: RangeInclusive<u128>,
         direction: Direction,
-    ) -> Result<impl Iterator<Item = Result<Slot<N>, CollectionError>> + use<'t, N>, CollectionError>
-    {
+    ) -> Result<impl Iterator<Item = Result<Slot<N>>> + use<'t, N>> {
         let start = self.count_below(transaction, *keys.start())?;
         let end = match keys.end().checked_add(1) {
             Some(after) => self.count_below(transaction, after)?,
@@ -69,11 +64,7 @@ impl<const N: usize> Index<N> {
     }
 
     /// Returns the slot at `rank`, which must be below the length.
-    pub(super) fn slot_at(
-        &self,
-        transaction: &ShardTransaction<'_>,
-        rank: u64,
-    ) -> Result<Slot<N>, CollectionError> {
+    pub(super) fn slot_at(&self, transaction: &ShardTransaction<'_>, rank: u64) -> Result<Slot<N>> {
         let (_, entry) = self.0.cursor(transaction).seek(rank)?;
         Self::decode(&entry)
     }
@@ -83,7 +74,7 @@ impl<const N: usize> Index<N> {
         &self,
         transaction: &ShardTransaction<'_>,
         direction: Direction,
-    ) -> Result<Option<u128>, CollectionError> {
+    ) -> Result<Option<u128>> {
         let first = self.range(transaction, 0..=u128::MAX, direction)?.next().transpose()?;
         Ok(first.map(|(key, _)| key))
     }
@@ -92,7 +83,7 @@ impl<const N: usize> Index<N> {
         &self,
         transaction: &ShardTransaction<'_>,
         key: u128,
-    ) -> Result<Option<[u64; N]>, CollectionError> {
+    ) -> Result<Option<[u64; N]>> {
         Ok(self.search(transaction, key)?.1)
     }
 
@@ -103,7 +94,7 @@ impl<const N: usize> Index<N> {
         len: u64,
         key: u128,
         value: [u64; N],
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         self.0.insert(transaction, len, Self::encode(key, value))
     }
 
@@ -113,7 +104,7 @@ impl<const N: usize> Index<N> {
         transaction: &mut ShardTransaction<'_>,
         key: u128,
         value: [u64; N],
-    ) -> Result<Option<[u64; N]>, CollectionError> {
+    ) -> Result<Option<[u64; N]>> {
         let (rank, previous) = self.search(transaction, key)?;
         if previous.is_some() {
             self.0.remove(transaction, rank..rank + 1)?;
@@ -127,7 +118,7 @@ impl<const N: usize> Index<N> {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         key: u128,
-    ) -> Result<Option<[u64; N]>, CollectionError> {
+    ) -> Result<Option<[u64; N]>> {
         let (rank, value) = self.search(transaction, key)?;
         if value.is_none() {
             return Ok(None);
@@ -151,7 +142,7 @@ impl<const N: usize> Index<N> {
         transaction: &mut ShardTransaction<'_>,
         ranks: Range<u64>,
         row_prefix: Option<&'static [u8]>,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         let payload = row_prefix.map(|prefix| Payload {
             prefix: Bytes::from_static(prefix),
             skip: KEY_BYTES as u8,
@@ -161,10 +152,7 @@ impl<const N: usize> Index<N> {
     }
 
     /// Writes the changes to the transaction.
-    pub(super) fn flush(
-        &mut self,
-        transaction: &mut ShardTransaction<'_>,
-    ) -> Result<(), CollectionError> {
+    pub(super) fn flush(&mut self, transaction: &mut ShardTransaction<'_>) -> Result<()> {
         self.0.flush(transaction)
     }
 
@@ -173,7 +161,7 @@ impl<const N: usize> Index<N> {
         &self,
         transaction: &ShardTransaction<'_>,
         key: u128,
-    ) -> Result<(u64, Option<[u64; N]>), CollectionError> {
+    ) -> Result<(u64, Option<[u64; N]>)> {
         // A binary search must examine the last entry that satisfies its predicate, so it finds the
         // key without a second descent.
         let found = Cell::new(None);
@@ -194,7 +182,7 @@ impl<const N: usize> Index<N> {
         entry.into()
     }
 
-    fn decode(mut entry: &[u8]) -> Result<Slot<N>, CollectionError> {
+    fn decode(mut entry: &[u8]) -> Result<Slot<N>> {
         if entry.len() != KEY_BYTES + N * NUMBER_BYTES {
             return Err(CollectionError::Corrupt("malformed stream index"));
         }

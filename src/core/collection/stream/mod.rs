@@ -27,7 +27,9 @@ use std::ops::RangeInclusive;
 use crate::codec::codec_structs;
 use crate::collection::discarded::{discard_prefix, mark_copied_records};
 use crate::collection::elements::copy_rows;
-use crate::collection::header::{CollectionError, CollectionHeader, CollectionId, CollectionType};
+use crate::collection::header::{
+    CollectionError, CollectionHeader, CollectionId, CollectionType, Result,
+};
 use crate::collection::reader::ReadBudget;
 use crate::collection::store::rows::DISCARD_RECORD_TAG;
 use crate::collection::store::transaction::ShardTransaction;
@@ -83,7 +85,7 @@ impl Stream {
     ///
     /// # Errors
     /// Fails if the header is malformed, or belongs to another type.
-    pub fn from_header(mut header: CollectionHeader) -> Result<Stream, CollectionError> {
+    pub fn from_header(mut header: CollectionHeader) -> Result<Stream> {
         if header.collection_type != CollectionType::Stream {
             return Err(CollectionError::WrongType);
         }
@@ -99,47 +101,31 @@ impl Stream {
     ///
     /// # Errors
     /// Fails if the key is not accessible, or holds another type.
-    pub fn load(
-        transaction: &ShardTransaction<'_>,
-        key: &Key,
-    ) -> Result<Option<Stream>, CollectionError> {
+    pub fn load(transaction: &ShardTransaction<'_>, key: &Key) -> Result<Option<Stream>> {
         let header = CollectionHeader::load(transaction, key, CollectionType::Stream)?;
         header.map(Stream::from_header).transpose()
     }
 
     /// Like [`load`](Self::load), but requires the write permission instead.
-    pub fn load_for_write(
-        transaction: &ShardTransaction<'_>,
-        key: &Key,
-    ) -> Result<Option<Stream>, CollectionError> {
+    pub fn load_for_write(transaction: &ShardTransaction<'_>, key: &Key) -> Result<Option<Stream>> {
         let open = |value| Stream::from_header(CollectionHeader::from_value(&value)?);
         transaction.get_for_write(key)?.map(open).transpose()
     }
 
     /// Like [`load_for_write`](Self::load_for_write), but creates an empty stream if there is none.
-    pub fn load_or_new(
-        transaction: &mut ShardTransaction<'_>,
-        key: &Key,
-    ) -> Result<Stream, CollectionError> {
+    pub fn load_or_new(transaction: &mut ShardTransaction<'_>, key: &Key) -> Result<Stream> {
         let existing = Stream::load_for_write(transaction, key)?;
         Ok(existing.unwrap_or_else(|| Stream::new(transaction)))
     }
 
     /// Writes the changes to the index, and returns the header, which the caller must store.
-    pub fn flush(
-        &mut self,
-        transaction: &mut ShardTransaction<'_>,
-    ) -> Result<CollectionHeader, CollectionError> {
+    pub fn flush(&mut self, transaction: &mut ShardTransaction<'_>) -> Result<CollectionHeader> {
         self.entries.flush(transaction)?;
         Ok(CollectionHeader { state: FORMAT.encode(&self.counters), ..self.header.clone() })
     }
 
     /// Writes the changes to the index, and stores the header at `key`.
-    pub fn store(
-        &mut self,
-        transaction: &mut ShardTransaction<'_>,
-        key: &Key,
-    ) -> Result<(), CollectionError> {
+    pub fn store(&mut self, transaction: &mut ShardTransaction<'_>, key: &Key) -> Result<()> {
         Ok(self.flush(transaction)?.store(transaction, key)?)
     }
 
@@ -173,7 +159,7 @@ impl Stream {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         entry: &StreamEntry,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         if entry.id <= self.last_id() {
             return Err(CollectionError::EntryIdTooSmall);
         }
@@ -192,11 +178,7 @@ impl Stream {
     }
 
     /// Returns whether there is an entry with this ID, without reading its fields.
-    pub fn contains(
-        &self,
-        transaction: &ShardTransaction<'_>,
-        id: EntryId,
-    ) -> Result<bool, CollectionError> {
+    pub fn contains(&self, transaction: &ShardTransaction<'_>, id: EntryId) -> Result<bool> {
         Ok(self.entries.get(transaction, id.into())?.is_some())
     }
 
@@ -205,7 +187,7 @@ impl Stream {
         &self,
         transaction: &ShardTransaction<'_>,
         id: EntryId,
-    ) -> Result<Option<StreamEntry>, CollectionError> {
+    ) -> Result<Option<StreamEntry>> {
         let number = self.entries.get(transaction, id.into())?;
         number.map(|[number]| self.read_entry(transaction, id, number)).transpose()
     }
@@ -215,7 +197,7 @@ impl Stream {
         &self,
         transaction: &ShardTransaction<'_>,
         direction: Direction,
-    ) -> Result<Option<EntryId>, CollectionError> {
+    ) -> Result<Option<EntryId>> {
         Ok(self.entries.first_key(transaction, direction)?.map(EntryId::from))
     }
 
@@ -225,8 +207,7 @@ impl Stream {
         transaction: &'t ShardTransaction<'_>,
         ids: RangeInclusive<EntryId>,
         direction: Direction,
-    ) -> Result<impl Iterator<Item = Result<StreamEntry, CollectionError>> + use<'t>, CollectionError>
-    {
+    ) -> Result<impl Iterator<Item = Result<StreamEntry>> + use<'t>> {
         let transaction: &'t ShardTransaction<'t> = transaction;
         let keys = (*ids.start()).into()..=(*ids.end()).into();
         Ok(self.entries.range(transaction, keys, direction)?.map(move |slot| {
@@ -236,21 +217,13 @@ impl Stream {
     }
 
     /// Returns the number of entries whose IDs are less than `id`.
-    pub fn count_below(
-        &self,
-        transaction: &ShardTransaction<'_>,
-        id: EntryId,
-    ) -> Result<u64, CollectionError> {
+    pub fn count_below(&self, transaction: &ShardTransaction<'_>, id: EntryId) -> Result<u64> {
         self.entries.count_below(transaction, id.into())
     }
 
     /// Removes up to `count` of the oldest entries. If there are many, their rows are reclaimed in
     /// the background.
-    pub fn trim(
-        &mut self,
-        transaction: &mut ShardTransaction<'_>,
-        count: u64,
-    ) -> Result<(), CollectionError> {
+    pub fn trim(&mut self, transaction: &mut ShardTransaction<'_>, count: u64) -> Result<()> {
         plant!(TrimRemovesExtraEntry if count > 0, let count = count.saturating_add(1));
         let count = count.min(self.len());
         self.header.len -= count;
@@ -260,11 +233,7 @@ impl Stream {
     }
 
     /// Removes an entry, and returns whether it existed. It stays pending in its groups.
-    pub fn remove(
-        &mut self,
-        transaction: &mut ShardTransaction<'_>,
-        id: EntryId,
-    ) -> Result<bool, CollectionError> {
+    pub fn remove(&mut self, transaction: &mut ShardTransaction<'_>, id: EntryId) -> Result<bool> {
         let Some([number]) = self.entries.remove(transaction, id.into())? else { return Ok(false) };
         transaction.delete_element(self.entry_key(number))?;
         self.header.len = self.header.len.saturating_sub(1);
@@ -273,16 +242,12 @@ impl Stream {
     }
 
     /// Returns the number of groups.
-    pub fn group_count(&self, transaction: &ShardTransaction<'_>) -> Result<u64, CollectionError> {
+    pub fn group_count(&self, transaction: &ShardTransaction<'_>) -> Result<u64> {
         self.directory().len(transaction)
     }
 
     /// Opens a group. After changing it, call [`store_group`](Self::store_group).
-    pub fn group(
-        &self,
-        transaction: &ShardTransaction<'_>,
-        name: &[u8],
-    ) -> Result<Option<Group>, CollectionError> {
+    pub fn group(&self, transaction: &ShardTransaction<'_>, name: &[u8]) -> Result<Option<Group>> {
         let number = self.directory().get(transaction, name)?;
         number.map(|number| self.read_group(transaction, number)).transpose()
     }
@@ -291,10 +256,7 @@ impl Stream {
     ///
     /// # Errors
     /// Fails if they exceed the [`ReadBudget`].
-    pub fn groups(
-        &self,
-        transaction: &ShardTransaction<'_>,
-    ) -> Result<Vec<Group>, CollectionError> {
+    pub fn groups(&self, transaction: &ShardTransaction<'_>) -> Result<Vec<Group>> {
         let directory = self.directory();
         let groups =
             directory.numbers(transaction)?.map(|number| self.read_group(transaction, number?));
@@ -313,7 +275,7 @@ impl Stream {
         transaction: &mut ShardTransaction<'_>,
         name: &[u8],
         cursor: GroupCursor,
-    ) -> Result<bool, CollectionError> {
+    ) -> Result<bool> {
         let mut directory = self.directory();
         if directory.get(transaction, name)?.is_some() {
             return Ok(false);
@@ -329,7 +291,7 @@ impl Stream {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         name: &[u8],
-    ) -> Result<bool, CollectionError> {
+    ) -> Result<bool> {
         let Some(number) = self.directory().remove(transaction, name)? else { return Ok(false) };
         discard_prefix(transaction, self.header.id, &group_prefix(number))?;
         Ok(true)
@@ -342,7 +304,7 @@ impl Stream {
         transaction: &mut ShardTransaction<'_>,
         key: &Key,
         group: Group,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         if group.flush(transaction)? {
             self.store(transaction, key)?;
         }
@@ -350,10 +312,7 @@ impl Stream {
     }
 
     /// Copies the stream to a new ID, without the rows of trimmed entries and removed groups.
-    pub(super) fn copy(
-        &self,
-        transaction: &mut ShardTransaction<'_>,
-    ) -> Result<CollectionHeader, CollectionError> {
+    pub(super) fn copy(&self, transaction: &mut ShardTransaction<'_>) -> Result<CollectionHeader> {
         let id = CollectionId::generate(transaction);
         let mut copy = Stream::open(CollectionHeader { id, ..self.header.clone() }, self.counters);
         for rank in 0..self.len() {
@@ -394,15 +353,11 @@ impl Stream {
         transaction: &ShardTransaction<'_>,
         id: EntryId,
         number: u64,
-    ) -> Result<StreamEntry, CollectionError> {
+    ) -> Result<StreamEntry> {
         Ok(StreamEntry { id, fields: read_record(transaction, &self.entry_key(number))? })
     }
 
-    fn read_group(
-        &self,
-        transaction: &ShardTransaction<'_>,
-        number: u64,
-    ) -> Result<Group, CollectionError> {
+    fn read_group(&self, transaction: &ShardTransaction<'_>, number: u64) -> Result<Group> {
         Group::read(transaction, self.header.id, group_prefix(number))
     }
 }

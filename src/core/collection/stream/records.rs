@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::codec::{Codec, Format, Reader};
-use crate::collection::header::{CollectionError, CollectionId};
+use crate::collection::header::{CollectionError, CollectionId, Result};
 use crate::collection::store::transaction::ShardTransaction;
 use crate::collection::stream::index::Index;
 use crate::listing::Direction;
@@ -15,15 +15,12 @@ pub(super) const FORMAT: Format = Format { name: "a row of a stream", version: 1
 /// The maximum length of the name of a group or consumer. Each delivery rewrites both names.
 const MAX_NAME_BYTES: usize = 1024;
 
-pub(super) fn decode_record<T: Codec>(row: &Bytes) -> Result<T, CollectionError> {
+pub(super) fn decode_record<T: Codec>(row: &Bytes) -> Result<T> {
     FORMAT.decode(Reader::sharing(row)).or(Err(CollectionError::Corrupt("malformed stream row")))
 }
 
 /// Reads a row that must exist.
-pub(super) fn read_record<T: Codec>(
-    transaction: &ShardTransaction<'_>,
-    key: &Key,
-) -> Result<T, CollectionError> {
+pub(super) fn read_record<T: Codec>(transaction: &ShardTransaction<'_>, key: &Key) -> Result<T> {
     let row = transaction.get_element(key)?;
     decode_record(&row.ok_or(CollectionError::Corrupt("a stream row is missing"))?)
 }
@@ -39,7 +36,7 @@ impl Directory {
         Directory(Index::open(id, prefix))
     }
 
-    pub(super) fn len(&self, transaction: &ShardTransaction<'_>) -> Result<u64, CollectionError> {
+    pub(super) fn len(&self, transaction: &ShardTransaction<'_>) -> Result<u64> {
         self.0.len(transaction)
     }
 
@@ -47,7 +44,7 @@ impl Directory {
         &self,
         transaction: &ShardTransaction<'_>,
         name: &[u8],
-    ) -> Result<Option<u64>, CollectionError> {
+    ) -> Result<Option<u64>> {
         Ok(self.0.get(transaction, hash_name(name))?.map(|[number]| number))
     }
 
@@ -55,7 +52,7 @@ impl Directory {
     pub(super) fn numbers<'t>(
         &'t self,
         transaction: &'t ShardTransaction<'_>,
-    ) -> Result<impl Iterator<Item = Result<u64, CollectionError>> + use<'t>, CollectionError> {
+    ) -> Result<impl Iterator<Item = Result<u64>> + use<'t>> {
         let slots = self.0.range(transaction, 0..=u128::MAX, Direction::Forward)?;
         Ok(slots.map(|slot| slot.map(|(_, [number])| number)))
     }
@@ -65,7 +62,7 @@ impl Directory {
         transaction: &mut ShardTransaction<'_>,
         name: &[u8],
         number: u64,
-    ) -> Result<(), CollectionError> {
+    ) -> Result<()> {
         if name.len() > MAX_NAME_BYTES {
             return Err(CollectionError::NameTooLong {
                 bytes: name.len(),
@@ -80,7 +77,7 @@ impl Directory {
         &mut self,
         transaction: &mut ShardTransaction<'_>,
         name: &[u8],
-    ) -> Result<Option<u64>, CollectionError> {
+    ) -> Result<Option<u64>> {
         let removed = self.0.remove(transaction, hash_name(name))?;
         self.0.flush(transaction)?;
         Ok(removed.map(|[number]| number))
