@@ -110,15 +110,12 @@ impl AppliedState {
         AppliedState {
             position,
             revision: self.revision.next(now),
-            time_ms: self.time_ms,
             membership: Membership::initial(voters),
             membership_index: position.index,
-            session_watermarks: self.session_watermarks.clone(),
-            digest: self.digest,
-            garbage_markers: self.garbage_markers,
             tombstones,
             // A watch may have seen changes that only the lost replicas had.
             feed: self.feed.with_gap_at(position.index),
+            ..self.clone()
         }
     }
 

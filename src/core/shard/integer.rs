@@ -46,15 +46,10 @@ impl IntegerBounds {
     /// Bounds that allow every result.
     pub const NONE: IntegerBounds = IntegerBounds { min: None, max: None };
 
-    /// Returns whether `value + by` is within the bounds.
+    /// Checks that `value + by` is within the bounds.
     ///
     /// The sum is exact. An increment that passes a bound and also overflows therefore fails its
     /// condition, like any other increment that passes the bound.
-    pub(super) fn allows_sum(self, value: i64, by: i64) -> bool {
-        self.check_sum(value, by).is_ok()
-    }
-
-    /// Returns the bound that `value + by` would pass as an error.
     pub(super) fn check_sum(self, value: i64, by: i64) -> Result<(), BoundViolation> {
         let result = i128::from(value) + i128::from(by);
         match (self.min, self.max) {

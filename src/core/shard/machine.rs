@@ -263,26 +263,14 @@ impl StateMachine {
         &self.verification
     }
 
+    /// Returns the verification state, for the driver of its scans.
+    pub fn verification_mut(&mut self) -> &mut Verification {
+        &mut self.verification
+    }
+
     /// Makes the replica [suspect](Verification::is_suspect).
     pub fn mark_suspect(&mut self) {
         self.verification.is_suspect = true;
-    }
-
-    /// Makes the next page of the verification scan the first one.
-    pub fn restart_scan(&mut self) {
-        self.verification.restart_scan();
-    }
-
-    /// Marks the replica as corrupt, because a command or a read needed a row that failed its
-    /// checksum. The replica is then repaired as if a scan had found the row.
-    pub fn on_unreadable_row(&mut self) {
-        self.verification.on_unreadable_row();
-    }
-
-    /// Discards the result of the last scan if it found no corruption, and restarts the scan. The
-    /// replica reports itself as unverified until the new scan has finished.
-    pub fn require_new_scan(&mut self) {
-        self.verification.require_new_scan();
     }
 
     /// Adds the next page to the verification scan, and returns whether the scan is complete. The
@@ -444,22 +432,14 @@ impl StateMachine {
         // the command gets the same result.
         if let Some(tag) = command.session {
             let watermarks = &mut self.applied.session_watermarks;
-            self.sessions.cache_reply(tag, &reply, revision, watermarks, &mut changed);
+            self.sessions.cache_reply(tag, &reply, 0, revision, watermarks, &mut changed);
         }
         // Expire idle sessions only after caching the reply above. Caching marks the command's own
         // session as used, so a command never expires its own session.
-        match command.operation {
-            Operation::DeleteRange { .. } => {}
-            Operation::CrossShard(_) | Operation::Effects { .. } => {}
-            Operation::RaiseWatermark { .. } | Operation::HoldTombstones { .. } => {}
-            Operation::Write(_) | Operation::ResetTime | Operation::RaiseRevision { .. } => {}
-            Operation::SetFeed { .. } | Operation::RecordLoss => {}
-            Operation::ExpireSessions { idle_since, max_bytes } => {
-                let watermarks = &mut self.applied.session_watermarks;
-                let rows =
-                    self.sessions.expire_sessions(idle_since, max_bytes, revision, watermarks);
-                changed.extend(rows);
-            }
+        if let Operation::ExpireSessions { idle_since, max_bytes } = command.operation {
+            let watermarks = &mut self.applied.session_watermarks;
+            let rows = self.sessions.expire_sessions(idle_since, max_bytes, revision, watermarks);
+            changed.extend(rows);
         }
         Ok(ApplyOutcome { reply: Some(reply), rows: changed })
     }
@@ -489,9 +469,7 @@ impl StateMachine {
             ConfirmedTime { reached_ms: time_ms, ttl_start_ms: command.ttl_start_ms.max(time_ms) };
         let default_expiry =
             command.default_ttl_ms.map(|ttl_ms| Expiry(time.ttl_start_ms.saturating_add(ttl_ms)));
-        let watermark = self.applied.tombstones.watermark;
         let keys = KeyState::for_ops(ops);
-        let members = MemberRows::default();
         // Reads write only the tombstones of expired values, and expiry must never be rejected. The
         // TTL of a single value can be changed even if the value size limit has been lowered.
         let is_exempt = matches!(command.operation, Operation::Write(_))
@@ -501,7 +479,7 @@ impl StateMachine {
         TxnExecution {
             rows,
             revision,
-            watermark,
+            watermark: self.applied.tombstones.watermark,
             time,
             default_expiry,
             max_value_bytes,
@@ -509,7 +487,7 @@ impl StateMachine {
             read_bytes: 0,
             size: WriteSize::default(),
             max_written_bytes,
-            members,
+            members: MemberRows::default(),
         }
     }
 
@@ -527,14 +505,8 @@ impl StateMachine {
         changed.push(row);
         plant!(RemovedHeaderNotMarked, return);
         if let Some(id) = replaced.collection.filter(|id| stored.collection_id() != Some(*id)) {
-            let marker = StoredValue {
-                created: stored.modified,
-                modified: stored.modified,
-                value: Some(Bytes::new()),
-                ..StoredValue::default()
-            };
             // IDs are never reused, so the marker does not exist yet and need not be read.
-            let record = marker.to_record();
+            let record = StoredValue::written_at(stored.modified, Some(Bytes::new())).to_record();
             let row = Row { keyspace: KeyspaceId::ELEMENTS, key: id.garbage_key(), record };
             self.add_changed_row(row, ReplacedValue::default(), changed);
         }
@@ -559,7 +531,7 @@ impl StateMachine {
         {
             let extra = max_cached_call_reply_bytes(command.max_value_bytes);
             let watermarks = &mut self.applied.session_watermarks;
-            self.sessions.cache_large_reply(tag, &reply, extra, revision, watermarks, &mut changed);
+            self.sessions.cache_reply(tag, &reply, extra, revision, watermarks, &mut changed);
         }
         ApplyOutcome { reply: Some(reply), rows: changed }
     }
@@ -937,12 +909,9 @@ impl<R: RowSource> TxnExecution<'_, R> {
         let has_expired = had_value && !result.existed;
         let changes = !action.is_read_only() && (result.existed || after.is_some());
         if changes || has_expired {
-            let revision = self.revision;
             let tombstone = StoredValue {
-                created: revision,
-                modified: revision,
                 expires_at: old_expiry.filter(|_| has_expired),
-                ..StoredValue::default()
+                ..StoredValue::written_at(self.revision, None)
             };
             self.keys[slot].written = Some(after.unwrap_or(tombstone));
         }
@@ -980,7 +949,7 @@ fn is_action_allowed(
         Action::Check(expect) => condition_holds(expect, before, last_modified),
         Action::BoundedAdd { by, bounds } => {
             plant!(BoundsCheckedBeforeAdding, let by = &0);
-            Ok(bounds.allows_sum(parse_integer_value(before)?, *by))
+            Ok(bounds.check_sum(parse_integer_value(before)?, *by).is_ok())
         }
         _ => Ok(true),
     }

@@ -73,17 +73,14 @@ impl RangeBatch {
         if atomic && self.has_more {
             return CommandReply::RangeDeleted { deleted: 0, reached };
         }
-        let tombstone =
-            StoredValue { created: revision, modified: revision, ..StoredValue::default() };
+        let tombstone = StoredValue::written_at(revision, None);
         let mut deleted = 0;
         for BatchEntry { key, metadata, replaced } in self.entries {
             let is_live = metadata.is_live_at(time_ms);
             deleted += u32::from(is_live);
             let expired_at = metadata.expires_at.filter(|_| !is_live);
-            write(
-                Row { keyspace, key, record: tombstone.to_record().with_expiry(expired_at) },
-                replaced,
-            );
+            let record = tombstone.to_record().with_expiry(expired_at);
+            write(Row { keyspace, key, record }, replaced);
         }
         CommandReply::RangeDeleted { deleted, reached }
     }

@@ -161,14 +161,10 @@ impl Session {
         if let Some(CachedReply { request, reply }) = self.replies.get(sequence) {
             // Compare the hashes of the cached and the new request only if both are known.
             let hashes = request.zip(tag.request);
-            let is_different_request =
-                hashes.is_some_and(|(request, sent)| request != sent.operation);
-            let reused = SessionError::Reused { sequence };
-            return if is_different_request {
-                Err(reused)
-            } else {
-                Ok(SessionDecision::Duplicate(reply))
-            };
+            if hashes.is_some_and(|(request, sent)| request != sent.operation) {
+                return Err(SessionError::Reused { sequence });
+            }
+            return Ok(SessionDecision::Duplicate(reply));
         }
         check_sequence_in_window(sequence, acknowledged)?;
         Ok(SessionDecision::Execute)
@@ -276,20 +272,10 @@ impl SessionTable {
 
     /// Caches the reply to an executed command. Adds the session's row to `changed`, and
     /// tombstones for any evicted sessions.
+    ///
+    /// The reply may exceed the usual limit by `extra_bytes`. All replies of the session share that
+    /// allowance, because they are in one row.
     pub(super) fn cache_reply(
-        &mut self,
-        tag: SessionTag,
-        reply: &CommandReply,
-        revision: Revision,
-        watermarks: &mut SessionWatermarks,
-        changed: &mut EntryRows,
-    ) {
-        self.cache_large_reply(tag, reply, 0, revision, watermarks, changed);
-    }
-
-    /// Like [`cache_reply`](Self::cache_reply), but the reply may exceed the usual limit by
-    /// `extra_bytes`. All replies of the session share that allowance, because they are in one row.
-    pub(super) fn cache_large_reply(
         &mut self,
         tag: SessionTag,
         reply: &CommandReply,

@@ -137,12 +137,7 @@ impl MemberRows {
                 continue;
             }
             let replaced = ReplacedValue::of_element(&key, &stored);
-            let after = StoredValue {
-                created: revision,
-                modified: revision,
-                value: entry,
-                ..StoredValue::default()
-            };
+            let after = StoredValue::written_at(revision, entry);
             let row = Row { keyspace: KeyspaceId::ELEMENTS, key, record: after.to_record() };
             changed.push((row, replaced));
         }

@@ -46,6 +46,11 @@ const SET_FLAG: u64 = 1 << 63;
 const COLLECTION_FLAG: u64 = 1 << 62;
 
 impl StoredValue {
+    /// Returns a string without a TTL that is created at `revision`, or a tombstone for `None`.
+    pub(super) fn written_at(revision: Revision, value: Option<Bytes>) -> StoredValue {
+        StoredValue { created: revision, modified: revision, value, ..StoredValue::default() }
+    }
+
     /// Returns whether there is a value that has not expired at the Unix time `time_ms`.
     pub fn is_live_at(&self, time_ms: u64) -> bool {
         self.value.is_some() && self.expires_at.is_none_or(|expiry| time_ms < expiry.0)
@@ -76,12 +81,7 @@ impl StoredValue {
             .ok_or(StoredValueError::NotARevision { version: record.version })?;
         let expires_at = record.expires_at;
         let Some(encoded) = &record.value else {
-            return Ok(StoredValue {
-                created: modified,
-                modified,
-                expires_at,
-                ..StoredValue::default()
-            });
+            return Ok(StoredValue { expires_at, ..StoredValue::written_at(modified, None) });
         };
         let mut value = encoded.clone();
         let header = value.try_get_u64_le();

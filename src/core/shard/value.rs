@@ -51,13 +51,8 @@ impl ActionOutcome {
             ..ActionOutcome::default()
         };
         let unchanged = |expires_at| {
-            let current = current.cloned().unwrap_or_default();
-            ActionOutcome {
-                value: current.value,
-                kind: current.kind,
-                expires_at,
-                ..ActionOutcome::default()
-            }
+            let StoredValue { value, kind, .. } = current.cloned().unwrap_or_default();
+            ActionOutcome { value, kind, expires_at, ..ActionOutcome::default() }
         };
         Ok(match action {
             Action::Put(value) => new(value),

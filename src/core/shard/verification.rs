@@ -175,18 +175,23 @@ impl Verification {
         self.samples.values().copied()
     }
 
-    pub(super) fn restart_scan(&mut self) {
+    /// Makes the next page of the verification scan the first one.
+    pub fn restart_scan(&mut self) {
         self.scan = Scan::default();
     }
 
-    pub(super) fn require_new_scan(&mut self) {
+    /// Discards the result of the last scan if it found no corruption, and restarts the scan. The
+    /// replica reports itself as unverified until the new scan has finished.
+    pub fn require_new_scan(&mut self) {
         if self.condition == RowCondition::Intact {
             self.condition = RowCondition::Unverified;
             self.restart_scan();
         }
     }
 
-    pub(super) fn on_unreadable_row(&mut self) {
+    /// Marks the replica as corrupt, because a command or a read needed a row that failed its
+    /// checksum. The replica is then repaired as if a scan had found the row.
+    pub fn on_unreadable_row(&mut self) {
         if self.condition == RowCondition::Corrupt {
             return;
         }

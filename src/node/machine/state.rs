@@ -150,7 +150,7 @@ impl GroupStateMachine {
         if let GroupStateMachine::Strong(machine) = self
             && error.is_corruption()
         {
-            machine.on_unreadable_row();
+            machine.verification_mut().on_unreadable_row();
         }
     }
 

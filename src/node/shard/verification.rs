@@ -138,7 +138,7 @@ fn start_page_read(
     let Some(group) = host.groups.get_mut(&id).filter(|it| !it.installing) else { return };
     let GroupStateMachine::Strong(machine) = &mut group.machine else { return };
     if restart {
-        machine.restart_scan();
+        machine.verification_mut().restart_scan();
     }
     let table = machine.verification().scan_table();
     let after = machine.verification().scan_cursor().cloned();

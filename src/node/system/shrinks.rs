@@ -67,7 +67,7 @@ impl GroupHost {
             if state.groups()[&group.id].replicas.contains_key(&group.replica)
                 && let GroupStateMachine::Strong(machine) = &mut group.machine
             {
-                machine.require_new_scan();
+                machine.verification_mut().require_new_scan();
             }
         }
     }

@@ -61,10 +61,8 @@ fn next_value(
             expires_at: *expires_at,
         },
         None => StoredValue {
-            created: revision,
-            modified: revision,
             expires_at: before.expires_at.filter(|_| before.value.is_some() && !is_live),
-            ..StoredValue::default()
+            ..StoredValue::written_at(revision, None)
         },
     }
 }

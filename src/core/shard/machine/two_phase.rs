@@ -43,13 +43,8 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
         let reply = match step {
             CrossShardCommand::Prepare { id, home, ops, .. } => self.prepare(*id, *home, ops)?,
             CrossShardCommand::Commit { id, participants, ops, results, prepared_size } => {
-                CommandReply::CrossShard(self.commit(
-                    *id,
-                    participants,
-                    ops,
-                    results,
-                    *prepared_size,
-                )?)
+                let reply = self.commit(*id, participants, ops, results, *prepared_size)?;
+                CommandReply::CrossShard(reply)
             }
             CrossShardCommand::Reject(rejection) => self.earlier_reply().unwrap_or_else(|| {
                 let reply = CommandReply::Rejected(rejection.clone());
@@ -262,7 +257,7 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
         let Some(tag) = self.command.session else { return };
         let StateMachine { sessions, applied, .. } = &mut *self.machine;
         let watermarks = &mut applied.session_watermarks;
-        sessions.cache_reply(tag, reply, self.revision, watermarks, &mut self.changed);
+        sessions.cache_reply(tag, reply, 0, self.revision, watermarks, &mut self.changed);
     }
 }
 

@@ -63,12 +63,6 @@ struct Usage {
     bytes: usize,
 }
 
-impl Usage {
-    fn has_reached(self, limit: Usage) -> bool {
-        self.count >= limit.count || self.bytes >= limit.bytes
-    }
-}
-
 /// The number and the size of each user's calls in a queue.
 #[derive(Debug, Default)]
 struct CallShares {
@@ -262,7 +256,7 @@ impl<R, P> CallScheduler<R, P> {
     /// # Errors
     /// Returns the proposal if too many are held.
     pub fn hold(&mut self, proposal: P, bytes: usize) -> Result<(), P> {
-        if (Usage { count: self.held.len(), bytes: self.held_bytes }).has_reached(MAX_HELD) {
+        if self.held.len() >= MAX_HELD.count || self.held_bytes >= MAX_HELD.bytes {
             return Err(proposal);
         }
         self.held_bytes += bytes;

@@ -31,7 +31,7 @@ impl SessionTable {
     /// Caches a reply, and discards the watermarks of any evicted sessions.
     fn record_reply(&mut self, tag: SessionTag, reply: &CommandReply, at: Revision) -> EntryRows {
         let mut changed = EntryRows::new();
-        self.cache_reply(tag, reply, at, &mut SessionWatermarks::default(), &mut changed);
+        self.cache_reply(tag, reply, 0, at, &mut SessionWatermarks::default(), &mut changed);
         changed
     }
 }

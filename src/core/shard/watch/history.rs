@@ -35,7 +35,7 @@ use crate::types::{GroupId, Key, KeyspaceId, LogIndex, Revision, Row};
 const KEYS_ONLY_DIVISOR: usize = 8;
 
 /// The size limits of the history. The most recent entry is kept even if it exceeds them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HistoryLimits {
     /// The maximum number of events (key changes).
     pub max_events: usize,
@@ -45,7 +45,7 @@ pub struct HistoryLimits {
 
 /// An in-memory history of the key changes that recently applied Raft log entries made, for all
 /// groups. Watches are served from it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct WatchHistory {
     limits: HistoryLimits,
     groups: BTreeMap<GroupId, GroupHistory>,
@@ -62,7 +62,7 @@ pub struct WatchHistory {
 
 /// The recent key changes of one Raft group. It contains all changes for the log indexes after
 /// `start`, up to and including `through`.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct GroupHistory {
     start: LogIndex,
     through: LogIndex,
@@ -84,15 +84,7 @@ struct HistoryEntry {
 impl WatchHistory {
     /// Creates an empty history.
     pub fn new(limits: HistoryLimits) -> WatchHistory {
-        WatchHistory {
-            limits,
-            groups: BTreeMap::new(),
-            eviction_queue: VecDeque::new(),
-            keys_only_count: 0,
-            keys_only_bytes: 0,
-            events: 0,
-            bytes: 0,
-        }
+        WatchHistory { limits, ..WatchHistory::default() }
     }
 
     /// Prepares a group's history before the group applies the log entries after index `applied`.
@@ -110,11 +102,8 @@ impl WatchHistory {
         if self.last_applied_index(group) != Some(applied) {
             self.remove_group(group);
             let start = last_change().min(applied);
-            let entries = VecDeque::new();
-            self.groups.insert(
-                group,
-                GroupHistory { start, through: applied, entries, keys_only_count: 0 },
-            );
+            let history = GroupHistory { start, through: applied, ..GroupHistory::default() };
+            self.groups.insert(group, history);
         }
     }
 
@@ -190,11 +179,12 @@ impl WatchHistory {
         let first = group_history.entries.partition_point(|retained| retained.index <= after);
         let mut entries = Vec::new();
         let mut bytes = 0;
-        for entry in group_history
-            .entries
-            .range(first..)
-            .filter_map(|retained| retained.events_matching(target))
-        {
+        for retained in group_history.entries.range(first..) {
+            let events: Vec<WatchEvent> = retained.selected_events(target).cloned().collect();
+            if events.is_empty() {
+                continue;
+            }
+            let entry = WatchEntry { index: retained.index, revision: retained.revision, events };
             if entry.index <= oldest {
                 return Some(WatchPage::Gone { oldest });
             }
@@ -326,13 +316,5 @@ impl HistoryEntry {
             *keyspace == target.keyspace && target.selection.contains(&event.key)
         });
         selected.map(|(_, event)| event)
-    }
-
-    /// Returns the events of this entry that match a watch, if there are any.
-    fn events_matching(&self, target: &WatchTarget) -> Option<WatchEntry> {
-        let events: Vec<WatchEvent> = self.selected_events(target).cloned().collect();
-        let index = self.index;
-        let revision = self.revision;
-        (!events.is_empty()).then_some(WatchEntry { index, revision, events })
     }
 }
