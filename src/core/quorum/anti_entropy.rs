@@ -177,37 +177,8 @@ impl AntiEntropyExchange {
         now: Moment,
     ) -> Result<(), UnexpectedResponse> {
         match (&self.state, local, remote) {
-            (ExchangeState::Root, TreeResult::Hashes(local), TreeResult::Hashes(remote)) => {
-                let differing = differing_indexes(&local, &remote, 1)?;
-                self.state = if differing.is_empty() {
-                    ExchangeState::Done
-                } else {
-                    ExchangeState::Branches
-                };
-            }
-            (ExchangeState::Branches, TreeResult::Hashes(local), TreeResult::Hashes(remote)) => {
-                let differing = differing_indexes(&local, &remote, BRANCHES)?;
-                self.state = match differing.is_empty() {
-                    true => ExchangeState::Done,
-                    false => ExchangeState::Buckets(
-                        differing.into_iter().map(|index| index as u8).collect(),
-                    ),
-                };
-            }
-            (
-                ExchangeState::Buckets(branches),
-                TreeResult::Hashes(local),
-                TreeResult::Hashes(remote),
-            ) => {
-                let differing =
-                    differing_indexes(&local, &remote, branches.len() * BUCKETS_PER_BRANCH)?;
-                self.buckets =
-                    differing.into_iter().map(|index| bucket_number(branches, index)).collect();
-                self.state = if self.buckets.is_empty() {
-                    ExchangeState::Done
-                } else {
-                    ExchangeState::Listing
-                };
+            (_, TreeResult::Hashes(local), TreeResult::Hashes(remote)) => {
+                self.compare_hashes(&local, &remote)?;
             }
             (ExchangeState::Listing, TreeResult::Rows(local), TreeResult::Rows(remote)) => {
                 self.compare_pages(local, remote, now)?;
@@ -227,6 +198,31 @@ impl AntiEntropyExchange {
         if matches!(self.state, ExchangeState::Repairing(_)) {
             self.advance_to_next_batch();
         }
+    }
+
+    /// Compares one level of the two trees, and descends into the nodes that differ.
+    fn compare_hashes(&mut self, local: &[u64], remote: &[u64]) -> Result<(), UnexpectedResponse> {
+        let length = match &self.state {
+            ExchangeState::Root => 1,
+            ExchangeState::Branches => BRANCHES,
+            ExchangeState::Buckets(branches) => branches.len() * BUCKETS_PER_BRANCH,
+            _ => return Err(UnexpectedResponse),
+        };
+        if local.len() != length || remote.len() != length {
+            return Err(UnexpectedResponse);
+        }
+        let differing = (0..length).filter(|index| local[*index] != remote[*index]);
+        self.state = match &self.state {
+            // Below the root, this means that the replicas have converged since the last response.
+            _ if local == remote => ExchangeState::Done,
+            ExchangeState::Root => ExchangeState::Branches,
+            ExchangeState::Buckets(branches) => {
+                self.buckets = differing.map(|index| bucket_number(branches, index)).collect();
+                ExchangeState::Listing
+            }
+            _ => ExchangeState::Buckets(differing.map(|index| index as u8).collect()),
+        };
+        Ok(())
     }
 
     /// Compares one page of row versions from each replica to find the next batch of differing
@@ -251,9 +247,7 @@ impl AntiEntropyExchange {
         self.batch = differences.take_while(|(key, _)| is_within(key)).collect();
         // Truncate the batch to `MAX_DIFFERENCES` rows. The next listing continues after the last
         // key that is kept.
-        if self.batch.len() > MAX_DIFFERENCES {
-            let beyond = self.batch.keys().nth(MAX_DIFFERENCES).cloned();
-            let beyond = beyond.expect("invariant: there are more than MAX_DIFFERENCES entries");
+        if let Some(beyond) = self.batch.keys().nth(MAX_DIFFERENCES).cloned() {
             drop(self.batch.split_off(&beyond));
             self.through = self.batch.last_key_value().map(|(key, _)| key.clone());
         }
@@ -314,18 +308,6 @@ impl AntiEntropyExchange {
         self.state =
             if self.after.is_some() { ExchangeState::Listing } else { ExchangeState::Done };
     }
-}
-
-/// Returns the indexes at which two hash lists differ. Both must have `length` entries.
-fn differing_indexes(
-    local: &[u64],
-    remote: &[u64],
-    length: usize,
-) -> Result<Vec<usize>, UnexpectedResponse> {
-    if local.len() != length || remote.len() != length {
-        return Err(UnexpectedResponse);
-    }
-    Ok((0..length).filter(|index| local[*index] != remote[*index]).collect())
 }
 
 /// Returns a bucket's number in the whole Merkle tree. `index` is the bucket's position in a

@@ -303,9 +303,8 @@ impl ListQuorum {
         if let Some((required, received)) = self.find_shortfall(possible) {
             let rejections = std::mem::take(&mut self.rejections);
             let outcome = Outcome::NotAttempted;
-            self.respond_once(Err(RequestError::quorum_failed(
-                required, received, rejections, outcome,
-            )));
+            let error = RequestError::quorum_failed(required, received, rejections, outcome);
+            self.respond_once(Err(error));
         }
     }
 
@@ -375,13 +374,8 @@ impl ListQuorum {
                 partitions.push(self.partitions[index].quorum.partition);
             }
             let mode = self.setup.mode.clone();
-            self.effects.push(ListEffect::SendRequest(PageRequest {
-                id,
-                node,
-                partitions,
-                range,
-                mode,
-            }));
+            let request = PageRequest { id, node, partitions, range, mode };
+            self.effects.push(ListEffect::SendRequest(request));
         }
     }
 

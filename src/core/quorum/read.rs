@@ -504,7 +504,7 @@ impl ReadQuorum {
             self.rejections.clone(),
             if any_effect { Outcome::Unknown } else { Outcome::Failed },
         );
-        self.cancel_unsent_messages();
+        self.replicas.iter_mut().for_each(ReadReplicaState::cancel_unsent_messages);
         self.set_result(Err(error));
     }
 
@@ -566,16 +566,10 @@ impl ReadQuorum {
         replica.fail_repair() || was_pending
     }
 
-    fn cancel_unsent_messages(&mut self) {
-        for replica in &mut self.replicas {
-            replica.cancel_unsent_messages();
-        }
-    }
-
     /// Ends the read at its deadline, with a timeout if the result is still undecided.
     fn finish_at_deadline(&mut self) {
         self.expired = true;
-        self.cancel_unsent_messages();
+        self.replicas.iter_mut().for_each(ReadReplicaState::cancel_unsent_messages);
         if !self.decided {
             let (required, received) = self.required_and_received_counts();
             self.set_result(Err(timeout_error(required, received, Outcome::Unknown)));

@@ -51,7 +51,7 @@ pub enum Coverage {
 }
 
 /// The state of one watch.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct FeedTracker {
     marks: PartitionFloors,
     cursors: BTreeMap<NodeId, LogCursor>,
@@ -88,12 +88,8 @@ struct FloorsAtEnd {
 impl FeedTracker {
     /// Creates the state of a new watch. [`FeedTracker::on_started`] must be called next.
     pub fn new(partitions: &[PartitionId]) -> FeedTracker {
-        FeedTracker {
-            marks: partitions.iter().map(|partition| (*partition, Timestamp(0))).collect(),
-            cursors: BTreeMap::new(),
-            reports: BTreeMap::new(),
-            delivered: DeliveredVersions::default(),
-        }
+        let marks = partitions.iter().map(|partition| (*partition, Timestamp(0))).collect();
+        FeedTracker { marks, ..FeedTracker::default() }
     }
 
     /// Returns the mark of each watched partition.
@@ -289,7 +285,7 @@ impl FeedTracker {
             marks.into_iter().map(|index| floors.get(index).copied()).collect();
         let marks = marks.filter(|marks| marks.len() == partitions.len());
         let marks = partitions.iter().copied().zip(marks.ok_or(CursorError::Malformed)?).collect();
-        Ok(Some(FeedTracker { marks, cursors, ..FeedTracker::new(&[]) }))
+        Ok(Some(FeedTracker { marks, cursors, ..FeedTracker::default() }))
     }
 }
 

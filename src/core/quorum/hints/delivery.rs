@@ -150,7 +150,7 @@ impl HintDelivery {
     /// first fetch reads the hints with IDs above 0.
     pub fn new(config: DeliveryConfig, seed: u64, now: Moment) -> Self {
         HintDelivery {
-            window: DeliveryWindow::new(config.max_in_flight, config.max_window_bytes),
+            window: DeliveryWindow::default(),
             rate: RateLimiter::new(config.bytes_per_second, BURST),
             throttle_factor: ThrottleFactor::UNTHROTTLED,
             backoff: Backoff::new(config.min_backoff, config.max_backoff, seed),
@@ -252,10 +252,7 @@ impl HintDelivery {
     /// Returns the next effect. After each event, call this method repeatedly until it returns
     /// `None`.
     pub fn poll(&mut self) -> Option<DeliveryEffect> {
-        if let Some(effect) = self.poll_send() {
-            return Some(effect);
-        }
-        self.poll_acknowledge().or_else(|| self.poll_fetch())
+        self.poll_send().or_else(|| self.poll_acknowledge()).or_else(|| self.poll_fetch())
     }
 
     /// Returns the time at which `on_tick` must next be called, or `None` if progress depends on
@@ -266,7 +263,7 @@ impl HintDelivery {
         }
         // Wake up for the earliest of: the next send, the next fetch (both after any backoff), and
         // the next resend timeout.
-        let sendable = self.window.can_send_more() && self.window.first_queued().is_some();
+        let sendable = self.can_send_more() && self.window.first_queued().is_some();
         let send_at = sendable.then(|| self.rate.ready_at());
         let fetch_at = self.may_fetch().then_some(self.paused_until);
         let act_at = send_at.into_iter().chain(fetch_at).min().map(|at| at.max(self.paused_until));
@@ -280,9 +277,7 @@ impl HintDelivery {
             && !self.more_in_log
             && !self.fetching
     }
-}
 
-impl HintDelivery {
     /// Returns true if hints may be fetched and sent now: the target is up and no backoff is
     /// running.
     fn can_deliver(&self) -> bool {
@@ -299,7 +294,7 @@ impl HintDelivery {
 
     /// Returns a `Send` effect for the next queued hint, if the limits allow sending one.
     fn poll_send(&mut self) -> Option<DeliveryEffect> {
-        while self.can_deliver() && self.window.can_send_more() {
+        while self.can_deliver() && self.can_send_more() {
             let (id, next) = self.window.first_queued()?;
             // An expired hint is finished without being sent, so that the log can be truncated past
             // it.
@@ -343,8 +338,8 @@ impl HintDelivery {
         self.more_in_log = false;
         Some(DeliveryEffect::Fetch {
             after: self.fetched_up_to,
-            max_hints: self.window.free_slots(),
-            max_bytes: self.window.free_bytes(),
+            max_hints: self.free_slots(),
+            max_bytes: self.free_bytes(),
         })
     }
 
@@ -353,8 +348,24 @@ impl HintDelivery {
     fn may_fetch(&self) -> bool {
         self.more_in_log
             && !self.fetching
-            && self.window.free_slots() >= self.config.max_in_flight.div_ceil(2)
-            && self.window.free_bytes() > self.config.max_window_bytes / 2
+            && self.free_slots() >= self.config.max_in_flight.div_ceil(2)
+            && self.free_bytes() > self.config.max_window_bytes / 2
+    }
+
+    fn can_send_more(&self) -> bool {
+        self.window.in_flight.len() < self.config.max_in_flight
+    }
+
+    /// Returns how many more hints may be fetched.
+    fn free_slots(&self) -> usize {
+        let max_entries = self.config.max_in_flight.saturating_mul(ENTRIES_PER_IN_FLIGHT);
+        let active = self.window.queued.len() + self.window.in_flight.len();
+        let free_active = self.config.max_in_flight.saturating_sub(active);
+        free_active.min(max_entries.saturating_sub(active + self.window.finished.len()))
+    }
+
+    fn free_bytes(&self) -> u64 {
+        self.config.max_window_bytes.saturating_sub(self.window.bytes)
     }
 
     /// Removes the delivered and expired hints at the start of the in-memory window, and records
@@ -392,41 +403,18 @@ const ENTRIES_PER_IN_FLIGHT: usize = 16;
 /// The hints that have been fetched from the log into memory, by ID. A hint is finished once it has
 /// been delivered or has expired. A finished hint stays in the window until all earlier hints are
 /// finished too.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct DeliveryWindow {
     queued: BTreeMap<u64, BufferedHint>,
     in_flight: BTreeMap<u64, BufferedHint>,
     finished: BTreeSet<u64>,
     /// The total size of the hints that are waiting to be sent or are in flight.
     bytes: u64,
-    max_in_flight: usize,
-    max_bytes: u64,
 }
 
 impl DeliveryWindow {
-    fn new(max_in_flight: usize, max_bytes: u64) -> Self {
-        let (queued, in_flight, finished) = Default::default();
-        DeliveryWindow { queued, in_flight, finished, bytes: 0, max_in_flight, max_bytes }
-    }
-
     fn is_empty(&self) -> bool {
         self.queued.is_empty() && self.in_flight.is_empty() && self.finished.is_empty()
-    }
-
-    fn can_send_more(&self) -> bool {
-        self.in_flight.len() < self.max_in_flight
-    }
-
-    /// Returns how many more hints may be fetched.
-    fn free_slots(&self) -> usize {
-        let max_entries = self.max_in_flight.saturating_mul(ENTRIES_PER_IN_FLIGHT);
-        let active = self.queued.len() + self.in_flight.len();
-        let free_active = self.max_in_flight.saturating_sub(active);
-        free_active.min(max_entries.saturating_sub(active + self.finished.len()))
-    }
-
-    fn free_bytes(&self) -> u64 {
-        self.max_bytes.saturating_sub(self.bytes)
     }
 
     fn push(&mut self, hint: &FetchedHint, now: Moment) {
