@@ -16,8 +16,8 @@ use coterie_core::quorum::read::{ReadEffect, ReadParams, ReadQuorum};
 use coterie_core::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
 use coterie_core::ring::{Ring, RingMember};
 use coterie_core::types::{
-    Epoch, Incarnation, Key, KeyspaceId, Lsn, MergeStrategy, Moment, NodeId, PartitionId,
-    ReplicaList, Row, RowData, Timestamp, Version,
+    Incarnation, Key, KeyspaceId, Lsn, MergeStrategy, Moment, NodeId, PartitionId, ReplicaList,
+    Row, RowData, Timestamp, Version,
 };
 use coterie_node::context::env::{Env, SystemEnv};
 use coterie_storage::disk::DiskFiles;
@@ -71,7 +71,7 @@ fn print_median_time<I, O>(name: &str, mut setup: impl FnMut() -> I, mut step: i
 fn bench_ring() {
     let member = |number| RingMember::new(NodeId(number), "", 128);
     let members: Vec<RingMember> = (1..=5).map(member).collect();
-    let build = || Ring::new(Epoch(1), 256, 3, &members).expect("the ring parameters are valid");
+    let build = || Ring::new(256, 3, &members).expect("the ring parameters are valid");
     let ring = build();
     let key = Key::from("key-000000000042");
     let first = |key| ring.primaries(ring.partition_of(key)).first().copied();

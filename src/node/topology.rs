@@ -380,9 +380,7 @@ impl Topology {
                 Some(target) => Arc::clone(target),
                 // The system state contains no ring yet. Use an empty ring, in which no node owns
                 // any partition.
-                None => {
-                    Ring::new(state.epoch(), state.partitions(), spread.current.factor, &[])?.into()
-                }
+                None => Ring::new(state.partitions(), spread.current.factor, &[])?.into(),
             };
             let replication = spread.current;
             let locations = locations.clone();

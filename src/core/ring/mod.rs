@@ -40,7 +40,7 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use crate::types::{Epoch, Key, NodeId, PartitionId};
+use crate::types::{Key, NodeId, PartitionId};
 pub use factor::ReplicationFactor;
 pub(crate) use layout::Layout;
 pub use layout::{MAX_VNODES, RingMember};
@@ -52,7 +52,6 @@ pub use tokens::{MAX_PARTITIONS, Partitioning, RingError, partition_ids, token_o
 /// a slice lookup, and do not allocate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ring {
-    epoch: Epoch,
     partitioning: Partitioning,
     layout: Layout,
     factor: ReplicationFactor,
@@ -75,7 +74,6 @@ impl Ring {
     /// `replication_factor` is 0, a member has 0 or more than `MAX_VNODES` vnodes, or a node or its
     /// tokens appear twice.
     pub fn new(
-        epoch: Epoch,
         partitions: u32,
         replication_factor: u32,
         members: &[RingMember],
@@ -86,11 +84,11 @@ impl Ring {
         }
         let factor = ReplicationFactor::Total(replication_factor);
         let layout = Layout::new(partitioning, members, [&factor])?;
-        Ok(Ring::from_layout(epoch, &layout, &factor))
+        Ok(Ring::from_layout(&layout, &factor))
     }
 
     /// Returns the view of a layout for a replication factor that the layout serves.
-    pub(crate) fn from_layout(epoch: Epoch, layout: &Layout, factor: &ReplicationFactor) -> Ring {
+    pub(crate) fn from_layout(layout: &Layout, factor: &ReplicationFactor) -> Ring {
         let partitioning = layout.partitioning();
         let (lists, list_len) = match factor {
             ReplicationFactor::Total(_) => {
@@ -105,12 +103,7 @@ impl Ring {
         };
         let replicas = list_len.min(factor.total() as usize);
         let layout = layout.clone();
-        Ring { epoch, partitioning, layout, factor: factor.clone(), lists, list_len, replicas }
-    }
-
-    /// Returns the epoch, which is the version of this ring.
-    pub fn epoch(&self) -> Epoch {
-        self.epoch
+        Ring { partitioning, layout, factor: factor.clone(), lists, list_len, replicas }
     }
 
     /// Returns the number of partitions (Q).

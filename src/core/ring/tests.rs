@@ -17,7 +17,7 @@ impl Ring {
 }
 
 fn build_ring(partitions: u32, replication_factor: u32, members: &[RingMember]) -> Ring {
-    Ring::new(Epoch(1), partitions, replication_factor, members).expect("valid parameters")
+    Ring::new(partitions, replication_factor, members).expect("valid parameters")
 }
 
 pub(super) fn build_layout(
@@ -30,7 +30,7 @@ pub(super) fn build_layout(
 }
 
 pub(super) fn ring_of(layout: &Layout, factor: u32) -> Ring {
-    Ring::from_layout(Epoch(1), layout, &ReplicationFactor::Total(factor))
+    Ring::from_layout(layout, &ReplicationFactor::Total(factor))
 }
 
 /// Returns one member for each entry of `locations`, such as `eu/a`, numbered from 1.
@@ -98,7 +98,7 @@ fn replica_placement_matches_recorded_values() {
     for count in 2..=members.len() {
         layout = layout.with_members(&members[..count], [&factor]).expect("valid members");
     }
-    let ring = Ring::from_layout(Epoch(1), &layout, &factor);
+    let ring = Ring::from_layout(&layout, &factor);
     let placed: Vec<String> = [0, 1, 100, 255]
         .map(|partition| preference_list(&ring, PartitionId(partition)))
         .iter()
@@ -114,7 +114,7 @@ fn replica_placement_matches_recorded_values() {
 #[test]
 fn invalid_parameters_are_rejected() {
     let error = |partitions, factor, members: &[RingMember]| {
-        Ring::new(Epoch(1), partitions, factor, members).expect_err("the parameters are invalid")
+        Ring::new(partitions, factor, members).expect_err("the parameters are invalid")
     };
     for got in [0, 3, 255, 65_536] {
         assert_eq!(error(got, 3, &[]), RingError::PartitionsNotPowerOfTwo { got });
@@ -145,11 +145,8 @@ fn empty_ring_has_no_primaries() {
 #[test]
 fn accessors_return_ring_parameters() {
     let unsorted = [member(7, "b", 3), member(2, "a", 5)];
-    let ring = Ring::new(Epoch(4), 1024, 3, &unsorted).expect("valid parameters");
-    assert_eq!(
-        (ring.epoch(), ring.partition_count(), ring.replication_factor()),
-        (Epoch(4), 1024, 3)
-    );
+    let ring = Ring::new(1024, 3, &unsorted).expect("valid parameters");
+    assert_eq!((ring.partition_count(), ring.replication_factor()), (1024, 3));
     assert_eq!((ring.replicas_per_partition(), ring.total_vnode_count()), (2, 8));
     assert_eq!(ring.members(), [unsorted[1].clone(), unsorted[0].clone()]);
     assert!(ring.contains(NodeId(7)) && !ring.contains(NodeId(3)));
@@ -192,7 +189,7 @@ fn node_is_listed_as_primary_of_exactly_its_partitions() {
 fn replicas_per_region_stay_in_their_regions() {
     let members = members_at(&["eu/a", "eu/a", "eu/b", "eu/c", "us/a", "ap/a", "ap/b"]);
     let factor = per_region(&[("eu", 3), ("sa", 1), ("us", 2)]);
-    let ring = Ring::from_layout(Epoch(1), &build_layout(16, &members, &factor), &factor);
+    let ring = Ring::from_layout(&build_layout(16, &members, &factor), &factor);
     assert_eq!((ring.replication_factor(), ring.replicas_per_partition()), (6, 4));
     for partition in partition_ids(16) {
         let list = preference_list(&ring, partition);
@@ -209,7 +206,7 @@ fn changing_to_replicas_per_region_keeps_the_owners_in_a_single_region() {
     let total = ReplicationFactor::Total(3);
     let joined = build_layout(64, &members[..4], &total).with_members(&members, [&total]).unwrap();
     let factor = per_region(&[("eu", 3)]);
-    let regional = Ring::from_layout(Epoch(1), &joined.extended_for(&factor), &factor);
+    let regional = Ring::from_layout(&joined.extended_for(&factor), &factor);
     assert_eq!(owner_changes(&ring_of(&joined, 3), &regional), []);
 }
 

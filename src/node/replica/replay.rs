@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use coterie_core::ring::Ring;
 use coterie_core::types::{
-    Epoch, KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Row, Timestamp,
+    KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Row, Timestamp,
 };
 use coterie_storage::encryption::EncryptedEngine;
 use coterie_storage::engine::Engine;
@@ -44,7 +44,7 @@ impl RowReplay {
         let store = open_store(resources)
             .map_err(|error| StartError::new("cannot read the storage engine", &error))?;
         let ring = (identity.cluster.as_ref())
-            .map(|cluster| Ring::new(Epoch(0), cluster.partitions, cluster.replication.factor, &[]))
+            .map(|cluster| Ring::new(cluster.partitions, cluster.replication.factor, &[]))
             .transpose()
             .map_err(|error| {
                 StartError::new("cannot build a ring from the cluster settings", &error)

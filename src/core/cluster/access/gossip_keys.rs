@@ -85,12 +85,9 @@ impl GossipKeys {
     pub fn add_next_key(&mut self, number: u64, key: GossipKey, created_ms: u64) {
         if number == self.generation + 1 {
             let [_, current, next] = self.valid;
-            *self = GossipKeys {
-                generation: number,
-                created_ms,
-                valid: [current, next, Some(key)],
-                ..*self
-            };
+            self.valid = [current, next, Some(key)];
+            self.generation = number;
+            self.created_ms = created_ms;
         }
     }
 

@@ -23,16 +23,7 @@ pub enum Liveness {
     Unseen,
 }
 
-impl Liveness {
-    /// Returns the name used in the API and the CLI.
-    pub fn name(self) -> &'static str {
-        match self {
-            Liveness::Up => "up",
-            Liveness::Down => "down",
-            Liveness::Unseen => "unseen",
-        }
-    }
-}
+names!(Liveness: Up = "up", Down = "down", Unseen = "unseen");
 
 /// The liveness of one node, as reported by gossip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -139,32 +139,21 @@ pub struct RestoreTarget {
 impl RestoreTarget {
     /// Returns a target with the settings of the backed-up keyspace.
     pub fn new(keyspace: Keyspace, overwrite: bool) -> RestoreTarget {
-        let Keyspace {
-            id,
-            name,
-            mode,
-            shards,
-            replication,
-            regions,
-            limits,
-            feed,
-            default_ttl_ms,
-            ..
-        } = keyspace;
-        let Replication { factor, read_quorum, write_quorum } = replication;
+        let Keyspace { id, name, mode, shards, regions, default_ttl_ms, .. } = keyspace;
+        let Replication { factor, read_quorum, write_quorum } = keyspace.replication;
         let replication = ReplicationOptions {
             factor: Some(factor),
             read_quorum: regions.read_level.is_none().then_some(read_quorum),
             write_quorum: regions.write_level.is_none().then_some(write_quorum),
         };
         let KeyspaceLimits { operations_per_second, bytes_per_second, quota_bytes, quota_policy } =
-            limits;
+            keyspace.limits;
         let quota_policy = Some(quota_policy).filter(|policy| !policy.is_default());
         let limits =
             LimitOptions { operations_per_second, bytes_per_second, quota_bytes, quota_policy };
         let merge = id.merge_strategy();
         let regions = regions.into_options();
-        let feed = feed.to_options();
+        let feed = keyspace.feed.to_options();
         let options = KeyspaceOptions { replication, regions, limits, feed, default_ttl_ms };
         RestoreTarget { name, mode, merge, shards, options, overwrite, reinstate_grants: false }
     }

@@ -75,7 +75,7 @@ impl SystemState {
     /// Returns the ring of the named quorum keyspace that applies once all moves are complete.
     pub fn target_ring_of(&self, name: &str) -> Ring {
         let factor = self.keyspace_named(name).unwrap().factor();
-        Ring::from_layout(self.epoch, self.partition_map.target_layout(), &factor)
+        Ring::from_layout(self.partition_map.target_layout(), &factor)
     }
 
     /// Sets the current and previous replication settings of the default keyspace.

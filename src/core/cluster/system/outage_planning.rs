@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use crate::cluster::system::command::{SystemCommand, SystemRequest};
+use crate::cluster::system::command::SystemCommand;
 use crate::cluster::system::keyspace::{Keyspace, Mode};
 use crate::cluster::system::rejection::SystemRejection;
 use crate::cluster::system::state::SystemState;
 use crate::ring::{Ring, partition_ids};
-use crate::types::{LogIndex, NodeId, PartitionId};
+use crate::types::{NodeId, PartitionId};
 
 /// How long all members of a region must be down before it is recorded as unreachable. A quick
 /// restart then does not disturb the moves, and gossip has time to report the nodes of a new region.
@@ -84,11 +84,7 @@ impl RegionBypass {
         let already_moving_in = keyspaces_moving_into_unreachable_regions(&before);
         // The system group may record the outage only after the commands. The moves that this causes
         // must not make a command fail here that it would accept.
-        let mut next = state.clone();
-        for command in commands {
-            let request = SystemRequest { request_id: 0, command: command.clone().forced_if(true) };
-            (next, _) = next.apply(LogIndex(0), &request)?;
-        }
+        let mut next = state.preview(commands)?;
         next.set_unreachable_regions(down_regions(&next));
         let keyspaces = keyspaces_needing_unreachable_regions(&next);
         let moving_in = keyspaces_moving_into_unreachable_regions(&next);

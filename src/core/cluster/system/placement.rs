@@ -94,14 +94,11 @@ impl GroupPlacement {
     ) -> GroupPlacement {
         let initial_replicas: BTreeMap<ReplicaId, NodeId> =
             target.nodes.iter().map(|node| (allocate_replica_id(next), *node)).collect();
-        let generation = index.0;
-        let replicas = initial_replicas.clone();
-        let converged_generation = generation;
         GroupPlacement {
-            replicas,
+            replicas: initial_replicas.clone(),
             initial_replicas,
-            generation,
-            converged_generation,
+            generation: index.0,
+            converged_generation: index.0,
             survivor: None,
             preferred_leader: target.leader,
             growing_from: None,

@@ -105,16 +105,13 @@ impl ReplicationOptions {
 
     /// Rejects an R or W other than a majority, because a strong keyspace always uses a majority.
     pub(super) fn check_quorums_are_majorities(self, factor: u32) -> Result<(), SystemRejection> {
-        let majority = Replication::with_majority_quorums(factor).read_quorum;
-        let reason = format!("a strong keyspace with n = {factor} always uses a majority");
+        let majority = majority_size(factor);
+        let reason = format!(
+            "a strong keyspace with n = {factor} always uses a majority of {majority}; omit it"
+        );
         for (field, requested) in [("r", self.read_quorum), ("w", self.write_quorum)] {
             let requested = requested.unwrap_or(majority);
-            ensure(
-                requested == majority,
-                field,
-                requested,
-                format!("{reason} of {majority}; omit it"),
-            )?;
+            ensure(requested == majority, field, requested, &reason)?;
         }
         Ok(())
     }

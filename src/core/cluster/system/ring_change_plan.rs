@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::system::command::{SystemCommand, SystemRequest};
+use crate::cluster::system::command::SystemCommand;
 use crate::cluster::system::keyspace::{Keyspace, Mode};
 use crate::cluster::system::owner_quorums::OwnerThreshold;
 use crate::cluster::system::partition_map::{RingsByFactor, partition_ids};
@@ -13,7 +13,7 @@ use crate::cluster::system::state::SystemState;
 use crate::plant;
 use crate::ring::OwnerChange;
 use crate::types::level::{Level, majority_size};
-use crate::types::{KeyspaceId, LogIndex, NodeId};
+use crate::types::{KeyspaceId, NodeId};
 
 /// The moves that a ring change would cause, and the keyspaces that it puts at risk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -55,11 +55,7 @@ pub fn plan_ring_change(
     commands: &[SystemCommand],
     available: &BTreeSet<NodeId>,
 ) -> Result<RingChangePlan, SystemRejection> {
-    let mut next = state.clone();
-    for command in commands {
-        let request = SystemRequest { request_id: 0, command: command.clone().forced_if(true) };
-        (next, _) = next.apply(LogIndex(0), &request)?;
-    }
+    let next = state.preview(commands)?;
     let rings = state.build_rings();
     let next_rings = RingsByFactor::new(next.partition_map(), &state.quorum_replication_factors());
     let moves = partition_ids(state.partitions()).map(|partition| {

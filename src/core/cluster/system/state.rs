@@ -66,6 +66,11 @@ pub enum RingState {
 names!(RingState: Waiting = "waiting", Active = "active", Leaving = "leaving");
 
 impl SystemMember {
+    /// Returns the entry of a node that has just become a member.
+    pub(super) fn new(member: Member, system_replica: ReplicaId, ring_state: RingState) -> Self {
+        Self { member, system_replica, ring_state, token_seed: None, first_valid_replica: None }
+    }
+
     /// Returns the member's attributes that determine the ring.
     pub(super) fn to_ring_member(&self, node: NodeId) -> RingMember {
         let Member { region, zone, vnodes, .. } = &self.member;
@@ -162,15 +167,8 @@ impl SystemState {
         check_replication(settings.replication)?;
         validate_member_metadata(&member)?;
         let mut state = SystemState::empty(settings);
-        let ring_state = RingState::Active;
         let system_replica = allocate_replica_id(&mut state.next_replica);
-        let entry = SystemMember {
-            member,
-            system_replica,
-            ring_state,
-            token_seed: None,
-            first_valid_replica: None,
-        };
+        let entry = SystemMember::new(member, system_replica, RingState::Active);
         state.place_partitions_on(&[entry.to_ring_member(bootstrap_node)]);
         state.members_mut().insert(bootstrap_node, entry);
         state.epoch = Epoch(1);

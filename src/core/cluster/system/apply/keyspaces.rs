@@ -258,16 +258,11 @@ impl SystemState {
         command: &AccessCommand,
     ) -> Result<(), SystemRejection> {
         let AccessCommand::ChangeRole { grant, .. } = command else { return Ok(()) };
-        let unknown = grant
-            .iter()
-            .find_map(|candidate| candidate.keyspace.filter(|id| self.keyspace(*id).is_none()));
-        let all_exist = unknown.is_none();
-        ensure(
-            all_exist,
-            "keyspace ID",
-            unknown.map_or(0, |id| id.number()),
-            "the keyspace does not exist; it may have been dropped",
-        )
+        let reason = "the keyspace does not exist; it may have been dropped";
+        let mut ids = grant.iter().filter_map(|grant| grant.keyspace);
+        ids.try_for_each(|id| {
+            ensure(self.keyspace(id).is_some(), "keyspace ID", id.number(), reason)
+        })
     }
 
     /// Removes the oldest dropped keyspace once more than `MAX_DROPPED_KEYSPACES` are retained.

@@ -51,6 +51,14 @@ impl SystemState {
         Ok((changed, reply))
     }
 
+    /// Returns the state that would result from forcing `commands` in order.
+    pub(super) fn preview(&self, commands: &[SystemCommand]) -> Result<Self, SystemRejection> {
+        commands.iter().try_fold(self.clone(), |state, command| {
+            let request = SystemRequest { request_id: 0, command: command.clone().forced_if(true) };
+            state.apply(LogIndex(0), &request).map(|(next, _)| next)
+        })
+    }
+
     /// Applies a request in place. After an error the state may be partially modified and must be
     /// discarded.
     fn apply_in_place(&mut self, index: LogIndex, id: u64, command: &SystemCommand) -> ApplyResult {
@@ -143,13 +151,7 @@ impl SystemState {
     fn add_member(&mut self, node: NodeId, member: Member, auto_join: bool) {
         let system_replica = allocate_replica_id(&mut self.next_replica);
         let ring_state = if auto_join { RingState::Active } else { RingState::Waiting };
-        let entry = SystemMember {
-            member,
-            system_replica,
-            ring_state,
-            token_seed: None,
-            first_valid_replica: None,
-        };
+        let entry = SystemMember::new(member, system_replica, ring_state);
         self.members_mut().insert(node, entry);
         self.update_target_layout();
     }

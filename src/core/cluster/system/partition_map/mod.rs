@@ -160,10 +160,8 @@ impl PartitionMap {
             layouts: BTreeMap::from([(first, layout)]),
             default_layout: first,
             target: first,
-            fence: Epoch(0),
             oldest_target: first,
-            overrides: Arc::default(),
-            outages: RegionOutages::default(),
+            ..PartitionMap::default()
         }
     }
 
@@ -291,7 +289,7 @@ impl RingsByFactor {
     pub(super) fn new(map: &PartitionMap, factors: &BTreeSet<FactorByLayout>) -> RingsByFactor {
         let rings_for = |factors: &FactorByLayout| {
             let rings = map.layouts.iter().map(|(id, layout)| {
-                (*id, Arc::new(Ring::from_layout(Epoch(0), layout, factors.for_layout(*id))))
+                (*id, Arc::new(Ring::from_layout(layout, factors.for_layout(*id))))
             });
             (factors.clone(), Arc::new(rings.collect()))
         };
@@ -350,16 +348,6 @@ impl RingsByFactor {
         self.by_factor
             .values()
             .filter_map(move |rings| Some((&**rings.get(&a)?, &**rings.get(&b)?)))
-    }
-
-    /// Returns whether two layouts give the partition the same quorums in every keyspace.
-    fn are_layouts_equivalent_for_partition(
-        &self,
-        a: LayoutId,
-        b: LayoutId,
-        partition: PartitionId,
-    ) -> bool {
-        self.ring_pairs(a, b).all(|(a, b)| a.has_same_quorums(b, partition))
     }
 
     /// Returns the nodes that must fetch the partition's rows when it moves from layout `from` to
@@ -574,9 +562,8 @@ impl PartitionMap {
         let rings = RingsByFactor::new(self, factors);
         for partition in partition_ids(partitions) {
             let location = self.locate_partition(partition);
-            if location.next.is_none()
-                && rings.are_layouts_equivalent_for_partition(location.layout, id, partition)
-            {
+            let mut pairs = rings.ring_pairs(location.layout, id);
+            if location.next.is_none() && pairs.all(|(a, b)| a.has_same_quorums(b, partition)) {
                 self.placement_mut(partition).layout = id;
             }
         }

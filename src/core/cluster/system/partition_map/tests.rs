@@ -59,7 +59,7 @@ fn owners_serving_reads_in_rings<'r>(
 }
 
 fn build_ring_per_layout(state: &SystemState) -> BTreeMap<LayoutId, Ring> {
-    let ring = |layout| Ring::from_layout(Epoch(0), layout, &ReplicationFactor::Total(3));
+    let ring = |layout| Ring::from_layout(layout, &ReplicationFactor::Total(3));
     state.partition_map().layouts().iter().map(|(id, layout)| (*id, ring(layout))).collect()
 }
 
