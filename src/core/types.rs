@@ -66,7 +66,7 @@ macro_rules! serialize_as_string {
     )*};
 }
 
-serialize_as_string! { NodeId Incarnation ClusterId ClientId Sha256 }
+serialize_as_string! { NodeId Incarnation ClusterId ClientId GroupId Sha256 }
 
 /// Implements `Display` for integer newtypes by printing the inner number.
 macro_rules! display_as_number {
@@ -154,20 +154,10 @@ pub enum MergeStrategy {
     Record = 2,
 }
 
+// `KeyspaceId::merge_strategy` indexes `ALL` by discriminant.
+names!(MergeStrategy: Lww = "lww", Siblings = "siblings", Record = "record");
+
 impl MergeStrategy {
-    /// All strategies, indexed by discriminant.
-    pub const ALL: [MergeStrategy; 3] =
-        [MergeStrategy::Lww, MergeStrategy::Siblings, MergeStrategy::Record];
-
-    /// Returns the name used in the API and the CLI.
-    pub fn name(self) -> &'static str {
-        match self {
-            MergeStrategy::Lww => "lww",
-            MergeStrategy::Siblings => "siblings",
-            MergeStrategy::Record => "record",
-        }
-    }
-
     /// Returns whether the replicas of a key are reconciled by merging their CRDT states. This is
     /// true for every strategy except last write wins, which picks one copy.
     pub fn is_crdt(self) -> bool {

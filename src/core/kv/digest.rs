@@ -5,7 +5,6 @@
 use crate::codec::{Codec, Writer, encode_to_vec};
 use crate::kv::request::{Guarantee, Operation, Request};
 use crate::listing::KeyRange;
-use crate::time::ttl::Ttl;
 use crate::types::{Key, Sha256};
 
 /// A hash of what a request does. It excludes the protocol and the timeout, which a retry may
@@ -71,23 +70,23 @@ fn write_operation(key: &Key, operation: &Operation, writer: &mut Writer<'_>) {
         Operation::Put { value, ttl } => {
             writer.write_byte(1);
             value.write(writer);
-            write_ttl(ttl.as_ref(), writer);
+            ttl.write(writer);
         }
         Operation::Delete => writer.write_byte(2),
         Operation::Increment { by, bounds, ttl } => {
             writer.write_byte(3);
             by.write(writer);
             bounds.write(writer);
-            write_ttl(ttl.as_ref(), writer);
+            ttl.write(writer);
         }
         Operation::UpdateSet { update, ttl } => {
             writer.write_byte(4);
             update.write(writer);
-            write_ttl(ttl.as_ref(), writer);
+            ttl.write(writer);
         }
         Operation::Expire(ttl) => {
             writer.write_byte(5);
-            write_ttl(Some(ttl), writer);
+            ttl.write(writer);
         }
         Operation::Transact(operations) => {
             writer.write_byte(6);
@@ -103,17 +102,6 @@ fn write_operation(key: &Key, operation: &Operation, writer: &mut Writer<'_>) {
     }
 }
 
-fn write_ttl(ttl: Option<&Ttl>, writer: &mut Writer<'_>) {
-    match ttl {
-        None => writer.write_byte(0),
-        Some(Ttl::Never) => writer.write_byte(1),
-        Some(Ttl::After(duration)) => {
-            writer.write_byte(2);
-            duration.write(writer);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -124,6 +112,7 @@ mod tests {
     use super::*;
     use crate::kv::request::RequestOptions;
     use crate::shard::command::Precondition;
+    use crate::time::ttl::Ttl;
 
     fn put(key: &str, value: &'static str, ttl: Option<Ttl>) -> Request {
         let operation = Operation::Put { value: Bytes::from(value), ttl };

@@ -34,21 +34,9 @@ pub enum CopyState {
     Unavailable,
 }
 
-impl CopyState {
-    /// Returns the name used in the API and the CLI.
-    pub fn name(self) -> &'static str {
-        match self {
-            CopyState::Value => "value",
-            CopyState::Deleted => "deleted",
-            CopyState::Expired => "expired",
-            CopyState::Absent => "absent",
-            CopyState::Refilling => "refilling",
-            CopyState::Corrupt => "corrupt",
-            CopyState::Unreachable => "unreachable",
-            CopyState::Unavailable => "unavailable",
-        }
-    }
-}
+names!(CopyState: Value = "value", Deleted = "deleted", Expired = "expired", Absent = "absent",
+    Refilling = "refilling", Corrupt = "corrupt", Unreachable = "unreachable",
+    Unavailable = "unavailable");
 
 /// One replica's response when a key is inspected. `Ok` holds the replica's record of the key, if
 /// it has one. `Err` means that the copy could not be read, and holds the state to report and the

@@ -325,13 +325,7 @@ impl Operation {
             Operation::Transact(operations) => {
                 operations.iter().all(|(_, action)| action.is_read_only())
             }
-            Operation::Put { .. }
-            | Operation::Delete
-            | Operation::Increment { .. }
-            | Operation::UpdateSet { .. }
-            | Operation::Update { .. }
-            | Operation::Expire(_)
-            | Operation::WriteBatch(_) => false,
+            _ => false,
         }
     }
 

@@ -62,7 +62,7 @@ impl SpaceSavingSketch {
 }
 
 /// Tracks the most frequently requested keys of a node per time window.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct HotKeyTracker {
     current: SpaceSavingSketch,
     last: SpaceSavingSketch,
@@ -73,11 +73,7 @@ impl HotKeyTracker {
     /// Creates a tracker whose first window starts at `now`. Reports are empty until that window
     /// ends.
     pub fn new(now: Moment) -> HotKeyTracker {
-        HotKeyTracker {
-            current: SpaceSavingSketch::default(),
-            last: SpaceSavingSketch::default(),
-            window_start: now,
-        }
+        HotKeyTracker { window_start: now, ..HotKeyTracker::default() }
     }
 
     /// Counts one request for `key`, after starting a new window if the current one has ended.

@@ -85,11 +85,7 @@ impl ThrottleFactor {
     /// Returns the factor `used / max`, capped at 1.
     pub fn from_ratio(used: usize, max: usize) -> ThrottleFactor {
         let fraction = (used as u128 * u128::from(FULL_FACTOR)).checked_div(max as u128);
-        ThrottleFactor(
-            fraction
-                .and_then(|fraction| u32::try_from(fraction).ok())
-                .map_or(FULL_FACTOR, |fraction| fraction.min(FULL_FACTOR)),
-        )
+        ThrottleFactor(fraction.map_or(FULL_FACTOR, |it| it.min(u128::from(FULL_FACTOR)) as u32))
     }
 
     /// Returns how long to sleep after a period of work of length `work`, so that the fraction of

@@ -402,6 +402,7 @@ pub enum ReplicaRejection {
 
 impl ReplicaRejection {
     /// One value of every variant, in declaration order.
+    #[cfg(any(test, feature = "testing"))]
     pub const ALL: [ReplicaRejection; 23] = [
         ReplicaRejection::Overloaded,
         ReplicaRejection::DiskFull,

@@ -83,7 +83,7 @@ pub struct ClockReading {
 }
 
 /// Estimates of the peers' wall clocks.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct PeerClocks {
     /// The offset of the local wall clock in the last rounds of readings, newest first.
     local_offsets_ms: [Option<i64>; 3],
@@ -157,12 +157,7 @@ impl PeerClocks {
     /// it is within `max_offset` of the peers' clocks.
     pub fn new(max_offset: Duration) -> Self {
         let max_offset_ms = i64::try_from(max_offset.as_millis()).unwrap_or(i64::MAX);
-        PeerClocks {
-            local_offsets_ms: [None; 3],
-            max_offset_ms,
-            peers: BTreeMap::new(),
-            median: None,
-        }
+        PeerClocks { max_offset_ms, ..PeerClocks::default() }
     }
 
     /// Returns the reading to send to a peer.
@@ -189,9 +184,8 @@ impl PeerClocks {
         let lower_ms = offset_from_monotonic_ms(reading.wall_ms, now);
         let echo = reading.echo.filter(|echo| *echo <= now + MAX_ECHO_DRIFT);
         let rtt = echo.map(|echo| now.since(echo.min(now)));
-        let rtt_ms =
-            rtt.map_or(i64::MAX, |value| i64::try_from(value.as_millis()).unwrap_or(i64::MAX));
-        let upper_ms = if rtt.is_some() { lower_ms.saturating_add(rtt_ms) } else { i64::MAX };
+        let rtt_ms = rtt.map(|rtt| i64::try_from(rtt.as_millis()).unwrap_or(i64::MAX));
+        let upper_ms = rtt_ms.map_or(i64::MAX, |rtt_ms| lower_ms.saturating_add(rtt_ms));
         let lower_ms = [lower_ms; 2];
         let upper_ms = [upper_ms; 2];
         let round_trips = [None; ROUND_TRIP_SAMPLES];

@@ -12,8 +12,6 @@
 use std::fmt;
 use std::str::FromStr;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
-
 use super::{KeyspaceId, KeyspacePartition, PartitionId, Row};
 
 /// The maximum number of shards of a strong keyspace.
@@ -160,19 +158,6 @@ impl FromStr for GroupId {
             Some(GroupId::new(KeyspaceId(keyspace.parse().ok()?), PartitionId(shard)))
         });
         parsed.ok_or_else(|| ParseGroupIdError(text.to_owned()))
-    }
-}
-
-/// Serializes the ID as a string, so that it can be the key of a JSON object.
-impl Serialize for GroupId {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
-
-impl<'de> Deserialize<'de> for GroupId {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<GroupId, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
     }
 }
 
