@@ -150,10 +150,7 @@ impl Admin {
     /// # }
     /// ```
     pub async fn create_keyspace(&self, name: &str, mode: Mode) -> Result<v1::Keyspace> {
-        let name = name.to_owned();
-        let mode = v1::Mode::named(mode.name()).into();
-        self.send_create_request(v1::CreateKeyspaceRequest { name, mode, ..Default::default() })
-            .await
+        self.send_create_request(create_request(name, mode)).await
     }
 
     /// Creates a keyspace like [`Admin::create_keyspace`], or returns the existing one with this
@@ -179,12 +176,8 @@ impl Admin {
         name: &str,
         mode: Mode,
     ) -> Result<v1::Keyspace> {
-        let request = v1::CreateKeyspaceRequest {
-            name: name.to_owned(),
-            mode: v1::Mode::named(mode.name()).into(),
-            if_not_exists: true,
-            ..Default::default()
-        };
+        let mut request = create_request(name, mode);
+        request.if_not_exists = true;
         self.send_create_request(request).await
     }
 
@@ -205,12 +198,8 @@ impl Admin {
     /// # }
     /// ```
     pub async fn create_strong_keyspace(&self, name: &str, shards: u32) -> Result<v1::Keyspace> {
-        let request = v1::CreateKeyspaceRequest {
-            name: name.to_owned(),
-            mode: v1::Mode::Strong.into(),
-            shards: Some(shards),
-            ..Default::default()
-        };
+        let mut request = create_request(name, Mode::Strong);
+        request.shards = Some(shards);
         self.send_create_request(request).await
     }
 
@@ -231,12 +220,8 @@ impl Admin {
     /// # }
     /// ```
     pub async fn create_record_keyspace(&self, name: &str) -> Result<v1::Keyspace> {
-        let request = v1::CreateKeyspaceRequest {
-            name: name.to_owned(),
-            mode: v1::Mode::Quorum.into(),
-            merge: v1::Merge::Record.into(),
-            ..Default::default()
-        };
+        let mut request = create_request(name, Mode::Quorum);
+        request.merge = v1::Merge::Record.into();
         self.send_create_request(request).await
     }
 
@@ -332,8 +317,7 @@ impl Admin {
     /// # }
     /// ```
     pub async fn drop_keyspace(&self, name: &str) -> Result<()> {
-        let dropped =
-            self.core.call_any_node(v1::DropKeyspaceRequest { name: name.to_owned() }).await;
+        let dropped = self.send(v1::DropKeyspaceRequest { name: name.to_owned() }).await;
         self.core.keyspace_cache.remove(name);
         dropped.map(drop)
     }
@@ -356,7 +340,7 @@ impl Admin {
     /// # }
     /// ```
     pub async fn list_keyspaces(&self) -> Result<Vec<v1::Keyspace>> {
-        Ok(self.core.call_any_node(v1::ListKeyspacesRequest {}).await?.keyspaces)
+        Ok(self.send(v1::ListKeyspacesRequest {}).await?.keyspaces)
     }
 
     /// Returns the cluster's members, as seen by the node that responds.
@@ -377,6 +361,11 @@ impl Admin {
     /// # }
     /// ```
     pub async fn nodes(&self) -> Result<Vec<v1::Member>> {
-        Ok(self.core.call_any_node(v1::StatusRequest {}).await?.members)
+        Ok(self.send(v1::StatusRequest {}).await?.members)
     }
+}
+
+fn create_request(name: &str, mode: Mode) -> v1::CreateKeyspaceRequest {
+    let mode = v1::Mode::named(mode.name()).into();
+    v1::CreateKeyspaceRequest { name: name.to_owned(), mode, ..Default::default() }
 }

@@ -113,11 +113,8 @@ impl ClientCore {
     /// Sends a call that any node can serve.
     pub(crate) async fn call_any_node<C: Call>(&self, call: C) -> Result<C::Response> {
         let timeout = self.timeout.or(C::IS_SLOW.then_some(SLOW_CALL_TIMEOUT));
-        self.call(
-            call,
-            CallOptions::for_any_node(C::IDEMPOTENCY, self.deadline_from_timeout(timeout)),
-        )
-        .await
+        let deadline = self.deadline_from_timeout(timeout);
+        self.call(call, CallOptions::for_any_node(C::IDEMPOTENCY, deadline)).await
     }
 
     /// Sends a call and decodes its response. `route` determines which node is tried first, whether
@@ -154,7 +151,7 @@ impl ClientCore {
         // Retries reuse the same session and sequence number, so that the Raft group can
         // deduplicate them.
         let mut ticket = self.acquire_session_ticket(&route).await?;
-        let mut request = call.encode_with_session(ticket_to_proto_session(&ticket));
+        let mut request = call.encode_with_session(ticket.as_ref().map(SessionTicket::to_proto));
         loop {
             let (address, nodes) = {
                 let mut routing = self.routing.lock();
@@ -204,7 +201,7 @@ impl ClientCore {
                     return Err(retry.into_error(error));
                 };
                 ticket = renewed;
-                request = call.encode_with_session(ticket_to_proto_session(&ticket));
+                request = call.encode_with_session(ticket.as_ref().map(SessionTicket::to_proto));
             }
         }
     }
@@ -237,7 +234,7 @@ impl ClientCore {
                 "timed out waiting for earlier writes to shard {} to complete",
                 shard.number
             );
-            ClientError::timed_out_before_send("window_full", message)
+            ClientError::timed_out_before_send("window_full", &message)
         })
     }
 
@@ -328,16 +325,6 @@ impl ClientCore {
         self.routing.lock().update_members(&address, &status, now());
         Ok(())
     }
-}
-
-fn ticket_to_proto_session(ticket: &Option<SessionTicket>) -> Option<v1::Session> {
-    let tag = &ticket.as_ref()?.sequence_id;
-    Some(v1::Session {
-        client: tag.client.to_string(),
-        started_ms: tag.started_ms,
-        sequence: tag.sequence,
-        acknowledged_sequence: tag.acknowledged,
-    })
 }
 
 /// Returns the error for a request that must stay in a region in which no node is known.

@@ -6,12 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_primitives::error_code::{CONDITION_FAILED, INVALID_ARGUMENT};
-use coterie_proto::CODE_TRAILER;
-use coterie_proto::LEADER_HEADER;
-use coterie_proto::OUTCOME_TRAILER;
-use coterie_proto::RETRY_AFTER_TRAILER;
-use coterie_proto::SESSION_START_TRAILER;
-use coterie_proto::v1;
+use coterie_proto::{
+    CODE_TRAILER, LEADER_HEADER, OUTCOME_TRAILER, RETRY_AFTER_TRAILER, SESSION_START_TRAILER, v1,
+};
 use tonic::{Code, ConnectError, Status};
 
 pub(crate) type Result<T, E = ClientError> = std::result::Result<T, E>;
@@ -233,13 +230,8 @@ impl ClientError {
     }
 
     /// Returns the error for a call that timed out before it was sent.
-    pub(crate) fn timed_out_before_send(
-        code: &'static str,
-        message: impl Into<String>,
-    ) -> ClientError {
-        let message = message.into();
-        let outcome = Outcome::NotAttempted;
-        ClientError::NoResponse { code, message, outcome }
+    pub(crate) fn timed_out_before_send(code: &'static str, message: &str) -> ClientError {
+        ClientError::NoResponse { code, message: message.into(), outcome: Outcome::NotAttempted }
     }
 
     /// Creates a [`ClientError::Invalid`] for the argument `field`.
@@ -292,23 +284,17 @@ impl AttemptError {
         let source = classify_error_source(status, outcome.is_some() || !error_code.is_empty());
         let condition =
             (error_code == CONDITION_FAILED).then(|| parse_condition_details(status.details()));
-        let leader = trailer_value(status, LEADER_HEADER).filter(|leader| !leader.is_empty());
-        let retry_after = trailer_value(status, RETRY_AFTER_TRAILER).and_then(|ms| ms.parse().ok());
-        let retry_after = retry_after.map(Duration::from_millis);
-        let code = status.code();
-        let message = root_cause_message(status);
-        let session_start_ms =
-            trailer_value(status, SESSION_START_TRAILER).and_then(|ms| ms.parse().ok());
+        let milliseconds = |name| trailer_value(status, name)?.parse::<u64>().ok();
         AttemptError {
             source,
-            code,
+            code: status.code(),
             error_code,
             outcome,
-            leader,
-            message,
+            leader: trailer_value(status, LEADER_HEADER).filter(|leader| !leader.is_empty()),
+            message: root_cause_message(status),
             condition,
-            retry_after,
-            session_start_ms,
+            retry_after: milliseconds(RETRY_AFTER_TRAILER).map(Duration::from_millis),
+            session_start_ms: milliseconds(SESSION_START_TRAILER),
         }
     }
 

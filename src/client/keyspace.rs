@@ -6,7 +6,7 @@ use std::time::Duration;
 use coterie_primitives::error_code::{NOT_AVAILABLE, UNKNOWN_KEYSPACE};
 use coterie_proto::v1;
 
-use crate::call::{CallOptions, ClientCore};
+use crate::call::{CallOptions, ClientCore, KeyspaceInfo};
 use crate::error::{ClientError, Outcome, Result};
 use crate::options::{Consistency, Level, Mode};
 use crate::retry::Idempotency;
@@ -44,18 +44,9 @@ pub(crate) struct PendingCall<R> {
 }
 
 impl Keyspace {
-    /// Returns whether two keys have the same hash tag, or the keyspace has one shard.
-    pub(crate) async fn are_colocated(&self, first: &str, second: &str) -> Result<bool> {
-        let deadline = self.core.deadline_from_timeout(None);
-        let info = self.core.lookup_keyspace(&self.name, deadline).await?;
-        Ok(info.are_colocated(first.as_bytes(), second.as_bytes()))
-    }
-
-    /// Returns whether this is a strong keyspace.
-    pub(crate) async fn is_strong(&self) -> Result<bool> {
-        let deadline = self.core.deadline_from_timeout(None);
-        let info = self.core.lookup_keyspace(&self.name, deadline).await?;
-        Ok(info.mode == Mode::Strong)
+    /// Returns the mode and the shards of the keyspace.
+    pub(crate) async fn info(&self) -> Result<KeyspaceInfo> {
+        self.core.lookup_keyspace(&self.name, self.core.deadline_from_timeout(None)).await
     }
 
     pub(crate) fn new(core: Arc<ClientCore>, name: String) -> Keyspace {
@@ -93,14 +84,8 @@ impl<C: Call> PendingCall<C> {
 
     /// Sends a single-key request or a transaction.
     pub(crate) async fn send(self) -> Result<C::Response> {
-        let PendingCall {
-            keyspace: Keyspace { core, name },
-            request,
-            idempotency,
-            any_replica,
-            may_be_local,
-            timeout,
-        } = self;
+        let PendingCall { request, idempotency, any_replica, may_be_local, timeout, .. } = self;
+        let Keyspace { core, name } = self.keyspace;
         if request.key().is_empty() {
             return Err(ClientError::invalid_argument("key", "must not be empty"));
         }
@@ -135,16 +120,7 @@ impl<C: Call> PendingCall<C> {
 
 /// Converts a level to the value of a request's `level` field.
 pub fn level_to_proto(level: Option<Level>) -> i32 {
-    let level = match level {
-        None => v1::Level::Unspecified,
-        Some(Level::One) => v1::Level::One,
-        Some(Level::Quorum) => v1::Level::Quorum,
-        Some(Level::All) => v1::Level::All,
-        Some(Level::LocalOne) => v1::Level::LocalOne,
-        Some(Level::LocalQuorum) => v1::Level::LocalQuorum,
-        Some(Level::EachQuorum) => v1::Level::EachQuorum,
-    };
-    level.into()
+    v1::Level::named(level.map_or("", Level::name)).into()
 }
 
 /// Converts a read consistency option to its protobuf enum value and a maximum staleness in

@@ -25,6 +25,7 @@ use crate::clock::{Deadline, now};
 use crate::error::{ClientError, Result};
 use crate::keyspace::Keyspace;
 use crate::lock::{LockGuard, RENEWALS_PER_TTL, revision_and_granted_ttl, run_to_completion};
+use crate::options::Mode;
 use crate::write::Condition;
 
 /// Maximum timeout of one lease write, including its retries. It outlasts a failover, because an
@@ -59,7 +60,7 @@ impl Keyspace {
     /// ```
     pub async fn lease(&self, name: impl Into<String>, ttl: Duration) -> Result<Lease> {
         let name: String = name.into();
-        if !self.is_strong().await? {
+        if self.info().await?.mode != Mode::Strong {
             let problem =
                 format!("a lease requires a strong keyspace; {:?} is not one", self.name());
             return Err(ClientError::invalid_argument("keyspace", problem));
@@ -119,7 +120,7 @@ impl Lease {
         let key = key.into();
         let LeaseState { keyspace, name, .. } = &*self.state;
         // A transaction across shards has no single version for the next renewal to check.
-        if !keyspace.are_colocated(&key, name).await? {
+        if !keyspace.info().await?.are_colocated(key.as_bytes(), name.as_bytes()) {
             let problem = format!(
                 "{key:?} must have the same hash tag as the lease {name:?}; put the same text in \
                  braces in both, as in \"web:{{7}}:address\" and \"web:{{7}}\""

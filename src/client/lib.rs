@@ -88,7 +88,6 @@ mod read;
 mod record;
 mod relay;
 mod retry;
-mod revision;
 mod routing;
 mod session;
 mod tls;

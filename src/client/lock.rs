@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use coterie_primitives::CONDITIONAL_WRITE;
 use coterie_primitives::error_code::NOT_AVAILABLE;
+use coterie_primitives::version::VersionParts;
 use coterie_proto::v1::Receipt;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
@@ -22,7 +23,6 @@ use tokio::time::{sleep, timeout, timeout_at};
 use crate::clock::{Deadline, now, random_u64};
 use crate::error::{ClientError, Outcome, Result};
 use crate::keyspace::Keyspace;
-use crate::revision::Revision;
 use crate::write::Condition;
 
 /// Default TTL of a lock.
@@ -210,12 +210,8 @@ impl Lock {
         let publisher = valid_until.clone();
         let held = Condition::Value(self.holder.clone().into());
         let release = self.keyspace.delete(&self.key).only_if(held).send();
-        LockGuard::new(
-            token,
-            valid_until,
-            async move { self.renew_until_lost(&publisher).await },
-            release,
-        )
+        let renewal = async move { self.renew_until_lost(&publisher).await };
+        LockGuard::new(token, valid_until, renewal, release)
     }
 
     /// Renews the lock periodically and sends each new expiry time to `valid_until`. Does not
@@ -230,10 +226,8 @@ impl Lock {
             if remaining.is_zero() {
                 return;
             }
-            let expires_at = match self
-                .write_lock_value(Condition::Value(self.holder.clone().into()), remaining)
-                .await
-            {
+            let held = Condition::Value(self.holder.clone().into());
+            let expires_at = match self.write_lock_value(held, remaining).await {
                 Ok((_, expires_at)) => expires_at,
                 Err(ClientError::ConditionFailed { .. }) => now(),
                 // Retry until the lock expires.
@@ -279,8 +273,9 @@ pub(super) async fn run_to_completion<T: Send + 'static>(
 pub(super) fn revision_and_granted_ttl(receipt: &Receipt, ttl: Duration) -> (u64, Duration) {
     // The TTL and its start time are both truncated to milliseconds.
     let granted_ttl = ttl.saturating_sub(Duration::from_millis(2));
-    let revision = Revision::parse(&receipt.version);
-    revision.map_or((u64::MAX, Duration::ZERO), |revision| (revision.0, granted_ttl))
+    // Only the versions of a strong keyspace, which have no incarnation, hold a revision.
+    let version = VersionParts::parse(&receipt.version).filter(|parts| parts.incarnation == 0);
+    version.map_or((u64::MAX, Duration::ZERO), |parts| (parts.timestamp, granted_ttl))
 }
 
 /// A held lock, which is renewed in the background.

@@ -11,14 +11,13 @@
 //! still execute a call that is canceled after it was sent.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_proto::LEADER_HEADER;
-use coterie_proto::MAX_PIPELINED_CALLS;
-use coterie_proto::v1;
+use coterie_proto::{LEADER_HEADER, MAX_PIPELINED_CALLS, v1};
 use futures_util::stream::{self, Stream};
 use http::uri::PathAndQuery;
 use parking_lot::Mutex;
@@ -220,7 +219,7 @@ impl Pipeline {
         cluster: ClusterPin,
     ) {
         let receiver = FailPendingCallsOnDrop(Arc::clone(&self));
-        let error = self.receive_results(channel, request, &cluster).await;
+        let Err(error) = self.receive_results(channel, request, &cluster).await;
         receiver.0.close_and_fail_pending_calls(&error);
     }
 
@@ -231,35 +230,23 @@ impl Pipeline {
         channel: Channel,
         request: Request<()>,
         cluster: &ClusterPin,
-    ) -> AttemptError {
+    ) -> Result<Infallible, AttemptError> {
         let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        if let Err(error) = grpc.ready().await {
-            return AttemptError::from_status(&Status::from_error(error.into()));
-        }
+        let failed = |status: Status| AttemptError::from_status(&status);
+        grpc.ready().await.map_err(|error| failed(Status::from_error(error.into())))?;
         let request = request.map(|()| Arc::clone(self).outgoing_messages());
-        let opened =
-            grpc.streaming(request, PathAndQuery::from_static(PATH), PassthroughCodec).await;
-        let response = match opened {
-            Ok(response) => response,
-            Err(status) => return AttemptError::from_status(&status),
-        };
-        if let Err(status) = cluster.check_response(response.metadata()) {
-            return AttemptError::no_response(status.message());
-        }
+        let path = PathAndQuery::from_static(PATH);
+        let response = grpc.streaming(request, path, PassthroughCodec).await.map_err(failed)?;
+        let checked = cluster.check_response(response.metadata());
+        checked.map_err(|status| AttemptError::no_response(status.message()))?;
         let mut results = response.into_inner();
         loop {
-            let dispatched = match results.message().await {
-                Ok(Some(message)) => self.dispatch_results(message),
-                Ok(None) => {
-                    return AttemptError::no_response(
-                        "the node closed the stream before it responded to the request",
-                    );
-                }
-                Err(status) => return error_for_pending_calls(&status),
-            };
-            if let Err(error) = dispatched {
-                return AttemptError::no_response(error.to_string());
-            }
+            let message =
+                results.message().await.map_err(|status| error_for_pending_calls(&status))?;
+            let closed = "the node closed the stream before it responded to the request";
+            let message = message.ok_or_else(|| AttemptError::no_response(closed))?;
+            self.dispatch_results(message)
+                .map_err(|error| AttemptError::no_response(error.to_string()))?;
         }
     }
 

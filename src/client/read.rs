@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coterie_proto::NOT_FOUND;
-use coterie_proto::v1;
 use coterie_proto::v1::{Collection, Receipt};
+use coterie_proto::{NOT_FOUND, v1};
 
 use crate::error::ClientError;
 use crate::keyspace::{Keyspace, builders};

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use coterie_proto::v1;
 use coterie_proto::v1::field::Kind;
-use coterie_proto::v1::field_operation::Action;
 use coterie_proto::v1::{FieldResult, Receipt};
 
 use crate::keyspace::{Keyspace, builders};
 use crate::options::Level;
 use crate::transport::calls;
+use crate::write_batch::FieldChange;
 
 impl Keyspace {
     /// Updates the fields of a record, and creates the record if needed. Record keyspaces only.
@@ -58,12 +58,12 @@ builders! {
 impl Update {
     /// Sets a field to a value, whatever its type was.
     pub fn set(self, field: impl Into<String>, value: impl Into<Bytes>) -> Self {
-        self.push_operation(field.into(), Action::SetBytes(value.into()))
+        self.push_operation(FieldChange::set(field, value))
     }
 
     /// Adds `by` to a counter, or to a value that is a decimal integer. A missing field counts as 0.
     pub fn increment(self, field: impl Into<String>, by: i64) -> Self {
-        self.push_operation(field.into(), Action::Increment(by))
+        self.push_operation(FieldChange::increment(field, by))
     }
 
     /// Adds elements to a set. A missing field counts as an empty set.
@@ -72,8 +72,7 @@ impl Update {
         field: impl Into<String>,
         elements: impl IntoIterator<Item = impl Into<String>>,
     ) -> Self {
-        let elements = elements.into_iter().map(Into::into).collect();
-        self.push_operation(field.into(), Action::AddElements(v1::FieldElements { elements }))
+        self.push_operation(FieldChange::add_elements(field, elements))
     }
 
     /// Removes elements from a set. An element that is added concurrently stays in the set.
@@ -82,17 +81,16 @@ impl Update {
         field: impl Into<String>,
         elements: impl IntoIterator<Item = impl Into<String>>,
     ) -> Self {
-        let elements = elements.into_iter().map(Into::into).collect();
-        self.push_operation(field.into(), Action::RemoveElements(v1::FieldElements { elements }))
+        self.push_operation(FieldChange::remove_elements(field, elements))
     }
 
     /// Removes a field of any type. A record whose last field is removed no longer exists.
     pub fn remove(self, field: impl Into<String>) -> Self {
-        self.push_operation(field.into(), Action::Remove(true))
+        self.push_operation(FieldChange::remove(field))
     }
 
-    fn push_operation(mut self, field: String, action: Action) -> Self {
-        self.call.request.operations.push(v1::FieldOperation { field, action: Some(action) });
+    fn push_operation(mut self, change: FieldChange) -> Self {
+        self.call.request.operations.push(change.0);
         self
     }
 }

@@ -282,13 +282,9 @@ impl RetryState {
                 if self.idempotency == Idempotency::ReadOnly
                     && node_error.outcome == Some(Outcome::Failed) =>
             {
-                AttemptError {
-                    message: format!(
-                        "{}; a retry also failed: {}",
-                        node_error.message, error.message
-                    ),
-                    ..node_error
-                }
+                let message =
+                    format!("{}; a retry also failed: {}", node_error.message, error.message);
+                AttemptError { message, ..node_error }
             }
             _ => error,
         };

@@ -16,11 +16,11 @@
 //! client then corrects its clock by the difference, so a wrong clock costs only one round trip.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use coterie_primitives::SESSION_WINDOW;
+use coterie_proto::v1;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -34,12 +34,6 @@ const MAX_SESSIONS_PER_SHARD: usize = 16;
 /// The ID of a session. It is random and is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClientId(u64);
-
-impl fmt::Display for ClientId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
-    }
-}
 
 /// Identifies one write in a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -190,6 +184,14 @@ impl Sessions {
 pub(crate) struct SessionTicket {
     session: Arc<ShardSessions>,
     pub(crate) sequence_id: SessionTag,
+}
+
+impl SessionTicket {
+    pub(crate) fn to_proto(&self) -> v1::Session {
+        let SessionTag { client, started_ms, sequence, acknowledged } = self.sequence_id;
+        let client = format!("{:016x}", client.0);
+        v1::Session { client, started_ms, sequence, acknowledged_sequence: acknowledged }
+    }
 }
 
 impl Drop for SessionTicket {

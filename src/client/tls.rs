@@ -116,25 +116,15 @@ type MaybeTlsStream = Either<ByteStream, Box<TlsStream<ByteStream>>>;
 /// connection and the TLS handshake.
 #[derive(Clone, Debug)]
 pub(crate) struct Connector {
-    tls: Option<Arc<ClientConfig>>,
-    connect_count: Arc<AtomicUsize>,
+    /// `None` for plaintext.
+    pub(crate) tls: Option<Arc<ClientConfig>>,
+    /// The number of connections established. While it is 0, no request can have been sent.
+    pub(crate) connect_count: Arc<AtomicUsize>,
     /// If set, connections go through this relay. TLS still ends at the member.
-    relay: Option<Relay>,
+    pub(crate) relay: Option<Relay>,
 }
 
 impl Connector {
-    /// Creates a connector, which uses plaintext if `tls` is `None`.
-    ///
-    /// The connector counts the connections that it establishes in `connect_count`. While that
-    /// count is 0, the caller knows that no request can have been sent.
-    pub(crate) fn new(
-        tls: Option<Arc<ClientConfig>>,
-        connect_count: Arc<AtomicUsize>,
-        relay: Option<Relay>,
-    ) -> Self {
-        Connector { tls, connect_count, relay }
-    }
-
     async fn connect(&self, address: &str) -> Result<MaybeTlsStream, StdError> {
         let stream = match &self.relay {
             Some(relay) => Either::Right(Box::new(relay.connect().await?)),

@@ -9,8 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_proto::LEADER_HEADER;
-use coterie_proto::v1;
+use coterie_proto::{LEADER_HEADER, v1};
 use http::uri::PathAndQuery;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -93,7 +92,8 @@ impl Connection {
             // limit.
             .http2_max_local_error_reset_streams(None);
         let relay = relay_to.map(|node| {
-            let connector = Connector::new(tls.clone(), Arc::default(), None);
+            let connector =
+                Connector { tls: tls.clone(), connect_count: Arc::default(), relay: None };
             let mut request = Request::new(());
             add_token(&mut request, token.as_ref());
             let loopback_only = token.is_some() && tls.is_none();
@@ -105,7 +105,7 @@ impl Connection {
         });
         let timeout = if relay.is_some() { RELAYED_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
         let connect_count = Arc::new(AtomicUsize::new(0));
-        let connector = Connector::new(tls, connect_count.clone(), relay);
+        let connector = Connector { tls, connect_count: connect_count.clone(), relay };
         let channel = endpoint.connect_timeout(timeout).connect_with_connector_lazy(connector);
         let unary_only_at_connect_count = AtomicUsize::new(0);
         let streams = Mutex::default();
@@ -323,9 +323,7 @@ pub(crate) trait ErasedCall: Send {
 impl<C: Call> ErasedCall for C {
     fn encode_with_session(&mut self, session: Option<v1::Session>) -> EncodedRequest {
         session.into_iter().for_each(|session| self.set_session(session));
-        let path = C::PATH;
-        let is_streaming = C::IS_STREAMING;
-        EncodedRequest { path, is_streaming, field: self.encode() }
+        EncodedRequest { path: C::PATH, is_streaming: C::IS_STREAMING, field: self.encode() }
     }
 }
 

@@ -122,7 +122,7 @@ impl BatchWrite {
 /// A change to one field in [`BatchWrite::update`]. Each has the same effect as the method of
 /// [`Update`](crate::Update) with the same name.
 #[derive(Clone, Debug)]
-pub struct FieldChange(v1::FieldOperation);
+pub struct FieldChange(pub(crate) v1::FieldOperation);
 
 impl FieldChange {
     /// Sets a field to a value.

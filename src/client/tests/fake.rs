@@ -13,11 +13,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_primitives::SESSION_WINDOW;
-use coterie_proto::ErrorDetails;
-use coterie_proto::LEADER_HEADER;
-use coterie_proto::v1;
 use coterie_proto::v1::admin_server::AdminServer;
 use coterie_proto::v1::kv_server::{Kv, KvServer};
+use coterie_proto::{ErrorDetails, LEADER_HEADER, v1};
 use parking_lot::Mutex;
 use tokio::net::TcpSocket;
 use tokio::runtime::Runtime;
