@@ -25,6 +25,7 @@ use coterie_core::kv::{Guarantee, RequestError};
 use coterie_core::load::limits::LimitOptions;
 use coterie_core::load::quota::QuotaPolicy;
 use coterie_core::types::{GroupId, MergeStrategy, NodeId, ReplicaId};
+use coterie_node::context::slots::Slots;
 use coterie_node::raft::report::GroupStatus;
 use coterie_node::service::Node;
 use coterie_proto::v1;
@@ -38,15 +39,17 @@ use crate::codec::{self, RequestOrigin, Result, ToProto, same_fields};
 use crate::deadline::grpc_service;
 use crate::error::error_to_status;
 use crate::inspect::inspect;
-use crate::relay::Relays;
+use crate::relay;
 
 /// The implementation of the `Admin` gRPC service.
 pub(crate) struct AdminService {
     pub(crate) node: Arc<Node>,
-    pub(crate) relays: Relays,
+    /// The relayed connections that are open.
+    pub(crate) relays: Slots,
 }
 
-grpc_service! { Admin for AdminService as (node, origin),
+grpc_service! {
+    Admin for AdminService as (node, origin),
     inspect(_message) {};
 
     async fn status(_: v1::StatusRequest) -> v1::NodeReport {
@@ -197,7 +200,7 @@ grpc_service! { Admin for AdminService as (node, origin),
             let problem = "nothing to change; set the replication factor, a quorum, a level, the \
                            replicas per region, the leader region, a rate limit, the quota, the \
                            default TTL or the change feed's retention";
-            return Err(codec::invalid("replication_factor", problem).into());
+            return Err(codec::invalid("replication_factor", problem));
         }
         check_keyspace_admin(node, &request.name, &origin)?;
         let options = KeyspaceOptions { replication, regions: regions.clone(), limits, feed, default_ttl_ms };
@@ -215,7 +218,10 @@ grpc_service! { Admin for AdminService as (node, origin),
                 && feed.apply_to(keyspace.feed) == keyspace.feed
                 && keyspace.default_ttl_ms_after(default_ttl_ms) == keyspace.default_ttl_ms
         };
-        let applied = |reply: &_, state: &_| keyspace_from_reply(reply, state).filter(is_altered).map(|it| to_keyspace_response(it, state));
+        let applied = |reply: &SystemReply, state: &SystemState| {
+            let SystemReply::Altered { keyspace } = reply else { return None };
+            state.keyspace(*keyspace).filter(is_altered).map(|it| to_keyspace_response(it, state))
+        };
         let response = node.cluster.propose_and_wait_until_applied(command, origin.timeout, applied).await?;
         if let Some(bypass) = bypass {
             node.ring.commit_bypass(bypass).await?;
@@ -246,7 +252,7 @@ grpc_service! { Admin for AdminService as (node, origin),
     async fn transfer_leader(request: v1::TransferLeaderRequest) -> v1::TransferLeaderResponse {
         let group = parse_group_name(&*node.cluster.require_system_state()?, &request.group)?;
         if request.node.is_empty() {
-            return Err(codec::invalid("node", "specify the name or ID of the new leader").into());
+            return Err(codec::invalid("node", "specify the name or ID of the new leader"));
         }
         node.raft.transfer_leader(group, node.cluster.find_member(&request.node)?).await?;
         v1::TransferLeaderResponse {}
@@ -390,7 +396,7 @@ grpc_service! { Admin for AdminService as (node, origin),
     with
 
     async fn relay(service: &AdminService, request: tonic::Streaming<v1::RelayRequest>) -> BoxStream<v1::RelayResponse> {
-        service.relays.serve(&service.node, request).await
+        relay::serve(&service.relays, &service.node, request).await
     }
 }
 
@@ -459,20 +465,8 @@ fn backup_progress_stream(
 fn check_keyspace_admin(node: &Node, keyspace: &str, origin: &RequestOrigin) -> Result<()> {
     let state = node.cluster.require_system_state()?;
     let found = state.keyspace_named(keyspace).map(|found| RequiredAccess::Keyspace(found.id));
-    node.access.authorize(
-        origin.caller.as_deref(),
-        found.unwrap_or(RequiredAccess::Cluster(Permission::Admin)),
-    )?;
-    Ok(())
-}
-
-/// Returns the keyspace that the system group's `reply` reports as altered. Returns
-/// `None` for any other reply, or if the keyspace is not in this node's `state`.
-fn keyspace_from_reply<'a>(reply: &SystemReply, state: &'a SystemState) -> Option<&'a Keyspace> {
-    match reply {
-        SystemReply::Altered { keyspace } => state.keyspace(*keyspace),
-        _ => None,
-    }
+    let required = found.unwrap_or(RequiredAccess::Cluster(Permission::Admin));
+    node.access.authorize(origin.caller.as_deref(), required).map(drop)
 }
 
 fn to_keyspace_response(keyspace: &Keyspace, state: &SystemState) -> v1::KeyspaceResponse {

@@ -12,8 +12,7 @@ use coterie_core::types::Sha256;
 use coterie_node::config::running::is_changeable_at_runtime;
 use coterie_node::context::audit::{AuditEvent, OUTCOME_DONE, OUTCOME_REJECTED};
 use coterie_node::service::Node;
-use coterie_proto::CODE_TRAILER;
-use coterie_proto::v1;
+use coterie_proto::{CODE_TRAILER, v1};
 use prost::Message;
 use serde::Serialize;
 use serde_json::Value;
@@ -110,26 +109,23 @@ pub(crate) async fn audit_middleware(
     // Buffer the body, because both the audit log and the handler need it.
     let (parts, body) = request.into_parts();
     let caller = auth::caller_from_extensions(&parts.extensions);
-    let bytes = match to_bytes(body, PREFIX_BYTES + MAX_MESSAGE_BYTES).await {
+    let bytes = to_bytes(body, PREFIX_BYTES + MAX_MESSAGE_BYTES).await;
+
+    // An audit event is written to the log when it is dropped, so the call is logged even if the
+    // client cancels it.
+    let mut audit_event = AuditEvent::new(log, event, caller.as_ref().and_then(|it| it.address));
+    audit_event.user = node.access.caller_name(caller.as_deref());
+    let bytes = match bytes {
         Ok(bytes) => bytes,
         Err(error) => {
-            let mut rejection =
-                AuditEvent::new(log, event, caller.as_ref().and_then(|caller| caller.address));
-            rejection.user = node.access.caller_name(caller.as_deref());
-            rejection.outcome = Some(OUTCOME_REJECTED);
+            audit_event.outcome = Some(OUTCOME_REJECTED);
             return Status::from_error(error.into()).into_http();
         }
     };
     let message = first_grpc_message(&bytes).unwrap_or_default();
-    // An audit event is written to the log when it is dropped, so the call is logged even if the
-    // client cancels it.
-    let mut audit_event =
-        AuditEvent::new(log, event, caller.as_ref().and_then(|caller| caller.address));
-    audit_event.user = if event == LOG_IN {
-        user_for_login_code(&node, message)
-    } else {
-        node.access.caller_name(caller.as_deref())
-    };
+    if event == LOG_IN {
+        audit_event.user = user_for_login_code(&node, message);
+    }
     audit_event.request = decode(message);
     if let Some(request) = &audit_event.request {
         let keyspace = &request[if event.ends_with("Keyspace") { "name" } else { "keyspace" }];

@@ -33,21 +33,21 @@ pub(crate) trait KeyCall {
     /// Validates the message and converts it.
     fn parse(self, origin: RequestOrigin, limits: &Limits) -> Result<ParsedCall>;
 
-    /// Builds the response from the summary and key of the call, and the node's reply.
-    fn respond(
-        call: CallSummary<'_>,
-        key: KeyFields,
-        reply: Reply,
-    ) -> Result<Self::Response, Status>;
+    /// Builds the response from the node's reply.
+    fn respond(call: ExecutedCall<'_>) -> Result<Self::Response, Status>;
 }
 
-/// The properties of a call that its response depends on.
-#[derive(Clone, Copy)]
-pub(crate) struct CallSummary<'a> {
+/// The node's reply to a call, and the properties of the call that its response depends on.
+pub(crate) struct ExecutedCall<'a> {
     keyspace: Option<&'a str>,
+    key: KeyFields,
     omits_value: bool,
     is_transaction: bool,
+    reply: Reply,
 }
+
+/// Builds the response to a call, in the form that its transport needs.
+pub(crate) type Responder<T> = fn(ExecutedCall<'_>) -> Result<T, Status>;
 
 /// A valid call.
 pub(crate) struct ParsedCall {
@@ -108,7 +108,7 @@ impl ParsedCall {
     pub(crate) async fn execute<T>(
         &mut self,
         node: &Node,
-        respond: fn(CallSummary<'_>, KeyFields, Reply) -> Result<T, Status>,
+        respond: Responder<T>,
     ) -> Result<CallReply<T>, Status> {
         codec::check_expiry_times(&self.request, || node.local.env.wall_ms())
             .map_err(error_to_status)?;
@@ -118,8 +118,9 @@ impl ParsedCall {
         let (response, leader) = match node.kv.call_by_ref(&self.request).await {
             Ok(reply) => {
                 let leader = leader_address(node, reply.receipt.leader);
-                let call = CallSummary { keyspace, omits_value, is_transaction };
-                (respond(call, mem::take(&mut self.key), reply), leader)
+                let key = mem::take(&mut self.key);
+                let call = ExecutedCall { keyspace, key, omits_value, is_transaction, reply };
+                (respond(call), leader)
             }
             Err(error) => {
                 let leader = leader_for_error(node, keyspace, &self.request.key, &error);
@@ -197,19 +198,16 @@ impl KeyCall for v1::PutRequest {
         ParsedCall::new(self.key, &self.key_bytes, operation, options)
     }
 
-    fn respond(
-        call: CallSummary<'_>,
-        KeyFields { key, key_bytes }: KeyFields,
-        mut reply: Reply,
-    ) -> Result<Self::Response, Status> {
+    fn respond(mut call: ExecutedCall<'_>) -> Result<Self::Response, Status> {
+        let KeyFields { key, key_bytes } = call.key;
         // A plain put needs no permission to read, so it must not reveal whether the key existed.
         let TxnOpResult { existed, previous, .. } = if call.is_transaction {
-            reply.take_get_and_set_result()
+            call.reply.take_get_and_set_result()
         } else {
             TxnOpResult::default()
         };
         let data = previous.map(Into::into);
-        let receipt = Some(reply.receipt.to_proto());
+        let receipt = Some(call.reply.receipt.to_proto());
         Ok(v1::PutResponse { key, key_bytes, receipt, existed, data })
     }
 }
@@ -229,18 +227,15 @@ impl KeyCall for v1::GetRequest {
         ParsedCall::new(self.key, &self.key_bytes, operation, options)
     }
 
-    fn respond(
-        call: CallSummary<'_>,
-        KeyFields { key, key_bytes }: KeyFields,
-        reply: Reply,
-    ) -> Result<Self::Response, Status> {
-        if call.omits_value && reply.value.is_some() {
-            let receipt = Some(reply.receipt.to_proto());
+    fn respond(call: ExecutedCall<'_>) -> Result<Self::Response, Status> {
+        let KeyFields { key, key_bytes } = call.key;
+        if call.omits_value && call.reply.value.is_some() {
+            let receipt = Some(call.reply.receipt.to_proto());
             return Ok(v1::GetResponse { key, key_bytes, receipt, ..Default::default() });
         }
-        let elements = reply.elements();
-        let value = reply.reported_value();
-        let Reply { siblings, receipt, .. } = reply;
+        let elements = call.reply.elements();
+        let value = call.reply.reported_value();
+        let Reply { siblings, receipt, .. } = call.reply;
         if !value.exists() {
             let key = Key::new(select_key(&key, &key_bytes));
             return Err(key_not_found_status(call.keyspace, &key, &receipt));
@@ -270,12 +265,9 @@ impl KeyCall for v1::DeleteRequest {
         ParsedCall::new(self.key, &self.key_bytes, Operation::Delete, options)
     }
 
-    fn respond(
-        _call: CallSummary<'_>,
-        KeyFields { key, key_bytes }: KeyFields,
-        reply: Reply,
-    ) -> Result<Self::Response, Status> {
-        Ok(v1::DeleteResponse { key, key_bytes, receipt: Some(reply.receipt.to_proto()) })
+    fn respond(call: ExecutedCall<'_>) -> Result<Self::Response, Status> {
+        let KeyFields { key, key_bytes } = call.key;
+        Ok(v1::DeleteResponse { key, key_bytes, receipt: Some(call.reply.receipt.to_proto()) })
     }
 }
 
@@ -292,13 +284,10 @@ impl KeyCall for v1::IncrementRequest {
         ParsedCall::new(self.key, &self.key_bytes, operation, options)
     }
 
-    fn respond(
-        _call: CallSummary<'_>,
-        KeyFields { key, key_bytes }: KeyFields,
-        reply: Reply,
-    ) -> Result<Self::Response, Status> {
-        let total = reply.count;
-        Ok(v1::IncrementResponse { key, key_bytes, total, receipt: Some(reply.receipt.to_proto()) })
+    fn respond(call: ExecutedCall<'_>) -> Result<Self::Response, Status> {
+        let KeyFields { key, key_bytes } = call.key;
+        let Reply { count: total, receipt, .. } = call.reply;
+        Ok(v1::IncrementResponse { key, key_bytes, total, receipt: Some(receipt.to_proto()) })
     }
 }
 
@@ -320,18 +309,12 @@ impl KeyCall for v1::UpdateRequest {
         ParsedCall::new(self.key, &self.key_bytes, operation, options)
     }
 
-    fn respond(
-        _call: CallSummary<'_>,
-        KeyFields { key, key_bytes }: KeyFields,
-        reply: Reply,
-    ) -> Result<Self::Response, Status> {
-        Ok(v1::UpdateResponse {
-            key,
-            key_bytes,
-            size: if reply.field_results.is_empty() { reply.count.unsigned_abs() } else { 0 },
-            results: reply.field_results.to_proto(),
-            receipt: Some(reply.receipt.to_proto()),
-        })
+    fn respond(call: ExecutedCall<'_>) -> Result<Self::Response, Status> {
+        let KeyFields { key, key_bytes } = call.key;
+        let Reply { field_results, count, receipt, .. } = call.reply;
+        let size = if field_results.is_empty() { count.unsigned_abs() } else { 0 };
+        let results = field_results.to_proto();
+        Ok(v1::UpdateResponse { key, key_bytes, size, results, receipt: Some(receipt.to_proto()) })
     }
 }
 
@@ -347,12 +330,9 @@ impl KeyCall for v1::ExpireRequest {
         ParsedCall::new(self.key, &self.key_bytes, Operation::Expire(ttl), options)
     }
 
-    fn respond(
-        _call: CallSummary<'_>,
-        KeyFields { key, key_bytes }: KeyFields,
-        reply: Reply,
-    ) -> Result<Self::Response, Status> {
-        let Reply { existed, receipt, .. } = reply;
+    fn respond(call: ExecutedCall<'_>) -> Result<Self::Response, Status> {
+        let KeyFields { key, key_bytes } = call.key;
+        let Reply { existed, receipt, .. } = call.reply;
         Ok(v1::ExpireResponse { key, key_bytes, existed, receipt: Some(receipt.to_proto()) })
     }
 }
@@ -363,27 +343,16 @@ impl KeyCall for v1::AppendRequest {
     fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
         let guarantee = codec::write_guarantee(self.session, self.condition)?;
         let options = codec::request_options(self.keyspace, guarantee, "", origin)?;
-        ParsedCall::for_action(
-            self.key,
-            &self.key_bytes,
-            Action::Append(codec::parse_value(self.data)?),
-            codec::parse_ttl(self.ttl_ms, self.no_ttl)?,
-            options,
-        )
+        let action = Action::Append(codec::parse_value(self.data)?);
+        let ttl = codec::parse_ttl(self.ttl_ms, self.no_ttl)?;
+        ParsedCall::for_action(self.key, &self.key_bytes, action, ttl, options)
     }
 
-    fn respond(
-        _call: CallSummary<'_>,
-        KeyFields { key, key_bytes }: KeyFields,
-        reply: Reply,
-    ) -> Result<Self::Response, Status> {
-        let value_bytes = reply.final_value_bytes();
-        Ok(v1::AppendResponse {
-            key,
-            key_bytes,
-            size_bytes: value_bytes,
-            receipt: Some(reply.receipt.to_proto()),
-        })
+    fn respond(call: ExecutedCall<'_>) -> Result<Self::Response, Status> {
+        let KeyFields { key, key_bytes } = call.key;
+        let size_bytes = call.reply.final_value_bytes();
+        let receipt = Some(call.reply.receipt.to_proto());
+        Ok(v1::AppendResponse { key, key_bytes, size_bytes, receipt })
     }
 }
 
@@ -399,12 +368,8 @@ impl KeyCall for v1::WriteBatchRequest {
         Ok(ParsedCall { key: KeyFields::default(), request })
     }
 
-    fn respond(
-        _call: CallSummary<'_>,
-        _key: KeyFields,
-        reply: Reply,
-    ) -> Result<Self::Response, Status> {
-        Ok(v1::WriteBatchResponse { receipt: Some(reply.receipt.to_proto()) })
+    fn respond(call: ExecutedCall<'_>) -> Result<Self::Response, Status> {
+        Ok(v1::WriteBatchResponse { receipt: Some(call.reply.receipt.to_proto()) })
     }
 }
 
@@ -419,12 +384,8 @@ impl KeyCall for v1::TransactRequest {
         Ok(ParsedCall { key: KeyFields::default(), request })
     }
 
-    fn respond(
-        _call: CallSummary<'_>,
-        _key: KeyFields,
-        reply: Reply,
-    ) -> Result<Self::Response, Status> {
-        let results = reply.results.into_iter().map(ToProto::to_proto).collect();
-        Ok(v1::TransactResponse { results, receipt: Some(reply.receipt.to_proto()) })
+    fn respond(call: ExecutedCall<'_>) -> Result<Self::Response, Status> {
+        let results = call.reply.results.into_iter().map(ToProto::to_proto).collect();
+        Ok(v1::TransactResponse { results, receipt: Some(call.reply.receipt.to_proto()) })
     }
 }

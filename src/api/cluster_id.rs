@@ -3,10 +3,9 @@
 //! A client may name its cluster in the header [`CLUSTER_ID_HEADER`]. The response to a request
 //! without that header carries it, so that the client can learn the ID.
 
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::HeaderMap;
 use coterie_core::kv::RequestError;
 use coterie_core::types::ClusterId;
-use coterie_net::bodies::ServiceFuture;
 use coterie_proto::CLUSTER_ID_HEADER;
 
 use crate::codec::invalid;
@@ -34,15 +33,4 @@ pub(crate) fn check_requested_cluster(
         None if is_data => Err(RequestError::not_serving("it has not joined a cluster yet")),
         _ => Ok(()),
     }
-}
-
-/// Adds the ID of this node's cluster to the headers of a response.
-pub(crate) fn with_cluster_id(reply: ServiceFuture, own: ClusterId) -> ServiceFuture {
-    Box::pin(async move {
-        let mut response = reply.await?;
-        let id = HeaderValue::try_from(own.to_string());
-        let id = id.expect("invariant: hexadecimal digits are valid in a header");
-        response.headers_mut().insert(CLUSTER_ID_HEADER, id);
-        Ok(response)
-    })
 }

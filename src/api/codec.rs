@@ -23,7 +23,7 @@ use coterie_core::shard::command::{Action, Precondition, SessionTag, SetUpdate};
 use coterie_core::shard::integer::{Comparison, IntegerBounds};
 use coterie_core::shard::reply::TxnOpResult;
 use coterie_core::shard::stored::StoredValue;
-use coterie_core::time::ttl::{MAX_TTL, Ttl};
+use coterie_core::time::ttl::{MAX_TTL, Ttl, ttl_to_ms};
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::level::Level;
 use coterie_core::types::{
@@ -31,6 +31,7 @@ use coterie_core::types::{
     Term, Token, Version,
 };
 use coterie_core::version::dvv::Context;
+use coterie_core::version::fields::FieldResult;
 use coterie_proto::v1;
 use coterie_proto::v1::condition::Expect as ProtoExpect;
 use coterie_proto::v1::operation::Action as ProtoAction;
@@ -88,6 +89,9 @@ impl_to_proto! {
     Token => u64: |token| token.0;
     String, &str, NodeId, Key, Role, SocketAddr => String: |value| value.to_string();
     Option<Level> => i32: |level| v1::Level::named(level.map_or("", Level::name)).into();
+    FieldResult => v1::FieldResult: |FieldResult { existed, changed, count }| {
+        v1::FieldResult { existed, changed, count }
+    };
     CollectionSummary => v1::Collection: |summary| {
         let r#type = v1::CollectionType::named(summary.collection_type.name()).into();
         v1::Collection { r#type, length: summary.len }
@@ -291,8 +295,7 @@ pub(crate) fn read_guarantee(consistency: i32, max_staleness_ms: u64) -> Result<
         invalid("consistency", format!("unknown consistency {consistency}; use {hint}"))
     })?;
     let staleness = (max_staleness_ms > 0).then(|| Duration::from_millis(max_staleness_ms));
-    Ok(self::parse_consistency(requested, staleness)?
-        .map_or(Guarantee::Default, Guarantee::StrongRead))
+    Ok(parse_consistency(requested, staleness)?.map_or(Guarantee::Default, Guarantee::StrongRead))
 }
 
 /// Validates the requested read consistency. Returns `None` if it is unspecified.
@@ -351,49 +354,33 @@ pub(crate) fn parse_session(session: &v1::Session) -> Result<SessionTag> {
     Ok(SessionTag { client, started_ms, sequence, acknowledged, request: None })
 }
 
-impl ToProto<v1::Session> for SessionTag {
-    fn to_proto(self) -> v1::Session {
-        let SessionTag { client, started_ms, sequence, acknowledged, .. } = self;
-        v1::Session {
-            client: client.to_string(),
-            started_ms,
-            sequence,
-            acknowledged_sequence: acknowledged,
-        }
-    }
-}
-
 /// Parses the condition of a conditional write.
 pub(crate) fn parse_condition(condition: v1::Condition) -> Result<Precondition> {
-    match condition.expect {
-        Some(ProtoExpect::Absent(true)) => Ok(Precondition::Absent),
-        Some(ProtoExpect::Present(true)) => Ok(Precondition::Present),
+    Ok(match condition.expect {
+        Some(ProtoExpect::Absent(true)) => Precondition::Absent,
+        Some(ProtoExpect::Present(true)) => Precondition::Present,
         Some(ProtoExpect::Version(text)) => {
             let hint = |error| format!("{error}; use the version from an earlier receipt");
-            let version = text.parse().map_err(|error| invalid("condition", hint(error)))?;
-            Ok(version_precondition(version))
+            version_precondition(text.parse().map_err(|error| invalid("condition", hint(error)))?)
         }
-        Some(ProtoExpect::Value(text)) => Ok(Precondition::Value(Bytes::from(text))),
-        Some(ProtoExpect::ValueBytes(bytes)) => Ok(Precondition::Value(bytes)),
-        Some(ProtoExpect::LessThan(number)) => {
-            Ok(Precondition::Compare(Comparison::LessThan, number))
+        Some(ProtoExpect::Value(text)) => Precondition::Value(Bytes::from(text)),
+        Some(ProtoExpect::ValueBytes(bytes)) => Precondition::Value(bytes),
+        Some(ProtoExpect::LessThan(limit)) => Precondition::Compare(Comparison::LessThan, limit),
+        Some(ProtoExpect::AtMost(limit)) => Precondition::Compare(Comparison::AtMost, limit),
+        Some(ProtoExpect::GreaterThan(limit)) => {
+            Precondition::Compare(Comparison::GreaterThan, limit)
         }
-        Some(ProtoExpect::AtMost(number)) => Ok(Precondition::Compare(Comparison::AtMost, number)),
-        Some(ProtoExpect::GreaterThan(number)) => {
-            Ok(Precondition::Compare(Comparison::GreaterThan, number))
-        }
-        Some(ProtoExpect::AtLeast(number)) => {
-            Ok(Precondition::Compare(Comparison::AtLeast, number))
-        }
+        Some(ProtoExpect::AtLeast(limit)) => Precondition::Compare(Comparison::AtLeast, limit),
         Some(ProtoExpect::Absent(false) | ProtoExpect::Present(false)) => {
-            Err(invalid("condition", "absent and present cannot be false; set one of them to true"))
+            let problem = "absent and present cannot be false; set one of them to true";
+            return Err(invalid("condition", problem));
         }
         None => {
             let hint = "set one of absent, present, version, value, value_bytes, less_than, \
                         at_most, greater_than or at_least";
-            Err(invalid("condition", format!("must not be empty; {hint}")))
+            return Err(invalid("condition", format!("must not be empty; {hint}")));
         }
-    }
+    })
 }
 
 /// Returns the precondition that a key was last modified at `version`.
@@ -482,8 +469,7 @@ fn parse_operation(operation: v1::Operation) -> Result<(Key, Action)> {
             Action::SetExpiry((expiry > 0).then_some(Expiry(expiry)))
         }
         Some(ProtoAction::TtlMs(ttl_ms)) => {
-            let ttl_ms =
-                coterie_core::time::ttl::ttl_to_ms(std::time::Duration::from_millis(ttl_ms));
+            let ttl_ms = ttl_to_ms(Duration::from_millis(ttl_ms));
             Action::SetTtl(ttl_ms.map_err(|error| invalid("ttl_ms", error.to_string()))?)
         }
         None => {

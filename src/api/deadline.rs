@@ -90,9 +90,9 @@ macro_rules! grpc_service {
                         #[allow(unused_variables, reason = "only some handlers use the request origin")]
                         let ($message, $origin) = $crate::deadline::split_into_message_and_origin(request, $node.limits())?;
                         let response = { $($body)* };
-                        Ok::<tonic::Response<$response>, $crate::error::GrpcError>(response.into())
+                        Ok::<tonic::Response<$response>, coterie_core::kv::RequestError>(response.into())
                     };
-                    Ok(handle.await?)
+                    handle.await.map_err($crate::error::error_to_status)
                 }
             })*
 

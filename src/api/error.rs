@@ -24,13 +24,10 @@ use axum::http::StatusCode;
 use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::kv::{Receipt, RequestError};
 use coterie_core::types::Key;
-use coterie_proto::CODE_TRAILER;
-use coterie_proto::ErrorDetails;
-use coterie_proto::NOT_FOUND;
-use coterie_proto::OUTCOME_TRAILER;
-use coterie_proto::RETRY_AFTER_TRAILER;
-use coterie_proto::SESSION_START_TRAILER;
-use coterie_proto::v1;
+use coterie_proto::{
+    CODE_TRAILER, ErrorDetails, NOT_FOUND, OUTCOME_TRAILER, RETRY_AFTER_TRAILER,
+    SESSION_START_TRAILER, v1,
+};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Code, Response, Status};
 
@@ -51,30 +48,6 @@ pub(crate) fn status_codes(error: &RequestError) -> (Code, StatusCode) {
     let kind = error.kind();
     let http = StatusCode::from_u16(kind.http).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     (Code::from_i32(kind.grpc as i32), http)
-}
-
-/// The error of a gRPC handler.
-///
-/// `RequestError` and `Status` both belong to other crates, so there can be no `From` conversion
-/// between them. Handlers return this type in order to use `?` on either one.
-pub(crate) struct GrpcError(Status);
-
-impl From<RequestError> for GrpcError {
-    fn from(error: RequestError) -> Self {
-        GrpcError(error_to_status(error))
-    }
-}
-
-impl From<Status> for GrpcError {
-    fn from(status: Status) -> Self {
-        GrpcError(status)
-    }
-}
-
-impl From<GrpcError> for Status {
-    fn from(error: GrpcError) -> Self {
-        error.0
-    }
 }
 
 /// Converts a request error to a gRPC status with its trailers and details.

@@ -36,14 +36,8 @@ const MAX_WATCHES: usize = 1024;
 
 /// The implementation of the standard gRPC health checking service.
 pub(crate) struct HealthService {
-    node: Arc<Node>,
-    watches: Slots,
-}
-
-impl HealthService {
-    pub(crate) fn new(node: Arc<Node>) -> HealthService {
-        HealthService { node, watches: Slots::default() }
-    }
+    pub(crate) node: Arc<Node>,
+    pub(crate) watches: Slots,
 }
 
 type StatusStream = BoxStream<HealthCheckResponse>;

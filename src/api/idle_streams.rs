@@ -4,15 +4,14 @@
 //! outside every memory budget. A handler therefore gives `tonic` an empty stream, and attaches the
 //! real body to its response. That body allocates each message separately.
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
 use coterie_net::bodies::ServiceFuture;
 use coterie_net::connections::ConnectionState;
 use futures_util::{StreamExt, stream};
+use http_body_util::StreamBody;
 use hyper::body::Frame;
 use parking_lot::Mutex;
 use prost::Message;
@@ -33,8 +32,7 @@ struct AttachedBody(Arc<Mutex<Option<BodyFactory>>>);
 pub(crate) fn respond<M: Message + 'static>(
     open: impl FnOnce(Arc<ConnectionState>) -> BoxStream<M> + Send + 'static,
 ) -> Response<BoxStream<M>> {
-    let factory: BodyFactory =
-        Box::new(move |connection| Body::new(MessageFrames { messages: Some(open(connection)) }));
+    let factory: BodyFactory = Box::new(move |connection| message_body(open(connection)));
     let empty: BoxStream<M> = Box::pin(stream::empty());
     let mut response = Response::new(empty);
     response.extensions_mut().insert(AttachedBody(Arc::new(Mutex::new(Some(factory)))));
@@ -56,30 +54,20 @@ pub(crate) fn use_attached_body(
     })
 }
 
-struct MessageFrames<M> {
-    /// `None` once the trailers have been returned.
-    messages: Option<BoxStream<M>>,
-}
-
-impl<M: Message> hyper::body::Body for MessageFrames<M> {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Some(messages) = &mut self.messages else { return Poll::Ready(None) };
-        let status = match ready!(messages.poll_next_unpin(context)) {
-            Some(Ok(message)) => return Poll::Ready(Some(Ok(Frame::data(encode(&message))))),
+/// Returns a gRPC response body that sends each message as a frame, and keeps no buffer.
+fn message_body<M: Message + 'static>(messages: BoxStream<M>) -> Body {
+    let frames = stream::unfold(Some(messages), |messages| async move {
+        let mut messages = messages?;
+        let status = match messages.next().await {
+            Some(Ok(message)) => return Some((Ok(Frame::data(encode(&message))), Some(messages))),
             Some(Err(status)) => status,
             None => Status::ok(""),
         };
-        self.messages = None;
         let mut trailers = HeaderMap::new();
         let encoded = status.add_header(&mut trailers);
-        Poll::Ready(Some(encoded.map(|()| Frame::trailers(trailers))))
-    }
+        Some((encoded.map(|()| Frame::trailers(trailers)), None))
+    });
+    Body::new(StreamBody::new(frames.fuse()))
 }
 
 /// Encodes a message with its gRPC prefix: the compression flag and the length.

@@ -21,6 +21,8 @@ use coterie_net::budget::{ByteBudget, ByteReservation};
 use coterie_node::config::Limits;
 use coterie_node::frontend::admission::memory_budget_exhausted_error;
 use coterie_proto::v1;
+use futures_util::stream;
+use http_body_util::StreamBody;
 use hyper::body::Frame;
 use parking_lot::Mutex;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
@@ -28,6 +30,7 @@ use prost::{DecodeError, Message, decode_length_delimiter};
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, FileDescriptorSet};
 use tonic::Status;
+use tonic::body::Body;
 use tonic::metadata::AsciiMetadataValue;
 
 use crate::batch;
@@ -270,10 +273,17 @@ impl MessageReader {
 
     /// Returns a body that yields each message after checking it and reserving `memory` for its
     /// decoded elements.
-    pub(crate) fn into_body(mut self, memory: Arc<ElementMemory>) -> CheckedBody {
+    pub(crate) fn into_body(mut self, memory: Arc<ElementMemory>) -> Body {
         // The decoder copies each message, so none of them keeps the connection's buffer alive.
         self.buffer.may_share_chunk = true;
-        CheckedBody { reader: self, memory }
+        Body::new(StreamBody::new(stream::poll_fn(move |context| {
+            let message = ready!(self.poll_message(context)).transpose();
+            Poll::Ready(message.map(|message| {
+                let message = message?;
+                memory.reserve_for(&message)?;
+                Ok::<_, Status>(Frame::data(message.framed))
+            }))
+        })))
     }
 }
 
@@ -322,29 +332,6 @@ impl MessageBuffer {
         self.message.reserve_exact(missing);
         self.message.extend_from_slice(&available);
         available.len() == missing
-    }
-}
-
-/// A request body that consists of checked messages.
-pub(crate) struct CheckedBody {
-    reader: MessageReader,
-    memory: Arc<ElementMemory>,
-}
-
-impl HttpBody for CheckedBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let message = ready!(self.reader.poll_message(context)).transpose();
-        Poll::Ready(message.map(|message| {
-            let message = message?;
-            self.memory.reserve_for(&message)?;
-            Ok(Frame::data(message.framed))
-        }))
     }
 }
 

@@ -16,9 +16,8 @@
 
 mod results;
 
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 use std::{iter, mem, vec};
 
@@ -27,26 +26,24 @@ use bytes::Bytes;
 use coterie_core::cluster::access::{Caller, RequiredAccess};
 use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::kv::error::NOT_SERVING;
-use coterie_core::kv::{Outcome, Reply, RequestError};
+use coterie_core::kv::{Outcome, RequestError};
 use coterie_core::types::{Moment, SmallBytes};
 use coterie_net::bodies::MessageConsumedSignal;
 use coterie_net::budget::{ByteBudget, ByteReservation};
 use coterie_net::connections::ConnectionState;
 use coterie_net::cpu_time::check_polls;
 use coterie_node::frontend::admission::memory_budget_exhausted_error;
-use coterie_node::frontend::callers::log_denied_request;
-use coterie_node::frontend::callers::memory_share;
+use coterie_node::frontend::callers::{log_denied_request, memory_share};
 use coterie_node::frontend::executor::Executor;
 use coterie_node::service::Node;
 use coterie_node::service::requests::rejections::{RejectedRequest, note_keyspace, track_handler};
 use coterie_node::service::requests::with_arrival_time;
 use coterie_node::telemetry::OperationKind;
-use coterie_proto::MAX_PIPELINED_CALLS;
-use coterie_proto::OUTCOME_TRAILER;
-use coterie_proto::v1;
 use coterie_proto::v1::any_request::Request as CallRequest;
 use coterie_proto::v1::any_response::Response as CallResponse;
-use coterie_proto::{KeyFields, select_key};
+use coterie_proto::{MAX_PIPELINED_CALLS, OUTCOME_TRAILER, select_key, v1};
+use futures_util::stream;
+use http_body_util::StreamBody;
 use hyper::body::Frame;
 use prost::Message;
 use tokio::sync::{mpsc, watch};
@@ -58,7 +55,7 @@ use tonic::metadata::{AsciiMetadataValue, GRPC_CONTENT_TYPE};
 use tonic::{Code, Status};
 
 use self::results::ResultQueue;
-use crate::calls::{CallReply, CallSummary, KeyCall, ParsedCall};
+use crate::calls::{CallReply, KeyCall, ParsedCall, Responder};
 use crate::codec::RequestOrigin;
 use crate::error::error_to_status;
 use crate::messages::{CheckedMessage, MessageReader, STREAM_WINDOW_BYTES};
@@ -79,9 +76,6 @@ const MAX_BUFFERED_BYTES: usize = 16 << 20;
 const CALL_OVERHEAD_BYTES: usize = 1 << 10;
 /// A stream that is unused for this long is closed, so that its connection can be treated as idle.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Builds the response to a call from its key and the node's reply.
-type RespondFn = fn(CallSummary<'_>, KeyFields, Reply) -> Result<CallResponse, Status>;
 
 /// A key in a keyspace. Calls that share one run in order.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -113,25 +107,6 @@ struct FinishedCall {
     outcome: Result<CallReply<CallResponse>, Status>,
 }
 
-/// The body of a pipeline's response. Dropping it cancels the calls in flight.
-struct ResponseFrames {
-    frames: mpsc::Receiver<Frame<Bytes>>,
-    /// The task that runs the calls. A `JoinSet` aborts its tasks when it is dropped.
-    _task: JoinSet<()>,
-}
-
-impl hyper::body::Body for ResponseFrames {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        self.frames.poll_recv(context).map(|frame| frame.map(Ok))
-    }
-}
-
 /// Serves one `Kv/Pipeline` RPC.
 ///
 /// The stream bypasses the codec of `tonic`, which would keep a buffer as large as the largest
@@ -158,10 +133,15 @@ pub(crate) fn serve(node: &Arc<Node>, request: Request<MessageReader>) -> Respon
         closing_sent: false,
         memory,
     };
-    let (sender, frames) = mpsc::channel(1);
+    let (sender, mut receiver) = mpsc::channel(1);
     let mut task = JoinSet::new();
     task.spawn(check_polls(pipeline.run(request.into_body(), sender)));
-    let mut response = Response::new(Body::new(ResponseFrames { frames, _task: task }));
+    let frames = stream::poll_fn(move |context| {
+        // The body owns the task, so that dropping the body cancels the stream's calls.
+        let _task = &task;
+        receiver.poll_recv(context).map(|frame| frame.map(Ok::<_, Status>))
+    });
+    let mut response = Response::new(Body::new(StreamBody::new(frames)));
     response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
     response
 }
@@ -486,7 +466,7 @@ fn parse_call(
     received_at: Moment,
     timeout: Duration,
     method: &mut &'static str,
-) -> Result<(ParsedCall, RespondFn), Status> {
+) -> Result<(ParsedCall, Responder<CallResponse>), Status> {
     // Time spent in the queue counts against the call's timeout.
     let waited = node.local.env.now().since(received_at);
     if waited >= timeout {
@@ -506,9 +486,8 @@ fn parse_call(
                 $(CallRequest::$kind(message) => {
                     *method = stringify!($kind);
                     note_keyspace(&message.keyspace);
-                    let respond: RespondFn = |call, key, reply| {
-                        v1::$message::respond(call, key, reply).map(CallResponse::$kind)
-                    };
+                    let respond: Responder<CallResponse> =
+                        |call| v1::$message::respond(call).map(CallResponse::$kind);
                     Ok((message.parse(origin, node.limits()).map_err(error_to_status)?, respond))
                 })*
             }

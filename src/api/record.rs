@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use bytes::Bytes;
 use coterie_core::kv::Operation;
 use coterie_core::time::ttl::Ttl;
-use coterie_core::version::fields::{FieldAction, FieldOperation, FieldResult, FieldValue, Fields};
+use coterie_core::version::fields::{FieldAction, FieldOperation, FieldValue, Fields};
 use coterie_node::config::Limits;
 use coterie_node::frontend::admission::check_item_count;
 use coterie_proto::v1::field::Kind;
@@ -93,13 +93,6 @@ impl ToProto<v1::Field> for FieldValue {
             }
         };
         v1::Field { kind: Some(kind) }
-    }
-}
-
-impl ToProto<v1::FieldResult> for FieldResult {
-    fn to_proto(self) -> v1::FieldResult {
-        let FieldResult { existed, changed, count } = self;
-        v1::FieldResult { existed, changed, count }
     }
 }
 

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::http::{HeaderMap, Method, Request, Uri};
-use coterie_core::cluster::access::Caller;
+use axum::http::{HeaderMap, Request};
 use coterie_core::kv::ErrorKind;
 use coterie_core::kv::error::INVALID_ARGUMENT;
 use coterie_net::bodies::ServiceFuture;
@@ -44,49 +43,37 @@ pub(crate) fn kv_operation(method: &str) -> OperationKind {
     entry.map_or(OperationKind::Unparsed, |(_, operation)| *operation)
 }
 
-/// The parts of a data request that are known before its body is read.
-pub(crate) struct RequestHead {
-    node: Arc<Node>,
-    method: Method,
-    uri: Uri,
-    caller: Option<Arc<Caller>>,
-}
-
-impl RequestHead {
-    pub(crate) fn new<B>(node: &Arc<Node>, request: &Request<B>) -> RequestHead {
-        RequestHead {
-            node: Arc::clone(node),
-            method: request.method().clone(),
-            uri: request.uri().clone(),
-            caller: auth::caller_from_extensions(request.extensions()),
+/// Wraps `handle` so that an error response is recorded in the metrics and the audit log,
+/// unless the admission path has already recorded the request.
+pub(crate) fn record_rejection<B>(
+    node: &Arc<Node>,
+    request: Request<B>,
+    handle: impl FnOnce(Request<B>) -> ServiceFuture,
+) -> ServiceFuture {
+    let node = Arc::clone(node);
+    let method = request.method().clone();
+    let uri = request.uri().clone();
+    let caller = auth::caller_from_extensions(request.extensions());
+    let handler = handle(request);
+    Box::pin(async move {
+        let (response, progress) = track_handler(handler).await;
+        let response = response?;
+        if progress.is_recorded {
+            return Ok(response);
         }
-    }
-
-    /// Wraps `handler` so that an error response is recorded in the metrics and the audit log,
-    /// unless the admission path has already recorded the request.
-    pub(crate) fn record_rejection_by(self, handler: ServiceFuture) -> ServiceFuture {
-        Box::pin(async move {
-            let (response, progress) = track_handler(handler).await;
-            let response = response?;
-            if progress.is_recorded {
-                return Ok(response);
-            }
-            let RequestHead { node, method, uri, caller } = self;
-            if let Some(ErrorCode(code)) = response.extensions().get::<ErrorCode>()
-                && let Some(code) = known_code(code.as_bytes())
-            {
-                let rejected = http::describe_rejected_request(&method, &uri, caller);
-                node.requests.record_rejection(rejected, code);
-            } else if let Some(code) = grpc_error_code(response.headers()) {
-                let operation = kv_operation(uri.path().rsplit('/').next().unwrap_or_default());
-                let keyspace = progress.keyspace();
-                let rejected =
-                    RejectedRequest { keyspace, ..RejectedRequest::new(operation, caller) };
-                node.requests.record_rejection(rejected, code);
-            }
-            Ok(response)
-        })
-    }
+        if let Some(ErrorCode(code)) = response.extensions().get::<ErrorCode>()
+            && let Some(code) = known_code(code.as_bytes())
+        {
+            let rejected = http::describe_rejected_request(&method, &uri, caller);
+            node.requests.record_rejection(rejected, code);
+        } else if let Some(code) = grpc_error_code(response.headers()) {
+            let operation = kv_operation(uri.path().rsplit('/').next().unwrap_or_default());
+            let keyspace = progress.keyspace();
+            let rejected = RejectedRequest { keyspace, ..RejectedRequest::new(operation, caller) };
+            node.requests.record_rejection(rejected, code);
+        }
+        Ok(response)
+    })
 }
 
 fn known_code(code: &[u8]) -> Option<&'static str> {

@@ -39,49 +39,40 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of the data in one response message.
 const MAX_CHUNK_BYTES: usize = 16 << 10;
 
-/// Serves `Admin/Relay` calls, and limits how many are open.
-#[derive(Default)]
-pub(crate) struct Relays {
-    slots: Slots,
-}
-
-impl Relays {
-    /// Connects to the member that the first message names, and returns the stream of its bytes.
-    /// The stream ends when either side closes. The member closes a connection that stays idle.
-    pub(crate) async fn serve(
-        &self,
-        node: &Node,
-        request: Request<Streaming<v1::RelayRequest>>,
-    ) -> GrpcResult<BoxStream<v1::RelayResponse>> {
-        let caller = auth::caller_from_extensions(request.extensions());
-        let consumed = request.extensions().get().cloned().unwrap_or_default();
-        let mut requests = request.into_inner();
-        let first = requests.message().await?.unwrap_or_default();
-        let address = member_address(node, &first).map_err(error_to_status)?;
-        let user = node.access.user_id(caller.as_deref());
-        let slot = self.slots.acquire(user, MAX_RELAYS).map_err(|error| {
-            let name = node.access.caller_name(caller.as_deref());
-            error_to_status(error.into_error("the limit on relayed connections", name))
-        })?;
-        let socket = connect(address).await.map_err(|error| {
-            Status::unavailable(format!("cannot relay to {} at {address}: {error}", first.node))
-        })?;
-        // The member's audit log shows this node's address, so record the caller's address here.
-        if let Some(log) = node.audit.log() {
-            let mut event =
-                AuditEvent::new(log, "Relay", caller.as_ref().and_then(|it| it.address));
-            event.user = node.access.caller_name(caller.as_deref());
-            event.request = Some(serde_json::json!({ "node": first.node }));
-            event.outcome = Some(OUTCOME_DONE);
-        }
-        let (reader, writer) = socket.into_split();
-        let upload = async move {
-            let _slot = slot;
-            // After an error, the stream ends, which the client sees as a closed connection.
-            let _closed = copy_to_member(first, requests, &consumed, writer).await;
-        };
-        Ok(Response::new(Box::pin(read_from_member(reader).take_until(upload))))
+/// Connects to the member that the first message names, and returns the stream of its bytes.
+/// The stream ends when either side closes. The member closes a connection that stays idle.
+pub(crate) async fn serve(
+    slots: &Slots,
+    node: &Node,
+    request: Request<Streaming<v1::RelayRequest>>,
+) -> GrpcResult<BoxStream<v1::RelayResponse>> {
+    let caller = auth::caller_from_extensions(request.extensions());
+    let consumed = request.extensions().get().cloned().unwrap_or_default();
+    let mut requests = request.into_inner();
+    let first = requests.message().await?.unwrap_or_default();
+    let address = member_address(node, &first).map_err(error_to_status)?;
+    let user = node.access.user_id(caller.as_deref());
+    let slot = slots.acquire(user, MAX_RELAYS).map_err(|error| {
+        let name = node.access.caller_name(caller.as_deref());
+        error_to_status(error.into_error("the limit on relayed connections", name))
+    })?;
+    let socket = connect(address).await.map_err(|error| {
+        Status::unavailable(format!("cannot relay to {} at {address}: {error}", first.node))
+    })?;
+    // The member's audit log shows this node's address, so record the caller's address here.
+    if let Some(log) = node.audit.log() {
+        let mut event = AuditEvent::new(log, "Relay", caller.as_ref().and_then(|it| it.address));
+        event.user = node.access.caller_name(caller.as_deref());
+        event.request = Some(serde_json::json!({ "node": first.node }));
+        event.outcome = Some(OUTCOME_DONE);
     }
+    let (reader, writer) = socket.into_split();
+    let upload = async move {
+        let _slot = slot;
+        // After an error, the stream ends, which the client sees as a closed connection.
+        let _closed = copy_to_member(first, requests, &consumed, writer).await;
+    };
+    Ok(Response::new(Box::pin(read_from_member(reader).take_until(upload))))
 }
 
 /// Returns the client address of the member that `request` names. No other address is ever dialed.
@@ -114,7 +105,7 @@ async fn copy_to_member(
     mut requests: Streaming<v1::RelayRequest>,
     consumed: &MessageConsumedSignal,
     mut member: OwnedWriteHalf,
-) -> std::result::Result<(), Status> {
+) -> Result<(), Status> {
     let mut next = Some(first);
     while let Some(request) = next {
         member.write_all(&request.data).await?;
@@ -128,7 +119,7 @@ async fn copy_to_member(
 /// Returns the bytes that the member sends, until it closes the connection or a read fails.
 fn read_from_member(
     member: OwnedReadHalf,
-) -> impl Stream<Item = std::result::Result<v1::RelayResponse, Status>> {
+) -> impl Stream<Item = Result<v1::RelayResponse, Status>> {
     stream::unfold(member, |mut member| async move {
         let mut data = BytesMut::with_capacity(MAX_CHUNK_BYTES);
         member.read_buf(&mut data).await.ok().filter(|bytes| *bytes > 0)?;

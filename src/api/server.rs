@@ -41,6 +41,7 @@ use coterie_net::proto::{EnrollReply, EnrollRequest};
 use coterie_net::tls::PortKind;
 use coterie_net::tls::peer_certificate::PeerCertificate;
 use coterie_node::config::Limits;
+use coterie_node::context::slots::Slots;
 use coterie_node::frontend::admission::{
     check_connection_limit, memory_budget_exhausted_error, response_dropped_error,
 };
@@ -63,7 +64,7 @@ use tonic_health::pb::health_server::HealthServer;
 
 use crate::admin::AdminService;
 use crate::auth::AccessRequirement;
-use crate::cluster_id::{check_requested_cluster, with_cluster_id};
+use crate::cluster_id::check_requested_cluster;
 use crate::codec::invalid;
 use crate::deadline::grpc_method;
 use crate::error::error_to_status;
@@ -72,7 +73,7 @@ use crate::hosts::find_disallowed_host;
 use crate::http::HttpError;
 use crate::kv::KvService;
 use crate::messages::{ElementMemory, MessageLimits, MessageReader, STREAM_WINDOW_BYTES};
-use crate::rejections::RequestHead;
+use crate::rejections::record_rejection;
 use crate::unary::UnaryMethod;
 use crate::{audit, auth, batch, http, idle_streams, pipeline, relay};
 
@@ -249,7 +250,7 @@ impl RequestRouter {
             return method.serve(Arc::clone(&self.node), head, reader, memory);
         }
         let memory = Arc::new(memory);
-        let body = Body::new(reader.into_body(Arc::clone(&memory)));
+        let body = reader.into_body(Arc::clone(&memory));
         let reply = call(Request::from_parts(head, body));
         Box::pin(async move {
             let _memory = memory;
@@ -372,18 +373,19 @@ impl ConnectionHandler for RequestRouter {
             let calls = LimitedBody::wrap(request, limits, None).map(read);
             Box::pin(std::future::ready(Ok(pipeline::serve(&self.node, calls))))
         } else {
-            let head = is_data.then(|| RequestHead::new(&self.node, &request));
-            let mut handler = self.call_service(request, limits);
-            if is_watch {
-                handler = idle_streams::use_attached_body(handler, Arc::clone(connection));
-            }
-            match head {
-                Some(head) => head.record_rejection_by(handler),
-                None => handler,
-            }
+            let handle = |request| {
+                let handler = self.call_service(request, limits);
+                match is_watch {
+                    true => idle_streams::use_attached_body(handler, Arc::clone(connection)),
+                    false => handler,
+                }
+            };
+            if is_data { record_rejection(&self.node, request, handle) } else { handle(request) }
         };
         if reports_cluster && let Some(cluster) = cluster {
-            reply = with_cluster_id(reply, cluster);
+            let id = HeaderValue::try_from(cluster.to_string());
+            let id = id.expect("invariant: hexadecimal digits are valid in a header");
+            reply = with_header(reply, CLUSTER_ID_HEADER, id);
         }
         if is_last_request {
             reply = with_connection_close(reply);
@@ -429,13 +431,18 @@ fn error_reply<B>(error: RequestError, request: &Request<B>) -> ServiceFuture {
     if closes && request.version() < Version::HTTP_2 { with_connection_close(reply) } else { reply }
 }
 
-/// Makes a response the last one on its HTTP/1 connection.
-fn with_connection_close(reply: ServiceFuture) -> ServiceFuture {
+/// Adds a header to the response that `reply` produces.
+fn with_header(reply: ServiceFuture, name: &'static str, value: HeaderValue) -> ServiceFuture {
     Box::pin(async move {
         let mut response = reply.await?;
-        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        response.headers_mut().insert(name, value);
         Ok(response)
     })
+}
+
+/// Tells an HTTP/1 client that the connection closes after this response.
+fn with_connection_close(reply: ServiceFuture) -> ServiceFuture {
+    with_header(reply, "connection", HeaderValue::from_static("close"))
 }
 
 /// Returns a response that bypasses the router.
@@ -539,13 +546,14 @@ fn is_service_path(service: &str, path: &str) -> bool {
 
 /// Builds the router for everything except the `Kv` service.
 fn fallback_router(node: Arc<Node>) -> io::Result<Router> {
-    let relays = relay::Relays::default();
+    let relays = Slots::default();
     let admin = AdminServer::new(AdminService { node: Arc::clone(&node), relays });
     let enrollment = PeerServer::new(EnrollmentService { node: Arc::clone(&node) });
     let audited = from_fn_with_state(Arc::clone(&node), audit::audit_middleware);
     let admin =
         Router::new().route_service(&route_pattern_for_service(&admin), admin).layer(audited);
-    let health = HealthServer::new(HealthService::new(Arc::clone(&node)));
+    let health =
+        HealthServer::new(HealthService { node: Arc::clone(&node), watches: Slots::default() });
     let v1 = grpc_reflection_builder().build_v1().map_err(io::Error::other)?;
     let v1alpha = grpc_reflection_builder().build_v1alpha().map_err(io::Error::other)?;
     Ok(http::router(node)

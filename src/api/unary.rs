@@ -7,12 +7,11 @@
 use std::sync::Arc;
 
 use axum::http::{Request, Response, header};
-use coterie_core::kv::Reply;
 use coterie_net::bodies::{ReadOnlyMarker, ServiceFuture};
 use coterie_node::config::Limits;
 use coterie_node::service::Node;
 use coterie_node::service::requests::rejections::note_keyspace;
-use coterie_proto::{KeyFields, v1};
+use coterie_proto::v1;
 use futures_util::stream;
 use prost::Message;
 use tonic::Status;
@@ -21,7 +20,7 @@ use tonic::codec::{BufferSettings, EncodeBody};
 use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
 use tonic_prost::ProstEncoder;
 
-use crate::calls::{CallReply, CallSummary, KeyCall, ParsedCall, insert_leader_address};
+use crate::calls::{CallReply, KeyCall, ParsedCall, Responder, insert_leader_address};
 use crate::codec::{RequestOrigin, Result};
 use crate::deadline::split_into_message_and_origin;
 use crate::error::error_to_status;
@@ -34,7 +33,7 @@ type Parser = fn(CheckedMessage, Result<RequestOrigin>, &Limits) -> Result<Parse
 /// The steps of a call that depend on its message types.
 pub(crate) struct UnaryMethod {
     parse: Parser,
-    respond: fn(CallSummary<'_>, KeyFields, Reply) -> Result<Body, Status>,
+    respond: Responder<Body>,
 }
 
 /// Creates the [`UnaryMethod`] for a request type.
@@ -46,7 +45,7 @@ macro_rules! method {
                 note_keyspace(&call.keyspace);
                 call.parse(origin.map_err(error_to_status)?, limits).map_err(error_to_status)
             },
-            respond: |call, key, reply| <$request>::respond(call, key, reply).map(encode),
+            respond: |call| <$request>::respond(call).map(encode),
         }
     };
 }

@@ -9,8 +9,7 @@ use coterie_node::service::Node;
 use coterie_node::service::access::NewToken;
 use coterie_proto::v1;
 
-use crate::codec::ToProto;
-use crate::codec::{Result, invalid};
+use crate::codec::{Result, ToProto, invalid};
 
 /// Returns all users.
 pub(super) fn users_to_proto(state: &SystemState) -> Vec<v1::User> {
@@ -69,15 +68,8 @@ pub(super) fn tokens_to_proto(state: &SystemState) -> Vec<v1::Token> {
 }
 
 fn token_to_proto(hash: &Sha256, token: &access::Token) -> v1::Token {
-    let access::Token { user, created_ms, expires_ms, is_login } = token.clone();
-    v1::Token {
-        id: hash.short_id(),
-        user,
-        created_ms,
-        expires_ms,
-        login: is_login,
-        joins_left: None,
-    }
+    let access::Token { user, created_ms, expires_ms, is_login: login } = token.clone();
+    v1::Token { id: hash.short_id(), user, created_ms, expires_ms, login, joins_left: None }
 }
 
 impl ToProto<v1::NewToken> for NewToken {

@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 use crate::codec::invalid;
 use crate::http::openapi::errors::RequestErrors;
 use crate::http::openapi::proto;
-use crate::http::reply::HttpError;
+use crate::http::reply::HttpResult;
 use crate::http::uri;
 use crate::{admin, auth};
 
@@ -42,7 +42,7 @@ pub(super) async fn list_events(State(node): State<Arc<Node>>) -> Json<v1::Event
 )]
 pub(super) async fn list_keyspaces(
     State(node): State<Arc<Node>>,
-) -> Result<Json<v1::ListKeyspacesResponse>, HttpError> {
+) -> HttpResult<Json<v1::ListKeyspacesResponse>> {
     Ok(Json(admin::list_keyspaces(&node)?))
 }
 
@@ -56,7 +56,7 @@ pub(super) async fn list_keyspaces(
 )]
 pub(super) async fn list_backup_schedules(
     State(node): State<Arc<Node>>,
-) -> Result<Json<v1::ScheduleBackupsResponse>, HttpError> {
+) -> HttpResult<Json<v1::ScheduleBackupsResponse>> {
     Ok(Json(admin::list_backup_schedules(&node)?))
 }
 
@@ -75,7 +75,7 @@ pub(super) async fn list_backup_schedules(
 pub(super) async fn list_backups(
     State(node): State<Arc<Node>>,
     request: Request,
-) -> Result<Json<v1::ListBackupsResponse>, HttpError> {
+) -> HttpResult<Json<v1::ListBackupsResponse>> {
     // Unlike other GET requests, this one makes the nodes access a location that the caller
     // chooses. An image tag on a foreign web page must not be able to cause that.
     if !request.headers().contains_key(REQUESTED_WITH_HEADER) {
@@ -116,7 +116,7 @@ pub(super) struct Identity {
 pub(super) async fn who_am_i(
     State(node): State<Arc<Node>>,
     request: Request,
-) -> Result<Json<Identity>, HttpError> {
+) -> HttpResult<Json<Identity>> {
     let caller = auth::caller_from_extensions(request.extensions());
     let authorize = |required| node.access.authorize(caller.as_deref(), required);
     let name = authorize(RequiredAccess::Authenticated)?.unwrap_or_default();

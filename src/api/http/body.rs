@@ -13,6 +13,7 @@ use axum::body::{Body, BodyDataStream};
 use axum::http::{HeaderMap, header};
 use bytes::{Bytes, BytesMut};
 use coterie_core::kv::RequestError;
+use coterie_core::types::from_hex;
 use coterie_node::config::Limits;
 use futures_util::StreamExt;
 use serde::de::{DeserializeOwned, Visitor};
@@ -252,6 +253,12 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for MapDeserializer<D> {
 pub(crate) fn exactly_one<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
     let first = items.next()?;
     items.next().is_none().then_some(first)
+}
+
+/// Decodes the hexadecimal JSON field `name`.
+pub(crate) fn parse_hex(name: &'static str, digits: &str) -> Result<Bytes> {
+    let problem = "must be an even number of hexadecimal digits";
+    from_hex(digits).map(Bytes::from).ok_or_else(|| invalid(name, problem))
 }
 
 /// Counts object fields and array elements without parsing. An empty object or array counts as one.

@@ -60,10 +60,9 @@ pub(crate) fn apply_write_headers(
     options: RequestOptions,
 ) -> Result<RequestOptions> {
     let idempotency_key = codec::parse_idempotency_key(headers)?;
-    add_guarantee(
-        Guarantee::for_strong_write(parse_precondition(headers)?, parse_session_header(headers)?),
-        RequestOptions { idempotency_key, ..options },
-    )
+    let precondition = parse_precondition(headers)?;
+    let guarantee = Guarantee::for_strong_write(precondition, parse_session_header(headers)?);
+    add_guarantee(guarantee, RequestOptions { idempotency_key, ..options })
 }
 
 /// Adds the session header of a read request to `options`. Sessions are not valid on reads, but the
@@ -130,13 +129,9 @@ fn parse_session(text: &str) -> Option<v1::Session> {
     let client = client.to_owned();
     let started_ms = parse_digits(start)?;
     let sequence = parse_digits(parts.next()?)?;
-    let acknowledged = parts.next().map_or(Some(0), parse_digits)?;
-    parts.next().is_none().then_some(v1::Session {
-        client,
-        started_ms,
-        sequence,
-        acknowledged_sequence: acknowledged,
-    })
+    let acknowledged_sequence = parts.next().map_or(Some(0), parse_digits)?;
+    let session = v1::Session { client, started_ms, sequence, acknowledged_sequence };
+    parts.next().is_none().then_some(session)
 }
 
 /// Returns the value of a header that may appear at most once.

@@ -1,12 +1,10 @@
 //! Handlers for the elements of a collection: `GET /v1/kv/{keyspace}/{key}?elements=true`, and
 //! `POST /v1/kv/{keyspace}/{key}?op=append-entry`.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 use bytes::Bytes;
 use coterie_core::collection::entries::NewEntry;
 use coterie_core::kv::RequestOptions;
@@ -20,11 +18,11 @@ use utoipa::ToSchema;
 use crate::calls::leader_address;
 use crate::codec::{Result, invalid};
 use crate::elements::page_to_proto;
+use crate::error;
 use crate::http::body::{JsonObject, parse_json_body};
 use crate::http::openapi::proto;
-use crate::http::reply::{HttpError, ValueBody, with_leader_header};
+use crate::http::reply::{HttpError, HttpResult, ValueBody, with_leader_header};
 use crate::http::{condition, uri};
-use crate::{auth, error};
 
 /// One page of the elements of a collection.
 #[derive(Serialize, ToSchema)]
@@ -112,28 +110,20 @@ impl From<v1::Element> for ElementBody {
 }
 
 /// Responds with one page of the collection at the key in the path.
-pub(crate) async fn list_elements(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
-    let path = uri::parse_key_path(parts.uri.path())?;
+pub(crate) async fn list_elements(node: &Node, parts: &Parts) -> HttpResult {
+    let uri::KeyPath { keyspace, key } = uri::parse_key_path(parts.uri.path())?;
     let uri::QueryParams { options, listing, ids, by_score, .. } =
-        uri::parse_query(uri::ELEMENTS_QUERY, &parts.uri, node.limits())?;
+        uri::parse_request(uri::ELEMENTS_QUERY, keyspace, parts, node.limits())?;
     let unsupported = condition::SINGLE_KEY_HEADERS;
     condition::reject_single_key_headers(&parts.headers, unsupported, uri::ELEMENTS_QUERY.name)?;
-    let caller = auth::caller_from_extensions(&parts.extensions);
-    let options = RequestOptions { keyspace: path.keyspace.map(Arc::from), caller, ..options };
     let keyspace = options.keyspace.clone();
     let cursor = listing.cursor.as_deref();
     let range = ids.parse(listing.reverse)?;
-    let page = node.elements.list_elements(
-        path.key.clone(),
-        cursor,
-        listing.limit,
-        range,
-        by_score,
-        options,
-    );
+    let page =
+        node.elements.list_elements(key.clone(), cursor, listing.limit, range, by_score, options);
     let Some(page) = page.await?.map(page_to_proto) else {
         let message = match cursor {
-            None => error::not_found_message(keyspace.as_deref(), &path.key),
+            None => error::not_found_message(keyspace.as_deref(), &key),
             Some(_) => {
                 "the collection was deleted or replaced; start again without a cursor".into()
             }
@@ -192,7 +182,7 @@ pub(crate) async fn append_entry(
     body: &[u8],
     ttl: Option<Ttl>,
     options: RequestOptions,
-) -> Result<Response, HttpError> {
+) -> HttpResult {
     let usage = r#"expected {"fields":[{"name":"n","value":"v"}]}, and optionally max_length"#;
     let NewEntryBody { fields, max_length } = parse_json_body(body, usage)?;
     let fields = fields.into_iter().map(|JsonObject(field)| {

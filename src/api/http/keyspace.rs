@@ -31,7 +31,6 @@ use serde_json::Value;
 use utoipa::ToSchema;
 use utoipa::openapi::Required;
 
-use crate::auth;
 use crate::codec::{self, Result, ToProto, invalid, same_fields};
 use crate::http::body::{self, JsonObject, exactly_one};
 use crate::http::openapi::errors::RequestErrors;
@@ -40,7 +39,7 @@ use crate::http::openapi::proto;
 use crate::http::openapi::schemas::schema_union;
 use crate::http::operations::{self, BatchBody, BatchResponse};
 use crate::http::record::{FieldBody, fields_to_json};
-use crate::http::reply::{self, CONTEXT_HEADER, HttpError, KeyResult, ValueBody};
+use crate::http::reply::{self, CONTEXT_HEADER, HttpError, HttpResult, KeyResult, ValueBody};
 use crate::http::watch::{self, WatchLine};
 use crate::http::{condition, kv, uri};
 
@@ -72,7 +71,7 @@ pub(crate) async fn handle_keyspace_request(
     result.unwrap_or_else(IntoResponse::into_response)
 }
 
-async fn watch_keyspace(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
+async fn watch_keyspace(node: &Node, parts: &Parts) -> HttpResult {
     watch::handle_watch_request(node, parts, uri::parse_keyspace_path(parts.uri.path())?, None)
         .await
 }
@@ -99,14 +98,12 @@ parameter_set!(
         )),
     ),
 )]
-async fn list_keys(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
-    let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
+async fn list_keys(node: &Node, parts: &Parts) -> HttpResult {
+    let keyspace = Some(uri::parse_keyspace_path(parts.uri.path())?);
     let uri::QueryParams { options, listing, .. } =
-        uri::parse_query(uri::LIST_QUERY, &parts.uri, node.limits())?;
+        uri::parse_request(uri::LIST_QUERY, keyspace, parts, node.limits())?;
     let options = condition::apply_read_headers(&parts.headers, options)?;
     condition::reject_single_key_headers(&parts.headers, &[CONTEXT_HEADER], "a list request")?;
-    let caller = auth::caller_from_extensions(&parts.extensions);
-    let options = RequestOptions { keyspace, caller, ..options };
     Ok(Json(key_page_to_body(node.listing.list_keys(listing, options).await?)).into_response())
 }
 
@@ -191,10 +188,10 @@ parameter_set!(
         (status = 200, description = "A batch was deleted.", body = DeletedBatchBody),
     ),
 )]
-async fn delete_range(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
-    let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
+async fn delete_range(node: &Node, parts: &Parts) -> HttpResult {
+    let keyspace = Some(uri::parse_keyspace_path(parts.uri.path())?);
     let uri::QueryParams { options, listing, all, atomic, dry_run, .. } =
-        uri::parse_query(uri::DELETE_RANGE_QUERY, &parts.uri, node.limits())?;
+        uri::parse_request(uri::DELETE_RANGE_QUERY, keyspace, parts, node.limits())?;
     let KeyBounds { prefix, start, end } = &listing.bounds;
     for (name, bound) in [("prefix", prefix), ("start", start), ("end", end)] {
         if uri::has_param(&parts.uri, name) {
@@ -204,8 +201,6 @@ async fn delete_range(node: &Node, parts: &Parts) -> Result<Response, HttpError>
     let unsupported = condition::SINGLE_KEY_HEADERS;
     condition::reject_single_key_headers(&parts.headers, unsupported, "a range delete")?;
     let options = condition::apply_write_headers(&parts.headers, options)?;
-    let caller = auth::caller_from_extensions(&parts.extensions);
-    let options = RequestOptions { keyspace, caller, ..options };
     let request =
         DeleteRangeRequest { bounds: listing.bounds, all, atomic, dry_run, cursor: listing.cursor };
     let DeletedBatch { deleted, cursor } =
@@ -265,13 +260,11 @@ schema_union!(
         (status = 200, description = "The result of each operation.", body = OperationsResult),
     ),
 )]
-async fn run_transaction(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
-    let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
-    let options = uri::parse_query(uri::WRITE_QUERY, &parts.uri, node.limits())?.options;
-    let caller = auth::caller_from_extensions(&parts.extensions);
-    let memory = memory_share(node, caller.as_deref());
-    let options =
-        RequestOptions { keyspace, caller, ..with_transaction_headers(&parts.headers, options)? };
+async fn run_transaction(node: &Node, parts: &Parts, body: Body) -> HttpResult {
+    let keyspace = Some(uri::parse_keyspace_path(parts.uri.path())?);
+    let options = uri::parse_request(uri::WRITE_QUERY, keyspace, parts, node.limits())?.options;
+    let memory = memory_share(node, options.caller.as_deref());
+    let options = with_transaction_headers(&parts.headers, options)?;
     let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
     let operations = parse_operations(&body)?;
     check_item_count("operations", operations.len(), node.limits())?;
@@ -294,7 +287,7 @@ async fn encode_results(
     executed: Arc<Reply>,
     is_read_only: bool,
     memory: &Arc<ByteBudget>,
-) -> Result<Response, HttpError> {
+) -> HttpResult {
     const MAX_INLINE_BYTES: usize = 256 << 10;
     let values = executed.results.iter().filter_map(|result| result.previous.as_ref());
     let bytes: usize = values.map(Bytes::len).sum();

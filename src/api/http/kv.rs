@@ -13,13 +13,12 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::collection::summary::ReportedValue;
-use coterie_core::kv::{self, Operation, Receipt, Reply, RequestOptions};
+use coterie_core::kv::{self, Operation, Receipt, Reply};
 use coterie_core::shard::ValueError;
 use coterie_core::shard::command::Action;
 use coterie_core::shard::reply::TxnOpResult;
 use coterie_core::types::{Key, Version};
 use coterie_node::service::Node;
-use coterie_proto::v1;
 use serde::Deserialize;
 use utoipa::ToSchema;
 use utoipa::openapi::Required;
@@ -33,10 +32,10 @@ use crate::http::openapi::errors::RequestErrors;
 use crate::http::openapi::parameters::{op_parameter, parameter_set};
 use crate::http::openapi::schemas::schema_union;
 use crate::http::record::{UPDATE_USAGE, UpdateBody, fields_to_json};
-use crate::http::reply::{self, HttpError, KeyResult};
+use crate::http::reply::{self, HttpError, HttpResult, KeyResponse, KeyResult};
 use crate::http::uri::{self, AllowedParams};
 use crate::http::watch::{self, WatchLine};
-use crate::{auth, record};
+use crate::record;
 
 const ALLOWED_METHODS: &str = "GET, HEAD, PUT, DELETE";
 const ALLOWED_METHODS_IN_KEYSPACE: &str = "GET, HEAD, PUT, DELETE, POST";
@@ -78,33 +77,30 @@ enum PostOperation {
     Update,
 }
 
-/// The values of the `op` parameter, each with its operation and the query parameters it accepts.
-const POST_OPERATIONS: [(&str, (PostOperation, AllowedParams)); 6] = [
-    ("append", (PostOperation::Append, AllowedParams { name: "an append", allowed: WRITE_PARAMS })),
-    (
-        "append-entry",
-        (
-            PostOperation::AppendEntry,
-            AllowedParams { name: "an append to a stream", allowed: &["op", "timeout", "ttl"] },
-        ),
-    ),
-    (
-        "expire",
-        (PostOperation::Expire, AllowedParams { name: "a TTL change", allowed: EXPIRE_PARAMS }),
-    ),
-    (
-        "get-and-set",
-        (PostOperation::GetAndSet, AllowedParams { name: "get-and-set", allowed: WRITE_PARAMS }),
-    ),
-    (
-        "increment",
-        (
-            PostOperation::Increment,
-            AllowedParams { name: "an increment", allowed: INCREMENT_PARAMS },
-        ),
-    ),
-    ("update", (PostOperation::Update, AllowedParams { name: "an update", allowed: WRITE_PARAMS })),
+impl PostOperation {
+    fn allowed_params(self) -> AllowedParams {
+        let (name, allowed) = match self {
+            PostOperation::Append => ("an append", WRITE_PARAMS),
+            PostOperation::AppendEntry => ("an append to a stream", ENTRY_PARAMS),
+            PostOperation::Expire => ("a TTL change", EXPIRE_PARAMS),
+            PostOperation::GetAndSet => ("get-and-set", WRITE_PARAMS),
+            PostOperation::Increment => ("an increment", INCREMENT_PARAMS),
+            PostOperation::Update => ("an update", WRITE_PARAMS),
+        };
+        AllowedParams { name, allowed }
+    }
+}
+
+/// The values of the `op` parameter.
+const POST_OPERATIONS: [(&str, PostOperation); 6] = [
+    ("append", PostOperation::Append),
+    ("append-entry", PostOperation::AppendEntry),
+    ("expire", PostOperation::Expire),
+    ("get-and-set", PostOperation::GetAndSet),
+    ("increment", PostOperation::Increment),
+    ("update", PostOperation::Update),
 ];
+const ENTRY_PARAMS: &[&str] = &["op", "timeout", "ttl"];
 const INCREMENT_PARAMS: &[&str] =
     &["op", "by", "min", "max", "w", "level", "timeout", "sloppy", "context", "ttl"];
 const WRITE_PARAMS: &[&str] = &["op", "w", "level", "timeout", "sloppy", "context", "ttl"];
@@ -120,20 +116,17 @@ struct KeyRequest {
 impl KeyRequest {
     fn parse(kind: AllowedParams, node: &Node, parts: &Parts) -> Result<KeyRequest> {
         let path = uri::parse_key_path(parts.uri.path())?;
-        let query = uri::parse_query(kind, &parts.uri, node.limits())?;
+        let mut query = uri::parse_request(kind, path.keyspace, parts, node.limits())?;
         let options = condition::apply_context_header(&parts.headers, query.options)?;
-        let options = match kind {
+        query.options = match kind {
             uri::READ_QUERY => condition::apply_read_headers(&parts.headers, options)?,
             _ => condition::apply_write_headers(&parts.headers, options)?,
         };
-        let keyspace = path.keyspace.map(Arc::from);
-        let caller = auth::caller_from_extensions(&parts.extensions);
-        let options = RequestOptions { keyspace, caller, ..options };
-        Ok(KeyRequest { key: path.key, query: uri::QueryParams { options, ..query } })
+        Ok(KeyRequest { key: path.key, query })
     }
 
     /// Executes `operation` on the requested key. Returns the key and the node's reply.
-    async fn execute(self, node: &Node, operation: Operation) -> Result<(Key, Reply), HttpError> {
+    async fn execute(self, node: &Node, operation: Operation) -> HttpResult<(Key, Reply)> {
         let key = self.key.clone();
         let request = kv::Request { key, operation, options: self.query.options };
         Ok((self.key, execute(node, request).await?))
@@ -154,7 +147,7 @@ parameter_set!(DeleteParameters, query: [uri::WRITE_QUERY.allowed], headers: WRI
 parameter_set!(
     PostParameters,
     op: op_parameter(&POST_OPERATIONS.map(|(name, _)| name), Required::True),
-    query: POST_OPERATIONS.map(|(_, (_, params))| params.allowed),
+    query: POST_OPERATIONS.map(|(_, post)| post.allowed_params().allowed),
     headers: WRITE_HEADERS,
 );
 schema_union!(
@@ -203,7 +196,7 @@ schema_union!(
         (status = 406, description = "The value is not UTF-8. Codes: `not_text`.", body = HttpError),
     ),
 )]
-async fn handle_get(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
+async fn handle_get(node: &Node, parts: &Parts) -> HttpResult {
     let mut request = KeyRequest::parse(uri::READ_QUERY, node, parts)?;
     let names = take(&mut request.query.fields);
     let operation =
@@ -215,7 +208,7 @@ async fn handle_get(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
     Ok(reply::with_leader_header(response, leader))
 }
 
-async fn watch_key(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
+async fn watch_key(node: &Node, parts: &Parts) -> HttpResult {
     let path = uri::parse_key_path(parts.uri.path())?;
     let keyspace = path.keyspace.unwrap_or_else(|| DEFAULT_KEYSPACE_NAME.to_owned());
     watch::handle_watch_request(node, parts, keyspace, Some(path.key)).await
@@ -231,16 +224,13 @@ async fn watch_key(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
     request_body(content((PutBody = "application/json"), ("application/octet-stream"))),
     responses(RequestErrors, (status = 200, description = "The key was written.", body = KeyResult)),
 )]
-async fn handle_put(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
+async fn handle_put(node: &Node, parts: &Parts, body: Body) -> HttpResult {
     let request = KeyRequest::parse(uri::PUT_QUERY, node, parts)?;
     let (value, text) = read_value_from_body(node, parts, body).await?;
     let operation = Operation::Put { value, ttl: request.query.ttl };
     let (key, executed) = request.execute(node, operation).await?;
-    Ok(json_response_with_leader(
-        node,
-        &executed,
-        reply::KeyResponse { value: text, ..reply::KeyResponse::new(&key) },
-    ))
+    let body = KeyResponse { value: text, ..KeyResponse::new(&key) };
+    Ok(json_response_with_leader(node, &executed, body))
 }
 
 /// Deletes a key.
@@ -249,10 +239,10 @@ async fn handle_put(node: &Node, parts: &Parts, body: Body) -> Result<Response, 
     params(DeleteParameters),
     responses(RequestErrors, (status = 200, description = "The key has no value.", body = KeyResult)),
 )]
-async fn handle_delete(node: &Node, parts: &Parts) -> Result<Response, HttpError> {
+async fn handle_delete(node: &Node, parts: &Parts) -> HttpResult {
     let request = KeyRequest::parse(uri::WRITE_QUERY, node, parts)?;
     let (key, executed) = request.execute(node, Operation::Delete).await?;
-    Ok(json_response_with_leader(node, &executed, reply::KeyResponse::new(&key)))
+    Ok(json_response_with_leader(node, &executed, KeyResponse::new(&key)))
 }
 
 /// Increments, appends to, replaces or updates a key, or changes its TTL.
@@ -278,9 +268,9 @@ async fn handle_delete(node: &Node, parts: &Parts) -> Result<Response, HttpError
         )),
     ),
 )]
-async fn handle_post(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
-    let (post, kind) = *uri::lookup_op_param(&parts.uri, &POST_OPERATIONS)?;
-    let request = KeyRequest::parse(kind, node, parts)?;
+async fn handle_post(node: &Node, parts: &Parts, body: Body) -> HttpResult {
+    let post = *uri::lookup_op_param(&parts.uri, &POST_OPERATIONS)?;
+    let request = KeyRequest::parse(post.allowed_params(), node, parts)?;
     let ttl = request.query.ttl;
     let operation = match post {
         PostOperation::Increment => {
@@ -319,11 +309,14 @@ async fn handle_post(node: &Node, parts: &Parts, body: Body) -> Result<Response,
     let (key, mut executed) = request.execute(node, operation).await?;
     if post == PostOperation::GetAndSet {
         let result = executed.take_get_and_set_result();
-        return Ok(add_leader_header(
-            node,
-            &executed,
-            build_get_and_set_response(&key, result, &executed.receipt, &parts.headers),
-        ));
+        let format = ValueFormat::from_accept_header(&parts.headers);
+        let response = match (&result.previous, format) {
+            (Some(value), ValueFormat::Raw) => {
+                octet_stream_response(value.clone(), &executed.receipt)
+            }
+            _ => previous_value_body(&key, result).with_receipt(&executed.receipt).into_response(),
+        };
+        return Ok(add_leader_header(node, &executed, response));
     }
     let body = build_response_body(&requested, keyspace.as_deref(), &key, &mut executed);
     Ok(json_response_with_leader(node, &executed, body))
@@ -343,48 +336,43 @@ pub(crate) fn build_response_body<'a>(
     keyspace: Option<&str>,
     key: &'a Key,
     executed: &mut Reply,
-) -> reply::KeyResponse<'a> {
-    let body = reply::KeyResponse::new(key);
-    let elements = matches!(operation, Operation::Get { .. }).then(|| executed.elements());
+) -> KeyResponse<'a> {
+    let mut body = KeyResponse::new(key);
     let ReportedValue { bytes, collection, fields } = executed.reported_value();
     match (operation, bytes) {
         (Operation::Get { .. } | Operation::Exists, _) if collection.is_some() => {
-            reply::KeyResponse { collection: collection.to_proto(), ..body }
+            body.collection = collection.to_proto();
         }
         (Operation::Get { .. } | Operation::GetFields(_), _) if fields.is_some() => {
-            reply::KeyResponse { fields: fields.map(fields_to_json), ..body }
+            body.fields = fields.map(fields_to_json);
         }
-        (Operation::Exists, _) if fields.is_some() => body,
+        (Operation::Exists, _) if fields.is_some() => {}
         (Operation::Get { .. } | Operation::Exists, None) | (Operation::GetFields(_), _) => {
-            reply::KeyResponse::not_found(keyspace, key)
+            return KeyResponse::not_found(keyspace, key);
         }
         (Operation::Get { .. }, Some(value)) => {
-            let siblings = take(&mut executed.siblings);
-            let elements = elements.unwrap_or_default();
-            let as_hex =
-                |value: Bytes| reply::KeyResponse { text_or_hex_value: value.into(), ..body };
-            build_value_body(key, value, siblings, elements).unwrap_or_else(as_hex)
+            let elements = executed.elements();
+            match build_value_body(key, value, take(&mut executed.siblings), elements) {
+                Ok(body) => return body,
+                Err(binary) => body.text_or_hex_value = binary.into(),
+            }
         }
-        (Operation::Increment { .. }, _) => {
-            reply::KeyResponse { value: Some(executed.count.to_string()), ..body }
-        }
-        (Operation::UpdateSet { .. }, _) => {
-            reply::KeyResponse { size: Some(executed.count), ..body }
-        }
+        (Operation::Increment { .. }, _) => body.value = Some(executed.count.to_string()),
+        (Operation::UpdateSet { .. }, _) => body.size = Some(executed.count),
         (Operation::Update { .. }, _) => {
-            let results: Vec<v1::FieldResult> = take(&mut executed.field_results).to_proto();
-            reply::KeyResponse { field_results: Some(results), ..body }
+            body.field_results = Some(take(&mut executed.field_results).to_proto());
         }
-        (Operation::Expire(_), _) => reply::KeyResponse { existed: Some(executed.existed), ..body },
+        (Operation::Expire(_), _) => body.existed = Some(executed.existed),
         (Operation::Transact(operations), _) => match operations.as_slice() {
             [(_, Action::GetAndSet(_)), ..] => {
-                previous_value_body(key, executed.take_get_and_set_result())
+                return previous_value_body(key, executed.take_get_and_set_result());
             }
-            _ => reply::KeyResponse { size_bytes: Some(executed.final_value_bytes()), ..body },
+            _ => body.size_bytes = Some(executed.final_value_bytes()),
         },
-        (Operation::Exists | Operation::Put { .. } | Operation::Delete, _) => body,
-        (Operation::WriteBatch(_), _) => reply::KeyResponse::default(),
+        (Operation::Exists | Operation::Put { .. } | Operation::Delete, _) => {}
+        (Operation::WriteBatch(_), _) => return KeyResponse::default(),
     }
+    body
 }
 
 /// Changes to a set.
@@ -419,7 +407,7 @@ async fn read_value_from_body(
 
 /// Executes a request on the node. If it fails, adds the address of the shard's leader, if
 /// known, to the error response.
-pub(crate) async fn execute(node: &Node, request: kv::Request) -> Result<Reply, HttpError> {
+pub(crate) async fn execute(node: &Node, request: kv::Request) -> HttpResult<Reply> {
     let key = request.key.clone();
     let keyspace = request.options.keyspace.clone();
     node.kv.call(request).await.map_err(|error| {
@@ -435,11 +423,7 @@ pub(crate) fn add_leader_header(node: &Node, executed: &Reply, response: Respons
 
 /// Builds a JSON response from `body` and the receipt of `executed`, and adds the leader's address
 /// as a header.
-fn json_response_with_leader(
-    node: &Node,
-    executed: &Reply,
-    body: reply::KeyResponse<'_>,
-) -> Response {
+fn json_response_with_leader(node: &Node, executed: &Reply, body: KeyResponse<'_>) -> Response {
     add_leader_header(node, executed, reply::json_response(body, &executed.receipt))
 }
 
@@ -449,7 +433,7 @@ fn build_read_response(
     key: &Key,
     read: Reply,
     headers: &HeaderMap,
-) -> Result<Response, HttpError> {
+) -> HttpResult {
     let elements = read.elements();
     let value = read.reported_value();
     let Reply { siblings, receipt, .. } = read;
@@ -469,7 +453,7 @@ fn build_read_response(
         }
         let collection = collection.to_proto();
         let fields = fields.map(fields_to_json);
-        let body = reply::KeyResponse { collection, fields, ..reply::KeyResponse::new(key) };
+        let body = KeyResponse { collection, fields, ..KeyResponse::new(key) };
         return Ok(reply::json_response(body, &receipt));
     };
     // If the key has multiple siblings, respond with JSON even if the client asked for raw bytes,
@@ -488,45 +472,25 @@ fn build_value_body(
     value: Bytes,
     siblings: Vec<Bytes>,
     elements: Vec<String>,
-) -> Result<reply::KeyResponse<'_>, Bytes> {
-    let body = reply::KeyResponse::new(key);
+) -> Result<KeyResponse<'_>, Bytes> {
+    let body = KeyResponse::new(key);
     if !siblings.is_empty() {
         let values = siblings.into_iter().map(reply::ValueBody::from).collect();
-        return Ok(reply::KeyResponse { values: Some(values), ..body });
+        return Ok(KeyResponse { values: Some(values), ..body });
     }
     if !elements.is_empty() {
-        return Ok(reply::KeyResponse { elements: Some(elements), ..body });
+        return Ok(KeyResponse { elements: Some(elements), ..body });
     }
-    Ok(reply::KeyResponse { value: Some(coterie_proto::text_or_bytes(value)?), ..body })
-}
-
-/// Builds the response to a get-and-set in the format that the client accepts.
-fn build_get_and_set_response(
-    key: &Key,
-    result: TxnOpResult,
-    receipt: &Receipt,
-    headers: &HeaderMap,
-) -> Response {
-    match (result.previous, ValueFormat::from_accept_header(headers)) {
-        (Some(value), ValueFormat::Raw) => octet_stream_response(value, receipt),
-        (value, _) => {
-            let result = TxnOpResult { previous: value, ..result };
-            previous_value_body(key, result).with_receipt(receipt).into_response()
-        }
-    }
+    Ok(KeyResponse { value: Some(coterie_proto::text_or_bytes(value)?), ..body })
 }
 
 /// Builds the JSON body that returns a key's previous value after a get-and-set.
 ///
 /// A previous value that is not UTF-8 is hex-encoded. Returning an error instead would lose the
 /// value, because it has been overwritten and the client cannot read it again.
-fn previous_value_body(key: &Key, result: TxnOpResult) -> reply::KeyResponse<'_> {
+fn previous_value_body(key: &Key, result: TxnOpResult) -> KeyResponse<'_> {
     let text_or_hex_value = result.previous.map(Into::into).unwrap_or_default();
-    reply::KeyResponse {
-        existed: Some(result.existed),
-        text_or_hex_value,
-        ..reply::KeyResponse::new(key)
-    }
+    KeyResponse { existed: Some(result.existed), text_or_hex_value, ..KeyResponse::new(key) }
 }
 
 fn octet_stream_response(value: Bytes, receipt: &Receipt) -> Response {

@@ -49,6 +49,7 @@ use self::openapi::errors::RequestErrors;
 use self::openapi::proto;
 use self::openapi::schemas::schema_union;
 pub(crate) use self::rejections::describe_rejected_request;
+use self::reply::HttpResult;
 pub(crate) use self::reply::{ErrorCode, HttpError};
 use crate::codec::{self, RequestOrigin, ToProto};
 use crate::{auth, inspect};
@@ -253,10 +254,7 @@ struct Readiness {
         (status = 503, description = "The node is not ready.", body = Readiness),
     ),
 )]
-pub(crate) async fn handle_readiness_probe(
-    State(node): State<Arc<Node>>,
-    request: Request,
-) -> Result<Response, HttpError> {
+async fn handle_readiness_probe(State(node): State<Arc<Node>>, request: Request) -> HttpResult {
     let quorums = if uri::is_quorum_check_requested(request.uri())? {
         node.reports.partition_availability()
     } else {
@@ -290,14 +288,9 @@ fn readiness_response(serving: Serving, quorums: Option<Quorums>) -> Response {
         (status = 200, description = "The status.", body = proto::NodeReport),
     ),
 )]
-pub(crate) async fn handle_node_status(
-    State(node): State<Arc<Node>>,
-    request: Request,
-) -> Json<NodeReport> {
-    Json(
-        node.reports
-            .status_for_caller(auth::caller_from_extensions(request.extensions()).as_deref()),
-    )
+async fn handle_node_status(State(node): State<Arc<Node>>, request: Request) -> Json<NodeReport> {
+    let caller = auth::caller_from_extensions(request.extensions());
+    Json(node.reports.status_for_caller(caller.as_deref()))
 }
 
 /// Returns the cluster overview, including recent load history.
@@ -312,10 +305,7 @@ pub(crate) async fn handle_node_status(
         (status = 200, description = "The overview.", body = proto::Overview),
     ),
 )]
-async fn handle_cluster_overview(
-    State(node): State<Arc<Node>>,
-    request: Request,
-) -> Result<Response, HttpError> {
+async fn handle_cluster_overview(State(node): State<Arc<Node>>, request: Request) -> HttpResult {
     let selected = uri::parse_single_param(request.uri(), "node")?.unwrap_or_default();
     let request = coterie_proto::v1::OverviewRequest { include_history: true, node: selected };
     Ok(Json(node.reports.cluster_overview(&request).await).into_response())
@@ -336,10 +326,7 @@ async fn handle_cluster_overview(
         (status = 409, description = "The stop is not safe.", body = proto::StopCheck),
     ),
 )]
-async fn handle_stop_check(
-    State(node): State<Arc<Node>>,
-    request: Request,
-) -> Result<Response, HttpError> {
+async fn handle_stop_check(State(node): State<Arc<Node>>, request: Request) -> HttpResult {
     let check_request = uri::parse_stop_check_query(request.uri())?;
     let check = node.reports.check_stop(&check_request).await?;
     let status = if check.safe { StatusCode::OK } else { StatusCode::CONFLICT };
@@ -363,10 +350,7 @@ schema_union!(
         (status = 200, description = "The ring, or with `key`, its replicas.", body = RingOrOwners),
     ),
 )]
-pub(crate) async fn handle_ring_request(
-    State(node): State<Arc<Node>>,
-    request: Request,
-) -> Result<Response, HttpError> {
+async fn handle_ring_request(State(node): State<Arc<Node>>, request: Request) -> HttpResult {
     let Some((key, options)) = uri::parse_ring_query(request.uri())? else {
         return Ok(Json(node.reports.ring_view()).into_response());
     };
@@ -392,15 +376,10 @@ pub(crate) async fn handle_ring_request(
         (status = 200, description = "The copies.", body = proto::InspectResponse),
     ),
 )]
-async fn handle_inspect_request(
-    State(node): State<Arc<Node>>,
-    request: Request,
-) -> Result<Response, HttpError> {
+async fn handle_inspect_request(State(node): State<Arc<Node>>, request: Request) -> HttpResult {
     let inspect_request = uri::parse_inspect_query(request.uri())?;
-    let origin = RequestOrigin {
-        caller: auth::caller_from_extensions(request.extensions()),
-        ..RequestOrigin::default()
-    };
+    let caller = auth::caller_from_extensions(request.extensions());
+    let origin = RequestOrigin { caller, ..RequestOrigin::default() };
     Ok(Json(inspect::inspect(&node, inspect_request, origin).await?).into_response())
 }
 
@@ -412,9 +391,7 @@ async fn handle_inspect_request(
         (status = 200, description = "The transfers.", body = proto::TransfersResponse),
     ),
 )]
-pub(crate) async fn handle_transfers_request(
-    State(node): State<Arc<Node>>,
-) -> Result<Response, HttpError> {
+async fn handle_transfers_request(State(node): State<Arc<Node>>) -> HttpResult {
     Ok(Json(node.ring.transfer_progress()?).into_response())
 }
 
@@ -427,10 +404,7 @@ pub(crate) async fn handle_transfers_request(
         )),
     ),
 )]
-pub(crate) async fn handle_metrics_scrape(
-    State(node): State<Arc<Node>>,
-    headers: HeaderMap,
-) -> Response {
+async fn handle_metrics_scrape(State(node): State<Arc<Node>>, headers: HeaderMap) -> Response {
     let format = metrics_content_type(&headers);
     let text = node.reports.metrics_text();
     let text = if format == OPEN_METRICS { text } else { to_prometheus_text(&text) };

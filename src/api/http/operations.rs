@@ -6,17 +6,16 @@
 //! With `op=write-batch`, the same body is one atomic write.
 
 use std::fmt::Display;
-use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 use bytes::Bytes;
 use coterie_core::kv::request::BatchWrite;
-use coterie_core::kv::{Operation, Reply, RequestError, RequestOptions};
+use coterie_core::kv::{Operation, Reply, RequestError};
 use coterie_core::shard::command::Action;
-use coterie_core::types::{Key, from_hex};
+use coterie_core::types::Key;
 use coterie_node::config::Limits;
 use coterie_node::frontend::admission::check_item_count;
 use coterie_node::frontend::batch::{
@@ -35,10 +34,10 @@ use crate::http::kv;
 use crate::http::openapi::schemas::schema_union;
 use crate::http::record::{FieldOperationBody, UpdateBody};
 use crate::http::reply::{
-    CONTEXT_HEADER, FailedCondition, HttpError, KeyBody, KeyResponse, KeyResult,
+    CONTEXT_HEADER, FailedCondition, HttpResult, KeyBody, KeyResponse, KeyResult,
 };
 use crate::http::uri::{self, AllowedParams};
-use crate::{auth, batch, error, record, write_batch};
+use crate::{batch, error, record, write_batch};
 
 /// The value of the `op` parameter that selects a batch.
 pub(crate) const BATCH_OP: &str = "batch";
@@ -200,12 +199,8 @@ impl BatchOperation {
                 single_operation(parse_key(key, key_hex)?, Action::Append(value), parse_ttl(ttl)?)?
             }
             BatchOperation::GetAndSet { key, key_hex, value, value_hex, ttl } => {
-                let value = parse_text_or_hex_value(value, value_hex)?;
-                single_operation(
-                    parse_key(key, key_hex)?,
-                    Action::GetAndSet(value),
-                    parse_ttl(ttl)?,
-                )?
+                let action = Action::GetAndSet(parse_text_or_hex_value(value, value_hex)?);
+                single_operation(parse_key(key, key_hex)?, action, parse_ttl(ttl)?)?
             }
         })
     }
@@ -215,10 +210,7 @@ impl BatchOperation {
 pub(crate) fn parse_text_or_hex_key(text: Option<String>, digits: Option<String>) -> Result<Key> {
     match (text, digits) {
         (Some(text), None) => Ok(Key::from(text)),
-        (None, Some(digits)) => {
-            let key = from_hex(&digits).map(|bytes| Key::new(&bytes));
-            key.ok_or_else(|| invalid("key_hex", "must be an even number of hexadecimal digits"))
-        }
+        (None, Some(digits)) => Ok(Key::new(&body::parse_hex("key_hex", &digits)?)),
         _ => Err(invalid("key", "exactly one of key and key_hex is required")),
     }
 }
@@ -227,11 +219,7 @@ pub(crate) fn parse_text_or_hex_key(text: Option<String>, digits: Option<String>
 fn parse_text_or_hex_value(text: Option<String>, digits: Option<String>) -> Result<Bytes> {
     match (text, digits) {
         (Some(text), None) => Ok(Bytes::from(text)),
-        (None, Some(digits)) => {
-            let value = from_hex(&digits).map(Bytes::from);
-            value
-                .ok_or_else(|| invalid("value_hex", "must be an even number of hexadecimal digits"))
-        }
+        (None, Some(digits)) => body::parse_hex("value_hex", &digits),
         _ => Err(invalid("value", "exactly one of value and value_hex is required")),
     }
 }
@@ -289,11 +277,7 @@ fn parse_operations<T>(
 }
 
 /// Executes the kind of batch that the `op` parameter selects.
-pub(crate) async fn handle_batch_request(
-    node: &Node,
-    parts: &Parts,
-    body: Body,
-) -> Result<Response, HttpError> {
+pub(crate) async fn handle_batch_request(node: &Node, parts: &Parts, body: Body) -> HttpResult {
     let is_atomic =
         *uri::lookup_op_param(&parts.uri, &[(BATCH_OP, false), (WRITE_BATCH_OP, true)])?;
     if is_atomic {
@@ -304,14 +288,12 @@ pub(crate) async fn handle_batch_request(
 }
 
 /// Executes an atomic batch and responds with its receipt.
-async fn run_write_batch(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
-    let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
-    let options = uri::parse_query(WRITE_BATCH_QUERY, &parts.uri, node.limits())?.options;
+async fn run_write_batch(node: &Node, parts: &Parts, body: Body) -> HttpResult {
+    let keyspace = Some(uri::parse_keyspace_path(parts.uri.path())?);
+    let options = uri::parse_request(WRITE_BATCH_QUERY, keyspace, parts, node.limits())?.options;
     let unsupported = ["if-match", "if-none-match", CONTEXT_HEADER];
     condition::reject_single_key_headers(&parts.headers, &unsupported, WRITE_BATCH_QUERY.name)?;
     let options = condition::apply_write_headers(&parts.headers, options)?;
-    let caller = auth::caller_from_extensions(&parts.extensions);
-    let options = RequestOptions { keyspace, caller, ..options };
     let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
     let request = write_batch::build_request(parse_write_batch(&body, node.limits())?, options)?;
     let executed = kv::execute(node, request).await?;
@@ -320,13 +302,11 @@ async fn run_write_batch(node: &Node, parts: &Parts, body: Body) -> Result<Respo
 }
 
 /// Executes independent operations and responds with one result for each.
-async fn run_batch(node: &Node, parts: &Parts, body: Body) -> Result<Response, HttpError> {
-    let keyspace = Some(Arc::from(uri::parse_keyspace_path(parts.uri.path())?));
-    let options = uri::parse_query(BATCH_QUERY, &parts.uri, node.limits())?.options;
+async fn run_batch(node: &Node, parts: &Parts, body: Body) -> HttpResult {
+    let keyspace = Some(uri::parse_keyspace_path(parts.uri.path())?);
+    let options = uri::parse_request(BATCH_QUERY, keyspace, parts, node.limits())?.options;
     condition::reject_single_key_headers(&parts.headers, SINGLE_KEY_HEADERS, "a batch")?;
     let options = condition::apply_write_headers(&parts.headers, options)?;
-    let caller = auth::caller_from_extensions(&parts.extensions);
-    let options = RequestOptions { keyspace, caller, ..options };
     let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
     let to_item = |(key, operation)| BatchItem { key, operation, rejection: None };
     let items = parse_batch(&body, node.limits())?.into_iter().map(to_item).collect();
@@ -356,17 +336,15 @@ impl BatchEncoder for JsonEncoder {
     }
 
     fn encode_error(key: &Key, error: &BatchItemError) -> String {
-        let status = match error {
-            BatchItemError::Request(error) => error::status_codes(error).1,
+        let (status, condition) = match error {
+            BatchItemError::Request(error) => {
+                (error::status_codes(error).1, FailedCondition::from_error(error))
+            }
             BatchItemError::TimedOutWaiting | BatchItemError::TimedOutRunning { .. } => {
-                StatusCode::GATEWAY_TIMEOUT
+                (StatusCode::GATEWAY_TIMEOUT, None)
             }
         };
         let v1::Error { message, code, retry_after_ms, .. } = batch::item_error_to_proto(error);
-        let condition = match error {
-            BatchItemError::Request(error) => FailedCondition::from_error(error),
-            _ => None,
-        };
         let key = KeyBody::from(key);
         encode_result(&BatchFailure {
             status: status.as_u16(),

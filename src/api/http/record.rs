@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use coterie_core::kv::Operation;
 use coterie_core::time::ttl::Ttl;
-use coterie_core::types::{from_hex, hex};
+use coterie_core::types::hex;
 use coterie_core::version::fields::{FieldValue, Fields};
 use coterie_node::config::Limits;
 use coterie_proto::v1::field_operation::Action;
@@ -15,7 +14,7 @@ use utoipa::ToSchema;
 
 use crate::batch;
 use crate::codec::{Result, invalid};
-use crate::http::body::{JsonObject, exactly_one};
+use crate::http::body::{JsonObject, exactly_one, parse_hex};
 use crate::record::{to_text, update_operation};
 
 /// The expected form of an update, appended to parse errors.
@@ -78,14 +77,10 @@ pub(crate) struct FieldOperationBody {
 impl FieldOperationBody {
     /// Converts the operation at `index` to the message that the gRPC service would receive.
     fn into_proto(self, index: usize) -> Result<v1::FieldOperation> {
-        let parse_hex = |digits: String| {
-            let problem = "must be an even number of hexadecimal digits";
-            from_hex(&digits).map(Bytes::from).ok_or_else(|| invalid("set_hex", problem))
-        };
         let to_set = |elements| v1::FieldElements { elements };
         let actions = [
             self.set.map(Action::Set),
-            self.set_hex.map(parse_hex).transpose()?.map(Action::SetBytes),
+            self.set_hex.map(|hex| parse_hex("set_hex", &hex)).transpose()?.map(Action::SetBytes),
             self.increment.map(Action::Increment),
             self.add_elements.map(to_set).map(Action::AddElements),
             self.remove_elements.map(to_set).map(Action::RemoveElements),
@@ -145,6 +140,7 @@ pub(crate) fn fields_to_json(fields: Fields) -> BTreeMap<String, FieldBody> {
 mod tests {
     use std::collections::BTreeSet;
 
+    use bytes::Bytes;
     use coterie_core::version::fields::{FieldAction, FieldOperation};
 
     use super::*;

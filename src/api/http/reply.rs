@@ -32,7 +32,7 @@ pub(crate) const EXPIRES_AT_HEADER: HeaderName = HeaderName::from_static("x-cote
 pub(crate) const CONTEXT_HEADER: &str = "x-coterie-context";
 
 /// An error response. Only `condition_failed` has the fields that describe the key's current state.
-#[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
 #[schema(as = ErrorResponse)]
 pub(crate) struct HttpError {
     /// A message for humans. Its wording may change.
@@ -60,16 +60,7 @@ impl HttpError {
     /// Creates an error without an `outcome` field, for a failure that does not involve any
     /// replica.
     pub(crate) fn new(status: StatusCode, code: &'static str, message: String) -> Self {
-        HttpError {
-            status,
-            code,
-            message,
-            outcome: None,
-            session_start_ms: None,
-            condition: None,
-            leader: None,
-            retry_after: None,
-        }
+        HttpError { status, code, message, ..HttpError::default() }
     }
 
     /// Sets the client address of the shard's leader, which the error response reports in a
@@ -79,6 +70,9 @@ impl HttpError {
         HttpError { leader: leader.map(Box::new), ..self }
     }
 }
+
+/// Result of an HTTP handler.
+pub(crate) type HttpResult<T = Response> = Result<T, HttpError>;
 
 /// Details of a failed condition: the operation that failed, and the current state of its key.
 #[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]

@@ -10,10 +10,12 @@
 //! ignored, the request would silently get a different guarantee than the caller intended.
 
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::Query;
 use axum::http::Uri;
+use axum::http::request::Parts;
 use bytes::Bytes;
 use coterie_core::kv::{Guarantee, IntegerBounds, QuorumSize, RequestError, RequestOptions};
 use coterie_core::listing::MAX_LIST_ROWS;
@@ -28,8 +30,8 @@ use coterie_proto::v1;
 use percent_encoding::percent_decode_str;
 
 use crate::codec::{self, Result, invalid};
-use crate::deadline;
 use crate::elements::IdBounds;
+use crate::{auth, deadline};
 
 /// The query parameters that one kind of request accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -216,6 +218,19 @@ pub(crate) fn parse_query(spec: AllowedParams, uri: &Uri, limits: &Limits) -> Re
     Ok(params)
 }
 
+/// Parses the query of a request to `keyspace`. The options include the keyspace and the caller.
+pub(crate) fn parse_request(
+    spec: AllowedParams,
+    keyspace: Option<String>,
+    parts: &Parts,
+    limits: &Limits,
+) -> Result<QueryParams> {
+    let mut query = parse_query(spec, &parts.uri, limits)?;
+    query.options.keyspace = keyspace.map(Arc::from);
+    query.options.caller = auth::caller_from_extensions(&parts.extensions);
+    Ok(query)
+}
+
 /// Looks up the request's `op` query parameter in `operations`, a table of operation names, and
 /// returns the value stored for that name.
 pub(crate) fn lookup_op_param<'a, T>(uri: &Uri, operations: &'a [(&str, T)]) -> Result<&'a T> {
@@ -262,20 +277,16 @@ pub(crate) fn parse_ring_query(uri: &Uri) -> Result<Option<(Bytes, RequestOption
     let named = |param_name: &str| {
         pairs.iter().find(|(name, _)| name == param_name).map(|(_, value)| value)
     };
-    match (pairs.len(), named("key"), named("keyspace")) {
-        (0, ..) => Ok(None),
-        (1, Some(_), None) => Ok(Some((bytes_param(uri, "key"), RequestOptions::default()))),
-        (2, Some(_), Some(keyspace)) => {
-            let keyspace = Some(keyspace.as_str().into());
-            Ok(Some((
-                bytes_param(uri, "key"),
-                RequestOptions { keyspace, ..RequestOptions::default() },
-            )))
-        }
+    let keyspace = match (pairs.len(), named("key"), named("keyspace")) {
+        (0, ..) => return Ok(None),
+        (1, Some(_), None) => None,
+        (2, Some(_), Some(keyspace)) => Some(keyspace.as_str().into()),
         _ => {
-            Err(invalid("query", "/v1/admin/ring accepts only ?key=KEY or ?key=KEY&keyspace=NAME"))
+            let problem = "/v1/admin/ring accepts only ?key=KEY or ?key=KEY&keyspace=NAME";
+            return Err(invalid("query", problem));
         }
-    }
+    };
+    Ok(Some((bytes_param(uri, "key"), RequestOptions { keyspace, ..RequestOptions::default() })))
 }
 
 /// Parses the query of `/v1/admin/inspect`.
@@ -393,14 +404,12 @@ fn parse_integer(name: &'static str, value: &str) -> Result<i64> {
 }
 
 fn parse_consistency(value: &str) -> Result<v1::Consistency> {
-    match value {
-        "linearizable" => Ok(v1::Consistency::Linearizable),
-        "lease" => Ok(v1::Consistency::Lease),
-        "stale" => Ok(v1::Consistency::Stale),
-        _ => {
+    match v1::Consistency::named(value) {
+        v1::Consistency::Unspecified => {
             let hint = "use linearizable, lease or stale";
             Err(invalid("consistency", format!("unknown consistency {value:?}; {hint}")))
         }
+        consistency => Ok(consistency),
     }
 }
 
@@ -470,17 +479,13 @@ pub(crate) struct KeyPath {
 pub(crate) fn parse_key_path(path: &str) -> Result<KeyPath> {
     let Some(rest) = path.strip_prefix(KEYSPACES_PREFIX) else {
         let raw = path.strip_prefix(DEFAULT_KEYSPACE_PREFIX).unwrap_or_default();
-        return Ok(KeyPath {
-            keyspace: None,
-            key: Key::new(&decode_path_component("key", raw, "/kv/{key}")?),
-        });
+        let key = Key::new(&decode_path_component("key", raw, "/kv/{key}")?);
+        return Ok(KeyPath { keyspace: None, key });
     };
     let (keyspace, key) = rest.split_once('/').unwrap_or((rest, ""));
     let keyspace = Some(decode_keyspace(keyspace, "/v1/kv/{keyspace}/{key}")?);
-    Ok(KeyPath {
-        keyspace,
-        key: Key::new(&decode_path_component("key", key, "/v1/kv/{keyspace}/{key}")?),
-    })
+    let key = Key::new(&decode_path_component("key", key, "/v1/kv/{keyspace}/{key}")?);
+    Ok(KeyPath { keyspace, key })
 }
 
 /// Parses `/v1/kv/{keyspace}`.

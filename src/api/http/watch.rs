@@ -10,7 +10,7 @@ use axum::Extension;
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{Method, header};
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 use bytes::Bytes;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::types::{Key, hex};
@@ -28,7 +28,7 @@ use crate::auth;
 use crate::codec::ToProto;
 use crate::http::openapi::proto;
 use crate::http::record::{FieldBody, fields_to_json};
-use crate::http::reply::{HttpError, ValueBody};
+use crate::http::reply::{HttpResult, ValueBody};
 use crate::http::uri;
 use crate::kv::{FlatEvent, QuorumEventDetails, format_mark};
 
@@ -45,7 +45,7 @@ pub(crate) async fn handle_watch_request(
     parts: &Parts,
     keyspace: String,
     key: Option<Key>,
-) -> Result<Response, HttpError> {
+) -> HttpResult {
     let request = uri::parse_watch_query(&parts.uri, key)?;
     let keyspace = Some(Arc::from(keyspace));
     let caller = auth::caller_from_extensions(&parts.extensions);
@@ -211,23 +211,15 @@ impl WatchLine {
 
     fn from_message(message: WatchMessage) -> WatchLine {
         let WatchMessage { update: kind, token, is_partial } = message;
-        let partial = is_partial.then_some(true);
-        let to_bodies = |events: Vec<FlatEvent>| events.into_iter().map(EventBody::from).collect();
+        let changes = |events: Vec<FlatEvent>, token| {
+            let events = events.into_iter().map(EventBody::from).collect();
+            WatchLine::Changes { events, token, partial: is_partial.then_some(true) }
+        };
         match kind {
-            WatchUpdate::Changes(changes) => {
-                let events = to_bodies(FlatEvent::from_changes(changes));
-                WatchLine::Changes { events, token, partial }
-            }
-            WatchUpdate::Snapshot(rows) => WatchLine::Changes {
-                events: to_bodies(FlatEvent::from_snapshot(rows)),
-                token,
-                partial,
-            },
+            WatchUpdate::Changes(entries) => changes(FlatEvent::from_changes(entries), token),
+            WatchUpdate::Snapshot(rows) => changes(FlatEvent::from_snapshot(rows), token),
+            WatchUpdate::Rows(events) => changes(FlatEvent::from_quorum(events), token),
             WatchUpdate::SnapshotComplete => WatchLine::SnapshotComplete { token },
-            WatchUpdate::Rows(events) => {
-                let events = to_bodies(FlatEvent::from_quorum(events));
-                WatchLine::Changes { events, token, partial }
-            }
             WatchUpdate::Progress => {
                 WatchLine::Progress { token, mark: None, stalled_partitions: None }
             }
@@ -239,13 +231,11 @@ impl WatchLine {
             WatchUpdate::Lost(loss) => {
                 let LostWatchPosition { partition, position, oldest } = loss.position();
                 let shard = partition.0;
-                let position = position.0;
-                let oldest = oldest.0;
                 let error = format!(
                     "the watch cannot continue: {loss}; start a new watch with snapshot=true and \
                      without a resume token"
                 );
-                WatchLine::Lost { shard, position, oldest, token, error }
+                WatchLine::Lost { shard, position: position.0, oldest: oldest.0, token, error }
             }
             WatchUpdate::Ended(error) => WatchLine::from_error(&error, token),
         }

@@ -185,8 +185,8 @@ async fn matching_etag_returns_not_modified() {
 /// Parses the query of a POST to a key.
 fn parse_post_query(query: &str) -> Result<(PostOperation, uri::QueryParams)> {
     let uri = format!("/v1/kv/a/k{query}").parse().expect("a valid URI");
-    let (post, kind) = *uri::lookup_op_param(&uri, &POST_OPERATIONS)?;
-    Ok((post, uri::parse_query(kind, &uri, &Limits::default())?))
+    let post = *uri::lookup_op_param(&uri, &POST_OPERATIONS)?;
+    Ok((post, uri::parse_query(post.allowed_params(), &uri, &Limits::default())?))
 }
 
 #[test]
