@@ -16,7 +16,7 @@ use crate::cli::failure::{Failure, Result};
 use crate::cli::keyspace::{confirm_irreversible_action, find_unique};
 use crate::cli::login::{create_join_token, format_login_command, generate_join_token};
 use crate::cli::operator::select_node;
-use crate::cli::output::{OutputFormat, columns};
+use crate::cli::output::{columns, print_result};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum UserCommand {
@@ -146,11 +146,10 @@ pub(crate) struct DenyArgs {
 pub(crate) async fn run_user_command(
     cluster: &ClusterEndpoints,
     command: UserCommand,
-    out: OutputFormat,
 ) -> Result<()> {
     let change = async |name, create, grant, revoke| {
         let user = cluster.call(v1::ChangeUserRequest { name, create, grant, revoke }).await?;
-        out.print_result(|| json!(user), || format_user(&user))
+        print_result(json!(user), format_user(&user))
     };
     match command {
         UserCommand::Create { name, roles } => change(name, true, roles, vec![]).await,
@@ -162,20 +161,19 @@ pub(crate) async fn run_user_command(
         }
         UserCommand::List { name: None } => {
             let all = cluster.call(v1::ListUsersRequest {}).await?;
-            let table =
-                || columns!(&all.users, user => "NAME" name, "ROLES" (user.roles.join(", ")));
-            out.print_result(|| json!(all), table)
+            let table = columns!(&all.users, user => "NAME" name, "ROLES" (user.roles.join(", ")));
+            print_result(json!(all), table)
         }
         UserCommand::List { name: Some(name) } => {
             let users = cluster.call(v1::ListUsersRequest {}).await?.users;
             let user = find_unique("user", &name, users, |user| user.name == name)?;
-            out.print_result(|| json!(user), || format_user(&user))
+            print_result(json!(user), format_user(&user))
         }
         UserCommand::Drop(NameArg { name }) => {
             cluster.call(v1::DropUserRequest { name: name.clone() }).await?;
-            out.print_result(
-                || json!({ "dropped": name }),
-                || format!("dropped user {name} and their tokens"),
+            print_result(
+                json!({ "dropped": name }),
+                format!("dropped user {name} and their tokens"),
             )
         }
     }
@@ -184,11 +182,10 @@ pub(crate) async fn run_user_command(
 pub(crate) async fn run_role_command(
     cluster: &ClusterEndpoints,
     command: RoleCommand,
-    out: OutputFormat,
 ) -> Result<()> {
     let change = async |name, create, grant, revoke| {
         let role = cluster.call(v1::ChangeRoleRequest { name, create, grant, revoke }).await?;
-        out.print_result(|| json!(role), || format_role(&role))
+        print_result(json!(role), format_role(&role))
     };
     match command {
         RoleCommand::Create(NameArg { name }) => change(name, true, vec![], vec![]).await,
@@ -200,20 +197,19 @@ pub(crate) async fn run_role_command(
         }
         RoleCommand::List { name: None } => {
             let all = cluster.call(v1::ListRolesRequest {}).await?;
-            let table = || {
-                columns!(&all.roles, role => "NAME" name, "PERMISSIONS" (format_grants(role)),
-                    "NOTES" (if role.built_in { "built-in" } else { "" }))
-            };
-            out.print_result(|| json!(all), table)
+            let table = columns!(&all.roles, role => "NAME" name,
+                "PERMISSIONS" (format_grants(role)),
+                "NOTES" (if role.built_in { "built-in" } else { "" }));
+            print_result(json!(all), table)
         }
         RoleCommand::List { name: Some(name) } => {
             let roles = cluster.call(v1::ListRolesRequest {}).await?.roles;
             let role = find_unique("role", &name, roles, |role| role.name == name)?;
-            out.print_result(|| json!(role), || format_role(&role))
+            print_result(json!(role), format_role(&role))
         }
         RoleCommand::Drop(NameArg { name }) => {
             cluster.call(v1::DropRoleRequest { name: name.clone() }).await?;
-            out.print_result(|| json!({ "dropped": name }), || format!("dropped {name}"))
+            print_result(json!({ "dropped": name }), format!("dropped {name}"))
         }
     }
 }
@@ -221,31 +217,28 @@ pub(crate) async fn run_role_command(
 pub(crate) async fn run_token_command(
     cluster: &ClusterEndpoints,
     command: TokenCommand,
-    out: OutputFormat,
 ) -> Result<()> {
     let drop = async |id| cluster.call(v1::DropTokenRequest { id }).await;
     let create = async |user, ttl_ms, login| {
         let created = cluster.call(v1::CreateTokenRequest { user, ttl_ms, login }).await?;
         let trust_option =
             if login { ca_verification_flag(cluster.first_node()).await? } else { None };
-        let text = || match login {
+        let text = match login {
             true => format_login_command(cluster.first_node(), trust_option, &created.secret),
             false => created.secret.clone(),
         };
-        out.print_result(|| json!(created), text)
+        print_result(json!(created), text)
     };
     match command {
         TokenCommand::Create { join: true, nodes, .. }
-        | TokenCommand::Create { user: None, nodes, .. } => {
-            create_join_token(cluster, nodes, out).await
-        }
+        | TokenCommand::Create { user: None, nodes, .. } => create_join_token(cluster, nodes).await,
         TokenCommand::Create { user: Some(user), expires, login, .. } => {
             let ttl_ms = expires.and_then(|expires| u64::try_from(expires.as_millis()).ok());
             create(user, ttl_ms, login).await
         }
         TokenCommand::Generate => {
             let token = generate_join_token();
-            out.print_result(|| json!({ "token": token }), || token.clone())
+            print_result(json!({ "token": token }), &token)
         }
         TokenCommand::List { user } => {
             let mut tokens = cluster.call(v1::ListTokensRequest {}).await?.tokens;
@@ -256,14 +249,11 @@ pub(crate) async fn run_token_command(
                 find_unique("user", &name, users, |user| user.name == name)?;
             }
             let now_ms = SystemEnv::new().wall_ms();
-            out.print_result(
-                || json!({ "tokens": tokens }),
-                || format_tokens_table(&tokens, now_ms),
-            )
+            print_result(json!({ "tokens": tokens }), format_tokens_table(&tokens, now_ms))
         }
         TokenCommand::Drop { id } => {
             drop(id.clone()).await?;
-            out.print_result(|| json!({ "dropped": id }), || format!("dropped {id}"))
+            print_result(json!({ "dropped": id }), format!("dropped {id}"))
         }
         TokenCommand::Rotate { id } => {
             let tokens = cluster.call(v1::ListTokensRequest {}).await?.tokens;
@@ -286,7 +276,6 @@ pub(crate) async fn update_deny_list(
     cluster: &ClusterEndpoints,
     args: DenyArgs,
     allow: bool,
-    out: OutputFormat,
 ) -> Result<()> {
     let DenyArgs { kind, name, member } = args;
     let (member, _) = select_node(cluster, member.as_deref()).await?;
@@ -297,26 +286,19 @@ pub(crate) async fn update_deny_list(
         true => "is allowed again",
         false => "is denied; repeat this command on every other node",
     };
-    let json = || json!({ "node": node, "kind": kind, "name": name, "denied": !allow });
-    out.print_result(json, || format!("{node}: {kind} {name} {state}"))
+    let json = json!({ "node": node, "kind": kind, "name": name, "denied": !allow });
+    print_result(json, format!("{node}: {kind} {name} {state}"))
 }
 
-pub(crate) async fn print_current_user(
-    cluster: &ClusterEndpoints,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn print_current_user(cluster: &ClusterEndpoints) -> Result<()> {
     let user = cluster.call(v1::WhoAmIRequest {}).await?;
     let no_user = "no user: you are authenticated as a node, or authentication is disabled";
-    let text = || if user.name.is_empty() { no_user.to_owned() } else { format_user(&user) };
-    out.print_result(|| json!(user), text)
+    let text = if user.name.is_empty() { no_user.to_owned() } else { format_user(&user) };
+    print_result(json!(user), text)
 }
 
 /// Enables authentication and permission checks on all nodes. This cannot be undone.
-pub(crate) async fn enable_authentication(
-    cluster: &ClusterEndpoints,
-    yes: bool,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn enable_authentication(cluster: &ClusterEndpoints, yes: bool) -> Result<()> {
     let error_prefix = "authentication was not enabled";
     let v1::User { name, roles } = cluster.call(v1::WhoAmIRequest {}).await?;
     if !roles.iter().any(|role| role == ADMIN_ROLE) {
@@ -332,10 +314,7 @@ pub(crate) async fn enable_authentication(
         confirm_irreversible_action(&prompt, &name, error_prefix)?;
     }
     cluster.call(v1::EnableAuthRequest {}).await?;
-    out.print_result(
-        || json!({ "enforced": true }),
-        || "authentication is enabled on all nodes".to_owned(),
-    )
+    print_result(json!({ "enforced": true }), "authentication is enabled on all nodes")
 }
 
 impl GrantArgs {

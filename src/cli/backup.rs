@@ -14,7 +14,7 @@ use serde_json::json;
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::duration_arg::positive_duration;
 use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
-use crate::cli::output::{self, OutputFormat, columns};
+use crate::cli::output::{self, columns, print_result};
 
 /// How often `backup schedule --wait` repeats its request.
 const SCHEDULE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -138,11 +138,7 @@ pub(crate) struct RestoreArgs {
     abort: bool,
 }
 
-pub(crate) async fn run(
-    cluster: &ClusterEndpoints,
-    command: BackupCommand,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn run(cluster: &ClusterEndpoints, command: BackupCommand) -> Result<()> {
     match command {
         BackupCommand::Create { destination, scope, incremental, name } => {
             let name = name.unwrap_or_default();
@@ -154,26 +150,18 @@ pub(crate) async fn run(
                 incremental,
                 ..backup_request_for_action(v1::BackupAction::Create)
             };
-            run_job_to_completion(cluster, request, "wrote", out).await
+            run_job_to_completion(cluster, request, "wrote").await
         }
         BackupCommand::List(location) => {
-            let request = v1::ListBackupsRequest { destination: location.source.clone() };
-            let backups = match location.offline {
-                true => with_offline_repository(location, BackupRepository::check_backups)
-                    .await?
-                    .into_values()
-                    .collect(),
-                false => {
-                    cluster
-                        .client()?
-                        .admin()
-                        .send(request)
-                        .await
-                        .map_err(admin_error_to_failure)?
-                        .backups
-                }
+            let backups = if location.offline {
+                let found = with_offline_repository(location, BackupRepository::check_backups);
+                found.await?.into_values().collect()
+            } else {
+                let request = v1::ListBackupsRequest { destination: location.source };
+                let listed = cluster.client()?.admin().send(request).await;
+                listed.map_err(admin_error_to_failure)?.backups
             };
-            out.print_result(|| json!({ "backups": backups }), || format_backups_table(&backups))
+            print_result(json!({ "backups": backups }), format_backups_table(&backups))
         }
         BackupCommand::Verify { location, name } => {
             let name = name.unwrap_or_default();
@@ -181,19 +169,19 @@ pub(crate) async fn run(
                 let now_ms = SystemEnv::new().wall_ms();
                 let verify = move |repository: &BackupRepository| repository.verify(&name, now_ms);
                 let progress = with_offline_repository(location, verify).await?;
-                return print_job_result(&progress, "read", out);
+                return print_job_result(&progress, "read");
             }
             let request = v1::BackupRequest {
                 destination: location.source,
                 name,
                 ..backup_request_for_action(v1::BackupAction::Verify)
             };
-            run_job_to_completion(cluster, request, "read", out).await
+            run_job_to_completion(cluster, request, "read").await
         }
         BackupCommand::Delete { source: destination, name } => {
             let request = v1::DeleteBackupRequest { destination, name: name.clone() };
             cluster.call(request).await?;
-            out.print_result(|| json!({ "deleted": name }), || format!("deleted {name}"))
+            print_result(json!({ "deleted": name }), format!("deleted {name}"))
         }
         BackupCommand::Schedule(args) => {
             let interval_ms = args.every.map_or(0, |every| every.as_millis());
@@ -215,10 +203,7 @@ pub(crate) async fn run(
                     result => break result?.schedules,
                 }
             };
-            out.print_result(
-                || json!({ "schedules": schedules }),
-                || format_schedules_table(&schedules),
-            )
+            print_result(json!({ "schedules": schedules }), format_schedules_table(&schedules))
         }
     }
 }
@@ -232,11 +217,7 @@ fn backup_request_for_action(action: v1::BackupAction) -> v1::BackupRequest {
     v1::BackupRequest { action: action.into(), ..v1::BackupRequest::default() }
 }
 
-pub(crate) async fn restore(
-    cluster: &ClusterEndpoints,
-    args: RestoreArgs,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn restore(cluster: &ClusterEndpoints, args: RestoreArgs) -> Result<()> {
     if args.abort {
         let keyspaces = args.scope.keyspaces;
         let request = v1::BackupRequest {
@@ -245,9 +226,9 @@ pub(crate) async fn restore(
         };
         let mut operation = cluster.client()?.admin().run_backup(request);
         while !operation.next().await.map_err(admin_error_to_failure)?.done {}
-        return out.print_result(
-            || json!({ "aborted": keyspaces }),
-            || format!("aborted the restore of {}", keyspaces.join(", ")),
+        return print_result(
+            json!({ "aborted": keyspaces }),
+            format!("aborted the restore of {}", keyspaces.join(", ")),
         );
     }
     let request = v1::BackupRequest {
@@ -263,7 +244,7 @@ pub(crate) async fn restore(
         ..backup_request_for_action(v1::BackupAction::Restore)
     };
     let verb = if args.users { "restored users and roles of" } else { "restored" };
-    run_job_to_completion(cluster, request, verb, out).await
+    run_job_to_completion(cluster, request, verb).await
 }
 
 /// Opens the backup repository directly from this machine and runs `action` on it.
@@ -289,7 +270,6 @@ async fn run_job_to_completion(
     cluster: &ClusterEndpoints,
     request: v1::BackupRequest,
     verb: &str,
-    out: OutputFormat,
 ) -> Result<()> {
     let restores_rows = request.action() == v1::BackupAction::Restore && !request.users_only;
     // Add all live members to the client's list of endpoints, so that the client can fail over to
@@ -322,14 +302,14 @@ async fn run_job_to_completion(
             progress.name
         ));
     }
-    print_job_result(&progress, verb, out)
+    print_job_result(&progress, verb)
 }
 
 fn admin_error_to_failure(error: ClientError) -> Failure {
     Failure::from_client_error(error, RequestKind::Admin)
 }
 
-fn print_job_result(progress: &v1::BackupProgress, verb: &str, out: OutputFormat) -> Result<()> {
+fn print_job_result(progress: &v1::BackupProgress, verb: &str) -> Result<()> {
     if !progress.note.is_empty() {
         output::print_diagnostic(format_args!("note: {}", progress.note));
     }
@@ -339,7 +319,7 @@ fn print_job_result(progress: &v1::BackupProgress, verb: &str, out: OutputFormat
             format!("{verb} {}: {} rows, {}", progress.name, progress.row_count, human_size(bytes))
         }
     };
-    out.print_result(|| json!(progress), || text)
+    print_result(json!(progress), text)
 }
 
 fn format_backups_table(backups: &[v1::Backup]) -> String {

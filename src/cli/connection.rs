@@ -32,7 +32,7 @@ use tonic::Request;
 use tonic::transport::Endpoint;
 
 use crate::cli::credentials::{CredentialStore, SavedLogin};
-use crate::cli::failure::{Failure, RequestKind, Result};
+use crate::cli::failure::{ActionContext, Failure, RequestKind, Result};
 
 /// Options for verifying nodes and authenticating to them.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -200,18 +200,13 @@ pub(crate) fn init_security(args: &SecurityArgs, login: SavedLogin) -> Result<()
     })?;
     // Precedence: --token-file, then COTERIE_TOKEN, then the saved login.
     let token = match (token_file, std::env::var("COTERIE_TOKEN")) {
-        (Some(file), _) => {
-            let read = fs::read_to_string(&file);
-            read.map_err(Failure::with_action_context(format!(
-                "read the token file {}",
-                file.display()
-            )))?
-        }
+        (Some(file), _) => fs::read_to_string(&file)
+            .or_cannot(format!("read the token file {}", file.display()))?,
         (None, Ok(token)) if !token.is_empty() => token,
         _ => login.token,
     };
     let token = (!token.is_empty()).then(|| bearer_token(&token)).transpose();
-    let token = token.map_err(|error| Failure::from_client_error(error, RequestKind::Read))?;
+    let token = token.map_err(Failure::from_read)?;
     SECURITY.get_or_init(|| ClientSecurity { ca, tls, token, cluster: ClusterPin::default() });
     Ok(())
 }
@@ -222,10 +217,8 @@ pub(crate) fn init_security(args: &SecurityArgs, login: SavedLogin) -> Result<()
 /// The flag is `--ca-fingerprint` if the node presents its CA certificate, and `--ca` otherwise.
 pub(crate) async fn ca_verification_flag(node: &str) -> Result<Option<String>> {
     let Some(ca) = client_security().ca else { return Ok(None) };
-    let fingerprint = certificate_file_fingerprint(&ca)
-        .map_err(Failure::with_action_context("read the --ca file"))?;
-    let tls = pinned::pinned_client_config(fingerprint)
-        .map_err(Failure::with_action_context("configure TLS"))?;
+    let fingerprint = certificate_file_fingerprint(&ca).or_cannot("read the --ca file")?;
+    let tls = pinned::pinned_client_config(fingerprint).or_cannot("configure TLS")?;
     Ok(Some(match fetch_ca_certs(node, Some(tls)).await {
         Some(_) => format!("--ca-fingerprint {fingerprint}"),
         None => format!("--ca {}", ca.display()),
@@ -365,7 +358,7 @@ impl ClusterEndpoints {
             self.timeout.into_iter().fold(client.nodes(&self.nodes), ClientBuilder::timeout);
         let ClientSecurity { tls, cluster, .. } = client_security();
         let client = connect_with(client, tls, token, cluster);
-        client.map_err(|error| Failure::from_client_error(error, RequestKind::Read))
+        client.map_err(Failure::from_read)
     }
 
     /// Sends an admin request to each listed node in turn until one responds.
@@ -521,8 +514,7 @@ pub(crate) fn authenticated_request<T>(message: T, timeout: Option<Duration>) ->
 pub(crate) fn grpc_endpoint(node: &str) -> Result<Endpoint> {
     let security = client_security();
     let sends_plaintext_token = security.token.is_some() && security.tls.is_none();
-    let node = validate_address(node, sends_plaintext_token)
-        .map_err(|error| Failure::from_client_error(error, RequestKind::Read))?;
+    let node = validate_address(node, sends_plaintext_token).map_err(Failure::from_read)?;
     let endpoint = Endpoint::from_shared(format!("http://{node}"));
     let endpoint = endpoint.expect("invariant: a validated host and port form a valid URI");
     Ok(endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(NODE_TIMEOUT_BACKSTOP))

@@ -9,7 +9,7 @@ use coterie_net::tls::key_dir::write_secret;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::cli::failure::{Failure, Result};
+use crate::cli::failure::{ActionContext, Failure, Result};
 
 const CREDENTIALS_FILE: &str = "credentials.toml";
 
@@ -95,9 +95,7 @@ impl CredentialStore {
         let path = self.0.join(CREDENTIALS_FILE);
         let text = match fs::read_to_string(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            text => {
-                text.map_err(Failure::with_action_context(format!("read {}", path.display())))?
-            }
+            text => text.or_cannot(format!("read {}", path.display()))?,
         };
         // Discard the parser's error, because it quotes the offending line, which may contain a
         // token.
@@ -131,7 +129,7 @@ impl CredentialStore {
         let path = self.0.join(name);
         let dir = DirBuilder::new().recursive(true).mode(0o700).create(&self.0);
         let written = dir.and_then(|()| write_secret(&path, text));
-        written.map_err(Failure::with_action_context(format!("write {}", path.display())))?;
+        written.or_cannot(format!("write {}", path.display()))?;
         Ok(path)
     }
 }

@@ -6,21 +6,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_client::{
-    ClientError, Condition, Consistency, GetAndSetResult, Level, Receipt, Ttl, Value as Found,
+    ClientError, Condition, Consistency, GetAndSetResult, Keyspace, Level, Receipt, Ttl,
+    Value as Found,
 };
 use coterie_core::types::Key;
 use coterie_primitives::DEFAULT_KEYSPACE_NAME;
 use coterie_proto::v1;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::duration_arg::positive_duration;
-use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
-use crate::cli::field_args::{FieldArgs, SetChange, split_argument};
+use crate::cli::failure::{ActionContext, CliExitCode, Failure, Result};
+use crate::cli::field_args::{FieldArgs, split_argument};
 use crate::cli::key_arg::KeyArg;
 use crate::cli::output::{
-    self, OutputFormat, format_receipt, key_json_field, key_response_json, print_receipt,
-    value_json_field,
+    self, format_receipt, key_json_field, key_response_json, print_result, value_json_field,
 };
 use crate::cli::row_format::fields_json;
 
@@ -50,24 +50,16 @@ pub(crate) enum DataCommand {
     AppendEntry(AppendEntryArgs),
 }
 
-pub(crate) async fn run(
-    cluster: &ClusterEndpoints,
-    command: DataCommand,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn run(cluster: &ClusterEndpoints, command: DataCommand) -> Result<()> {
     match command {
-        DataCommand::Put(args) if args.append => append(cluster, args, out).await,
-        DataCommand::Put(args) if args.print_previous => get_and_set(cluster, args, out).await,
-        DataCommand::Put(args) => put(cluster, args, out).await,
-        DataCommand::Get(args) if args.exists => {
-            check_exists(cluster, args.target, args.read, out).await
-        }
-        DataCommand::Get(args) => get(cluster, args, out).await,
-        DataCommand::Delete(args) => delete(cluster, args, out).await,
-        DataCommand::Expire(args) => expire(cluster, args, out).await,
-        DataCommand::Update(args) => update(cluster, args, out).await,
-        DataCommand::Increment(args) => increment(cluster, args, out).await,
-        DataCommand::AppendEntry(args) => append_entry(cluster, args, out).await,
+        DataCommand::Put(args) => put(cluster, args).await,
+        DataCommand::Get(args) if args.exists => check_exists(cluster, args).await,
+        DataCommand::Get(args) => get(cluster, args).await,
+        DataCommand::Delete(args) => delete(cluster, args).await,
+        DataCommand::Expire(args) => expire(cluster, args).await,
+        DataCommand::Update(args) => update(cluster, args).await,
+        DataCommand::Increment(args) => increment(cluster, args).await,
+        DataCommand::AppendEntry(args) => append_entry(cluster, args).await,
     }
 }
 
@@ -146,6 +138,14 @@ pub(crate) struct KeyArgs {
     key: KeyArg,
     #[command(flatten)]
     keyspace: KeyspaceArg,
+}
+
+impl KeyArgs {
+    /// Decodes the key, and returns it with a client for its keyspace.
+    fn resolve(&self, cluster: &ClusterEndpoints) -> Result<(Keyspace, Key)> {
+        let key = self.key.decode()?;
+        Ok((cluster.client()?.keyspace(&self.keyspace.name), key))
+    }
 }
 
 /// The `--keyspace` option shared by the data commands.
@@ -334,79 +334,84 @@ pub(crate) struct IncrementArgs {
     expiry: TtlArg,
 }
 
-async fn put(cluster: &ClusterEndpoints, args: PutArgs, out: OutputFormat) -> Result<()> {
-    let KeyValueArgs { target, value } = args.entry;
-    let key = target.key.decode()?;
+async fn put(cluster: &ClusterEndpoints, args: PutArgs) -> Result<()> {
+    let (keyspace, key) = args.entry.target.resolve(cluster)?;
+    let value = read_value_from_arg_or_stdin(args.entry.value.as_deref())?;
+    let condition = args.condition.into_condition();
+    let ttl = args.expiry.ttl.unwrap_or_default();
+    if args.append {
+        let request = keyspace.append(&key, value).only_if(condition).ttl(ttl);
+        let appended = request.await.map_err(conditional_write_failure)?;
+        let size = output::format_count(appended.size_bytes, "byte");
+        let summary = format!("appended, new size {size}");
+        return print_receipt(cluster, &summary, &key, None, appended.receipt).await;
+    }
+    if args.print_previous {
+        let request = keyspace.get_and_set(&key, value).only_if(condition).ttl(ttl);
+        return print_previous_value(&key, request.await.map_err(conditional_write_failure)?);
+    }
     let WriteArgs { level, w, sloppy, context } = args.write;
-    let value = read_value_from_arg_or_stdin(value.as_deref())?;
-    let keyspace = cluster.client()?.keyspace(target.keyspace.name);
-    let put = keyspace.put(&key, value).only_if(args.condition.into_condition());
-    let put = put.ttl(args.expiry.ttl.unwrap_or_default());
+    let put = keyspace.put(&key, value).only_if(condition).ttl(ttl);
     let result = put.level(level).w(w).sloppy(sloppy).context(context).await;
-    let receipt = result.map_err(conditional_write_failure)?;
-    print_receipt(out, "written", &key, &replace_node_ids_with_names(cluster, out, receipt).await)
+    print_receipt(cluster, "written", &key, None, result.map_err(conditional_write_failure)?).await
 }
 
-async fn delete(cluster: &ClusterEndpoints, args: DeleteArgs, out: OutputFormat) -> Result<()> {
+async fn delete(cluster: &ClusterEndpoints, args: DeleteArgs) -> Result<()> {
     let WriteArgs { level, w, sloppy, context } = args.write;
-    let key = args.target.key.decode()?;
-    let keyspace = cluster.client()?.keyspace(args.target.keyspace.name);
+    let (keyspace, key) = args.target.resolve(cluster)?;
     let delete = keyspace.delete(&key).only_if(args.condition.into_condition());
     let result = delete.level(level).w(w).sloppy(sloppy).context(context).await;
-    let receipt = result.map_err(conditional_write_failure)?;
-    print_receipt(out, "deleted", &key, &replace_node_ids_with_names(cluster, out, receipt).await)
+    print_receipt(cluster, "deleted", &key, None, result.map_err(conditional_write_failure)?).await
 }
 
-async fn expire(cluster: &ClusterEndpoints, args: ExpireArgs, out: OutputFormat) -> Result<()> {
-    let key = args.target.key.decode()?;
-    let request = cluster.client()?.keyspace(&args.target.keyspace.name).expire(&key, args.ttl);
-    let result = request.level(args.level).w(args.w).await.map_err(write_error_to_failure)?;
+async fn expire(cluster: &ClusterEndpoints, args: ExpireArgs) -> Result<()> {
+    let (keyspace, key) = args.target.resolve(cluster)?;
+    let request = keyspace.expire(&key, args.ttl);
+    let result = request.level(args.level).w(args.w).await.map_err(Failure::from_write)?;
     if !result.existed {
         return Err(key_not_found_failure(&args.target.keyspace, &key));
     }
     let summary = if args.ttl == Ttl::Never { "TTL removed" } else { "TTL changed" };
-    let receipt = replace_node_ids_with_names(cluster, out, result.receipt).await;
-    print_receipt(out, summary, &key, &receipt)
+    print_receipt(cluster, summary, &key, None, result.receipt).await
 }
 
-async fn update(cluster: &ClusterEndpoints, args: UpdateArgs, out: OutputFormat) -> Result<()> {
-    if let Some(change) = args.changes.to_set_change() {
-        return update_set(cluster, args, change, out).await;
-    }
+async fn update(cluster: &ClusterEndpoints, args: UpdateArgs) -> Result<()> {
     let WriteArgs { level, w, sloppy, context } = args.write;
-    let key = args.target.key.decode()?;
-    let request = cluster.client()?.keyspace(args.target.keyspace.name).update(&key);
+    let (keyspace, key) = args.target.resolve(cluster)?;
+    let ttl = args.expiry.ttl.unwrap_or_default();
+    if let Some(change) = args.changes.to_set_change() {
+        let request = keyspace.update_set(&key).insert(change.add).remove(change.remove).ttl(ttl);
+        let request = request.level(level).w(w).sloppy(sloppy).context(context);
+        let result = request.await.map_err(Failure::from_write)?;
+        let summary = format!("updated, new size {}", result.size);
+        let size = Some(("size", json!(result.size)));
+        return print_receipt(cluster, &summary, &key, size, result.receipt).await;
+    }
     let only_removes_fields = args.changes.only_removes_fields();
-    let request = args.changes.add_to(request).ttl(args.expiry.ttl.unwrap_or_default());
+    let request = args.changes.add_to(keyspace.update(&key)).ttl(ttl);
     let request = request.level(level).w(w).sloppy(sloppy).context(context);
-    let mut result = request.await.map_err(|error| {
-        let mut failure = write_error_to_failure(error);
+    let result = request.await.map_err(|error| {
+        let mut failure = Failure::from_write(error);
         // The key or its keyspace has no named fields, so the user may have meant an element.
         if only_removes_fields && matches!(failure.code.as_str(), "wrong_value" | "not_available") {
             failure.message.push_str("; to remove an element of a set, use --remove-element");
         }
         failure
     })?;
-    result.receipt = replace_node_ids_with_names(cluster, out, result.receipt).await;
-    let json = || {
-        let mut body = key_response_json(&key, None, &result.receipt);
-        body["field_results"] = json!(result.results);
-        body
-    };
-    out.print_result(json, || format_receipt("updated", &result.receipt))
+    let results = Some(("field_results", json!(result.results)));
+    print_receipt(cluster, "updated", &key, results, result.receipt).await
 }
 
-async fn get(cluster: &ClusterEndpoints, args: GetArgs, out: OutputFormat) -> Result<()> {
-    let key = args.target.key.decode()?;
-    let get = cluster.client()?.keyspace(&args.target.keyspace.name).get(&key);
+async fn get(cluster: &ClusterEndpoints, args: GetArgs) -> Result<()> {
+    let (keyspace, key) = args.target.resolve(cluster)?;
     let read = &args.read;
-    let get = get.level(read.level).r(read.r).context(&read.context);
+    let get = keyspace.get(&key).level(read.level).r(read.r).context(&read.context);
     let get = get.consistency(read.consistency()).fail_on_siblings(args.one).fields(&args.fields);
-    match get.await.map_err(|error| Failure::from_client_error(error, RequestKind::Read))? {
-        Some(found) if found.siblings.len() > 1 => print_siblings(&args, &key, out, &found),
+    match get.await.map_err(Failure::from_read)? {
+        Some(found) if found.siblings.len() > 1 => print_siblings(&args, &key, &found),
         Some(Found { collection: Some(collection), receipt, .. }) => {
             // Any text on stdout could be mistaken for the value, so only JSON describes the key.
-            if out == OutputFormat::Json && args.out.is_none() {
+            if output::is_json() && args.out.is_none() {
                 let mut body = key_response_json(&key, None, &receipt);
                 body["collection"] = json!(collection);
                 return output::print_json(&body);
@@ -415,14 +420,9 @@ async fn get(cluster: &ClusterEndpoints, args: GetArgs, out: OutputFormat) -> Re
                 "key {} holds a {collection}; print them with `coterie elements`",
                 key.quoted()
             );
-            Err(Failure::new(CliExitCode::Failed, message))
+            Err(Failure::from_message(message))
         }
-        Some(mut found) => {
-            if args.out.is_some() {
-                found.receipt = replace_node_ids_with_names(cluster, out, found.receipt).await;
-            }
-            print_value(&args, &key, out, &found)
-        }
+        Some(found) => print_value(cluster, &args, &key, &found).await,
         None => Err(key_not_found_failure(&args.target.keyspace, &key)),
     }
 }
@@ -434,65 +434,33 @@ pub(super) fn key_not_found_failure(keyspace: &KeyspaceArg, key: &Key) -> Failur
     Failure::new(CliExitCode::NotFound, message)
 }
 
-async fn check_exists(
-    cluster: &ClusterEndpoints,
-    target: KeyArgs,
-    read: ReadArgs,
-    out: OutputFormat,
-) -> Result<()> {
-    let key = target.key.decode()?;
-    let request = cluster.client()?.keyspace(&target.keyspace.name).exists(&key);
-    let request = request.level(read.level).r(read.r).context(&read.context);
-    let exists = request.consistency(read.consistency()).await;
-    match exists.map_err(|error| Failure::from_client_error(error, RequestKind::Read))? {
-        true => {
-            let (name, text) = key_json_field(key.as_bytes());
-            out.print_result(|| json!({ name: text, "exists": true }), || format!("{key} exists"))
-        }
-        false => Err(key_not_found_failure(&target.keyspace, &key)),
+async fn check_exists(cluster: &ClusterEndpoints, args: GetArgs) -> Result<()> {
+    let (keyspace, key) = args.target.resolve(cluster)?;
+    let read = &args.read;
+    let request = keyspace.exists(&key).level(read.level).r(read.r).context(&read.context);
+    if !request.consistency(read.consistency()).await.map_err(Failure::from_read)? {
+        return Err(key_not_found_failure(&args.target.keyspace, &key));
     }
+    let (name, text) = key_json_field(key.as_bytes());
+    print_result(json!({ name: text, "exists": true }), format!("{key} exists"))
 }
 
-async fn append(cluster: &ClusterEndpoints, args: PutArgs, out: OutputFormat) -> Result<()> {
-    let KeyValueArgs { target, value } = args.entry;
-    let key = target.key.decode()?;
-    let value = read_value_from_arg_or_stdin(value.as_deref())?;
-    let request = cluster.client()?.keyspace(target.keyspace.name).append(&key, value);
-    let request =
-        request.only_if(args.condition.into_condition()).ttl(args.expiry.ttl.unwrap_or_default());
-    let appended = request.await.map_err(conditional_write_failure)?;
-    let summary =
-        format!("appended, new size {}", output::format_count(appended.size_bytes, "byte"));
-    let receipt = replace_node_ids_with_names(cluster, out, appended.receipt).await;
-    print_receipt(out, &summary, &key, &receipt)
-}
-
-async fn append_entry(
-    cluster: &ClusterEndpoints,
-    args: AppendEntryArgs,
-    out: OutputFormat,
-) -> Result<()> {
-    let key = args.target.key.decode()?;
-    let mut request = cluster.client()?.keyspace(args.target.keyspace.name).append_entry(&key);
+async fn append_entry(cluster: &ClusterEndpoints, args: AppendEntryArgs) -> Result<()> {
+    let (keyspace, key) = args.target.resolve(cluster)?;
+    let mut request = keyspace.append_entry(&key);
     for (name, value) in args.fields {
         request = request.field(name, value);
     }
     let request = request.ttl(args.expiry.ttl.unwrap_or_default());
-    let id = request.max_length(args.max_length).await.map_err(write_error_to_failure)?;
-    out.print_result(|| json!({ "id": id }), || id.clone())
+    let id = request.max_length(args.max_length).await.map_err(Failure::from_write)?;
+    print_result(json!({ "id": id }), &id)
 }
 
-async fn get_and_set(cluster: &ClusterEndpoints, args: PutArgs, out: OutputFormat) -> Result<()> {
-    let KeyValueArgs { target, value } = args.entry;
-    let key = target.key.decode()?;
-    let value = read_value_from_arg_or_stdin(value.as_deref())?;
-    let request = cluster.client()?.keyspace(target.keyspace.name).get_and_set(&key, value);
-    let request =
-        request.only_if(args.condition.into_condition()).ttl(args.expiry.ttl.unwrap_or_default());
-    let GetAndSetResult { existed, previous, receipt, .. } =
-        request.await.map_err(conditional_write_failure)?;
-    if out == OutputFormat::Json {
-        let mut body = key_response_json(&key, previous.as_deref().map(value_json_field), &receipt);
+/// Prints the value that a get-and-set replaced.
+fn print_previous_value(key: &Key, result: GetAndSetResult) -> Result<()> {
+    let GetAndSetResult { existed, previous, receipt, .. } = result;
+    if output::is_json() {
+        let mut body = key_response_json(key, previous.as_deref().map(value_json_field), &receipt);
         body["existed"] = existed.into();
         return output::print_json(&body);
     }
@@ -511,7 +479,7 @@ async fn get_and_set(cluster: &ClusterEndpoints, args: PutArgs, out: OutputForma
 
 /// Converts the error of a write that has a condition or bounds.
 pub(crate) fn conditional_write_failure(error: ClientError) -> Failure {
-    write_error_to_failure(add_current_value_to_error(error))
+    Failure::from_write(add_current_value_to_error(error))
 }
 
 /// If `error` reports a failed condition, appends the key's current value to its
@@ -536,52 +504,33 @@ fn value_preview(value: &[u8]) -> String {
     }
 }
 
-async fn increment(
-    cluster: &ClusterEndpoints,
-    args: IncrementArgs,
-    out: OutputFormat,
-) -> Result<()> {
+async fn increment(cluster: &ClusterEndpoints, args: IncrementArgs) -> Result<()> {
     let WriteArgs { level, w, sloppy, context } = args.write;
-    let key = args.target.key.decode()?;
-    let request = cluster.client()?.keyspace(args.target.keyspace.name).increment(&key, args.by);
+    let (keyspace, key) = args.target.resolve(cluster)?;
+    let request = keyspace.increment(&key, args.by);
     let request = request.level(level).w(w).sloppy(sloppy).context(context);
     let request = request.ttl(args.expiry.ttl.unwrap_or_default());
-    let mut result =
-        request.min(args.min).max(args.max).await.map_err(conditional_write_failure)?;
-    result.receipt = replace_node_ids_with_names(cluster, out, result.receipt).await;
-    let value = Some(("value", result.total.to_string()));
-    out.print_result(
-        || key_response_json(&key, value, &result.receipt),
-        || format_receipt(&format!("incremented, new value {}", result.total), &result.receipt),
-    )
+    let result = request.min(args.min).max(args.max).await.map_err(conditional_write_failure)?;
+    let summary = format!("incremented, new value {}", result.total);
+    let value = Some(("value", json!(result.total.to_string())));
+    print_receipt(cluster, &summary, &key, value, result.receipt).await
 }
 
-async fn update_set(
+/// Prints the receipt of a request for `key`. `summary` starts the text, and `field` is added to
+/// the JSON.
+async fn print_receipt(
     cluster: &ClusterEndpoints,
-    args: UpdateArgs,
-    change: SetChange,
-    out: OutputFormat,
+    summary: &str,
+    key: &Key,
+    field: Option<(&str, Value)>,
+    receipt: Receipt,
 ) -> Result<()> {
-    let WriteArgs { level, w, sloppy, context } = args.write;
-    let key = args.target.key.decode()?;
-    let update = cluster.client()?.keyspace(args.target.keyspace.name).update_set(&key);
-    let update =
-        update.insert(change.add).remove(change.remove).ttl(args.expiry.ttl.unwrap_or_default());
-    let mut result = update
-        .level(level)
-        .w(w)
-        .sloppy(sloppy)
-        .context(context)
-        .await
-        .map_err(write_error_to_failure)?;
-    result.receipt = replace_node_ids_with_names(cluster, out, result.receipt).await;
-    let json = || {
-        let mut body = key_response_json(&key, None, &result.receipt);
-        body["size"] = result.size.into();
-        body
-    };
-    let message = format!("updated, new size {}", result.size);
-    out.print_result(json, || format_receipt(&message, &result.receipt))
+    let receipt = replace_node_ids_with_names(cluster, receipt).await;
+    let mut body = key_response_json(key, None, &receipt);
+    if let Some((name, value)) = field {
+        body[name] = value;
+    }
+    print_result(body, format_receipt(summary, &receipt))
 }
 
 /// Replaces the node IDs in `receipt` (the metadata of a response) with node names, for text
@@ -591,13 +540,12 @@ async fn update_set(
 /// the user's operation has already succeeded.
 pub(crate) async fn replace_node_ids_with_names(
     cluster: &ClusterEndpoints,
-    out: OutputFormat,
     mut receipt: Receipt,
 ) -> Receipt {
     let Receipt { leader, hinted, fallbacks, repaired, .. } = &mut receipt;
     let nodes: Vec<&mut String> =
         leader.iter_mut().chain(hinted).chain(fallbacks).chain(repaired).collect();
-    if out == OutputFormat::Json || nodes.is_empty() {
+    if output::is_json() || nodes.is_empty() {
         return receipt;
     }
     let status = tokio::time::timeout(NODE_NAMES_TIMEOUT, cluster.call(v1::StatusRequest {})).await;
@@ -610,16 +558,12 @@ pub(crate) async fn replace_node_ids_with_names(
     receipt
 }
 
-fn write_error_to_failure(error: ClientError) -> Failure {
-    Failure::from_client_error(error, RequestKind::Write)
-}
-
 /// Writes the result of a read to the output file, or prints it as JSON or as raw bytes. The raw
 /// form of a record is a JSON object.
-fn print_value(
+async fn print_value(
+    cluster: &ClusterEndpoints,
     args: &GetArgs,
     key: &Key,
-    out: OutputFormat,
     Found { bytes, elements, fields, receipt, .. }: &Found,
 ) -> Result<()> {
     // A record may have none of the selected fields.
@@ -627,11 +571,10 @@ fn print_value(
     let record_text = record.as_ref().map(ToString::to_string);
     let value = record_text.as_ref().map_or(&bytes[..], String::as_bytes);
     if let Some(file) = &args.out {
-        let written = std::fs::write(file, value);
-        written.map_err(Failure::with_action_context(format_args!("write {}", file.display())))?;
-        return print_receipt(out, "read", key, receipt);
+        std::fs::write(file, value).or_cannot(format!("write {}", file.display()))?;
+        return print_receipt(cluster, "read", key, None, receipt.clone()).await;
     }
-    if out == OutputFormat::Json {
+    if output::is_json() {
         let text = (elements.is_empty() && record.is_none()).then(|| value_json_field(value));
         let mut body = key_response_json(key, text, receipt);
         if let Some(record) = record {
@@ -653,7 +596,7 @@ fn print_bytes(value: &[u8], raw: bool) -> Result<()> {
 
 /// Prints each sibling (one of a key's concurrently written values) on its own line, and explains
 /// on stderr how to resolve the conflict.
-fn print_siblings(args: &GetArgs, key: &Key, out: OutputFormat, found: &Found) -> Result<()> {
+fn print_siblings(args: &GetArgs, key: &Key, found: &Found) -> Result<()> {
     if args.out.is_some() {
         let count = found.siblings.len();
         let message = format!(
@@ -664,7 +607,7 @@ fn print_siblings(args: &GetArgs, key: &Key, out: OutputFormat, found: &Found) -
         return Err(Failure::from_message(message));
     }
     let context = found.receipt.context.as_deref().unwrap_or_default();
-    if out == OutputFormat::Json {
+    if output::is_json() {
         let value = |bytes: &Bytes| {
             let (name, text) = value_json_field(bytes);
             json!({ name: text })
@@ -689,8 +632,7 @@ fn read_value_from_arg_or_stdin(arg: Option<&str>) -> Result<Bytes> {
         Some(value) if value != "-" => Ok(Bytes::copy_from_slice(value.as_bytes())),
         _ => {
             let mut value = Vec::new();
-            let read = std::io::stdin().lock().read_to_end(&mut value);
-            read.map_err(Failure::with_action_context("read the value from stdin"))?;
+            std::io::stdin().read_to_end(&mut value).or_cannot("read the value from stdin")?;
             Ok(Bytes::from(value))
         }
     }

@@ -11,8 +11,8 @@ use serde_json::json;
 use crate::cli::bulk::{DEFAULT_RETRY_TIME, StallBackoff, is_back_pressure};
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::KeyspaceArg;
-use crate::cli::failure::{Failure, RequestKind, Result};
-use crate::cli::output::{self, OutputFormat, format_count};
+use crate::cli::failure::{Failure, Result};
+use crate::cli::output::{self, format_count, print_result};
 use crate::cli::range_args::{RangeArgs, RangeBounds};
 
 #[derive(Debug, clap::Args)]
@@ -49,11 +49,7 @@ pub(crate) struct DeleteRangeArgs {
 }
 
 /// Runs `coterie delete-range`.
-pub(crate) async fn run(
-    cluster: &ClusterEndpoints,
-    args: DeleteRangeArgs,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn run(cluster: &ClusterEndpoints, args: DeleteRangeArgs) -> Result<()> {
     let RangeBounds { prefix, start, end } = args.range.decode()?;
     let keyspace = cluster.client()?.keyspace(args.keyspace.name);
     let request = keyspace.delete_range().all(args.all).atomic(args.atomic).level(args.level);
@@ -85,7 +81,7 @@ pub(crate) async fn run(
                         format_count(deleted, "key")
                     ));
                 }
-                return Err(Failure::from_client_error(error, RequestKind::Write));
+                return Err(Failure::from_write(error));
             }
         };
         backoff.reset();
@@ -93,9 +89,8 @@ pub(crate) async fn run(
         cursor = batch.cursor;
         if cursor.is_none() {
             let verb = if args.dry_run { "would delete" } else { "deleted" };
-            let text = || format!("{verb} {}", format_count(deleted, "key"));
-            return out
-                .print_result(|| json!({ "deleted": deleted, "dry_run": args.dry_run }), text);
+            let text = format!("{verb} {}", format_count(deleted, "key"));
+            return print_result(json!({ "deleted": deleted, "dry_run": args.dry_run }), text);
         }
     }
 }

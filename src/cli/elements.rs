@@ -4,9 +4,9 @@ use coterie_client::Element;
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::{KeyspaceArg, key_not_found_failure};
-use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
+use crate::cli::failure::{Failure, Result};
 use crate::cli::key_arg::KeyArg;
-use crate::cli::output::{self, OutputFormat};
+use crate::cli::output;
 use crate::cli::row_format::{element_json, format_element};
 
 /// Maximum number of elements to fetch in one request.
@@ -37,11 +37,7 @@ pub(crate) struct ElementsArgs {
 }
 
 /// Runs `coterie elements`, which prints each page as it arrives.
-pub(crate) async fn run(
-    cluster: &ClusterEndpoints,
-    args: ElementsArgs,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn run(cluster: &ClusterEndpoints, args: ElementsArgs) -> Result<()> {
     let key = args.key.decode()?;
     let list = cluster.client()?.keyspace(&args.keyspace.name).list_elements(&key);
     let list = list.from_id(args.from_id).after_id(args.after_id).to_id(args.to_id);
@@ -50,17 +46,17 @@ pub(crate) async fn run(
     let mut cursor = None;
     loop {
         let page = list.clone().limit(remaining.min(PAGE_SIZE) as u32).cursor(cursor.clone()).await;
-        let page = page.map_err(|error| Failure::from_client_error(error, RequestKind::Read))?;
+        let page = page.map_err(Failure::from_read)?;
         let page = page.ok_or_else(|| match cursor {
             None => key_not_found_failure(&args.keyspace, &key),
             Some(_) => {
                 let message = "the collection was deleted or replaced while it was being printed";
-                Failure::new(CliExitCode::Failed, message)
+                Failure::from_message(message)
             }
         })?;
-        let line = |element: &Element| match out {
-            OutputFormat::Json => format!("{}\n", element_json(element)),
-            OutputFormat::Table => format!("{}\n", format_element(element)),
+        let line = |element: &Element| match output::is_json() {
+            true => format!("{}\n", element_json(element)),
+            false => format!("{}\n", format_element(element)),
         };
         let lines: String = page.elements.iter().map(line).collect();
         let pipe_open = output::try_write_stdout(lines.as_bytes())?;

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::Result;
-use crate::cli::output::{OutputFormat, columns, print_diagnostic};
+use crate::cli::output::{columns, print_diagnostic, print_result};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct EventsArgs {
@@ -18,20 +18,15 @@ pub(crate) struct EventsArgs {
 }
 
 /// Runs `coterie events`. The table lists the newest event last, like a log.
-pub(crate) async fn run(
-    cluster: &ClusterEndpoints,
-    args: EventsArgs,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn run(cluster: &ClusterEndpoints, args: EventsArgs) -> Result<()> {
     let mut response = cluster.call(v1::EventsRequest {}).await?;
     response.events.truncate(args.count as usize);
     if !response.missing.is_empty() {
         let names = join_names(&response.missing);
         print_diagnostic(format_args!("note: {names} did not respond; some events may be missing"));
     }
-    let table = || {
-        columns!(response.events.iter().rev(), event => "TIME" (human_timestamp(event.time_ms)),
-            "SEVERITY" severity, "EVENT" text, "OBSERVED BY" (join_names(&event.observed_by)))
-    };
-    out.print_result(|| json!(response), table)
+    let table = columns!(response.events.iter().rev(), event =>
+        "TIME" (human_timestamp(event.time_ms)), "SEVERITY" severity, "EVENT" text,
+        "OBSERVED BY" (join_names(&event.observed_by)));
+    print_result(json!(response), table)
 }

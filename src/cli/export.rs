@@ -12,7 +12,7 @@ use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
 use crate::cli::bulk::{Progress, StallBackoff, element_bytes, fields_bytes, is_back_pressure};
-use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
+use crate::cli::failure::{Failure, Result};
 use crate::cli::output::try_write_stdout;
 use crate::cli::row_format::{element_json, format_row, row_to_json};
 
@@ -80,7 +80,8 @@ impl<'a> Exporter<'a> {
                 self.print_elements(&row, 0, &[], None)?;
             }
             let list = self.keyspace.list().prefix(&row.key_bytes).limit(1);
-            let current = self.with_backoff(|| list.clone().send()).await.map_err(read_failure)?;
+            let current =
+                self.with_backoff(|| list.clone().send()).await.map_err(Failure::from_read)?;
             match current.rows.into_iter().find(|current| current.key_bytes == row.key_bytes) {
                 Some(current) => row = current,
                 None => return Ok(()),
@@ -89,7 +90,7 @@ impl<'a> Exporter<'a> {
         }
         let key = format_row(&row.key_bytes, None);
         let message = format!("cannot export key {key}: it is replaced faster than it can be read");
-        Err(Failure::new(CliExitCode::Failed, message))
+        Err(Failure::from_message(message))
     }
 
     /// Prints a collection from its first page on. Returns false if it disappears before its end.
@@ -128,7 +129,7 @@ impl<'a> Exporter<'a> {
         let list = self.keyspace.list_elements(&row.key_bytes).limit(PAGE_ELEMENTS).cursor(cursor);
         match self.with_backoff(|| list.clone().send()).await {
             Err(error) if error.code() == "wrong_value" => Ok(None),
-            result => result.map_err(read_failure),
+            result => result.map_err(Failure::from_read),
         }
     }
 
@@ -178,10 +179,6 @@ impl<'a> Exporter<'a> {
         self.progress.iter_mut().for_each(|progress| progress.show(None));
         Ok(())
     }
-}
-
-fn read_failure(error: ClientError) -> Failure {
-    Failure::from_client_error(error, RequestKind::Read)
 }
 
 /// Returns how many of the first `elements` go into one line. It is at least 1.

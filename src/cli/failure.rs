@@ -70,13 +70,6 @@ impl Failure {
         Failure::new(CliExitCode::Failed, message)
     }
 
-    /// Returns a closure for `map_err` that formats an error as "cannot {action}: {error}".
-    pub(crate) fn with_action_context<E: Display>(
-        action: impl Display,
-    ) -> impl FnOnce(E) -> Failure {
-        move |reason| Failure::from_message(format!("cannot {action}: {reason}"))
-    }
-
     /// Creates a failure whose message is followed by further lines, such as the tail of a log.
     pub(crate) fn with_excerpt(message: impl Into<String>, excerpt: &[&str]) -> Self {
         let line = Failure::from_message(message);
@@ -107,11 +100,33 @@ impl Failure {
         Failure { hint, is_credential_mismatch, code: error.code().to_owned(), ..failure }
     }
 
+    /// Converts the error of a request that changes nothing.
+    pub(crate) fn from_read(error: ClientError) -> Self {
+        Failure::from_client_error(error, RequestKind::Read)
+    }
+
+    /// Converts the error of a write.
+    pub(crate) fn from_write(error: ClientError) -> Self {
+        Failure::from_client_error(error, RequestKind::Write)
+    }
+
     /// Explains how to remove the saved login that the command used, if it may be the cause.
     pub(crate) fn with_saved_login_hint(self) -> Self {
         let hint = "; the command used a saved login, which may have expired or belong to another \
                     cluster: run `coterie login` again, or remove it with `coterie logout`";
         if self.is_credential_mismatch { Failure { hint, ..self } } else { self }
+    }
+}
+
+/// Converts the error of a local operation to a [`Failure`].
+pub(crate) trait ActionContext<T> {
+    /// Formats the error as "cannot {action}: {error}".
+    fn or_cannot(self, action: impl Display) -> Result<T>;
+}
+
+impl<T, E: Display> ActionContext<T> for Result<T, E> {
+    fn or_cannot(self, action: impl Display) -> Result<T> {
+        self.map_err(|error| Failure::from_message(format!("cannot {action}: {error}")))
     }
 }
 

@@ -27,8 +27,8 @@ use self::decoder::{CollectionPart, DecodeError, Row, RowDecoder};
 use crate::cli::bulk::{DEFAULT_RETRY_TIME, Progress, StallBackoff, is_back_pressure};
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::KeyspaceArg;
-use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
-use crate::cli::output::{OutputFormat, format_count, print_diagnostic};
+use crate::cli::failure::{CliExitCode, Failure, Result};
+use crate::cli::output::{format_count, print_diagnostic, print_result};
 use crate::cli::signal::StopSignals;
 
 /// Maximum number of rows in a batch, which is also the maximum number of writes in flight.
@@ -60,26 +60,22 @@ pub(crate) struct ImportArgs {
 
 /// Imports JSON Lines from stdin, using the write operation that fits the keyspace's merge
 /// strategy. Importing the same input again leaves the values unchanged.
-pub(crate) async fn run_import(
-    cluster: &ClusterEndpoints,
-    args: ImportArgs,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn run_import(cluster: &ClusterEndpoints, args: ImportArgs) -> Result<()> {
     let client = cluster.client()?;
     let name = if args.keyspace.name.is_empty() { "default" } else { &args.keyspace.name };
     let all = client.admin().list_keyspaces().await;
-    let all = all.map_err(|error| Failure::from_client_error(error, RequestKind::Write))?;
+    let all = all.map_err(Failure::from_write)?;
     let existing = all.into_iter().find(|keyspace| keyspace.name == name);
     let missing =
         || Failure::invalid_usage(format!("keyspace {name:?} not found; create it first"));
     let existing = existing.ok_or_else(missing)?;
+    let kind = match existing.mode() {
+        mode @ coterie_proto::v1::Mode::Strong => mode.to_string(),
+        _ => existing.merge().to_string(),
+    };
+    let keyspace = client.keyspace(name);
     let mut importer = Importer {
-        kind: match existing.mode() {
-            mode @ coterie_proto::v1::Mode::Strong => mode.to_string(),
-            _ => existing.merge().to_string(),
-        },
-        keyspace: client.keyspace(name),
-        quorum: Quorum { level: args.level, w: args.w },
+        destination: Destination { keyspace, kind, level: args.level, w: args.w },
         concurrency: MAX_BATCH_ROWS,
         backoff: StallBackoff::new(args.retry_for),
         progress: Progress::new("imported"),
@@ -114,11 +110,11 @@ pub(crate) async fn run_import(
             format_count(shortened, "key")
         ));
     }
-    let summary = || match expired {
+    let summary = match expired {
         0 => format!("imported {keys} keys"),
         _ => format!("imported {keys} keys, skipped {}", format_count(expired, "expired key")),
     };
-    out.print_result(|| json!({ "keys": keys, "expired": expired }), summary)
+    print_result(json!({ "keys": keys, "expired": expired }), summary)
 }
 
 /// Rows with distinct keys, or the number and the error of a line that cannot be decoded.
@@ -152,9 +148,11 @@ fn read_batches(mut decoder: RowDecoder<impl BufRead>, batches: &mpsc::Sender<Ba
     }
 }
 
-/// The replicas that an import waits for.
-#[derive(Clone, Copy)]
-struct Quorum {
+/// The keyspace that rows are imported into, and the replicas that the import waits for.
+struct Destination {
+    keyspace: Keyspace,
+    /// `strong`, or the name of the merge strategy of a quorum keyspace.
+    kind: String,
     /// Applies to reads and writes.
     level: Option<Level>,
     w: Option<u32>,
@@ -162,10 +160,7 @@ struct Quorum {
 
 /// Writes rows to a keyspace, and tracks how far the import has come.
 struct Importer {
-    keyspace: Keyspace,
-    quorum: Quorum,
-    /// `strong`, or the name of the merge strategy of a quorum keyspace.
-    kind: String,
+    destination: Destination,
     /// The number of rows to write at once. It halves after a failure and grows after a success.
     concurrency: usize,
     backoff: StallBackoff,
@@ -229,8 +224,7 @@ impl Importer {
             if fatal.is_some() || !self.backoff.wait().await {
                 let (row, error) = failed.swap_remove(fatal.unwrap_or(0));
                 // Keep only the message of the failure. Its advice is about a single request.
-                let Failure { exit, message, .. } =
-                    Failure::from_client_error(error, RequestKind::Write);
+                let Failure { exit, message, .. } = Failure::from_write(error);
                 return Err(Failure::new(exit, format!("line {}: {message}", row.line)));
             }
             failed.into_iter().rev().for_each(|(row, _)| pending.push_front(row));
@@ -242,8 +236,7 @@ impl Importer {
     /// failed, in the order of the input.
     async fn write_next_rows(&mut self, pending: &mut VecDeque<Row>) -> Vec<(Row, ClientError)> {
         let rows: Vec<Row> = pending.drain(..self.concurrency.min(pending.len())).collect();
-        let writes =
-            rows.iter().map(|row| import_row(&self.keyspace, &self.kind, self.quorum, row));
+        let writes = rows.iter().map(|row| import_row(&self.destination, row));
         let results = join_all(writes).await;
         let mut failed = Vec::new();
         for (row, result) in rows.into_iter().zip(results) {
@@ -325,17 +318,13 @@ fn check_row_is_supported(kind: &str, row: &Row) -> Result<(), ClientError> {
 }
 
 /// Imports one exported row, unless it has already expired.
-async fn import_row(
-    keyspace: &Keyspace,
-    kind: &str,
-    quorum: Quorum,
-    row: &Row,
-) -> Result<RowOutcome, ClientError> {
+async fn import_row(to: &Destination, row: &Row) -> Result<RowOutcome, ClientError> {
     let remaining = |expiry_ms: u64| expiry_ms.saturating_sub(SystemEnv::new().wall_ms());
     let ttl = row.expires_at_ms.map(remaining).map(Duration::from_millis);
     if ttl == Some(Duration::ZERO) {
         return Ok(RowOutcome::Expired);
     }
+    let Destination { keyspace, kind, .. } = to;
     check_row_is_supported(kind, row)?;
     if kind == "strong" && row.is_set {
         put_set(keyspace, row).await?;
@@ -349,7 +338,7 @@ async fn import_row(
     }
     // A key that was exported without an expiry must not get the keyspace's default TTL.
     let new_ttl = ttl.map_or(Ttl::Never, |ttl| Ttl::After(ttl.min(MAX_TTL)));
-    write_row(keyspace, kind, quorum, row, new_ttl).await?;
+    write_row(to, row, new_ttl).await?;
     Ok(if ttl > Some(MAX_TTL) { RowOutcome::Shortened } else { RowOutcome::Imported })
 }
 
@@ -381,29 +370,23 @@ fn invalid_value(row: &Row, expected: &str) -> ClientError {
     ClientError::invalid_argument("value", problem)
 }
 
-/// Writes a row with the operation that fits the `kind` of keyspace.
-async fn write_row(
-    keyspace: &Keyspace,
-    kind: &str,
-    quorum: Quorum,
-    row: &Row,
-    ttl: Ttl,
-) -> Result<(), ClientError> {
+/// Writes a row with the operation that fits the kind of keyspace.
+async fn write_row(to: &Destination, row: &Row, ttl: Ttl) -> Result<(), ClientError> {
     let Row { key, value, .. } = row;
     if !row.fields.is_empty() {
-        return record::replace_record(keyspace, key, &row.fields, quorum, ttl).await;
+        return record::replace_record(to, key, &row.fields, ttl).await;
     }
     if row.is_set || row.collection.is_some() {
-        return record::add_to_set(keyspace, key, set_elements(row)?, quorum, ttl).await;
+        return record::add_to_set(to, key, set_elements(row)?, ttl).await;
     }
     // In a siblings keyspace, read the key's context first and pass it to the put. The imported
     // value then replaces the existing siblings instead of becoming another sibling.
-    let context = match kind {
+    let context = match to.kind.as_str() {
         "siblings" => {
-            keyspace.get(key).level(quorum.level).await?.and_then(|found| found.receipt.context)
+            to.keyspace.get(key).level(to.level).await?.and_then(|found| found.receipt.context)
         }
         _ => None,
     };
-    let put = keyspace.put(key, value.clone()).ttl(ttl);
-    put.context(context.unwrap_or_default()).level(quorum.level).w(quorum.w).await.map(drop)
+    let put = to.keyspace.put(key, value.clone()).ttl(ttl);
+    put.context(context.unwrap_or_default()).level(to.level).w(to.w).await.map(drop)
 }

@@ -11,7 +11,7 @@ use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::Result;
 use crate::cli::key_arg::KeyArg;
 use crate::cli::operator::or_dash;
-use crate::cli::output::{OutputFormat, columns};
+use crate::cli::output::{columns, print_result};
 
 /// Maximum width, in characters, of the summary line at the top of the `coterie inspect` output. A
 /// longer summary is split into several lines at its semicolons.
@@ -30,21 +30,17 @@ pub(crate) struct InspectArgs {
 }
 
 /// Runs `coterie inspect`, which shows the state of one key on each of its replicas.
-pub(crate) async fn run(
-    cluster: &ClusterEndpoints,
-    args: InspectArgs,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn run(cluster: &ClusterEndpoints, args: InspectArgs) -> Result<()> {
     let key_bytes = args.key.decode()?.to_bytes();
     let keyspace = args.keyspace.unwrap_or_default();
     if args.owners {
         let owners =
             cluster.call(v1::OwnersRequest { key_bytes, keyspace, ..Default::default() }).await?;
-        return out.print_result(|| json!(owners), || format_key_owners(&owners));
+        return print_result(json!(owners), format_key_owners(&owners));
     }
     let response =
         cluster.call(v1::InspectRequest { key_bytes, keyspace, ..Default::default() }).await?;
-    out.print_result(|| json!(response), || format_inspect_response(&response))
+    print_result(json!(response), format_inspect_response(&response))
 }
 
 fn format_inspect_response(response: &v1::InspectResponse) -> String {

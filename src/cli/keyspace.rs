@@ -17,7 +17,7 @@ use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::groups;
 use crate::cli::membership::print_transfer_notes;
-use crate::cli::output::{self, OutputFormat, columns};
+use crate::cli::output::{self, columns, print_result};
 use crate::cli::replication_args::ReplicationArgs;
 
 /// Printed after a change of R, because new quorums do not copy earlier writes.
@@ -196,11 +196,7 @@ impl KeyspaceSettingArgs {
 }
 
 /// Runs a `coterie keyspace` subcommand.
-pub(crate) async fn run(
-    cluster: &ClusterEndpoints,
-    command: KeyspaceCommand,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn run(cluster: &ClusterEndpoints, command: KeyspaceCommand) -> Result<()> {
     let (verb, response) = match command {
         KeyspaceCommand::Create { name, mode, merge, shards, settings, if_not_exists } => {
             let request = v1::CreateKeyspaceRequest {
@@ -261,13 +257,13 @@ pub(crate) async fn run(
             };
             let response = cluster.call(request).await?;
             settings.warn_about_missing_replicas(&response);
-            if settings.sets_replicas() && out == OutputFormat::Table {
+            if settings.sets_replicas() && !output::is_json() {
                 output::print_diagnostic(
                     "note: replicas are added or removed in the background; run `coterie cluster \
                      transfers --watch` to wait for them",
                 );
             }
-            if settings.replication.r.is_some() && out == OutputFormat::Table {
+            if settings.replication.r.is_some() && !output::is_json() {
                 output::print_diagnostic(REPAIR_NOTE);
             }
             if settings.force {
@@ -277,39 +273,30 @@ pub(crate) async fn run(
         }
         KeyspaceCommand::List { name: None } => {
             let all = cluster.call(v1::ListKeyspacesRequest {}).await?;
-            return out.print_result(|| json!(all), || format_keyspaces_table(&all.keyspaces));
+            return print_result(json!(all), format_keyspaces_table(&all.keyspaces));
         }
         KeyspaceCommand::List { name: Some(name) } => {
             let all = cluster.call(v1::ListKeyspacesRequest {}).await?.keyspaces;
             let keyspace = find_unique("keyspace", &name, all, |keyspace| keyspace.name == name)?;
-            return out
-                .print_result(|| json!(keyspace), || describe_keyspace_with_guarantee(&keyspace));
+            return print_result(json!(keyspace), describe_keyspace_with_guarantee(&keyspace));
         }
-        KeyspaceCommand::Drop { name, yes } => return drop_keyspace(cluster, name, yes, out).await,
+        KeyspaceCommand::Drop { name, yes } => return drop_keyspace(cluster, name, yes).await,
     };
     let keyspace = response.definition.unwrap_or_default();
     if keyspace.weak {
         output::print_diagnostic(format_args!("note: {}", describe_guarantee(&keyspace)));
     }
-    out.print_result(
-        || json!(keyspace),
-        || format!("{verb} {}", format_keyspace_summary(&keyspace)),
-    )
+    print_result(json!(keyspace), format!("{verb} {}", format_keyspace_summary(&keyspace)))
 }
 
-async fn drop_keyspace(
-    cluster: &ClusterEndpoints,
-    name: String,
-    yes: bool,
-    out: OutputFormat,
-) -> Result<()> {
+async fn drop_keyspace(cluster: &ClusterEndpoints, name: String, yes: bool) -> Result<()> {
     if !yes {
         let prompt =
             format!("This deletes keyspace {name} and all its keys. Type its name to continue: ");
         confirm_irreversible_action(&prompt, &name, "the keyspace was not dropped")?;
     }
     cluster.call(v1::DropKeyspaceRequest { name: name.clone() }).await?;
-    out.print_result(|| json!({ "dropped": name }), || format!("dropped {name} and all its keys"))
+    print_result(json!({ "dropped": name }), format!("dropped {name} and all its keys"))
 }
 
 /// Prompts the user to confirm an irreversible action by typing `expected`.
@@ -415,13 +402,7 @@ fn setting_notes(keyspace: &v1::Keyspace) -> impl Iterator<Item = String> {
     let leaders = keyspace.leader_region.as_ref().map(|region| format!("leaders in {region}"));
     let ttl = keyspace.default_ttl_ms.map(Duration::from_millis);
     let ttl = ttl.map(|ttl| format!("default TTL of {}", format_duration(ttl)));
-    merge
-        .into_iter()
-        .chain(leaders)
-        .chain(ttl)
-        .chain(limits)
-        .chain(quota_note(keyspace))
-        .chain(feed)
+    [merge, leaders, ttl, limits, quota_note(keyspace), feed].into_iter().flatten()
 }
 
 /// Describes the keyspace's quota and, if it is known, its usage.

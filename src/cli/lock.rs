@@ -12,7 +12,7 @@ use tokio::process::Command;
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::KeyspaceArg;
 use crate::cli::duration_arg::positive_duration;
-use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
+use crate::cli::failure::{ActionContext, CliExitCode, Failure, Result};
 use crate::cli::output;
 use crate::cli::signal::{self, StopSignals};
 
@@ -47,7 +47,7 @@ pub(crate) async fn run(cluster: &ClusterEndpoints, args: LockArgs) -> Result<()
     let holder = format!("{}:{}", host.trim(), std::process::id());
     let lock = cluster.failover_client().await?.keyspace(keyspace.name).lock(&name);
     let acquired = lock.holder(holder).ttl(ttl).wait(wait).await;
-    let lock = acquired.map_err(|error| Failure::from_client_error(error, RequestKind::Write))?;
+    let lock = acquired.map_err(Failure::from_write)?;
     let result = run_command_under_lock(&command, &lock).await;
     let released = lock.release().await;
     // Report the lock as lost if the command was stopped for that reason, or if the release
@@ -109,8 +109,7 @@ async fn run_command_under_lock(argv: &[OsString], lock: &LockGuard) -> Result<O
         }
     };
     signal::stop_child(&mut child, STOP_TIMEOUT).await;
-    let status =
-        child.wait().await.map_err(Failure::with_action_context("wait for the command"))?;
+    let status = child.wait().await.or_cannot("wait for the command")?;
     // Follow the shell convention of 128 plus the signal number.
     let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default());
     Ok((!is_lost).then_some(code))

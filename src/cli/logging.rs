@@ -12,7 +12,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, fmt, reload};
 
-use crate::cli::failure::{Failure, Result};
+use crate::cli::failure::{ActionContext, Failure, Result};
 use crate::cli::output;
 
 /// Log filter directives that limit third-party crates to warnings and errors.
@@ -41,7 +41,7 @@ pub(crate) fn init_logging(options: &LogOptions) -> Result<LogLevelSetter> {
         LogFormat::Text => subscriber.with(output.with_ansi(false)).try_init(),
         LogFormat::Json => subscriber.with(output.json().flatten_event(true)).try_init(),
     };
-    started.map_err(Failure::with_action_context("initialize logging"))?;
+    started.or_cannot("initialize logging")?;
     Ok(new_log_level_setter(handle, initial))
 }
 

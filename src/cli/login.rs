@@ -25,8 +25,8 @@ use crate::cli::connection::{
     probe_tls,
 };
 use crate::cli::credentials::{CredentialStore, SavedLogin};
-use crate::cli::failure::{Failure, RequestKind, Result};
-use crate::cli::output::{self, OutputFormat};
+use crate::cli::failure::{ActionContext, Failure, Result};
+use crate::cli::output::{self, print_result};
 use crate::cli::runtime::build_current_thread_runtime;
 
 #[derive(Debug, clap::Args)]
@@ -104,7 +104,6 @@ pub(crate) async fn log_in(
     cluster: &ClusterEndpoints,
     args: LoginArgs,
     security: &SecurityArgs,
-    out: OutputFormat,
 ) -> Result<()> {
     let nodes = &cluster.nodes;
     let no_home = "cannot save the login because there is no home directory; set HOME, or use \
@@ -114,32 +113,24 @@ pub(crate) async fn log_in(
     let existing = credentials.find_login(nodes)?;
     let ca = match (&args.ca_fingerprint, &security.ca) {
         (Some(fingerprint), _) => {
-            let tls = pinned::pinned_client_config(*fingerprint)
-                .map_err(Failure::with_action_context("configure TLS"))?;
+            let tls = pinned::pinned_client_config(*fingerprint).or_cannot("configure TLS")?;
             let ca_certs = pinned::fetch_ca_certificates(&nodes[0], Some(tls)).await;
-            let ca_certs = ca_certs.map_err(Failure::with_action_context(format!(
-                "verify the certificate of {}",
-                nodes[0]
-            )))?;
+            let ca_certs = ca_certs.or_cannot(format!("verify the certificate of {}", nodes[0]))?;
             Some(credentials.write_private_file(&format!("ca-{fingerprint}.pem"), &ca_certs)?)
         }
-        (None, Some(ca)) => Some(
-            path::absolute(ca).map_err(Failure::with_action_context("resolve the --ca path"))?,
-        ),
+        (None, Some(ca)) => Some(path::absolute(ca).or_cannot("resolve the --ca path")?),
         (None, None) => existing.and_then(|login| login.ca),
     };
     init_security(&SecurityArgs { ca: ca.clone(), ..security.clone() }, SavedLogin::default())?;
-    let to_failure = |error| Failure::from_client_error(error, RequestKind::Read);
     // A login code is as sensitive as an authentication token, so do not send it to another machine
     // without TLS.
-    nodes
-        .iter()
-        .try_for_each(|node| validate_address(node, ca.is_none()).map(drop))
-        .map_err(to_failure)?;
+    for node in nodes {
+        validate_address(node, ca.is_none()).map_err(Failure::from_read)?;
+    }
     let code = args.code.map_or_else(read_login_code, Ok)?;
     let created = cluster.call(v1::LogInRequest { code }).await?;
-    let client =
-        cluster.client_with_token(Some(bearer_token(&created.secret).map_err(to_failure)?))?;
+    let token = bearer_token(&created.secret).map_err(Failure::from_read)?;
+    let client = cluster.client_with_token(Some(token))?;
     // Fetch the members so that the saved login applies to all of their addresses. If that fails,
     // the login is saved only for the nodes given on the command line.
     let members = client.admin().nodes().await.unwrap_or_default();
@@ -155,7 +146,7 @@ pub(crate) async fn log_in(
         "logged in as {user}; token saved to {file}\nTo use this cluster, set \
          COTERIE_NODE={node}, or pass --node {node} to contact only that node"
     );
-    out.print_result(|| json!({ "user": user, "credentials": file }), || text)
+    print_result(json!({ "user": user, "credentials": file }), text)
 }
 
 /// Formats a `coterie login` command for a machine that has never connected to the cluster.
@@ -176,12 +167,12 @@ fn read_login_code() -> Result<String> {
     } else {
         io::read_to_string(io::stdin().lock())
     };
-    read.map_err(Failure::with_action_context("read the login code"))
+    read.or_cannot("read the login code")
 }
 
 /// Revokes the authentication token that was saved for the nodes of `cluster`, and removes the
 /// login from the credentials file.
-pub(crate) async fn log_out(cluster: &ClusterEndpoints, out: OutputFormat) -> Result<()> {
+pub(crate) async fn log_out(cluster: &ClusterEndpoints) -> Result<()> {
     let nodes = &cluster.nodes;
     let not_logged_in = || Failure::from_message(format!("not logged in to {}", nodes.join(", ")));
     let credentials = CredentialStore::for_current_user().ok_or_else(not_logged_in)?;
@@ -194,7 +185,7 @@ pub(crate) async fn log_out(cluster: &ClusterEndpoints, out: OutputFormat) -> Re
             "note: the token could not be revoked and may still be valid: {failure}"
         ));
     }
-    out.print_result(|| json!({ "token_dropped": dropped.is_ok() }), || "logged out".to_owned())
+    print_result(json!({ "token_dropped": dropped.is_ok() }), "logged out")
 }
 
 /// The start of the example command that is printed for adding a node. Callers append the flags
@@ -208,26 +199,22 @@ pub(crate) fn generate_join_token() -> String {
 }
 
 /// Runs `coterie token create --join`.
-pub(crate) async fn create_join_token(
-    cluster: &ClusterEndpoints,
-    nodes: u32,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn create_join_token(cluster: &ClusterEndpoints, nodes: u32) -> Result<()> {
     let created = cluster.call(v1::CreateJoinTokenRequest { node_count: nodes }).await?;
-    out.print_result(|| json!(created), || created.token.clone())
+    print_result(json!(created), &created.token)
 }
 
 /// Runs `coterie cluster ca`.
-pub(crate) async fn print_ca(cluster: &ClusterEndpoints, out: OutputFormat) -> Result<()> {
+pub(crate) async fn print_ca(cluster: &ClusterEndpoints) -> Result<()> {
     let bundle = cluster.call(v1::GetCaRequest {}).await?;
-    out.print_result(|| json!(bundle), || bundle.certificates.trim_end().to_owned())
+    print_result(json!(bundle), bundle.certificates.trim_end())
 }
 
 /// Runs `coterie cluster rotate-ca`.
-pub(crate) async fn rotate_ca(cluster: &ClusterEndpoints, out: OutputFormat) -> Result<()> {
+pub(crate) async fn rotate_ca(cluster: &ClusterEndpoints) -> Result<()> {
     cluster.call(v1::RotateCaRequest {}).await?;
     let message = "CA rotation will start within seconds; run `coterie status` to see its progress";
-    out.print_result(|| json!({ "requested": true }), || message.to_owned())
+    print_result(json!({ "requested": true }), message)
 }
 
 /// On the bootstrap node of a new secure cluster, prints how to log in and add nodes.

@@ -8,7 +8,7 @@ use clap::Command;
 use clap_mangen::Man;
 use clap_mangen::roff::{Roff, roman};
 
-use crate::cli::failure::{Failure, Result};
+use crate::cli::failure::{ActionContext, Result};
 
 /// Writes `coterie.1`, and a page such as `coterie-backup-create.1` for each subcommand.
 pub(super) fn write_pages(cli: Command, directory: &Path) -> Result<()> {
@@ -16,9 +16,7 @@ pub(super) fn write_pages(cli: Command, directory: &Path) -> Result<()> {
     // This gives each subcommand its full name and the global options.
     cli.build();
     let action = format!("write manual pages to {}", directory.display());
-    fs::create_dir_all(directory)
-        .and_then(|()| write_page_tree(&cli, directory))
-        .map_err(Failure::with_action_context(action))
+    fs::create_dir_all(directory).and_then(|()| write_page_tree(&cli, directory)).or_cannot(action)
 }
 
 fn write_page_tree(command: &Command, directory: &Path) -> io::Result<()> {

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::operator::has_name_or_id;
-use crate::cli::output::{self, OutputFormat, columns};
+use crate::cli::output::{self, columns, print_result};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MembershipCommand {
@@ -135,24 +135,20 @@ fn parse_replacement(text: &str) -> Result<v1::Replacement, ParseError> {
 }
 
 /// Runs a subcommand that previews, applies or waits for a membership change.
-pub(crate) async fn run(
-    cluster: &ClusterEndpoints,
-    command: MembershipCommand,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn run(cluster: &ClusterEndpoints, command: MembershipCommand) -> Result<()> {
     let empty = v1::RingChange::default();
     let (change, wait) = match command {
         MembershipCommand::Plan { join, leave, replace, remove } => {
             let change = v1::RingChange { join, leave, replace, remove, ..empty };
             let planned = cluster.call(change).await?;
-            return out.print_result(|| json!(planned), || format_ring_change_plan(&planned));
+            return print_result(json!(planned), format_ring_change_plan(&planned));
         }
         MembershipCommand::Transfers { force: false, watch: false, .. } => {
             let snapshot = RingSnapshot::fetch(cluster).await?;
-            return out.print_result(|| json!(snapshot.transfers), || format_transfers(&snapshot));
+            return print_result(json!(snapshot.transfers), format_transfers(&snapshot));
         }
         MembershipCommand::Transfers { force: false, watch: true, awaited_nodes: nodes } => {
-            return wait_for_transfers(cluster, WaitConditions { nodes, epoch: 0 }, out).await;
+            return wait_for_transfers(cluster, WaitConditions { nodes, epoch: 0 }).await;
         }
         MembershipCommand::Transfers { force: true, watch, .. } => {
             (v1::RingChange { force: true, ..empty }, watch)
@@ -189,14 +185,14 @@ pub(crate) async fn run(
     }
     if wait {
         let result =
-            wait_for_transfers(&poll_nodes, WaitConditions { epoch, nodes: Vec::new() }, out).await;
+            wait_for_transfers(&poll_nodes, WaitConditions { epoch, nodes: Vec::new() }).await;
         return result.map_err(|failure| failure.after_committed_ring_change(epoch));
     }
     if is_forced {
         print_transfer_notes(cluster).await;
     }
     let hint = "monitor the transfers with `coterie cluster transfers --watch`";
-    out.print_result(|| json!(committed), || format!("change committed at epoch {epoch}; {hint}"))
+    print_result(json!(committed), format!("change committed at epoch {epoch}; {hint}"))
 }
 
 /// Prints how unreachable regions affect the transfers, so that the operator learns what `--force`
@@ -303,11 +299,7 @@ struct RingSnapshot {
 
 /// Waits until all partitions and Raft groups have moved, no member is leaving, and everything in
 /// `conditions` is satisfied.
-async fn wait_for_transfers(
-    cluster: &ClusterEndpoints,
-    conditions: WaitConditions,
-    out: OutputFormat,
-) -> Result<()> {
+async fn wait_for_transfers(cluster: &ClusterEndpoints, conditions: WaitConditions) -> Result<()> {
     let bar = output::new_progress_bar("{wide_bar} {elapsed} {msg}");
     let mut reported = Vec::new();
     let mut notes = Vec::new();
@@ -346,7 +338,7 @@ async fn wait_for_transfers(
         }
     };
     bar.finish_and_clear();
-    out.print_result(|| json!(snapshot.transfers), || snapshot.format_summary())
+    print_result(json!(snapshot.transfers), snapshot.format_summary())
 }
 
 impl RingSnapshot {

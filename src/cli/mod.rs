@@ -416,6 +416,11 @@ fn find_unused_option(cli: &clap::Command, matches: &ArgMatches) -> Option<Strin
 /// Runs the subcommand of the parsed command line.
 fn run(cli: Cli) -> Result<()> {
     let Cli { mut client, command } = cli;
+    output::init_format(match &command {
+        Command::Scan(args) if args.json => OutputFormat::Json,
+        Command::Watch(args) if args.json => OutputFormat::Json,
+        _ => client.output,
+    });
     if let Command::Login(login::LoginArgs { node: Some(node), .. })
     | Command::Logout { node: Some(node) } = &command
     {
@@ -435,7 +440,7 @@ fn run(cli: Cli) -> Result<()> {
     };
     let result = match command {
         Command::Serve(args) => serve::run(&args),
-        Command::Dev(args) => dev::run(args, client.output),
+        Command::Dev(args) => dev::run(args),
         Command::Bench(args) => run_bench(&client, args),
         Command::Completions { shell } => print_completions(shell),
         Command::Man { directory } => man::write_pages(cli_definition(), &directory),
@@ -471,82 +476,72 @@ fn run_bench(client: &ClientArgs, args: bench::args::BenchArgs) -> Result<()> {
     let cluster = build_current_thread_runtime()?.block_on(async {
         client.locality.select_nodes(ClusterEndpoints::new(&client.nodes, client.timeout)?).await
     })?;
-    bench::args::run(args, &cluster.nodes, client.timeout, client.output)
+    bench::args::run(args, &cluster.nodes, client.timeout)
 }
 
 /// Runs a client command on a single-threaded runtime.
 fn run_client_command(client: &ClientArgs, command: Command) -> Result<()> {
     let cluster = ClusterEndpoints::new(&client.nodes, client.timeout)?;
-    let out = client.output;
     build_current_thread_runtime()?.block_on(async {
         let cluster = match command.accesses_keys() {
             true => client.locality.select_nodes(cluster).await?,
             false => cluster,
         };
         let result = match command {
-            Command::Data(command) => data::run(&cluster, command, out).await,
-            Command::Transact(args) => transact::run(&cluster, args, out).await,
-            Command::WriteBatch(args) => write_batch::run(&cluster, args, out).await,
-            Command::Scan(args) => scan::run_scan(&cluster, args, out).await,
-            Command::Elements(args) => elements::run(&cluster, args, out).await,
-            Command::DeleteRange(args) => delete_range::run(&cluster, args, out).await,
-            Command::Watch(args) => watch::run_watch(&cluster, args, out).await,
+            Command::Data(command) => data::run(&cluster, command).await,
+            Command::Transact(args) => transact::run(&cluster, args).await,
+            Command::WriteBatch(args) => write_batch::run(&cluster, args).await,
+            Command::Scan(args) => scan::run_scan(&cluster, args).await,
+            Command::Elements(args) => elements::run(&cluster, args).await,
+            Command::DeleteRange(args) => delete_range::run(&cluster, args).await,
+            Command::Watch(args) => watch::run_watch(&cluster, args).await,
             Command::Lock(args) => lock::run(&cluster, args).await,
-            Command::Events(args) => events::run(&cluster, args, out).await,
-            Command::Inspect(args) => inspect::run(&cluster, args, out).await,
-            Command::Config(args) => settings::run(&cluster, args, out).await,
-            Command::Repair(args) => repair::run(&cluster, args, out).await,
+            Command::Events(args) => events::run(&cluster, args).await,
+            Command::Inspect(args) => inspect::run(&cluster, args).await,
+            Command::Config(args) => settings::run(&cluster, args).await,
+            Command::Repair(args) => repair::run(&cluster, args).await,
             Command::Node(command) => match command {
-                NodeCommand::CheckStop(args) => stopping::check_stop(&cluster, &args, out).await,
-                NodeCommand::Drain { stop, force } => {
-                    stopping::drain(&cluster, &stop, force, out).await
-                }
-                NodeCommand::Resume { node } => stopping::resume(&cluster, node, out).await,
-                NodeCommand::Deny(args) => {
-                    access::update_deny_list(&cluster, args, false, out).await
-                }
-                NodeCommand::Allow(args) => {
-                    access::update_deny_list(&cluster, args, true, out).await
-                }
+                NodeCommand::CheckStop(args) => stopping::check_stop(&cluster, &args).await,
+                NodeCommand::Drain { stop, force } => stopping::drain(&cluster, &stop, force).await,
+                NodeCommand::Resume { node } => stopping::resume(&cluster, node).await,
+                NodeCommand::Deny(args) => access::update_deny_list(&cluster, args, false).await,
+                NodeCommand::Allow(args) => access::update_deny_list(&cluster, args, true).await,
             },
             Command::Export(args) => scan::run_export(&cluster, args).await,
-            Command::Import(args) => import::run_import(&cluster, args, out).await,
-            Command::Backup(command) => backup::run(&cluster, command, out).await,
-            Command::Restore(args) => backup::restore(&cluster, args, out).await,
+            Command::Import(args) => import::run_import(&cluster, args).await,
+            Command::Backup(command) => backup::run(&cluster, command).await,
+            Command::Restore(args) => backup::restore(&cluster, args).await,
             Command::Cluster(command) => match command {
-                ClusterCommand::Members => operator::list_members(&cluster, out).await,
-                ClusterCommand::Membership(command) => {
-                    membership::run(&cluster, command, out).await
-                }
-                ClusterCommand::Ca => login::print_ca(&cluster, out).await,
-                ClusterCommand::RotateCa => login::rotate_ca(&cluster, out).await,
-                ClusterCommand::Finalize => operator::finalize_upgrade(&cluster, out).await,
+                ClusterCommand::Members => operator::list_members(&cluster).await,
+                ClusterCommand::Membership(command) => membership::run(&cluster, command).await,
+                ClusterCommand::Ca => login::print_ca(&cluster).await,
+                ClusterCommand::RotateCa => login::rotate_ca(&cluster).await,
+                ClusterCommand::Finalize => operator::finalize_upgrade(&cluster).await,
                 ClusterCommand::Secure { yes } => {
-                    access::enable_authentication(&cluster, yes, out).await
+                    access::enable_authentication(&cluster, yes).await
                 }
             },
-            Command::Keyspace(command) => keyspace::run(&cluster, command, out).await,
-            Command::Login(args) => login::log_in(&cluster, args, &client.security, out).await,
-            Command::Logout { .. } => login::log_out(&cluster, out).await,
-            Command::Whoami => access::print_current_user(&cluster, out).await,
-            Command::User(command) => access::run_user_command(&cluster, command, out).await,
-            Command::Role(command) => access::run_role_command(&cluster, command, out).await,
-            Command::Token(command) => access::run_token_command(&cluster, command, out).await,
+            Command::Keyspace(command) => keyspace::run(&cluster, command).await,
+            Command::Login(args) => login::log_in(&cluster, args, &client.security).await,
+            Command::Logout { .. } => login::log_out(&cluster).await,
+            Command::Whoami => access::print_current_user(&cluster).await,
+            Command::User(command) => access::run_user_command(&cluster, command).await,
+            Command::Role(command) => access::run_role_command(&cluster, command).await,
+            Command::Token(command) => access::run_token_command(&cluster, command).await,
             Command::Raft(command) => match command {
                 RaftCommand::Status { group } => {
-                    groups::show_raft_status(&cluster, group.as_deref(), out).await
+                    groups::show_raft_status(&cluster, group.as_deref()).await
                 }
-                RaftCommand::ResetTime => groups::reset_time(&cluster, out).await,
+                RaftCommand::ResetTime => groups::reset_time(&cluster).await,
                 RaftCommand::Recover { group, yes } => {
-                    groups::recovery::run_forced_recovery(&cluster, group.as_deref(), yes, out)
-                        .await
+                    groups::recovery::run_forced_recovery(&cluster, group.as_deref(), yes).await
                 }
                 RaftCommand::TransferLeader { group, node } => {
-                    groups::transfer_leadership(&cluster, &group, &node, out).await
+                    groups::transfer_leadership(&cluster, &group, &node).await
                 }
             },
-            Command::Top { count } => status::run_top(&cluster, count, out).await,
-            Command::Status { verbose } => status::run_status(&cluster, verbose, out).await,
+            Command::Top { count } => status::run_top(&cluster, count).await,
+            Command::Status { verbose } => status::run_status(&cluster, verbose).await,
             // `run` handles these commands itself and never passes them to this function.
             Command::Serve(_)
             | Command::Dev(_)

@@ -6,11 +6,11 @@ use serde_json::json;
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::groups::view::SYSTEM_GROUP;
-use crate::cli::output::{self, OutputFormat, columns, json_array};
+use crate::cli::output::{self, columns, json_array, print_result};
 
 /// Lists the members, their shares of the ring and their roles in the system group, as seen by the
 /// responding node.
-pub(crate) async fn list_members(cluster: &ClusterEndpoints, out: OutputFormat) -> Result<()> {
+pub(crate) async fn list_members(cluster: &ClusterEndpoints) -> Result<()> {
     let status = cluster.fetch_status().await?;
     if status.members.is_empty() {
         let reason = status.serving.unwrap_or_default().reason;
@@ -19,7 +19,7 @@ pub(crate) async fn list_members(cluster: &ClusterEndpoints, out: OutputFormat) 
     }
     let request = v1::GroupsRequest { group: Some(SYSTEM_GROUP.to_owned()) };
     let system = cluster.call(request).await?.groups.pop().unwrap_or_default();
-    if out == OutputFormat::Table {
+    if !output::is_json() {
         let table = format_member_roles_table(&status.members, &system);
         let ring = format_ring_summary_line(&status.ring.unwrap_or_default());
         return output::print_line(&format!("{}\n\nRing: {ring}", table.trim_end()));
@@ -36,12 +36,10 @@ pub(crate) async fn list_members(cluster: &ClusterEndpoints, out: OutputFormat) 
 }
 
 /// Switches the cluster to the newest protocol version that all members support.
-pub(crate) async fn finalize_upgrade(cluster: &ClusterEndpoints, out: OutputFormat) -> Result<()> {
+pub(crate) async fn finalize_upgrade(cluster: &ClusterEndpoints) -> Result<()> {
     let response = cluster.call(v1::FinalizeUpgradeRequest {}).await?;
-    out.print_result(
-        || json!(response),
-        || format!("the cluster uses protocol version {}", response.protocol_version),
-    )
+    let text = format!("the cluster uses protocol version {}", response.protocol_version);
+    print_result(json!(response), text)
 }
 
 /// Returns the endpoints and the address of the member with the name or ID `node`, or of the first
@@ -54,13 +52,14 @@ pub(crate) async fn select_node(
         return Ok((cluster.with_only_node(cluster.first_node()), cluster.first_node().to_owned()));
     };
     let members = cluster.fetch_status().await?.members;
-    let member = members.iter().find(|member| has_name_or_id(member, node)).ok_or_else(|| {
-        Failure::invalid_usage(format!(
-            "the cluster has no member with name or ID {node:?}; run `coterie status` to list the \
-             members"
-        ))
-    })?;
+    let member = members.iter().find(|member| has_name_or_id(member, node));
+    let member = member.ok_or_else(|| unknown_member_failure(node))?;
     Ok((cluster.with_member(member), member.client_address.clone()))
+}
+
+pub(crate) fn unknown_member_failure(node: &str) -> Failure {
+    let hint = "run `coterie status` to list the members";
+    Failure::invalid_usage(format!("the cluster has no member with name or ID {node:?}; {hint}"))
 }
 
 /// Returns whether `node` is the name or the ID of `member`.

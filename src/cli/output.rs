@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use comfy_table::{CellAlignment, Table, presets};
@@ -58,19 +59,21 @@ pub(crate) fn json_array<T>(items: &[T], json: impl Fn(&T) -> Value) -> Value {
     items.iter().map(json).collect()
 }
 
-impl OutputFormat {
-    /// Prints a command's result to stdout. Only one of the closures is called: `json` for JSON
-    /// output, or `text` for human-readable output.
-    pub(crate) fn print_result(
-        self,
-        json: impl FnOnce() -> Value,
-        text: impl FnOnce() -> String,
-    ) -> Result<()> {
-        match self {
-            OutputFormat::Json => self::print_json(&json()),
-            OutputFormat::Table => print_line(&text()),
-        }
-    }
+/// The format that `--output` selects. Like stdout, it is the same for the whole process.
+static FORMAT: OnceLock<OutputFormat> = OnceLock::new();
+
+/// Sets the output format. Called once, before the command runs.
+pub(crate) fn init_format(format: OutputFormat) {
+    FORMAT.get_or_init(|| format);
+}
+
+pub(crate) fn is_json() -> bool {
+    FORMAT.get() == Some(&OutputFormat::Json)
+}
+
+/// Prints a command's result to stdout, as `json` or as `text`.
+pub(crate) fn print_result(json: Value, text: impl AsRef<str>) -> Result<()> {
+    if is_json() { print_json(&json) } else { print_line(text.as_ref()) }
 }
 
 /// Writes bytes to stdout. A broken pipe is not an error.
@@ -156,17 +159,6 @@ pub(crate) fn key_json_field(key: &[u8]) -> (&'static str, String) {
         Ok(text) => ("key", text.to_owned()),
         Err(_) => ("key_hex", hex(key)),
     }
-}
-
-/// Prints the receipt for a request on `key`. A receipt is the node's report of how it served the
-/// request.
-pub(crate) fn print_receipt(
-    out: OutputFormat,
-    summary: &str,
-    key: &Key,
-    receipt: &Receipt,
-) -> Result<()> {
-    out.print_result(|| key_response_json(key, None, receipt), || format_receipt(summary, receipt))
 }
 
 /// Builds the JSON output for a single-key request. The fields are the same as in the HTTP API.

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use crate::cli::connection::ClusterEndpoints;
-use crate::cli::failure::{CliExitCode, Failure, Result};
-use crate::cli::output::{OutputFormat, columns, fields, json_array};
+use crate::cli::failure::{Failure, Result};
+use crate::cli::output::{columns, fields, json_array, print_result};
 
 /// How often to poll a node for the progress of its repair.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -35,11 +35,7 @@ pub(crate) struct RepairArgs {
 type NodeRepairResult = (String, Result<v1::RepairResponse>);
 
 /// Starts a repair on all members concurrently and waits for them to finish.
-pub(crate) async fn run(
-    cluster: &ClusterEndpoints,
-    args: RepairArgs,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn run(cluster: &ClusterEndpoints, args: RepairArgs) -> Result<()> {
     let status = cluster.fetch_status().await?;
     let mut cluster = cluster.clone();
     // --timeout bounds each node's whole repair, not the individual requests.
@@ -53,23 +49,22 @@ pub(crate) async fn run(
         (member.name.clone(), outcome)
     });
     let reports = join_all(repairs).await;
-    out.print_result(
-        || json!({ "nodes": json_array(&reports, repair_result_json) }),
-        || format_results(&reports),
+    print_result(
+        json!({ "nodes": json_array(&reports, repair_result_json) }),
+        format_results(&reports),
     )?;
     let mut unfinished: Vec<String> = reports.iter().filter_map(repair_error_message).collect();
     unfinished.extend(reports.iter().flat_map(shard_error_messages));
     match unfinished.is_empty() {
         true => Ok(()),
-        false => Err(Failure::new(CliExitCode::Failed, unfinished.join("\n"))),
+        false => Err(Failure::from_message(unfinished.join("\n"))),
     }
 }
 
 /// Starts a repair on one node and polls it until it is done.
 async fn repair_node(node: ClusterEndpoints, args: &RepairArgs) -> Result<v1::RepairResponse> {
+    let RepairArgs { partition, accept_loss, .. } = *args;
     let keyspace = args.keyspace.clone();
-    let partition = args.partition;
-    let accept_loss = args.accept_loss;
     let request = v1::RepairRequest { keyspace, partition, accept_loss, run: None };
     let mut progress = node.call(request).await?;
     while !progress.done {
@@ -108,8 +103,7 @@ fn format_results_table(reports: &[NodeRepairResult]) -> String {
         ">SENT" (count(report, |response| response.rows_sent)), ">FETCHED" (count(report, |response| response.rows_fetched)))
 }
 
-fn repair_result_json(result: &NodeRepairResult) -> Value {
-    let (name, outcome) = result;
+fn repair_result_json((name, outcome): &NodeRepairResult) -> Value {
     match outcome {
         Err(failure) => json!({ "name": name, "error": failure.message }),
         Ok(response) => {
@@ -122,8 +116,7 @@ fn repair_result_json(result: &NodeRepairResult) -> Value {
 }
 
 /// Returns an error message if a node's repair failed or was incomplete.
-fn repair_error_message(result: &NodeRepairResult) -> Option<String> {
-    let (name, outcome) = result;
+fn repair_error_message((name, outcome): &NodeRepairResult) -> Option<String> {
     match outcome {
         Err(failure) => Some(format!("repair failed on {name}: {}", failure.message)),
         Ok(response) if response.pairs_failed == 0 => None,
@@ -139,8 +132,7 @@ fn repair_error_message(result: &NodeRepairResult) -> Option<String> {
 }
 
 /// Returns one error message for each reason why shards could not be verified on a node.
-fn shard_error_messages(result: &NodeRepairResult) -> Vec<String> {
-    let (name, outcome) = result;
+fn shard_error_messages((name, outcome): &NodeRepairResult) -> Vec<String> {
     let mut by_reason = BTreeMap::<&str, Vec<&str>>::new();
     for failure in outcome.iter().flat_map(|response| &response.shard_failures) {
         by_reason.entry(&failure.reason).or_default().push(&failure.group);

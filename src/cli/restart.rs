@@ -62,14 +62,14 @@ impl Restarter {
             _ = signals.recv() => return Ok(()),
             () = is_due => tracing::warn!("restarting the node after a storage failure"),
         }
-        let error = self.binary.map_or_else(
-            |error| error,
-            |binary| {
+        let error = match self.binary {
+            Err(error) => error,
+            Ok(binary) => {
                 let mut command = Command::new(binary);
                 command.args(env::args_os().skip(1));
                 command.env(RESTARTS_VARIABLE, restarts.saturating_add(1).to_string()).exec()
-            },
-        );
+            }
+        };
         Err(Failure::from_message(format!("cannot restart after a storage failure: {error}")))
     }
 }

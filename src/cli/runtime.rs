@@ -2,7 +2,7 @@
 
 use tokio::runtime::{Builder, Runtime};
 
-use crate::cli::failure::{Failure, Result};
+use crate::cli::failure::{ActionContext, Result};
 
 /// Creates a multi-threaded runtime with `threads` workers, or with one worker per core if
 /// `threads` is `None`.
@@ -16,12 +16,9 @@ pub(super) fn build_multi_thread_runtime(threads: Option<usize>) -> Result<Runti
     if let Some(threads) = threads {
         runtime.worker_threads(threads);
     }
-    runtime.enable_all().build().map_err(Failure::with_action_context("start the async runtime"))
+    runtime.enable_all().build().or_cannot("start the async runtime")
 }
 
 pub(super) fn build_current_thread_runtime() -> Result<Runtime> {
-    Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(Failure::with_action_context("start the async runtime"))
+    Builder::new_current_thread().enable_all().build().or_cannot("start the async runtime")
 }

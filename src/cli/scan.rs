@@ -13,8 +13,8 @@ use crate::cli::bulk::{DEFAULT_RETRY_TIME, Progress, StallBackoff, is_back_press
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::KeyspaceArg;
 use crate::cli::export::Exporter;
-use crate::cli::failure::{Failure, RequestKind, Result};
-use crate::cli::output::{self, OutputFormat};
+use crate::cli::failure::{Failure, Result};
+use crate::cli::output::{self, print_result};
 use crate::cli::range_args::{RangeArgs, RangeBounds};
 use crate::cli::row_format::{fields_json, format_entry, format_row, row_to_json};
 
@@ -39,7 +39,7 @@ pub(crate) struct ScanArgs {
     count: bool,
     /// Print one JSON object per line. Same as --output json.
     #[arg(long)]
-    json: bool,
+    pub(super) json: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -80,19 +80,14 @@ pub(crate) async fn run_export(cluster: &ClusterEndpoints, filter: ExportArgs) -
 }
 
 /// Runs `coterie scan`.
-pub(crate) async fn run_scan(
-    cluster: &ClusterEndpoints,
-    args: ScanArgs,
-    out: OutputFormat,
-) -> Result<()> {
-    let out = if args.json { OutputFormat::Json } else { out };
-    print_rows(cluster, args, RowOutput::Scan(out), None).await
+pub(crate) async fn run_scan(cluster: &ClusterEndpoints, args: ScanArgs) -> Result<()> {
+    print_rows(cluster, args, RowOutput::Scan, None).await
 }
 
 /// How the listed keys are printed.
 #[derive(Clone, Copy)]
 enum RowOutput {
-    Scan(OutputFormat),
+    Scan,
     Export,
 }
 
@@ -100,7 +95,7 @@ enum RowOutput {
 async fn print_rows(
     cluster: &ClusterEndpoints,
     args: ScanArgs,
-    out: RowOutput,
+    kind: RowOutput,
     mut progress: Option<Progress>,
 ) -> Result<()> {
     let mut remaining = args.limit.unwrap_or(u64::MAX);
@@ -112,11 +107,11 @@ async fn print_rows(
     let list = keyspace.list().reverse(args.reverse).keys_only(args.keys_only);
     let list = list.level(args.filter.level).r(args.filter.r);
     let list = list.prefix(prefix.as_bytes()).start(start.as_bytes()).end(end.as_bytes());
-    if let (true, RowOutput::Scan(out)) = (args.count, out) {
+    if args.count {
         let count = list.cursor(cursor).limit(u32::try_from(remaining).unwrap_or(0)).count().await;
-        let count = count.map_err(|error| Failure::from_client_error(error, RequestKind::Read))?;
+        let count = count.map_err(Failure::from_read)?;
         let count = count.min(remaining);
-        return out.print_result(|| json!({ "count": count }), || count.to_string());
+        return print_result(json!({ "count": count }), count.to_string());
     }
     let result = loop {
         let limit = u32::try_from(remaining).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
@@ -126,12 +121,12 @@ async fn print_rows(
                 progress.iter_mut().for_each(|progress| progress.show(Some(&error)));
                 continue;
             }
-            Err(error) => break Err(Failure::from_client_error(error, RequestKind::Read)),
+            Err(error) => break Err(Failure::from_read(error)),
         };
         backoff.reset();
         conflicts += page.rows.iter().filter(|row| row.siblings > 1).count();
-        let printed = match out {
-            RowOutput::Scan(out) => print_page(&page.rows, args.keys_only, out),
+        let printed = match kind {
+            RowOutput::Scan => print_page(&page.rows, args.keys_only),
             RowOutput::Export => {
                 let exporter = Exporter::new(&keyspace, args.filter.retry_for, progress.as_mut());
                 exporter.export_rows(&page.rows).await
@@ -159,19 +154,18 @@ async fn print_rows(
 }
 
 /// Prints one line for each row. Returns whether stdout is still open.
-fn print_page(rows: &[Row], keys_only: bool, out: OutputFormat) -> Result<bool> {
-    let line = |row: &Row| match out {
-        OutputFormat::Json => format!("{}\n", row_to_json(row)),
-        OutputFormat::Table if !row.fields.is_empty() => {
-            let record = fields_json(&row.fields).to_string();
-            format!("{}\n", format_row(&row.key_bytes, Some(record.as_bytes())))
-        }
-        OutputFormat::Table => {
+fn print_page(rows: &[Row], keys_only: bool) -> Result<bool> {
+    let line = |row: &Row| {
+        if output::is_json() {
+            row_to_json(row).to_string()
+        } else if !row.fields.is_empty() {
+            format_row(&row.key_bytes, Some(fields_json(&row.fields).to_string().as_bytes()))
+        } else {
             let collection = row.collection.as_ref().filter(|_| !keys_only);
-            format!("{}\n", format_entry(&row.key_bytes, row.value.as_deref(), collection))
+            format_entry(&row.key_bytes, row.value.as_deref(), collection)
         }
     };
-    output::try_write_stdout(rows.iter().map(line).collect::<String>().as_bytes())
+    output::try_write_stdout(rows.iter().map(|row| line(row) + "\n").collect::<String>().as_bytes())
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use crate::cli::config_file;
-use crate::cli::failure::{CliExitCode, Failure, Result};
+use crate::cli::failure::{Failure, Result};
 use crate::cli::login::print_next_steps;
 use crate::cli::restart::Restarter;
 use crate::cli::runtime::build_multi_thread_runtime;
@@ -241,7 +241,7 @@ async fn shut_down(
     tokio::select! { biased;
         signal = signals.recv() => {
             tracing::warn!(signal, "received another stop signal during shutdown; exiting immediately");
-            Err(Failure::new(CliExitCode::Failed, "shutdown was interrupted by another signal"))
+            Err(Failure::from_message("shutdown was interrupted by another signal"))
         }
         stopped = tokio::time::timeout(SHUTDOWN_TIMEOUT, stop) => match stopped {
             Ok(Ok(Ok(()))) => Ok(()),

@@ -10,8 +10,8 @@ use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{Failure, Result};
-use crate::cli::operator::has_name_or_id;
-use crate::cli::output::{self, OutputFormat, format_table};
+use crate::cli::operator::{has_name_or_id, unknown_member_failure};
+use crate::cli::output::{self, format_table, print_result};
 
 const NOT_PERSISTED_NOTE: &str =
     "This change lasts until the node restarts. To keep it, update the node's configuration.";
@@ -50,22 +50,16 @@ enum ConfigCommand {
 }
 
 /// Runs a `coterie config` subcommand, which shows or changes the settings of running nodes.
-pub(crate) async fn run(
-    cluster: &ClusterEndpoints,
-    args: ConfigArgs,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn run(cluster: &ClusterEndpoints, args: ConfigArgs) -> Result<()> {
     let nodes = resolve_target_nodes(cluster, &args).await?;
     let (name, value) = match args.command {
         ConfigCommand::Show { name } => {
-            return call_each_node(nodes, v1::ListSettingsRequest { name }, out, format_settings)
-                .await;
+            return call_each_node(nodes, v1::ListSettingsRequest { name }, format_settings).await;
         }
         ConfigCommand::Set { name, value } => (name, Some(value)),
         ConfigCommand::Reset { name } => (name, None),
     };
-    call_each_node(nodes, v1::ChangeSettingRequest { name, value }, out, format_setting_changes)
-        .await
+    call_each_node(nodes, v1::ChangeSettingRequest { name, value }, format_setting_changes).await
 }
 
 /// Returns the nodes that the command applies to. Each entry is a node's name (or address) and the
@@ -76,27 +70,19 @@ async fn resolve_target_nodes(
     args: &ConfigArgs,
 ) -> Result<Vec<(String, ClusterEndpoints)>> {
     if !args.all && args.member.is_none() {
-        return Ok(vec![(
-            cluster.first_node().to_owned(),
-            cluster.with_only_node(cluster.first_node()),
-        )]);
+        let node = cluster.first_node();
+        return Ok(vec![(node.to_owned(), cluster.with_only_node(node))]);
     }
     let mut members = cluster.fetch_status().await?.members;
     members.retain(|member| args.member.as_ref().is_none_or(|name| has_name_or_id(member, name)));
     members.sort_by(|a, b| a.name.cmp(&b.name));
     match (&args.member, members.is_empty()) {
-        (Some(name), true) => Err(Failure::invalid_usage(format!(
-            "the cluster has no member with name or ID {name:?}; run `coterie status` to list \
-             the members"
-        ))),
+        (Some(name), true) => Err(unknown_member_failure(name)),
         (None, true) => Err(Failure::from_message(
             "cannot apply --all: the contacted node has no member list yet; omit --all to \
              address only that node",
         )),
-        _ => Ok(members
-            .into_iter()
-            .map(|member| (member.name.clone(), cluster.with_member(&member)))
-            .collect()),
+        _ => Ok(members.iter().map(|it| (it.name.clone(), cluster.with_member(it))).collect()),
     }
 }
 
@@ -105,7 +91,6 @@ async fn resolve_target_nodes(
 async fn call_each_node<C: Call<Response: Serialize> + Clone>(
     nodes: Vec<(String, ClusterEndpoints)>,
     request: C,
-    out: OutputFormat,
     text: fn(&[C::Response]) -> String,
 ) -> Result<()> {
     let outcomes = join_all(nodes.iter().map(|(_, node)| node.call(request.clone()))).await;
@@ -124,9 +109,9 @@ async fn call_each_node<C: Call<Response: Serialize> + Clone>(
     }
     let failed =
         failures.iter().map(|(name, failure)| json!({ "node": name, "error": failure.message }));
-    out.print_result(
-        || json!({ "nodes": responses, "failed": failed.collect::<Vec<_>>() }),
-        || text(&responses),
+    print_result(
+        json!({ "nodes": responses, "failed": failed.collect::<Vec<_>>() }),
+        text(&responses),
     )?;
     for (name, failure) in &failures {
         output::print_diagnostic(format_args!("{name}: {failure}"));

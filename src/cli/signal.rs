@@ -9,7 +9,7 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
-use crate::cli::failure::{Failure, Result};
+use crate::cli::failure::{ActionContext, Result};
 
 /// How often to check whether a process group still has members.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -30,8 +30,7 @@ impl StopSignals {
     /// log rotation tools send SIGHUP to make a server reload its files.
     pub(crate) fn for_server() -> Result<Self> {
         // Tokio keeps the handler installed after the listener is dropped.
-        let _listener = signal(SignalKind::hangup())
-            .map_err(Failure::with_action_context("install a signal handler"))?;
+        let _listener = signal(SignalKind::hangup()).or_cannot("install a signal handler")?;
         StopSignals::new()
     }
 
@@ -47,10 +46,7 @@ impl StopSignals {
     }
 
     fn listen_for(&mut self, name: &'static str, kind: SignalKind) -> Result<()> {
-        self.0.push((
-            name,
-            signal(kind).map_err(Failure::with_action_context("install a signal handler"))?,
-        ));
+        self.0.push((name, signal(kind).or_cannot("install a signal handler")?));
         Ok(())
     }
 

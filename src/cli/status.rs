@@ -17,11 +17,11 @@ use serde_json::{Value, json};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::cli::connection::ClusterEndpoints;
-use crate::cli::failure::{CliExitCode, Failure, RequestKind, Result};
+use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::keyboard::Keyboard;
 use crate::cli::keyspace::{format_region_replicas, format_shards};
 use crate::cli::operator::or_dash;
-use crate::cli::output::{self, OutputFormat, columns};
+use crate::cli::output::{self, columns, print_result};
 use crate::cli::signal::StopSignals;
 
 /// The column at which text is wrapped.
@@ -49,11 +49,7 @@ const REDRAW: &str = "\x1b[H\x1b[J";
 ///
 /// Fails if no node responds. Also fails, with [`CliExitCode::Unavailable`] and after printing the
 /// status, if the contacted node is not serving requests or some partitions have no quorum.
-pub(crate) async fn run_status(
-    cluster: &ClusterEndpoints,
-    verbose: bool,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn run_status(cluster: &ClusterEndpoints, verbose: bool) -> Result<()> {
     let requested = cluster.first_node();
     let (cluster, report) = cluster.fetch_status_and_source().await?;
     if cluster.first_node() != requested {
@@ -66,18 +62,17 @@ pub(crate) async fn run_status(
     // The node omits the `serving` field if the user lacks the `observe` permission. Such users get
     // only a limited status.
     if report.serving.is_none() {
-        return local::print_limited_status(&report, out);
+        return local::print_limited_status(&report);
     }
     let overview = cluster.call(v1::OverviewRequest::default()).await?;
     if verbose {
-        let text = || {
-            let cluster_text = format_cluster_status(&overview, true);
-            let local_text = local::format_node_status(&report);
-            format!("{cluster_text}\nLocal view of {}\n{local_text}", report.name)
-        };
-        out.print_result(|| with_json_field(json!(overview), "node", json!(report)), text)?;
+        let cluster_text = format_cluster_status(&overview, true);
+        let local_text = local::format_node_status(&report);
+        let mut json = json!(overview);
+        json["node"] = json!(report);
+        print_result(json, format!("{cluster_text}\nLocal view of {}\n{local_text}", report.name))?;
     } else {
-        out.print_result(|| overview_json(&overview), || format_cluster_status(&overview, false))?;
+        print_result(overview_json(&overview), format_cluster_status(&overview, false))?;
     }
     // Take availability from the cluster overview, because the node's own report omits leaders that
     // only its peers can reach.
@@ -91,14 +86,10 @@ pub(crate) async fn run_status(
 
 /// Runs `coterie top`: prints the cluster's request load every two seconds, redrawing in place on a
 /// terminal. Fails over to another member if the contacted node becomes unreachable.
-pub(crate) async fn run_top(
-    cluster: &ClusterEndpoints,
-    count: Option<u64>,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn run_top(cluster: &ClusterEndpoints, count: Option<u64>) -> Result<()> {
     // Leave the keyboard alone if the output is piped, because a pager may be reading it.
     if !stdout().is_terminal() {
-        return draw_top_frames(cluster, count, out).await;
+        return draw_top_frames(cluster, count).await;
     }
     // Handle signals, so that the terminal's settings are restored before the process exits.
     let mut signals = StopSignals::with_terminal_signals()?;
@@ -106,22 +97,18 @@ pub(crate) async fn run_top(
     tokio::select! { biased;
         _ = signals.recv() => Ok(()),
         () = keyboard.wait_for_quit() => Ok(()),
-        result = draw_top_frames(cluster, count, out) => result,
+        result = draw_top_frames(cluster, count) => result,
     }
 }
 
-async fn draw_top_frames(
-    cluster: &ClusterEndpoints,
-    count: Option<u64>,
-    out: OutputFormat,
-) -> Result<()> {
+async fn draw_top_frames(cluster: &ClusterEndpoints, count: Option<u64>) -> Result<()> {
     let admin = cluster.failover_client().await?.admin();
     let mut ticks = interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for frame in 0..count.unwrap_or(u64::MAX) {
         ticks.tick().await;
         let mut request = pin!(admin.send(v1::OverviewRequest {
-            include_history: out == OutputFormat::Table,
+            include_history: !output::is_json(),
             ..Default::default()
         }));
         let overview = match timeout(SAMPLE_INTERVAL, &mut request).await {
@@ -129,26 +116,18 @@ async fn draw_top_frames(
             Err(_elapsed) => {
                 // The response is late. Replace the previous screen with a notice, so that its
                 // stale data does not look current.
-                draw_frame("No response from any node for 2 s. Still waiting.\n", out)?;
+                draw_frame("No response from any node for 2 s. Still waiting.\n")?;
                 request.await
             }
         };
-        let text = match (
-            overview.map_err(|error| Failure::from_client_error(error, RequestKind::Read)),
-            out,
-        ) {
-            (Ok(overview), OutputFormat::Json) => format!("{}\n", overview_json(&overview)),
-            (Ok(overview), OutputFormat::Table) => format_top_screen(&overview),
-            (Err(failure), OutputFormat::Table)
-                if frame > 0 && failure.exit == CliExitCode::Unavailable =>
-            {
-                word_wrap("", &format!("No node is reachable, retrying: {failure}"))
+        let pipe_open = match overview.map_err(Failure::from_read) {
+            result if output::is_json() => {
+                output::try_write_stdout(format!("{}\n", overview_json(&result?)).as_bytes())?
             }
-            (Err(failure), _) => return Err(failure),
-        };
-        let pipe_open = match out {
-            OutputFormat::Json => output::try_write_stdout(text.as_bytes())?,
-            OutputFormat::Table => draw_frame(&text, out)?,
+            Err(failure) if frame > 0 && failure.exit == CliExitCode::Unavailable => {
+                draw_frame(&word_wrap("", &format!("No node is reachable, retrying: {failure}")))?
+            }
+            result => draw_frame(&format_top_screen(&result?))?,
         };
         if !pipe_open {
             break;
@@ -159,18 +138,13 @@ async fn draw_top_frames(
 
 /// Prints one screen of `coterie top`, replacing the previous screen on a terminal. Prints nothing
 /// if the output format is JSON. Returns `false` if stdout is closed.
-fn draw_frame(frame: &str, out: OutputFormat) -> Result<bool> {
+fn draw_frame(frame: &str) -> Result<bool> {
     let text = match Term::stdout().size_checked().filter(|_| stdout().is_terminal()) {
-        _ if out == OutputFormat::Json => return Ok(true),
+        _ if output::is_json() => return Ok(true),
         Some((rows, columns)) => format!("{REDRAW}{}", fit_to_screen(frame, rows, columns)),
         None => format!("{frame}\n"),
     };
     output::try_write_stdout(text.as_bytes())
-}
-
-fn with_json_field(mut object: Value, name: &str, field: Value) -> Value {
-    object[name] = field;
-    object
 }
 
 /// Returns the overview as JSON, without the free-text fields, whose wording is not stable.
@@ -196,11 +170,9 @@ fn remove_json_fields(object: &mut Value, names: &[&str]) {
 }
 
 fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
-    let mut text = format_health(overview, if verbose { usize::MAX } else { MAX_FINDINGS });
-    text.push_str(&format_quorum_availability(
-        overview,
-        if verbose { usize::MAX } else { MAX_DEGRADED_GROUPS },
-    ));
+    let limit = |max| if verbose { usize::MAX } else { max };
+    let mut text = format_health(overview, limit(MAX_FINDINGS));
+    text.push_str(&format_quorum_availability(overview, limit(MAX_DEGRADED_GROUPS)));
     text.push_str(&format_fault_tolerance(overview));
     text.push_str(&format_replication_lag(overview));
     let nodes = columns!(&overview.nodes, node => "NODE" name, "STATE" (format_node_state(node)),
@@ -219,7 +191,7 @@ fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
         ">KEYS" (human_count(keyspace.key_count as f64)),
         ">DATA" (human_size(keyspace.data_bytes)), ">REQ/S" (human_count(request_rate(&load_or_default(&keyspace.load)))));
     text.push_str(&format_status_tables(overview, &nodes, &keyspaces));
-    text + &format_recommendations(overview, if verbose { usize::MAX } else { MAX_FINDINGS })
+    text + &format_recommendations(overview, limit(MAX_FINDINGS))
 }
 
 /// Formats up to `max_shown` recommendations, each with its remedy.
@@ -396,15 +368,11 @@ fn format_fault_tolerance(overview: &Overview) -> String {
 }
 
 fn format_degraded_partitions(degraded: &DegradedPartitions, total_partitions: u32) -> String {
-    let DegradedPartitions {
-        missing,
-        partition_numbers: partitions,
-        is_readable: readable,
-        is_writable: writable,
-    } = degraded;
+    let DegradedPartitions { missing, partition_numbers: partitions, is_readable, is_writable } =
+        degraded;
     let missing_names =
         if missing.is_empty() { "a leader".to_owned() } else { join_names(missing) };
-    let effect = match (readable, writable) {
+    let effect = match (is_readable, is_writable) {
         (true, true) => "still available",
         (true, false) => "not writable",
         (false, true) => "not readable",

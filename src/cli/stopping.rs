@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::operator::select_node;
-use crate::cli::output::{self, OutputFormat};
+use crate::cli::output::{self, print_result};
 
 /// How often `--wait` repeats the check.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -42,19 +42,15 @@ impl StopArgs {
 }
 
 /// Checks whether a node can be stopped safely, and fails with [`CliExitCode::Unavailable`] if not.
-pub(crate) async fn check_stop(
-    cluster: &ClusterEndpoints,
-    args: &StopArgs,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn check_stop(cluster: &ClusterEndpoints, args: &StopArgs) -> Result<()> {
     // Without a name, failing over to the next listed node would check the wrong node.
     let cluster = match args.node {
         Some(_) => cluster.clone(),
         None => cluster.with_only_node(cluster.first_node()),
     };
     let check = run_check(&cluster, args, Instant::now()).await?;
-    if check.safe || out == OutputFormat::Json {
-        out.print_result(|| json!(check), || check.to_string())?;
+    if check.safe || output::is_json() {
+        print_result(json!(check), check.to_string())?;
     }
     require_safe(&check)
 }
@@ -65,12 +61,7 @@ pub(crate) async fn check_stop(
 ///
 /// Also fails if the node still leads Raft groups or has requests in flight after the drain, which
 /// means that it should not be stopped yet.
-pub(crate) async fn drain(
-    cluster: &ClusterEndpoints,
-    args: &StopArgs,
-    force: bool,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn drain(cluster: &ClusterEndpoints, args: &StopArgs, force: bool) -> Result<()> {
     let (member, address) = select_node(cluster, args.node.as_deref()).await?;
     let allow_unavoidable = args.allow_unavoidable;
     let request = v1::DrainNodeRequest { resume: false, allow_unavoidable, force };
@@ -92,18 +83,14 @@ pub(crate) async fn drain(
              has {requests_left} requests in flight; run the command again"
         )));
     }
-    out.print_result(|| json!(drained), || format!("{address} is drained"))
+    print_result(json!(drained), format!("{address} is drained"))
 }
 
 /// Returns a drained node to service.
-pub(crate) async fn resume(
-    cluster: &ClusterEndpoints,
-    node: Option<String>,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn resume(cluster: &ClusterEndpoints, node: Option<String>) -> Result<()> {
     let (member, address) = select_node(cluster, node.as_deref()).await?;
     member.call(v1::DrainNodeRequest { resume: true, ..Default::default() }).await?;
-    out.print_result(|| json!({ "address": address }), || format!("{address} is serving again"))
+    print_result(json!({ "address": address }), format!("{address} is serving again"))
 }
 
 /// Runs the check. With `--wait`, repeats it for as long as the result can improve.

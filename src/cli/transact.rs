@@ -15,7 +15,7 @@ use crate::cli::data::{KeyspaceArg, conditional_write_failure, replace_node_ids_
 use crate::cli::duration_arg::positive_duration;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::key_arg::decode_key;
-use crate::cli::output::{OutputFormat, format_receipt, value_json_field};
+use crate::cli::output::{format_receipt, print_result, value_json_field};
 use crate::cli::row_format::{format_entry, format_row};
 
 const OPERATIONS: &str = "put, append, replace, delete, read, get-and-delete, add, insert, remove, \
@@ -42,11 +42,7 @@ pub(crate) struct TransactArgs {
 
 /// Runs `coterie transact`. Prints the key and the value of each `read`, `get-and-delete` and
 /// `add`, followed by the receipt.
-pub(crate) async fn run(
-    cluster: &ClusterEndpoints,
-    args: TransactArgs,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn run(cluster: &ClusterEndpoints, args: TransactArgs) -> Result<()> {
     let mut transaction = cluster.client()?.keyspace(args.keyspace.name).transact();
     let mut words = Words(args.operations.iter().peekable());
     let mut operations = Vec::new();
@@ -63,19 +59,14 @@ pub(crate) async fn run(
         }
         conditional_write_failure(error)
     })?;
-    let receipt = replace_node_ids_with_names(cluster, out, committed.receipt).await;
-    let json = || {
-        let mut body = json!(receipt);
-        body["results"] = committed.results.iter().map(result_to_json).collect();
-        body
-    };
-    out.print_result(json, || {
-        let results = operations.iter().zip(&committed.results);
-        let mut lines: Vec<String> =
-            results.filter_map(|(label, result)| label.format_result(result)).collect();
-        lines.push(format_receipt("committed", &receipt));
-        lines.join("\n")
-    })
+    let receipt = replace_node_ids_with_names(cluster, committed.receipt).await;
+    let mut body = json!(receipt);
+    body["results"] = committed.results.iter().map(result_to_json).collect();
+    let results = operations.iter().zip(&committed.results);
+    let mut lines: Vec<String> =
+        results.filter_map(|(label, result)| label.format_result(result)).collect();
+    lines.push(format_receipt("committed", &receipt));
+    print_result(body, lines.join("\n"))
 }
 
 /// Identifies an operation in the output.

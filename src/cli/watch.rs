@@ -4,9 +4,9 @@ use coterie_client::{ChangeBatch, ClientError, WatchEvent, WatchStream};
 use serde_json::{Value, json};
 
 use crate::cli::connection::ClusterEndpoints;
-use crate::cli::failure::{Failure, RequestKind, Result};
+use crate::cli::failure::{Failure, Result};
 use crate::cli::key_arg::decode_key;
-use crate::cli::output::{self, OutputFormat, value_json_field};
+use crate::cli::output::{self, value_json_field};
 use crate::cli::row_format::{fields_json, format_entry, key_value_json};
 use crate::cli::signal::StopSignals;
 
@@ -32,16 +32,11 @@ pub(crate) struct WatchArgs {
     snapshot: bool,
     /// Print one JSON object per line. Same as --output json.
     #[arg(long)]
-    json: bool,
+    pub(super) json: bool,
 }
 
 /// Prints changes until the process is interrupted or the watch fails.
-pub(crate) async fn run_watch(
-    cluster: &ClusterEndpoints,
-    args: WatchArgs,
-    out: OutputFormat,
-) -> Result<()> {
-    let out = if args.json { OutputFormat::Json } else { out };
+pub(crate) async fn run_watch(cluster: &ClusterEndpoints, args: WatchArgs) -> Result<()> {
     let mut signals = StopSignals::new()?;
     let mut watch = cluster.client()?.keyspace(args.keyspace).watch().resume_from(args.from);
     if let Some(key) = args.key {
@@ -56,13 +51,10 @@ pub(crate) async fn run_watch(
         _ = signals.recv() => return Ok(()),
         started = watch.send() => started,
     };
-    let mut stream =
-        started.map_err(|error| Failure::from_client_error(error, RequestKind::Read))?;
-    let mut lines = match out {
-        OutputFormat::Json => {
-            format!("{}\n", json!({ "event": "created", "token": stream.token() }))
-        }
-        OutputFormat::Table => String::new(),
+    let mut stream = started.map_err(Failure::from_read)?;
+    let mut lines = match output::is_json() {
+        true => format!("{}\n", json!({ "event": "created", "token": stream.token() })),
+        false => String::new(),
     };
     loop {
         if !output::try_write_stdout(lines.as_bytes())? {
@@ -78,7 +70,7 @@ pub(crate) async fn run_watch(
         lines = match changes {
             Ok(changes) => {
                 warn_if_stalled(&changes);
-                format_change_batch(&changes, out)
+                format_change_batch(&changes, output::is_json())
             }
             Err(error) => {
                 // Print the hint on how to resume the watch, unless the error is `WatchLost`. That
@@ -87,7 +79,7 @@ pub(crate) async fn run_watch(
                 if !matches!(error, ClientError::WatchLost { .. }) {
                     print_resume_hint(&stream);
                 }
-                return Err(Failure::from_client_error(error, RequestKind::Read));
+                return Err(Failure::from_read(error));
             }
         };
     }
@@ -114,26 +106,22 @@ fn warn_if_stalled(changes: &ChangeBatch) {
 
 /// Formats one line per event. JSON output ends with a progress line that contains the resume
 /// token, or with a `snapshot_complete` line that does.
-fn format_change_batch(changes: &ChangeBatch, out: OutputFormat) -> String {
+fn format_change_batch(changes: &ChangeBatch, as_json: bool) -> String {
     let ChangeBatch { events, token, completes_snapshot, is_partial, .. } = changes;
-    match out {
-        OutputFormat::Table => {
-            events.iter().map(|event| format!("{}\n", format_watch_event(event))).collect()
-        }
-        OutputFormat::Json => {
-            let kind = if *completes_snapshot { "snapshot_complete" } else { "progress" };
-            let mut progress = json!({ "event": kind, "token": token });
-            if *is_partial {
-                progress["partial"] = true.into();
-            }
-            if let Some(mark) = &changes.mark {
-                progress["mark"] = mark.as_str().into();
-                progress["stalled_partitions"] = changes.stalled_partitions.into();
-            }
-            let lines = events.iter().map(watch_event_to_json).chain([progress]);
-            lines.map(|line| format!("{line}\n")).collect()
-        }
+    if !as_json {
+        return events.iter().map(|event| format!("{}\n", format_watch_event(event))).collect();
     }
+    let kind = if *completes_snapshot { "snapshot_complete" } else { "progress" };
+    let mut progress = json!({ "event": kind, "token": token });
+    if *is_partial {
+        progress["partial"] = true.into();
+    }
+    if let Some(mark) = &changes.mark {
+        progress["mark"] = mark.as_str().into();
+        progress["stalled_partitions"] = changes.stalled_partitions.into();
+    }
+    let lines = events.iter().map(watch_event_to_json).chain([progress]);
+    lines.map(|line| format!("{line}\n")).collect()
 }
 
 fn event_kind(event: &WatchEvent) -> &'static str {
@@ -229,7 +217,7 @@ mod tests {
     #[test]
     fn json_output_includes_resume_token() {
         let events = vec![sample_event(Some(b"v")), sample_event(None)];
-        let lines = format_change_batch(&sample_batch(events), OutputFormat::Json);
+        let lines = format_change_batch(&sample_batch(events), true);
         let lines: Vec<Value> =
             lines.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
         let expected = [
@@ -239,6 +227,6 @@ mod tests {
         ];
         assert_eq!(lines, expected);
         let empty = sample_batch(Vec::new());
-        assert_eq!(format_change_batch(&empty, OutputFormat::Table), "");
+        assert_eq!(format_change_batch(&empty, false), "");
     }
 }

@@ -8,9 +8,9 @@ use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::{KeyspaceArg, parse_ttl, replace_node_ids_with_names};
-use crate::cli::failure::{Failure, RequestKind, Result};
+use crate::cli::failure::{Failure, Result};
 use crate::cli::key_arg::decode_key;
-use crate::cli::output::{OutputFormat, format_receipt};
+use crate::cli::output::{format_receipt, print_result};
 use crate::cli::transact::Words;
 
 const WRITES: &str = "put, delete, add, insert, remove or update";
@@ -46,17 +46,13 @@ pub(crate) struct WriteBatchArgs {
 }
 
 /// Runs `coterie write-batch`, and prints the receipt.
-pub(crate) async fn run(
-    cluster: &ClusterEndpoints,
-    args: WriteBatchArgs,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) async fn run(cluster: &ClusterEndpoints, args: WriteBatchArgs) -> Result<()> {
     let writes = parse_writes(&args.writes, args.hex_keys)?;
     let batch = cluster.client()?.keyspace(args.keyspace.name).write_batch(writes);
     let result = batch.level(args.level).w(args.w).sloppy(args.sloppy).await;
-    let receipt = result.map_err(|error| Failure::from_client_error(error, RequestKind::Write))?;
-    let receipt = replace_node_ids_with_names(cluster, out, receipt).await;
-    out.print_result(|| json!(receipt), || format_receipt("written", &receipt))
+    let receipt = result.map_err(Failure::from_write)?;
+    let receipt = replace_node_ids_with_names(cluster, receipt).await;
+    print_result(json!(receipt), format_receipt("written", &receipt))
 }
 
 fn parse_writes(arguments: &[String], hex_keys: bool) -> Result<Vec<BatchWrite>> {

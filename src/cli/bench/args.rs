@@ -18,7 +18,7 @@ use crate::cli::bench::{BenchMonitor, BenchPlan, StopCondition};
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::duration_arg::positive_duration;
 use crate::cli::failure::{CliExitCode, Failure, Result};
-use crate::cli::output::{self, OutputFormat};
+use crate::cli::output::{self, print_result};
 use crate::cli::replication_args::ReplicationArgs;
 use crate::cli::runtime::build_multi_thread_runtime;
 use crate::cli::signal::StopSignals;
@@ -153,12 +153,7 @@ impl BenchArgs {
     }
 }
 
-pub(crate) fn run(
-    args: BenchArgs,
-    nodes: &[String],
-    timeout: Option<Duration>,
-    out: OutputFormat,
-) -> Result<()> {
+pub(crate) fn run(args: BenchArgs, nodes: &[String], timeout: Option<Duration>) -> Result<()> {
     let runtime = build_multi_thread_runtime(args.threads.map(usize::from))?;
     let value_bytes = usize::try_from(args.value_size).unwrap_or(usize::MAX);
     let plan = args.to_plan();
@@ -177,7 +172,7 @@ pub(crate) fn run(
             false => run_in_keyspace(&plan, nodes, request_options).await,
         }
     })?;
-    out.print_result(|| serde_json::json!(report), || report.to_text())?;
+    print_result(serde_json::json!(report), report.to_text())?;
     if report.operations == 0 && report.failed_count() > 0 {
         return Err(Failure::from_message(
             "the benchmark failed: no operation succeeded; see the errors in the report",

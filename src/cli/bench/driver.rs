@@ -44,13 +44,12 @@ pub async fn run<T: BenchTarget>(
     let run = BenchmarkRun { plan, target, monitor, clock: Arc::new(SystemEnv::new()) };
     if plan.preload {
         let every_key = StopCondition::Operations(plan.keys);
-        run.run_stage("preload", plan.rate, every_key, Workload::Preload).await;
+        run.run_stage("preload", every_key, Workload::Preload).await;
     }
     if !plan.warmup.is_zero() {
-        run.run_stage("warm-up", plan.rate, StopCondition::After(plan.warmup), Workload::Mixed)
-            .await;
+        run.run_stage("warm-up", StopCondition::After(plan.warmup), Workload::Mixed).await;
     }
-    run.run_stage("measuring", plan.rate, plan.stop, Workload::Mixed).await
+    run.run_stage("measuring", plan.stop, Workload::Mixed).await
 }
 
 /// The state that the stages of one benchmark run share.
@@ -75,10 +74,10 @@ impl<T: BenchTarget> BenchmarkRun<'_, T> {
     async fn run_stage(
         &self,
         name: &'static str,
-        rate: Option<f64>,
         stop: StopCondition,
         workload: Workload,
     ) -> BenchReport {
+        let BenchPlan { rate, read_ratio, seed, .. } = *self.plan;
         *self.monitor.stage.lock() = name;
         self.monitor.completed.store(0, Ordering::Relaxed);
         // The setup must not count toward the latency of the first operations of an open loop.
@@ -92,12 +91,7 @@ impl<T: BenchTarget> BenchmarkRun<'_, T> {
                 schedule: Arc::clone(&schedule),
                 monitor: Arc::clone(self.monitor),
                 workload,
-                operations: OperationGenerator::new(
-                    chooser,
-                    self.plan.read_ratio,
-                    self.plan.seed,
-                    index,
-                ),
+                operations: OperationGenerator::new(chooser, read_ratio, seed, index),
             };
             workers.spawn(worker.run(self.target.new_client(index)));
         }

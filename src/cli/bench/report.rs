@@ -2,7 +2,6 @@
 //! end.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::time::Duration;
 
 use coterie_core::types::Moment;
@@ -103,25 +102,21 @@ impl BenchReport {
             .filter_map(|(name, action)| Some(latency_table_row(name, action.as_ref()?)));
         let header = ["", ">COUNT", ">MEAN", ">P50", ">P90", ">P99", ">P99.9", ">MAX"];
         output.push_str(&format_table(&header, rows.collect()));
-        let _ = writeln!(
-            output,
-            "\n\nvalues: {} written, {} read",
+        output += &format!(
+            "\n\nvalues: {} written, {} read\n",
             human_size(self.bytes_written),
             human_size(self.bytes_read),
         );
         if self.missing > 0 {
-            let _ = writeln!(output, "{} reads missed a key that had been written", self.missing);
+            output += &format!("{} reads missed a key that had been written\n", self.missing);
         }
         if self.retried + self.dropped > 0 {
-            let _ = writeln!(
-                output,
-                "{} retried on another node, {} dropped",
-                self.retried, self.dropped
-            );
+            output +=
+                &format!("{} retried on another node, {} dropped\n", self.retried, self.dropped);
         }
-        let _ = writeln!(output, "errors: {}", self.failed_count());
+        output += &format!("errors: {}\n", self.failed_count());
         for (kind, ErrorStats { count, example }) in &self.errors {
-            let _ = writeln!(output, "  {count:>8}  {kind}: {example}");
+            output += &format!("  {count:>8}  {kind}: {example}\n");
         }
         output
     }

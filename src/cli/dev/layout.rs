@@ -5,7 +5,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 
-use crate::cli::failure::{Failure, Result};
+use crate::cli::failure::{ActionContext, Failure, Result};
 
 /// Port offset between consecutive nodes, chosen to keep addresses easy to remember.
 const PORT_STEP: u16 = 10;
@@ -132,12 +132,8 @@ impl DevLayout {
             )));
         }
         for node in &self.nodes {
-            let created = fs::create_dir_all(&node.directory);
             let directory = &node.directory;
-            created.map_err(Failure::with_action_context(format_args!(
-                "create {}",
-                directory.display()
-            )))?;
+            fs::create_dir_all(directory).or_cannot(format!("create {}", directory.display()))?;
         }
         Ok(())
     }
@@ -146,10 +142,7 @@ impl DevLayout {
     fn existing_node_dirs(&self) -> Result<Vec<PathBuf>> {
         let entries = match fs::read_dir(&self.directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            read => read.map_err(Failure::with_action_context(format!(
-                "read {}",
-                self.directory.display()
-            )))?,
+            read => read.or_cannot(format!("read {}", self.directory.display()))?,
         };
         let is_node = |path: &PathBuf| {
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -181,8 +174,7 @@ fn port_bind_failure(address: SocketAddr, protocol: &str, error: &io::Error) -> 
 pub(super) fn remove_dir_if_exists(directory: &Path) -> Result<()> {
     match fs::remove_dir_all(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        deleted => deleted
-            .map_err(Failure::with_action_context(format_args!("delete {}", directory.display()))),
+        deleted => deleted.or_cannot(format!("delete {}", directory.display())),
     }
 }
 

@@ -30,9 +30,9 @@ use crate::cli::credentials::SavedLogin;
 use crate::cli::dev::layout::{DevLayout, NodeLayout, remove_dir_if_exists};
 use crate::cli::dev::process::{NodeProcess, PER_NODE_ENV_VARS, serve_command_arguments};
 use crate::cli::duration_arg::positive_duration;
-use crate::cli::failure::{Failure, Result};
+use crate::cli::failure::{ActionContext, Failure, Result};
 use crate::cli::keyspace::{describe_guarantee, format_keyspace_summary};
-use crate::cli::output::{self, OutputFormat, columns, json_array};
+use crate::cli::output::{self, columns, json_array};
 use crate::cli::replication_args::ReplicationArgs;
 use crate::cli::runtime::build_current_thread_runtime;
 use crate::cli::serve::ServeArgs;
@@ -117,7 +117,7 @@ fn parse_region(name: &str) -> std::result::Result<String, String> {
     }
 }
 
-pub(crate) fn run(args: DevArgs, out: OutputFormat) -> Result<()> {
+pub(crate) fn run(args: DevArgs) -> Result<()> {
     // Spawn the nodes from the main thread. On Linux, a node receives its parent-death signal as
     // soon as the spawning thread exits. That thread must therefore live as long as this process.
     let runtime = build_current_thread_runtime()?;
@@ -131,19 +131,14 @@ pub(crate) fn run(args: DevArgs, out: OutputFormat) -> Result<()> {
     // starts.
     let bootstrap_args = serve_command_arguments(&layout.nodes[0], None, &args.shared_serve_args());
     let loaded = ServeArgs::parse_from(&bootstrap_args, &PER_NODE_ENV_VARS).load_config()?;
-    let result = runtime.block_on(run_cluster(&args, &loaded, &layout, out));
+    let result = runtime.block_on(run_cluster(&args, &loaded, &layout));
     if args.ephemeral {
         remove_dir_if_exists(&layout.directory)?;
     }
     result
 }
 
-async fn run_cluster(
-    args: &DevArgs,
-    loaded: &LoadedConfig,
-    layout: &DevLayout,
-    out: OutputFormat,
-) -> Result<()> {
+async fn run_cluster(args: &DevArgs, loaded: &LoadedConfig, layout: &DevLayout) -> Result<()> {
     let mut signals = StopSignals::new()?;
     layout.check_ports_are_free()?;
     if args.fresh {
@@ -152,11 +147,11 @@ async fn run_cluster(
     layout.create_node_dirs()?;
     let credentials = admin_credentials(args, layout, &loaded.config)?;
     let replication = loaded.config.replication;
-    let mut cluster = LocalCluster { nodes: Vec::new(), args, replication, credentials, out };
+    let mut cluster = LocalCluster { nodes: Vec::new(), args, replication, credentials };
     let serve_args = prepend_default_flags(&args.shared_serve_args(), args.node_count(), loaded);
     let result = tokio::select! { biased;
         _ = signals.recv() => {
-            print_progress(out, "\nstopping (press Ctrl-C again to force)");
+            print_progress("\nstopping (press Ctrl-C again to force)");
             Ok(())
         }
         result = cluster.supervise(layout, &serve_args) => result,
@@ -181,7 +176,7 @@ async fn write_join_token(cluster: &ClusterEndpoints, layout: &DevLayout) -> Res
     loop {
         if let Ok(created) = cluster.call(v1::CreateJoinTokenRequest { node_count: nodes }).await {
             let written = write_secret(&layout.join_token_file(), &created.token);
-            return written.map_err(Failure::with_action_context("write the join token"));
+            return written.or_cannot("write the join token");
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -233,12 +228,10 @@ fn prepend_default_flags(serve_args: &[String], nodes: u16, loaded: &LoadedConfi
 }
 
 /// Prints a progress message. With JSON output it goes to stderr, to keep stdout parseable.
-fn print_progress(out: OutputFormat, text: &str) {
-    match out {
-        OutputFormat::Table => {
-            output::write_best_effort(std::io::stdout(), format!("{text}\n").as_bytes())
-        }
-        OutputFormat::Json => output::print_diagnostic(text.trim_start()),
+fn print_progress(text: &str) {
+    match output::is_json() {
+        false => output::write_best_effort(std::io::stdout(), format!("{text}\n").as_bytes()),
+        true => output::print_diagnostic(text.trim_start()),
     }
 }
 
@@ -251,7 +244,6 @@ struct LocalCluster<'a> {
     replication: ReplicationOptions,
     /// Credentials with full access to the cluster, or `None` if the cluster uses plaintext.
     credentials: Option<SecurityArgs>,
-    out: OutputFormat,
 }
 
 impl LocalCluster<'_> {
@@ -265,13 +257,10 @@ impl LocalCluster<'_> {
             for index in (0..self.nodes.len()).rev() {
                 let Some(failure) = self.nodes[index].failure_if_exited() else { continue };
                 let command = self.nodes.remove(index).command;
-                print_progress(self.out, &format!("\n{failure}"));
-                print_progress(
-                    self.out,
-                    &format!(
-                        "any other nodes keep running; restart the exited node with:\n  {command}"
-                    ),
-                );
+                print_progress(&format!("\n{failure}"));
+                print_progress(&format!(
+                    "any other nodes keep running; restart the exited node with:\n  {command}"
+                ));
             }
         }
         Err(Failure::from_message(
@@ -294,7 +283,7 @@ impl LocalCluster<'_> {
             flags.extend_from_slice(serve_args);
             self.nodes.push(NodeProcess::start(node_layout, seed, &flags)?);
         }
-        print_progress(self.out, &format!("starting {} nodes ...", self.nodes.len()));
+        print_progress(&format!("starting {} nodes ...", self.nodes.len()));
         if let Some(credentials) = self.credentials.clone() {
             // Wait for the bootstrap node to create its certificate, because the readiness check
             // authenticates with that certificate.
@@ -319,9 +308,9 @@ impl LocalCluster<'_> {
             Err(Failure::from_message(format!("{message} {wait} s; see the node logs: {logs}")))
         })?;
         let keyspace = quorums::apply_flags(&cluster, self.replication, max_wait).await?;
-        let startup_banner = match self.out {
-            OutputFormat::Table => self.startup_banner(layout, &keyspace),
-            OutputFormat::Json => format!("{:#}", describe_cluster_as_json(&self.nodes, layout)),
+        let startup_banner = match output::is_json() {
+            false => self.startup_banner(layout, &keyspace),
+            true => format!("{:#}", describe_cluster_as_json(&self.nodes, layout)),
         };
         output::write_best_effort(std::io::stdout(), (startup_banner + "\n").as_bytes());
         Ok(())
@@ -347,7 +336,7 @@ impl LocalCluster<'_> {
     fn print_node_logs_if_verbose(&mut self) {
         for node in self.nodes.iter_mut().filter(|_| self.args.verbose) {
             for line in node.read_new_log_lines() {
-                print_progress(self.out, &format!("{} | {line}", node.layout.name));
+                print_progress(&format!("{} | {line}", node.layout.name));
             }
         }
     }

@@ -11,7 +11,7 @@ use tokio::process::{Child, Command};
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::dev::layout::NodeLayout;
-use crate::cli::failure::{Failure, Result};
+use crate::cli::failure::{ActionContext, Failure, Result};
 use crate::cli::signal;
 
 /// How long to wait for a node to stop before killing it. This is longer than the node's own
@@ -44,11 +44,9 @@ impl NodeProcess {
         extra_args: &[String],
     ) -> Result<Self> {
         let name = &layout.name;
-        let binary = std::env::current_exe()
-            .map_err(Failure::with_action_context(format!("start {name}")))?;
+        let binary = std::env::current_exe().or_cannot(format!("start {name}"))?;
         let logs = File::create(&layout.log).and_then(|log| Ok((log.try_clone()?, log)));
-        let (log, errors) =
-            logs.map_err(Failure::with_action_context(format!("create the log file of {name}")))?;
+        let (log, errors) = logs.or_cannot(format!("create the log file of {name}"))?;
         let arguments = serve_command_arguments(layout, seed, extra_args);
         let mut command = Command::new(&binary);
         command.args(&arguments).stdin(Stdio::null()).stdout(log).stderr(errors);
@@ -58,8 +56,7 @@ impl NodeProcess {
         // Use a separate process group, so that Ctrl-C in the terminal signals only `coterie dev`.
         command.kill_on_drop(true).process_group(0);
         signal::terminate_on_parent_exit(&mut command);
-        let child =
-            command.spawn().map_err(Failure::with_action_context(format!("start {name}")))?;
+        let child = command.spawn().or_cannot(format!("start {name}"))?;
         let command = format!("{} {}", binary.display(), arguments.join(" "));
         Ok(NodeProcess { layout: layout.clone(), command, child, log_position: 0 })
     }

@@ -17,7 +17,7 @@ use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::groups::view::{GroupView, GroupsSnapshot, ReplicaView};
 use crate::cli::operator::has_name_or_id;
-use crate::cli::output::{self, OutputFormat};
+use crate::cli::output::{self, print_result};
 
 /// How often to poll a group while waiting for a leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -42,7 +42,6 @@ const POLLS_BEFORE_RESEND: u32 = 20;
 pub(crate) async fn show_raft_status(
     cluster: &ClusterEndpoints,
     selector: Option<&str>,
-    out: OutputFormat,
 ) -> Result<()> {
     let mut snapshot = fetch_raft_groups(cluster, selector).await?;
     // The reported groups are useful even if the node cannot list the keyspaces yet.
@@ -52,7 +51,7 @@ pub(crate) async fn show_raft_status(
         }
         snapshot.find_missing_shards(&listed.keyspaces, selector);
     }
-    if out == OutputFormat::Json {
+    if output::is_json() {
         return output::print_json(&view::snapshot_to_json(&snapshot));
     }
     let Some(selector) = selector else {
@@ -66,13 +65,13 @@ pub(crate) async fn show_raft_status(
 }
 
 /// Runs `coterie raft reset-time`.
-pub(crate) async fn reset_time(cluster: &ClusterEndpoints, out: OutputFormat) -> Result<()> {
+pub(crate) async fn reset_time(cluster: &ClusterEndpoints) -> Result<()> {
     let groups = cluster.call(v1::ResetGroupTimeRequest {}).await?.groups;
-    let text = || match groups.len() {
+    let text = match groups.len() {
         0 => "no group's time is in the future; nothing was changed".to_owned(),
         count => format!("reset the time of {count} groups"),
     };
-    out.print_result(|| json!({ "groups": groups }), text)
+    print_result(json!({ "groups": groups }), text)
 }
 
 /// Runs `coterie raft transfer-leader`. `selector` names one group, or a keyspace to transfer each
@@ -81,12 +80,11 @@ pub(crate) async fn transfer_leadership(
     cluster: &ClusterEndpoints,
     selector: &str,
     to: &str,
-    out: OutputFormat,
 ) -> Result<()> {
     if selector == view::SYSTEM_GROUP || selector.contains('/') {
         let v1::Member { node_id, name, .. } = transfer_group(cluster, selector, to).await?;
-        let json = || json!({ "group": selector, "leader": node_id });
-        return out.print_result(json, || format!("{name} is the leader of group {selector}"));
+        let json = json!({ "group": selector, "leader": node_id });
+        return print_result(json, format!("{name} is the leader of group {selector}"));
     }
     let snapshot = fetch_raft_groups(cluster, Some(selector)).await?;
     if snapshot.groups.is_empty() {
@@ -111,9 +109,9 @@ pub(crate) async fn transfer_leadership(
         ))
     })?;
     let total = snapshot.groups.len();
-    out.print_result(
-        || json!({ "groups": transferred, "leader": node_id }),
-        || format!("{name} is the leader of {} of {total} groups of {selector}", transferred.len()),
+    print_result(
+        json!({ "groups": transferred, "leader": node_id }),
+        format!("{name} is the leader of {} of {total} groups of {selector}", transferred.len()),
     )
 }
 

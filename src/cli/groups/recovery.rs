@@ -21,7 +21,7 @@ use crate::cli::groups::{
     POLL_INTERVAL, check_selector, fetch_raft_groups, group_not_found_failure,
 };
 use crate::cli::keyspace::confirm_irreversible_action;
-use crate::cli::output::{self, OutputFormat};
+use crate::cli::output::{self, print_result};
 
 /// Default timeout for all recovered groups to elect a leader.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -55,7 +55,6 @@ pub(crate) async fn run_forced_recovery(
     cluster: &ClusterEndpoints,
     selector: Option<&str>,
     yes: bool,
-    out: OutputFormat,
 ) -> Result<()> {
     // Send one request directly, so that missing permissions are reported as a permission error.
     // `fetch_raft_groups` would instead list each node that denies the request as unreachable.
@@ -85,17 +84,14 @@ pub(crate) async fn run_forced_recovery(
     }
     if plan.is_empty() {
         let message = "nothing to recover: no live node reports a group without a majority";
-        return out.print_result(|| json!({ "recovered": [] }), || message.to_owned());
+        return print_result(json!({ "recovered": [] }), message);
     }
     output::print_diagnostic(format_plan(&plan).trim_end());
     let transactions = describe_transactions_at_risk(&all_groups, &plan);
     transactions.iter().for_each(output::print_diagnostic);
     if !yes {
-        confirm_irreversible_action(
-            "Type \"recover\" to continue: ",
-            "recover",
-            "nothing was recovered",
-        )?;
+        let prompt = "Type \"recover\" to continue: ";
+        confirm_irreversible_action(prompt, "recover", "nothing was recovered")?;
     }
     let time_limit = cluster.timeout.unwrap_or(RECOVERY_TIMEOUT);
     let timed_out = |_| {
@@ -107,10 +103,10 @@ pub(crate) async fn run_forced_recovery(
     };
     timeout(time_limit, execute_recovery_plan(cluster, &plan)).await.map_err(timed_out)??;
     let groups = || plan.iter().flat_map(|step| &step.groups);
-    let json = || json!({ "recovered": groups().collect::<Vec<_>>(), "transactions_at_risk": transactions });
-    out.print_result(json, || {
-        format!("groups recovered: {}{}", groups().count(), follow_up_instructions(&plan))
-    })
+    let json =
+        json!({ "recovered": groups().collect::<Vec<_>>(), "transactions_at_risk": transactions });
+    let text = format!("groups recovered: {}{}", groups().count(), follow_up_instructions(&plan));
+    print_result(json, text)
 }
 
 /// Sends the recovery request of each step in `plan` to that step's surviving node.

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coterie_client::{ClientError, Field, Keyspace, Ttl, Update};
+use coterie_client::{ClientError, Field, Ttl, Update};
 use coterie_core::kv::request::MAX_UPDATE_OPERATIONS;
 use coterie_core::types::Key;
 
-use crate::cli::import::Quorum;
+use crate::cli::import::Destination;
 
 /// Maximum size of the data in an update, unless it has only one value or element. It is well below
 /// the default size limit of a value, which also applies to an update.
@@ -21,16 +21,15 @@ const MAX_ELEMENTS: usize = 1000;
 
 /// Replaces a key with a record that has the given fields.
 pub(super) async fn replace_record(
-    keyspace: &Keyspace,
+    to: &Destination,
     key: &Key,
     fields: &BTreeMap<String, Field>,
-    quorum: Quorum,
     ttl: Ttl,
 ) -> Result<(), ClientError> {
-    let current = keyspace.get(key).level(quorum.level).await?.map(|found| found.fields);
+    let current = to.keyspace.get(key).level(to.level).await?.map(|found| found.fields);
     // An update cannot add named fields to a bare value, counter or set.
     if current.as_ref().is_some_and(BTreeMap::is_empty) {
-        keyspace.delete(key).level(quorum.level).w(quorum.w).await?;
+        to.keyspace.delete(key).level(to.level).w(to.w).await?;
     }
     let current = current.unwrap_or_default();
     let obsolete = current.keys().filter(|name| !fields.contains_key(*name));
@@ -50,7 +49,7 @@ pub(super) async fn replace_record(
     // A change takes up to two operations.
     let batches = split_into_batches(changes, MAX_UPDATE_OPERATIONS / 2, Change::size_bytes);
     for batch in batches {
-        let update = keyspace.update(key).ttl(ttl).level(quorum.level).w(quorum.w);
+        let update = to.keyspace.update(key).ttl(ttl).level(to.level).w(to.w);
         let update = batch.into_iter().fold(update, |update, change| change.add_to(update));
         update.await?;
     }
@@ -59,15 +58,14 @@ pub(super) async fn replace_record(
 
 /// Adds elements to a bare set.
 pub(super) async fn add_to_set(
-    keyspace: &Keyspace,
+    to: &Destination,
     key: &Key,
     elements: Vec<String>,
-    quorum: Quorum,
     ttl: Ttl,
 ) -> Result<(), ClientError> {
     let batches = split_into_batches(elements, MAX_ELEMENTS, String::len);
     for batch in batches {
-        keyspace.update_set(key).insert(batch).ttl(ttl).level(quorum.level).w(quorum.w).await?;
+        to.keyspace.update_set(key).insert(batch).ttl(ttl).level(to.level).w(to.w).await?;
     }
     Ok(())
 }

@@ -8,15 +8,12 @@ use serde_json::Value;
 
 use crate::cli::failure::Result;
 use crate::cli::operator::{format_ring_summary_line, notes, or_dash, sorted_by_name};
-use crate::cli::output::{self, OutputFormat, columns, fields, json_array};
+use crate::cli::output::{self, columns, fields, json_array, print_result};
 
 /// Prints the limited status that is available without the `observe` permission.
-pub(super) fn print_limited_status(status: &v1::NodeReport, out: OutputFormat) -> Result<()> {
+pub(super) fn print_limited_status(status: &v1::NodeReport) -> Result<()> {
     output::print_diagnostic(format_args!("note: the full status requires the observe permission"));
-    out.print_result(
-        || limited_status_json(status),
-        || format_limited_members_table(&status.members),
-    )
+    print_result(limited_status_json(status), format_limited_members_table(&status.members))
 }
 
 /// Returns the status fields that are visible without the `observe` permission.
