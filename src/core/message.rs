@@ -15,13 +15,18 @@ mod encoding;
 mod group;
 mod replica;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
+use crate::cluster::reaping::UnverifiedSender;
 use crate::cluster::rollback::RunReport;
+use crate::load::admission::TrafficClass;
 use crate::load::write_control::WritePressure;
 use crate::raft::liveness::NodeHeartbeat;
 use crate::time::clock_skew::ClockReading;
 use crate::types::trace::TraceParent;
+use crate::types::{Epoch, WriteRows};
 pub use broadcast::{
     Broadcast, BroadcastOperation, BroadcastReply, BroadcastResult, Namespace, TopicMessage,
 };
@@ -137,6 +142,20 @@ pub struct OpaqueMessage {
 }
 
 impl Message {
+    /// Creates the write that copies existing rows to a replica, as repairs and hints do.
+    pub fn write_of_copy(
+        request: RequestId,
+        rows: WriteRows,
+        epoch: Epoch,
+        class: TrafficClass,
+        time_left: Duration,
+        unverified: Option<UnverifiedSender>,
+    ) -> Message {
+        let hint_for = None;
+        let seen = None;
+        Message::Write(Write { request, rows, epoch, hint_for, seen, class, time_left, unverified })
+    }
+
     /// Returns the ID of the request that this message replies to, or `None` if the message is not
     /// a reply that carries a request ID.
     pub fn replied_request_id(&self) -> Option<RequestId> {

@@ -99,6 +99,12 @@ impl RejectReason {
     }
 }
 
+impl From<RejectReason> for ReplicaRejection {
+    fn from(reason: RejectReason) -> ReplicaRejection {
+        reason.into_rejection()
+    }
+}
+
 impl Placement {
     /// Returns the number of replicas that must respond to a read or acknowledge a write.
     ///
@@ -191,13 +197,8 @@ impl Placement {
         quorums
     }
 
-    /// Returns the ID of the layout whose ring serves reads of `partition`.
-    fn layout_for_reads(&self, partition: PartitionId) -> LayoutId {
-        self.partition_location(partition).layout_for_reads()
-    }
-
     pub(crate) fn ring_for_reads(&self, partition: PartitionId) -> &Ring {
-        self.ring_for_layout(self.layout_for_reads(partition))
+        self.ring_for_layout(self.partition_location(partition).layout_for_reads())
     }
 
     /// Returns the ring whose owners receive writes to `partition` but do not serve its reads, or
@@ -305,8 +306,6 @@ pub struct Topology {
     /// The system state from which this topology was derived.
     pub(crate) state: Arc<SystemState>,
     placements: BTreeMap<KeyspaceId, Placement>,
-    /// The reap floor of each partition: the timestamp up to which its tombstones may be purged.
-    floors: BTreeMap<PartitionId, ReapFloor>,
 }
 
 impl Topology {
@@ -382,29 +381,24 @@ impl Topology {
                 // any partition.
                 None => Ring::new(state.partitions(), spread.current.factor, &[])?.into(),
             };
-            let replication = spread.current;
-            let locations = locations.clone();
             let previous = factors.previous.zip(spread.previous);
             let previous = previous.map(|((_, factor), (_, replication))| (factor, replication));
             let placement = Placement {
                 ring,
-                replication,
+                replication: spread.current,
                 read_level: keyspace.regions.read_level,
                 write_level: keyspace.regions.write_level,
                 previous,
                 rings,
-                locations,
+                locations: Arc::clone(&locations),
             };
             placements.insert(keyspace.id, placement);
         }
         let default = placements.get(&KeyspaceId::DEFAULT);
         let default = default.expect("invariant: the default keyspace always exists");
-        let ring = Arc::clone(&default.ring);
-        let epoch = state.epoch();
-        let floors = state.reap_state().floors().collect();
         Ok(Topology {
-            ring,
-            epoch,
+            ring: Arc::clone(&default.ring),
+            epoch: state.epoch(),
             members,
             up,
             drained: BTreeSet::new(),
@@ -414,19 +408,7 @@ impl Topology {
             is_registered,
             state: Arc::clone(state),
             placements,
-            floors,
         })
-    }
-
-    /// Returns a topology with the same system state and other live members, without deriving the
-    /// placements again.
-    pub(crate) fn with_members(
-        &self,
-        members: BTreeSet<NodeId>,
-        up: BTreeSet<NodeId>,
-        is_registered: bool,
-    ) -> Topology {
-        Topology { members, up, is_registered, ..self.clone() }
     }
 
     /// Checks whether this replica may serve a request. `epoch` is the version of the ring that the
@@ -469,7 +451,7 @@ impl Topology {
     /// Returns the reap floor of `partition`. Tombstones below this timestamp may be purged,
     /// because all owners of the partition are known to have the same rows up to that time.
     pub(crate) fn reap_floor(&self, partition: PartitionId) -> ReapFloor {
-        self.floors.get(&partition).copied().unwrap_or_default()
+        self.state.reap_state().partition_reap_floor(partition)
     }
 
     /// Returns the reap floor to which every current, next and former owner of a keyspace's

@@ -182,11 +182,11 @@ async fn monitor_disk(dispatcher: Arc<Dispatcher>) {
         replica.env.sleep_until(replica.env.now() + SAMPLE_INTERVAL).await;
         let is_stalled = detector.sample(replica.committer.commit_in_progress());
         if replica.health.set_disk_stalled(is_stalled) {
-            attached.members.set_disk_stalled(is_stalled);
+            attached.members.update_status(|status| status.disk_stalled = is_stalled);
         }
         let is_full = replica.health.is_disk_full();
         if std::mem::replace(&mut was_full, is_full) != is_full {
-            attached.members.set_disk_full(is_full);
+            attached.members.update_status(|status| status.disk_full = is_full);
         }
     }
 }

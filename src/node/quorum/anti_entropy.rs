@@ -27,13 +27,13 @@ use coterie_core::cluster::reaping::SyncMark;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     DataOrVersion, Message, Read, ReadMode, ReplicaReadResult, ReplicaRejection, TreeQuery,
-    TreeReply, TreeRequest, TreeResult, Write,
+    TreeReply, TreeRequest, TreeResult,
 };
 use coterie_core::quorum::anti_entropy::schedule::AntiEntropySchedule;
 use coterie_core::quorum::anti_entropy::{
     AntiEntropyEffect, AntiEntropyExchange, CONFIRM_DELAY, UnexpectedResponse,
 };
-use coterie_core::types::{Epoch, Key, Moment, NodeId, ReplicaPair, Row, RowData, Timestamp};
+use coterie_core::types::{Epoch, Key, NodeId, ReplicaPair, Row, RowData, Timestamp};
 use coterie_core::version::merging::is_valid_record;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -49,7 +49,7 @@ use crate::peers::calls::PeerCalls;
 use crate::quorum::anti_entropy::outcome::{AntiEntropyError, AntiEntropyStats};
 use crate::quorum::hints::HintedHandoff;
 use crate::replica::KeyLookup;
-use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
+use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::topology::Topology;
 
 /// The maximum number of concurrent anti-entropy exchanges. When an exchange finds a difference, it
@@ -121,36 +121,35 @@ impl AntiEntropy {
 
     /// Runs each exchange when it becomes due according to the schedule.
     pub(crate) async fn run(self: Arc<Self>) {
+        let env = &self.ownership.env;
         self.restore_missed_writes();
         let mut last_topology = None;
-        let mut check_missed_writes_at = self.ownership.env.now();
+        let mut check_missed_writes_at = env.now();
         loop {
-            self.schedule
-                .lock()
-                .set_interval(anti_entropy_interval(&self.ownership), self.ownership.env.now());
+            self.schedule.lock().set_interval(anti_entropy_interval(&self.ownership), env.now());
             self.refresh_replica_pairs(&mut last_topology);
             // If a hint for a peer was lost, that peer has missed a write. Compare the affected
             // partitions with it now instead of waiting for their regular turn.
-            if self.ownership.env.now() >= check_missed_writes_at {
-                check_missed_writes_at = self.ownership.env.now() + POLL_INTERVAL;
+            if env.now() >= check_missed_writes_at {
+                check_missed_writes_at = env.now() + POLL_INTERVAL;
                 self.schedule_missed_writes();
                 self.persist_missed_writes().await;
             }
             let due = match self.ownership.replica.has_all_data() {
-                true => self
-                    .schedule
-                    .lock()
-                    .ready_pairs(MAX_CONCURRENT_EXCHANGES, self.ownership.env.now()),
+                true => self.schedule.lock().ready_pairs(MAX_CONCURRENT_EXCHANGES, env.now()),
                 false => Vec::new(),
             };
             if !due.is_empty() {
                 self.compare_replica_pairs(due).await;
                 continue;
             }
-            let wake_at = self.next_wakeup_time().min(check_missed_writes_at);
+            // Ignore a deadline that has passed. During a refill, exchanges stay overdue but cannot
+            // run, so waking for them would busy-loop.
+            let deadline = self.schedule.lock().next_deadline().filter(|at| *at > env.now());
+            let wake_at = deadline.unwrap_or(check_missed_writes_at).min(check_missed_writes_at);
             tokio::select! { biased;
                 () = self.wakeup.notified() => {}
-                () = self.ownership.env.sleep_until(wake_at) => {}
+                () = env.sleep_until(wake_at) => {}
             }
         }
     }
@@ -179,20 +178,6 @@ impl AntiEntropy {
     /// Returns the remaining and the total number of comparisons of the repairs in progress.
     pub(crate) fn repair_comparisons_left(&self) -> (u64, u64) {
         self.runs.lock().remaining_and_total_pairs()
-    }
-
-    /// Returns the next time to check the exchange schedule.
-    ///
-    /// A deadline that has already passed is ignored. While this node is refilling after data loss,
-    /// exchanges stay overdue but cannot run, so waking for their deadlines would busy-loop.
-    fn next_wakeup_time(&self) -> Moment {
-        let latest = self.ownership.env.now() + POLL_INTERVAL;
-        let deadline = self
-            .schedule
-            .lock()
-            .next_deadline()
-            .filter(|deadline| *deadline > self.ownership.env.now());
-        deadline.map_or(latest, |deadline| deadline.min(latest))
     }
 
     /// Updates the set of pairs to compare if the topology has changed.
@@ -282,11 +267,8 @@ impl AntiEntropy {
         loop {
             match exchange.poll(self.ownership.env.now()) {
                 AntiEntropyEffect::Request(query) => {
-                    self.ownership
-                        .replica
-                        .admission
-                        .wait_until_admitted(TrafficClass::AntiEntropy)
-                        .await;
+                    let admission = &self.ownership.replica.admission;
+                    admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
                     let (local, remote, fences) =
                         self.query_local_and_peer_trees(pair, epoch, query).await?;
                     // Each replica reports its reap fence (the timestamp at or below which it
@@ -336,17 +318,11 @@ impl AntiEntropy {
         // rejected from then on, so the tree reflects a fixed set of writes up to that timestamp.
         let local_fence =
             self.raise_reap_fence_if_root_query((keyspace, partition), &query).await?;
-        let peer_query = query.clone();
         // Send the query to the peer before running it locally, so that both replicas compute their
         // responses in parallel.
         let call = self.calls.send(peer, TrafficClass::AntiEntropy, |request| {
-            Message::TreeRequest(TreeRequest {
-                request,
-                keyspace,
-                partition,
-                epoch,
-                query: peer_query,
-            })
+            let query = query.clone();
+            Message::TreeRequest(TreeRequest { request, keyspace, partition, epoch, query })
         })?;
         let local = self.query_local_tree((keyspace, partition), query).await?;
         let (remote, remote_fence) = match self.calls.wait_for_reply(call, QUERY_TIMEOUT).await? {
@@ -382,11 +358,7 @@ impl AntiEntropy {
         let floor = Timestamp::default();
         let lookup =
             KeyLookup { keyspace, partition, key: key.clone(), want, epoch, floor, deadline };
-        let found = self
-            .ownership
-            .read_on_blocking_pool(lookup)
-            .await
-            .map_err(RejectReason::into_rejection)?;
+        let found = self.ownership.read_on_blocking_pool(lookup).await?;
         Ok(into_record(found).map(|record| Row { keyspace, key: key.clone(), record }))
     }
 
@@ -403,24 +375,13 @@ impl AntiEntropy {
     ) -> Result<u64, AntiEntropyError> {
         self.wait_for_capacity().await;
         let class = TrafficClass::AntiEntropy;
-        let time_left = COPY_TIMEOUT;
         let mut calls = Vec::with_capacity(keys.len());
         for key in keys {
             let Some(row) = self.read_local_row(pair, epoch, key).await? else { continue };
             self.charge_row_to_rate_limit(&row);
             let call = self.calls.send(pair.peer, class, |request| {
-                let hint_for = None;
-                let no_context = None;
-                Message::Write(Write {
-                    request,
-                    rows: row.into(),
-                    epoch,
-                    hint_for,
-                    seen: no_context,
-                    class,
-                    time_left,
-                    unverified: self.ownership.unverified_sender(epoch),
-                })
+                let unverified = self.ownership.unverified_sender(epoch);
+                Message::write_of_copy(request, row.into(), epoch, class, COPY_TIMEOUT, unverified)
             })?;
             calls.push(call);
         }
@@ -475,13 +436,7 @@ impl AntiEntropy {
             let Some(record) = into_record(reply.outcome?).filter(is_valid) else { continue };
             let row = Row { keyspace, key: key.clone(), record };
             self.charge_row_to_rate_limit(&row);
-            copies.push(self.ownership.write_with_ack(
-                row,
-                partition,
-                epoch,
-                class,
-                COPY_TIMEOUT,
-            )?);
+            copies.push(self.ownership.write_with_ack(row, partition, epoch, class, time_left)?);
         }
         let fetched = copies.len() as u64;
         for durable in copies {

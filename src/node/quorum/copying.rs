@@ -106,11 +106,9 @@ impl PartitionCopier {
         rate: PacedRateLimiter,
         reason: CopyReason,
     ) -> PartitionCopier {
-        let ownership = Arc::clone(ownership);
-        let calls = Arc::clone(calls);
         PartitionCopier {
-            ownership,
-            calls,
+            ownership: Arc::clone(ownership),
+            calls: Arc::clone(calls),
             write_pacer: Arc::clone(write_pacer),
             rate,
             reason,

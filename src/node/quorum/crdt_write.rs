@@ -23,7 +23,7 @@ use std::time::Duration;
 use coterie_core::kv::{Operation, Outcome, Receipt, Reply, RequestError};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
-    CrdtUpdate, CrdtUpdateReply, Message, ReplicaRejection, RequestId, UpdatedRow, Write,
+    CrdtUpdate, CrdtUpdateReply, Message, ReplicaRejection, RequestId, UpdatedRow,
 };
 use coterie_core::plant;
 use coterie_core::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
@@ -352,16 +352,7 @@ impl Coordinator {
         } else {
             let unverified = self.ownership.unverified_sender(epoch);
             let call = self.calls.send(owner, class, |request| {
-                Message::Write(Write {
-                    request,
-                    rows: row.into(),
-                    epoch,
-                    hint_for: None,
-                    seen: None,
-                    class,
-                    time_left,
-                    unverified,
-                })
+                Message::write_of_copy(request, row.into(), epoch, class, time_left, unverified)
             })?;
             match self.calls.wait_for_reply(call, time_left).await? {
                 Message::WriteReply(reply) => reply.outcome.map(drop),
@@ -410,11 +401,8 @@ impl Coordinator {
         }
         let (sender, receiver) = oneshot::channel();
         let span = Span::start_for_local_replica(CRDT_UPDATE_SPAN);
-        let outcome = match self.ownership.apply_crdt_update(
-            partition,
-            update,
-            ReplyTo::LocalCrdtUpdate(sender),
-        ) {
+        let reply_to = ReplyTo::LocalCrdtUpdate(sender);
+        let outcome = match self.ownership.apply_crdt_update(partition, update, reply_to) {
             Err(reason) => Err(reason.into_rejection()),
             Ok(()) => tokio::select! { biased;
                 result = receiver => result.unwrap_or(Err(ReplicaRejection::InDoubt)),

@@ -30,7 +30,7 @@ use crate::context::slots::Slots;
 use crate::peers::calls::PeerCalls;
 use crate::quorum::read::build_reply;
 use crate::replica::change_log::ChangeLog;
-use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
+use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::topology::Topology;
 
 /// The maximum number of requests that are waiting or being read. Each user has a share.
@@ -193,9 +193,8 @@ impl FeedService {
         let mut holdings = BTreeMap::new();
         for partition in request.marks.keys().copied() {
             let Some(acquired) = log.header.acquired.get(&partition).copied() else { continue };
-            self.ownership
-                .check_rows_are_current(&topology, (keyspace, partition), request.floor)
-                .map_err(RejectReason::into_rejection)?;
+            let location = (keyspace, partition);
+            self.ownership.check_rows_are_current(&topology, location, request.floor)?;
             let readers = placement.ring_for_reads(partition).primaries(partition);
             let is_complete = has_all_data && readers.contains(&self.ownership.local_id);
             let floor = topology.reap_floor(partition).at;
@@ -209,7 +208,7 @@ impl FeedService {
         }
         let request = Arc::clone(request);
         let position = LogPosition::ORIGIN;
-        Ok(PageRead { request, log, topology, holdings, position, has_gap: false })
+        Ok(PageRead { request, log, topology, holdings, position, has_gap: false, reached: None })
     }
 
     /// Reads a page. Returns `None` if the ring has changed in the meantime, because rows may then
@@ -227,8 +226,7 @@ impl FeedService {
         let store = Arc::clone(&replica.store);
         let (rows, read) = run_blocking(&**env, move || (read.read_rows(&store), read)).await;
         drop(permit);
-        let PageRows { rows, reached } =
-            rows.map_err(|error| replica.rejection_for_store_error(&error))?;
+        let rows = rows.map_err(|error| replica.rejection_for_store_error(&error))?;
         let page = FeedPage {
             incarnation: read.log.header.incarnation,
             epoch: read.topology.epoch,
@@ -237,7 +235,7 @@ impl FeedService {
             position: read.position,
             gap: read.has_gap.then(|| fence.fence_timestamp()),
             rows,
-            reached,
+            reached: read.reached,
         };
         Ok((topology.load().epoch == page.epoch).then_some(page))
     }
@@ -258,38 +256,30 @@ struct PageRead {
     /// How far the log has been read.
     position: LogPosition,
     has_gap: bool,
-}
-
-/// The rows of a page.
-#[derive(Default)]
-struct PageRows {
-    rows: Vec<ChangedRow>,
-    /// See [`FeedPage::reached`].
+    /// The key after which a listing continues, unless it is complete.
     reached: Option<Key>,
 }
 
 impl PageRead {
     /// Executes the query. Blocks on the disk.
-    fn read_rows(&mut self, store: &Store) -> Result<PageRows, StoreError> {
+    fn read_rows(&mut self, store: &Store) -> Result<Vec<ChangedRow>, StoreError> {
         let request = Arc::clone(&self.request);
         match &request.query {
             FeedQuery::Start => {
                 self.position = self.log.end;
-                Ok(PageRows::default())
+                Ok(Vec::new())
             }
             FeedQuery::List { partitions, after } => self.list(store, partitions, after.as_ref()),
-            FeedQuery::Poll { .. } => {
-                Ok(PageRows { rows: self.read_changes(store)?, reached: None })
-            }
+            FeedQuery::Poll { .. } => self.read_changes(store),
         }
     }
 
     fn list(
-        &self,
+        &mut self,
         store: &Store,
         partitions: &[PartitionId],
         after: Option<&Key>,
-    ) -> Result<PageRows, StoreError> {
+    ) -> Result<Vec<ChangedRow>, StoreError> {
         let target = &self.request.target;
         let keys = match &target.selection {
             KeySelection::Key(key) => {
@@ -306,7 +296,8 @@ impl PageRead {
         };
         let page = store.list(target.keyspace, partitions, &range)?;
         let rows = page.rows.into_iter().map(|(key, record)| ChangedRow::stored(key, record));
-        Ok(PageRows { rows: rows.collect(), reached: page.reached })
+        self.reached = page.reached;
+        Ok(rows.collect())
     }
 
     /// Returns the rows for the next entries of the log, and advances the position past them.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::load::admission::TrafficClass;
-use coterie_core::message::{Message, MissedWrite, ReplicaRejection, Write};
+use coterie_core::message::{Message, MissedWrite, ReplicaRejection};
 use coterie_core::plant;
 use coterie_core::quorum::hints::delivery::FetchedHint;
 use coterie_core::quorum::hints::missed_writes::MissedWrites;
@@ -597,20 +597,10 @@ impl HintedHandoff {
         let request = RequestKind::Hint.request_id(self.id_offset.wrapping_add(number));
         let rows = rows.clone();
         let class = TrafficClass::Hint;
-        let time_left = HINT_TIMEOUT;
         // The row may have been read in any earlier epoch.
         let unverified = self.ownership.unverified_sender(Epoch::default());
-        let write = Write {
-            request,
-            rows,
-            epoch,
-            hint_for: None,
-            seen: None,
-            class,
-            time_left,
-            unverified,
-        };
-        self.transport.send(to, TrafficClass::Hint, Message::Write(write)).is_ok()
+        let write = Message::write_of_copy(request, rows, epoch, class, HINT_TIMEOUT, unverified);
+        self.transport.send(to, class, write).is_ok()
     }
 
     async fn run_disk_operation(&self, target: NodeId, item: HintDiskOperation) {

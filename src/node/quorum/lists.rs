@@ -29,7 +29,7 @@ use crate::context::slots::{NoSlot, Slot, Slots};
 use crate::peers::calls::PeerCalls;
 use crate::quorum::Coordinator;
 use crate::quorum::list_stats::ListStats;
-use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
+use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::topology::{AccessKind, Topology};
 
 /// The maximum number of pages that are read concurrently.
@@ -176,7 +176,7 @@ impl ListService {
         if self.ownership.env.now() >= deadline {
             return Err(ReplicaRejection::Expired);
         }
-        self.ownership.check_can_serve_list(&list).map_err(RejectReason::into_rejection)?;
+        self.ownership.check_can_serve_list(&list)?;
         let replica = Arc::clone(&self.ownership.replica);
         let request = list.clone();
         let page =
@@ -184,7 +184,7 @@ impl ListService {
                 .await?;
         drop(permit);
         // Check ownership again: a partition may have moved away during the read.
-        self.ownership.check_can_serve_list(&list).map_err(RejectReason::into_rejection)?;
+        self.ownership.check_can_serve_list(&list)?;
         Ok(page)
     }
 

@@ -315,13 +315,8 @@ impl Coordinator {
         deadline: Moment,
     ) -> Result<(), RequestError> {
         let is_stale = has_rejection(&error, ReplicaRejection::StaleRing);
-        match is_stale
-            && self
-                .ownership
-                .topology
-                .wait_for_newer_epoch(epoch, &*self.ownership.env, deadline)
-                .await
-        {
+        let OwnershipCheckedReplica { topology, env, .. } = &*self.ownership;
+        match is_stale && topology.wait_for_newer_epoch(epoch, &**env, deadline).await {
             true => Ok(()),
             false => Err(self.record_error(error, started)),
         }
@@ -359,11 +354,8 @@ impl Coordinator {
         let Ok(rule) = self.quorum_rule(&topology, keyspace, access, options) else { return error };
         let placement = rule.placement;
         let mut owners = ReplicaList::new();
-        for ring in
-            [Some(placement.ring_for_reads(partition)), placement.write_only_ring(partition)]
-                .into_iter()
-                .flatten()
-        {
+        let read_ring = placement.ring_for_reads(partition);
+        for ring in std::iter::once(read_ring).chain(placement.write_only_ring(partition)) {
             self.append_missing_owners(&mut owners, &topology, ring.primaries(partition));
         }
         if let Some(region) = rule.confining_region() {

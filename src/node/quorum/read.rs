@@ -12,7 +12,7 @@ use coterie_core::kv::{
 };
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
-    DataOrVersion, Message, Read, ReadMode, ReadReply, ReplicaReadResult, ReplicaRejection, Write,
+    DataOrVersion, Message, Read, ReadMode, ReadReply, ReplicaReadResult, ReplicaRejection,
     WriteAck,
 };
 use coterie_core::plant;
@@ -46,6 +46,9 @@ pub(super) const MAX_CONCURRENT_READS: usize = 256;
 
 /// The result of one attempt of a quorum read.
 type ReadResult = Result<ReadSuccess, RequestError>;
+
+/// One replica's response to a read.
+type ReplicaResponse = Result<ReplicaReadResult, ReplicaRejection>;
 
 /// The effects of one event, which are executed after the read's lock is released. The inline
 /// capacity covers the requests of a majority read of three replicas.
@@ -100,8 +103,7 @@ impl Coordinator {
         let KeyRequest { keyspace, key, .. } = *key_request;
         let reply = build_reply(record, receipt, keyspace, key, selected, wall_ms);
         if reply.value.is_some() && reply.kind != ValueKind::Fields {
-            let problem = ValueError::NotARecord;
-            return Err(RequestError::wrong_value(problem));
+            return Err(RequestError::wrong_value(ValueError::NotARecord));
         }
         Ok(reply)
     }
@@ -515,11 +517,7 @@ impl Coordinator {
 
     /// Reads the local replica. Returns `None` without a result if the read could block on the
     /// disk.
-    fn read_local(
-        &self,
-        lookup: &KeyLookup,
-        want: ReadMode,
-    ) -> Option<Result<ReplicaReadResult, ReplicaRejection>> {
+    fn read_local(&self, lookup: &KeyLookup, want: ReadMode) -> Option<ReplicaResponse> {
         let lookup = KeyLookup { want, ..lookup.clone() };
         let span = Span::start_for_local_replica(READ_SPAN);
         let found = self.ownership.read(&lookup).map_err(RejectReason::into_rejection).transpose();
@@ -550,11 +548,7 @@ impl Coordinator {
         });
     }
 
-    fn on_local_read_result(
-        &self,
-        op_id: u64,
-        outcome: Result<ReplicaReadResult, ReplicaRejection>,
-    ) {
+    fn on_local_read_result(&self, op_id: u64, outcome: ReplicaResponse) {
         let now = self.ownership.env.now();
         self.apply_read_event(op_id, now, |core| {
             apply_replica_response(core, self.ownership.local_id, outcome, now)
@@ -608,22 +602,10 @@ impl Coordinator {
             Some(ReplicaRejection::Overloaded)
         } else {
             let unverified = self.ownership.unverified_sender(epoch);
-            let write = Write {
-                request,
-                rows: row.into(),
-                epoch,
-                hint_for: None,
-                seen: None,
-                class,
-                time_left,
-                unverified,
-            };
+            let write =
+                Message::write_of_copy(request, row.into(), epoch, class, time_left, unverified);
             // Treat a failed send as a rejection, since the repair had no effect.
-            self.calls
-                .transport
-                .send(to, class, Message::Write(write))
-                .err()
-                .map(|_| ReplicaRejection::NotServing)
+            self.calls.transport.send(to, class, write).err().map(|_| ReplicaRejection::NotServing)
         };
         if let Some(rejection) = rejected {
             self.apply_read_event(op_id, now, |core| core.on_repair_rejected(to, rejection, now));
@@ -652,7 +634,7 @@ impl ReadOperation {
 fn apply_replica_response(
     core: &mut ReadQuorum,
     from: NodeId,
-    outcome: Result<ReplicaReadResult, ReplicaRejection>,
+    outcome: ReplicaResponse,
     now: Moment,
 ) {
     match outcome {

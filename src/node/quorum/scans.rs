@@ -14,7 +14,7 @@ use coterie_core::message::{Message, ReplicaRejection, RequestId, Scan, ScanPage
 use coterie_core::plant;
 use coterie_core::types::digest::Digest;
 use coterie_core::types::{Epoch, Key, NodeId};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::context::env::run_blocking;
 use crate::context::pacing::PacedRateLimiter;
@@ -36,6 +36,8 @@ const MAX_RATE_LIMIT_WAIT: Duration = Duration::from_secs(2);
 /// The smallest size to which throttling may shrink a page. For smaller pages, the overhead of the
 /// request would exceed the cost of reading the rows.
 const MIN_PAGE_BYTES: u32 = 32 << 10;
+
+type ScanResult = Result<ScanReply, ReplicaRejection>;
 
 /// Serves pages of rows to peers that are copying a partition from this node.
 pub(crate) struct ScanService {
@@ -64,14 +66,24 @@ impl ScanService {
     /// Reads a page in a background task and sends it to `from`. Rejects the request if the queue
     /// is full or admission control defers transfers.
     pub(crate) fn serve_scan_request(self: &Arc<Self>, from: NodeId, scan: Scan) {
+        let request = scan.request;
+        let permit = match self.admit(&scan) {
+            Ok(permit) => permit,
+            Err(rejection) => return self.send_reply(from, request, Err(rejection)),
+        };
+        let this = Arc::clone(self);
+        self.ownership.tasks.spawn_until_stop(async move {
+            let reply = this.build_reply(scan).await;
+            this.send_reply(from, request, reply);
+            drop(permit);
+        });
+    }
+
+    /// Checks that this node can serve the scan, and reserves a place in the queue for it.
+    fn admit(&self, scan: &Scan) -> Result<OwnedSemaphorePermit, ReplicaRejection> {
         let is_admitted = self.ownership.replica.admission.may_start_work(TrafficClass::Transfer);
         let permit = Arc::clone(&self.queue).try_acquire_owned().ok().filter(|_| is_admitted);
-        let Some(permit) = permit else {
-            return self.send_scan_reply(
-                from,
-                rejection_reply(scan.request, ReplicaRejection::Overloaded),
-            );
-        };
+        let permit = permit.ok_or(ReplicaRejection::Overloaded)?;
         // Reject the scan until this node has received the ring in which the transfer started. With
         // an older ring, this node could still accept writes that are not sent to the new owners,
         // and the scan might miss them.
@@ -79,33 +91,19 @@ impl ScanService {
         let is_ring_outdated = topology.epoch < scan.epoch;
         plant!(UnfencedSource, let is_ring_outdated = false);
         if is_ring_outdated {
-            return self.send_scan_reply(
-                from,
-                rejection_reply(scan.request, ReplicaRejection::NotServing),
-            );
+            return Err(ReplicaRejection::NotServing);
         }
         let location = (scan.keyspace, scan.partition);
-        if let Err(reason) = self.ownership.check_rows_are_current(&topology, location, scan.floor)
-        {
-            return self
-                .send_scan_reply(from, rejection_reply(scan.request, reason.into_rejection()));
-        }
-        let this = Arc::clone(self);
-        self.ownership.tasks.spawn_until_stop(async move {
-            let reply = this.build_reply(scan).await;
-            this.send_scan_reply(from, reply);
-            drop(permit);
-        });
+        self.ownership.check_rows_are_current(&topology, location, scan.floor)?;
+        Ok(permit)
     }
 
     /// Waits until fewer than `MAX_CONCURRENT_SCANS` pages are being read and the rate limit allows
     /// another, and then reads the requested page.
-    async fn build_reply(&self, scan: Scan) -> ScanReply {
+    async fn build_reply(&self, scan: Scan) -> ScanResult {
         let request = scan.request;
         let location = (scan.keyspace, scan.partition);
-        if let Err(rejection) = self.ownership.replica.check_not_rolled_back(location) {
-            return rejection_reply(request, rejection);
-        }
+        self.ownership.replica.check_not_rolled_back(location)?;
         let env = &self.ownership.env;
         let wait_deadline = env.now() + MAX_RATE_LIMIT_WAIT;
         // The semaphore is never closed.
@@ -121,10 +119,8 @@ impl ScanService {
         // Before the first page of a transfer, wait until the writes that were accepted under the
         // old ring have been committed, so that the scan sees them.
         let starts_transfer = scan.epoch > Epoch(0) && scan.after.is_none();
-        if starts_transfer
-            && let Err(rejection) = self.ownership.replica.wait_for_queued_commits().await
-        {
-            return rejection_reply(request, rejection);
+        if starts_transfer {
+            self.ownership.replica.wait_for_queued_commits().await?;
         }
         // Record whether this replica has all its data first, and read the page afterward. A
         // replica that is still copying data from its peers could otherwise finish during the read,
@@ -136,10 +132,11 @@ impl ScanService {
             self.rate.charge(page.cost_bytes().max(read / READ_COST_DIVISOR));
             page
         });
-        ScanReply { request, outcome, complete }
+        Ok(ScanReply { request, outcome, complete })
     }
 
-    fn send_scan_reply(&self, to: NodeId, reply: ScanReply) {
+    fn send_reply(&self, to: NodeId, request: RequestId, result: ScanResult) {
+        let reply = result.unwrap_or_else(|rejection| rejection_reply(request, rejection));
         self.calls.send_reply(to, TrafficClass::Transfer, Message::ScanReply(reply));
     }
 }

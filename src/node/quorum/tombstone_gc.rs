@@ -69,6 +69,14 @@ pub(crate) struct GcState {
     reported: BTreeMap<PartitionId, SyncMark>,
 }
 
+impl GcState {
+    /// Returns the partitions that have not been swept up to their floors yet.
+    fn unswept(&self) -> impl Iterator<Item = (KeyspacePartition, ReapFloor)> {
+        let floors = self.floors.iter().map(|(location, floor)| (*location, *floor));
+        floors.filter(|(location, floor)| self.swept.get(location) != Some(floor))
+    }
+}
+
 /// The background scan that deletes tombstones and expired rows from storage, up to each
 /// partition's reap floor (the timestamp up to which all owners have the same rows).
 ///
@@ -176,11 +184,7 @@ impl TombstoneGc {
             return Activity::new("reaping", "waiting", detail);
         }
         let gc_state = self.gc_state.lock();
-        let waiting = gc_state
-            .floors
-            .iter()
-            .filter(|entry| gc_state.swept.get(entry.0) != Some(entry.1))
-            .count();
+        let waiting = gc_state.unswept().count();
         let oldest =
             gc_state.floors.values().map(|floor| floor.at.wall_ms()).min().unwrap_or_default();
         let ago = human_millis(self.ownership.env.wall_ms().saturating_sub(oldest));
@@ -343,10 +347,7 @@ impl TombstoneGc {
     async fn sweep_pending_partitions(&self, sweep: &mut TombstoneSweep) -> Option<Moment> {
         let waiting: Vec<(KeyspacePartition, ReapFloor)> = {
             let gc_state = self.gc_state.lock();
-            let floors =
-                gc_state.floors.iter().filter(|entry| gc_state.swept.get(entry.0) != Some(entry.1));
-            let mut floors: Vec<_> =
-                floors.map(|(partition_key, floor)| (*partition_key, *floor)).collect();
+            let mut floors: Vec<_> = gc_state.unswept().collect();
             let cursor = sweep.cursor.as_ref().map(|(partition_key, ..)| *partition_key);
             let swept_at = |partition_key| gc_state.swept.get(&partition_key).map(|floor| floor.at);
             // Start with the partition whose sweep the rate limit interrupted.

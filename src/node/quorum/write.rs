@@ -45,6 +45,8 @@ const MISSED_WRITE_RETENTION: Duration = Duration::from_secs(5);
 /// The result of a write, with the concurrent versions that replicas reported.
 type WriteResult = Result<(WriteSuccess, Vec<Version>), WriteError>;
 
+type WriteActions = ReplicaList<WriteAction>;
+
 /// The replicas that a write is sent to, and the ring epoch they were taken from.
 pub(super) struct WritePlan {
     pub(super) setup: WriteParams,
@@ -79,9 +81,9 @@ pub(crate) struct WriteOperation {
     /// The kind that is encoded in the request IDs sent to replicas. It distinguishes new writes
     /// from rows restored from a backup.
     kind: RequestKind,
-    /// The template of the write message for the replicas. Three fields are filled in for each
-    /// replica: the request ID, the remaining time, and `hint_for` (set if the replica is a
-    /// fallback for an unavailable primary).
+    /// The template of the write message for the replicas. Two fields are filled in for each
+    /// replica: the remaining time, and `hint_for` (set if the replica is a fallback for an
+    /// unavailable primary).
     write: Write,
     /// The versions of concurrent writes to the key: versions that replicas had stored and that the
     /// client had not seen.
@@ -454,7 +456,7 @@ impl Coordinator {
     ) {
         if outcome == Err(ReplicaRejection::ContextNotReached) {
             self.update_write(op_id, now, |operation, actions| {
-                operation.send_full_row(op_id, from, None, now, actions);
+                operation.send_full_row(from, None, now, actions);
             });
             return;
         }
@@ -496,13 +498,15 @@ impl Coordinator {
         &self,
         op_id: u64,
         now: Moment,
-        event: impl FnOnce(&mut WriteOperation, &mut ReplicaList<WriteAction>),
+        event: impl FnOnce(&mut WriteOperation, &mut WriteActions),
     ) -> Option<Moment> {
         let mut actions = ReplicaList::new();
         let (awaits_replicas, started) = self.writes.with_operation(op_id, |operation| {
+            // The ID is assigned only when the operation is registered.
+            operation.write.request = operation.kind.request_id(op_id);
             let was_waiting = operation.client.is_some();
             event(operation, &mut actions);
-            operation.drain_effects(op_id, now, &mut actions);
+            operation.drain_effects(now, &mut actions);
             let done = operation.core.is_done();
             let awaits_replicas = was_waiting && operation.client.is_none() && !done;
             ((awaits_replicas, operation.started), done)
@@ -635,24 +639,18 @@ impl Coordinator {
 impl WriteOperation {
     /// Polls all effects. Sends the response to the client, and appends the other effects to
     /// `actions`, to be executed outside the lock.
-    fn drain_effects(&mut self, op_id: u64, now: Moment, actions: &mut ReplicaList<WriteAction>) {
+    fn drain_effects(&mut self, now: Moment, actions: &mut WriteActions) {
         while let Some(effect) = self.core.poll() {
             match effect {
                 // A fallback's acknowledgment must not depend on a row that only other disks have.
                 WriteEffect::Send { to, hint_for: Some(primary) } if self.has_delta() => {
-                    self.send_full_row(op_id, to, Some(primary), now, actions);
+                    self.send_full_row(to, Some(primary), now, actions);
                 }
                 WriteEffect::Send { to, hint_for } => {
-                    let write = self.write_message(op_id, hint_for, now);
                     match self.fan_out.as_mut().map_or(Route::Direct, |it| it.start_delivery(to)) {
-                        Route::Direct => {
-                            actions.push(WriteAction::Send {
-                                to,
-                                write,
-                                partition: self.partition,
-                            });
-                        }
+                        Route::Direct => actions.push(self.send_action(to, hint_for, now)),
                         Route::Forwarder(targets) => {
+                            let write = self.write_message(hint_for, now);
                             let fan_out = Box::new(FanOutWrite { write, targets });
                             actions.push(WriteAction::FanOut { to, fan_out });
                         }
@@ -670,10 +668,14 @@ impl WriteOperation {
     }
 
     /// Returns the message for a replica, or for a fallback that substitutes for `hint_for`.
-    fn write_message(&self, op_id: u64, hint_for: Option<NodeId>, now: Moment) -> Write {
-        let request = self.kind.request_id(op_id);
-        let time_left = self.deadline.since(now);
-        Write { request, hint_for, time_left, ..self.write.clone() }
+    fn write_message(&self, hint_for: Option<NodeId>, now: Moment) -> Write {
+        Write { hint_for, time_left: self.deadline.since(now), ..self.write.clone() }
+    }
+
+    /// Returns the action that sends the write directly to `to`.
+    fn send_action(&self, to: NodeId, hint_for: Option<NodeId>, now: Moment) -> WriteAction {
+        let write = self.write_message(hint_for, now);
+        WriteAction::Send { to, write, partition: self.partition }
     }
 
     fn respond_to_client(&mut self, result: Result<WriteSuccess, WriteError>) {
@@ -701,10 +703,7 @@ fn with_unknown_outcome(mut error: RequestError) -> RequestError {
         RequestError::QuorumUnavailable { required, .. } => required,
         _ => 1,
     };
-    let received = 0;
-    let rejections = Vec::new();
-    let outcome = Outcome::Unknown;
-    RequestError::quorum_failed(required, received, rejections, outcome)
+    RequestError::quorum_failed(required, 0, Vec::new(), Outcome::Unknown)
 }
 
 /// A node that needs the full row.

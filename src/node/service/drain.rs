@@ -76,7 +76,7 @@ impl DrainService {
     /// is called or it restarts. Returns the work that is still outstanding.
     pub async fn drain(&self) -> DrainNodeResponse {
         let Some(attached) = self.cluster.attached() else { return DrainNodeResponse::default() };
-        attached.members.set_drained(true);
+        attached.members.update_status(|status| status.drained = true);
         let leaders = move || attached.groups.gateway.drain_leadership();
         self.wait_until_zero(leaders, LEADER_TRANSFER_TIMEOUT).await;
         self.wait_for_load_balancers(attached).await;
@@ -98,7 +98,7 @@ impl DrainService {
     /// Ends a drain: the node accepts clients and leadership again.
     pub fn resume(&self) {
         let Some(attached) = self.cluster.attached() else { return };
-        attached.members.set_drained(false);
+        attached.members.update_status(|status| status.drained = false);
         self.apply_drain_state(attached);
     }
 

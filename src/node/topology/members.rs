@@ -64,6 +64,11 @@ struct MembershipState {
 }
 
 impl MembershipState {
+    /// Returns the gossip entries of the nodes that are members.
+    fn discovered_members(&self) -> impl Iterator<Item = &DiscoveredNode> {
+        self.discovered.values().filter(|it| self.view.members.get(it.metadata.node_id).is_some())
+    }
+
     /// Returns a member's peer address. The gossiped address is used unless the system state has a
     /// newer revision of the member's metadata.
     ///
@@ -271,30 +276,20 @@ impl MembershipTracker {
     /// rotations can advance.
     pub fn member_reports(&self) -> BTreeMap<NodeId, MemberReport> {
         let inner = self.inner.lock();
-        let report = |metadata: &NodeMetadata, epoch, up| {
-            let NodeMetadata { node_id, max_protocol_version, requires_tls, ca_version, .. } =
-                *metadata;
-            (
-                node_id,
-                MemberReport {
-                    epoch,
-                    floor_epoch: metadata.floor_epoch,
-                    up,
-                    max_version: max_protocol_version,
-                    requires_tls,
-                    ca_revision: ca_version,
-                },
-            )
+        let report = |metadata: &NodeMetadata, epoch, up| MemberReport {
+            epoch,
+            floor_epoch: metadata.floor_epoch,
+            up,
+            max_version: metadata.max_protocol_version,
+            requires_tls: metadata.requires_tls,
+            ca_revision: metadata.ca_version,
         };
-        let local = report(&inner.metadata, inner.state.epoch(), true);
-        let gossiped = inner
-            .discovered
-            .values()
-            .map(|entry| report(&entry.metadata, entry.metadata.epoch, entry.alive));
-        gossiped
-            .filter(|(node, _)| inner.view.members.get(*node).is_some())
-            .chain([local])
-            .collect()
+        let mut reports = BTreeMap::new();
+        for DiscoveredNode { metadata, alive } in inner.discovered_members() {
+            reports.insert(metadata.node_id, report(metadata, metadata.epoch, *alive));
+        }
+        reports.insert(inner.metadata.node_id, report(&inner.metadata, inner.state.epoch(), true));
+        reports
     }
 
     /// Returns the newest ring epoch that a live node gossips.
@@ -309,12 +304,8 @@ impl MembershipTracker {
     pub(crate) fn has_requests_before_epoch(&self, epoch: Epoch) -> bool {
         let inner = self.inner.lock();
         let local_id = inner.metadata.node_id;
-        let others = inner
-            .discovered
-            .values()
-            .filter(|entry| entry.metadata.node_id != local_id && entry.alive);
         let mut members =
-            others.filter(|entry| inner.view.members.get(entry.metadata.node_id).is_some());
+            inner.discovered_members().filter(|it| it.metadata.node_id != local_id && it.alive);
         self.epochs.oldest_pinned_epoch() < epoch
             || members.any(|entry| entry.metadata.oldest_request_epoch < epoch)
     }
@@ -348,21 +339,10 @@ impl MembershipTracker {
         }
     }
 
-    /// Sets whether this node is drained, both in gossip and in the local topology.
-    pub(crate) fn set_drained(&self, drained: bool) {
-        self.update_metadata(|metadata| metadata.drained = drained);
-        self.rebuild_topology(&self.inner.lock());
-    }
-
-    /// Sets whether this node's disk has stalled, both in gossip and in the local topology.
-    pub(crate) fn set_disk_stalled(&self, stalled: bool) {
-        self.update_metadata(|metadata| metadata.disk_stalled = stalled);
-        self.rebuild_topology(&self.inner.lock());
-    }
-
-    /// Sets whether this node's disk is full, both in gossip and in the local topology.
-    pub(crate) fn set_disk_full(&self, full: bool) {
-        self.update_metadata(|metadata| metadata.disk_full = full);
+    /// Changes whether this node is drained, or whether its disk is stalled or full. The local
+    /// topology reflects the change at once, and the other nodes learn about it through gossip.
+    pub(crate) fn update_status(&self, change: impl FnOnce(&mut NodeMetadata)) {
+        self.update_metadata(change);
         self.rebuild_topology(&self.inner.lock());
     }
 
@@ -451,14 +431,9 @@ impl MembershipTracker {
         let view = |inner: &MembershipState| {
             let drained = nodes_reporting(inner, |metadata| metadata.drained);
             let stalled = nodes_reporting(inner, |metadata| metadata.disk_stalled);
-            (
-                live_members(inner),
-                drained,
-                stalled,
-                nodes_reporting(inner, |metadata| metadata.disk_full),
-                reincarnated_members(inner),
-                inner.state.epoch(),
-            )
+            let full = nodes_reporting(inner, |metadata| metadata.disk_full);
+            let reincarnated = reincarnated_members(inner);
+            (live_members(inner), drained, stalled, full, reincarnated, inner.state.epoch())
         };
         // Only the system state changes the member set.
         let set_before = is_new_system_state.then(|| inner.view.members.clone());
@@ -659,7 +634,8 @@ fn build_topology(
         local.is_some_and(|local| local.member.incarnation == inner.metadata.incarnation);
     let mut topology = match previous.filter(|previous| Arc::ptr_eq(&previous.state, &inner.state))
     {
-        Some(previous) => previous.with_members(members, up, is_registered),
+        // The placements depend only on the system state.
+        Some(previous) => Topology { members, up, is_registered, ..previous.clone() },
         None => Topology::new(&inner.state, members, up, is_registered)?,
     };
     topology.drained = nodes_reporting(inner, |metadata| metadata.drained);

@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 
 use crate::context::env::run_blocking;
 use crate::quorum::anti_entropy::AntiEntropy;
-use crate::replica::ownership_check::RejectReason;
 use crate::topology::AccessKind;
 
 /// The maximum number of peer queries that are served concurrently. Further ones are rejected and
@@ -38,20 +37,15 @@ impl AntiEntropy {
         let is_admitted =
             self.ownership.replica.admission.may_start_work(TrafficClass::AntiEntropy);
         let slot = Arc::clone(&self.query_permits).try_acquire_owned().ok().filter(|_| is_admitted);
+        let request = tree_request.request;
+        let reject = move |rejection| rejection_reply(request, rejection);
         let Some(slot) = slot else {
-            return self.send_tree_reply(
-                from,
-                rejection_reply(tree_request.request, ReplicaRejection::Overloaded),
-            );
+            return self.send_tree_reply(from, reject(ReplicaRejection::Overloaded));
         };
         let this = Arc::clone(self);
         self.ownership.tasks.spawn(async move {
-            let request = tree_request.request;
             let reply = this.build_reply(tree_request).await;
-            this.send_tree_reply(
-                from,
-                reply.unwrap_or_else(|rejection| rejection_reply(request, rejection)),
-            );
+            this.send_tree_reply(from, reply.unwrap_or_else(reject));
             drop(slot);
         });
     }
@@ -66,9 +60,8 @@ impl AntiEntropy {
         }
         let partition_key = (keyspace, partition);
         let topology = ownership.topology.load();
-        topology
-            .check_can_serve_request(ownership.local_id, AccessKind::Read, partition_key, epoch)
-            .map_err(RejectReason::into_rejection)?;
+        let local_id = ownership.local_id;
+        topology.check_can_serve_request(local_id, AccessKind::Read, partition_key, epoch)?;
         if epoch < topology.reap_floor(partition).epoch {
             // The peer's ring epoch predates the last rise of the reap floor (the timestamp up to
             // which tombstones may be purged). The peer's hash tree could include tombstones that
@@ -100,9 +93,8 @@ impl AntiEntropy {
         location: KeyspacePartition,
         query: &TreeQuery,
     ) -> Result<Timestamp, ReplicaRejection> {
-        self.ownership
-            .check_rows_are_current(&self.ownership.topology.load(), location, Timestamp::default())
-            .map_err(RejectReason::into_rejection)?;
+        let topology = self.ownership.topology.load();
+        self.ownership.check_rows_are_current(&topology, location, Timestamp::default())?;
         match query {
             TreeQuery::Root if self.ownership.fence.may_be_raised() => {
                 self.ownership.fence.raise().await

@@ -53,9 +53,7 @@ impl AntiEntropy {
     pub(crate) fn activity_status(&self) -> Activity {
         let results = self.comparisons.lock();
         let schedule = self.schedule.lock();
-        let ago = results
-            .oldest_comparison_time()
-            .map(|oldest_comparison_time| self.ownership.env.now().since(oldest_comparison_time));
+        let ago = results.oldest_comparison_time().map(|at| self.ownership.env.now().since(at));
         let ago = human_duration(ago.unwrap_or_default());
         let divergent_partitions = results.divergent_partitions();
         let metrics = &self.ownership.replica.metrics;

@@ -9,7 +9,7 @@ use coterie_core::quorum::PrimaryReplica;
 use coterie_core::quorum::fan_out::{FanOut, RemoteReplica};
 use coterie_core::types::{Moment, NodeId, ReplicaList};
 
-use super::{WriteAction, WriteOperation};
+use super::{WriteAction, WriteActions, WriteOperation};
 use crate::quorum::{Coordinator, RequestKind};
 use crate::topology::Topology;
 
@@ -74,7 +74,7 @@ impl Coordinator {
         self.update_write(op_id, now, |operation, actions| {
             let Some(fan_out) = &mut operation.fan_out else { return };
             let targets = fan_out.on_forwarding_failed(forwarder, &failure.targets);
-            self.send_directly(op_id, operation, &targets, now, actions);
+            self.send_directly(operation, &targets, now, actions);
         });
     }
 
@@ -87,7 +87,7 @@ impl Coordinator {
     ) {
         self.update_write(op_id, now, |operation, actions| {
             let targets = operation.fan_out.as_mut().map(|it| it.on_connection_lost(peer));
-            self.send_duplicates(op_id, operation, &targets.unwrap_or_default(), now, actions);
+            self.send_duplicates(operation, &targets.unwrap_or_default(), now, actions);
             operation.core.on_connection_lost(peer, now);
         });
     }
@@ -107,7 +107,7 @@ impl Coordinator {
             silent.extend(fan_out.silent_replicas());
             if operation.client.is_some() {
                 let targets = fan_out.on_resend_delay_passed();
-                self.send_duplicates(op_id, operation, &targets, now, actions);
+                self.send_duplicates(operation, &targets, now, actions);
             }
         });
         for node in silent {
@@ -136,30 +136,27 @@ impl Coordinator {
     /// Sends the write directly to `targets`, which may also receive it from their forwarder.
     fn send_duplicates(
         &self,
-        op_id: u64,
         operation: &mut WriteOperation,
         targets: &[NodeId],
         now: Moment,
-        actions: &mut ReplicaList<WriteAction>,
+        actions: &mut WriteActions,
     ) {
         if !targets.is_empty() {
             operation.core.on_duplicate_sent();
-            self.send_directly(op_id, operation, targets, now, actions);
+            self.send_directly(operation, targets, now, actions);
         }
     }
 
     fn send_directly(
         &self,
-        op_id: u64,
         operation: &WriteOperation,
         targets: &[NodeId],
         now: Moment,
-        actions: &mut ReplicaList<WriteAction>,
+        actions: &mut WriteActions,
     ) {
         for &to in targets {
             self.ownership.replica.metrics.forwarded_writes_resent.inc();
-            let write = operation.write_message(op_id, None, now);
-            actions.push(WriteAction::Send { to, write, partition: operation.partition });
+            actions.push(operation.send_action(to, None, now));
         }
     }
 }
@@ -174,7 +171,7 @@ impl WriteOperation {
         from: NodeId,
         mut outcome: Result<WriteAck, ReplicaRejection>,
         now: Moment,
-        actions: &mut ReplicaList<WriteAction>,
+        actions: &mut WriteActions,
     ) {
         let mut is_remote = false;
         if let Some(fan_out) = &mut self.fan_out {

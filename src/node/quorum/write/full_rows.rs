@@ -5,12 +5,12 @@
 //! include later updates too. The quorum keeps waiting for the node, as if it were slow.
 
 use coterie_core::message::ReplicaRejection;
-use coterie_core::types::{MAX_ROW_BYTES, Moment, NodeId, ReplicaList, Row, WriteRows};
+use coterie_core::types::{MAX_ROW_BYTES, Moment, NodeId, Row, WriteRows};
 use coterie_core::version::delta::replication::{context_of_delta, is_delta};
 use coterie_core::version::dvv::Context;
 use futures_util::future::join_all;
 
-use super::{FullRowRecipient, WriteAction, WriteOperation};
+use super::{FullRowRecipient, WriteAction, WriteActions, WriteOperation};
 use crate::quorum::Coordinator;
 
 /// The maximum number of a batch's rows that are fetched concurrently.
@@ -24,19 +24,17 @@ impl WriteOperation {
     /// Sends the full row to `node` at most once, after fetching it if necessary.
     pub(super) fn send_full_row(
         &mut self,
-        op_id: u64,
         node: NodeId,
         hint_for: Option<NodeId>,
         now: Moment,
-        actions: &mut ReplicaList<WriteAction>,
+        actions: &mut WriteActions,
     ) {
         if self.full_row_recipients.iter().any(|recipient| recipient.node == node) {
             return;
         }
         let is_waiting = self.has_delta();
         if !is_waiting {
-            let write = self.write_message(op_id, hint_for, now);
-            actions.push(WriteAction::Send { to: node, write, partition: self.partition });
+            actions.push(self.send_action(node, hint_for, now));
         } else if !self.full_row_recipients.iter().any(|recipient| recipient.is_waiting) {
             let rows = self.write.rows.clone();
             actions.push(WriteAction::FetchFullRow { rows, deadline: self.deadline });
@@ -48,10 +46,9 @@ impl WriteOperation {
     /// having rejected the write.
     fn on_full_row_fetched(
         &mut self,
-        op_id: u64,
         fetched: Option<WriteRows>,
         now: Moment,
-        actions: &mut ReplicaList<WriteAction>,
+        actions: &mut WriteActions,
     ) {
         if let Some(rows) = fetched {
             self.write.rows = rows;
@@ -65,8 +62,7 @@ impl WriteOperation {
             if self.has_delta() {
                 self.on_response(node, Err(ReplicaRejection::ContextNotReached), now, actions);
             } else {
-                let write = self.write_message(op_id, hint_for, now);
-                actions.push(WriteAction::Send { to: node, write, partition: self.partition });
+                actions.push(self.send_action(node, hint_for, now));
             }
         }
     }
@@ -82,7 +78,7 @@ impl Coordinator {
             let fetched = coordinator.fetch_full_rows(rows, deadline).await;
             let now = coordinator.ownership.env.now();
             coordinator.update_write(op_id, now, |operation, actions| {
-                operation.on_full_row_fetched(op_id, fetched, now, actions);
+                operation.on_full_row_fetched(fetched, now, actions);
             });
         });
     }
