@@ -40,8 +40,8 @@ use crate::raft::events::DriverEvent;
 use crate::raft::frozen::on_rollback_evidence;
 use crate::raft::group::{GroupReplica, StepEffects};
 use crate::raft::host::GroupHost;
-use crate::raft::leadership::LeaderBalancer;
 use crate::raft::leadership::peer_monitor::PeerMonitor;
+use crate::raft::leadership::{LeaderBalancer, transfer_leadership};
 use crate::raft::log::archive::ArchiveReader;
 use crate::raft::snapshot::Snapshots;
 use crate::replica::committer::ReplyTo;
@@ -77,7 +77,6 @@ pub(crate) struct RaftDriver {
     host: GroupHost,
     lifecycle: ReplicaLifecycle,
     recovery: ForcedRecovery,
-    snapshots: Snapshots,
     copies: KeyspaceCopies,
     archive: ArchiveReader,
     balancer: LeaderBalancer,
@@ -103,7 +102,6 @@ impl RaftDriver {
             host,
             lifecycle: ReplicaLifecycle::new(&deps),
             recovery: ForcedRecovery::new(&deps),
-            snapshots: Snapshots::new(&deps),
             copies: KeyspaceCopies::new(&deps),
             archive: ArchiveReader::new(&deps),
             balancer: LeaderBalancer::new(&deps),
@@ -213,39 +211,43 @@ impl RaftDriver {
 
     /// Runs one round of periodic maintenance. See [`crate::shard::housekeeping`].
     fn run_housekeeping(&mut self) {
-        let RaftDriver { deps, host, lifecycle, snapshots, copies, balancer, .. } = self;
-        let is_copying = snapshots.is_sending_any() || copies.is_copying_any();
+        let RaftDriver { deps, host, lifecycle, copies, balancer, .. } = self;
+        let is_copying = !host.snapshots.is_empty() || copies.is_copying_any();
         let round = self.housekeeping.plan_round(deps, host, is_copying);
         if let Round::ExpiryOnly { groups, now_ms } = round {
             return self.maintenance.propose_expiry(host, groups, now_ms);
         }
-        snapshots.advance_outgoing_snapshots(host);
+        Snapshots { deps, host }.advance_outgoing_snapshots();
         copies.prune(host);
         host.divide_log_budget(&deps.topology.load().up);
         host.shrink_request_queues();
-        snapshots.request_snapshots_for_corrupt_replicas(host);
+        Snapshots { deps, host }.request_snapshots_for_corrupt_replicas();
         let Some(state) = host.system.latest(&deps.gateway) else {
-            balancer.transfer_leadership_from_replicas_awaiting_snapshot(host, snapshots);
-            return self.reporter.update_stats(host, snapshots);
+            balancer.transfer_leadership_from_replicas_awaiting_snapshot(host);
+            return self.reporter.update_stats(host);
         };
         lifecycle.retry_deferred_starts(host, &state);
         self.recovery.advance_forced_recoveries(host, lifecycle, &state);
         host.track_shrinks(&state);
         membership::apply_distances_to_groups(deps, host, &state);
         membership::reconcile_memberships(deps, host, &state);
-        balancer.transfer_leadership_from_replicas_awaiting_snapshot(host, snapshots);
-        balancer.balance_leaders(host, snapshots, &state);
+        balancer.transfer_leadership_from_replicas_awaiting_snapshot(host);
+        balancer.balance_leaders(host, &state);
         membership::propose_group_moves(deps, host, &state);
         membership::report_completed_group_moves(deps, host, &state);
         lifecycle.delete_orphaned_rows(host, &state);
         lifecycle.drop_removed_replicas(host, &state);
         self.maintenance.run(host, copies);
         lifecycle.remove_dropped_keyspaces(host);
-        self.reporter.update_stats(host, snapshots);
+        self.reporter.update_stats(host);
     }
 
     fn current_tick(&self) -> u64 {
         self.deps.local.env.now().0 / TICK_US
+    }
+
+    fn snapshots(&mut self) -> Snapshots<'_> {
+        Snapshots { deps: &self.deps, host: &mut self.host }
     }
 
     /// Holds back the writes among `events` after a hang. See [`crate::driver::write_pause`].
@@ -275,11 +277,11 @@ impl RaftDriver {
 
     /// Handles one event. `time` caches the confirmed time for [`RaftDriver::stamp_request`].
     fn on_event(&mut self, event: DriverEvent, time: &OnceCell<Option<ConfirmedTime>>) {
-        let RaftDriver { deps, host, lifecycle, snapshots, balancer, .. } = self;
+        let RaftDriver { deps, host, lifecycle, balancer, .. } = self;
         match event {
             DriverEvent::Message(from, message) => self.on_message(from, message),
-            DriverEvent::Snapshot(from, chunk) => snapshots.on_snapshot_chunk(host, from, chunk),
-            DriverEvent::SnapshotReply(reply) => snapshots.on_chunk_reply(host, &reply),
+            DriverEvent::Snapshot(from, chunk) => self.snapshots().on_snapshot_chunk(from, chunk),
+            DriverEvent::SnapshotReply(reply) => self.snapshots().on_chunk_reply(&reply),
             DriverEvent::Request(group, request, requester) => {
                 if let GroupRequest::Propose(command, _) = &request {
                     let limit = rewrite_limit_for_command(deps, host, group, command);
@@ -328,28 +330,24 @@ impl RaftDriver {
                 CallRunner { deps, host }.on_turn_delay_elapsed(group)
             }
             DriverEvent::SnapshotRows(key, transfer, rows) => {
-                snapshots.on_snapshot_rows(host, balancer, key, transfer, rows)
+                Snapshots { deps, host }.on_snapshot_rows(balancer, key, transfer, rows)
             }
             DriverEvent::RecoverSystem => self.recovery.request_system_recovery(),
             // In the arms below, ignore a failure to send the reply: the requester may be gone.
-            DriverEvent::StartCopy(group, keyspace, reply) => {
-                _ = reply.send(self.copies.start(host, group, keyspace));
-            }
+            DriverEvent::StartCopy(group, reply) => _ = reply.send(self.copies.start(host, group)),
             DriverEvent::TakeChanges(group, copy, reply) => {
-                _ = reply.send(self.copies.take_changes(host, balancer, snapshots, group, copy));
+                _ = reply.send(self.copies.take_changes(host, balancer, group, copy));
             }
             DriverEvent::Transfer(group, to, reply) => {
-                _ = reply.send(balancer.transfer_leadership(host, snapshots, group, to, true))
+                _ = reply.send(transfer_leadership(deps, host, group, to, true))
             }
-            DriverEvent::Drain(reply) => _ = reply.send(balancer.drain_leadership(host, snapshots)),
+            DriverEvent::Drain(reply) => _ = reply.send(balancer.drain_leadership(host)),
             DriverEvent::ExpiryScan(group, search_event) => {
                 if let Some(group) = host.groups.get_mut(&group) {
                     group.expiry_index.on_scan_event(search_event);
                 }
             }
-            DriverEvent::Verify(group, event) => {
-                on_verify_event(deps, host, balancer, snapshots, group, event)
-            }
+            DriverEvent::Verify(group, event) => on_verify_event(deps, host, group, event),
             DriverEvent::Summarize(reply) => _ = reply.send(host.replica_summaries()),
             DriverEvent::ListTransactions(reply) => {
                 let led = host.groups.values().filter(|group| group.raft.is_leader());
@@ -360,7 +358,7 @@ impl RaftDriver {
             }
             DriverEvent::Report(reply) => _ = reply.send(self.reporter.group_statuses(host)),
             DriverEvent::ReportReplicas(reply) => {
-                _ = reply.send(self.reporter.replica_reports(host, snapshots))
+                _ = reply.send(self.reporter.replica_reports(host))
             }
         }
     }
@@ -420,7 +418,7 @@ impl RaftDriver {
         }
         self.deps.send_responses(effects.responses.drain(..));
         for (group, _, rows) in effects.applied.drain(..) {
-            self.snapshots.record_changed_rows(group, &rows);
+            self.snapshots().record_changed_rows(group, &rows);
             self.copies.record_changed_rows(group, &rows);
             // A tombstone has an expiry time only if it replaces an expired value.
             let tombstones = rows.iter().filter(|row| row.record.value.is_none());
@@ -445,7 +443,7 @@ impl RaftDriver {
             self.archive.queue_read(&self.host, group, read);
         }
         for (group, replica) in effects.snapshots.drain(..) {
-            self.snapshots.start_outgoing_snapshot(&mut self.host, group, replica);
+            self.snapshots().start_outgoing_snapshot(group, replica);
         }
         for group in effects.leaders_changed.drain(..) {
             self.publish_leader(group);
@@ -524,7 +522,7 @@ impl RaftDriver {
             Ok(()) => {
                 self.host.system.publish(&self.deps.gateway);
                 let chunks = self.host.on_wal_batch_written();
-                self.snapshots.on_chunks_written(&mut self.host, chunks);
+                self.snapshots().on_chunks_written(chunks);
             }
             Err(rejection) => self.on_wal_batch_rejected(rejection),
         }

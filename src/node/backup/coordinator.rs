@@ -112,8 +112,7 @@ impl BackupCoordinator<'_> {
         job: BackupFileJob,
     ) -> Result<BackupCatalog, BackupError> {
         let mut backups = BackupCatalog::new();
-        let catalogs: BTreeMap<NodeId, BackupCatalog> =
-            self.run_file_job_on_all_members(job).await?;
+        let catalogs: BTreeMap<NodeId, BackupCatalog> = self.list_on_all_members(job).await?;
         for (name, backup) in catalogs.into_values().flatten() {
             // Members can report different states for the same backup, because they list at
             // different times and may not share the directory. Prefer a complete backup over an
@@ -130,7 +129,7 @@ impl BackupCoordinator<'_> {
     /// Lists the files of a backup on all members.
     pub(crate) async fn list_files(&self, backup: &str) -> Result<FileLocations, BackupError> {
         let list = BackupFileJob::List { backup: backup.to_owned() };
-        Ok(merge_listings(self.run_file_job_on_all_members(list).await?))
+        Ok(merge_listings(self.list_on_all_members(list).await?))
     }
 
     /// Lists the files of a backup that is being created, and checks that every member sees each
@@ -187,9 +186,8 @@ impl BackupCoordinator<'_> {
     /// others write.
     pub(crate) async fn check_encryption_keys_match(&self) -> Result<(), BackupError> {
         let keys = self.worker.read_encryption_keys().await?.fingerprint();
-        self.run_file_job_on_all_members::<()>(BackupFileJob::CheckKeyFingerprint { keys })
-            .await
-            .map(drop)
+        let check = BackupJob::Files(BackupFileJob::CheckKeyFingerprint { keys });
+        self.run_task_on_all_members::<()>(&check).await.map(drop)
     }
 
     /// Returns an error if any partition of these keyspaces has too few live replicas for a read
@@ -316,12 +314,8 @@ impl BackupCoordinator<'_> {
         for (index, copy) in keyspaces.iter().enumerate() {
             for chain in resolve_part_chains(manifests, &copy.keyspace.name)? {
                 self.progress.lock().parts += chain.len() as u64;
-                jobs.push(self.verify_or_restore_partition(
-                    files,
-                    chain,
-                    &row_times,
-                    into.map(|(into, run)| (into[index], run)),
-                ));
+                let into = into.map(|(into, run)| (into[index], run));
+                jobs.push(self.verify_or_restore_partition(files, chain, &row_times, into));
             }
         }
         let backdated: u64 = self.run_concurrently(jobs).await?.into_iter().sum();
@@ -348,12 +342,8 @@ impl BackupCoordinator<'_> {
         let mut backdated = 0;
         let mut headers = 0;
         for &(backup, part) in &chain {
-            let candidates = CandidateNodes::Holders(nodes_with_part_files(
-                files,
-                &self.reachable_members(),
-                backup,
-                part,
-            )?);
+            let holders = nodes_with_part_files(files, &self.reachable_members(), backup, part)?;
+            let candidates = CandidateNodes::Holders(holders);
             let latest_ms = row_times[backup];
             let backup = backup.to_owned();
             let copy = part.clone();
@@ -488,20 +478,13 @@ impl BackupCoordinator<'_> {
         (groups.client.candidate_nodes(group), groups.gateway.known_leader_of(group))
     }
 
-    /// Runs a file operation on every reachable member and returns the results by member.
-    ///
-    /// A list operation succeeds if it succeeds on at least one member. Any other operation must
-    /// succeed on every member that is still connected afterward.
-    pub(crate) async fn run_file_job_on_all_members<T: DeserializeOwned>(
+    /// Runs a list operation on all reachable members. It succeeds if it does on at least one.
+    async fn list_on_all_members<T: DeserializeOwned>(
         &self,
         task: BackupFileJob,
     ) -> Result<BTreeMap<NodeId, T>, BackupError> {
-        let is_read = matches!(
-            task,
-            BackupFileJob::ListBackups | BackupFileJob::CheckBackups | BackupFileJob::List { .. }
-        );
         match self.collect_results(&BackupJob::Files(task)).await {
-            (found, Some(failure)) if !is_read || found.is_empty() => Err(failure),
+            (found, Some(failure)) if found.is_empty() => Err(failure),
             (found, _) => Ok(found),
         }
     }
@@ -779,13 +762,10 @@ impl BackupCoordinator<'_> {
                 return Err(self.name_taken_error(name));
             }
             if existing.requested_keyspaces != started.requested_keyspaces {
-                let [existing, requested] =
-                    [&existing.requested_keyspaces, &started.requested_keyspaces]
-                        .map(describe_keyspaces);
                 return Err(BackupError::DifferentKeyspaces {
                     name: name.clone(),
-                    existing,
-                    requested,
+                    existing: describe_keyspaces(&existing.requested_keyspaces),
+                    requested: describe_keyspaces(&started.requested_keyspaces),
                 });
             }
             return Ok(existing);
@@ -869,10 +849,8 @@ impl BackupCoordinator<'_> {
             return Ok(None);
         }
         let keyspace = part_request.keyspace.clone();
-        let file = object_name(
-            &part_request.backup,
-            &part_metadata_file_name(&part_request.keyspace, partition),
-        );
+        let file =
+            object_name(&part_request.backup, &part_metadata_file_name(&keyspace, partition));
         // If an interrupted attempt already backed up this partition, reuse its files, provided
         // that all of them are still available and that they belong to the current history.
         let existing = self.read_document::<BackupPart>(files, file).await.ok();
@@ -890,11 +868,8 @@ impl BackupCoordinator<'_> {
         let written = match existing {
             Some(part) => Ok(part),
             None => {
-                self.run_task_on_any_candidate(
-                    &CandidateNodes::Owners(part_request.partition),
-                    &BackupJob::Write(part_request),
-                )
-                .await
+                let owners = CandidateNodes::Owners(part_request.partition);
+                self.run_task_on_any_candidate(&owners, &BackupJob::Write(part_request)).await
             }
         };
         if written.is_err() && self.is_keyspace_dropped(id).await? {
@@ -942,9 +917,8 @@ impl BackupCoordinator<'_> {
                 name: name.to_owned(),
             });
         }
-        let delete = BackupFileJob::DeleteBackup { backup: name.to_owned() };
-        if self.run_file_job_on_all_members::<bool>(delete).await?.into_values().any(|found| found)
-        {
+        let delete = BackupJob::Files(BackupFileJob::DeleteBackup { backup: name.to_owned() });
+        if self.run_task_on_all_members::<bool>(&delete).await?.into_values().any(|found| found) {
             return Ok(());
         }
         let destination = self.destination.to_owned();

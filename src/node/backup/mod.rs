@@ -30,7 +30,7 @@ use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 pub(crate) use self::error::BackupJobError;
-use self::parts::{CopyMode, OpenCopy, PartitionBackupRequest};
+use self::parts::{OpenCopy, PartitionBackupRequest};
 use crate::config::Config;
 use crate::context::env::run_blocking;
 use crate::context::pacing::PacedRateLimiter;
@@ -182,22 +182,15 @@ impl BackupWorker {
         let _permit = if has_rows { self.permits.acquire().await.ok() } else { None };
         match job {
             BackupJob::Write(request) => {
-                let part =
-                    self.write_partition_backup(&destination, &request, CopyMode::Close).await?;
-                self.ownership.replica.metrics.backup_bytes.inc_by(part.stored_bytes());
-                let name = object_name(
-                    &request.backup,
-                    &part_metadata_file_name(&part.keyspace, part.partition),
-                );
+                let part = self.write_partition_backup(&destination, &request, false).await?;
+                let file = part_metadata_file_name(&part.keyspace, part.partition);
+                let name = object_name(&request.backup, &file);
                 let document = json!(part);
                 self.run_file_job(destination, BackupFileJob::Store { name, document }).await?;
                 Ok(to_json(part))
             }
             BackupJob::Extend { request, keep_open } => {
-                let mode = if keep_open { CopyMode::KeepOpen } else { CopyMode::Close };
-                let part = self.write_partition_backup(&destination, &request, mode).await?;
-                self.ownership.replica.metrics.backup_bytes.inc_by(part.stored_bytes());
-                Ok(to_json(part))
+                self.write_partition_backup(&destination, &request, keep_open).await.map(to_json)
             }
             BackupJob::Restore { backup, part, options } => {
                 let parts::RestoreOptions { into, run, .. } = options;

@@ -56,7 +56,6 @@ use crate::config::{Limits, MAX_CLOCK_OFFSET};
 use crate::context::env::run_blocking;
 use crate::quorum::lists::PageQuery;
 use crate::quorum::rule::level_for_backups;
-use crate::raft::client::GroupRoute;
 use crate::raft::events::KeyspaceCopyHandle;
 use crate::shard::coordinator::{
     MAX_TRANSACTION_BYTES, StrongKeyspaceCoordinator, raise_group_revision,
@@ -112,13 +111,6 @@ pub(crate) struct PartitionBackupRequest {
 /// How long a copy stays open if the backup's coordinator does not continue it.
 const OPEN_COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Whether a shard's leader keeps tracking changes after a copy of the shard is complete.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CopyMode {
-    Close,
-    KeepOpen,
-}
-
 /// A complete copy of a shard, for which the leader still tracks the keys that change.
 pub(crate) struct OpenCopy {
     handle: KeyspaceCopyHandle,
@@ -161,7 +153,7 @@ impl BackupWorker {
         &self,
         destination: &str,
         request: &PartitionBackupRequest,
-        mode: CopyMode,
+        keep_open: bool,
     ) -> Result<BackupPart, BackupJobError> {
         let keys = self.encryption_keys_for_writing().await?;
         let repository = self.open_repository(destination, keys).await?;
@@ -179,7 +171,7 @@ impl BackupWorker {
             repository,
             backup: request.backup.clone(),
             file_prefix: format!("rows/{}.{partition}.{attempt:016x}", request.keyspace),
-            mode,
+            keep_open,
             chunks: BTreeMap::new(),
             part: BackupPart {
                 keyspace: request.keyspace.clone(),
@@ -194,6 +186,7 @@ impl BackupWorker {
                     let group = GroupId::new(id, PartitionId(partition));
                     self.hold_tombstones(group, destination, Revision(writer.part.through)).await;
                 }
+                self.ownership.replica.metrics.backup_bytes.inc_by(writer.part.stored_bytes());
                 Ok(writer.part)
             }
             Err(failure) => {
@@ -288,7 +281,9 @@ impl BackupWorker {
                 None => !is_deleted_or_expired(record, now_ms),
                 Some(since) => record.latest_timestamp() > since,
             });
-            writer.add_rows(Table::Keys, rows).await?;
+            for (key, record) in rows {
+                writer.add_row(Table::Keys, &key, &record).await?;
+            }
             done = last_key.is_none();
             after = last_key;
         }
@@ -324,7 +319,7 @@ impl BackupWorker {
         let is_continued = open.is_some();
         let mut copy = match open {
             Some(handle) => handle,
-            None => gateway.start_keyspace_copy(group, keyspace).await.map_err(to_error)?,
+            None => gateway.start_keyspace_copy(group).await.map_err(to_error)?,
         };
         // A forced recovery rebuilds a Raft group from one surviving replica after the majority was
         // lost. `generation` is the ID of the replica that the group was last recovered from, or
@@ -368,12 +363,9 @@ impl BackupWorker {
                     return Err(BackupJobError::TombstonesReaped);
                 }
                 writer.part.through = through.0;
-                if writer.mode == CopyMode::KeepOpen {
-                    self.keep_copy_open(
-                        &writer.backup,
-                        group,
-                        OpenCopy { handle: copy, through: through.0 },
-                    );
+                if writer.keep_open {
+                    let open = OpenCopy { handle: copy, through: through.0 };
+                    self.keep_copy_open(&writer.backup, group, open);
                 }
                 return Ok(());
             }
@@ -417,7 +409,9 @@ impl BackupWorker {
                 None => record.value.is_some(),
                 Some(since) => record.version.timestamp.0 > since,
             });
-            writer.add_rows(table, page.rows).await?;
+            for (key, record) in page.rows {
+                writer.add_row(table, &key, &record).await?;
+            }
         }
         Ok(())
     }
@@ -455,12 +449,8 @@ impl BackupWorker {
     async fn hold_tombstones(&self, group: GroupId, destination: &str, above: Revision) {
         let hash = Sha256::digest(destination.as_bytes()).0;
         let holder = hash.into_iter().take(8).fold(0, |sum, byte| (sum << 8) | u64::from(byte));
-        let request = || {
-            GroupRequest::Propose(
-                Command::new(HoldTombstones { holder, above }).encode(),
-                UserId::ANONYMOUS,
-            )
-        };
+        let command = Command::new(HoldTombstones { holder, above });
+        let request = || GroupRequest::Propose(command.encode(), UserId::ANONYMOUS);
         let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
         if let Err(error) = self.groups.client.send(group, &request, deadline, true).await {
             tracing::warn!(%group, %error,
@@ -481,9 +471,9 @@ impl BackupWorker {
             consistency: Consistency::Linearizable,
             user: UserId::ANONYMOUS,
         };
-        let route = GroupRoute { node: self.ownership.local_id, relay_to: None };
+        let node = self.ownership.local_id;
         let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
-        self.groups.client.send_once(route, group, request, deadline).await.map(drop)
+        self.groups.client.send_once(node, group, request, deadline).await.map(drop)
     }
 
     /// Waits until a backup may read another page of rows: the node must not be too busy with
@@ -738,14 +728,11 @@ impl BackupWorker {
         keyspace: &'a Keyspace,
         limits: &'a Limits,
     ) -> StrongKeyspaceCoordinator<'a> {
-        let client = &self.groups.client;
-        let clock = &*self.ownership.replica.clock;
-        let timeout = self.ownership.replica.live.request_timeout.get();
         StrongKeyspaceCoordinator {
-            client,
-            clock,
+            client: &self.groups.client,
+            clock: &self.ownership.replica.clock,
             limits,
-            timeout,
+            timeout: self.ownership.replica.live.request_timeout.get(),
             keyspace,
             user: UserId::ANONYMOUS,
             applies_default_ttl: false,
@@ -890,24 +877,14 @@ struct PartitionBackupWriter<'b> {
     backup: String,
     /// The prefix of the chunk file names. It is unique to this attempt to back up the partition.
     file_prefix: String,
-    mode: CopyMode,
+    /// Whether a shard keeps tracking changes after the copy, so that it can be extended.
+    keep_open: bool,
     /// The buffered rows of each table.
     chunks: BTreeMap<Table, ChunkWriter>,
     part: BackupPart,
 }
 
 impl PartitionBackupWriter<'_> {
-    async fn add_rows(
-        &mut self,
-        table: Table,
-        rows: Vec<(Key, RowData)>,
-    ) -> Result<(), BackupJobError> {
-        for (key, record) in rows {
-            self.add_row(table, &key, &record).await?;
-        }
-        Ok(())
-    }
-
     async fn add_row(
         &mut self,
         table: Table,

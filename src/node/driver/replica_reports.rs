@@ -14,7 +14,6 @@ use crate::raft::frozen::diverged_groups;
 use crate::raft::group::GroupReplica;
 use crate::raft::host::GroupHost;
 use crate::raft::report::{GroupStats, GroupStatus, LaggingReplica, LeaderlessTracker};
-use crate::raft::snapshot::Snapshots;
 use crate::shard::housekeeping::{leads_transactions, needs_expiry_scan, needs_leader};
 
 /// A replica has caught up if it is at most this far behind the commit index, in addition to two
@@ -49,20 +48,16 @@ impl ReplicaReporter {
     }
 
     /// Describes each of this driver's replicas.
-    pub(crate) fn replica_reports(
-        &self,
-        host: &GroupHost,
-        snapshots: &Snapshots,
-    ) -> Vec<ReplicaReport> {
-        host.groups.values().map(|group| self.replica_report(host, snapshots, group)).collect()
+    pub(crate) fn replica_reports(&self, host: &GroupHost) -> Vec<ReplicaReport> {
+        host.groups.values().map(|group| self.replica_report(host, group)).collect()
     }
 
     /// Returns the followers that are behind in the groups that this driver leads.
-    fn lagging_followers(&self, host: &GroupHost, snapshots: &Snapshots) -> Vec<LaggingReplica> {
+    fn lagging_followers(&self, host: &GroupHost) -> Vec<LaggingReplica> {
         let led = host.groups.values().filter(|group| group.raft.is_leader());
         let lagging = led.flat_map(|group| {
             let followers =
-                self.follower_states(host, snapshots, group).filter(|follower| follower.is_lagging);
+                self.follower_states(host, group).filter(|follower| follower.is_lagging);
             followers.map(|FollowerState { node, lag_ms, .. }| LaggingReplica {
                 group: group.id,
                 node,
@@ -72,12 +67,7 @@ impl ReplicaReporter {
         lagging.collect()
     }
 
-    fn replica_report(
-        &self,
-        host: &GroupHost,
-        snapshots: &Snapshots,
-        group: &GroupReplica,
-    ) -> ReplicaReport {
+    fn replica_report(&self, host: &GroupHost, group: &GroupReplica) -> ReplicaReport {
         let raft = &group.raft;
         let log = raft.log();
         let lag = raft.own_lag(host.now);
@@ -94,11 +84,7 @@ impl ReplicaReporter {
             needs_snapshot: group.needs_snapshot_to_apply() || group.is_suspect(),
             has_leader: lag.is_some(),
             caught_up: has_rows && is_published && lag.is_some_and(|lag| lag.is_within(max_lag)),
-            members: if raft.is_leader() {
-                self.member_progress(host, snapshots, group)
-            } else {
-                Vec::new()
-            },
+            members: if raft.is_leader() { self.member_progress(host, group) } else { Vec::new() },
             stable: log.term_at(raft.commit_index()) == Some(raft.term())
                 && is_committed(log.membership_index())
                 && !log.membership().is_joint(),
@@ -110,12 +96,7 @@ impl ReplicaReporter {
     }
 
     /// Describes all replicas of a group that this node leads, including the leader.
-    fn member_progress(
-        &self,
-        host: &GroupHost,
-        snapshots: &Snapshots,
-        group: &GroupReplica,
-    ) -> Vec<ReplicaProgress> {
+    fn member_progress(&self, host: &GroupHost, group: &GroupReplica) -> Vec<ReplicaProgress> {
         let membership = group.raft.log().membership();
         let leader = FollowerState {
             replica: group.replica,
@@ -132,20 +113,19 @@ impl ReplicaReporter {
             caught_up: state.is_caught_up,
             lag_ms: state.lag_ms,
         };
-        self.follower_states(host, snapshots, group).chain([leader]).map(describe).collect()
+        self.follower_states(host, group).chain([leader]).map(describe).collect()
     }
 
     fn follower_states(
         &self,
         host: &GroupHost,
-        snapshots: &Snapshots,
         group: &GroupReplica,
     ) -> impl Iterator<Item = FollowerState> {
         group.raft.follower_lags(host.now).filter_map(move |(replica, lag)| {
             let node = group.node_of(replica)?;
             let max_lag = self.max_lag_ticks(node);
             // A replica that is being rebuilt can have the whole log, and still lack its rows.
-            let is_receiving_snapshot = snapshots.is_sending_to(group.id, replica);
+            let is_receiving_snapshot = host.snapshots.contains_key(&(group.id, replica));
             let ticks = if is_receiving_snapshot { lag.ticks.max(max_lag) } else { lag.ticks };
             Some(FollowerState {
                 replica,
@@ -175,7 +155,7 @@ impl ReplicaReporter {
     }
 
     /// Updates the group metrics and the statistics that this driver publishes.
-    pub(crate) fn update_stats(&mut self, host: &GroupHost, snapshots: &Snapshots) {
+    pub(crate) fn update_stats(&mut self, host: &GroupHost) {
         let metrics = &self.deps.local.metrics;
         let groups = &host.groups;
         let count = |predicate: fn(&GroupReplica) -> bool| {
@@ -239,7 +219,7 @@ impl ReplicaReporter {
         let stats = GroupStats {
             leaderless_long,
             diverged,
-            behind: self.lagging_followers(host, snapshots),
+            behind: self.lagging_followers(host),
             installing: count(|group| group.installing) as u64,
             leads_system,
             needs_expiry_scan: host.group_ids_matching(|group| needs_expiry_scan(group, now_ms)),

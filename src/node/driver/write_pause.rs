@@ -97,8 +97,5 @@ fn requester_of(event: &DriverEvent) -> Option<&Requester> {
 
 /// Returns the sender and the ID of a request from a peer.
 fn peer_request_of(event: &DriverEvent) -> Option<(NodeId, RequestId)> {
-    match requester_of(event)? {
-        Requester::Peer(node, request) => Some((*node, *request)),
-        Requester::Local(_) => None,
-    }
+    requester_of(event)?.peer_request()
 }

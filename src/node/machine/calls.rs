@@ -23,7 +23,7 @@ use coterie_core::types::{GroupId, Key, KeyspaceId, LogIndex, NodeId, Row, Term}
 
 use crate::context::ticks::duration_to_ticks;
 use crate::machine::evictor::Evictor;
-use crate::machine::pending::{GroupResult, Requester};
+use crate::machine::pending::{Requester, Response};
 use crate::machine::rewrites::ProposalTicket;
 use crate::machine::turn_memory::TurnGrant;
 
@@ -89,7 +89,7 @@ impl ShardTombstoneRuns {
 }
 
 /// The calls of one shard, and the proposals that are held for them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct LeaderCalls {
     pub(crate) term: Term,
     pub(crate) scheduler: CallScheduler<CallOrigin, HeldProposal>,
@@ -110,16 +110,7 @@ pub(crate) struct LeaderCalls {
 
 impl LeaderCalls {
     pub(crate) fn new(term: Term) -> LeaderCalls {
-        LeaderCalls {
-            term,
-            scheduler: CallScheduler::default(),
-            tombstone_runs: ShardTombstoneRuns::default(),
-            written_during_turn: Vec::new(),
-            is_reclaiming: false,
-            written_elements: WrittenElements::default(),
-            evictor: Evictor::default(),
-            unapplied_grants: VecDeque::new(),
-        }
+        LeaderCalls { term, ..LeaderCalls::default() }
     }
 
     /// Returns whether the replica still leads in the term of these calls.
@@ -181,7 +172,7 @@ impl LeaderCalls {
     }
 
     /// Returns the responses that need not wait for the log.
-    pub(crate) fn take_responses(&mut self) -> Vec<(Requester, GroupResult)> {
+    pub(crate) fn take_responses(&mut self) -> Vec<Response> {
         let results = self.scheduler.take_results().into_iter();
         let responses = results.filter_map(|(origin, result)| {
             // After a failure, housekeeping starts to reclaim garbage again.
@@ -193,7 +184,7 @@ impl LeaderCalls {
 
     /// Holds a proposal until the end of the next turn. Returns the rejection to send if too many
     /// are held. Housekeeping repeats its own proposals.
-    pub(crate) fn hold(&mut self, proposal: HeldProposal) -> Option<(Requester, GroupResult)> {
+    pub(crate) fn hold(&mut self, proposal: HeldProposal) -> Option<Response> {
         let bytes = match &proposal {
             HeldProposal::Request(command, ..) | HeldProposal::Maintenance(command) => {
                 command.len()
@@ -207,10 +198,7 @@ impl LeaderCalls {
     /// Cancels a peer's call or held proposal, unless it is already in the Raft log.
     pub(crate) fn cancel_request(&mut self, node: NodeId, request: RequestId) {
         plant!(CancelledCallExecuted, return);
-        let is_cancelled = |requester: &Requester| match requester {
-            Requester::Peer(from, id) => *from == node && *id == request,
-            _ => false,
-        };
+        let is_cancelled = |it: &Requester| it.peer_request() == Some((node, request));
         self.scheduler.cancel(|pending| pending.requester.requester().is_some_and(is_cancelled));
         for proposal in self.scheduler.take_held_proposals() {
             if !matches!(&proposal, HeldProposal::Request(_, requester, _) if is_cancelled(requester))
@@ -263,7 +251,7 @@ impl LeaderCalls {
     }
 
     /// Rejects all calls and held proposals. None of them is in the log.
-    pub(crate) fn fail_all(self, rejection: ForwardRejection) -> Vec<(Requester, GroupResult)> {
+    pub(crate) fn fail_all(self, rejection: ForwardRejection) -> Vec<Response> {
         let (callers, held) = self.scheduler.into_unfinished();
         let proposers = held.into_iter().filter_map(HeldProposal::into_requester);
         let callers = callers.into_iter().filter_map(CallOrigin::into_requester);

@@ -29,6 +29,9 @@ pub(crate) const MIN_PROPOSAL_SHARE_BYTES: usize = 2 << 10;
 /// The result of a request to a Raft group.
 pub(crate) type GroupResult = Result<GroupResponse, ForwardRejection>;
 
+/// The result of a request, with the requester that must receive it.
+pub(crate) type Response = (Requester, GroupResult);
+
 /// The origin of a request, to which the response is sent.
 #[derive(Debug)]
 pub(crate) enum Requester {
@@ -61,6 +64,14 @@ impl Requester {
     /// Returns whether the requester is known to have stopped waiting.
     pub(crate) fn has_stopped_waiting(&self) -> bool {
         matches!(self, Requester::Local(waiter) if waiter.is_closed())
+    }
+
+    /// Returns the sender and the ID of a peer's request, by which the peer can cancel it.
+    pub(crate) fn peer_request(&self) -> Option<(NodeId, RequestId)> {
+        match self {
+            Requester::Peer(node, request) => Some((*node, *request)),
+            Requester::Local(_) => None,
+        }
     }
 }
 
@@ -220,11 +231,6 @@ impl PendingRequests {
         self.unconfirmed.push_back((token, UnconfirmedTurn { base, responses }));
     }
 
-    fn remove_unconfirmed_turn(&mut self, token: u64) -> Option<UnconfirmedTurn> {
-        let index = self.unconfirmed.binary_search_by_key(&token, |(queued, _)| *queued).ok()?;
-        self.unconfirmed.remove(index).map(|(_, turn)| turn)
-    }
-
     /// Returns whether another call can be accepted.
     pub(crate) fn can_accept_call(&self) -> bool {
         self.unconfirmed.len() < MAX_UNCONFIRMED_TURNS
@@ -242,11 +248,6 @@ impl PendingRequests {
         insert_sorted(&mut self.reads, token, read);
     }
 
-    fn remove_read(&mut self, token: u64) -> Option<PendingRead> {
-        let index = self.reads.iter().position(|(queued, _)| *queued == token)?;
-        self.reads.remove(index).map(|(_, read)| read)
-    }
-
     /// Handles a confirmed read index. Responses that waited only for it are added to `responses`.
     /// `applied` is the last applied entry.
     pub(crate) fn on_read_index(
@@ -254,9 +255,9 @@ impl PendingRequests {
         token: u64,
         index: LogIndex,
         applied: LogPosition,
-        responses: &mut Vec<(Requester, GroupResult)>,
+        responses: &mut Vec<Response>,
     ) {
-        if let Some(turn) = self.remove_unconfirmed_turn(token) {
+        if let Some(turn) = remove_token(&mut self.unconfirmed, token) {
             let is_base_applied =
                 applied.term == turn.base.term && applied.index >= turn.base.index;
             for (requester, response) in turn.responses {
@@ -266,7 +267,7 @@ impl PendingRequests {
                     self.add_call(turn.base, requester, response);
                 }
             }
-        } else if let Some(read) = self.remove_read(token) {
+        } else if let Some(read) = remove_token(&mut self.reads, token) {
             self.queue_read_until_applied(index, read);
         }
     }
@@ -281,13 +282,14 @@ impl PendingRequests {
         &mut self,
         tokens: &[u64],
         rejection: ForwardRejection,
-    ) -> Vec<(Requester, GroupResult)> {
+    ) -> Vec<Response> {
         let mut lost = Vec::new();
         for token in tokens {
-            let turn = self.remove_unconfirmed_turn(*token);
+            let turn = remove_token(&mut self.unconfirmed, *token);
             let calls = turn.into_iter().flat_map(|turn| turn.responses);
             lost.extend(calls.map(|(requester, _)| (requester, Err(rejection))));
-            lost.extend(self.remove_read(*token).map(|read| (read.requester, Err(rejection))));
+            let read = remove_token(&mut self.reads, *token);
+            lost.extend(read.map(|read| (read.requester, Err(rejection))));
         }
         lost
     }
@@ -344,7 +346,7 @@ impl PendingRequests {
         &mut self,
         position: LogPosition,
         response: GroupResult,
-        responses: &mut Vec<(Requester, GroupResult)>,
+        responses: &mut Vec<Response>,
     ) {
         let mut response = Some(response);
         while let Some((proposed_at, Proposer { requester, call_response, .. })) =
@@ -377,14 +379,14 @@ impl PendingRequests {
     pub(crate) fn fail_proposals_replaced_by_snapshot(
         &mut self,
         through: LogIndex,
-    ) -> Vec<(Requester, GroupResult)> {
+    ) -> Vec<Response> {
         let count = self.proposals.partition_point(|(proposed_at, _)| proposed_at.index <= through);
         let covered = self.proposals.drain(..count);
         covered.map(|(_, proposer)| (proposer.requester, Err(ForwardRejection::Unknown))).collect()
     }
 
     /// Fails all pending requests because the local replica is being removed.
-    pub(crate) fn fail_all(&mut self) -> Vec<(Requester, GroupResult)> {
+    pub(crate) fn fail_all(&mut self) -> Vec<Response> {
         let PendingRequests { proposals, unconfirmed, reads, awaiting_apply, blocked, .. } =
             std::mem::take(self);
         let reads = reads.into_iter().map(|(_, read)| read);
@@ -431,6 +433,12 @@ fn pop_front_if<K: Copy, V>(
     predicate: impl FnOnce(K) -> bool,
 ) -> Option<(K, V)> {
     if predicate(queue.front()?.0) { queue.pop_front() } else { None }
+}
+
+/// Removes the entry with `token`. Raft resolves tokens in order, so it is usually the first one.
+fn remove_token<V>(queue: &mut VecDeque<(u64, V)>, token: u64) -> Option<V> {
+    let index = queue.iter().position(|(queued, _)| *queued >= token)?;
+    if queue[index].0 == token { queue.remove(index).map(|(_, value)| value) } else { None }
 }
 
 #[cfg(test)]

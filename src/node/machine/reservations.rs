@@ -10,7 +10,7 @@ use coterie_core::shard::cross_shard::{CrossShardCommand, LockQueue};
 use coterie_core::shard::reply::CommandReply;
 use coterie_core::shard::{ForwardRejection, WriteRejection};
 
-use crate::machine::pending::{GroupResult, Requester};
+use crate::machine::pending::{Requester, Response};
 
 /// The key reservations of one replica. Empty unless the replica leads a shard.
 #[derive(Debug, Default)]
@@ -34,10 +34,7 @@ impl Reservations {
     }
 
     /// Discards all reservations, and returns a rejection for each request that is still waiting.
-    pub(crate) fn fail_all(
-        &mut self,
-        rejection: ForwardRejection,
-    ) -> Vec<(Requester, GroupResult)> {
+    pub(crate) fn fail_all(&mut self, rejection: ForwardRejection) -> Vec<Response> {
         let requesters = std::mem::take(&mut self.queue).into_requesters();
         requesters.into_iter().map(|requester| (requester, Err(rejection))).collect()
     }

@@ -35,7 +35,7 @@ use parking_lot::Mutex;
 
 use crate::context::slots::{Slot, Slots};
 use crate::machine::pending::{
-    GroupResult, MAX_UNCOMMITTED_BYTES, MIN_PROPOSAL_SHARE_BYTES, Requester,
+    MAX_UNCOMMITTED_BYTES, MIN_PROPOSAL_SHARE_BYTES, Requester, Response,
 };
 
 /// The limit on the data that unapplied entries rewrite, in all shards that a node leads. It is not
@@ -211,11 +211,6 @@ impl RewriteAdmission {
         }
     }
 
-    /// Returns the node's budget for rewrites.
-    pub(crate) fn budget(&self) -> &RewriteBudget {
-        &self.budget
-    }
-
     /// Holds `charge` until the entry at `index` is applied.
     pub(crate) fn on_appended(&mut self, index: LogIndex, charge: Vec<Slot>) {
         if !charge.is_empty() {
@@ -239,7 +234,7 @@ impl RewriteAdmission {
         requester: Requester,
         ticket: ProposalTicket,
         reason: ParkReason,
-    ) -> Option<(Requester, GroupResult)> {
+    ) -> Option<Response> {
         let bytes = command.len().max(MIN_PROPOSAL_SHARE_BYTES);
         let slots = &self.budget.parked_bytes;
         let Some(memory) = slots.acquire_many(ticket.user, bytes, MAX_UNCOMMITTED_BYTES) else {
@@ -266,19 +261,14 @@ impl RewriteAdmission {
 
     /// Discards a peer's proposal if it is parked.
     pub(crate) fn cancel_request(&mut self, node: NodeId, request: RequestId) {
-        let is_other = |parked: &ParkedProposal| match parked.requester {
-            Requester::Peer(from, id) => from != node || id != request,
-            Requester::Local(_) => true,
-        };
+        let is_other =
+            |parked: &ParkedProposal| parked.requester.peer_request() != Some((node, request));
         self.parked.retain(is_other);
         self.parked_range_deletes.retain(is_other);
     }
 
     /// Rejects all parked proposals. None of them is in the log.
-    pub(crate) fn fail_all(
-        &mut self,
-        rejection: ForwardRejection,
-    ) -> Vec<(Requester, GroupResult)> {
+    pub(crate) fn fail_all(&mut self, rejection: ForwardRejection) -> Vec<Response> {
         let proposals = self.parked.drain(..).chain(self.parked_range_deletes.drain(..));
         proposals.map(|parked| (parked.requester, Err(rejection))).collect()
     }

@@ -106,12 +106,21 @@ impl GroupStateMachine {
 
     /// Returns the shard's transactions across shards, or `None` if it has none in progress.
     pub(crate) fn pending_transactions(&self) -> Option<&TransactionTable> {
+        Some(self.as_strong()?.transactions()).filter(|table| table.has_pending())
+    }
+
+    /// Returns the state machine of a shard, or `None` for the system group.
+    pub(crate) fn as_strong(&self) -> Option<&StateMachine> {
         match self {
-            GroupStateMachine::Strong(machine) => {
-                Some(machine.transactions()).filter(|table| table.has_pending())
-            }
+            GroupStateMachine::Strong(machine) => Some(&**machine),
             GroupStateMachine::System(_) => None,
         }
+    }
+
+    /// Decodes the command in an entry of a shard's log.
+    fn decode_command(&self, entry: &Entry) -> Option<(&StateMachine, Command)> {
+        let Payload::Command(command) = &entry.payload else { return None };
+        Some((self.as_strong()?, Command::decode_shared(command).ok()?))
     }
 
     /// Applies the next entry. On error, the state is unchanged and the entry can be retried.
@@ -161,22 +170,14 @@ impl GroupStateMachine {
         entry: &Entry,
         rows: &GroupRows<'_>,
     ) -> Vec<(KeyspaceId, Key)> {
-        match (self, &entry.payload) {
-            (GroupStateMachine::Strong(machine), Payload::Command(command)) => {
-                let command = Command::decode_shared(command);
-                command.map(|command| machine.keys_read_by(&command, rows)).unwrap_or_default()
-            }
-            _ => Vec::new(),
-        }
+        let Some((machine, command)) = self.decode_command(entry) else { return Vec::new() };
+        machine.keys_read_by(&command, rows)
     }
 
     /// Returns the range that applying an entry may read, if the entry is a range delete.
     pub(crate) fn range_read_by(&self, entry: &Entry) -> Option<KeyRange> {
-        let (GroupStateMachine::Strong(_), Payload::Command(command)) = (self, &entry.payload)
-        else {
-            return None;
-        };
-        match Command::decode_shared(command).ok()?.operation {
+        let (_, command) = self.decode_command(entry)?;
+        match command.operation {
             Operation::DeleteRange { keys, .. } => Some(*keys),
             _ => None,
         }
@@ -187,12 +188,7 @@ impl GroupStateMachine {
     /// Returns `None` if the entry has no operations on keys, because the read limit does not apply
     /// to such entries.
     pub(crate) fn transaction_time_ms(&self, entry: &Entry) -> Option<u64> {
-        let (GroupStateMachine::Strong(machine), Payload::Command(command)) =
-            (self, &entry.payload)
-        else {
-            return None;
-        };
-        let command = Command::decode_shared(command).ok()?;
+        let (machine, command) = self.decode_command(entry)?;
         let time_ms = machine.applied_state().time_ms.max(command.timestamp.wall_ms());
         (!command.operation.ops().is_empty()).then_some(time_ms)
     }
@@ -257,11 +253,7 @@ impl SystemStateMachine {
         let state = self.state.as_ref()?;
         let version = Version::from(self.applied.revision);
         let record = RowData::new(version, Some(state.encode().into()));
-        Some(Row {
-            keyspace: KeyspaceId::GROUP,
-            key: SystemStateMachine::system_state_key(),
-            record,
-        })
+        Some(Row { keyspace: KeyspaceId::GROUP, key: Self::system_state_key(), record })
     }
 
     pub(crate) fn system_state_key() -> Key {

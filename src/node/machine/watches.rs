@@ -20,7 +20,7 @@ use coterie_core::types::{GroupId, LogIndex};
 use crate::context::slots::{Slot, Slots};
 use crate::context::ticks::duration_to_ticks;
 use crate::machine::feed::FeedRead;
-use crate::machine::pending::{GroupResult, Requester};
+use crate::machine::pending::{GroupResult, Requester, Response};
 
 /// Maximum number of watch polls (long-poll requests for changes) waiting on one Raft driver.
 ///
@@ -101,7 +101,7 @@ impl WatchPolls {
         request: WatchPoll,
         requester: Requester,
         now: u64,
-    ) -> Option<(Requester, GroupResult)> {
+    ) -> Option<Response> {
         let WatchPoll { target, after, max_bytes, wait, user, is_shared } = request;
         let Ok(slot) = self.waiting.acquire(user, MAX_WAITING_POLLS) else {
             return Some((requester, Err(ForwardRejection::Overloaded)));
@@ -139,7 +139,7 @@ impl WatchPolls {
         condition: ReplicaCondition,
         applied: &[(GroupId, LogIndex, EntryRows)],
         now: u64,
-    ) -> Vec<(Requester, GroupResult)> {
+    ) -> Vec<Response> {
         if group == GroupId::SYSTEM {
             return self.remove_group(group);
         }
@@ -156,7 +156,7 @@ impl WatchPolls {
         group: GroupId,
         condition: ReplicaCondition,
         now: u64,
-    ) -> Vec<(Requester, GroupResult)> {
+    ) -> Vec<Response> {
         let through = self.history.last_applied_index(group);
         let Some(queue) = self.queues.get_mut(&group) else { return Vec::new() };
         // Skip checking each poll if no entry has been applied since the last check and no poll has
@@ -209,7 +209,7 @@ impl WatchPolls {
     }
 
     /// Removes a group's history, and returns rejections for its waiting polls.
-    pub(crate) fn remove_group(&mut self, group: GroupId) -> Vec<(Requester, GroupResult)> {
+    pub(crate) fn remove_group(&mut self, group: GroupId) -> Vec<Response> {
         self.history.remove_group(group);
         let polls = self.queues.remove(&group).unwrap_or_default().polls;
         let reject = |poll: WaitingPoll| (poll.requester, Err(ForwardRejection::NotReplica));
@@ -235,27 +235,17 @@ fn decide_poll_action(
     condition: ReplicaCondition,
 ) -> PollAction {
     let ReplicaCondition { is_live, is_installing, has_feed } = condition;
+    let no_leader = PollAction::Respond(Err(ForwardRejection::NotLeader { leader: None }));
+    let Some(page) = page else { return PollAction::Respond(Err(ForwardRejection::NotReplica)) };
+    let is_empty = matches!(&page, WatchPage::Changed { entries, .. } if entries.is_empty());
     match page {
-        Some(WatchPage::Gone { .. }) if is_installing => {
-            PollAction::Respond(Err(ForwardRejection::NotLeader { leader: None }))
+        WatchPage::Gone { .. } if is_installing => no_leader,
+        WatchPage::Gone { oldest } if has_feed => PollAction::ReadFeed { history_start: oldest },
+        WatchPage::Changed { .. } if is_empty && !is_live => no_leader,
+        WatchPage::Changed { through, .. } if is_empty && !timed_out => {
+            PollAction::Wait { through }
         }
-        Some(WatchPage::Gone { oldest }) if has_feed => {
-            PollAction::ReadFeed { history_start: oldest }
-        }
-        None => PollAction::Respond(Err(ForwardRejection::NotReplica)),
-        Some(WatchPage::Changed { entries, through }) if entries.is_empty() => {
-            match (is_live, timed_out) {
-                (false, _) => {
-                    PollAction::Respond(Err(ForwardRejection::NotLeader { leader: None }))
-                }
-                (true, false) => PollAction::Wait { through },
-                (true, true) => {
-                    let empty = WatchPage::Changed { entries, through };
-                    PollAction::Respond(Ok(GroupResponse::Watched(empty)))
-                }
-            }
-        }
-        Some(page) => PollAction::Respond(Ok(GroupResponse::Watched(page))),
+        page => PollAction::Respond(Ok(GroupResponse::Watched(page))),
     }
 }
 

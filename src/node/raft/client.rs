@@ -100,10 +100,10 @@ pub(crate) struct GroupClient {
 
 /// The node to send a Raft group request to, and whether that node should relay it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct GroupRoute {
-    pub(crate) node: NodeId,
+struct GroupRoute {
+    node: NodeId,
     /// The presumed leader, if the node should relay the request.
-    pub(crate) relay_to: Option<NodeId>,
+    relay_to: Option<NodeId>,
 }
 
 /// Determines when an attempt stops waiting for a silent node if another route to the group works.
@@ -272,15 +272,16 @@ impl GroupClient {
         ]
     }
 
-    /// Sends a single attempt along `route`. Fails with [`ForwardRejection::Unknown`] if no
+    /// Sends a single attempt to `node`. Fails with [`ForwardRejection::Unknown`] if no
     /// response arrives. Dropping the future cancels a write that is not in the log yet.
     pub(crate) async fn send_once(
         &self,
-        route: GroupRoute,
+        node: NodeId,
         group: GroupId,
         group_request: GroupRequest,
         deadline: Moment,
     ) -> GroupResult {
+        let route = GroupRoute { node, relay_to: None };
         self.send_attempt(route, group, group_request, deadline, AbandonPolicy::Never).await
     }
 

@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
+use coterie_core::cluster::system::SystemState;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::Message;
-use coterie_core::types::{GroupId, Incarnation, NodeId};
+use coterie_core::types::{GroupId, Incarnation, NodeId, ReplicaId};
 use coterie_net::transport::Transport;
 use coterie_storage::store::Store;
 
 use crate::context::blocking_reads::BlockingReadLimiter;
 use crate::context::env::run_blocking;
 use crate::context::tasks::NodeTasks;
-use crate::machine::pending::{GroupResult, Requester};
+use crate::machine::pending::Response;
 use crate::machine::turn_job::TurnRunner;
 use crate::raft::events::DriverEvent;
 use crate::raft::gateway::{RaftGateway, driver_index_of};
@@ -43,6 +44,15 @@ impl RaftDriverDependencies {
         driver_index_of(group, self.gateway.driver_count()) == self.index
     }
 
+    /// Returns the replica of `group` that `state` assigns to this incarnation of the node.
+    pub(crate) fn assigned_replica(
+        &self,
+        state: &SystemState,
+        group: GroupId,
+    ) -> Option<ReplicaId> {
+        state.local_replica(group, self.local_id, self.incarnation)
+    }
+
     /// Returns this driver's share of a node-wide limit, rounded up.
     pub(crate) fn share_of_limit(&self, max: usize) -> usize {
         max.div_ceil(self.gateway.driver_count())
@@ -55,10 +65,7 @@ impl RaftDriverDependencies {
         }
     }
 
-    pub(crate) fn send_responses(
-        &self,
-        responses: impl IntoIterator<Item = (Requester, GroupResult)>,
-    ) {
+    pub(crate) fn send_responses(&self, responses: impl IntoIterator<Item = Response>) {
         for (requester, result) in responses {
             if let Err(error) = requester.respond(result, &*self.transport) {
                 tracing::debug!(%error, "failed to send a group response");

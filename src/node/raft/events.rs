@@ -66,7 +66,7 @@ pub(crate) enum DriverEvent {
     SnapshotRows((GroupId, ReplicaId), u64, Result<FetchedRows, StoreError>),
     /// A task on this node starts copying the rows of a keyspace from a group. The driver then
     /// tracks the rows that change during the copy.
-    StartCopy(GroupId, KeyspaceId, oneshot::Sender<Result<KeyspaceCopyHandle, ForwardRejection>>),
+    StartCopy(GroupId, oneshot::Sender<Result<KeyspaceCopyHandle, ForwardRejection>>),
     /// Requests the rows that have changed since a keyspace copy started. Sent by the task that
     /// makes the copy.
     TakeChanges(GroupId, u64, oneshot::Sender<Result<ChangedRows, ForwardRejection>>),

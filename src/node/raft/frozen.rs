@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use coterie_core::cluster::system::SystemState;
 use coterie_core::raft::RollbackEvidence;
-use coterie_core::types::{GroupId, ReplicaId};
+use coterie_core::types::GroupId;
 
 use crate::context::env::run_blocking;
 use crate::raft::dependencies::RaftDriverDependencies;
@@ -19,14 +19,6 @@ use crate::raft::host::GroupHost;
 /// Returns whether the local replica of a group is frozen.
 pub(crate) fn is_frozen(host: &GroupHost, group: GroupId) -> bool {
     host.group(group).is_some_and(|group| group.raft.is_frozen())
-}
-
-pub(crate) fn assigned_replica(
-    deps: &RaftDriverDependencies,
-    state: &SystemState,
-    group: GroupId,
-) -> Option<ReplicaId> {
-    state.local_replica(group, deps.local_id, deps.incarnation)
 }
 
 /// Returns whether a group has moved to other nodes that still have it, so that a frozen
@@ -49,7 +41,7 @@ pub(crate) fn is_held_by_other_nodes(
 pub(crate) fn diverged_groups(deps: &RaftDriverDependencies, host: &GroupHost) -> Vec<GroupId> {
     let Some(state) = host.system.latest(&deps.gateway) else { return Vec::new() };
     host.group_ids_matching(|group: &GroupReplica| {
-        group.raft.is_frozen() && assigned_replica(deps, &state, group.id) == Some(group.replica)
+        group.raft.is_frozen() && deps.assigned_replica(&state, group.id) == Some(group.replica)
     })
 }
 

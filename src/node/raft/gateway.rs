@@ -13,7 +13,7 @@ use coterie_core::load::shares::Shares;
 use coterie_core::message::GroupRequest;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::cross_shard::PendingTransaction;
-use coterie_core::types::{GroupId, KeyspaceId, NodeId};
+use coterie_core::types::{GroupId, NodeId};
 use coterie_proto::v1::ReplicaReport;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot, watch};
@@ -328,10 +328,9 @@ impl RaftGateway {
     pub(crate) async fn start_keyspace_copy(
         &self,
         group: GroupId,
-        keyspace: KeyspaceId,
     ) -> Result<KeyspaceCopyHandle, ForwardRejection> {
         let (sender, receiver) = oneshot::channel();
-        self.try_push_event(DriverEvent::StartCopy(group, keyspace, sender))?;
+        self.try_push_event(DriverEvent::StartCopy(group, sender))?;
         receiver.await.unwrap_or(Err(ForwardRejection::NotServing))
     }
 
@@ -460,6 +459,7 @@ mod tests {
     use coterie_core::load::shares::UserId;
     use coterie_core::message::RequestId;
     use coterie_core::shard::expiry::ExpiryScanEvent;
+    use coterie_core::types::KeyspaceId;
 
     use super::*;
 

@@ -37,8 +37,8 @@ use crate::machine::calls::{HeldProposal, LeaderCalls};
 use crate::machine::fetch::{FetchTracker, RowFetch};
 use crate::machine::overlay::{GroupRows, RowOverlay};
 use crate::machine::pending::{
-    GroupResult, MAX_UNCOMMITTED_BYTES, MIN_PROPOSAL_SHARE_BYTES, PendingRead, PendingRequests,
-    Requester,
+    MAX_UNCOMMITTED_BYTES, MIN_PROPOSAL_SHARE_BYTES, PendingRead, PendingRequests, Requester,
+    Response,
 };
 use crate::machine::reservations::Reservations;
 use crate::machine::rewrites::{
@@ -72,7 +72,7 @@ pub(crate) struct StepEffects {
     pub(crate) is_write_paused: bool,
     pub(crate) messages: Vec<(NodeId, GroupMessage)>,
     pub(crate) batch: WalBatch,
-    pub(crate) responses: Vec<(Requester, GroupResult)>,
+    pub(crate) responses: Vec<Response>,
     /// The replicas that need a snapshot.
     pub(crate) snapshots: Vec<(GroupId, ReplicaId)>,
     /// The compacted entries that followers need.
@@ -167,24 +167,16 @@ impl GroupReplica {
         seed: u64,
         now: u64,
     ) -> GroupReplica {
-        let ReplicaInitialState {
-            id,
-            replica,
-            restored,
-            machine,
-            overlay,
-            expiry_index,
-            installing,
-        } = init;
+        let restored = init.restored;
         let durable = restored.applied;
         let applied_log_bytes = size_of_entries_through(&restored.entries, durable);
         GroupReplica {
-            id,
-            replica,
-            raft: Raft::new(replica, options, restored, seed, now),
-            machine,
-            overlay,
-            expiry_index,
+            id: init.id,
+            replica: init.replica,
+            raft: Raft::new(init.replica, options, restored, seed, now),
+            machine: init.machine,
+            overlay: init.overlay,
+            expiry_index: init.expiry_index,
             backlog: ApplyBacklog::default(),
             fetches: FetchTracker::default(),
             pending: PendingRequests::default(),
@@ -196,7 +188,7 @@ impl GroupReplica {
             durable,
             applied_log_bytes,
             previous_leader: (Term::default(), None),
-            installing,
+            installing: init.installing,
             incoming: None,
             is_apply_blocked: false,
             finishing_snapshot: false,
@@ -238,7 +230,7 @@ impl GroupReplica {
         command: Bytes,
         user: UserId,
         requester: Requester,
-    ) -> Option<(Requester, GroupResult)> {
+    ) -> Option<Response> {
         let mut share = None;
         // A former leader must redirect the request, even if it still has pending proposals.
         if user != UserId::ANONYMOUS && self.raft.is_leader() {
@@ -258,7 +250,7 @@ impl GroupReplica {
         command: Bytes,
         requester: Requester,
         ticket: ProposalTicket,
-    ) -> Option<(Requester, GroupResult)> {
+    ) -> Option<Response> {
         match self.calls_holding_proposals() {
             Some(calls) => calls.hold(HeldProposal::Request(command, requester, ticket)),
             None => self.append_proposal(command, requester, ticket),
@@ -294,7 +286,7 @@ impl GroupReplica {
         command: Bytes,
         requester: Requester,
         ticket: ProposalTicket,
-    ) -> Option<(Requester, GroupResult)> {
+    ) -> Option<Response> {
         if self.backlog.is_full() {
             return Some((requester, Err(ForwardRejection::Overloaded)));
         }
@@ -331,7 +323,7 @@ impl GroupReplica {
         read: PendingRead,
         consistency: Consistency,
         now: u64,
-    ) -> Option<(Requester, GroupResult)> {
+    ) -> Option<Response> {
         if !self.pending.can_accept_read(self.fetches.in_flight_count()) {
             return Some((read.requester, Err(ForwardRejection::Overloaded)));
         }
@@ -384,33 +376,25 @@ impl GroupReplica {
         while self.raft.has_ready_without_write() {
             let mut ready = std::mem::take(&mut effects.ready);
             self.raft.ready_without_write(&mut ready);
-            let Ready {
-                messages,
-                write: _,
-                committed,
-                reads,
-                reads_lost,
-                snapshot_requests,
-                archive_reads,
-            } = &mut ready;
-            for message in messages.drain(..) {
+            for message in ready.messages.drain(..) {
                 // A replica with no known node has been removed and needs no messages.
                 if let Some(node) = self.node_of(message.to) {
                     effects.messages.push((node, GroupMessage { group: self.id, message }));
                 }
             }
-            self.backlog.append(committed);
-            for read in reads.drain(..) {
+            self.backlog.append(&mut ready.committed);
+            for read in ready.reads.drain(..) {
                 let applied = self.machine.applied_state().position;
                 self.pending.on_read_index(read.token, read.index, applied, &mut effects.responses);
             }
-            if !reads_lost.is_empty() {
-                let rejection = ForwardRejection::NotLeader { leader: self.leader_node() };
-                effects.responses.extend(self.pending.fail_reads(reads_lost, rejection));
+            if !ready.reads_lost.is_empty() {
+                let rejection = self.not_leader();
+                effects.responses.extend(self.pending.fail_reads(&ready.reads_lost, rejection));
             }
-            let requested_snapshots = snapshot_requests.drain(..);
+            let requested_snapshots = ready.snapshot_requests.drain(..);
             effects.snapshots.extend(requested_snapshots.map(|(replica, _)| (self.id, replica)));
-            effects.archive_reads.extend(archive_reads.drain(..).map(|read| (self.id, read)));
+            let archive_reads = ready.archive_reads.drain(..);
+            effects.archive_reads.extend(archive_reads.map(|read| (self.id, read)));
             ready.clear();
             effects.ready = ready;
         }
@@ -492,6 +476,11 @@ impl GroupReplica {
         self.raft.leader().and_then(|leader| self.node_of(leader))
     }
 
+    /// Returns the rejection that redirects a request to the leader, if one is known.
+    pub(crate) fn not_leader(&self) -> ForwardRejection {
+        ForwardRejection::NotLeader { leader: self.leader_node() }
+    }
+
     /// Returns the node on which a replica of this group runs.
     pub(crate) fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
         let known = self.raft.log().membership().node_hosting(replica);
@@ -501,9 +490,7 @@ impl GroupReplica {
     /// Returns a view of the group's rows. The view combines the store with the applied rows that
     /// are not in the store yet.
     pub(crate) fn row_view<'a>(&'a self, store: &'a Store) -> GroupRows<'a> {
-        let overlay = &self.overlay;
-        let fetches = &self.fetches;
-        GroupRows { store, overlay, fetches, group: self.id }
+        GroupRows { store, overlay: &self.overlay, fetches: &self.fetches, group: self.id }
     }
 
     /// Returns whether the rows were salvaged, and must not be used until they have been verified.
@@ -566,10 +553,7 @@ impl GroupReplica {
     /// Returns responses for the pending proposals whose log positions the snapshot covers. The
     /// responses report an unknown outcome, because the snapshot does not show which entries were
     /// committed at those positions.
-    pub(crate) fn restart_log_after_snapshot(
-        &mut self,
-        start: LogStart,
-    ) -> Vec<(Requester, GroupResult)> {
+    pub(crate) fn restart_log_after_snapshot(&mut self, start: LogStart) -> Vec<Response> {
         let through = start.position.index;
         self.finishing_snapshot = false;
         self.backlog.discard_through(through);
@@ -698,7 +682,7 @@ impl GroupReplica {
     pub(crate) fn to_forward_rejection(&self, error: &LeaderRequestError) -> ForwardRejection {
         match error {
             LeaderRequestError::TooMuchUncommitted { .. } => ForwardRejection::Overloaded,
-            _ => ForwardRejection::NotLeader { leader: self.leader_node() },
+            _ => self.not_leader(),
         }
     }
 
@@ -733,12 +717,10 @@ fn size_of_entries_through(entries: &[Entry], through: LogIndex) -> usize {
 
 /// Returns the Raft state of a replica that has applied state but no log entries or votes.
 pub(crate) fn raft_state_from_applied(applied: &AppliedState) -> RestoredState {
-    let hard_state = HardState::default();
-    let entries = Vec::new();
     RestoredState {
-        hard_state,
+        hard_state: HardState::default(),
         start: log_start_of(applied),
-        entries,
+        entries: Vec::new(),
         applied: applied.position.index,
     }
 }

@@ -38,12 +38,13 @@ use coterie_storage::store::Store;
 use coterie_storage::wal::WalRecord;
 
 use crate::config::GroupOptions;
+use crate::context::clock::Clock;
 use crate::context::memory::MemoryBudget;
 use crate::context::observer::{GroupObservation, ObserverContext};
 use crate::context::ticks::duration_to_ticks;
 use crate::machine::calls::HeldProposal;
 use crate::machine::fetch::{FetchResult, FetchedData};
-use crate::machine::pending::{GroupResult, Requester};
+use crate::machine::pending::Response;
 use crate::machine::rewrites::RewriteBudget;
 use crate::machine::state::GroupStateMachine;
 use crate::machine::watches::{ReplicaCondition, WatchPolls};
@@ -51,9 +52,10 @@ use crate::raft::group::{GroupReplica, ReplicaInitialState, StepEffects};
 use crate::raft::leadership::campaigns::CampaignLimiter;
 use crate::raft::leadership::quiet::QuietGroups;
 use crate::raft::log::batch::WalBatch;
+use crate::raft::snapshot::outgoing::OutgoingSnapshot;
 use crate::raft::system_state::SystemStateVersions;
 use crate::raft::timers::GroupTimers;
-use crate::replica::group_rows::GroupError;
+use crate::replica::group_rows::{GroupError, RowsMarker};
 
 /// Groups stop applying Raft entries while at least this many bytes of changed rows are waiting to
 /// be written to the WAL.
@@ -84,6 +86,8 @@ pub(crate) struct GroupHost {
     pub(crate) limits: GroupOptions,
     pub(crate) groups: BTreeMap<GroupId, GroupReplica>,
     pub(crate) timers: GroupTimers,
+    /// The outgoing snapshots, by group and receiving replica.
+    pub(crate) snapshots: BTreeMap<(GroupId, ReplicaId), OutgoingSnapshot>,
     pub(crate) watches: WatchPolls,
     /// The feed settings of the keyspaces that have or had a change feed.
     pub(crate) feed_settings: BTreeMap<KeyspaceId, FeedSettings>,
@@ -127,9 +131,9 @@ pub(crate) struct GroupHost {
     newly_stopped: Vec<(GroupId, String)>,
     /// Error responses that have not been sent yet. They are for the requests that were pending
     /// when their group stopped.
-    stopped_responses: Vec<(Requester, GroupResult)>,
+    stopped_responses: Vec<Response>,
     /// Whether an event since the last housekeeping round has requested full rounds.
-    is_full_housekeeping_requested: bool,
+    pub(crate) is_full_housekeeping_requested: bool,
 }
 
 impl GroupHost {
@@ -147,6 +151,7 @@ impl GroupHost {
             limits,
             groups: BTreeMap::new(),
             timers: GroupTimers::default(),
+            snapshots: BTreeMap::new(),
             watches: WatchPolls::new(limits.watch_history),
             feed_settings: BTreeMap::new(),
             value_budget: Arc::default(),
@@ -195,10 +200,7 @@ impl GroupHost {
 
     /// Removes a group. Returns the group's local replica and the responses to its pending
     /// requests. The caller must send these responses.
-    pub(crate) fn remove_group(
-        &mut self,
-        id: GroupId,
-    ) -> Option<(GroupReplica, Vec<(Requester, GroupResult)>)> {
+    pub(crate) fn remove_group(&mut self, id: GroupId) -> Option<(GroupReplica, Vec<Response>)> {
         self.timers.remove(id);
         self.waiting_writers.remove(&id);
         self.throttled.remove(&id);
@@ -451,10 +453,7 @@ impl GroupHost {
 
     /// Handles a completed background read of rows from the store. Returns the response to send if
     /// the rows were fetched for a client read.
-    pub(crate) fn on_fetch_completed(
-        &mut self,
-        fetched: FetchResult,
-    ) -> Option<(Requester, GroupResult)> {
+    pub(crate) fn on_fetch_completed(&mut self, fetched: FetchResult) -> Option<Response> {
         let FetchResult { group: id, replica, data } = fetched;
         let has_failed = matches!(data, FetchedData::Rows(_, Err(_)));
         // The next step proposes commands, so the group must be as up to date as for a request.
@@ -643,11 +642,6 @@ impl GroupHost {
         self.is_full_housekeeping_requested = true;
     }
 
-    /// Returns and clears the request for full housekeeping rounds.
-    pub(crate) fn take_housekeeping_request(&mut self) -> bool {
-        std::mem::take(&mut self.is_full_housekeeping_requested)
-    }
-
     /// Frees the capacity that a burst of requests has left in the groups' queues.
     pub(crate) fn shrink_request_queues(&mut self) {
         for group in self.groups.values_mut() {
@@ -659,6 +653,11 @@ impl GroupHost {
     /// Adds records to the next batch that is written to the WAL.
     pub(crate) fn queue_wal_records(&mut self, records: Vec<WalRecord>) {
         self.next_batch.records.extend(records);
+    }
+
+    /// Queues a new marker for the group's rows, which supersedes the previous one.
+    pub(crate) fn queue_marker(&mut self, id: GroupId, marker: RowsMarker, clock: &Clock) {
+        self.next_batch.records.push(marker.to_wal_record(id, clock.next_timestamp(None)));
     }
 
     /// Returns whether all of the group's changed rows have been written to the WAL.

@@ -27,7 +27,6 @@ use crate::context::ticks::duration_to_ticks;
 use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::group::GroupReplica;
 use crate::raft::host::GroupHost;
-use crate::raft::snapshot::Snapshots;
 
 /// A learner can be promoted once it is at most this many entries behind, in addition to those that
 /// are in flight because of its distance.
@@ -154,12 +153,7 @@ impl LeaderBalancer {
 
     /// For a few of the groups that this node leads, transfers leadership to the group's preferred
     /// leader.
-    pub(crate) fn balance_leaders(
-        &mut self,
-        host: &mut GroupHost,
-        snapshots: &Snapshots,
-        state: &SystemState,
-    ) {
+    pub(crate) fn balance_leaders(&mut self, host: &mut GroupHost, state: &SystemState) {
         let topology = self.deps.topology.load();
         let faulty = topology.nodes_with_disk_faults();
         let healthy = &topology.up - &faulty;
@@ -185,7 +179,7 @@ impl LeaderBalancer {
                 // Prefer a full disk to a stalled one, because a node with a full disk still serves
                 // deletes.
                 let better = if is_stalled { &topology.up - &topology.stalled } else { healthy };
-                self.transfer_leadership_from_stalled_node(host, snapshots, &better);
+                self.transfer_leadership_from_stalled_node(host, &better);
             }
             return;
         }
@@ -194,17 +188,17 @@ impl LeaderBalancer {
             // Keep transferring leadership away for as long as this node is drained. The node can
             // become a leader again by winning an election. Another node may also transfer
             // leadership to it before learning about the drain.
-            self.drain_leadership(host, snapshots);
+            self.drain_leadership(host);
             return;
         }
         // A new leader would have to start a snapshot over.
         let movable = |group: &&GroupReplica| {
             group.raft.is_leader()
                 && !self.cooldowns.is_active(group.id, host.now)
-                && !snapshots.is_sending(group.id)
+                && !host.snapshots.keys().any(|(sending, _)| *sending == group.id)
         };
         let preferred = |group: &GroupReplica| {
-            let node = self.preferred_leader(snapshots, group, state)?;
+            let node = self.preferred_leader(host, group, state)?;
             (node != self.deps.local_id).then_some((group.id, node))
         };
         let moves = host.groups.values().filter(movable).filter_map(preferred);
@@ -216,7 +210,7 @@ impl LeaderBalancer {
             // Start the cooldown whether or not the transfer succeeds. Each attempt briefly blocks
             // proposals, so a failed one must not be retried right away.
             self.cooldowns.start(group, host.now, AUTO_TRANSFER_COOLDOWN);
-            self.try_transfer_leadership(host, snapshots, group, node);
+            self.try_transfer_leadership(host, group, node);
         }
     }
 
@@ -229,7 +223,6 @@ impl LeaderBalancer {
     fn transfer_leadership_from_stalled_node(
         &mut self,
         host: &mut GroupHost,
-        snapshots: &Snapshots,
         healthy: &BTreeSet<NodeId>,
     ) {
         plant!(StalledLeaderKept, return);
@@ -247,7 +240,7 @@ impl LeaderBalancer {
                 && !voting_nodes(group).is_disjoint(&successors)
         };
         for group in host.group_ids_matching(led) {
-            self.transfer_leadership_to_one_of(host, snapshots, group, &successors);
+            self.transfer_leadership_to_one_of(host, group, &successors);
         }
     }
 
@@ -258,14 +251,13 @@ impl LeaderBalancer {
     pub(crate) fn transfer_leadership_from_replicas_awaiting_snapshot(
         &mut self,
         host: &mut GroupHost,
-        snapshots: &Snapshots,
     ) {
         let is_stuck = |group: &GroupReplica| {
             let awaits_scan = group.is_suspect() && !group.has_failed_verification();
             group.raft.is_leader() && (group.needs_snapshot_to_apply() || awaits_scan)
         };
         for group in host.group_ids_matching(is_stuck) {
-            if self.transfer_leadership_to_any_voter(host, snapshots, group) {
+            if self.transfer_leadership_to_any_voter(host, group) {
                 tracing::info!(%group, "transferring leadership because the local replica is incomplete");
             }
         }
@@ -276,11 +268,7 @@ impl LeaderBalancer {
     /// Returns the number of groups that this node still leads and whose leadership it could
     /// transfer. A group is counted if one of its voters is on a node that can accept leadership,
     /// even if that voter must catch up first.
-    pub(crate) fn drain_leadership(
-        &mut self,
-        host: &mut GroupHost,
-        snapshots: &Snapshots,
-    ) -> usize {
+    pub(crate) fn drain_leadership(&mut self, host: &mut GroupHost) -> usize {
         let eligible_nodes = self.nodes_eligible_for_leadership();
         let can_transfer = |group: &GroupReplica| {
             group.raft.is_leader() && !voting_nodes(group).is_disjoint(&eligible_nodes)
@@ -289,7 +277,7 @@ impl LeaderBalancer {
         let concurrency = self.deps.share_of_limit(DRAIN_CONCURRENCY);
         let _started = led
             .iter()
-            .filter(|id| self.transfer_leadership_to_any_voter(host, snapshots, **id))
+            .filter(|id| self.transfer_leadership_to_any_voter(host, **id))
             .take(concurrency)
             .count();
         led.len()
@@ -314,17 +302,15 @@ impl LeaderBalancer {
     pub(crate) fn transfer_leadership_to_any_voter(
         &mut self,
         host: &mut GroupHost,
-        snapshots: &Snapshots,
         id: GroupId,
     ) -> bool {
         let eligible_nodes = self.nodes_eligible_for_leadership();
-        self.transfer_leadership_to_one_of(host, snapshots, id, &eligible_nodes)
+        self.transfer_leadership_to_one_of(host, id, &eligible_nodes)
     }
 
     fn transfer_leadership_to_one_of(
         &mut self,
         host: &mut GroupHost,
-        snapshots: &Snapshots,
         id: GroupId,
         eligible_nodes: &BTreeSet<NodeId>,
     ) -> bool {
@@ -332,7 +318,7 @@ impl LeaderBalancer {
         let is_ready = |node: &NodeId| {
             let replica = voter_on_node(group, *node);
             eligible_nodes.contains(node)
-                && replica.is_some_and(|replica| is_replica_up_to_date(snapshots, group, replica))
+                && replica.is_some_and(|replica| is_replica_up_to_date(host, group, replica))
         };
         let voters = order_by_leader_preference(&self.deps, host, id, voting_nodes(group));
         let candidates = select_successors(voters, is_ready, &self.deps.topology.load().full);
@@ -340,23 +326,13 @@ impl LeaderBalancer {
         let Some(random_index) = random_index else { return false };
         let is_retry = self.cooldowns.is_active(id, host.now);
         self.cooldowns.start(id, host.now, AUTO_TRANSFER_COOLDOWN);
-        self.try_transfer_leadership(
-            host,
-            snapshots,
-            id,
-            candidates[if is_retry { random_index as usize } else { 0 }],
-        )
+        let index = if is_retry { random_index as usize } else { 0 };
+        self.try_transfer_leadership(host, id, candidates[index])
     }
 
-    fn try_transfer_leadership(
-        &self,
-        host: &mut GroupHost,
-        snapshots: &Snapshots,
-        group: GroupId,
-        node: NodeId,
-    ) -> bool {
+    fn try_transfer_leadership(&self, host: &mut GroupHost, group: GroupId, node: NodeId) -> bool {
         host.request_full_housekeeping();
-        let result = self.transfer_leadership(host, snapshots, group, node, false);
+        let result = transfer_leadership(&self.deps, host, group, node, false);
         if let Err(RequestError::NoLeader { reason, .. } | RequestError::Rejected { reason }) =
             &result
         {
@@ -370,7 +346,7 @@ impl LeaderBalancer {
     /// qualifies only if it is also stable (see [`NodeStability`]) and its log is up to date.
     fn preferred_leader(
         &self,
-        snapshots: &Snapshots,
+        host: &GroupHost,
         group: &GroupReplica,
         state: &SystemState,
     ) -> Option<NodeId> {
@@ -400,68 +376,8 @@ impl LeaderBalancer {
             // because such a replica cannot have accepted any of this leader's entries.
             let term = group.match_index_of(replica).and_then(|matched| log.term_at(matched));
             let is_replicating =
-                term == Some(group.raft.term()) && is_replica_up_to_date(snapshots, group, replica);
+                term == Some(group.raft.term()) && is_replica_up_to_date(host, group, replica);
             *node == local_id || (is_stable && is_replicating)
-        })
-    }
-
-    /// Starts a leadership transfer. `is_manual` is set if an operator requested the transfer. In
-    /// that case, the balancer waits longer before it moves the group's leadership again.
-    pub(crate) fn transfer_leadership(
-        &self,
-        host: &mut GroupHost,
-        snapshots: &Snapshots,
-        id: GroupId,
-        to: NodeId,
-        is_manual: bool,
-    ) -> Result<(), RequestError> {
-        let rejected = |reason: String| Err(RequestError::Rejected { reason });
-        let state = self.deps.gateway.durable_system_state();
-        let name = |node: NodeId| {
-            state.as_ref().map_or_else(|| node.to_string(), |state| state.node_name(node))
-        };
-        let cached_leader = self.deps.gateway.known_leader_of(id);
-        let group = host.group_mut(id);
-        let leader = group.as_ref().map_or(cached_leader, |group| group.leader_node());
-        let Some(group) = group.filter(|group| group.raft.is_leader()) else {
-            return rejected(match leader {
-                Some(node) => {
-                    format!(
-                        "this node is not the leader of the group; the leader is node {}",
-                        name(node)
-                    )
-                }
-                None => {
-                    "this node is not the leader of the group; the group currently has no leader"
-                        .to_owned()
-                }
-            });
-        };
-        let Some(target) = voter_on_node(group, to) else {
-            return rejected(format!(
-                "cannot transfer leadership: node {} is not a voter of the group",
-                name(to)
-            ));
-        };
-        // The receiver of a snapshot has dropped its rows, and a new leader would start it over.
-        if snapshots.is_sending_to(id, target) {
-            return rejected(format!(
-                "cannot transfer leadership: node {} is receiving a snapshot; retry later",
-                name(to)
-            ));
-        }
-        if to != self.deps.local_id && self.deps.topology.load().stalled.contains(&to) {
-            return rejected(format!(
-                "cannot transfer leadership: the disk of node {} is stalled",
-                name(to)
-            ));
-        }
-        // Raft rejects the transfer if another one is in progress, so report a failure as the
-        // retryable error `NoLeader`.
-        let result = group.raft.transfer_leader(target, is_manual);
-        result.map_err(|error| RequestError::NoLeader {
-            group: self.deps.gateway.group_name(id),
-            reason: error.to_string(),
         })
     }
 }
@@ -498,8 +414,8 @@ fn order_by_leader_preference(
 
 /// Returns whether a replica has nearly the whole log and is not receiving a snapshot from this
 /// node.
-fn is_replica_up_to_date(snapshots: &Snapshots, group: &GroupReplica, replica: ReplicaId) -> bool {
-    is_caught_up(group, Some(replica)) && !snapshots.is_sending_to(group.id, replica)
+fn is_replica_up_to_date(host: &GroupHost, group: &GroupReplica, replica: ReplicaId) -> bool {
+    is_caught_up(group, Some(replica)) && !host.snapshots.contains_key(&(group.id, replica))
 }
 
 /// Returns the voters that are ready to lead. Voters with a full disk are excluded, unless every
@@ -536,6 +452,52 @@ pub(crate) fn is_caught_up(group: &GroupReplica, replica: Option<ReplicaId>) -> 
     let matched = replica.and_then(|replica| group.match_index_of(replica)).unwrap_or(LogIndex(0));
     let max_lag = MAX_CATCH_UP_ENTRIES + group.in_flight_estimate.entries();
     matched.0 + max_lag >= group.raft.log().last_index().0 && matched > LogIndex(0)
+}
+
+/// Starts a leadership transfer. `is_manual` is set if an operator requested the transfer. In
+/// that case, the balancer waits longer before it moves the group's leadership again.
+pub(crate) fn transfer_leadership(
+    deps: &RaftDriverDependencies,
+    host: &mut GroupHost,
+    id: GroupId,
+    to: NodeId,
+    is_manual: bool,
+) -> Result<(), RequestError> {
+    let rejected = |reason: String| Err(RequestError::Rejected { reason });
+    let state = deps.gateway.durable_system_state();
+    let name = |node: NodeId| {
+        state.as_ref().map_or_else(|| node.to_string(), |state| state.node_name(node))
+    };
+    let cached_leader = deps.gateway.known_leader_of(id);
+    let target = host.group(id).and_then(|group| voter_on_node(group, to));
+    let is_receiving = target.is_some_and(|target| host.snapshots.contains_key(&(id, target)));
+    let group = host.group_mut(id);
+    let leader = group.as_ref().map_or(cached_leader, |group| group.leader_node());
+    let Some(group) = group.filter(|group| group.raft.is_leader()) else {
+        let hint = match leader {
+            Some(node) => format!("the leader is node {}", name(node)),
+            None => "the group currently has no leader".to_owned(),
+        };
+        return rejected(format!("this node is not the leader of the group; {hint}"));
+    };
+    let unfit = |problem: String| rejected(format!("cannot transfer leadership: {problem}"));
+    let Some(target) = target else {
+        return unfit(format!("node {} is not a voter of the group", name(to)));
+    };
+    // The receiver of a snapshot has dropped its rows, and a new leader would start it over.
+    if is_receiving {
+        return unfit(format!("node {} is receiving a snapshot; retry later", name(to)));
+    }
+    if to != deps.local_id && deps.topology.load().stalled.contains(&to) {
+        return unfit(format!("the disk of node {} is stalled", name(to)));
+    }
+    // Raft rejects the transfer if another one is in progress, so report a failure as the
+    // retryable error `NoLeader`.
+    let result = group.raft.transfer_leader(target, is_manual);
+    result.map_err(|error| RequestError::NoLeader {
+        group: deps.gateway.group_name(id),
+        reason: error.to_string(),
+    })
 }
 
 #[cfg(test)]

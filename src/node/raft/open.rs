@@ -101,22 +101,13 @@ fn open_group(
         restored.start = log_start_of(&applied);
         restored.entries.clear();
     }
-    build_replica_initial_state(
-        group,
-        replica,
-        restored,
-        applied,
-        installing,
-        has_other_voters,
-        store,
-    )
-    .map(Some)
+    load_replica(group, replica, restored, applied, installing, has_other_voters, store).map(Some)
 }
 
 /// Builds the initial state of a replica from the rows in the local store. If the stored client
 /// sessions are corrupt and the group has other voters, the replica starts by waiting for a
 /// snapshot.
-fn build_replica_initial_state(
+fn load_replica(
     id: GroupId,
     replica: ReplicaId,
     restored: RestoredState,
@@ -191,15 +182,8 @@ pub(crate) fn initial_state_for_new_replica(
     let installing = RowsMarker::read(group, store)? == RowsMarker::Installing;
     let stored = if installing { None } else { read_applied_state(group, store)? };
     let applied = stored.unwrap_or_else(|| AppliedState::initial(initial_membership));
-    build_replica_initial_state(
-        group,
-        replica,
-        raft_state_from_applied(&applied),
-        applied,
-        installing,
-        true,
-        store,
-    )
+    let restored = raft_state_from_applied(&applied);
+    load_replica(group, replica, restored, applied, installing, true, store)
 }
 
 /// Creates the system group of a new cluster. Also returns the WAL records that must be durable

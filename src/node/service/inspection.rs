@@ -27,7 +27,6 @@ use coterie_core::types::{GroupId, Key, KeyspaceId, NodeId, PartitionId, Token};
 use futures_util::future::join_all;
 
 use crate::dispatcher::ClusterComponents;
-use crate::raft::client::GroupRoute;
 use crate::replica::ownership_check::RejectReason;
 use crate::replica::{KeyLookup, LocalNode};
 use crate::service::audit::DataAccess;
@@ -340,14 +339,9 @@ async fn read_copy_from_raft_replica(
 ) -> KeyCopyResponse {
     let KeyLookup { keyspace, partition, key, deadline, .. } = lookup.clone();
     let consistency = Consistency::Stale { max_staleness: Duration::MAX };
-    let route = GroupRoute { node, relay_to: None };
     let request = GroupRequest::Read { keyspace, key, consistency, user: UserId::ANONYMOUS };
-    match attached
-        .groups
-        .client
-        .send_once(route, GroupId::new(keyspace, partition), request, deadline)
-        .await
-    {
+    let group = GroupId::new(keyspace, partition);
+    match attached.groups.client.send_once(node, group, request, deadline).await {
         Ok(GroupResponse::Read { record, .. }) => Ok(record),
         Ok(_) | Err(ForwardRejection::Unknown) => timed_out_response(),
         Err(ForwardRejection::Storage) => Err((

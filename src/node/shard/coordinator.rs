@@ -309,15 +309,16 @@ impl StrongKeyspaceCoordinator<'_> {
             let PreparedWrite { group, ref command, deadline, .. } = *write;
             let plan =
                 TransactionPlan::new(command.operation.ops(), |key| self.group_for_key(key).shard);
-            let mut coordinator = TransactionCoordinator::new(
-                self.client,
-                self.clock,
-                group,
+            let mut coordinator = TransactionCoordinator {
+                client: self.client,
+                clock: self.clock,
+                home: group,
                 command,
-                self.user,
+                user: self.user,
                 plan,
                 deadline,
-            );
+                waiter: LockWaiter::new(self.client, self.clock),
+            };
             let result = coordinator.run().await;
             let results = result
                 .map_err(|error| self.explain_write_error(group, error))?
@@ -394,15 +395,10 @@ impl StrongKeyspaceCoordinator<'_> {
         }
         let stored = record.as_ref().map(StoredValue::from_record).transpose();
         let stored = stored.map_err(|_| unknown_response_error(self.group_name(group)))?;
-        let receipt = self.build_receipt(
-            group,
-            stored.as_ref().map(|stored_row| stored_row.modified),
-            consistency,
-        );
+        let receipt = self.build_receipt(group, stored.as_ref().map(|it| it.modified), consistency);
         let stored = stored.unwrap_or_default();
         if needs_members && stored.set_header().is_some() {
-            let problem = ValueError::SetNeedsPaging;
-            return Err(RequestError::wrong_value(problem));
+            return Err(RequestError::wrong_value(ValueError::SetNeedsPaging));
         }
         Ok(Reply {
             value: stored.value,
@@ -595,8 +591,7 @@ impl StrongKeyspaceCoordinator<'_> {
         let deadline = self.request_deadline(options);
         // Read the empty key, which never has a value. Only the position in the response is needed.
         let key = Key::default();
-        let consistency = Consistency::Linearizable;
-        let read = self.read_record(group, &key, consistency, deadline).await?;
+        let read = self.read_record(group, &key, Consistency::Linearizable, deadline).await?;
         Ok((read.applied, read.revision))
     }
 

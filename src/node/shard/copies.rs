@@ -17,7 +17,6 @@ use crate::raft::events::{ChangedRows, KeyspaceCopyHandle};
 use crate::raft::group::GroupReplica;
 use crate::raft::host::GroupHost;
 use crate::raft::leadership::LeaderBalancer;
-use crate::raft::snapshot::Snapshots;
 use crate::raft::snapshot::source::changed_row;
 use crate::replica::group_rows::GroupError;
 
@@ -51,7 +50,10 @@ impl KeyspaceCopies {
 
     /// Records that a group has changed `rows`, so that its copies return those rows again.
     pub(crate) fn record_changed_rows(&mut self, group: GroupId, rows: &[Row]) {
-        self.trackers.values_mut().for_each(|tracker| tracker.record_changes(group, rows));
+        for tracker in self.trackers.values_mut().filter(|tracker| tracker.group == group) {
+            let rows = rows.iter().filter(|row| is_copied(group, row.keyspace));
+            tracker.changed.extend(rows.map(|row| (row.keyspace, row.key.clone())));
+        }
     }
 
     /// Starts a keyspace copy for a local task, such as a backup. The driver tracks which rows
@@ -60,11 +62,10 @@ impl KeyspaceCopies {
         &mut self,
         host: &GroupHost,
         group: GroupId,
-        keyspace: KeyspaceId,
     ) -> Result<KeyspaceCopyHandle, ForwardRejection> {
         let replica = host.group(group).ok_or(ForwardRejection::NotReplica)?;
         if !replica.raft.is_leader() || replica.installing || replica.is_suspect() {
-            return Err(ForwardRejection::NotLeader { leader: replica.leader_node() });
+            return Err(replica.not_leader());
         }
         if replica.has_failed_verification() {
             tracing::error!(%group,
@@ -73,16 +74,22 @@ impl KeyspaceCopies {
             return Err(ForwardRejection::Storage);
         }
         let id = self.deps.local.env.random();
-        let (tracker, copy) = KeyspaceCopyTracker::start(id, replica, keyspace);
+        let (task, leadership) = oneshot::channel();
+        // Some applied rows are not in the store yet, so a scan of the store would miss them. Treat
+        // them as already changed.
+        let mut changed = replica.overlay.keys();
+        changed.retain(|(keyspace, _)| is_copied(group, *keyspace));
+        let term = replica.raft.term();
+        let tracker = KeyspaceCopyTracker { group, term, changed, was_complete: false, task };
         self.trackers.insert(id, tracker);
-        Ok(copy)
+        let watermark = replica.machine.applied_state().tombstones.watermark;
+        Ok(KeyspaceCopyHandle { group, id, watermark, leadership })
     }
 
     pub(crate) fn take_changes(
         &mut self,
         host: &mut GroupHost,
         balancer: &mut LeaderBalancer,
-        snapshots: &Snapshots,
         group: GroupId,
         copy: u64,
     ) -> Result<ChangedRows, ForwardRejection> {
@@ -94,18 +101,15 @@ impl KeyspaceCopies {
                 leader: self.deps.gateway.known_leader_of(group),
             });
         };
-        match tracker.take_changes(replica, &self.deps.local.store) {
-            Ok(changes) => Ok(changes),
-            Err(error) => {
-                tracing::error!(%group, %error,
-                    "cannot copy a partition (for a backup, for example): failed to read the \
-                     rows that changed during the copy");
-                if error.is_corruption() {
-                    balancer.transfer_leadership_to_any_voter(host, snapshots, group);
-                }
-                Err(ForwardRejection::Storage)
+        tracker.take_changes(replica, &self.deps.local.store).map_err(|error| {
+            tracing::error!(%group, %error,
+                "cannot copy a partition (for a backup, for example): failed to read the \
+                 rows that changed during the copy");
+            if error.is_corruption() {
+                balancer.transfer_leadership_to_any_voter(host, group);
             }
-        }
+            ForwardRejection::Storage
+        })
     }
 
     /// Stops tracking changes for a keyspace copy once its task has finished, or once this node no
@@ -115,29 +119,6 @@ impl KeyspaceCopies {
     }
 }
 
-/// Removes a batch of keys from `changed` and returns their current rows.
-fn take_changed_rows(
-    changed: &mut BTreeSet<(KeyspaceId, Key)>,
-    group: &GroupReplica,
-    store: &Store,
-) -> Result<ChangedRows, GroupError> {
-    let applied = group.machine.applied_state();
-    let fits_final_chunk = changed.len() <= MAX_FINAL_ROWS;
-    let mut rows = Vec::new();
-    let mut bytes = 0;
-    while bytes < MAX_CHANGED_ROWS_BYTES
-        && let Some((keyspace, key)) = changed.pop_first()
-    {
-        let record = group.row_view(store).read_record(keyspace, &key)?;
-        let Some(row) = changed_row(applied, keyspace, key, record) else { continue };
-        bytes += row.cost_bytes();
-        rows.push(row);
-    }
-    let is_final = fits_final_chunk && changed.is_empty();
-    let through = is_final.then_some(applied.revision);
-    Ok(ChangedRows { rows, through, watermark: applied.tombstones.watermark })
-}
-
 /// The number of changed keys at which a complete copy is no longer kept open. The task that
 /// continues the copy must then scan the shard again.
 const MAX_OPEN_COPY_KEYS: usize = 100_000;
@@ -145,7 +126,6 @@ const MAX_OPEN_COPY_KEYS: usize = 100_000;
 /// The driver's side of a keyspace copy, which tracks the changed keys and element rows.
 struct KeyspaceCopyTracker {
     group: GroupId,
-    keyspace: KeyspaceId,
     /// The Raft term in which the copy started, with this node as the leader. The copy is invalid
     /// once the term changes, because the replica may since have installed a snapshot, and rows
     /// that a snapshot changes are not recorded in `changed`.
@@ -158,31 +138,6 @@ struct KeyspaceCopyTracker {
 }
 
 impl KeyspaceCopyTracker {
-    fn start(
-        id: u64,
-        group: &GroupReplica,
-        keyspace: KeyspaceId,
-    ) -> (KeyspaceCopyTracker, KeyspaceCopyHandle) {
-        let (task, leadership) = oneshot::channel();
-        // Some applied rows are not in the store yet, so a scan of the store would miss them. Treat
-        // them as already changed.
-        let mut changed = group.overlay.keys();
-        changed.retain(|(row_keyspace, _)| [keyspace, KeyspaceId::ELEMENTS].contains(row_keyspace));
-        let term = group.raft.term();
-        let watermark = group.machine.applied_state().tombstones.watermark;
-        let group = group.id;
-        (
-            KeyspaceCopyTracker { group, keyspace, term, changed, was_complete: false, task },
-            KeyspaceCopyHandle { group, id, watermark, leadership },
-        )
-    }
-
-    fn record_changes(&mut self, group: GroupId, rows: &[Row]) {
-        let copied = [self.keyspace, KeyspaceId::ELEMENTS];
-        let rows = rows.iter().filter(|row| group == self.group && copied.contains(&row.keyspace));
-        self.changed.extend(rows.map(|row| (row.keyspace, row.key.clone())));
-    }
-
     /// Returns whether the copy is still valid and in use: the local task still holds its handle,
     /// and this node has led the group since the copy started.
     fn is_active(&self, group: Option<&GroupReplica>) -> bool {
@@ -192,13 +147,31 @@ impl KeyspaceCopyTracker {
         !self.task.is_closed() && !is_too_large && group.is_some_and(is_still_leader)
     }
 
+    /// Removes a batch of keys from `changed` and returns their current rows.
     fn take_changes(
         &mut self,
         group: &GroupReplica,
         store: &Store,
     ) -> Result<ChangedRows, GroupError> {
-        let changes = take_changed_rows(&mut self.changed, group, store)?;
-        self.was_complete = changes.through.is_some();
-        Ok(changes)
+        let applied = group.machine.applied_state();
+        let fits_final_chunk = self.changed.len() <= MAX_FINAL_ROWS;
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        while bytes < MAX_CHANGED_ROWS_BYTES
+            && let Some((keyspace, key)) = self.changed.pop_first()
+        {
+            let record = group.row_view(store).read_record(keyspace, &key)?;
+            let Some(row) = changed_row(applied, keyspace, key, record) else { continue };
+            bytes += row.cost_bytes();
+            rows.push(row);
+        }
+        self.was_complete = fits_final_chunk && self.changed.is_empty();
+        let through = self.was_complete.then_some(applied.revision);
+        Ok(ChangedRows { rows, through, watermark: applied.tombstones.watermark })
     }
+}
+
+/// Returns whether a copy of `group` includes its rows in `keyspace`.
+fn is_copied(group: GroupId, keyspace: KeyspaceId) -> bool {
+    keyspace == group.keyspace || keyspace == KeyspaceId::ELEMENTS
 }

@@ -72,24 +72,19 @@ async fn scan_shard(
 ) -> bool {
     let Some(state) = groups.gateway.durable_system_state() else { return false };
     let limits = Limits::default();
-    let client = &groups.client;
     let clock = &*ownership.replica.clock;
-    let timeout = limits.request_timeout;
     let report = |found| {
         groups.gateway.push_event(DriverEvent::ExpiryScan(group, ExpiryScanEvent::Found(found)))
     };
     // If the keyspace is unknown, it has just been created or dropped, and has nothing to expire.
-    let Some(keyspace) = state.keyspaces().find(|keyspace| keyspace.id == group.keyspace) else {
-        return true;
-    };
-    let user = UserId::ANONYMOUS;
+    let Some(keyspace) = state.keyspace(group.keyspace) else { return true };
     let strong = StrongKeyspaceCoordinator {
-        client,
+        client: &groups.client,
         clock,
         limits: &limits,
-        timeout,
+        timeout: limits.request_timeout,
         keyspace,
-        user,
+        user: UserId::ANONYMOUS,
         applies_default_ttl: false,
     };
     let location = group.data_location();
@@ -126,10 +121,9 @@ async fn scan_shard(
         }
         after = page.rows.last().map(|(key, _)| key.clone());
         if page.done || after.is_none() {
-            break;
+            return true;
         }
     }
-    true
 }
 
 /// Replaces expired values with tombstones, and returns whether that succeeded. This goes through

@@ -77,7 +77,8 @@ impl HousekeepingPacer {
             nodes: [&topology.up, &topology.nodes_with_disk_faults(), &topology.drained]
                 .map(BTreeSet::clone),
         };
-        let mut is_active = host.take_housekeeping_request() || is_copying || inputs != self.inputs;
+        let is_requested = std::mem::take(&mut host.is_full_housekeeping_requested);
+        let mut is_active = is_requested || is_copying || inputs != self.inputs;
         self.inputs = inputs;
         let now_ms = deps.local.clock.confirmed_reached_ms();
         let mut quiet = 0;

@@ -19,7 +19,6 @@ use coterie_core::shard::tombstones::{TombstoneRetention, WatermarkScheduler};
 use coterie_core::types::{GroupId, Timestamp};
 
 use crate::machine::calls::HeldProposal;
-use crate::machine::state::GroupStateMachine;
 use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::group::GroupReplica;
 use crate::raft::host::GroupHost;
@@ -175,10 +174,7 @@ impl ShardMaintenance {
 impl GroupReplica {
     /// Returns the size and age of the replica's session table, or `None` if it has no sessions.
     pub(crate) fn session_usage(&self) -> Option<SessionUsage> {
-        match &self.machine {
-            GroupStateMachine::Strong(machine) => machine.session_usage(),
-            GroupStateMachine::System(_) => None,
-        }
+        self.machine.as_strong()?.session_usage()
     }
 
     /// Returns the time that the group has after applying a command with the time `now_ms`.
@@ -206,11 +202,10 @@ impl GroupReplica {
             // Remove each value by proposing a read of its key, because any access to an expired
             // value replaces it with a tombstone. Unlike a delete, a read is harmless if the key
             // has been overwritten in the meantime.
-            let to_read = |(_, keyspace, key): &ExpiryEntry| {
-                let keyspace = *keyspace;
-                let key = key.clone();
-                let action = Action::Read;
-                TxnOp { keyspace, key, action }
+            let to_read = |(_, keyspace, key): &ExpiryEntry| TxnOp {
+                keyspace: *keyspace,
+                key: key.clone(),
+                action: Action::Read,
             };
             let operation = Operation::Write(expiries.iter().map(to_read).collect());
             let timestamp = Timestamp::from_wall_ms(now_ms);

@@ -8,13 +8,13 @@ use coterie_core::message::{GroupRequest, GroupResponse};
 use coterie_core::plant;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::command::{Command, Operation};
-use coterie_core::shard::cross_shard::{CrossShardCommand, Participant, Priority, Reservation};
+use coterie_core::shard::cross_shard::{CrossShardCommand, Participant};
 use coterie_core::shard::procedure::call::Call;
 use coterie_core::types::{GroupId, KeyspaceId, NodeId};
 
 use crate::context::ticks::duration_to_ticks;
 use crate::machine::calls::CallOrigin;
-use crate::machine::pending::{GroupResult, PendingRead, ReadTarget, Requester};
+use crate::machine::pending::{PendingRead, ReadTarget, Requester, Response};
 use crate::machine::rewrites::MAX_REWRITE_BYTES;
 use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::group::GroupReplica;
@@ -31,7 +31,7 @@ impl GroupHost {
         id: GroupId,
         request: GroupRequest,
         requester: Requester,
-    ) -> Option<(Requester, GroupResult)> {
+    ) -> Option<Response> {
         if request == GroupRequest::Digests {
             return Some((requester, self.report_digests(id)));
         }
@@ -58,11 +58,18 @@ impl GroupHost {
                     None => group.propose(command, user, requester),
                 };
             }
+            GroupRequest::Reserve(_) | GroupRequest::Release(_) if !group.raft.is_leader() => {
+                return Some((requester, Err(group.not_leader())));
+            }
+            // The response is sent once the keys are free.
             GroupRequest::Reserve(reservation) => {
-                return group.reserve_keys(*reservation, requester, now);
+                let expires_at = now + duration_to_ticks(RESERVATION_TTL);
+                group.reservations.queue.reserve(*reservation, requester, expires_at);
+                return None;
             }
             GroupRequest::Release(priority) => {
-                return Some((requester, group.release_keys(priority)));
+                group.reservations.queue.release(priority);
+                return Some((requester, Ok(GroupResponse::Done)));
             }
             GroupRequest::Call(call) => return group.submit_call(*call, requester, is_behind, now),
             GroupRequest::Cancel(request) => {
@@ -109,7 +116,7 @@ impl GroupReplica {
         requester: Requester,
         is_behind: bool,
         now: u64,
-    ) -> Option<(Requester, GroupResult)> {
+    ) -> Option<Response> {
         // Earlier attempts of the cancelled call would otherwise be executed first.
         if let Some(calls) = self.calls.as_mut().filter(|_| call.is_cancellation()) {
             calls.scheduler.cancel(|pending| {
@@ -128,32 +135,6 @@ impl GroupReplica {
             return None;
         };
         Some((requester, Err(rejection)))
-    }
-
-    /// Queues a reservation at tick `now`. If it is rejected, returns the requester and the
-    /// rejection.
-    fn reserve_keys(
-        &mut self,
-        reservation: Reservation,
-        requester: Requester,
-        now: u64,
-    ) -> Option<(Requester, GroupResult)> {
-        if !self.raft.is_leader() {
-            let rejection = ForwardRejection::NotLeader { leader: self.leader_node() };
-            return Some((requester, Err(rejection)));
-        }
-        let expires_at = now + duration_to_ticks(RESERVATION_TTL);
-        self.reservations.queue.reserve(reservation, requester, expires_at);
-        None
-    }
-
-    /// Releases the reservation of the finished request that has this `priority`.
-    fn release_keys(&mut self, priority: Priority) -> GroupResult {
-        if !self.raft.is_leader() {
-            return Err(ForwardRejection::NotLeader { leader: self.leader_node() });
-        }
-        self.reservations.queue.release(priority);
-        Ok(GroupResponse::Done)
     }
 }
 

@@ -45,39 +45,26 @@ fn returned_bytes(reply: &CommandReply) -> u64 {
 
 /// Runs one client request that spans several shards.
 pub(crate) struct TransactionCoordinator<'a> {
-    client: &'a Arc<GroupClient>,
-    clock: &'a Clock,
-    home: GroupId,
+    pub(super) client: &'a Arc<GroupClient>,
+    pub(super) clock: &'a Clock,
+    pub(super) home: GroupId,
     /// The transaction as one command, with the client's session.
-    command: &'a Command,
+    pub(super) command: &'a Command,
     /// The user whose shares the prepares and reservations use. Later steps use none, so that they
     /// are not rejected.
-    user: UserId,
-    plan: TransactionPlan<'a>,
-    deadline: Moment,
-    waiter: LockWaiter<'a>,
+    pub(super) user: UserId,
+    pub(super) plan: TransactionPlan<'a>,
+    pub(super) deadline: Moment,
+    pub(super) waiter: LockWaiter<'a>,
 }
 
-impl<'a> TransactionCoordinator<'a> {
-    pub(crate) fn new(
-        client: &'a Arc<GroupClient>,
-        clock: &'a Clock,
-        home: GroupId,
-        command: &'a Command,
-        user: UserId,
-        plan: TransactionPlan<'a>,
-        deadline: Moment,
-    ) -> Self {
-        debug_assert_eq!(home.shard, plan.home(), "invariant: the first key's shard decides");
-        let waiter = LockWaiter::new(client, clock);
-        TransactionCoordinator { client, clock, home, command, user, plan, deadline, waiter }
-    }
-
+impl TransactionCoordinator<'_> {
     /// Attempts the transaction until it meets no conflict or runs out of time.
     ///
     /// # Errors
     /// Returns the same errors as [`RetryState::run`].
     pub(crate) async fn run(&mut self) -> Result<TransactionResult, RequestError> {
+        debug_assert_eq!(self.home.shard, self.plan.home(), "invariant: the first shard decides");
         let mut retries = RetryState::new(self.client, self.home, self.deadline);
         retries.limit_conflict_retries();
         retries.run(self).await
@@ -279,13 +266,7 @@ impl<'a> TransactionCoordinator<'a> {
         let keyspace = self.home.keyspace;
         let resolution_for = |shard| {
             let participant = committed.iter().find(|participant| participant.shard == shard);
-            (
-                shard,
-                Resolution {
-                    id,
-                    committed: participant.map(|participant| participant.prepared_at),
-                },
-            )
+            (shard, Resolution { id, committed: participant.map(|it| it.prepared_at) })
         };
         let shards: Vec<_> = self.plan.participants().map(resolution_for).collect();
         self.client.tasks.spawn_until_stop(async move {

@@ -25,7 +25,7 @@ use coterie_core::shard::{ForwardRejection, WriteRejection};
 use coterie_core::types::{GroupId, Moment};
 
 use crate::machine::calls::{AppendedTurn, CallOrigin, HeldProposal};
-use crate::machine::pending::{GroupResult, Requester};
+use crate::machine::pending::{Requester, Response};
 use crate::machine::state::GroupStateMachine;
 use crate::machine::turn_job::{FinishedTurn, TurnJob};
 use crate::raft::dependencies::RaftDriverDependencies;
@@ -36,7 +36,7 @@ use crate::shard::free_space::shard_disk_space;
 use crate::shard::housekeeping::has_garbage_to_reclaim;
 use crate::shard::requests::rewrite_limit;
 
-type Responses = Vec<(Requester, GroupResult)>;
+type Responses = Vec<Response>;
 
 /// Runs the turns of one driver's groups. Their state is in each group's `LeaderCalls`.
 pub(crate) struct CallRunner<'a> {
@@ -57,7 +57,7 @@ impl CallRunner<'_> {
         let Some(group) = self.host.group_mut(id) else { return };
         let Some(calls) = &mut group.calls else { return };
         let Some(partitioning) = partitioning.filter(|_| calls.is_current(&group.raft)) else {
-            let rejection = ForwardRejection::NotLeader { leader: group.leader_node() };
+            let rejection = group.not_leader();
             let failed = group.calls.take().into_iter().flat_map(|calls| calls.fail_all(rejection));
             return self.deps.send_responses(failed);
         };
@@ -94,7 +94,7 @@ impl CallRunner<'_> {
             && let Some(group) = self.host.group(id)
         {
             for (user, bytes) in unpaced_writes {
-                group.rewrites.budget().charge_to_rate(user, bytes, now);
+                group.rewrites.budget.charge_to_rate(user, bytes, now);
             }
         }
         let Some(AppendedTurn { has_more_garbage, evicted_keys }) = result else {
@@ -226,7 +226,7 @@ impl GroupReplica {
         if turn_calls.is_empty() {
             return None;
         }
-        let rewrites = self.rewrites.budget();
+        let rewrites = &self.rewrites.budget;
         let throttled_users = turn_calls
             .iter()
             .map(|turn_call| turn_call.call.user)

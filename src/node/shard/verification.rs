@@ -28,8 +28,7 @@ use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::events::DriverEvent;
 use crate::raft::group::GroupReplica;
 use crate::raft::host::GroupHost;
-use crate::raft::leadership::{LeaderBalancer, is_caught_up};
-use crate::raft::snapshot::Snapshots;
+use crate::raft::leadership::{is_caught_up, transfer_leadership};
 use crate::replica::group_rows::RowsMarker;
 
 impl GroupReplica {
@@ -90,8 +89,6 @@ impl GroupHost {
 pub(crate) fn on_verify_event(
     deps: &RaftDriverDependencies,
     host: &mut GroupHost,
-    balancer: &LeaderBalancer,
-    snapshots: &Snapshots,
     id: GroupId,
     event: VerifyEvent,
 ) {
@@ -105,9 +102,7 @@ pub(crate) fn on_verify_event(
         }
         VerifyEvent::ScanPage { restart, reply } => start_page_read(deps, host, id, restart, reply),
         VerifyEvent::PageRead(read) => on_page_read(deps, host, id, *read),
-        VerifyEvent::Rebuild(sources, reply) => {
-            _ = reply.send(rebuild(deps, host, balancer, snapshots, id, &sources))
-        }
+        VerifyEvent::Rebuild(sources, reply) => _ = reply.send(rebuild(deps, host, id, &sources)),
         VerifyEvent::AcceptLoss(reply) => accept_loss(host, id, reply),
         VerifyEvent::ApproveShrink(generation) => {
             if let Some(group) = host.groups.get_mut(&id) {
@@ -117,8 +112,7 @@ pub(crate) fn on_verify_event(
         }
     }
     if was_suspect && !is_suspect(host) {
-        let now = deps.local.clock.next_timestamp(None);
-        host.queue_wal_records(vec![RowsMarker::Usable.to_wal_record(id, now)]);
+        host.queue_marker(id, RowsMarker::Usable, &deps.local.clock);
         // Step the group, so that it applies its committed entries.
         host.group_mut(id);
     }
@@ -193,8 +187,6 @@ fn on_page_read(deps: &RaftDriverDependencies, host: &mut GroupHost, id: GroupId
 fn rebuild(
     deps: &RaftDriverDependencies,
     host: &mut GroupHost,
-    balancer: &LeaderBalancer,
-    snapshots: &Snapshots,
     id: GroupId,
     sources: &BTreeSet<ReplicaId>,
 ) -> bool {
@@ -210,7 +202,7 @@ fn rebuild(
         // Choose at random, so that a later attempt can avoid a node that is unable to lead.
         let index = deps.local.env.random().checked_rem(nodes.len() as u64);
         if let Some(node) = index.map(|index| nodes[index as usize])
-            && let Err(error) = balancer.transfer_leadership(host, snapshots, id, node, false)
+            && let Err(error) = transfer_leadership(deps, host, id, node, false)
         {
             tracing::debug!(group = %id, %error, "failed to start a leadership transfer");
         }
@@ -222,7 +214,7 @@ fn rebuild(
     if let Some(group) = host.group_mut(id) {
         group.installing = true;
     }
-    snapshots.write_install_marker(host, id);
+    host.queue_marker(id, RowsMarker::Installing, &deps.local.clock);
     true
 }
 

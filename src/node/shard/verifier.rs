@@ -35,7 +35,7 @@ use self::runs::{RepairRequest, RepairRuns, VerifyError};
 use crate::context::pacing::PacedRateLimiter;
 use crate::machine::verification::{ReplicaSummary, ReplicaView, VerifyEvent};
 use crate::overview::events::EventLog;
-use crate::raft::client::{GroupClient, GroupRoute};
+use crate::raft::client::GroupClient;
 use crate::raft::events::DriverEvent;
 use crate::replica::LocalNode;
 
@@ -442,8 +442,7 @@ impl ReplicaVerifier {
         let reports = other_voters(view).map(|replica| async move {
             let node = view.membership.node_hosting(replica);
             let node = node.filter(|node| self.client.is_reachable(*node))?;
-            let route = GroupRoute { node, relay_to: None };
-            match self.client.send_once(route, group, GroupRequest::Digests, deadline).await {
+            match self.client.send_once(node, group, GroupRequest::Digests, deadline).await {
                 Ok(GroupResponse::Digests(report)) if report.replica == replica => Some(report),
                 _ => None,
             }

@@ -22,14 +22,13 @@ use coterie_core::types::{GroupId, KeyspaceId, KeyspacePartition, LogIndex, Node
 use coterie_storage::wal::{GroupRecord, WalRecord};
 
 use crate::raft::dependencies::RaftDriverDependencies;
-use crate::raft::frozen::{
-    assigned_replica, has_system_state_diverged, is_frozen, is_held_by_other_nodes,
-};
+use crate::raft::frozen::{has_system_state_diverged, is_frozen, is_held_by_other_nodes};
 use crate::raft::gateway::is_group_dropped;
 use crate::raft::group::{GroupReplica, ReplicaInitialState};
 use crate::raft::host::GroupHost;
 use crate::raft::leadership::should_be_first_leader;
 use crate::raft::open;
+use crate::raft::snapshot::incoming::row_locations;
 use crate::raft::system_state::fetched_state_record;
 use crate::replica::group_rows::{GroupError, RowsMarker, all_locations, has_rows, has_state_rows};
 
@@ -61,15 +60,10 @@ impl ReplicaLifecycle {
     pub(crate) fn on_system_state_applied(&mut self, host: &mut GroupHost) {
         let Some(state) = host.system_state() else { return };
         let is_superseded = host.system.fetched_revision >= Some(state.revision());
-        if is_superseded
-            || host
-                .system
-                .latest(&self.deps.gateway)
-                .is_some_and(|previous| Arc::ptr_eq(&previous, state))
-        {
-            return;
+        let is_same = |previous: Arc<SystemState>| Arc::ptr_eq(&previous, state);
+        if !is_superseded && !host.system.latest(&self.deps.gateway).is_some_and(is_same) {
+            self.switch_to_system_state(host, Arc::clone(state));
         }
-        self.switch_to_system_state(host, Arc::clone(state));
     }
 
     /// Stores and then publishes `state`, if it is newer than this node's state and lists this node
@@ -80,7 +74,7 @@ impl ReplicaLifecycle {
             return;
         }
         let can_adopt = host.system.can_adopt(&state, &self.deps.gateway);
-        let replica = state.local_replica(group, self.deps.local_id, self.deps.incarnation);
+        let replica = self.deps.assigned_replica(&state, group);
         let Some(replica) = replica.filter(|_| can_adopt) else { return };
         // The node stops registering once it sees itself in the state, and may then never receive
         // the reply that would start this replica.
@@ -116,8 +110,6 @@ impl ReplicaLifecycle {
         host.update_feed_settings(state);
         // Discard earlier scan results now, before the leader of a shrinking group requests them.
         host.track_shrinks(state);
-        let local_id = self.deps.local_id;
-        let incarnation = self.deps.incarnation;
         for (group, placement) in state.groups() {
             // A replica that is no longer assigned to this node keeps running until its group has
             // removed it, because its vote may be needed to commit that removal.
@@ -126,7 +118,7 @@ impl ReplicaLifecycle {
             // survivor. `advance_forced_recoveries` starts the group's new replica once the
             // previous local replica has applied its whole log. A frozen replica is kept too,
             // because its group may yet be recovered from it.
-            if let Some(assigned) = state.local_replica(*group, local_id, incarnation)
+            if let Some(assigned) = self.deps.assigned_replica(state, *group)
                 && placement.survivor != Some(assigned)
                 && self.deps.owns_group(*group)
                 && !is_frozen(host, *group)
@@ -145,19 +137,14 @@ impl ReplicaLifecycle {
 
     /// Creates the keyspaces of `state` in the store, and updates their rate limits and quotas.
     fn create_keyspaces_and_update_limits(&self, state: &SystemState) {
-        self.deps.local.meters.update_limits(state);
-        self.deps.local.quotas.update_limits(state);
-        self.deps
-            .local
-            .metrics
-            .requests
-            .assign_keyspace_labels(state.keyspaces().map(|keyspace| &*keyspace.name));
+        let local = &self.deps.local;
+        local.meters.update_limits(state);
+        local.quotas.update_limits(state);
+        let names = state.keyspaces().map(|keyspace| &*keyspace.name);
+        local.metrics.requests.assign_keyspace_labels(names);
         for keyspace in state.keyspaces() {
-            if let Err(error) = self.deps.local.store.create_keyspace(keyspace.id) {
-                self.deps
-                    .local
-                    .health
-                    .mark_failed(format!("cannot create a keyspace in the store: {error}"));
+            if let Err(error) = local.store.create_keyspace(keyspace.id) {
+                local.health.mark_failed(format!("cannot create a keyspace in the store: {error}"));
             }
         }
     }
@@ -206,15 +193,9 @@ impl ReplicaLifecycle {
                 return None;
             }
             None => {
-                let initial_voters = Some(initial_voters).filter(|all| all.contains_key(&replica));
-                let initial_voters =
-                    Membership::initial(initial_voters.cloned().unwrap_or_default());
-                open::initial_state_for_new_replica(
-                    group,
-                    replica,
-                    initial_voters,
-                    &self.deps.local.store,
-                )
+                let voters = Some(initial_voters).filter(|all| all.contains_key(&replica));
+                let voters = Membership::initial(voters.cloned().unwrap_or_default());
+                open::initial_state_for_new_replica(group, replica, voters, &self.deps.local.store)
             }
         };
         let log = |error: &GroupError| {
@@ -235,7 +216,7 @@ impl ReplicaLifecycle {
             return;
         }
         let state = host.system.latest(&self.deps.gateway);
-        let assigned = state.and_then(|state| assigned_replica(&self.deps, &state, message.group));
+        let assigned = state.and_then(|state| self.deps.assigned_replica(&state, message.group));
         if assigned == Some(message.message.to) {
             self.start_replica(host, message.group, message.message.to, &BTreeMap::new());
         }
@@ -253,10 +234,8 @@ impl ReplicaLifecycle {
 
     /// Drops the local replicas that have been removed from their groups, and deletes their rows.
     pub(crate) fn drop_removed_replicas(&mut self, host: &mut GroupHost, state: &SystemState) {
-        let local_id = self.deps.local_id;
-        let incarnation = self.deps.incarnation;
         let is_removed = |group: &GroupReplica| {
-            if state.local_replica(group.id, local_id, incarnation) == Some(group.replica) {
+            if self.deps.assigned_replica(state, group.id) == Some(group.replica) {
                 return false;
             }
             if group.raft.is_frozen() && !is_held_by_other_nodes(&self.deps, state, group.id) {
@@ -289,7 +268,7 @@ impl ReplicaLifecycle {
             if id == GroupId::SYSTEM {
                 continue;
             }
-            if state.local_replica(id, local_id, incarnation).is_some() {
+            if self.deps.assigned_replica(state, id).is_some() {
                 self.orphaned_groups.get_or_insert_default().insert(id);
             } else {
                 self.delete_group_rows(host, id);
@@ -331,13 +310,7 @@ impl ReplicaLifecycle {
     /// Rows can be left over if a node loses its WAL during a memtable flush.
     fn delete_rows_without_applied_state(&self, host: &mut GroupHost, id: GroupId) {
         let store = &self.deps.local.store;
-        let locations = [
-            id.data_location(),
-            id.elements_location(),
-            id.sessions_location(),
-            id.feed_location(),
-        ]
-        .into_iter();
+        let locations = row_locations(id).into_iter();
         let stale = locations.filter(|location| has_rows(*location, store).unwrap_or(true));
         let records = stale.map(drop_record).collect();
         host.queue_wal_records(records);
@@ -345,10 +318,8 @@ impl ReplicaLifecycle {
 
     /// Queues the WAL records that delete all rows of a shard's group.
     fn delete_group_rows(&self, host: &mut GroupHost, id: GroupId) {
-        let now = self.deps.local.clock.next_timestamp(None);
-        let mut records = vec![RowsMarker::Installing.to_wal_record(id, now)];
-        records.extend(all_locations(id).map(drop_record));
-        host.queue_wal_records(records);
+        host.queue_marker(id, RowsMarker::Installing, &self.deps.local.clock);
+        host.queue_wal_records(all_locations(id).map(drop_record).into());
     }
 
     /// Stops this driver's replicas of dropped keyspaces and removes their Raft logs.

@@ -137,13 +137,12 @@ pub(crate) fn report_completed_group_moves(
     host: &mut GroupHost,
     state: &SystemState,
 ) {
-    let unconfirmed = state.groups().iter().filter(|(_, placement)| !placement.is_converged());
-    let groups: BTreeMap<GroupId, u64> = unconfirmed
-        .filter(|(id, _)| {
-            host.group(**id).is_some_and(|group| leads_group_with_assigned_membership(group, state))
-        })
-        .map(|(id, placement)| (*id, placement.generation))
-        .collect();
+    let mut groups = BTreeMap::new();
+    for (id, placement) in state.groups().iter().filter(|(_, it)| !it.is_converged()) {
+        if host.group(*id).is_some_and(|it| leads_group_with_assigned_membership(it, placement)) {
+            groups.insert(*id, placement.generation);
+        }
+    }
     if !groups.is_empty() {
         propose_to_system_group(deps, host, SystemCommand::ReportConverged { groups });
     }
@@ -168,13 +167,10 @@ fn propose_to_system_group(
     if leader == Some(local_id) && deps.owns_group(group) {
         return host.propose_without_waiting(group, command);
     }
+    let operation = GroupRequest::Propose(command, UserId::ANONYMOUS);
     if leader == Some(local_id) {
         let requester = Requester::Local(oneshot::channel().0);
-        return deps.gateway.push_event(DriverEvent::Request(
-            group,
-            GroupRequest::Propose(command, UserId::ANONYMOUS),
-            requester,
-        ));
+        return deps.gateway.push_event(DriverEvent::Request(group, operation, requester));
     }
     let is_connected = |node: &NodeId| transport.is_connected(*node);
     let up = deps.topology.load().up.clone();
@@ -183,10 +179,8 @@ fn propose_to_system_group(
     let random_node = random_index.map(|random_index| others[random_index as usize]);
     let Some(to) = leader.filter(is_connected).or(random_node) else { return };
     let request = RequestKind::Call.request_id(0);
-    let time_left = PROPOSAL_TIMEOUT;
-    let proposal = GroupRequest::Propose(command, UserId::ANONYMOUS);
     let relay = RelayMode::ToAnyLeader;
-    let forward = Forward { request, group, time_left, operation: proposal, relay };
+    let forward = Forward { request, group, time_left: PROPOSAL_TIMEOUT, operation, relay };
     // No response is awaited. If the command is lost and still needed, the next housekeeping
     // round proposes it again.
     deps.send(to, TrafficClass::Client, Message::Forward(forward));
@@ -194,8 +188,7 @@ fn propose_to_system_group(
 
 /// Returns whether this node leads the group and no membership change is pending: the committed
 /// voters are exactly the replicas that the system group has assigned.
-fn leads_group_with_assigned_membership(group: &GroupReplica, state: &SystemState) -> bool {
-    let Some(placement) = state.groups().get(&group.id) else { return false };
+fn leads_group_with_assigned_membership(group: &GroupReplica, placement: &GroupPlacement) -> bool {
     let log = group.raft.log();
     let membership = log.membership();
     group.raft.is_leader()

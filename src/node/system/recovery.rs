@@ -58,12 +58,9 @@ impl ForcedRecovery {
         lifecycle: &mut ReplicaLifecycle,
         state: &SystemState,
     ) {
-        let local_id = self.deps.local_id;
-        let incarnation = self.deps.incarnation;
-        for (group, _) in
-            state.groups().iter().filter(|(_, placement)| placement.is_recovered_from(local_id))
-        {
-            if let Some(replica) = state.local_replica(*group, local_id, incarnation)
+        for (group, placement) in state.groups() {
+            if placement.is_recovered_from(self.deps.local_id)
+                && let Some(replica) = self.deps.assigned_replica(state, *group)
                 && self.deps.owns_group(*group)
                 && host.replica_id(*group) != Some(replica)
                 && self.apply_entire_log(host, *group)
@@ -74,7 +71,7 @@ impl ForcedRecovery {
         if self.system_recovery_requested && self.apply_entire_log(host, GroupId::SYSTEM) {
             self.system_recovery_requested = false;
             if let Some(state) = self.recovered_system_state(host, state)
-                && let Some(replica) = state.local_replica(GroupId::SYSTEM, local_id, incarnation)
+                && let Some(replica) = self.deps.assigned_replica(&state, GroupId::SYSTEM)
             {
                 self.start_next_generation(host, lifecycle, GroupId::SYSTEM, replica, Some(state));
             }
@@ -206,9 +203,8 @@ impl ForcedRecovery {
         let id = GroupId::SYSTEM;
         let store = &self.deps.local.store;
         let local_id = self.deps.local_id;
-        let incarnation = self.deps.incarnation;
         let state = open::load_system_state(store).ok().flatten();
-        let replica = state.and_then(|state| state.local_replica(id, local_id, incarnation));
+        let replica = state.and_then(|state| self.deps.assigned_replica(&state, id));
         let applied = read_applied_state(id, store).ok().flatten();
         let is_complete = matches!(RowsMarker::read(id, store), Ok(RowsMarker::Usable));
         if let Some((replica, applied)) = replica.zip(applied).filter(|_| is_complete)

@@ -109,10 +109,7 @@ impl BackupFixture {
                 .unwrap()
                 .fingerprint(),
         };
-        self.backup_worker()
-            .write_partition_backup(&destination, &request, super::CopyMode::Close)
-            .await
-            .unwrap()
+        self.backup_worker().write_partition_backup(&destination, &request, false).await.unwrap()
     }
 
     async fn restore_partition(&self, backup: &str, part: &BackupPart, into: KeyspaceId) -> u64 {

@@ -21,7 +21,7 @@ use crate::machine::fetch::{
     FetchRequest, FetchStartState, FetchedData, FetchedRead, KeysToFetch, RowFetch, read_page,
 };
 use crate::machine::overlay::GroupRows;
-use crate::machine::pending::{GroupResult, PendingRead, ReadTarget, Requester};
+use crate::machine::pending::{GroupResult, PendingRead, ReadTarget, Response};
 use crate::machine::range_fetch::RangeToFetch;
 use crate::machine::set_read::inline_members;
 use crate::machine::state::GroupStateMachine;
@@ -193,13 +193,8 @@ impl GroupReplica {
             Box::new(RangeToFetch { keys, overlay })
         });
         if let Some(start) = self.fetches.start_command_fetch(self.overlay.published) {
-            let group = self.id;
-            let replica = self.replica;
-            effects.fetches.push(RowFetch {
-                group,
-                replica,
-                request: FetchRequest::Rows(start, missing),
-            });
+            let request = FetchRequest::Rows(start, missing);
+            effects.fetches.push(RowFetch { group: self.id, replica: self.replica, request });
         }
     }
 
@@ -288,10 +283,7 @@ impl GroupReplica {
     }
 
     /// Handles a completed fetch. Returns the response if the fetch was for a client read.
-    pub(crate) fn on_fetch_completed(
-        &mut self,
-        data: FetchedData,
-    ) -> Option<(Requester, GroupResult)> {
+    pub(crate) fn on_fetch_completed(&mut self, data: FetchedData) -> Option<Response> {
         let response = match data {
             FetchedData::Rows(start, fetched) => {
                 if let Err(error) = &fetched {
@@ -342,7 +334,7 @@ impl GroupReplica {
         &mut self,
         read: PendingRead,
         fetched: Result<FetchedRead, GroupError>,
-    ) -> (Requester, GroupResult) {
+    ) -> Response {
         let PendingRead { keyspace, target, requester, .. } = read;
         let applied = self.machine.applied_state();
         let response =
@@ -403,11 +395,7 @@ impl GroupReplica {
     ///
     /// A replica that has lost its leadership redirects all waiting requests, so that they reserve
     /// their keys at the new leader.
-    pub(crate) fn wake_lock_waiters(
-        &mut self,
-        now: u64,
-        responses: &mut Vec<(Requester, GroupResult)>,
-    ) {
+    pub(crate) fn wake_lock_waiters(&mut self, now: u64, responses: &mut Vec<Response>) {
         if self.reservations.queue.is_empty() {
             return;
         }
@@ -419,7 +407,7 @@ impl GroupReplica {
             let woken = queue.take_woken(machine.transactions(), machine.applied_state().time_ms);
             responses.extend(woken.into_iter().map(|to| (to, Ok(GroupResponse::Done))));
         } else {
-            let rejection = ForwardRejection::NotLeader { leader: self.leader_node() };
+            let rejection = self.not_leader();
             responses.extend(self.reservations.fail_all(rejection));
         }
     }

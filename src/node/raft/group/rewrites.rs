@@ -8,7 +8,7 @@ use coterie_core::shard::rewrites::{Rewrites, ValueGrowth, ValueSizes};
 use coterie_core::types::Key;
 
 use crate::machine::fetch::{FetchRequest, RowFetch};
-use crate::machine::pending::{GroupResult, Requester};
+use crate::machine::pending::Response;
 use crate::machine::rewrites::{Cost, ParkedProposal, ProposalTicket, RewriteDecision, read_sizes};
 use crate::machine::state::GroupStateMachine;
 use crate::raft::group::{GroupReplica, StepEffects};
@@ -74,12 +74,8 @@ impl GroupReplica {
     /// Returns the decoded `command` and the state machine that will apply it, or `None` if this
     /// replica does not lead a shard or the command is malformed.
     fn decode_as_leader(&self, command: &Bytes) -> Option<(Command, &StateMachine)> {
-        match &self.machine {
-            GroupStateMachine::Strong(machine) if self.raft.is_leader() => {
-                Some((Command::decode_shared(command).ok()?, &**machine))
-            }
-            _ => None,
-        }
+        let machine = self.machine.as_strong().filter(|_| self.raft.is_leader())?;
+        Some((Command::decode_shared(command).ok()?, machine))
     }
 
     /// Returns the sizes for those `keys` whose latest rows may not be in the store yet.
@@ -137,10 +133,7 @@ impl GroupReplica {
     /// unapplied. Returns whether it has appended one. A former leader redirects all of them.
     ///
     /// Must not be called while proposals are held for a turn.
-    pub(crate) fn append_parked_range_delete(
-        &mut self,
-        responses: &mut Vec<(Requester, GroupResult)>,
-    ) -> bool {
+    pub(crate) fn append_parked_range_delete(&mut self, responses: &mut Vec<Response>) -> bool {
         while self.rewrites.unapplied_range_delete.is_none()
             && let Some(parked) = self.rewrites.parked_range_deletes.pop_front()
         {

@@ -15,6 +15,7 @@ use coterie_storage::memory::{MemoryDisk, MemoryEngine};
 use tokio::sync::oneshot;
 
 use super::*;
+use crate::machine::pending::{GroupResult, Requester};
 use crate::raft::open::initial_state_for_new_replica;
 
 const LOCAL_REPLICA: ReplicaId = ReplicaId(1);

@@ -53,11 +53,8 @@ impl PeerMonitor {
         };
         if (0..self.deps.gateway.driver_count()).all(is_running) {
             for (node, heartbeat) in heartbeats {
-                self.deps.send(
-                    node,
-                    TrafficClass::Client,
-                    Message::NodeHeartbeat(Box::new(heartbeat)),
-                );
+                let message = Message::NodeHeartbeat(Box::new(heartbeat));
+                self.deps.send(node, TrafficClass::Client, message);
             }
         }
     }

@@ -35,11 +35,6 @@ struct SentAppend {
 }
 
 impl ArchiveReads {
-    /// Queues a read that the Raft core of `group` has requested.
-    fn push(&mut self, group: GroupId, read: ArchiveRead) {
-        self.waiting.push_back((group, read));
-    }
-
     /// Adds as many queued reads to `jobs` as the window allows. `node` is the followers' node.
     fn start_jobs(&mut self, host: &GroupHost, node: NodeId, jobs: &mut Vec<ArchiveJob>) {
         self.release_finished_appends(host);
@@ -48,13 +43,8 @@ impl ArchiveReads {
         {
             if let Some(group) = host.group(id).filter(|group| group.raft.is_leader()) {
                 self.reading += 1;
-                jobs.push(ArchiveJob {
-                    group: id,
-                    replica: group.replica,
-                    node,
-                    read,
-                    slice: None,
-                });
+                let replica = group.replica;
+                jobs.push(ArchiveJob { group: id, replica, node, read, slice: None });
             }
         }
     }
@@ -111,7 +101,7 @@ impl ArchiveReader {
     /// Queues a read that the Raft core of `group` has requested.
     pub(crate) fn queue_read(&mut self, host: &GroupHost, group: GroupId, read: ArchiveRead) {
         if let Some(node) = host.group(group).and_then(|group| group.node_of(read.to)) {
-            self.by_node.entry(node).or_default().push(group, read);
+            self.by_node.entry(node).or_default().waiting.push_back((group, read));
         }
     }
 

@@ -13,7 +13,7 @@
 
 use coterie_core::message::{SnapshotChunk, SnapshotRejection};
 use coterie_core::plant;
-use coterie_core::types::{GroupId, ReplicaId, Timestamp};
+use coterie_core::types::{GroupId, KeyspacePartition, ReplicaId, Timestamp};
 use coterie_storage::wal::WalRecord;
 
 use crate::replica::group_rows::RowsMarker;
@@ -155,13 +155,13 @@ pub(crate) fn wal_records_to_drop_rows(group: GroupId) -> Vec<WalRecord> {
     if group == GroupId::SYSTEM {
         return Vec::new();
     }
-    let locations = [
-        group.data_location(),
-        group.elements_location(),
-        group.sessions_location(),
-        group.feed_location(),
-    ];
+    let locations = row_locations(group);
     locations.map(|(keyspace, partition)| WalRecord::DropPartition(keyspace, partition)).into()
+}
+
+/// Returns the locations of a shard's rows, without its applied state and its marker.
+pub(crate) fn row_locations(id: GroupId) -> [KeyspacePartition; 4] {
+    [id.data_location(), id.elements_location(), id.sessions_location(), id.feed_location()]
 }
 
 #[cfg(test)]

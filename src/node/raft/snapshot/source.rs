@@ -15,7 +15,6 @@
 //! rows faster than they change. The feed does not count toward either.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Deref;
 
 use coterie_core::message::ScanPage;
 use coterie_core::plant;
@@ -50,14 +49,6 @@ const _: () = assert!(
 struct KeySet {
     keys: BTreeSet<RowKey>,
     bytes: usize,
-}
-
-impl Deref for KeySet {
-    type Target = BTreeSet<RowKey>;
-
-    fn deref(&self) -> &BTreeSet<RowKey> {
-        &self.keys
-    }
 }
 
 impl KeySet {
@@ -224,7 +215,7 @@ impl SnapshotSource {
     }
 
     fn is_changed(&self, key: &RowKey) -> bool {
-        self.held.contains_key(key) || self.unread.contains(key)
+        self.held.contains_key(key) || self.unread.keys.contains(key)
     }
 
     /// Returns whether the snapshot must be canceled to bound its memory.
@@ -238,13 +229,14 @@ impl SnapshotSource {
             return None;
         }
         let is_scanning = !self.keyspaces.is_empty();
-        let may_unread_rows_change = self.unread.first().is_some_and(|it| it.0 != KeyspaceId::FEED);
+        let may_unread_rows_change =
+            self.unread.keys.first().is_some_and(|it| it.0 != KeyspaceId::FEED);
         if !self.is_cut && !is_scanning && !may_unread_rows_change {
             self.is_cut = true;
             let start = Some(log_start_of(group.machine.applied_state()));
             self.ending = Some(ChunkContents { rows: group.machine.metadata_rows(), start });
         }
-        if !self.next_rows.is_empty() || (self.is_cut && self.unread.is_empty()) {
+        if !self.next_rows.is_empty() || (self.is_cut && self.unread.keys.is_empty()) {
             return None;
         }
         // While memory is short, every other chunk after the scan frees some, because new changes
@@ -264,7 +256,7 @@ impl SnapshotSource {
         }
         // A row that is not in the store yet must wait for the end of the scan, which could still
         // find an older revision.
-        let keys: Vec<_> = (self.unread.iter())
+        let keys: Vec<_> = (self.unread.keys.iter())
             .map(|key| (key.clone(), group.overlay.get(key.0, &key.1).cloned()))
             .filter(|(_, known)| !is_scanning || known.is_none())
             .take(MAX_FETCHED_KEYS)
@@ -329,7 +321,7 @@ impl SnapshotSource {
         if !self.next_rows.is_empty() {
             return Some(ChunkContents { rows: std::mem::take(&mut self.next_rows), start: None });
         }
-        if self.ending.is_none() || self.is_fetching || !self.unread.is_empty() {
+        if self.ending.is_none() || self.is_fetching || !self.unread.keys.is_empty() {
             return None;
         }
         let mut rows = self.take_held_rows();

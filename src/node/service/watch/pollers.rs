@@ -17,7 +17,7 @@ use coterie_core::types::{
 use super::hub::{Hub, LogPage};
 use super::memory::Page;
 use crate::quorum::feed::{FeedResult, FeedService};
-use crate::raft::client::{GroupClient, GroupRoute};
+use crate::raft::client::GroupClient;
 
 /// Maximum size of the changes in a watch message, unless it has only one event. This is well below
 /// the 4 MiB that gRPC libraries accept by default.
@@ -95,7 +95,7 @@ pub(super) async fn poll_replica(
     };
     let deadline = client.env.now() + timeout;
     let request = GroupRequest::Watch(Box::new(poll));
-    match client.send_once(GroupRoute { node, relay_to: None }, group, request, deadline).await {
+    match client.send_once(node, group, request, deadline).await {
         Ok(GroupResponse::Watched(WatchPage::Changed { entries, through })) => {
             Ok(ShardPage { entries, omitted: Vec::new(), through })
         }

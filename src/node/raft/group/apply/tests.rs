@@ -32,6 +32,7 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::machine::fetch::{FetchResult, MAX_FETCHED_BYTES};
+use crate::machine::pending::Requester;
 use crate::machine::rewrites::RewriteBudget;
 use crate::raft::open::initial_state_for_new_replica;
 
