@@ -16,9 +16,11 @@ use coterie_core::types::{Sha256, random_bytes};
 use coterie_storage::key_file::{KeyFileError, read_key_file};
 use zeroize::Zeroizing;
 
-const MAGIC: [u8; 8] = *b"CoterBAK";
+const MAGIC: [u8; 8] = *b"COTR-BAK";
+/// Pre-release builds used the same format numbers for other layouts.
+const PRERELEASE_MAGIC: &[u8] = b"CoterBAK";
 /// Version of the encrypted file format that this binary writes. It rejects all others.
-const ENCRYPTED_FORMAT_VERSION: u32 = 3;
+const ENCRYPTED_FORMAT_VERSION: u32 = 1;
 const HEADER_BYTES: usize = 8 + 4;
 
 /// The encryption keys for a cluster's backups. The first key encrypts, and any key can decrypt.
@@ -80,6 +82,9 @@ pub enum BackupFileError {
     /// The file has no format version.
     #[error("is not a Coterie backup file")]
     NotABackupFile,
+    /// The file is older than the first release.
+    #[error("was written by a pre-release build; restore it with that build, and export the data")]
+    Prerelease,
     /// The format version is unknown.
     #[error("has format version {found}, but this binary supports only version {supported}")]
     UnsupportedFormat {
@@ -142,6 +147,9 @@ impl BackupKeys {
     /// An encrypted file is rejected if there are no keys. A plaintext file is rejected if there
     /// are keys, because it cannot be authenticated.
     pub(crate) fn decrypt(&self, name: &str, file: Vec<u8>) -> Result<Vec<u8>, BackupFileError> {
+        if file.starts_with(PRERELEASE_MAGIC) {
+            return Err(BackupFileError::Prerelease);
+        }
         match (self.0.is_empty(), file.starts_with(&MAGIC)) {
             (true, false) => return Ok(file),
             (true, true) => return Err(BackupFileError::Encrypted),
@@ -194,7 +202,7 @@ mod tests {
         let encrypted = encrypt(&keys(&[KEY]));
         let plaintext = encrypt(&keys(&[]));
         let [mut earlier, mut later] = [encrypted.clone(), encrypted.clone()];
-        earlier[8] = 2;
+        earlier[..8].copy_from_slice(PRERELEASE_MAGIC);
         later[8] = 4;
         let mut changed = encrypted.clone();
         changed[12] ^= 1;
@@ -207,17 +215,12 @@ mod tests {
             (&encrypted, "a", keys(&[]), Err(BackupFileError::Encrypted)),
             (&plaintext, "a", keys(&[KEY]), Err(BackupFileError::NotEncrypted)),
             (&plaintext, "a", keys(&[]), Ok(())),
-            (
-                &earlier,
-                "a",
-                keys(&[KEY]),
-                Err(BackupFileError::UnsupportedFormat { found: 2, supported: 3 }),
-            ),
+            (&earlier, "a", keys(&[KEY]), Err(BackupFileError::Prerelease)),
             (
                 &later,
                 "a",
                 keys(&[KEY]),
-                Err(BackupFileError::UnsupportedFormat { found: 4, supported: 3 }),
+                Err(BackupFileError::UnsupportedFormat { found: 4, supported: 1 }),
             ),
         ];
         for (number, (file, name, keys, expected)) in cases.into_iter().enumerate() {

@@ -27,7 +27,7 @@ use crate::encryption::{BackupFileError, BackupKeys};
 use crate::history::HistoryId;
 
 /// The format version of the backup files that this binary writes. It rejects all others.
-pub(crate) const BACKUP_FORMAT: u32 = 8;
+pub(crate) const BACKUP_FORMAT: u32 = 1;
 
 /// Maximum size of a JSON file in a backup. A manifest of this size describes about 100,000 chunks.
 pub const MAX_DOCUMENT_BYTES: u64 = 32 << 20;
@@ -252,7 +252,7 @@ pub fn encode_document(
     keys: &BackupKeys,
     random: impl Fn() -> u64,
 ) -> Vec<u8> {
-    let file = json!({ "format": BACKUP_FORMAT, "document": document });
+    let file = json!({ "version": BACKUP_FORMAT, "document": document });
     keys.encrypt(name, file.to_string().into_bytes(), random)
 }
 
@@ -298,7 +298,9 @@ pub(crate) fn decrypt_document(
 ) -> Result<Vec<u8>, BackupFileError> {
     #[derive(Deserialize)]
     struct Header {
-        format: u32,
+        version: Option<u32>,
+        /// Only pre-release builds wrote this field.
+        format: Option<u32>,
     }
 
     let json = keys.decrypt(name, file)?;
@@ -306,14 +308,15 @@ pub(crate) fn decrypt_document(
         return Err(BackupFileError::Corrupt);
     }
     match serde_json::from_slice(&json) {
-        Ok(Header { format: BACKUP_FORMAT }) => Ok(json),
-        Ok(Header { format: found }) => {
+        Ok(Header { version: Some(BACKUP_FORMAT), .. }) => Ok(json),
+        Ok(Header { version: Some(found), .. }) => {
             Err(BackupFileError::UnsupportedFormat { found, supported: BACKUP_FORMAT })
         }
-        Err(_) if serde_json::from_slice::<IgnoredAny>(&json).is_ok() => {
+        Ok(Header { format: Some(_), .. }) => Err(BackupFileError::Prerelease),
+        _ if serde_json::from_slice::<IgnoredAny>(&json).is_ok() => {
             Err(BackupFileError::NotABackupFile)
         }
-        Err(_) => Err(BackupFileError::Corrupt),
+        _ => Err(BackupFileError::Corrupt),
     }
 }
 
@@ -364,16 +367,17 @@ mod tests {
         assert_eq!(read("{"), corrupt);
         let elements = r#""","#.repeat(MAX_DOCUMENT_ELEMENTS);
         assert_eq!(
-            read(&format!(r#"{{"format":1,"requested_keyspaces":[{elements}""]}}"#)),
+            read(&format!(r#"{{"version":1,"requested_keyspaces":[{elements}""]}}"#)),
             corrupt
         );
         assert_eq!(count_array_elements(br#"{"a":["\",[",{"b":1,"c":[2]}],"d":3}"#), 3);
         assert_eq!(read("[]"), "b/x is not a Coterie backup file");
-        assert_eq!(read(r#"{"format":8}"#), corrupt);
-        for other in [1, 2, 7, 9] {
+        assert_eq!(read(r#"{"version":1}"#), corrupt);
+        assert!(read(r#"{"format":1}"#).contains("pre-release"));
+        for other in [0, 2, 9] {
             let expected =
-                format!("b/x has format version {other}, but this binary supports only version 8");
-            assert_eq!(read(&format!(r#"{{"format":{other},"name":"b"}}"#)), expected);
+                format!("b/x has format version {other}, but this binary supports only version 1");
+            assert_eq!(read(&format!(r#"{{"version":{other},"name":"b"}}"#)), expected);
         }
     }
 }

@@ -5,6 +5,6 @@
 
 tonic::include_proto!("coterie.cluster.v1");
 
-/// The value of the `magic` field in the first message from a peer. It changes whenever the formats
-/// change without a new protocol version, which is possible only before the first release.
-pub const MAGIC: u64 = u64::from_be_bytes(*b"COTR-NT8");
+/// The value of the `magic` field in the first message from a peer. It distinguishes releases from
+/// pre-release builds, whose formats differ although their protocol version is also 1.
+pub const MAGIC: u64 = u64::from_be_bytes(*b"COTR-P2P");

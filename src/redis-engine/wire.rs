@@ -10,8 +10,8 @@ use crate::command::{Blocked, Publication, ScriptLimits};
 use crate::reply::RespValue;
 use crate::report::{CommandReport, Failure, UnitReport};
 
-const BATCH_FORMAT: Format = Format { name: "a batch of Redis commands", version: 4 };
-const REPLY_FORMAT: Format = Format { name: "the reply to a batch", version: 4 };
+const BATCH_FORMAT: Format = Format { name: "a batch of Redis commands", version: 1 };
+const REPLY_FORMAT: Format = Format { name: "the reply to a batch", version: 1 };
 
 /// The maximum nesting of a command's reply. The batch and the reply to `EXEC` each add one level.
 pub(crate) const MAX_REPLY_DEPTH: usize = MAX_DEPTH - 2;

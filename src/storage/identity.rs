@@ -22,8 +22,10 @@ use crate::partition_set::PartitionSet;
 /// The path of the identity file, relative to the data directory.
 pub const FILE_NAME: &str = "identity.json";
 /// The format of the file, which also identifies the layout of the whole data directory.
-const FORMAT: u32 = 11;
-const ENVELOPE_PREFIX: &str = "{\"magic\":\"COTR-IDN\",\"format\":";
+const FORMAT: u32 = 1;
+const ENVELOPE_PREFIX: &str = "{\"magic\":\"COTR-DIR\",\"format\":";
+/// Pre-release builds used the same format numbers for other layouts.
+const PRERELEASE_PREFIX: &str = "{\"magic\":\"COTR-IDN\"";
 
 /// The contents of `identity.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -104,6 +106,12 @@ pub enum IdentityError {
         /// The only format version that this binary reads and writes.
         supported: u32,
     },
+    /// The data directory is older than the first release.
+    #[error(
+        "the data directory was written by a pre-release build; export the keyspaces with that \
+         build, and import them into a new cluster"
+    )]
+    Prerelease,
     /// The file could not be opened, read, serialized or replaced.
     #[error("failed to {operation} identity.json: {source}")]
     Io {
@@ -163,6 +171,9 @@ fn wrap_in_envelope(body: &str) -> String {
 }
 
 fn decode(text: &str) -> Result<NodeIdentity, IdentityError> {
+    if text.starts_with(PRERELEASE_PREFIX) {
+        return Err(IdentityError::Prerelease);
+    }
     let rest = text
         .strip_prefix(ENVELOPE_PREFIX)
         .ok_or_else(|| corruption_error("unexpected file header"))?;
@@ -282,7 +293,7 @@ mod tests {
     #[test]
     fn identity_encoding_is_stable() {
         let bytes = files_with_identity(7).file_contents(FILE_NAME);
-        assert!(bytes.starts_with(br#"{"magic":"COTR-IDN","format":11,"crc32c":""#));
+        assert!(bytes.starts_with(br#"{"magic":"COTR-DIR","format":1,"crc32c":""#));
         let file: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
         let keys = file["identity"].as_object().unwrap().keys().map(String::as_str);
         let expected = "node_id incarnation generation cluster is_bootstrap_node members \
@@ -320,10 +331,7 @@ mod tests {
         let files = files_with_one_copy();
         files.edit_file(FILE_NAME, |bytes| bytes.insert(ENVELOPE_PREFIX.len(), b'1'));
         let error = NodeIdentity::load(&files).unwrap_err();
-        assert!(
-            matches!(error, IdentityError::UnknownFormat { got: 111, supported: 11 }),
-            "{error}"
-        );
+        assert!(matches!(error, IdentityError::UnknownFormat { got: 11, supported: 1 }), "{error}");
     }
 
     #[test]

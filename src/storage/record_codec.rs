@@ -2,12 +2,12 @@
 //!
 //! | bytes | field |
 //! |---|---|
-//! | 1 | format: 1, or 2 for a record with an expiry |
+//! | 1 | format version |
 //! | 4 | CRC32C of the format, the key and all following bytes, big-endian |
-//! | 1 | flags: bit 0 marks a tombstone, and bit 1 a value with an expiry version |
+//! | 1 | flags: bit 0 marks a tombstone, bit 1 an expiry version, and bit 2 an expiry |
 //! | 8 | timestamp, big-endian |
 //! | 8 | incarnation, big-endian |
-//! | 8 | format 2 only: expiry in Unix milliseconds, big-endian |
+//! | 8 | flag bit 2 only: expiry in Unix milliseconds, big-endian |
 //! | 8 | flag bit 1 only: expiry version, big-endian |
 //! | rest | value, empty for a tombstone |
 //!
@@ -17,7 +17,8 @@
 //!
 //! Backups store their rows in this encoding, so every format must stay readable.
 //!
-//! Format 3 marks a record that [`crate::encryption`] has encrypted in its entirety.
+//! If the top bit of the first byte is set, the other bytes are a whole record that
+//! [`crate::encryption`] has encrypted.
 
 use bytes::{Buf, Bytes};
 use coterie_core::types::{Expiry, Incarnation, Key, RowData, Timestamp, Version};
@@ -33,8 +34,8 @@ pub enum CorruptRecord {
     },
     /// The record was written by a newer version, or its format byte is corrupt.
     #[error(
-        "unsupported record format {found} (this version supports formats {FORMAT_NO_EXPIRY} to \
-         {FORMAT_EXPIRING}); the record is corrupt or was written by a newer version"
+        "unsupported record format {found} (this version supports format {FORMAT}); the record is \
+         corrupt or was written by a newer version"
     )]
     UnknownFormat {
         /// The record's first byte, which holds its format version.
@@ -64,16 +65,16 @@ pub enum CorruptRecord {
 
 /// Encodes `record` for storage under `key`.
 pub fn encode(key: &Key, record: &RowData) -> Bytes {
-    let format = record.expires_at.map_or(FORMAT_NO_EXPIRY, |_| FORMAT_EXPIRING);
     // With the exact capacity, converting the vector to `Bytes` needs no second allocation.
     let expiry_bytes = record.expires_at.map_or(0, |_| EXPIRY_BYTES);
     let version_bytes = if record.has_expiry_version() { EXPIRY_VERSION_BYTES } else { 0 };
     let mut stored =
         Vec::with_capacity(HEADER_BYTES + expiry_bytes + version_bytes + record.value_len());
-    stored.push(format);
+    stored.push(FORMAT);
     stored.extend_from_slice(&[0; 4]);
     let tombstone_flag = if record.value.is_none() { TOMBSTONE } else { 0 };
-    stored.push(tombstone_flag | if record.has_expiry_version() { EXPIRY_VERSION } else { 0 });
+    let version_flag = if record.has_expiry_version() { EXPIRY_VERSION } else { 0 };
+    stored.push(tombstone_flag | version_flag | record.expires_at.map_or(0, |_| EXPIRY));
     stored.extend_from_slice(&record.version.timestamp.0.to_be_bytes());
     stored.extend_from_slice(&record.version.incarnation.0.to_be_bytes());
     if let Some(Expiry(expiry)) = record.expires_at {
@@ -83,7 +84,7 @@ pub fn encode(key: &Key, record: &RowData) -> Bytes {
         stored.extend_from_slice(&record.expiry_version.0.to_be_bytes());
     }
     stored.extend_from_slice(record.value.as_deref().unwrap_or_default());
-    let checksum = checksum(format, key, &stored[BODY_OFFSET..]);
+    let checksum = checksum(FORMAT, key, &stored[BODY_OFFSET..]);
     stored[1..BODY_OFFSET].copy_from_slice(&checksum.to_be_bytes());
     Bytes::from(stored)
 }
@@ -103,7 +104,7 @@ pub fn decode(key: &Key, bytes: &Bytes) -> Result<RowData, CorruptRecord> {
     if format == FORMAT_ENCRYPTED {
         return Err(CorruptRecord::Encrypted);
     }
-    if !(FORMAT_NO_EXPIRY..=FORMAT_EXPIRING).contains(&format) {
+    if format != FORMAT {
         return Err(CorruptRecord::UnknownFormat { found: format });
     }
     let stored = rest.get_u32();
@@ -114,24 +115,25 @@ pub fn decode(key: &Key, bytes: &Bytes) -> Result<RowData, CorruptRecord> {
     let flags = rest.get_u8();
     let timestamp = Timestamp(rest.get_u64());
     let version = Version { timestamp, incarnation: Incarnation(rest.get_u64()) };
-    if flags & !(TOMBSTONE | EXPIRY_VERSION) != 0 {
+    if flags & !(TOMBSTONE | EXPIRY_VERSION | EXPIRY) != 0 {
         return Err(CorruptRecord::UnknownFlags { found: flags });
     }
     let mut read_field = |is_present: bool| {
         let field = is_present.then(|| rest.try_get_u64()).transpose();
         field.map_err(|_| CorruptRecord::TooShort { found: bytes.len() })
     };
-    let expires_at = read_field(format == FORMAT_EXPIRING)?.map(Expiry);
+    let expires_at = read_field(flags & EXPIRY != 0)?.map(Expiry);
     let expiry_version = Timestamp(read_field(flags & EXPIRY_VERSION != 0)?.unwrap_or(0));
     let value = (flags & TOMBSTONE == 0).then_some(rest);
     Ok(RowData { version, value, expires_at, expiry_version })
 }
 
-const FORMAT_NO_EXPIRY: u8 = 1;
-const FORMAT_EXPIRING: u8 = 2;
-pub(super) const FORMAT_ENCRYPTED: u8 = 3;
+const FORMAT: u8 = 1;
+/// The first byte of an encrypted record: the format version and the encryption flag.
+pub(super) const FORMAT_ENCRYPTED: u8 = FORMAT | 0x80;
 const TOMBSTONE: u8 = 1;
 const EXPIRY_VERSION: u8 = 2;
+const EXPIRY: u8 = 4;
 /// The offset of the flags, which is the first byte after the checksum.
 const BODY_OFFSET: usize = 5;
 const HEADER_BYTES: usize = 22;
@@ -209,17 +211,23 @@ mod tests {
     fn unknown_format_is_distinguished_from_corruption() {
         let key = Key::from("a");
         let mut stored = encode(&key, &new_record(1, 1, None)).to_vec();
-        stored[0] = FORMAT_ENCRYPTED + 1;
+        stored[0] = FORMAT + 1;
         let result = decode(&key, &Bytes::from(stored));
-        assert_eq!(result, Err(CorruptRecord::UnknownFormat { found: FORMAT_ENCRYPTED + 1 }));
+        assert_eq!(result, Err(CorruptRecord::UnknownFormat { found: FORMAT + 1 }));
     }
 
     #[test]
-    fn record_without_expiry_uses_format_1() {
+    fn record_encoding_is_stable() {
         let stored = encode(&Key::from("a"), &new_record(1, 2, Some(b"v")));
         assert_eq!(stored[..BODY_OFFSET], [1, 0xae, 0xc5, 0x42, 0x9a]);
         let rest = [0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, b'v'];
         assert_eq!(stored[BODY_OFFSET..], rest);
+        let expiring = encode(&Key::from("a"), &sample_records()[0]);
+        let numbers = [1, 2, 77, 3].map(u64::to_be_bytes);
+        assert_eq!(
+            expiring[BODY_OFFSET..],
+            [&[6_u8][..], numbers.as_flattened(), b"value"].concat()
+        );
     }
 
     #[test]

@@ -160,7 +160,7 @@ const PRERELEASE_FILES: [(&str, &[u8]); 5] = [
     ("wal/0000000000000001.log", b"CoterWAL\x01\0\0\0"),
     ("hints/0000000000000002-0000000000000001.hints", b"CoterHNT\x02\0\0\0"),
     ("data-keys", b"CoterKEY\x01\0\0\0"),
-    ("identity.json", br#"{"magic":"COTR-IDN","format":9,"crc32c":"#),
+    ("identity.json", br#"{"magic":"COTR-IDN","format":1,"crc32c":"#),
 ];
 
 /// Every file is truncated, so a node that did not recognize them would treat them as corrupt.
@@ -175,7 +175,7 @@ fn prerelease_data_directory_is_rejected_and_left_unchanged() {
         fs::write(path, contents).expect("a file");
     }
     let is_explained =
-        |text: &str| text.contains("unsupported format 9") && text.contains("restore a backup");
+        |text: &str| text.contains("pre-release build") && text.contains("export the keyspaces");
 
     node.start();
     wait_until("the node exits with an error", WAIT_TIMEOUT, || {

@@ -17,7 +17,7 @@ use crate::listing::{Direction, KeyRange};
 use crate::types::{Key, KeyspaceId, from_hex, hex};
 
 /// The format of cursors and watch resume tokens.
-const FORMAT: Format = Format { name: "a cursor", version: 4 };
+const FORMAT: Format = Format { name: "a cursor", version: 1 };
 
 /// The reason a list cursor or a watch resume token is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -216,10 +216,10 @@ mod tests {
     #[test]
     fn cursor_with_unknown_format_version_is_rejected() {
         let mut bytes = decode_with_checksum(&sample_cursor()).expect("the cursor is valid");
-        bytes[0] = 1;
+        bytes[0] = 9;
         assert_eq!(
             decode_cursor(&encode_with_checksum(bytes)),
-            Err(CursorError::UnsupportedVersion(1))
+            Err(CursorError::UnsupportedVersion(9))
         );
     }
 

@@ -50,7 +50,7 @@ pub struct AppliedState {
     pub feed: FeedState,
 }
 
-const FORMAT: Format = Format { name: "the state of a Raft group", version: 7 };
+const FORMAT: Format = Format { name: "the state of a Raft group", version: 1 };
 
 codec_structs! {
     AppliedState {

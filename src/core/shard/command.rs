@@ -461,7 +461,7 @@ pub enum Precondition {
     UnmodifiedSince(Revision),
 }
 
-const FORMAT: Format = Format { name: "a command", version: 5 };
+const FORMAT: Format = Format { name: "a command", version: 1 };
 
 /// The position of `timestamp` and `ttl_start_ms` in an encoded command.
 const TIME_BYTES: std::ops::Range<usize> = 1..17;

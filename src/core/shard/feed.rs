@@ -16,7 +16,7 @@ use crate::shard::apply_batch::EntryRows;
 use crate::shard::stored::{StoredValue, encode_internal_record};
 use crate::types::{Key, KeyspaceId, LogIndex, Revision, Row, RowData};
 
-const FORMAT: Format = Format { name: "a row of the change feed", version: 2 };
+const FORMAT: Format = Format { name: "a row of the change feed", version: 1 };
 
 /// The replicated state of a shard's change feed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -74,7 +74,7 @@ pub struct TxnOpResult {
     pub expires_at: Option<Expiry>,
 }
 
-const FORMAT: Format = Format { name: "a reply", version: 3 };
+const FORMAT: Format = Format { name: "a reply", version: 1 };
 
 codec_enum! { CommandReply {
     1 => (CommandReply::Written { revision, results }) revision, results;

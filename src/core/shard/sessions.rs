@@ -95,7 +95,7 @@ pub struct Session {
     replies: CachedReplies,
 }
 
-const FORMAT: Format = Format { name: "a client session", version: 3 };
+const FORMAT: Format = Format { name: "a client session", version: 1 };
 
 impl Session {
     /// Encodes the session as a row.

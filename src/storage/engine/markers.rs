@@ -22,7 +22,7 @@ use crate::files::copy_names;
 const CHECKPOINT_MARKER_FILE: &str = "checkpoint-mark";
 const CORRUPTION_MARKER_FILE: &str = "damage-found";
 
-const FORMAT: Format = Format { name: "the checkpoint marker", version: 2 };
+const FORMAT: Format = Format { name: "the checkpoint marker", version: 1 };
 
 /// The contents of the checkpoint marker. The default describes an empty engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

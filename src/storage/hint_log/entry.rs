@@ -22,13 +22,10 @@ use coterie_core::types::{NodeId, WriteRows};
 
 use crate::encryption::Cipher;
 use crate::files::Files;
-use crate::wal::encoding::{CRC_BYTES, decode_header, encode_header};
+use crate::wal::encoding::{CRC_BYTES, ENCRYPTED_FILE, decode_header, encode_header, format_field};
 
 pub(crate) const HINTS_DIR: &str = "hints";
-/// The format version of plaintext hint segments. Segments with encrypted rows use
-/// `FORMAT_ENCRYPTED`. Both formats have the same header layout.
-const FORMAT_PLAINTEXT: u32 = 1;
-const FORMAT_ENCRYPTED: u32 = 2;
+const FORMAT: u32 = 1;
 const MAGIC: [u8; 8] = *b"COTR-HNT";
 const ENTRY_HEADER_BYTES: usize = 24;
 const ENCRYPTED_FLAG: u32 = 1 << 31;
@@ -106,7 +103,7 @@ impl SegmentId {
     }
 
     pub(super) fn encode_header(&self, preceding: u64, encrypted: bool) -> Vec<u8> {
-        let format = if encrypted { FORMAT_ENCRYPTED } else { FORMAT_PLAINTEXT };
+        let format = format_field(FORMAT, encrypted);
         encode_header(&MAGIC, format, [self.target.0, self.number, preceding])
     }
 
@@ -116,17 +113,18 @@ impl SegmentId {
         let Ok((format, [target, number, preceding])) = decode_header(&MAGIC, bytes) else {
             return Ok(None);
         };
-        if !(FORMAT_PLAINTEXT..=FORMAT_ENCRYPTED).contains(&format) {
+        let got = format & !ENCRYPTED_FILE;
+        if got != FORMAT {
             let segment = self.file_name();
-            let supported = FORMAT_ENCRYPTED;
-            return Err(HintLogError::UnknownFormat { segment, got: format, supported });
+            let supported = FORMAT;
+            return Err(HintLogError::UnknownFormat { segment, got, supported });
         }
         let owner = SegmentId { target: NodeId(target), number };
         Ok((owner == *self).then_some(preceding))
     }
 
     pub(super) fn is_encrypted(bytes: &[u8]) -> bool {
-        decode_header(&MAGIC, bytes).is_ok_and(|(format, _)| format == FORMAT_ENCRYPTED)
+        decode_header(&MAGIC, bytes).is_ok_and(|(format, _)| format & ENCRYPTED_FILE != 0)
     }
 
     pub(super) fn encode_entry(
@@ -290,7 +288,7 @@ mod tests {
     fn unknown_format_is_reported() {
         let error = ID.read_header(&header_with_format(4)).unwrap_err();
         assert!(
-            matches!(error, HintLogError::UnknownFormat { got: 4, supported: 2, .. }),
+            matches!(error, HintLogError::UnknownFormat { got: 4, supported: 1, .. }),
             "{error}"
         );
     }
@@ -298,7 +296,18 @@ mod tests {
     #[test]
     fn header_encoding_is_stable() {
         assert!(ID.encode_header(8, false).starts_with(b"COTR-HNT\x01\0\0\0"));
-        assert!(ID.encode_header(8, true).starts_with(b"COTR-HNT\x02\0\0\0"));
+        assert!(ID.encode_header(8, true).starts_with(b"COTR-HNT\x01\0\0\x80"));
+    }
+
+    #[test]
+    fn entry_encoding_is_stable() {
+        let rows = coterie_core::codec::encode_to_vec(&|writer| sample_hint().rows.write(writer));
+        let length = (rows.len() as u32).to_le_bytes();
+        let body = [&length[..], &9_u64.to_le_bytes(), &77_u64.to_le_bytes(), &rows].concat();
+        let covered = [&0xab_u64.to_le_bytes()[..], &3_u64.to_le_bytes(), &body].concat();
+        let mut bytes = Vec::new();
+        ID.encode_entry(&sample_hint(), None, &mut bytes);
+        assert_eq!(bytes, [&crc32c::crc32c(&covered).to_le_bytes()[..], &body].concat());
     }
 
     fn header_with_format(format: u8) -> Vec<u8> {

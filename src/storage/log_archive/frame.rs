@@ -23,12 +23,11 @@ use coterie_core::types::{GroupId, LogIndex, ReplicaId, Term};
 use crate::encryption::Cipher;
 use crate::files::FileHandle;
 use crate::group_log::CompactedEntries;
-use crate::wal::encoding::{SEGMENT_HEADER_BYTES, decode_header, encode_header};
+use crate::wal::encoding::{SEGMENT_HEADER_BYTES, decode_header, encode_header, format_field};
 use crate::wal::{GroupChange, GroupRecord, WalRecord};
 
 const MAGIC: [u8; 8] = *b"COTR-ARC";
-const FORMAT_PLAINTEXT: u32 = 1;
-const FORMAT_ENCRYPTED: u32 = 2;
+const FORMAT: u32 = 1;
 
 /// The size of one block's entry in the directory.
 const BLOCK_HEADER_BYTES: usize = 56;
@@ -75,7 +74,7 @@ impl Frame {
         written_ms: u64,
         cipher: Option<&Arc<Cipher>>,
     ) -> (Frame, Vec<u8>) {
-        let format = format_of(cipher.is_some());
+        let format = format_field(FORMAT, cipher.is_some());
         let blocks_start = SEGMENT_HEADER_BYTES + contents.len() * BLOCK_HEADER_BYTES;
         let entries = contents.iter().flat_map(|block| &block.slice.entries);
         let entry_bytes: usize = entries.map(Entry::size_bytes).sum();
@@ -122,7 +121,7 @@ impl Frame {
         let directory_start = range.start + SEGMENT_HEADER_BYTES as u64;
         let directory_bytes = count.checked_mul(BLOCK_HEADER_BYTES as u64)?;
         let mut end = directory_start.checked_add(directory_bytes)?;
-        if format != format_of(is_encrypted) || end > range.end {
+        if format != format_field(FORMAT, is_encrypted) || end > range.end {
             return None;
         }
         let mut directory = vec![0; usize::try_from(directory_bytes).ok()?];
@@ -195,10 +194,6 @@ impl Block {
             _ => Err(corrupt()),
         }
     }
-}
-
-fn format_of(is_encrypted: bool) -> u32 {
-    if is_encrypted { FORMAT_ENCRYPTED } else { FORMAT_PLAINTEXT }
 }
 
 /// Returns the associated data that binds an encrypted block to its location.

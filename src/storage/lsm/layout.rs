@@ -26,7 +26,7 @@ pub(super) type KeyspacePrefix = u64;
 /// The key prefix that is reserved for the engine's metadata instead of a keyspace's rows.
 pub(super) const META_PREFIX: KeyspacePrefix = 0;
 
-pub(super) const FORMAT: u64 = 2;
+pub(super) const FORMAT: u64 = 1;
 pub(super) const FORMAT_KEY: &[u8] = b"\0\0\0\0\0\0\0\0f";
 pub(super) const APPLIED_KEY: &[u8] = b"\0\0\0\0\0\0\0\0l";
 pub(super) const GARBAGE_KEY: &[u8] = b"\0\0\0\0\0\0\0\0g";

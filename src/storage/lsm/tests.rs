@@ -451,5 +451,5 @@ fn newer_format_is_rejected_but_not_reported_as_corruption() {
     harness.lsm().checkpoint().unwrap();
     let error = harness.reopen().unwrap_err();
     assert!(matches!(error, EngineError::Failed { .. }), "{error}");
-    assert!(error.to_string().contains("unsupported format 3"), "{error}");
+    assert!(error.to_string().contains("unsupported format 2"), "{error}");
 }

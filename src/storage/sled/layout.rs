@@ -36,7 +36,7 @@ pub(super) const META_TREE: &str = "meta";
 pub(super) const FORMAT_KEY: &str = "format";
 /// The metadata key for the number of times the engine has been opened (u64).
 pub(super) const OPEN_COUNT_KEY: &str = "open-count";
-pub(super) const FORMAT: u16 = 2;
+pub(super) const FORMAT: u16 = 1;
 
 /// Returns the metadata key for the total size of a keyspace's keys and values (u64).
 pub(super) fn stored_bytes_key(keyspace: KeyspaceId) -> String {

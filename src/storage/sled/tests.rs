@@ -223,7 +223,7 @@ fn newer_format_is_rejected_but_not_as_corrupt() {
     harness.sled().meta.insert(layout::FORMAT_KEY, &later).unwrap();
     harness.stop();
     let error = SledEngine::open(&harness.path(), CACHE_BYTES).err().unwrap();
-    assert!(error.to_string().contains("unsupported format 3"), "{error}");
+    assert!(error.to_string().contains("unsupported format 2"), "{error}");
 }
 
 #[test]

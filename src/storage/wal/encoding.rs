@@ -5,6 +5,15 @@ use bytes::{Buf, BufMut};
 pub(crate) const CRC_BYTES: usize = 4;
 pub(crate) const SEGMENT_HEADER_BYTES: usize = 40;
 
+/// The top bit of a header's format field, which is set if the file's contents are encrypted. The
+/// other bits are the format version.
+pub(crate) const ENCRYPTED_FILE: u32 = 1 << 31;
+
+/// Returns the value of a header's format field.
+pub(crate) fn format_field(version: u32, is_encrypted: bool) -> u32 {
+    if is_encrypted { version | ENCRYPTED_FILE } else { version }
+}
+
 /// Encodes a segment header: magic number, format version, three integers whose meaning the caller
 /// defines, and a checksum. This layout is the same in every format version.
 pub(crate) fn encode_header(magic: &[u8; 8], format: u32, fields: [u64; 3]) -> Vec<u8> {
@@ -16,7 +25,7 @@ pub(crate) fn encode_header(magic: &[u8; 8], format: u32, fields: [u64; 3]) -> V
     bytes
 }
 
-/// Decodes the segment header at the start of `bytes`. Returns its format version and its three
+/// Decodes the segment header at the start of `bytes`. Returns its format field and its three
 /// integer fields, or a description of why the header is invalid.
 pub(crate) fn decode_header(
     magic: &[u8; 8],

@@ -12,7 +12,9 @@
 use coterie_core::types::Lsn;
 
 use crate::files::{FileHandle, Files};
-use crate::wal::encoding::{SEGMENT_HEADER_BYTES, decode_header, encode_header};
+use crate::wal::encoding::{
+    ENCRYPTED_FILE, SEGMENT_HEADER_BYTES, decode_header, encode_header, format_field,
+};
 use crate::wal::error::WalError;
 use crate::wal::frame::FRAME_HEADER_BYTES;
 
@@ -21,10 +23,7 @@ pub const WAL_DIR: &str = "wal";
 /// The file name suffix of segments that are part of the WAL, whether active or sealed.
 pub(super) const STARTED_SUFFIX: &str = ".log";
 pub(super) const PREPARED_SUFFIX: &str = ".new";
-/// The format version of plaintext WAL segments. Segments with encrypted records use
-/// `FORMAT_ENCRYPTED`. Both formats have the same header layout.
-pub(super) const FORMAT_PLAINTEXT: u32 = 1;
-const FORMAT_ENCRYPTED: u32 = 2;
+const FORMAT: u32 = 1;
 const MAGIC: [u8; 8] = *b"COTR-WAL";
 /// The space reserved for two empty frames at the end of a segment. One frame marks a clean
 /// shutdown, and the other seals the segment against further writes.
@@ -43,7 +42,7 @@ pub(super) struct SegmentHeader {
 
 impl SegmentHeader {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let format = if self.encrypted { FORMAT_ENCRYPTED } else { FORMAT_PLAINTEXT };
+        let format = format_field(FORMAT, self.encrypted);
         encode_header(&MAGIC, format, [self.segment, self.first_lsn.0, self.capacity])
     }
 
@@ -51,14 +50,11 @@ impl SegmentHeader {
         let corrupt = |reason| corruption_error(segment, 0, reason);
         let (format, [number, first_lsn, capacity]) =
             decode_header(&MAGIC, bytes).map_err(corrupt)?;
-        if !(FORMAT_PLAINTEXT..=FORMAT_ENCRYPTED).contains(&format) {
-            return Err(WalError::UnknownFormat {
-                segment,
-                got: format,
-                supported: FORMAT_ENCRYPTED,
-            });
+        let got = format & !ENCRYPTED_FILE;
+        if got != FORMAT {
+            return Err(WalError::UnknownFormat { segment, got, supported: FORMAT });
         }
-        let encrypted = format == FORMAT_ENCRYPTED;
+        let encrypted = format & ENCRYPTED_FILE != 0;
         if number != segment {
             return Err(corrupt("the header belongs to a different segment"));
         }
@@ -203,7 +199,7 @@ mod tests {
         let crc = crc32c::crc32c(&bytes[..body]);
         bytes[body..].copy_from_slice(&crc.to_le_bytes());
         let error = SegmentHeader::decode(&bytes, 3).unwrap_err();
-        assert!(matches!(error, WalError::UnknownFormat { segment: 3, got: 9, supported: 2 }));
+        assert!(matches!(error, WalError::UnknownFormat { segment: 3, got: 9, supported: 1 }));
     }
 
     #[test]

@@ -30,7 +30,7 @@ use crate::types::{
 };
 
 /// The version of the state encoding that this binary reads and writes.
-pub(crate) const STATE_FORMAT: u32 = 3;
+pub(crate) const STATE_FORMAT: u32 = 1;
 
 /// A member as recorded in the system state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

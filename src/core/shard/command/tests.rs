@@ -264,7 +264,7 @@ fn command_encoding_is_stable() {
     command.session.as_mut().unwrap().request = Some(RequestFingerprint { user: 4, operation: 5 });
     let expected = [
         // The format version, the timestamp, the start of TTLs and the maximum value size.
-        &[5, 1, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 9][..],
+        &[1, 1, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 9][..],
         // The session and its fingerprint.
         &[1, 7, 0, 0, 0, 0, 0, 0, 0, 6, 1, 0],
         &[1, 4, 5],

@@ -32,7 +32,7 @@ const MEMBER_OVERHEAD_BYTES: usize = 112;
 /// The longest pause. It bounds the effect of a pause that was dated by a wrong clock.
 const MAX_PAUSE_MS: u64 = 10_000;
 
-const FORMAT: Format = Format { name: "the state of a transaction", version: 3 };
+const FORMAT: Format = Format { name: "the state of a transaction", version: 1 };
 
 // The first byte of a row's key. An ID follows, except for the marks. The keys thus have 1 or 17
 // bytes, and those of sessions have 8 or 16.

@@ -381,7 +381,7 @@ fn malformed_command_is_rejected_with_reason() {
     let unknown = "a command has format version 4, which this binary does not support";
     let cases = [
         (vec![], "a command is missing"),
-        (vec![5, 2], "Command.timestamp is missing"),
+        (vec![1, 2], "Command.timestamp is missing"),
         (vec![4, 0], unknown),
     ];
     for (bytes, detail) in

@@ -18,8 +18,8 @@ use crate::collection::summary::CollectionSummary;
 use crate::shard::procedure::{Procedure, ProcedureOutput};
 use crate::types::{Expiry, Key, from_hex};
 
-const REQUEST_FORMAT: Format = Format { name: "a request for elements", version: 6 };
-const REPLY_FORMAT: Format = Format { name: "a reply with elements", version: 3 };
+const REQUEST_FORMAT: Format = Format { name: "a request for elements", version: 1 };
+const REPLY_FORMAT: Format = Format { name: "a reply with elements", version: 1 };
 
 /// The maximum number of elements in a page, and in a request that puts elements.
 pub const MAX_PAGE_ELEMENTS: u32 = 1000;

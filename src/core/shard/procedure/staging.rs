@@ -24,7 +24,7 @@ use crate::listing::Direction;
 use crate::shard::procedure::{Procedure, ProcedureOutput};
 use crate::types::{Key, Revision};
 
-const FORMAT: Format = Format { name: "a step of a restore", version: 2 };
+const FORMAT: Format = Format { name: "a step of a restore", version: 1 };
 
 /// The maximum number of staging markers that one call discards.
 const MAX_DISCARDED_MARKERS: usize = 256;

@@ -137,9 +137,9 @@ proptest! {
 #[test]
 fn decode_error_reports_unknown_version_or_kind() {
     let decode = |bytes: &[u8]| CommandReply::decode(bytes).map_err(|error| error.to_string());
-    let expected = "a reply has format version 1, which this binary does not support";
-    assert_eq!(decode(&[1, 1]), Err(expected.to_owned()));
-    assert_eq!(decode(&[3, 99]), Err("a reply has unknown value 99".to_owned()));
+    let expected = "a reply has format version 9, which this binary does not support";
+    assert_eq!(decode(&[9, 1]), Err(expected.to_owned()));
+    assert_eq!(decode(&[1, 99]), Err("a reply has unknown value 99".to_owned()));
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn reply_encoding_is_stable() {
         CommandReply::Written { revision: Revision(7), results: vec![minimal, full].into() };
     let expected = [
         // The format version, the kind, the revision and the number of results.
-        &[3, 1, 7, 0, 0, 0, 0, 0, 0, 0, 2][..],
+        &[1, 1, 7, 0, 0, 0, 0, 0, 0, 0, 2][..],
         // The minimal result.
         &[1, 0, 5, 0, 0, 0, 0, 0],
         // The full result.

@@ -20,7 +20,7 @@ use super::{CrdtRow, Dot, Entry, Generation, Offset, Payload, TtlEntry, VersionV
 use crate::types::{Expiry, Incarnation, Timestamp};
 
 /// The format version of rows, contexts, updates and deltas.
-pub(in crate::version) const FORMAT_VERSION: u8 = 3;
+pub(in crate::version) const FORMAT_VERSION: u8 = 1;
 
 /// The size of a row's format version and height.
 pub(super) const ROW_HEADER_BYTES: usize = 3;

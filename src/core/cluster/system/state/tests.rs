@@ -73,10 +73,10 @@ fn state_round_trips() {
 #[test]
 fn decoding_state_with_unknown_format_fails() {
     let text = String::from_utf8(populated_state().encode()).unwrap();
-    assert!(text.starts_with(r#"{"format":3,"#));
-    let later = text.replacen(r#"{"format":3,"#, r#"{"format":4,"more":{},"#, 1);
+    assert!(text.starts_with(r#"{"format":1,"#));
+    let later = text.replacen(r#"{"format":1,"#, r#"{"format":4,"more":{},"#, 1);
     let error = SystemState::decode(later.as_bytes()).unwrap_err().to_string();
-    assert!(error.contains("has format 4, but this binary supports format 3"), "{error}");
+    assert!(error.contains("has format 4, but this binary supports format 1"), "{error}");
     let error = SystemState::decode(b"{}").unwrap_err().to_string();
     assert!(error.contains("missing field `format`"), "{error}");
 }
