@@ -19,9 +19,19 @@
 //! | List, set, map | The number of items as a varint, then the items, with keys in order |
 //! | Key, value, string | The length as a varint, then the bytes |
 //!
-//! There are no field names or defaults, so a decoder cannot skip unknown fields. To change a
-//! format, add a variant with a new tag or raise the version of its [`Format`]. Write the new
-//! encoding only when the cluster's active protocol version supports it.
+//! # Changing a format
+//!
+//! A decoder cannot skip what it does not know, so every change needs a new protocol version
+//! ([`NEWEST_VERSION`]), and may be written only once that version is active.
+//!
+//! * **A new field** is listed as `field since 2`. At any depth within a [`Format`], older versions
+//!   omit it, and decode it as its default. A format writes version 1 until its caller passes the
+//!   active version to [`Format::at`]. A state machine must take that version from its log, so that
+//!   all replicas write the same rows.
+//! * **Any other change** of a type's layout branches on [`Writer::version`] and
+//!   [`Reader::version`].
+//! * **A new variant** gets a new tag. So does a changed peer message or WAL record, because they
+//!   have no version byte, and `since` fields are omitted outside a [`Format`].
 //!
 //! # Guarantees
 //!
@@ -62,6 +72,9 @@ pub use self::reader::{MAX_DEPTH, Reader};
 pub use self::writer::{MIN_LARGE_VALUE_BYTES, Writer, encode_to_vec, encoded_len};
 pub use crate::{codec_enum, codec_structs};
 
+/// The newest protocol version of this binary, and therefore the newest version of any [`Format`].
+pub const NEWEST_VERSION: u8 = 1;
+
 /// A value that has a binary encoding.
 pub trait Codec: Sized {
     /// Writes the value.
@@ -77,7 +90,7 @@ pub trait Codec: Sized {
 /// An error that occurred while decoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The version byte does not match the version of the [`Format`].
+    /// The version byte is not one that this binary supports.
     #[error("{format} has format version {version}, which this binary does not support")]
     UnknownVersion {
         /// The name of the format.
@@ -120,11 +133,17 @@ pub enum DecodeError {
 pub struct Format {
     /// The name of the format in error messages, such as "a command".
     pub name: &'static str,
-    /// The only version that this binary reads and writes.
+    /// The protocol version whose encoding is written. All up to [`NEWEST_VERSION`] can be read.
     pub version: u8,
 }
 
 impl Format {
+    /// Returns this format as it is written while the protocol version `active` is in use.
+    #[must_use]
+    pub fn at(self, active: u32) -> Format {
+        Format { version: active.clamp(1, u32::from(NEWEST_VERSION)) as u8, ..self }
+    }
+
     /// Encodes the version and `value` into a buffer without spare capacity.
     pub fn encode(self, value: &impl Codec) -> Bytes {
         self.encode_with(&|writer| value.write(writer))
@@ -134,7 +153,7 @@ impl Format {
     /// need an owned value.
     pub fn encode_with(self, write: &dyn Fn(&mut Writer<'_>)) -> Bytes {
         Bytes::from(encode_to_vec(&|writer| {
-            writer.write_byte(self.version);
+            writer.write_version(self.version);
             write(writer);
         }))
     }
@@ -142,7 +161,7 @@ impl Format {
     /// Decodes the whole input of `reader`.
     ///
     /// # Errors
-    /// Fails if the input has a different version, is malformed, or has trailing bytes.
+    /// Fails if the input has an unknown version, is malformed, or has trailing bytes.
     pub fn decode<T: Codec>(self, mut reader: Reader<'_>) -> Result<T, DecodeError> {
         self.read_version(&mut reader)?;
         let value = T::read(&mut reader, self.name)?;
@@ -150,30 +169,56 @@ impl Format {
         Ok(value)
     }
 
-    /// Reads the version byte.
+    /// Reads the version byte, which applies to the rest of the input.
     ///
     /// # Errors
-    /// Fails if the byte is missing or is not the format's version.
+    /// Fails if the byte is missing or is an unknown version.
     pub fn read_version(self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
-        match reader.read_byte(self.name)? {
-            version if version == self.version => Ok(()),
-            version => Err(DecodeError::UnknownVersion { format: self.name, version }),
+        let version = reader.read_byte(self.name)?;
+        if !(1..=NEWEST_VERSION).contains(&version) {
+            return Err(DecodeError::UnknownVersion { format: self.name, version });
         }
+        reader.version = version;
+        Ok(())
     }
+}
+
+/// Writes or reads one field. Only a field that was added later needs a check of the version.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! codec_field {
+    (write $writer:ident, $field:ident) => {
+        $crate::codec::Codec::write($field, $writer)
+    };
+    (write $writer:ident, $field:ident, $since:literal) => {
+        if $writer.version() >= $since {
+            $crate::codec::Codec::write($field, $writer);
+        }
+    };
+    (read $reader:ident, $name:ident) => {
+        $crate::codec::Codec::read($reader, $name)?
+    };
+    (read $reader:ident, $name:ident, $since:literal) => {
+        if $reader.version() >= $since {
+            $crate::codec::Codec::read($reader, $name)?
+        } else {
+            ::std::default::Default::default()
+        }
+    };
 }
 
 /// Implements [`crate::codec::Codec`] for structs.
 ///
 /// All fields must be listed, and are encoded in the listed order. If a field is followed by
 /// `then function`, the decoded field is passed to that function. The function may transform the
-/// field or return an error.
+/// field or return an error. `field since 2` marks a field that protocol version 2 has added.
 #[macro_export]
 macro_rules! codec_structs {
-    ($($name:ident { $($field:ident $(then $function:ident)?),* $(,)? })*) => {$(
+    ($($name:ident { $($field:ident $(since $since:literal)? $(then $function:ident)?),* $(,)? })*) => {$(
         impl $crate::codec::Codec for $name {
             fn write(&self, writer: &mut $crate::codec::Writer<'_>) {
                 let $name { $($field),* } = self;
-                $($crate::codec::Codec::write($field, writer);)*
+                $($crate::codec_field!(write writer, $field $(, $since)?);)*
             }
 
             fn read(
@@ -182,7 +227,7 @@ macro_rules! codec_structs {
             ) -> ::std::result::Result<Self, $crate::codec::DecodeError> {
                 $(
                     let name = concat!(stringify!($name), ".", stringify!($field));
-                    let $field = $crate::codec::Codec::read(reader, name)?;
+                    let $field = $crate::codec_field!(read reader, name $(, $since)?);
                     $(let $field = $function($field)?;)?
                 )*
                 Ok($name { $($field),* })
@@ -199,14 +244,14 @@ macro_rules! codec_structs {
 #[macro_export]
 macro_rules! codec_enum {
     ($name:ident {$(
-        $tag:literal => ($($variant:tt)*) $($field:ident $(then $function:ident)?),*;
+        $tag:literal => ($($variant:tt)*) $($field:ident $(since $since:literal)? $(then $function:ident)?),*;
     )*}) => {
         impl $crate::codec::Codec for $name {
             fn write(&self, writer: &mut $crate::codec::Writer<'_>) {
                 match self {$(
                     $($variant)* => {
                         writer.write_byte($tag);
-                        $($crate::codec::Codec::write($field, writer);)*
+                        $($crate::codec_field!(write writer, $field $(, $since)?);)*
                     }
                 )*}
             }
@@ -219,7 +264,7 @@ macro_rules! codec_enum {
                     $($tag => {
                         $(
                             let name = concat!(stringify!($name), ".", stringify!($field));
-                            let $field = $crate::codec::Codec::read(reader, name)?;
+                            let $field = $crate::codec_field!(read reader, name $(, $since)?);
                             $(let $field = $function($field)?;)?
                         )*
                         Ok($($variant)*)

@@ -25,6 +25,7 @@ pub struct Reader<'a> {
     shared: Option<&'a Bytes>,
     /// The unread large values, if the writer stored large values outside the buffer.
     large_values: Option<&'a [Bytes]>,
+    pub(super) version: u8,
     depth: usize,
     /// The remaining memory budget for the items of lists, sets and maps, in bytes.
     free_item_bytes: usize,
@@ -37,6 +38,7 @@ impl<'a> Reader<'a> {
             remaining: bytes,
             shared: None,
             large_values: None,
+            version: 1,
             depth: 0,
             free_item_bytes: usize::MAX,
         }
@@ -61,6 +63,11 @@ impl<'a> Reader<'a> {
     #[must_use]
     pub fn with_max_item_bytes(self, max_bytes: usize) -> Reader<'a> {
         Reader { free_item_bytes: max_bytes, ..self }
+    }
+
+    /// Returns the version of the enclosing [`Format`](crate::codec::Format), or 1 outside of one.
+    pub fn version(&self) -> u8 {
+        self.version
     }
 
     /// Finishes decoding.

@@ -163,3 +163,39 @@ fn memory_limit_covers_the_items_of_all_lists() {
     assert_eq!(decode(needed_bytes).as_ref(), Ok(&lists));
     assert!(matches!(decode(needed_bytes - 1), Err(DecodeError::Invalid { .. })));
 }
+
+#[derive(Debug, PartialEq)]
+struct Grown {
+    added: u8,
+    original: u8,
+}
+
+codec_structs! { Grown { added since 2, original } }
+
+#[derive(Debug, PartialEq)]
+enum Outer {
+    Pair(Grown, u8),
+}
+
+codec_enum! { Outer { 9 => (Outer::Pair(grown, added)) grown, added since 3; } }
+
+#[test]
+fn added_fields_are_encoded_only_from_their_version_on() {
+    let pair = |added, outer| Outer::Pair(Grown { added, original: 6 }, outer);
+    for (version, bytes, decoded) in [
+        (1_u8, vec![1_u8, 9, 6], pair(0, 0)),
+        (2, vec![2, 9, 5, 6], pair(5, 0)),
+        (3, vec![3, 9, 5, 6, 7], pair(5, 7)),
+    ] {
+        assert_eq!(Format { version, ..FORMAT }.encode(&pair(5, 7)), bytes);
+        let mut reader = Reader::new(&bytes[1..]);
+        reader.version = version;
+        assert_eq!(Outer::read(&mut reader, "field"), Ok(decoded));
+        assert_eq!(reader.finish(), Ok(()));
+    }
+}
+
+#[test]
+fn format_writes_only_versions_that_it_can_read() {
+    assert_eq!([0, 1, 256].map(|active| FORMAT.at(active).version), [1, 1, NEWEST_VERSION]);
+}

@@ -12,7 +12,10 @@ pub const MIN_LARGE_VALUE_BYTES: usize = 4 << 10;
 ///
 /// The type is not generic over its destination, so that each encoder is compiled only once.
 #[derive(Debug)]
-pub struct Writer<'a>(Sink<'a>);
+pub struct Writer<'a> {
+    sink: Sink<'a>,
+    version: u8,
+}
 
 #[derive(Debug)]
 enum Sink<'a> {
@@ -24,7 +27,7 @@ enum Sink<'a> {
 /// Returns the number of bytes that `write` produces, without copying or allocating.
 pub fn encoded_len(write: &dyn Fn(&mut Writer<'_>)) -> usize {
     let mut length = 0;
-    write(&mut Writer(Sink::Length(&mut length)));
+    write(&mut Writer { sink: Sink::Length(&mut length), version: 1 });
     length
 }
 
@@ -38,7 +41,7 @@ pub fn encode_to_vec(write: &dyn Fn(&mut Writer<'_>)) -> Vec<u8> {
 impl<'a> Writer<'a> {
     /// Creates a writer that appends to `buffer`.
     pub fn new(buffer: &'a mut Vec<u8>) -> Writer<'a> {
-        Writer(Sink::Buffer(buffer))
+        Writer { sink: Sink::Buffer(buffer), version: 1 }
     }
 
     /// Creates a writer that appends to `buffer`, but does not copy large values. Each [`Bytes`] of
@@ -47,14 +50,25 @@ impl<'a> Writer<'a> {
         buffer: &'a mut BytesMut,
         large_values: &'a mut Vec<Bytes>,
     ) -> Writer<'a> {
-        Writer(Sink::Split { buffer, large_values })
+        Writer { sink: Sink::Split { buffer, large_values }, version: 1 }
+    }
+
+    /// Returns the version of the enclosing [`Format`](crate::codec::Format), or 1 outside of one.
+    pub fn version(&self) -> u8 {
+        self.version
+    }
+
+    /// Writes a version byte, which applies to the rest of the output.
+    pub(crate) fn write_version(&mut self, version: u8) {
+        self.version = version;
+        self.write_byte(version);
     }
 
     /// Writes bytes without a length prefix.
     // Inlining gives the copies in `write_byte` and `write_fixed` a constant size.
     #[inline(always)]
     pub fn write_raw(&mut self, bytes: &[u8]) {
-        match &mut self.0 {
+        match &mut self.sink {
             Sink::Length(length) => **length += bytes.len(),
             Sink::Buffer(buffer) => buffer.extend_from_slice(bytes),
             Sink::Split { buffer, .. } => buffer.extend_from_slice(bytes),
@@ -95,7 +109,7 @@ impl<'a> Writer<'a> {
 
     pub(super) fn write_bytes(&mut self, bytes: &Bytes) {
         self.write_length(bytes.len());
-        match &mut self.0 {
+        match &mut self.sink {
             Sink::Split { large_values, .. } if bytes.len() >= MIN_LARGE_VALUE_BYTES => {
                 large_values.push(bytes.clone());
             }

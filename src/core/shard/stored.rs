@@ -109,7 +109,7 @@ pub(super) fn encode_internal_record(
 ) -> RowData {
     let bytes = encode_to_vec(&|writer| {
         writer.write_fixed(created.0);
-        writer.write_byte(format.version);
+        writer.write_version(format.version);
         write(writer);
     });
     RowData::new(modified.into(), Some(bytes.into()))
