@@ -56,6 +56,7 @@ use crate::launch::seeds::{
     ClusterSeed, PollOutcome, SEED_RETRY_INTERVAL, SEED_TIMEOUT, SeedPoller, WaitLog,
 };
 use crate::launch::token_discovery::UnopenedNode;
+use crate::raft::open::load_system_state;
 use crate::replica::local::{NodeResources, trim_log_archive_if_disk_is_full};
 use crate::replica::salvage::open_or_salvage_engine;
 use crate::service::Node;
@@ -196,8 +197,20 @@ fn open_node(
         Err(_) if !was_corrupt && engine_dir.has_found_corruption() => open()?,
         opened => opened?,
     };
+    check_protocol_version(&node)?;
     enrollment::check_tls_required_if_auth_enabled(&node)?;
     Ok(node)
+}
+
+/// Rejects a downgrade after finalization. This must precede the start of the Raft groups, which
+/// would skip the commands that they cannot decode, and treat newer rows as corrupt.
+fn check_protocol_version(node: &Node) -> Result<(), StartError> {
+    // An unreadable system state is reported when the groups are opened.
+    let Ok(Some(state)) = load_system_state(&node.local.store) else { return Ok(()) };
+    node.config.max_protocol_version.check_supports(state.version()).map_err(|error| StartError {
+        needs_operator: true,
+        ..StartError::new("cannot use the data directory", &error)
+    })
 }
 
 fn engine_error(error: EngineError) -> StartError {

@@ -59,6 +59,12 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("lint", "deny", "Check licenses, sources and the layering of crates", || {
         run_script("deny.sh bans licenses sources")
     }),
+    Step::new(
+        "lint",
+        "upgrade-patch",
+        "Check that the patch of the step `upgrade` applies",
+        || command("git apply --check tests/compatibility/next-version.patch").run(),
+    ),
     Step::new("lint", "workflows", "Check the GitHub workflows", || run_script("workflows.sh")),
     Step::new("lint", "clippy", "Lint all targets", || {
         // `--all-targets` leaves out the test targets that have `test = false`, even if they are
@@ -200,6 +206,10 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("extended", "large-values", "Store values of 8 MiB on the smallest nodes", || {
         slow_cluster_tests("large_values::").run_tests()
     }),
+    Step::new("extended", "upgrade", "Upgrade to a binary with other formats under load", || {
+        command(&format!("bash .ci/next-version.sh {CARGO_TEST}")).run_tests()
+    })
+    .timeout_minutes(60),
     Step::new("extended", "cluster-other", "Run all other ignored cluster tests", || {
         let others = format!("--skip {}", CLUSTER_TESTS_WITH_OWN_STEP.join(" --skip "));
         slow_cluster_tests(&others).run_tests()
@@ -273,7 +283,7 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [
 const TEST_FEATURES: [&str; 2] = ["testing", "test-util"];
 
 /// The ignored cluster tests that `cluster-other` leaves to other steps.
-const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 8] = [
+const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 9] = [
     "churn::",
     "differential::",
     "large_cluster::",
@@ -282,6 +292,7 @@ const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 8] = [
     "page::",
     "region_outage::",
     "rolling_restart::",
+    "upgrade::",
 ];
 
 /// The container tests that CI leaves out. It covers their subjects with processes or simulations.

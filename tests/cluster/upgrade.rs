@@ -1,16 +1,99 @@
-//! Tests of rolling upgrades. An old binary is simulated by capping a node at the previous protocol
-//! version, and a new one uses the test-only next version.
+//! Rolling upgrades from the binary under test to the *next binary*, which `.ci/next-version.sh`
+//! builds with `tests/compatibility/next-version.patch`.
 
 use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
 
-use coterie_core::cluster::compatibility::{NEXT_VERSION_VALUE, ProtocolVersion};
+use coterie_client::{Client, Level};
 use coterie_test_support::harness::{
     Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
+use tokio::runtime::Runtime;
+use tokio::task::JoinHandle;
 
+use crate::backups::run_expecting_success;
 use crate::identity::copy_directory;
 
-const OLD_PROTOCOL: &str = "--max-protocol-version=1";
+/// A value that the next binary treats as a new feature of strong keyspaces.
+const NEXT_VERSION_VALUE: &str = "requires the next protocol version";
+
+/// What the next binary logs when it has decoded one of its new fields.
+const NEW_COMMAND: &str = "decoded a new command";
+const NEW_MESSAGE: &str = "decoded a new message";
+const NEW_ROW: &str = "decoded a new row";
+
+const WRITERS: i64 = 4;
+
+fn next_binary() -> Option<PathBuf> {
+    Some(std::env::var_os("COTERIE_NEXT_BINARY").expect("COTERIE_NEXT_BINARY is set").into())
+}
+
+/// Clients that use both kinds of keyspace. None of their requests may fail.
+struct Load {
+    writers: Vec<JoinHandle<()>>,
+    progress: Arc<Progress>,
+    runtime: Runtime,
+}
+
+#[derive(Default)]
+struct Progress {
+    rounds: AtomicI64,
+    is_stopped: AtomicBool,
+}
+
+impl Load {
+    fn start(cluster: &Cluster) -> Load {
+        let runtime = Runtime::new().expect("a runtime");
+        let progress = Arc::new(Progress::default());
+        let nodes = cluster.nodes.iter().map(|node| node.spec.client_address.to_string());
+        let builder = Client::builder().nodes(nodes).timeout(WAIT_TIMEOUT);
+        let client = runtime.block_on(async { builder.connect() }).expect("a client");
+        let writers = (0..WRITERS)
+            .map(|writer| runtime.spawn(write_and_verify(client.clone(), writer, progress.clone())))
+            .collect();
+        Load { writers, progress, runtime }
+    }
+
+    fn wait_for_progress(&self) {
+        let target = self.progress.rounds.load(SeqCst) + 100;
+        wait_until("the clients make progress", WAIT_TIMEOUT, || {
+            assert!(!self.writers.iter().any(JoinHandle::is_finished), "a request has failed");
+            let rounds = self.progress.rounds.load(SeqCst);
+            if rounds >= target { Ok(()) } else { Err(rounds) }
+        });
+    }
+
+    fn stop_and_verify(self) {
+        self.progress.is_stopped.store(true, SeqCst);
+        for writer in self.writers {
+            self.runtime.block_on(writer).expect("no request fails, and no write is lost");
+        }
+    }
+}
+
+/// Writes new keys and increments a counter until it is stopped, and then reads all of its keys.
+async fn write_and_verify(client: Client, writer: i64, progress: Arc<Progress>) {
+    let quorum = client.keyspace("default");
+    let strong = client.keyspace("firm");
+    let mut keys = Vec::new();
+    while !progress.is_stopped.load(SeqCst) {
+        let key = format!("load-{writer}-{}", keys.len());
+        quorum.put(&key, key.clone()).idempotent(true).await.expect("a quorum write");
+        strong.put(&key, key.clone()).await.expect("a strong write");
+        assert!(quorum.get(&key).await.expect("a quorum read").is_some(), "{key} is missing");
+        keys.push(key);
+        let counted = strong.increment(format!("count-{writer}"), 1).await.expect("an increment");
+        assert_eq!(counted.total, keys.len() as i64, "each increment takes effect once");
+        progress.rounds.fetch_add(1, SeqCst);
+    }
+    for key in keys {
+        for read in [quorum.get(&key).level(Level::All).await, strong.get(&key).await] {
+            assert_eq!(read.expect("a read").expect(&key).bytes, key);
+        }
+    }
+}
 
 /// Waits until the upgrade line in a node's status contains `expected`.
 fn wait_for_upgrade_status(cluster: &Cluster, node: usize, expected: &str) {
@@ -23,8 +106,8 @@ fn wait_for_upgrade_status(cluster: &Cluster, node: usize, expected: &str) {
 
 /// Waits until every node reports that the newest protocol version is in use.
 fn wait_for_newest_protocol(cluster: &Cluster) {
-    let expected = format!("protocol {} is in use", ProtocolVersion::NEWEST);
-    (0..cluster.nodes.len()).for_each(|node| wait_for_upgrade_status(cluster, node, &expected));
+    let expected = "protocol 2 is in use";
+    (0..cluster.nodes.len()).for_each(|node| wait_for_upgrade_status(cluster, node, expected));
 }
 
 /// Checks that a node rejects the write that requires protocol version 2.
@@ -35,9 +118,9 @@ fn assert_next_version_is_inactive(node: &NodeProcess) {
     assert!(reply.status != 200 && is_explained, "{text}");
 }
 
-/// Restarts a node with `flags`. Writes through the other nodes while it is down, and reads through
-/// all nodes afterward.
-fn restart_and_check_availability(cluster: &mut Cluster, node: usize, flags: &[&str]) {
+/// Restarts a node with `binary`, or with the binary under test. Writes through the other nodes
+/// while it is down, and reads through all nodes afterward.
+fn restart_and_check_availability(cluster: &mut Cluster, node: usize, binary: Option<PathBuf>) {
     cluster.nodes[node].terminate();
     let others = cluster.nodes.iter().enumerate().filter(|(other, _)| *other != node);
     for (other, process) in others {
@@ -50,7 +133,7 @@ fn restart_and_check_availability(cluster: &mut Cluster, node: usize, flags: &[&
             });
         }
     }
-    cluster.nodes[node].spec.arguments = flags.iter().map(|flag| (*flag).to_owned()).collect();
+    cluster.nodes[node].spec.binary = binary;
     cluster.nodes[node].start();
     cluster.wait_until_formed();
     for other in &cluster.nodes {
@@ -60,20 +143,27 @@ fn restart_and_check_availability(cluster: &mut Cluster, node: usize, flags: &[&
 }
 
 #[test]
+#[ignore = "needs a second binary; run by cargo xtask extended --only upgrade"]
 fn rolling_upgrade_allows_downgrade_until_finalized() {
-    let mut cluster = Cluster::start_with(3, &["--partitions=8", OLD_PROTOCOL]);
-    let create = ["keyspace", "create", "firm", "--mode", "strong"];
-    assert_eq!(run_coterie_cli(&cluster.nodes[0], &create).0, 0);
+    let mut cluster = Cluster::start_with(3, &["--partitions=8", "--finalize=manual"]);
+    // The quota makes the nodes exchange the message that the next binary changes.
+    let create = "keyspace create firm --mode strong --shards 4 --quota 1GiB";
+    run_expecting_success(&cluster.nodes[0], create);
     cluster.nodes[0].put("/kv/first", "v").expect_status(200);
     cluster.nodes[0].put("/v1/kv/firm/first", "v").expect_status(200);
     wait_for_upgrade_status(&cluster, 0, "protocol 1 is in use");
-    assert_next_version_is_inactive(&cluster.nodes[0]);
-    // Until the upgrade is finalized (made irreversible), a node can be upgraded and then
-    // downgraded again.
-    restart_and_check_availability(&mut cluster, 2, &["--finalize=manual"]);
-    restart_and_check_availability(&mut cluster, 2, &[OLD_PROTOCOL]);
+    let load = Load::start(&cluster);
+    load.wait_for_progress();
+    // Until the upgrade is finalized, all nodes can be upgraded and then downgraded again.
+    for binary in [next_binary(), None] {
+        for node in 0..3 {
+            restart_and_check_availability(&mut cluster, node, binary.clone());
+            load.wait_for_progress();
+        }
+    }
     for node in 0..3 {
-        restart_and_check_availability(&mut cluster, node, &["--finalize=manual"]);
+        restart_and_check_availability(&mut cluster, node, next_binary());
+        load.wait_for_progress();
         // An upgraded node must not write log entries that an old binary could not replay.
         assert_next_version_is_inactive(&cluster.nodes[node]);
         if node == 0 {
@@ -89,6 +179,11 @@ fn rolling_upgrade_allows_downgrade_until_finalized() {
             );
         }
     }
+    for log in cluster.nodes.iter().map(NodeProcess::read_log) {
+        for line in [NEW_COMMAND, NEW_MESSAGE, NEW_ROW] {
+            assert!(!log.contains(line), "a node {line} before finalization");
+        }
+    }
     wait_for_upgrade_status(&cluster, 1, "run `coterie cluster finalize` to activate protocol 2");
     let (code, stdout, stderr) = run_coterie_cli(&cluster.nodes[1], &["cluster", "finalize"]);
     assert_eq!((code, stdout.as_str()), (0, "the cluster uses protocol version 2\n"), "{stderr}");
@@ -97,34 +192,63 @@ fn rolling_upgrade_allows_downgrade_until_finalized() {
         let reply = cluster.nodes[2].put("/v1/kv/firm/gated", NEXT_VERSION_VALUE);
         if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
     });
-    // After the upgrade is finalized (made irreversible), restart a node so that it supports only
-    // the previous protocol version. It must not serve requests, and must report the reason.
-    cluster.nodes[2].terminate();
-    cluster.nodes[2].spec.arguments = vec![OLD_PROTOCOL.to_owned()];
-    cluster.nodes[2].start();
-    wait_until("the old version does not serve", WAIT_TIMEOUT, || {
-        let ready = cluster.nodes[2].try_http_request("GET", "/readyz", &[], b"");
-        let ready = ready.map_err(|error| error.to_string())?;
-        let is_reported = ready.text().contains("the cluster uses protocol version 2");
-        if ready.status == 503 && is_reported { Ok(()) } else { Err(ready.text()) }
+    // A node reads the new rows when it starts.
+    for node in 0..3 {
+        load.wait_for_progress();
+        restart_and_check_availability(&mut cluster, node, next_binary());
+        wait_until("the node uses the new formats", WAIT_TIMEOUT, || {
+            let log = cluster.nodes[node].read_log();
+            let mut lines = [NEW_COMMAND, NEW_MESSAGE, NEW_ROW].into_iter();
+            lines.find(|line| !log.contains(*line)).map_or(Ok(()), Err)
+        });
+    }
+    // The old binary now reports why it cannot start, and leaves the data usable.
+    let node = &mut cluster.nodes[2];
+    node.terminate();
+    node.spec.binary = None;
+    assert_start_fails(node, "the cluster uses protocol version 2, but this binary");
+    node.spec.binary = next_binary();
+    node.start();
+    cluster.wait_until_formed();
+    load.wait_for_progress();
+    load.stop_and_verify();
+}
+
+fn assert_start_fails(node: &mut NodeProcess, reason: &str) {
+    node.start();
+    wait_until("the node exits with an error", WAIT_TIMEOUT, || {
+        node.exit_status().filter(|status| !status.success()).map(drop).ok_or("no failure")
     });
-    restart_and_check_availability(&mut cluster, 2, &[]);
+    node.kill();
+    assert!(node.read_log().contains(reason), "{}", node.read_log());
 }
 
 #[test]
+#[ignore = "needs a second binary; run by cargo xtask extended --only upgrade"]
 fn new_protocol_activates_after_last_node_upgrades() {
-    let mut cluster = Cluster::start_with(2, &["--partitions=8", OLD_PROTOCOL]);
+    let mut cluster = Cluster::start_with(2, &["--partitions=8"]);
+    // The flag makes the next binary act like the old one.
+    cluster.nodes[1].terminate();
+    cluster.nodes[1].spec.binary = next_binary();
+    cluster.nodes[1].spec.arguments.push("--max-protocol-version=1".to_owned());
+    cluster.nodes[1].start();
+    cluster.wait_until_formed();
     cluster.nodes[0].put("/kv/k", "v").expect_status(200);
     for node in 0..2 {
         cluster.nodes[node].terminate();
         cluster.nodes[node].spec.arguments.clear();
+        cluster.nodes[node].spec.binary = next_binary();
         cluster.nodes[node].start();
         cluster.wait_until_formed();
+        if node == 0 {
+            wait_for_upgrade_status(&cluster, 0, "waiting for n2 (supports protocol 1)");
+        }
     }
     wait_for_newest_protocol(&cluster);
 }
 
 #[test]
+#[ignore = "needs a second binary; run by cargo xtask extended --only upgrade"]
 fn old_node_that_missed_finalization_reports_version_error() {
     let mut cluster = Cluster::start_with(3, &["--partitions=8", "--finalize=manual"]);
     cluster.nodes[2].terminate();
@@ -133,13 +257,19 @@ fn old_node_that_missed_finalization_reports_version_error() {
     let data_dir = cluster.nodes[2].spec.data_dir.clone();
     let saved_dir = cluster.root.path().join("old");
     copy_directory(&data_dir, &saved_dir);
-    cluster.nodes[2].start();
+    for node in &mut cluster.nodes {
+        node.kill();
+        node.spec.binary = next_binary();
+        node.start();
+    }
     cluster.wait_until_formed();
+    wait_for_upgrade_status(&cluster, 0, "run `coterie cluster finalize`");
     assert_eq!(run_coterie_cli(&cluster.nodes[0], &["cluster", "finalize"]).0, 0);
+    wait_for_newest_protocol(&cluster);
     cluster.nodes[2].kill();
     std::fs::remove_dir_all(&data_dir).expect("removed");
     std::fs::rename(&saved_dir, &data_dir).expect("renamed");
-    cluster.nodes[2].spec.arguments = vec![OLD_PROTOCOL.to_owned()];
+    cluster.nodes[2].spec.binary = None;
     // Remove the node's seeds. Otherwise it would learn the cluster's protocol version from them at
     // startup.
     cluster.nodes[2].spec.seeds.clear();
@@ -174,16 +304,7 @@ fn prerelease_data_directory_is_rejected_and_left_unchanged() {
         fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
         fs::write(path, contents).expect("a file");
     }
-    let is_explained =
-        |text: &str| text.contains("pre-release build") && text.contains("export the keyspaces");
-
-    node.start();
-    wait_until("the node exits with an error", WAIT_TIMEOUT, || {
-        node.exit_status().filter(|status| !status.success()).map(drop).ok_or("no failure")
-    });
-    node.kill();
-    assert!(is_explained(&node.read_log()), "{}", node.read_log());
-
+    assert_start_fails(node, "written by a pre-release build; export the keyspaces");
     for (name, contents) in PRERELEASE_FILES {
         assert_eq!(fs::read(directory.join(name)).expect(name), contents, "{name}");
     }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use coterie_core::cluster::compatibility::{NEXT_VERSION_VALUE, ProtocolVersion};
+use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_proto::v1::Level;
 use coterie_test_support::harness::{WAIT_TIMEOUT, wait_until};
 use coterie_test_support::rng::SimRng;
@@ -48,16 +48,8 @@ fn rolling_upgrade_and_downgrade_lose_no_writes() {
         workers.wait_for_acknowledged_writes(WRITES, "after the rollout");
         workers.assert_no_violations("after the rollout");
     }
-    // Every node supports the next protocol version now, but its feature must not be available yet.
-    let put_gated_value = || compose.cluster.nodes[0].put("/v1/kv/firm/gated", NEXT_VERSION_VALUE);
-    let rejected = put_gated_value().text();
-    assert!(rejected.contains("requires protocol version"), "{rejected}");
     let finalized = compose.exec_coterie(2, &["cluster", "finalize"]);
     assert!(finalized.status.success(), "{finalized:?}");
-    wait_until("the new protocol's feature is available", WAIT_TIMEOUT, || {
-        let reply = put_gated_value();
-        if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
-    });
     workers.wait_for_acknowledged_writes(WRITES, "with the newest protocol");
     workers.stop();
     workers.assert_no_violations("at the end");

@@ -56,10 +56,6 @@ impl<'a> Operator<'a> {
     /// Starts a secure cluster on empty disks.
     pub(crate) fn bootstrap(&mut self) -> Result<()> {
         let cluster = self.cluster;
-        // The first protocol version stands in for an old binary, until the action `upgrade`.
-        for machine in &cluster.machines {
-            machine.configure("max-protocol-version", Some("1"));
-        }
         let first = &cluster.machines[0];
         first.configure("join-token", None);
         first.configure("join", None);

@@ -54,6 +54,8 @@ const SLOW_POLL_MESSAGE: &str = "a task blocked an async worker";
 pub struct NodeSpec {
     /// The node's name.
     pub name: String,
+    /// The binary to run instead of the one under test.
+    pub binary: Option<PathBuf>,
     /// The node's data directory.
     pub data_dir: PathBuf,
     /// The file that receives the node's stdout and stderr.
@@ -79,6 +81,7 @@ impl NodeSpec {
     pub fn new(root: &Path, name: &str, seeds: &[SocketAddr]) -> Self {
         NodeSpec {
             name: name.to_owned(),
+            binary: None,
             data_dir: root.join(name),
             log: root.join(format!("{name}.log")),
             client_address: free_address(),
@@ -92,7 +95,8 @@ impl NodeSpec {
 
     /// Builds the command that starts a node with this configuration.
     fn serve_command(&self) -> Command {
-        let mut argv = self.wrapper.iter().map(Path::new).chain([coterie_binary()]);
+        let binary = self.binary.as_deref().unwrap_or(coterie_binary());
+        let mut argv = self.wrapper.iter().map(Path::new).chain([binary]);
         let mut command = isolated_command(argv.next().expect("a program"));
         command.args(argv).args(["serve", "--name", &self.name, "--data-dir"]).arg(&self.data_dir);
         command.args(["--listen", &self.client_address.to_string()]);

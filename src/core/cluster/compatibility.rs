@@ -8,8 +8,7 @@
 //! Invariant: the active version never decreases, and only increases to a version that all members
 //! support.
 //!
-//! Tests need two versions to exercise an upgrade, so builds with the `testing` feature also
-//! support a test-only next version. See decision 0105 in `docs/decisions`.
+//! [`crate::codec`] describes how a format changes. See decision 0105 in `docs/decisions`.
 
 use std::fmt;
 
@@ -25,13 +24,7 @@ impl ProtocolVersion {
     pub(crate) const FIRST: ProtocolVersion = ProtocolVersion(1);
 
     /// The newest version that this binary supports.
-    #[cfg(not(any(test, feature = "testing")))]
-    pub const NEWEST: ProtocolVersion = ProtocolVersion::FIRST;
-
-    /// The newest version that this binary supports. This one exists only in test builds, and is
-    /// one above the newest real version. Its only feature is [`NEXT_VERSION_VALUE`].
-    #[cfg(any(test, feature = "testing"))]
-    pub const NEWEST: ProtocolVersion = ProtocolVersion(2);
+    pub const NEWEST: ProtocolVersion = ProtocolVersion(crate::codec::NEWEST_VERSION as u32);
 
     /// The oldest version that this binary supports: the one before the newest, if there is one.
     pub const OLDEST: ProtocolVersion = match ProtocolVersion::NEWEST {
@@ -47,11 +40,6 @@ impl ProtocolVersion {
         if active > self { Err(UnsupportedVersion { active, newest: self }) } else { Ok(()) }
     }
 }
-
-/// A value that a strong keyspace accepts in a put only once the test-only next protocol version is
-/// active. It lets tests observe whether an upgrade has taken effect.
-#[cfg(any(test, feature = "testing"))]
-pub const NEXT_VERSION_VALUE: &str = "requires the next protocol version";
 
 /// The cluster uses a newer protocol version than a node supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -116,8 +104,8 @@ mod tests {
 
     #[test]
     fn node_supports_versions_up_to_its_newest() {
-        let old = ProtocolVersion::OLDEST;
-        let new = ProtocolVersion::NEWEST;
+        let old = ProtocolVersion(1);
+        let new = ProtocolVersion(2);
         assert_eq!(old.check_supports(old), Ok(()));
         assert_eq!(new.check_supports(old), Ok(()));
         assert_eq!(old.check_supports(new), Err(UnsupportedVersion { active: new, newest: old }));

@@ -325,10 +325,6 @@ impl Action {
     /// that version is active.
     pub fn min_protocol_version(&self) -> ProtocolVersion {
         match self {
-            #[cfg(any(test, feature = "testing"))]
-            Action::Put(value) if value == crate::cluster::compatibility::NEXT_VERSION_VALUE => {
-                ProtocolVersion::NEWEST
-            }
             // There is no wildcard, so that the author of a new action must choose its version.
             Action::Put(_)
             | Action::Delete

@@ -6,11 +6,8 @@ use crate::cluster::elements;
 use crate::machine::Machine;
 use crate::operator::Operator;
 
-/// Restarts each node. The first time, this also upgrades the cluster to the next protocol version.
+/// Follows the steps of an upgrade, with the same binary.
 pub(super) fn upgrade(operator: &mut Operator) -> Result<()> {
-    for machine in &operator.cluster.machines {
-        machine.configure("max-protocol-version", None);
-    }
     operator.members.iter().try_for_each(|member| operator.restart(member))?;
     operator.run("cluster finalize").map(drop)
 }

@@ -241,13 +241,6 @@ fn default_ttl_needs_a_confirmed_time_but_does_not_change_the_fingerprint() {
 }
 
 #[test]
-fn only_the_test_value_requires_the_next_protocol_version() {
-    let required = |value: &'static str| Action::Put(value.into()).min_protocol_version();
-    assert_eq!(required("v"), ProtocolVersion::FIRST);
-    assert!(required(crate::cluster::compatibility::NEXT_VERSION_VALUE) > ProtocolVersion::OLDEST);
-}
-
-#[test]
 fn non_utf8_set_element_is_rejected() {
     let add = BTreeSet::from([Bytes::from_static(&[0xff])]);
     let command =
