@@ -17,7 +17,7 @@ fn prepare_node_with_faulty_clock() -> (Cluster, PathBuf) {
 }
 
 /// Prepares nodes whose clocks are `ahead_s` seconds ahead while the returned file exists.
-fn prepare_cluster_with_clock_jump(nodes: usize, ahead_s: i64) -> (Cluster, PathBuf) {
+pub(crate) fn prepare_cluster_with_clock_jump(nodes: usize, ahead_s: i64) -> (Cluster, PathBuf) {
     let mut cluster = Cluster::prepare(nodes, &["--partitions=4"]);
     let library = cluster.root.path().join("sick.so");
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/overview/sick.c");

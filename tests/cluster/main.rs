@@ -32,6 +32,7 @@ mod error_messages;
 mod events;
 mod expiry;
 mod failures;
+mod fixtures;
 mod floods;
 mod forming;
 mod growth;

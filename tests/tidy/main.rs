@@ -5,6 +5,7 @@
 //! checked by `deny.toml`, and the purity of the core by `src/core/clippy.toml`.
 
 mod cycles;
+mod formats;
 mod modules;
 mod rules;
 mod scanner;
@@ -62,6 +63,16 @@ fn no_import_cycle_spans_more_than_three_files() {
         found_cycles.len(),
         descriptions.join("\n")
     );
+}
+
+#[test]
+fn encodings_stay_compatible() {
+    formats::check_against_record("encodings.txt", &formats::list_encodings(&load_sources()));
+}
+
+#[test]
+fn protobuf_definitions_stay_compatible() {
+    formats::check_against_record("protobuf.txt", &formats::list_protobuf(&load_sources()));
 }
 
 #[test]

@@ -1,0 +1,183 @@
+//! Opens the data directories and restores the backups that each protocol version has written.
+//!
+//! `tests/compatibility/vN` has an archive for each engine, with and without encryption. Its
+//! `write.txt` has the commands that created the data, and `read.txt` has those that check it.
+//! Lowercase commands are for the CLI, and uppercase ones for the Redis protocol.
+//!
+//! `COTERIE_GOLDEN=update` creates the missing archives of the newest version. It never replaces one.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use coterie_core::cluster::compatibility::ProtocolVersion;
+use coterie_test_support::binary::coterie_command;
+use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_to_completion};
+
+use crate::clocks::prepare_cluster_with_clock_jump;
+use crate::encryption::write_key_file;
+
+/// The scripts run twice, with these prefixes in place of `@`. The first round is in the engine and
+/// in a full backup, and the second in the WAL and in an incremental backup.
+const ROUNDS: [&str; 2] = ["flushed-", "logged-"];
+
+/// Fixtures are created in the past, so that their TTLs, sessions and retention periods have already
+/// ended, and the results do not change as the fixtures age.
+const AGE_SECONDS: i64 = 3 * 365 * 86_400;
+
+const SERVE_ARGUMENTS: [&str; 7] = [
+    "--partitions=2",
+    "--replication-factor=1",
+    "--wal-segment-size=1MiB",
+    "--max-value-size=64KiB",
+    "--max-memtable-age=10m",
+    "--request-timeout=8s",
+    "--redis-databases=0=redis",
+];
+
+struct Fixture {
+    directory: PathBuf,
+    engine: &'static str,
+    is_encrypted: bool,
+}
+
+impl Fixture {
+    fn archive(&self) -> PathBuf {
+        let suffix = if self.is_encrypted { "-encrypted" } else { "" };
+        self.directory.join(format!("{}{suffix}.tar.gz", self.engine))
+    }
+
+    fn script(&self, name: &str, round: &str) -> Vec<String> {
+        let text = fs::read_to_string(self.directory.join(name)).expect(name);
+        let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+        lines.map(|line| line.replace('@', round)).collect()
+    }
+
+    fn start(&self, cluster: &mut Cluster) {
+        let mut arguments = Vec::from(SERVE_ARGUMENTS.map(str::to_owned));
+        arguments.push(format!("--engine={}", self.engine));
+        if self.is_encrypted {
+            arguments.push(write_key_file(cluster, '7'));
+            arguments.push(write_key_file(cluster, '8').replace("--encryption", "--backup"));
+        }
+        cluster.nodes[0].spec.arguments = arguments;
+        cluster.nodes[0].start();
+        cluster.wait_until_formed();
+    }
+
+    fn create(&self) {
+        let (mut cluster, clock_switch) = prepare_cluster_with_clock_jump(1, -AGE_SECONDS);
+        fs::write(clock_switch, "").expect("a file");
+        let backups = cluster.root.path().join("backups");
+        fs::create_dir(&backups).expect("a directory");
+        for round in ROUNDS {
+            self.start(&mut cluster);
+            let node = &mut cluster.nodes[0];
+            for command in self.script("write.txt", round) {
+                run(node, &command);
+            }
+            if round == ROUNDS[0] {
+                run(node, &format!("backup create {}", backups.display()));
+                assert!(node.terminate().success());
+            } else {
+                run(node, &format!("backup create {} --incremental", backups.display()));
+                node.kill();
+            }
+        }
+        self.run_tar("-czf", &cluster);
+    }
+
+    fn check(&self) {
+        let mut cluster = Cluster::prepare(1, &[]);
+        self.run_tar("-xozf", &cluster);
+        self.start(&mut cluster);
+        self.check_data(&cluster.nodes[0], "data directory");
+        // A node that has salvaged or rebuilt something did not understand it.
+        let log = cluster.nodes[0].read_log();
+        assert!(!log.contains("corrupt"), "{log}");
+
+        cluster.nodes[0].kill();
+        fs::remove_dir_all(&cluster.nodes[0].spec.data_dir).expect("removed");
+        self.start(&mut cluster);
+        let backups = cluster.root.path().join("backups");
+        for flag in ["--overwrite", "--users"] {
+            run(&cluster.nodes[0], &format!("restore {} {flag}", backups.display()));
+        }
+        self.check_data(&cluster.nodes[0], "backup");
+    }
+
+    fn check_data(&self, node: &NodeProcess, source: &str) {
+        let mut failures = Vec::new();
+        for line in ROUNDS.iter().flat_map(|round| self.script("read.txt", round)) {
+            let exact = line.split_once(" => ");
+            let (command, expected) = exact.or(line.split_once(" ~> ")).expect(&line);
+            let output = run(node, command);
+            let has_words = expected.split(' ').all(|word| output.contains(word));
+            if !has_words || (exact.is_some() && output != expected) {
+                failures.push(format!("{line}, but got {output}"));
+            }
+        }
+        assert!(failures.is_empty(), "the {source} in {}: {failures:#?}", self.archive().display());
+    }
+
+    fn run_tar(&self, flags: &str, cluster: &Cluster) {
+        let mut tar = Command::new("tar");
+        tar.arg(flags).arg(self.archive()).args(["n1", "backups"]).current_dir(cluster.root.path());
+        assert!(tar.status().expect("tar is installed").success(), "{tar:?}");
+    }
+}
+
+/// Runs a command that must succeed. Returns its output on one line, without RESP's length prefixes.
+fn run(node: &NodeProcess, command: &str) -> String {
+    if command.starts_with(char::is_lowercase) {
+        let mut cli = coterie_command();
+        // The environment gives the client the same clock as the node.
+        cli.envs(node.spec.environment.clone());
+        cli.args(["--node", &node.spec.client_address.to_string()]).args(command.split(' '));
+        let (code, output, error) = run_to_completion(&mut cli, b"");
+        assert_eq!(code, 0, "{command}: {error}");
+        return output.split_whitespace().collect::<Vec<_>>().join(" ");
+    }
+    let mut socket = TcpStream::connect(node.spec.client_address).expect("the node listens");
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a socket");
+    socket.write_all(format!("{command}\r\nQUIT\r\n").as_bytes()).expect("sent");
+    let mut replies = String::new();
+    socket.read_to_string(&mut replies).expect(command);
+    assert!(!replies.starts_with('-'), "{command}: {replies}");
+    let lines = replies.strip_suffix("+OK\r\n").expect(command).lines();
+    lines.filter(|line| !line.starts_with(['$', '*'])).collect::<Vec<_>>().join(" ")
+}
+
+fn check_all_versions(engine: &'static str, is_encrypted: bool) {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility");
+    let is_updating = std::env::var("COTERIE_GOLDEN").is_ok_and(|value| value == "update");
+    for version in 1..=ProtocolVersion::NEWEST.0 {
+        let fixture = Fixture { directory: root.join(format!("v{version}")), engine, is_encrypted };
+        if is_updating && version == ProtocolVersion::NEWEST.0 && !fixture.archive().exists() {
+            fixture.create();
+        }
+        fixture.check();
+    }
+}
+
+#[test]
+fn sled_fixtures_are_readable() {
+    check_all_versions("sled", false);
+}
+
+#[test]
+fn encrypted_sled_fixtures_are_readable() {
+    check_all_versions("sled", true);
+}
+
+#[test]
+fn lsm_fixtures_are_readable() {
+    check_all_versions("lsm", false);
+}
+
+#[test]
+fn encrypted_lsm_fixtures_are_readable() {
+    check_all_versions("lsm", true);
+}
