@@ -11,7 +11,7 @@ packages=target/packages
 
 binary=${COTERIE_DIST_BINARY:-}
 if [ -z "$binary" ]; then
-    cargo build --locked --profile dist --package coterie --bin coterie
+    cargo build --locked --profile dist --package coterie-server --bin coterie
     binary="${CARGO_TARGET_DIR:-target}/dist/coterie"
 fi
 read -r _ version _ < <("$binary" --version)
@@ -48,7 +48,7 @@ tar --create --gzip --file "$packages/$name.tar.gz" --sort=name --owner=0 --grou
     --directory "$stage" --transform "s|^|$name/|" bin lib share
 
 use_cargo_tool cargo-deb 3.8.0
-cargo deb --package coterie --no-build --no-strip --deb-revision "${1:-1}" --output "$packages/"
+cargo deb --package coterie-server --no-build --no-strip --deb-revision "${1:-1}" --output "$packages/"
 
 cd "$packages"
 sha256sum -- *.deb *.tar.gz | tee SHA256SUMS

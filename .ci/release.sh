@@ -7,7 +7,7 @@ unset XTASK_SKIP_FILE
 
 packages=$PWD/target/packages
 mkdir -p "$packages"
-package_id=$(cargo pkgid --package coterie)
+package_id=$(cargo pkgid --package coterie-server)
 version=${package_id##*[#@]}
 
 case "$1" in

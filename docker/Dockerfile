@@ -7,7 +7,7 @@ RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev \
 COPY . .
 # Shown by `coterie --version`.
 ARG COTERIE_COMMIT
-RUN cargo build --profile dist --locked --package coterie --bin coterie && mkdir /data
+RUN cargo build --profile dist --locked --package coterie-server --bin coterie && mkdir /data
 
 FROM gcr.io/distroless/cc-debian12:nonroot
 COPY --from=build /src/target/dist/coterie /usr/local/bin/coterie

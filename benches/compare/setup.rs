@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn versions_of_all_products_are_parsed() {
-        assert_eq!(parse_version("coterie 0.1.0 (9bdff1c3)\n"), "0.1.0 (9bdff1c3)");
+        assert_eq!(parse_version("coterie 0.1.0-rc.1 (9bdff1c3)\n"), "0.1.0-rc.1 (9bdff1c3)");
         assert_eq!(parse_version("etcd Version: 3.4.23\nGit SHA: none\n"), "3.4.23");
         assert_eq!(parse_version("Valkey server v=9.1.0 sha=30d80890:0 bits=64\n"), "9.1.0");
     }

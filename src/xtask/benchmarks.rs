@@ -14,7 +14,8 @@ const BENCHMARKS: [&str; 7] =
 /// Builds the server and the benchmarks without test features, and returns their directory.
 pub(crate) fn build_release() -> Result<PathBuf> {
     // `cargo bench` and `--workspace` are not used, because they could enable test features.
-    command("cargo build --locked --release --package coterie --package coterie-bench").run()?;
+    command("cargo build --locked --release --package coterie-server --package coterie-bench")
+        .run()?;
     let target = env::var_os("CARGO_TARGET_DIR").map_or(PathBuf::from("target"), PathBuf::from);
     Ok(target.join("release"))
 }

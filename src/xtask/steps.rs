@@ -275,7 +275,7 @@ const GROUPS_OUTSIDE_CI: [&str; 4] = ["extended", "dist", "release", "publish"];
 const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [
     ("coterie-client", &["sled", "lsm-tree", "chitchat", "clap", "rcgen", "zstd"]),
     ("coterie-core", &["tokio", "async-std", "smol", "async-executor", "futures-executor"]),
-    ("coterie", &["coterie-test-support", "proptest", "raft"]),
+    ("coterie-server", &["coterie-test-support", "proptest", "raft"]),
     ("coterie-bench", &["coterie-test-support"]),
 ];
 
@@ -339,7 +339,7 @@ fn check_dependencies() -> Result<()> {
         }
         println!("{package} consists of {} crates", names.len());
     }
-    let duplicates = tree("-p coterie --duplicates --depth 0")?;
+    let duplicates = tree("-p coterie-server --duplicates --depth 0")?;
     let duplicates: BTreeSet<&str> = duplicates.lines().filter(|line| !line.is_empty()).collect();
     println!("{} versions of crates that appear more than once in the tree:", duplicates.len());
     duplicates.iter().for_each(|line| println!("  {line}"));
