@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # Runs the README's two Cargo commands in an empty target directory, and prints their durations.
+# It must also work on macOS, which has Bash 3.2 and no GNU tools.
 source "$(dirname "$0")/lib.sh"
 
 without_docker=${COTERIE_CI_WITHOUT_DOCKER-}
 # Use the defaults that a new user gets.
-unset "${!COTERIE_@}" "${!CARGO_PROFILE_@}" CARGO_INCREMENTAL PROPTEST_RNG_SEED _RJEM_MALLOC_CONF
+unset ${!COTERIE_@} ${!CARGO_PROFILE_@} CARGO_INCREMENTAL PROPTEST_RNG_SEED _RJEM_MALLOC_CONF
 export CARGO_TARGET_DIR="$dir/target"
 cargo fetch --locked
 

@@ -95,8 +95,8 @@ pub(crate) fn try_write_stdout(bytes: &[u8]) -> Result<bool> {
 /// How long a write of log or diagnostic output waits for a stalled reader, such as a pager, before
 /// the output is dropped.
 const READER_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
-/// The number of bytes that a writable pipe accepts without blocking (`PIPE_BUF` on Linux).
-const CHUNK_BYTES: usize = 4096;
+/// The number of bytes that a writable pipe accepts without blocking.
+const CHUNK_BYTES: usize = libc::PIPE_BUF;
 
 /// Writes a diagnostic line to stderr.
 pub(crate) fn print_diagnostic(text: impl Display) {

@@ -400,6 +400,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "the machine's memory is read from /proc")]
     fn memory_limit_above_machine_memory_causes_warning() {
         let warnings = load_config_from_args("--memory 100TiB").expect("loads").warnings;
         assert!(warnings[0].contains("but this process is limited to"), "{warnings:?}");

@@ -299,6 +299,7 @@ fn rotated_file_is_recreated_with_complete_lines() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
 async fn full_disk_is_reported_without_blocking() {
     let env: Arc<dyn Env> = Arc::new(SystemEnv::new());
     let log = AuditLog::open(Path::new("/dev/full"), "n1", &env).expect("open");
