@@ -86,6 +86,11 @@ iproute) install_debian ip iproute2 ;;
 nftables) install_debian nft nftables ;;
 systemd) install_debian systemd-analyze systemd ;;
 debootstrap) install_debian debootstrap debootstrap debian-archive-keyring ;;
+lintian) install_debian lintian --no-install-recommends lintian ;;
+qemu)
+    install_debian qemu-aarch64 --no-install-recommends qemu-user
+    install_debian /usr/aarch64-linux-gnu/lib/ld-linux-aarch64.so.1 libc6-arm64-cross
+    ;;
 chromium) install_debian chromedriver --no-install-recommends chromium chromium-driver ;;
 compose) docker compose version >/dev/null 2>&1 || install_debian docker-compose docker-compose ;;
 readme)

@@ -50,12 +50,37 @@ use_conda_tools() {
     PATH="$dir/conda/bin:$PATH"
 }
 
-# use_cargo_tool TOOL VERSION: unless the tool is installed, builds it in target/tools.
+# use_cargo_tool TOOL VERSION [OPTION...]: unless the tool is installed, builds it in target/tools.
 use_cargo_tool() {
     PATH="$PATH:$PWD/target/tools/bin"
     hash "$1" 2>/dev/null ||
         CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false \
-            cargo install --locked --debug --root target/tools "$1@$2"
+            cargo install --locked --debug --root target/tools "$1@$2" "${@:3}"
+}
+
+# use_venv DIRECTORY: creates a Python environment, and puts its commands first in PATH.
+use_venv() {
+    require venv
+    python3 -m venv "$1"
+    PATH="$1/bin:$PATH"
+}
+
+# Installs cargo-zigbuild, which compiles C and links for other platforms and glibc versions. Its
+# path is fixed, because Cargo rebuilds everything when the linker changes.
+use_zig() {
+    use_venv "$PWD/target/zig"
+    pip install -q --no-compile cargo-zigbuild==0.24.1 ziglang==0.17.1
+}
+
+# The oldest glibc that release binaries run on. The Debian metadata in Cargo.toml repeats it.
+min_glibc=2.28
+
+# check_glibc_version BINARY: fails if the binary needs a newer glibc than `$min_glibc`.
+check_glibc_version() {
+    local needed
+    needed=$(readelf --version-info "$1" | grep -oP 'GLIBC_\K[0-9.]+' | sort -V | tail -n 1)
+    echo "$1 needs glibc $needed, and may need at most $min_glibc"
+    printf '%s\n' "$needed" "$min_glibc" | sort -VC
 }
 
 # The binary from the test build. `cargo run` would rebuild it with different features.

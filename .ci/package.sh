@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
 # Follows docs/how-to/deploy.md on three new Debian machines, which are containers that boot
 # systemd and have no Rust toolchain. Then upgrades, removes and reinstalls the package.
+#
+# It packages the test build. With --built, it uses the files in target/packages instead.
 source "$(dirname "$0")/lib.sh"
 
-require docker root debootstrap
+require docker root debootstrap lintian
 project=coterie-install-$$
 nodes=(1 2 3)
 
@@ -31,16 +33,17 @@ has_data() {
     [ "$(cli "$1" get color --level all)" = green ] && [ "$(cli "$1" get -k orders 42)" = paid ]
 }
 
-# Two revisions of the package, so that the second one is an upgrade.
+[ "${1-}" = --built ] || COTERIE_DIST_BINARY=${COTERIE_DIST_BINARY:-$coterie} bash .ci/dist.sh packages
+lintian --allow-root --fail-on error target/packages/*.deb
 mkdir "$dir/packages"
-for revision in 1 2; do
-    COTERIE_DIST_BINARY=${COTERIE_DIST_BINARY:-$coterie} bash .ci/dist.sh "$revision"
-    (cd target/packages && sha256sum --check SHA256SUMS)
-    cp target/packages/*.deb "$dir/packages/$revision.deb"
-done
-cp target/packages/*.tar.gz "$dir/packages/coterie.tar.gz"
+cp target/packages/*-linux.tar.gz "$dir/packages/coterie.tar.gz"
+cp target/packages/*.deb "$dir/packages/1.deb"
+# The upgrade is revision 2 of the final release, which APT must sort after a release candidate.
+dpkg-deb --raw-extract "$dir/packages/1.deb" "$dir/upgrade"
+sed -i -E 's/^(Version: [0-9.]+).*/\1-2/' "$dir/upgrade/DEBIAN/control"
+dpkg-deb -Znone --build "$dir/upgrade" "$dir/packages/2.deb"
 
-# The binary needs a C library that is at least as new as this machine's.
+# The test build needs a C library that is at least as new as this machine's.
 debootstrap --variant=minbase --include=systemd,dbus,man-db,adduser \
     "${COTERIE_DEBIAN_SUITE:-bookworm}" "$dir/root" ${COTERIE_DEBIAN_MIRROR:+"$COTERIE_DEBIAN_MIRROR"} >"$dir/log" ||
     { tail "$dir/log"; exit 1; }

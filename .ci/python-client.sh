@@ -3,9 +3,7 @@
 # and the chat against real nodes. Arguments are passed to pytest.
 source "$(dirname "$0")/lib.sh"
 
-require venv
-python3 -m venv "$dir/env"
-PATH="$dir/env/bin:$PATH"
+use_venv "$dir/env"
 COTERIE_TEST_BINARY=$(realpath "$coterie")
 export COTERIE_TEST_BINARY COTERIE_TEST_PORT="$port" PYTHONDONTWRITEBYTECODE=1 RUFF_NO_CACHE=true
 

@@ -1,5 +1,8 @@
 # Builds Coterie from source into an image that has no shell and runs as a non-root user.
 #   docker build -f docker/Dockerfile --build-arg COTERIE_COMMIT=$(git rev-parse HEAD) -t coterie .
+ARG BASE_IMAGE=gcr.io/distroless/cc-debian12:nonroot
+
+# `cargo xtask dist` replaces this stage, up to the next empty line, with the packaged files.
 FROM rust:1-slim-bookworm AS build
 WORKDIR /src
 RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev \
@@ -7,12 +10,13 @@ RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev \
 COPY . .
 # Shown by `coterie --version`.
 ARG COTERIE_COMMIT
-RUN cargo build --profile dist --locked --package coterie-server --bin coterie && mkdir /data
+RUN cargo build --profile dist --locked --package coterie-server --bin coterie \
+    && mkdir -p /data /out/doc/coterie && cp target/dist/coterie /out/ \
+    && cp LICENSE /out/doc/coterie/ && cp src/redis-engine/lua/LICENSE /out/doc/coterie/LICENSE.lua
 
-FROM gcr.io/distroless/cc-debian12:nonroot
-COPY --from=build /src/target/dist/coterie /usr/local/bin/coterie
-COPY LICENSE /usr/share/doc/coterie/LICENSE
-COPY src/redis-engine/lua/LICENSE /usr/share/doc/coterie/LICENSE.lua
+FROM $BASE_IMAGE
+COPY --from=build /out/coterie /usr/local/bin/coterie
+COPY --from=build /out/doc /usr/share/doc
 # A new volume inherits the owner of the directory that it is mounted on.
 COPY --from=build --chown=65532:65532 /data /data
 VOLUME /data

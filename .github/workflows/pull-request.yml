@@ -5,6 +5,7 @@ on:
   pull_request:
   push:
     branches: [main]
+  workflow_call:
 
 permissions:
   contents: read
@@ -22,3 +23,11 @@ jobs:
       - uses: ./.github/actions/setup
       # As root, so that no step is skipped: some install packages or mount file systems.
       - run: sudo --preserve-env env "PATH=$PATH" bash .ci/run --keep-going
+
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      # The README's two commands, with the open file limit of a Mac's terminal.
+      - run: ulimit -Sn 256 && COTERIE_CI_WITHOUT_DOCKER=1 bash .ci/quick-start.sh

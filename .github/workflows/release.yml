@@ -1,4 +1,5 @@
-# Builds the files of a tagged release, and attaches them to a draft. See docs/internals/releasing.md.
+# Tests a tagged release, builds its files, and attaches them to a draft.
+# See docs/internals/releasing.md.
 name: Release
 
 on:
@@ -9,34 +10,42 @@ permissions:
   contents: read
 
 jobs:
+  tests:
+    uses: ./.github/workflows/pull-request.yml
+
   packages:
-    name: Packages and image (${{ matrix.runner }})
-    # The oldest available Ubuntu, so that the binary also runs with the C library of Debian 12.
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 120
+    timeout-minutes: 180
     strategy:
       matrix:
-        runner: [ubuntu-22.04, ubuntu-22.04-arm]
+        include:
+          - runner: ubuntu-24.04
+            steps: dist
+          # The other files do not depend on the architecture.
+          - runner: ubuntu-24.04-arm
+            steps: packages,image,install-packages
     steps:
       - uses: actions/checkout@v4
-      - run: cargo xtask dist
-      - run: cargo xtask release --only image
+      - uses: ./.github/actions/setup
+      - if: runner.arch == 'ARM64'
+        run: cargo test --locked
+      # As root, so that the packages are also installed.
+      - run: sudo --preserve-env env "PATH=$PATH" cargo xtask dist --only ${{ matrix.steps }}
+        env:
+          COTERIE_MAINTAINER: ${{ vars.COTERIE_MAINTAINER }}
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.runner }}
           path: target/packages/coterie*
 
   draft:
-    name: Crates, chart, book and draft
-    needs: packages
+    needs: [tests, packages]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
       contents: write
     steps:
       - uses: actions/checkout@v4
-      - uses: ./.github/actions/setup
-      - run: cargo xtask release --skip image
       - uses: actions/download-artifact@v4
         with:
           path: target/packages

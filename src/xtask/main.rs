@@ -41,7 +41,6 @@ fn run(task: Task) -> Result<()> {
         Task::Extended { options, seed } => runner::run("extended", &options, seed),
         Task::Soak(options) => soak::run(&options),
         Task::Dist(options) => runner::run("dist", &options, None),
-        Task::Release(options) => runner::run("release", &options, None),
         Task::Publish(options) => runner::run("publish", &options, None),
         Task::Step { name } => {
             STEPS.iter().filter(|step| step.name == name).try_for_each(|step| (step.run)())

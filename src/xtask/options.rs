@@ -26,6 +26,8 @@ Environment:
   COTERIE_CRASH_ROUNDS       Rounds of each crash test: medium, full or a number
   COTERIE_FUZZ_SECONDS       Duration of each fuzz target [default: 15]
   COTERIE_DIST_BINARY        Package this binary instead of building one
+  COTERIE_BASE_IMAGE         Build the image on this base [default: see docker/Dockerfile]
+  COTERIE_MAINTAINER         Maintainer of the Debian package [default: the commit's author]
   COTERIE_CI_WITHOUT_DOCKER  Set to 1 to skip the container tests
 
 Example:
@@ -51,10 +53,8 @@ pub(crate) enum Task {
     },
     /// Run all workloads, operator actions and faults together (requires root).
     Soak(SoakOptions),
-    /// Build the tarball and the Debian package in target/packages.
+    /// Build all release files in target/packages, and install and start them.
     Dist(StepOptions),
-    /// Build the other release files: the crates, the image, the Helm chart and the book.
-    Release(StepOptions),
     /// Attach the files in target/packages to a draft release on GitHub.
     Publish(StepOptions),
     /// Run one step in this process. The runner starts its child processes with this command.
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn steps_are_selected_by_name_and_group() {
-        let commands = ["ci", "extended", "dist", "release", "publish"];
+        let commands = ["ci", "extended", "dist", "publish"];
         let all: Vec<&str> = commands.iter().flat_map(|command| select(command, "")).collect();
         assert_eq!(all, STEPS.iter().map(|step| step.name).collect::<Vec<_>>());
         assert_eq!(select("ci", "--only lint"), select("lint", ""));

@@ -247,29 +247,45 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("extended", "kubernetes", "Operate the Helm chart on Kubernetes under load", || {
         run_script_with_binary("kubernetes.sh")
     }),
+    Step::new("extended", "macos-check", "Type-check the server and all tests for macOS", || {
+        run_script("cross.sh macos")
+    }),
+    Step::new("extended", "arm64", "Run an emulated arm64 node in an x86-64 cluster", || {
+        run_script_with_binary("cross.sh arm64")
+    })
+    .timeout_minutes(60),
     Step::new("extended", "quick-start", "Time `cargo run` and `cargo test` from scratch", || {
         run_script("quick-start.sh")
     })
     .timeout_minutes(60),
     Step::new("dist", "packages", "Build the tarball and the Debian package", || {
-        run_script("dist.sh")
+        run_script("dist.sh packages")
     })
     .timeout_minutes(120),
-    Step::new("release", "crates", "Package the client crates, and build them", || {
+    Step::new("dist", "crates", "Package the client crates, and build them", || {
         command("cargo package --locked -p coterie-primitives -p coterie-proto -p coterie-client")
             .run()
     }),
-    Step::new("release", "image", "Build the container image", || run_script("release.sh image"))
-        .timeout_minutes(120),
-    Step::new("release", "chart", "Package the Helm chart", || run_script("release.sh chart")),
-    Step::new("release", "book-archive", "Package the book", || run_script("release.sh book")),
+    Step::new("dist", "image", "Build and start the image", || run_script("dist.sh image")),
+    Step::new("dist", "wheel", "Build the Python wheel, and use it with the tarball", || {
+        run_script("dist.sh wheel")
+    }),
+    Step::new("dist", "chart", "Package the Helm chart", || run_script("dist.sh chart")),
+    Step::new("dist", "book-archive", "Package the book", || run_script("dist.sh book")),
+    Step::new("dist", "checksums", "Write SHA256SUMS", || run_script("dist.sh checksums")),
+    Step::new("dist", "install-packages", "Install the Debian package and the tarball", || {
+        run_script("package.sh --built")
+    }),
+    Step::new("dist", "install-chart", "Install the packaged chart on Kubernetes", || {
+        run_script("dist.sh install-chart")
+    }),
     Step::new("publish", "draft", "Attach target/packages to a draft release on GitHub", || {
-        run_script("release.sh draft")
+        run_script("dist.sh draft")
     }),
 ];
 
 /// The groups that `cargo xtask ci` leaves out. Each runs only through the command of its name.
-const GROUPS_OUTSIDE_CI: [&str; 4] = ["extended", "dist", "release", "publish"];
+const GROUPS_OUTSIDE_CI: [&str; 3] = ["extended", "dist", "publish"];
 
 /// The crates that each package must not depend on, even indirectly, outside its tests.
 const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [

@@ -6,6 +6,7 @@ every acknowledged write must still be readable.
 
 import argparse
 import json
+import os
 import secrets
 import subprocess
 import time
@@ -16,7 +17,7 @@ from commands import create, run, wait_until
 from images import import_image
 from load import KEYSPACES, Client, Load
 
-CHART = "docker/helm/coterie"
+CHART = os.environ.get("COTERIE_CHART", "docker/helm/coterie")
 VALUES = {
     "image": {"repository": "localhost/coterie", "tag": "old", "pullPolicy": "Never"},
     "resources": {"requests": {"cpu": "100m", "memory": "256Mi"}},
