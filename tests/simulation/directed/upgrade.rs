@@ -29,7 +29,7 @@ async fn check_active_version(cluster: &SimCluster, expected: ProtocolVersion) {
         let node = cluster.session(machine).expect("node is running").node;
         let put = || node.put(Key::from("k"), Bytes::from("v"), strong_options());
         retry(cluster, put).await.expect("all replicas are up");
-        let state = node.cluster().system_state().expect("the node is ready");
+        let state = node.cluster.system_state().expect("the node is ready");
         assert_eq!(state.version(), expected, "node {machine}");
     }
 }
