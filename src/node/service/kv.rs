@@ -201,11 +201,13 @@ fn retry_read<'a>(
         let Ok(_slot) = memory.waiting_reads.acquire(user, MAX_WAITING_READS) else {
             return Err(error);
         };
-        let _permit = tokio::select! { biased;
-            permit = memory.retried_reads.acquire(user) => permit,
-            () = env.sleep_until(last_start) => return Err(error),
-        };
         while env.now() < last_start {
+            // Each attempt queues again, so that reads that keep failing cannot block the others.
+            // The permit also covers the delay, which limits the rate of failed attempts.
+            let _permit = tokio::select! { biased;
+                () = env.sleep_until(last_start) => break,
+                permit = memory.retried_reads.acquire(user) => permit,
+            };
             admitted.timeout = deadline.since(env.now());
             match coordinate(&admitted, request).await {
                 Err(error) if is_rejected_read(request, &error) => {}
