@@ -379,7 +379,14 @@ fn send_reads(node: &NodeProcess, keys: &str) {
         assert!(client.pipeline(command) != "closed", "{command}");
     }
     for path in ["/v1/kv/data/4", "/v1/kv/data"] {
-        let status = node.get(path).status;
-        assert!(matches!(status, 200 | 413 | 429 | 503 | 504), "{path}: {status}");
+        // A read may wait for memory for longer than the harness's HTTP client allows.
+        let mut http = RespConnection::open(node.spec.client_address);
+        http.0.get_ref().set_read_timeout(Some(4 * WAIT_TIMEOUT)).expect("an open socket");
+        let request = format!("GET {path} HTTP/1.0\r\naccept: application/octet-stream\r\n\r\n");
+        http.send(request.as_bytes());
+        let mut response = Vec::new();
+        http.0.read_to_end(&mut response).expect("a response");
+        let status = String::from_utf8_lossy(&response["HTTP/1.0 ".len()..][..3]);
+        assert!(matches!(&*status, "200" | "413" | "429" | "503" | "504"), "{path}: {status}");
     }
 }
