@@ -220,6 +220,7 @@ impl OwnershipCheckedReplica {
         floor: Timestamp,
     ) -> Result<(), RejectReason> {
         plant!(RolledBackRowsServed, return Ok(()));
+        plant!(OutdatedRowsKept, return Ok(()));
         if self.fence.may_be_raised() {
             return Ok(());
         }
