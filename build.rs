@@ -56,6 +56,7 @@ const JSON_RULES: [(&str, &str, FieldFilter); 5] = [
             || field.is_map()
             || field.kind().as_enum().is_some()
             || matches!(field.name(), "key" | "key_bytes" | "unseen")
+            || short_name(field) == "NodeReport.history"
     }),
 ];
 
