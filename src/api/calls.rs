@@ -312,7 +312,7 @@ impl KeyCall for v1::UpdateRequest {
     fn respond(call: ExecutedCall<'_>) -> Result<Self::Response, Status> {
         let KeyFields { key, key_bytes } = call.key;
         let Reply { field_results, count, receipt, .. } = call.reply;
-        let size = if field_results.is_empty() { count.unsigned_abs() } else { 0 };
+        let size = count.unsigned_abs();
         let results = field_results.to_proto();
         Ok(v1::UpdateResponse { key, key_bytes, size, results, receipt: Some(receipt.to_proto()) })
     }
