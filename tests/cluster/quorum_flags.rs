@@ -48,7 +48,7 @@ fn flags_set_the_quorums_and_config_shows_those_in_effect() {
         ("keyspace alter default --write-quorum 2 --read-level all", "R=all W=2"),
         ("config show write-quorum", "2 (started with 3)"),
         ("config show read-quorum", "all (started with 2)"),
-        ("status -o json", "\"read_quorum\": \"all\""),
+        ("status -o json", "\"read_default\": \"all\""),
         ("bench -n 2 -r 1 -w 2 --keys 5 --operations 5 --warmup 0s -c 1", "errors: 0"),
     ] {
         let output = run(&cluster.nodes[0], line);
