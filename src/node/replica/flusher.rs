@@ -155,7 +155,7 @@ impl LocalNode {
         if self.health.is_failed() {
             return;
         }
-        if self.store.unflushed_bytes() > 0 {
+        if self.store.unflushed_bytes() > 0 || self.store.has_unflushed_keyspace_drop() {
             // Each call flushes one memtable. Call it twice, because an immutable memtable may be
             // waiting for its flush in addition to the active one.
             let deadline = self.env.now() + MAX_SHUTDOWN_FLUSH_TIME;
