@@ -48,7 +48,8 @@ const PAGE_BYTES: u32 = 256 << 10;
 
 /// The size of each key range whose digest is compared with the source node's. A mismatch makes the
 /// source send rows for the range, so smaller ranges waste less traffic when only one row differs.
-const COMPARE_RANGE_BYTES: u32 = 64 << 10;
+/// Nodes that disagree on this size find mismatches in equal rows, which only costs traffic.
+pub(super) const COMPARE_RANGE_BYTES: u32 = 64 << 10;
 
 /// The timeout for one page request.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -436,10 +437,8 @@ impl PartitionCopier {
     }
 }
 
-/// Returns the digest of a local page, or `None` if the page is empty. An empty page is not
-/// compared, because its range would extend to the end of the partition: for every page request,
-/// the source would scan all of its remaining rows only to find a mismatch.
-fn page_digest(local: &ScanPage) -> Option<RangeDigest> {
+/// Returns the digest of a local page, or `None` if the page is empty.
+pub(super) fn page_digest(local: &ScanPage) -> Option<RangeDigest> {
     let (last, _) = local.rows.last()?;
     let mut digest = Digest::default();
     local.rows.iter().for_each(|(key, record)| digest.toggle_row(key, record.row_version()));

@@ -12,14 +12,13 @@ use std::time::Duration;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply};
 use coterie_core::plant;
-use coterie_core::types::digest::Digest;
-use coterie_core::types::{Epoch, Key, NodeId};
+use coterie_core::types::{Epoch, NodeId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::context::env::run_blocking;
 use crate::context::pacing::PacedRateLimiter;
 use crate::peers::calls::PeerCalls;
-use crate::quorum::copying::READ_COST_DIVISOR;
+use crate::quorum::copying::{COMPARE_RANGE_BYTES, READ_COST_DIVISOR, page_digest};
 use crate::replica::LocalNode;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 
@@ -148,30 +147,18 @@ pub(crate) fn rejection_reply(request: RequestId, rejection: ReplicaRejection) -
 /// Reads a page, or returns an empty page marked `same` if the peer's digest matches. Also returns
 /// the number of bytes read.
 fn read_page(replica: &LocalNode, scan: &Scan) -> Result<(ScanPage, u64), ReplicaRejection> {
-    let first_page = replica.scan_partition_page(scan)?;
-    let mut read = first_page.cost_bytes();
-    let Some(peer_range) = &scan.compare else { return Ok((first_page, read)) };
-    let is_within = |key: &Key| peer_range.up_to.as_ref().is_none_or(|last| key <= last);
-    // Compute the digest over the whole key range that the peer's digest covers, which may span
-    // several local pages.
-    let mut digest = Digest::default();
-    let mut corrupt = first_page.corrupt_keys.clone();
-    let mut next = None;
-    loop {
-        let page = next.as_ref().unwrap_or(&first_page);
-        let within = page.rows.iter().take_while(|(key, _)| is_within(key));
-        within.for_each(|(key, record)| digest.toggle_row(key, record.row_version()));
-        let after = page.rows.last().map(|(key, _)| key.clone());
-        if page.done || after.as_ref().is_none_or(|last| !is_within(last)) {
-            break;
+    let mut read = 0;
+    if scan.compare.is_some() {
+        // If the peer has the same rows, a page of the size that it used ends at the same key.
+        let range = Scan { max_page_bytes: COMPARE_RANGE_BYTES, ..scan.clone() };
+        let range = replica.scan_partition_page(&range)?;
+        read = range.cost_bytes();
+        if page_digest(&range) == scan.compare {
+            let corrupt_keys = range.corrupt_keys;
+            return Ok((ScanPage { same: true, corrupt_keys, ..ScanPage::default() }, read));
         }
-        let page = replica.scan_partition_page(&Scan { after, ..scan.clone() })?;
-        read += page.cost_bytes();
-        corrupt.extend(page.corrupt_keys.iter().cloned());
-        next = Some(page);
     }
-    match digest.value() == peer_range.digest {
-        true => Ok((ScanPage { same: true, corrupt_keys: corrupt, ..ScanPage::default() }, read)),
-        false => Ok((first_page, read)),
-    }
+    let page = replica.scan_partition_page(scan)?;
+    read += page.cost_bytes();
+    Ok((page, read))
 }
