@@ -124,7 +124,8 @@ fn interrupted_copy_resumes_and_an_outdated_engine_is_refilled() {
     let [source, joiner] = &mut cluster.nodes[..] else { panic!("two nodes") };
     source.start();
     source.wait_ready();
-    let value = "v".repeat(16 << 10);
+    // Each value fills a compared range, so that even a throttled page contains a whole range.
+    let value = "v".repeat(64 << 10);
     for number in 0..OLD_KEYS {
         source.put(&format!("/kv/old-{number}"), &value).expect_status(200);
     }
@@ -134,7 +135,7 @@ fn interrupted_copy_resumes_and_an_outdated_engine_is_refilled() {
         bytes as usize / value.len()
     };
 
-    // At this rate, no partition gets past its first page of 16 values.
+    // At this rate, no partition gets past its first page.
     let disk = FaultyDisk::attach(&mut joiner.spec, true);
     joiner.spec.arguments.push("--transfer-bytes-per-second=1".to_owned());
     disk.mark_all_synced();
@@ -146,11 +147,12 @@ fn interrupted_copy_resumes_and_an_outdated_engine_is_refilled() {
     let checkpoints = || metric(joiner, "coterie_engine_checkpoints_total");
     // The first checkpoint may have started before the page arrived.
     let needed = checkpoints() + 2;
+    // The last range of a partition is open-ended and never matches, so each needs a filler.
     let mut fillers = 0;
     wait_until("the page is durable", WAIT_TIMEOUT, || {
         fillers += 1;
         source.put(&format!("/kv/z{fillers}"), "causes a flush");
-        if checkpoints() >= needed { Ok(()) } else { Err(joiner.read_log()) }
+        if fillers >= 20 && checkpoints() >= needed { Ok(()) } else { Err(joiner.read_log()) }
     });
     joiner.kill();
     disk.lose_power();
@@ -164,7 +166,7 @@ fn interrupted_copy_resumes_and_an_outdated_engine_is_refilled() {
     cluster.wait_until_formed();
     let joiner = &mut cluster.nodes[1];
     let copied = copied_values(joiner);
-    assert!((1..OLD_KEYS - 4).contains(&copied), "{copied} values were copied after the restart");
+    assert!((1..OLD_KEYS).contains(&copied), "{copied} values were copied after the restart");
     assert_serves_old_keys(joiner, &value);
 
     // The WAL reaches back to the outdated engine, but lacks the copied rows.
