@@ -42,6 +42,7 @@ pub(crate) struct ExecutedCall<'a> {
     keyspace: Option<&'a str>,
     key: KeyFields,
     omits_value: bool,
+    updates_set: bool,
     is_transaction: bool,
     reply: Reply,
 }
@@ -114,12 +115,14 @@ impl ParsedCall {
             .map_err(error_to_status)?;
         let keyspace = self.request.options.keyspace.as_deref();
         let omits_value = matches!(self.request.operation, Operation::Exists);
+        let updates_set = matches!(self.request.operation, Operation::UpdateSet { .. });
         let is_transaction = self.is_transaction();
         let (response, leader) = match node.kv.call_by_ref(&self.request).await {
             Ok(reply) => {
                 let leader = leader_address(node, reply.receipt.leader);
                 let key = mem::take(&mut self.key);
-                let call = ExecutedCall { keyspace, key, omits_value, is_transaction, reply };
+                let call =
+                    ExecutedCall { keyspace, key, omits_value, updates_set, is_transaction, reply };
                 (respond(call), leader)
             }
             Err(error) => {
@@ -313,7 +316,7 @@ impl KeyCall for v1::UpdateRequest {
         let KeyFields { key, key_bytes } = call.key;
         let Reply { field_results, count, receipt, .. } = call.reply;
         let size = count.unsigned_abs();
-        let results = field_results.to_proto();
+        let results = if call.updates_set { Vec::new() } else { field_results.to_proto() };
         Ok(v1::UpdateResponse { key, key_bytes, size, results, receipt: Some(receipt.to_proto()) })
     }
 }
