@@ -42,7 +42,7 @@ const ERROR_CASES: [ErrorCase; 25] = [
     ("PUT", "/kv/k", "bar", 400, "invalid_argument", "expected {\"value\":\"text\"}"),
     ("PUT", "/kv/k", "{\"valeu\":\"v\"}", 400, "invalid_argument", "valeu"),
     ("PUT", "/kv/k", "{\"value\":7}", 400, "invalid_argument", "expected {\"value\":\"text\"}"),
-    ("DELETE", "/kv/k?r=1", "", 400, "invalid_argument", "a write accepts w"),
+    ("DELETE", "/kv/k?r=1", "", 400, "invalid_argument", "a DELETE or a transaction accepts w"),
     ("POST", "/kv/k", "x", 405, "method_not_allowed", "GET, HEAD, PUT, DELETE"),
     ("POST", "/v1/admin/status", "x", 405, "method_not_allowed", "GET, HEAD"),
     ("DELETE", "/metrics", "", 405, "method_not_allowed", "GET, HEAD"),

@@ -60,8 +60,10 @@ pub(crate) const PUT_QUERY: AllowedParams = AllowedParams {
     allowed: &["w", "level", "timeout", "sloppy", "context", "ttl"],
 };
 /// The query parameters accepted by a DELETE request and by the POST of a transaction.
-pub(crate) const WRITE_QUERY: AllowedParams =
-    AllowedParams { name: "a write", allowed: &["w", "level", "timeout", "sloppy", "context"] };
+pub(crate) const WRITE_QUERY: AllowedParams = AllowedParams {
+    name: "a DELETE or a transaction",
+    allowed: &["w", "level", "timeout", "sloppy", "context"],
+};
 /// The query parameters accepted by a GET request that lists the keys of a keyspace.
 pub(crate) const LIST_QUERY: AllowedParams = AllowedParams {
     name: "a list request",
@@ -656,7 +658,7 @@ mod tests {
                 vec!["query: ", "\"q\"", "a read accepts r, level, timeout, context"],
             ),
             (READ_QUERY, "?w=1", vec!["query: ", "\"w\"", "a read accepts r"]),
-            (WRITE_QUERY, "?r=1", vec!["query: ", "\"r\"", "a write accepts w"]),
+            (WRITE_QUERY, "?r=1", vec!["query: ", "\"r\"", "a DELETE or a transaction accepts w"]),
             (READ_QUERY, "?sloppy=true", vec!["query: ", "\"sloppy\""]),
             (READ_QUERY, "?R=1", vec!["query: ", "\"R\""]),
             (READ_QUERY, "?r=0", vec!["r: ", "\"0\"", "1 or more"]),
@@ -683,11 +685,15 @@ mod tests {
             (
                 WRITE_QUERY,
                 "?consistency=lease",
-                vec!["query: ", "\"consistency\"", "a write accepts w"],
+                vec!["query: ", "\"consistency\"", "a DELETE or a transaction accepts w"],
             ),
             (PUT_QUERY, "?ttl=30", vec!["ttl: ", "invalid TTL \"30\"", "ms, s, m, h or d"]),
             (PUT_QUERY, "?ttl=1s&ttl=2s", vec!["ttl: ", "twice"]),
-            (WRITE_QUERY, "?ttl=30s", vec!["query: ", "\"ttl\"", "a write accepts w"]),
+            (
+                WRITE_QUERY,
+                "?ttl=30s",
+                vec!["query: ", "\"ttl\"", "a DELETE or a transaction accepts w"],
+            ),
             (READ_QUERY, "?ttl=30s", vec!["query: ", "\"ttl\"", "a read accepts r"]),
             (WRITE_QUERY, "?context=1", vec!["context: ", "\"1\"", "from an earlier receipt"]),
         ];
