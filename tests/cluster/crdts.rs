@@ -337,6 +337,14 @@ fn set_updates_converge_and_concurrent_add_wins_over_remove() {
     let request = v1::GetRequest { keyspace, key, ..Default::default() };
     let read = grpc.block_on(grpc.kv().get(request)).expect("a response").into_inner();
     assert_eq!(read.elements, ["a b", "blue"]);
+    let request = v1::UpdateRequest {
+        keyspace: "tags".to_owned(),
+        key: "other".to_owned(),
+        add: vec!["red".to_owned()],
+        ..Default::default()
+    };
+    let updated = grpc.block_on(grpc.kv().update(request)).expect("a response").into_inner();
+    assert_eq!((updated.size, updated.results.len()), (1, 0));
     update_set(&cluster.nodes[0], "", &json!({ "remove": ["blue", "a b"] }));
     cluster.nodes[1].get("/v1/kv/tags/k").expect_status(404);
 }
