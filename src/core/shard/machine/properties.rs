@@ -76,6 +76,10 @@ fn any_txn_op() -> impl Strategy<Value = TxnOp> {
 fn any_operation() -> impl Strategy<Value = Operation> {
     prop_oneof![
         30 => vec(any_txn_op(), 0..4).prop_map(|ops| Operation::Write(ops.into())),
+        6 => (any_precondition(), any_txn_op()).prop_map(|(expected, op)| {
+            let check = TxnOp { action: Action::Check(expected), ..op.clone() };
+            Operation::Write(vec![check, op].into())
+        }),
         2 => (0..70_u64, 0..5000_u64).prop_map(|(at, max_bytes)| {
             Operation::ExpireSessions { idle_since: Timestamp(at), max_bytes }
         }),
