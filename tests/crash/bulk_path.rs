@@ -15,6 +15,7 @@ use coterie_test_support::load::{Workload, WorkloadMix, new_writers, verify_all_
 use coterie_test_support::rng::SimRng;
 
 use crate::file_faults::fixture::metric;
+use crate::file_faults::model::write_until_acknowledged;
 use crate::plan::{TestPlan, sleep_for_random_time};
 
 const OLD_KEYS: usize = 100;
@@ -84,7 +85,7 @@ fn copied_rows_survive_power_loss_and_damaged_files() {
     let (code, _, error) = run_coterie_cli(&sources[0], &feed);
     assert_eq!(code, 0, "{error}");
     for number in 0..OLD_KEYS {
-        sources[0].put(&format!("/kv/old-{number}"), "kept").expect_status(200);
+        write_until_acknowledged(&sources[0], &format!("/kv/old-{number}"), Some("kept"));
     }
     let load = Workload::start(sources, new_writers(4, &rng), WorkloadMix::SMALL, false);
     let start = |node: &mut NodeProcess| {
@@ -127,7 +128,7 @@ fn interrupted_copy_resumes_and_an_outdated_engine_is_refilled() {
     // Each value fills a compared range, so that even a throttled page contains a whole range.
     let value = "v".repeat(64 << 10);
     for number in 0..OLD_KEYS {
-        source.put(&format!("/kv/old-{number}"), &value).expect_status(200);
+        write_until_acknowledged(source, &format!("/kv/old-{number}"), Some(&value));
     }
     let copied_values = |node: &NodeProcess| {
         let bytes = metric(node, "coterie_transfer_bytes_total")
@@ -151,7 +152,7 @@ fn interrupted_copy_resumes_and_an_outdated_engine_is_refilled() {
     let mut fillers = 0;
     wait_until("the page is durable", WAIT_TIMEOUT, || {
         fillers += 1;
-        source.put(&format!("/kv/z{fillers}"), "causes a flush");
+        write_until_acknowledged(source, &format!("/kv/z{fillers}"), Some("causes a flush"));
         if fillers >= 20 && checkpoints() >= needed { Ok(()) } else { Err(joiner.read_log()) }
     });
     joiner.kill();

@@ -5,7 +5,7 @@
 
 mod deleted_keys;
 pub(crate) mod fixture;
-mod model;
+pub(crate) mod model;
 mod operator;
 mod table;
 

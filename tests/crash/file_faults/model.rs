@@ -17,7 +17,7 @@ pub(super) fn key(keyspace: &str, number: usize) -> String {
 }
 
 /// Sends a put or a delete until it is acknowledged.
-pub(super) fn write_until_acknowledged(node: &NodeProcess, path: &str, value: Option<&str>) {
+pub(crate) fn write_until_acknowledged(node: &NodeProcess, path: &str, value: Option<&str>) {
     wait_until(&format!("{path} is written"), WAIT_TIMEOUT, || {
         let method = if value.is_some() { "PUT" } else { "DELETE" };
         let headers = [("content-type", "application/octet-stream")];
