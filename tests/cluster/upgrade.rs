@@ -99,8 +99,8 @@ async fn write_and_verify(client: Client, writer: i64, progress: Arc<Progress>) 
 fn wait_for_upgrade_status(cluster: &Cluster, node: usize, expected: &str) {
     wait_until(&format!("the upgrade status contains {expected:?}"), WAIT_TIMEOUT, || {
         let (_, stdout, stderr) = run_coterie_cli(&cluster.nodes[node], &["status", "--verbose"]);
-        let line = stdout.lines().find(|line| line.contains("upgrade")).unwrap_or_default();
-        if line.contains(expected) { Ok(()) } else { Err(format!("{line}{stderr}")) }
+        let found = stdout.lines().any(|line| line.contains("upgrade") && line.contains(expected));
+        if found { Ok(()) } else { Err(format!("{stdout}{stderr}")) }
     });
 }
 
