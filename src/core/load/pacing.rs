@@ -9,8 +9,9 @@
 //! hundred is late, so only about 1% of client requests see such a delay. Lag counts only while
 //! the node serves clients, so an otherwise idle node is not throttled.
 //!
-//! The factor has a lower bound of 1/16. If many samples are late even so, throttling does not help,
-//! because clients or other processes cause the lag. [`LagMonitor`] then raises the bound to 1/4.
+//! The factor has a lower bound of 1/16. If samples are late even at that bound, throttling does not
+//! help, because clients or other processes cause the lag. [`LagMonitor`] then raises its threshold,
+//! so that background work backs off only for the lag that it adds.
 
 use std::time::Duration;
 
@@ -20,15 +21,9 @@ const FULL_FACTOR: u32 = 1 << 16;
 /// The lower bound of the throttle factor (1/16), so that background work is never starved.
 const MIN_FACTOR: u32 = FULL_FACTOR / 16;
 
-/// The lower bound of the throttle factor (1/4) while throttling does not remove the lag.
-const MIN_FACTOR_UNDER_PERSISTENT_LAG: u32 = FULL_FACTOR / 4;
-
-/// The number of recent samples over which the share of late samples is averaged.
-const LATE_SHARE_SAMPLES: u32 = 512;
-
-/// The lag counts as persistent if more than 10% of the recent samples are late. When background
-/// work is the only cause of the lag, throttling reduces the late samples to about 1%.
-const PERSISTENT_LAG_SHARE: u32 = FULL_FACTOR / 10;
+/// The number of on-time samples over which a raised lag threshold decays by a factor of e. They
+/// take about half a minute.
+const THRESHOLD_DECAY_SAMPLES: u32 = 5_000;
 
 /// The amount added to the throttle factor for each timer that fires on time. Going from the
 /// minimum to the full rate takes about four seconds, given [`LAG_SAMPLE_INTERVAL`] and the timer
@@ -38,10 +33,9 @@ const INCREASE_STEP: u32 = FULL_FACTOR / 700;
 /// The interval at which scheduler lag is sampled.
 pub const LAG_SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Scheduler lag above which a sample counts as late and lowers the throttle factor. Normal lag
-/// stays below this threshold: timers have a granularity of 1 ms, and a machine that is half loaded
-/// by client traffic alone has less than 2 ms of lag.
-pub(crate) const LAG_THRESHOLD: Duration = Duration::from_micros(2_000);
+/// The initial and lowest lag threshold. Timers have a granularity of 1 ms, and an idle machine has
+/// less than 2 ms of lag.
+const MIN_LAG_THRESHOLD: Duration = Duration::from_millis(2);
 
 /// The fraction of its configured rate that background work may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,14 +51,6 @@ impl Default for ThrottleFactor {
 
 impl ThrottleFactor {
     pub(crate) const UNTHROTTLED: ThrottleFactor = ThrottleFactor(FULL_FACTOR);
-
-    /// Adjusts the factor for one scheduler lag sample. Returns whether the sample was late.
-    fn on_lag_sample(&mut self, lag: Duration) -> bool {
-        let is_late = lag > LAG_THRESHOLD;
-        let fraction = if is_late { self.0 / 2 } else { self.0 + INCREASE_STEP };
-        self.0 = fraction.clamp(MIN_FACTOR, FULL_FACTOR);
-        is_late
-    }
 
     /// Returns the throttle factor for low-priority background work: the square of this factor, but
     /// at least 1/16.
@@ -108,29 +94,35 @@ impl ThrottleFactor {
 }
 
 /// Derives the throttle factor from samples of scheduler lag.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub struct LagMonitor {
     factor: ThrottleFactor,
-    /// The moving average of the share of late samples, scaled like a throttle factor.
-    late_share: u32,
+    /// The lag above which a sample counts as late.
+    threshold: Duration,
+}
+
+impl Default for LagMonitor {
+    fn default() -> Self {
+        LagMonitor { factor: ThrottleFactor::default(), threshold: MIN_LAG_THRESHOLD }
+    }
 }
 
 impl LagMonitor {
     /// Records one sample of scheduler lag. Returns whether the sample was late.
     pub fn on_lag_sample(&mut self, lag: Duration) -> bool {
-        let is_late = self.factor.on_lag_sample(lag);
-        self.late_share -= self.late_share / LATE_SHARE_SAMPLES;
-        if is_late {
-            self.late_share += FULL_FACTOR / LATE_SHARE_SAMPLES;
-        }
+        let is_late = lag > self.threshold;
+        let fraction = if is_late { self.factor.0 / 2 } else { self.factor.0 + INCREASE_STEP };
+        self.factor = ThrottleFactor(fraction.clamp(MIN_FACTOR, FULL_FACTOR));
+        self.threshold = if fraction < MIN_FACTOR {
+            self.threshold + self.threshold / 8
+        } else {
+            MIN_LAG_THRESHOLD.max(self.threshold - self.threshold / THRESHOLD_DECAY_SAMPLES)
+        };
         is_late
     }
 
     /// Returns the fraction of its configured rate that background work may use now.
     pub fn factor(&self) -> ThrottleFactor {
-        if self.late_share > PERSISTENT_LAG_SHARE {
-            return self.factor.max(ThrottleFactor(MIN_FACTOR_UNDER_PERSISTENT_LAG));
-        }
         self.factor
     }
 }
@@ -144,12 +136,16 @@ mod tests {
     const ON_TIME: Duration = Duration::from_micros(1_900);
     const TOO_LATE: Duration = Duration::from_millis(3);
 
-    fn factor_after_lag_samples(samples: impl IntoIterator<Item = Duration>) -> ThrottleFactor {
-        let mut factor = ThrottleFactor::default();
+    fn monitor_after_lag_samples(samples: impl IntoIterator<Item = Duration>) -> LagMonitor {
+        let mut monitor = LagMonitor::default();
         for lag in samples {
-            factor.on_lag_sample(lag);
+            monitor.on_lag_sample(lag);
         }
-        factor
+        monitor
+    }
+
+    fn factor_after_lag_samples(samples: impl IntoIterator<Item = Duration>) -> ThrottleFactor {
+        monitor_after_lag_samples(samples).factor()
     }
 
     #[test]
@@ -157,9 +153,9 @@ mod tests {
         assert_eq!(factor_after_lag_samples([]).percent(), 13);
         assert_eq!(factor_after_lag_samples([ON_TIME; 700]), ThrottleFactor::UNTHROTTLED);
         assert_eq!(factor_after_lag_samples([TOO_LATE; 2]).percent(), 7);
-        assert_eq!(factor_after_lag_samples([TOO_LATE; 100]).percent(), 7);
+        assert_eq!(factor_after_lag_samples([TOO_LATE * 10; 20]).percent(), 7);
         assert_eq!(
-            factor_after_lag_samples([LAG_THRESHOLD; 700]),
+            factor_after_lag_samples([MIN_LAG_THRESHOLD; 700]),
             ThrottleFactor::UNTHROTTLED,
             "a lag equal to the threshold is on time"
         );
@@ -178,18 +174,35 @@ mod tests {
     }
 
     #[test]
-    fn persistent_lag_does_not_starve_background_work() {
-        let mut monitor = LagMonitor::default();
-        let mut percent_after = |samples: u32, late_every: u32| {
-            for sample in 1..=samples {
-                let is_late = sample.is_multiple_of(late_every);
-                monitor.on_lag_sample(if is_late { TOO_LATE } else { ON_TIME });
+    fn lag_that_throttling_does_not_remove_is_tolerated() {
+        for late_every in [1, 3, 15, 30] {
+            let lag = |sample| if sample % late_every == 0 { TOO_LATE } else { ON_TIME };
+            let mut monitor = monitor_after_lag_samples((0..1_000).map(lag));
+            let mut sum = 0;
+            for sample in 0..10_000 {
+                monitor.on_lag_sample(lag(sample));
+                sum += monitor.factor().percent();
             }
-            monitor.factor().percent()
-        };
-        assert_eq!(percent_after(10, 1), 7, "a burst of lag throttles fully");
-        assert_eq!(percent_after(1_000, 3), 25);
-        assert_eq!(percent_after(3_000, 30), 7);
+            assert!(sum / 10_000 >= 35, "{}% if 1 in {late_every} is late", sum / 10_000);
+        }
+    }
+
+    #[test]
+    fn lag_that_throttling_removes_is_not_tolerated() {
+        let mut monitor = LagMonitor::default();
+        for _ in 0..100_000 {
+            let percent = monitor.factor().percent();
+            assert!(percent <= 31, "{percent}%");
+            monitor.on_lag_sample(if percent > 30 { TOO_LATE } else { ON_TIME });
+        }
+    }
+
+    #[test]
+    fn tolerance_ends_after_the_lag() {
+        let samples = std::iter::repeat_n(TOO_LATE * 10, 100);
+        let mut monitor =
+            monitor_after_lag_samples(samples.chain(std::iter::repeat_n(ON_TIME, 15_000)));
+        assert!(monitor.on_lag_sample(TOO_LATE));
     }
 
     #[test]
@@ -249,11 +262,11 @@ mod tests {
             samples in prop::collection::vec(0_u64..5_000, 0..200),
             next in 0_u64..5_000,
         ) {
-            let mut factor = factor_after_lag_samples(samples.into_iter().map(Duration::from_micros));
-            let before = factor;
-            let is_late = factor.on_lag_sample(Duration::from_micros(next));
-            let slower = factor <= before;
-            let faster = factor >= before;
+            let mut monitor = monitor_after_lag_samples(samples.into_iter().map(Duration::from_micros));
+            let before = monitor.factor();
+            let is_late = monitor.on_lag_sample(Duration::from_micros(next));
+            let slower = monitor.factor() <= before;
+            let faster = monitor.factor() >= before;
             prop_assert_eq!((is_late && slower) || (!is_late && faster), true);
         }
     }

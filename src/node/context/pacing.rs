@@ -241,8 +241,8 @@ mod tests {
     fn lag_throttles_only_while_clients_are_served() {
         let pacing = new_pacer();
         let mut now = Moment::default();
-        let percents = [false, true, false].map(|has_clients| {
-            for _ in 0..1_000 {
+        let percents = [(false, 1_000), (true, 5), (false, 1_000)].map(|(has_clients, samples)| {
+            for _ in 0..samples {
                 if has_clients {
                     pacing.on_client_request(now);
                 }
@@ -252,7 +252,7 @@ mod tests {
             }
             pacing.state.lock().lag.factor().percent()
         });
-        assert_eq!(percents, [100, 25, 100]);
+        assert_eq!(percents, [100, 7, 100]);
     }
 
     #[test]
