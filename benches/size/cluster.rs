@@ -23,7 +23,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(600);
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The cluster is idle if it uses at most a quarter of a core in an interval of this length.
 const IDLE_INTERVAL: Duration = Duration::from_millis(200);
-const LOG_LINES_SHOWN: usize = 10;
+const LOG_LINES_SHOWN: usize = 30;
+/// Watching the transfers fails if a single poll times out, although the transfers continue.
+const MAX_WATCH_FAILURES: usize = 10;
 
 /// How every node of a cluster is started.
 pub(crate) struct NodeOptions {
@@ -51,6 +53,14 @@ struct Node {
     address: SocketAddr,
     peer_address: SocketAddr,
     data: PathBuf,
+}
+
+impl Node {
+    fn log_tail(&self) -> String {
+        let log = fs::read_to_string(self.data.with_extension("log")).unwrap_or_default();
+        let lines: Vec<&str> = log.lines().collect();
+        lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n")
+    }
 }
 
 impl OperatedCluster {
@@ -124,13 +134,18 @@ impl OperatedCluster {
         for (name, node) in &self.nodes {
             // A process that has exited has no memory statistics.
             if node.process.proc_field("status", "VmHWM:").is_err() {
-                let log = fs::read_to_string(node.data.with_extension("log"))?;
-                let lines: Vec<&str> = log.lines().collect();
-                let end = lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n");
+                let end = node.log_tail();
                 bail!("{name} has exited, or was killed at its memory limit:\n{end}");
             }
         }
         Ok(())
+    }
+
+    /// Prints the end of each server log.
+    pub(super) fn print_logs(&self) {
+        for (name, node) in &self.nodes {
+            eprintln!("The log of {name} ends with:\n{}", node.log_tail());
+        }
     }
 
     async fn wait_until_ready(&self) -> Result<()> {
@@ -190,7 +205,13 @@ impl OperatedCluster {
         // The system group may still be electing a leader.
         wait_until("the ring change is accepted", async || self.cli(command).await).await?;
         let started = Instant::now();
-        self.cli(&["cluster", "transfers", "--watch", "--for", name]).await?;
+        let mut failures = 0;
+        while let Err(error) = self.cli(&["cluster", "transfers", "--watch", "--for", name]).await {
+            failures += 1;
+            ensure!(failures < MAX_WATCH_FAILURES, "{error:#}");
+            self.check_running()?;
+            eprintln!("{error:#}");
+        }
         Ok(started.elapsed())
     }
 

@@ -125,17 +125,22 @@ pub(crate) async fn run(args: Args) -> Result<()> {
     ensure!(args.rate > 0 && !args.megabytes.contains(&0), "a rate or size must be at least 1");
     check_free_space(&args)?;
     fs::create_dir_all(&args.output)?;
+    let mut result = Ok(());
     for &engine in &args.engines {
         let mut report = Report::create(&args, engine)?;
         for &megabytes in args.sizes(engine) {
             let mut run = SizeRun::start(&args, engine, megabytes).await?;
             if let Err(error) = run.measure_steps(&mut report).await {
                 report.append(&format!("\n**The run failed** ({error})."))?;
-                return Err(error);
+                run.cluster.print_logs();
+                eprintln!("{error:#}");
+                // The other engine is still worth measuring.
+                result = Err(error);
+                break;
             }
         }
     }
-    Ok(())
+    result
 }
 
 fn check_free_space(args: &Args) -> Result<()> {
