@@ -52,15 +52,6 @@ impl Default for ThrottleFactor {
 impl ThrottleFactor {
     pub(crate) const UNTHROTTLED: ThrottleFactor = ThrottleFactor(FULL_FACTOR);
 
-    /// Returns the throttle factor for low-priority background work: the square of this factor, but
-    /// at least 1/16.
-    ///
-    /// Work that runs at the unsquared factor about doubles the 99th percentile latency of client
-    /// requests. At the squared factor, it has almost no effect on that latency.
-    pub fn for_low_priority_work(self) -> ThrottleFactor {
-        ThrottleFactor(self.scale_size(self.0).max(MIN_FACTOR))
-    }
-
     /// Returns how many bytes to charge to the rate limiter for copying `bytes`. This is `bytes`
     /// divided by the throttle factor, so a lower factor exhausts the configured rate sooner.
     pub fn rate_limit_cost(self, bytes: u64) -> u64 {
@@ -203,16 +194,6 @@ mod tests {
         let mut monitor =
             monitor_after_lag_samples(samples.chain(std::iter::repeat_n(ON_TIME, 15_000)));
         assert!(monitor.on_lag_sample(TOO_LATE));
-    }
-
-    #[test]
-    fn low_priority_work_is_throttled_by_square_of_the_factor() {
-        let factors = [FULL_FACTOR, FULL_FACTOR / 2, FULL_FACTOR / 4, MIN_FACTOR]
-            .map(|fraction| ThrottleFactor(fraction).for_low_priority_work());
-        assert_eq!(
-            factors,
-            [FULL_FACTOR, FULL_FACTOR / 4, MIN_FACTOR, MIN_FACTOR].map(ThrottleFactor)
-        );
     }
 
     #[test]

@@ -274,7 +274,7 @@ impl BackupWorker {
             });
             let MergedPage { mut rows, complete_up_to: last_key, .. } = page.await?;
             let bytes = rows.iter().map(|(key, record)| cost_bytes(key, record) as u64).sum();
-            self.rate.charge_low_priority(bytes);
+            self.rate.charge(bytes);
             // A full backup needs only live rows. An incremental backup needs every row that
             // changed since its base, including tombstones.
             rows.retain(|(_, record)| match since {
@@ -402,7 +402,7 @@ impl BackupWorker {
                 let leader = self.groups.gateway.known_leader_of(group);
                 return Err(self.rejection_error(ForwardRejection::NotLeader { leader }));
             }
-            self.rate.charge_low_priority(page.cost_bytes());
+            self.rate.charge(page.cost_bytes());
             after = page.rows.last().map(|(key, _)| key.clone());
             done = page.done;
             page.rows.retain(|(_, record)| match since {

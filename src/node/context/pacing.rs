@@ -168,12 +168,6 @@ impl PacedRateLimiter {
         self.charge_at_factor(bytes, self.pacing.throttle_factor());
     }
 
-    /// Like [`PacedRateLimiter::charge`], for low-priority work, which is throttled more on a busy
-    /// node.
-    pub(crate) fn charge_low_priority(&self, bytes: u64) {
-        self.charge_at_factor(bytes, self.pacing.throttle_factor().for_low_priority_work());
-    }
-
     fn charge_at_factor(&self, bytes: u64, factor: ThrottleFactor) {
         let now = self.pacing.env.now();
         let mut cost = factor.rate_limit_cost(bytes);
