@@ -72,9 +72,12 @@ impl ChunkWriter {
     ) -> (BackupChunk, Vec<u8>) {
         let rows = zstd::bulk::compress(&self.rows, COMPRESSION_LEVEL);
         let rows = rows.expect("invariant: zstd allocates a buffer for the worst case");
-        let mut bytes = Vec::with_capacity(4 + rows.len());
-        write_length_prefix(self.rows.len(), &mut bytes);
-        bytes.put_slice(&rows);
+        // Reuse the buffer, so that a third copy of an incompressible chunk is not needed.
+        let mut bytes = self.rows;
+        let uncompressed_length = bytes.len();
+        bytes.clear();
+        write_length_prefix(uncompressed_length, &mut bytes);
+        bytes.extend(rows);
         let bytes = keys.encrypt(&object_name(backup, &file), bytes, random);
         let length = bytes.len() as u64;
         let sha256 = Sha256::digest(&bytes);
