@@ -211,16 +211,6 @@ fn retry_read<'a>(
             admitted.timeout = deadline.since(env.now());
             match coordinate(&admitted, request).await {
                 Err(error) if is_rejected_read(request, &error) => {}
-                Err(mut error) => {
-                    // The coordinator has measured only the last attempt.
-                    if let RequestError::Timeout { waited_ms, .. }
-                    | RequestError::OutcomeUnknown { waited_ms, .. } = &mut error
-                    {
-                        let waited = env.now().since(deadline - timeout).as_millis();
-                        *waited_ms = u64::try_from(waited).unwrap_or(u64::MAX);
-                    }
-                    return Err(error);
-                }
                 result => return result,
             }
             env.sleep_until(last_start.min(env.now() + READ_RETRY_DELAY)).await;

@@ -119,7 +119,7 @@ impl RequestService {
     {
         let started = self.local.env.now();
         let audit_event = self.start_audit_event(request);
-        let outcome = if audit_event.as_deref().is_some_and(AuditEvent::is_rejected) {
+        let mut outcome = if audit_event.as_deref().is_some_and(AuditEvent::is_rejected) {
             Err(queue_full_error())
         } else {
             // This future has several kilobytes, so it is pinned in place and never moved.
@@ -132,6 +132,15 @@ impl RequestService {
                 None => run.await,
             }
         };
+        // A coordinator measures only its own attempt, without admission and earlier attempts.
+        if let Err(
+            RequestError::Timeout { waited_ms, .. }
+            | RequestError::OutcomeUnknown { waited_ms, .. },
+        ) = &mut outcome
+        {
+            let waited = self.local.env.now().since(started);
+            *waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
+        }
         let parts = parts(outcome.as_ref().ok());
         self.record_outcome(request, started, audit_event, parts, outcome.as_ref().err());
         outcome

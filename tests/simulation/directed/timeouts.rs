@@ -103,10 +103,8 @@ fn keyspace_lookup_counts_toward_the_request_timeout() {
         let (written, ()) = tokio::join!(write, catch_up);
         let took = cluster.scheduler.now().since(started);
         let Err(RequestError::Timeout { waited_ms, .. }) = written else { panic!("{written:?}") };
-        assert!(
-            waited_ms <= (TIMEOUT - LAG).as_millis() as u64,
-            "waited {waited_ms} ms for replicas"
-        );
+        let expected_ms = TIMEOUT.as_millis()..=took.as_millis();
+        assert!(expected_ms.contains(&u128::from(waited_ms)), "the error reports {waited_ms} ms");
         assert!(took < TIMEOUT + Duration::from_millis(50), "request took {took:?}");
         cluster.shut_down();
     });
