@@ -73,7 +73,7 @@ impl IdempotencyKey {
     }
 }
 
-/// Parses the hyphenated form. It may be in double quotes, as a structured header field is.
+/// Parses a UUID with or without hyphens. It may be in double quotes, as a structured header field is.
 impl FromStr for IdempotencyKey {
     type Err = RequestError;
 
@@ -91,7 +91,8 @@ impl FromStr for IdempotencyKey {
 }
 
 fn parse_uuid_v7(text: &str) -> Option<IdempotencyKey> {
-    if !text.split('-').map(str::len).eq([8_usize, 4, 4, 4, 12]) {
+    let group_lengths = || text.split('-').map(str::len);
+    if !group_lengths().eq([8_usize, 4, 4, 4, 12]) && !group_lengths().eq([32_usize]) {
         return None;
     }
     let mut bits = 0_u128;
@@ -117,10 +118,10 @@ mod tests {
     fn only_version_7_uuids_are_accepted() {
         let key: IdempotencyKey = KEY.parse().unwrap();
         assert_eq!(key.created_ms(), 1_767_225_600_000);
-        for text in [KEY.to_uppercase(), format!("{KEY:?}")] {
+        for text in [KEY.to_uppercase(), KEY.replace('-', ""), format!("{KEY:?}")] {
             assert_eq!(text.parse::<IdempotencyKey>(), Ok(key));
         }
-        let edits = [("-7", "-4"), ("-9", "-c"), ("-", ""), ("01", "+1"), ("17", "é"), (KEY, "")];
+        let edits = [("-7", "-4"), ("-9", "-c"), ("-7", "7"), ("01", "+1"), ("17", "é"), (KEY, "")];
         for (from, to) in edits {
             assert!(KEY.replace(from, to).parse::<IdempotencyKey>().is_err(), "{from} to {to}");
         }
