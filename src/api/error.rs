@@ -215,7 +215,8 @@ mod tests {
         let acknowledged = SessionError::Acknowledged { sequence: 1, acknowledged: 1 };
         let exceeded = SessionError::WindowExceeded { sequence: 99, acknowledged: 1 };
         let reused = SessionError::Reused { sequence: 1 };
-        let expired_key = RequestError::IdempotencyKeyExpired { created_ms: 1 };
+        let expired_key =
+            RequestError::IdempotencyKeyExpired { created_at: "2026-01-01T00:00:00Z".into() };
         let reused_key = RequestError::IdempotencyKeyReused;
         let session = |error, error_code| {
             (RequestError::Session(error), Code::FailedPrecondition, 409, error_code)

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use comfy_table::{CellAlignment, Table, presets};
 use coterie_client::Receipt;
 use coterie_core::types::{Key, hex};
+use coterie_node::config::units::human_timestamp;
 use coterie_proto::v1::{Consistency, Level};
 use indicatif::{ProgressBar, ProgressStyle};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -191,7 +192,7 @@ pub(crate) fn format_receipt(summary: &str, receipt: &Receipt) -> String {
         (consistency, Some(leader)) => format!("{consistency}, leader {leader}"),
     };
     let under_replicated = if receipt.under_replicated { ", under-replicated" } else { "" };
-    let expiry = |expires_at_ms| format!(", expires at {expires_at_ms} (Unix time in ms)");
+    let expiry = |expires_at_ms| format!(", expires at {}", human_timestamp(expires_at_ms));
     let expiry = receipt.expires_at_ms.map(expiry).unwrap_or_default();
     format!("{summary}: version {version}, {guarantee}{expiry}{under_replicated}")
 }
@@ -309,7 +310,7 @@ mod tests {
     fn receipt_shows_expiry() {
         let expiring = Receipt { expires_at_ms: Some(1_767_225_630_000), ..sample_receipt() };
         let text = format_receipt("written", &expiring);
-        assert!(text.ends_with("for c, expires at 1767225630000 (Unix time in ms)"), "{text}");
+        assert!(text.ends_with("for c, expires at 2026-01-01T00:00:30Z"), "{text}");
         assert_eq!(
             key_response_json(&Key::from("k"), None, &expiring)["expires_at_ms"],
             1_767_225_630_000_u64

@@ -302,13 +302,13 @@ pub enum RequestError {
     /// The keyspace may have forgotten the write's idempotency key. This attempt was not executed,
     /// but an earlier one may have been.
     #[error(
-        "the idempotency key was created at {created_ms} (Unix milliseconds) and has expired, \
+        "the idempotency key was created at {created_at} and has expired, \
          because of --session-timeout, --max-session-memory or a restore; check whether an earlier \
          attempt was applied before you use a new key, and check the client's clock"
     )]
     IdempotencyKeyExpired {
-        /// The creation time in the key, in Unix milliseconds.
-        created_ms: u64,
+        /// The creation time in the key, in RFC 3339 format.
+        created_at: String,
     },
     /// The write's idempotency key belongs to a different request.
     #[error(

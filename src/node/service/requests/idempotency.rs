@@ -11,6 +11,7 @@ use coterie_core::plant;
 use coterie_core::shard::SessionError;
 use coterie_core::shard::session_watermarks::MAX_START_LEAD_MS;
 
+use crate::config::units::human_timestamp;
 use crate::service::requests::Admitted;
 
 /// The name of the feature in the error for a quorum keyspace, whose replicas cannot agree on
@@ -33,7 +34,9 @@ pub(in crate::service) async fn claim_key(
     let created_ms = key.created_ms();
     // This check only makes expiry predictable. Safety rests on the shards' session watermarks.
     if Duration::from_millis(now_ms.saturating_sub(created_ms)) > max_age {
-        return Err(RequestError::IdempotencyKeyExpired { created_ms });
+        return Err(RequestError::IdempotencyKeyExpired {
+            created_at: human_timestamp(created_ms),
+        });
     }
     plant!(IdempotencyKeyNotClaimed, return Ok(()));
     let session = key.claim_session().with_fingerprint(admitted.user, &digest.0);
@@ -69,7 +72,7 @@ pub(in crate::service) fn user_generation(admitted: &Admitted<'_>) -> Result<u64
 pub(in crate::service) fn to_key_error(error: RequestError, key: IdempotencyKey) -> RequestError {
     match error {
         RequestError::Session(SessionError::Unknown { .. }) => {
-            RequestError::IdempotencyKeyExpired { created_ms: key.created_ms() }
+            RequestError::IdempotencyKeyExpired { created_at: human_timestamp(key.created_ms()) }
         }
         // A shard's time can lag, for example if its leader has just restarted.
         RequestError::Session(SessionError::StartInFuture { .. }) => RequestError::ShardTimeBehind,
