@@ -53,8 +53,7 @@ def test_numeric_quorums_apply_to_keyspaces_and_handles(client: Client) -> None:
         assert entry is not None
         assert entry.receipt is not None
         assert entry.receipt.required == 3
-    with pytest.raises(ValueError, match="write_quorum"):
-        tuned.delete_range("k")
+    assert client.keyspace("tuned", write_quorum=3).delete_range("k") == 1
     client.alter_keyspace("tuned", write_quorum=2)
     eventually(lambda: client.keyspace("tuned").put("k", "3").required == 2)
 

@@ -626,8 +626,6 @@ class Keyspace:
         The call needs a `prefix`, or both `start` and `end`, or `all`. An empty bound is rejected.
         With `dry_run`, it only counts the keys.
         """
-        if self._options.write_quorum:
-            raise ValueError("delete_range does not support write_quorum; use a level instead")
         request = kv_pb2.DeleteRangeRequest(
             keyspace=self.name,
             prefix_bytes=None if prefix is None else to_bytes(prefix),
@@ -636,7 +634,7 @@ class Keyspace:
             all=all,
             atomic=atomic,
             dry_run=dry_run,
-            level=self._options.level_name(),
+            **self._options.write_fields(),
         )
         total = 0
         while True:
