@@ -29,6 +29,9 @@ use crate::size::rows::{BulkClient, RowAction, row_count, scattered};
 const CLIENTS_ONLY_DURATION: Duration = Duration::from_secs(10);
 /// How long to wait for flushes and compactions before a step that needs an idle cluster.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the engines get to start removing a dropped keyspace, which they do in the background.
+const DROP_START_TIME: Duration = Duration::from_secs(10);
+const DROP_TIMEOUT: Duration = Duration::from_secs(180);
 /// The disk space for WALs, reserves and the rows that the clients write.
 const FIXED_DISK_MEGABYTES: u64 = 3000;
 
@@ -93,6 +96,7 @@ enum Step {
     VerifyRestored,
     DeleteHalf,
     Verify,
+    DropRestored,
 }
 
 /// The client load during a step.
@@ -105,7 +109,7 @@ enum Clients {
     Light,
 }
 
-const STEPS: [(&str, Step, Clients); 13] = [
+const STEPS: [(&str, Step, Clients); 14] = [
     ("Load", Step::Load, Clients::Off),
     ("Replace a node, without clients", Step::Replace("node-2"), Clients::Off),
     ("Peak load", Step::ClientsOnly, Clients::Peak),
@@ -116,9 +120,10 @@ const STEPS: [(&str, Step, Clients); 13] = [
     ("Replace a node", Step::Replace("node-1"), Clients::Light),
     ("Back up", Step::BackUp, Clients::Light),
     ("Restore into a new keyspace", Step::Restore, Clients::Light),
-    ("Verify and drop that keyspace", Step::VerifyRestored, Clients::Off),
+    ("Verify that keyspace", Step::VerifyRestored, Clients::Off),
     ("Delete half of the rows", Step::DeleteHalf, Clients::Light),
     ("Verify", Step::Verify, Clients::Off),
+    ("Drop the restored keyspace, until idle", Step::DropRestored, Clients::Off),
 ];
 
 pub(crate) async fn run(args: Args) -> Result<()> {
@@ -322,13 +327,17 @@ impl<'a> SizeRun<'a> {
                 let restored = BulkClient { keyspace: "restored", ..bulk };
                 let rows = (0..self.rows).chain(self.backed_up_rows.iter().copied());
                 restored.apply(RowAction::ExpectValue, rows).await?;
-                self.cluster.cli(&["keyspace", "drop", "restored", "--yes"]).await?;
             }
             Step::DeleteHalf => bulk.apply(RowAction::Delete, deleted_rows).await?,
             Step::Verify => {
                 let rows = (0..self.rows).step_by(2).chain(self.load.acknowledged_rows().await);
                 bulk.apply(RowAction::ExpectValue, rows).await?;
                 bulk.apply(RowAction::ExpectMissing, deleted_rows).await?;
+            }
+            Step::DropRestored => {
+                self.cluster.cli(&["keyspace", "drop", "restored", "--yes"]).await?;
+                tokio::time::sleep(DROP_START_TIME).await;
+                self.cluster.settle(DROP_TIMEOUT).await?;
             }
         }
         Ok(started.elapsed())
