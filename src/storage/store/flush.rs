@@ -4,7 +4,7 @@
 //!
 //! 1. Persist the watermark, an upper bound on the timestamps of the engine's rows, and create any
 //!    missing keyspaces.
-//! 2. Delete the engine's rows in partitions that were dropped.
+//! 2. Delete the engine's rows in partitions that were dropped, and with sled in dropped keyspaces.
 //! 3. Write the memtable's rows, one batch per call. The partitions are divided among *lanes*,
 //!    and each lane's part of a batch has its own thread.
 //! 4. With the last batch, drop keyspaces, advance the engine's applied LSN and free the memtable.
@@ -24,6 +24,7 @@ use coterie_core::types::{
 use coterie_core::version::lww::supersedes;
 
 use super::{Store, StoreError};
+use crate::EngineKind;
 use crate::engine::{Engine, EngineError, FlushPlan, RowChange, for_each_row};
 use crate::memtable::Memtable;
 use crate::record_codec;
@@ -249,13 +250,38 @@ fn start_flush(
     // from WAL replay before this node has learned about their keyspace.
     let keyspaces: BTreeSet<KeyspaceId> = locations.iter().map(|(keyspace, _)| *keyspace).collect();
     keyspaces.into_iter().try_for_each(|keyspace| store.create_keyspace(keyspace))?;
-    let to_clear = frozen.cleared_partitions().into_iter().collect();
+    let mut to_clear: Vec<KeyspacePartition> = frozen.cleared_partitions().into_iter().collect();
+    for keyspace in frozen.dropped_keyspaces() {
+        to_clear.extend(partitions_to_clear_before_drop(store, keyspace)?);
+    }
     let plan = store.engine.flush_plan();
     let lanes = (0..plan.threads.min(locations.len())).map(|lane| {
         let share = locations.iter().rev().skip(lane).step_by(plan.threads);
         Lane { locations: share.copied().collect(), after: None }
     });
     Ok(FlushCursor { to_clear, plan, lanes: lanes.collect(), passed_bytes: 0 })
+}
+
+/// Returns the partitions whose rows must be deleted in batches before the engine drops `keyspace`.
+///
+/// sled reads all pages of a tree to drop it, and keeps them in memory until it has finished.
+fn partitions_to_clear_before_drop(
+    store: &Store,
+    keyspace: KeyspaceId,
+) -> Result<Vec<KeyspacePartition>, StoreError> {
+    const MAX_DIRECT_DROP_BYTES: u64 = 128 << 20;
+    let stats = store.engine.stats();
+    let mut locations = Vec::new();
+    if stats.kind != Some(EngineKind::Sled) || stats.stored_bytes <= Some(MAX_DIRECT_DROP_BYTES) {
+        return Ok(locations);
+    }
+    let mut from = PartitionId(0);
+    while let Some(partition) = store.engine.seek_partition((keyspace, from))? {
+        locations.push((keyspace, partition));
+        let Some(next) = partition.0.checked_add(1) else { break };
+        from = PartitionId(next);
+    }
+    Ok(locations)
 }
 
 impl FlushCursor {
