@@ -29,8 +29,8 @@ use crate::size::rows::{BulkClient, RowAction, row_count, scattered};
 const CLIENTS_ONLY_DURATION: Duration = Duration::from_secs(10);
 /// How long to wait for flushes and compactions before a step that needs an idle cluster.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the engines get to start removing a dropped keyspace, which they do in the background.
-const DROP_START_TIME: Duration = Duration::from_secs(10);
+/// An engine removes a dropped keyspace in its next flush, so this exceeds `--max-memtable-age`.
+const DROP_START_TIME: Duration = Duration::from_secs(35);
 const DROP_TIMEOUT: Duration = Duration::from_secs(180);
 /// The disk space for WALs, reserves and the rows that the clients write.
 const FIXED_DISK_MEGABYTES: u64 = 3000;
