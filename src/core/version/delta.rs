@@ -36,23 +36,34 @@ pub struct Delta {
 pub enum DeltaOutcome {
     /// The row already reflects the update.
     Duplicate,
-    /// The row after the update.
-    Applied(CrdtRow),
+    /// The row has been updated.
+    Applied,
     /// The row lacks earlier updates, and must be merged with a full row first.
     Gap,
 }
 
 impl Delta {
-    /// Returns the delta of the update that turned `before` into `after`, or `None` if the clocks
-    /// do not differ by exactly one update.
+    /// Finds the delta of the update that turned `before` into `after` by comparing all entries.
+    #[cfg(any(test, feature = "testing"))]
     pub fn between(before: &CrdtRow, after: &CrdtRow) -> Option<Delta> {
-        let dot = after.clock.dots().max()?;
-        let base = before.clock.clone();
-        if base.latest_timestamp() >= Some(dot.timestamp) || with_dot(&base, dot) != after.clock {
+        let added = after.entries.difference(&before.entries).cloned().collect();
+        let removed = before.entries.difference(&after.entries);
+        Delta::new(before.clock.clone(), &after.clock, added, removed)
+    }
+
+    /// Returns the delta of the update that advanced `base` to `clock`, or `None` if the clocks do
+    /// not differ by exactly one update.
+    pub(super) fn new<'a>(
+        base: VersionVector,
+        clock: &VersionVector,
+        added: BTreeSet<Entry>,
+        removed: impl Iterator<Item = &'a Entry>,
+    ) -> Option<Delta> {
+        let dot = clock.dots().max()?;
+        if base.latest_timestamp() >= Some(dot.timestamp) || with_dot(&base, dot) != *clock {
             return None;
         }
-        let added: BTreeSet<Entry> = after.entries.difference(&before.entries).cloned().collect();
-        let removed = before.entries.difference(&after.entries).map(identity).collect();
+        let removed = removed.map(identity).collect();
         let is_one_update = added.iter().all(|entry| entry.dot == dot);
         is_one_update.then_some(Delta { base, dot, added, removed })
     }
@@ -64,7 +75,7 @@ impl Delta {
 
     /// Applies the delta to a replica's row. The result equals the merge with the owner's new row,
     /// including its height.
-    pub fn apply(&self, row: &CrdtRow) -> DeltaOutcome {
+    pub fn apply(&self, row: &mut CrdtRow) -> DeltaOutcome {
         if row.clock.covers(self.dot) {
             return DeltaOutcome::Duplicate;
         }
@@ -73,15 +84,31 @@ impl Delta {
         if has_gap {
             return DeltaOutcome::Gap;
         }
-        let kept = row.entries.iter().filter(|entry| !self.removed.contains(&identity(entry)));
-        let entries = kept.chain(&self.added).cloned().collect();
-        let applied = CrdtRow { clock: with_dot(&row.clock, self.dot), entries, height: 0 };
-        // The owner's row has height 0. A row with more updates must supersede it, even if it has
-        // no later timestamp.
-        let is_latest = applied.clock.latest_timestamp() == Some(self.dot.timestamp);
-        let above_owner = u16::from(is_latest && row.clock != self.base);
-        let height = applied.min_height_to_supersede(row).max(above_owner);
-        DeltaOutcome::Applied(CrdtRow { height, ..applied })
+        // The result must supersede both this row and the owner's, which has height 0.
+        row.height = match row.clock.latest_timestamp() < Some(self.dot.timestamp) {
+            true => u16::from(row.clock != self.base),
+            false => row.height.saturating_add(1),
+        };
+        row.clock.add(self.dot);
+        self.remove_entries(row);
+        row.entries.extend(self.added.iter().cloned());
+        DeltaOutcome::Applied
+    }
+
+    fn remove_entries(&self, row: &mut CrdtRow) {
+        let is_value = |entry: &&Entry| matches!(entry.payload, Payload::Value(_));
+        let mut entries: Vec<Entry> =
+            self.removed.iter().filter(|it| !is_value(it)).cloned().collect();
+        // An identity lacks the value by which its entry is sorted, so search the field's values.
+        let fields: BTreeSet<&Bytes> =
+            self.removed.iter().filter(is_value).map(|it| &it.field).collect();
+        for field in fields {
+            let values = row.field_entries(field).take_while(is_value);
+            entries.extend(values.filter(|it| self.removed.contains(&identity(it))).cloned());
+        }
+        for entry in &entries {
+            row.entries.remove(entry);
+        }
     }
 
     /// Encodes the delta for other replicas.

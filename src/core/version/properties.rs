@@ -237,8 +237,9 @@ proptest! {
         for (delta, after) in &history.deltas {
             prop_assert_eq!(Delta::decode(delta.encode()), Ok(delta.clone()));
             for state in &history.states {
-                match delta.apply(&state.row) {
-                    DeltaOutcome::Applied(row) => assert_eq!(row, state.row.merged_with(after)),
+                let mut row = state.row.clone();
+                match delta.apply(&mut row) {
+                    DeltaOutcome::Applied => assert_eq!(row, state.row.merged_with(after)),
                     DeltaOutcome::Duplicate => {
                         assert!(state.row.merged_with(after).has_same_content(&state.row));
                     }

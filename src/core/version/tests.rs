@@ -9,7 +9,7 @@ use crate::types::{
     Expiry, Incarnation, Key, KeyspaceId, MergeStrategy, RowData, Timestamp, Version,
 };
 use crate::version::content::{ContentKind, CrdtContent};
-use crate::version::delta::{Delta, DeltaOutcome};
+use crate::version::delta::Delta;
 use crate::version::dvv::{
     Context, CrdtDecodeError, CrdtRow, Entry, MAX_RECORD_BYTES, MAX_RECORD_ITEMS, MAX_SIBLINGS,
     MAX_SIBLINGS_BYTES, NEVER, Payload,
@@ -543,10 +543,8 @@ fn delta_is_not_applied_across_a_gap() {
         let first = create(owner_at(A, 1), set("a", "1"));
         let second = apply(&first, owner_at(A, 2), set("b", "2"));
         let delta = Delta::between(&first, &second).expect("one update");
-        let replica = match delta.apply(&CrdtRow::default()) {
-            DeltaOutcome::Applied(row) => row,
-            DeltaOutcome::Duplicate | DeltaOutcome::Gap => CrdtRow::default(),
-        };
+        let mut replica = CrdtRow::default();
+        delta.apply(&mut replica);
         show(&replica.merged_with(&second), 2)
     });
 }

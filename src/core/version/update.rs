@@ -11,16 +11,19 @@
 
 mod codec;
 mod editor;
+mod journal;
 
 use bytes::Bytes;
 
 use crate::types::{Expiry, MergeStrategy, RowData, Timestamp, Version};
+use crate::version::delta::Delta;
 use crate::version::dvv::{
     Context, CrdtDecodeError, CrdtRow, Entry, MAX_RECORD_BYTES, MAX_RECORD_ITEMS, MAX_SIBLINGS,
     MAX_SIBLINGS_BYTES, NEVER, Payload,
 };
 use crate::version::fields::{FieldAction, FieldOperation, FieldResult};
 use editor::RowEditor;
+use journal::Journal;
 
 /// The number of writers up to which a context may grow the clock of a siblings row without a prior
 /// read. That read restricts the context to real writers, so forged ones cannot fill the row.
@@ -76,8 +79,8 @@ pub struct OwnerState {
 pub struct AppliedUpdate {
     /// The new row.
     pub record: RowData,
-    /// The decoded form of `record`.
-    pub row: CrdtRow,
+    /// The difference from the previous row, unless a context has added other writes to the clock.
+    pub delta: Option<Delta>,
     /// Whether the key had unexpired content before the update.
     pub existed: bool,
     /// Whether the update has left the key without content.
@@ -240,7 +243,8 @@ impl RowUpdate {
         codec::decode_update(bytes)
     }
 
-    /// Calls [`RowUpdate::apply_to_row`] with the row that `stored` encodes.
+    /// Calls [`RowUpdate::apply_to_row`] with the row that `stored` encodes, and checks the
+    /// outcome against a copy of that row.
     #[cfg(any(test, feature = "testing"))]
     pub fn apply(
         &self,
@@ -248,7 +252,14 @@ impl RowUpdate {
         owner: OwnerState,
     ) -> Result<AppliedUpdate, UpdateError> {
         let row = stored.map(CrdtRow::from_record).transpose().map_err(|_| UpdateError::Corrupt)?;
-        self.apply_to_row(&row.unwrap_or_default(), owner)
+        let before = row.unwrap_or_default();
+        let mut row = before.clone();
+        let result = self.apply_to_row(&mut row, owner);
+        match &result {
+            Ok(applied) => debug_assert_eq!(applied.delta, Delta::between(&before, &row)),
+            Err(_) => debug_assert_eq!(row, before, "a rejected update must be undone"),
+        }
+        result
     }
 
     /// Applies the update to the owner's stored row, which is empty for a missing key.
@@ -257,13 +268,29 @@ impl RowUpdate {
     /// Returns an [`UpdateError`] if the update cannot be applied. It then has no effect.
     pub fn apply_to_row(
         &self,
-        stored: &CrdtRow,
+        row: &mut CrdtRow,
+        owner: OwnerState,
+    ) -> Result<AppliedUpdate, UpdateError> {
+        let mut journal = Journal::new(row);
+        let mut result = self.edit_row(row, &mut journal, owner);
+        match &mut result {
+            Ok(applied) => applied.delta = journal.into_delta(row),
+            Err(_) => journal.undo(row),
+        }
+        result
+    }
+
+    /// Returns a result without a delta. An error can leave `row` partly updated.
+    fn edit_row(
+        &self,
+        row: &mut CrdtRow,
+        journal: &mut Journal,
         owner: OwnerState,
     ) -> Result<AppliedUpdate, UpdateError> {
         if !self.change.is_valid_for(owner.merge) {
             return Err(UpdateError::Corrupt);
         }
-        let clock = Context::new(stored.clock.clone(), []);
+        let clock = Context::new(row.clock.clone(), []);
         // The owner may have reaped the writes at or below the floor, and would never cover them.
         if !clock.covers(&self.observed.clone().retain_entries_later_than(owner.floor)) {
             return Err(UpdateError::ContextNotReached);
@@ -271,7 +298,7 @@ impl RowUpdate {
         let nothing = Context::default();
         let is_siblings = owner.merge == MergeStrategy::Siblings;
         let context = self.context.as_ref().or(is_siblings.then_some(&nothing));
-        let mut editor = RowEditor::new(stored.clone(), owner, context);
+        let mut editor = RowEditor::new(row, journal, owner, context);
         let size_before = RowSize::of(&editor);
         let existed = size_before.items > 0;
         let mut results = Vec::new();
@@ -288,8 +315,7 @@ impl RowUpdate {
         editor.prune_offsets(owner.floor);
 
         let size = RowSize::of(&editor);
-        let adds_content = editor.has_new_content();
-        let mut row = editor.into_row();
+        let adds_content = journal.adds_content();
         if is_siblings && let Some(context) = &self.context {
             // This also replaces the siblings that the client has read from other replicas.
             let writers_before = row.clock.0.len();
@@ -304,7 +330,8 @@ impl RowUpdate {
             self.check_limits(owner.merge, size_before, size)?;
         }
         let record = row.to_record().ok_or(UpdateError::Corrupt)?;
-        Ok(AppliedUpdate { record, row, existed, is_empty: size.items == 0, results, adds_content })
+        let is_empty = size.items == 0;
+        Ok(AppliedUpdate { record, delta: None, existed, is_empty, results, adds_content })
     }
 
     /// Rejects an update that grows the row beyond a limit. Merges can exceed the limits, so an

@@ -27,19 +27,22 @@ pub enum DeltaError {
     Gap,
 }
 
-/// Returns the delta to replicate for the update that turned `before` into `after`, which is the
-/// row of `after_record`. Returns `None` if the full row must be replicated.
+/// Returns the record to replicate for the update that resulted in `after_record`. Returns `None`
+/// if the full row must be replicated.
 pub fn delta_record(
     merge: MergeStrategy,
-    before: Option<&CrdtRow>,
-    after: &CrdtRow,
+    delta: &Delta,
     after_record: &RowData,
 ) -> Option<RowData> {
-    if merge != MergeStrategy::Record || after_record.value_len() <= MAX_FULL_ROW_BYTES {
+    let is_new_row = delta.base.0.is_empty();
+    if merge != MergeStrategy::Record
+        || is_new_row
+        || after_record.value_len() <= MAX_FULL_ROW_BYTES
+    {
         return None;
     }
     let mut value = vec![DELTA_MARKER];
-    value.extend_from_slice(&Delta::between(before?, after)?.encode());
+    value.extend_from_slice(&delta.encode());
     let is_smaller = value.len() < after_record.value_len();
     is_smaller.then(|| RowData { value: Some(Bytes::from(value)), ..after_record.clone() })
 }
@@ -70,27 +73,24 @@ pub fn context_of_delta(delta: &RowData) -> Option<Context> {
 }
 
 /// Applies a delta to the stored row of the replica whose incarnation is `local`. Returns the new
-/// row, both encoded and decoded, or `None` if the stored row already reflects the delta.
+/// row's encoding, or `None` if the stored row already reflects the delta.
 ///
 /// # Errors
-/// Returns a [`DeltaError`] if the delta cannot be applied.
+/// Returns a [`DeltaError`] if the delta cannot be applied. `stored` is then unchanged.
 pub fn merge_delta(
-    stored: &CrdtRow,
+    stored: &mut CrdtRow,
     incoming: &RowData,
     local: Incarnation,
-) -> Result<Option<(MergedRow, CrdtRow)>, DeltaError> {
+) -> Result<Option<MergedRow>, DeltaError> {
     let delta = decode(incoming).ok_or(DeltaError::Malformed)?;
     match delta.apply(stored) {
         DeltaOutcome::Gap => Err(DeltaError::Gap),
         DeltaOutcome::Duplicate => Ok(None),
-        DeltaOutcome::Applied(row) => {
-            let merged = MergedRow {
-                record: row.to_record().ok_or(DeltaError::Malformed)?,
-                adds_content: delta.added.iter().any(Entry::is_content),
-                has_lost_writes: delta.dot.writer.incarnation == local,
-            };
-            Ok(Some((merged, row)))
-        }
+        DeltaOutcome::Applied => Ok(Some(MergedRow {
+            record: stored.to_record().ok_or(DeltaError::Malformed)?,
+            adds_content: delta.added.iter().any(Entry::is_content),
+            has_lost_writes: delta.dot.writer.incarnation == local,
+        })),
     }
 }
 
@@ -124,8 +124,7 @@ mod tests {
         let dot = Version { timestamp: Timestamp(timestamp), incarnation: OWNER };
         let after = row.with_change(MERGE, dot, CrdtChange::Fields(vec![operation]), None);
         let record = after.to_record().unwrap();
-        let before = before.map(|record| CrdtRow::from_record(record).unwrap());
-        let delta = delta_record(MERGE, before.as_ref(), &after, &record);
+        let delta = delta_record(MERGE, &Delta::between(&row, &after).unwrap(), &record);
         (record, delta)
     }
 
@@ -145,8 +144,8 @@ mod tests {
         assert!(is_valid_row_or_delta(MERGE, &delta) && !is_valid_record(MERGE, &delta));
         let row_of = |record: &RowData| CrdtRow::from_record(record).unwrap();
         let merge = |stored: Option<&RowData>| {
-            let merged = merge_delta(&stored.map(row_of).unwrap_or_default(), &delta, REPLICA);
-            merged.map(|merged| merged.map_or_else(|| stored.unwrap().clone(), |it| it.0.record))
+            let merged = merge_delta(&mut stored.map(row_of).unwrap_or_default(), &delta, REPLICA);
+            merged.map(|merged| merged.map_or_else(|| stored.unwrap().clone(), |it| it.record))
         };
         assert_eq!(merge(None), Err(DeltaError::Gap));
         assert_eq!(merge(Some(&first)), Err(DeltaError::Gap));
@@ -155,9 +154,12 @@ mod tests {
         assert!(is_new_delta(MERGE, Some(&second), &delta));
         assert!(!is_new_delta(MERGE, Some(&third), &delta));
         assert!(!is_new_delta(MERGE, Some(&second), &third));
-        assert!(merge_delta(&row_of(&second), &delta, OWNER).unwrap().unwrap().0.has_lost_writes);
+        assert!(merge_delta(&mut row_of(&second), &delta, OWNER).unwrap().unwrap().has_lost_writes);
 
         let disguised = RowData { version: second.version, ..delta.clone() };
-        assert_eq!(merge_delta(&row_of(&second), &disguised, REPLICA), Err(DeltaError::Malformed));
+        assert_eq!(
+            merge_delta(&mut row_of(&second), &disguised, REPLICA),
+            Err(DeltaError::Malformed)
+        );
     }
 }

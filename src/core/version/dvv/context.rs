@@ -196,7 +196,10 @@ impl CrdtRow {
     /// Returns the causal context of a client that has read the `selected` fields, or all fields if
     /// none is selected.
     pub fn context_for(&self, selected: &BTreeSet<Bytes>) -> Context {
-        let is_selected = |entry: &&Entry| selected.is_empty() || selected.contains(&entry.field);
-        Context::new(self.clock.clone(), self.entries.iter().filter(is_selected))
+        if selected.is_empty() {
+            return Context::new(self.clock.clone(), &self.entries);
+        }
+        let entries = selected.iter().flat_map(|field| self.counter_entries(field));
+        Context::new(self.clock.clone(), entries)
     }
 }

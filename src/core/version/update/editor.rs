@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use super::journal::Journal;
 use super::{OwnerState, TypeMismatch, UpdateError};
 use crate::plant;
 use crate::types::{Expiry, MergeStrategy, Timestamp, Version};
@@ -25,7 +26,9 @@ const MAX_EXPIRED_BYTES: usize = 2 * MAX_RECORD_BYTES;
 /// Operations see only the key's live content. Removals also affect expired content, so that it
 /// stays removed if an extension arrives.
 pub(super) struct RowEditor<'a> {
-    row: CrdtRow,
+    row: &'a mut CrdtRow,
+    /// Makes every change to the entries of `row`.
+    journal: &'a mut Journal,
     dot: Dot,
     owner: OwnerState,
     /// The lifetime of the key, which is new if the key was missing or had expired.
@@ -43,7 +46,8 @@ pub(super) struct RowEditor<'a> {
 
 impl<'a> RowEditor<'a> {
     pub(super) fn new(
-        mut row: CrdtRow,
+        row: &'a mut CrdtRow,
+        journal: &'a mut Journal,
         owner: OwnerState,
         context: Option<&'a Context>,
     ) -> RowEditor<'a> {
@@ -58,10 +62,11 @@ impl<'a> RowEditor<'a> {
         let dot = Dot { timestamp, writer };
         row.clock.add(dot);
         row.height = 0;
-        let mut expired = lifetimes(&row);
+        let mut expired = lifetimes(row);
         let live = expired.pop_if(|last| owner.now_ms < last.expiry().0);
         let mut editor = RowEditor {
             row,
+            journal,
             dot,
             owner,
             lifetime: live.filter(|live| live.has_content).unwrap_or_default(),
@@ -78,15 +83,6 @@ impl<'a> RowEditor<'a> {
         editor
     }
 
-    pub(super) fn into_row(self) -> CrdtRow {
-        self.row
-    }
-
-    /// Returns whether the row has content that this update added.
-    pub(super) fn has_new_content(&self) -> bool {
-        self.row.content().any(|entry| entry.dot == self.dot)
-    }
-
     pub(super) fn live_content(&self) -> impl Iterator<Item = &Entry> {
         self.row.entries.iter().filter(|entry| self.is_live(entry))
     }
@@ -96,7 +92,7 @@ impl<'a> RowEditor<'a> {
         // A context also covers the expired siblings that its read did not return. They can stay,
         // unless the context has writes that this row lacks, which may have removed them.
         let keeps_expired = self.owner.merge == MergeStrategy::Siblings
-            && self.context.is_some_and(|context| context.is_seen_by(&self.row));
+            && self.context.is_some_and(|context| context.is_seen_by(self.row));
         let replaced = self.row.content().filter(|entry| !keeps_expired || self.is_live(entry));
         self.delete_content(replaced.cloned().collect())?;
         self.start_generation();
@@ -209,7 +205,7 @@ impl<'a> RowEditor<'a> {
         });
         let prunable: Vec<(Entry, Offset)> = prunable.collect();
         for (entry, offset) in prunable {
-            self.row.entries.remove(&entry);
+            self.journal.remove(self.row, &entry);
             plant!(OffsetPrunedEarly, continue);
             if !offset.is_settled {
                 self.add(&entry.field, Payload::Offset(Offset { is_settled: true, ..offset }));
@@ -267,7 +263,7 @@ impl<'a> RowEditor<'a> {
         if let Some(added) = self.added_since_removal.insert(field.clone(), Vec::new()) {
             for entry in added {
                 // An added element has replaced all other copies, so its removal shrinks the set.
-                if self.row.entries.remove(&entry)
+                if self.journal.remove(self.row, &entry)
                     && matches!(entry.payload, Payload::Element(_))
                     && let Some(size) = self.set_sizes.get_mut(field)
                 {
@@ -402,7 +398,8 @@ impl<'a> RowEditor<'a> {
 
     fn add_ttl(&mut self, generation: Generation, ttl: TtlEntry) {
         let payload = Payload::Ttl(ttl);
-        self.row.entries.insert(Entry { field: Bytes::new(), payload, dot: self.dot, generation });
+        let entry = Entry { field: Bytes::new(), payload, dot: self.dot, generation };
+        self.journal.insert(self.row, entry);
     }
 
     fn add(&mut self, field: &Bytes, payload: Payload) {
@@ -413,7 +410,7 @@ impl<'a> RowEditor<'a> {
         {
             added.push(entry.clone());
         }
-        self.row.entries.insert(entry);
+        self.journal.insert(self.row, entry);
     }
 
     fn is_seen(&self, entry: &Entry) -> bool {
@@ -446,7 +443,7 @@ impl<'a> RowEditor<'a> {
     }
 
     fn remove(&mut self, entry: &Entry) {
-        self.row.entries.remove(entry);
+        self.journal.remove(self.row, entry);
         // This writer's own subtotal needs no offset, because no other writer can continue its run.
         let Dot { timestamp: through, writer } = entry.dot;
         if let Payload::Subtotal { run, sum } = entry.payload

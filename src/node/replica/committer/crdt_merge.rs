@@ -347,11 +347,17 @@ impl<'s> BatchMerger<'s> {
         delta: &RowData,
         local: Incarnation,
     ) -> Result<MergedRow, ReplicaRejection> {
-        let before = stored.and_then(|record| self.hot_rows.decode(location, record));
+        let mut decoded = stored.and_then(|record| self.hot_rows.take(location, record));
         // A hot row must not keep the peer's frame alive.
         let delta = RowData { value: delta.value.as_deref().map(Bytes::copy_from_slice), ..*delta };
-        let missing = CrdtRow::default();
-        match merge_delta(before.as_ref().map_or(&missing, |it| &it.row), &delta, local) {
+        let mut missing = CrdtRow::default();
+        let row = decoded.as_mut().map_or(&mut missing, |it| &mut it.row);
+        let merged = merge_delta(row, &delta, local);
+        if let (Some(decoded), Ok(Some(merged))) = (&mut decoded, &merged) {
+            decoded.set_record(&merged.record, delta.value_len());
+        }
+        self.hot_rows.put_back(decoded);
+        match merged {
             Err(DeltaError::Malformed) => Err(ReplicaRejection::Corrupt),
             Err(DeltaError::Gap) => Err(ReplicaRejection::ContextNotReached),
             Ok(None) => Ok(MergedRow {
@@ -359,12 +365,7 @@ impl<'s> BatchMerger<'s> {
                 adds_content: false,
                 has_lost_writes: false,
             }),
-            Ok(Some((merged, row))) => {
-                if let Some(before) = &before {
-                    self.hot_rows.replace(before, &merged.record, row, delta.value_len());
-                }
-                Ok(merged)
-            }
+            Ok(Some(merged)) => Ok(merged),
         }
     }
 
@@ -381,8 +382,8 @@ impl<'s> BatchMerger<'s> {
         let now_ms = self.dot_generator.clock.expiry_check_ms().max(client.fence.wall_ms());
         let merge = location.0.merge_strategy();
         let owner = OwnerState { merge, dot, now_ms, floor: client.floor };
-        let before = stored.map(|record| self.hot_rows.decode(location, record));
-        let before = before.map(|it| it.ok_or(ReplicaRejection::Corrupt)).transpose()?;
+        let decoded = stored.map(|record| self.hot_rows.take(location, record));
+        let mut decoded = decoded.map(|it| it.ok_or(ReplicaRejection::Corrupt)).transpose()?;
         let mut added_bytes = 0;
         if stored.is_some_and(|record| record.value_len() > MAX_SMALL_ROW_BYTES) {
             // Copy the change, because a hot row must not keep the request's buffer alive.
@@ -391,15 +392,19 @@ impl<'s> BatchMerger<'s> {
             client.update.change =
                 RowUpdate::decode(copy).map_err(|_| ReplicaRejection::Corrupt)?.change;
         }
-        let row_before = before.as_ref().map(|it| &it.row);
-        let missing = CrdtRow::default();
-        let applied = client.update.apply_to_row(row_before.unwrap_or(&missing), owner);
-        let applied = applied.map_err(to_rejection)?;
+        let mut missing = CrdtRow::default();
+        let row = decoded.as_mut().map_or(&mut missing, |it| &mut it.row);
+        let applied = match client.update.apply_to_row(row, owner) {
+            Ok(applied) => applied,
+            Err(error) => {
+                self.hot_rows.put_back(decoded);
+                return Err(to_rejection(error));
+            }
+        };
         if client.update.change == CrdtChange::Expire && !applied.existed {
             return Err(ReplicaRejection::KeyNotFound);
         }
-        let row = applied.row;
-        let delta = delta_record(merge, row_before, &row, &applied.record);
+        let delta = applied.delta.as_ref().and_then(|it| delta_record(merge, it, &applied.record));
         // A forged context must not leave a row that cannot be decoded. A delta has all that is new.
         let is_decodable = match &delta {
             Some(delta) => is_valid_row_or_delta(merge, delta),
@@ -422,9 +427,10 @@ impl<'s> BatchMerger<'s> {
             existed: applied.existed,
             results: applied.results,
         });
-        if let Some(before) = &before {
-            self.hot_rows.replace(before, &applied.record, row, added_bytes);
+        if let Some(decoded) = &mut decoded {
+            decoded.set_record(&applied.record, added_bytes);
         }
+        self.hot_rows.put_back(decoded);
         Ok(NewRow { record: applied.record, adds_content: applied.adds_content })
     }
 }

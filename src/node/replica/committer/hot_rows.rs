@@ -1,9 +1,9 @@
 //! Keeps the large CRDT rows that were merged recently in decoded form.
 //!
-//! An entry is used only if its record equals the stored one, so nothing has to invalidate it.
+//! An entry is used only if its record equals the stored one, so nothing has to invalidate it. A
+//! merge takes the row out of the cache, changes it in place, and puts it back.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use coterie_core::types::{KeyspacePartition, RowData};
@@ -23,9 +23,17 @@ pub(super) struct DecodedRow {
     pub(super) row: CrdtRow,
     /// The size of the buffers of which the names and values in `row` may be slices.
     buffer_bytes: usize,
+    /// False if the row was small when it was decoded. It may then refer to buffers of any size.
+    is_cacheable: bool,
 }
 
 impl DecodedRow {
+    /// Sets the encoding of the changed row, which may refer to a further buffer of `added_bytes`.
+    pub(super) fn set_record(&mut self, record: &RowData, added_bytes: usize) {
+        self.record = record.clone();
+        self.buffer_bytes += added_bytes;
+    }
+
     fn memory_bytes(&self) -> usize {
         self.record.value_len() + self.buffer_bytes + self.row.entry_overhead_bytes()
     }
@@ -35,7 +43,7 @@ impl DecodedRow {
 pub(super) struct HotRows {
     max_bytes: usize,
     /// The rows, starting with the one that changed last.
-    rows: Mutex<VecDeque<Arc<DecodedRow>>>,
+    rows: Mutex<VecDeque<DecodedRow>>,
 }
 
 impl HotRows {
@@ -48,19 +56,19 @@ impl HotRows {
         self.rows.lock().iter().map(|hot| hot.location).collect()
     }
 
-    /// Decodes a stored record. Returns `None` if it is malformed.
-    pub(super) fn decode(
-        &self,
-        location: KeyspacePartition,
-        record: &RowData,
-    ) -> Option<Arc<DecodedRow>> {
+    /// Takes the row of a stored record out of the cache, or else decodes it. Returns `None` if the
+    /// record is malformed.
+    pub(super) fn take(&self, location: KeyspacePartition, record: &RowData) -> Option<DecodedRow> {
         let mut record = record.clone();
         let buffer_bytes = record.value_len();
-        let is_large = buffer_bytes > MAX_SMALL_ROW_BYTES;
-        if is_large {
-            let found = (self.rows.lock().iter())
-                .find(|hot| hot.location == location && hot.record.version == record.version)
-                .cloned();
+        let is_cacheable = buffer_bytes > MAX_SMALL_ROW_BYTES;
+        if is_cacheable {
+            let mut rows = self.rows.lock();
+            let index = rows
+                .iter()
+                .position(|hot| hot.location == location && hot.record.version == record.version);
+            let found = index.and_then(|index| rows.remove(index));
+            drop(rows);
             if let Some(hot) = found.filter(|hot| hot.record == record) {
                 return Some(hot);
             }
@@ -68,35 +76,17 @@ impl HotRows {
             record.value = record.value.as_deref().map(Bytes::copy_from_slice);
         }
         let row = CrdtRow::from_record(&record).ok()?;
-        let decoded = Arc::new(DecodedRow { location, record, row, buffer_bytes });
-        if is_large {
-            self.insert(Arc::clone(&decoded));
-        }
-        Some(decoded)
+        Some(DecodedRow { location, record, row, buffer_bytes, is_cacheable })
     }
 
-    /// Replaces `old` with its next version, which may refer to a further buffer of `added_bytes`.
-    pub(super) fn replace(
-        &self,
-        old: &Arc<DecodedRow>,
-        record: &RowData,
-        row: CrdtRow,
-        added_bytes: usize,
-    ) {
-        if old.record.value_len() <= MAX_SMALL_ROW_BYTES {
+    /// Returns a row to the cache. A change must be followed by [`DecodedRow::set_record`] first.
+    pub(super) fn put_back(&self, decoded: Option<DecodedRow>) {
+        let Some(decoded) = decoded.filter(|it| it.is_cacheable) else { return };
+        debug_assert!(CrdtRow::from_record(&decoded.record).is_ok_and(|row| row == decoded.row));
+        // Once most of the buffers are garbage, the next merge decodes the row again.
+        if decoded.buffer_bytes > 2 * decoded.record.value_len() {
             return;
         }
-        debug_assert!(CrdtRow::from_record(record).is_ok_and(|decoded| decoded == row));
-        self.rows.lock().retain(|hot| !Arc::ptr_eq(hot, old));
-        let buffer_bytes = old.buffer_bytes + added_bytes;
-        // Once most of the buffers are garbage, the next merge decodes the row again.
-        if buffer_bytes <= 2 * record.value_len() {
-            let record = record.clone();
-            self.insert(Arc::new(DecodedRow { location: old.location, record, row, buffer_bytes }));
-        }
-    }
-
-    fn insert(&self, decoded: Arc<DecodedRow>) {
         let mut rows = self.rows.lock();
         rows.push_front(decoded);
         let mut bytes = 0;

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::{Expiry, KeyspaceId, Lsn, Moment, PartitionId, Row};
 use coterie_core::version::content::CrdtContent;
+use coterie_core::version::delta::Delta;
 use coterie_core::version::dvv::{Context, CrdtRow, NEVER};
 use coterie_core::version::fields::{
     FieldAction, FieldOperation, FieldValue, Fields, decode_fields,
@@ -189,10 +190,8 @@ fn deltas_beyond_the_rewrite_limit_wait_for_a_later_commit() {
     for _ in 0..300 {
         let next = update("count", FieldAction::Increment(1));
         let after = CrdtRow::from_record(&next).expect("a row");
-        let before = decode_siblings(&row);
-        deltas.push(
-            delta_record(MergeStrategy::Record, Some(&before), &after, &next).expect("large"),
-        );
+        let delta = Delta::between(&decode_siblings(&row), &after).expect("one update");
+        deltas.push(delta_record(MergeStrategy::Record, &delta, &next).expect("large"));
         row = next;
     }
     let inputs = || deltas.iter().cloned().map(CommitInput::Row).collect::<Vec<_>>();
@@ -432,10 +431,28 @@ fn large_row_stays_decoded_until_it_is_evicted() {
     replica.commit_one(put_input(vec![7_u8; 30 << 10], None)).expect("taken");
     let record = replica.commit_one(put_input("a", None)).expect("taken");
     let location = (replica.keyspace, PARTITION);
-    let decode = |location| replica.hot_rows.decode(location, &record).expect("valid");
-    assert_eq!(replica.hot_rows.locations(), [location]);
-    assert!(Arc::ptr_eq(&decode(location), &decode(location)));
+    let hot_rows = &replica.hot_rows;
+    assert_eq!(hot_rows.locations(), [location]);
+    let decoded = hot_rows.take(location, &record);
+    assert!(hot_rows.locations().is_empty(), "the cached row must be used");
+    hot_rows.put_back(decoded);
     let other = (replica.keyspace, PartitionId(0));
-    decode(other);
-    assert_eq!(replica.hot_rows.locations(), [other]);
+    hot_rows.put_back(hot_rows.take(other, &record));
+    assert_eq!(hot_rows.locations(), [other]);
+}
+
+#[test]
+fn update_that_fails_halfway_leaves_a_hot_row_unchanged() {
+    let mut replica = CrdtTestReplica::for_records();
+    let large = field_update(FieldAction::Set(Bytes::from(vec![b'x'; 8 << 10])));
+    let before = replica.commit_one(update_input(large)).expect("taken");
+    let actions = [FieldAction::Set("text".into()), FieldAction::Increment(1)];
+    let operations = actions.map(|action| FieldOperation { field: "f".into(), action });
+    let failing = RowUpdate::new(CrdtChange::Fields(operations.into()));
+    let rejected = replica.commit_one(update_input(failing));
+    assert!(matches!(rejected, Err(ReplicaRejection::WrongType { .. })));
+    assert_eq!(replica.hot_rows.locations().len(), 1);
+    let persist = RowUpdate { expiry: Some(NEVER), ..RowUpdate::new(CrdtChange::Expire) };
+    let after = replica.commit_one(update_input(persist)).expect("taken");
+    assert_eq!(decode_record_fields(&after), decode_record_fields(&before));
 }
