@@ -54,6 +54,7 @@ use crate::context::tasks::StopSignal;
 use crate::replica::change_log::{ChangeLogs, StagedLogs};
 use crate::replica::committer::batching::{GroupCommitPacer, TARGET_BATCH_WRITES};
 pub(crate) use crate::replica::committer::crdt_merge::DotGenerator;
+use crate::replica::committer::crdt_merge::{StoredRecords, merge_batch, prefetch_small_merge};
 use crate::replica::committer::held::HeldEntries;
 use crate::replica::committer::hot_rows::HotRows;
 pub(crate) use crate::replica::committer::queue::{
@@ -374,7 +375,14 @@ impl Committer {
                 mergeable.await;
                 continue;
             }
-            self.run_blocking_step(&mut batch, |committer, batch| committer.merge(batch)).await;
+            if !takes_hot_rows && let Some(stored) = prefetch_small_merge(&self.store, &batch) {
+                self.merge(&mut batch, stored);
+            } else {
+                let merge = |committer: &Committer, batch: &mut Vec<QueueEntry>| {
+                    committer.merge(batch, StoredRecords::new());
+                };
+                self.run_blocking_step(&mut batch, merge).await;
+            }
             self.queue.lock().merged.append(&mut batch);
             self.queued.notify_one();
         }
@@ -390,11 +398,12 @@ impl Committer {
         queue.start_merge(|location| hot.contains(&location) == takes_hot_rows)
     }
 
-    /// Merges the CRDT rows of `batch` with the stored rows. Blocks on the disk.
-    fn merge(&self, batch: &mut [QueueEntry]) {
+    /// Merges the CRDT rows of `batch` with the stored rows. Blocks on the disk for those that are
+    /// not in `prefetched`.
+    fn merge(&self, batch: &mut [QueueEntry], prefetched: StoredRecords) {
         reject_expired_rows(batch, self.env.now());
         let failure =
-            crdt_merge::merge_batch(&self.store, &self.dot_generator, &self.hot_rows, batch);
+            merge_batch(&self.store, &self.dot_generator, &self.hot_rows, batch, prefetched);
         if let Some(error) = failure {
             self.health.mark_failed(format!("the storage engine failed: {error}"));
         }
@@ -639,7 +648,7 @@ impl Committer {
         // If any of these steps reads the store, all earlier commits are visible by now. The steps
         // therefore see exactly the state before this commit.
         if batch.iter().any(QueueEntry::is_barrier) {
-            self.merge(batch);
+            self.merge(batch, StoredRecords::new());
         }
         conflict_detection::find_conflicts(&self.store, batch);
         atomic::build_batch_records(batch);

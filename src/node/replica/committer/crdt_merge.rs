@@ -40,7 +40,7 @@ use crate::context::env::Env;
 use crate::replica::committer::atomic::split_into_writes;
 use crate::replica::committer::hot_rows::{HotRows, MAX_SMALL_ROW_BYTES};
 use crate::replica::committer::queue::{
-    ClientCrdtUpdate, QueueEntry, QueuedRow, RowOrigin, RowStatus,
+    ClientCrdtUpdate, QueueEntry, QueuedRow, RowOrigin, RowStatus, row_bytes,
 };
 
 /// The limit on the total size of the large rows that updates and deltas rewrite in one merge.
@@ -103,12 +103,30 @@ struct BatchMerger<'s> {
     hot_rows: &'s HotRows,
     /// The latest row of each CRDT key that this commit changes. It holds the merged record.
     rows: BTreeMap<(KeyspacePartition, Key), LatestRow<'s>>,
+    /// The stored records that need not be read again.
+    prefetched: StoredRecords,
     /// Partitions that this commit has dropped.
     dropped: BTreeSet<KeyspacePartition>,
     /// The total size of the large rows that updates and deltas have rewritten.
     rewritten_bytes: usize,
     /// Set when the storage engine failed.
     engine_error: Option<StoreError>,
+}
+
+/// The stored record of each key, or `None` if it has none.
+pub(super) type StoredRecords = BTreeMap<(KeyspacePartition, Key), Option<RowData>>;
+
+/// Returns all stored records that the merge of `batch` needs, unless a read might block or the
+/// merge is large enough to justify another thread.
+pub(super) fn prefetch_small_merge(store: &Store, batch: &[QueueEntry]) -> Option<StoredRecords> {
+    let mut spare_bytes = MAX_SMALL_ROW_BYTES.checked_sub(row_bytes(batch))?;
+    let mut records = StoredRecords::new();
+    for queued in batch.iter().filter_map(QueueEntry::as_row) {
+        let stored = store.read_nonblocking(queued.location(), &queued.row.key).ok().flatten()?;
+        spare_bytes = spare_bytes.checked_sub(stored.as_ref().map_or(0, RowData::value_len))?;
+        records.insert((queued.location(), queued.row.key.clone()), stored);
+    }
+    Some(records)
 }
 
 /// Merges the CRDT rows of a commit with the stored rows and with each other. Replaces the record
@@ -120,6 +138,7 @@ pub(super) fn merge_batch(
     dot_generator: &DotGenerator,
     hot_rows: &HotRows,
     batch: &mut [QueueEntry],
+    prefetched: StoredRecords,
 ) -> Option<StoreError> {
     let rows = BTreeMap::new();
     let dropped = BTreeSet::new();
@@ -128,6 +147,7 @@ pub(super) fn merge_batch(
         dot_generator,
         hot_rows,
         rows,
+        prefetched,
         dropped,
         rewritten_bytes: 0,
         engine_error: None,
@@ -307,10 +327,14 @@ impl<'s> BatchMerger<'s> {
         partition_key: KeyspacePartition,
         key: &Key,
     ) -> Result<Option<RowData>, StoreError> {
-        match self.rows.get(&(partition_key, key.clone())) {
+        let located_key = (partition_key, key.clone());
+        match self.rows.get(&located_key) {
             Some(latest) => Ok(Some(latest.queued.row.record.clone())),
             None if self.dropped.contains(&partition_key) => Ok(None),
-            None => self.store.read(partition_key, key),
+            None => match self.prefetched.get(&located_key) {
+                Some(stored) => Ok(stored.clone()),
+                None => self.store.read(partition_key, key),
+            },
         }
     }
 

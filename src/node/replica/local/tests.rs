@@ -564,12 +564,32 @@ impl LocalStorageFixture {
     }
 }
 
+/// Returns a row that is large enough to be merged in a blocking job.
 fn sibling_row(writer: u64) -> Row {
+    sibling_row_of_size(writer, 5 << 10)
+}
+
+fn sibling_row_of_size(writer: u64, bytes: usize) -> Row {
     let merge = MergeStrategy::Siblings;
     let dot = Version { timestamp: Timestamp(writer), incarnation: Incarnation(writer) };
-    let row = CrdtRow::default().with_change(merge, dot, CrdtChange::Put("v".into()), None);
+    let put = CrdtChange::Put(vec![b'v'; bytes].into());
+    let row = CrdtRow::default().with_change(merge, dot, put, None);
     let record = row.to_record().unwrap();
     Row { keyspace: KeyspaceId::from_parts(1, merge), key: Key::from("k"), record }
+}
+
+#[tokio::test]
+async fn small_merge_needs_no_blocking_job() {
+    let env = Arc::new(EnvWithoutTimers::default());
+    let fixture =
+        LocalStorageFixture::with_env(MemoryFiles::default(), MemoryDisk::new(), env.clone());
+    fixture.start_committer();
+    let row = sibling_row_of_size(1, 10);
+    wait_until_committed(vec![fixture.submit_row(row.clone())]).await;
+    // Only blocking jobs advance this clock, and a duplicate is merged but not logged.
+    let before = env.now();
+    wait_until_committed(vec![fixture.submit_row(row)]).await;
+    assert_eq!(env.now(), before);
 }
 
 #[tokio::test]

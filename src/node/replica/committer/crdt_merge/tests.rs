@@ -83,9 +83,7 @@ impl CrdtTestReplica {
             let queued = QueuedRow::for_test(PARTITION, row, None);
             batch.push(QueueEntry::Row(QueuedRow { update, ..queued }));
         }
-        assert!(
-            merge_batch(&self.store, &self.dot_generator, &self.hot_rows, &mut batch).is_none()
-        );
+        assert!(self.merge(&mut batch).is_none());
         self.commits += 1;
         let mut written = 0;
         for record in batch.iter().flat_map(QueueEntry::wal_records) {
@@ -107,6 +105,10 @@ impl CrdtTestReplica {
                 RowStatus::Accepted | RowStatus::Skipped => Ok(queued.row.record.clone()),
             });
         (written, outcomes.collect())
+    }
+
+    fn merge(&self, batch: &mut [QueueEntry]) -> Option<StoreError> {
+        merge_batch(&self.store, &self.dot_generator, &self.hot_rows, batch, StoredRecords::new())
     }
 
     fn commit_one(&mut self, input: CommitInput) -> MergeResult {
@@ -418,9 +420,7 @@ fn full_disk_accepts_a_replicated_row_only_if_it_adds_no_values() {
         let queued = QueuedRow { reply_to, ..QueuedRow::for_test(PARTITION, row, None) };
         let mut batch = [QueueEntry::Row(queued)];
         assert!(batch[0].admit_on_full_disk());
-        assert!(
-            merge_batch(&full.store, &full.dot_generator, &full.hot_rows, &mut batch).is_none()
-        );
+        assert!(full.merge(&mut batch).is_none());
         assert_eq!(batch[0].as_row().map(|queued| queued.status), Some(expected));
     }
 }
