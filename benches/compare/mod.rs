@@ -155,6 +155,7 @@ struct Comparison<'a> {
 
 impl<'a> Comparison<'a> {
     fn new(args: &'a Args, root: &'a Path) -> Result<Self> {
+        ensure!(args.rounds > 0, "--rounds must be at least 1");
         ensure!(!args.rates.contains(&0), "an offered load must be at least 1");
         ensure!(args.sustained_duration.as_secs() > 0, "--sustained-duration must be at least 1s");
         let is_selected = |part: &Part| args.only.is_empty() || args.only.contains(part);

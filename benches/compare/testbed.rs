@@ -119,8 +119,9 @@ impl Testbed {
         };
         cluster.check_running()?;
         // Work that the servers have deferred is part of the cost, and would otherwise slow down
-        // the next system.
-        let after = cluster.settle(SETTLE_TIMEOUT).await?;
+        // the next system. With W = 1, two replicas can be far behind.
+        let timeout = if system.quorum == 1 { LOAD_SETTLE_TIMEOUT } else { SETTLE_TIMEOUT };
+        let after = cluster.settle(timeout).await?;
         if system.is_flushing {
             finish_flush(cluster).await?;
         }

@@ -58,7 +58,7 @@ pub(crate) struct Args {
     #[arg(long)]
     rounds: Option<usize>,
     /// Run each measurement for this long, except in `sustained` and `fill`.
-    #[arg(long, default_value = "1s", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "5s", value_parser = humantime::parse_duration)]
     duration: Duration,
     /// Run the sustained load for this many seconds.
     #[arg(long, default_value_t = 15)]
@@ -125,7 +125,9 @@ async fn compare(args: &Args, scenario: Scenario) -> Result<()> {
                 None => Contender::start(args, scenario, binary, preload.clone()).await?,
             };
             let measured = contender.measure(scenario).await;
-            contender.cluster.check_running()?;
+            // Remaining background work would slow down the other binary.
+            let timeout = if adds_data { Duration::ZERO } else { LOAD_SETTLE_TIMEOUT };
+            contender.cluster.settle(timeout).await?;
             figures[side] = measured.with_context(|| binary.display().to_string())?;
             contenders[side] = (!adds_data).then_some(contender);
         }
@@ -183,6 +185,7 @@ impl<'a> Contender<'a> {
                     let create = async || create_record(nodes[0], fields).await;
                     wait_until("the record is created", create).await?;
                 }
+                write_all_keys(QUORUM, nodes).await?;
             }
             Scenario::Sustained => {}
             Scenario::Fill => {
@@ -233,6 +236,7 @@ impl<'a> Contender<'a> {
         let report = bench::run(plan, &target, &Arc::default()).await;
         ensure!(report.missing == 0, "{} reads did not find their key", report.missing);
         ensure!(report.errors.is_empty(), "requests failed: {:?}", report.errors);
+        ensure!(report.operations > 0, "no request completed");
         Ok(report)
     }
 
@@ -255,11 +259,12 @@ impl<'a> Contender<'a> {
     }
 
     async fn measure_records(&self) -> Result<Figures> {
+        // The small record comes first, so that it is not charged for the flushes of the large one.
+        let small = self.update_cpu_us(SMALL_RECORD_FIELDS).await?;
         let alone = self.median_put_ms().await?;
         let (beside, _) =
             tokio::try_join!(self.median_put_ms(), self.update_cpu_us(LARGE_RECORD_FIELDS))?;
         let large = self.update_cpu_us(LARGE_RECORD_FIELDS).await?;
-        let small = self.update_cpu_us(SMALL_RECORD_FIELDS).await?;
         Ok(vec![
             ("One writer alone, p50 ms".to_owned(), alone),
             ("One writer beside a hot record, p50 ms".to_owned(), beside),
