@@ -253,6 +253,19 @@ impl Store {
         self.finish_read(record, needs_engine, location, key).map(Some)
     }
 
+    /// Returns the result of [`Store::read`] if the memtables alone determine it.
+    pub fn read_without_engine(
+        &self,
+        location: KeyspacePartition,
+        key: &Key,
+    ) -> Option<Option<RowData>> {
+        let (record, needs_engine) = self.tables.read().lookup(location, key);
+        if needs_engine {
+            return None;
+        }
+        self.finish_read(record, needs_engine, location, key).ok()
+    }
+
     /// Returns the record for `key` from the memtables, ignoring the engine.
     pub fn read_from_memtables(&self, location: KeyspacePartition, key: &Key) -> Option<RowData> {
         let (found, _) = self.tables.read().lookup(location, key);

@@ -116,13 +116,13 @@ struct BatchMerger<'s> {
 /// The stored record of each key, or `None` if it has none.
 pub(super) type StoredRecords = BTreeMap<(KeyspacePartition, Key), Option<RowData>>;
 
-/// Returns all stored records that the merge of `batch` needs, unless a read might block or the
-/// merge is large enough to justify another thread.
+/// Returns all stored records that the merge of `batch` needs, unless one is in the engine or
+/// the merge is large enough to justify another thread.
 pub(super) fn prefetch_small_merge(store: &Store, batch: &[QueueEntry]) -> Option<StoredRecords> {
     let mut spare_bytes = MAX_SMALL_ROW_BYTES.checked_sub(row_bytes(batch))?;
     let mut records = StoredRecords::new();
     for queued in batch.iter().filter_map(QueueEntry::as_row) {
-        let stored = store.read_nonblocking(queued.location(), &queued.row.key).ok().flatten()?;
+        let stored = store.read_without_engine(queued.location(), &queued.row.key)?;
         spare_bytes = spare_bytes.checked_sub(stored.as_ref().map_or(0, RowData::value_len))?;
         records.insert((queued.location(), queued.row.key.clone()), stored);
     }
