@@ -80,6 +80,10 @@ fn readme_section(results: &Results) -> String {
     let rows = cases.filter(|case| case.is_in_readme).map(|case| summarize_case(results, case));
     let header = ["Load", "Coterie", "Compared with", "Operations per second", "Ratio", "p99 (ms)"];
     page.table(&header, 3, rows.collect());
+    let mut shown = results.series.iter().filter(|series| series.case.is_in_readme);
+    if shown.any(|series| !series.has_failed() && series.rounds.iter().any(Result::is_err)) {
+        page.paragraph("Some rounds failed, and the medians omit them.");
+    }
     if !results.sustained.is_empty() {
         write_sustained(&mut page, &results.sustained);
         let part = Part::Sustained;
