@@ -146,6 +146,31 @@ fn new_ttls_are_correct_immediately_after_all_wall_clocks_step() {
     check_ttls_after_all_clocks_jump(false);
 }
 
+#[test]
+fn suspend_counts_toward_the_staleness_of_a_replica() {
+    const STALE_READ: &str = "/v1/kv/locks/k?consistency=stale&max_staleness=1h";
+    let (mut cluster, resumed) = prepare_cluster_with_clock_jump(3, 14 * 3600);
+    for node in &mut cluster.nodes {
+        node.spec.environment.push(("SICK_SUSPEND".to_owned(), "1".to_owned()));
+        node.start();
+    }
+    cluster.wait_until_formed();
+    let node = &cluster.nodes[0];
+    run_expecting_success(node, "keyspace create locks --mode strong --shards 1");
+    wait_for_success("the key is written", || {
+        run_coterie_cli(node, &["put", "k", "v", "-k", "locks"])
+    });
+    wait_until("a stale read returns the key", WAIT_TIMEOUT, || {
+        let reply = node.get(STALE_READ);
+        if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
+    });
+
+    cluster.nodes[1..].iter_mut().for_each(NodeProcess::kill);
+    fs::write(&resumed, "").expect("written");
+    let reply = cluster.nodes[0].get(STALE_READ);
+    assert!(reply.status >= 500, "{}", reply.text());
+}
+
 /// In a suspend, the time since boot jumps together with the wall clock.
 fn check_ttls_after_all_clocks_jump(is_suspend: bool) {
     const HOUR_MS: u64 = 3_600_000;

@@ -33,8 +33,6 @@ const SKEW_CHECK_THRESHOLD: u32 = 3;
 pub struct Clock {
     env: Arc<dyn Env>,
     hlc: Mutex<Hlc>,
-    /// Runs on [`Env::boot_time`]. With a clock that stops during a suspend, all peers would appear
-    /// to be behind afterward, and would outvote the correct wall clock.
     peers: RwLock<PeerClocks>,
     /// The members whose clocks confirm the time, or `None` until the node knows its cluster's
     /// members. An empty set means that this node's clock alone is trusted.
@@ -99,14 +97,14 @@ impl Clock {
     /// wall clock is wrong.
     pub fn corrected_wall_ms(&self) -> u64 {
         let wall_ms = self.env.wall_ms();
-        let now = self.env.boot_time();
+        let now = self.env.now();
         self.peers.read().corrected_time_ms(wall_ms, now)
     }
 
     /// Returns the time that the members' clocks confirm, or `None` if too few of them are known.
     pub(crate) fn confirmed_time(&self) -> Option<ConfirmedTime> {
         let others = self.other_members.read();
-        self.peers.read().confirmed_time(others.as_ref()?, self.env.wall_ms(), self.env.boot_time())
+        self.peers.read().confirmed_time(others.as_ref()?, self.env.wall_ms(), self.env.now())
     }
 
     /// Returns a Unix time in milliseconds that has certainly been reached, or 0 if none is known.
@@ -122,7 +120,7 @@ impl Clock {
         }
         // Until the peers have confirmed or contradicted a step, a TTL must not be too short.
         let wall_ms = self.env.wall_ms();
-        let has_stepped = self.peers.read().has_just_stepped(wall_ms, self.env.boot_time());
+        let has_stepped = self.peers.read().has_just_stepped(wall_ms, self.env.now());
         self.corrected_wall_ms().max(if has_stepped { wall_ms } else { 0 })
     }
 
@@ -140,7 +138,7 @@ impl Clock {
         peer: NodeId,
         reading: ClockReading,
     ) {
-        self.peers.write().on_reading(peer, reading, self.env.boot_time());
+        self.peers.write().on_reading(peer, reading, self.env.now());
         if reading.echo.is_none() {
             self.send_clock_reading(transport, peer);
         }
@@ -154,7 +152,7 @@ impl Clock {
 
     /// Sends this node's clock reading to `peer`.
     fn send_clock_reading(&self, transport: &dyn Transport, peer: NodeId) {
-        let reading = self.peers.read().reading_for(peer, self.env.wall_ms(), self.env.boot_time());
+        let reading = self.peers.read().reading_for(peer, self.env.wall_ms(), self.env.now());
         // Ignore a send failure: an unreachable peer is sent a new clock reading when it
         // reconnects.
         let _unreachable =
@@ -191,7 +189,7 @@ impl Clock {
     ) {
         let mut skewed_checks = 0;
         for round in 0.. {
-            self.peers.write().sample_local_clock(self.env.wall_ms(), self.env.boot_time());
+            self.peers.write().sample_local_clock(self.env.wall_ms(), self.env.now());
             for peer in members_in_round(&live_peers(), round) {
                 self.send_clock_reading(&*transport, *peer);
             }
@@ -209,7 +207,7 @@ impl Clock {
     /// Measures the current skew against the peers' clocks.
     fn measure_skew(&self) -> ClockSkew {
         let wall_ms = self.env.wall_ms();
-        let now = self.env.boot_time();
+        let now = self.env.now();
         let peers = self.peers.read();
         match (peers.local_skew_ms(wall_ms, now), peers.skew_from_only_peer_ms(wall_ms, now)) {
             (0, ahead_ms) => ClockSkew { ahead_ms, is_disputed: true },

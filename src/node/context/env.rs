@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use coterie_core::types::Moment;
+use coterie_net::cpu_time::time_since_boot;
 use futures_util::future::Either;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -20,14 +21,9 @@ pub type Sleep = Either<tokio::time::Sleep, Pin<Box<dyn Future<Output = ()> + Se
 
 /// A node's source of time, randomness and blocking threads.
 pub trait Env: Send + Sync {
-    /// Returns the current monotonic time.
+    /// Returns the current monotonic time. It also advances while the machine is suspended, because
+    /// leases, staleness bounds and the readings of the peers' clocks age in that time too.
     fn now(&self) -> Moment;
-
-    /// Returns a monotonic time that also advances while the machine is suspended. It cannot be
-    /// compared with [`Env::now`], which may stop during a suspend.
-    fn boot_time(&self) -> Moment {
-        self.now()
-    }
 
     /// Returns the Unix time in milliseconds. It may jump forward or backward.
     fn wall_ms(&self) -> u64;
@@ -46,7 +42,7 @@ pub trait Env: Send + Sync {
     /// Returns a random number.
     fn random(&self) -> u64;
 
-    /// Sleeps until the given monotonic time.
+    /// Sleeps until the given monotonic time. A suspend during the sleep prolongs it.
     fn sleep_until(&self, moment: Moment) -> Sleep;
 
     /// Runs a job that may block on disk I/O. The future resolves when the job has finished.
@@ -80,7 +76,9 @@ pub async fn run_blocking<T: Send + 'static>(
 /// The production [`Env`], backed by the operating system and Tokio.
 #[derive(Debug)]
 pub struct SystemEnv {
+    /// The start on the clock of Tokio's timers, which stops during a suspend.
     started: Instant,
+    started_since_boot: Duration,
 }
 
 impl SystemEnv {
@@ -90,7 +88,7 @@ impl SystemEnv {
         reason = "this is the only place that may read the system clock"
     )]
     pub fn new() -> Self {
-        SystemEnv { started: Instant::now() }
+        SystemEnv { started: Instant::now(), started_since_boot: time_since_boot() }
     }
 }
 
@@ -106,11 +104,7 @@ impl Default for SystemEnv {
 )]
 impl Env for SystemEnv {
     fn now(&self) -> Moment {
-        Moment::default() + self.started.elapsed()
-    }
-
-    fn boot_time(&self) -> Moment {
-        Moment::default() + coterie_net::cpu_time::time_since_boot()
+        Moment::default() + time_since_boot().saturating_sub(self.started_since_boot)
     }
 
     fn wall_ms(&self) -> u64 {
@@ -138,7 +132,9 @@ impl Env for SystemEnv {
     }
 
     fn sleep_until(&self, moment: Moment) -> Sleep {
-        let deadline = self.started + moment.since(Moment::default());
+        let remaining = moment.since(self.now());
+        // Tokio rounds deadlines up, so only one in the past expires without a delay.
+        let deadline = if remaining.is_zero() { self.started } else { Instant::now() + remaining };
         Sleep::Left(tokio::time::sleep_until(deadline.into()))
     }
 
