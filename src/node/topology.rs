@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use coterie_core::cluster::reaping::ReapFloor;
 use coterie_core::cluster::system::SystemState;
-use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
+use coterie_core::cluster::system::keyspace::{FormerWriteDefault, Keyspace, Mode};
 use coterie_core::cluster::system::owner_quorums::OwnerThreshold;
 use coterie_core::cluster::system::partition_map::{LayoutRings, PartitionLocation, partition_ids};
 use coterie_core::cluster::system::replication::{LayoutId, Replication};
@@ -53,6 +53,10 @@ pub(crate) struct Placement {
     pub(crate) read_level: Option<Level>,
     /// The default level of writes, which takes precedence over W.
     pub(crate) write_level: Option<Level>,
+    /// The earlier defaults, whose writes may be on fewer replicas.
+    former_write_defaults: Vec<FormerWriteDefault>,
+    /// The epoch of each partition's reap floor, indexed by partition number.
+    floor_epochs: Arc<[Epoch]>,
     /// The replication factor and the N, R and W from before a change of the factor. They apply to
     /// the partitions that have not moved yet. `None` if no such change is in progress.
     previous: Option<(ReplicationFactor, Replication)>,
@@ -177,6 +181,8 @@ impl Placement {
     /// `LOCAL_QUORUM` reads keep seeing the region's writes. The other regions add theirs only if
     /// these are default write quorums. Otherwise a single failed node in a region with one replica
     /// would stop the transfers of the whole cluster.
+    ///
+    /// A former default counts too, until anti-entropy has copied its writes to all owners.
     pub(crate) fn write_quorums_to_copy(
         &self,
         ring: &Ring,
@@ -185,13 +191,20 @@ impl Placement {
     ) -> Vec<OwnerThreshold> {
         let count = self.replication_for_ring(ring).write_quorum;
         let mut default = OwnerThreshold::of_all_owners(ring, partition, self.write_level, count);
-        // Writes from before W was raised, and those at `QUORUM`, may be on only a majority.
+        // Writes at `QUORUM` may be on only a majority.
         default.size = default.size.min(majority_size(ring.replicas_per_partition()) as usize);
+        let mut has_local_default = self.write_level == Some(Level::LocalQuorum);
+        let floor_epoch = self.floor_epochs[usize::from(partition.0)];
+        for former in self.former_write_defaults.iter().filter(|it| !it.is_synced(floor_epoch)) {
+            let quorum =
+                OwnerThreshold::of_all_owners(ring, partition, former.level, former.quorum);
+            default.size = default.size.min(quorum.size);
+            has_local_default |= former.level == Some(Level::LocalQuorum);
+        }
         let mut quorums = vec![default];
         if let Some(region) = region {
-            let is_default = self.write_level == Some(Level::LocalQuorum);
             let local = OwnerThreshold::per_region(ring, partition).into_iter();
-            let needed = local.filter(|(name, _)| is_default || *name == region);
+            let needed = local.filter(|(name, _)| has_local_default || *name == region);
             quorums.extend(needed.map(|(_, quorum)| quorum));
         }
         quorums
@@ -369,6 +382,9 @@ impl Topology {
         let located = partition_ids(state.partitions())
             .map(|partition| state.partition_map().locate_partition(partition));
         let locations: Arc<[PartitionLocation]> = located.collect();
+        let floor_epochs: Arc<[Epoch]> = partition_ids(state.partitions())
+            .map(|partition| state.reap_state().partition_reap_floor(partition).epoch)
+            .collect();
         let all_rings = state.build_rings();
         let mut placements = BTreeMap::new();
         for keyspace in state.keyspaces().filter(|keyspace| keyspace.mode == Mode::Quorum) {
@@ -388,6 +404,8 @@ impl Topology {
                 replication: spread.current,
                 read_level: keyspace.regions.read_level,
                 write_level: keyspace.regions.write_level,
+                former_write_defaults: keyspace.former_write_defaults.clone(),
+                floor_epochs: Arc::clone(&floor_epochs),
                 previous,
                 rings,
                 locations: Arc::clone(&locations),

@@ -1,5 +1,6 @@
 //! Tests of placement for keyspaces with different replication settings.
 
+use coterie_core::cluster::reaping::SyncMark;
 use coterie_core::cluster::system::keyspace::{
     KeyspaceOptions, PreviousReplication, ReplicationOptions,
 };
@@ -291,4 +292,30 @@ fn write_pacing_ignores_stalled_disks_unless_all_have_stalled() {
     assert_eq!(ignored(&topology), [false; 3]);
     topology.full = BTreeSet::from(nodes);
     assert_eq!(ignored(&topology), [true; 3]);
+}
+
+#[test]
+fn copies_overlap_a_former_write_quorum_until_the_owners_have_synced() {
+    let mut cluster = fixtures::ClusterFixture::with_nodes(3);
+    cluster.complete_all_moves();
+    for write_quorum in [1, 2] {
+        let replication = fixtures::replication_options(None, None, Some(write_quorum));
+        let options = KeyspaceOptions { replication, ..Default::default() };
+        cluster
+            .apply(SystemCommand::AlterKeyspace { name: "default".to_owned(), options })
+            .unwrap();
+    }
+    for node in [1, 2, 3].map(NodeId) {
+        let incarnation = cluster.state.members()[&node].member.incarnation;
+        let mark = SyncMark { at: Timestamp(50), epoch: cluster.state.epoch() };
+        let partitions = BTreeMap::from([(PartitionId(0), mark)]);
+        cluster.apply(SystemCommand::ReportSyncMarks { node, incarnation, partitions }).unwrap();
+    }
+    let topology = topology_of(&cluster);
+    let placement = topology.default_placement();
+    let owners_to_copy = |partition| {
+        placement.write_quorums_to_copy(&placement.ring, partition, None)[0].intersection_size()
+    };
+    assert_eq!(owners_to_copy(PartitionId(0)), 2);
+    assert_eq!(owners_to_copy(PartitionId(1)), 3, "any owner may have the only copy of a write");
 }

@@ -277,6 +277,14 @@ pub struct FormerWriteDefault {
     pub until: Epoch,
 }
 
+impl FormerWriteDefault {
+    /// Returns whether all owners of a partition have the writes that this default acknowledged,
+    /// given the epoch of the partition's reap floor.
+    pub fn is_synced(&self, floor_epoch: Epoch) -> bool {
+        floor_epoch > self.until
+    }
+}
+
 /// Validates the replication factor (N) and the read and write quorums (R and W).
 pub fn check_replication(replication: Replication) -> Result<(), SystemRejection> {
     let Replication { factor, read_quorum, write_quorum } = replication;

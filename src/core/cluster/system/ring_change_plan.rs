@@ -143,7 +143,8 @@ fn quorum_keyspace_risk(
         };
         // A former default counts until anti-entropy has copied its writes to all owners.
         let synced_in = state.reap_state().partition_reap_floor(partition).epoch;
-        let mut former = keyspace.former_write_defaults.iter().filter(|it| it.until >= synced_in);
+        let mut former =
+            keyspace.former_write_defaults.iter().filter(|it| !it.is_synced(synced_in));
         let writes_survive =
             survives_with(level, count) && former.all(|it| survives_with(it.level, it.quorum));
         let former_owners = state.partition_map().outages().former_owners(keyspace.id, partition);
