@@ -203,6 +203,10 @@ impl CallEnvironment for MemoryShard {
         self.locked.contains(key)
     }
 
+    fn keys_locked_against_reads(&self, keys: &KeyRange) -> Vec<Key> {
+        self.locked.iter().filter(|key| keys.contains(key)).cloned().collect()
+    }
+
     fn is_awaited(&self, key: &Key) -> bool {
         self.awaited.contains(key)
     }

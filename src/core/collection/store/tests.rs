@@ -147,6 +147,26 @@ fn scan_skips_expired_and_unreadable_keys() {
 }
 
 #[test]
+fn scan_waits_for_locks_on_expired_and_missing_keys() {
+    let mut shard = MemoryShard::default();
+    let expiring = Value { expires_at: Some(Expiry(shard.time_ms + 1)), ..Value::string("v") };
+    shard
+        .transact(|transaction| transaction.put(&Key::from("k-expired"), expiring))
+        .unwrap()
+        .unwrap();
+    shard.time_ms += 1;
+    shard.denied.insert((Permission::Read, Key::from("k-denied")));
+    for (key, must_wait) in
+        [("k-expired", true), ("k-missing", true), ("k-denied", false), ("other", false)]
+    {
+        shard.locked = [Key::from(key)].into();
+        let outcome =
+            shard.transact(|transaction| transaction.scan_keys(&KeyRange::with_prefix(b"k"), 10));
+        assert_eq!(outcome.err(), must_wait.then(|| AbortReason::Locked(Key::from(key))));
+    }
+}
+
+#[test]
 fn locked_key_aborts_the_whole_call() {
     let mut shard = MemoryShard::default();
     shard.locked.insert(Key::from("locked"));

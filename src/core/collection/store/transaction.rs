@@ -86,6 +86,9 @@ pub trait CallEnvironment {
     /// reading `key`, or with writing it if `is_write` is true.
     fn is_locked(&self, key: &Key, is_write: bool) -> bool;
 
+    /// Returns the keys in `keys` on which prepared transactions hold a lock that blocks reads.
+    fn keys_locked_against_reads(&self, keys: &KeyRange) -> Vec<Key>;
+
     /// Returns whether a parked call waits for `key` to be written.
     fn is_awaited(&self, key: &Key) -> bool;
 
@@ -529,6 +532,14 @@ impl<'a> ShardTransaction<'a> {
         let mut found_bytes = 0;
         while found.len() < limit && found_bytes < MAX_SCAN_BYTES {
             let page = self.scan_stored_keys(&unread, limit)?;
+            // A prepared transaction may have committed, and created a key or extended its TTL. Its
+            // locks therefore also count on the keys that have no live value here.
+            for key in self.environment.keys_locked_against_reads(&unread) {
+                let is_in_page = page.reached.as_ref().is_none_or(|last| key <= *last);
+                if is_in_page && self.environment.is_allowed(Permission::Read, &key) {
+                    self.check_access(Permission::Read, &key)?;
+                }
+            }
             for (key, value) in page.rows {
                 self.charge_work(value.bytes.len())?;
                 if found.len() < limit

@@ -17,6 +17,7 @@ use crate::collection::store::transaction::{
     AbortReason, CallEffects, CallEnvironment, CallLimits, ShardTransaction,
 };
 use crate::collection::store::working_memory::WorkingMemory;
+use crate::listing::KeyRange;
 use crate::load::disk_space::DiskSpace;
 use crate::load::quota::QuotaSpace;
 use crate::load::recent_reads::RecentReads;
@@ -470,6 +471,11 @@ impl CallEnvironment for Environment<'_> {
     fn is_locked(&self, key: &Key, is_write: bool) -> bool {
         plant!(CallsIgnoreLocks, return false);
         self.context.locks.get(key).is_some_and(|blocks_reads| is_write || *blocks_reads)
+    }
+
+    fn keys_locked_against_reads(&self, keys: &KeyRange) -> Vec<Key> {
+        let locked = self.context.locks.keys();
+        locked.filter(|key| keys.contains(key) && self.is_locked(key, false)).cloned().collect()
     }
 
     fn is_awaited(&self, key: &Key) -> bool {
