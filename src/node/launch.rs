@@ -56,7 +56,7 @@ use crate::launch::seeds::{
     ClusterSeed, PollOutcome, SEED_RETRY_INTERVAL, SEED_TIMEOUT, SeedPoller, WaitLog,
 };
 use crate::launch::token_discovery::UnopenedNode;
-use crate::raft::open::load_system_state;
+use crate::raft::open::{find_group_with_newer_command, load_system_state};
 use crate::replica::local::{NodeResources, trim_log_archive_if_disk_is_full};
 use crate::replica::salvage::open_or_salvage_engine;
 use crate::service::Node;
@@ -205,12 +205,23 @@ fn open_node(
 /// Rejects a downgrade after finalization. This must precede the start of the Raft groups, which
 /// would skip the commands that they cannot decode, and treat newer rows as corrupt.
 fn check_protocol_version(node: &Node) -> Result<(), StartError> {
-    // An unreadable system state is reported when the groups are opened.
-    let Ok(Some(state)) = load_system_state(&node.local.store) else { return Ok(()) };
-    node.config.max_protocol_version.check_supports(state.version()).map_err(|error| StartError {
+    let downgrade_error = |cause: String| StartError {
         needs_operator: true,
-        ..StartError::new("cannot use the data directory", &error)
-    })
+        ..StartError::with_message("cannot use the data directory", cause)
+    };
+    // An unreadable system state is reported when the groups are opened.
+    if let Ok(Some(state)) = load_system_state(&node.local.store) {
+        let supported = node.config.max_protocol_version.check_supports(state.version());
+        supported.map_err(|error| downgrade_error(error.to_string()))?;
+    }
+    // A node can receive newer commands before it has applied the finalization.
+    match find_group_with_newer_command(&node.local.committer.group_logs.lock()) {
+        Some(group) => Err(downgrade_error(format!(
+            "the log of Raft group {group} has commands of a newer protocol version; run the same \
+             version of Coterie as the other nodes"
+        ))),
+        None => Ok(()),
+    }
 }
 
 fn engine_error(error: EngineError) -> StartError {

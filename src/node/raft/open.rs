@@ -1,11 +1,13 @@
 //! Builds the initial state of a replica: from the WAL and the store after a restart, or from
 //! scratch.
 
-use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::{SystemRequest, SystemState};
+use coterie_core::codec::DecodeError;
 use coterie_core::plant;
 use coterie_core::raft::entry::{Entry, HardState, LogPosition, Payload, RestoredState};
 use coterie_core::raft::membership::Membership;
 use coterie_core::shard::applied_state::AppliedState;
+use coterie_core::shard::command::Command;
 use coterie_core::shard::cross_shard::TransactionTable;
 use coterie_core::shard::digest::StateDigest;
 use coterie_core::shard::expiry::ExpiryIndex;
@@ -43,6 +45,26 @@ pub(crate) fn open_groups(
         }
     }
     Ok((opened, removed))
+}
+
+/// Returns a group whose log has a command of a newer protocol version, if there is one.
+pub(crate) fn find_group_with_newer_command(logs: &GroupLogs) -> Option<GroupId> {
+    logs.groups().find(|group| {
+        let mut entries = logs.get(*group).into_iter().flat_map(|log| &log.entries);
+        entries.any(|entry| is_newer_command(*group, &entry.payload))
+    })
+}
+
+/// A leader proposes only commands that it can decode, so an unknown one is from a newer binary.
+fn is_newer_command(group: GroupId, payload: &Payload) -> bool {
+    let Payload::Command(command) = payload else { return false };
+    if group == GroupId::SYSTEM {
+        return SystemRequest::decode(command).is_err();
+    }
+    matches!(
+        Command::decode_shared(command),
+        Err(DecodeError::UnknownVersion { .. } | DecodeError::Unknown { .. })
+    )
 }
 
 fn open_group(
@@ -251,5 +273,29 @@ fn load_shard_tables(group: GroupId, store: &Store) -> Result<ShardTables, Group
         if page.done || after.is_none() {
             return Ok(tables);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::cluster::system::SystemCommand;
+    use coterie_core::codec::NEWEST_VERSION;
+    use coterie_core::shard::command::Operation;
+
+    use super::*;
+
+    #[test]
+    fn commands_of_a_newer_binary_are_recognized() {
+        let is_newer =
+            |group, bytes: &[u8]| is_newer_command(group, &Payload::Command(bytes.to_vec().into()));
+        let shard = GroupId { keyspace: KeyspaceId(7), ..GroupId::SYSTEM };
+        let mut bytes = Command::new(Operation::ResetTime).encode().to_vec();
+        assert!(!is_newer(shard, &bytes));
+        bytes[0] = NEWEST_VERSION + 1;
+        assert!(is_newer(shard, &bytes));
+
+        let command = SystemCommand::DropKeyspace { name: "orders".to_owned() };
+        assert!(!is_newer(GroupId::SYSTEM, &SystemRequest { request_id: 1, command }.encode()));
+        assert!(is_newer(GroupId::SYSTEM, br#"{"version":99}"#));
     }
 }
