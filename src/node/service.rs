@@ -277,6 +277,7 @@ impl Node {
                 watches: Arc::clone(&watches),
                 reports: Arc::clone(&reports),
                 delay: config.drain_delay,
+                blocking_calls: Default::default(),
             },
             broadcasts: BroadcastService::new(&requests, &tasks),
             config,

@@ -343,10 +343,13 @@ impl<'a> Session<'a> {
         command: &BlockedCommand,
     ) -> Result<Option<RespValue>, PopOutcomeUnknown> {
         // A drain cannot wait for a blocked command, even if it is part of a pipeline.
-        let may_stay = self.server.node.draining.check_clients_may_stay();
-        if let Err(error) = may_stay.and_then(|()| self.check_may_send_commands()) {
-            return Ok(Some(error_reply(error)));
-        }
+        let draining = &self.server.node.draining;
+        let may_wait =
+            draining.check_clients_may_stay().and_then(|()| self.check_may_send_commands());
+        let _call = match may_wait.and_then(|()| draining.start_blocking_call()) {
+            Ok(call) => call,
+            Err(error) => return Ok(Some(error_reply(error))),
+        };
         match Database::open(self.database_client(), &self.database).await {
             Ok(Some(database)) => shard::wait(&database, command).await,
             Ok(None) => {
@@ -519,6 +522,17 @@ impl<'a> Session<'a> {
     }
 
     async fn try_blocking(&mut self, arguments: CommandArguments) -> RespResult<Step> {
+        let server = self.server;
+        let _call = match server.node.draining.start_blocking_call() {
+            Ok(call) => Some(call),
+            // A pipeline that has partly taken effect is finished.
+            Err(_) if self.tracker.has_effect() => None,
+            Err(error) => {
+                // Reject the rest of the batch too, so that the client can safely resend it.
+                self.denial = Some(error.clone());
+                return Err(error_reply(error));
+            }
+        };
         let database = self.open_database().await?;
         let attempt = routing::try_blocking(&database, Unit::Command(arguments)).await;
         Ok(match attempt {

@@ -5,9 +5,11 @@
 //!    of any Raft group.
 //! 2. It transfers leadership of its groups, and keeps serving clients in the meantime. With
 //!    `--drain-delay`, it also waits for load balancers, and then asks its clients to reconnect.
-//! 3. It rejects new client requests and ends watches, so that clients fail over to other nodes.
+//! 3. It ends blocking Redis commands, and briefly keeps serving all other requests. A worker that
+//!    has popped a job may have to record it through another connection, or else loses it.
+//! 4. It rejects new client requests and ends watches, so that clients fail over to other nodes.
 //!    A Redis pipeline that has partly taken effect is finished first.
-//! 4. It waits for the requests in flight. Connections are closed as they become idle.
+//! 5. It waits for the requests in flight. Connections are closed as they become idle.
 //!
 //! The node's replicas are unaffected: they acknowledge writes and vote until the node stops.
 
@@ -17,8 +19,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coterie_core::kv::RequestError;
+use coterie_core::types::Moment;
 use coterie_net::connections::PortConnections;
 use coterie_proto::v1::{CheckStopRequest, DrainNodeResponse};
+use parking_lot::Mutex;
 
 use crate::dispatcher::ClusterComponents;
 use crate::replica::LocalNode;
@@ -43,8 +47,34 @@ const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
 ///   the nodes that forwarded them. The pause is therefore longer than a Raft heartbeat interval.
 const REJECTION_GRACE: Duration = Duration::from_millis(300);
 
+/// How long a drain keeps serving other requests after the last call of a blocking command.
+const BLOCKING_CALL_GRACE: Duration = Duration::from_secs(2);
+
 /// How often a drain checks whether this node still leads Raft groups or has requests in flight.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The calls that this node sends to leaders for blocking Redis commands.
+#[derive(Default)]
+pub(super) struct BlockingCalls {
+    are_rejected: bool,
+    in_flight: usize,
+    /// The end of the last call, plus [`BLOCKING_CALL_GRACE`].
+    grace_until: Moment,
+}
+
+/// Delays a drain while a call of a blocking command is in flight, and briefly afterward.
+pub struct BlockingCallGuard<'a> {
+    service: &'a DrainService,
+}
+
+impl Drop for BlockingCallGuard<'_> {
+    fn drop(&mut self) {
+        let now = self.service.local.env.now();
+        let mut calls = self.service.blocking_calls.lock();
+        calls.in_flight -= 1;
+        calls.grace_until = now + BLOCKING_CALL_GRACE;
+    }
+}
 
 /// Drains and resumes the node.
 pub struct DrainService {
@@ -54,6 +84,7 @@ pub struct DrainService {
     pub(super) cluster: Arc<ClusterService>,
     pub(super) watches: Arc<WatchService>,
     pub(super) reports: Arc<ReportService>,
+    pub(super) blocking_calls: Mutex<BlockingCalls>,
 }
 
 impl DrainService {
@@ -80,6 +111,7 @@ impl DrainService {
         let leaders = move || attached.groups.gateway.drain_leadership();
         self.wait_until_zero(leaders, LEADER_TRANSFER_TIMEOUT).await;
         self.wait_for_load_balancers(attached).await;
+        self.end_blocking_calls(attached).await;
         self.apply_drain_state(attached);
         self.local.env.sleep_until(self.local.env.now() + REJECTION_GRACE).await;
         // A Redis pipeline has no request in flight between its batches.
@@ -128,6 +160,36 @@ impl DrainService {
         }
     }
 
+    /// Registers one call of a blocking Redis command.
+    ///
+    /// # Errors
+    /// [`RequestError::NotServing`] if the node is drained, or is about to reject clients.
+    pub fn start_blocking_call(&self) -> Result<BlockingCallGuard<'_>, RequestError> {
+        let mut calls = self.blocking_calls.lock();
+        if calls.are_rejected {
+            return Err(RequestError::not_serving(DRAINED_REASON));
+        }
+        calls.in_flight += 1;
+        Ok(BlockingCallGuard { service: self })
+    }
+
+    /// Rejects further blocking calls, and waits until clients have had time to act on the replies
+    /// to the last ones. Cancelling a call instead could lose the element that it pops.
+    async fn end_blocking_calls(&self, attached: &ClusterComponents) {
+        // The node may have been resumed in the meantime.
+        attached.topology.with_current(|topology| {
+            let is_drained = topology.drained.contains(&attached.ownership.local_id);
+            self.blocking_calls.lock().are_rejected = is_drained;
+        });
+        let unfinished = move || {
+            let now = self.local.env.now();
+            let calls = self.blocking_calls.lock();
+            let is_active = calls.in_flight > 0 || now < calls.grace_until;
+            ready(usize::from(calls.are_rejected && is_active))
+        };
+        self.wait_until_zero(unfinished, IN_FLIGHT_TIMEOUT).await;
+    }
+
     /// Keeps serving for the drain delay, unless the node is resumed or already rejects clients.
     async fn wait_for_load_balancers(&self, attached: &ClusterComponents) {
         let env = &self.local.env;
@@ -152,6 +214,7 @@ impl DrainService {
         attached.topology.with_current(|topology| {
             let is_drained = topology.drained.contains(&attached.ownership.local_id);
             self.clients.draining.store(is_drained, Ordering::Relaxed);
+            self.blocking_calls.lock().are_rejected = is_drained;
             self.watches.set_closed(is_drained);
             attached.write_pacer.set_draining(is_drained);
         });

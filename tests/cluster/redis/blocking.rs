@@ -1,5 +1,7 @@
 //! Blocking pops through any node, and across disconnects, leader changes and shutdowns.
 
+use std::thread;
+
 use coterie_test_support::harness::{
     Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
 };
@@ -172,6 +174,24 @@ fn blocked_pop_is_served_on_a_full_disk() {
     assert_eq!(producer.pipeline("RPOPLPUSH source jobs"), "job");
     assert_eq!(consumer.read_reply().summary(), "[jobs job]");
     assert_eq!(producer.pipeline("EXISTS source jobs"), "0");
+}
+
+/// Celery records each popped job through a second connection, and drops the job if that fails.
+#[test]
+fn drain_ends_blocking_pops_before_it_rejects_other_commands() {
+    let cluster = Cluster::start_with(1, &["--partitions=8", "--request-timeout=20s"]);
+    let node = &cluster.nodes[0];
+    assert_eq!(connect(node).pipeline("RPUSH backlog job"), "1");
+    let mut recorder = connect(node);
+    let mut consumer = block(node, "BRPOP jobs 0");
+    thread::scope(|scope| {
+        scope.spawn(|| assert_eq!(run_coterie_cli(node, &["node", "drain", "--force"]).0, 0));
+        assert_eq!(consumer.read_reply().summary(), "LOADING");
+        assert_eq!(recorder.pipeline("HSET unacked tag job"), "1");
+        assert_eq!(connect(node).pipeline("BRPOP backlog 0"), "LOADING");
+    });
+    assert_eq!(run_coterie_cli(node, &["node", "resume"]).0, 0);
+    assert_eq!(connect(node).pipeline("BRPOP backlog 0"), "[backlog job]");
 }
 
 #[test]
