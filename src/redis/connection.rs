@@ -238,7 +238,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
                 self.send(out).await?;
             }
             messages = tokio::select! { biased;
-                () = self.finish.notified() => return Err(None),
+                () = self.finish.notified() => {
+                    return Err(self.node.draining.check_clients_may_stay().err().map(error_reply));
+                }
                 result = self.socket.wait_for_input() => return result,
                 messages = self.session.subscriber.next_messages() => Some(messages),
             };

@@ -97,9 +97,7 @@ fn leaving_node_sends_clients_away_while_it_serves() {
     let (code, _, error) = run_coterie_cli(staying, &["cluster", "leave", "n2", "--force"]);
     assert_eq!(code, 0, "{error}");
     expect_replies(staying, &["SENTINEL sentinels mymaster"], "[]");
-    // The port may close the idle connection before the subscription notices the leave.
-    let last_reply = subscriber.read_reply().summary();
-    assert!(["LOADING", "closed"].contains(&last_reply.as_str()), "{last_reply}");
+    assert_eq!(subscriber.read_reply().summary(), "LOADING");
     expect_replies(leaving, &["BLPOP jobs 0"], "LOADING");
     expect_replies(leaving, &["SET k 2", "PING"], "OK; closed");
 
