@@ -9,7 +9,7 @@ use coterie_test_support::harness::WAIT_TIMEOUT;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-use super::{NAME, start_cluster_with_strong_keyspace};
+use super::{NAME, start_strong_cluster_with_arguments};
 
 /// The lease TTL. It is longer than any scheduling delay on a busy machine, so that a lease does
 /// not expire merely because a renewal ran late.
@@ -48,7 +48,8 @@ async fn next_batch_with_matching_event(
 
 #[test]
 fn lease_keys_are_renewed_and_expire_together() {
-    let cluster = start_cluster_with_strong_keyspace();
+    // A put takes three operations, and two for each earlier key, so a lease can have 32 keys.
+    let cluster = start_strong_cluster_with_arguments(&["--max-batch-keys=66"]);
     let address = cluster.nodes[0].spec.client_address.to_string();
     let runtime = Runtime::new().expect("a runtime");
     let keyspace = connect_to_keyspace(&address);
@@ -83,12 +84,14 @@ async fn check_renewal_and_revocation(keyspace: &Keyspace) {
         let error = lease.put(format!("untagged/{number}"), "ours").await.expect_err("no tag");
         assert!(error.to_string().contains("must have the same hash tag"), "{error}");
     }
+    // The lease must survive rejected puts, and be renewed even if it is full.
+    let oversized = "x".repeat((1 << 20) + 1);
+    lease.put("web:{7}:large".to_owned(), oversized).await.expect_err("the value is too large");
     for number in 0..30 {
         lease.put(format!("web:{{7}}:{number}"), "ours").await.expect("small values fit");
     }
-    // The lease must survive a rejected put.
-    let oversized = "x".repeat((1 << 20) + 1);
-    lease.put("web:{7}:large".to_owned(), oversized).await.expect_err("the value is too large");
+    let error = lease.put("web:{7}:30", "ours").await.expect_err("the lease is full");
+    assert!(error.to_string().contains("--max-batch-keys"), "{error}");
     // Wait until renewals have moved the keys' expiry forward by more than a full TTL. Without
     // renewals, the keys would have expired by then.
     let target_ms = expiry_ms().await + TTL.as_millis() as u64;
