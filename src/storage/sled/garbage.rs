@@ -100,7 +100,35 @@ impl GarbageLimit {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use coterie_core::listing::{Direction, KeyRange};
+    use coterie_core::types::{Key, KeyspaceId, Lsn, PartitionId};
+
     use super::*;
+    use crate::engine::{Engine, RowChange};
+    use crate::sled::SledEngine;
+
+    #[test]
+    fn lookups_and_scans_of_a_dirty_engine_count_toward_the_limit() {
+        const VALUE_BYTES: usize = 2 * PAGE_BYTES;
+        let dir = tempfile::tempdir().unwrap();
+        let engine = SledEngine::open(&dir.path().join("engine"), 8 << 20).unwrap();
+        let keyspace = KeyspaceId(5);
+        let partition = PartitionId(7);
+        let key = Key::from("k");
+        let value = Some(Bytes::from(vec![1; VALUE_BYTES]));
+        engine.create_keyspace(keyspace).unwrap();
+        engine
+            .apply(&[RowChange { keyspace, partition, key: key.clone(), value }], Lsn(1))
+            .unwrap();
+        let take_read_bytes = || std::mem::take(&mut engine.garbage_limit.window.lock().read_bytes);
+
+        let location = (keyspace, partition);
+        engine.get(location, &key).unwrap();
+        assert!(take_read_bytes() > VALUE_BYTES);
+        engine.scan_range(location, &KeyRange::default(), Direction::Forward, 10).unwrap();
+        assert!(take_read_bytes() > VALUE_BYTES);
+    }
 
     /// Fills the first window, and returns a call that keeps its garbage in memory.
     fn stall(limit: &GarbageLimit) -> ::sled::Guard {
