@@ -322,6 +322,46 @@ fn burst_ends_only_the_watches_of_its_keys() {
     });
 }
 
+/// A consumer pauses after a change, while other keys get more writes than its node keeps pages for,
+/// and more bytes than the replica's history holds.
+#[test]
+fn paused_watch_outlasts_the_history_if_its_key_does_not_change() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::with_replicas(1, 1).await;
+        let cluster = &fixture.cluster;
+        alter_feed(cluster, FeedOptions { retention_ms: Some(0), max_bytes: None }).await;
+        cluster.scheduler.sleep(Duration::from_secs(1)).await;
+        let selection = KeySelection::Key(key(0));
+        let request = WatchRequest { selection, from: None, snapshot: false };
+        let mut watch = fixture.open(0, request.clone()).await;
+        cluster.scheduler.sleep(Duration::from_secs(1)).await;
+        fixture.write(0..1).await;
+        cluster.scheduler.sleep(Duration::from_secs(1)).await;
+        let first = watch.next().await.expect("a message");
+        assert!(matches!(first.update, WatchUpdate::Changes(_)), "{:?}", first.update);
+
+        // The key is long because the history keeps keys after it has evicted their values.
+        let put = (Key::from("x".repeat(1024)), Action::Put(Bytes::from_static(b"v")));
+        let node = cluster.session(0).expect("node is running").node;
+        for _ in 0..1200 {
+            node.transact(vec![put.clone()], strong_options()).await.expect("the replica is up");
+            // Give each write a page of its own.
+            cluster.scheduler.sleep(Duration::from_millis(50)).await;
+        }
+        let mut resumed =
+            fixture.open(0, WatchRequest { from: Some(first.token), ..request }).await;
+        let update = resumed.next().await.expect("a message").update;
+        assert!(matches!(update, WatchUpdate::Lost(_)), "the history is retained: {update:?}");
+
+        let update = watch.next().await.expect("a message").update;
+        assert!(matches!(update, WatchUpdate::Progress), "{update:?}");
+        fixture.write(0..1).await;
+        let update = watch.next().await.expect("a message").update;
+        assert!(matches!(update, WatchUpdate::Changes(_)), "{update:?}");
+        cluster.shut_down();
+    });
+}
+
 /// The consumer reopens its watch on another node after every message, and keys are written and
 /// deleted in between. Each shard has several pages.
 #[test]
