@@ -364,9 +364,87 @@ fn has_live_value(record: &RowData, merge: MergeStrategy, now_ms: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::cluster::access::{ADMIN_ROLE, AccessCommand, Caller, Grant, Permission};
+    use coterie_core::cluster::system::replication::Replication;
     use coterie_core::types::PartitionId;
+    use coterie_net::tls::NODE_NAME;
+    use coterie_net::tls::testing::TestCa;
+    use coterie_test_support::ports::free_address;
 
     use super::*;
+    use crate::config::Config;
+    use crate::launch::launch_node;
+    use crate::service::Node;
+
+    /// Enables authentication, and returns a caller who may read only the keys with `prefix`.
+    async fn create_reader(node: &Node, prefix: &str) -> Caller {
+        let name = || "tenant".to_owned();
+        let grant = Grant {
+            permission: Permission::Read,
+            keyspace: Some(KeyspaceId::DEFAULT),
+            prefix: prefix.to_owned(),
+        };
+        for command in [
+            AccessCommand::ChangeRole {
+                name: name(),
+                create: true,
+                grant: [grant].into(),
+                revoke: BTreeSet::new(),
+            },
+            AccessCommand::ChangeUser {
+                name: name(),
+                create: true,
+                grant: [name()].into(),
+                revoke: BTreeSet::new(),
+            },
+            AccessCommand::ChangeUser {
+                name: "owner".to_owned(),
+                create: true,
+                grant: [ADMIN_ROLE.to_owned()].into(),
+                revoke: BTreeSet::new(),
+            },
+            AccessCommand::EnableAuth {},
+        ] {
+            node.access.apply_access_command(command).await.unwrap();
+        }
+        Caller { names: vec![name()].into(), ..Caller::default() }
+    }
+
+    #[tokio::test]
+    async fn status_names_a_wide_tag_only_to_callers_who_may_read_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let ca = TestCa::new();
+        let config = Config {
+            name: "n".to_owned(),
+            data_dir: dir.path().join("data"),
+            listen: free_address(),
+            peer_listen: free_address(),
+            partitions: 4,
+            replication: Replication::with_majority_quorums(1).into(),
+            tls: ca.issue_certificate(NODE_NAME),
+            ..Config::default()
+        };
+        let node = launch_node(config).await.unwrap();
+        let ready = async {
+            while !node.cluster.readiness().ready {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), ready).await.unwrap();
+        let reader = create_reader(&node, "own/").await;
+
+        // The partition does not exist, so no scan on another thread replaces its tag.
+        let location = (KeyspaceId::DEFAULT, PartitionId(4));
+        let count_visible = |key: &str, caller: &Caller| {
+            let tag = TagSize { key: Key::from(key), rows: 2_000_000 };
+            node.reports.sizes.counts.lock().wide_tags.insert(location, tag);
+            node.reports.status_for_caller(Some(caller)).wide_tags.len()
+        };
+        assert_eq!(count_visible("own/{a}", &reader), 1);
+        assert_eq!(count_visible("other/{b}", &reader), 0);
+        assert_eq!(count_visible("other/{b}", &Caller::in_process()), 1);
+        node.stop().await;
+    }
 
     fn estimate_key_count(counts: &[(u64, Option<u64>)]) -> u64 {
         let size = |keys| DataSize { keys, ..DataSize::default() };
