@@ -392,8 +392,22 @@ fn chunk_name_survives_garbage_collection_during_compilation() {
     assert!(problem.starts_with("(load):1:"), "{problem}");
 }
 
-/// Regression test for CVE-2025-46819, which requires a 1 GiB delimiter. The lexer also rejects
-/// such a delimiter, but testing that would be too slow. `only_safe_globals_exist` checks that
+/// Regression test for CVE-2025-46819. The lexer buffers 512 MiB before it reaches the limit.
+#[test]
+#[ignore = "slow without optimization; run by cargo xtask ci"]
+fn lexer_rejects_a_delimiter_before_its_length_overflows() {
+    let script = "local reads, mebibyte = 0, ('='):rep(2 ^ 20)
+        local _, problem = load(function()
+            reads = reads + 1
+            if reads == 1 then return 'return [' end
+            if reads <= 513 then return mebibyte end
+        end)
+        return problem:sub(1, 100)";
+    let problem: String = plain_lua().load(script).eval().unwrap();
+    assert!(problem.ends_with("long string delimiter too long"), "{problem}");
+}
+
+/// A script is too small to reach that limit of the lexer. `only_safe_globals_exist` checks that
 /// scripts cannot bypass the source size limit by compiling code.
 #[test]
 fn delimiter_of_a_long_string_is_limited_by_the_size_of_the_source() {
