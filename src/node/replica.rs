@@ -219,7 +219,7 @@ impl LocalNode {
 
     /// Like [`LocalNode::has_all_data`], for one partition.
     pub(crate) fn has_all_rows(&self, location: KeyspacePartition) -> bool {
-        !self.health.is_incomplete(location) && !self.health.is_rolled_back()
+        !self.health.is_incomplete(location) && self.check_not_rolled_back(location).is_ok()
     }
 
     /// Rejects requests while a partition's rows may include deleted keys, and may yet be dropped.
@@ -227,8 +227,7 @@ impl LocalNode {
         &self,
         location: KeyspacePartition,
     ) -> Result<(), ReplicaRejection> {
-        let is_suspect = self.health.has_suspect_rows() && self.health.is_incomplete(location);
-        match is_suspect || self.health.is_rolled_back() {
+        match self.health.is_suspect(location) || self.health.is_rolled_back() {
             true => Err(ReplicaRejection::RolledBack),
             false => Ok(()),
         }

@@ -1,12 +1,15 @@
-//! Makes the storage engine of one node lose rows of a strong keyspace without an error. The node
-//! must detect the loss and rebuild its replica, without an operator.
+//! Makes the storage engine of one node lose rows without an error. The node must repair what other
+//! replicas have without an operator, and report the rest.
 
 use coterie_core::types::{Key, KeyspaceId, PartitionId};
 use coterie_storage::StorageOptions;
+use coterie_storage::disk::DiskFiles;
 use coterie_storage::engine::RowChange;
 use coterie_storage::engine_dir::EngineDir;
+use coterie_storage::identity::NodeIdentity;
+use coterie_storage::partition_set::PartitionSet;
 use coterie_test_support::harness::{
-    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+    Cluster, HttpReply, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
 };
 use serde_json::Value;
 
@@ -143,4 +146,54 @@ fn row_removed_from_the_only_replica_is_reported_until_the_loss_is_accepted() {
     run(node, &["restore", path, "--into", "copy"]);
     node.get("/v1/kv/copy/key-0").expect_status(404);
     node.get("/v1/kv/copy/key-1").expect_status(200);
+}
+
+/// Records that a stopped node has salvaged its engine, and may have lost rows in any partition.
+fn record_salvage(node: &NodeProcess) {
+    let files = DiskFiles::open(&node.spec.data_dir).expect("the node has stopped");
+    let mut identity = NodeIdentity::load(&files).expect("readable").expect("an identity");
+    identity.incomplete = PartitionSet::all();
+    identity.has_suspect_rows = true;
+    identity.store(&files).expect("the disk works");
+}
+
+fn run_until_success(node: &NodeProcess, command: &[&str]) {
+    wait_until("the command succeeds", WAIT_TIMEOUT, || {
+        let (code, _, error) = run_coterie_cli(node, command);
+        if code == 0 { Ok(()) } else { Err(error) }
+    });
+}
+
+fn wait_for_status(status: u16, request: impl Fn() -> HttpReply) {
+    wait_until("the request has the expected status", WAIT_TIMEOUT, || {
+        let reply = request();
+        if reply.status == status { Ok(()) } else { Err(reply.text()) }
+    });
+}
+
+#[test]
+fn loss_in_an_unreplicated_keyspace_does_not_block_the_repair_of_others() {
+    let mut cluster = Cluster::start_with(2, &ARGUMENTS);
+    let node = &mut cluster.nodes[0];
+    run_until_success(node, &["keyspace", "create", "single", "-n", "1", "-r", "1", "-w", "1"]);
+    let replicated = "/v1/kv/default/key?level=all";
+    wait_for_status(200, || node.put(replicated, VALUE));
+    let listing = "/v1/kv/single?timeout=2s";
+    wait_for_status(200, || node.get(listing));
+    stop_gracefully(node);
+    record_salvage(node);
+    // The second start must remember the loss, although the first has completed its refill.
+    for _ in 0..2 {
+        node.start();
+        node.wait_ready();
+        wait_for_status(200, || node.get(replicated));
+        assert_ne!(node.get(listing).status, 200);
+        let warnings = node.status().expect("a status")["warnings"].to_string();
+        assert!(warnings.contains("--salvage"), "{warnings}");
+        node.kill();
+    }
+    node.spec.arguments.push("--salvage=true".to_owned());
+    node.start();
+    node.wait_ready();
+    wait_for_status(200, || node.get(listing));
 }

@@ -35,6 +35,8 @@ pub(crate) struct NodeHealth {
     incomplete: PartitionSet,
     rebuilding: AtomicBool,
     has_suspect_rows: AtomicBool,
+    /// The partitions that remain suspect after the review, because they have no other replica.
+    withheld: OnceLock<PartitionSet>,
     rolled_back: AtomicBool,
     knows_no_member: AtomicBool,
     disk_stalled: AtomicBool,
@@ -164,7 +166,20 @@ impl NodeHealth {
         self.has_suspect_rows.load(Ordering::Acquire)
     }
 
-    pub(crate) fn clear_suspect_rows(&self) {
+    /// Returns whether a partition may include deleted keys, and must not be served.
+    pub(crate) fn is_suspect(&self, location: KeyspacePartition) -> bool {
+        (self.has_suspect_rows() && self.incomplete.contains(location))
+            || self.withheld.get().is_some_and(|withheld| withheld.contains(location))
+    }
+
+    /// Returns the partitions that are not served until the operator has accepted their loss.
+    pub(crate) fn withheld_partitions(&self) -> PartitionSet {
+        self.withheld.get().cloned().unwrap_or_default()
+    }
+
+    /// Ends the review of the suspect rows. Only the `withheld` partitions remain suspect.
+    pub(crate) fn finish_review(&self, withheld: PartitionSet) {
+        self.withheld.get_or_init(|| withheld);
         self.has_suspect_rows.store(false, Ordering::Release);
     }
 

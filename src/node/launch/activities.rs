@@ -122,8 +122,9 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
 /// other replicas after data loss. The node then counts toward quorums again.
 fn on_rebuild_finished(node: &Node) {
     let Some(attached) = node.dispatcher.attached.get() else { return };
+    let health = &node.local.health;
     if let Err(error) =
-        node.local.identity.update(|identity| identity.incomplete = Default::default())
+        node.local.identity.update(|identity| identity.incomplete = health.withheld_partitions())
     {
         tracing::error!(
             %error,
@@ -131,7 +132,7 @@ fn on_rebuild_finished(node: &Node) {
              will copy the data again after a restart"
         );
     }
-    node.local.health.finish_rebuilding();
+    health.finish_rebuilding();
     attached.members.update_metadata(|metadata| metadata.complete = true);
     tracing::info!("refill complete; node now counts toward quorums");
 }

@@ -33,6 +33,7 @@ use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
 use coterie_core::types::{Epoch, Key, KeyspacePartition, NodeId, RowData};
+use coterie_storage::partition_set::PartitionSet;
 use coterie_storage::wal::WalRecord;
 
 use crate::context::env::run_blocking;
@@ -47,7 +48,7 @@ use crate::topology::Topology;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Decides on the rows of every partition, and then lets the node serve again. Returns immediately
-/// if no rows are in doubt. Without `salvage`, it never accepts a loss in the only replica.
+/// if no rows are in doubt. Without `salvage`, partitions that have no other replica remain suspect.
 pub(super) async fn review_old_rows(copier: &PartitionCopier, salvage: bool) {
     let ownership = &copier.ownership;
     let health = &ownership.replica.health;
@@ -109,32 +110,31 @@ async fn review_suspect_rows(
     let ownership = &copier.ownership;
     let replica = &ownership.replica;
     let topology = ownership.topology.load();
-    let mut unverified = Vec::new();
-    let mut has_lost_only_copy = false;
+    let mut unverified = PartitionSet::default();
+    let mut withheld = PartitionSet::default();
     for (location, placement) in topology.keyspace_partitions() {
         if !replica.health.is_incomplete(location) {
             continue;
         }
         let owners = placement.ring_for_reads(location.1).primaries(location.1);
-        has_lost_only_copy |= owners.iter().all(|owner| *owner == ownership.local_id);
+        if !salvage && owners.iter().all(|owner| *owner == ownership.local_id) {
+            withheld.insert_range(location, location);
+            continue;
+        }
         // The rows of other partitions are about to be dropped.
         if must_keep_rows(&topology, ownership.local_id, location) {
             match find_intact_owner(copier, &topology, location).await? {
                 Some(owner) => remove_deleted_rows(copier, &topology, location, owner).await?,
-                None => unverified.push(location),
+                None => unverified.insert_range(location, location),
             }
         }
     }
-    if has_lost_only_copy && !salvage {
-        let loss = describe_loss(&topology, &unverified);
-        let notice = format!("{loss}; restart the node with --salvage to serve the remaining rows");
-        replica.health.add_operator_notice(Condition::DataLost, notice);
-        return std::future::pending().await;
-    }
+    // The end of the refill narrows the stored loss to the withheld partitions.
+    let is_withholding = !withheld.is_empty();
     let local = Arc::clone(replica);
     let persist = move || {
         local.store.checkpoint().map_err(|error| local.rejection_for_store_error(&error))?;
-        let updated = local.identity.update(|stored| stored.has_suspect_rows = false);
+        let updated = local.identity.update(|stored| stored.has_suspect_rows = is_withholding);
         updated.map_err(|_| ReplicaRejection::Storage)
     };
     run_blocking(&*ownership.env, persist).await?;
@@ -143,12 +143,19 @@ async fn review_suspect_rows(
             .health
             .add_operator_notice(Condition::DataLost, describe_loss(&topology, &unverified));
     }
-    replica.health.clear_suspect_rows();
+    if is_withholding {
+        let loss = describe_loss(&topology, &withheld);
+        let notice = format!("{loss}; restart the node with --salvage to serve the remaining rows");
+        replica.health.add_operator_notice(Condition::DataLost, notice);
+    }
+    replica.health.finish_review(withheld);
     Ok(())
 }
 
-/// Describes the sorted partitions of which no replica is intact.
-fn describe_loss(topology: &Topology, locations: &[KeyspacePartition]) -> String {
+/// Describes the partitions of which no replica is intact.
+fn describe_loss(topology: &Topology, lost: &PartitionSet) -> String {
+    let all = topology.keyspace_partitions().map(|(location, _)| location);
+    let locations = Vec::from_iter(all.filter(|location| lost.contains(*location)));
     let keyspaces = topology.state.keyspaces().filter_map(|keyspace| {
         let partitions = locations.iter().filter(|(id, _)| *id == keyspace.id);
         let numbers = Vec::from_iter(partitions.map(|(_, partition)| partition.0.to_string()));

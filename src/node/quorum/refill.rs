@@ -68,7 +68,9 @@ impl PartitionCopier {
 
     fn plan(&self, topology: &Topology) -> RefillPlan {
         let mut plan = plan_refill(topology, self.ownership.local_id);
-        plan.retain(|location, _| self.ownership.replica.health.is_incomplete(*location));
+        let health = &self.ownership.replica.health;
+        let withheld = health.withheld_partitions();
+        plan.retain(|location, _| health.is_incomplete(*location) && !withheld.contains(*location));
         plan
     }
 
