@@ -57,7 +57,7 @@ use crate::launch::seeds::{
 };
 use crate::launch::token_discovery::UnopenedNode;
 use crate::raft::open::{find_group_with_newer_command, load_system_state};
-use crate::replica::local::{NodeResources, trim_log_archive_if_disk_is_full};
+use crate::replica::local::{NodeResources, free_space_for_startup};
 use crate::replica::salvage::open_or_salvage_engine;
 use crate::service::Node;
 use crate::service::backup::schedules;
@@ -189,7 +189,7 @@ fn open_node(
 ) -> Result<Arc<Node>, StartError> {
     // This removes the copy of an interrupted rewrite, which could make the disk look full.
     let engine_dir = EngineDir::new(&config.data_dir, config.storage).map_err(engine_error)?;
-    trim_log_archive_if_disk_is_full(&config, &files, &*env)?;
+    free_space_for_startup(&config, &files, &*env)?;
     let was_corrupt = engine_dir.has_found_corruption();
     let open = || assemble_node(config.clone(), &engine_dir, Arc::clone(&files), Arc::clone(&env));
     let node = match open() {

@@ -6,12 +6,13 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use coterie_proto::v1::Level;
-use coterie_test_support::disk::FaultyDisk;
+use coterie_test_support::disk::{FaultyDisk, list_files};
 use coterie_test_support::harness::{
     Cluster, HttpReply, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
 };
@@ -182,6 +183,34 @@ fn small_disk_recovers_after_large_values_were_rewritten() {
             if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
         });
     }
+}
+
+#[test]
+fn node_starts_on_a_disk_without_free_space() {
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let mut spec = NodeSpec::new(root.path(), "n1", &[]);
+    spec.arguments = vec!["--wal-segment-size=16MiB".to_owned()];
+    let disk = FaultyDisk::attach(&mut spec, false);
+    let mut node = NodeProcess::new(spec);
+    node.start();
+    node.wait_ready();
+    assert_eq!(put_until_full(&node, "default", 1), 1);
+    let used_bytes = |dir: &Path| -> u64 {
+        let files = list_files(dir).into_iter().filter_map(|it| dir.join(it).metadata().ok());
+        files.map(|metadata| metadata.blocks() * 512).sum()
+    };
+    // The first segment has 4 MiB.
+    wait_until("the WAL has a spare segment", WAIT_TIMEOUT, || {
+        let bytes = used_bytes(&disk.data.join("wal"));
+        if bytes >= 20 << 20 { Ok(()) } else { Err(bytes) }
+    });
+    node.kill();
+    disk.inject_fault("size", &(used_bytes(&disk.data) - MIB as u64).to_string());
+    node.start();
+    wait_until("the value is served", WAIT_TIMEOUT, || {
+        let reply = node.try_http_request("GET", "/v1/kv/default/0", &[], b"");
+        if reply.is_ok_and(|reply| reply.status == 200) { Ok(()) } else { Err(node.read_log()) }
+    });
 }
 
 /// When a node's disk is full, the other nodes must take over the Raft groups that it leads.

@@ -282,9 +282,9 @@ fn replay_wal(
     Ok(ReplayedWal { wal, group_logs, first_lsn: recovery.first_lsn })
 }
 
-/// Deletes files of the Raft log archive if the disk is short of space. Call this before opening the
-/// storage engine, which may have to write.
-pub(crate) fn trim_log_archive_if_disk_is_full(
+/// Deletes the spare WAL segment, and files of the Raft log archive if the disk is short of space.
+/// Call this before opening the storage engine, which may have to write.
+pub(crate) fn free_space_for_startup(
     config: &Config,
     files: &Arc<dyn Files>,
     env: &dyn Env,
@@ -292,7 +292,8 @@ pub(crate) fn trim_log_archive_if_disk_is_full(
     if files.free_bytes().is_ok_and(|free| free < config.storage.disk_reserve_bytes) {
         open_log_archive(config, files, env)?;
     }
-    Ok(())
+    wal::remove_spare_segments(&**files)
+        .map_err(|error| StartError::new("cannot recover the write-ahead log", &error))
 }
 
 /// Opens the Raft log archive and trims it, so that it leaves space for the writes of the startup.

@@ -52,7 +52,7 @@ pub use group_record::{GroupChange, GroupRecord};
 pub use preparer::SegmentPreparer;
 pub use record::{WalRecord, WalRecordRef};
 use recovery::RecoveryScan;
-pub use recovery::WalRecoveryReport;
+pub use recovery::{WalRecoveryReport, remove_spare_segments};
 pub use salvage::{QUARANTINE_DIR, list_segments, read_intact_records};
 pub use segment::WAL_DIR;
 use segment::{

@@ -61,6 +61,10 @@ impl SegmentPreparer {
     /// Returns `WalError::DiskFull`, `WalError::TooManyOpenFiles` or `WalError::Io`. The partial
     /// file is removed, the WAL is unaffected, and the call can be retried.
     pub fn prepare(&self) -> Result<(), WalError> {
+        // An attempt that cannot succeed would briefly take the last free bytes from the engine.
+        if self.needs_segment() && self.files.free_bytes().is_ok_and(|free| free < self.capacity) {
+            return Err(WalError::DiskFull);
+        }
         self.reserve_segments(&[0])
     }
 

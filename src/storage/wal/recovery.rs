@@ -86,18 +86,28 @@ pub(super) fn recover<'a>(
     Ok(scan)
 }
 
-/// Returns, in order, the numbers of the segments that the WAL has started writing to. Deletes
-/// preallocated segments that were never started, because they may not have been completely filled
-/// with zeros.
+/// Deletes the preallocated segments that were never started. They hold no records, and may not
+/// have been completely filled with zeros. The WAL must not be open.
+///
+/// # Errors
+/// Returns [`WalError::Io`] if the segments cannot be listed or removed.
+pub fn remove_spare_segments(files: &dyn Files) -> Result<(), WalError> {
+    let names = files.list(WAL_DIR).map_err(WalError::map_io_error("list", 0))?;
+    for segment in names.iter().filter_map(|name| parse_segment_number(name, PREPARED_SUFFIX)) {
+        let removed = files.remove(&prepared_segment_path(segment));
+        removed.map_err(WalError::map_io_error("remove", segment))?;
+    }
+    Ok(())
+}
+
+/// Returns, in order, the numbers of the segments that the WAL has started writing to. Deletes the
+/// other segments.
 fn started_segments(files: &dyn Files) -> Result<Vec<u64>, WalError> {
+    remove_spare_segments(files)?;
     let mut started = Vec::new();
     for name in files.list(WAL_DIR).map_err(WalError::map_io_error("list", 0))? {
         if let Some(segment) = parse_segment_number(&name, STARTED_SUFFIX) {
             started.push(segment);
-        } else if let Some(segment) = parse_segment_number(&name, PREPARED_SUFFIX) {
-            files
-                .remove(&prepared_segment_path(segment))
-                .map_err(WalError::map_io_error("remove", segment))?;
         } else {
             warn!(name, "ignoring a file in the WAL directory that is not a WAL segment");
         }
