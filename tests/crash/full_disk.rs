@@ -26,7 +26,7 @@ use crate::plan::TestPlan;
 use crate::power_loss::SMALL_STORAGE_ARGS;
 
 const MIB: usize = 1 << 20;
-const DISK_BYTES: usize = 96 * MIB;
+const DISK_BYTES: usize = 128 * MIB;
 /// Size of a file that the test deletes to free space.
 const BALLAST_BYTES: usize = 40 * MIB;
 const RESERVE: &str = "--disk-reserve=12MiB";
@@ -143,8 +143,8 @@ fn changes_of_a_ttl_do_not_use_up_the_reserve() {
     assert_eq!(dropped.0, 0, "{dropped:?}");
 }
 
-/// Regression test: with sled's minimum reserve, TTL updates grew the data file until a keyspace
-/// drop could not be flushed. In addition, free space inside a small file never counted as
+/// Regression test: with sled's minimum reserve, TTL updates grew the data file until neither
+/// deletes nor drops could be flushed. In addition, free space inside a small file never counted as
 /// reusable.
 #[test]
 fn small_disk_recovers_after_large_values_were_rewritten() {
@@ -153,7 +153,7 @@ fn small_disk_recovers_after_large_values_were_rewritten() {
     let arguments = ["--engine=sled", "--disk-reserve=32MiB", "--wal-segment-size=4MiB"];
     spec.arguments = arguments.map(str::to_owned).into();
     let disk = FaultyDisk::attach(&mut spec, false);
-    disk.inject_fault("size", &(80 * MIB).to_string());
+    disk.inject_fault("size", &(112 * MIB).to_string());
     let mut node = NodeProcess::new(spec);
     node.start();
     node.wait_ready();
@@ -175,6 +175,10 @@ fn small_disk_recovers_after_large_values_were_rewritten() {
         // Pace the changes, so that some of them arrive after a flush has truncated the WAL.
         std::thread::sleep(Duration::from_millis(10));
     }
+    wait_until("a key is deleted", WAIT_TIMEOUT, || {
+        let reply = send("DEL 0");
+        if reply == ":1" { Ok(()) } else { Err(reply) }
+    });
     let dropped = run_coterie_cli(&node, &["keyspace", "drop", "jobs", "--yes"]);
     assert_eq!(dropped.0, 0, "{dropped:?}");
     for key in 0..4 {

@@ -5,12 +5,9 @@
 //! which move data or change its expiry, leave space for deletes. Deletes leave space for dropping
 //! a keyspace.
 
-/// The minimum space that rewrites leave for deletes, in addition to half of the reserve. It allows
-/// for the last accepted rewrites adding a segment to both the WAL and the engine.
-const MIN_REWRITE_MARGIN_BYTES: u64 = 16 << 20;
-
-/// The maximum space that rewrites leave for deletes, in addition to half of the reserve.
-const MAX_REWRITE_MARGIN_BYTES: u64 = 32 << 20;
+/// The space that rewrites leave for deletes, in addition to half of the reserve. It allows for the
+/// flush of the last accepted rewrites taking more space than estimated.
+const REWRITE_MARGIN_BYTES: u64 = 32 << 20;
 
 /// The ratio of the disk space that a flush needs to the size of its rows. With values of 400 kB,
 /// sled's file grows by about 2.8 times the size of the rows.
@@ -48,8 +45,7 @@ impl DiskSpace {
         let has_much = reusable >= reserve.saturating_add(flushed_size);
         let for_flush = if has_much { unflushed } else { flushed_size };
         let for_deletes = if has_some { unflushed.max(reserve / 8) } else { reserve / 2 };
-        let margin = (reserve / 4).clamp(MIN_REWRITE_MARGIN_BYTES, MAX_REWRITE_MARGIN_BYTES);
-        let for_rewrites = reserve.min(reserve / 2 + margin);
+        let for_rewrites = reserve.min(reserve / 2 + REWRITE_MARGIN_BYTES);
         let for_rewrites = (reserve / 16 * 3).max(for_rewrites.saturating_sub(reusable));
         let for_writes = (reserve / 4).max(reserve.saturating_sub(reusable));
         match free {
@@ -78,8 +74,8 @@ mod tests {
             ((100, 0, 0), DiskSpace::Available),
             ((99, 0, 0), DiskSpace::ReserveOnly),
             ((129, 0, 10), DiskSpace::ReserveOnly),
-            ((75, 0, 0), DiskSpace::ReserveOnly),
-            ((74, 0, 0), DiskSpace::DeletesOnly),
+            ((82, 0, 0), DiskSpace::ReserveOnly),
+            ((81, 0, 0), DiskSpace::DeletesOnly),
             ((104, 0, 10), DiskSpace::DeletesOnly),
             ((49, 0, 0), DiskSpace::Exhausted),
             ((49, 25, 10), DiskSpace::Exhausted),

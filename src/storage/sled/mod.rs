@@ -367,7 +367,10 @@ fn collect_garbage() {
 ///
 /// It covers the two 8 MiB segments that sled may have buffered in memory. With less free space,
 /// the node checkpoints sled after every batch, so that nothing stays buffered.
-const MIN_RESERVE_BYTES: u64 = 32 << 20;
+///
+/// Deletes stop at half of the reserve. The other half must absorb a flush of large values, which
+/// can take 20 MiB more than estimated.
+const MIN_RESERVE_BYTES: u64 = 64 << 20;
 
 /// Returns a lower bound on the space in sled's file that new rows can use before the file grows.
 ///
