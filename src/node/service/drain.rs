@@ -109,9 +109,12 @@ impl DrainService {
         let Some(attached) = self.cluster.attached() else { return DrainNodeResponse::default() };
         attached.members.update_status(|status| status.drained = true);
         let leaders = move || attached.groups.gateway.drain_leadership();
+        // Blocking calls share this deadline, so that a shutdown fits in the documented 35 seconds.
+        let deadline =
+            self.local.env.now() + LEADER_TRANSFER_TIMEOUT + self.delay + BLOCKING_CALL_GRACE;
         self.wait_until_zero(leaders, LEADER_TRANSFER_TIMEOUT).await;
         self.wait_for_load_balancers(attached).await;
-        self.end_blocking_calls(attached).await;
+        self.end_blocking_calls(attached, deadline).await;
         self.apply_drain_state(attached);
         self.local.env.sleep_until(self.local.env.now() + REJECTION_GRACE).await;
         // A Redis pipeline has no request in flight between its batches.
@@ -175,7 +178,7 @@ impl DrainService {
 
     /// Rejects further blocking calls, and waits until clients have had time to act on the replies
     /// to the last ones. Cancelling a call instead could lose the element that it pops.
-    async fn end_blocking_calls(&self, attached: &ClusterComponents) {
+    async fn end_blocking_calls(&self, attached: &ClusterComponents, deadline: Moment) {
         // The node may have been resumed in the meantime.
         attached.topology.with_current(|topology| {
             let is_drained = topology.drained.contains(&attached.ownership.local_id);
@@ -187,7 +190,8 @@ impl DrainService {
             let is_active = calls.in_flight > 0 || now < calls.grace_until;
             ready(usize::from(calls.are_rejected && is_active))
         };
-        self.wait_until_zero(unfinished, IN_FLIGHT_TIMEOUT).await;
+        let timeout = deadline.since(self.local.env.now()).min(IN_FLIGHT_TIMEOUT);
+        self.wait_until_zero(unfinished, timeout).await;
     }
 
     /// Keeps serving for the drain delay, unless the node is resumed or already rejects clients.
