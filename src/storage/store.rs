@@ -18,6 +18,7 @@
 //! A dropped keyspace disappears for readers immediately and accepts no further rows. The active
 //! memtable records the drop, and the engine drops the keyspace when that memtable is flushed,
 //! which is before the WAL record of the drop can be truncated. Flushes skip the keyspace's rows.
+//! A large sled engine drops the keyspace later. See `reclaim`.
 //!
 //! A partition that has moved to other nodes is dropped in the same way, except that it still
 //! accepts later rows. The active memtable removes its own rows of the partition, and records that
@@ -39,6 +40,7 @@
 mod flush;
 mod reap;
 mod reap_schedule;
+mod reclaim;
 mod run_cache;
 mod scan;
 mod trees;

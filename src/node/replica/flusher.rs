@@ -83,6 +83,14 @@ impl LocalNode {
                 self.flush_and_checkpoint(FlushMode::Background(stop.clone())).await;
             }
             self.checkpoint_if_dirty_too_long(&mut dirty_since).await;
+            if let Some(keyspace) = self.store.next_keyspace_to_reclaim() {
+                let slice = move |store: &Store, rows: usize| {
+                    store.reclaim_keyspace(keyspace, rows).map(|()| true)
+                };
+                if self.run_deletion_slice(slice).await {
+                    continue;
+                }
+            }
             let next_check = self.env.now() + CHECK_INTERVAL;
             tokio::select! { biased;
                 () = stop.wait_for_stop() => {}
@@ -244,7 +252,7 @@ impl LocalNode {
     async fn free_dropped_keyspaces(&self) {
         if !self.health.is_disk_full()
             || self.health.is_failed()
-            || !self.store.has_unflushed_keyspace_drop()
+            || self.store.unreclaimed_keyspaces().is_empty()
         {
             return;
         }
@@ -262,6 +270,34 @@ impl LocalNode {
         });
         self.handle_background_result("cannot drop a keyspace", dropped.await);
         self.refresh_disk_space_state();
+    }
+
+    /// Runs `slice`, which deletes up to the given number of engine rows, and then pauses. Returns
+    /// its result, or `false` if the disk is full or the node has failed.
+    pub(crate) async fn run_deletion_slice(
+        &self,
+        slice: impl FnOnce(&Store, usize) -> Result<bool, StoreError> + Send + 'static,
+    ) -> bool {
+        self.refresh_disk_space_state();
+        if self.health.is_disk_full() || self.health.is_failed() {
+            return false;
+        }
+        let started = self.env.now();
+        let store = Arc::clone(&self.store);
+        let free = self.files.free_bytes().unwrap_or(u64::MAX);
+        let deleted = run_blocking(&*self.env, move || -> Result<bool, FlushError> {
+            let has_more = slice(&store, FLUSH_SLICE_ROWS)?;
+            // As in `flush_slice`, nothing may stay buffered when space is short.
+            if free < store.engine_stats().min_reserve_bytes {
+                store.checkpoint()?;
+            }
+            Ok(has_more)
+        });
+        let deleted = deleted.await;
+        let has_more = matches!(deleted, Ok(true));
+        self.handle_background_result("cannot delete dropped rows", deleted.map(drop));
+        self.pause_after_work(self.env.now().since(started)).await;
+        has_more
     }
 
     /// Deletes the archived Raft entries that are too old, or whose disk space is needed.

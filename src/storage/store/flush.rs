@@ -4,7 +4,7 @@
 //!
 //! 1. Persist the watermark, an upper bound on the timestamps of the engine's rows, and create any
 //!    missing keyspaces.
-//! 2. Delete the engine's rows in partitions that were dropped, and with sled in dropped keyspaces.
+//! 2. Delete the engine's rows in partitions that were dropped.
 //! 3. Write the memtable's rows, one batch per call. The partitions are divided among *lanes*,
 //!    and each lane's part of a batch has its own thread.
 //! 4. With the last batch, drop keyspaces, advance the engine's applied LSN and free the memtable.
@@ -24,7 +24,6 @@ use coterie_core::types::{
 use coterie_core::version::lww::supersedes;
 
 use super::{Store, StoreError};
-use crate::EngineKind;
 use crate::engine::{Engine, EngineError, FlushPlan, RowChange, for_each_row};
 use crate::memtable::Memtable;
 use crate::record_codec;
@@ -122,7 +121,7 @@ impl Store {
         // memtable.
         let done = cursor.lanes.is_empty();
         let covered = frozen.totals().highest_lsn.filter(|_| done);
-        if done {
+        if done && !self.must_empty_before_drop() {
             // Drop keyspaces in the engine before advancing its applied LSN. Once the LSN has
             // passed the WAL records of the drops, a restart would no longer replay them.
             for keyspace in frozen.dropped_keyspaces() {
@@ -164,24 +163,6 @@ impl Store {
         self.freeze_memtable();
         while !self.flush_batch(BATCH_ROWS)?.done {}
         self.checkpoint()
-    }
-
-    /// Applies unflushed keyspace drops to the engine, without writing any rows. Returns whether
-    /// any keyspace was dropped. Blocks on disk I/O.
-    ///
-    /// A flush applies the drops only after it has written the rows of all other keyspaces, which a
-    /// full disk may prevent. Applying them early is safe, because they are durable in the WAL.
-    ///
-    /// # Errors
-    /// Fails if the engine cannot drop a keyspace.
-    pub fn drop_keyspaces_early(&self) -> Result<bool, StoreError> {
-        let mut flush_state = self.flush_state.lock();
-        let dropped = &self.unflushed_keyspace_drops() & &self.engine.keyspaces();
-        for keyspace in &dropped {
-            self.engine.drop_keyspace(*keyspace)?;
-            flush_state.reap_schedule.remove_keyspace(*keyspace);
-        }
-        Ok(!dropped.is_empty())
     }
 
     /// Rewrites the next `max_rows` engine rows of a partition in the current storage format, for
@@ -250,38 +231,13 @@ fn start_flush(
     // from WAL replay before this node has learned about their keyspace.
     let keyspaces: BTreeSet<KeyspaceId> = locations.iter().map(|(keyspace, _)| *keyspace).collect();
     keyspaces.into_iter().try_for_each(|keyspace| store.create_keyspace(keyspace))?;
-    let mut to_clear: Vec<KeyspacePartition> = frozen.cleared_partitions().into_iter().collect();
-    for keyspace in frozen.dropped_keyspaces() {
-        to_clear.extend(partitions_to_clear_before_drop(store, keyspace)?);
-    }
+    let to_clear = frozen.cleared_partitions().into_iter().collect();
     let plan = store.engine.flush_plan();
     let lanes = (0..plan.threads.min(locations.len())).map(|lane| {
         let share = locations.iter().rev().skip(lane).step_by(plan.threads);
         Lane { locations: share.copied().collect(), after: None }
     });
     Ok(FlushCursor { to_clear, plan, lanes: lanes.collect(), passed_bytes: 0 })
-}
-
-/// Returns the partitions whose rows must be deleted in batches before the engine drops `keyspace`.
-///
-/// sled reads all pages of a tree to drop it, and keeps them in memory until it has finished.
-fn partitions_to_clear_before_drop(
-    store: &Store,
-    keyspace: KeyspaceId,
-) -> Result<Vec<KeyspacePartition>, StoreError> {
-    const MAX_DIRECT_DROP_BYTES: u64 = 128 << 20;
-    let stats = store.engine.stats();
-    let mut locations = Vec::new();
-    if stats.kind != Some(EngineKind::Sled) || stats.stored_bytes <= Some(MAX_DIRECT_DROP_BYTES) {
-        return Ok(locations);
-    }
-    let mut from = PartitionId(0);
-    while let Some(partition) = store.engine.seek_partition((keyspace, from))? {
-        locations.push((keyspace, partition));
-        let Some(next) = partition.0.checked_add(1) else { break };
-        from = PartitionId(next);
-    }
-    Ok(locations)
 }
 
 impl FlushCursor {

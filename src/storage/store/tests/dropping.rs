@@ -153,6 +153,41 @@ fn failed_keyspace_drop_is_retried() {
     assert!(!engine.keyspaces().contains(&DROPPED));
 }
 
+#[test]
+fn flushes_do_not_wait_for_the_rows_of_a_large_dropped_keyspace() {
+    let (engine, store) = store_with_instrumented_engine();
+    engine.set_large_sled(true);
+    publish_rows(&store, 1, &["a", "b", "c"].map(|key| row_in_keyspace(DROPPED, key, 1)));
+    store.flush_and_checkpoint().unwrap();
+    drop_keyspace_at_lsn(&store, 2, DROPPED, &[]);
+    for (lsn, rows_left) in [(3, 3), (4, 2), (5, 1)] {
+        publish_rows(&store, lsn, &[row_in_keyspace(KEYSPACE, "kept", lsn)]);
+        assert_eq!(store.flush_and_checkpoint().unwrap(), Lsn(lsn));
+        assert_eq!(engine.scan((DROPPED, PARTITION), None, 10).unwrap().rows.len(), rows_left);
+        assert_eq!(key_count(&store, DROPPED), 0);
+        assert_eq!(store.next_keyspace_to_reclaim(), Some(DROPPED));
+        store.reclaim_keyspace(DROPPED, 1).unwrap();
+    }
+    engine.set_large_sled(false);
+    store.reclaim_keyspace(DROPPED, 1).unwrap();
+    assert!(!engine.keyspaces().contains(&DROPPED));
+    assert_eq!(stored_timestamp(&store, KEYSPACE, "kept"), Some(5));
+}
+
+#[test]
+fn partition_shrinks_between_flushes_until_it_is_wanted_again() {
+    let (_, store) = store_with_instrumented_engine();
+    let location = (KEYSPACE, PARTITION);
+    publish_rows(&store, 1, &["a", "b", "c"].map(|key| row_in_keyspace(KEYSPACE, key, 1)));
+    store.flush_and_checkpoint().unwrap();
+    assert!(store.shrink_partition(location, 1, &|| true).unwrap());
+    assert_eq!(key_count(&store, KEYSPACE), 2);
+    publish_rows(&store, 2, &[row_in_keyspace(KEYSPACE, "a", 2)]);
+    assert_eq!(store.flush_and_checkpoint().unwrap(), Lsn(2));
+    assert!(!store.shrink_partition(location, 1, &|| false).unwrap());
+    assert_eq!(key_count(&store, KEYSPACE), 3);
+}
+
 /// An operation in the property test.
 #[derive(Clone, Debug)]
 enum KeyspaceDropTestOperation {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 
+use crate::EngineKind;
 use crate::engine::{Engine, EngineError, EngineStats, RowChange};
 use crate::memory::MemoryEngine;
 
@@ -16,13 +17,25 @@ pub(super) struct InstrumentedEngine {
     gets: AtomicU64,
     rows_scanned: AtomicU64,
     failing: AtomicBool,
+    is_large_sled: AtomicBool,
 }
 
 impl InstrumentedEngine {
     pub(super) fn new(inner: MemoryEngine) -> Self {
         let gets = AtomicU64::new(0);
         let rows_scanned = AtomicU64::new(0);
-        InstrumentedEngine { inner, gets, rows_scanned, failing: AtomicBool::new(false) }
+        InstrumentedEngine {
+            inner,
+            gets,
+            rows_scanned,
+            failing: AtomicBool::new(false),
+            is_large_sled: AtomicBool::new(false),
+        }
+    }
+
+    /// Makes the statistics describe a sled engine with a gigabyte of rows.
+    pub(super) fn set_large_sled(&self, is_large_sled: bool) {
+        self.is_large_sled.store(is_large_sled, Ordering::Relaxed);
     }
 
     /// Returns and resets the number of rows scanned.
@@ -112,6 +125,11 @@ impl Engine for InstrumentedEngine {
     }
 
     fn stats(&self) -> EngineStats {
-        self.inner.stats()
+        let mut stats = self.inner.stats();
+        if self.is_large_sled.load(Ordering::Relaxed) {
+            stats.kind = Some(EngineKind::Sled);
+            stats.stored_bytes = Some(1 << 30);
+        }
+        stats
     }
 }
