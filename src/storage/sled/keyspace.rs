@@ -27,6 +27,10 @@ use crate::engine::{EngineError, MAX_PAGE_BYTES, RowChange};
 /// cache access per this many bytes. See `accelerate_eviction`.
 const BYTES_PER_ACCESS: usize = 1024;
 
+/// How many times the first [`BYTES_PER_ACCESS`] of a row count in a lookup. Unlike a scan or a
+/// flush, a lookup loads a whole leaf for a single access.
+const LOOKUP_WEIGHT: usize = 4;
+
 /// The two sled trees that store one keyspace: one for rows and one for the chunks of large values.
 #[derive(Clone)]
 pub(super) struct KeyspaceTrees {
@@ -113,6 +117,9 @@ impl KeyspaceTrees {
         while let Some(stored) =
             read_from_tree(&self.rows, row_key).with_operation_context("reading a row")?
         {
+            let weighted_bytes = LOOKUP_WEIGHT * stored.len().min(BYTES_PER_ACCESS);
+            accelerate_eviction(&self.rows, row_key, weighted_bytes)
+                .with_operation_context("reading a row")?;
             let manifest = match layout::decode_stored_value(stored, row_key)? {
                 StoredValue::Inline(value) => return Ok(Some(value)),
                 StoredValue::Chunked(manifest) => manifest,

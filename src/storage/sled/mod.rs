@@ -142,9 +142,6 @@ impl Engine for SledEngine {
         let _call = self.watchdog.track_call();
         self.guard.write_and_mark_dirty("applying a batch", || {
             self.write_rows(&keyspaces, batch)?;
-            // Each thread keeps up to 64 replaced pages until it has enough to free them together.
-            // Batches run on many threads, so hand this thread's pages over for collection now.
-            ::sled::pin().flush();
             self.applied.fetch_max(last_lsn.0, Ordering::AcqRel);
             Ok(())
         })
@@ -330,6 +327,9 @@ impl SledEngine {
                 keyspaces.get(&keyspace).ok_or(EngineError::UnknownKeyspace { keyspace })?;
             trees.write_rows(group, &self.digests, &self.next_generation)?;
         }
+        // Each thread keeps up to 64 replaced pages until it has enough to free them together.
+        // Batches run on many threads, so hand this thread's pages over for collection now.
+        ::sled::pin().flush();
         let disk_bytes = self.disk_bytes.load(Ordering::Relaxed);
         let stored_bytes = keyspaces.values().map(KeyspaceTrees::stored_bytes).sum();
         self.cleaner.lock().run_after_batch(&self.db, batch, disk_bytes, stored_bytes)

@@ -12,12 +12,9 @@ use coterie_core::types::{KeyspaceId, KeyspacePartition, PartitionId};
 use super::{Store, StoreError};
 use crate::EngineKind;
 
-/// The engine size up to which sled drops a keyspace that still has rows. It reads all pages of a
-/// tree to drop it, and keeps them in memory until it has finished.
-const MAX_DIRECT_DROP_BYTES: u64 = 128 << 20;
-
-/// The engine size up to which the rows of a partition are left for a flush to delete.
-const MAX_DIRECT_CLEAR_BYTES: u64 = 32 << 20;
+/// The engine size up to which a flush deletes a partition or a sled keyspace at once. sled reads
+/// all pages of a tree to drop it, and keeps them in memory until it has finished.
+const MAX_DIRECT_DROP_BYTES: u64 = 32 << 20;
 
 impl Store {
     /// Returns the dropped keyspaces that the engine still has.
@@ -69,7 +66,7 @@ impl Store {
     /// Returns whether a partition should be [shrunk](Store::shrink_partition) before its drop.
     pub fn should_shrink_partitions(&self) -> bool {
         let stats = self.engine.stats();
-        stats.stored_bytes.unwrap_or(stats.disk_bytes) > MAX_DIRECT_CLEAR_BYTES
+        stats.stored_bytes.unwrap_or(stats.disk_bytes) > MAX_DIRECT_DROP_BYTES
     }
 
     /// Deletes up to `max_rows` engine rows of a partition if it `is_unwanted`. Returns whether to
