@@ -16,6 +16,7 @@ use crate::amplification::MEMORY_LIMIT_WRAPPER;
 use crate::backups::run_expecting_success;
 use crate::batches::send_http_batch;
 use crate::churn::metric;
+use crate::encryption::write_key_file;
 use crate::memory::peak_memory_mib;
 
 const MAX_MESSAGE_BYTES: usize = 8 << 20;
@@ -120,7 +121,15 @@ fn pipelined_pops_remove_only_the_items_that_they_return() {
 fn values_survive_a_leader_kill_a_snapshot_and_a_restore() {
     // Without an archive, a replica that misses a large entry is rebuilt from a snapshot.
     let flags = ["--max-raft-archive-size=0", "--max-raft-log-size=1MiB"];
-    let mut cluster = Cluster::start_with(3, &[&SMALL_NODE[..], &flags[..]].concat());
+    let mut cluster = Cluster::prepare(3, &[&SMALL_NODE[..], &flags[..]].concat());
+    let data_key = write_key_file(&cluster, '5');
+    let backup_key =
+        write_key_file(&cluster, '6').replace("--encryption-key-file", "--backup-key-file");
+    for node in &mut cluster.nodes {
+        node.spec.arguments.extend([data_key.clone(), backup_key.clone()]);
+        node.start();
+    }
+    cluster.wait_until_formed();
     let value = value_of_size(MAX_VALUE_BYTES);
     assert_eq!(call_with_value(&mut connect(&cluster.nodes[0], "0"), "SET string", &value), "OK");
 
