@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use coterie_test_support::binary::coterie_command;
-use coterie_test_support::harness::run_with_timeout;
+use coterie_test_support::harness::{run_to_completion, run_with_timeout};
 use coterie_test_support::rng::SimRng;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -15,14 +15,14 @@ use crate::access::{Access, Endpoint, REGIONS};
 use crate::cluster::{STEP_TIMEOUT, SoakCluster, elements};
 use crate::machine::{Machine, write_secret};
 use crate::timeline::Rollback;
-use crate::workloads::Workloads;
+use crate::workloads::{Workloads, is_large_run};
 
 /// The workload name under which failed commands are recorded.
 pub(crate) const OPERATOR: &str = "operator";
 
 const INITIAL_MEMBERS: usize = 4;
-/// The time for one command, which may have to move all cold data.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
+/// The time for one command in a large run, where it may have to move all cold data.
+const LARGE_RUN_COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const EXIT_USAGE: i32 = 2;
 const EXIT_PANIC: i32 = 101;
@@ -38,6 +38,7 @@ pub(crate) struct Operator<'a> {
     pub(crate) token: String,
     pub(crate) workloads: Option<Workloads>,
     access: Option<watch::Sender<Access>>,
+    is_large_run: bool,
 }
 
 impl<'a> Operator<'a> {
@@ -50,6 +51,7 @@ impl<'a> Operator<'a> {
             token: String::new(),
             workloads: None,
             access: None,
+            is_large_run: false,
         }
     }
 
@@ -82,6 +84,7 @@ impl<'a> Operator<'a> {
         self.token = self.run("token create app")?;
         let (sender, receiver) = watch::channel(self.current_access()?);
         self.access = Some(sender);
+        self.is_large_run = is_large_run(cold_keys);
         let timeline = &self.cluster.timeline;
         self.workloads = Some(Workloads::start(Arc::clone(timeline), receiver, seed, cold_keys));
         timeline.check_running()
@@ -135,7 +138,11 @@ impl<'a> Operator<'a> {
             };
         }
         self.cluster.timeline.log(format_args!("$ coterie {line}"));
-        run_with_timeout(&mut command, input.as_bytes(), COMMAND_TIMEOUT)
+        if self.is_large_run {
+            run_with_timeout(&mut command, input.as_bytes(), LARGE_RUN_COMMAND_TIMEOUT)
+        } else {
+            run_to_completion(&mut command, input.as_bytes())
+        }
     }
 
     /// Runs a command until it succeeds, and returns its output. Each failure is recorded, and must
@@ -160,22 +167,23 @@ impl<'a> Operator<'a> {
 
     fn retry(&self, line: &str, input: &str, already_done: Option<&str>) -> Result<String> {
         let timeline = &self.cluster.timeline;
-        let mut first_failure = None;
+        let mut timeout_start = (!self.is_large_run).then(|| timeline.now());
+        let mut is_retry = false;
         loop {
             timeline.check_running()?;
             let started = timeline.now();
             let (code, output, errors) = self.execute(line, input);
-            let is_retry = first_failure.is_some();
             if code == 0 || (is_retry && already_done.is_some_and(|text| errors.contains(text))) {
                 return Ok(output.trim().to_owned());
             }
             let error = format!("`coterie {line}` exited with {code}: {}", errors.trim());
-            let deadline = *first_failure.get_or_insert(timeline.now()) + STEP_TIMEOUT;
+            let deadline = *timeout_start.get_or_insert(timeline.now()) + STEP_TIMEOUT;
             if matches!(code, EXIT_USAGE | EXIT_PANIC) || timeline.now() > deadline {
                 bail!(error);
             }
             timeline.record_operation(OPERATOR, started, Some(error));
             timeline.sleep(RETRY_INTERVAL)?;
+            is_retry = true;
         }
     }
 

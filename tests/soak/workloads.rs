@@ -68,6 +68,12 @@ fn scale() -> u32 {
     if selected_binary().is_some() { 5 } else { 1 }
 }
 
+/// Returns whether a single command or check may take minutes. Retry timeouts then count from the
+/// first failure instead of the first attempt.
+pub(crate) fn is_large_run(cold_keys: usize) -> bool {
+    cold_keys > 200_000
+}
+
 /// The reason why a step or a check did not complete.
 #[derive(Debug, PartialEq, Eq)]
 enum Failure {
@@ -109,6 +115,7 @@ trait Workload: Send {
 struct Runner {
     workload: Box<dyn Workload>,
     context: Context,
+    is_large_run: bool,
 }
 
 impl Runner {
@@ -134,11 +141,11 @@ impl Runner {
         goal: &str,
         action: impl Fn(&mut dyn Workload, &mut Context) -> Result<(), Failure>,
     ) {
-        let mut first_failure = None;
+        let mut timeout_start = (!self.is_large_run).then(|| self.context.now());
         while !self.context.timeline().has_failed() {
             let Err(Failure::Transient(error)) = self.run(&action) else { return };
             let now = self.context.now();
-            if now > *first_failure.get_or_insert(now) + PROGRESS_TIMEOUT {
+            if now > *timeout_start.get_or_insert(now) + PROGRESS_TIMEOUT {
                 self.context.report_violation(&format!("could not {goal}: {error}"));
             }
             thread::sleep(RETRY_INTERVAL);
@@ -180,7 +187,7 @@ impl Workloads {
         let new_runner = |name, keyspace, workload: Box<dyn Workload>| {
             let rng = SimRng::new(seed).fork(name);
             let context = Context::new(Arc::clone(&environment), name, keyspace, rng);
-            Runner { workload, context }
+            Runner { workload, context, is_large_run: is_large_run(cold_keys) }
         };
         let batches = (cold_keys / 2).div_ceil(KEYS_PER_BATCH);
         let mut runners = vec![
