@@ -16,9 +16,7 @@ use serde_json::Value;
 use crate::plan::stop_gracefully;
 
 /// The transfer rate limit is high, because a node throttles its refill on a loaded machine.
-const ARGUMENTS: [&str; 7] = [
-    "--wal-segment-size=1MiB",
-    "--max-value-size=256KiB",
+const ARGUMENTS: [&str; 5] = [
     "--partitions=4",
     "--max-memtable-size=1MiB",
     "--request-timeout=20s",
@@ -71,12 +69,6 @@ fn assert_repair_finds_nothing(cluster: &Cluster) {
 /// Stops a node, deletes the first key from its engine, and starts it again.
 fn restart_without_one_row(node: &mut NodeProcess) {
     stop_gracefully(node);
-    remove_first_row(node);
-    node.start();
-    node.wait_ready();
-}
-
-fn remove_first_row(node: &NodeProcess) {
     let directory = EngineDir::new(&node.spec.data_dir, StorageOptions::default());
     let engine = directory.and_then(|directory| directory.open()).expect("opened");
     let key = Key::from("key-0");
@@ -86,6 +78,9 @@ fn remove_first_row(node: &NodeProcess) {
     let removal = RowChange { keyspace, partition, key, value: None };
     engine.apply(&[removal], engine.applied_lsn()).expect("removed");
     engine.checkpoint().expect("durable");
+    drop(engine);
+    node.start();
+    node.wait_ready();
 }
 
 /// Waits until the node has reported a corrupt replica and rebuilt it, and then reads every key
@@ -201,32 +196,4 @@ fn loss_in_an_unreplicated_keyspace_does_not_block_the_repair_of_others() {
     node.start();
     node.wait_ready();
     wait_for_status(200, || node.get(listing));
-}
-
-#[test]
-fn incremental_backup_has_a_delete_whose_tombstone_was_lost() {
-    let mut cluster = start_cluster(1);
-    write_keys(&cluster);
-    let node = &mut cluster.nodes[0];
-    let backups = tempfile::tempdir().expect("a directory");
-    let path = backups.path().to_str().expect("UTF-8");
-    let back_up = ["backup", "create", path, "-k", "firm", "--incremental"];
-    run_until_success(node, &back_up);
-    wait_for_status(200, || node.delete(&key_path(0)));
-    // Push the tombstone out of the WAL, from which it would be restored.
-    let filler = "x".repeat(200 << 10);
-    for _ in 0..12 {
-        wait_for_status(200, || node.put("/kv/filler", &filler));
-    }
-    stop_gracefully(node);
-    remove_first_row(node);
-    record_salvage(node);
-    node.spec.arguments.push("--salvage=true".to_owned());
-    node.start();
-    node.wait_ready();
-    wait_for_status(404, || node.get(&key_path(0)));
-    run_until_success(node, &back_up);
-    run_until_success(node, &["restore", path, "--into", "copy"]);
-    node.get("/v1/kv/copy/key-0").expect_status(404);
-    node.get("/v1/kv/copy/key-1").expect_status(200);
 }

@@ -271,8 +271,6 @@ impl StateMachine {
     /// Makes the replica [suspect](Verification::is_suspect).
     pub fn mark_suspect(&mut self) {
         self.verification.is_suspect = true;
-        self.verification.lost_tombstones = Some(self.applied.tombstones.newest);
-        self.verification.on_watermark(self.applied.tombstones.watermark);
     }
 
     /// Adds the next page to the verification scan, and returns whether the scan is complete. The

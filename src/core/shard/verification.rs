@@ -33,7 +33,7 @@ use crate::collection::store::rows::Table;
 use crate::plant;
 use crate::raft::membership::Membership;
 use crate::shard::digest::StateDigest;
-use crate::types::{Key, KeyspaceId, LogIndex, ReplicaId, Revision};
+use crate::types::{Key, KeyspaceId, LogIndex, ReplicaId};
 
 /// Digests are sampled at multiples of the powers of two up to this exponent.
 const MAX_SAMPLE_LEVEL: u32 = 20;
@@ -121,7 +121,6 @@ pub struct Verification {
     condition: RowCondition,
     mismatch: Option<ScanMismatch>,
     pub(super) is_suspect: bool,
-    pub(super) lost_tombstones: Option<Revision>,
     scan: Scan,
     /// The latest sample for each number of trailing zero bits in the log index.
     samples: BTreeMap<u32, DigestSample>,
@@ -153,17 +152,6 @@ impl Verification {
     /// approved the remaining ones. Such a replica must not serve requests or apply entries.
     pub fn is_suspect(&self) -> bool {
         self.is_suspect
-    }
-
-    /// Returns the revision up to which a salvage may have lost tombstones. The digest does not
-    /// cover them, so the group must raise its watermark to that revision instead.
-    pub fn lost_tombstones(&self) -> Option<Revision> {
-        self.lost_tombstones
-    }
-
-    /// Forgets the lost tombstones if the group's `watermark` has reached them.
-    pub fn on_watermark(&mut self, watermark: Revision) {
-        self.lost_tombstones = self.lost_tombstones.filter(|lost| *lost > watermark);
     }
 
     /// Returns the details of the last scan, if it found corruption.

@@ -200,16 +200,6 @@ impl GroupStateMachine {
         }
     }
 
-    /// Returns the revision up to which a salvage may have lost tombstones that still count.
-    pub(crate) fn lost_tombstones(&self) -> Option<Revision> {
-        self.as_strong()?.verification().lost_tombstones()
-    }
-
-    /// Returns the revision above which this replica has all tombstones.
-    pub(crate) fn local_watermark(&self) -> Revision {
-        self.applied_state().tombstones.watermark.max(self.lost_tombstones().unwrap_or_default())
-    }
-
     /// Resets the group's membership to `voters` after a forced recovery, in which an operator
     /// restarts a group that has lost its quorum. The recovery starts a new history (generation) of
     /// the group.

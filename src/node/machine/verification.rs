@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use coterie_core::collection::store::rows::Table;
 use coterie_core::raft::membership::Membership;
 use coterie_core::shard::verification::{DigestPage, ReplicaReport, RowCondition, ScanMismatch};
-use coterie_core::types::{GroupId, Key, LogIndex, ReplicaId, Revision};
+use coterie_core::types::{GroupId, Key, LogIndex, ReplicaId};
 use coterie_storage::store::StoreError;
 use tokio::sync::oneshot;
 
@@ -38,8 +38,6 @@ pub(crate) struct ReplicaSummary {
     pub(crate) applied: LogIndex,
     pub(crate) condition: RowCondition,
     pub(crate) is_suspect: bool,
-    /// The revision up to which a salvage may have lost tombstones that still count.
-    pub(crate) lost_tombstones: Option<Revision>,
     /// The number of times that a replica with corrupt or incomplete rows has requested a snapshot.
     pub(crate) snapshot_requests: u64,
     /// The generation of the placement, if the replica leads a group that is waiting to shrink.

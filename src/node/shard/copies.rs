@@ -82,7 +82,7 @@ impl KeyspaceCopies {
         let term = replica.raft.term();
         let tracker = KeyspaceCopyTracker { group, term, changed, was_complete: false, task };
         self.trackers.insert(id, tracker);
-        let watermark = replica.machine.local_watermark();
+        let watermark = replica.machine.applied_state().tombstones.watermark;
         Ok(KeyspaceCopyHandle { group, id, watermark, leadership })
     }
 

@@ -260,7 +260,7 @@ impl GroupReplica {
                 total: applied.key_count(),
                 expiring: applied.digest.expiring.min(applied.key_count()),
             },
-            watermark: self.machine.local_watermark(),
+            watermark: applied.tombstones.watermark,
             tombstone_runs: std::mem::take(&mut calls.tombstone_runs),
         })
     }

@@ -68,7 +68,6 @@ impl GroupHost {
             applied: group.machine.applied_state().position.index,
             condition: group.row_condition(),
             is_suspect: group.is_suspect(),
-            lost_tombstones: group.machine.lost_tombstones(),
             snapshot_requests: group.snapshot_requests,
             unapproved_shrink: group.unapproved_shrink(),
         };
@@ -95,11 +94,6 @@ pub(crate) fn on_verify_event(
 ) {
     let is_suspect = |host: &GroupHost| host.group(id).is_some_and(GroupReplica::is_suspect);
     let was_suspect = is_suspect(host);
-    // The marker also makes a restarted replica remember that it may lack tombstones.
-    let needs_marker = |host: &GroupHost| {
-        host.group(id).is_some_and(|it| it.is_suspect() || it.machine.lost_tombstones().is_some())
-    };
-    let had_marker = needs_marker(host);
     match event {
         VerifyEvent::Inspect(reply) => {
             if let Some(view) = host.group(id).and_then(GroupReplica::view_for_comparison) {
@@ -117,16 +111,8 @@ pub(crate) fn on_verify_event(
             }
         }
     }
-    if let Some(group) = host.groups.get_mut(&id).filter(|it| !it.installing)
-        && let GroupStateMachine::Strong(machine) = &mut group.machine
-    {
-        let watermark = machine.applied_state().tombstones.watermark;
-        machine.verification_mut().on_watermark(watermark);
-    }
-    if had_marker && !needs_marker(host) {
-        host.queue_marker(id, RowsMarker::Usable, &deps.local.clock);
-    }
     if was_suspect && !is_suspect(host) {
+        host.queue_marker(id, RowsMarker::Usable, &deps.local.clock);
         // Step the group, so that it applies its committed entries.
         host.group_mut(id);
     }

@@ -20,13 +20,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::cluster::system::SystemState;
-use coterie_core::load::shares::UserId;
 use coterie_core::message::{GroupRequest, GroupResponse};
-use coterie_core::shard::command::{Command, Operation};
 use coterie_core::shard::verification::{
     ReplicaReport, RowCondition, Verdict, is_shrink_safe, judge_replica, should_defer_rebuild,
 };
-use coterie_core::types::{GroupId, LogIndex, Moment, ReplicaId, Revision};
+use coterie_core::types::{GroupId, LogIndex, Moment, ReplicaId};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -84,8 +82,6 @@ enum Reason {
     Rescan,
     /// The replica leads a group that is waiting to remove voters.
     Shrink,
-    /// The replica may have lost tombstones above the group's watermark.
-    LostTombstones,
     Comparison,
     Scrub,
 }
@@ -272,7 +268,6 @@ impl ReplicaVerifier {
             RowCondition::Intact if schedule.needs_scan => Some(Reason::Rescan),
             _ if summary.unapproved_shrink.is_some() => Some(Reason::Shrink),
             RowCondition::Installing => None,
-            _ if summary.lost_tombstones.is_some() => Some(Reason::LostTombstones),
             RowCondition::Intact if is_comparison_due => Some(Reason::Comparison),
             RowCondition::Intact => {
                 has_elapsed(self.scrub_interval, schedule.scanned_at).then_some(Reason::Scrub)
@@ -371,11 +366,6 @@ impl ReplicaVerifier {
     ) -> Result<(), VerifyError> {
         let group = check.summary.group;
         let view = self.request(group, VerifyEvent::Inspect).await?;
-        if let Some(watermark) = check.summary.lost_tombstones
-            && view.report.condition == RowCondition::Intact
-        {
-            self.propose_watermark(group, &view, watermark).await;
-        }
         if view.report.condition == RowCondition::Corrupt {
             self.findings.open(group, state.group_name(group), &describe_mismatch(view.mismatch));
         } else if check.reason > Reason::Repair && check.reason != Reason::Comparison {
@@ -444,16 +434,6 @@ impl ReplicaVerifier {
             }
             Verdict::NoMajority => all_settled.and(Err(VerifyError::NoMajority)),
         }
-    }
-
-    /// Requests that the leader raise the tombstone watermark. The next check retries a failure.
-    async fn propose_watermark(&self, group: GroupId, view: &ReplicaView, watermark: Revision) {
-        let leader = view.leader.and_then(|leader| view.membership.node_hosting(leader));
-        let Some(leader) = leader else { return };
-        let command = Command::new(Operation::RaiseWatermark { watermark });
-        let request = GroupRequest::Propose(command.encode(), UserId::ANONYMOUS);
-        let deadline = self.local.env.now() + REPORT_TIMEOUT;
-        _ = self.client.send_once(leader, group, request, deadline).await;
     }
 
     /// Returns the reports of the other voters that respond in time.
