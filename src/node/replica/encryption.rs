@@ -41,6 +41,11 @@ impl LocalNode {
         if let Err(error) = self.encrypt_plaintext_rows().await {
             return self.health.mark_failed(format!("the storage engine failed: {error}"));
         }
+        // The rows of dropped keyspaces were not rewritten. Wait until the flusher has deleted
+        // them, so that the checkpoints below cover the deletion too.
+        while !self.store.unreclaimed_keyspaces().is_empty() {
+            self.env.sleep_until(self.env.now() + CHECK_INTERVAL).await;
+        }
         let checkpoints = || self.store.engine_stats().checkpoints;
         // The rewritten rows are durable once a checkpoint has covered them. Wait for two more
         // checkpoints, because the next one may have started before the last row was rewritten.
@@ -101,7 +106,7 @@ impl LocalNode {
         } else if done < total {
             ("busy", format!("{prefix}: {done} of {total} partitions done"))
         } else {
-            ("busy", format!("{prefix}: all rows done; WAL segments or hints remain"))
+            ("busy", format!("{prefix}: all rows done; WAL segments, hints or dropped rows remain"))
         };
         Activity::new("encryption at rest", state, detail)
     }
