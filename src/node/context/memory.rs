@@ -19,7 +19,7 @@ use crate::context::slots::Slots;
 const MAX_RETRIED_READS: usize = 2;
 
 /// Lower bound of the concurrent reads, so that one slow read does not delay all others.
-const MIN_CONCURRENT_READS: usize = 4;
+const MIN_CONCURRENT_READS: usize = 2;
 
 /// Values up to this size are not counted against the memory budget, because the limit on the
 /// number of requests (`max_requests_in_flight`) already bounds their total size.
@@ -93,8 +93,9 @@ impl MemoryBudget {
     ///
     /// The size of a row is unknown until it has been read, so it is charged only afterward. This
     /// limit keeps the rows that are not charged yet within about twice the pool for values.
+    /// It rounds down, because an engine holds about two copies of a large row while reading it.
     pub(crate) fn read_concurrency(&self, max_row_bytes: usize) -> usize {
-        let rows = self.values.max_bytes.div_ceil(max_row_bytes);
+        let rows = self.values.max_bytes / max_row_bytes;
         rows.saturating_mul(2).clamp(MIN_CONCURRENT_READS, MAX_CONCURRENT_READS)
     }
 
