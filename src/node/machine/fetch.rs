@@ -14,6 +14,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
+use coterie_core::collection::ValueKind;
 use coterie_core::listing::ListRange;
 use coterie_core::message::ListPage;
 use coterie_core::shard::machine::MAX_TXN_READ_BYTES;
@@ -370,7 +372,18 @@ pub(crate) fn read_page(
         keys_only: false,
         ..range.clone()
     };
-    store.list_monotonic(partition_key, &bounded)
+    let mut page = store.list_monotonic(partition_key, &bounded)?;
+    // The last row may exceed the size limit, and a keys-only request reserves no memory for it.
+    // Keep only its metadata, because the page may have to wait in the driver's inbox.
+    if range.keys_only
+        && let Some((_, record)) = page.rows.last_mut()
+        && let Ok(mut stored) = StoredValue::from_record(record)
+        && stored.kind != ValueKind::Collection
+    {
+        stored.value = stored.value.map(|_| Bytes::new());
+        record.value = stored.to_record().value;
+    }
+    Ok(page)
 }
 
 /// Maximum number of rows per page of a list request. Reading this many rows takes about one
