@@ -215,3 +215,17 @@ pub(crate) fn attach_reservation(reservation: Option<ByteReservation>, value: By
         None => value,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Limits;
+
+    #[test]
+    fn read_concurrency_counts_only_the_rows_that_fit() {
+        let row_bytes = Limits::default().max_call_value_bytes();
+        for (pool_mib, reads) in [(2, 2), (16, 2), (32, 6), (256, 62), (512, 64)] {
+            assert_eq!(MemoryBudget::new(pool_mib << 20).read_concurrency(row_bytes), reads);
+        }
+    }
+}

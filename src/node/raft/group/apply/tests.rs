@@ -250,6 +250,20 @@ fn read_target_for_all_keys() -> ReadTarget {
 }
 
 #[test]
+fn fetched_keys_only_page_holds_no_large_value() {
+    let mut replica = TestReplica::new();
+    replica.put_values_that_each_fill_a_fetch(&["a"]);
+    replica.flush_memtable();
+    let range = ListRange { max_rows: 1, max_bytes: 1, keys_only: true, ..ListRange::default() };
+    replica.start_read(ReadTarget::Range(Box::new(range)));
+    let fetched = replica.run_fetches();
+    let FetchedData::Read(_, _, Ok(read)) = &fetched[0].data else { panic!("expected a page") };
+    assert!(record_value(&read.page.rows[0].1).unwrap().is_empty());
+    let response = replica.deliver_fetches(fetched).remove(0);
+    assert_eq!(response_key_values(response), [("a".to_owned(), Bytes::new())]);
+}
+
+#[test]
 fn range_delete_sees_stored_and_recently_applied_rows() {
     let mut replica = TestReplica::new();
     let put = |key| (key, Action::Put(Bytes::from_static(b"v")));
