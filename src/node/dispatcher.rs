@@ -177,7 +177,8 @@ impl Inbox for Dispatcher {
             tracer.on_messages(from, &messages);
         }
         let arrival = attached.new_arrival();
-        if !is_non_member && messages.iter().any(is_client_work) {
+        let is_restoring = |keyspace| arrival.topology.state.backups().is_restoring(keyspace);
+        if !is_non_member && messages.iter().any(|message| is_client_work(message, is_restoring)) {
             attached.ownership.replica.admission.pacing.on_client_request(arrival.now);
         }
         for message in messages {

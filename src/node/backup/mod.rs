@@ -58,7 +58,7 @@ pub(crate) struct BackupWorker {
     pub(crate) groups: GroupHandles,
     pub(crate) procedures: Arc<ProcedureClient>,
     pub(crate) write_pacer: Arc<WritePacer>,
-    /// Limits the rate, in bytes per second, at which backups read rows.
+    /// Limits the rate, in bytes per second, at which backups read rows and restores write them.
     pub(crate) rate: PacedRateLimiter,
     pub(crate) config: Config,
     /// Limits how many partitions this node backs up, restores or verifies concurrently. Each such

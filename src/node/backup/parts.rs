@@ -641,6 +641,14 @@ impl BackupWorker {
             self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
             let row = Row { keyspace: keyspace.id, key, record };
             bytes += row.cost_bytes();
+            // The earlier writes must run during the wait, or they would all start in one burst.
+            loop {
+                tokio::select! { biased;
+                    () = self.rate.wait_until_ready() => break,
+                    Some(result) = in_flight.next() => bytes -= result?,
+                }
+            }
+            self.rate.charge(row.cost_bytes() as u64);
             while in_flight.len() >= MAX_ROWS_IN_FLIGHT || bytes > MAX_BYTES_IN_FLIGHT {
                 let Some(result) = in_flight.next().await else { break };
                 bytes -= result?;
@@ -677,10 +685,12 @@ impl BackupWorker {
         Ok(bytes)
     }
 
-    /// Waits until this node's load and the storage engines of the replicas allow a restore to write
-    /// `bytes` to a shard.
+    /// Waits until this node's load, its rate limit and the storage engines of the replicas allow a
+    /// restore to write `bytes` to a shard.
     pub(super) async fn wait_for_shard_capacity(&self, group: GroupId, bytes: usize) {
         self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
+        self.rate.wait_until_ready().await;
+        self.rate.charge(bytes as u64);
         let needs = Vec::from(self.groups.client.replicas_needed_for_write(group));
         self.write_pacer.pace_background_write(group.keyspace, bytes as u64, needs).await;
     }

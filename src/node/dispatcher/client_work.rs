@@ -2,31 +2,39 @@
 
 use coterie_core::listing::ListMode;
 use coterie_core::load::admission::TrafficClass;
-use coterie_core::message::{Forward, GroupMessage, GroupRequest, Message};
+use coterie_core::message::{Forward, GroupMessage, GroupRequest, Message, Write};
 use coterie_core::raft::message::Body;
-use coterie_core::types::GroupId;
+use coterie_core::types::{GroupId, KeyspaceId};
 
 use crate::peers::pending::RequestKind;
 
 /// Returns whether a client of another node is probably waiting for `message` to be served.
 ///
-/// Restores and Raft catch-up use the same messages as client writes, and can count as such.
-pub(super) fn is_client_work(message: &Message) -> bool {
+/// A keyspace that is being restored serves no clients. Its messages do not count, so that a restore
+/// does not throttle itself. Raft catch-up uses the same messages as client writes, and does count.
+pub(super) fn is_client_work(message: &Message, is_restoring: impl Fn(KeyspaceId) -> bool) -> bool {
+    let serves_clients = |group: GroupId| group != GroupId::SYSTEM && !is_restoring(group.keyspace);
+    let is_client_write = |write: &Write| {
+        write.class == TrafficClass::Client && !is_restoring(write.rows.first.keyspace)
+    };
     match message {
-        Message::Write(write) => write.class == TrafficClass::Client,
+        Message::Write(write) => is_client_write(write),
+        Message::FanOutWrite(fan_out) => is_client_write(&fan_out.write),
+        Message::ForwardedWrite(forwarded) => is_client_write(&forwarded.write),
         // The reads of anti-entropy have another kind.
         Message::Read(read) => {
             matches!(RequestKind::split_request_id(read.request), Some((RequestKind::Read, _)))
+                && !is_restoring(read.keyspace)
         }
         // Only backups list all rows. If they counted, the nodes would throttle each other's backups.
         Message::List(list) => list.mode != ListMode::AllRows,
-        Message::FanOutWrite(_) | Message::ForwardedWrite(_) | Message::CrdtUpdate(_) => true,
+        Message::CrdtUpdate(_) => true,
         Message::Forward(Forward { group, operation, .. }) => {
-            *group != GroupId::SYSTEM
+            serves_clients(*group)
                 && !matches!(operation, GroupRequest::Watch(_) | GroupRequest::Digests)
         }
         Message::Group(GroupMessage { group, message }) => {
-            *group != GroupId::SYSTEM && matches!(message.body, Body::Append(_))
+            serves_clients(*group) && matches!(message.body, Body::Append(_))
         }
         _ => false,
     }
@@ -40,7 +48,7 @@ mod tests {
     use coterie_core::listing::ListRange;
     use coterie_core::load::shares::UserId;
     use coterie_core::message::{List, RelayMode, RequestId};
-    use coterie_core::types::{Epoch, KeyspaceId, Timestamp};
+    use coterie_core::types::{Epoch, Timestamp};
 
     use super::*;
 
@@ -59,8 +67,8 @@ mod tests {
                 mode,
             })
         };
-        assert!(is_client_work(&list(ListMode::SkipRuns { now_ms: 0 })));
-        assert!(!is_client_work(&list(ListMode::AllRows)));
+        assert!(is_client_work(&list(ListMode::SkipRuns { now_ms: 0 }), |_| false));
+        assert!(!is_client_work(&list(ListMode::AllRows), |_| false));
     }
 
     #[test]
@@ -78,7 +86,7 @@ mod tests {
                 operation,
                 relay: RelayMode::Direct,
             });
-            assert_eq!(is_client_work(&message), expected, "{message:?}");
+            assert_eq!(is_client_work(&message, |_| false), expected, "{message:?}");
         }
     }
 }
