@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn maintenance_of_groups_is_not_client_work() {
+    fn maintenance_or_restore_of_groups_is_not_client_work() {
         let write = || GroupRequest::Propose(Bytes::new(), UserId::ANONYMOUS);
         for (group, operation, expected) in [
             (GroupId::for_test(3), write(), true),
@@ -87,6 +87,7 @@ mod tests {
                 relay: RelayMode::Direct,
             });
             assert_eq!(is_client_work(&message, |_| false), expected, "{message:?}");
+            assert!(!is_client_work(&message, |id| id == group.keyspace), "{message:?}");
         }
     }
 }

@@ -16,6 +16,7 @@ use coterie_core::types::{Incarnation, MergeStrategy, Version};
 use coterie_core::version::fields::{FieldAction, FieldOperation};
 use coterie_core::version::update::CrdtChange;
 use coterie_test_support::ports::free_address;
+use futures_util::FutureExt;
 use tempfile::TempDir;
 
 use super::*;
@@ -40,6 +41,10 @@ struct BackupFixture {
 
 impl BackupFixture {
     async fn new() -> BackupFixture {
+        BackupFixture::with_transfer_rate(0).await
+    }
+
+    async fn with_transfer_rate(transfer_bytes_per_second: u64) -> BackupFixture {
         let dir = tempfile::tempdir().unwrap();
         let key_file = dir.path().join("key");
         fs::write(&key_file, "0f".repeat(32)).unwrap();
@@ -52,6 +57,7 @@ impl BackupFixture {
             partitions: PARTITIONS.into(),
             replication: Replication::with_majority_quorums(1).into(),
             backup_key_file: Some(key_file),
+            transfer_bytes_per_second,
             ..Config::default()
         };
         let node = launch_node(config).await.unwrap();
@@ -568,6 +574,27 @@ async fn incremental_backup_includes_an_old_value_whose_ttl_has_changed() {
     assert!(restored.receipt.expires_at.is_some());
     assert_eq!(restored.receipt.expires_at, changed.receipt.expires_at);
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_is_charged_to_the_throttled_rate_limit() {
+    const BYTES: usize = 4096;
+    for mode in [Mode::Quorum, Mode::Strong] {
+        let fixture = BackupFixture::with_transfer_rate(1).await;
+        let worker = fixture.backup_worker();
+        let id = fixture.create_keyspace("copy", mode, MergeStrategy::Lww).await;
+        if mode == Mode::Strong {
+            worker.wait_for_shard_capacity(GroupId::new(id, PartitionId(0)), BYTES).await;
+        } else {
+            let version =
+                Version { timestamp: Timestamp::from_wall_ms(1), incarnation: Incarnation(1) };
+            let record = RowData::new(version, Some(Bytes::from(vec![7; BYTES])));
+            let part = fixture.write_part(&record).await;
+            fixture.restore_partition("b", &part, id).await;
+        }
+        assert!(worker.rate.wait_until_ready().now_or_never().is_none(), "{mode:?}");
+        fixture.node.stop().await;
+    }
 }
 
 #[test]
