@@ -28,7 +28,7 @@ const SHORT_PAUSE: Duration = Duration::from_secs(5);
 /// The pause in the steady phase. Most of that phase is free of faults, and so are its medians.
 const STEADY_PAUSE: Duration = Duration::from_secs(45);
 
-const COLD_KEYS_PER_HOUR: usize = 200_000;
+const COLD_KEYS_PER_HOUR: usize = 1_000_000;
 const MIN_COLD_KEYS: usize = 500;
 const MAX_COLD_KEYS: usize = 1_000_000;
 
