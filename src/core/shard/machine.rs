@@ -279,7 +279,13 @@ impl StateMachine {
     /// Sessions and transactions are not scanned. Their tables represent their rows, because they
     /// were loaded from them.
     pub fn add_scan_page(&mut self, page: DigestPage) -> bool {
-        self.verification.add_page(page, self.applied.digest - self.internal_digest())
+        let expected = self.applied.digest - self.internal_digest();
+        let is_complete = self.verification.add_page(page, expected);
+        // The digest does not cover tombstones, so a scan cannot show that none was lost.
+        if !self.applied.tombstones.has_retained_tombstones() {
+            self.verification.resume_if_intact();
+        }
+        is_complete
     }
 
     /// Accepts the loss that the last scan found, by making the digest match the stored rows.

@@ -75,11 +75,17 @@ pub struct ReplicaReport {
     pub replica: ReplicaId,
     /// The result of the replica's last scan.
     pub condition: RowCondition,
-    /// The current digest and some earlier ones.
+    /// The current digest and some earlier ones. Empty if the replica is suspect.
     pub samples: Vec<DigestSample>,
 }
 
 impl ReplicaReport {
+    /// Returns whether the replica is [suspect](Verification::is_suspect). If it is also intact, it
+    /// has all values, but may lack tombstones.
+    pub fn is_suspect(&self) -> bool {
+        self.samples.is_empty()
+    }
+
     fn digest_at(&self, index: LogIndex) -> Option<StateDigest> {
         self.samples.iter().find(|sample| sample.index == index).map(|sample| sample.digest)
     }
@@ -148,10 +154,15 @@ impl Verification {
         self.condition
     }
 
-    /// Returns whether the storage engine may have lost rows, and neither a scan nor an operator has
-    /// approved the remaining ones. Such a replica must not serve requests or apply entries.
+    /// Returns whether the storage engine may have lost rows, and the remaining ones have not been
+    /// approved. Such a replica must not serve requests or apply entries.
     pub fn is_suspect(&self) -> bool {
         self.is_suspect
+    }
+
+    /// Lets a suspect replica resume, if its last scan succeeded.
+    pub fn resume_if_intact(&mut self) {
+        self.is_suspect &= self.condition != RowCondition::Intact;
     }
 
     /// Returns the details of the last scan, if it found corruption.
@@ -230,7 +241,6 @@ impl Verification {
         let Scan { sum, unreadable_rows, .. } = std::mem::take(&mut self.scan);
         let is_intact = sum == expected && unreadable_rows == 0;
         plant!(ScanMismatchIgnored, let is_intact = true);
-        self.is_suspect &= !is_intact;
         self.condition = if is_intact { RowCondition::Intact } else { RowCondition::Corrupt };
         self.mismatch =
             (!is_intact).then_some(ScanMismatch { difference: expected - sum, unreadable_rows });
@@ -301,7 +311,7 @@ pub fn should_defer_rebuild(local: ReplicaId, peers: &[ReplicaReport]) -> bool {
     peers.iter().any(|peer| match peer.condition {
         RowCondition::Installing => true,
         RowCondition::Corrupt | RowCondition::Unverified => peer.replica < local,
-        RowCondition::Intact => false,
+        RowCondition::Intact => peer.is_suspect() && peer.replica < local,
     })
 }
 

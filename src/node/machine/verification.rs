@@ -26,6 +26,8 @@ pub(crate) enum VerifyEvent {
     /// Makes the group continue with the stored rows of its corrupt leader. The reply is `false` if
     /// some of the rows are unreadable.
     AcceptLoss(oneshot::Sender<bool>),
+    /// Takes the next step toward resuming a suspect replica that may lack tombstones.
+    Resume,
     /// Allows the leader to remove the voters that are not in the placement with this generation.
     ApproveShrink(u64),
 }

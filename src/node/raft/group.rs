@@ -141,6 +141,9 @@ pub(crate) struct GroupReplica {
     /// Whether a forced recovery is about to discard the log, which even a suspect replica must
     /// apply first.
     pub(crate) is_being_recovered: bool,
+    /// Whether this suspect replica may have to lead, because no other is better. It then applies
+    /// entries in order to catch up, and does not transfer its leadership.
+    pub(crate) is_resuming: bool,
     pub(crate) shrink: Option<PendingShrink>,
     /// The term in which this replica last proposed feed settings, and their generation.
     pub(crate) proposed_feed: Option<(Term, u64)>,
@@ -194,6 +197,7 @@ impl GroupReplica {
             finishing_snapshot: false,
             snapshot_requests: 0,
             is_being_recovered: false,
+            is_resuming: false,
             shrink: None,
             proposed_feed: None,
             in_flight_estimate: InFlightEstimate::default(),
@@ -406,7 +410,7 @@ impl GroupReplica {
         if std::mem::replace(&mut self.previous_leader, leader) != leader {
             effects.leaders_changed.push(self.id);
         }
-        if self.installing || (self.is_suspect() && !self.is_being_recovered) {
+        if self.installing || (self.is_suspect() && !self.is_being_recovered && !self.is_resuming) {
             return Ok(());
         }
         self.apply_committed_entries(store, effects)?;

@@ -253,8 +253,9 @@ impl LeaderBalancer {
         host: &mut GroupHost,
     ) {
         let is_stuck = |group: &GroupReplica| {
-            let awaits_scan = group.is_suspect() && !group.has_failed_verification();
-            group.raft.is_leader() && (group.needs_snapshot_to_apply() || awaits_scan)
+            let awaits_verdict =
+                group.is_suspect() && !group.has_failed_verification() && !group.is_resuming;
+            group.raft.is_leader() && (group.needs_snapshot_to_apply() || awaits_verdict)
         };
         for group in host.group_ids_matching(is_stuck) {
             if self.transfer_leadership_to_any_voter(host, group) {

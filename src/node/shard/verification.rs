@@ -2,8 +2,8 @@
 //!
 //! [`coterie_core::shard::verification`] describes the checks, and the verifier task
 //! (`crate::shard::verifier`) schedules them. The driver owns the state machines, so it
-//! advances their scans, reports their digests, and starts rebuilds. Only a rebuild, or accepting a
-//! loss, steps the group.
+//! advances their scans, reports their digests, and starts rebuilds. Only rebuilding, resuming or
+//! accepting a loss steps the group.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +37,8 @@ impl GroupReplica {
         let applied = machine.applied_state();
         let current = DigestSample { index: applied.position.index, digest: applied.digest };
         let earlier = machine.verification().samples().filter(|it| it.index != current.index);
-        let samples = earlier.chain([current]).collect();
+        let samples =
+            if self.is_suspect() { Vec::new() } else { earlier.chain([current]).collect() };
         let condition = self.row_condition();
         let log_start = self.raft.log().start_position().index;
         let lagging = self.raft.follower_progress().filter(|(_, it)| it.needs_snapshot);
@@ -104,6 +105,7 @@ pub(crate) fn on_verify_event(
         VerifyEvent::PageRead(read) => on_page_read(deps, host, id, *read),
         VerifyEvent::Rebuild(sources, reply) => _ = reply.send(rebuild(deps, host, id, &sources)),
         VerifyEvent::AcceptLoss(reply) => accept_loss(host, id, reply),
+        VerifyEvent::Resume => resume(host, id),
         VerifyEvent::ApproveShrink(generation) => {
             if let Some(group) = host.groups.get_mut(&id) {
                 group.approve_shrink(generation);
@@ -216,6 +218,22 @@ fn rebuild(
     }
     host.queue_marker(id, RowsMarker::Installing, &deps.local.clock);
     true
+}
+
+/// Resumes a suspect leader, after proposing a watermark that covers any tombstone that it has lost.
+/// New commands follow that proposal in the log, so all replicas evaluate them alike.
+fn resume(host: &mut GroupHost, id: GroupId) {
+    let Some(group) = host.group_mut(id) else { return };
+    if !group.is_suspect() || group.row_condition() != RowCondition::Intact {
+        return;
+    }
+    group.is_resuming = true;
+    let GroupStateMachine::Strong(machine) = &mut group.machine else { return };
+    let watermark = machine.applied_state().revision;
+    let command = Command::new(Operation::RaiseWatermark { watermark });
+    if group.raft.is_leader() && group.raft.propose(command.encode()).is_ok() {
+        machine.verification_mut().resume_if_intact();
+    }
 }
 
 fn accept_loss(host: &mut GroupHost, id: GroupId, reply: oneshot::Sender<bool>) {

@@ -62,6 +62,9 @@ const MIN_RESCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// voters that are down.
 const MIN_BLOCKED_TIME: Duration = Duration::from_secs(20);
 
+/// How long a replica that may lack tombstones waits for one that is not suspect to become the leader.
+const MAX_TAKEOVER_DELAY: Duration = Duration::from_secs(20);
+
 /// How long to wait for the digests of another replica.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -105,6 +108,8 @@ struct Schedule {
     deferred_since: Option<Moment>,
     /// Since when the replica has been a corrupt leader that cannot commit entries.
     blocked_since: Option<Moment>,
+    /// Since when the suspect replica has been waiting for another one to become the leader.
+    takeover_since: Option<Moment>,
     /// The value of [`ReplicaSummary::snapshot_requests`] at the start of the last rescan.
     snapshot_requests: u64,
 }
@@ -373,6 +378,10 @@ impl ReplicaVerifier {
             return Ok(());
         }
         let mut peers = self.collect_reports(group, &view).await;
+        if view.report.is_suspect() && view.report.condition == RowCondition::Intact {
+            self.restore_tombstones(group, &view, &peers, schedule).await?;
+            return Err(VerifyError::InProgress);
+        }
         let now = self.local.env.now();
         schedule.compared_at = now;
         self.local.metrics.group_comparisons.inc();
@@ -434,6 +443,41 @@ impl ReplicaVerifier {
             }
             Verdict::NoMajority => all_settled.and(Err(VerifyError::NoMajority)),
         }
+    }
+
+    /// Takes the next step for a suspect replica that has all values, but may lack tombstones.
+    ///
+    /// The replica is rebuilt from a leader that is not suspect. If the group cannot get such a
+    /// leader, the suspect leader resumes, and the other replicas are then rebuilt from it.
+    async fn restore_tombstones(
+        &self,
+        group: GroupId,
+        view: &ReplicaView,
+        peers: &[ReplicaReport],
+        schedule: &mut Schedule,
+    ) -> Result<(), VerifyError> {
+        let now = self.local.env.now();
+        let can_lead = |peer: &&ReplicaReport| {
+            !peer.is_suspect()
+                && peer.condition != RowCondition::Corrupt
+                && !view.needs_snapshot(peer)
+        };
+        let candidates: Vec<&ReplicaReport> = peers.iter().filter(can_lead).collect();
+        let has_leader = candidates.iter().any(|peer| view.leader == Some(peer.replica));
+        let awaits_takeover = !has_leader && !candidates.is_empty();
+        let waited = track_duration(&mut schedule.takeover_since, awaits_takeover, now);
+        if view.leader.is_some() && (candidates.is_empty() || waited >= MAX_TAKEOVER_DELAY) {
+            self.client.gateway.push_event(DriverEvent::Verify(group, VerifyEvent::Resume));
+            return Ok(());
+        }
+        let is_deferred = has_leader && should_defer_rebuild(view.report.replica, peers);
+        let deferred_for = track_duration(&mut schedule.deferred_since, is_deferred, now);
+        if is_deferred && deferred_for < MAX_REBUILD_DELAY {
+            return Ok(());
+        }
+        let intact = candidates.iter().filter(|peer| peer.condition == RowCondition::Intact);
+        let sources = intact.map(|peer| peer.replica).collect();
+        self.request(group, |reply| VerifyEvent::Rebuild(sources, reply)).await.map(drop)
     }
 
     /// Returns the reports of the other voters that respond in time.
@@ -522,10 +566,12 @@ fn quorum_needs_snapshot(view: &ReplicaView, peers: &[ReplicaReport]) -> bool {
 /// A replica that waits for a snapshot gets one only from a leader that is not corrupt. From the
 /// view of a corrupt replica, it therefore counts as settled.
 fn check_voters_settled(view: &ReplicaView, peers: &[ReplicaReport]) -> Result<(), VerifyError> {
+    let is_corrupt = view.report.condition == RowCondition::Corrupt;
     let is_in_progress = |report: &ReplicaReport| match report.condition {
         RowCondition::Unverified => true,
-        RowCondition::Installing => view.report.condition != RowCondition::Corrupt,
-        RowCondition::Intact | RowCondition::Corrupt => false,
+        RowCondition::Installing => !is_corrupt,
+        RowCondition::Intact => report.is_suspect() && !is_corrupt,
+        RowCondition::Corrupt => false,
     };
     if peers.len() < other_voters(view).count() {
         Err(VerifyError::Unreachable)

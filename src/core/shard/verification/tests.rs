@@ -52,8 +52,7 @@ fn replica_is_rebuilt_only_from_intact_voters() {
 
 /// Returns a report for each condition, with replica IDs from 1.
 fn reports_with(conditions: [RowCondition; 3]) -> Vec<ReplicaReport> {
-    let report =
-        |(id, condition)| ReplicaReport { replica: ReplicaId(id), condition, samples: Vec::new() };
+    let report = |(id, condition)| ReplicaReport { condition, ..report_at(id, 1) };
     (1..).zip(conditions).map(report).collect()
 }
 
