@@ -16,7 +16,9 @@ use serde_json::Value;
 use crate::plan::stop_gracefully;
 
 /// The transfer rate limit is high, because a node throttles its refill on a loaded machine.
-const ARGUMENTS: [&str; 5] = [
+const ARGUMENTS: [&str; 7] = [
+    "--wal-segment-size=1MiB",
+    "--max-value-size=256KiB",
     "--partitions=4",
     "--max-memtable-size=1MiB",
     "--request-timeout=20s",
@@ -69,6 +71,12 @@ fn assert_repair_finds_nothing(cluster: &Cluster) {
 /// Stops a node, deletes the first key from its engine, and starts it again.
 fn restart_without_one_row(node: &mut NodeProcess) {
     stop_gracefully(node);
+    remove_first_row(node);
+    node.start();
+    node.wait_ready();
+}
+
+fn remove_first_row(node: &NodeProcess) {
     let directory = EngineDir::new(&node.spec.data_dir, StorageOptions::default());
     let engine = directory.and_then(|directory| directory.open()).expect("opened");
     let key = Key::from("key-0");
@@ -78,9 +86,6 @@ fn restart_without_one_row(node: &mut NodeProcess) {
     let removal = RowChange { keyspace, partition, key, value: None };
     engine.apply(&[removal], engine.applied_lsn()).expect("removed");
     engine.checkpoint().expect("durable");
-    drop(engine);
-    node.start();
-    node.wait_ready();
 }
 
 /// Waits until the node has reported a corrupt replica and rebuilt it, and then reads every key
@@ -196,4 +201,81 @@ fn loss_in_an_unreplicated_keyspace_does_not_block_the_repair_of_others() {
     node.start();
     node.wait_ready();
     wait_for_status(200, || node.get(listing));
+}
+
+/// Deletes the first key, stops the node, and simulates a salvage that loses the tombstone.
+fn stop_and_lose_tombstone(node: &mut NodeProcess) {
+    wait_for_status(200, || node.delete(&key_path(0)));
+    // Push the tombstone out of the WAL, from which it would be restored.
+    let filler = "x".repeat(200 << 10);
+    for _ in 0..12 {
+        wait_for_status(200, || node.put("/kv/filler", &filler));
+    }
+    stop_gracefully(node);
+    remove_first_row(node);
+    record_salvage(node);
+}
+
+/// Waits until the status has no finding other than the notice of a salvage.
+fn wait_until_healthy(node: &NodeProcess) {
+    wait_until("the cluster is healthy", 2 * WAIT_TIMEOUT, || {
+        let (_, out, error) = run_coterie_cli(node, &["status", "--output", "json"]);
+        let status: Value = serde_json::from_str(&out).or(Err(error))?;
+        let findings = status["findings"].as_array();
+        let is_healthy = findings.is_some_and(|all| all.iter().all(|it| it["kind"] == "data_lost"));
+        if is_healthy { Ok(()) } else { Err(out) }
+    });
+}
+
+#[test]
+fn salvaged_follower_regains_its_tombstone_and_becomes_healthy() {
+    let mut cluster = start_cluster(3);
+    write_keys(&cluster);
+    stop_and_lose_tombstone(&mut cluster.nodes[2]);
+    // The write succeeds once another node leads the shard.
+    wait_for_status(200, || cluster.nodes[0].put(&key_path(1), VALUE));
+    cluster.nodes[2].start();
+    cluster.nodes[2].wait_ready();
+    wait_until_healthy(&cluster.nodes[2]);
+    assert_repair_finds_nothing(&cluster);
+    stop_gracefully(&mut cluster.nodes[2]);
+    // This panics unless the engine has the tombstone again.
+    remove_first_row(&cluster.nodes[2]);
+}
+
+#[test]
+fn shard_with_tombstones_becomes_healthy_after_all_replicas_were_salvaged() {
+    let mut cluster = start_cluster(3);
+    write_keys(&cluster);
+    wait_for_status(200, || cluster.nodes[0].delete(&key_path(0)));
+    assert_repair_finds_nothing(&cluster);
+    for node in &mut cluster.nodes {
+        node.kill();
+        record_salvage(node);
+    }
+    cluster.nodes.iter_mut().for_each(NodeProcess::start);
+    cluster.wait_until_formed();
+    wait_until_healthy(&cluster.nodes[0]);
+    assert_repair_finds_nothing(&cluster);
+    wait_for_status(404, || cluster.nodes[0].get(&key_path(0)));
+}
+
+#[test]
+fn incremental_backup_has_a_delete_whose_tombstone_was_lost() {
+    let mut cluster = start_cluster(1);
+    write_keys(&cluster);
+    let node = &mut cluster.nodes[0];
+    let backups = tempfile::tempdir().expect("a directory");
+    let path = backups.path().to_str().expect("UTF-8");
+    let back_up = ["backup", "create", path, "-k", "firm", "--incremental"];
+    run_until_success(node, &back_up);
+    stop_and_lose_tombstone(node);
+    node.spec.arguments.push("--salvage=true".to_owned());
+    node.start();
+    node.wait_ready();
+    wait_for_status(404, || node.get(&key_path(0)));
+    run_until_success(node, &back_up);
+    run_until_success(node, &["restore", path, "--into", "copy"]);
+    node.get("/v1/kv/copy/key-0").expect_status(404);
+    node.get("/v1/kv/copy/key-1").expect_status(200);
 }
