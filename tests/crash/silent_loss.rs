@@ -16,7 +16,8 @@ use serde_json::Value;
 use crate::plan::stop_gracefully;
 
 /// The transfer rate limit is high, because a node throttles its refill on a loaded machine.
-const ARGUMENTS: [&str; 7] = [
+const ARGUMENTS: [&str; 8] = [
+    "--tombstone-retention=1h",
     "--wal-segment-size=1MiB",
     "--max-value-size=256KiB",
     "--partitions=4",
