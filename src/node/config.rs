@@ -168,7 +168,7 @@ with_defaults! {
         /// Limits on hinted handoff.
         pub hints: HintLimits = HintLimits::default(),
         /// The rate limit for partition transfers, applied separately to sending and receiving.
-        /// With 0, transfers use the capacity that clients leave.
+        /// Backups and restores share a third such limit. With 0, all use what clients leave.
         pub transfer_bytes_per_second: u64 = 0,
         /// The settings of anti-entropy, scrubbing and tombstone reaping.
         pub anti_entropy: AntiEntropyOptions = AntiEntropyOptions::default(),

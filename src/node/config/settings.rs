@@ -210,8 +210,8 @@ settings! {
         "join" "auto|manual" config.join as TRIGGER,
             "Add a new node to the ring automatically, or wait for `coterie cluster join`";
         "transfer-bytes-per-second" "SIZE" config.transfer_bytes_per_second as SIZE,
-            "Limit partition transfers to this rate in each direction. 0 uses the capacity that \
-             clients leave";
+            "Limit transfers in each direction, backups and restores to this rate. 0 uses the \
+             capacity that clients leave";
     }
     "upgrade" {
         "finalize" "auto|manual" config.finalize as TRIGGER,
