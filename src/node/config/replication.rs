@@ -11,11 +11,13 @@ use coterie_primitives::DEFAULT_KEYSPACE_NAME;
 ///
 /// In `current`, R or W is absent if a level replaces it. A value without a flag is kept, unless N
 /// changes: the old quorums might then not overlap, so they become majorities, as in a new cluster.
+/// If R or W exceeds the current N, then N also becomes that of a new cluster.
 pub fn change_to_match(
     flags: ReplicationOptions,
     current: ReplicationOptions,
 ) -> Option<ReplicationOptions> {
-    if flags.factor.is_some() && flags.factor != current.factor {
+    let exceeds_factor = flags.read_quorum.max(flags.write_quorum) > current.factor;
+    if exceeds_factor || (flags.factor.is_some() && flags.factor != current.factor) {
         return Some(flags.for_new_keyspace(Replication::default()).into());
     }
     let change = ReplicationOptions {
