@@ -68,6 +68,9 @@ mod tests {
             ([0, 2, 0], [3, 0, 0], Some([0, 2, 0])),
             ([5, 0, 4], [3, 2, 2], Some([5, 3, 4])),
             ([1, 0, 0], [3, 2, 2], Some([1, 1, 1])),
+            ([0, 0, 3], [1, 1, 1], Some([3, 2, 3])),
+            ([0, 2, 0], [1, 1, 1], Some([3, 2, 2])),
+            ([0, 0, 3], [3, 2, 2], Some([0, 0, 3])),
         ] {
             let change = change_to_match(options(flags), options(current));
             assert_eq!(change, expected.map(options), "{flags:?} on {current:?}");
