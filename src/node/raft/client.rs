@@ -141,7 +141,7 @@ impl GroupClient {
         match (ReplicaOutage::new(replicas.len(), names), rejection) {
             (Some(outage), _) => outage.to_string(),
             (None, ForwardRejection::NotLeader { .. }) => {
-                "an election or leadership transfer did not finish in time".to_owned()
+                "no replica is ready to lead; if this persists, run `coterie status`".to_owned()
             }
             (None, rejection) => rejection.to_string(),
         }
