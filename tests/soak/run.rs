@@ -28,9 +28,9 @@ const SHORT_PAUSE: Duration = Duration::from_secs(5);
 /// The pause in the steady phase. Most of that phase is free of faults, and so are its medians.
 const STEADY_PAUSE: Duration = Duration::from_secs(45);
 
-const COLD_KEYS_PER_HOUR: usize = 1_000_000;
+const COLD_KEYS_PER_HOUR: usize = 200_000;
 const MIN_COLD_KEYS: usize = 500;
-const MAX_COLD_KEYS: usize = 1_000_000;
+const FULL_RUN_COLD_KEYS: usize = 1_000_000;
 
 pub(crate) struct Plan {
     pub(crate) title: String,
@@ -44,8 +44,10 @@ pub(crate) struct Plan {
 impl Plan {
     /// Returns how many keys to load before the first action.
     fn cold_keys(&self) -> usize {
-        let seconds = self.duration.as_secs() as usize;
-        (seconds * COLD_KEYS_PER_HOUR / 3600).clamp(MIN_COLD_KEYS, MAX_COLD_KEYS)
+        match self.duration.as_secs() as usize {
+            3600.. => FULL_RUN_COLD_KEYS,
+            seconds => MIN_COLD_KEYS.max(seconds * COLD_KEYS_PER_HOUR / 3600),
+        }
     }
 }
 
