@@ -311,8 +311,18 @@ pub fn should_defer_rebuild(local: ReplicaId, peers: &[ReplicaReport]) -> bool {
     peers.iter().any(|peer| match peer.condition {
         RowCondition::Installing => true,
         RowCondition::Corrupt | RowCondition::Unverified => peer.replica < local,
-        RowCondition::Intact => peer.is_suspect() && peer.replica < local,
+        RowCondition::Intact => false,
     })
+}
+
+/// Like [`should_defer_rebuild`], for a follower that has all values but may lack tombstones.
+///
+/// Its rows are still a useful copy, so it also waits until two of the `other_voters` are intact.
+pub fn should_keep_values(local: ReplicaId, peers: &[ReplicaReport], other_voters: usize) -> bool {
+    let intact = peers.iter().filter(|peer| peer.condition == RowCondition::Intact).count();
+    intact < other_voters.min(2)
+        || peers.iter().any(|peer| peer.is_suspect() && peer.replica < local)
+        || should_defer_rebuild(local, peers)
 }
 
 /// Returns whether a group can shrink to the voters `retained` without losing its last intact

@@ -141,7 +141,7 @@ pub(crate) struct GroupReplica {
     /// Whether a forced recovery is about to discard the log, which even a suspect replica must
     /// apply first.
     pub(crate) is_being_recovered: bool,
-    /// Whether this suspect replica may have to lead, because no other is better. It then applies
+    /// Whether this suspect replica may have to lead, or has deferred its rebuild. It then applies
     /// entries in order to catch up, and does not transfer its leadership.
     pub(crate) is_resuming: bool,
     pub(crate) shrink: Option<PendingShrink>,

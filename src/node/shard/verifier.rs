@@ -23,6 +23,7 @@ use coterie_core::cluster::system::SystemState;
 use coterie_core::message::{GroupRequest, GroupResponse};
 use coterie_core::shard::verification::{
     ReplicaReport, RowCondition, Verdict, is_shrink_safe, judge_replica, should_defer_rebuild,
+    should_keep_values,
 };
 use coterie_core::types::{GroupId, LogIndex, Moment, ReplicaId};
 use futures_util::future::join_all;
@@ -466,13 +467,14 @@ impl ReplicaVerifier {
         let has_leader = candidates.iter().any(|peer| view.leader == Some(peer.replica));
         let awaits_takeover = !has_leader && !candidates.is_empty();
         let waited = track_duration(&mut schedule.takeover_since, awaits_takeover, now);
-        if view.leader.is_some() && (candidates.is_empty() || waited >= MAX_TAKEOVER_DELAY) {
-            self.client.gateway.push_event(DriverEvent::Verify(group, VerifyEvent::Resume));
-            return Ok(());
-        }
-        let is_deferred = has_leader && should_defer_rebuild(view.report.replica, peers);
+        let may_have_to_lead =
+            view.leader.is_some() && (candidates.is_empty() || waited >= MAX_TAKEOVER_DELAY);
+        let is_deferred = has_leader
+            && should_keep_values(view.report.replica, peers, other_voters(view).count());
         let deferred_for = track_duration(&mut schedule.deferred_since, is_deferred, now);
-        if is_deferred && deferred_for < MAX_REBUILD_DELAY {
+        if may_have_to_lead || (is_deferred && deferred_for < MAX_REBUILD_DELAY) {
+            // A follower stays suspect, but applies entries, so that its log can be compacted.
+            self.client.gateway.push_event(DriverEvent::Verify(group, VerifyEvent::Resume));
             return Ok(());
         }
         let intact = candidates.iter().filter(|peer| peer.condition == RowCondition::Intact);
