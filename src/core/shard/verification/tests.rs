@@ -128,3 +128,18 @@ fn unreadable_row_makes_the_replica_corrupt_and_restarts_the_scan() {
     verification.on_unreadable_row();
     assert!(verification.scan_cursor().is_some());
 }
+
+#[test]
+fn suspect_follower_keeps_the_second_copy_of_the_values() {
+    let suspect = |id| ReplicaReport { samples: Vec::new(), ..report_at(id, 1) };
+    let corrupt = ReplicaReport { condition: Corrupt, ..report_at(3, 1) };
+    let leader = || report_at(1, 1);
+    assert!(should_keep_values(ReplicaId(2), &[leader()], 2));
+    assert!(!should_keep_values(ReplicaId(2), &[leader()], 1));
+    // A corrupt voter goes first, even with a higher ID.
+    assert!(should_keep_values(ReplicaId(2), &[leader(), corrupt], 2));
+    assert!(!should_defer_rebuild(ReplicaId(3), &[leader(), suspect(2)]));
+    // Two suspect voters take turns.
+    assert!(!should_keep_values(ReplicaId(2), &[leader(), suspect(3)], 2));
+    assert!(should_keep_values(ReplicaId(3), &[leader(), suspect(2)], 2));
+}
