@@ -50,11 +50,17 @@ const TRIM_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the allocator keeps free pages for reuse before it returns them to the OS.
 const PURGE_DELAY_MS: c_long = 100;
 
-/// A memory limit of at most this size has no margin for large buffers that wait to be purged.
+/// A memory limit of at most this size has no margin for free memory that the allocator keeps.
 const MAX_SMALL_MEMORY_BYTES: u64 = 512 << 20;
 
 /// On a node with little memory, a free range of at least this size is returned to the OS at once.
 const MIN_IMMEDIATE_PURGE_KIB: c_long = 256;
+
+/// On a node with little memory, a blocking thread exits when it has been idle for this long.
+///
+/// Tokio gives jobs to its idle threads in turn, so with a long timeout, a few jobs per second keep
+/// all threads of a past burst alive. Under writes to sled, each of them holds 1 to 2 MiB of heap.
+const SHORT_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(10);
 
 /// Runs a node until it receives a stop signal.
 pub(crate) fn run(args: &ServeArgs) -> Result<()> {
@@ -62,8 +68,10 @@ pub(crate) fn run(args: &ServeArgs) -> Result<()> {
     let set_log_level = logging::init_logging(&loaded.log)?;
     logging::copy_rust_log_into_config(&mut loaded);
     loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    configure_allocator(loaded.config.memory);
-    let runtime = build_multi_thread_runtime(loaded.worker_threads)?;
+    let has_little_memory = loaded.config.memory.is_some_and(|max| max <= MAX_SMALL_MEMORY_BYTES);
+    configure_allocator(has_little_memory);
+    let keep_alive = has_little_memory.then_some(SHORT_THREAD_KEEP_ALIVE);
+    let runtime = build_multi_thread_runtime(loaded.worker_threads, keep_alive)?;
     let result = runtime.block_on(serve(loaded, set_log_level));
     runtime.shutdown_timeout(BLOCKING_SHUTDOWN_TIMEOUT);
     result
@@ -129,11 +137,11 @@ async fn retire(node: &Node) {
     node.local.wait_for_disk_space().await;
 }
 
-/// Makes the allocator return free memory to the OS promptly, given the node's memory limit.
-fn configure_allocator(max_bytes: Option<u64>) {
+/// Makes the allocator return free memory to the OS promptly.
+fn configure_allocator(has_little_memory: bool) {
     mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, PURGE_DELAY_MS);
     mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_mult, 1);
-    if max_bytes.is_some_and(|bytes| bytes <= MAX_SMALL_MEMORY_BYTES) {
+    if has_little_memory {
         let option = mimalloc::sys::mi_option_arena_purge_immediate_size;
         mimalloc::option_set(option, MIN_IMMEDIATE_PURGE_KIB);
     }

@@ -154,7 +154,7 @@ impl BenchArgs {
 }
 
 pub(crate) fn run(args: BenchArgs, nodes: &[String], timeout: Option<Duration>) -> Result<()> {
-    let runtime = build_multi_thread_runtime(args.threads.map(usize::from))?;
+    let runtime = build_multi_thread_runtime(args.threads.map(usize::from), None)?;
     let value_bytes = usize::try_from(args.value_size).unwrap_or(usize::MAX);
     let plan = args.to_plan();
     let request_options = RequestOptions {
