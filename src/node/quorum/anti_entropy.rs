@@ -42,10 +42,10 @@ use tokio::sync::{Notify, Semaphore};
 pub use self::runs::RepairProgress;
 use self::runs::RepairRunTracker;
 pub(crate) use self::runs::RepairScope;
-use self::serving::{MAX_CONCURRENT_QUERIES, ScrubSchedule};
+use self::serving::{MAX_CONCURRENT_LISTINGS, PeerQueries, ScrubSchedule};
 use self::status::ComparisonResults;
 use crate::context::pacing::PacedRateLimiter;
-use crate::peers::calls::PeerCalls;
+use crate::peers::calls::{PeerCall, PeerCalls};
 use crate::quorum::anti_entropy::outcome::{AntiEntropyError, AntiEntropyStats};
 use crate::quorum::hints::HintedHandoff;
 use crate::replica::KeyLookup;
@@ -57,8 +57,13 @@ use crate::topology::Topology;
 /// wait, so several run at once.
 const MAX_CONCURRENT_EXCHANGES: usize = 16;
 
-/// The timeout for a hash tree query, which may require the peer to scan a partition.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a hash tree query waits for its response before it is sent again, in case the query or
+/// the response was lost. The peer ignores the duplicate of a query that is still in progress.
+const QUERY_RESEND_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How often a query is resent before it fails, which takes an hour. A healthy peer may need
+/// minutes, because it first scans a whole partition for each root query that arrived earlier.
+const MAX_QUERY_RESENDS: usize = 120;
 
 /// The maximum number of rows in flight per exchange.
 const MAX_ROWS_IN_FLIGHT: usize = 16;
@@ -74,8 +79,12 @@ pub(crate) struct AntiEntropy {
     /// The local replica, wrapped so that each access is checked for partition ownership.
     ownership: Arc<OwnershipCheckedReplica>,
     calls: Arc<PeerCalls>,
-    /// Limits the number of peer queries that are served concurrently.
-    query_permits: Arc<Semaphore>,
+    peer_queries: Mutex<PeerQueries>,
+    /// Admits one query for hashes at a time. The store serializes them, so each further one would
+    /// only occupy a blocking thread.
+    hashing_permit: Semaphore,
+    /// Limits the concurrent queries for row versions.
+    listing_permits: Semaphore,
     handoff: Arc<HintedHandoff>,
     scrubs: ScrubSchedule,
     rate: PacedRateLimiter,
@@ -101,7 +110,9 @@ impl AntiEntropy {
         Arc::new(AntiEntropy {
             ownership: Arc::clone(ownership),
             calls: Arc::clone(calls),
-            query_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES)),
+            peer_queries: Mutex::default(),
+            hashing_permit: Semaphore::new(1),
+            listing_permits: Semaphore::new(MAX_CONCURRENT_LISTINGS),
             handoff: Arc::clone(handoff),
             scrubs: ScrubSchedule::new(scrub_interval),
             rate: PacedRateLimiter::new(
@@ -320,12 +331,17 @@ impl AntiEntropy {
             self.raise_reap_fence_if_root_query((keyspace, partition), &query).await?;
         // Send the query to the peer before running it locally, so that both replicas compute their
         // responses in parallel.
-        let call = self.calls.send(peer, TrafficClass::AntiEntropy, |request| {
+        let (request, call) = self.calls.register_call(peer);
+        let send = || {
             let query = query.clone();
-            Message::TreeRequest(TreeRequest { request, keyspace, partition, epoch, query })
-        })?;
-        let local = self.query_local_tree((keyspace, partition), query).await?;
-        let (remote, remote_fence) = match self.calls.wait_for_reply(call, QUERY_TIMEOUT).await? {
+            let message =
+                Message::TreeRequest(TreeRequest { request, keyspace, partition, epoch, query });
+            let sent = self.calls.transport.send(peer, TrafficClass::AntiEntropy, message);
+            sent.map_err(|_| ReplicaRejection::NotServing)
+        };
+        send()?;
+        let local = self.query_local_tree((keyspace, partition), query.clone()).await?;
+        let (remote, remote_fence) = match self.wait_for_tree_reply(call, send).await? {
             Message::TreeReply(TreeReply { complete: false, outcome: Ok(_), .. }) => {
                 return Err(AntiEntropyError::Incomplete);
             }
@@ -335,6 +351,23 @@ impl AntiEntropy {
         let bytes = approximate_response_bytes(&local) + approximate_response_bytes(&remote);
         self.ownership.replica.metrics.anti_entropy_tree_bytes.inc_by(bytes);
         Ok((local, remote, local_fence.min(remote_fence)))
+    }
+
+    /// Waits for the response to a query, and calls `resend` periodically until it arrives. Fails
+    /// immediately if the connection is lost.
+    async fn wait_for_tree_reply(
+        &self,
+        mut call: PeerCall<'_>,
+        resend: impl Fn() -> Result<(), ReplicaRejection>,
+    ) -> Result<Message, ReplicaRejection> {
+        let env = &self.ownership.env;
+        for _ in 0..MAX_QUERY_RESENDS {
+            tokio::select! { biased;
+                reply = call.recv_reply() => return reply.ok_or(ReplicaRejection::NotServing),
+                () = env.sleep_until(env.now() + QUERY_RESEND_INTERVAL) => resend()?,
+            }
+        }
+        self.calls.wait_for_reply(call, QUERY_RESEND_INTERVAL).await
     }
 
     /// Waits until admission control and the rate limit allow more rows.

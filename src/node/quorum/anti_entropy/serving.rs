@@ -18,7 +18,11 @@ use crate::topology::AccessKind;
 
 /// The maximum number of peer queries that are served concurrently. Further ones are rejected and
 /// retried.
-pub(super) const MAX_CONCURRENT_QUERIES: usize = 32;
+const MAX_CONCURRENT_QUERIES: usize = 32;
+
+/// The maximum number of concurrent scans that list row versions, for this node and its peers
+/// together. Each holds a blocking thread and a batch of rows.
+pub(super) const MAX_CONCURRENT_LISTINGS: usize = 2;
 
 /// How long a peer's query waits for this node to receive the newer ring that the peer already has.
 const RING_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,17 +40,19 @@ impl AntiEntropy {
     pub(crate) fn serve_tree_request(self: &Arc<Self>, from: NodeId, tree_request: TreeRequest) {
         let is_admitted =
             self.ownership.replica.admission.may_start_work(TrafficClass::AntiEntropy);
-        let slot = Arc::clone(&self.query_permits).try_acquire_owned().ok().filter(|_| is_admitted);
         let request = tree_request.request;
         let reject = move |rejection| rejection_reply(request, rejection);
-        let Some(slot) = slot else {
-            return self.send_tree_reply(from, reject(ReplicaRejection::Overloaded));
-        };
+        let started = self.peer_queries.lock().start(from, request, is_admitted);
+        match started {
+            Ok(true) => {}
+            Ok(false) => return,
+            Err(rejection) => return self.send_tree_reply(from, reject(rejection)),
+        }
         let this = Arc::clone(self);
         self.ownership.tasks.spawn(async move {
             let reply = this.build_reply(tree_request).await;
             this.send_tree_reply(from, reply.unwrap_or_else(reject));
-            drop(slot);
+            this.peer_queries.lock().finish(from, request);
         });
     }
 
@@ -75,7 +81,11 @@ impl AntiEntropy {
         // Raise the reap fence before reading the hash tree. Writes at or below the fence are
         // rejected from then on, so the tree reflects a fixed set of writes up to that timestamp.
         let fence = self.raise_reap_fence_if_root_query(partition_key, &query).await?;
-        let outcome = Ok(self.query_local_tree(partition_key, query).await?);
+        // The peer discards the result of a replica that is refilling, so skip the scan.
+        let outcome = Ok(match complete {
+            true => self.query_local_tree(partition_key, query).await?,
+            false => TreeResult::Hashes(Vec::new()),
+        });
         Ok(TreeReply { request, outcome, complete, fence })
     }
 
@@ -110,6 +120,12 @@ impl AntiEntropy {
         query: TreeQuery,
     ) -> Result<TreeResult, ReplicaRejection> {
         let env = &self.ownership.env;
+        let permits = match query {
+            TreeQuery::Rows { .. } => &self.listing_permits,
+            _ => &self.hashing_permit,
+        };
+        // Acquiring cannot fail, because the semaphores are never closed.
+        let _permit = permits.acquire().await;
         let pass = self.scrubs.refresh_mode_for(partition_key, &query, env.now());
         let replica = Arc::clone(&self.ownership.replica);
         let (keyspace, partition) = partition_key;
@@ -148,6 +164,34 @@ impl AntiEntropy {
 
 pub(crate) fn rejection_reply(request: RequestId, rejection: ReplicaRejection) -> TreeReply {
     TreeReply { request, outcome: Err(rejection), complete: false, fence: Timestamp::default() }
+}
+
+/// The queries of peers that are in progress on this node.
+#[derive(Default)]
+pub(super) struct PeerQueries(Vec<(NodeId, RequestId)>);
+
+impl PeerQueries {
+    /// Registers a query. Returns false if it is already in progress. Such a duplicate is never
+    /// rejected, because the peer would take the rejection for the response to the original.
+    fn start(
+        &mut self,
+        from: NodeId,
+        request: RequestId,
+        is_admitted: bool,
+    ) -> Result<bool, ReplicaRejection> {
+        if self.0.contains(&(from, request)) {
+            return Ok(false);
+        }
+        if !is_admitted || self.0.len() >= MAX_CONCURRENT_QUERIES {
+            return Err(ReplicaRejection::Overloaded);
+        }
+        self.0.push((from, request));
+        Ok(true)
+    }
+
+    fn finish(&mut self, from: NodeId, request: RequestId) {
+        self.0.retain(|query| *query != (from, request));
+    }
 }
 
 /// Tracks when each partition was last scrubbed. A scrub rehashes all rows of a partition,
