@@ -248,6 +248,21 @@ mod tests {
     const PARTITION_KEY: KeyspacePartition = (KeyspaceId::DEFAULT, PartitionId(1));
 
     #[test]
+    fn resent_query_is_ignored_until_the_original_finishes() {
+        let mut queries = PeerQueries::default();
+        let peer = NodeId(1);
+        for request in 0..MAX_CONCURRENT_QUERIES as u64 {
+            assert_eq!(queries.start(peer, RequestId(request), true), Ok(true));
+        }
+        let overloaded = Err(ReplicaRejection::Overloaded);
+        assert_eq!(queries.start(peer, RequestId(0), false), Ok(false));
+        assert_eq!(queries.start(NodeId(2), RequestId(0), true), overloaded);
+        queries.finish(peer, RequestId(0));
+        assert_eq!(queries.start(peer, RequestId(0), false), overloaded);
+        assert_eq!(queries.start(peer, RequestId(0), true), Ok(true));
+    }
+
+    #[test]
     fn only_tree_root_query_triggers_full_rehash() {
         let scrubs = ScrubSchedule::new(Duration::from_secs(1));
         let pass = |query, seconds: u64| {
