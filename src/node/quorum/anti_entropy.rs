@@ -61,9 +61,9 @@ const MAX_CONCURRENT_EXCHANGES: usize = 16;
 /// the response was lost. The peer ignores the duplicate of a query that is still in progress.
 const QUERY_RESEND_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How often a query is resent before it fails, which takes an hour. A healthy peer may need
+/// How often a query is resent before it fails, which takes ten minutes. A healthy peer may need
 /// minutes, because it first scans a whole partition for each root query that arrived earlier.
-const MAX_QUERY_RESENDS: usize = 120;
+const MAX_QUERY_RESENDS: usize = 19;
 
 /// The maximum number of rows in flight per exchange.
 const MAX_ROWS_IN_FLIGHT: usize = 16;
