@@ -126,6 +126,10 @@ impl AntiEntropy {
         };
         // Acquiring cannot fail, because the semaphores are never closed.
         let _permit = permits.acquire().await;
+        // A shutdown waits for the queries of peers, so skip the scans that are still queued.
+        if self.ownership.tasks.stop_signal().is_stop_requested() {
+            return Err(ReplicaRejection::NotServing);
+        }
         let pass = self.scrubs.refresh_mode_for(partition_key, &query, env.now());
         let replica = Arc::clone(&self.ownership.replica);
         let (keyspace, partition) = partition_key;
