@@ -20,7 +20,6 @@ use coterie_storage::files::testing::MemoryFiles;
 use coterie_storage::group_log::StoredLog;
 use coterie_storage::memory::{MemoryDisk, MemoryEngine};
 use coterie_storage::wal::{GroupChange, GroupRecord};
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
@@ -235,20 +234,19 @@ async fn idle_node_deletes_plaintext_wal_after_enabling_encryption() {
 #[tokio::test]
 async fn encryption_is_incomplete_until_dropped_keyspaces_are_deleted() {
     let files = MemoryFiles::default().with_cipher(Some(fixed_key_cipher()));
-    let env = Arc::new(EnvWithoutTimers::default());
+    let env = Arc::new(SystemEnv::new());
     let fixture = LocalStorageFixture::with_env(files, MemoryDisk::new(), env);
     let replica = &fixture.replica;
     replica.identity.update(|identity| identity.encrypted = false).unwrap();
     replica.store.create_keyspace(KeyspaceId(7)).unwrap();
     fixture.flush().await;
     replica.store.drop_keyspace(KeyspaceId(7), Moment(0));
-    // Blocking jobs run inline, so a single poll runs the task until it ends or sleeps.
-    let encrypt = || Arc::clone(replica).encrypt_plaintext_data().now_or_never();
-    assert_eq!(encrypt(), None);
+    let mut encryption = Box::pin(Arc::clone(replica).encrypt_plaintext_data());
+    assert!(tokio::time::timeout(Duration::from_secs(1), &mut encryption).await.is_err());
     assert!(replica.has_plaintext_data());
 
     replica.store.reclaim_keyspace(KeyspaceId(7), 1).unwrap();
-    assert_eq!(encrypt(), Some(()));
+    tokio::time::timeout(Duration::from_secs(30), encryption).await.unwrap();
     assert!(!replica.has_plaintext_data());
 }
 
