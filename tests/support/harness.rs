@@ -43,9 +43,11 @@ const LOG_LINES_SHOWN: usize = 40;
 
 /// The environment variable that limits the CPU time of a single task poll, in milliseconds.
 pub const MAX_POLL_VARIABLE: &str = "TEST_MAX_POLL_CPU_MS";
-/// The value of [`MAX_POLL_VARIABLE`] in tests. An unoptimized build needs about 0.7 s for the
-/// largest request, and the remainder is a margin for slow machines.
-const MAX_POLL_CPU_MS: &str = "5000";
+/// The value of [`MAX_POLL_VARIABLE`] in optimized builds.
+const MAX_POLL_CPU_MS: &str = "2000";
+/// The value in unoptimized builds, which need about 0.7 s for the largest request. The remainder
+/// is a margin for slow machines.
+const MAX_UNOPTIMIZED_POLL_CPU_MS: &str = "5000";
 /// The message with which a node logs a poll that exceeded the limit.
 const SLOW_POLL_MESSAGE: &str = "a task blocked an async worker";
 
@@ -103,10 +105,18 @@ impl NodeSpec {
         command.args(["--peer-listen", &self.peer_address.to_string()]);
         command.args(self.seeds.iter().map(|seed| format!("--seeds={seed}")));
         command.envs(engine_under_test().map(|engine| ("COTERIE_ENGINE", engine)));
-        command.env(MAX_POLL_VARIABLE, MAX_POLL_CPU_MS);
+        let max_poll =
+            if is_optimized_build() { MAX_POLL_CPU_MS } else { MAX_UNOPTIMIZED_POLL_CPU_MS };
+        command.env(MAX_POLL_VARIABLE, max_poll);
         command.args(&self.arguments).envs(self.environment.iter().cloned()).stdin(Stdio::null());
         command
     }
+}
+
+/// Returns whether the tests were built with optimization, as in CI or with `--release`.
+pub fn is_optimized_build() -> bool {
+    let dev_level = option_env!("CARGO_PROFILE_DEV_OPT_LEVEL");
+    dev_level.is_some_and(|level| level != "0") || cfg!(not(debug_assertions))
 }
 
 /// Returns the storage engine that `COTERIE_TEST_ENGINE` selects for all nodes without an
