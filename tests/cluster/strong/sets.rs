@@ -1,6 +1,6 @@
 //! Tests that all protocols operate on the same sets, integers and strings.
 
-use coterie_test_support::harness::{NodeProcess, WAIT_TIMEOUT, wait_for};
+use coterie_test_support::harness::{NodeProcess, WAIT_TIMEOUT, is_optimized_build, wait_for};
 use serde_json::{Value, json};
 
 use crate::backups::{run_expecting_failure, run_expecting_success};
@@ -32,8 +32,9 @@ fn transact(node: &NodeProcess, operations: &[Value], status: u16) -> Value {
 
 #[test]
 fn all_protocols_share_the_values_of_a_strong_keyspace() {
-    // In a debug build on a busy machine, applying 10,000 elements can outlast an election timeout.
-    let cluster = start_strong_cluster_with_arguments(&["--request-timeout=8s"]);
+    // On a busy, unoptimized node, applying 10,000 elements can outlast an election timeout.
+    let arguments: &[&str] = if is_optimized_build() { &[] } else { &["--request-timeout=8s"] };
+    let cluster = start_strong_cluster_with_arguments(arguments);
     let node = &cluster.nodes[0];
     let mut redis = RespConnection::open(cluster.nodes[1].spec.client_address);
     assert_eq!(redis.call(format!("SELECT {NAME}")), "+OK");
