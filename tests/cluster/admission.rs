@@ -49,8 +49,22 @@ const RATE_LIMITED: Rejection =
 /// A timeout that is much shorter than the delay of the replica.
 const SHORT_TIMEOUT_MS: u64 = 50;
 
+/// How often the deadline checks may send a request while other tests can stall the coordinator.
+const MAX_ATTEMPTS_UNDER_LOAD: usize = 4;
+
 #[test]
 fn every_request_obeys_every_rule() {
+    check_all_rules(MAX_ATTEMPTS_UNDER_LOAD);
+}
+
+/// Detects an intermittently missed deadline, which retries would hide.
+#[test]
+#[ignore = "must not share the CPUs with other tests; run by cargo xtask extended"]
+fn every_request_obeys_every_rule_without_retries() {
+    check_all_rules(1);
+}
+
+fn check_all_rules(max_deadline_attempts: usize) {
     let collector = FakeOtlpCollector::start();
     let mut rules = Rules { testbed: Testbed::start(&collector), report: Report::default() };
     let mut admin = rules.testbed.connect(Node::Coordinator, User::Admin);
@@ -64,7 +78,7 @@ fn every_request_obeys_every_rule() {
     rules.check_memory();
     rules.check_rate_limits();
     // This rule runs last, because it does not undo the replica's delay.
-    rules.check_deadlines();
+    rules.check_deadlines(max_deadline_attempts);
     rules.report.assert_no_failures();
 }
 
@@ -198,9 +212,9 @@ impl Rules {
     /// The replica responds long after the deadline, so a request that ignores its deadline
     /// succeeds. No check depends on how long a request takes. Inspections are skipped, because
     /// they succeed even if no replica responds.
-    fn check_deadlines(&mut self) {
+    fn check_deadlines(&mut self, max_attempts: usize) {
         let is_inspection = |cell: &Cell| cell.row.template.to_lowercase().contains("/inspect");
-        let delayed = Options { is_delayed: true, ..Options::default() };
+        let delayed = Options { is_delayed: true, max_attempts, ..Options::default() };
         let rule = "A request fails at the deadline that its client sets";
         let options = Options { timeout_ms: Some(SHORT_TIMEOUT_MS), ..delayed.clone() };
         let explicit = self.prepare(rule, options, &|cell| {

@@ -18,13 +18,6 @@ const CELLS_PER_CLIENT: usize = 64;
 /// The number of cells that share a client when requests wait for a delayed replica.
 const DELAYED_CELLS_PER_CLIENT: usize = 5;
 
-/// The maximum number of times that a request to a delayed replica is sent. See
-/// [`may_be_caused_by_load`].
-const MAX_DELAYED_ATTEMPTS: usize = 4;
-
-/// The number of passes that have sent a request which deletes all keys of a keyspace.
-static FLUSHING_PASSES: AtomicUsize = AtomicUsize::new(0);
-
 /// An error, as each protocol reports it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rejection {
@@ -81,6 +74,8 @@ pub(super) struct Options {
     pub(super) timeout_ms: Option<u64>,
     /// Whether the requests will wait for a delayed replica.
     pub(super) is_delayed: bool,
+    /// The maximum number of times that a request is sent. See [`may_be_caused_by_load`].
+    pub(super) max_attempts: usize,
 }
 
 impl Default for Options {
@@ -93,6 +88,7 @@ impl Default for Options {
             key_padding: String::new(),
             timeout_ms: None,
             is_delayed: false,
+            max_attempts: 1,
         }
     }
 }
@@ -109,7 +105,7 @@ pub(super) struct Pass {
     pub(super) cells: Vec<Cell>,
     expected: Vec<Expect>,
     before: Snapshot,
-    /// The value of [`FLUSHING_PASSES`] when the keys were created.
+    /// The value of [`Testbed::flushing_passes`] when the keys were created.
     earlier_flushing_passes: usize,
 }
 
@@ -136,7 +132,7 @@ impl Pass {
             }
             client.send(Protocol::Redis, &cells[0].keyspace, &commands).expect("create the keys");
         }
-        let earlier_flushing_passes = FLUSHING_PASSES.load(Ordering::Relaxed);
+        let earlier_flushing_passes = testbed.flushing_passes.load(Ordering::Relaxed);
         let before = Snapshot::new();
         let mut pass =
             Pass { rule, options, prefix, cells, expected, before, earlier_flushing_passes };
@@ -175,10 +171,9 @@ impl Pass {
         client.send(cell.row.protocol, &cell.keyspace, &request)
     }
 
-    /// Sends a request. If the replica is delayed, retries outcomes that a busy machine can cause.
+    /// Sends a request, and retries outcomes that a busy machine can cause.
     fn send_with_retries(&self, client: &mut Client, cell: &Cell, expected: Expect) -> Outcome {
-        let attempts = if self.options.is_delayed { MAX_DELAYED_ATTEMPTS } else { 1 };
-        for _ in 1..attempts {
+        for _ in 1..self.options.max_attempts {
             let outcome = self.send(client, cell);
             if !may_be_caused_by_load(expected, &outcome) {
                 return outcome;
@@ -191,7 +186,7 @@ impl Pass {
     pub(super) fn check(&self, testbed: &Testbed, outcomes: &[Outcome], report: &mut Report) {
         if self.cells.iter().any(|cell| cell.row.effect == Effect::Flush) {
             assert_eq!(
-                FLUSHING_PASSES.fetch_add(1, Ordering::Relaxed),
+                testbed.flushing_passes.fetch_add(1, Ordering::Relaxed),
                 self.earlier_flushing_passes,
                 "{}: another pass has flushed the keys of this one; prepare it later",
                 self.rule

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::atomic::AtomicUsize;
 
 use coterie_proto::v1;
 use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, wait_until};
@@ -56,6 +57,8 @@ pub(super) struct Testbed {
     tokens: BTreeMap<User, String>,
     /// The coordinator's audit log.
     pub(super) audit_log: PathBuf,
+    /// The number of passes that have sent a request which deletes all keys of a keyspace.
+    pub(super) flushing_passes: AtomicUsize,
 }
 
 impl Testbed {
@@ -88,7 +91,8 @@ impl Testbed {
             run_with_node_certificate(first, first, &["token", "create", "admin"]);
         assert_eq!(code, 0, "{error}");
         let tokens = BTreeMap::from([(User::Admin, token.trim().to_owned())]);
-        let mut testbed = Testbed { cluster, tokens, audit_log };
+        let mut testbed =
+            Testbed { cluster, tokens, audit_log, flushing_passes: AtomicUsize::new(0) };
         testbed.create_keyspaces();
         testbed.create_users();
         testbed.wait_until_serving(Node::Replica);
