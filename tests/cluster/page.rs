@@ -315,6 +315,52 @@ fn console_shows_untrusted_values_and_backups() {
 
 #[test]
 #[ignore = "requires Chromium and chromedriver"]
+fn console_shows_the_fields_of_records() {
+    let cluster = Cluster::start_with(1, &["--partitions=4"]);
+    let node = &cluster.nodes[0];
+    run_cli(node, &["keyspace", "create", "users", "--merge", "record"]);
+    let update = |operations: Value| {
+        let body = json!({ "operations": operations }).to_string();
+        let path = "/v1/kv/users/ada?op=update";
+        node.http_request("POST", path, &[], body.as_bytes()).expect_status(200);
+    };
+    update(json!([
+        { "field": "roles", "add_elements": ["author", MARKUP] },
+        { "field": "logins", "increment": 2 },
+        { "field": "bytes", "increment": 9_007_199_254_740_993_i64 },
+        { "field": "avatar", "set_hex": "ff00" },
+        { "field": "notes", "set": "x".repeat(201) },
+        { "field": MARKUP, "set": MARKUP },
+    ]));
+
+    let browser = Browser::open(&node.url("/ui#/keys?keyspace=users&key=ada"));
+    browser.emulate_phone();
+    browser.wait_for_text("value", "A record of 6 fields");
+    let rows = "[...document.querySelectorAll('#value tbody tr')]\
+                .map(row => [...row.cells].map(cell => cell.textContent))";
+    let expected = json!([
+        [MARKUP, "value", MARKUP],
+        ["avatar", "value", "0xff00"],
+        ["bytes", "counter", "about 9007199254740992"],
+        ["logins", "counter", "2"],
+        ["notes", "value", format!("{}…", "x".repeat(200))],
+        ["roles", "set of 2 elements", format!(r#"["{MARKUP}","author"]"#)],
+    ]);
+    assert_eq!(browser.evaluate_javascript(rows), expected);
+    assert_eq!(browser.count_elements("main img"), 0);
+    browser.assert_fits_phone();
+
+    browser.navigate("#/keys?keyspace=users&key=absent");
+    browser.wait_for_text("value", "This key has no value");
+    update((0..995).map(|number| json!({ "field": number.to_string(), "set": "x" })).collect());
+    browser.navigate("#/keys?keyspace=users&key=ada");
+    browser.wait_for_text("value", "A record of 1,001 fields, showing the first 1000");
+    assert_eq!(browser.count_elements("#value tbody tr"), 1000);
+    browser.assert_no_script_errors();
+}
+
+#[test]
+#[ignore = "requires Chromium and chromedriver"]
 fn console_respects_user_permissions() {
     let cluster = start_prepared_cluster_securely(Cluster::prepare(1, &["--partitions=4"]));
     let node = &cluster.nodes[0];
