@@ -281,11 +281,31 @@ impl StateMachine {
     pub fn add_scan_page(&mut self, page: DigestPage) -> bool {
         let expected = self.applied.digest - self.internal_digest();
         let is_complete = self.verification.add_page(page, expected);
-        // The digest does not cover tombstones, so a scan cannot show that none was lost.
+        self.resume_if_complete();
+        is_complete
+    }
+
+    /// Lets a suspect replica resume if it is intact and the watermark has passed every tombstone.
+    /// The digest does not cover tombstones, so a scan cannot show that none was lost.
+    pub fn resume_if_complete(&mut self) {
         if !self.applied.tombstones.has_retained_tombstones() {
             self.verification.resume_if_intact();
         }
-        is_complete
+    }
+
+    /// Returns whether this replica is suspect, and a lost tombstone could change the outcome of
+    /// `entry`, which is the next one. Applying it could then make the replicas diverge.
+    pub fn may_misjudge(&self, entry: &Entry) -> bool {
+        let Payload::Command(bytes) = &entry.payload else { return false };
+        // For a key without a value, the condition always fails below this range and holds above it.
+        let uncertain = self.applied.tombstones.watermark..self.applied.tombstones.newest;
+        let needs_tombstone = |op: &TxnOp| match &op.action {
+            Action::Check(Precondition::UnmodifiedSince(since)) => uncertain.contains(since),
+            _ => false,
+        };
+        self.verification.is_suspect()
+            && Command::decode_shared(bytes)
+                .is_ok_and(|command| command.operation.ops().iter().any(needs_tombstone))
     }
 
     /// Accepts the loss that the last scan found, by making the digest match the stored rows.

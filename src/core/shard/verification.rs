@@ -161,8 +161,18 @@ impl Verification {
     }
 
     /// Lets a suspect replica resume, if its last scan succeeded.
-    pub fn resume_if_intact(&mut self) {
+    pub(super) fn resume_if_intact(&mut self) {
         self.is_suspect &= self.condition != RowCondition::Intact;
+    }
+
+    /// Marks a suspect replica as corrupt, because it cannot resume without the tombstones that it
+    /// may have lost. It is then rebuilt, or waits until an operator accepts the loss.
+    pub fn assume_tombstones_lost(&mut self) {
+        if self.is_suspect && self.condition == RowCondition::Intact {
+            self.condition = RowCondition::Corrupt;
+            self.mismatch =
+                Some(ScanMismatch { difference: StateDigest::default(), unreadable_rows: 0 });
+        }
     }
 
     /// Returns the details of the last scan, if it found corruption.

@@ -119,7 +119,7 @@ pub(crate) struct GroupReplica {
     /// The index of the last applied entry whose row changes have been added to a WAL batch.
     logged: LogIndex,
     /// The index of the last applied entry whose row changes are durable.
-    durable: LogIndex,
+    pub(crate) durable: LogIndex,
     /// The size of the log entries up to `durable`, which a compaction may remove.
     pub(crate) applied_log_bytes: usize,
     /// The term and leader as of the last call to `handle_ready`, used to detect a change of

@@ -14,7 +14,7 @@ use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::command::{Command, Operation};
 use coterie_core::shard::digest::StateDigest;
 use coterie_core::shard::verification::{DigestPage, DigestSample, ReplicaReport, RowCondition};
-use coterie_core::types::{GroupId, Key, NodeId, ReplicaId};
+use coterie_core::types::{GroupId, Key, NodeId, ReplicaId, Revision};
 use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::WalRecord;
 use tokio::sync::oneshot;
@@ -106,6 +106,13 @@ pub(crate) fn on_verify_event(
         VerifyEvent::Rebuild(sources, reply) => _ = reply.send(rebuild(deps, host, id, &sources)),
         VerifyEvent::AcceptLoss(reply) => accept_loss(host, id, reply),
         VerifyEvent::Resume => resume(host, id),
+        VerifyEvent::AssumeTombstonesLost => {
+            if let Some(group) = host.groups.get_mut(&id)
+                && let GroupStateMachine::Strong(machine) = &mut group.machine
+            {
+                machine.verification_mut().assume_tombstones_lost();
+            }
+        }
         VerifyEvent::ApproveShrink(generation) => {
             if let Some(group) = host.groups.get_mut(&id) {
                 group.approve_shrink(generation);
@@ -220,8 +227,8 @@ fn rebuild(
     true
 }
 
-/// Resumes a suspect leader, after proposing a watermark that covers any tombstone that it has lost.
-/// New commands follow that proposal in the log, so all replicas evaluate them alike.
+/// Lets a suspect replica apply entries, and resumes it once a durable watermark covers any
+/// tombstone that it has lost. A leader proposes that watermark.
 fn resume(host: &mut GroupHost, id: GroupId) {
     let Some(group) = host.group_mut(id) else { return };
     if !group.is_suspect() || group.row_condition() != RowCondition::Intact {
@@ -229,10 +236,16 @@ fn resume(host: &mut GroupHost, id: GroupId) {
     }
     group.is_resuming = true;
     let GroupStateMachine::Strong(machine) = &mut group.machine else { return };
-    let watermark = machine.applied_state().revision;
-    let command = Command::new(Operation::RaiseWatermark { watermark });
-    if group.raft.is_leader() && group.raft.propose(command.encode()).is_ok() {
-        machine.verification_mut().resume_if_intact();
+    let applied = machine.applied_state();
+    if applied.tombstones.has_retained_tombstones() {
+        // Applying the command limits the watermark to the latest tombstone.
+        let command = Command::new(Operation::RaiseWatermark { watermark: Revision(u64::MAX) });
+        if group.raft.is_leader() {
+            // If the proposal fails or is lost, the verifier's next attempt proposes it again.
+            _ = group.raft.propose(command.encode());
+        }
+    } else if group.durable >= applied.position.index {
+        machine.resume_if_complete();
     }
 }
 

@@ -60,7 +60,7 @@ const MAX_REBUILD_DELAY: Duration = Duration::from_secs(60 * 60);
 const MIN_RESCAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long a corrupt leader must be unable to commit before a loss can be accepted without the
-/// voters that are down.
+/// voters that are down. A suspect leader counts as corrupt after the same time.
 const MIN_BLOCKED_TIME: Duration = Duration::from_secs(20);
 
 /// How long a replica that may lack tombstones waits for one that is not suspect to become the leader.
@@ -458,6 +458,14 @@ impl ReplicaVerifier {
         schedule: &mut Schedule,
     ) -> Result<(), VerifyError> {
         let now = self.local.env.now();
+        let is_blocked =
+            view.leader == Some(view.report.replica) && quorum_needs_snapshot(view, peers);
+        if track_duration(&mut schedule.blocked_since, is_blocked, now) >= MIN_BLOCKED_TIME {
+            // The watermark cannot commit without a snapshot, which would spread any loss.
+            let event = VerifyEvent::AssumeTombstonesLost;
+            self.client.gateway.push_event(DriverEvent::Verify(group, event));
+            return Ok(());
+        }
         let can_lead = |peer: &&ReplicaReport| {
             !peer.is_suspect()
                 && peer.condition != RowCondition::Corrupt

@@ -228,6 +228,53 @@ fn conditions_do_not_depend_on_whether_a_tombstone_behind_the_watermark_is_store
     }
 }
 
+/// Returns a suspect replica that has lost the tombstone of "k" at revision 10, and passed a scan.
+fn replica_with_lost_tombstone() -> InMemoryReplica {
+    let mut replica = replica_with_initial_state(InitialState::Tombstone);
+    replica.table.0.retain(|_, record| record.value.is_some());
+    replica.machine.mark_suspect();
+    while !replica.machine.add_scan_page(DigestPage::default()) {}
+    replica
+}
+
+#[test]
+fn replica_stays_suspect_until_the_watermark_has_passed_its_tombstones() {
+    let mut replica = replica_with_lost_tombstone();
+    for (watermark, is_suspect) in [(Revision(9), true), (Revision(u64::MAX), false)] {
+        replica.apply_command(&Command::new(Operation::RaiseWatermark { watermark }));
+        replica.machine.resume_if_complete();
+        assert_eq!(replica.machine.verification().is_suspect(), is_suspect);
+    }
+}
+
+#[test]
+fn suspect_replica_detects_every_condition_that_it_would_misjudge() {
+    let mut intact = replica_with_initial_state(InitialState::Tombstone);
+    let mut suspect = replica_with_lost_tombstone();
+    let raise = Command::new(Operation::RaiseWatermark { watermark: Revision(5) });
+    intact.apply_command(&raise);
+    suspect.apply_command(&raise);
+    for since in 0..15 {
+        let check = check_op("k", Precondition::UnmodifiedSince(Revision(since)));
+        let command = write_command(30, vec![check]);
+        let index = suspect.machine.applied_state().position.index.next();
+        let entry = Entry { term: Term(1), index, payload: Payload::Command(command.encode()) };
+        assert!(!intact.machine.may_misjudge(&entry));
+        let is_detected = suspect.machine.may_misjudge(&entry);
+        let differs = intact.apply_command(&command) != suspect.apply_command(&command);
+        assert_eq!(is_detected, differs, "since {since}");
+    }
+}
+
+#[test]
+fn assumed_loss_of_tombstones_can_be_accepted() {
+    let mut machine = replica_with_lost_tombstone().machine;
+    assert!(!machine.accept_stored_rows());
+    machine.verification_mut().assume_tombstones_lost();
+    assert!(machine.accept_stored_rows());
+    assert!(!machine.verification().is_suspect());
+}
+
 #[test]
 fn oversized_value_is_rejected() {
     let cases = [

@@ -64,6 +64,14 @@ impl GroupReplica {
                 effects.is_throttled = true;
                 break;
             }
+            if let GroupStateMachine::Strong(machine) = &mut self.machine
+                && !self.is_being_recovered
+                && machine.may_misjudge(entry)
+            {
+                machine.verification_mut().assume_tombstones_lost();
+                self.is_resuming = false;
+                break;
+            }
             let overlay = &self.overlay;
             let fetches = &self.fetches;
             let rows = GroupRows { store, overlay, fetches, group: self.id };

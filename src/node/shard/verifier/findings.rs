@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coterie_core::shard::digest::StateDigest;
 use coterie_core::shard::verification::ScanMismatch;
 use coterie_core::types::{GroupId, NodeId};
 use parking_lot::Mutex;
@@ -128,6 +129,7 @@ pub(super) fn describe_mismatch(mismatch: Option<ScanMismatch>) -> String {
     match difference.rows.cast_signed() {
         _ if unreadable_rows > 0 => format!("is corrupt (unreadable rows: {unreadable_rows})"),
         missing @ 1.. => format!("is corrupt (missing rows: {missing})"),
+        _ if difference == StateDigest::default() => "may have lost tombstones".to_owned(),
         _ => "is corrupt: some rows are outdated".to_owned(),
     }
 }
