@@ -21,7 +21,7 @@ use crate::encryption::{BackupFileError, BackupKeys};
 use crate::manifest::BackupChunk;
 
 /// Uncompressed size at which a chunk file is considered full. A node uses a smaller size when it
-/// is throttling backups.
+/// is throttling backups or has little memory.
 pub const TARGET_CHUNK_BYTES: u32 = 16 << 20;
 
 /// Upper bound on the uncompressed size of a chunk: an almost full chunk plus the largest possible

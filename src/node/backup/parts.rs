@@ -69,6 +69,10 @@ const PAGE_ROWS: u32 = 2000;
 /// Lower bound on the page size, which shrinks when background work is throttled.
 const MIN_PAGE_BYTES: u32 = 32 << 10;
 
+/// A chunk ends at `--memory` divided by this number. A node restores two chunks at once, and
+/// decoding one takes several times its size.
+const CHUNK_MEMORY_DIVISOR: u64 = 128;
+
 /// Timeout for each read or write request that a backup or restore sends to the cluster.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -911,7 +915,8 @@ impl PartitionBackupWriter<'_> {
         // Each chunk file is compressed, hashed and synced in one blocking job, which can delay
         // client requests. Scale the file size by the factor that currently throttles background
         // work, so that a busy node writes smaller files.
-        if chunk.is_full(self.backups.rate.scale_batch_size(TARGET_CHUNK_BYTES)) {
+        let throttled_bytes = self.backups.rate.scale_batch_size(TARGET_CHUNK_BYTES);
+        if chunk.is_full(throttled_bytes.min(max_chunk_bytes(self.backups.config.memory))) {
             self.flush_chunk(table).await?;
         }
         Ok(())
@@ -933,6 +938,12 @@ impl PartitionBackupWriter<'_> {
         self.part.chunks.push(chunk);
         Ok(())
     }
+}
+
+/// Returns the size at which a node with the memory limit `memory` ends a chunk.
+fn max_chunk_bytes(memory: Option<u64>) -> u32 {
+    let share = memory.unwrap_or(u64::MAX) / CHUNK_MEMORY_DIVISOR;
+    share.min(u64::from(TARGET_CHUNK_BYTES)) as u32
 }
 
 /// Returns the start timestamp of an incremental backup: rows with a newer timestamp must be

@@ -613,3 +613,11 @@ fn incremental_backup_is_impossible_if_tombstones_may_have_been_reaped() {
     );
     assert_eq!(since(at_hour(0), 0, 3), None, "without reap_after there is no bound on late rows");
 }
+
+#[test]
+fn chunk_size_follows_the_memory_limit() {
+    assert_eq!(max_chunk_bytes(Some(256 << 20)), 2 << 20);
+    for memory in [Some(2 << 30), Some(1 << 40), None] {
+        assert_eq!(max_chunk_bytes(memory), TARGET_CHUNK_BYTES);
+    }
+}
