@@ -42,7 +42,7 @@ use tokio::sync::{Notify, Semaphore};
 pub use self::runs::RepairProgress;
 use self::runs::RepairRunTracker;
 pub(crate) use self::runs::RepairScope;
-use self::serving::{MAX_CONCURRENT_LISTINGS, PeerQueries, ScrubSchedule};
+use self::serving::{MAX_CONCURRENT_LISTINGS, PeerQueries, RefreshTimes, ScrubSchedule};
 use self::status::ComparisonResults;
 use crate::context::pacing::PacedRateLimiter;
 use crate::peers::calls::{PeerCall, PeerCalls};
@@ -62,7 +62,7 @@ const MAX_CONCURRENT_EXCHANGES: usize = 16;
 const QUERY_RESEND_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How often a query is resent before it fails, which takes ten minutes. A healthy peer may need
-/// minutes, because it first scans a whole partition for each root query that arrived earlier.
+/// minutes, because it may first scan a whole partition for each root query that arrived earlier.
 const MAX_QUERY_RESENDS: usize = 19;
 
 /// The maximum number of rows in flight per exchange.
@@ -87,6 +87,7 @@ pub(crate) struct AntiEntropy {
     listing_permits: Semaphore,
     handoff: Arc<HintedHandoff>,
     scrubs: ScrubSchedule,
+    refreshes: Mutex<RefreshTimes>,
     rate: PacedRateLimiter,
     /// For each replica pair, the timestamp confirmed by its last successful exchange: at the end
     /// of that exchange, both replicas had the same rows up to this timestamp. Tombstone GC reports
@@ -115,6 +116,7 @@ impl AntiEntropy {
             listing_permits: Semaphore::new(MAX_CONCURRENT_LISTINGS),
             handoff: Arc::clone(handoff),
             scrubs: ScrubSchedule::new(scrub_interval),
+            refreshes: Mutex::default(),
             rate: PacedRateLimiter::new(
                 &ownership.replica.admission.pacing,
                 &live.anti_entropy_bytes_per_second,

@@ -120,6 +120,7 @@ impl AntiEntropy {
         query: TreeQuery,
     ) -> Result<TreeResult, ReplicaRejection> {
         let env = &self.ownership.env;
+        let queued_at = env.now();
         let permits = match query {
             TreeQuery::Rows { .. } => &self.listing_permits,
             _ => &self.hashing_permit,
@@ -130,11 +131,15 @@ impl AntiEntropy {
         if self.ownership.tasks.stop_signal().is_stop_requested() {
             return Err(ReplicaRejection::NotServing);
         }
-        let pass = self.scrubs.refresh_mode_for(partition_key, &query, env.now());
+        let started_at = env.now();
+        let pass = self.scrubs.refresh_mode_for(partition_key, &query, started_at);
+        let pass = self.refreshes.lock().skip_if_redundant(partition_key, pass, queued_at);
         let replica = Arc::clone(&self.ownership.replica);
         let (keyspace, partition) = partition_key;
-        run_blocking(&**env, move || replica.serve_tree_query(keyspace, partition, &query, pass))
-            .await
+        let serve = move || replica.serve_tree_query(keyspace, partition, &query, pass);
+        let result = run_blocking(&**env, serve).await?;
+        self.refreshes.lock().record(partition_key, pass, started_at);
+        Ok(result)
     }
 
     /// Periodically scrubs the partitions that have no other owner, and therefore no exchanges.
@@ -195,6 +200,31 @@ impl PeerQueries {
 
     fn finish(&mut self, from: NodeId, request: RequestId) {
         self.0.retain(|query| *query != (from, request));
+    }
+}
+
+/// When the last successful refresh of each hash tree started. A repair queries a partition's root
+/// twice for each other replica, and the queries that are queued together share one scan.
+#[derive(Default)]
+pub(super) struct RefreshTimes(BTreeMap<KeyspacePartition, Moment>);
+
+impl RefreshTimes {
+    fn record(&mut self, location: KeyspacePartition, mode: RefreshMode, started_at: Moment) {
+        if mode != RefreshMode::Cached {
+            self.0.insert(location, started_at);
+        }
+    }
+
+    /// Returns the mode for a query that has waited since `queued_at`. A refresh that started later
+    /// has seen every write that precedes the query, including those up to its reap fence.
+    fn skip_if_redundant(
+        &self,
+        location: KeyspacePartition,
+        mode: RefreshMode,
+        queued_at: Moment,
+    ) -> RefreshMode {
+        let is_current = self.0.get(&location).is_some_and(|started_at| *started_at > queued_at);
+        if is_current && mode == RefreshMode::Stale { RefreshMode::Cached } else { mode }
     }
 }
 
@@ -264,6 +294,17 @@ mod tests {
         queries.finish(peer, RequestId(0));
         assert_eq!(queries.start(peer, RequestId(0), false), overloaded);
         assert_eq!(queries.start(peer, RequestId(0), true), Ok(true));
+    }
+
+    #[test]
+    fn query_shares_only_a_refresh_that_started_after_it() {
+        let mut refreshes = RefreshTimes::default();
+        refreshes.record(PARTITION_KEY, RefreshMode::Stale, Moment(5));
+        refreshes.record(PARTITION_KEY, RefreshMode::Cached, Moment(9));
+        let mode_for = |mode, at| refreshes.skip_if_redundant(PARTITION_KEY, mode, Moment(at));
+        assert_eq!(mode_for(RefreshMode::Stale, 4), RefreshMode::Cached);
+        assert_eq!(mode_for(RefreshMode::Stale, 5), RefreshMode::Stale);
+        assert_eq!(mode_for(RefreshMode::All, 4), RefreshMode::All);
     }
 
     #[test]
