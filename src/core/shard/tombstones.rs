@@ -31,7 +31,7 @@ pub struct TombstoneState {
     pub watermark: Revision,
     /// The revision of the latest tombstone of a user key or element. The watermark never exceeds
     /// it.
-    newest: Revision,
+    pub(super) newest: Revision,
     /// The holds by holder, which is a hash of a backup destination.
     holds: BTreeMap<u64, TombstoneHold>,
 }
