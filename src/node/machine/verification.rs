@@ -28,7 +28,7 @@ pub(crate) enum VerifyEvent {
     AcceptLoss(oneshot::Sender<bool>),
     /// Takes the next step toward resuming a suspect replica that may lack tombstones.
     Resume,
-    /// Marks a suspect leader as corrupt, because it cannot commit the watermark that it needs.
+    /// Marks a suspect leader as corrupt, unless it has the watermark that it needs to resume.
     AssumeTombstonesLost,
     /// Allows the leader to remove the voters that are not in the placement with this generation.
     ApproveShrink(u64),

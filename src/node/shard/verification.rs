@@ -107,6 +107,9 @@ pub(crate) fn on_verify_event(
         VerifyEvent::AcceptLoss(reply) => accept_loss(host, id, reply),
         VerifyEvent::Resume => resume(host, id),
         VerifyEvent::AssumeTombstonesLost => {
+            // The watermark may have committed since the verifier's last attempt, because a follower
+            // that waits for a snapshot can still acknowledge entries.
+            resume(host, id);
             if let Some(group) = host.groups.get_mut(&id)
                 && let GroupStateMachine::Strong(machine) = &mut group.machine
             {

@@ -107,7 +107,7 @@ struct Schedule {
     rebuild_started_at: Option<Moment>,
     /// Since when the rebuild has been waiting for that of another replica.
     deferred_since: Option<Moment>,
-    /// Since when the replica has been a corrupt leader that cannot commit entries.
+    /// Since when the replica has been a corrupt or suspect leader that cannot commit entries.
     blocked_since: Option<Moment>,
     /// Since when the suspect replica has been waiting for another one to become the leader.
     takeover_since: Option<Moment>,
