@@ -41,7 +41,7 @@ const MAX_DOCUMENT_ELEMENTS: usize = 500_000;
 /// can add.
 pub(crate) const MAX_CHUNK_FILE_BYTES: u64 = 81 << 20;
 
-/// Upper bound on the number of rows in a chunk, which is full at 16 MiB.
+/// Upper bound on the number of rows in a chunk, which is full at 16 MiB or less.
 const MAX_CHUNK_ROWS: u64 = 16 << 20;
 
 /// Maximum length of a backup name, and of the other names in a backup's summary.
