@@ -11,6 +11,7 @@ use bytes::Bytes;
 use coterie_client::{ClientError, Keyspace};
 use coterie_proto::v1;
 use coterie_proto::v1::operation::Action;
+use coterie_test_support::disk::{FaultyDisk, list_files};
 use coterie_test_support::harness::{
     Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
@@ -67,6 +68,46 @@ fn lsm_node_stays_below_memory_limit() {
     assert_peak_memory_stays_below_limit("lsm", MEMORY_MIB, &WORKLOADS);
 }
 
+/// Regression test: on a full disk, sled read all rows of a dropped keyspace into memory at once.
+#[test]
+#[ignore = "slow; run by cargo xtask extended"]
+fn drop_on_full_disk_stays_below_smallest_limit() {
+    /// Less than the default `--disk-reserve`.
+    const FREE_BYTES: u64 = 240 << 20;
+    let memory = format!("--memory={MIN_MEMORY_MIB}MiB");
+    for load in [WORKLOADS[1], WORKLOADS[2]] {
+        let mut cluster = Cluster::prepare(1, &[&memory, "--engine=sled"]);
+        let node = &mut cluster.nodes[0];
+        node.start();
+        node.wait_ready();
+        assert_eq!(run_coterie_cli(node, &["keyspace", "create", KEYSPACE]).0, 0);
+        node.grpc_clients().block_on(write_then_read_all_rows(node, load));
+        // A clean shutdown truncates the WAL, so that only the drop can free space.
+        node.terminate();
+
+        let disk = FaultyDisk::attach(&mut node.spec, false);
+        let dir = &node.spec.data_dir;
+        let size_of = |file| dir.join(file).metadata().expect("a file").len();
+        let used: u64 = list_files(dir).into_iter().map(size_of).sum();
+        disk.inject_fault("size", &(used + FREE_BYTES).to_string());
+        node.start();
+        node.wait_ready();
+        let put_returns = |status| {
+            let reply = node.put("/v1/kv/default/k", "v");
+            if reply.status == status { Ok(()) } else { Err(reply.text()) }
+        };
+        wait_until("the disk is full", WAIT_TIMEOUT, || put_returns(507));
+        assert_eq!(run_coterie_cli(node, &["keyspace", "drop", KEYSPACE, "--yes"]).0, 0);
+        wait_until("all but the end of sled's file is reusable", MAX_RETRY_TIME, || {
+            let reusable = read_gauge(node, "coterie_engine_reusable_bytes");
+            let in_use = read_gauge(node, "coterie_engine_disk_bytes").saturating_sub(reusable);
+            if in_use < 32 << 20 { put_returns(200) } else { Err(in_use.to_string()) }
+        });
+        let peak = peak_memory_mib(node);
+        assert!(peak < MIN_MEMORY_MIB, "{load:?} used {peak} MiB");
+    }
+}
+
 /// Regression test: when many watchers stop reading, the node must stay below its memory limit
 /// and keep serving other watches. The node used to buffer an event for every watcher
 /// regardless of its memory use. The test writes a 1 MiB value that grows sixfold when it is
@@ -97,10 +138,8 @@ fn stalled_watchers_exhaust_neither_memory_nor_other_watches() {
         &[1; 1 << 20],
     );
     wait_until("unread events use half of --max-pending-bytes", WAIT_TIMEOUT, || {
-        let metrics = node.get("/metrics").text();
-        let pending = metrics.lines().find_map(|line| line.strip_prefix("coterie_pending_bytes "));
-        let pending: f64 = pending.expect("a gauge").parse().expect("a number");
-        if pending as u64 >= (MEMORY_MIB << 20) / 32 { Ok(()) } else { Err(pending.to_string()) }
+        let pending = read_gauge(node, "coterie_pending_bytes");
+        if pending >= (MEMORY_MIB << 20) / 32 { Ok(()) } else { Err(pending.to_string()) }
     });
     node.put("/v1/kv/much/other", "small").expect_status(200);
     assert!(other.lines().take(3).any(|line| line.expect("a line").contains("small")));
@@ -222,6 +261,12 @@ async fn retry_until_accepted<T>(call: impl AsyncFn() -> Result<T, ClientError>)
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
+}
+
+fn read_gauge(node: &NodeProcess, name: &str) -> u64 {
+    let metrics = node.get("/metrics").text();
+    let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.expect("a gauge").parse::<f64>().expect("a number") as u64
 }
 
 /// Returns the node's peak resident set size.

@@ -223,7 +223,7 @@ impl LocalNode {
             Ok(free) => {
                 self.metrics.disk_free_bytes.set(free);
                 let engine = self.store.engine_stats();
-                let reserve = self.live.disk_reserve_bytes.get().max(engine.min_reserve_bytes);
+                let reserve = self.disk_reserve_bytes();
                 // Acknowledged rows that are not flushed yet will also need space.
                 let unflushed = self.store.unflushed_bytes() as u64;
                 let space = DiskSpace::classify(free, engine.reusable_bytes, unflushed, reserve);
@@ -247,10 +247,25 @@ impl LocalNode {
         }
     }
 
-    /// Removes dropped keyspaces from the engine if the disk is full, even if there is not enough
-    /// space for a flush.
+    fn disk_reserve_bytes(&self) -> u64 {
+        self.live.disk_reserve_bytes.get().max(self.store.engine_stats().min_reserve_bytes)
+    }
+
+    /// Returns whether there is space to delete rows in batches.
+    ///
+    /// If deleting all rows at once could exhaust the node's memory, the batches may use a part of
+    /// the reserve. They must stay well above its lower half, where flushes stop.
+    fn has_space_for_deletion(&self) -> bool {
+        let min_free_bytes = self.disk_reserve_bytes() / 8 * 5;
+        !self.health.is_disk_full()
+            || (self.store.must_empty_before_drop()
+                && self.files.free_bytes().is_ok_and(|free| free >= min_free_bytes))
+    }
+
+    /// Removes dropped keyspaces from the engine at once if there is no space to delete their rows,
+    /// even if there is not enough space for a flush.
     async fn free_dropped_keyspaces(&self) {
-        if !self.health.is_disk_full()
+        if self.has_space_for_deletion()
             || self.health.is_failed()
             || self.store.unreclaimed_keyspaces().is_empty()
         {
@@ -273,13 +288,13 @@ impl LocalNode {
     }
 
     /// Runs `slice`, which deletes up to the given number of engine rows, and then pauses. Returns
-    /// its result, or `false` if the disk is full or the node has failed.
+    /// its result, or `false` if there is no space for it or the node has failed.
     pub(crate) async fn run_deletion_slice(
         &self,
         slice: impl FnOnce(&Store, usize) -> Result<bool, StoreError> + Send + 'static,
     ) -> bool {
         self.refresh_disk_space_state();
-        if self.health.is_disk_full() || self.health.is_failed() {
+        if !self.has_space_for_deletion() || self.health.is_failed() {
             return false;
         }
         let started = self.env.now();

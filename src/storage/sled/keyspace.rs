@@ -177,19 +177,25 @@ impl KeyspaceTrees {
         Ok(page)
     }
 
-    /// Returns the changes that remove the first `max_rows` rows of a partition.
+    /// Returns the changes that remove the first `max_rows` rows of a partition, or fewer if their
+    /// values are large. Removing chunks rewrites their pages, which takes disk space.
     pub(super) fn removals_of_first_rows(
         &self,
         (keyspace, partition): KeyspacePartition,
         max_rows: usize,
     ) -> Result<Vec<RowChange>, EngineError> {
-        let row_keys = self.rows.range(layout::partition_key_range(partition)).keys();
-        let removals = row_keys.take(max_rows).map(|row_key| {
-            let row_key = row_key.with_operation_context("scanning a partition")?;
+        let mut removals = Vec::new();
+        let mut chunked_bytes = 0;
+        for row in self.rows.range(layout::partition_key_range(partition)).take(max_rows) {
+            let (row_key, stored) = row.with_operation_context("scanning a partition")?;
             let key = layout::user_key_from_row_key(&row_key);
-            Ok(RowChange { keyspace, partition, key, value: None })
-        });
-        removals.collect()
+            removals.push(RowChange { keyspace, partition, key, value: None });
+            chunked_bytes += ChunkManifest::decode(&stored).map_or(0, |manifest| manifest.len);
+            if chunked_bytes >= MAX_PAGE_BYTES as u64 {
+                break;
+            }
+        }
+        Ok(removals)
     }
 
     /// If a partition has no rows, removes up to `max_rows` of its chunks. Returns `true` if it has

@@ -89,7 +89,8 @@ impl Store {
         Ok(!is_empty)
     }
 
-    pub(super) fn must_empty_before_drop(&self) -> bool {
+    /// Returns whether the engine may need too much memory to drop a keyspace that still has rows.
+    pub fn must_empty_before_drop(&self) -> bool {
         let stats = self.engine.stats();
         stats.kind == Some(EngineKind::Sled) && stats.stored_bytes > Some(MAX_DIRECT_DROP_BYTES)
     }
