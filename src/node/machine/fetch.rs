@@ -3,9 +3,9 @@
 //! Many groups share one driver task, and a read from the storage engine can block for the duration
 //! of a segment flush ([`crate::context::blocking_reads`]). Whenever engine reads may block,
 //! data is fetched on the blocking pool unless the memtables can serve it. This applies to rows for
-//! commands, rows for client reads and listings, and snapshot pages. The driver keeps running
-//! during a fetch. A group waits only if its next command needs a row that has not been fetched
-//! yet.
+//! commands and for client reads. The pages of listings and snapshots are always fetched there. The
+//! driver keeps running during a fetch. A group waits only if its next command needs a row that has
+//! not been fetched yet.
 //!
 //! If a group changes rows during a fetch, the changed rows stay in its overlay (the in-memory map
 //! of recently applied rows) until the fetch completes. The overlay and the fetched rows together
@@ -359,7 +359,7 @@ impl FetchTracker {
 }
 
 /// Reads one page of a list request from the store.
-pub(crate) fn read_page(
+fn read_page(
     store: &Store,
     partition_key: KeyspacePartition,
     range: &ListRange,

@@ -203,7 +203,7 @@ impl Engine for SledEngine {
         let keyspaces = self.keyspaces.read();
         let Some(trees) = keyspaces.get(&location.0) else { return Ok(Page::default()) };
         let _call = self.watchdog.track_call();
-        // Without unflushed changes, Raft groups scan on async workers, which must not block.
+        // Without unflushed changes, no call waits for a sync.
         let may_block = self.guard.is_dirty();
         self.guard.run_read_operation("scanning a partition", || {
             let page = trees.scan(location.1, keys, direction, max_rows)?;

@@ -18,7 +18,7 @@ use crate::context::memory::{MemoryBudget, attach_reservation};
 use crate::context::observer::AppliedEntry;
 use crate::machine::feed::FeedRead;
 use crate::machine::fetch::{
-    FetchRequest, FetchStartState, FetchedData, FetchedRead, KeysToFetch, RowFetch, read_page,
+    FetchRequest, FetchStartState, FetchedData, FetchedRead, KeysToFetch, RowFetch,
 };
 use crate::machine::overlay::GroupRows;
 use crate::machine::pending::{GroupResult, PendingRead, ReadTarget, Response};
@@ -475,19 +475,10 @@ fn try_serve_read(
     applied: &AppliedState,
     values: &MemoryBudget,
 ) -> Result<GroupResponse, GroupError> {
-    match &read.target {
-        ReadTarget::Key(key) => {
-            let record = rows.try_read_record(read.keyspace, key)?;
-            let record = record.ok_or(GroupError::NeedsPrefetch)?;
-            Ok(build_point_read_response(values.track_group_record(rows.group, record)?, applied))
-        }
-        ReadTarget::Set(..) => Err(GroupError::NeedsPrefetch),
-        ReadTarget::Range(_) if rows.store.is_dirty() => Err(GroupError::NeedsPrefetch),
-        ReadTarget::Range(range) => {
-            let page = read_page(rows.store, rows.group.location_of(read.keyspace), range)?;
-            Ok(rows.overlay.merge_into_list_page(read.keyspace, range, page, applied.time_ms)?)
-        }
-    }
+    // The cost of a scan is unknown in advance, even if the engine has all of its rows in memory.
+    let ReadTarget::Key(key) = &read.target else { return Err(GroupError::NeedsPrefetch) };
+    let record = rows.try_read_record(read.keyspace, key)?.ok_or(GroupError::NeedsPrefetch)?;
+    Ok(build_point_read_response(values.track_group_record(rows.group, record)?, applied))
 }
 
 #[cfg(test)]

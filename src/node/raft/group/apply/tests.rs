@@ -249,6 +249,17 @@ fn read_target_for_all_keys() -> ReadTarget {
     }))
 }
 
+/// Regression test: concurrent listings of large values blocked the driver for seconds.
+#[test]
+fn driver_does_not_scan_a_clean_engine() {
+    let mut replica = TestReplica::new();
+    replica.put_values_that_each_fill_a_fetch(&["a"]);
+    replica.flush_memtable();
+    replica.store.checkpoint().unwrap();
+    replica.start_read(read_target_for_all_keys());
+    assert_eq!(replica.run_fetches().len(), 1);
+}
+
 #[test]
 fn fetched_keys_only_page_holds_no_large_value() {
     let mut replica = TestReplica::new();
