@@ -19,7 +19,7 @@ use crate::options::EngineKind;
 
 /// A scan ends its page once the values in the page reach this total size, even if more rows were
 /// requested. Without this limit, a page of 256 maximum-size rows would take 256 MiB.
-pub(crate) const MAX_PAGE_BYTES: usize = 4 * 1024 * 1024;
+pub(crate) const MAX_PAGE_BYTES: usize = 1 << 20;
 
 /// An error returned by a storage engine.
 #[derive(Debug, thiserror::Error)]

@@ -25,7 +25,7 @@ const MIN_CONCURRENT_READS: usize = 2;
 /// number of requests (`max_requests_in_flight`) already bounds their total size.
 const MAX_UNCOUNTED_VALUE_BYTES: usize = 4 << 10;
 
-/// Lower bound of the pool for listings. A read reserves about 1 MiB regardless of its result, so in
+/// Lower bound of the pool for listings. A read reserves megabytes regardless of its result, so in
 /// a smaller pool a few slow reads would delay all listings.
 const MIN_LISTING_BYTES: usize = 32 << 20;
 

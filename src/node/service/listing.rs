@@ -21,7 +21,7 @@ use coterie_core::types::{
     Expiry, Key, KeyspaceId, MergeStrategy, Moment, PartitionId, RowData, Version,
 };
 use coterie_core::version::content::CrdtContent;
-use coterie_core::version::dvv::CrdtRow;
+use coterie_core::version::dvv::{CrdtRow, MAX_RECORD_BYTES};
 use coterie_core::version::fields::{FieldValue, Fields};
 use coterie_net::budget::ByteReservation;
 use futures_util::StreamExt;
@@ -283,6 +283,10 @@ impl ListingService {
     ) -> Result<ByteReservation, RequestError> {
         // The last row of a page may exceed its size limit.
         let last_row_bytes = match context.admitted.keyspace {
+            // Replicas return such rows in full, even if only keys were requested.
+            ResolvedKeyspace::Quorum(keyspace) if keyspace.merge_strategy().is_crdt() => {
+                self.requests.config.limits.max_value_bytes.max(MAX_RECORD_BYTES)
+            }
             _ if read.keys_only => 0,
             ResolvedKeyspace::Quorum(_) => self.requests.config.limits.max_value_bytes,
             ResolvedKeyspace::Strong(_) => self.requests.config.limits.max_call_value_bytes(),

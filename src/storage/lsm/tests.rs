@@ -359,7 +359,7 @@ fn read_never_mixes_the_chunks_of_two_versions() {
 #[test]
 fn page_of_large_values_ends_early() {
     let harness = LsmHarness::start();
-    harness.write_and_checkpoint(MAIN_PARTITION, 6, Some(MIB as usize));
+    harness.write_and_checkpoint(MAIN_PARTITION, 6, Some(MAX_PAGE_BYTES / 4));
     assert_eq!(
         harness.lsm().scan(MAIN_PARTITION, None, 100).unwrap().reached,
         Some(numbered_key(3))

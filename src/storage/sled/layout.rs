@@ -11,7 +11,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use coterie_core::listing::KeyRange;
-use coterie_core::types::{Key, KeyspaceId, PartitionId};
+use coterie_core::types::{Key, KeyspaceId, MAX_ROW_BYTES, PartitionId};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -180,7 +180,8 @@ impl ChunkManifest {
         read_chunk: impl Fn(&[u8]) -> Result<Option<Bytes>, EngineError>,
     ) -> Result<Option<Bytes>, EngineError> {
         let prefix = chunk_prefix(row_key);
-        let mut value = Vec::<u8>::new();
+        // Limit the allocation, because the length may be corrupt.
+        let mut value = Vec::with_capacity(self.len.min(MAX_ROW_BYTES as u64) as usize);
         let mut index = 0;
         while (value.len() as u64) < self.len {
             match read_chunk(&chunk_key(&prefix, self.generation, index))? {
@@ -189,8 +190,6 @@ impl ChunkManifest {
             }
             index += 1;
         }
-        // Release the spare capacity, because the row cache counts only the length of a value.
-        value.shrink_to_fit();
         Ok((value.len() as u64 == self.len).then(|| Bytes::from(value)))
     }
 }
