@@ -150,7 +150,7 @@ impl Fixture {
         write_filler(&self.cluster.nodes[0], FILLER_KEYS);
         for number in DELETED_KEYS {
             for model in &mut self.models {
-                model.write(&self.cluster.nodes[0], number, None);
+                model.delete(&self.cluster.nodes[0], number);
             }
         }
         write_filler(&self.cluster.nodes[0], FILLER_KEYS);

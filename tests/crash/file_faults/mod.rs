@@ -177,9 +177,7 @@ fn run_case(fixture: &mut Fixture, case: &Case, rng: &mut SimRng) -> String {
     let max_losses = max_losses(case);
     let mut operator = Operator { cluster, models: models.clone(), max_losses, actions: vec![] };
     operator.restore_health();
-    for model in &mut operator.models {
-        model.put(&operator.cluster.nodes[0], RECENT_KEYS.end);
-    }
+    operator.put_key(RECENT_KEYS.end);
     // A restart reveals what a running node has not read, and that the repair is durable.
     operator.cluster.nodes[..case.victims].iter_mut().for_each(restart);
     operator.restore_health();

@@ -18,13 +18,15 @@ pub(super) fn key(keyspace: &str, number: usize) -> String {
 
 /// Sends a put or a delete until it is acknowledged.
 pub(crate) fn write_until_acknowledged(node: &NodeProcess, path: &str, value: Option<&str>) {
-    wait_until(&format!("{path} is written"), WAIT_TIMEOUT, || {
-        let method = if value.is_some() { "PUT" } else { "DELETE" };
-        let headers = [("content-type", "application/octet-stream")];
-        let reply = node.try_http_request(method, path, &headers, value.unwrap_or("").as_bytes());
-        let reply = reply.map_err(|error| error.to_string())?;
-        if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
-    });
+    wait_until(&format!("{path} is written"), WAIT_TIMEOUT, || send_write(node, path, value));
+}
+
+fn send_write(node: &NodeProcess, path: &str, value: Option<&str>) -> Result<(), String> {
+    let method = if value.is_some() { "PUT" } else { "DELETE" };
+    let headers = [("content-type", "application/octet-stream")];
+    let reply = node.try_http_request(method, path, &headers, value.unwrap_or("").as_bytes());
+    let reply = reply.map_err(|error| error.to_string())?;
+    if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
 }
 
 /// The history of each key in one keyspace.
@@ -40,18 +42,33 @@ impl Model {
     }
 
     pub(super) fn put(&mut self, node: &NodeProcess, number: usize) {
+        wait_until("a key is written", WAIT_TIMEOUT, || self.try_put(node, number));
+    }
+
+    pub(super) fn delete(&mut self, node: &NodeProcess, number: usize) {
+        wait_until("a key is deleted", WAIT_TIMEOUT, || self.try_write(node, number, None));
+    }
+
+    /// A failed put may have taken effect, so it must be retried before the next check.
+    pub(super) fn try_put(&mut self, node: &NodeProcess, number: usize) -> Result<(), String> {
         let version = self.history.get(&key(self.keyspace, number)).map_or(0, Vec::len);
         // sled stores the large values in chunks.
         let bytes = if number % 150 == 149 { 20_000 } else { 400 };
-        self.write(node, number, Some(format!("{number:04}.{version:04};").repeat(bytes / 10)));
+        self.try_write(node, number, Some(format!("{number:04}.{version:04};").repeat(bytes / 10)))
     }
 
-    pub(super) fn write(&mut self, node: &NodeProcess, number: usize, value: Option<String>) {
+    fn try_write(
+        &mut self,
+        node: &NodeProcess,
+        number: usize,
+        value: Option<String>,
+    ) -> Result<(), String> {
         let key = key(self.keyspace, number);
         let query = if self.keyspace == QUORUM { "?level=all" } else { "" };
         let path = format!("/v1/kv/{}/{key}{query}", self.keyspace);
-        write_until_acknowledged(node, &path, value.as_deref());
+        send_write(node, &path, value.as_deref())?;
         self.history.entry(key).or_default().push(value);
+        Ok(())
     }
 
     /// Lists the keyspace through `node`, and returns the keys that are missing or outdated.

@@ -34,6 +34,17 @@ impl Operator<'_> {
         });
     }
 
+    /// Puts a key into each keyspace. A node that has served all reads from its cache may find the
+    /// corruption only now, in a flush.
+    pub(super) fn put_key(&mut self, number: usize) {
+        for model in 0..self.models.len() {
+            wait_until("a key is written", WAIT_TIMEOUT, || {
+                self.follow_advice()?;
+                self.models[model].try_put(&self.cluster.nodes[0], number)
+            });
+        }
+    }
+
     fn take_next_step(&mut self) -> Result<(), String> {
         self.follow_advice()?;
         for node in 0..self.cluster.nodes.len() {
