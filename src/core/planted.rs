@@ -248,6 +248,8 @@ pub enum PlantedBug {
     /// Bug: a restore writes to a strong keyspace unconditionally, so a delayed transaction can
     /// overwrite what a client wrote after the restore completed.
     RestoreUnfenced,
+    /// Bug: a restore reassigns a task that may still be writing to a strong keyspace.
+    RunningRestoreTaskReassigned,
 
     // The remaining bugs affect Raft and the state machine of strong keyspaces.
     /// Bug: a leader commits entries that are durable only on itself.

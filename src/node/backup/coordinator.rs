@@ -29,6 +29,7 @@ use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::kv::QuorumSize;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, OpaqueMessage};
+use coterie_core::plant;
 use coterie_core::quorum::PrimaryReplica;
 use coterie_core::quorum::owners::{OwnerRole, ReplicaSet};
 use coterie_core::types::{GroupId, KeyspaceId, KeyspacePartition, NodeId};
@@ -438,11 +439,29 @@ impl BackupCoordinator<'_> {
                 self.in_flight.lock().entry(node).and_modify(|parts| *parts -= 1);
                 match result {
                     Ok(result) => return Ok(result),
+                    Err(error) if error.is_no_response() && self.must_not_overlap(task) => {
+                        return Err(error);
+                    }
                     Err(error) => last_error = error,
                 }
             }
         }
         Err(last_error)
+    }
+
+    /// Returns whether `task` must not be reassigned while a member may still be running it.
+    ///
+    /// Rows that are restored into a strong keyspace get new revisions, so that member could
+    /// overwrite the newer rows of an incremental backup. Only a new restore attempt fences it.
+    fn must_not_overlap(&self, task: &BackupJob) -> bool {
+        plant!(RunningRestoreTaskReassigned, return false);
+        match task {
+            BackupJob::Restore { options, .. } => {
+                self.worker.ownership.topology.load().placement(options.into).is_none()
+            }
+            BackupJob::RestoreCollections { .. } => true,
+            _ => false,
+        }
     }
 
     /// Chooses the next node to run a task, and increments that node's count of tasks in flight.
@@ -553,13 +572,12 @@ impl BackupCoordinator<'_> {
         }
         let calls = self.calls;
         let message = |request| Message::BackupTask(OpaqueMessage { request, body });
-        if let Ok(call) = calls.send(node, TrafficClass::Transfer, message)
-            && let Ok(Message::BackupTaskReply(reply)) =
-                calls.wait_for_reply(call, TASK_TIMEOUT).await
-        {
-            return Ok(reply.body);
+        let call =
+            calls.send(node, TrafficClass::Transfer, message).map_err(|_| TaskError::NotSent)?;
+        match calls.wait_for_reply(call, TASK_TIMEOUT).await {
+            Ok(Message::BackupTaskReply(reply)) => Ok(reply.body),
+            _ => Err(TaskError::NoResponse),
         }
-        Err(TaskError::NoResponse)
     }
 
     /// Writes every partition, then the users and roles, and finally the manifest, which marks the

@@ -770,13 +770,23 @@ impl BackupWorker {
         let options = request_options_for_keyspace(strong.keyspace, Guarantee::Default);
         let fence = self.with_retries(|| strong.current_revision(partition, &options)).await?;
         plant!(RestoreUnfenced, return Ok(fence));
+        self.confirm_restore_attempt(&[keyspace.id], run).await?;
+        Ok(fence)
+    }
+
+    /// Fails unless the system group confirms that `run` is still restoring the keyspaces in `into`.
+    pub(crate) async fn confirm_restore_attempt(
+        &self,
+        into: &[KeyspaceId],
+        run: u64,
+    ) -> Result<(), BackupJobError> {
         let read_state = || async {
             let state = self.groups.system.read_committed_state().await;
             state.ok_or_else(|| RequestError::not_serving("the system group did not respond"))
         };
         let state = self.with_retries(read_state).await?;
-        match state.backups().is_current_restore_attempt(strong.keyspace.id, run) {
-            true => Ok(fence),
+        match into.iter().all(|id| state.backups().is_current_restore_attempt(*id, run)) {
+            true => Ok(()),
             false => Err(BackupJobError::Superseded),
         }
     }

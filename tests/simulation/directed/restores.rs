@@ -1,7 +1,10 @@
 //! Restores that fail or stall while clients write. No acknowledged write may be undone.
 
 use std::fs;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,8 +13,10 @@ use coterie_core::kv::RequestError;
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::{GroupId, Key};
 use coterie_node::service::Node;
+use coterie_proto::v1::BackupRequest;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
+use futures_util::FutureExt;
 
 use crate::backups::{BackupDestination, run_backup_request};
 use crate::cluster::{ClusterSpec, SimCluster};
@@ -184,5 +189,67 @@ fn stalled_restore_task_cannot_overwrite_later_writes() {
     assert_detects_planted_bug(
         PlantedBug::RestoreUnfenced,
         stalled_restore_task_keeps_acknowledged_writes,
+    );
+}
+
+/// Polls `future` until `is_reached` returns true or the future has completed.
+async fn advance_until(future: impl Future, is_reached: impl Fn() -> bool) {
+    let mut future = pin!(future);
+    poll_fn(|context| match future.as_mut().poll(context).is_ready() || is_reached() {
+        true => Poll::Ready(()),
+        false => Poll::Pending,
+    })
+    .await;
+}
+
+/// Restores an incremental backup, and pauses and isolates a node that is loading the base. The node
+/// continues after the others have loaded the newer rows, but before the restore ends. Returns
+/// whether every key then has its newer value.
+async fn stalled_restore_task_keeps_newer_restored_rows() -> bool {
+    let fixture = Fixture::new().await;
+    let cluster = &fixture.cluster;
+    let request = |action, name| fixture.destination.request(action, name, strong::KEYSPACE);
+    let set_stalled = |machine: usize, is_stalled: bool| {
+        cluster.set_paused(machine, is_stalled);
+        cluster.network.set_partitioned(&[machine].into(), is_stalled);
+    };
+    fixture.write_all_keys(0, NEW).await;
+    // The second backup is empty, so all rows are loaded before the last part of the restore.
+    for name in ["b", "c"] {
+        let create = BackupRequest { incremental: true, ..request("create", name) };
+        assert!(matches!(run_backup_request(cluster, 0, &create).await, Some(Ok(()))));
+    }
+
+    let node = fixture.node(0);
+    let request = request("restore", "c");
+    let mut is_correct = true;
+    for (delay_ms, machine) in [1, 2, 3, 5, 8, 13, 21, 34].into_iter().zip([1, 2].repeat(4)) {
+        fixture.drop_keyspace().await;
+        let progress = Arc::default();
+        let restore = node.backups.run_backup_operation(&request, &progress).shared();
+        let parts_left = || {
+            let progress = progress.lock();
+            progress.parts - progress.parts_done
+        };
+        advance_until(restore.clone(), || parts_left() > 0).await;
+        cluster.scheduler.sleep(Duration::from_millis(delay_ms)).await;
+        set_stalled(machine, true);
+        advance_until(restore.clone(), || parts_left() == 1).await;
+        set_stalled(machine, false);
+        cluster.scheduler.sleep(Duration::from_secs(10)).await;
+        restore.await.expect("a majority was always up");
+        for key in keys() {
+            is_correct &= fixture.read(&key).await == Some(NEW);
+        }
+    }
+    cluster.shut_down();
+    is_correct
+}
+
+#[test]
+fn stalled_restore_task_cannot_overwrite_newer_restored_rows() {
+    assert_detects_planted_bug(
+        PlantedBug::RunningRestoreTaskReassigned,
+        stalled_restore_task_keeps_newer_restored_rows,
     );
 }

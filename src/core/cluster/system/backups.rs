@@ -129,7 +129,7 @@ pub struct RestoreTarget {
     /// Used if the keyspace is created. The default TTL does not apply to the restored keys.
     pub(crate) options: KeyspaceOptions,
     /// Whether the keys of an existing keyspace may be overwritten.
-    pub(crate) overwrite: bool,
+    pub overwrite: bool,
     /// Whether the backup was taken in this cluster from a keyspace with this name. If so, and the
     /// keyspace has to be created, roles regain the grants that they lost when it was dropped.
     #[serde(default, skip_serializing_if = "is_default")]

@@ -108,6 +108,13 @@ pub(crate) enum BackupError {
     RestoreIncomplete { keyspaces: String, cause: Box<BackupError> },
 }
 
+impl BackupError {
+    /// Returns whether a member did not respond to a task, and may therefore still be running it.
+    pub(crate) fn is_no_response(&self) -> bool {
+        matches!(self, BackupError::Task { cause: TaskError::NoResponse, .. })
+    }
+}
+
 /// Why a member did not complete a task.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TaskError {
@@ -120,6 +127,8 @@ pub(crate) enum TaskError {
         "backup task of {bytes} bytes exceeds the maximum message size of {MAX_ROW_BYTES} bytes"
     )]
     TooLarge { bytes: usize },
+    #[error("the node is disconnected or overloaded; check that it is running and retry")]
+    NotSent,
     #[error(
         "connection lost or timed out before the node responded; check that it is running and \
          retry"

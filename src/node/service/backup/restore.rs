@@ -19,11 +19,11 @@ use coterie_core::types::{KeyspaceId, NodeId, Revision};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
-use crate::backup::BackupJob;
 use crate::backup::collections::discard_unpublished_collections;
 use crate::backup::coordinator::error::BackupError;
 use crate::backup::coordinator::{BackupCoordinator, FileLocations};
 use crate::backup::users::UsersSnapshot;
+use crate::backup::{BackupJob, BackupJobError};
 use crate::replica::LocalNode;
 use crate::service::access::AccessService;
 use crate::service::cluster::{ClusterService, check_cluster_formed, reachable_members};
@@ -32,6 +32,43 @@ use crate::service::listing::{ListRequest, ListingService};
 const NEWER_WRITES_WIN_NOTE: &str = "in quorum keyspaces, writes and deletes made after the backup take precedence over restored \
      rows, except deletes that are older than --reap-after; to recover older values, restore with \
      --into NAME";
+
+/// How often a restore starts over because a member stopped responding to one of its tasks.
+const MAX_RESTARTS: usize = 3;
+
+/// An attempt to restore keyspaces, as recorded in the system state.
+struct RestoreAttempt {
+    into: Vec<KeyspaceId>,
+    /// A random ID, with which the attempt's tasks are fenced.
+    run: u64,
+}
+
+impl RestoreAttempt {
+    /// Loads the rows of `copies` into the target keyspaces.
+    async fn load_rows(
+        &self,
+        coordinator: &BackupCoordinator<'_>,
+        manifests: &[Manifest],
+        files: &FileLocations,
+        copies: &[BackupKeyspace],
+    ) -> Result<(), BackupError> {
+        let (into, run) = (self.into.as_slice(), self.run);
+        let restoring = async {
+            // A member that has not applied the mark yet still serves an existing keyspace.
+            let marked = BackupJob::AwaitRestoreMark { into: into.to_vec(), run };
+            coordinator.run_task_on_all_members::<()>(&marked).await?;
+            for (copy, id) in copies.iter().zip(into) {
+                if let Some(floor) = highest_revision(&manifests[0], copy) {
+                    coordinator.worker.raise_revisions(*id, floor).await?;
+                }
+            }
+            coordinator
+                .verify_or_restore_keyspaces(manifests, files, copies, Some((into, run)))
+                .await
+        };
+        coordinator.worker.run_unless_superseded(into, run, restoring).await
+    }
+}
 
 /// Restores keyspaces, users and roles from a backup.
 pub(crate) struct BackupRestorer {
@@ -68,42 +105,38 @@ impl BackupRestorer {
         let keyspaces = keyspaces.await?;
         let names: Vec<String> = keyspaces.iter().map(|keyspace| keyspace.name.clone()).collect();
         let backup = format!("{} in {}", backup.summary.name, request.destination);
-        // Create the keyspaces and mark them as being restored, with a random ID for this restore.
-        // A later restore into the same keyspaces replaces the ID, which cancels this restore.
-        let run = self.local.env.random();
-        let restore = SystemCommand::Backup(BackupCommand::Restore { backup, keyspaces, run });
-        let marked = |_: &SystemReply, state: &SystemState| -> Option<Vec<KeyspaceId>> {
-            let id = |name: &String| Some(state.keyspace_named(name)?.id);
-            let is_marked = |id: &KeyspaceId| state.backups().is_current_restore_attempt(*id, run);
-            names.iter().map(|name| id(name).filter(is_marked)).collect()
-        };
-        let into = self
-            .cluster
-            .propose_and_wait_until_applied(restore.forced_if(request.force), None, marked)
-            .await?;
+        let mut attempt = self.start_attempt(&backup, &keyspaces, request.force).await?;
         let listed = names.join(", ");
         add_note(&mut coordinator.progress.lock(), &format!("restored keyspaces: {listed}"));
         if request.overwrite && copies.iter().any(|entry| entry.keyspace.mode == Mode::Quorum) {
             add_note(&mut coordinator.progress.lock(), NEWER_WRITES_WIN_NOTE);
         }
-        // Load the backed-up rows into the target keyspaces.
-        let target = (&*into, run);
-        let restoring = async {
-            // A member that has not applied the mark yet still serves an existing keyspace.
-            let marked = BackupJob::AwaitRestoreMark { into: into.clone(), run };
-            coordinator.run_task_on_all_members::<()>(&marked).await?;
-            for (copy, id) in copies.iter().zip(&into) {
-                if let Some(floor) = highest_revision(&manifests[0], copy) {
-                    coordinator.worker.raise_revisions(*id, floor).await?;
+        let initial_progress = coordinator.progress.lock().clone();
+        let mut restarts = 0;
+        let restored = loop {
+            match attempt.load_rows(coordinator, &manifests, &files, &copies).await {
+                Err(error) if error.is_no_response() && restarts < MAX_RESTARTS => {
+                    tracing::warn!(%error, "restarting the restore");
                 }
+                result => break result,
             }
-            coordinator.verify_or_restore_keyspaces(&manifests, &files, &copies, Some(target)).await
+            restarts += 1;
+            *coordinator.progress.lock() = initial_progress.clone();
+            add_note(
+                &mut coordinator.progress.lock(),
+                "started over after a node stopped responding",
+            );
+            coordinator.in_flight.lock().clear();
+            match self.replace_attempt(&attempt, &backup, &keyspaces, request.force).await {
+                Ok(next) => attempt = next,
+                Err(error) => break Err(BackupError::Job(error)),
+            }
         };
-        let restored = coordinator.worker.run_unless_superseded(&into, run, restoring).await;
         restored.map_err(|error| BackupError::RestoreIncomplete {
             keyspaces: listed,
             cause: Box::new(error),
         })?;
+        let RestoreAttempt { into, run } = attempt;
         let keyspaces = into.iter().copied().collect();
         let finish = BackupCommand::Restored { keyspaces, run };
         // Clear the keyspaces' "being restored" mark, and wait until this node has applied that
@@ -118,6 +151,45 @@ impl BackupRestorer {
             .propose_and_wait_until_applied(SystemCommand::Backup(finish), None, unmarked)
             .await?;
         self.discard_unpublished_collections(&names).await
+    }
+
+    /// Creates the keyspaces and marks them as being restored. This cancels every earlier attempt to
+    /// restore into them.
+    async fn start_attempt(
+        &self,
+        backup: &str,
+        targets: &[RestoreTarget],
+        force: bool,
+    ) -> Result<RestoreAttempt, RequestError> {
+        let run = self.local.env.random();
+        let restore =
+            BackupCommand::Restore { backup: backup.to_owned(), keyspaces: targets.to_vec(), run };
+        let marked = |_: &SystemReply, state: &SystemState| -> Option<Vec<KeyspaceId>> {
+            let id = |target: &RestoreTarget| Some(state.keyspace_named(&target.name)?.id);
+            let is_marked = |id: &KeyspaceId| state.backups().is_current_restore_attempt(*id, run);
+            targets.iter().map(|target| id(target).filter(is_marked)).collect()
+        };
+        let command = SystemCommand::Backup(restore).forced_if(force);
+        let into = self.cluster.propose_and_wait_until_applied(command, None, marked).await?;
+        Ok(RestoreAttempt { into, run })
+    }
+
+    /// Starts a new attempt, unless `previous` has been aborted or superseded.
+    async fn replace_attempt(
+        &self,
+        previous: &RestoreAttempt,
+        backup: &str,
+        targets: &[RestoreTarget],
+        force: bool,
+    ) -> Result<RestoreAttempt, BackupJobError> {
+        let worker = &self.cluster.require_cluster_components()?.backups;
+        worker.confirm_restore_attempt(&previous.into, previous.run).await?;
+        // Without `overwrite`, a delayed command cannot close a keyspace that serves clients again.
+        let mut targets = targets.to_vec();
+        for target in &mut targets {
+            target.overwrite = false;
+        }
+        Ok(self.start_attempt(backup, &targets, force).await?)
     }
 
     /// Removes the collections that failed jobs have left in the keyspaces of a restore that has
