@@ -22,7 +22,10 @@ use crate::partition_set::PartitionSet;
 /// The path of the identity file, relative to the data directory.
 pub const FILE_NAME: &str = "identity.json";
 /// The format of the file, which also identifies the layout of the whole data directory.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
+/// The format of 0.1.0-rc.1. It is read but not written, so that rc.1 cannot open a directory
+/// whose contents it would misinterpret.
+const RC1_FORMAT: u32 = 1;
 const ENVELOPE_PREFIX: &str = "{\"magic\":\"COTR-DIR\",\"format\":";
 /// Pre-release builds used the same format numbers for other layouts.
 const PRERELEASE_PREFIX: &str = "{\"magic\":\"COTR-IDN\"";
@@ -103,7 +106,7 @@ pub enum IdentityError {
     UnknownFormat {
         /// The format version in the file.
         got: u32,
-        /// The only format version that this binary reads and writes.
+        /// The format version that this binary writes.
         supported: u32,
     },
     /// The data directory is older than the first release.
@@ -157,7 +160,7 @@ impl NodeIdentity {
     pub fn store(&self, files: &dyn Files) -> Result<(), IdentityError> {
         let body = serde_json::to_string_pretty(self).map_err(io::Error::other);
         let body = body.map_err(map_io_error("serialize"))?;
-        replace_both_copies(files, FILE_NAME, wrap_in_envelope(&body).as_bytes())
+        replace_both_copies(files, FILE_NAME, wrap_in_envelope(FORMAT, &body).as_bytes())
             .map_err(map_io_error("replace"))
     }
 }
@@ -165,9 +168,9 @@ impl NodeIdentity {
 /// Wraps the serialized identity `body` in a JSON object that also holds the format version and a
 /// checksum. The layout is fixed, so `decode` can extract the exact bytes of `body` without parsing
 /// JSON.
-fn wrap_in_envelope(body: &str) -> String {
+fn wrap_in_envelope(format: u32, body: &str) -> String {
     let crc = crc32c::crc32c(body.as_bytes());
-    format!("{ENVELOPE_PREFIX}{FORMAT},\"crc32c\":\"{crc:08x}\",\"identity\":{body}}}\n")
+    format!("{ENVELOPE_PREFIX}{format},\"crc32c\":\"{crc:08x}\",\"identity\":{body}}}\n")
 }
 
 fn decode(text: &str) -> Result<NodeIdentity, IdentityError> {
@@ -179,19 +182,19 @@ fn decode(text: &str) -> Result<NodeIdentity, IdentityError> {
         .ok_or_else(|| corruption_error("unexpected file header"))?;
     let (format, rest) =
         rest.split_once(',').ok_or_else(|| corruption_error("unexpected end of file"))?;
-    match format.parse::<u32>() {
-        Ok(FORMAT) => {}
+    let format = match format.parse::<u32>() {
+        Ok(format @ (RC1_FORMAT | FORMAT)) => format,
         Ok(got) => return Err(IdentityError::UnknownFormat { got, supported: FORMAT }),
         Err(_) => {
             return Err(corruption_error(
                 "the \"format\" field at the start of the file is not an integer",
             ));
         }
-    }
+    };
     let body = rest.split_once("\"identity\":").and_then(|(_, body)| body.strip_suffix("}\n"));
     // Verify the file by wrapping the extracted body again and comparing the result with the file's
     // text. This checks the checksum as well as every byte around the body.
-    let body = body.filter(|body| wrap_in_envelope(body) == text);
+    let body = body.filter(|body| wrap_in_envelope(format, body) == text);
     let body = body.ok_or_else(|| corruption_error("its contents do not match its checksum"))?;
     serde_json::from_str(body).map_err(|error| corruption_error(error.to_string()))
 }
@@ -293,7 +296,7 @@ mod tests {
     #[test]
     fn identity_encoding_is_stable() {
         let bytes = files_with_identity(7).file_contents(FILE_NAME);
-        assert!(bytes.starts_with(br#"{"magic":"COTR-DIR","format":1,"crc32c":""#));
+        assert!(bytes.starts_with(br#"{"magic":"COTR-DIR","format":2,"crc32c":""#));
         let file: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
         let keys = file["identity"].as_object().unwrap().keys().map(String::as_str);
         let expected = "node_id incarnation generation cluster is_bootstrap_node members \
@@ -331,7 +334,7 @@ mod tests {
         let files = files_with_one_copy();
         files.edit_file(FILE_NAME, |bytes| bytes.insert(ENVELOPE_PREFIX.len(), b'1'));
         let error = NodeIdentity::load(&files).unwrap_err();
-        assert!(matches!(error, IdentityError::UnknownFormat { got: 11, supported: 1 }), "{error}");
+        assert!(matches!(error, IdentityError::UnknownFormat { got: 12, supported: 2 }), "{error}");
     }
 
     #[test]

@@ -318,6 +318,7 @@ fn enrolled_non_member_cannot_read() {
     let ca = bootstrap_node.spec.data_dir.join("keys/ca.pem").display().to_string();
     let hello = Hello {
         magic: MAGIC,
+        is_after_rc1: true,
         protocol_version: ProtocolVersion::NEWEST.0,
         protocol_version_newest: ProtocolVersion::NEWEST.0,
         cluster_id,

@@ -20,6 +20,11 @@ pub(crate) enum HandshakeError {
     )]
     Prerelease { peer_id: NodeId, local_id: NodeId },
     #[error(
+        "node {peer_id} runs Coterie 0.1.0-rc.1, which does not support a rolling upgrade; restart \
+         all nodes with the binary of node {local_id}, and keep their data directories"
+    )]
+    ReleaseCandidate { peer_id: NodeId, local_id: NodeId },
+    #[error(
         "node {peer_id} uses {peer_versions}, but node {local_id} uses {local_versions}; upgrade \
          the older node"
     )]
@@ -72,6 +77,7 @@ pub(crate) enum HandshakeError {
 pub(crate) fn build_hello(local: &PeerInfo, addressee: NodeId) -> Hello {
     Hello {
         magic: MAGIC,
+        is_after_rc1: true,
         protocol_version: local.versions.active.0,
         protocol_version_newest: local.versions.newest.0,
         cluster_id: local.cluster_id.0,
@@ -143,6 +149,8 @@ fn check_hello_compatibility(local: &PeerInfo, hello: &Hello) -> Result<PeerInfo
     let local_id = local.node_id;
     Err(if hello.magic != MAGIC {
         HandshakeError::Prerelease { peer_id, local_id }
+    } else if !hello.is_after_rc1 {
+        HandshakeError::ReleaseCandidate { peer_id, local_id }
     } else if !local.versions.is_compatible_with(peer.versions) {
         HandshakeError::IncompatibleVersions {
             peer_id,
@@ -246,6 +254,13 @@ mod tests {
             check_hello_from_acceptor(&low, NodeId(2), &build_hello(&high, NodeId(1))),
             Ok(high)
         );
+    }
+
+    #[test]
+    fn release_candidate_is_rejected() {
+        let hello = Hello { is_after_rc1: false, ..build_hello(&test_peer_info(1), NodeId(2)) };
+        let checked = check_hello_compatibility(&test_peer_info(2), &hello);
+        assert!(matches!(checked, Err(HandshakeError::ReleaseCandidate { .. })), "{checked:?}");
     }
 
     fn error_for_modified_hello(change: impl FnOnce(&mut Hello)) -> String {
