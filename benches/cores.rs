@@ -94,6 +94,7 @@ fn run_quorum_write() -> usize {
         primaries: three_reachable_primaries(),
         fallbacks: Vec::new(),
         quorums: two_of_three(),
+        awaited: Default::default(),
         sloppy: false,
         is_version_fetched: false,
         deadline: DEADLINE,

@@ -115,6 +115,10 @@ pub enum PlantedBug {
     OutdatedRowsKept,
     /// Bug: a node keeps the deleted keys that corruption of its engine has brought back.
     SuspectRowsKept,
+    /// Bug: a salvaged node removes the restored rows that an intact owner has missed.
+    MissedRestoreIgnored,
+    /// Bug: a salvaged node removes an old row whose new TTL an intact owner has missed.
+    MissedTtlChangeDiscarded,
     /// Bug: a replica of a shard serves after its engine was salvaged, without being verified.
     SuspectReplicaServes,
     /// Bug: a node passes its rollback check if its disk image was taken during a refill.

@@ -90,6 +90,9 @@ pub struct WriteParams {
     /// The quorums that must acknowledge the write. At least one is authoritative, and those come
     /// first.
     pub quorums: OwnerQuorums,
+    /// The primaries whose replies a successful write waits for, until its deadline. Their
+    /// acknowledgments are not required.
+    pub awaited: ReplicaSet,
     /// Whether fallbacks count toward W (a sloppy quorum).
     pub sloppy: bool,
     /// Whether the write's version is above the versions that min(W, majority) replicas reported
@@ -150,6 +153,7 @@ impl WriteParams {
             primaries: future.positions().map(|at| self.primaries[at]).collect(),
             fallbacks: Vec::new(),
             quorums: OwnerQuorums::from_elem(quorum, 1),
+            awaited: ReplicaSet::default(),
             sloppy: false,
             is_version_fetched: true,
             deadline: self.deadline,
@@ -498,7 +502,10 @@ impl WriteQuorum {
                 !self.would_meet_quorum(quorum, quorum.count(open))
             };
             if quorums.iter().all(|quorum| self.would_meet_quorum(quorum, 0)) {
-                self.set_result(Ok(self.build_success()));
+                let mut awaited = self.setup.awaited.positions();
+                if now >= self.setup.deadline || !awaited.any(|at| self.slots[at].is_in_flight()) {
+                    self.set_result(Ok(self.build_success()));
+                }
             } else if self.is_unreadable() {
                 self.fail_write(self.quorum_missing_most_acks(), self.superseded_by);
             } else if let Some(quorum) = quorums.iter().copied().find(is_impossible)

@@ -64,6 +64,8 @@ pub(crate) struct BackupWorker {
     /// Limits how many partitions this node backs up, restores or verifies concurrently. Each such
     /// job holds one permit.
     pub(crate) permits: Semaphore,
+    /// Admits one proposal at a time to continue a restore without some owners.
+    pub(crate) skip_permit: Semaphore,
     /// The copies of shards that are kept open for a [`BackupJob::Extend`], by backup and shard.
     pub(crate) open_copies: Arc<Mutex<BTreeMap<(String, GroupId), OpenCopy>>>,
 }

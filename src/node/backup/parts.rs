@@ -22,8 +22,9 @@ use coterie_backup::catalog::BackupRepository;
 use coterie_backup::chunk::{ChunkWriter, TARGET_CHUNK_BYTES, object_name};
 use coterie_backup::history::HistoryId;
 use coterie_backup::manifest::BackupPart;
-use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::backups::BackupCommand;
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
+use coterie_core::cluster::system::{SystemCommand, SystemState};
 use coterie_core::collection::ValueKind;
 use coterie_core::collection::header::CollectionId;
 use coterie_core::collection::store::rows::Table;
@@ -42,7 +43,7 @@ use coterie_core::shard::{ForwardRejection, SessionError};
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::level::Level;
 use coterie_core::types::{
-    ClientId, GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, PartitionId,
+    ClientId, GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, NodeId, PartitionId,
     ROW_OVERHEAD_BYTES, Revision, Row, RowData, Sha256, Timestamp, cost_bytes,
 };
 use coterie_core::version::dvv::CrdtRow;
@@ -60,7 +61,7 @@ use crate::raft::events::KeyspaceCopyHandle;
 use crate::shard::coordinator::{
     MAX_TRANSACTION_BYTES, StrongKeyspaceCoordinator, raise_group_revision,
 };
-use crate::topology::AccessKind;
+use crate::topology::{AccessKind, Topology};
 
 /// Maximum size of one page of rows that a backup reads.
 const PAGE_BYTES: u32 = 256 << 10;
@@ -80,6 +81,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay between retries.
 pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+
+/// How long a restored row is retried for an owner that its write quorum does not need. This outlasts
+/// a reconnection or a brief overload.
+const SKIP_OWNER_AFTER: Duration = Duration::from_secs(1);
 
 /// Maximum number of concurrent row writes while restoring into a quorum keyspace.
 const MAX_ROWS_IN_FLIGHT: usize = 256;
@@ -658,7 +663,7 @@ impl BackupWorker {
                 bytes -= result?;
             }
             let write = if is_deleted { &all_replicas } else { &default_level };
-            in_flight.push(self.restore_row(row, write, &read));
+            in_flight.push(self.restore_row(row, write, &read, latest_ms));
             restored += 1;
         }
         while let Some(result) = in_flight.next().await {
@@ -674,19 +679,69 @@ impl BackupWorker {
         level_for_backups(topology.placement(keyspace.id)?, access).map(QuorumSize::Level)
     }
 
-    /// Writes one row and returns its size once enough replicas have acknowledged it.
+    /// Writes one row and returns its size once enough replicas have acknowledged it, and the system
+    /// group has recorded the others. The row is not newer than the Unix millisecond `latest_ms`.
     async fn restore_row(
         &self,
         row: Row,
         options: &RequestOptions,
         read_options: &RequestOptions,
+        latest_ms: u64,
     ) -> Result<usize, BackupJobError> {
         let bytes = row.cost_bytes();
         let needs = self.coordinator.replicas_needed_for_write(row.keyspace, &row.key, options);
         self.write_pacer.pace_background_write(row.keyspace, bytes as u64, needs).await;
-        self.with_retries(|| self.coordinator.restore_row(row.clone(), options, read_options))
-            .await?;
-        Ok(bytes)
+        let env = &self.ownership.env;
+        let skip_at = env.now() + SKIP_OWNER_AFTER;
+        let is_awaited = |node| {
+            !self.ownership.topology.load().state.backups().may_skip_owner(
+                row.keyspace,
+                node,
+                latest_ms,
+            )
+        };
+        let write = || self.coordinator.restore_row(row.clone(), options, read_options, is_awaited);
+        // The row is written again after owners were skipped, because a salvaged replica may have
+        // removed it before then. The loop ends at the latest when all owners are skipped.
+        loop {
+            let missed = self.with_retries(write).await?;
+            if missed.is_empty() {
+                return Ok(bytes);
+            } else if env.now() < skip_at {
+                env.sleep_until(env.now() + SKIP_OWNER_AFTER / 2).await;
+            } else {
+                Box::pin(self.with_retries(|| self.skip_owners(row.keyspace, &missed, latest_ms)))
+                    .await?;
+            }
+        }
+    }
+
+    /// Commits that `nodes` may miss restored rows up to the Unix millisecond `latest_ms`, and waits
+    /// until this node has applied that.
+    async fn skip_owners(
+        &self,
+        keyspace: KeyspaceId,
+        nodes: &BTreeSet<NodeId>,
+        latest_ms: u64,
+    ) -> Result<(), RequestError> {
+        let env = &self.ownership.env;
+        let are_skipped = |topology: &Topology| {
+            nodes
+                .iter()
+                .all(|node| topology.state.backups().may_skip_owner(keyspace, *node, latest_ms))
+        };
+        // All rows in flight miss the same owners, so one of them proposes and the others wait.
+        let permit = self.skip_permit.try_acquire();
+        if permit.is_ok() && !are_skipped(&self.ownership.topology.load()) {
+            let skip = BackupCommand::SkipOwners { keyspace, nodes: nodes.clone(), latest_ms };
+            self.groups.system.propose(SystemCommand::Backup(skip), REQUEST_TIMEOUT).await?;
+        }
+        tokio::select! { biased;
+            () = self.ownership.topology.wait_until(are_skipped) => Ok(()),
+            () = env.sleep_until(env.now() + SKIP_OWNER_AFTER) => Err(RequestError::not_serving(
+                "the system group has not recorded which nodes are missing the restore",
+            )),
+        }
     }
 
     /// Waits until this node's load, its rate limit and the storage engines of the replicas allow a

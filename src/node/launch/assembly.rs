@@ -184,6 +184,7 @@ fn build_cluster_components(
         rate: copy_rate(),
         config: Config::clone(&node.config),
         permits: Semaphore::new(MAX_CONCURRENT_PARTS),
+        skip_permit: Semaphore::new(1),
         open_copies: Arc::default(),
     };
     ClusterComponents {

@@ -24,13 +24,17 @@
 //! A partition that has lost a change may have a deleted key again. The node compares it with an
 //! intact owner, and removes the rows that this owner lacks and that are old enough for their
 //! tombstones to be reaped. It keeps all others, because the owner may yet find corruption too.
+//!
+//! An owner that has [missed a restore](coterie_core::cluster::system::backups::MissedRestore) also
+//! lacks old rows that were never deleted. If all intact owners have, a row that is as old as the
+//! backup is removed only if so many of them lack it that no write quorum can have stored it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::listing::{Direction, KeyRange};
-use coterie_core::message::ReplicaRejection;
+use coterie_core::message::{ReplicaRejection, ScanPage};
 use coterie_core::plant;
 use coterie_core::types::{Epoch, Key, KeyspacePartition, NodeId, RowData};
 use coterie_storage::partition_set::PartitionSet;
@@ -82,7 +86,7 @@ async fn review_rolled_back_rows(copier: &PartitionCopier) -> Result<(), Replica
         if floor <= ownership.fence.fence_timestamp() {
             continue;
         }
-        if find_intact_owner(copier, &topology, (keyspace, partition)).await?.is_some() {
+        if !find_intact_owners(copier, &topology, (keyspace, partition)).await?.is_empty() {
             drops.push(WalRecord::DropPartition(keyspace, partition));
         }
     }
@@ -112,6 +116,7 @@ async fn review_suspect_rows(
     let topology = ownership.topology.load();
     let mut unverified = PartitionSet::default();
     let mut withheld = PartitionSet::default();
+    let mut comparisons = Vec::new();
     for (location, placement) in topology.keyspace_partitions() {
         if !replica.health.is_incomplete(location) {
             continue;
@@ -123,11 +128,18 @@ async fn review_suspect_rows(
         }
         // The rows of other partitions are about to be dropped.
         if must_keep_rows(&topology, ownership.local_id, location) {
-            match find_intact_owner(copier, &topology, location).await? {
-                Some(owner) => remove_deleted_rows(copier, &topology, location, owner).await?,
-                None => unverified.insert_range(location, location),
+            let owners = find_intact_owners(copier, &topology, location).await?;
+            if owners.is_empty() || jointly_missed_ms(&topology, location, &owners).is_some() {
+                unverified.insert_range(location, location);
+            }
+            if !owners.is_empty() {
+                comparisons.push((location, owners));
             }
         }
+    }
+    // No rows are read while the review waits for an owner, because each retry would read them again.
+    for (location, owners) in comparisons {
+        remove_deleted_rows(copier, &topology, location, &owners).await?;
     }
     // The end of the refill narrows the stored loss to the withheld partitions.
     let is_withholding = !withheld.is_empty();
@@ -167,18 +179,19 @@ fn describe_loss(topology: &Topology, lost: &PartitionSet) -> String {
     format!("keys may be missing or outdated in {keyspaces}, of which no replica was intact")
 }
 
-/// Removes the local rows that differ from those of the intact `owner`, if a tombstone that
+/// Removes the local rows that differ from those of all intact `owners`, if a tombstone that
 /// superseded them may have been reaped.
 async fn remove_deleted_rows(
     copier: &PartitionCopier,
     topology: &Topology,
     location: KeyspacePartition,
-    owner: NodeId,
+    owners: &BTreeSet<NodeId>,
 ) -> Result<(), ReplicaRejection> {
     plant!(SuspectRowsKept, return Ok(()));
     let ownership = &copier.ownership;
     // The floor cannot rise between this run's registration and the end of the refill.
     let floor = topology.reap_floor(location.1).at;
+    let missed_ms = jointly_missed_ms(topology, location, owners);
     let store_error = |error| ownership.replica.rejection_for_store_error(&error);
     // After the loss of the whole engine, this saves reading the owner's rows twice.
     let store = Arc::clone(&ownership.replica.store);
@@ -187,23 +200,28 @@ async fn remove_deleted_rows(
     let mut after = None;
     while !is_done {
         let rest = KeyRange::above(after.as_ref());
-        let (reply, up_to) = copier.compare_page(location, owner, after, Epoch(0)).await?;
-        let page = reply.outcome?;
-        if !reply.complete {
-            return Err(ReplicaRejection::NotServing);
+        let mut pages = Vec::new();
+        let mut page_ends = Vec::new();
+        for owner in owners {
+            let (reply, up_to) =
+                copier.compare_page(location, *owner, after.clone(), Epoch(0)).await?;
+            let page = reply.outcome?;
+            if !reply.complete {
+                return Err(ReplicaRejection::NotServing);
+            }
+            page_ends.extend(match page.same {
+                true => up_to,
+                false => page.rows.last().filter(|_| !page.done).map(|(key, _)| key.clone()),
+            });
+            pages.push(page);
         }
-        after = match page.same {
-            true => up_to,
-            false => page.rows.last().filter(|_| !page.done).map(|(key, _)| key.clone()),
-        };
-        if !page.same {
+        after = page_ends.into_iter().min();
+        if !pages.iter().any(|page| page.same) {
             let keys =
                 after.as_ref().map_or(rest.clone(), |it| rest.through(it, Direction::Forward));
-            let intact = BTreeMap::from_iter(page.rows);
             let is_stale = move |key: &Key, record: &RowData| {
                 record.version.timestamp <= floor
-                    && intact.get(key) != Some(record)
-                    && !page.corrupt_keys.contains(key)
+                    && pages.iter().all(|page| is_superseded(key, record, page, missed_ms))
             };
             let store = Arc::clone(&ownership.replica.store);
             let remove = move || store.remove_stale_rows(location, keys, &is_stale);
@@ -214,15 +232,58 @@ async fn remove_deleted_rows(
     Ok(())
 }
 
-/// Returns another owner that has all of its rows of a partition. Fails if that depends on an owner
-/// that does not respond.
-async fn find_intact_owner(
+/// Returns whether an intact owner's `page` shows that the `local` row, which is at or below the reap
+/// floor, was replaced or deleted. The owner may lack restored rows up to `missed_ms`.
+fn is_superseded(key: &Key, local: &RowData, page: &ScanPage, missed_ms: Option<u64>) -> bool {
+    if page.corrupt_keys.contains(key) {
+        return false;
+    }
+    let position = page.rows.binary_search_by(|(listed, _)| listed.cmp(key)).ok();
+    let intact = position.map(|position| &page.rows[position].1);
+    plant!(MissedTtlChangeDiscarded, return intact != Some(local));
+    let timestamp = local.version.timestamp;
+    match missed_ms {
+        // A change of the TTL keeps the version, so the floor does not prove that the owner has it.
+        None => intact.is_none_or(|intact| intact.version != local.version),
+        // A record that has merged with a restored one has a new version, but keeps its timestamp.
+        Some(missed_ms) => {
+            timestamp.wall_ms() > missed_ms
+                && intact.is_none_or(|intact| intact.version.timestamp != timestamp)
+        }
+    }
+}
+
+/// Returns the time, in Unix milliseconds, up to which a restored row may be missing on all of the
+/// intact `owners`. Returns `None` if each restored row is on at least one of them.
+fn jointly_missed_ms(
+    topology: &Topology,
+    location: KeyspacePartition,
+    owners: &BTreeSet<NodeId>,
+) -> Option<u64> {
+    let (keyspace, partition) = location;
+    let placement = topology.placement(keyspace)?;
+    let ring = placement.ring_for_reads(partition);
+    // A row that two owners have acknowledged is on one of any N - 1 owners.
+    let is_on_two_owners = (placement.write_quorums_to_copy(ring, partition, None).iter())
+        .all(|quorum| quorum.intersection_size() < quorum.owners.len());
+    let outages = topology.state.partition_map().outages();
+    let awaits_handover = outages.former_owners(keyspace, partition).is_some();
+    if is_on_two_owners && !awaits_handover && owners.len() + 1 >= ring.primaries(partition).len() {
+        return None;
+    }
+    // `None` is the minimum, so one owner that has every restore decides the result.
+    owners.iter().map(|owner| topology.state.missed_restore_ms(*owner, location)).min()?
+}
+
+/// Returns other owners that have lost no rows of a partition: one that has missed no restore, or
+/// else all of them. Fails if the result depends on an owner that does not respond.
+async fn find_intact_owners(
     copier: &PartitionCopier,
     topology: &Topology,
     location: KeyspacePartition,
-) -> Result<Option<NodeId>, ReplicaRejection> {
+) -> Result<BTreeSet<NodeId>, ReplicaRejection> {
     let (keyspace, partition) = location;
-    let Some(placement) = topology.placement(keyspace) else { return Ok(None) };
+    let Some(placement) = topology.placement(keyspace) else { return Ok(BTreeSet::new()) };
     let removed = topology.state.removed_nodes();
     let outages = topology.state.partition_map().outages();
     let owners = placement.ring_for_reads(partition).primaries(partition).iter().copied();
@@ -230,17 +291,50 @@ async fn find_intact_owner(
         .filter(|it| *it != copier.ownership.local_id && !removed.contains(it))
         .filter(|it| !outages.may_lack_old_rows(*it, keyspace, partition))
         .collect();
-    let mut result = Ok(None);
+    let mut intact = BTreeSet::new();
+    let mut failure = None;
     for owner in others {
         let probed = match topology.up.contains(&owner) {
             true => copier.is_source_complete(location, owner).await,
             false => Err(ReplicaRejection::NotServing),
         };
         match probed {
-            Ok(true) => return Ok(Some(owner)),
+            Ok(true) if topology.state.missed_restore_ms(owner, location).is_none() => {
+                return Ok(BTreeSet::from([owner]));
+            }
+            Ok(true) => _ = intact.insert(owner),
             Ok(false) | Err(ReplicaRejection::RolledBack) => {}
-            Err(rejection) => result = Err(rejection),
+            Err(rejection) => failure = Some(rejection),
         }
     }
-    result
+    failure.map_or(Ok(intact), Err)
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::types::{Timestamp, Version};
+
+    use super::*;
+
+    #[test]
+    fn owner_that_missed_a_restore_supersedes_only_rows_that_are_newer_than_the_backup() {
+        let key = Key::from("k");
+        let row = |ms| {
+            let version = Version { timestamp: Timestamp::from_wall_ms(ms), ..Version::NONE };
+            RowData::new(version, Some("value".into()))
+        };
+        for (local_ms, intact_ms, expected) in [
+            (5, None, false),
+            (5, Some(4), false),
+            (6, None, true),
+            (6, Some(5), true),
+            (6, Some(6), false),
+            (6, Some(7), true),
+        ] {
+            let rows = Vec::from_iter(intact_ms.map(|ms| (key.clone(), row(ms))));
+            let page = ScanPage { rows, ..ScanPage::default() };
+            let superseded = is_superseded(&key, &row(local_ms), &page, Some(5));
+            assert_eq!(superseded, expected, "{local_ms}, {intact_ms:?}");
+        }
+    }
 }

@@ -135,7 +135,7 @@ impl Coordinator {
         Ok(Reply { receipt: Receipt { expires_at, ..receipt }, ..Reply::default() })
     }
 
-    /// Sends rows to all their owners and waits for the write quorum. Every write ends here.
+    /// Sends rows to all their owners and waits for the write quorum. Every client write ends here.
     ///
     /// Retries if the ring changes. A client's put or delete is also retried with a new version if
     /// replicas have a newer one and no quorum read can return the first. A TTL change is abandoned
@@ -284,7 +284,8 @@ impl Coordinator {
         self.missed_writes.lock().insert(node, self.ownership.env.now());
     }
 
-    /// Writes a row from a backup to all owners and waits for the write quorum.
+    /// Writes a row from a backup to all owners, and waits for the write quorum and for the replies
+    /// of the owners that `is_awaited` selects. Returns those of them that have not stored the row.
     ///
     /// The row keeps its original version, so it does not replace newer data. After an error, some
     /// replicas may have the row. In a record or siblings keyspace, the key is first read with
@@ -294,7 +295,8 @@ impl Coordinator {
         row: Row,
         options: &RequestOptions,
         read_options: &RequestOptions,
-    ) -> Result<(), RequestError> {
+        is_awaited: impl Fn(NodeId) -> bool,
+    ) -> Result<BTreeSet<NodeId>, RequestError> {
         let timeout = self.request_timeout(options.timeout);
         let key_request = self.new_key_request(row.keyspace, &row.key, options, timeout);
         let mut record = row.record;
@@ -302,12 +304,21 @@ impl Coordinator {
             let read_request = KeyRequest { options: read_options, ..key_request };
             let (current, _) = Box::pin(self.read_clock(&read_request, None)).await?;
             let Some(restored) = row_to_restore(record, &current.unwrap_or_default()) else {
-                return Ok(());
+                return Ok(BTreeSet::new());
             };
             record = restored;
         }
-        let mut rows = key_request.rows_with(record);
-        self.replicate(&key_request, &mut rows, WriteOrigin::Backup).await.map(drop)
+        let rows = key_request.rows_with(record);
+        let topology = self.ownership.topology.load();
+        let mut plan = self.plan_write(&topology, &key_request)?;
+        let owners = plan.setup.primaries.clone();
+        let awaited = ReplicaSet::matching(&owners, |owner| is_awaited(owner.node));
+        plan.setup.awaited = awaited;
+        let attempt = self.start_attempt(&topology, plan, &key_request, rows, WriteOrigin::Backup);
+        let (success, _) =
+            attempt.await.map_err(|(error, _)| self.record_error(error, key_request.started))?;
+        let awaited = awaited.positions().map(|at| owners[at].node);
+        Ok(awaited.filter(|node| !success.acknowledged.contains(node)).collect())
     }
 
     /// Returns the quorums that a write to `key` must reach, each with its reachable members. The
@@ -374,6 +385,7 @@ impl Coordinator {
             primaries,
             fallbacks,
             quorums,
+            awaited: ReplicaSet::default(),
             sloppy,
             is_version_fetched: false,
             deadline,

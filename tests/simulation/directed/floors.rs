@@ -1,5 +1,5 @@
-//! Rows below the reap floor. Restored ones must survive ring changes, and deleted ones must not
-//! return from an old disk image.
+//! Rows below the reap floor. Restored ones must survive ring changes and salvage, and deleted ones
+//! must not return from an old disk image.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use bytes::Bytes;
 use coterie_core::cluster::system::replication::Replication;
 use coterie_core::kv::Operation;
 use coterie_core::planted::PlantedBug;
+use coterie_core::time::ttl::Ttl;
 use coterie_core::types::level::Level;
 use coterie_core::types::{Key, KeyspaceId, MergeStrategy, PartitionId};
 use coterie_node::service::Node;
@@ -147,6 +148,57 @@ impl Fixture {
         self.cluster.scheduler.sleep(Duration::from_secs(10)).await;
     }
 
+    /// Restarts all nodes, after those in `salvaged` have salvaged their engines.
+    async fn restart_after_salvage(&self, salvaged: &[usize]) {
+        let cluster = &self.cluster;
+        cluster.shut_down();
+        salvaged.iter().for_each(|machine| cluster.record_salvage(*machine));
+        (0..cluster.spec.machines).for_each(|machine| cluster.start_node(machine));
+        assert!(wait_until(cluster, TIMEOUT, || cluster.is_settled()).await, "no refill");
+    }
+
+    /// Returns whether a read from all owners finds the original value of `key`.
+    async fn has_original(&self, keyspace: &str, key: &Key) -> bool {
+        let node = &self.cluster.running_nodes()[0];
+        let read = retry(&self.cluster, || node.get(key.clone(), options(keyspace, Level::All)));
+        contains_original(read.await.expect("all nodes are up").value)
+    }
+
+    async fn has_all_originals(&self, keyspaces: &[impl AsRef<str>]) -> bool {
+        let mut has_every_key = true;
+        for keyspace in keyspaces {
+            for key in keys() {
+                has_every_key &= self.has_original(keyspace.as_ref(), &key).await;
+            }
+        }
+        has_every_key
+    }
+
+    /// Writes and deletes `key` in the default keyspace, and waits until its tombstone is reaped.
+    /// Returns an engine that still has the value.
+    async fn write_and_reap(&self, key: &Key) -> Arc<MemoryDisk> {
+        let node = self.node(0);
+        let all = || options(KEYSPACES[0], Level::All);
+        node.put(key.clone(), ORIGINAL.into(), all()).await.expect("all nodes are up");
+        self.wait_for_floors().await;
+        let before = MemoryDisk::new();
+        before.copy_from(self.cluster.engine_disk(0));
+        node.delete(key.clone(), all()).await.expect("all nodes are up");
+        // By then the tombstone has left the WAL too.
+        self.wait_for_floors().await;
+        self.wait_for_floors().await;
+        before
+    }
+
+    /// Reverts `key` in the default keyspace of a stopped node to its state in `before`.
+    fn revert_row(&self, machine: usize, key: &Key, before: &MemoryDisk) {
+        for partition in 0..SPEC.partitions as u16 {
+            let location = (KeyspaceId::DEFAULT, PartitionId(partition));
+            let old = before.record(location, key);
+            self.cluster.engine_disk(machine).set_record(location, key, old.as_ref());
+        }
+    }
+
     fn stores_original(&self, machine: usize, keyspace: &str, key: &Key) -> bool {
         let record = read_local_record(&self.node(machine), Some(keyspace), key);
         contains_original(record.ok().flatten().and_then(|record| record.value))
@@ -196,15 +248,7 @@ async fn restored_keys_survive_replacement(is_restored_during_moves: bool) -> bo
     let is_replaced = || cluster.is_settled() && cluster.running_machines() == [3, 4, 5];
     assert!(wait_until(cluster, TIMEOUT, is_replaced).await, "the nodes were not replaced");
 
-    let mut has_every_key = true;
-    let node = fixture.node(3);
-    for keyspace in KEYSPACES.map(restored_name) {
-        for key in keys() {
-            let read =
-                retry(cluster, || node.get(key.clone(), options(&keyspace, Level::All))).await;
-            has_every_key &= contains_original(read.expect("all nodes are up").value);
-        }
-    }
+    let has_every_key = fixture.has_all_originals(&KEYSPACES.map(restored_name)).await;
     cluster.shut_down();
     has_every_key
 }
@@ -348,13 +392,7 @@ fn keys_that_corruption_has_brought_back_are_neither_served_nor_spread() {
         fixture.wait_for_floors().await;
         fixture.wait_for_floors().await;
         fixture.stop_stale_node().await;
-        for partition in 0..SPEC.partitions as u16 {
-            let location = (KeyspaceId::DEFAULT, PartitionId(partition));
-            for key in keys() {
-                let old = before.record(location, &key);
-                cluster.engine_disk(STALE).set_record(location, &key, old.as_ref());
-            }
-        }
+        keys().for_each(|key| fixture.revert_row(STALE, &key, &before));
         cluster.record_salvage(STALE);
         cluster.start_node(STALE);
         let was_seen = fixture.lists_original(STALE, Level::One).await == Some(true);
@@ -363,6 +401,135 @@ fn keys_that_corruption_has_brought_back_are_neither_served_nor_spread() {
         assert!(keys().all(|key| fixture.stores_original(STALE, SETS, &key)));
         cluster.shut_down();
         !was_seen && is_deleted
+    });
+}
+
+#[test]
+fn salvage_keeps_the_restored_keys_that_the_intact_owner_has_missed() {
+    for is_paused in [false, true] {
+        assert_detects_planted_bug(PlantedBug::MissedRestoreIgnored, async || {
+            let fixture = Fixture::start(SPEC).await;
+            fixture.back_up().await;
+            fixture.wait_for_floors().await;
+            if is_paused {
+                fixture.cluster.set_paused(STALE, true);
+                fixture.cluster.scheduler.sleep(Duration::from_secs(10)).await;
+            } else {
+                fixture.stop_stale_node().await;
+            }
+            fixture.restore().await;
+            fixture.restart_after_salvage(&[0, 1]).await;
+            let has_every_key = fixture.has_all_originals(&KEYSPACES.map(restored_name)).await;
+            let warnings =
+                format!("{:?}", [0, 1].map(|it| fixture.node(it).reports.status().warnings));
+            assert_eq!(warnings.contains("no replica was intact"), has_every_key, "{warnings}");
+            fixture.cluster.shut_down();
+            has_every_key
+        });
+    }
+}
+
+/// The circumstances in which corruption brings back a deleted key, right after a restore.
+struct RevivedKey {
+    is_older_than_backup: bool,
+    /// The backup is restored once for each of these machines, which is down meanwhile.
+    missed_by: &'static [usize],
+    salvaged: &'static [usize],
+}
+
+impl RevivedKey {
+    /// Asserts that the restored keys survive, and returns whether the deleted key stays deleted.
+    async fn stays_deleted(&self) -> bool {
+        let fixture = Fixture::start(SPEC).await;
+        let keyspace = KEYSPACES[0];
+        let deleted = Key::from("deleted");
+        let mut before = fixture.write_and_reap(&deleted).await;
+        fixture.back_up().await;
+        fixture.write_all_keys(keyspace, Operation::Delete).await;
+        fixture.wait_for_floors().await;
+        if !self.is_older_than_backup {
+            before = fixture.write_and_reap(&deleted).await;
+        }
+        let cluster = &fixture.cluster;
+        let request = fixture.destination.request("restore", keyspace, keyspace);
+        let request = BackupRequest { overwrite: true, ..request };
+        if self.missed_by.is_empty() {
+            fixture.run_backup(&request).await;
+        }
+        for missing in self.missed_by {
+            cluster.shut_down();
+            (0..SPEC.machines).filter(|it| it != missing).for_each(|it| cluster.start_node(it));
+            cluster.scheduler.sleep(Duration::from_secs(10)).await;
+            fixture.run_backup(&request).await;
+        }
+        fixture.cluster.shut_down();
+        self.salvaged.iter().for_each(|machine| fixture.revert_row(*machine, &deleted, &before));
+        fixture.restart_after_salvage(self.salvaged).await;
+        assert!(fixture.has_all_originals(&[keyspace]).await, "restored keys were lost");
+        let has_returned = fixture.has_original(keyspace, &deleted).await;
+        fixture.cluster.shut_down();
+        !has_returned
+    }
+}
+
+#[test]
+fn salvage_after_a_restore_brings_back_no_deleted_key() {
+    for case in [
+        RevivedKey { is_older_than_backup: true, missed_by: &[2], salvaged: &[0] },
+        RevivedKey { is_older_than_backup: true, missed_by: &[1, 2], salvaged: &[0] },
+        RevivedKey { is_older_than_backup: true, missed_by: &[], salvaged: &[0, 1] },
+        RevivedKey { is_older_than_backup: false, missed_by: &[2], salvaged: &[0, 1] },
+    ] {
+        assert_detects_planted_bug(PlantedBug::SuspectRowsKept, async || {
+            case.stays_deleted().await
+        });
+    }
+}
+
+#[test]
+fn rollback_keeps_the_restored_keys_that_the_intact_owner_has_missed() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(SPEC).await;
+        let cluster = &fixture.cluster;
+        fixture.back_up().await;
+        fixture.wait_for_floors().await;
+        fixture.stop_stale_node().await;
+        fixture.restore().await;
+        let images = [0, 1].map(|machine| cluster.copy_disks(machine));
+        cluster.scheduler.sleep(REAP_AFTER * 2).await;
+        cluster.shut_down();
+        for (machine, image) in images.iter().enumerate() {
+            cluster.restore_disks(machine, image);
+            cluster.declare_rollback(machine);
+        }
+        (0..SPEC.machines).for_each(|machine| cluster.start_node(machine));
+        assert!(cluster.recover_lost_majorities().await);
+        assert!(wait_until(cluster, TIMEOUT, || cluster.is_settled()).await, "no refill");
+        assert!(fixture.has_all_originals(&KEYSPACES.map(restored_name)).await);
+        cluster.shut_down();
+    });
+}
+
+#[test]
+fn salvage_keeps_the_ttl_change_that_the_intact_owner_has_missed() {
+    assert_detects_planted_bug(PlantedBug::MissedTtlChangeDiscarded, async || {
+        let fixture = Fixture::start(SPEC).await;
+        let keyspace = KEYSPACES[0];
+        fixture.write_all_keys(keyspace, Operation::Expire(Ttl::After(TIMEOUT))).await;
+        fixture.wait_for_floors().await;
+        fixture.stop_stale_node().await;
+        let node = fixture.node(0);
+        for key in keys() {
+            let persist = Operation::Expire(Ttl::Never);
+            node.request(key, persist, options(keyspace, Level::Quorum))
+                .await
+                .expect("a quorum is up");
+        }
+        fixture.restart_after_salvage(&[0, 1]).await;
+        fixture.cluster.scheduler.sleep(TIMEOUT).await;
+        let has_every_key = fixture.has_all_originals(&[keyspace]).await;
+        fixture.cluster.shut_down();
+        has_every_key
     });
 }
 

@@ -5,6 +5,9 @@
 //! can resume without overwriting their writes (decision 0024). Each restore attempt, called a run,
 //! has a number. If several runs restore the same keyspace, the most recently started one continues
 //! and the others abort.
+//!
+//! A restore writes rows below the reap floor. An owner that lacks such a row has normally deleted
+//! it, so the owners that miss restored rows are recorded as well ([`MissedRestore`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +17,7 @@ use crate::cluster::system::keyspace::{Keyspace, KeyspaceOptions, Mode, Replicat
 use crate::cluster::system::rejection::{SystemRejection, ensure};
 use crate::cluster::system::replication::Replication;
 use crate::load::limits::{KeyspaceLimits, LimitOptions};
-use crate::types::{KeyspaceId, LogIndex, MergeStrategy, is_default};
+use crate::types::{Epoch, KeyspaceId, LogIndex, MergeStrategy, NodeId, is_default};
 
 /// Maximum number of backup schedules. The number of schedules and the length of their destinations
 /// are limited because every node stores them.
@@ -40,6 +43,29 @@ pub struct BackupState {
     /// incremental backup would miss them if its base backup was taken before the restore. Watch
     /// tokens contain it too, so that a watch cannot resume across a restore.
     pub restored: BTreeMap<KeyspaceId, LogIndex>,
+    /// The nodes that have missed restored rows of each quorum keyspace.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) missed: BTreeMap<KeyspaceId, BTreeMap<NodeId, MissedRestore>>,
+}
+
+/// Records that a node may lack rows that were restored into a quorum keyspace.
+///
+/// Invariant: a row counts as restored only if each of its owners has stored it, or had such a
+/// record before the row was sent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MissedRestore {
+    /// No missed row is newer than this time, in Unix milliseconds.
+    pub(super) latest_ms: u64,
+    /// The ring epoch in which the restore ended, or `None` while it is in progress.
+    pub(super) ended_in: Option<Epoch>,
+}
+
+impl MissedRestore {
+    /// Returns whether a partition's reap floor, which was set in `floor_epoch`, proves that
+    /// anti-entropy has copied the missed rows of that partition.
+    pub(super) fn is_synced(&self, floor_epoch: Epoch) -> bool {
+        self.ended_in.is_some_and(|ended_in| floor_epoch > ended_in)
+    }
 }
 
 /// A schedule for automatic backups.
@@ -97,6 +123,16 @@ pub enum BackupCommand {
         keyspaces: Vec<RestoreTarget>,
         /// The number that identifies this restore attempt.
         run: u64,
+    },
+    /// Lets the restore of a quorum keyspace continue without some owners. It has no effect if the
+    /// keyspace is not being restored.
+    SkipOwners {
+        /// The keyspace that is being restored.
+        keyspace: KeyspaceId,
+        /// The owners that have not acknowledged a row.
+        nodes: BTreeSet<NodeId>,
+        /// The time of the newest rows that they may miss, in Unix milliseconds.
+        latest_ms: u64,
     },
     /// Marks the restore of the keyspaces as complete.
     Restored {
@@ -169,6 +205,13 @@ impl BackupState {
     /// Returns whether a restore into the keyspace has started and is not complete.
     pub fn is_restoring(&self, keyspace: KeyspaceId) -> bool {
         self.restoring.contains_key(&keyspace)
+    }
+
+    /// Returns whether the restore in progress may continue without `node`, for rows that are not
+    /// newer than the Unix millisecond `latest_ms`.
+    pub fn may_skip_owner(&self, keyspace: KeyspaceId, node: NodeId, latest_ms: u64) -> bool {
+        let missed = self.missed.get(&keyspace).and_then(|nodes| nodes.get(&node));
+        missed.is_some_and(|missed| missed.ended_in.is_none() && latest_ms <= missed.latest_ms)
     }
 
     /// Clears the restore state of a keyspace that has been fully restored or dropped.

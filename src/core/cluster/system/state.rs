@@ -23,10 +23,12 @@ use crate::cluster::system::placement::{GroupPlacement, allocate_replica_id};
 use crate::cluster::system::rejection::{SystemRejection, ensure};
 use crate::cluster::system::replication::FactorByLayout;
 use crate::cluster::system::settings::ClusterSettings;
+use crate::plant;
 use crate::raft::membership::TargetMembership;
 use crate::ring::{MAX_PARTITIONS, Partitioning, RingMember};
 use crate::types::{
-    ClusterId, Epoch, GroupId, Incarnation, KeyspaceId, LogIndex, NodeId, PartitionId, ReplicaId,
+    ClusterId, Epoch, GroupId, Incarnation, KeyspaceId, KeyspacePartition, LogIndex, NodeId,
+    PartitionId, ReplicaId,
 };
 
 /// The version of the state encoding that this binary reads and writes.
@@ -296,6 +298,21 @@ impl SystemState {
     /// Returns the backup schedules and the restores in progress.
     pub fn backups(&self) -> &BackupState {
         &self.backups
+    }
+
+    /// Returns the time, in Unix milliseconds, up to which `owner` may lack restored rows of a
+    /// partition. Returns `None` if it is known to have the rows of every restore.
+    pub fn missed_restore_ms(&self, owner: NodeId, location: KeyspacePartition) -> Option<u64> {
+        plant!(MissedRestoreIgnored, return None);
+        let (keyspace, partition) = location;
+        let floor = self.reap_state().partition_reap_floor(partition);
+        // Until a handover, the owner may have copied only from nodes that missed the restore.
+        let awaits_handover =
+            self.partition_map.outages().former_owners(keyspace, partition).is_some();
+        let nodes = self.backups.missed.get(&keyspace)?.iter();
+        let relevant = nodes.filter(|(node, _)| **node == owner || awaits_handover);
+        let unsynced = relevant.filter(|(_, missed)| !missed.is_synced(floor.epoch));
+        unsynced.map(|(_, missed)| missed.latest_ms).max()
     }
 
     /// Returns whether this state includes all access changes of `other`: changes to users, roles

@@ -276,6 +276,7 @@ prop_compose! {
             primaries: reachable.iter().enumerate().map(primary).collect(),
             fallbacks: fallback_regions.iter().enumerate().map(fallback).collect(),
             quorums,
+            awaited: ReplicaSet::default(),
             sloppy,
             is_version_fetched: false,
             deadline: DEADLINE,

@@ -102,6 +102,7 @@ fn parse_write_params(setup: &str) -> WriteParams {
         fallbacks: fallbacks.into_iter().map(fallback).collect(),
         primaries,
         quorums: script::parse_quorums(setup, keywords),
+        awaited: ReplicaSet::default(),
         sloppy: setup.contains("sloppy"),
         is_version_fetched: setup.contains("fetched"),
         deadline: DEADLINE,

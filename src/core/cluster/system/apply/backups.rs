@@ -1,5 +1,7 @@
 //! Applies commands that change backup schedules and track restores.
 
+use std::collections::BTreeSet;
+
 use crate::cluster::system::backups::{BackupCommand, RestoreTarget};
 use crate::cluster::system::command::{ApplyResult, SystemReply};
 use crate::cluster::system::keyspace::SystemLogEntryRef;
@@ -7,7 +9,7 @@ use crate::cluster::system::regions::RegionReplicas;
 use crate::cluster::system::rejection::{SystemRejection, ensure};
 use crate::cluster::system::state::SystemState;
 use crate::load::limits::KeyspaceLimits;
-use crate::types::{KeyspaceId, LogIndex};
+use crate::types::{KeyspaceId, LogIndex, NodeId};
 
 impl SystemState {
     /// Applies a backup or restore command from the system group's log to the cluster metadata.
@@ -27,6 +29,9 @@ impl SystemState {
                     self.backups.restoring.insert(id, backup.clone());
                     self.backups.runs.insert(id, *run);
                 }
+            }
+            BackupCommand::SkipOwners { keyspace, nodes, latest_ms } => {
+                self.record_missed_restore(*keyspace, nodes, *latest_ms);
             }
             BackupCommand::Restored { keyspaces, run } => {
                 for id in keyspaces {
@@ -56,10 +61,35 @@ impl SystemState {
         Ok(SystemReply::BackupsChanged {})
     }
 
+    fn record_missed_restore(
+        &mut self,
+        keyspace: KeyspaceId,
+        nodes: &BTreeSet<NodeId>,
+        latest_ms: u64,
+    ) {
+        if !self.backups.is_restoring(keyspace) {
+            return;
+        }
+        for node in nodes {
+            let missed = self.backups.missed.entry(keyspace).or_default().entry(*node).or_default();
+            missed.latest_ms = missed.latest_ms.max(latest_ms);
+            missed.ended_in = None;
+        }
+        // A rolled-back node drops its rows if a floor has risen since its image was taken. A report
+        // that predates the keyspace must not cause that, because it may not cover its owners.
+        self.invalidate_sync_marks();
+    }
+
     /// Opens a keyspace to clients after its restore has completed or was aborted.
     fn end_restore(&mut self, index: LogIndex, keyspace: KeyspaceId) {
         self.backups.finish_restore(keyspace);
         self.backups.restored.insert(keyspace, index);
+        let Some(nodes) = self.backups.missed.get_mut(&keyspace) else { return };
+        for missed in nodes.values_mut() {
+            missed.ended_in.get_or_insert(self.epoch);
+        }
+        // Each partition's next reap floor then shows that all owners have the restored rows.
+        self.invalidate_sync_marks();
     }
 
     /// Rejects creating a keyspace whose backed-up settings name a region that the cluster lacks.

@@ -248,6 +248,7 @@ impl SystemState {
         self.access.suspend_keyspace_grants(name, id);
         self.backups.finish_restore(id);
         self.backups.restored.remove(&id);
+        self.backups.missed.remove(&id);
         self.prune_dropped_keyspaces();
         Ok(SystemReply::Dropped { keyspace: id })
     }

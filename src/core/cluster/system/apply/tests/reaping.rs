@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::cluster::reaping::{ReapFloor, SyncMark};
 use crate::cluster::system::SystemCommand;
+use crate::cluster::system::backups::{BackupCommand, RestoreTarget};
 use crate::cluster::system::fixtures::{
     ClusterFixture, create_keyspace_command, register_node_command, replication_options,
 };
@@ -209,4 +210,34 @@ fn raising_replication_factor_invalidates_sync_reports() {
         apply_sync_report(&mut cluster, node, 50, now);
     }
     assert_eq!(cluster.state.reap_state().partition_reap_floor(PARTITION).at, Timestamp(50));
+}
+
+#[test]
+fn owner_has_missed_a_restore_until_all_owners_have_compared_after_its_end() {
+    let mut cluster = cluster_without_pending_moves(3);
+    let keyspace = KeyspaceId::DEFAULT;
+    let keyspaces = vec![RestoreTarget::new(cluster.state.default_keyspace().clone(), true)];
+    let restore = BackupCommand::Restore { backup: "a".to_owned(), keyspaces, run: 0 };
+    let skip = BackupCommand::SkipOwners { keyspace, nodes: [NodeId(3)].into(), latest_ms: 7 };
+    let restored = BackupCommand::Restored { keyspaces: [keyspace].into(), run: 0 };
+    let missed_after_reports = |cluster: &mut ClusterFixture, at, epoch| {
+        (1..=3).for_each(|node| apply_sync_report(cluster, node, at, epoch));
+        [1, 2, 3].map(|node| cluster.state.missed_restore_ms(NodeId(node), (keyspace, PARTITION)))
+    };
+
+    cluster.apply(SystemCommand::Backup(restore.clone())).unwrap();
+    cluster.apply(SystemCommand::Backup(skip.clone())).unwrap();
+    assert!(cluster.state.backups().may_skip_owner(keyspace, NodeId(3), 7));
+    assert!(!cluster.state.backups().may_skip_owner(keyspace, NodeId(3), 8));
+    let during = cluster.state.epoch();
+    assert_eq!(missed_after_reports(&mut cluster, 10, during), [None, None, Some(7)]);
+    cluster.apply(SystemCommand::Backup(restored)).unwrap();
+    assert_eq!(missed_after_reports(&mut cluster, 20, during), [None, None, Some(7)]);
+    let after = cluster.state.epoch();
+    assert_eq!(missed_after_reports(&mut cluster, 30, after), [None; 3]);
+
+    // Neither a delayed command nor the old record applies to the next restore.
+    cluster.apply(SystemCommand::Backup(skip)).unwrap();
+    cluster.apply(SystemCommand::Backup(restore)).unwrap();
+    assert!(!cluster.state.backups().may_skip_owner(keyspace, NodeId(3), 7));
 }
