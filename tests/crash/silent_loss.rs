@@ -1,7 +1,7 @@
 //! Makes the storage engine of one node lose rows without an error. The node must repair what other
 //! replicas have without an operator, and report the rest.
 
-use coterie_core::types::{Key, KeyspaceId, PartitionId};
+use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, PartitionId};
 use coterie_storage::StorageOptions;
 use coterie_storage::disk::DiskFiles;
 use coterie_storage::engine::RowChange;
@@ -77,7 +77,8 @@ fn restart_without_one_row(node: &mut NodeProcess) {
     node.wait_ready();
 }
 
-fn remove_first_row(node: &NodeProcess) {
+/// Returns the location of the removed row.
+fn remove_first_row(node: &NodeProcess) -> KeyspacePartition {
     let directory = EngineDir::new(&node.spec.data_dir, StorageOptions::default());
     let engine = directory.and_then(|directory| directory.open()).expect("opened");
     let key = Key::from("key-0");
@@ -87,6 +88,7 @@ fn remove_first_row(node: &NodeProcess) {
     let removal = RowChange { keyspace, partition, key, value: None };
     engine.apply(&[removal], engine.applied_lsn()).expect("removed");
     engine.checkpoint().expect("durable");
+    (keyspace, partition)
 }
 
 /// Waits until the node has reported a corrupt replica and rebuilt it, and then reads every key
@@ -156,9 +158,13 @@ fn row_removed_from_the_only_replica_is_reported_until_the_loss_is_accepted() {
 
 /// Records that a stopped node has salvaged its engine, and may have lost rows in any partition.
 fn record_salvage(node: &NodeProcess) {
+    record_salvage_of(node, PartitionSet::all());
+}
+
+fn record_salvage_of(node: &NodeProcess, lost: PartitionSet) {
     let files = DiskFiles::open(&node.spec.data_dir).expect("the node has stopped");
     let mut identity = NodeIdentity::load(&files).expect("readable").expect("an identity");
-    identity.incomplete = PartitionSet::all();
+    identity.incomplete = lost;
     identity.has_suspect_rows = true;
     identity.store(&files).expect("the disk works");
 }
@@ -204,14 +210,65 @@ fn loss_in_an_unreplicated_keyspace_does_not_block_the_repair_of_others() {
     wait_for_status(200, || node.get(listing));
 }
 
-/// Deletes the first key, stops the node, and simulates a salvage that loses the tombstone.
-fn stop_and_lose_tombstone(node: &mut NodeProcess) {
-    wait_for_status(200, || node.delete(&key_path(0)));
-    // Push the tombstone out of the WAL, from which it would be restored.
+#[test]
+fn salvaged_survivors_serve_their_intact_partitions_until_a_dead_node_is_removed() {
+    let mut cluster = start_cluster(3);
+    let paths = Vec::from_iter((0..KEYS).map(|number| format!("/kv/quorum-{number}")));
+    for path in &paths {
+        wait_for_status(200, || cluster.nodes[0].put(path, VALUE));
+    }
+    write_keys(&cluster);
+    push_rows_out_of_wal(&cluster.nodes[0]);
+    wait_until_healthy(&cluster.nodes[0]);
+    let dead = cluster.nodes[2].node_id();
+    cluster.nodes[2].kill();
+    cluster.nodes[..2].iter_mut().for_each(stop_gracefully);
+    // The shard and the first of four partitions are hit on both survivors, and the second on one.
+    for (node, last) in cluster.nodes.iter_mut().zip([0, 1]) {
+        let mut lost = PartitionSet::default();
+        let location = |partition| (KeyspaceId::DEFAULT, PartitionId(partition));
+        lost.insert_range(location(0), location(last));
+        let shard = remove_first_row(node);
+        lost.insert_range(shard, shard);
+        record_salvage_of(node, lost);
+        node.start();
+    }
+    cluster.nodes[..2].iter_mut().for_each(NodeProcess::wait_ready);
+    let node = &cluster.nodes[0];
+    let wait_for_output = |command: &[&str], expected: &str| {
+        wait_until(expected, WAIT_TIMEOUT, || {
+            let (_, out, error) = run_coterie_cli(node, command);
+            let output = Vec::from_iter((out + &error).split_whitespace()).join(" ");
+            if output.contains(expected) { Ok(()) } else { Err(output) }
+        });
+    };
+    wait_for_output(&["status", "--verbose"], "not repaired yet: this node cannot reach");
+    wait_until("half of the partitions are available", WAIT_TIMEOUT, || {
+        let quorums = node.get("/v1/admin/overview").json()["quorums"].take();
+        if quorums["readable"] == 2 && quorums["writable"] == 2 { Ok(()) } else { Err(quorums) }
+    });
+    let risk = "0 partitions would lose all replicas, and 2 would keep too few";
+    wait_for_output(&["cluster", "remove", &dead], risk);
+
+    run_until_success(node, &["cluster", "remove", &dead, "--force"]);
+    for path in &paths {
+        node.get("/readyz").expect_status(200);
+        wait_for_status(200, || node.get(path));
+    }
+}
+
+/// Writes filler, so that a salvage cannot recover the earlier rows from the WAL.
+fn push_rows_out_of_wal(node: &NodeProcess) {
     let filler = "x".repeat(200 << 10);
     for _ in 0..12 {
         wait_for_status(200, || node.put("/kv/filler", &filler));
     }
+}
+
+/// Deletes the first key, stops the node, and simulates a salvage that loses the tombstone.
+fn stop_and_lose_tombstone(node: &mut NodeProcess) {
+    wait_for_status(200, || node.delete(&key_path(0)));
+    push_rows_out_of_wal(node);
     stop_gracefully(node);
     remove_first_row(node);
     record_salvage(node);

@@ -188,6 +188,11 @@ impl NodeHealth {
         self.rebuilding.load(Ordering::Acquire)
     }
 
+    /// Returns whether the node is rebuilding after a loss that is confined to known partitions.
+    pub(crate) fn has_partial_loss(&self) -> bool {
+        self.is_rebuilding() && self.incomplete != PartitionSet::all()
+    }
+
     pub(crate) fn set_rolled_back(&self, rolled_back: bool) {
         self.rolled_back.store(rolled_back, Ordering::Release);
     }

@@ -82,6 +82,7 @@ impl ReplicaReporter {
             replica: group.replica.0,
             term: raft.term().0,
             needs_snapshot: group.needs_snapshot_to_apply() || group.is_suspect(),
+            suspect: group.is_suspect() && !group.installing,
             has_leader: lag.is_some(),
             caught_up: has_rows && is_published && lag.is_some_and(|lag| lag.is_within(max_lag)),
             members: if raft.is_leader() { self.member_progress(host, group) } else { Vec::new() },

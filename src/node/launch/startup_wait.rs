@@ -7,6 +7,9 @@
 //! unknown leaders and missing quorums, and never for another node's readiness, so a cold start and
 //! a cut-off region cannot deadlock. The wait applies only at startup: a node that falls behind
 //! later stays ready, because it can still forward requests to the leaders.
+//!
+//! The same applies to the repair of salvaged partitions and shards. It may depend on a node that
+//! never returns, and must not take the intact ones out of service until then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,6 +22,7 @@ use coterie_proto::v1::ReplicaReport;
 use crate::dispatcher::{ClusterComponents, Dispatcher};
 use crate::overview::join_names;
 use crate::overview::replicas::group_of;
+use crate::service::cluster::reachable_members;
 use crate::service::report::ReportService;
 
 /// How long a starting node waits to learn about leaders and to connect to quorums. It then becomes
@@ -95,7 +99,9 @@ async fn find_obstacle(
     let local = &attached.ownership.replica;
     let replicas = gateway.replica_reports().await;
     // A node that has lost its data learns its new replicas only when it is admitted again.
-    let Some(state) = gateway.durable_system_state().filter(|_| local.has_all_data()) else {
+    let has_partial_loss = local.health.has_partial_loss();
+    let has_replicas = has_partial_loss || local.has_all_data();
+    let Some(state) = gateway.durable_system_state().filter(|_| has_replicas) else {
         return Some(Obstacle::CatchingUp("receiving this node's data".to_owned()));
     };
     // A node that cannot write cannot catch up, but it still serves reads and frees space.
@@ -105,11 +111,16 @@ async fn find_obstacle(
     let replicas: BTreeMap<_, _> = replicas.iter().map(|it| (group_of(it), it)).collect();
     let local_id = attached.ownership.local_id;
     let shards = state.groups().iter().filter(|(_, group)| group.replica_on(local_id).is_some());
+    let reaches_all = attached.topology.load().members.is_subset(&reachable_members(attached));
+    let mut unrepaired = Vec::new();
     let mut behind = Vec::new();
     let mut leaderless = Vec::new();
     for group in shards.map(|(id, _)| *id).chain([GroupId::SYSTEM]) {
         match replicas.get(&group) {
             Some(replica) if caught_up.observe(replica) => {}
+            Some(replica) if replica.suspect && !reaches_all => {
+                unrepaired.push(state.group_name(group))
+            }
             Some(replica) if replica.has_leader => behind.push(state.group_name(group)),
             _ => leaderless.push(state.group_name(group)),
         }
@@ -119,12 +130,21 @@ async fn find_obstacle(
         let reason = format!("catching up with the leader of {}", join_names(&behind));
         return Some(Obstacle::CatchingUp(reason));
     }
+    if has_partial_loss {
+        let reason = attached.refill.describe_refill();
+        return Some(match reaches_all {
+            true => Obstacle::CatchingUp(reason),
+            false => Obstacle::NoContact(reason),
+        });
+    }
     let quorums = reports.partition_availability()?;
     let available = quorums.readable.min(quorums.writable);
     let reason = if available < quorums.partitions && gateway.formation_progress().is_none() {
         format!("waiting for a quorum: {quorums}")
     } else if !leaderless.is_empty() {
         format!("waiting for the leader of {}", join_names(&leaderless))
+    } else if !unrepaired.is_empty() {
+        format!("waiting for an intact replica of {}", join_names(&unrepaired))
     } else {
         return None;
     };

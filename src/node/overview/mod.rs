@@ -13,9 +13,9 @@ pub(crate) mod tasks;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use coterie_core::types::ROW_OVERHEAD_BYTES;
+use coterie_core::types::{KeyspaceId, KeyspacePartition, PartitionId, ROW_OVERHEAD_BYTES};
 use coterie_proto::v1::{KeyspaceReport, Member, NodeReport, Overview, RegionLag};
 use prost::Message;
 
@@ -84,6 +84,7 @@ pub(crate) fn aggregate_reports_with_details(overview: &mut Overview, node_id: &
 pub(crate) fn finalize_report(report: &mut NodeReport) {
     report.tasks.clear();
     report.replica_reports.clear();
+    report.partial_loss = None;
     report.history.clear();
     let keyspace_loads = report.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.load);
     keyspace_loads.chain(&mut report.load).for_each(load::finalize_for_display);
@@ -92,6 +93,16 @@ pub(crate) fn finalize_report(report: &mut NodeReport) {
 /// Returns whether a member has frozen Raft replicas because their leaders lack committed entries.
 pub(crate) fn has_diverged_replicas(member: &Member) -> bool {
     has_warning(member, Condition::ReplicaDiverged)
+}
+
+/// Returns the incomplete partitions of a member that has lost only part of its data.
+pub(crate) fn partial_loss_of(member: &Member) -> Option<BTreeSet<KeyspacePartition>> {
+    let loss = member.report.as_ref()?.partial_loss.as_ref()?;
+    let locations = loss.keyspaces.iter().flat_map(|keyspace| {
+        let numbers = keyspace.partition_numbers.iter();
+        numbers.map(|number| (KeyspaceId(keyspace.keyspace_id), PartitionId(*number as u16)))
+    });
+    Some(locations.collect())
 }
 
 /// Returns whether the member reports a warning about `condition`.

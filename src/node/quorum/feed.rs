@@ -3,7 +3,7 @@
 //! A node responds to a poll with the current rows of the keys in its [change
 //! log](crate::replica::change_log). It keeps no state for a watch between requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -181,7 +181,9 @@ impl FeedService {
         let keyspace = request.target.keyspace;
         request.marks.keys().try_for_each(|it| replica.check_not_rolled_back((keyspace, *it)))?;
         // This precedes the log's end, which then includes all rows of a finished refill.
-        let has_all_data = replica.has_all_data();
+        let requested = request.marks.keys().copied();
+        let intact =
+            BTreeSet::from_iter(requested.filter(|it| replica.has_all_rows((keyspace, *it))));
         let current = self.ownership.topology.load();
         if !logs.is_up_to_date_with(&current) {
             replica.wait_for_queued_commits().await?;
@@ -196,7 +198,8 @@ impl FeedService {
             let location = (keyspace, partition);
             self.ownership.check_rows_are_current(&topology, location, request.floor)?;
             let readers = placement.ring_for_reads(partition).primaries(partition);
-            let is_complete = has_all_data && readers.contains(&self.ownership.local_id);
+            let is_complete =
+                intact.contains(&partition) && readers.contains(&self.ownership.local_id);
             let floor = topology.reap_floor(partition).at;
             holdings.insert(partition, Holding { acquired, floor, is_complete });
         }

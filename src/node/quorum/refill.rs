@@ -66,6 +66,16 @@ impl PartitionCopier {
         )
     }
 
+    /// Describes the current step of the refill.
+    pub(crate) fn describe_refill(&self) -> String {
+        if self.ownership.replica.health.has_suspect_rows() {
+            return "comparing the salvaged rows with other replicas; start all other nodes"
+                .to_owned();
+        }
+        let (done, total) = self.refill_progress();
+        format!("refilling from other replicas: {done} of {total} partition transfers complete")
+    }
+
     fn plan(&self, topology: &Topology) -> RefillPlan {
         let mut plan = plan_refill(topology, self.ownership.local_id);
         let health = &self.ownership.replica.health;

@@ -719,7 +719,7 @@ impl Committer {
         }
         let mut recent_versions = self.recent_versions.lock();
         recent_versions.remember_versions_seen_by_clients(batch, now_ms);
-        recent_versions.resolve_version_ranks(batch, self.health.is_rebuilding(), now_ms);
+        recent_versions.resolve_version_ranks(batch, |at| self.health.is_incomplete(at), now_ms);
     }
 
     /// Adds the records of a durable batch to the store. Returns the result of

@@ -392,16 +392,9 @@ impl ClusterService {
         if self.local.health.is_rolled_back() {
             return Some(rolled_back_reason(attached).to_owned());
         }
-        if self.local.health.has_suspect_rows() {
-            return Some(
-                "comparing the salvaged rows with other replicas; start all other nodes".to_owned(),
-            );
-        }
-        if self.local.health.is_rebuilding() {
-            let (done, total) = attached.refill.refill_progress();
-            return Some(format!(
-                "refilling from other replicas: {done} of {total} partition transfers complete"
-            ));
+        // After a partial loss, the node serves most keys, so the startup wait decides.
+        if self.local.health.is_rebuilding() && !self.local.health.has_partial_loss() {
+            return Some(attached.refill.describe_refill());
         }
         let topology = attached.topology.load();
         let placement = topology.default_placement();

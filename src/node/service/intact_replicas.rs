@@ -8,19 +8,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::placement::GroupPlacement;
-use coterie_core::cluster::system::ring_change_plan::DataLossRisk;
+use coterie_core::cluster::system::ring_change_plan::{DataLossRisk, PartialLosses};
 use coterie_core::types::level::majority_size;
 use coterie_core::types::{GroupId, NodeId};
 use coterie_proto::v1::{Member, NodeReport};
 
 use crate::overview::replicas::{GroupHealth, group_of};
-use crate::overview::{has_diverged_replicas, join_names};
+use crate::overview::{has_diverged_replicas, join_names, partial_loss_of};
 
 /// The nodes and Raft replicas that have their data, according to the members' reports.
 #[derive(Debug, Default)]
 pub(crate) struct IntactReplicas {
-    /// The nodes that have not lost any rows.
+    /// The nodes that have not lost any rows, except in `losses`.
     pub(super) nodes: BTreeSet<NodeId>,
+    pub(super) losses: PartialLosses,
     /// For each Raft group, those of `nodes` that run a replica which is not known to be behind.
     holders: BTreeMap<GroupId, BTreeSet<NodeId>>,
     groups: BTreeMap<GroupId, GroupHealth>,
@@ -37,6 +38,7 @@ impl IntactReplicas {
                 continue;
             };
             intact.nodes.insert(*node);
+            intact.losses.extend(partial_loss_of(member).map(|incomplete| (*node, incomplete)));
             for group in report.replica_reports.iter().map(group_of) {
                 if intact.groups.get(&group).is_some_and(|it| !it.behind.contains_key(node)) {
                     intact.holders.entry(group).or_default().insert(*node);
@@ -99,20 +101,29 @@ impl IntactReplicas {
         state: &SystemState,
         up: &BTreeSet<NodeId>,
     ) -> Option<String> {
-        let names = Vec::from_iter(up.difference(&self.nodes).map(|node| state.node_name(*node)));
-        (!names.is_empty()).then(|| {
+        let lost = Vec::from_iter(up.difference(&self.nodes).map(|node| state.node_name(*node)));
+        let salvaged = Vec::from_iter(self.losses.keys().map(|node| state.node_name(*node)));
+        let mut uncounted = Vec::new();
+        if !lost.is_empty() {
+            uncounted.push(format!("the replicas on {}", join_names(&lost)));
+        }
+        if !salvaged.is_empty() {
+            uncounted.push(format!("the salvaged partitions on {}", join_names(&salvaged)));
+        }
+        (!uncounted.is_empty()).then(|| {
             format!(
-                "the replicas on {} do not count, because they may lack data (see `coterie \
-                 status`); if possible, start the nodes that are down and wait until all nodes \
-                 are ready",
-                join_names(&names)
+                "{} do not count, because they may lack data (see `coterie status`), but the rows \
+                 that they have are kept; if possible, start the nodes that are down and wait until \
+                 no node is refilling",
+                join_names(&uncounted)
             )
         })
     }
 }
 
-/// Returns whether a node has neither failed nor a refill to finish. A node that has detected a
-/// rollback is disabled, and lists no members.
+/// Returns whether a node has neither failed nor lost data of unknown extent. A node that has
+/// detected a rollback is disabled, and lists no members.
 fn has_its_data(report: &NodeReport) -> bool {
-    !report.failed && report.members.iter().any(|member| member.is_self && member.complete)
+    let own = report.members.iter().find(|member| member.is_self);
+    !report.failed && own.is_some_and(|own| own.complete || report.partial_loss.is_some())
 }

@@ -227,7 +227,8 @@ impl ReportService {
         for replica in &mut replicas {
             replica.stuck = stuck.contains(&group_of(replica));
         }
-        NodeReport { replica_reports: replicas, ..self.node_report(scope) }
+        let partial_loss = self.cluster.attached().and_then(members::describe_partial_loss);
+        NodeReport { replica_reports: replicas, partial_loss, ..self.node_report(scope) }
     }
 
     /// Builds the report that this node sends to its peers. Never blocks on disk I/O, so that the

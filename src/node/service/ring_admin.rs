@@ -10,6 +10,7 @@ use coterie_core::cluster::system::outage_planning::{
 use coterie_core::cluster::system::partition_map::MovePhase;
 use coterie_core::cluster::system::ring_change_plan::{
     DataLossRisk, RingChangePlan, partitions_gained_and_lost_per_node, plan_ring_change,
+    plan_ring_change_with_losses,
 };
 use coterie_core::cluster::system::shortage::{ReplicaShortage, reject_shortages};
 use coterie_core::cluster::system::state::{RingState, SystemState};
@@ -406,7 +407,12 @@ fn plan_commands_and_moves(
 ) -> Result<(Vec<SystemCommand>, RingChangePlan), RequestError> {
     let commands = ring_change_commands(attached, change)?;
     let topology = attached.topology.load();
-    let planned = plan_ring_change(state, &commands, intact.map_or(&topology.up, |it| &it.nodes));
+    let planned = match intact {
+        Some(intact) => {
+            plan_ring_change_with_losses(state, &commands, &intact.nodes, &intact.losses)
+        }
+        None => plan_ring_change(state, &commands, &topology.up),
+    };
     let mut planned = planned.map_err(|error| RequestError::Rejected {
         reason: topology.state.replace_node_ids_with_names(&error.to_string()),
     })?;

@@ -13,7 +13,7 @@ use crate::cluster::system::state::SystemState;
 use crate::plant;
 use crate::ring::OwnerChange;
 use crate::types::level::{Level, majority_size};
-use crate::types::{KeyspaceId, NodeId};
+use crate::types::{KeyspaceId, KeyspacePartition, NodeId};
 
 /// The moves that a ring change would cause, and the keyspaces that it puts at risk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,6 +45,9 @@ pub struct DataLossRisk {
     pub leaderless: usize,
 }
 
+/// For each node that has lost part of its data, the partitions in which it may lack rows.
+pub type PartialLosses = BTreeMap<NodeId, BTreeSet<KeyspacePartition>>;
+
 /// Computes the effect of applying the commands now, assuming that only the nodes in `available`
 /// can transfer their data.
 ///
@@ -54,6 +57,19 @@ pub fn plan_ring_change(
     state: &SystemState,
     commands: &[SystemCommand],
     available: &BTreeSet<NodeId>,
+) -> Result<RingChangePlan, SystemRejection> {
+    plan_ring_change_with_losses(state, commands, available, &PartialLosses::new())
+}
+
+/// Like [`plan_ring_change`], if some of the `available` nodes have `losses`.
+///
+/// # Errors
+/// Same as [`plan_ring_change`].
+pub fn plan_ring_change_with_losses(
+    state: &SystemState,
+    commands: &[SystemCommand],
+    available: &BTreeSet<NodeId>,
+    losses: &PartialLosses,
 ) -> Result<RingChangePlan, SystemRejection> {
     let next = state.preview(commands)?;
     let rings = state.build_rings();
@@ -78,7 +94,7 @@ pub fn plan_ring_change(
     let stays_member = |node: &&NodeId| next.members().contains_key(node);
     let remaining: BTreeSet<NodeId> = available.iter().filter(stays_member).copied().collect();
     let risk = |keyspace: &Keyspace| match keyspace.mode {
-        Mode::Quorum => quorum_keyspace_risk(state, &rings, keyspace, &remaining),
+        Mode::Quorum => quorum_keyspace_risk(state, &rings, keyspace, &remaining, losses),
         Mode::Strong => strong_keyspace_risk(state, keyspace, &remaining),
     };
     let at_risk = state.keyspaces().filter_map(risk).collect();
@@ -120,18 +136,25 @@ fn quorum_keyspace_risk(
     rings: &RingsByFactor,
     keyspace: &Keyspace,
     remaining: &BTreeSet<NodeId>,
+    losses: &PartialLosses,
 ) -> Option<DataLossRisk> {
     let replication = keyspace.replication_by_layout();
     let factors = keyspace.factor_by_layout();
     let level = keyspace.regions.write_level;
-    // A write was acknowledged by W of the N owners, so it is certain to survive only if at least
-    // N - W + 1 owners remain.
-    let survives = |quorum: &OwnerThreshold| {
-        quorum.owners.intersection(remaining).count() >= quorum.intersection_size()
-    };
     let mut degraded = 0;
     let mut lost = 0;
     for partition in partition_ids(state.partitions()) {
+        let is_intact = |node: &NodeId| {
+            let has_loss =
+                losses.get(node).is_some_and(|it| it.contains(&(keyspace.id, partition)));
+            remaining.contains(node) && !has_loss
+        };
+        // A write was acknowledged by W of the N owners, so it is certain to survive only if at
+        // least N - W + 1 intact owners remain.
+        let survives = |quorum: &OwnerThreshold| {
+            quorum.owners.iter().filter(|node| is_intact(node)).count()
+                >= quorum.intersection_size()
+        };
         let layout = state.partition_map().locate_partition(partition).layout_for_reads();
         let ring = rings.ring(&factors, layout)?;
         let count = replication.for_layout(layout).write_quorum;
@@ -149,10 +172,10 @@ fn quorum_keyspace_risk(
             survives_with(level, count) && former.all(|it| survives_with(it.level, it.quorum));
         let former_owners = state.partition_map().outages().former_owners(keyspace.id, partition);
         // Until the handover, a write may be on a single owner or former owner.
-        let owners_remain = ring.primaries(partition).iter().all(|node| remaining.contains(node));
+        let owners_remain = ring.primaries(partition).iter().all(is_intact);
         plant!(HandoverIgnoresOwners, let owners_remain = true);
         let can_hand_over =
-            former_owners.is_none_or(|nodes| owners_remain && nodes.is_subset(remaining));
+            former_owners.is_none_or(|nodes| owners_remain && nodes.iter().all(is_intact));
         if default.owners.is_disjoint(remaining) {
             lost += 1;
         } else if !writes_survive || !can_hand_over {

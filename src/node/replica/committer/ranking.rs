@@ -19,7 +19,7 @@ use std::collections::HashMap;
 
 use coterie_core::message::VersionRank;
 use coterie_core::plant;
-use coterie_core::types::Version;
+use coterie_core::types::{KeyspacePartition, Version};
 use coterie_storage::store::{Store, SupersededRow};
 
 use crate::replica::committer::queue::{QueueEntry, QueuedRow, RowOrigin};
@@ -167,19 +167,20 @@ impl RecentVersions {
     /// are reported as superseded or unknown. If a row is the newest version of its key, its
     /// version is added to the recent versions.
     ///
-    /// If `is_refilling` is set, the replica is still copying its rows back from other replicas
+    /// `is_incomplete` selects the partitions that the replica is still copying back from others
     /// after data loss. A newer version may not have been copied yet, so the replica reports
     /// `Unknown` instead of `Newest`.
     pub(super) fn resolve_version_ranks(
         &mut self,
         batch: &mut [QueueEntry],
-        is_refilling: bool,
+        is_incomplete: impl Fn(KeyspacePartition) -> bool,
         now_ms: u64,
     ) {
         let rows = batch.iter_mut().filter_map(QueueEntry::as_row_mut);
         for queued in rows.filter(|queued| needs_rank(queued, now_ms)) {
             let version = queued.row.record.version;
             let rank = queued.ack.rank;
+            let is_refilling = is_incomplete((queued.row.keyspace, queued.partition));
             // A version that was the newest earlier may have been read. Its write must not be
             // retried, so report the rank that it had then.
             let arrival_rank = (rank == VersionRank::Newest && !is_refilling)
@@ -267,7 +268,7 @@ mod tests {
             if rank_versions_using_memtable(&mut batch, superseded, NOW_MS) {
                 rank_versions_using_store(&self.store, &mut batch);
             }
-            self.recent_versions.resolve_version_ranks(&mut batch, is_refilling, NOW_MS);
+            self.recent_versions.resolve_version_ranks(&mut batch, |_| is_refilling, NOW_MS);
             batch[0].as_row().unwrap().ack.rank
         }
     }

@@ -16,6 +16,7 @@ use crate::dispatcher::ClusterComponents;
 use crate::overview::replicas::{GroupHealth, assess_groups};
 use crate::overview::{
     decode_report, describe_unavailable_keyspaces, has_diverged_replicas, has_warning,
+    partial_loss_of,
 };
 use crate::service::report::quorums::{AvailableNodes, MAX_SHARD_EXAMPLES};
 use crate::service::report::{ReportService, members, quorums};
@@ -81,12 +82,15 @@ impl Survey {
         let is_unreachable = |id: &NodeId| members.get(id).is_some_and(|it| it.state == "down");
         available.coordinators.extend(reached.filter(is_unreachable));
         available.groups = groups.clone();
+        for (node, member) in members.iter().filter(|(_, member)| is_running_member(member)) {
+            available.apply_partial_loss(*node, member);
+        }
         Survey { members, groups, available }
     }
 
     /// Returns the nodes that can be relied on if another node stops. These are the available nodes
-    /// that are ready, accept current timestamps, have current cluster metadata, and are connected
-    /// to all nodes but `stopping`.
+    /// that are ready, have all their data, accept current timestamps, have current cluster metadata,
+    /// and are connected to all nodes but `stopping`.
     ///
     /// A drained node is not ready. It is probably about to be stopped itself.
     pub(super) fn dependable_nodes(&self, stopping: Option<NodeId>) -> AvailableNodes {
@@ -94,6 +98,7 @@ impl Survey {
         plant!(StopCheckIgnoresBrokenLinks, excluded.clear());
         let is_ready = |member: &Member| member.report.as_ref().is_none_or(NodeReport::is_ready);
         excluded.extend(ids_where(&self.members, |member| !is_ready(member)));
+        excluded.extend(ids_where(&self.members, |member| partial_loss_of(member).is_some()));
         excluded.extend(ids_where(&self.members, |it| has_warning(it, Condition::FenceAhead)));
         let system = self.groups.get(&GroupId::SYSTEM);
         excluded.extend(system.into_iter().flat_map(|system| system.behind.keys()));

@@ -74,6 +74,26 @@ pub(super) fn describe_members(
     set.iter().map(describe).collect()
 }
 
+/// Lists this node's incomplete partitions, if it has lost only part of its data.
+pub(super) fn describe_partial_loss(attached: &ClusterComponents) -> Option<v1::PartialLoss> {
+    let health = &attached.ownership.replica.health;
+    if !health.has_partial_loss() {
+        return None;
+    }
+    let mut incomplete = BTreeMap::<u32, Vec<u32>>::new();
+    for ((keyspace, partition), _) in attached.topology.load().keyspace_partitions() {
+        if health.is_incomplete((keyspace, partition)) {
+            incomplete.entry(keyspace.0).or_default().push(partition.0.into());
+        }
+    }
+    let describe = |(keyspace_id, partition_numbers)| v1::IncompletePartitions {
+        keyspace_id,
+        partition_numbers,
+    };
+    let keyspaces = incomplete.into_iter().map(describe).collect();
+    Some(v1::PartialLoss { keyspaces, suspect: health.has_suspect_rows() })
+}
+
 /// Returns the number of partitions that a leaving member still owns.
 fn partitions_remaining_on(topology: &Topology, node: NodeId) -> u32 {
     let is_owned = |partition: &PartitionId| {

@@ -21,11 +21,12 @@ use coterie_core::ring::Ring;
 use coterie_core::types::level::{Level, majority_size};
 use coterie_core::types::{GroupId, KeyspaceId, NodeId, PartitionId};
 use coterie_proto::v1::{
-    DegradedPartitions, DegradedShards, FaultTolerance, KeyspaceOutage, Quorums, RegionLoss,
-    ZoneLoss,
+    DegradedPartitions, DegradedShards, FaultTolerance, KeyspaceOutage, Member, Quorums,
+    RegionLoss, ZoneLoss,
 };
 
 use crate::dispatcher::ClusterComponents;
+use crate::overview::partial_loss_of;
 use crate::overview::replicas::GroupHealth;
 use crate::service::cluster::reachable_members;
 use crate::service::report::ReportService;
@@ -169,6 +170,10 @@ pub(super) struct AvailableNodes {
     pub(super) coordinators: BTreeSet<NodeId>,
     /// Nodes whose responses count toward a read quorum.
     readers: BTreeSet<NodeId>,
+    /// The partitions in which one of `readers` does not count, because it lacks rows in a keyspace.
+    incomplete: BTreeSet<(NodeId, PartitionId)>,
+    /// Nodes that also reject writes to their `incomplete` partitions.
+    suspect: BTreeSet<NodeId>,
     /// Nodes that accept writes.
     writers: BTreeSet<NodeId>,
     /// Whether sloppy quorums are enabled, so that fallback nodes count toward a write quorum.
@@ -198,6 +203,8 @@ impl AvailableNodes {
         };
         AvailableNodes {
             readers: responding.iter().copied().filter(|id| !is_refilling(*id)).collect(),
+            incomplete: BTreeSet::new(),
+            suspect: BTreeSet::new(),
             coordinators: responding,
             // A node that has lost its data has no votes until it has registered again. After a
             // rollback, it also rejects writes.
@@ -215,6 +222,27 @@ impl AvailableNodes {
             readers: nodes.clone(),
             writers: nodes,
             ..AvailableNodes::default()
+        }
+    }
+
+    /// Counts a running member in its intact partitions, if it has lost only part of its data.
+    pub(super) fn apply_partial_loss(&mut self, node: NodeId, member: &Member) {
+        let Some(incomplete) = partial_loss_of(member) else { return };
+        self.readers.insert(node);
+        self.incomplete.extend(incomplete.iter().map(|(_, partition)| (node, *partition)));
+        if member.report.iter().flat_map(|report| &report.partial_loss).any(|loss| loss.suspect) {
+            self.suspect.insert(node);
+        }
+    }
+
+    /// Returns whether `node` counts toward a quorum of `partition`.
+    fn counts(&self, node: NodeId, partition: PartitionId, access: AccessKind) -> bool {
+        let is_intact = !self.incomplete.contains(&(node, partition));
+        match access {
+            AccessKind::Read => self.readers.contains(&node) && is_intact,
+            AccessKind::Write => {
+                self.writers.contains(&node) && (is_intact || !self.suspect.contains(&node))
+            }
         }
     }
 
@@ -437,8 +465,9 @@ impl AvailableNodes {
             let owners = placements
                 .iter()
                 .flat_map(|placement| placement.targets_for_delayed_write(partition));
-            let is_available =
-                |node: &NodeId| self.readers.contains(node) && self.writers.contains(node);
+            let is_available = |node: &NodeId| {
+                self.counts(*node, partition, AccessKind::Read) && self.writers.contains(node)
+            };
             let missing: BTreeSet<NodeId> = owners.filter(|node| !is_available(node)).collect();
             if !(readable && writable && missing.is_empty()) {
                 let degradation = PartitionDegradation { readable, writable, missing };
@@ -472,12 +501,12 @@ impl AvailableNodes {
     /// level, a region without any running node is ignored, because it coordinates no requests.
     fn surplus(&self, quorum: PartitionQuorum<'_>, counts_fallbacks: bool) -> Option<usize> {
         let PartitionQuorum { placement, ring, partition, access } = quorum;
-        let nodes = if access == AccessKind::Read { &self.readers } else { &self.writers };
+        let is_available = |node: &NodeId| self.counts(*node, partition, access);
         let owners = ring.primaries(partition);
         let count_available = |is_counted: &dyn Fn(&NodeId) -> bool| {
             let counted = owners.iter().filter(|node| is_counted(node));
-            let absent = counted.clone().filter(|node| !nodes.contains(node)).count();
-            let is_usable = |node: &NodeId| is_counted(node) && nodes.contains(node);
+            let absent = counted.clone().filter(|node| !is_available(node)).count();
+            let is_usable = |node: &NodeId| is_counted(node) && is_available(node);
             let fallbacks = match counts_fallbacks && absent > 0 {
                 true => ring.fallback_nodes(partition).filter(is_usable).take(absent).count(),
                 false => 0,

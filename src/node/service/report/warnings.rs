@@ -62,6 +62,23 @@ pub(super) fn fault_warnings(
     warnings
 }
 
+/// Returns a warning until the partitions that corruption has hit are repaired, because the node can
+/// be ready before then.
+fn partial_loss_warning(service: &ReportService, attached: &ClusterComponents) -> Option<String> {
+    if !service.local.health.has_partial_loss() {
+        return None;
+    }
+    let members = attached.topology.load().members.clone();
+    let state = match attached.refill.describe_unreachable(members) {
+        Some(unreachable) => format!(
+            "this node {unreachable}; start the missing nodes, or replace them if they are \
+             permanently lost"
+        ),
+        None => attached.refill.describe_refill(),
+    };
+    Some(format!("the salvaged partitions are not repaired yet: {state}"))
+}
+
 /// Returns warnings for the conditions that have no field of their own in a report.
 pub(super) fn general_warnings(
     service: &ReportService,
@@ -91,6 +108,7 @@ pub(super) fn general_warnings(
         let state = &attached.topology.load().state;
         warnings.extend(warn(Condition::UnderReplicated, shortage_warnings(state)));
         warnings.extend(warn(Condition::HandoverPending, handover_warning(state)));
+        warnings.extend(warn(Condition::DataLost, partial_loss_warning(service, attached)));
         let rejection = service.local.health.registration_warning();
         warnings.extend(warn(Condition::RegistrationRejected, rejection));
         warnings.extend(warn(Condition::LeaderRegionEmpty, leader_region_warnings(state)));
