@@ -295,6 +295,8 @@ async fn enter_cluster(
         let clients = Arc::clone(&node.clients);
         node.tasks.spawn_until_stop(file_budget.follow_member_count(topology, clients));
     }
+    let scrub_interval = node.config.anti_entropy.scrub_interval;
+    node.tasks.spawn_until_stop(Arc::clone(&node.local).scrub_engine_files(scrub_interval));
     node.reports.start_sampling();
     if let Some(warning) = replication_mismatch_warning(&node.reports) {
         tracing::warn!("{warning}");

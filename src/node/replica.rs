@@ -7,6 +7,7 @@ pub(crate) mod change_log;
 pub(crate) mod committer;
 pub mod encryption;
 pub(crate) mod fence;
+mod file_checks;
 pub(crate) mod flusher;
 pub(crate) mod group_rows;
 pub mod local;

@@ -117,8 +117,7 @@ pub fn read_cipher(
     key_file: &Path,
     random: &RandomSource,
 ) -> Result<Option<Arc<Cipher>>, DataKeyError> {
-    let load = |name: &str| decode_data_keys_file(std::fs::read(dir.join(name)));
-    let Some(encrypted) = load_either_copy(FILE_NAME, load)? else {
+    let Some(encrypted) = load_newest_copy(|name| std::fs::read(dir.join(name)))? else {
         return Ok(None);
     };
     let keys = decrypt_data_keys(&encrypted, &read_wrapping_ciphers(key_file, random)?, key_file)?;
@@ -217,9 +216,15 @@ impl KeyRotation {
 
 /// Reads the encrypted data keys. Returns `None` if the directory has no `data-keys` file.
 fn read_encrypted_data_keys(files: &dyn Files) -> Result<Option<Vec<u8>>, DataKeyError> {
-    load_either_copy(FILE_NAME, |name| {
-        decode_data_keys_file(files.open(name).and_then(|file| file.read_all()))
-    })
+    load_newest_copy(|name| files.open(name).and_then(|file| file.read_all()))
+}
+
+/// Keys are only ever added, so the longer copy is the newer one.
+fn load_newest_copy(
+    read: impl Fn(&str) -> io::Result<Vec<u8>>,
+) -> Result<Option<Vec<u8>>, DataKeyError> {
+    let load = |name: &str| decode_data_keys_file(read(name));
+    load_either_copy(FILE_NAME, load, |second, first| second.len() > first.len())
 }
 
 /// Verifies the result of reading the `data-keys` file, and returns the encrypted keys in it.

@@ -19,7 +19,7 @@ use coterie_core::types::sealing::{NONCE_BYTES, SecretKey, TAG_BYTES};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId, random_bytes};
 use parking_lot::RwLock;
 
-use crate::engine::{Engine, EngineError, EngineStats, FlushPlan, RowChange};
+use crate::engine::{Engine, EngineError, EngineStats, FlushPlan, RowChange, VerifiedFile};
 use crate::record_codec::FORMAT_ENCRYPTED;
 
 /// The number of bytes that encryption adds to a plaintext.
@@ -199,6 +199,10 @@ impl Engine for EncryptedEngine {
 
     fn seek_partition(&self, from: KeyspacePartition) -> Result<Option<PartitionId>, EngineError> {
         self.engine.seek_partition(from)
+    }
+
+    fn verify_file(&self, below: u64) -> Result<Option<VerifiedFile>, EngineError> {
+        self.engine.verify_file(below)
     }
 
     fn failure(&self) -> Option<&str> {

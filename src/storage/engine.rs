@@ -111,6 +111,15 @@ impl FlushPlan {
     }
 }
 
+/// A file that [`Engine::verify_file`] has found to be intact.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VerifiedFile {
+    /// Newer files have higher numbers.
+    pub number: u64,
+    /// The approximate size of the file.
+    pub bytes: u64,
+}
+
 /// An ordered store of rows, addressed by keyspace, partition and key. A keyspace that does not
 /// exist reads as empty.
 pub trait Engine: Send + Sync {
@@ -199,6 +208,12 @@ pub trait Engine: Send + Sync {
     /// # Errors
     /// After [`EngineError::Failed`], this process must not use the engine again.
     fn checkpoint(&self) -> Result<(), EngineError>;
+
+    /// Verifies the checksum of the newest file whose number is below the given one. Returns `None`
+    /// if there is no such file, or if the engine has no checksums of whole files.
+    fn verify_file(&self, _below: u64) -> Result<Option<VerifiedFile>, EngineError> {
+        Ok(None)
+    }
 
     /// Returns statistics for metrics.
     fn stats(&self) -> EngineStats;

@@ -237,6 +237,11 @@ impl EngineDir {
         let min_free_bytes = plan_space(&source.stats(), &partial, kind, &self.options)?;
         self.count_attempt()?;
         tracing::info!(%kind, "rewriting the storage engine; the node starts when this is done");
+        // The copy would hide a misplaced block behind new checksums.
+        let mut below = u64::MAX;
+        while let Some(file) = source.verify_file(below)? {
+            below = file.number;
+        }
         let mut copy = EngineCopy::create(&partial, kind, self.options, min_free_bytes)?;
         source.keyspaces().into_iter().try_for_each(|id| copy.engine.create_keyspace(id))?;
         for_each_row(source, &mut |row| copy.add_row(row))?;

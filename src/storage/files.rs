@@ -116,15 +116,24 @@ pub(crate) fn replace_both_copies(files: &dyn Files, name: &str, bytes: &[u8]) -
     copy_names(name).iter().try_for_each(|name| replace_atomically(files, name, bytes))
 }
 
-/// Returns the first copy of a file that `load` finds and accepts. Returns `None` only if neither
+/// Returns the newest copy of a file that `load` finds and accepts. Returns `None` only if neither
 /// copy exists.
+///
+/// The first copy is written first, so `is_newer(second, first)` holds only if the first is stale.
 pub(crate) fn load_either_copy<T, E>(
     name: &str,
     load: impl Fn(&str) -> Result<Option<T>, E>,
+    is_newer: fn(&T, &T) -> bool,
 ) -> Result<Option<T>, E> {
     let [first, second] = copy_names(name);
     match load(&first) {
-        Ok(Some(loaded)) => Ok(Some(loaded)),
+        Ok(Some(loaded)) => match load(&second) {
+            Ok(Some(copy)) if is_newer(&copy, &loaded) => {
+                tracing::warn!("{first} is outdated, so {second} replaces it; check the disk");
+                Ok(Some(copy))
+            }
+            _ => Ok(Some(loaded)),
+        },
         Ok(None) => load(&second),
         Err(error) => {
             let Ok(Some(loaded)) = load(&second) else { return Err(error) };

@@ -140,7 +140,13 @@ impl NodeIdentity {
     /// may not be durable yet. The caller must therefore increment `generation` and store the
     /// identity again before relying on it.
     pub fn load(files: &dyn Files) -> Result<Option<NodeIdentity>, IdentityError> {
-        load_either_copy(FILE_NAME, |name| NodeIdentity::load_copy(files, name))
+        load_either_copy(FILE_NAME, |name| NodeIdentity::load_copy(files, name), Self::is_newer)
+    }
+
+    fn is_newer(&self, other: &NodeIdentity) -> bool {
+        let progress =
+            |it: &Self| (it.generation, it.checkpoint_lsn, it.clock_floor, it.reap_fence);
+        self.node_id == other.node_id && progress(self) > progress(other)
     }
 
     fn load_copy(files: &dyn Files, name: &str) -> Result<Option<NodeIdentity>, IdentityError> {
@@ -267,6 +273,14 @@ mod tests {
         assert_eq!(NodeIdentity::load(&files).unwrap(), Some(sample_identity(1)));
         files.remove(FILE_NAME).unwrap();
         assert_eq!(NodeIdentity::load(&files).unwrap(), Some(sample_identity(1)));
+    }
+
+    #[test]
+    fn second_copy_replaces_a_stale_identity() {
+        let files = files_with_identity(2);
+        files
+            .edit_file(FILE_NAME, |bytes| *bytes = files_with_identity(1).file_contents(FILE_NAME));
+        assert_eq!(NodeIdentity::load(&files).unwrap(), Some(sample_identity(2)));
     }
 
     #[test]

@@ -65,7 +65,7 @@ pub use self::reap_schedule::TombstoneSummary;
 use self::run_cache::RunCache;
 use self::trees::MerkleTreeCache;
 pub use self::trees::{MerkleRefreshResult, RefreshMode};
-use crate::engine::{Engine, EngineError, EngineStats};
+use crate::engine::{Engine, EngineError, EngineStats, VerifiedFile};
 use crate::memtable::Memtable;
 pub use crate::memtable::SupersededRow;
 use crate::record_codec::{self, CorruptRecord};
@@ -429,6 +429,11 @@ impl Store {
     /// Returns why the engine must be reopened, if it has failed or found corruption.
     pub fn engine_failure(&self) -> Option<&str> {
         self.engine.failure()
+    }
+
+    /// Calls [`Engine::verify_file`]. Blocks on disk I/O.
+    pub fn verify_engine_file(&self, below: u64) -> Result<Option<VerifiedFile>, EngineError> {
+        self.engine.verify_file(below)
     }
 
     /// Returns the engine's statistics.

@@ -17,7 +17,7 @@ use coterie_core::types::{KeyspaceId, KeyspacePartition, Lsn};
 
 use super::guard::is_corruption;
 use crate::disk::sync_dir;
-use crate::files::copy_names;
+use crate::files::{copy_names, load_either_copy};
 
 const CHECKPOINT_MARKER_FILE: &str = "checkpoint-mark";
 const CORRUPTION_MARKER_FILE: &str = "damage-found";
@@ -40,16 +40,15 @@ pub(crate) struct Checkpoint {
 codec_structs! { Checkpoint { lsn, number, digests, prefixes } }
 
 impl Checkpoint {
-    /// Reads the first intact copy of the marker in `dir`, if there is one.
+    /// Reads the newest intact copy of the marker in `dir`, if there is one.
     pub(crate) fn load(dir: &Path) -> io::Result<Option<Checkpoint>> {
-        for name in copy_names(CHECKPOINT_MARKER_FILE) {
-            match fs::read(dir.join(name)).map(|bytes| Checkpoint::decode(&bytes)) {
-                Ok(Some(checkpoint)) => return Ok(Some(checkpoint)),
-                Err(error) if !is_corruption(&error) => return Err(error),
-                _ => {}
-            }
-        }
-        Ok(None)
+        let load = |name: &str| match fs::read(dir.join(name)) {
+            Err(error) if is_corruption(&error) => Ok(None),
+            read => read.map(|bytes| Checkpoint::decode(&bytes)),
+        };
+        load_either_copy(CHECKPOINT_MARKER_FILE, load, |second, first| {
+            (second.lsn, second.number) > (first.lsn, first.number)
+        })
     }
 
     /// Writes and syncs both copies of the marker. The data that it describes must be durable.

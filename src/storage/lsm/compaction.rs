@@ -11,17 +11,19 @@
 //! A compaction writes its output before it deletes its input, and starts only if there is enough
 //! free space for the output.
 
+use std::collections::BTreeSet;
 use std::ops::{Bound, Range};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use lsm_tree::compaction::{CompactionStrategy, Leveled, MoveDown, PullDown};
+use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, MoveDown, PullDown};
 use lsm_tree::{AbstractTree, Guard as _, Table};
 use parking_lot::{Condvar, Mutex};
 
 use super::layout::{self, KeyspacePrefix};
+use super::table;
 use super::tree::{LsmTree, ROW_OVERHEAD_BYTES};
 use crate::StorageOptions;
 use crate::disk::free_bytes;
@@ -200,7 +202,7 @@ impl Compactor {
                 return Ok(false);
             }
         };
-        lsm.compact(strategy, LATEST_SEQNO).with_operation_context(OPERATION)?;
+        self.verify_and_compact(strategy)?;
         // Detect whether anything was compacted by checking whether any level has lost a table. A
         // concurrent flush cannot cause that, because it only adds tables.
         let after = lsm.current_version();
@@ -220,6 +222,40 @@ impl Compactor {
             self.compactions.fetch_add(1, Ordering::Relaxed);
         }
         Ok(did_compact)
+    }
+
+    /// Runs a compaction after verifying the tables that it will merge. Its output has new checksums,
+    /// so a stale or misplaced block could never be detected afterward.
+    fn verify_and_compact(&self, strategy: Arc<dyn CompactionStrategy>) -> Result<(), EngineError> {
+        let lsm = &self.tree.lsm;
+        let mut verified = BTreeSet::new();
+        // A flush can change the strategy's choice. Write stalls limit how often that happens.
+        loop {
+            let version = lsm.current_version();
+            match strategy.choose(&version, lsm.tree_config(), &Default::default()) {
+                Choice::DoNothing => return Ok(()),
+                Choice::Move(_) | Choice::Drop(_) => {}
+                Choice::Merge(input) => {
+                    for table in version.iter_tables() {
+                        if input.table_ids.contains(&table.id()) && verified.insert(table.id()) {
+                            self.verify_input(table)?;
+                        }
+                    }
+                }
+            }
+            if lsm.current_version().id() == version.id() {
+                break;
+            }
+        }
+        lsm.compact(strategy, LATEST_SEQNO).with_operation_context(OPERATION)
+    }
+
+    fn verify_input(&self, input: &Table) -> Result<(), EngineError> {
+        if self.tree.shared.is_closing.load(Ordering::Relaxed) {
+            let detail = "the storage engine is closing".to_owned();
+            return Err(EngineError::Failed { during: OPERATION, detail });
+        }
+        table::verify(input)
     }
 
     fn has_many_delete_markers(&self) -> bool {
@@ -276,9 +312,11 @@ impl Compactor {
                 // There is no space for a copy of all tables, so compact everything in a single
                 // pass instead of level by level. A single pass needs the least disk space, but
                 // blocks all other compactions while it runs.
-                false => lsm
-                    .major_compact(self.table_bytes, LATEST_SEQNO)
-                    .with_operation_context(OPERATION)?,
+                false => {
+                    lsm.current_version().iter_tables().try_for_each(|it| self.verify_input(it))?;
+                    lsm.major_compact(self.table_bytes, LATEST_SEQNO)
+                        .with_operation_context(OPERATION)?;
+                }
             }
             self.tree.on_compacted(shadowed);
             self.compactions.fetch_add(1, Ordering::Relaxed);
@@ -348,7 +386,7 @@ impl Compactor {
             (false, true) if level > 0 && next < LAST_LEVEL => Arc::new(MoveDown(level, next)),
             _ => Arc::new(PullDown(level, next)),
         };
-        lsm.compact(strategy, LATEST_SEQNO).with_operation_context(OPERATION)?;
+        self.verify_and_compact(strategy)?;
         self.tree.on_compacted(0);
         Ok(())
     }

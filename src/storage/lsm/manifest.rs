@@ -1,7 +1,6 @@
 //! The manifest, which lists the table files of the tree.
 
-use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::Buf;
@@ -14,17 +13,19 @@ pub(super) const CURRENT_FILE: &str = "current";
 
 pub(super) const TABLES_DIR: &str = "tables";
 
-/// The size of a table's entry after its ID: a checksum with its type, and a sequence number.
-const TABLE_DETAIL_BYTES: usize = 25;
+/// A table's entry in the manifest.
+pub(super) struct ListedTable {
+    pub(super) id: u64,
+    pub(super) path: PathBuf,
+    /// The checksum of the whole file.
+    pub(super) checksum: u128,
+}
 
-/// An upper bound on the sections of a table file, which has about ten.
-const MAX_SECTIONS: u32 = 1024;
-
-/// Verifies the checksum of the manifest, and returns the IDs of the tables.
+/// Verifies the checksum of the manifest, and returns its tables.
 ///
 /// The `lsm-tree` crate stores the checksum but does not check it. Given a corrupt or missing
 /// manifest, it would delete every table that is not listed.
-pub(super) fn read_table_ids(dir: &Path) -> Result<Vec<u64>, EngineError> {
+pub(super) fn read_tables(dir: &Path) -> Result<Vec<ListedTable>, EngineError> {
     let read_error = |error| classify_read_error("reading the manifest", &error);
     let corrupt = || EngineError::Corrupt { detail: "lsm: the manifest is corrupt".to_owned() };
     let has_tables = fs::read_dir(dir.join(TABLES_DIR)).is_ok_and(|mut all| all.next().is_some());
@@ -38,44 +39,24 @@ pub(super) fn read_table_ids(dir: &Path) -> Result<Vec<u64>, EngineError> {
     if fields.try_get_u128_le() != Ok(xxhash_rust::xxh3::xxh3_128(&manifest)) {
         return Err(corrupt());
     }
-    decode_table_ids(&manifest).ok_or_else(corrupt)
+    decode_tables(dir, &manifest).ok_or_else(corrupt)
 }
 
-/// Rejects a table whose section count is implausible.
-///
-/// The `sfa` crate allocates memory for that many sections before it verifies their checksum, and a
-/// failed allocation aborts the process. It reports all other faults of the file itself.
-pub(super) fn check_section_count(dir: &Path, table: u64) -> Result<(), EngineError> {
-    match read_section_count(&dir.join(TABLES_DIR).join(table.to_string())) {
-        Ok(count) if count > MAX_SECTIONS => Err(EngineError::Corrupt {
-            detail: format!("lsm: table {table} has an invalid section count of {count}"),
-        }),
-        _ => Ok(()),
-    }
-}
-
-/// A table ends with the position and the length of its section list, as 64-bit numbers. The list
-/// starts with four magic bytes and the count.
-fn read_section_count(table: &Path) -> io::Result<u32> {
-    let file = fs::File::open(table)?;
-    let mut position = [0; 8];
-    file.read_exact_at(&mut position, file.metadata()?.len().saturating_sub(16))?;
-    let mut count = [0; 4];
-    file.read_exact_at(&mut count, u64::from_le_bytes(position).saturating_add(4))?;
-    Ok(u32::from_le_bytes(count))
-}
-
-fn decode_table_ids(manifest: &[u8]) -> Option<Vec<u64>> {
+fn decode_tables(dir: &Path, manifest: &[u8]) -> Option<Vec<ListedTable>> {
     let archive = sfa::Reader::from_reader(&mut io::Cursor::new(manifest)).ok()?;
     let mut section = manifest.get(archive.toc().section(b"tables")?.pos() as usize..)?;
-    let mut ids = Vec::new();
+    let mut tables = Vec::new();
     for _level in 0..section.try_get_u8().ok()? {
         for _run in 0..section.try_get_u8().ok()? {
             for _table in 0..section.try_get_u32_le().ok()? {
-                ids.push(section.try_get_u64_le().ok()?);
-                section = section.get(TABLE_DETAIL_BYTES..)?;
+                let id = section.try_get_u64_le().ok()?;
+                let _checksum_type = section.try_get_u8().ok()?;
+                let checksum = section.try_get_u128_le().ok()?;
+                let _seqno = section.try_get_u64_le().ok()?;
+                let path = dir.join(TABLES_DIR).join(id.to_string());
+                tables.push(ListedTable { id, path, checksum });
             }
         }
     }
-    Some(ids)
+    Some(tables)
 }

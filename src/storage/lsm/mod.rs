@@ -8,13 +8,15 @@
 //! All keyspaces share one tree, as described in the `layout` module. The `tree` module opens and
 //! flushes the tree, and `view` serves the point reads that miss the row cache. `compaction` limits
 //! the number and size of the files, guided by the estimate in `garbage`. `writeback` keeps table
-//! writes from delaying WAL commits. `salvage` reads a corrupt tree. See decision record 0033.
+//! writes from delaying WAL commits. `table` verifies files, and `salvage` reads a corrupt tree.
+//! See decision record 0033.
 
 mod compaction;
 mod garbage;
 mod layout;
 mod manifest;
 mod salvage;
+mod table;
 mod tree;
 mod view;
 mod writeback;
@@ -37,7 +39,8 @@ pub(crate) use self::salvage::salvage;
 use self::tree::LsmTree;
 use crate::engine::guard::ErrorContext;
 use crate::engine::{
-    Engine, EngineError, EngineStats, FlushPlan, MAX_PAGE_BYTES, RowChange, partition_at,
+    Engine, EngineError, EngineStats, FlushPlan, MAX_PAGE_BYTES, RowChange, VerifiedFile,
+    partition_at,
 };
 use crate::lsm::view::LATEST_SEQNO;
 use crate::{EngineKind, StorageOptions};
@@ -301,6 +304,14 @@ impl Engine for LsmEngine {
             let checkpoint = self.tree.describe_checkpoint(self.applied_lsn());
             self.flush().map(|()| checkpoint)
         })
+    }
+
+    fn verify_file(&self, below: u64) -> Result<Option<VerifiedFile>, EngineError> {
+        let version = self.tree.lsm.current_version();
+        let older = version.iter_tables().filter(|table| table.id() < below);
+        let Some(newest) = older.max_by_key(|table| table.id()) else { return Ok(None) };
+        self.tree.guard.run_read_operation("verifying a table", || table::verify(newest))?;
+        Ok(Some(VerifiedFile { number: newest.id(), bytes: newest.metadata.file_size }))
     }
 
     fn failure(&self) -> Option<&str> {

@@ -1,39 +1,28 @@
 //! Reads the intact rows of a corrupt LSM tree directly from its table files.
 //!
-//! A table starts with its data blocks, in key order, and each block has a checksum. Indexes and
-//! filters are not needed. An unreadable block can only have held keys between those of its
-//! neighbors. For such keys, other tables may supply older versions, so their partitions count as
-//! lost.
+//! If a table does not match its checksum, any of its blocks may be stale or misplaced. Its readable
+//! rows are kept, but all partitions in its key range count as lost. If that range is in doubt too,
+//! so do all other partitions.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use coterie_core::types::{Key, KeyspaceId};
-use lsm_tree::coding::Decode;
 use lsm_tree::merge::Merger;
-use lsm_tree::table::block::decoder::ParsedItem;
-use lsm_tree::table::block::{BlockType, Header};
-use lsm_tree::table::{Block, DataBlock};
-use lsm_tree::{CompressionType, InternalValue, SeqNo, Slice};
+use lsm_tree::{InternalValue, SeqNo, Slice};
 
 use super::layout::{self, CHUNK_BYTES, KeyspacePrefix, PREFIX_BYTES};
-use super::manifest::{self, TABLES_DIR};
+use super::manifest::{self, ListedTable, TABLES_DIR};
+use super::table::{self, BlockSelection, KeyBounds, TableReader};
 use crate::engine::guard::ErrorContext;
 use crate::engine::markers::Checkpoint;
 use crate::engine::{EngineError, RowChange, RowSink, partition_at};
-use crate::files::FileHandle;
 use crate::partition_set::PartitionSet;
 
 const OPERATION: &str = "reading a table";
-
-/// How much of a table is read at a time in the search for the next block header.
-const SEARCH_BYTES: usize = 4096;
-
-/// A key that sorts after all keys of the tree.
-const MAX_KEY: [u8; PREFIX_BYTES] = [u8::MAX; PREFIX_BYTES];
 
 /// Passes the newest intact version of every row in the engine directory `dir` to `sink`. Returns
 /// the partitions in which rows may be missing or outdated.
@@ -54,7 +43,7 @@ pub(crate) fn salvage(
         survey.lost = PartitionSet::all();
     }
     let mut last_key = None;
-    for entry in Merger::new(tables.iter().map(|table| TableReader::new(table, 0)).collect()) {
+    for entry in Merger::new(tables.iter().map(|table| table.read_from(0)).collect()) {
         let entry = entry.with_operation_context(OPERATION)?;
         // The newest version of a key comes first.
         let key = &entry.key.user_key;
@@ -67,36 +56,59 @@ pub(crate) fn salvage(
     Ok(survey.lost)
 }
 
+/// A table file, and how far it can be trusted.
+struct TableFile {
+    path: PathBuf,
+    selection: BlockSelection,
+    /// The key range in the metadata of a table that does not match its checksum.
+    bounds: Option<KeyBounds>,
+}
+
+impl TableFile {
+    fn inspect(listed: ListedTable) -> Result<TableFile, EngineError> {
+        let ListedTable { id, path, checksum } = listed;
+        match table::verify_checksum(&path, checksum) {
+            Ok(()) => Ok(TableFile { path, selection: BlockSelection::All, bounds: None }),
+            Err(EngineError::Corrupt { .. }) => {
+                let bounds = table::read_key_bounds(&path, id).ok();
+                let index = bounds.as_ref().and_then(|bounds| table::read_index(&path, bounds));
+                let selection = index.map_or(BlockSelection::Found, BlockSelection::Indexed);
+                Ok(TableFile { path, selection, bounds })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn read_from(&self, offset: u64) -> TableReader<'_> {
+        TableReader::new(&self.path, &self.selection, offset)
+    }
+}
+
 /// Returns the table files, and whether they are known to be exactly those of the tree.
-fn list_tables(dir: &Path) -> Result<(Vec<PathBuf>, bool), EngineError> {
-    let tables_dir = dir.join(TABLES_DIR);
-    let mut tables: Vec<PathBuf> = match fs::read_dir(&tables_dir) {
+fn list_tables(dir: &Path) -> Result<(Vec<TableFile>, bool), EngineError> {
+    let paths: Vec<PathBuf> = match fs::read_dir(dir.join(TABLES_DIR)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         entries => entries
             .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect())
             .with_operation_context("listing the tables")?,
     };
-    let ids = match manifest::read_table_ids(dir) {
-        Err(EngineError::Corrupt { .. }) => return Ok((tables, false)),
-        ids => ids?,
+    let listed = match manifest::read_tables(dir) {
+        Err(EngineError::Corrupt { .. }) => {
+            let unlisted =
+                |path| TableFile { path, selection: BlockSelection::Found, bounds: None };
+            return Ok((paths.into_iter().map(unlisted).collect(), false));
+        }
+        listed => listed?,
     };
-    let listed = Vec::from_iter(ids.iter().map(|id| tables_dir.join(id.to_string())));
-    tables.retain(|table| listed.contains(table));
-    let is_complete = tables.len() == listed.len();
-    Ok((tables, is_complete))
-}
-
-/// Returns a property of a table, unless its metadata block is unreadable.
-fn read_metadata(table: &Path, name: &str) -> Option<Slice> {
-    let reader = TableReader { block_type: BlockType::Meta, ..TableReader::new(table, 0) };
-    let mut entries = reader.map_while(Result::ok);
-    Some(entries.find(|entry| &*entry.key.user_key == name.as_bytes())?.value)
+    let is_complete = listed.iter().all(|table| paths.contains(&table.path));
+    let existing = listed.into_iter().filter(|table| paths.contains(&table.path));
+    Ok((existing.map(TableFile::inspect).collect::<Result<_, _>>()?, is_complete))
 }
 
 /// The position of the newest version of a chunk.
 struct ChunkLocation<'a> {
     seqno: SeqNo,
-    table: &'a Path,
+    table: &'a TableFile,
     block_offset: u64,
 }
 
@@ -112,15 +124,11 @@ struct Survey<'a> {
 }
 
 impl<'a> Survey<'a> {
-    fn add_table(&mut self, table: &'a Path) -> lsm_tree::Result<()> {
-        let mut reader = TableReader::new(table, 0);
-        let mut previous_key = read_metadata(table, "key#min").unwrap_or_else(Slice::empty);
+    fn add_table(&mut self, table: &'a TableFile) -> lsm_tree::Result<()> {
+        let mut reader = table.read_from(0);
         while let Some(entry) = reader.next().transpose()? {
             let key = entry.key.user_key;
             let seqno = entry.key.seqno;
-            if std::mem::take(&mut reader.has_skipped_data) {
-                self.add_gap(&previous_key, &key);
-            }
             if let (layout::APPLIED_KEY, Some(lsn)) = (&key[..], entry.value.first_chunk()) {
                 self.applied = self.applied.max(u64::from_be_bytes(*lsn));
             }
@@ -130,11 +138,14 @@ impl<'a> Survey<'a> {
                 let location = ChunkLocation { seqno, table, block_offset: reader.block_offset };
                 self.chunks.insert(Slice::new(&key), location);
             }
-            previous_key = key;
         }
-        if reader.has_skipped_data {
-            let last_key = read_metadata(table, "key#max");
-            self.add_gap(&previous_key, last_key.as_deref().unwrap_or(&MAX_KEY));
+        match (&table.selection, &table.bounds) {
+            (BlockSelection::All, _) => {}
+            // Unless a data block explains the mismatch, the metadata may be what is wrong.
+            (BlockSelection::Indexed(index), Some(bounds)) if reader.blocks_read < index.len() => {
+                self.add_gap(&bounds.first, &bounds.last);
+            }
+            _ => self.lost = PartitionSet::all(),
         }
         Ok(())
     }
@@ -172,7 +183,7 @@ impl<'a> Survey<'a> {
             let Some(location) = self.chunks.get(&chunk_key).filter(is_same_version) else {
                 return Ok(None);
             };
-            let mut block = TableReader::new(location.table, location.block_offset);
+            let mut block = location.table.read_from(location.block_offset);
             let chunk = block.find(|it| !it.as_ref().is_ok_and(|it| it.key.user_key != chunk_key));
             let chunk = chunk.unwrap_or(Err(lsm_tree::Error::Unrecoverable));
             value.extend_from_slice(&chunk.with_operation_context(OPERATION)?.value);
@@ -180,88 +191,5 @@ impl<'a> Survey<'a> {
         }
         let key = Key::new(&key[PREFIX_BYTES..]);
         Ok(Some(RowChange { keyspace, partition, key, value: Some(Bytes::from(value)) }))
-    }
-}
-
-/// Iterates over the entries in the intact blocks of one type in a table.
-struct TableReader<'a> {
-    path: &'a Path,
-    block_type: BlockType,
-    /// The remaining entries of the block at `block_offset`.
-    entries: std::vec::IntoIter<InternalValue>,
-    block_offset: u64,
-    next_offset: u64,
-    /// Set when the reader passes bytes that may have held entries.
-    has_skipped_data: bool,
-}
-
-impl<'a> TableReader<'a> {
-    fn new(path: &'a Path, offset: u64) -> Self {
-        let entries = Default::default();
-        TableReader {
-            path,
-            block_type: BlockType::Data,
-            entries,
-            block_offset: offset,
-            next_offset: offset,
-            has_skipped_data: false,
-        }
-    }
-
-    /// Loads the next intact block, if there is one. No data block follows one of another type.
-    fn load_block(&mut self) -> io::Result<()> {
-        // A tree can have more tables than the process has file descriptors.
-        let file = File::open(self.path)?;
-        while let Some(header) = self.find_header(&file)?
-            && (header.block_type == BlockType::Data || self.block_type != BlockType::Data)
-        {
-            let length = Header::serialized_len() + header.data_length as usize;
-            self.block_offset = self.next_offset;
-            self.next_offset += length as u64;
-            if header.block_type != self.block_type {
-                continue;
-            }
-            let bytes = file.read_around_bad_blocks(self.block_offset, length)?;
-            if let Ok(block) = Block::from_reader(&mut &bytes[..], CompressionType::None) {
-                let block = DataBlock::new(block);
-                let entries = block.iter().map(|entry| entry.materialize(block.as_slice()));
-                self.entries = Vec::from_iter(entries).into_iter();
-                break;
-            }
-            self.has_skipped_data = true;
-        }
-        Ok(())
-    }
-
-    /// Advances to the next intact block header.
-    fn find_header(&mut self, file: &File) -> io::Result<Option<Header>> {
-        loop {
-            let bytes = file.read_around_bad_blocks(self.next_offset, SEARCH_BYTES)?;
-            for mut candidate in bytes.windows(Header::serialized_len()) {
-                if let Ok(header) = Header::decode_from(&mut candidate) {
-                    return Ok(Some(header));
-                }
-                self.has_skipped_data = true;
-                self.next_offset += 1;
-            }
-            if bytes.len() < SEARCH_BYTES {
-                // In a complete table, an index follows the data blocks.
-                self.has_skipped_data = true;
-                return Ok(None);
-            }
-        }
-    }
-}
-
-impl Iterator for TableReader<'_> {
-    type Item = lsm_tree::Result<InternalValue>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        if self.entries.len() == 0
-            && let Err(error) = self.load_block()
-        {
-            return Some(Err(error.into()));
-        }
-        self.entries.next().map(Ok)
     }
 }

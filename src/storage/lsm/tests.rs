@@ -453,3 +453,25 @@ fn newer_format_is_rejected_but_not_reported_as_corruption() {
     assert!(matches!(error, EngineError::Failed { .. }), "{error}");
     assert!(error.to_string().contains("unsupported format 2"), "{error}");
 }
+
+/// Every block of the table is valid, so only the checksum of the file reveals the fault.
+#[test]
+fn compaction_does_not_hide_a_stale_block() {
+    use lsm_tree::coding::Decode;
+    use lsm_tree::table::block::Header;
+
+    let dir = tempfile::tempdir().unwrap();
+    let (tree, compactor) = open_tree_without_compaction_thread(&dir);
+    [0, 10, 20].into_iter().for_each(|round| write_and_flush(&tree, round));
+    let mut tables = manifest::read_tables(dir.path()).unwrap();
+    tables.sort_by_key(|table| table.id);
+    let stale = fs::read(&tables[1].path).unwrap();
+    let header = Header::decode_from(&mut &stale[..]).unwrap();
+    let block = ..Header::serialized_len() + header.data_length as usize;
+    let mut bytes = fs::read(&tables[2].path).unwrap();
+    bytes[block].copy_from_slice(&stale[block]);
+    fs::write(&tables[2].path, bytes).unwrap();
+    assert_eq!(tree.view.read().get(&[0]).unwrap().as_deref(), Some(&10_u64.to_be_bytes()[..]));
+    assert!(matches!(compactor.compact_all(), Err(EngineError::Corrupt { .. })));
+    assert_eq!(tree.lsm.table_count(), 3);
+}

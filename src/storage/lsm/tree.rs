@@ -22,6 +22,7 @@ use rlimit::Resource;
 use super::garbage::GarbageEstimate;
 use super::layout::{self, CHUNK_BYTES, KeyspacePrefix, META_PREFIX};
 use super::manifest::{self, TABLES_DIR};
+use super::table;
 use super::view::{LATEST_SEQNO, ReadView};
 use super::writeback::WritebackPacer;
 use crate::disk::{sync_dir, sync_parent_dir};
@@ -85,8 +86,9 @@ impl LsmTree {
     /// corrupt.
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> Result<(Self, Lsn), EngineError> {
         let guard = EngineGuard::new(dir)?;
-        for table in manifest::read_table_ids(dir)? {
-            manifest::check_section_count(dir, table)?;
+        // The `lsm-tree` crate does not check that a file holds the table that it is named after.
+        for listed in manifest::read_tables(dir)? {
+            table::read_key_bounds(&listed.path, listed.id)?;
         }
         let durable = guard.last_checkpoint()?.lsn;
         // Split the cache memory evenly between the row cache and the block cache. The block cache

@@ -75,6 +75,9 @@ impl Fixture {
         let models = [QUORUM, STRONG].map(Model::new);
         let mut fixture = Fixture { cluster, disks, models, arguments };
         fixture.write_old_rows();
+        for disk in &fixture.disks {
+            replace_directory_with_copy(&disk.data, &earlier_copy(disk));
+        }
         fixture.delete_and_overwrite_rows();
         fixture.write_recent_rows();
         for (index, node) in fixture.cluster.nodes.iter().enumerate() {
@@ -173,6 +176,11 @@ impl Fixture {
         }
         self.cluster.nodes.iter_mut().for_each(NodeProcess::kill);
     }
+}
+
+/// Returns the copy of a data directory from before its rows were deleted and overwritten.
+pub(super) fn earlier_copy(disk: &FaultyDisk) -> PathBuf {
+    disk.data.with_extension("earlier")
 }
 
 pub(crate) fn metric(node: &NodeProcess, name: &str) -> u64 {

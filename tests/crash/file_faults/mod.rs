@@ -1,13 +1,15 @@
 //! Crosses every kind of file in a data directory with every kind of disk fault.
 //!
 //! No read may return a wrong result, and a write may be lost only if the fault has hit all of its
-//! copies and the cluster has reported that. `COTERIE_FAULT_CASE` selects one case by its number.
+//! copies and the cluster has reported that. `COTERIE_FAULT_CASE` selects one case by its number,
+//! or all cases of a fault by its name.
 
 mod deleted_keys;
 pub(crate) mod fixture;
 pub(crate) mod model;
 mod operator;
 mod table;
+mod wrong_contents;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -115,8 +117,9 @@ fn random_positions() {
 fn run_cases(plan: &TestPlan, cases: &[Case]) {
     let only = std::env::var("COTERIE_FAULT_CASE").ok();
     let mut cases = Vec::from_iter(cases.iter().enumerate());
-    cases.retain(|(n, _)| {
-        only.as_ref().is_none_or(|it| it.split(',').any(|it| it == n.to_string()))
+    cases.retain(|(n, case)| {
+        let names = [n.to_string(), format!("{:?}", case.fault)];
+        only.as_ref().is_none_or(|it| it.split(',').any(|it| names.contains(&it.to_owned())))
     });
     let run_setup = |setup: Setup| {
         let mut fixture = Fixture::new(setup);
@@ -257,6 +260,10 @@ fn inject(case: &Case, node: usize, disk: &FaultyDisk, rng: &mut SimRng) -> io::
             disk.inject_fault("eio", &format!("sync {prefix}"));
         }
         Fault::FullDisk => disk.inject_fault("size", "1"),
+        Fault::StaleBlock | Fault::MisplacedBlock | Fault::StaleFile | Fault::MisplacedFile => {
+            let (file, offset) = locate()?;
+            wrong_contents::inject(case, disk, file, offset)?;
+        }
     }
     Ok(())
 }
@@ -311,7 +318,7 @@ fn key_files() {
     node.kill();
     assert_all_files_are_known(&disk.data, &[&file_kinds(SLED_NODE)[..], &KEY_FILES].concat());
     for kind in KEY_FILES {
-        for fault in Fault::ALL {
+        for fault in Fault::BASIC {
             let intact = fs::read(disk.data.join(kind)).expect(kind);
             let case = Case { kind, fault, position: Position::Random, ..regressions()[0] };
             inject(&case, 0, &disk, &mut rng).expect("a fault");

@@ -61,10 +61,17 @@ pub(super) enum Fault {
     Removal,
     FailedSync,
     FullDisk,
+    /// A block has the contents that it had earlier, as after a lost write.
+    StaleBlock,
+    /// A block has the first block of another file, as after a misdirected write.
+    MisplacedBlock,
+    StaleFile,
+    MisplacedFile,
 }
 
 impl Fault {
-    pub(super) const ALL: [Fault; 7] = [
+    /// The faults that apply to every kind of file.
+    pub(super) const BASIC: [Fault; 7] = [
         Fault::FlippedBit,
         Fault::ZeroedBlock,
         Fault::ReadError,
@@ -74,6 +81,21 @@ impl Fault {
         Fault::FullDisk,
     ];
 
+    /// Adds the faults that leave valid checksums, unless a file's contents never change. Most files
+    /// without rows have a single block.
+    fn for_kind(kind: FileKind) -> Vec<Fault> {
+        let mut faults = Fault::BASIC.to_vec();
+        if FILES_WITH_ROWS.contains(&kind) {
+            faults.extend([Fault::StaleBlock, Fault::MisplacedBlock]);
+            faults.extend([Fault::StaleFile, Fault::MisplacedFile]);
+        } else if ["hints/*.hints", "raft-archive/*"].contains(&kind) {
+            faults.extend([Fault::MisplacedBlock, Fault::MisplacedFile]);
+        } else if !["LOCK", "wal/*.new", "engine/conf"].contains(&kind) {
+            faults.push(Fault::StaleFile);
+        }
+        faults
+    }
+
     /// Returns whether the fault passes, and leaves the durable data unchanged.
     pub(super) fn is_temporary(self) -> bool {
         matches!(self, Fault::FailedSync | Fault::FullDisk)
@@ -81,7 +103,14 @@ impl Fault {
 
     /// Returns whether the fault affects at most one block.
     pub(super) fn is_small(self) -> bool {
-        matches!(self, Fault::FlippedBit | Fault::ZeroedBlock | Fault::ReadError)
+        matches!(
+            self,
+            Fault::FlippedBit
+                | Fault::ZeroedBlock
+                | Fault::ReadError
+                | Fault::StaleBlock
+                | Fault::MisplacedBlock
+        )
     }
 }
 
@@ -124,7 +153,7 @@ impl Case {
             pairs.extend(values[index + 1..].iter().map(|second| format!("{first} {second}")));
         }
         // For the files with rows, the outcome depends on the fault and the victims together.
-        if FILES_WITH_ROWS.contains(&self.kind) {
+        if FILES_WITH_ROWS.contains(&self.kind) && Fault::BASIC.contains(&self.fault) {
             pairs.push(format!("{} {} {}", values[0], values[1], values[3]));
         }
         pairs
@@ -140,7 +169,7 @@ pub(super) fn all_cases(position: Position) -> Vec<Case> {
         {
             let setup = Setup { nodes, engine, is_encrypted };
             for kind in file_kinds(setup) {
-                for fault in Fault::ALL {
+                for fault in Fault::for_kind(kind) {
                     let case =
                         |is_running| Case { setup, kind, fault, position, victims, is_running };
                     cases.extend([false, true].map(case));
