@@ -36,6 +36,10 @@ use crate::cli::{logging, output};
 /// How long the process waits for a drained node to stop. When this timeout elapses, the process
 /// exits anyway. Exiting before the node has stopped does not lose data.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
+/// How often a node tries to restore lost files, for example while its disk is full.
+const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a hung disk can delay an exit or restart in the check for lost files.
+const FILE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The listen backlog of the client port.
 const BACKLOG: u32 = 1024;
 /// How long to wait for blocking threads when the process exits.
@@ -117,7 +121,12 @@ async fn serve(loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Result<()
     tokio::select! { biased;
         signal = signals.recv() => tracing::info!(signal, "received a stop signal; draining and stopping the node"),
         result = &mut server => return Err(server_exit_error(result)),
-        () = node.local.wait_for_failure() => return restarter.restart(&mut signals, retire(&node)).await,
+        () = node.local.wait_for_failure() => {
+            // Neither the backoff nor a stop signal may come before the first attempt.
+            save_lost_files(&node).await;
+            let stopped = restarter.restart(&mut signals, retire(&node)).await;
+            return save_before_exit(&mut signals, &node).await.and(stopped);
+        }
         never = print_message_when_ready(name, &node) => match never {},
     }
     // Drain the node before stopping it, so that Raft leadership and clients move to other nodes. A
@@ -127,13 +136,41 @@ async fn serve(loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Result<()
         _ = node.draining.drain() => {}
     }
     stop.send(()).unwrap_or(());
-    shut_down(&mut signals, &node, server).await
+    let stopped = shut_down(&mut signals, &node, server).await;
+    save_before_exit(&mut signals, &node).await.and(stopped)
+}
+
+/// Retries [`save_lost_files`] until it succeeds or another stop signal arrives.
+async fn save_before_exit(signals: &mut StopSignals, node: &Node) -> Result<()> {
+    while !save_lost_files(node).await {
+        if tokio::time::timeout(SAVE_RETRY_INTERVAL, signals.recv()).await.is_ok() {
+            return Err(Failure::from_message("the node was stopped before it had saved its data"));
+        }
+    }
+    Ok(())
+}
+
+/// If files were deleted or replaced, stops the node and writes them back. Returns `false` if the end
+/// of this process would still lose their contents.
+async fn save_lost_files(node: &Node) -> bool {
+    if tokio::time::timeout(FILE_CHECK_TIMEOUT, node.local.has_lost_files()).await != Ok(true) {
+        return true;
+    }
+    node.stop().await;
+    let saved = node.local.save_lost_files().await;
+    if let Err(error) = &saved {
+        tracing::error!(%error, "do not stop this process, which has the only copy of lost files");
+    }
+    saved.is_ok()
 }
 
 /// Disconnects a failed node from its peers, and waits until it has the disk space to start again.
 /// Meanwhile, the client port reports the failure.
 async fn retire(node: &Node) {
     let _may_hang_on_the_disk = tokio::time::timeout(SHUTDOWN_TIMEOUT, node.stop()).await;
+    while !save_lost_files(node).await {
+        tokio::time::sleep(SAVE_RETRY_INTERVAL).await;
+    }
     node.local.wait_for_disk_space().await;
 }
 

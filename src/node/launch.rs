@@ -157,6 +157,7 @@ fn lock_data_dir(
         .map_err(|error| StartError::with_message(&context, error))?;
     BackupKeys::from_key_file(config.backup_key_file.as_deref())
         .map_err(|error| StartError::with_message("cannot use the backup key", error))?;
+    let files = files.with_replaceable_files(config.key_dir().file_paths());
     Ok((files.with_cipher(cipher), identity))
 }
 

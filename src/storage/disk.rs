@@ -13,10 +13,13 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::encryption::Cipher;
 use crate::files::{FileHandle, Files};
+use crate::held_files::{HeldFile, HeldFiles, set_aside};
+use crate::hint_log::entry::HINTS_DIR;
+use crate::wal::{self, WAL_DIR};
 
 const LOCK_NAME: &str = "LOCK";
 
@@ -29,8 +32,13 @@ pub struct DiskFiles {
     /// and the WAL treats a failed sync as fatal.
     dir_handles: Mutex<BTreeMap<String, Arc<File>>>,
     cipher: Option<Arc<Cipher>>,
-    /// Holds the directory lock. The OS releases the lock even if the process is killed.
-    _lock: File,
+    /// The files that the next start needs. The mutex is held while the node itself opens, renames
+    /// or removes a file, so that this is never mistaken for a loss.
+    ///
+    /// They include the directory lock, which the OS releases even if the process is killed.
+    held: Mutex<HeldFiles>,
+    /// See [`DiskFiles::with_replaceable_files`].
+    replaceable: Vec<PathBuf>,
 }
 
 impl DiskFiles {
@@ -49,13 +57,15 @@ impl DiskFiles {
                 "failed to restrict the permissions of {}, so other users may be \
                  able to read it; restrict it with `chmod 700`", dir.display());
         }
-        let lock = lock_directory(dir)?;
+        let lock_path = dir.join(LOCK_NAME);
+        let lock = HeldFile::new(&lock_path, Arc::new(lock_directory(dir)?))?;
         sync_dir(dir)?;
         Ok(DiskFiles {
             dir: dir.to_owned(),
             dir_handles: Mutex::default(),
             cipher: None,
-            _lock: lock,
+            held: Mutex::new(HeldFiles([(lock_path, lock)].into())),
+            replaceable: Vec::new(),
         })
     }
 
@@ -64,11 +74,45 @@ impl DiskFiles {
         DiskFiles { cipher, ..self }
     }
 
+    /// Also protects files that are written by other means, such as certificates. They need not exist
+    /// yet, and count as lost only if they disappear.
+    pub fn with_replaceable_files(self, replaceable: Vec<PathBuf>) -> DiskFiles {
+        DiskFiles { replaceable, ..self }
+    }
+
+    fn open_and_hold(
+        &self,
+        name: &str,
+        options: &mut OpenOptions,
+    ) -> io::Result<Box<dyn FileHandle>> {
+        let path = self.dir.join(name);
+        let mut held = self.lock_held_files();
+        let file = Arc::new(options.read(true).write(true).open(&path)?);
+        if is_needed(name) {
+            let file = HeldFile::new(&path, Arc::clone(&file))?;
+            held.0.insert(path, file);
+        }
+        Ok(Box::new(file))
+    }
+
+    /// Releases the hint files that are not in use, because there can be thousands of them.
+    fn lock_held_files(&self) -> MutexGuard<'_, HeldFiles> {
+        let hints = self.dir.join(HINTS_DIR);
+        let mut held = self.held.lock();
+        held.0.retain(|path, file| file.is_in_use() || !path.starts_with(&hints));
+        held
+    }
+
     fn create_parent_dir(&self, name: &str) -> io::Result<()> {
         let Some((subdir, _)) = name.split_once('/') else { return Ok(()) };
         match fs::create_dir(self.dir.join(subdir)) {
-            Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
-            _ => Ok(()),
+            Ok(()) => {
+                // Any cached handle is that of a directory that has been deleted or moved.
+                self.dir_handles.lock().remove(subdir);
+                Ok(())
+            }
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+            Err(error) => Err(error),
         }
     }
 
@@ -106,21 +150,40 @@ impl Files for DiskFiles {
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn FileHandle>> {
-        Ok(Box::new(OpenOptions::new().read(true).write(true).open(self.dir.join(name))?))
+        // The path may lead to another file by now.
+        if let Some(held) = self.lock_held_files().0.get(&self.dir.join(name)) {
+            return Ok(Box::new(Arc::clone(&held.file)));
+        }
+        self.open_and_hold(name, &mut OpenOptions::new())
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn FileHandle>> {
         self.create_parent_dir(name)?;
-        Ok(Box::new(File::create_new(self.dir.join(name))?))
+        self.open_and_hold(name, OpenOptions::new().create_new(true))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        fs::remove_file(self.dir.join(name))
+        let path = self.dir.join(name);
+        if !is_needed(name) {
+            return fs::remove_file(path);
+        }
+        let mut held = self.held.lock();
+        fs::remove_file(&path)?;
+        let _removed = held.0.remove(&path);
+        // Closing the file frees its blocks, which is slow, so release the lock first.
+        drop(held);
+        Ok(())
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.create_parent_dir(to)?;
-        fs::rename(self.dir.join(from), self.dir.join(to))
+        let from = self.dir.join(from);
+        let mut held = self.held.lock();
+        fs::rename(&from, self.dir.join(to))?;
+        if let Some(file) = held.0.remove(&from).filter(|_| is_needed(to)) {
+            held.0.insert(self.dir.join(to), file);
+        }
+        Ok(())
     }
 
     fn sync_dir(&self, subdir: &str) -> io::Result<()> {
@@ -131,9 +194,47 @@ impl Files for DiskFiles {
         free_bytes(&self.dir)
     }
 
+    fn find_lost_file(&self) -> Option<PathBuf> {
+        let mut held = self.lock_held_files();
+        for path in &self.replaceable {
+            let _may_be_missing = held.open(path.clone());
+        }
+        let is_replaced = |path: &PathBuf| self.replaceable.contains(path) && path.exists();
+        held.lost_paths().find(|path| !is_replaced(path)).cloned()
+    }
+
+    fn restore_lost_files(&self) -> io::Result<()> {
+        let mut held = self.lock_held_files();
+        // The next start needs neither temporary files nor spare WAL segments.
+        held.0.retain(|path, _| path.extension().is_none_or(|extension| extension != "new"));
+        let hints_dir = self.dir.join(HINTS_DIR);
+        let mut hints = HeldFiles(held.0.clone());
+        hints.0.retain(|path, _| path.starts_with(&hints_dir));
+        held.0.retain(|path, _| !path.starts_with(&hints_dir));
+        // The lock file sorts first, so nothing changes if another process has taken the directory.
+        held.restore(None)?;
+        if let Err(error) = hints.restore(None) {
+            tracing::warn!(%error, "some hints are lost; anti-entropy will repair the replicas");
+        }
+        // Segments from an older copy of the directory would make the WAL look corrupt.
+        let wal_dir = self.dir.join(WAL_DIR);
+        for segment in wal::list_segments(self).map_err(io::Error::other)? {
+            let path = self.dir.join(wal::active_or_sealed_segment_path(segment));
+            if !held.0.contains_key(&path) {
+                set_aside(&path, &wal_dir)?;
+            }
+        }
+        sync_dir(&wal_dir)
+    }
+
     fn cipher(&self) -> Option<&Arc<Cipher>> {
         self.cipher.as_ref()
     }
+}
+
+/// Returns whether the loss of a file can lose data. Archived and quarantined files may be deleted.
+fn is_needed(name: &str) -> bool {
+    name.split_once('/').is_none_or(|(dir, _)| [WAL_DIR, HINTS_DIR].contains(&dir))
 }
 
 /// Returns the bytes available to unprivileged users on the file system that contains `dir`.
@@ -173,9 +274,32 @@ impl FileHandle for File {
     }
 }
 
+impl FileHandle for Arc<File> {
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        FileHandle::read_at(&**self, offset, buffer)
+    }
+
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.write_all_at(bytes, offset)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        File::sync_data(self)
+    }
+
+    fn size_bytes(&self) -> io::Result<u64> {
+        File::size_bytes(self)
+    }
+
+    fn set_len(&self, bytes: u64) -> io::Result<()> {
+        File::set_len(self, bytes)
+    }
+}
+
 fn lock_directory(dir: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
-    let file = options.write(true).create(true).truncate(false).open(dir.join(LOCK_NAME))?;
+    let file =
+        options.read(true).write(true).create(true).truncate(false).open(dir.join(LOCK_NAME))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(io::Error::new(

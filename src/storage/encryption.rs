@@ -11,6 +11,8 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -203,6 +205,18 @@ impl Engine for EncryptedEngine {
 
     fn verify_file(&self, below: u64) -> Result<Option<VerifiedFile>, EngineError> {
         self.engine.verify_file(below)
+    }
+
+    fn check_truncation(&self) -> Result<(), EngineError> {
+        self.engine.check_truncation()
+    }
+
+    fn find_lost_file(&self) -> Option<PathBuf> {
+        self.engine.find_lost_file()
+    }
+
+    fn restore_lost_files(&self) -> io::Result<()> {
+        self.engine.restore_lost_files()
     }
 
     fn failure(&self) -> Option<&str> {

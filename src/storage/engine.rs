@@ -10,6 +10,8 @@ pub(crate) mod guard;
 pub(crate) mod markers;
 
 use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
 
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
@@ -213,6 +215,22 @@ pub trait Engine: Send + Sync {
     /// if there is no such file, or if the engine has no checksums of whole files.
     fn verify_file(&self, _below: u64) -> Result<Option<VerifiedFile>, EngineError> {
         Ok(None)
+    }
+
+    /// Returns [`EngineError::Corrupt`] if another process has truncated a file. Reads no rows.
+    fn check_truncation(&self) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    /// Returns the path of a needed file that another process has deleted, moved or replaced.
+    fn find_lost_file(&self) -> Option<PathBuf> {
+        None
+    }
+
+    /// Durably copies the lost files that are still open back to their paths. The engine rejects
+    /// all writes afterward.
+    fn restore_lost_files(&self) -> io::Result<()> {
+        Ok(())
     }
 
     /// Returns statistics for metrics.

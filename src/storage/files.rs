@@ -5,6 +5,7 @@
 //! (`wal/0000000000000001.log`), which is created on demand. Errors are operating system errors.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::encryption::Cipher;
@@ -94,6 +95,17 @@ pub trait Files: Send + Sync {
 
     /// Returns the free space available to unprivileged users.
     fn free_bytes(&self) -> io::Result<u64>;
+
+    /// Returns the path of a needed file that another process has deleted, moved or replaced.
+    fn find_lost_file(&self) -> Option<PathBuf> {
+        None
+    }
+
+    /// Durably copies the lost files that are still open back to their paths. No handle may be
+    /// written afterward.
+    fn restore_lost_files(&self) -> io::Result<()> {
+        Ok(())
+    }
 
     /// Returns the cipher for user data written here, or `None` if it is stored in plaintext.
     fn cipher(&self) -> Option<&Arc<Cipher>> {

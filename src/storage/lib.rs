@@ -36,6 +36,7 @@ pub mod engine;
 pub mod engine_dir;
 pub mod files;
 pub mod group_log;
+mod held_files;
 pub mod hint_log;
 pub mod identity;
 pub mod key_file;

@@ -47,6 +47,8 @@ mod trees;
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -434,6 +436,21 @@ impl Store {
     /// Calls [`Engine::verify_file`]. Blocks on disk I/O.
     pub fn verify_engine_file(&self, below: u64) -> Result<Option<VerifiedFile>, EngineError> {
         self.engine.verify_file(below)
+    }
+
+    /// Calls [`Engine::check_truncation`]. Blocks on disk I/O.
+    pub fn check_truncation(&self) -> Result<(), EngineError> {
+        self.engine.check_truncation()
+    }
+
+    /// Calls [`Engine::find_lost_file`]. Blocks on disk I/O.
+    pub fn find_lost_file(&self) -> Option<PathBuf> {
+        self.engine.find_lost_file()
+    }
+
+    /// Calls [`Engine::restore_lost_files`]. Blocks on disk I/O.
+    pub fn restore_lost_files(&self) -> io::Result<()> {
+        self.engine.restore_lost_files()
     }
 
     /// Returns the engine's statistics.

@@ -177,7 +177,11 @@ pub(crate) const STEPS: &[Step] = &[
         "extended",
         "file-faults-all",
         "Cross all kinds of files with all disk faults",
-        || run_file_fault_tests("file_faults:: --skip file_faults::sample --test-threads 1"),
+        || {
+            run_file_fault_tests(
+                "file_faults:: lost_files:: --skip file_faults::sample --test-threads 1",
+            )
+        },
     )
     .timeout_minutes(45),
     Step::new("extended", "memory", "Check that both engines stay below --memory", || {

@@ -24,6 +24,7 @@ mod file_faults;
 mod full_disk;
 mod kill;
 mod leaders;
+mod lost_files;
 mod plan;
 mod power_loss;
 mod silent_loss;

@@ -99,6 +99,11 @@ impl KeyDir {
         self.path.join(CA_KEY_FILE)
     }
 
+    /// Returns the paths of all files that the directory can have.
+    pub fn file_paths(&self) -> Vec<PathBuf> {
+        [NODE_FILE, CA_FILE, CA_KEY_FILE, SEEDS_FILE].map(|name| self.path.join(name)).into()
+    }
+
     /// Returns TLS options that use these files, or `None` if there is no node certificate.
     pub fn tls_options(&self) -> Option<TlsOptions> {
         let node = self.node_certificate_path();

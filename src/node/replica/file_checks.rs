@@ -1,14 +1,96 @@
 //! Background checks of the files in a real data directory. See `docs/internals/disk-faults.md`.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::load::admission::TrafficClass;
+use coterie_storage::group_log::CommitError;
+use coterie_storage::wal::{Wal, WalError};
 
 use crate::context::env::run_blocking;
 use crate::replica::LocalNode;
+use crate::replica::flusher::{CHECK_INTERVAL, FlushError};
 
 impl LocalNode {
+    /// Checks the node's files periodically until the node [has failed](Self::has_failed).
+    pub async fn wait_for_failure(self: &Arc<Self>) {
+        let pause = || self.env.sleep_until(self.env.now() + CHECK_INTERVAL);
+        let lost = async {
+            while !self.has_lost_files().await {
+                pause().await;
+            }
+        };
+        // This loop is separate, because the other one can hang on the disk.
+        let failed = async {
+            while !self.has_failed() {
+                pause().await;
+            }
+        };
+        tokio::select! { biased;
+            () = lost => {}
+            () = failed => {}
+        }
+    }
+
+    /// Returns whether a file was deleted, moved, replaced or overwritten. If so, the node fails.
+    pub async fn has_lost_files(self: &Arc<Self>) -> bool {
+        // A node that was removed from its cluster, for example, may be wiped while it runs.
+        if self.health.disabled_reason().is_some() {
+            return false;
+        }
+        let node = Arc::clone(self);
+        let find = move || node.files.find_lost_file().or_else(|| node.store.find_lost_file());
+        let cause = if let Some(path) = run_blocking(&*self.env, find).await {
+            format!("{} was deleted, moved or replaced", path.display())
+        } else if let Some(segment) = self.find_overwritten_segment().await {
+            format!("{segment} was truncated or overwritten")
+        } else {
+            // Truncated rows cannot be saved. The engine records its failure, and will be salvaged.
+            let store = Arc::clone(&self.store);
+            let _recorded = run_blocking(&*self.env, move || store.check_truncation()).await;
+            return false;
+        };
+        self.health.mark_failed(cause);
+        true
+    }
+
+    async fn find_overwritten_segment(&self) -> Option<String> {
+        let wal = Arc::clone(&self.committer.wal);
+        run_blocking(&*self.env, move || Wal::find_overwritten_segment(&wal)).await
+    }
+
+    /// Writes the contents of the lost files back to the data directory. The node must have stopped.
+    ///
+    /// # Errors
+    /// After an error, this process still has the only copy, and the call can be retried.
+    pub async fn save_lost_files(self: &Arc<Self>) -> io::Result<()> {
+        let replaced = match self.find_overwritten_segment().await {
+            Some(_) => self.replace_wal_segments().await,
+            None => Ok(()),
+        };
+        if let Err(FlushError::Log(CommitError::Wal(
+            error @ (WalError::DiskFull | WalError::TooManyOpenFiles),
+        ))) = replaced
+        {
+            return Err(io::Error::other(error));
+        }
+        let node = Arc::clone(self);
+        let restore = move || {
+            node.committer.wal.lock().reject_writes();
+            node.files.restore_lost_files()?;
+            node.store.restore_lost_files().map(|()| node.store.find_lost_file())
+        };
+        if let Some(path) = run_blocking(&*self.env, restore).await? {
+            tracing::error!("cannot restore {}; the engine will be salvaged", path.display());
+        } else if let Err(error) = replaced {
+            tracing::error!(%error, "cannot replace the overwritten WAL; recent writes may be lost");
+        } else {
+            tracing::warn!("saved the node's data from its open files and memory");
+        }
+        Ok(())
+    }
+
     /// Verifies the checksums of the engine's files now, and then once per `interval`. Zero disables
     /// that. A scrub of the rows cannot detect a valid block in the wrong place.
     pub(crate) async fn scrub_engine_files(self: Arc<Self>, interval: Duration) {

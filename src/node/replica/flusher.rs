@@ -7,7 +7,7 @@ use std::time::Duration;
 use coterie_core::load::disk_space::DiskSpace;
 use coterie_core::load::pacing::ThrottleFactor;
 use coterie_core::load::write_control::WritePressure;
-use coterie_core::types::Moment;
+use coterie_core::types::{Moment, PartitionId, Row};
 use coterie_storage::group_log::{self, CommitError};
 use coterie_storage::identity::IdentityError;
 use coterie_storage::store::{FlushProgress, Store, StoreError};
@@ -55,7 +55,7 @@ const CHECKPOINT_DELAY: Duration = Duration::from_secs(5);
 const FLUSH_FAILED: &str = "cannot flush the memtable";
 
 #[derive(Debug, thiserror::Error)]
-enum FlushError {
+pub(super) enum FlushError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]
@@ -108,13 +108,6 @@ impl LocalNode {
             self.health.mark_failed(cause.to_owned());
         }
         self.health.failure_cause().is_some()
-    }
-
-    /// Waits until the node [has failed](Self::has_failed).
-    pub async fn wait_for_failure(&self) {
-        while !self.has_failed() {
-            self.env.sleep_until(self.env.now() + CHECK_INTERVAL).await;
-        }
     }
 
     /// Waits until the disk has enough free space for the node to start.
@@ -174,6 +167,27 @@ impl LocalNode {
         if let Err(error) = run_blocking(&*self.env, move || wal.lock().close()).await {
             tracing::warn!(%error, "cannot close the WAL; it will be recovered at the next start");
         }
+    }
+
+    /// Flushes all rows and logs the Raft state again, so that no current WAL segment is needed any
+    /// longer. The committer must have stopped.
+    pub(super) async fn replace_wal_segments(&self) -> Result<(), FlushError> {
+        if !self.refresh_disk_space_state() {
+            return Err(CommitError::Wal(WalError::DiskFull).into());
+        }
+        let committer = Arc::clone(&self.committer);
+        let flushed = run_blocking(&*self.env, move || -> Result<(), FlushError> {
+            let mut wal = committer.wal.lock();
+            // The first flush may only finish a frozen memtable. The second one also covers the
+            // records without rows at the end of the WAL.
+            committer.store.flush_and_checkpoint()?;
+            let no_rows = std::iter::empty::<(PartitionId, Row)>();
+            committer.store.publish_rows(wal.last_lsn(), no_rows, committer.env.now());
+            committer.store.flush_and_checkpoint()?;
+            Ok(wal.continue_in_new_file().map_err(CommitError::Wal)?)
+        });
+        flushed.await?;
+        self.checkpoint_engine_and_trim_wal().await
     }
 
     /// Returns whether a flush should start. Unless the node has failed, a flush is needed in any

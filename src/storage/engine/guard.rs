@@ -4,6 +4,7 @@
 //!   triggered it.
 //! * After an operation fails, all later writes are rejected.
 //! * Corruption is recorded in a marker file, so that the next start salvages the engine.
+//! * A checkpoint fails if a file was deleted or replaced, so that the WAL is not truncated.
 //! * Modifications are counted, to track whether a checkpoint has made all of them durable.
 //! * Point reads are timed to estimate whether reads are blocking on disk I/O.
 
@@ -19,7 +20,8 @@ use parking_lot::Mutex;
 
 use super::EngineError;
 use super::markers::{self, Checkpoint};
-use crate::files::is_bad_block;
+use crate::files::{copy_names, is_bad_block};
+use crate::held_files::HeldFiles;
 
 /// A point read that takes longer than this has most likely blocked on disk I/O.
 const SLOW_READ_THRESHOLD: Duration = Duration::from_micros(150);
@@ -39,6 +41,8 @@ const MAX_SLOW_SCORE: u64 = 128;
 #[derive(Debug, Default)]
 pub(crate) struct EngineGuard {
     dir: PathBuf,
+    /// The files that keep their names for as long as the engine is open.
+    held: Mutex<HeldFiles>,
     /// Held during a checkpoint, so that markers are stored in order.
     checkpoint_lock: Mutex<()>,
     /// The error message of the first failure, if any. Once it is set, all further writes are
@@ -71,6 +75,32 @@ impl EngineGuard {
     pub(crate) fn last_checkpoint(&self) -> Result<Checkpoint, EngineError> {
         let loaded = Checkpoint::load(&self.dir);
         Ok(loaded.with_operation_context("reading the checkpoint marker")?.unwrap_or_default())
+    }
+
+    /// Holds the checkpoint marker and the named files open, so that they can be restored.
+    pub(crate) fn hold_files(&self, names: &[&str]) -> Result<(), EngineError> {
+        let markers = copy_names(markers::CHECKPOINT_MARKER_FILE);
+        for name in markers.iter().map(String::as_str).chain(names.iter().copied()) {
+            self.held
+                .lock()
+                .open(self.dir.join(name))
+                .with_operation_context("opening its files")?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn find_lost_file(&self) -> Option<PathBuf> {
+        self.held.lock().lost_paths().next().cloned()
+    }
+
+    /// Waits for a checkpoint in progress, and rejects all later writes.
+    pub(crate) fn reject_writes(&self) {
+        let _exclusive = self.checkpoint_lock.lock();
+        self.failure.get_or_init(|| "the node is restoring lost files".to_owned());
+    }
+
+    pub(crate) fn restore_lost_files(&self) -> io::Result<()> {
+        self.held.lock().restore(None)
     }
 
     /// Runs a read-only operation, converting a panic into an error. Records any failure.
@@ -166,6 +196,7 @@ impl EngineGuard {
             // first, a crash between the two steps would be mistaken for data loss at the next
             // startup.
             checkpoint.store(&self.dir).with_operation_context("writing the checkpoint marker")?;
+            fail_if_lost(self.find_lost_file())?;
             self.checkpoints.fetch_add(1, Ordering::Relaxed);
             Ok(())
         })
@@ -185,6 +216,13 @@ impl EngineGuard {
     pub(crate) fn checkpoint_count(&self) -> u64 {
         self.checkpoints.load(Ordering::Relaxed)
     }
+}
+
+/// Converts the path of a lost file into an error.
+pub(crate) fn fail_if_lost(lost: Option<PathBuf>) -> Result<(), EngineError> {
+    let Some(path) = lost else { return Ok(()) };
+    let detail = format!("{} was deleted, moved or replaced", path.display());
+    Err(EngineError::Failed { during: "checking its files", detail })
 }
 
 /// Runs `operation` and converts a panic into [`EngineError::Corrupt`], because the storage engine

@@ -19,7 +19,7 @@ use super::guard::is_corruption;
 use crate::disk::sync_dir;
 use crate::files::{copy_names, load_either_copy};
 
-const CHECKPOINT_MARKER_FILE: &str = "checkpoint-mark";
+pub(super) const CHECKPOINT_MARKER_FILE: &str = "checkpoint-mark";
 const CORRUPTION_MARKER_FILE: &str = "damage-found";
 
 const FORMAT: Format = Format { name: "the checkpoint marker", version: 1 };

@@ -321,9 +321,15 @@ impl TargetHintQueue {
         let id = segment.id;
         let cipher = self.shared.files.cipher();
         let io = || HintLogError::map_io_error("read", id.file_name());
-        let file = self.shared.files.open(&id.path()).map_err(io())?;
         let offset = SEGMENT_HEADER_BYTES as u64;
         let segment_start = ReadCursor { number: id.number, sequence: segment.first - 1, offset };
+        let file = match self.shared.files.open(&id.path()) {
+            // A deleted segment must not block the delivery of later hints.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                return self.discard_corrupt_tail(disk, segment, segment_start);
+            }
+            opened => opened.map_err(io())?,
+        };
         // Resume where the previous read ended if that position is in this segment and not past the
         // first hint to return. Otherwise, read from the start of the segment.
         let usable =

@@ -218,7 +218,7 @@ impl Compactor {
             let flushed = flushed.filter(|table| Some(table.id()) > newest);
             let total_bytes = total_file_size(before.iter_tables()) + total_file_size(flushed);
             self.tree
-                .on_compacted(total_bytes.saturating_sub(total_file_size(after.iter_tables())));
+                .on_compacted(total_bytes.saturating_sub(total_file_size(after.iter_tables())))?;
             self.compactions.fetch_add(1, Ordering::Relaxed);
         }
         Ok(did_compact)
@@ -285,7 +285,7 @@ impl Compactor {
                 lsm.get_version_history_lock()
                     .maintenance(&self.tree.dir, LATEST_SEQNO)
                     .with_operation_context(OPERATION)?;
-                self.tree.on_compacted(0);
+                self.tree.on_compacted(0)?;
             }
             // Tables that contain both dropped and live rows can be cleaned only by a compaction.
             // Count their whole size as garbage.
@@ -318,7 +318,7 @@ impl Compactor {
                         .with_operation_context(OPERATION)?;
                 }
             }
-            self.tree.on_compacted(shadowed);
+            self.tree.on_compacted(shadowed)?;
             self.compactions.fetch_add(1, Ordering::Relaxed);
             // Flush to persist the reduced garbage estimate. Otherwise, the next startup would load
             // the old estimate and repeat the full compaction.
@@ -387,8 +387,7 @@ impl Compactor {
             _ => Arc::new(PullDown(level, next)),
         };
         self.verify_and_compact(strategy)?;
-        self.tree.on_compacted(0);
-        Ok(())
+        self.tree.on_compacted(0)
     }
 
     /// Returns the ranges of key prefixes that belong to no existing keyspace but still have rows.

@@ -14,6 +14,7 @@
 mod compaction;
 mod garbage;
 mod layout;
+mod live_files;
 mod manifest;
 mod salvage;
 mod table;
@@ -22,7 +23,8 @@ mod view;
 mod writeback;
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
@@ -49,7 +51,7 @@ use crate::{EngineKind, StorageOptions};
 pub(crate) struct LsmEngine {
     tree: Arc<LsmTree>,
     compactor: Arc<Compactor>,
-    thread: Option<JoinHandle<()>>,
+    thread: Mutex<Option<JoinHandle<()>>>,
     applied: AtomicU64,
     /// The tree's memtable is flushed at this size, even without a checkpoint.
     max_memtable_bytes: u64,
@@ -84,7 +86,7 @@ impl LsmEngine {
         Ok(LsmEngine {
             tree,
             compactor,
-            thread,
+            thread: Mutex::new(thread),
             applied,
             max_memtable_bytes,
             create_lock,
@@ -107,6 +109,14 @@ impl LsmEngine {
         self.tree.flush()?;
         self.compactor.notify();
         Ok(())
+    }
+
+    fn stop_compactions(&self) {
+        self.tree.shared.is_closing.store(true, Ordering::Relaxed);
+        self.compactor.notify();
+        // Ignore the result of the join: the compaction thread has already converted any panic into
+        // an error and logged it.
+        let _result = self.thread.lock().take().map(JoinHandle::join);
     }
 
     fn flush_if_memtable_full(&self) -> Result<(), EngineError> {
@@ -314,6 +324,26 @@ impl Engine for LsmEngine {
         Ok(Some(VerifiedFile { number: newest.id(), bytes: newest.metadata.file_size }))
     }
 
+    fn check_truncation(&self) -> Result<(), EngineError> {
+        self.tree.guard.run_write_operation("checking its files", || {
+            self.tree.lsm.current_version().iter_tables().try_for_each(table::check_length)
+        })
+    }
+
+    fn find_lost_file(&self) -> Option<PathBuf> {
+        self.tree.find_lost_file().or_else(|| self.tree.guard.find_lost_file())
+    }
+
+    fn restore_lost_files(&self) -> io::Result<()> {
+        self.tree.guard.reject_writes();
+        self.stop_compactions();
+        self.tree.guard.restore_lost_files()?;
+        match self.tree.find_lost_file() {
+            Some(_) => self.tree.files.lock().restore(&self.tree.dir),
+            None => Ok(()),
+        }
+    }
+
     fn failure(&self) -> Option<&str> {
         self.tree.guard.failure()
     }
@@ -334,11 +364,7 @@ impl Engine for LsmEngine {
 
 impl Drop for LsmEngine {
     fn drop(&mut self) {
-        self.tree.shared.is_closing.store(true, Ordering::Relaxed);
-        self.compactor.notify();
-        // Ignore the result of the join: the compaction thread has already converted any panic into
-        // an error and logged it.
-        let _result = self.thread.take().map(JoinHandle::join);
+        self.stop_compactions();
     }
 }
 

@@ -15,7 +15,7 @@ use lsm_tree::{CompressionType, InternalValue, Slice, Table};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::engine::EngineError;
-use crate::engine::guard::classify_read_error;
+use crate::engine::guard::{ErrorContext, classify_read_error};
 use crate::files::FileHandle;
 
 /// How much of a table is read at a time in the search for the next block header.
@@ -32,10 +32,16 @@ pub(super) fn verify(table: &Table) -> Result<(), EngineError> {
     verify_checksum(&table.path, table.checksum().into_u128())
 }
 
+/// Like [`verify`], but only if the file has become too short for the table's data blocks.
+pub(super) fn check_length(table: &Table) -> Result<(), EngineError> {
+    let is_short = table.path.metadata().is_ok_and(|file| file.len() < table.metadata.file_size);
+    if is_short { verify(table) } else { Ok(()) }
+}
+
 /// Returns [`EngineError::Corrupt`] unless the file has the `expected` checksum.
 pub(super) fn verify_checksum(path: &Path, expected: u128) -> Result<(), EngineError> {
     let read_error = |error| classify_read_error("verifying a table", &error);
-    let file = File::open(path).map_err(read_error)?;
+    let file = File::open(path).with_operation_context("opening a table")?;
     let mut reader = io::BufReader::with_capacity(CHECKSUM_BUFFER_BYTES, file);
     let mut hasher = Xxh3Default::new();
     while !reader.fill_buf().map_err(read_error)?.is_empty() {

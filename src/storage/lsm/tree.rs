@@ -21,6 +21,7 @@ use rlimit::Resource;
 
 use super::garbage::GarbageEstimate;
 use super::layout::{self, CHUNK_BYTES, KeyspacePrefix, META_PREFIX};
+use super::live_files::LiveFiles;
 use super::manifest::{self, TABLES_DIR};
 use super::table;
 use super::view::{LATEST_SEQNO, ReadView};
@@ -28,7 +29,9 @@ use super::writeback::WritebackPacer;
 use crate::disk::{sync_dir, sync_parent_dir};
 use crate::engine::EngineError;
 use crate::engine::cache::RowCache;
-use crate::engine::guard::{EngineGuard, ErrorContext, catch_panic, classify_read_error};
+use crate::engine::guard::{
+    EngineGuard, ErrorContext, catch_panic, classify_read_error, fail_if_lost,
+};
 use crate::engine::markers::Checkpoint;
 
 /// An upper bound on the bytes that a row takes in a table in addition to its key and value.
@@ -37,6 +40,12 @@ pub(super) const ROW_OVERHEAD_BYTES: u64 = 24;
 /// The maximum number of sorted runs in level 0. Flushes fail at this limit, because the manifest
 /// stores the number of runs in one byte.
 const MAX_L0_RUNS: usize = 250;
+
+/// The tables that stay open for reads even with a low descriptor limit. Others are opened on demand.
+const MIN_CACHED_TABLES: usize = 128;
+
+/// The same for [`LiveFiles`]. Both fit into the descriptors that a node withholds from clients.
+const MIN_HELD_FILES: usize = 32;
 
 /// A row that goes into a table without passing through the tree's memtable.
 pub(super) struct TableRow<'v> {
@@ -49,6 +58,7 @@ pub(super) struct LsmTree {
     pub(super) dir: PathBuf,
     pub(super) lsm: AnyTree,
     pub(super) guard: EngineGuard,
+    pub(super) files: Mutex<LiveFiles>,
     pub(super) shared: Arc<CompactionSharedState>,
     /// The counter that allocates both the sequence numbers of writes and the key prefixes of new
     /// keyspaces.
@@ -101,7 +111,9 @@ impl LsmTree {
         // blocks through the cache, so that memory use does not grow with the data.
         let config = Config::new(dir, seqnos.clone(), SequenceNumberCounter::default())
             .use_cache(Arc::new(Cache::with_capacity_bytes(block_cache_bytes)))
-            .use_descriptor_table(Some(Arc::new(DescriptorTable::new(max_open_tables()))))
+            .use_descriptor_table(Some(Arc::new(DescriptorTable::new(
+                spare_descriptors().max(MIN_CACHED_TABLES),
+            ))))
             .index_block_pinning_policy(PinningPolicy::new([true, false]))
             .index_block_partitioning_policy(PinningPolicy::new([false, true]))
             .filter_block_partitioning_policy(PinningPolicy::new([false, true]))
@@ -124,6 +136,7 @@ impl LsmTree {
                 dir: dir.to_owned(),
                 lsm,
                 guard,
+                files: Mutex::default(),
                 shared,
                 seqnos,
                 garbage,
@@ -151,8 +164,30 @@ impl LsmTree {
                 .and_then(|()| sync_dir(dir))
                 .and_then(|()| sync_parent_dir(dir))
                 .with_operation_context("syncing the engine directory")?;
+            tree.guard.hold_files(&[])?;
+            tree.check_files()?;
             Ok((tree, applied))
         })
+    }
+
+    /// Holds the files of the current version, and releases all others. Fails if one is lost.
+    fn check_files(&self) -> Result<(), EngineError> {
+        fail_if_lost(self.refresh_files().with_operation_context("checking its files")?)
+    }
+
+    fn refresh_files(&self) -> io::Result<Option<PathBuf>> {
+        self.files.lock().refresh(&self.lsm, spare_descriptors().max(MIN_HELD_FILES))
+    }
+
+    /// Returns the path of a lost manifest or table.
+    pub(super) fn find_lost_file(&self) -> Option<PathBuf> {
+        // A panic in the `lsm-tree` crate may have poisoned its locks.
+        match catch_panic("checking its files", || Ok(self.refresh_files())) {
+            Ok(Ok(lost)) => lost,
+            // The new version is incomplete, so the previous one must be restored.
+            Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => Some(self.dir.clone()),
+            _ => None,
+        }
     }
 
     /// Returns the marker for a checkpoint that covers the WAL up to `lsn`.
@@ -376,7 +411,7 @@ impl LsmTree {
         garbage.bytes = garbage.bytes.saturating_add(new_garbage);
         self.replace_read_view(garbage, None);
         rows.iter().for_each(|row| self.row_cache.invalidate(&row.key));
-        Ok(())
+        self.check_files()
     }
 
     /// Writes a sealed memtable and the newer `rows` to table files, and replaces the memtable with
@@ -422,11 +457,12 @@ impl LsmTree {
 
     /// Publishes the result of a compaction to readers and subtracts `freed_bytes` from the garbage
     /// estimate.
-    pub(super) fn on_compacted(&self, freed_bytes: u64) {
+    pub(super) fn on_compacted(&self, freed_bytes: u64) -> Result<(), EngineError> {
         let mut garbage = self.garbage.lock();
         garbage.bytes = garbage.bytes.saturating_sub(freed_bytes);
         let sealed = self.view.read().sealed.clone();
         self.replace_read_view(garbage, sealed);
+        self.check_files()
     }
 
     /// Replaces the view that point reads use with a snapshot of the tree's current tables and
@@ -451,13 +487,13 @@ impl LsmTree {
     }
 }
 
-/// Returns how many table files to keep open. Other tables are opened on demand.
+/// Returns how many tables may stay open for reads, and how many more for [`LiveFiles`].
 ///
-/// Client connections need file descriptors more than tables do, so the result is only 128 unless
-/// the process's descriptor limit is very high.
-fn max_open_tables() -> usize {
+/// Client connections need file descriptors more than tables do, so the result is zero unless the
+/// process's descriptor limit is very high.
+fn spare_descriptors() -> usize {
     let spare = Resource::NOFILE.get_soft().unwrap_or(0).saturating_sub(16_384);
-    (spare / 8).clamp(128, 8192) as usize
+    (spare / 8).min(8192) as usize
 }
 
 fn decode_u64(stored: &Slice) -> Result<u64, EngineError> {
@@ -474,6 +510,10 @@ fn corruption_error(detail: &str) -> EngineError {
 impl<T> ErrorContext<T> for lsm_tree::Result<T> {
     fn with_operation_context(self, during: &'static str) -> Result<T, EngineError> {
         self.map_err(|error| match error {
+            // A deleted file may yet be restored. If it is not, the next start reports corruption.
+            lsm_tree::Error::Io(error) if error.kind() == io::ErrorKind::NotFound => {
+                EngineError::Failed { during, detail: error.to_string() }
+            }
             lsm_tree::Error::Io(error) if !is_invalid_seek(&error) => {
                 classify_read_error(during, &error)
             }

@@ -170,6 +170,41 @@ impl<'a> SledLog<'a> {
     }
 }
 
+/// Detects that the open data file has lost its newest segment. Its length proves nothing, because
+/// sled itself removes free segments from the end.
+pub(super) struct TruncationDetector {
+    file: File,
+    length: u64,
+    /// The newest segment at the last search. sled frees it only after it has written a newer one.
+    newest: Option<Segment>,
+}
+
+impl TruncationDetector {
+    pub(super) fn new(file: File) -> io::Result<Self> {
+        let mut detector = TruncationDetector { file, length: 0, newest: None };
+        detector.is_truncated()?;
+        Ok(detector)
+    }
+
+    pub(super) fn is_truncated(&mut self) -> io::Result<bool> {
+        let known = self.newest;
+        let is_in_place = known.map_or(Ok(None), |it| self.read_header(it.offset))? == known;
+        // While the known segment is in place, only the end of the file is searched for a newer one.
+        let start = if is_in_place { self.length - self.length % SEGMENT_BYTES as u64 } else { 0 };
+        self.length = self.file.size_bytes()?;
+        self.newest = known.filter(|_| is_in_place);
+        for offset in (start..self.length).step_by(SEGMENT_BYTES) {
+            self.newest = self.newest.max(self.read_header(offset)?);
+        }
+        Ok(self.newest.map(|it| it.number) < known.map(|it| it.number))
+    }
+
+    fn read_header(&self, offset: u64) -> io::Result<Option<Segment>> {
+        let bytes = self.file.read_around_bad_blocks(offset, SEGMENT_HEADER_BYTES)?;
+        Ok(Segment::from_header(&bytes, offset))
+    }
+}
+
 impl Segment {
     fn from_header(bytes: &[u8], offset: u64) -> Option<Segment> {
         let mut fields = bytes.get(..SEGMENT_HEADER_BYTES)?;

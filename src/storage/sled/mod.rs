@@ -39,7 +39,9 @@ mod verify;
 mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::ops::Bound;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -54,6 +56,7 @@ use self::cleaner::Cleaner;
 use self::digests::{Digests, MAX_INTENT_ROWS};
 use self::garbage::{GarbageLimit, GarbageMarker};
 use self::keyspace::KeyspaceTrees;
+use self::log::TruncationDetector;
 pub(crate) use self::verify::salvage;
 use self::watchdog::Watchdog;
 use crate::EngineKind;
@@ -75,6 +78,7 @@ pub struct SledEngine {
     /// The next chunk generation, which is the unique ID that tags the chunks of one large value.
     next_generation: AtomicU64,
     guard: EngineGuard,
+    truncation: Mutex<TruncationDetector>,
     garbage_limit: GarbageLimit,
     /// Locked while it runs, because concurrent writers would compete for the same page.
     cleaner: Mutex<Cleaner>,
@@ -266,10 +270,33 @@ impl Engine for SledEngine {
                 result.with_operation_context("writing the keyspace size")?;
             }
             self.db.flush().with_operation_context("flushing")?;
+            self.check_truncation()?;
             collect_garbage();
             self.disk_bytes.store(self.db.size_on_disk().unwrap_or(0), Ordering::Relaxed);
             Ok(checkpoint)
         })
+    }
+
+    fn check_truncation(&self) -> Result<(), EngineError> {
+        self.guard.run_write_operation("checking its files", || {
+            if self.truncation.lock().is_truncated().with_operation_context("checking its files")? {
+                let detail =
+                    format!("the file `{}` was truncated or overwritten", layout::DATA_FILE);
+                return Err(EngineError::Corrupt { detail });
+            }
+            Ok(())
+        })
+    }
+
+    fn find_lost_file(&self) -> Option<PathBuf> {
+        self.guard.find_lost_file()
+    }
+
+    fn restore_lost_files(&self) -> io::Result<()> {
+        self.guard.reject_writes();
+        // Wait for the batches in progress.
+        let _exclusive = self.write_lock.write();
+        self.guard.restore_lost_files()
     }
 
     fn failure(&self) -> Option<&str> {

@@ -19,6 +19,7 @@ use super::layout::{
     self, CHUNKS_PREFIX, DATA_FILE, FORMAT, FORMAT_KEY, META_TREE, OPEN_COUNT_KEY, ROWS_PREFIX,
     SEGMENT_BYTES,
 };
+use super::log::TruncationDetector;
 use super::verify::verify;
 use super::watchdog::{Watchdog, WatchdogConfig};
 use super::{SledEngine, abort_on_stall, durability};
@@ -94,6 +95,10 @@ impl SledEngine {
             recovered.store(dir).with_operation_context("writing the checkpoint marker")?;
             durability::sync_dir_and_entries(dir)
                 .with_operation_context("syncing the engine directory")?;
+            guard.hold_files(&[DATA_FILE])?;
+            let truncation = File::open(dir.join(DATA_FILE))
+                .and_then(TruncationDetector::new)
+                .with_operation_context("opening the data file")?;
             // The watchdog unblocks a stalled call by flushing. The flush runs into the same I/O
             // error that caused the stall, which wakes the waiting threads. The flush's own result
             // can be ignored, because the next write or flush reports the error again.
@@ -114,6 +119,7 @@ impl SledEngine {
                 write_lock: Default::default(),
                 next_generation: AtomicU64::new(open_count << GENERATION_COUNTER_BITS),
                 guard,
+                truncation: Mutex::new(truncation),
                 garbage_limit: GarbageLimit::default(),
                 cleaner: Mutex::default(),
                 disk_bytes: AtomicU64::new(db.size_on_disk().unwrap_or(0)),

@@ -21,12 +21,14 @@
 //! Limitation: on a copy-on-write file system, overwriting a preallocated segment needs new space,
 //! so a full disk can still fail a commit and poison the WAL.
 
+use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use coterie_core::codec::Writer;
 use coterie_core::plant;
 use coterie_core::types::Lsn;
+use parking_lot::Mutex;
 
 use crate::encryption::ENCRYPTION_OVERHEAD_BYTES;
 use crate::files::Files;
@@ -55,10 +57,8 @@ use recovery::RecoveryScan;
 pub use recovery::{WalRecoveryReport, remove_spare_segments};
 pub use salvage::{QUARANTINE_DIR, list_segments, read_intact_records};
 pub use segment::WAL_DIR;
-use segment::{
-    ActiveSegment, SealedSegment, active_or_sealed_segment_path, max_payload_bytes,
-    segment_size_for,
-};
+pub(crate) use segment::active_or_sealed_segment_path;
+use segment::{ActiveSegment, SealedSegment, find_last_frame, max_payload_bytes, segment_size_for};
 
 /// The minimum and maximum segment size. Configured sizes are clamped to this range, because
 /// offsets and frame lengths are 32 bits and recovery loads one segment into memory.
@@ -91,6 +91,11 @@ pub struct Wal {
     /// The message of the write or sync error that poisoned the WAL, if any. A poisoned WAL rejects
     /// all further writes.
     poison: Option<String>,
+    /// Whether the WAL is poisoned only because a spare segment was deleted. Its state on disk is then
+    /// still known.
+    is_spare_lost: bool,
+    /// The segment and offset of the last frame that [`Wal::find_overwritten_segment`] has found.
+    checked_frame: (u64, u64),
     buffer: Vec<u8>,
     commits: u64,
     syncs: u64,
@@ -166,10 +171,12 @@ impl Wal {
             files,
             preparer,
             sealed: VecDeque::new(),
+            checked_frame: (active.header.segment, SEGMENT_HEADER_BYTES as u64),
             active,
             next_lsn,
             closed: false,
             poison: None,
+            is_spare_lost: false,
             buffer: Vec::new(),
             commits: 0,
             syncs: 0,
@@ -277,6 +284,52 @@ impl Wal {
             self.closed = true;
         }
         Ok(())
+    }
+
+    /// Returns the path of a segment that another process has truncated or overwritten in place.
+    ///
+    /// This reads the header of each segment's last frame, and of each frame since the previous call,
+    /// because later commits would hide that a segment was reverted. It does not delay commits.
+    pub fn find_overwritten_segment(wal: &Mutex<Wal>) -> Option<String> {
+        let locked = wal.lock();
+        let files = Arc::clone(&locked.files);
+        let (checked_segment, checked_offset) = locked.checked_frame;
+        let mut ends = Vec::from_iter(locked.sealed.iter().map(|it| (it.segment, it.used_bytes)));
+        ends.push((locked.active.header.segment, locked.active.end));
+        drop(locked);
+        let mut checked = (checked_segment, checked_offset);
+        for (segment, end) in ends {
+            let start = match segment.cmp(&checked_segment) {
+                Ordering::Less => end - FRAME_HEADER_BYTES as u64,
+                Ordering::Equal => checked_offset,
+                Ordering::Greater => SEGMENT_HEADER_BYTES as u64,
+            };
+            match find_last_frame(&*files, segment, start..end) {
+                Ok(Some(offset)) => checked = (segment, offset),
+                Ok(None) => return Some(active_or_sealed_segment_path(segment)),
+                // The segment may just have been deleted after a checkpoint.
+                Err(_) => {}
+            }
+        }
+        wal.lock().checked_frame = checked;
+        None
+    }
+
+    /// Seals the active segment, and continues in a newly created file, because the spare segments may
+    /// be lost. No segment may be in preparation.
+    pub fn continue_in_new_file(&mut self) -> Result<(), WalError> {
+        if std::mem::take(&mut self.is_spare_lost) {
+            self.poison = None;
+        }
+        self.check_not_poisoned()?;
+        self.preparer.restart_at(self.active.header.segment + 1);
+        self.start_next_segment()
+    }
+
+    /// Rejects all further writes, because the segments are about to be replaced with copies.
+    pub fn reject_writes(&mut self) {
+        self.is_spare_lost = false;
+        self.poison.get_or_insert_with(|| "the node is restoring lost files".to_owned());
     }
 
     /// Returns statistics for metrics.
@@ -394,6 +447,9 @@ impl Wal {
         // segment. Recovery relies on this order: a seal proves that the next segment exists, and a
         // record in the next segment proves that the seal was written.
         let started = prepared.activate(self.files.as_ref(), self.next_lsn);
+        if let Err(WalError::Io { source, .. }) = &started {
+            self.is_spare_lost = source.kind() == std::io::ErrorKind::NotFound;
+        }
         let next = self.poison_on_error(started)?;
         debug_assert!(
             next.header.segment > self.active.header.segment,

@@ -74,6 +74,14 @@ impl SegmentPreparer {
         SegmentPreparer { files, capacity, pool, idle: Condvar::new() }
     }
 
+    /// Forgets the prepared segments, so that their files are created again. No preparation may be in
+    /// progress.
+    pub(super) fn restart_at(&self, segment: u64) {
+        let mut pool = self.pool.lock();
+        pool.next_segment = segment;
+        pool.ready.clear();
+    }
+
     /// Returns whether no segment is ready or being prepared.
     pub fn needs_segment(&self) -> bool {
         let pool = self.pool.lock();

@@ -9,6 +9,9 @@
 //! frames, then zeros
 //! ```
 
+use std::io;
+use std::ops::Range;
+
 use coterie_core::types::Lsn;
 
 use crate::files::{FileHandle, Files};
@@ -16,7 +19,7 @@ use crate::wal::encoding::{
     ENCRYPTED_FILE, SEGMENT_HEADER_BYTES, decode_header, encode_header, format_field,
 };
 use crate::wal::error::WalError;
-use crate::wal::frame::FRAME_HEADER_BYTES;
+use crate::wal::frame::{FRAME_HEADER_BYTES, torn_frame_bytes};
 
 /// The directory that holds the WAL segments, relative to the data directory.
 pub const WAL_DIR: &str = "wal";
@@ -122,6 +125,10 @@ impl PreparedSegment {
         let PreparedSegment { segment, capacity, file } = self;
         let encrypted = files.cipher().is_some();
         let header = SegmentHeader { segment, first_lsn, capacity, encrypted };
+        // Recovery would reject a segment that another process has truncated while it was spare.
+        if file.size_bytes().is_ok_and(|size| size != capacity) {
+            file.set_len(capacity).map_err(WalError::map_io_error("extend", segment))?;
+        }
         // Sync the header before the rename, so that a `.log` file always has a valid header.
         file.write_at(0, &header.encode()).map_err(WalError::map_io_error("write to", segment))?;
         file.sync_data().map_err(WalError::map_io_error("sync", segment))?;
@@ -133,6 +140,30 @@ impl PreparedSegment {
             .map_err(WalError::map_io_error("sync the directory of", segment))?;
         Ok(ActiveSegment { header, file, end: SEGMENT_HEADER_BYTES as u64 })
     }
+}
+
+/// Follows the frame headers in `range`, and returns the offset of the last one, or the start of an
+/// empty range. Returns `None` if a header or the length of the file is invalid.
+pub(super) fn find_last_frame(
+    files: &dyn Files,
+    segment: u64,
+    mut range: Range<u64>,
+) -> io::Result<Option<u64>> {
+    let file = files.open(&active_or_sealed_segment_path(segment))?;
+    let size = file.size_bytes()?;
+    let header = file.read_around_bad_blocks(0, SEGMENT_HEADER_BYTES)?;
+    if !SegmentHeader::decode(&header, segment).is_ok_and(|header| header.capacity == size) {
+        return Ok(None);
+    }
+    let mut last = range.start;
+    while !range.is_empty() {
+        last = range.start;
+        let mut header = [0; FRAME_HEADER_BYTES];
+        file.read_at(last, &mut header)?;
+        let Some(bytes) = torn_frame_bytes(&header, segment) else { return Ok(None) };
+        range.start += bytes as u64;
+    }
+    Ok(Some(last))
 }
 
 /// Returns the segment size needed for one data frame with a payload of `payload_bytes`.
@@ -151,7 +182,7 @@ pub(super) fn parse_segment_number(name: &str, suffix: &str) -> Option<u64> {
     u64::from_str_radix(digits, 16).ok()
 }
 
-pub(super) fn active_or_sealed_segment_path(segment: u64) -> String {
+pub(crate) fn active_or_sealed_segment_path(segment: u64) -> String {
     format!("{WAL_DIR}/{segment:016x}{STARTED_SUFFIX}")
 }
 

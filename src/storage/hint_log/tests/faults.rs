@@ -186,3 +186,12 @@ fn partial_write_is_rolled_back() {
     assert_eq!(read_row_numbers(&log, A), range_to_vec(1..4));
     assert_eq!((pending_hint_count(&log), report.corrupt_segments.len()), (3, 0));
 }
+
+#[test]
+fn deleted_segment_does_not_block_later_hints() {
+    let files = disk_with_hints();
+    let (log, _) = open_hint_log(&files);
+    files.remove(&files.file_names()[0]).unwrap();
+    assert!(log.read(A, 0, 200).is_err());
+    assert_eq!(read_row_numbers(&log, A).last(), Some(&29));
+}
