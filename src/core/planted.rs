@@ -185,6 +185,8 @@ pub enum PlantedBug {
     ExpiredContentRemovedAtOnce,
     /// Bug: an update that survives a concurrent delete loses the key's TTL.
     TtlNotInherited,
+    /// Bug: removing the part of an expired key that had the TTL brings back the other parts.
+    ExpiryRemovedWithItsGeneration,
     /// Bug: a restore merges a key whose delete was reaped into its successor.
     RestoreMergesWithSuccessor,
     /// Bug: a restore backdates the identities of writers, and counts their increments twice.

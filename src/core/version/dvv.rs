@@ -139,6 +139,9 @@ pub(super) enum TtlEntry {
     /// The generation exists. This entry stays until it is deleted or replaced.
     #[default]
     Created,
+    /// The expiry that had passed when an update found the generation. It stays in force even if
+    /// the generation's fields are then replaced or removed.
+    Expired(Expiry),
     /// The expiry that an update found, which its additions keep after a concurrent delete.
     Inherited(Expiry),
     /// The expiry that a client or the keyspace's default asked for.
@@ -221,6 +224,15 @@ impl Entry {
             Payload::Value(bytes) | Payload::Element(bytes) => bytes.len(),
             Payload::Subtotal { .. } => size_of::<(Timestamp, i64)>(),
             Payload::Offset(_) | Payload::Ttl(_) => 0,
+        }
+    }
+}
+
+impl TtlEntry {
+    pub(super) fn expiry(self) -> Option<Expiry> {
+        match self {
+            TtlEntry::Created => None,
+            TtlEntry::Expired(at) | TtlEntry::Inherited(at) | TtlEntry::Requested(at) => Some(at),
         }
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! The checks know only the requests, their replies, and which requests each replica had received.
 //! Every write adds an *item* that identifies it, so requests and items are both sets of bits.
+//! [`equivalence`] covers the requests that do not fit this scheme, such as overwriting a field.
+
+mod equivalence;
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -58,7 +61,7 @@ enum Action {
     Add(Option<u64>),
     Put(u64),
     Delete,
-    /// Removes the oldest element of a set.
+    /// Removes the oldest element of a set, even if the set has expired.
     Remove,
     Expire(u64),
 }
@@ -177,12 +180,14 @@ impl History {
         let item = Bytes::from(id.to_string());
         let at_ms = self.now_ms + 1;
         let before = self.read(&view.row, at_ms);
-        let oldest = before.items & before.items.wrapping_neg();
+        let removable = if before.items == 0 { self.read(&view.row, 0) } else { before };
+        let oldest = removable.items & removable.items.wrapping_neg();
         let (mut update, ttl) = match (action, self.kind) {
             (Action::Put(_), Kind::Set) | (Action::Remove, Kind::Counter | Kind::Siblings) => {
                 return None;
             }
-            (Action::Expire(_) | Action::Remove, _) if before.items == 0 => return None,
+            (Action::Expire(_), _) if before.items == 0 => return None,
+            (Action::Remove, _) if oldest == 0 => return None,
             (Action::Delete, _) if view.known == 0 => return None,
             (Action::Add(ttl), Kind::Counter) => {
                 (operations([("", FieldAction::Increment(id.into()))]), ttl)
@@ -278,7 +283,7 @@ impl History {
             }
             Action::Add(_) => Read { items: before.items | id, expiry },
             Action::Put(_) => Read { items: id, expiry },
-            Action::Remove if before.items != request.removed => {
+            Action::Remove if before.items & !request.removed != 0 => {
                 Read { items: before.items & !request.removed, expiry }
             }
             Action::Delete | Action::Remove => Read::default(),
@@ -341,9 +346,10 @@ fn items_in(values: &[Bytes]) -> Bits {
     numbers.filter_map(|digits| str::from_utf8(digits).ok()?.parse::<Bits>().ok()).sum()
 }
 
-/// Returns the removed items, except for the elements whose removal left the key in place.
+/// Returns the removed items, except for the elements whose removal did not end the key.
 fn deleted_items(known: &[&Request]) -> Bits {
-    let deletes = known.iter().filter(|it| it.action != Action::Remove || it.after.items == 0);
+    let ends_key = |request: &Request| request.before.items != 0 && request.after.items == 0;
+    let deletes = known.iter().filter(|it| it.action != Action::Remove || ends_key(it));
     deletes.fold(0, |all, request| all | request.removed)
 }
 

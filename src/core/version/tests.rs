@@ -510,6 +510,63 @@ fn new_ttl_does_not_revive_expired_predecessor() {
 }
 
 #[test]
+fn key_that_was_created_twice_stays_expired_unless_it_was_extended() {
+    let user = create(owner_at(A, 1), until(10, set("user", "alice")));
+    let row = user.merged_with(&create(owner_at(B, 2), set("cart", "tea")));
+    let extended = apply(&row, owner_at(C, 3), expire(90));
+    for (update, expected, with_cart) in [
+        (set("user", "bob"), "user=bob", "cart=tea user=bob"),
+        (remove("user"), "", "cart=tea"),
+        (having_read(&user, delete()), "", "cart=tea"),
+    ] {
+        let updated = || apply(&row, owner_at(A, 20), update.clone());
+        let bug = PlantedBug::ExpiryRemovedWithItsGeneration;
+        assert_detects(bug, expected, with_cart, || show(&updated(), 20));
+        let merged = updated().merged_with(&extended);
+        assert_eq!([show(&merged, 89), show(&merged, 90)], [with_cart, ""]);
+    }
+}
+
+#[test]
+fn creation_that_arrives_after_the_expiry_stays_expired() {
+    let cart = create(owner_at(B, 2), set("cart", "tea"));
+    for (first, second, expected) in [
+        (set("f", "alice"), set("f", "bob"), "f=bob g=v"),
+        (set("f", "alice"), remove("f"), "g=v"),
+        (increment("f", 5), set("f", "0"), "f=0 g=v"),
+        (add("f", &["x"]), add("f", &["x"]), r#"f=["x"] g=v"#),
+    ] {
+        let row = create(owner_at(A, 1), until(10, first));
+        let with_cart = format!("cart=tea {expected}");
+        assert_detects(PlantedBug::ExpiryRemovedWithItsGeneration, expected, &with_cart, || {
+            let row = apply(&row, owner_at(A, 20), second.clone());
+            show(&apply(&row, owner_at(A, 21), set("g", "v")).merged_with(&cart), 21)
+        });
+    }
+}
+
+#[test]
+fn late_extension_survives_the_replacement_of_all_expired_fields() {
+    assert_detects(PlantedBug::ExpiryRemovedWithItsGeneration, "cart=tea user=eve", "", || {
+        let row = create(owner_at(A, 1), until(10, set("user", "alice")));
+        let extended = apply(&row, owner_at(C, 5), until(1000, set("cart", "tea")));
+        let row = apply(&row, owner_at(A, 20), until(50, set("user", "bob")));
+        show(&apply(&row, owner_at(A, 21), set("user", "eve")).merged_with(&extended), 999)
+    });
+}
+
+#[test]
+fn expired_fields_do_not_preserve_the_ttl_of_an_emptied_successor() {
+    let expired = create(owner_at(A, 1), until(10, set("user", "alice")));
+    let expired = expired.merged_with(&create(owner_at(B, 2), set("cart", "tea")));
+    let row = apply(&expired, owner_at(A, 20), until(100, set("a", "1")));
+    let row = apply(&row, owner_at(A, 21), set("b", "1"));
+    let without_a = apply(&row, owner_at(A, 22), remove("a"));
+    let emptied = without_a.merged_with(&apply(&row, owner_at(B, 23), remove("b")));
+    assert_eq!(show(&emptied.merged_with(&create(owner_at(C, 50), set("c", "1"))), 200), "c=1");
+}
+
+#[test]
 fn ttl_of_deleted_record_does_not_expire_its_successor() {
     assert_detects(PlantedBug::DeletedTtlAppliesToSuccessor, "n=1 new=v", "", || {
         let old = create(owner_at(A, 1), until(10, set("old", "v")));

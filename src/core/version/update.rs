@@ -4,7 +4,8 @@
 //! the update to one owner. That owner calls [`RowUpdate::apply_to_row`], which takes these steps
 //! under a single dot:
 //!
-//! 1. It prunes the expired lifetimes that it need not keep any longer.
+//! 1. It prunes the expired lifetimes that it need not keep any longer, and records the expiry of
+//!    the others.
 //! 2. It applies the change.
 //! 3. It records the TTL that the update requests or inherits.
 //! 4. It prunes the offsets that no subtotal can need any more.

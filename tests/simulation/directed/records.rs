@@ -11,11 +11,13 @@ use coterie_core::cluster::system::SystemCommand;
 use coterie_core::cluster::system::keyspace::ReplicationOptions;
 use coterie_core::cluster::system::regions::RegionOptions;
 use coterie_core::cluster::system::replication::Replication;
+use coterie_core::kv::request::BatchWrite;
 use coterie_core::kv::{IntegerBounds, Operation, Reply};
 use coterie_core::planted::PlantedBug;
 use coterie_core::time::ttl::Ttl;
 use coterie_core::types::level::Level;
 use coterie_core::types::{Key, MergeStrategy};
+use coterie_core::version::fields::{FieldAction, FieldOperation, decode_fields};
 use coterie_node::service::Node;
 use coterie_proto::v1::BackupRequest;
 use coterie_test_support::rng::SimRng;
@@ -63,6 +65,10 @@ fn add(element: &'static str, ttl: Option<Ttl>) -> Operation {
 
 fn put(value: &'static str, ttl: Option<Ttl>) -> Operation {
     Operation::Put { value: Bytes::from(value), ttl }
+}
+
+fn update_field(name: &'static str, action: FieldAction, ttl: Option<Ttl>) -> Operation {
+    Operation::Update { operations: vec![FieldOperation { field: name.into(), action }], ttl }
 }
 
 fn options(level: Level) -> RequestOptions {
@@ -199,6 +205,42 @@ fn new_ttl_does_not_revive_an_expired_record() {
         fixture.update_one(REMOTE, add("new", seconds(3600))).await;
         fixture.finish_with(r#"["new"]"#).await
     });
+}
+
+/// Creates a record on two nodes at once, with a TTL only for the field `user`. Sends `operation`
+/// once it has expired, and returns the names of the fields that it then has.
+async fn fields_after_updating_an_expired_record(operation: Operation) -> Vec<Bytes> {
+    let fixture = Fixture::start(SPEC, MergeStrategy::Record).await;
+    let cluster = &fixture.cluster;
+    fixture.cut_off_remote_node();
+    fixture.update_one(0, update_field("user", FieldAction::Set("alice".into()), seconds(2))).await;
+    // The element is so large that later updates are replicated as deltas.
+    let cart = FieldAction::AddElements(BTreeSet::from(["tea".repeat(1_000).into()]));
+    fixture.update_one(REMOTE, update_field("cart", cart, None)).await;
+    cluster.network.set_partitioned(&BTreeSet::from([REMOTE]), false);
+    fixture.sleep(3).await;
+    assert!(wait_until(cluster, TIMEOUT, || cluster.is_settled()).await);
+    assert_eq!(fixture.read(KEY).await.value, None);
+
+    fixture.update_all(0, operation).await;
+    let value = fixture.read(KEY).await.value.unwrap_or_default();
+    cluster.shut_down();
+    decode_fields(value).expect("the fields are valid").into_keys().collect()
+}
+
+#[test]
+fn record_that_was_created_twice_stays_expired() {
+    let set = update_field("user", FieldAction::Set("bob".into()), None);
+    let write = BatchWrite { key: Key::from(KEY), operation: set.clone(), causal_token: None };
+    for (operation, expected) in [
+        (set, vec!["user"]),
+        (Operation::WriteBatch(vec![write]), vec!["user"]),
+        (update_field("user", FieldAction::Remove, None), Vec::new()),
+    ] {
+        assert_detects_planted_bug(PlantedBug::ExpiryRemovedWithItsGeneration, async || {
+            fields_after_updating_an_expired_record(operation.clone()).await == expected
+        });
+    }
 }
 
 #[test]

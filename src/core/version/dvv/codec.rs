@@ -33,6 +33,7 @@ const SETTLED_OFFSET_TAG: u8 = 4;
 const CREATED_TAG: u8 = 5;
 const INHERITED_TTL_TAG: u8 = 6;
 const REQUESTED_TTL_TAG: u8 = 7;
+const EXPIRED_TAG: u8 = 8;
 /// Set in the tag of an entry whose generation differs from that of the previous entry.
 const NEW_GENERATION_FLAG: u8 = 0x40;
 /// Set in the tag of the first entry of each named field.
@@ -115,6 +116,7 @@ pub(in crate::version) fn put_entries(
             Payload::Offset(offset) if offset.is_settled => SETTLED_OFFSET_TAG,
             Payload::Offset(_) => OFFSET_TAG,
             Payload::Ttl(TtlEntry::Created) => CREATED_TAG,
+            Payload::Ttl(TtlEntry::Expired(_)) => EXPIRED_TAG,
             Payload::Ttl(TtlEntry::Inherited(_)) => INHERITED_TTL_TAG,
             Payload::Ttl(TtlEntry::Requested(_)) => REQUESTED_TTL_TAG,
         };
@@ -147,9 +149,10 @@ pub(in crate::version) fn put_entries(
                 out.put_u64(offset.run.0);
                 out.put_i64(offset.sum);
             }
-            Payload::Ttl(TtlEntry::Created) => {}
-            Payload::Ttl(TtlEntry::Inherited(at) | TtlEntry::Requested(at)) => {
-                out.put_u64(at.0);
+            Payload::Ttl(ttl) => {
+                if let Some(at) = ttl.expiry() {
+                    out.put_u64(at.0);
+                }
             }
         }
     }
@@ -207,6 +210,7 @@ fn take_payload(bytes: &mut Bytes, tag: u8) -> Result<Payload, CrdtDecodeError> 
             is_settled: tag == SETTLED_OFFSET_TAG,
         }),
         CREATED_TAG => Payload::Ttl(TtlEntry::Created),
+        EXPIRED_TAG => Payload::Ttl(TtlEntry::Expired(Expiry(bytes.try_get_u64()?))),
         INHERITED_TTL_TAG => Payload::Ttl(TtlEntry::Inherited(Expiry(bytes.try_get_u64()?))),
         REQUESTED_TTL_TAG => Payload::Ttl(TtlEntry::Requested(Expiry(bytes.try_get_u64()?))),
         _ => return Err(CrdtDecodeError::Malformed),

@@ -35,10 +35,7 @@ pub(in crate::version) struct RankedTtl {
 
 impl Lifetime {
     pub(in crate::version) fn expiry(&self) -> Expiry {
-        match self.ttl.entry {
-            TtlEntry::Created => NEVER,
-            TtlEntry::Inherited(at) | TtlEntry::Requested(at) => at,
-        }
+        self.ttl.entry.expiry().unwrap_or(NEVER)
     }
 
     pub(in crate::version) fn contains(&self, entry: &Entry) -> bool {
@@ -65,18 +62,30 @@ pub(in crate::version) fn lifetimes(row: &CrdtRow) -> Vec<Lifetime> {
             ttl_entries.push(entry);
         }
     }
-    // An update writes a TTL entry to every generation of its key. An empty generation that shares
-    // no update with any content is a removed key, whose TTL must not apply to a successor.
+    // An update writes the same TTL entry to every generation of a lifetime. An empty generation
+    // that shares none with any content is a removed key, whose TTL must not apply to a successor.
     let is_part_of_a_key = |generation: Generation| {
         ttl_entries.iter().filter(|own| own.generation == generation).any(|own| {
             ttl_entries
                 .iter()
-                .any(|it| it.dot == own.dot && generations[&it.generation].has_content)
+                .filter(|it| it.dot == own.dot && it.payload == own.payload)
+                .any(|it| generations[&it.generation].has_content)
         })
+    };
+    // A generation that was emptied only after its expiry still expires concurrent creations, unless
+    // it turns out to have been deleted or extended.
+    let has_expired = |generation: Generation| {
+        let own = &generations[&generation];
+        let mut entries = ttl_entries.iter().filter(|it| it.generation == generation);
+        own.ttl.is_intact
+            && entries.any(|it| match it.payload {
+                Payload::Ttl(TtlEntry::Expired(at)) => own.expiry() <= at,
+                _ => false,
+            })
     };
     let mut lifetimes: Vec<Lifetime> = Vec::new();
     for (&generation, own) in &generations {
-        if !own.has_content && !is_part_of_a_key(generation) {
+        if !own.has_content && !is_part_of_a_key(generation) && !has_expired(generation) {
             continue;
         }
         let mut joined = lifetimes.pop_if(|last| last.is_joined_by(generation)).unwrap_or_default();

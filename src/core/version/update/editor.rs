@@ -75,7 +75,9 @@ impl<'a> RowEditor<'a> {
             set_sizes: BTreeMap::new(),
             added_since_removal: BTreeMap::new(),
         };
-        editor.prune_lifetimes(&expired);
+        for kept in editor.prune_lifetimes(&expired) {
+            editor.record_expiry(kept);
+        }
         match editor.lifetime.generations.last() {
             Some(last) => editor.generation = *last,
             None => editor.start_generation(),
@@ -164,10 +166,10 @@ impl<'a> RowEditor<'a> {
         self.remove_seen(self.ttl_entries(|entry| !remaining.contains(&entry.generation)))
     }
 
-    /// Removes all lifetimes but the key's and the latest `expired` ones. Once the floor has passed
-    /// an expiry, this owner has every extension that preceded it.
-    fn prune_lifetimes(&mut self, expired: &[Lifetime]) {
-        let mut kept = vec![&self.lifetime];
+    /// Removes all lifetimes but the key's and the latest `expired` ones, which it returns. Once
+    /// the floor has passed an expiry, this owner has every extension that preceded it.
+    fn prune_lifetimes<'b>(&mut self, expired: &'b [Lifetime]) -> Vec<&'b Lifetime> {
+        let mut kept = Vec::new();
         let mut bytes = 0;
         for lifetime in expired.iter().rev().take(MAX_EXPIRED_LIFETIMES) {
             plant!(ExpiredContentRemovedAtOnce, break);
@@ -179,9 +181,37 @@ impl<'a> RowEditor<'a> {
         }
         let pruned = self.row.entries.iter().filter(|entry| {
             !matches!(entry.payload, Payload::Offset(_))
+                && !self.lifetime.contains(entry)
                 && !kept.iter().any(|it| it.contains(entry))
         });
         self.remove_all(pruned.cloned().collect());
+        kept
+    }
+
+    /// Ensures that no generation of an `expired` lifetime would outlast it without the others.
+    ///
+    /// The expiry may come from a single generation, which this or a concurrent update can remove.
+    /// The rest must then stay expired. A late extension takes precedence over the added entries.
+    fn record_expiry(&mut self, expired: &Lifetime) {
+        plant!(ExpiryRemovedWithItsGeneration, return);
+        let expiry = expired.expiry();
+        let mut recorded = BTreeSet::new();
+        let mut overridden = Vec::new();
+        for entry in self.ttl_entries(|entry| expired.contains(entry)) {
+            let Payload::Ttl(ttl) = entry.payload else { continue };
+            if ttl == TtlEntry::Expired(expiry) {
+                recorded.insert(entry.generation);
+            } else if ttl.expiry().is_some_and(|at| at > expiry) {
+                overridden.push(entry);
+            }
+        }
+        self.remove_all(overridden);
+        if recorded.len() == expired.generations.len() {
+            return;
+        }
+        for generation in &expired.generations {
+            self.add_ttl(*generation, TtlEntry::Expired(expiry));
+        }
     }
 
     /// Prunes the offsets of runs that have ended, in two steps.

@@ -193,6 +193,19 @@ impl Run {
             assert_eq!(read, State::default(), "seed {}", self.seed);
         }
     }
+
+    /// Checks that a missing set stays missing while the items of `calls` are removed from it.
+    async fn check_removals_revive_nothing(&self, calls: &[Call]) {
+        if self.merge != MergeStrategy::Record || !self.read().await.items.is_empty() {
+            return;
+        }
+        for call in calls.iter().filter(|call| call.action == Action::Write(Some(SHORT))) {
+            let remove = BTreeSet::from([call.item.clone()]);
+            let update = SetUpdate { remove, ..SetUpdate::default() };
+            self.fixture.update_all(0, Operation::UpdateSet { update, ttl: None }).await;
+            assert_eq!(self.read().await, State::default(), "seed {}: {calls:#?}", self.seed);
+        }
+    }
 }
 
 /// Returns `None` if a restore has locked the keyspace. No other error is expected.
@@ -239,6 +252,7 @@ async fn run_seed(seed: u64) {
         // The longest pause lets the replicas reap an absent key.
         run.fixture.sleep(rng.pick(&[1, 3, 30])).await;
         run.check_unchanged(&after, restores).await;
+        run.check_removals_revive_nothing(&calls).await;
     }
     run.fixture.cluster.shut_down();
 }
