@@ -4,7 +4,8 @@
 //! parsing a command to writing its reply, and include the encoding of peer messages. The cluster
 //! runs on one thread and on virtual time, so they do not depend on the speed of the machine.
 //!
-//! `cargo test --test simulation budgets -- --nocapture` prints the counts. See
+//! `cargo test --features full-simulation --test simulation budgets -- --nocapture` prints the
+//! counts. See
 //! `docs/internals/counters.md` for what they exclude.
 
 use std::fmt::{self, Write};
@@ -68,8 +69,9 @@ fn request_paths_stay_within_their_budgets() {
     assert!(
         overruns.is_empty(),
         "the cost per operation exceeds its budget:\n{overruns}\
-         Run `cargo test --test simulation budgets -- --nocapture` before and after your change to \
-         see what it added. docs/internals/counters.md explains how to find the call sites. If the \
+         Run `cargo test --features full-simulation --test simulation budgets -- --nocapture` \
+         before and after your change to see what it added. \
+         docs/internals/counters.md explains how to find the call sites. If the \
          cost is justified, raise BUDGETS in tests/simulation/budgets.rs."
     );
 }
