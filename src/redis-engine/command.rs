@@ -361,7 +361,7 @@ impl From<CollectionError> for CommandError {
 
 impl From<CommandError> for RespValue {
     fn from(error: CommandError) -> RespValue {
-        RespValue::Error(error.to_string())
+        RespValue::error(error.to_string())
     }
 }
 

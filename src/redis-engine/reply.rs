@@ -37,8 +37,38 @@ pub enum RespValue {
     Pairs(Vec<RespValue>),
     /// An out-of-band message. RESP2 encodes it as an array.
     Push(Vec<RespValue>),
-    /// An error message. Its first word is the error prefix, such as `ERR`.
-    Error(String),
+    /// An error.
+    Error(ErrorReply),
+}
+
+/// The contents of an error reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ErrorReply {
+    /// The message. Its first word is the error prefix, such as `ERR`.
+    pub text: String,
+    /// Set only by the node that serves the client, and never encoded, so a script cannot imitate
+    /// it. It is boxed to keep [`RespValue`] small.
+    pub cause: Option<Box<ErrorCause>>,
+}
+
+/// The meaning of an error, which does not depend on its wording.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ErrorCause {
+    /// The Coterie error code.
+    pub code: &'static str,
+    /// What the command has changed.
+    pub effect: ErrorEffect,
+}
+
+/// What a failed command has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ErrorEffect {
+    /// The command changed nothing.
+    None,
+    /// The command changed only some of its keys.
+    Partial,
+    /// The command may have taken effect, or may still do so.
+    Unknown,
 }
 
 /// A reply or an intermediate result, or the error reply to send instead.
@@ -55,7 +85,12 @@ impl RespValue {
 
     /// Creates an error. `text` starts with the error prefix.
     pub fn error(text: impl Into<String>) -> RespValue {
-        RespValue::Error(text.into())
+        RespValue::Error(ErrorReply { text: text.into(), cause: None })
+    }
+
+    /// Creates an error with a known cause. `text` starts with the error prefix.
+    pub fn error_with_cause(text: impl Into<String>, cause: ErrorCause) -> RespValue {
+        RespValue::Error(ErrorReply { text: text.into(), cause: Some(Box::new(cause)) })
     }
 
     /// Creates a bulk string.
@@ -88,7 +123,7 @@ impl RespValue {
     /// Returns the message if this is an error.
     pub fn error_text(&self) -> Option<&str> {
         match self {
-            RespValue::Error(text) => Some(text),
+            RespValue::Error(ErrorReply { text, .. }) => Some(text),
             _ => None,
         }
     }
@@ -112,7 +147,7 @@ impl RespValue {
         OVERHEAD_BYTES
             + match self {
                 RespValue::Simple(text) => text.len(),
-                RespValue::Error(text) => text.len(),
+                RespValue::Error(ErrorReply { text, .. }) => text.len(),
                 RespValue::Bulk(bytes) => bytes.len(),
                 _ => self.elements().iter().map(RespValue::size_bytes).sum(),
             }
@@ -124,7 +159,7 @@ impl RespValue {
         const ALLOCATION_BYTES: usize = 32;
         size_of::<RespValue>()
             + match self {
-                RespValue::Simple(Cow::Owned(text)) | RespValue::Error(text) => {
+                RespValue::Simple(Cow::Owned(text)) | RespValue::Error(ErrorReply { text, .. }) => {
                     ALLOCATION_BYTES + text.len()
                 }
                 RespValue::Bulk(bytes) => ALLOCATION_BYTES + bytes.len(),
@@ -145,7 +180,9 @@ impl RespValue {
                 write_line('+', text.replace(['\r', '\n'], " "), out);
             }
             RespValue::Simple(text) => write_line('+', text, out),
-            RespValue::Error(text) => write_line('-', text.replace(char::is_control, " "), out),
+            RespValue::Error(ErrorReply { text, .. }) => {
+                write_line('-', text.replace(char::is_control, " "), out)
+            }
             RespValue::Integer(number) => write_line(':', number, out),
             RespValue::Bulk(bytes) => write_bulk(bytes, out),
             RespValue::Double(number) if is_resp3 => write_line(',', format_double(*number), out),

@@ -36,7 +36,7 @@ pub fn render(reply: &RespValue) -> String {
         RespValue::Double(number) => format_double(*number),
         RespValue::Boolean(flag) => flag.to_string(),
         RespValue::Null | RespValue::NullArray => "nil".to_owned(),
-        RespValue::Error(text) => format!("!{text}"),
+        RespValue::Error(error) => format!("!{}", error.text),
         RespValue::Array(values)
         | RespValue::Set(values)
         | RespValue::Map(values)

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use coterie_core::codec::{
-    Codec, DecodeError, Format, MAX_DEPTH, Reader, codec_enum, codec_structs,
+    Codec, DecodeError, Format, MAX_DEPTH, Reader, Writer, codec_enum, codec_structs,
 };
 
 use crate::batch::{Batch, BatchReply, Unit, WatchedKey};
 use crate::command::{Blocked, Publication, ScriptLimits};
-use crate::reply::RespValue;
+use crate::reply::{ErrorReply, RespValue};
 use crate::report::{CommandReport, Failure, UnitReport};
 
 const BATCH_FORMAT: Format = Format { name: "a batch of Redis commands", version: 1 };
@@ -116,6 +116,16 @@ codec_enum! { Failure {
     6 => (Failure::Other);
     7 => (Failure::QuotaExceeded);
 } }
+
+impl Codec for ErrorReply {
+    fn write(&self, writer: &mut Writer<'_>) {
+        self.text.write(writer);
+    }
+
+    fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
+        Ok(ErrorReply { text: String::read(reader, field)?, cause: None })
+    }
+}
 
 // Variants that have a RESP3 type marker use it as their tag.
 codec_enum! { RespValue {

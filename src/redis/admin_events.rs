@@ -12,11 +12,11 @@ use coterie_node::context::audit::{
 use coterie_node::service::Node;
 use coterie_redis_engine::arguments::to_upper;
 use coterie_redis_engine::command::Argument;
-use coterie_redis_engine::reply::{RespResult, RespValue};
+use coterie_redis_engine::reply::{ErrorEffect, RespResult, RespValue};
 use coterie_redis_engine::route::{DatabaseCommand, Route, ServerCommand};
 use coterie_redis_engine::table;
 
-use crate::errors::{INCOMPLETE_FLUSH, UNKNOWN_OUTCOME, error_code, unknown_subcommand};
+use crate::errors::{PERMISSION_DENIED, error_cause, unknown_subcommand};
 
 /// The event name for `FLUSHDB`, which can also run inside a transaction or a script.
 pub(crate) const FLUSHDB: &str = "FLUSHDB";
@@ -149,14 +149,13 @@ impl AdminEvent {
             }
             _ => {}
         }
+        let cause = error_cause(reply);
         self.event.outcome = match reply.error_text() {
             None if *reply == RespValue::simple("QUEUED") => None,
             None => Some(OUTCOME_DONE),
-            Some(text) if text.starts_with(INCOMPLETE_FLUSH) => Some(OUTCOME_PARTIAL),
-            Some(text) if self.name.starts_with("FLUSH") && text.ends_with(UNKNOWN_OUTCOME) => {
-                Some(OUTCOME_UNKNOWN)
-            }
-            Some(_) if error_code(reply) == OUTCOME_DENIED => Some(OUTCOME_DENIED),
+            Some(_) if cause.effect == ErrorEffect::Partial => Some(OUTCOME_PARTIAL),
+            Some(_) if cause.effect == ErrorEffect::Unknown => Some(OUTCOME_UNKNOWN),
+            Some(_) if cause.code == PERMISSION_DENIED => Some(OUTCOME_DENIED),
             Some(_) => Some(OUTCOME_FAILED),
         };
     }

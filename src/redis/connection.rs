@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coterie_core::kv::RequestError;
+use coterie_core::kv::error::{INVALID_ARGUMENT, TOO_LARGE};
 use coterie_core::types::Moment;
 use coterie_net::budget::ByteReservation;
 use coterie_net::connections::port::RedisClient;
@@ -37,7 +38,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::Notify;
 
 use crate::abandonment::Abandonment;
-use crate::errors::error_reply;
+use crate::errors::{error_reply, rejection_reply};
 use crate::large_values::{MAX_SENDER_PAUSE, is_large_value, reserve_in_advance};
 use crate::parser::{CommandParser, ProtocolError, memory_usage};
 use crate::pipeline::{EncodedReplies, MAX_PIPELINE_GAP, ReplyBuffer};
@@ -381,7 +382,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
 }
 
 fn protocol_error_reply(error: ProtocolError) -> CloseReason {
-    Some(RespValue::error(format!("ERR {error}")))
+    let code = match error {
+        ProtocolError::TooLarge { .. } => TOO_LARGE,
+        _ => INVALID_ARGUMENT,
+    };
+    Some(rejection_reply(code, format!("ERR {error}")))
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {

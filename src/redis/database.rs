@@ -19,7 +19,9 @@ use coterie_redis_engine::options::KeyGroups;
 use coterie_redis_engine::reply::{RespResult, RespValue};
 
 use crate::abandonment::Abandonment;
-use crate::errors::{error_reply, read_error_reply};
+use crate::errors::{
+    PERMISSION_DENIED, error_cause, error_reply, read_error_reply, rejection_reply,
+};
 use crate::pubsub::PubSub;
 use crate::records::Recorder;
 use crate::reply_budget::ReplyBudget;
@@ -144,7 +146,7 @@ impl Databases {
         let user = node.access.authorize(Some(caller), required).map_err(|error| {
             log_denied_request(node, "redis", caller, &error);
             match error {
-                RequestError::Denied(_) => RespValue::error(format!(
+                RequestError::Denied(_) => rejection_reply(PERMISSION_DENIED, format!(
                     "NOPERM the keyspace {keyspace:?} of this database does not exist, and creating \
                      it requires the admin permission; ask an administrator to run `coterie \
                      keyspace create {keyspace} --mode strong --shards 1` and to grant access to it"
@@ -156,7 +158,7 @@ impl Databases {
         let _permit = tokio::select! { biased;
             permit = self.creation.acquire() => permit,
             () = env.sleep_until(env.now() + CREATION_TIMEOUT) => {
-                return Err(RespValue::error(format!(
+                return Err(rejection_reply("overloaded", format!(
                     "TRYAGAIN timed out while waiting for keyspace {keyspace:?} to be created"
                 )));
             }
@@ -177,9 +179,10 @@ impl Databases {
             let dropped = || RequestError::UnknownKeyspace { name: keyspace.to_string() };
             let reply = read_error_reply(created.err().unwrap_or_else(dropped));
             let cause = reply.error_text().unwrap_or_default();
-            return Err(RespValue::error(format!(
-                "{cause} (while creating keyspace {keyspace:?})"
-            )));
+            return Err(rejection_reply(
+                error_cause(&reply).code,
+                format!("{cause} (while creating keyspace {keyspace:?})"),
+            ));
         };
         // Wait for the first election with a read. If that fails, the command reports the cause.
         let options =

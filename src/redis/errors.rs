@@ -1,19 +1,15 @@
 //! Maps the node's errors to the prefixes that Redis clients know.
 
 use coterie_core::cluster::access::AccessError;
-use coterie_core::kv::error::{INVALID_ARGUMENT, KeyspaceFeature, TOO_LARGE};
+use coterie_core::kv::error::{INVALID_ARGUMENT, KeyspaceFeature};
 use coterie_core::kv::{Outcome, RequestError};
 use coterie_core::shard::ValueError;
 use coterie_redis_engine::command::CommandError;
-use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::reply::{ErrorCause, ErrorEffect, ErrorReply, RespValue};
 use coterie_redis_engine::unsupported::subcommand_error;
 
 /// The end of the error message for a write that may have been applied.
-pub(crate) const UNKNOWN_OUTCOME: &str =
-    "the outcome is unknown and the command may still take effect";
-
-/// The start of the error message for a flush that has deleted only some keys.
-pub(crate) const INCOMPLETE_FLUSH: &str = "ERR the flush is incomplete";
+const UNKNOWN_OUTCOME: &str = "the outcome is unknown and the command may still take effect";
 
 /// The prefix of errors after which a client should retry on another node.
 pub(crate) const LOADING: &str = "LOADING";
@@ -21,11 +17,14 @@ pub(crate) const LOADING: &str = "LOADING";
 /// The prefix of errors after which a client should retry later.
 pub(crate) const TRY_AGAIN: &str = "TRYAGAIN";
 
+/// The Coterie error code for a missing permission.
+pub(crate) const PERMISSION_DENIED: &str = "permission_denied";
+
 /// Maps Coterie error codes to Redis error prefixes. Errors with any other code use the prefix
 /// `ERR`.
 const ERROR_PREFIXES: [(&str, &str); 10] = [
     ("unauthenticated", "NOAUTH"),
-    ("permission_denied", "NOPERM"),
+    (PERMISSION_DENIED, "NOPERM"),
     // `LOADING` is the only prefix that clients of a standalone server treat as a temporary outage.
     // A Celery worker, for example, exits on `CLUSTERDOWN`.
     ("not_serving", LOADING),
@@ -38,24 +37,33 @@ const ERROR_PREFIXES: [(&str, &str); 10] = [
     ("quota_exceeded", "OOM"),
 ];
 
-/// The prefixes of the errors for input that exceeds a size limit.
-const TOO_LARGE_PREFIXES: [&str; 3] =
-    ["ERR request too large", "ERR transaction exceeds", "ERR Protocol error: command exceeds"];
-
-/// Returns the Coterie error code for an error reply that this node has created.
-///
-/// Do not use this function for the reply of a script, because a script can imitate any error.
-pub(crate) fn error_code(error: &RespValue) -> &'static str {
-    let text = error.error_text().unwrap_or_default();
-    if TOO_LARGE_PREFIXES.iter().any(|prefix| text.starts_with(prefix)) {
-        return TOO_LARGE;
+/// Returns the cause of an error reply. An error without one counts as an invalid command.
+pub(crate) fn error_cause(error: &RespValue) -> ErrorCause {
+    match error {
+        RespValue::Error(ErrorReply { cause: Some(cause), .. }) => **cause,
+        _ => ErrorCause { code: INVALID_ARGUMENT, effect: ErrorEffect::None },
     }
-    let entry = ERROR_PREFIXES.iter().find(|(_, prefix)| text.starts_with(prefix));
-    entry.map_or(INVALID_ARGUMENT, |(code, _)| code)
+}
+
+/// Returns the reply for a command that was rejected with the Coterie error code `code`.
+pub(crate) fn rejection_reply(code: &'static str, text: impl Into<String>) -> RespValue {
+    RespValue::error_with_cause(text, ErrorCause { code, effect: ErrorEffect::None })
+}
+
+/// Returns the reply for a command that has changed some keys, and has also failed with `error`.
+pub(crate) fn partial_reply(summary: &str, error: &RespValue) -> RespValue {
+    let text = format!("ERR {summary}: {}", error.error_text().unwrap_or_default());
+    let cause = ErrorCause { effect: ErrorEffect::Partial, ..error_cause(error) };
+    RespValue::error_with_cause(text, cause)
 }
 
 /// Returns the reply for a failed request.
 pub(crate) fn error_reply(error: RequestError) -> RespValue {
+    let effect = match error.outcome() {
+        Outcome::Unknown => ErrorEffect::Unknown,
+        _ => ErrorEffect::None,
+    };
+    let cause = ErrorCause { code: error.code(), effect };
     let text = match error {
         RequestError::WrongValue { problem: ValueError::NotAnInteger, .. } => {
             CommandError::NotAnInteger.to_string()
@@ -84,14 +92,14 @@ pub(crate) fn error_reply(error: RequestError) -> RespValue {
         _ if error.outcome() == Outcome::Unknown => format!("ERR {error}; {UNKNOWN_OUTCOME}"),
         _ => format!("{} {error}", error_prefix(&error)),
     };
-    RespValue::Error(text)
+    RespValue::error_with_cause(text, cause)
 }
 
 /// Returns the reply for a failed request that changes nothing. Such a request is safe to retry even
 /// if its outcome is unknown.
 pub(crate) fn read_error_reply(error: RequestError) -> RespValue {
     match error.outcome() {
-        Outcome::Unknown => RespValue::error(format!("TRYAGAIN {error}")),
+        Outcome::Unknown => rejection_reply(error.code(), format!("TRYAGAIN {error}")),
         _ => error_reply(error),
     }
 }
@@ -123,14 +131,17 @@ pub(crate) fn combine_parts(
     applied_keys: usize,
     total_keys: usize,
 ) -> RespValue {
-    let errors = || replies.iter().filter_map(RespValue::error_text);
-    let unknown = errors().find(|text| text.ends_with(UNKNOWN_OUTCOME));
+    let errors = || replies.iter().filter(|reply| reply.error_text().is_some());
+    let unknown = errors().find(|error| error_cause(error).effect == ErrorEffect::Unknown);
     match unknown.or_else(|| errors().next()) {
-        Some(error) if applied_keys == 0 => RespValue::error(error),
-        Some(error) => RespValue::error(format!(
-            "ERR the command was applied to {applied_keys} of its {total_keys} keys; another key \
-             failed with: {error}"
-        )),
+        Some(error) if applied_keys == 0 => error.clone(),
+        Some(error) => {
+            let summary = format!(
+                "the command was applied to {applied_keys} of its {total_keys} keys; another key \
+                 failed with"
+            );
+            partial_reply(&summary, error)
+        }
         None => {
             let add = |sum, reply| match (sum, reply) {
                 (RespValue::Integer(sum), RespValue::Integer(count)) => {
@@ -188,8 +199,9 @@ mod tests {
             RequestError::Overloaded { limit: "--max-pending-bytes", max: 1 },
             RequestError::invalid_field("key", "is empty"),
             RequestError::not_serving("starting"),
+            no_leader(),
         ] {
-            assert_eq!(error_code(&error_reply(error.clone())), error.code());
+            assert_eq!(error_cause(&error_reply(error.clone())).code, error.code());
         }
     }
 
@@ -198,13 +210,14 @@ mod tests {
         let replies = vec![RespValue::error(NO_EFFECT), RespValue::Integer(1)];
         let expected = "ERR the command was applied to 1 of its 2 keys; another key failed with: \
                         LOADING no leader";
-        assert_eq!(combine_parts(replies, 1, 2), RespValue::error(expected));
+        assert_eq!(combine_parts(replies, 1, 2).error_text(), Some(expected));
     }
 
     #[test]
     fn unknown_outcome_takes_precedence_over_other_errors() {
-        let unknown = RespValue::error(format!("ERR timed out; {UNKNOWN_OUTCOME}"));
-        let replies = vec![RespValue::error(NO_EFFECT), unknown.clone()];
+        let unknown = error_reply(RequestError::Unfinished { reason: "timed out".to_owned() });
+        let imitation = RespValue::error(format!("ERR no such key: {UNKNOWN_OUTCOME}"));
+        let replies = vec![RespValue::error(NO_EFFECT), imitation, unknown.clone()];
         assert_eq!(combine_parts(replies, 0, 2), unknown);
     }
 }

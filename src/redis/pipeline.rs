@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use coterie_core::types::Moment;
-use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::reply::{ErrorReply, RespValue};
 
 use crate::errors::{LOADING, TRY_AGAIN};
 
@@ -97,9 +97,12 @@ impl ReplyBuffer {
     }
 }
 
+/// Ignores the errors of scripts, which have no cause. A script can return any prefix after a write.
 fn contains_error(reply: &RespValue, prefix: &str) -> bool {
     match reply {
-        RespValue::Error(text) => strip_error_prefix(text, prefix).is_some(),
+        RespValue::Error(ErrorReply { text, cause: Some(_) }) => {
+            strip_error_prefix(text, prefix).is_some()
+        }
         RespValue::Array(replies) => replies.iter().any(|reply| contains_error(reply, prefix)),
         _ => false,
     }
@@ -116,7 +119,7 @@ fn retryable_cause(text: &str) -> Option<&str> {
 
 fn forbid_retry(reply: &mut RespValue) {
     match reply {
-        RespValue::Error(text) => {
+        RespValue::Error(ErrorReply { text, cause: Some(_) }) => {
             if let Some(cause) = retryable_cause(text) {
                 *text = format!(
                     "ERR this command had no effect, but others in its pipeline may have: {cause}"
@@ -182,7 +185,8 @@ impl PipelineTracker {
     /// Records the reply to a command that may write. The command is assumed to have taken effect
     /// unless the reply is a retryable error.
     pub(crate) fn record_write(&mut self, reply: &RespValue) {
-        self.has_effect |= reply.error_text().and_then(retryable_cause).is_none();
+        let is_retryable = contains_error(reply, LOADING) || contains_error(reply, TRY_AGAIN);
+        self.has_effect |= reply.error_text().is_none() || !is_retryable;
     }
 
     /// Records that the client has been sent all replies so far.
@@ -258,6 +262,7 @@ mod tests {
     use coterie_redis_engine::reply::OK;
 
     use super::*;
+    use crate::errors::rejection_reply;
 
     /// Returns the prefixes of the encoded lines, followed by `close` if the connection is closed.
     fn summarize(tracker: &PipelineTracker, replies: &[RespValue], has_more: bool) -> String {
@@ -270,11 +275,18 @@ mod tests {
     }
 
     fn loading() -> RespValue {
-        RespValue::error("LOADING no leader")
+        rejection_reply("no_leader", "LOADING no leader")
     }
 
     fn try_again() -> RespValue {
-        RespValue::error("TRYAGAIN overloaded")
+        rejection_reply("overloaded", "TRYAGAIN overloaded")
+    }
+
+    #[test]
+    fn script_that_returns_a_retryable_prefix_may_have_had_an_effect() {
+        let mut tracker = PipelineTracker::default();
+        tracker.record_write(&RespValue::error("TRYAGAIN from a script"));
+        assert_eq!(summarize(&tracker, &[loading()], false), "-ERR");
     }
 
     #[test]

@@ -24,7 +24,7 @@ use coterie_redis_engine::command::{Argument, CommandError, Publication};
 use coterie_redis_engine::glob::{check_pattern, glob_match, literal_prefix};
 use coterie_redis_engine::reply::{RespResult, RespValue};
 
-use crate::errors::{error_reply, unknown_subcommand};
+use crate::errors::{PERMISSION_DENIED, error_reply, rejection_reply, unknown_subcommand};
 use crate::sentinel::{SWITCH_CHANNEL, SwitchAnnouncer, is_event_channel};
 
 const CHANNEL_NAMESPACE: Namespace = Namespace(1);
@@ -214,10 +214,13 @@ impl PubSub {
         let keyspace = &self.keyspace;
         match self.node.broadcasts.authorize(caller, action, keyspace, prefix) {
             Err(denial @ RequestError::Denied(AccessError::Forbidden { .. })) => {
-                Err(RespValue::error(format!(
-                    "NOPERM {denial}; a channel requires the same grant as the key of that name \
+                Err(rejection_reply(
+                    PERMISSION_DENIED,
+                    format!(
+                        "NOPERM {denial}; a channel requires the same grant as the key of that name \
                      in keyspace {keyspace:?}"
-                )))
+                    ),
+                ))
             }
             outcome => outcome.map_err(error_reply),
         }

@@ -20,7 +20,7 @@ use coterie_redis_engine::route::Route;
 use coterie_redis_engine::table;
 
 use crate::admin_events::{AdminEvent, FLUSHDB};
-use crate::errors::error_code;
+use crate::errors::error_cause;
 
 /// Describes and records the commands of one caller in one keyspace.
 #[derive(Clone, Copy)]
@@ -118,7 +118,7 @@ impl Recorder<'_> {
         if command.accepts_argument_count(arguments.len()) {
             rejected.keys = command.key_arguments(arguments).map(to_key).collect();
         }
-        self.node.requests.record_rejection(rejected, error_code(error));
+        self.node.requests.record_rejection(rejected, error_cause(error).code);
     }
 
     /// Records that this node has rejected all commands of a unit, and returns `error`.
@@ -130,7 +130,7 @@ impl Recorder<'_> {
     /// Records that this node has rejected input without parsing it.
     pub(crate) fn reject_input(self, error: &RespValue) {
         let rejected = self.describe(OperationKind::Unparsed);
-        self.node.requests.record_rejection(rejected, error_code(error));
+        self.node.requests.record_rejection(rejected, error_cause(error).code);
     }
 
     fn describe(self, operation: OperationKind) -> RejectedRequest {

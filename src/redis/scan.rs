@@ -25,7 +25,7 @@ use futures_util::future::join_all;
 
 use crate::cursors::{CursorCache, cursor_after};
 use crate::database::{Database, DatabaseClient, DatabaseName};
-use crate::errors::{INCOMPLETE_FLUSH, combine_parts, error_reply, read_error_reply};
+use crate::errors::{combine_parts, error_reply, partial_reply, read_error_reply};
 use crate::shard;
 
 /// Pattern matching yields to other tasks after this many comparisons, estimated for the worst
@@ -295,12 +295,8 @@ pub(crate) async fn flush(
         let reply = error_reply(error);
         // The error may state that the request had no effect, but earlier requests may have deleted
         // keys.
-        return Err(match reply.error_text().filter(|_| has_deleted) {
-            Some(cause) => RespValue::error(format!(
-                "{INCOMPLETE_FLUSH}, and must be repeated; its last step failed with: {cause}"
-            )),
-            None => reply,
-        });
+        let summary = "the flush is incomplete, and must be repeated; its last step failed with";
+        return Err(if has_deleted { partial_reply(summary, &reply) } else { reply });
     }
     Ok(OK)
 }

@@ -25,7 +25,7 @@ use coterie_redis_engine::script::{MAX_SCRIPT_BYTES, sha1_hex};
 use parking_lot::Mutex;
 
 use crate::compiler::Compiler;
-use crate::errors::{error_reply, unknown_subcommand};
+use crate::errors::{PERMISSION_DENIED, error_reply, rejection_reply, unknown_subcommand};
 use crate::pubsub::SCRIPT_NAMESPACE;
 
 /// Maximum number of cached scripts.
@@ -104,7 +104,8 @@ impl ScriptCache {
     /// Checks that `caller` may run a subcommand of `SCRIPT`.
     pub(crate) fn authorize(&self, caller: &Caller, subcommand: &[u8]) -> RespResult<()> {
         if subcommand.eq_ignore_ascii_case(b"load") && !self.may_add_scripts(caller) {
-            return Err(RespValue::error(
+            return Err(rejection_reply(
+                PERMISSION_DENIED,
                 "NOPERM permission denied: SCRIPT LOAD requires the read or write permission on \
                  at least one key",
             ));

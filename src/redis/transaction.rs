@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::kv::Operation;
+use coterie_core::kv::error::TOO_LARGE;
 use coterie_core::types::{Key, KeyspaceId};
 use coterie_redis_engine::arguments::to_key;
 use coterie_redis_engine::batch::{CommandArguments, WatchedKey};
@@ -16,7 +17,7 @@ use coterie_redis_engine::reply::{RespResult, RespValue};
 use futures_util::future::join_all;
 
 use crate::database::{Database, MAX_CONCURRENT_READS};
-use crate::errors::read_error_reply;
+use crate::errors::{read_error_reply, rejection_reply};
 use crate::parser::memory_usage;
 use crate::quorum;
 
@@ -58,10 +59,13 @@ impl Transaction {
 
     fn charge(&mut self, bytes: usize) -> RespResult<()> {
         if self.bytes + bytes > MAX_TRANSACTION_BYTES {
-            return Err(RespValue::error(format!(
-                "ERR transaction exceeds {MAX_TRANSACTION_BYTES} bytes; split it into smaller \
+            return Err(rejection_reply(
+                TOO_LARGE,
+                format!(
+                    "ERR transaction exceeds {MAX_TRANSACTION_BYTES} bytes; split it into smaller \
                  transactions"
-            )));
+                ),
+            ));
         }
         self.bytes += bytes;
         Ok(())

@@ -169,7 +169,9 @@ impl<'c, 'a, 'b> Database<'c, 'a, 'b> {
     /// Implements `redis.call`, which raises an error reply.
     pub(super) fn call(&mut self, lua: &Lua, values: MultiValue) -> Result<Value> {
         match self.execute(lua, values)? {
-            RespValue::Error(text) => Err(ScriptError::Reply(error_text(text.as_bytes())).into()),
+            RespValue::Error(error) => {
+                Err(ScriptError::Reply(error_text(error.text.as_bytes())).into())
+            }
             reply => to_lua(lua, &reply),
         }
     }

@@ -38,7 +38,7 @@ impl<'a> ReplyToLua<'a> {
         self.meter.charge(VALUE_UNITS)?;
         match reply {
             RespValue::Simple(text) => tagged(lua, "ok", &**text),
-            RespValue::Error(text) => tagged(lua, "err", text.as_str()),
+            RespValue::Error(error) => tagged(lua, "err", error.text.as_str()),
             RespValue::Bulk(bytes) => lua.create_string(bytes).map(Value::String),
             RespValue::Integer(number) => Ok(Value::Number(*number as f64)),
             RespValue::Double(number) if self.is_resp3 => tagged(lua, "double", *number),
@@ -182,7 +182,7 @@ impl<'a> LuaToReply<'a> {
         let mut text = error_text(message);
         text.shrink_to_fit();
         self.count(text.len())?;
-        Ok(RespValue::Error(text))
+        Ok(RespValue::error(text))
     }
 
     /// Converts a status reply. Each invalid UTF-8 sequence becomes a three-byte replacement

@@ -148,7 +148,7 @@ impl Sandbox {
         let message = error_reply_text(lua, result)?;
         let digest = invocation.source.sha1_hex();
         let location = line.map(|line| format!(", on {SCRIPT_CHUNK_NAME}:{line}."));
-        Ok(RespValue::Error(format!("{message} script: {digest}{}", location.unwrap_or_default())))
+        Ok(RespValue::error(format!("{message} script: {digest}{}", location.unwrap_or_default())))
     }
 
     fn string_array(&self, strings: &[Argument]) -> Result<Table> {

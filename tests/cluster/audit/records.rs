@@ -115,7 +115,7 @@ fn requests_that_cannot_be_parsed_are_counted_and_audited_once() {
         "s put invalid_argument",
         "default get invalid_argument",
         "s read_call invalid_argument",
-        "default write_call invalid_argument",
+        "default write_call not_available",
     ];
     let metrics = node.get("/metrics").text();
     for labels in expected {

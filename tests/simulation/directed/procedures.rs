@@ -234,7 +234,7 @@ impl Fixture {
             replies => replies,
         };
         Ok(match replies {
-            [RespValue::Error(error)] if error.starts_with("OOM disk is full") => {
+            [RespValue::Error(error)] if error.text.starts_with("OOM disk is full") => {
                 Response::NoEffect
             }
             [_] if reply.blocked.is_some() => Response::NoEffect,

@@ -57,7 +57,7 @@ async fn execute(fixture: &Fixture, node: &Node, is_increment: bool) -> CounterR
         Err(_) => return CounterResponse::NoEffect,
     };
     match &batch.replies[0] {
-        RespValue::Error(error) if error.starts_with("OOM disk is full") => {
+        RespValue::Error(error) if error.text.starts_with("OOM disk is full") => {
             CounterResponse::NoEffect
         }
         RespValue::Null => CounterResponse::Value(0),

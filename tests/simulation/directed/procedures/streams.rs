@@ -493,7 +493,7 @@ impl StreamRun {
 fn to_response(request: &Request, batch: &BatchReply) -> Response {
     let replies = match &batch.replies[..] {
         [_] if batch.blocked.is_some() => return Response::NoEffect,
-        [RespValue::Error(error)] if error.starts_with("OOM disk is full") => {
+        [RespValue::Error(error)] if error.text.starts_with("OOM disk is full") => {
             return Response::NoEffect;
         }
         [RespValue::Array(replies)] if !request.is_blocking() => &replies[..],
@@ -514,7 +514,7 @@ fn to_words(reply: &RespValue) -> String {
         | RespValue::NestedMap(items)
         | RespValue::Pairs(items) => items.iter().map(to_words).collect::<Vec<_>>().join(" "),
         RespValue::Double(number) => number.to_string(),
-        RespValue::Error(error) => error.clone(),
+        RespValue::Error(error) => error.text.clone(),
         scalar => super::flatten(scalar).concat(),
     }
 }
