@@ -92,10 +92,8 @@ impl Failure {
         // The node's message may already end in "; safe to retry". Remove that suffix if `hint` is
         // not empty, so that the retry advice is not printed twice.
         let without_hint = message.strip_suffix("; safe to retry").filter(|_| !hint.is_empty());
-        let is_credential_mismatch = match error.code() {
-            "unreachable" => message.contains("certificate"),
-            code => code == "unauthenticated",
-        };
+        let is_credential_mismatch = matches!(error, ClientError::HandshakeFailed { .. })
+            || error.code() == "unauthenticated";
         let failure = Failure::new(exit, without_hint.unwrap_or(&message));
         Failure { hint, is_credential_mismatch, code: error.code().to_owned(), ..failure }
     }
@@ -306,6 +304,17 @@ mod tests {
         assert_eq!(failure_from_status(&lost, RequestKind::Read).exit, CliExitCode::Unavailable);
         let text = failure_from_status(&lost, RequestKind::Write).to_string();
         assert!(text.starts_with("connection reset; the write may"), "{text}");
+    }
+
+    #[test]
+    fn saved_login_is_blamed_for_a_failed_handshake_but_not_for_a_host_name() {
+        let is_blamed = |error| {
+            Failure::from_read(error).with_saved_login_hint().to_string().contains("saved login")
+        };
+        let outcome = Outcome::NotAttempted;
+        let message = "cannot reach certificates.example:7400 (timed out)".to_owned();
+        assert!(!is_blamed(ClientError::NoResponse { code: "unreachable", message, outcome }));
+        assert!(is_blamed(ClientError::HandshakeFailed { message: String::new(), outcome }));
     }
 
     #[test]

@@ -287,6 +287,7 @@ fn is_temporary(error: &ClientError) -> bool {
         || matches!(
             error,
             ClientError::NoResponse { .. }
+                | ClientError::HandshakeFailed { .. }
                 | ClientError::Rejected { status: Aborted | DeadlineExceeded | Unavailable, .. }
         )
 }

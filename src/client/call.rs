@@ -209,7 +209,8 @@ impl ClientCore {
     /// If no node responded, and nodes in other regions were not tried, explains that in the error.
     fn add_failover_hint(&self, mut error: ClientError, scope: RequestScope) -> ClientError {
         let routing = self.routing.lock();
-        if let ClientError::NoResponse { message, .. } = &mut error
+        if let ClientError::NoResponse { message, .. }
+        | ClientError::HandshakeFailed { message, .. } = &mut error
             && routing.node_count_in(scope) < routing.node_count()
         {
             let region = routing.region().unwrap_or_default();
@@ -366,8 +367,9 @@ async fn sleep_before_retry(delay: Duration, deadline: Deadline) -> bool {
 /// Sets the outcome of an error to `NotAttempted`. Used when a preparatory request, such as
 /// fetching the member list, fails before the caller's own request has been sent.
 fn mark_not_attempted(mut error: ClientError) -> ClientError {
-    if let ClientError::NoResponse { outcome, .. } | ClientError::Rejected { outcome, .. } =
-        &mut error
+    if let ClientError::NoResponse { outcome, .. }
+    | ClientError::HandshakeFailed { outcome, .. }
+    | ClientError::Rejected { outcome, .. } = &mut error
     {
         *outcome = Outcome::NotAttempted;
     }

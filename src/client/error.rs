@@ -72,7 +72,21 @@ pub enum ClientError {
         /// Whether any attempt of the call may have taken effect.
         outcome: Outcome,
     },
+    /// No node could be reached, and the TLS handshake with at least one of them failed, for example
+    /// because its certificate is from another CA. The error code is `unreachable`.
+    #[error("{message}")]
+    HandshakeFailed {
+        /// The affected nodes and the cause.
+        message: String,
+        /// Whether any attempt of the call may have taken effect.
+        outcome: Outcome,
+    },
 }
+
+/// A server's certificate was rejected, or the server does not support TLS.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct HandshakeError(pub(crate) String);
 
 /// The effect of a failed request, as far as it is known.
 ///
@@ -212,9 +226,9 @@ impl ClientError {
         match self {
             ClientError::Invalid { .. } => Outcome::NotAttempted,
             ClientError::ConditionFailed { .. } | ClientError::WatchLost { .. } => Outcome::Failed,
-            ClientError::Rejected { outcome, .. } | ClientError::NoResponse { outcome, .. } => {
-                *outcome
-            }
+            ClientError::Rejected { outcome, .. }
+            | ClientError::NoResponse { outcome, .. }
+            | ClientError::HandshakeFailed { outcome, .. } => *outcome,
         }
     }
 
@@ -226,6 +240,7 @@ impl ClientError {
             ClientError::WatchLost { .. } => "watch_lost",
             ClientError::Rejected { code, .. } => code,
             ClientError::NoResponse { code, .. } => code,
+            ClientError::HandshakeFailed { .. } => "unreachable",
         }
     }
 
@@ -273,6 +288,8 @@ pub struct AttemptError {
     pub(crate) retry_after: Option<Duration>,
     /// The start time that the node suggested for a new session, in Unix milliseconds.
     pub(crate) session_start_ms: Option<u64>,
+    /// Whether the TLS handshake failed.
+    pub(crate) is_handshake_failure: bool,
 }
 
 impl AttemptError {
@@ -295,6 +312,7 @@ impl AttemptError {
             condition,
             retry_after: milliseconds(RETRY_AFTER_TRAILER).map(Duration::from_millis),
             session_start_ms: milliseconds(SESSION_START_TRAILER),
+            is_handshake_failure: causes(status).any(|cause| cause.is::<HandshakeError>()),
         }
     }
 
@@ -319,9 +337,13 @@ impl AttemptError {
     }
 }
 
+fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    std::iter::successors(status.source(), |&error| error.source())
+}
+
 /// If a connection failed because the relaying node denied the caller, returns that node's error.
 fn find_relay_denial(status: &Status) -> Option<&Status> {
-    std::iter::successors(status.source(), |&error| error.source())
+    causes(status)
         .filter_map(|error| error.downcast_ref::<Status>())
         .find(|cause| matches!(cause.code(), Code::PermissionDenied | Code::Unauthenticated))
 }

@@ -101,7 +101,7 @@ pub(crate) struct RetryState {
     /// Number of attempts per node.
     pub(crate) attempts_by_node: BTreeMap<Arc<str>, u32>,
     /// The connection error of each unreachable node.
-    connect_errors: BTreeMap<Arc<str>, String>,
+    connect_errors: BTreeMap<Arc<str>, AttemptError>,
     /// The most recent error response from a node. It is kept for the final error message, because
     /// it is more informative than a later connection error.
     node_error: Option<AttemptError>,
@@ -154,7 +154,7 @@ impl RetryState {
             ErrorSource::Node => self.node_error = Some(error.clone()),
             ErrorSource::NoResponse => {}
             ErrorSource::NoConnection => {
-                self.connect_errors.insert(node.clone(), error.message.clone());
+                self.connect_errors.insert(node.clone(), error.clone());
             }
         }
         let delay = self.retry_delay(error, nodes, random);
@@ -300,14 +300,19 @@ impl RetryState {
             }
             (_, ErrorSource::NoConnection) => {
                 let message = self.unreachable_nodes_message();
-                ClientError::NoResponse { code: "unreachable", message, outcome }
+                if self.connect_errors.values().any(|error| error.is_handshake_failure) {
+                    ClientError::HandshakeFailed { message, outcome }
+                } else {
+                    ClientError::NoResponse { code: "unreachable", message, outcome }
+                }
             }
         }
     }
 
     /// Returns an error message that lists each unreachable node with its connection error.
     fn unreachable_nodes_message(&self) -> String {
-        let nodes = self.connect_errors.iter().map(|(node, reason)| format!("{node} ({reason})"));
+        let nodes =
+            self.connect_errors.iter().map(|(node, error)| format!("{node} ({})", error.message));
         format!("cannot reach {}", nodes.collect::<Vec<_>>().join(", "))
     }
 

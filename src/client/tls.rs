@@ -25,6 +25,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 use tonic::codegen::{Service, StdError};
 
+use crate::error::HandshakeError;
 use crate::relay::{Relay, RelayedStream};
 
 /// The PEM files of a client certificate and its private key.
@@ -138,13 +139,7 @@ impl Connector {
         let name = ServerName::try_from(NODE_NAME).expect("invariant: the name is a DNS name");
         match TlsConnector::from(Arc::clone(config)).connect(name, stream).await {
             Ok(stream) => Ok(Either::Right(Box::new(stream))),
-            // Replace rustls's misleading "corrupt message" error.
-            Err(error) if is_plaintext_response(&error) => Err(io::Error::other(
-                "server does not support TLS; check the address, and that the server was started \
-                 with a certificate",
-            )
-            .into()),
-            Err(error) => Err(error.into()),
+            Err(error) => Err(classify_handshake_error(error)),
         }
     }
 }
@@ -169,10 +164,19 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// Returns whether a handshake failed because the server responded in plaintext.
-fn is_plaintext_response(error: &io::Error) -> bool {
-    let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
-    matches!(cause, Some(rustls::Error::InvalidMessage(_)))
+/// Distinguishes a failure of TLS itself from the loss of the connection during the handshake.
+fn classify_handshake_error(error: io::Error) -> StdError {
+    let message = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        // Replace rustls's misleading "corrupt message" error.
+        Some(rustls::Error::InvalidMessage(_)) => {
+            "server does not support TLS; check the address, and that the server was started with \
+             a certificate"
+                .to_owned()
+        }
+        Some(cause) => cause.to_string(),
+        None => return error.into(),
+    };
+    HandshakeError(message).into()
 }
 
 #[cfg(test)]
