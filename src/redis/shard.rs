@@ -8,9 +8,9 @@ use coterie_core::kv::{Outcome, RequestError};
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::CallMode;
 use coterie_core::types::{Key, Moment, PartitionId};
-use coterie_node::service::procedures::ProcedureCall;
+use coterie_node::service::procedures::{DeclaredKey, ProcedureCall};
 use coterie_redis_engine::batch::{Batch, BatchReply, Unit};
-use coterie_redis_engine::command::Effect;
+use coterie_redis_engine::command::{Argument, Command, Effect};
 use coterie_redis_engine::reply::RespValue;
 use coterie_redis_engine::route::Route;
 use coterie_redis_engine::table;
@@ -267,7 +267,7 @@ fn build_call(
             call.mode = CallMode::Write;
         }
         call.operations += 1;
-        call.keys.extend(command.key_arguments(arguments).map(|key| Key(key.clone())));
+        declare_keys(command, arguments, &mut call.keys);
         argument_count += arguments.len() as u32;
         if command.route == Route::Script {
             script_time = settings.script_timeout;
@@ -282,6 +282,28 @@ fn build_call(
         call.cancellation = Some(Arc::default());
     }
     call
+}
+
+/// Appends the keys of a command to `declared`. In a write, the arguments between a key and the next
+/// one count as its values.
+fn declare_keys(command: &Command, arguments: &[Argument], declared: &mut Vec<DeclaredKey>) {
+    let mut keys = command.key_arguments(arguments).peekable();
+    let mut remaining = arguments.iter();
+    // Compare addresses, because a value may be equal to a key.
+    if let Some(first) = keys.peek() {
+        remaining.find(|argument| std::ptr::eq(*argument, *first));
+    }
+    while let Some(key) = keys.next() {
+        let next_key = keys.peek().copied();
+        let values = remaining
+            .by_ref()
+            .take_while(|argument| next_key.is_none_or(|next| !std::ptr::eq(*argument, next)));
+        let value_bytes = match command.effect {
+            Effect::Write => values.map(|value| value.len()).max().unwrap_or(0),
+            _ => 0,
+        };
+        declared.push(DeclaredKey { key: Key(key.clone()), value_bytes });
+    }
 }
 
 pub(crate) fn is_read_only(unit: &Unit) -> bool {

@@ -1,6 +1,8 @@
 //! Tests of nodes with differing settings, and of changing settings at runtime.
 
 use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 
 use coterie_test_support::harness::{
     Cluster, HttpReply, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
@@ -149,4 +151,27 @@ fn cluster_wide_change_reports_unreachable_nodes() {
     let (code, out, error) = run_config_command(&cluster.nodes[0], "reset request-timeout --all");
     assert!(code == 1 && error.starts_with("n2: "), "{code} {error}");
     assert_eq!(out, "n1: request-timeout is 2s (was 77ms)\n");
+}
+
+#[test]
+fn large_values_of_redis_commands_are_logged_with_their_keys() {
+    let mut cluster = Cluster::start_with(1, &["--partitions=8", "--warn-value-size=1KiB"]);
+    let node = &mut cluster.nodes[0];
+    let large = "v".repeat(1024);
+    let commands = format!(
+        "SET large-string {large}\r\nHSET large-hash a b c {large}\r\n\
+         MSET small-first v large-second {large} small-third v\r\n\
+         HGET small-read {large}\r\nQUIT\r\n"
+    );
+    let mut redis = TcpStream::connect(node.spec.client_address).expect("a connection");
+    redis.write_all(commands.as_bytes()).expect("sent");
+    redis.read_to_end(&mut Vec::new()).expect("the replies");
+    drop(redis);
+    assert!(node.terminate().success());
+
+    let log = node.read_log();
+    for key in ["large-string", "large-hash", "large-second"] {
+        assert!(log.contains(key), "no warning for {key}: {log}");
+    }
+    assert!(!log.contains("small-"), "{log}");
 }

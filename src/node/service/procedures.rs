@@ -16,6 +16,7 @@ use coterie_core::types::{GroupId, Key, KeyspaceId, PartitionId};
 use tokio::sync::SetOnce;
 
 use crate::service::audit::CallPart;
+pub use crate::service::requests::DeclaredKey;
 use crate::service::requests::{Admitted, DataRequest, RequestService, ResolvedKeyspace, Scope};
 use crate::shard::procedure_client::{CallSession, ShardCall};
 use crate::telemetry::OperationKind;
@@ -31,8 +32,8 @@ pub struct ProcedureCall {
     pub input: Bytes,
     /// What the call may do.
     pub mode: CallMode,
-    /// The keys that the call declares, for hot key detection and the audit log.
-    pub keys: Vec<Key>,
+    /// The keys that the call declares, for hot key detection, size warnings and the audit log.
+    pub keys: Vec<DeclaredKey>,
     /// The number of operations that are charged to the keyspace's rate limit.
     pub operations: u64,
     /// How long the leader may park the call if it cannot make progress. It is capped at

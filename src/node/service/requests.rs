@@ -48,8 +48,8 @@ use coterie_core::plant;
 use coterie_core::types::{Epoch, Key, KeyspaceId, Moment};
 use coterie_net::budget::ByteReservation;
 
-pub use self::description::KeyBounds;
 pub(super) use self::description::{DataRequest, Scope};
+pub use self::description::{DeclaredKey, KeyBounds};
 pub(super) use self::keyspaces::find_keyspace;
 use self::keyspaces::resolve_keyspace;
 pub use self::keyspaces::{ResolvedKeyspace, StrongKeyspace};
@@ -245,7 +245,8 @@ impl RequestService {
         if let Scope::Call { declared_keys, .. } = request.scope
             && state.access().key_permissions(caller, keyspace, now_ms)?.is_empty()
         {
-            return check(&declared_keys.first().cloned().unwrap_or_default(), !writes, writes);
+            let first = declared_keys.first().map(|declared| declared.key.clone());
+            return check(&first.unwrap_or_default(), !writes, writes);
         }
         request.scope.check_each_prefix(writes, &|prefix, writes| check(prefix, reads, writes))
     }

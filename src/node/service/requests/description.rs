@@ -45,6 +45,15 @@ impl KeyBounds {
     }
 }
 
+/// A key that a procedure call names.
+#[derive(Clone, Debug)]
+pub struct DeclaredKey {
+    /// The key.
+    pub key: Key,
+    /// The size of the largest value that the call sends for the key.
+    pub value_bytes: usize,
+}
+
 /// A request that reads or writes the data of a keyspace.
 pub(crate) struct DataRequest<'r> {
     /// The name of the request in metrics, traces and the audit log.
@@ -65,7 +74,7 @@ pub(crate) enum Scope<'r> {
     /// The keys that a procedure accesses. They may differ from the keys that the call declares, so
     /// the shard's leader checks the permissions and the size of each key.
     Call {
-        declared_keys: &'r [Key],
+        declared_keys: &'r [DeclaredKey],
         writes: bool,
         operations: u64,
         input_bytes: usize,
@@ -124,7 +133,9 @@ impl Scope<'_> {
             }
             Scope::Key { key, largest_value_bytes, .. } => visit(key, largest_value_bytes),
             Scope::Range { .. } => {}
-            Scope::Call { declared_keys, .. } => declared_keys.iter().for_each(|key| visit(key, 0)),
+            Scope::Call { declared_keys, .. } => {
+                declared_keys.iter().for_each(|declared| visit(&declared.key, declared.value_bytes))
+            }
         }
     }
 
@@ -160,7 +171,9 @@ impl Scope<'_> {
                 std::iter::once(start).chain(end).collect()
             }
             Scope::Range { bounds, .. } => vec![bounds.common_prefix()],
-            Scope::Call { declared_keys, .. } => declared_keys.to_vec(),
+            Scope::Call { declared_keys, .. } => {
+                declared_keys.iter().map(|declared| declared.key.clone()).collect()
+            }
         }
     }
 
