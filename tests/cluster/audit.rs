@@ -62,6 +62,34 @@ fn audit_log_records_admin_changes_and_audited_writes_and_rejections() {
 }
 
 #[test]
+fn listings_are_audited_with_their_bounds() {
+    let mut cluster = Cluster::prepare(1, &["--audit-reads=*", "--partitions=8"]);
+    let log = cluster.root.path().join("audit");
+    cluster.nodes[0].spec.arguments.push(format!("--audit-log={}", log.display()));
+    cluster.nodes[0].start();
+    cluster.wait_until_formed();
+    let node = &mut cluster.nodes[0];
+    for query in ["start=user:a&end=user:m", "start=b", "end=%FF", "prefix=p"] {
+        node.get(&format!("/v1/kv/default?{query}")).expect_status(200);
+    }
+    assert!(node.terminate().success());
+
+    let text = fs::read_to_string(&log).expect("a log");
+    let events = text.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
+    let listings: Vec<_> = events
+        .filter(|event| event["event"] == "list")
+        .map(|event| ["key", "start", "end", "end_hex"].map(|field| event[field].clone()))
+        .collect();
+    let expected = [
+        ["user:", "user:a", "user:m", ""],
+        ["", "b", "", ""],
+        ["", "", "", "ff"],
+        ["p", "", "", ""],
+    ];
+    assert_eq!(listings, expected.map(|fields| fields.map(expected_json_field)), "{text}");
+}
+
+#[test]
 fn writes_that_reveal_stored_data_are_audited_as_reads() {
     let mut cluster = Cluster::prepare(1, &["--audit-reads=*", "--partitions=8"]);
     let log = cluster.root.path().join("audit");

@@ -144,6 +144,10 @@ pub struct AuditEvent {
     pub(crate) keys: Vec<Key>,
     /// The total number of keys, if the request was denied and `keys` holds only the first.
     pub(crate) key_count: usize,
+    /// The inclusive lower bound of a range. Empty if the request has none.
+    pub(crate) start: Key,
+    /// The exclusive upper bound of a range. Empty if the request has none.
+    pub(crate) end: Key,
     /// `read` or `write`, if `keys` were accessed by a script or by `SORT`.
     pub(crate) access: Option<&'static str>,
     /// The request message, as JSON.
@@ -177,6 +181,8 @@ impl AuditEvent {
             keyspace: None,
             keys: Vec::new(),
             key_count: 0,
+            start: Key::default(),
+            end: Key::default(),
             access: None,
             request: None,
             count: None,
@@ -248,7 +254,10 @@ impl AuditEvent {
         let keyspace = keyspace.or((!self.keys.is_empty()).then_some(DEFAULT_KEYSPACE_NAME));
         let keyspace = keyspace.filter(|name| name.len() <= MAX_NAME_BYTES);
         let shortened_request = self.request.as_ref().and_then(shorten_request);
-        let is_request_truncated = shortened_request.is_some();
+        let is_request_truncated = shortened_request.is_some()
+            || [&self.start, &self.end]
+                .iter()
+                .any(|bound| bound.as_bytes().len() > MAX_AUDITED_KEY_BYTES);
         let leading = [
             ("event", Some(self.event.into())),
             ("command", self.command.map(Value::from)),
@@ -257,6 +266,8 @@ impl AuditEvent {
             ("keyspace", keyspace.map(Value::from)),
         ];
         let trailing = [
+            key_field("start", "start_hex", self.start.as_bytes()),
+            key_field("end", "end_hex", self.end.as_bytes()),
             ("keys", (self.key_count > self.keys.len()).then(|| self.key_count.into())),
             ("access", self.access.map(Value::from)),
             ("request", shortened_request.or_else(|| self.request.clone())),
@@ -341,21 +352,23 @@ impl QueuedEvent {
     fn format_line(&self, key: Option<&Key>) -> String {
         // For a scan, `key` is the key prefix. Omit the field if the prefix is empty, which means a
         // scan of all keys.
-        let key = key.map(|key| key.as_bytes()).filter(|key| !key.is_empty());
-        let is_truncated =
-            self.is_request_truncated || key.is_some_and(|key| key.len() > MAX_AUDITED_KEY_BYTES);
-        let (key_field, key) = key.map(format_key).unzip();
+        let key = key.map(|key| key.as_bytes()).unwrap_or_default();
+        let is_truncated = self.is_request_truncated || key.len() > MAX_AUDITED_KEY_BYTES;
         let fields = format_fields(&[
-            (key_field.unwrap_or_default(), key.map(Value::from)),
+            key_field("key", "key_hex", key),
             ("truncated", is_truncated.then_some(Value::Bool(true))),
         ]);
         format!("{}{fields}{}}}\n", self.head, self.tail)
     }
 }
 
-/// Returns the field name (`key` or `key_hex`) and the field value for a key. The key is truncated
-/// to [`MAX_AUDITED_KEY_BYTES`].
-fn format_key(key: &[u8]) -> (&'static str, String) {
+/// Returns the field for a key, which is called `hex_name` if the key is not UTF-8, and has no value
+/// if the key is empty. The key is truncated to [`MAX_AUDITED_KEY_BYTES`].
+fn key_field(
+    name: &'static str,
+    hex_name: &'static str,
+    key: &[u8],
+) -> (&'static str, Option<Value>) {
     let prefix = &key[..key.len().min(MAX_AUDITED_KEY_BYTES)];
     let text_bytes = match std::str::from_utf8(prefix) {
         Ok(_) => prefix.len(),
@@ -363,9 +376,9 @@ fn format_key(key: &[u8]) -> (&'static str, String) {
         Err(error) if error.error_len().is_none() && prefix.len() < key.len() => {
             error.valid_up_to()
         }
-        Err(_) => return ("key_hex", hex(prefix)),
+        Err(_) => return (hex_name, Some(hex(prefix).into())),
     };
-    ("key", String::from_utf8_lossy(&prefix[..text_bytes]).into_owned())
+    (name, (!key.is_empty()).then(|| String::from_utf8_lossy(&prefix[..text_bytes]).into()))
 }
 
 /// Returns the longest prefix of `text` that has at most `max_bytes` bytes.

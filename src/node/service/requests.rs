@@ -435,7 +435,13 @@ impl RequestService {
         let DataRequest { operation, options, scope } = *request;
         let find = |attached| find_keyspace(attached, options.keyspace_name()).ok();
         let access = scope.access(self.cluster.attached().and_then(find).as_ref());
-        self.audit.start_audit_event(operation, access, options, || scope.audited_keys())
+        let mut event =
+            self.audit.start_audit_event(operation, access, options, || scope.audited_keys())?;
+        if let Scope::Range { bounds, .. } = scope {
+            event.start = Key::new(&bounds.start);
+            event.end = Key::new(&bounds.end);
+        }
+        Some(event)
     }
 
     /// Records one request in the metrics and the audit log, whether or not it reached a service.

@@ -164,7 +164,8 @@ fn padding_one_field_does_not_hide_the_others() {
 #[test]
 fn text_key_is_truncated_at_a_character_boundary() {
     let key = format!("x{}", "ö".repeat(2000));
-    assert_eq!(format_key(key.as_bytes()), ("key", key[..MAX_AUDITED_KEY_BYTES - 1].to_owned()));
+    let expected = ("key", Some(key[..MAX_AUDITED_KEY_BYTES - 1].into()));
+    assert_eq!(key_field("key", "key_hex", key.as_bytes()), expected);
 }
 
 #[test]
