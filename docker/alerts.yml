@@ -286,6 +286,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has lost hints in a corrupt file. Run a repair."
           runbook_url: docs/how-to/runbooks.md#hints-were-dropped
+      - alert: CoterieNoSpaceForHints
+        expr: coterie_condition{condition="hints_dropped"} == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has dropped hints because its disk is short of space."
+          runbook_url: docs/how-to/runbooks.md#hints-were-dropped
       - alert: CoterieReplicaCorrupt
         expr: coterie_condition{condition="replica_corrupt"} == 1
         for: 15m

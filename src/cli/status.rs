@@ -182,6 +182,7 @@ fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
         ">KEYS" (report_cell(node, |report| human_count(report.key_count as f64))),
         ">DATA" (report_cell(node, |report| human_size(report.data_bytes))),
         ">DISK FREE" (report_cell(node, |report| size_or_dash(report.disk_free_bytes, ""))),
+        "?>PENDING HINTS" (size_or_dash(node.hint_bytes, "")),
         ">REQ/S" (load_cell(node, |load| human_count(request_rate(load)))));
     let keyspaces = columns!(&overview.keyspaces, keyspace => "KEYSPACE" name, "KIND" (format_keyspace_kind(keyspace)),
         ">SHARDS" (format_shards(keyspace.shards)),

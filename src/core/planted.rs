@@ -221,6 +221,8 @@ pub enum PlantedBug {
     RemoteRegionNotHinted,
     /// Bug: a node stores hints of a keyspace that is confined to other regions.
     HintsStoredOutsideRegions,
+    /// Bug: a node that is short of disk space drops the hints that it acknowledged as a fallback.
+    FallbackHintsAreSpare,
     /// Bug: a node receives the system state only from the leader of the system group.
     NewerStateNotFetched,
     /// Bug: after a restart, a node ignores the system state that it had fetched from a peer.

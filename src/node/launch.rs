@@ -41,7 +41,7 @@ use coterie_storage::engine::{Engine, EngineError};
 use coterie_storage::engine_dir::EngineDir;
 use coterie_storage::files::Files;
 use coterie_storage::identity::NodeIdentity;
-use coterie_storage::wal;
+use coterie_storage::{quarantine, wal};
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
 
@@ -191,6 +191,7 @@ fn open_node(
     // This removes the copy of an interrupted rewrite, which could make the disk look full.
     let engine_dir = EngineDir::new(&config.data_dir, config.storage).map_err(engine_error)?;
     free_space_for_startup(&config, &files, &*env)?;
+    let quarantined = quarantine::list(&*files);
     let was_corrupt = engine_dir.has_found_corruption();
     let open = || assemble_node(config.clone(), &engine_dir, Arc::clone(&files), Arc::clone(&env));
     let node = match open() {
@@ -198,6 +199,9 @@ fn open_node(
         Err(_) if !was_corrupt && engine_dir.has_found_corruption() => open()?,
         opened => opened?,
     };
+    if let Err(error) = quarantined.and_then(|earlier| quarantine::mark_new(&*files, &earlier)) {
+        tracing::warn!(%error, "cannot mark the quarantined files; they are kept until you delete them");
+    }
     check_protocol_version(&node)?;
     enrollment::check_tls_required_if_auth_enabled(&node)?;
     Ok(node)
@@ -235,7 +239,7 @@ fn assemble_node(
     files: Arc<dyn Files>,
     env: Arc<SystemEnv>,
 ) -> Result<Arc<Node>, StartError> {
-    let (engine, corruption) = open_or_salvage_engine(&config, &*files, engine_dir)?;
+    let (engine, corruption) = open_or_salvage_engine(&config, &files, engine_dir, env.wall_ms())?;
     check_data_has_identity(&*files, &*engine)?;
     let (engine, rewrite_error) = engine_dir.rewrite_if_needed(engine).map_err(engine_error)?;
     let rewrite_warning = rewrite_error.map(|error| {
@@ -294,6 +298,8 @@ async fn enter_cluster(
     if let Some(attached) = node.dispatcher.attached.get() {
         let topology = Arc::clone(&attached.topology);
         let clients = Arc::clone(&node.clients);
+        let cleanup = Arc::clone(&node.local).run_quarantine_cleanup(Arc::clone(&topology));
+        node.tasks.spawn_until_stop(cleanup);
         node.tasks.spawn_until_stop(file_budget.follow_member_count(topology, clients));
     }
     let scrub_interval = node.config.anti_entropy.scrub_interval;

@@ -16,6 +16,7 @@ mod replay;
 pub(crate) mod rollback;
 pub(crate) mod salvage;
 pub(crate) mod sizes;
+pub(crate) mod spare_space;
 pub(crate) mod usage_scan;
 pub(crate) mod wide_tags;
 pub(crate) mod write_pacer;
@@ -56,6 +57,7 @@ use crate::context::turns::RunningTurns;
 use crate::replica::admission::AdmissionControl;
 use crate::replica::bulk::BulkPath;
 use crate::replica::committer::{ClientCrdtUpdate, Committer, ReplyTo, RowSubmission};
+use crate::replica::spare_space::SpacePressure;
 use crate::telemetry::Metrics;
 
 /// The maximum size of a scan page, regardless of the requested size.
@@ -87,6 +89,7 @@ pub struct LocalNode {
     pub(crate) bulk: BulkPath,
     pub(crate) admission: AdmissionControl,
     pub(crate) hint_log: Arc<HintLog>,
+    pub(crate) space_pressure: Mutex<SpacePressure>,
     pub(crate) meters: Arc<KeyspaceRateLimiters>,
     /// The storage quotas of the keyspaces, and their usage.
     pub quotas: Arc<KeyspaceQuotas>,

@@ -226,10 +226,10 @@ metrics! {
     clock_error_seconds: FloatGauge,
         "Offset of this node's wall clock from its peers; 0 if within 500 ms";
     hints_stored: Counter, "Hints stored for unreachable primaries";
-    hints_rejected: Counter, "Hints not stored: past the window or size limit, or unknown target";
+    hints_rejected: Counter, "Hints not stored: past a limit, no disk space, or unknown target";
     hints_redirected: Counter, "Hints forwarded to the current owners of their keys";
     hints_delivered: Counter, "Hints acknowledged by their target";
-    hints_expired: Counter, "Hints discarded: older than the hint window, or keyspace dropped";
+    hints_expired: Counter, "Hints discarded: expired, no disk space, or keyspace dropped";
     hint_bytes: ByPeer<IntGauge>, "Bytes of undelivered hints, by target node";
     refill_rows: Counter, "Rows received while refilling after data loss or a join";
     refill_bytes: Counter, "Bytes received while refilling";

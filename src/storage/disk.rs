@@ -227,6 +227,22 @@ impl Files for DiskFiles {
         sync_dir(&wal_dir)
     }
 
+    fn list_dirs(&self) -> io::Result<Vec<String>> {
+        let mut names = Vec::new();
+        for entry in fs::read_dir(&self.dir)? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() {
+                names.push(entry.file_name().to_string_lossy().into_owned());
+            }
+        }
+        Ok(names)
+    }
+
+    fn remove_dir(&self, subdir: &str) -> io::Result<()> {
+        self.dir_handles.lock().remove(subdir);
+        fs::remove_dir_all(self.dir.join(subdir))
+    }
+
     fn cipher(&self) -> Option<&Arc<Cipher>> {
         self.cipher.as_ref()
     }

@@ -42,6 +42,9 @@ const COMPLETE_DIR: &str = "engine.complete";
 /// Like [`COMPLETE_DIR`], for a copy that lacks user data. The old engine is quarantined.
 const SALVAGED_DIR: &str = "engine.salvaged";
 
+/// The name of a quarantined engine, without its number.
+pub(crate) const QUARANTINE_PREFIX: &str = "engine.quarantined-";
+
 /// A file whose length is the number of consecutive rewrites that started and never ended.
 const ATTEMPTS_FILE: &str = "engine.attempts";
 
@@ -289,7 +292,8 @@ impl EngineDir {
     }
 
     fn next_quarantine_path(&self) -> PathBuf {
-        let mut paths = (1_u64..).map(|n| self.path.with_extension(format!("quarantined-{n}")));
+        let mut paths =
+            (1_u64..).map(|n| self.path.with_file_name(format!("{QUARANTINE_PREFIX}{n}")));
         paths.find(|path| !path.exists()).expect("invariant: the sequence is endless")
     }
 

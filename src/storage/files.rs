@@ -107,6 +107,16 @@ pub trait Files: Send + Sync {
         Ok(())
     }
 
+    /// Returns the names of the subdirectories. An implementation without real directories has none.
+    fn list_dirs(&self) -> io::Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
+    /// Removes a subdirectory and everything in it.
+    fn remove_dir(&self, dir: &str) -> io::Result<()> {
+        self.list(dir)?.iter().try_for_each(|name| self.remove(&format!("{dir}/{name}")))
+    }
+
     /// Returns the cipher for user data written here, or `None` if it is stored in plaintext.
     fn cipher(&self) -> Option<&Arc<Cipher>> {
         None

@@ -81,7 +81,8 @@ pub struct NodeIdentity {
     /// regardless of their cluster-wide permissions.
     pub denied: BTreeSet<DenyEntry>,
     /// The nodes in other regions that have missed writes for which this node has no hint, each with
-    /// the time of its oldest missed write in Unix milliseconds.
+    /// the time of its oldest missed write in Unix milliseconds. Also lists the nodes in this region
+    /// whose hints were dropped to save disk space.
     #[serde(default)]
     pub lagging_replicas: BTreeMap<NodeId, u64>,
 }

@@ -49,6 +49,7 @@ mod memory_tests;
 pub mod memtable;
 mod options;
 pub mod partition_set;
+pub mod quarantine;
 pub mod record_codec;
 pub mod sled;
 pub mod store;

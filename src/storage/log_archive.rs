@@ -136,11 +136,11 @@ impl LogArchive {
         self.bytes.load(Relaxed)
     }
 
-    /// Limits the archive to the size at which the disk, which now has `free_bytes`, keeps twice
-    /// `reserve_bytes` free. The archive thus shrinks before the node has to reject writes.
-    pub fn set_free_space(&self, free_bytes: u64, reserve_bytes: u64) {
+    /// Limits the archive to the size at which the disk, which now has `free_bytes`, keeps
+    /// `min_free_bytes` free. The archive thus shrinks before the node has to reject writes.
+    pub fn set_free_space(&self, free_bytes: u64, min_free_bytes: u64) {
         let available = free_bytes.saturating_add(self.size_bytes());
-        let max_bytes = available.saturating_sub(reserve_bytes.saturating_mul(2));
+        let max_bytes = available.saturating_sub(min_free_bytes);
         self.max_bytes_on_disk.store(max_bytes, Relaxed);
     }
 

@@ -11,7 +11,7 @@ const REWRITE_MARGIN_BYTES: u64 = 32 << 20;
 
 /// The ratio of the disk space that a flush needs to the size of its rows. With values of 400 kB,
 /// sled's file grows by about 2.8 times the size of the rows.
-const FLUSH_SPACE_FACTOR: u64 = 3;
+pub const FLUSH_SPACE_FACTOR: u64 = 3;
 
 /// The level of free disk space, which determines the writes that a node accepts.
 ///

@@ -126,7 +126,12 @@ fn describe_node_fault(condition: Condition, node: &Member, all: &[Member]) -> O
         Condition::DiskFull if report?.disk_full => {
             let free = human_size(report?.disk_free_bytes);
             let reserve = human_size(report?.disk_reserve_bytes);
-            format!("the disk of {name} is full: {free} free, {reserve} reserved")
+            let text = format!("the disk of {name} is full: {free} free, {reserve} reserved");
+            let hints = report?.members.iter().map(|member| member.hint_bytes);
+            match hints.fold(0, u64::saturating_add) {
+                0 => text,
+                bytes => format!("{text}, {} of undelivered hints", human_size(bytes)),
+            }
         }
         Condition::DiskStalled if report?.disk_stalled => {
             format!("the disk of {name} is stalled: syncs hang or are persistently slow")

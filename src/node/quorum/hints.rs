@@ -2,7 +2,7 @@
 //! primary is reachable again.
 //!
 //! [`coterie_core::quorum::hints`] decides which hints to store and how fast to deliver them. This
-//! module performs the I/O. It runs one delivery state machine per target node, all on one
+//! module performs the I/O. It runs one delivery state machine per hint queue, all on one
 //! background task. A request that stores a hint only appends it to an in-memory buffer. The
 //! background task writes and syncs the buffered hints in batches.
 
@@ -21,7 +21,7 @@ use coterie_core::quorum::hints::{
 use coterie_core::types::{Epoch, Moment, NodeId, ReplicaPair, Row, WriteRows};
 use coterie_net::transport::Transport;
 use coterie_proto::v1::Activity;
-use coterie_storage::hint_log::{Hint, HintLog, HintLogError};
+use coterie_storage::hint_log::{Hint, HintKind, HintLog, HintLogError, HintQueueId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -31,6 +31,7 @@ use crate::context::tasks::StopSignal;
 use crate::peers::pending::{OP_ID_COUNT, RequestKind, first_op_id};
 use crate::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
 use crate::replica::ownership_check::OwnershipCheckedReplica;
+use crate::replica::spare_space::SpacePressure;
 use crate::topology::Topology;
 use crate::topology::members::MembershipTracker;
 
@@ -46,9 +47,9 @@ const MAX_UNWRITTEN_BYTES: usize = 16 << 20;
 /// hint.
 const HINT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The state of hint delivery to one target node, with the rows that have been read from the hint
+/// The state of the delivery of one hint queue, with the rows that have been read from the hint
 /// log for it.
-struct HintTargetState {
+struct QueueState {
     delivery: HintDelivery,
     /// The fetched hints that have not been delivered, by ID. They include expired hints.
     fetched: BTreeMap<u64, Hint>,
@@ -70,7 +71,7 @@ struct ForwardedHint {
     missed: BTreeSet<NodeId>,
 }
 
-impl HintTargetState {
+impl QueueState {
     /// Marks the hint `id` as done and frees its row, because it was delivered or is no longer
     /// needed.
     fn finish_hint(&mut self, id: u64, now: Moment) {
@@ -105,13 +106,15 @@ pub(crate) struct HintedHandoff {
     /// The local replica, wrapped so that each write is checked for partition ownership. It also
     /// provides the clock and the current topology.
     ownership: Arc<OwnershipCheckedReplica>,
-    /// A random offset. A hint's request ID is this offset plus the hint's position in the hint
-    /// log.
+    /// A random offset. A hint's request ID is this offset plus its [`request_number`], which is
+    /// derived from its position in the hint log.
     ///
     /// Positions are reused after a crash. Without the offset, a late reply to a pre-crash hint
     /// could mark a different hint as delivered.
     id_offset: u64,
-    targets_by_id: Mutex<BTreeMap<NodeId, HintTargetState>>,
+    queues: Mutex<BTreeMap<HintQueueId, QueueState>>,
+    /// The targets whose hints were dropped for lack of disk space, until they have been repaired.
+    pub(crate) targets_without_space: Mutex<BTreeSet<NodeId>>,
     /// Sloppy quorum writes to acknowledge once their hints are durable.
     waiting: Mutex<Vec<ReplyTo>>,
     /// Notified when there may be hints to write or deliver.
@@ -131,12 +134,13 @@ impl HintedHandoff {
             transport: Arc::clone(transport),
             members: Arc::clone(members),
             ownership: Arc::clone(ownership),
-            targets_by_id: Mutex::new(BTreeMap::new()),
+            queues: Mutex::new(BTreeMap::new()),
+            targets_without_space: Mutex::default(),
             waiting: Mutex::new(Vec::new()),
             wakeup: Notify::new(),
         };
-        for backlog in handoff.log.stats_by_target() {
-            handoff.with_delivery_state(backlog.target, HintDelivery::on_hint_queued);
+        for queue in handoff.log.pending_queues() {
+            handoff.with_delivery_state(queue, HintDelivery::on_hint_queued);
         }
         Arc::new(handoff)
     }
@@ -164,19 +168,57 @@ impl HintedHandoff {
         self.missed_writes.lock().record(MissedWrite { pair, since_ms });
     }
 
+    /// Records that `peer` may have missed writes in any of its partitions.
+    pub(crate) fn record_all_partitions_missed(&self, peer: NodeId, since_ms: u64) {
+        let topology = self.ownership.topology.load();
+        let mut listed = self.missed_writes.lock();
+        for ((keyspace, partition), ..) in topology.partitions_owned_by(peer) {
+            let pair = ReplicaPair { keyspace, partition, peer };
+            listed.record(MissedWrite { pair, since_ms });
+        }
+    }
+
+    /// Leaves the hints that were deleted to free disk space to anti-entropy. They were not read,
+    /// so their partitions are unknown.
+    pub(crate) fn record_dropped_hints(&self) {
+        for queue in self.log.take_trimmed_queues() {
+            let since_ms = self.queues.lock().get(&queue).and_then(|it| it.undelivered_since_ms());
+            let now_ms = self.ownership.replica.clock.corrected_wall_ms();
+            self.record_all_partitions_missed(queue.target, since_ms.unwrap_or(now_ms));
+            self.targets_without_space.lock().insert(queue.target);
+        }
+        let mut targets = self.targets_without_space.lock();
+        let missed_writes = self.missed_writes.lock();
+        targets.retain(|target| missed_writes.iter().any(|write| write.pair.peer == *target));
+    }
+
+    /// Returns a warning for each node that lacks writes because there was no space for its hints.
+    pub(crate) fn dropped_hint_warnings(&self) -> Vec<String> {
+        let describe = |target| {
+            format!(
+                "hints for node {target} were dropped to save disk space; anti-entropy repairs \
+                 that node once it is reachable"
+            )
+        };
+        let targets = self.targets_without_space.lock();
+        targets.iter().copied().map(describe).collect()
+    }
+
     /// Returns the nodes that still lack writes for which this node has a hint or awaits
     /// anti-entropy, each with the time of such a write in Unix milliseconds. A node may be listed
     /// several times, and one of its entries is its oldest write.
     pub(crate) fn undelivered_writes(&self) -> Vec<(NodeId, u64)> {
-        let targets_by_id = self.targets_by_id.lock();
-        let hinted = self.log.stats_by_target().into_iter().filter_map(|backlog| {
-            Some((backlog.target, targets_by_id.get(&backlog.target)?.undelivered_since_ms()?))
-        });
+        self.record_dropped_hints();
+        let queues = self.queues.lock();
+        let hinted =
+            self.log.pending_queues().into_iter().filter_map(|queue| {
+                Some((queue.target, queues.get(&queue)?.undelivered_since_ms()?))
+            });
         let missed_writes = self.missed_writes.lock();
         hinted.chain(missed_writes.iter().map(|write| (write.pair.peer, write.since_ms))).collect()
     }
 
-    fn is_in_remote_region(&self, node: NodeId) -> bool {
+    pub(crate) fn is_in_remote_region(&self, node: NodeId) -> bool {
         let topology = self.ownership.topology.load();
         topology.region_of(node) != topology.region_of(self.ownership.local_id)
     }
@@ -184,13 +226,13 @@ impl HintedHandoff {
     /// Finds the age of the hints for other regions that were stored before the node started. They
     /// count toward the replication lag, but are not fetched while their targets are unreachable.
     async fn read_age_of_recovered_hints(&self) {
-        let targets = self.log.stats_by_target().into_iter().map(|backlog| backlog.target);
-        for target in targets.filter(|target| self.is_in_remote_region(*target)) {
+        let queues = self.log.pending_queues().into_iter();
+        for queue in queues.filter(|queue| self.is_in_remote_region(queue.target)) {
             let log = Arc::clone(&self.log);
             // Delivery reads the same hint again, and reports any error.
-            let first = run_blocking(&*self.ownership.env, move || log.read(target, 0, 1)).await;
+            let first = run_blocking(&*self.ownership.env, move || log.read(queue, 0, 1)).await;
             if let Some(hint) = first.unwrap_or_default().first() {
-                self.with_target_state(target, |state, _| {
+                self.with_queue_state(queue, |state, _| {
                     state.unfetched_since_ms = Some(hint.created_wall_ms);
                 });
             }
@@ -209,17 +251,25 @@ impl HintedHandoff {
     /// Stores a hint for an unreachable primary. Returns false if the hint is rejected, or if the
     /// row must not be stored in this node's region. An owner then repairs the primary instead.
     pub(crate) fn try_store_hint(&self, target: NodeId, rows: WriteRows) -> bool {
+        self.try_append_hint(HintQueueId { target, kind: HintKind::Spare }, rows)
+    }
+
+    fn try_append_hint(&self, queue: HintQueueId, rows: WriteRows) -> bool {
+        let target = queue.target;
         if self.is_confined_elsewhere(&rows.first) {
             self.record_missed_row(target, &rows.first);
             return false;
         }
-        if let Err(reason) = self.check_can_store_hint(target, &rows) {
+        if let Err(reason) = self.check_can_store_hint(queue, &rows) {
             tracing::debug!(%target, %reason, "hint rejected");
             self.ownership.replica.metrics.hints_rejected.inc();
             self.record_missed_row(target, &rows.first);
+            if reason == HintRejection::ShortOfSpace {
+                self.targets_without_space.lock().insert(target);
+            }
             return false;
         }
-        self.append_hint(target, rows);
+        self.append_hint(queue, rows);
         true
     }
 
@@ -236,7 +286,9 @@ impl HintedHandoff {
         waiter: ReplyTo,
     ) -> Result<(), ReplicaRejection> {
         self.ownership.replica.health.check_writable()?;
-        if !self.try_store_hint(target, rows) {
+        let kind = HintKind::Fallback;
+        plant!(FallbackHintsAreSpare, let kind = HintKind::Spare);
+        if !self.try_append_hint(HintQueueId { target, kind }, rows) {
             return Err(ReplicaRejection::HintNotAdmitted);
         }
         self.waiting.lock().push(waiter);
@@ -253,16 +305,17 @@ impl HintedHandoff {
         number: u64,
         outcome: Result<(), ReplicaRejection>,
     ) {
-        let id = number.wrapping_sub(self.id_offset) & (OP_ID_COUNT - 1);
+        let number = number.wrapping_sub(self.id_offset);
         let now = self.ownership.env.now();
-        let mut targets_by_id = self.targets_by_id.lock();
-        for (target, state) in targets_by_id.iter_mut() {
-            let id = id.wrapping_sub(target.0) & (OP_ID_COUNT - 1);
-            if state.forwarded.contains_key(&id) {
+        let mut queues = self.queues.lock();
+        for (queue, state) in queues.iter_mut() {
+            let (kind, id) = split_request_number(number.wrapping_sub(queue.target.0));
+            if kind == queue.kind && state.forwarded.contains_key(&id) {
                 return self.on_forwarding_reply(state, id, from, outcome);
             }
         }
-        let Some(state) = targets_by_id.get_mut(&from) else { return };
+        let (kind, id) = split_request_number(number);
+        let Some(state) = queues.get_mut(&HintQueueId { target: from, kind }) else { return };
         match outcome {
             Ok(()) => {
                 state.finish_hint(id, now);
@@ -284,7 +337,7 @@ impl HintedHandoff {
     /// Handles an owner's reply to the forwarded hint `id`, which is done once all have replied.
     fn on_forwarding_reply(
         &self,
-        state: &mut HintTargetState,
+        state: &mut QueueState,
         id: u64,
         from: NodeId,
         outcome: Result<(), ReplicaRejection>,
@@ -311,14 +364,14 @@ impl HintedHandoff {
     }
 
     pub(crate) fn on_peer_reachable(&self, peer: NodeId) {
-        if let Some(state) = self.targets_by_id.lock().get_mut(&peer) {
+        for (_, state) in self.queues.lock().iter_mut().filter(|(id, _)| id.target == peer) {
             state.delivery.on_target_up(self.ownership.env.now());
             self.wakeup.notify_one();
         }
     }
 
     pub(crate) fn on_disconnected(&self, peer: NodeId) {
-        if let Some(state) = self.targets_by_id.lock().get_mut(&peer) {
+        for (_, state) in self.queues.lock().iter_mut().filter(|(id, _)| id.target == peer) {
             state.delivery.on_target_down(self.ownership.env.now());
         }
     }
@@ -354,7 +407,7 @@ impl HintedHandoff {
                 () = self.wakeup.notified() => {}
                 () = timer, if next.is_some() => {
                     let now = self.ownership.env.now();
-                    self.targets_by_id.lock().values_mut().for_each(|state| state.delivery.on_tick(now));
+                    self.queues.lock().values_mut().for_each(|state| state.delivery.on_tick(now));
                 }
             }
         }
@@ -394,7 +447,12 @@ impl HintedHandoff {
         Activity::new("hinted handoff", state, detail)
     }
 
-    fn check_can_store_hint(&self, target: NodeId, rows: &WriteRows) -> Result<(), HintRejection> {
+    fn check_can_store_hint(
+        &self,
+        queue: HintQueueId,
+        rows: &WriteRows,
+    ) -> Result<(), HintRejection> {
+        let target = queue.target;
         let is_stuck = self.log.buffered_bytes() > MAX_UNWRITTEN_BYTES;
         if is_stuck || self.ownership.replica.health.check_writable().is_err() {
             return Err(HintRejection::NotWritable);
@@ -406,16 +464,23 @@ impl HintedHandoff {
         if rows.iter().any(|row| row.record.version.timestamp <= fence) {
             return Err(HintRejection::BelowFence);
         }
+        let max_pressure = match queue.kind {
+            HintKind::Spare => SpacePressure::None,
+            HintKind::Fallback => SpacePressure::Moderate,
+        };
+        if *self.ownership.replica.space_pressure.lock() > max_pressure {
+            return Err(HintRejection::ShortOfSpace);
+        }
         let down_for = self.members.downtime_of(target);
         let queued_bytes = self.log.bytes_for_target(target);
         self.hint_policy().check_hint_allowed(down_for, queued_bytes, rows.cost_bytes() as u64)
     }
 
-    fn append_hint(&self, target: NodeId, rows: WriteRows) {
+    fn append_hint(&self, queue: HintQueueId, rows: WriteRows) {
         let wall_ms = self.ownership.replica.clock.corrected_wall_ms();
-        let id = self.log.append(target, rows, wall_ms);
+        let id = self.log.append(queue, rows, wall_ms);
         self.ownership.replica.metrics.hints_stored.inc();
-        self.with_target_state(target, |state, now| {
+        self.with_queue_state(queue, |state, now| {
             state.last_appended = state.last_appended.max(id);
             state.unfetched_since_ms.get_or_insert(wall_ms);
             state.delivery.on_hint_queued(now);
@@ -423,25 +488,29 @@ impl HintedHandoff {
         self.wakeup.notify_one();
     }
 
-    /// Calls `event` with the delivery state machine of `target` and the current time. Creates the
-    /// state machine if `target` has none yet.
-    fn with_delivery_state(&self, target: NodeId, event: impl FnOnce(&mut HintDelivery, Moment)) {
-        self.with_target_state(target, |state, now| event(&mut state.delivery, now));
+    /// Calls `event` with the delivery state machine of `queue` and the current time. Creates the
+    /// state machine if `queue` has none yet.
+    fn with_delivery_state(
+        &self,
+        queue: HintQueueId,
+        event: impl FnOnce(&mut HintDelivery, Moment),
+    ) {
+        self.with_queue_state(queue, |state, now| event(&mut state.delivery, now));
     }
 
-    fn with_target_state(&self, target: NodeId, event: impl FnOnce(&mut HintTargetState, Moment)) {
+    fn with_queue_state(&self, queue: HintQueueId, event: impl FnOnce(&mut QueueState, Moment)) {
         let now = self.ownership.env.now();
-        let mut targets_by_id = self.targets_by_id.lock();
-        let state = targets_by_id.entry(target).or_insert_with(|| {
-            let config = match self.is_in_remote_region(target) {
+        let mut queues = self.queues.lock();
+        let state = queues.entry(queue).or_insert_with(|| {
+            let config = match self.is_in_remote_region(queue.target) {
                 true => DeliveryConfig::for_remote_region(self.replay_bytes_per_second()),
                 false => DeliveryConfig::with_rate(self.replay_bytes_per_second()),
             };
             let mut delivery = HintDelivery::new(config, self.ownership.env.random(), now);
-            if self.transport.is_connected(target) {
+            if self.transport.is_connected(queue.target) {
                 delivery.on_target_up(now);
             }
-            HintTargetState {
+            QueueState {
                 delivery,
                 fetched: BTreeMap::new(),
                 forwarded: BTreeMap::new(),
@@ -454,24 +523,24 @@ impl HintedHandoff {
 
     fn next_deadline(&self, flushed_at: Moment) -> Option<Moment> {
         let flush = (self.log.buffered_bytes() > 0).then(|| flushed_at + FLUSH_INTERVAL);
-        let targets_by_id = self.targets_by_id.lock();
-        targets_by_id.values().filter_map(|state| state.delivery.next_deadline()).chain(flush).min()
+        let queues = self.queues.lock();
+        queues.values().filter_map(|state| state.delivery.next_deadline()).chain(flush).min()
     }
 
-    /// Polls the delivery state machine of every target node. Sends the hints that are ready, and
+    /// Polls the delivery state machine of every queue. Sends the hints that are ready, and
     /// returns the operations that require disk I/O.
-    fn poll_deliveries(&self) -> Vec<(NodeId, HintDiskOperation)> {
+    fn poll_deliveries(&self) -> Vec<(HintQueueId, HintDiskOperation)> {
         let mut work = Vec::new();
         let now = self.ownership.env.now();
-        let mut targets_by_id = self.targets_by_id.lock();
-        let targets = self.log.stats_by_target();
+        let mut queues = self.queues.lock();
+        let pending = self.log.pending_queues();
         // Handle targets that were removed from the cluster.
-        targets_by_id.retain(|target, state| {
-            if !self.members.is_removed(*target) {
+        queues.retain(|queue, state| {
+            if !self.members.is_removed(queue.target) {
                 return true;
             }
-            if targets.iter().all(|backlog| backlog.target != *target) {
-                work.push((*target, HintDiskOperation::Acknowledge { up_to: u64::MAX }));
+            if !pending.contains(queue) {
+                work.push((*queue, HintDiskOperation::Acknowledge { up_to: u64::MAX }));
                 return false;
             }
             // The target node was removed from the cluster and will not return. Treat it as up, so
@@ -482,7 +551,7 @@ impl HintedHandoff {
             }
             true
         });
-        for (target, state) in targets_by_id.iter_mut() {
+        for (queue, state) in queues.iter_mut() {
             if state.delivery.is_target_up() && !state.fetched.is_empty() {
                 state
                     .delivery
@@ -492,11 +561,11 @@ impl HintedHandoff {
             while let Some(effect) = state.delivery.poll() {
                 match effect {
                     DeliveryEffect::Send { id } => {
-                        let redirected = self.try_send_hint(*target, state, id, now);
-                        work.extend(redirected.map(|redirect| (*target, redirect)));
+                        let redirected = self.try_send_hint(*queue, state, id, now);
+                        work.extend(redirected.map(|redirect| (*queue, redirect)));
                     }
                     DeliveryEffect::Fetch { after, max_bytes, .. } => {
-                        work.push((*target, HintDiskOperation::Fetch { after, max_bytes }));
+                        work.push((*queue, HintDiskOperation::Fetch { after, max_bytes }));
                     }
                     DeliveryEffect::Acknowledge { up_to } => {
                         // Delivered hints have already been removed, so the rest have expired.
@@ -505,12 +574,12 @@ impl HintedHandoff {
                         for hint in std::mem::replace(&mut state.fetched, later).into_values() {
                             self.ownership.replica.metrics.hints_expired.inc();
                             self.record_row_missed_since(
-                                *target,
+                                queue.target,
                                 &hint.rows.first,
                                 hint.created_wall_ms,
                             );
                         }
-                        work.push((*target, HintDiskOperation::Acknowledge { up_to }));
+                        work.push((*queue, HintDiskOperation::Acknowledge { up_to }));
                     }
                 }
             }
@@ -522,11 +591,13 @@ impl HintedHandoff {
     /// current owners, returns the disk operation that does so.
     fn try_send_hint(
         &self,
-        target: NodeId,
-        state: &mut HintTargetState,
+        queue: HintQueueId,
+        state: &mut QueueState,
         id: u64,
         now: Moment,
     ) -> Option<HintDiskOperation> {
+        let target = queue.target;
+        let number = request_number(queue.kind, id);
         let rows = &state.fetched.get(&id)?.rows;
         let row = &rows.first;
         let topology = self.ownership.topology.load();
@@ -547,7 +618,7 @@ impl HintedHandoff {
         if !owners.contains(&target) {
             owners.retain(|owner| !self.members.is_removed(*owner));
             if !owners.is_empty() && self.is_confined_elsewhere(row) {
-                match self.forward_hint(&topology, target, id, rows, owners) {
+                match self.forward_hint(&topology, target, number, rows, owners) {
                     Some(forwarded) => _ = state.forwarded.insert(id, forwarded),
                     None => state.delivery.on_send_failed(id, now),
                 }
@@ -566,26 +637,26 @@ impl HintedHandoff {
             state.delivery.on_send_failed(id, now);
             return None;
         }
-        if !self.send_rows(target, id, rows, topology.epoch) {
+        if !self.send_rows(target, number, rows, topology.epoch) {
             state.delivery.on_send_failed(id, now);
         }
         None
     }
 
-    /// Sends the hint `id` for `target` to those of `owners` that are reachable and keep the
+    /// Sends the hint `number` for `target` to those of `owners` that are reachable and keep the
     /// partition. Returns `None` if there are none.
     fn forward_hint(
         &self,
         topology: &Topology,
         target: NodeId,
-        id: u64,
+        number: u64,
         rows: &WriteRows,
         owners: Vec<NodeId>,
     ) -> Option<ForwardedHint> {
         let placement = topology.placement(rows.first.keyspace)?;
         let partition = topology.ring.partition_of(&rows.first.key);
         // Each target numbers its hints separately. Its random ID keeps the numbers distinct.
-        let number = id.wrapping_add(target.0);
+        let number = number.wrapping_add(target.0);
         let (awaiting, missed): (BTreeSet<NodeId>, BTreeSet<NodeId>) = (owners.into_iter())
             .filter(|owner| !placement.is_moving_away_from(*owner, partition))
             .partition(|owner| self.send_rows(*owner, number, rows, topology.epoch));
@@ -603,24 +674,23 @@ impl HintedHandoff {
         self.transport.send(to, class, write).is_ok()
     }
 
-    async fn run_disk_operation(&self, target: NodeId, item: HintDiskOperation) {
+    async fn run_disk_operation(&self, queue: HintQueueId, item: HintDiskOperation) {
         let log = Arc::clone(&self.log);
         let env = &*self.ownership.env;
         let done: Result<(), HintLogError> = match item {
             HintDiskOperation::Fetch { after, max_bytes } => {
                 let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
-                let fetched = run_blocking(env, move || log.read(target, after, max_bytes)).await;
-                let fetched =
-                    fetched.map(|hints| self.on_hints_read_from_log(target, after, hints));
+                let fetched = run_blocking(env, move || log.read(queue, after, max_bytes)).await;
+                let fetched = fetched.map(|hints| self.on_hints_read_from_log(queue, after, hints));
                 fetched.inspect_err(|_| {
-                    self.with_delivery_state(target, HintDelivery::on_fetch_failed);
+                    self.with_delivery_state(queue, HintDelivery::on_fetch_failed);
                 })
             }
             HintDiskOperation::Acknowledge { up_to } => {
-                run_blocking(env, move || log.acknowledge(target, up_to)).await
+                run_blocking(env, move || log.acknowledge(queue, up_to)).await
             }
             HintDiskOperation::Redirect { id, rows, owners } => {
-                self.redirect_hint_to_owners(target, id, &rows, owners).await
+                self.redirect_hint_to_owners(queue, id, &rows, owners).await
             }
         };
         if let Err(error) = done {
@@ -630,41 +700,41 @@ impl HintedHandoff {
         }
     }
 
-    /// Converts the hint `id`, whose `target` no longer owns the key, into one hint for each
+    /// Converts the hint `id`, whose target no longer owns the key, into one hint for each
     /// current owner. The original hint is marked as done only after the new hints are durable.
     async fn redirect_hint_to_owners(
         &self,
-        target: NodeId,
+        queue: HintQueueId,
         id: u64,
         rows: &WriteRows,
         owners: Vec<NodeId>,
     ) -> Result<(), HintLogError> {
         plant!(HintForPreviousOwnerDropped, {
-            self.finish_redirected_hint(target, id);
+            self.finish_redirected_hint(queue, id);
             return Ok(());
         });
         for owner in owners {
             if owner != self.ownership.local_id {
-                self.append_hint(owner, rows.clone());
+                self.append_hint(HintQueueId { target: owner, ..queue }, rows.clone());
             } else if let Err(error) = self.write_to_local_replica(rows).await
                 // Leave the rows to anti-entropy.
                 && !is_permanent(error)
             {
                 tracing::debug!(%error, "cannot apply a redirected hint locally; will retry");
-                self.with_delivery_state(target, |delivery, now| delivery.on_send_failed(id, now));
+                self.with_delivery_state(queue, |delivery, now| delivery.on_send_failed(id, now));
                 return Ok(());
             }
         }
         let log = Arc::clone(&self.log);
         run_blocking(&*self.ownership.env, move || log.flush()).await?;
-        self.finish_redirected_hint(target, id);
+        self.finish_redirected_hint(queue, id);
         Ok(())
     }
 
-    /// Marks the hint `id` for `target` as done, now that it has been redirected.
-    fn finish_redirected_hint(&self, target: NodeId, id: u64) {
+    /// Marks the hint `id` of `queue` as done, now that it has been redirected.
+    fn finish_redirected_hint(&self, queue: HintQueueId, id: u64) {
         let now = self.ownership.env.now();
-        if let Some(state) = self.targets_by_id.lock().get_mut(&target) {
+        if let Some(state) = self.queues.lock().get_mut(&queue) {
             state.finish_hint(id, now);
         }
         self.ownership.replica.metrics.hints_redirected.inc();
@@ -689,12 +759,12 @@ impl HintedHandoff {
     }
 
     /// Keeps hints that were read from the hint log in memory, and reports them to the delivery
-    /// state machine of `target`. They are the hints that follow the ID `after`.
-    fn on_hints_read_from_log(&self, target: NodeId, after: u64, hints: Vec<Hint>) {
+    /// state machine of `queue`. They are the hints that follow the ID `after`.
+    fn on_hints_read_from_log(&self, queue: HintQueueId, after: u64, hints: Vec<Hint>) {
         let now = self.ownership.env.now();
         let wall_ms = self.ownership.replica.clock.corrected_wall_ms();
-        let mut targets_by_id = self.targets_by_id.lock();
-        let Some(state) = targets_by_id.get_mut(&target) else { return };
+        let mut queues = self.queues.lock();
+        let Some(state) = queues.get_mut(&queue) else { return };
         let mut fetched = Vec::with_capacity(hints.len());
         // An empty result shows that all hints were fetched, unless one was stored during the read.
         if !hints.is_empty() || state.last_appended <= after {
@@ -708,6 +778,17 @@ impl HintedHandoff {
         }
         state.delivery.on_hints_fetched(&fetched, fetched.is_empty(), now);
     }
+}
+
+/// Returns a number that identifies a hint among those of both queues of its target.
+fn request_number(kind: HintKind, id: u64) -> u64 {
+    2 * id + u64::from(kind == HintKind::Spare)
+}
+
+/// The inverse of [`request_number`]. Ignores the bits that do not fit into a request ID.
+fn split_request_number(number: u64) -> (HintKind, u64) {
+    let kind = if number % 2 == 1 { HintKind::Spare } else { HintKind::Fallback };
+    (kind, number % OP_ID_COUNT / 2)
 }
 
 /// Returns whether a replica would reject every retry of a hint. That includes a

@@ -143,8 +143,12 @@ async fn review_suspect_rows(
     }
     // The end of the refill narrows the stored loss to the withheld partitions.
     let is_withholding = !withheld.is_empty();
+    let is_loss_permanent = salvage || !unverified.is_empty();
     let local = Arc::clone(replica);
     let persist = move || {
+        if is_loss_permanent {
+            local.keep_quarantined_files()?;
+        }
         local.store.checkpoint().map_err(|error| local.rejection_for_store_error(&error))?;
         let updated = local.identity.update(|stored| stored.has_suspect_rows = is_withholding);
         updated.map_err(|_| ReplicaRejection::Storage)

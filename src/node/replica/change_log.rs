@@ -201,30 +201,39 @@ impl ChangeLogs {
     }
 
     /// Deletes the flushed rows that exceed their retention at the Unix time `now_ms`. Returns the
-    /// size of the remaining rows. Skips a log that is too corrupt to scan. Blocks on the disk.
-    pub(crate) fn trim(&self, store: &Store, now_ms: u64) -> Result<u64, StoreError> {
+    /// remaining size of each log. Skips a log that is too corrupt to scan. Blocks on the disk.
+    ///
+    /// `max_bytes` is a further limit on the size of each log.
+    pub(crate) fn trim(
+        &self,
+        store: &Store,
+        now_ms: u64,
+        max_bytes: u64,
+    ) -> Result<Vec<u64>, StoreError> {
         let committed = self.committed.lock().clone();
         let Some((LogSet { logs, .. }, writer)) = committed.zip(self.writer.get()) else {
-            return Ok(0);
+            return Ok(Vec::new());
         };
         // The retention must be current even if commits fail because the disk is full.
         let topology = writer.topology.load();
         let mut cursors = self.trimmed_through.lock();
         cursors.retain(|keyspace, _| logs.contains_key(keyspace));
-        let mut bytes = 0;
+        let mut sizes = Vec::new();
         for keyspace in topology.state.keyspaces() {
             if let Some((log, retention)) = logs.get(&keyspace.id).zip(keyspace.feed.retention) {
                 let cursor = cursors.entry(keyspace.id).or_insert(LogPosition::ORIGIN.key());
+                let max_bytes = retention.max_bytes.min(max_bytes);
+                let retention = FeedRetention { max_bytes, ..retention };
                 match log.trim(store, keyspace.id, retention, now_ms, cursor) {
                     Err(error) if error.is_corruption() => {
                         let keyspace = &keyspace.name;
                         tracing::error!(%keyspace, %error, "cannot trim the change log; will retry");
                     }
-                    remaining => bytes += remaining?,
+                    remaining => sizes.push(remaining?),
                 }
             }
         }
-        Ok(bytes)
+        Ok(sizes)
     }
 }
 

@@ -17,6 +17,7 @@ use crate::context::env::run_blocking;
 use crate::context::tasks::StopSignal;
 use crate::replica::LocalNode;
 use crate::replica::group_rows::system_rows_record;
+use crate::replica::spare_space::SpacePressure;
 
 /// The number of rows in the first slice of a flush. A memtable is flushed in slices, each of which
 /// is one blocking task. Later slices grow until they take about [`FLUSH_SLICE_TIME`].
@@ -77,7 +78,7 @@ impl LocalNode {
     pub(crate) async fn run_flusher(self: Arc<Self>, mut stop: StopSignal) {
         let mut dirty_since = None;
         while !stop.is_stop_requested() {
-            self.trim_log_archive().await;
+            self.release_spare_space().await;
             self.free_dropped_keyspaces().await;
             if self.needs_flush().await && self.refresh_disk_space_state() {
                 self.flush_and_checkpoint(FlushMode::Background(stop.clone())).await;
@@ -96,6 +97,7 @@ impl LocalNode {
                 () = stop.wait_for_stop() => {}
                 () = self.committer.memtable_full.notified() => {}
                 () = self.env.sleep_until(next_check) => {
+                    self.release_spare_space().await;
                     self.refresh_disk_space_state();
                 }
             }
@@ -114,7 +116,7 @@ impl LocalNode {
     pub async fn wait_for_disk_space(&self) {
         while !self.has_space_for_engine_buffers() {
             self.refresh_disk_space_state();
-            self.trim_log_archive().await;
+            self.release_spare_space().await;
             self.env.sleep_until(self.env.now() + CHECK_INTERVAL).await;
         }
     }
@@ -133,9 +135,10 @@ impl LocalNode {
                 let prepared = run_blocking(&*self.env, move || preparer.prepare()).await;
                 let prepared = prepared.map_err(|error| FlushError::Log(error.into()));
                 // Fast writers could use up the reserve between two of the periodic checks.
+                self.release_spare_space().await;
                 self.refresh_disk_space_state();
                 self.handle_background_result("cannot preallocate a WAL segment", prepared);
-                if self.health.is_disk_full() {
+                if self.is_short_of_space() {
                     self.committer.memtable_full.notify_one();
                 }
             }
@@ -196,7 +199,8 @@ impl LocalNode {
     /// - The memtable is too large or too old.
     /// - An earlier flush is unfinished.
     /// - A copy is waiting for its unlogged rows to become durable.
-    /// - The disk is full, and the flush would free the space of a dropped keyspace or of the WAL.
+    /// - The disk is full, and the flush would free the space of a dropped keyspace.
+    /// - The disk is short of space, and the flush would shrink the WAL.
     /// - Plaintext WAL segments are waiting for a flush so that they can be deleted.
     async fn needs_flush(&self) -> bool {
         let aged = self.store.oldest_write_at().is_some_and(|oldest| {
@@ -207,12 +211,15 @@ impl LocalNode {
             || large
             || self.bulk.needs_flush()
             || self.store.frozen_memtable_bytes() > 0
-            || (self.health.is_disk_full()
-                && (self.store.has_unflushed_keyspace_drop()
-                    || self.space_to_shrink_wal().is_some()))
+            || (self.health.is_disk_full() && self.store.has_unflushed_keyspace_drop())
+            || (self.is_short_of_space() && self.space_to_shrink_wal().is_some())
             || (self.has_plaintext_data()
                 && self.committer.has_leftover_plaintext_segments().await);
         is_needed && !self.health.is_failed()
+    }
+
+    fn is_short_of_space(&self) -> bool {
+        self.health.is_disk_full() || *self.space_pressure.lock() > SpacePressure::None
     }
 
     /// Returns the disk space in bytes that a flush needs, if the flush would free more than that
@@ -242,7 +249,7 @@ impl LocalNode {
                 let unflushed = self.store.unflushed_bytes() as u64;
                 let space = DiskSpace::classify(free, engine.reusable_bytes, unflushed, reserve);
                 self.health.set_disk_space(space);
-                self.committer.archive.set_free_space(free, reserve.saturating_add(unflushed));
+                self.update_space_pressure(free);
                 // A flush after a keyspace drop skips the dropped rows and frees their WAL space,
                 // so it may use most of the remaining reserve. A flush that shrinks the WAL may
                 // also use the reserve, if all of its rows fit and space remains for a later drop.
@@ -261,7 +268,7 @@ impl LocalNode {
         }
     }
 
-    fn disk_reserve_bytes(&self) -> u64 {
+    pub(super) fn disk_reserve_bytes(&self) -> u64 {
         self.live.disk_reserve_bytes.get().max(self.store.engine_stats().min_reserve_bytes)
     }
 
@@ -269,7 +276,7 @@ impl LocalNode {
     ///
     /// If deleting all rows at once could exhaust the node's memory, the batches may use a part of
     /// the reserve. They must stay well above its lower half, where flushes stop.
-    fn has_space_for_deletion(&self) -> bool {
+    pub(crate) fn has_space_for_deletion(&self) -> bool {
         let min_free_bytes = self.disk_reserve_bytes() / 8 * 5;
         !self.health.is_disk_full()
             || (self.store.must_empty_before_drop()
@@ -327,16 +334,6 @@ impl LocalNode {
         self.handle_background_result("cannot delete dropped rows", deleted.map(drop));
         self.pause_after_work(self.env.now().since(started)).await;
         has_more
-    }
-
-    /// Deletes the archived Raft entries that are too old, or whose disk space is needed.
-    async fn trim_log_archive(&self) {
-        let now_ms = self.env.wall_ms();
-        if self.committer.archive.needs_trim(now_ms) {
-            let committer = Arc::clone(&self.committer);
-            run_blocking(&*self.env, move || committer.archive.trim(now_ms)).await;
-            self.refresh_disk_space_state();
-        }
     }
 
     /// Checkpoints the storage engine once it has held non-durable changes for `CHECKPOINT_DELAY`.
@@ -419,7 +416,7 @@ impl LocalNode {
                 break;
             }
             slice_rows = next_slice_rows(slice_rows, slice_time);
-            self.trim_log_archive().await;
+            self.release_spare_space().await;
             // Stop before the engine fills the disk. The partly flushed memtable is kept, and its
             // flush resumes later.
             if !self.refresh_disk_space_state() {

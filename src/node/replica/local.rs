@@ -104,6 +104,7 @@ impl LocalNode {
             store: Arc::clone(store),
             admission,
             hint_log,
+            space_pressure: Mutex::default(),
             meters: Arc::default(),
             quotas: Arc::clone(&committer.quotas),
             hot_keys: HotKeySampler::new(env.now()),
@@ -307,7 +308,7 @@ fn open_log_archive(
     let archive = LogArchive::open(Arc::clone(files), ArchiveLimits { max_bytes, max_age })
         .map_err(|error| StartError::new("cannot open the Raft log archive", &error))?;
     if let Ok(free) = files.free_bytes() {
-        archive.set_free_space(free, config.storage.disk_reserve_bytes);
+        archive.set_free_space(free, config.storage.disk_reserve_bytes.saturating_mul(2));
     }
     archive.trim(env.wall_ms());
     Ok(archive)

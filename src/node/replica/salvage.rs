@@ -22,7 +22,9 @@ use coterie_storage::engine::{Engine, EngineError};
 use coterie_storage::engine_dir::EngineDir;
 use coterie_storage::files::Files;
 use coterie_storage::group_log::{GroupLogs, StoredLog};
+use coterie_storage::hint_log::HintLog;
 use coterie_storage::identity::NodeIdentity;
+use coterie_storage::log_archive::ARCHIVE_DIR;
 use coterie_storage::partition_set::PartitionSet;
 use coterie_storage::store::Store;
 use coterie_storage::wal::{self, GroupChange, GroupRecord, Wal, WalRecord};
@@ -40,8 +42,9 @@ use crate::replica::rollback;
 /// corruption, if there was any.
 pub(crate) fn open_or_salvage_engine(
     config: &Config,
-    files: &dyn Files,
+    files: &Arc<dyn Files>,
     dir: &EngineDir,
+    now_ms: u64,
 ) -> Result<(Arc<dyn Engine>, Option<String>), StartError> {
     let open_error = |error| StartError::new("cannot open the storage engine", &error);
     let mut cause = match dir.open() {
@@ -50,7 +53,15 @@ pub(crate) fn open_or_salvage_engine(
     };
     tracing::error!("{cause}; copying its intact rows");
     let failed = |error: &dyn Error| StartError::new("cannot salvage the storage engine", error);
-    let salvaged = dir.salvage().map_err(|error| failed(&error))?;
+    let salvaged = match dir.salvage() {
+        // The usual cause is a lack of space for the copy.
+        Err(_) if delete_spare_files(files, now_ms).map_err(|error| failed(&*error))? => {
+            dir.salvage()
+        }
+        salvaged => salvaged,
+    };
+    let salvaged = salvaged.map_err(|error| failed(&error))?;
+    let files = &**files;
     if let Some(mut identity) = NodeIdentity::load(files).map_err(|error| failed(&error))? {
         record_loss(config, files, &mut identity, &salvaged.lost, &cause)?;
     }
@@ -61,6 +72,24 @@ pub(crate) fn open_or_salvage_engine(
         None => "; all keys were intact, and were copied to new files".to_owned(),
     };
     Ok((dir.open().map_err(open_error)?, Some(cause)))
+}
+
+/// Deletes the Raft log archive and the spare hints, and schedules the repair of their targets.
+/// Returns whether there were any.
+fn delete_spare_files(files: &Arc<dyn Files>, now_ms: u64) -> Result<bool, Box<dyn Error>> {
+    let archived = files.list(ARCHIVE_DIR)?;
+    archived.iter().try_for_each(|name| files.remove(&format!("{ARCHIVE_DIR}/{name}")))?;
+    let (hint_log, _) = HintLog::open(Arc::clone(files), u64::MAX)?;
+    let hints = hint_log.release_space(u64::MAX, 0)?;
+    if hints > 0
+        && let Some(mut identity) = NodeIdentity::load(&**files)?
+    {
+        for queue in hint_log.take_trimmed_queues() {
+            identity.lagging_replicas.entry(queue.target).or_insert(now_ms);
+        }
+        identity.store(&**files)?;
+    }
+    Ok(hints > 0 || !archived.is_empty())
 }
 
 /// Durably records that rows in the partitions `lost` may be missing or outdated.

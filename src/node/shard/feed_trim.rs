@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::cluster::system::feed::{FeedRetention, FeedSettings};
+use coterie_core::load::disk_space::DiskSpace;
 use coterie_core::shard::feed::FeedRow;
 use coterie_core::types::{GroupId, Key};
 use coterie_storage::store::{Store, StoreError};
@@ -19,6 +20,7 @@ use crate::context::env::run_blocking;
 use crate::raft::gateway::RaftGateway;
 use crate::replica::LocalNode;
 use crate::replica::group_rows::read_applied_state;
+use crate::replica::spare_space::SpacePressure;
 
 /// How often the feeds are trimmed.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -30,6 +32,10 @@ const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The size of the rows that are deleted at a time. Memtable flushes wait in the meantime.
 const PAGE_BYTES: usize = 64 << 10;
+
+/// The size that a shard's change feed or a change log retains even on a full disk, so that
+/// consumers that keep up are not interrupted.
+const MIN_FEED_BYTES: u64 = 4 << 20;
 
 /// The change feed of one local replica.
 #[derive(Clone, Debug)]
@@ -47,6 +53,9 @@ struct ShardFeed {
 pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>) {
     let env = &local.env;
     let mut cursors = BTreeMap::new();
+    // The sizes from before the disk ran short of space. The engine reclaims deleted rows late, so
+    // subtracting the missing space from the current sizes would delete it again in every round.
+    let mut full_sizes: Vec<u64> = Vec::new();
     let mut last_full_scan = env.now();
     loop {
         env.sleep_until(env.now() + POLL_INTERVAL).await;
@@ -55,12 +64,17 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>) {
             last_full_scan = env.now();
             previous.clear();
         }
-        let mut total_bytes = 0;
-        for (group, settings) in local_feeds(&local, &gateway) {
+        let is_short = *local.space_pressure.lock() == SpacePressure::Severe;
+        let max_bytes = match is_short && can_delete_rows(&local) {
+            true => limit_to_free(&mut full_sizes, local.missing_bytes()),
+            false => u64::MAX,
+        };
+        let mut sizes = Vec::new();
+        for (group, settings) in local_feeds(&local, &gateway, max_bytes) {
             let trimmed_through = previous.remove(&group);
             match trim(&local, ShardFeed { group, settings, trimmed_through, bytes: 0 }).await {
                 Ok(feed) => {
-                    total_bytes += feed.bytes;
+                    sizes.push(feed.bytes);
                     cursors.extend(feed.trimmed_through.map(|key| (group, key)));
                 }
                 Err(error) if error.is_corruption() => {
@@ -71,18 +85,44 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>) {
                 }
             }
         }
-        match trim_change_logs(&local).await {
-            Ok(bytes) => total_bytes += bytes,
+        match trim_change_logs(&local, max_bytes).await {
+            Ok(log_sizes) => sizes.extend(log_sizes),
             Err(error) => {
                 return local.health.mark_failed(format!("the storage engine failed: {error}"));
             }
         }
-        local.metrics.feed_bytes.set(total_bytes);
+        local.metrics.feed_bytes.set(sizes.iter().sum());
+        if max_bytes == u64::MAX {
+            full_sizes = sizes;
+        }
     }
 }
 
-/// Trims the change logs of quorum keyspaces, and returns their remaining size.
-async fn trim_change_logs(local: &LocalNode) -> Result<u64, StoreError> {
+/// Returns whether the disk has space to delete many rows, which at first grows sled's file.
+fn can_delete_rows(local: &LocalNode) -> bool {
+    match local.store.must_empty_before_drop() {
+        true => local.has_space_for_deletion(),
+        false => local.health.disk_space().allows(DiskSpace::DeletesOnly),
+    }
+}
+
+/// Returns the highest common size limit at which change feeds of the given `sizes` give up
+/// `missing_bytes`, but at least [`MIN_FEED_BYTES`].
+fn limit_to_free(sizes: &mut [u64], missing_bytes: u64) -> u64 {
+    sizes.sort_unstable();
+    let mut budget = sizes.iter().sum::<u64>().saturating_sub(missing_bytes);
+    for (index, size) in sizes.iter().enumerate() {
+        let share = budget / (sizes.len() - index) as u64;
+        if *size > share {
+            return share.max(MIN_FEED_BYTES);
+        }
+        budget -= size;
+    }
+    u64::MAX
+}
+
+/// Trims the change logs of quorum keyspaces, and returns their remaining sizes.
+async fn trim_change_logs(local: &LocalNode, max_bytes: u64) -> Result<Vec<u64>, StoreError> {
     // Only a commit opens a log or deletes the log of a disabled change feed, and an idle node does
     // not commit.
     if local.committer.change_logs.needs_commit()
@@ -91,21 +131,28 @@ async fn trim_change_logs(local: &LocalNode) -> Result<u64, StoreError> {
         tracing::debug!(%rejection, "cannot update the change logs; will retry");
     }
     if local.committer.change_logs.is_empty() {
-        return Ok(0);
+        return Ok(Vec::new());
     }
     let now_ms = local.clock.confirmed_reached_ms();
     let committer = Arc::clone(&local.committer);
     let store = Arc::clone(&local.store);
-    run_blocking(&*local.env, move || committer.change_logs.trim(&store, now_ms)).await
+    run_blocking(&*local.env, move || committer.change_logs.trim(&store, now_ms, max_bytes)).await
 }
 
 /// Returns the local replicas that have or had a feed, each with the settings for its shard.
-fn local_feeds(local: &LocalNode, gateway: &RaftGateway) -> Vec<(GroupId, FeedSettings)> {
+fn local_feeds(
+    local: &LocalNode,
+    gateway: &RaftGateway,
+    max_bytes: u64,
+) -> Vec<(GroupId, FeedSettings)> {
     let Some(state) = gateway.durable_system_state() else { return Vec::new() };
     let mut feeds = Vec::new();
     for keyspace in state.keyspaces().filter(|keyspace| !keyspace.feed.is_unset()) {
         let shards = u64::from(keyspace.shards.unwrap_or(1));
-        let share = |all: FeedRetention| FeedRetention { max_bytes: all.max_bytes / shards, ..all };
+        let share = |all: FeedRetention| FeedRetention {
+            max_bytes: max_bytes.min(all.max_bytes / shards),
+            ..all
+        };
         let retention = keyspace.feed.retention.map(share);
         let settings = FeedSettings { retention, ..keyspace.feed };
         let logs = local.committer.group_logs.lock();

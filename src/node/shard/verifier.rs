@@ -33,6 +33,7 @@ use tokio::sync::{Notify, oneshot};
 use self::findings::{Findings, describe_mismatch};
 pub use self::runs::ShardRepairProgress;
 use self::runs::{RepairRequest, RepairRuns, VerifyError};
+use crate::context::env::run_blocking;
 use crate::context::pacing::PacedRateLimiter;
 use crate::machine::verification::{ReplicaSummary, ReplicaView, VerifyEvent};
 use crate::overview::events::EventLog;
@@ -407,6 +408,11 @@ impl ReplicaVerifier {
         // A loss is accepted only if no replica that might still have the rows is unaccounted for,
         // or if the group is blocked. A blocked group cannot even remove the voters that are down.
         let accept_loss = check.repair.is_some_and(|repair| repair.accept_loss);
+        if accept_loss {
+            let local = Arc::clone(&self.local);
+            let keep = move || local.keep_quarantined_files();
+            run_blocking(&*self.local.env, keep).await.map_err(|_| VerifyError::Unreadable)?;
+        }
         match verdict {
             Verdict::Healthy { index, is_unanimous } => {
                 let was_rebuilt = schedule.rebuild_started_at.take().is_some();

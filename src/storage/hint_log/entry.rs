@@ -7,7 +7,7 @@
 //!
 //! `target` is the node that the hints are for. `preceding` is the sequence number of the last hint
 //! written before this segment. If the previous segment ends at a lower sequence number, hints are
-//! missing.
+//! missing. The top bit of `segment` gives the [kind](HintKind) of the hints.
 //!
 //! An entry's checksum is seeded with the target and segment number, so bytes from another file
 //! never parse as an entry. The top bit of the row length marks an encrypted row. See
@@ -71,6 +71,37 @@ impl HintLogError {
     }
 }
 
+/// Whether the durability of a write can depend on a hint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HintKind {
+    /// The node acknowledged the hint in a sloppy quorum, so it may be the only copy of the write.
+    Fallback,
+    /// The hint did not count toward a quorum, and anti-entropy can replace it.
+    Spare,
+}
+
+impl HintKind {
+    /// Returns the lowest number of a segment with such hints.
+    ///
+    /// Version 0.1.0-rc.1 mixed both kinds, and numbered its segments from 1. Its hints therefore
+    /// count as fallback hints.
+    pub(super) fn first_segment_number(self) -> u64 {
+        match self {
+            HintKind::Fallback => 1,
+            HintKind::Spare => 1 << 63,
+        }
+    }
+}
+
+/// Identifies a queue of hints. Each queue has its own segments and sequence numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HintQueueId {
+    /// The node that the hints are for.
+    pub target: NodeId,
+    /// The kind of the hints.
+    pub kind: HintKind,
+}
+
 /// Identifies a hint segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SegmentId {
@@ -79,6 +110,12 @@ pub(super) struct SegmentId {
 }
 
 impl SegmentId {
+    pub(super) fn queue(&self) -> HintQueueId {
+        let is_spare = self.number >= HintKind::Spare.first_segment_number();
+        let kind = if is_spare { HintKind::Spare } else { HintKind::Fallback };
+        HintQueueId { target: self.target, kind }
+    }
+
     pub(super) fn path(&self) -> String {
         format!("{HINTS_DIR}/{}", self.file_name())
     }

@@ -1,9 +1,10 @@
-//! On-disk storage for hinted handoff, with one queue per target node (Dynamo paper, section 4.6).
+//! On-disk storage for hinted handoff, with one queue per target node and [kind](HintKind) (Dynamo
+//! paper, section 4.6).
 //!
 //! A hint is appended in memory, written by [`HintLog::flush`], read in order, and discarded once
 //! it is acknowledged. A segment file is deleted when all its hints are acknowledged.
 //!
-//! Hints only help a returning node catch up sooner, and durability does not depend on them.
+//! Except in a sloppy quorum, hints only help a returning node catch up sooner.
 //! Corruption of the hint log therefore does not stop the local node. The readable part of a
 //! segment is kept, and the rest is discarded, logged and reported. Acknowledgments are not
 //! persisted, so a partly delivered segment is delivered again after a restart, which is harmless.
@@ -13,12 +14,12 @@
 //! flushes fail, for example on a full disk. The caller bounds that memory by checking
 //! [`HintLog::buffered_bytes`] before it appends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use coterie_core::types::{NodeId, WriteRows};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use crate::files::Files;
 
@@ -29,8 +30,8 @@ mod target;
 mod tests;
 
 use entry::{HINTS_DIR, QUARANTINE_SUFFIX};
-pub use entry::{Hint, HintLogError};
-use target::TargetHintQueue;
+pub use entry::{Hint, HintKind, HintLogError, HintQueueId};
+use target::{HintSegment, TargetHintQueue};
 
 /// The number and size of the hints stored for one target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +57,9 @@ pub struct HintRecoveryReport {
 /// The hints that a node stores for all targets.
 pub struct HintLog {
     shared: Arc<HintLogSharedState>,
-    targets: RwLock<BTreeMap<NodeId, Arc<TargetHintQueue>>>,
+    queues: RwLock<BTreeMap<HintQueueId, Arc<TargetHintQueue>>>,
+    /// See [`HintLog::take_trimmed_queues`].
+    trimmed: Mutex<BTreeSet<HintQueueId>>,
 }
 
 impl HintLog {
@@ -78,23 +81,28 @@ impl HintLog {
             buffered_bytes: AtomicUsize::new(0),
         });
         let (segments, report) = recovery::recover_all_segments(shared.files.as_ref())?;
-        let targets = segments.into_iter().map(|(target, recovered)| {
-            (target, Arc::new(TargetHintQueue::new(target, Arc::clone(&shared), recovered)))
+        let queues = segments.into_iter().map(|(id, recovered)| {
+            (id, Arc::new(TargetHintQueue::new(id, Arc::clone(&shared), recovered)))
         });
-        let targets = RwLock::new(targets.collect());
-        Ok((HintLog { shared, targets }, report))
+        let queues = RwLock::new(queues.collect());
+        Ok((HintLog { shared, queues, trimmed: Mutex::default() }, report))
     }
 
     /// Queues a hint in memory and returns its sequence number. The hint is not durable until
     /// [`HintLog::flush`] succeeds.
-    pub fn append(&self, target: NodeId, rows: impl Into<WriteRows>, created_wall_ms: u64) -> u64 {
+    pub fn append(
+        &self,
+        queue: HintQueueId,
+        rows: impl Into<WriteRows>,
+        created_wall_ms: u64,
+    ) -> u64 {
         let rows = rows.into();
-        if let Some(log) = self.queue_for_target(target) {
+        if let Some(log) = self.find_queue(queue) {
             return log.append(rows, created_wall_ms);
         }
-        let mut targets = self.targets.write();
-        let new = || Arc::new(TargetHintQueue::new(target, Arc::clone(&self.shared), Vec::new()));
-        targets.entry(target).or_insert_with(new).append(rows, created_wall_ms)
+        let mut queues = self.queues.write();
+        let new = || Arc::new(TargetHintQueue::new(queue, Arc::clone(&self.shared), Vec::new()));
+        queues.entry(queue).or_insert_with(new).append(rows, created_wall_ms)
     }
 
     /// Writes and syncs all buffered hints.
@@ -129,11 +137,11 @@ impl HintLog {
     /// Returns `HintLogError::Io`. Corrupt hints are logged and skipped.
     pub fn read(
         &self,
-        target: NodeId,
+        queue: HintQueueId,
         after: u64,
         max_bytes: usize,
     ) -> Result<Vec<Hint>, HintLogError> {
-        self.queue_for_target(target).map_or(Ok(Vec::new()), |log| log.read(after, max_bytes))
+        self.find_queue(queue).map_or(Ok(Vec::new()), |log| log.read(after, max_bytes))
     }
 
     /// Discards the hints up to and including `through`, and deletes segments that have no hints
@@ -142,22 +150,68 @@ impl HintLog {
     /// # Errors
     /// Returns `HintLogError::Io` if a file could not be deleted. Its hints reappear after a
     /// restart.
-    pub fn acknowledge(&self, target: NodeId, through: u64) -> Result<(), HintLogError> {
-        self.queue_for_target(target).map_or(Ok(()), |log| log.acknowledge(through))
+    pub fn acknowledge(&self, queue: HintQueueId, through: u64) -> Result<(), HintLogError> {
+        self.find_queue(queue).map_or(Ok(()), |log| log.acknowledge(through))
+    }
+
+    /// Deletes the oldest segments until `bytes` have been freed, and returns the number of hints in
+    /// them. Fallback hints are deleted only if they were created before `expired_before_ms`.
+    ///
+    /// # Errors
+    /// Returns `HintLogError::Io` if a file could not be deleted.
+    pub fn release_space(&self, bytes: u64, expired_before_ms: u64) -> Result<u64, HintLogError> {
+        let is_expendable = |segment: &HintSegment| {
+            segment.id.queue().kind == HintKind::Spare || segment.newest_ms < expired_before_ms
+        };
+        let queues = self.target_queues();
+        let mut freed_bytes = 0;
+        let mut hints = 0;
+        while freed_bytes < bytes {
+            let segments = queues.iter().filter_map(|queue| queue.oldest_segment());
+            let oldest = segments.filter(is_expendable).min_by_key(|segment| segment.newest_ms);
+            let Some(segment) = oldest else { break };
+            self.trimmed.lock().insert(segment.id.queue());
+            self.acknowledge(segment.id.queue(), segment.last)?;
+            freed_bytes += segment.bytes;
+            hints += segment.last + 1 - segment.first;
+        }
+        Ok(hints)
+    }
+
+    /// Returns the queues that have lost hints to [`HintLog::release_space`] since the last call.
+    pub fn take_trimmed_queues(&self) -> BTreeSet<HintQueueId> {
+        std::mem::take(&mut *self.trimmed.lock())
+    }
+
+    /// Returns the queues that have unacknowledged hints.
+    pub fn pending_queues(&self) -> Vec<HintQueueId> {
+        let queues = self.queues.read();
+        queues.iter().filter(|(_, log)| log.stats().hints > 0).map(|(id, _)| *id).collect()
     }
 
     /// Returns the number and size of the stored hints for each node that has unacknowledged hints.
     pub fn stats_by_target(&self) -> Vec<TargetHintStats> {
-        self.target_queues()
-            .iter()
-            .map(|log| log.stats())
-            .filter(|summary| summary.hints > 0)
-            .collect()
+        let mut totals: Vec<TargetHintStats> = Vec::new();
+        for stats in self.queues.read().values().map(|log| log.stats()) {
+            match totals.last_mut() {
+                Some(total) if total.target == stats.target => {
+                    total.bytes += stats.bytes;
+                    total.hints += stats.hints;
+                }
+                _ => totals.push(stats),
+            }
+        }
+        totals.retain(|total| total.hints > 0);
+        totals
     }
 
     /// Returns the total size of the hints stored for `target`.
     pub fn bytes_for_target(&self, target: NodeId) -> u64 {
-        self.queue_for_target(target).map_or(0, |log| log.stats().bytes)
+        [HintKind::Fallback, HintKind::Spare]
+            .into_iter()
+            .filter_map(|kind| self.find_queue(HintQueueId { target, kind }))
+            .map(|log| log.stats().bytes)
+            .sum()
     }
 
     /// Returns whether any hint is stored on disk in plaintext.
@@ -176,10 +230,7 @@ impl HintLog {
         let list_error = HintLogError::map_io_error("list the directory of", HINTS_DIR.to_owned());
         for name in files.list(HINTS_DIR).map_err(list_error)? {
             if name.ends_with(QUARANTINE_SUFFIX) {
-                tracing::warn!(
-                    name,
-                    "deleting a quarantined hint segment that may contain plaintext"
-                );
+                tracing::warn!(name, "deleting a quarantined hint segment");
                 let removed = files.remove(&format!("{HINTS_DIR}/{name}"));
                 let removed = removed.and_then(|()| files.sync_dir(HINTS_DIR));
                 removed.map_err(HintLogError::map_io_error("remove", name))?;
@@ -188,12 +239,12 @@ impl HintLog {
         Ok(())
     }
 
-    fn queue_for_target(&self, target: NodeId) -> Option<Arc<TargetHintQueue>> {
-        self.targets.read().get(&target).cloned()
+    fn find_queue(&self, queue: HintQueueId) -> Option<Arc<TargetHintQueue>> {
+        self.queues.read().get(&queue).cloned()
     }
 
     fn target_queues(&self) -> Vec<Arc<TargetHintQueue>> {
-        self.targets.read().values().cloned().collect()
+        self.queues.read().values().cloned().collect()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Recovers the hints that were stored before the node restarted.
 //!
-//! The last segment for a target node may end in a torn write, which is truncated. Any other
+//! The last segment of a queue may end in a torn write, which is truncated. Any other
 //! unreadable or missing data is treated as corruption: the hints before the corruption are kept,
 //! and the rest of the segment is discarded and reported.
 //!
@@ -10,36 +10,35 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coterie_core::types::NodeId;
 use tracing::{error, warn};
 
 use crate::encryption::Cipher;
 use crate::files::{FileHandle, Files};
 use crate::hint_log::HintRecoveryReport;
-use crate::hint_log::entry::{HINTS_DIR, Hint, HintLogError, SegmentId};
+use crate::hint_log::entry::{HINTS_DIR, Hint, HintLogError, HintQueueId, SegmentId};
 use crate::hint_log::target::HintSegment;
 use crate::wal::encoding::SEGMENT_HEADER_BYTES;
 
-/// The recovered hint segments for each target node, oldest first.
-pub(super) type SegmentsByTarget = BTreeMap<NodeId, Vec<HintSegment>>;
+/// The recovered hint segments for each queue, oldest first.
+pub(super) type SegmentsByQueue = BTreeMap<HintQueueId, Vec<HintSegment>>;
 
-/// Reads all segment files, and returns the readable segments of each target node with a report of
+/// Reads all segment files, and returns the readable segments of each queue with a report of
 /// any corruption.
 pub(super) fn recover_all_segments(
     files: &dyn Files,
-) -> Result<(SegmentsByTarget, HintRecoveryReport), HintLogError> {
+) -> Result<(SegmentsByQueue, HintRecoveryReport), HintLogError> {
     let mut ids = list_segment_ids(files)?;
     // Sort by target and then by segment number, so that each queue is read in order.
     ids.sort_unstable();
-    let mut recovered = SegmentsByTarget::new();
+    let mut recovered = SegmentsByQueue::new();
     let mut report = HintRecoveryReport::default();
     for (index, id) in ids.iter().enumerate() {
-        let is_last = ids.get(index + 1).is_none_or(|next| next.target != id.target);
+        let is_last = ids.get(index + 1).is_none_or(|next| next.queue() != id.queue());
         let loaded = LoadedSegment::load(files, *id)?;
-        let previous = recovered.get(&id.target).and_then(|segments| segments.last());
+        let previous = recovered.get(&id.queue()).and_then(|segments| segments.last());
         loaded.check_no_gap_after_previous_segment(previous, &mut report)?;
         if let Some(segment) = loaded.recover_hints(files, is_last, &mut report)? {
-            recovered.entry(id.target).or_default().push(segment);
+            recovered.entry(id.queue()).or_default().push(segment);
         }
     }
     Ok((recovered, report))
@@ -141,7 +140,15 @@ impl LoadedSegment<'_> {
             }
             end += bytes;
             let first = segment.map_or(last, |segment| segment.first);
-            segment = Some(HintSegment { id: self.id, first, last, bytes: end as u64, encrypted });
+            let newest_ms = segment.map_or(0, |it| it.newest_ms).max(hint.created_wall_ms);
+            segment = Some(HintSegment {
+                id: self.id,
+                first,
+                last,
+                newest_ms,
+                bytes: end as u64,
+                encrypted,
+            });
         }
         (segment, end)
     }

@@ -1,4 +1,4 @@
-//! The queue of hints for one target node: segments on disk, followed by a buffer in memory.
+//! A queue of hints for one target node: segments on disk, followed by a buffer in memory.
 //!
 //! There are two locks. `queue` protects the metadata and the buffer, and is held briefly. `disk`
 //! is held while files are read, written or deleted. If both are needed, `disk` is acquired first.
@@ -14,12 +14,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use coterie_core::types::{NodeId, WriteRows};
+use coterie_core::types::WriteRows;
 use parking_lot::Mutex;
 use tracing::error;
 
 use crate::files::FileHandle;
-use crate::hint_log::entry::{HINTS_DIR, Hint, HintLogError, SegmentId, encoded_entry_size};
+use crate::hint_log::entry::{
+    HINTS_DIR, Hint, HintLogError, HintQueueId, SegmentId, encoded_entry_size,
+};
 use crate::hint_log::{HintLogSharedState, TargetHintStats};
 use crate::wal::encoding::SEGMENT_HEADER_BYTES;
 
@@ -31,6 +33,8 @@ pub(super) struct HintSegment {
     pub(super) first: u64,
     /// The sequence number of the last hint.
     pub(super) last: u64,
+    /// The latest creation time of a hint, in Unix milliseconds.
+    pub(super) newest_ms: u64,
     /// The offset of the end of the last hint.
     pub(super) bytes: u64,
     pub(super) encrypted: bool,
@@ -38,7 +42,7 @@ pub(super) struct HintSegment {
 
 /// The hints stored for one target node: its segment files and its unflushed hints.
 pub(super) struct TargetHintQueue {
-    target: NodeId,
+    id: HintQueueId,
     shared: Arc<HintLogSharedState>,
     disk: Mutex<SegmentFileState>,
     queue: Mutex<HintQueueState>,
@@ -78,12 +82,13 @@ struct HintQueueState {
 impl TargetHintQueue {
     /// Creates a queue from recovered segments, which must be sorted by number.
     pub(super) fn new(
-        target: NodeId,
+        id: HintQueueId,
         shared: Arc<HintLogSharedState>,
         segments: Vec<HintSegment>,
     ) -> Self {
         let last = segments.iter().map(|segment| segment.last).max();
-        let next_number = segments.last().map_or(1, |segment| segment.id.number + 1);
+        let next_number =
+            segments.last().map_or(id.kind.first_segment_number(), |segment| segment.id.number + 1);
         let queue = HintQueueState {
             next_sequence: last.map_or(1, |last| last + 1),
             acknowledged: 0,
@@ -97,7 +102,7 @@ impl TargetHintQueue {
             active: None,
             cursor: None,
         };
-        TargetHintQueue { target, shared, disk: Mutex::new(disk), queue: Mutex::new(queue) }
+        TargetHintQueue { id, shared, disk: Mutex::new(disk), queue: Mutex::new(queue) }
     }
 
     pub(super) fn append(&self, rows: WriteRows, created_wall_ms: u64) -> u64 {
@@ -130,6 +135,10 @@ impl TargetHintQueue {
         result.and(self.sync_dir())
     }
 
+    pub(super) fn oldest_segment(&self) -> Option<HintSegment> {
+        self.queue.lock().segments.front().copied()
+    }
+
     pub(super) fn has_plaintext(&self) -> bool {
         self.queue.lock().segments.iter().any(|segment| !segment.encrypted)
     }
@@ -141,7 +150,7 @@ impl TargetHintQueue {
         };
         let segments = queue.segments.iter();
         TargetHintStats {
-            target: self.target,
+            target: self.id.target,
             bytes: segments.clone().map(|segment| segment.bytes).sum::<u64>()
                 + queue.buffered_bytes as u64,
             hints: segments.map(pending).sum::<u64>() + queue.buffer.len() as u64,
@@ -227,12 +236,12 @@ impl TargetHintQueue {
         disk: &mut SegmentFileState,
         first: u64,
     ) -> Result<(HintSegment, Box<dyn FileHandle>), HintLogError> {
-        let id = SegmentId { target: self.target, number: disk.next_number };
+        let id = SegmentId { target: self.id.target, number: disk.next_number };
         disk.next_number += 1;
         let created = self.shared.files.create(&id.path());
         let file = created.map_err(HintLogError::map_io_error("create", id.file_name()))?;
         let encrypted = self.shared.files.cipher().is_some();
-        Ok((HintSegment { id, first, last: first - 1, bytes: 0, encrypted }, file))
+        Ok((HintSegment { id, first, last: first - 1, newest_ms: 0, bytes: 0, encrypted }, file))
     }
 
     /// Writes `batch` to the active segment, removes it from the buffer, and syncs the file.
@@ -254,6 +263,7 @@ impl TargetHintQueue {
         for hint in batch {
             id.encode_entry(hint, self.shared.files.cipher(), &mut bytes);
             segment.last = hint.sequence;
+            segment.newest_ms = segment.newest_ms.max(hint.created_wall_ms);
         }
         segment.bytes = start + bytes.len() as u64;
         if let Err(error) = file.write_at(start, &bytes) {

@@ -149,7 +149,7 @@ fn oldest_entries_are_deleted_by_size_free_space_and_age() {
     assert!((15_000..=20_000_usize).contains(&on_disk()), "{}", on_disk());
     assert_eq!([300, 401].map(|next| fixture.read(next, 500)), [None, Some((401, 500))]);
 
-    fixture.archive.set_free_space(10_000, 10_000);
+    fixture.archive.set_free_space(10_000, 20_000);
     assert!(fixture.archive.needs_trim(0));
     fixture.archive.trim(0);
     assert!((1..=10_000).contains(&on_disk()), "{}", on_disk());

@@ -422,6 +422,22 @@ async fn hints_are_redirected() -> bool {
 }
 
 #[test]
+fn sloppy_write_survives_a_full_disk_on_its_fallback() {
+    assert_detects_planted_bug(PlantedBug::FallbackHintsAreSpare, async || {
+        let (fixture, hint_holder) = fixture_with_undelivered_hint().await;
+        let cluster = &fixture.cluster;
+        cluster.disk(hint_holder).set_faults(|faults| faults.full = true);
+        cluster.scheduler.sleep(Duration::from_secs(5)).await;
+        cluster.start_node(fixture.owner);
+        cluster.scheduler.sleep(Duration::from_secs(30)).await;
+        assert!(cluster.describe_pending_hints().is_empty());
+        let read = fixture.get(fixture.owner).await;
+        cluster.shut_down();
+        read == Ok(Some(Bytes::from_static(b"new")))
+    });
+}
+
+#[test]
 fn node_does_not_leave_with_undelivered_hints() {
     assert_detects_planted_bug(PlantedBug::LeavesWithHints, leaving_node_delivers_its_hints);
 }

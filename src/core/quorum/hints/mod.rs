@@ -68,6 +68,10 @@ pub enum HintRejection {
          failed or too slow"
     )]
     NotWritable,
+    /// The remaining disk space is needed for clients' data. [`HintPolicy::check_hint_allowed`]
+    /// never returns this error, because its caller checks this condition.
+    #[error("cannot store a hint: the local disk is short of space")]
+    ShortOfSpace,
 }
 
 impl HintPolicy {

@@ -5,7 +5,8 @@
 //!
 //! An outage of a region can outlast the processes in the other regions. A node therefore also
 //! persists which remote replicas have missed writes, although not in which partitions. After a
-//! restart, it assumes that all of their partitions are affected.
+//! restart, it assumes that all of their partitions are affected. It does the same for replicas
+//! whose hints it has dropped to save disk space.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,26 +43,26 @@ impl AntiEntropy {
         }
     }
 
-    /// Lists all partitions of the remote replicas that had missed writes before this node started.
+    /// Lists all partitions of the replicas whose missed writes were persisted by an earlier run.
     pub(super) fn restore_missed_writes(&self) {
-        let topology = self.ownership.topology.load();
-        let lagging_replicas = self.ownership.replica.identity.get().lagging_replicas;
-        let mut listed = self.handoff.missed_writes.lock();
-        for (peer, since_ms) in lagging_replicas {
-            for ((keyspace, partition), ..) in topology.partitions_owned_by(peer) {
-                let pair = ReplicaPair { keyspace, partition, peer };
-                listed.record(MissedWrite { pair, since_ms });
+        for (peer, since_ms) in self.ownership.replica.identity.get().lagging_replicas {
+            self.handoff.record_all_partitions_missed(peer, since_ms);
+            if !self.handoff.is_in_remote_region(peer) {
+                self.handoff.targets_without_space.lock().insert(peer);
             }
         }
     }
 
-    /// Persists which remote replicas have missed writes, if that has changed. After a failure, the
+    /// Persists which replicas have missed writes, if that has changed. After a failure, the
     /// next call tries again.
     pub(super) async fn persist_missed_writes(&self) {
         let topology = self.ownership.topology.load();
         let local_region = topology.region_of(self.ownership.local_id);
         let mut lagging_replicas = self.handoff.missed_writes.lock().oldest_by_peer();
-        lagging_replicas.retain(|peer, _| topology.region_of(*peer) != local_region);
+        let without_space = self.handoff.targets_without_space.lock().clone();
+        lagging_replicas.retain(|peer, _| {
+            topology.region_of(*peer) != local_region || without_space.contains(peer)
+        });
         let identity = Arc::clone(&self.ownership.replica.identity);
         if identity.has_lagging_replicas(&lagging_replicas) {
             return;
@@ -74,6 +75,7 @@ impl AntiEntropy {
 
     /// Makes the pairs with missed writes urgent, or delegates them to an owner.
     pub(super) fn schedule_missed_writes(&self) {
+        self.handoff.record_dropped_hints();
         let topology = self.ownership.topology.load();
         let now = self.ownership.env.now();
         let listed: Vec<MissedWrite> = self.handoff.missed_writes.lock().iter().collect();

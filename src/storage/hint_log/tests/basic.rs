@@ -19,7 +19,7 @@ fn flushed_and_buffered_hints_are_read_in_order() {
         18,
         "a read must return at least one hint"
     );
-    assert!(log.read(NodeId(9), 0, 100).unwrap().is_empty());
+    assert!(log.read(HintQueueId { target: NodeId(9), ..A }, 0, 100).unwrap().is_empty());
 }
 
 #[test]
@@ -68,14 +68,14 @@ fn acknowledged_segments_are_deleted() {
     let files = disk_with_hints();
     let (log, _) = open_hint_log(&files);
     let before = files.file_names().len();
-    let bytes = log.bytes_for_target(A);
+    let bytes = log.bytes_for_target(A.target);
     log.acknowledge(A, 15).unwrap();
-    assert!(files.file_names().len() < before && log.bytes_for_target(A) < bytes);
+    assert!(files.file_names().len() < before && log.bytes_for_target(A.target) < bytes);
     assert_eq!(read_row_numbers(&log, A), range_to_vec(16..30));
     assert_eq!(log.stats_by_target()[0].hints, 14);
     log.acknowledge(A, 29).unwrap();
     assert!(files.file_names().is_empty() && log.stats_by_target().is_empty());
-    assert_eq!((log.bytes_for_target(A), read_row_numbers(&log, A)), (0, vec![]));
+    assert_eq!((log.bytes_for_target(A.target), read_row_numbers(&log, A)), (0, vec![]));
     assert_eq!(
         append_numbered_hint(&log, A, 30),
         30,
@@ -126,8 +126,11 @@ fn hint_count_and_size_are_reported_per_target_node() {
     log.flush().unwrap();
     append_numbered_hints(&log, A, 1..2);
     let [a, b] = log.stats_by_target()[..] else { panic!("expected two targets") };
-    assert_eq!((a.target, a.hints, b.target, b.hints), (A, 3, B, 3));
-    assert_eq!((a.bytes, b.bytes), (log.bytes_for_target(A), log.bytes_for_target(B)));
+    assert_eq!((a.target, a.hints, b.target, b.hints), (A.target, 3, B.target, 3));
+    assert_eq!(
+        (a.bytes, b.bytes),
+        (log.bytes_for_target(A.target), log.bytes_for_target(B.target))
+    );
 }
 
 #[test]
@@ -194,4 +197,26 @@ fn concurrent_append_flush_and_read_preserve_order() {
         }
     });
     assert_eq!(read_row_numbers(&log, A), range_to_vec(1..2000));
+}
+
+#[test]
+fn space_is_released_from_the_oldest_spare_or_expired_hints() {
+    let spare = HintQueueId { kind: HintKind::Spare, ..A };
+    let files = disk_with_hints();
+    let (log, _) = open_hint_log(&files);
+    append_numbered_hints(&log, spare, 30..60);
+    log.flush().unwrap();
+    let (log, report) = open_hint_log(&files);
+    assert_eq!(report, HintRecoveryReport::default());
+
+    let dropped = log.release_space(1, 0).unwrap();
+    assert!((1..30).contains(&dropped), "{dropped}");
+    assert_eq!(read_row_numbers(&log, spare), range_to_vec(30 + dropped..60));
+    assert_eq!(log.release_space(u64::MAX, 0).unwrap(), 30 - dropped);
+    assert_eq!(log.take_trimmed_queues(), [spare].into());
+    assert_eq!(read_row_numbers(&log, A), range_to_vec(1..30));
+
+    let expired = log.release_space(u64::MAX, 1020).unwrap();
+    assert!((1..20).contains(&expired), "{expired}");
+    assert_eq!(read_row_numbers(&log, A), range_to_vec(1 + expired..30));
 }

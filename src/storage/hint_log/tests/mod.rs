@@ -11,8 +11,8 @@ mod faults;
 mod model;
 
 const MAX_SEGMENT_BYTES: u64 = 400;
-const A: NodeId = NodeId(0xa);
-const B: NodeId = NodeId(0xb);
+const A: HintQueueId = HintQueueId { target: NodeId(0xa), kind: HintKind::Fallback };
+const B: HintQueueId = HintQueueId { target: NodeId(0xb), kind: HintKind::Spare };
 
 /// Returns a row that encodes `number` in its key and timestamp.
 fn numbered_row(number: u64) -> Row {
@@ -38,18 +38,18 @@ fn pending_hint_count(log: &HintLog) -> u64 {
     log.stats_by_target().iter().map(|target| target.hints).sum()
 }
 
-fn append_numbered_hint(log: &HintLog, target: NodeId, number: u64) -> u64 {
+fn append_numbered_hint(log: &HintLog, target: HintQueueId, number: u64) -> u64 {
     log.append(target, numbered_row(number), 1000 + number)
 }
 
-fn append_numbered_hints(log: &HintLog, target: NodeId, numbers: std::ops::Range<u64>) {
+fn append_numbered_hints(log: &HintLog, target: HintQueueId, numbers: std::ops::Range<u64>) {
     for number in numbers {
         append_numbered_hint(log, target, number);
     }
 }
 
 /// Reads all hints after the sequence number `after`, in small batches.
-fn read_all_hints(log: &HintLog, target: NodeId, mut after: u64) -> Vec<Hint> {
+fn read_all_hints(log: &HintLog, target: HintQueueId, mut after: u64) -> Vec<Hint> {
     let mut all = Vec::new();
     loop {
         let batch = log.read(target, after, 200).unwrap();
@@ -59,7 +59,7 @@ fn read_all_hints(log: &HintLog, target: NodeId, mut after: u64) -> Vec<Hint> {
     }
 }
 
-fn read_row_numbers(log: &HintLog, target: NodeId) -> Vec<u64> {
+fn read_row_numbers(log: &HintLog, target: HintQueueId) -> Vec<u64> {
     read_all_hints(log, target, 0).iter().map(row_number_of_hint).collect()
 }
 

@@ -15,7 +15,7 @@ struct HintLogModel {
     log: HintLog,
     /// The expected queue for each target node: the row numbers of its unacknowledged hints, oldest
     /// first, and how many of those hints have been flushed to disk.
-    queues: BTreeMap<NodeId, (Vec<u64>, usize)>,
+    queues: BTreeMap<HintQueueId, (Vec<u64>, usize)>,
     next_number: u64,
 }
 
@@ -42,7 +42,7 @@ impl HintLogModel {
         }
     }
 
-    fn append_random_hints(&mut self, target: NodeId) {
+    fn append_random_hints(&mut self, target: HintQueueId) {
         for _ in 0..self.rng.random_range(1..8) {
             append_numbered_hint(&self.log, target, self.next_number);
             self.queues.get_mut(&target).unwrap().0.push(self.next_number);
@@ -59,7 +59,7 @@ impl HintLogModel {
 
     /// Reads a batch of hints for `target`, acknowledges a random prefix of it, and checks those
     /// hints against the model.
-    fn read_and_acknowledge_hints(&mut self, target: NodeId) {
+    fn read_and_acknowledge_hints(&mut self, target: HintQueueId) {
         let batch = self.log.read(target, 0, self.rng.random_range(1..500)).unwrap();
         let count = self.rng.random_range(0..=batch.len());
         let Some(last) = batch[..count].last() else { return };
@@ -73,17 +73,17 @@ impl HintLogModel {
         *written = written.saturating_sub(count);
     }
 
-    fn assert_matches_model(&self, target: NodeId) {
+    fn assert_matches_model(&self, target: HintQueueId) {
         let queue = &self.queues[&target].0;
         assert_eq!(read_row_numbers(&self.log, target), *queue);
         let hints = self
             .log
             .stats_by_target()
             .iter()
-            .find(|summary| summary.target == target)
+            .find(|summary| summary.target == target.target)
             .map(|summary| summary.hints);
         assert_eq!(hints.unwrap_or(0), queue.len() as u64);
-        assert_eq!(queue.is_empty(), self.log.bytes_for_target(target) == 0);
+        assert_eq!(queue.is_empty(), self.log.bytes_for_target(target.target) == 0);
     }
 
     /// Reopens the hint log and checks that it has every hint that was flushed and not

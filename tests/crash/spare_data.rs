@@ -1,0 +1,219 @@
+//! Data that a node can do without must give up its disk space before a write is rejected.
+
+use std::fs;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+
+use coterie_test_support::disk::{FaultyDisk, list_files};
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+};
+
+use crate::file_faults::fixture::metric;
+
+const MIB: u64 = 1 << 20;
+const RESERVE_BYTES: u64 = 64 * MIB;
+const VALUE_BYTES: usize = 512 << 10;
+const ARGUMENTS: [&str; 4] = [
+    "--partitions=8",
+    "--disk-reserve=64MiB",
+    "--wal-segment-size=4MiB",
+    "--anti-entropy-interval=24h",
+];
+
+/// Either the hints or the WAL alone would fill the disk.
+#[test]
+fn overwrites_continue_while_a_node_is_down() {
+    let (mut cluster, disk) = start_cluster(3);
+    cluster.nodes[2].kill();
+    set_free_space(&disk, RESERVE_BYTES + 80 * MIB);
+    for _ in 0..180 {
+        put(&cluster.nodes[0], "default/key");
+    }
+    wait_for_status(&cluster.nodes[1], "hints for node n3 were dropped", true);
+}
+
+#[test]
+fn stored_hints_give_up_their_space_and_their_target_is_repaired() {
+    let (mut cluster, disk) = start_cluster(3);
+    cluster.nodes[2].kill();
+    cluster.nodes[0].put("/kv/missed", "value").expect_status(200);
+    store_hints(&cluster.nodes[0], &disk);
+    wait_for_status(&cluster.nodes[1], "PENDING HINTS", true);
+
+    set_free_space(&disk, RESERVE_BYTES - MIB);
+    wait_for_status(&cluster.nodes[1], "hints for node n3 were dropped", true);
+    put(&cluster.nodes[0], "default/key");
+    wait_for_status(&cluster.nodes[1], "PENDING HINTS", false);
+
+    // The need for a repair must survive a restart, as the hints would have.
+    wait_until("the missed writes are persisted", WAIT_TIMEOUT, || {
+        let identity = fs::read_to_string(disk.data.join("identity.json")).expect("an identity");
+        let compact: String = identity.split_whitespace().collect();
+        if compact.contains(r#""lagging_replicas":{""#) { Ok(()) } else { Err(identity) }
+    });
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start();
+    wait_for_status(&cluster.nodes[0], "were dropped", true);
+    cluster.nodes[2].start();
+    cluster.nodes[2].wait_ready();
+    wait_for_status(&cluster.nodes[0], "were dropped", false);
+    cluster.nodes[..2].iter_mut().for_each(NodeProcess::kill);
+    cluster.nodes[2].get("/kv/missed?level=one").expect_status(200);
+}
+
+#[test]
+fn hints_give_up_their_space_for_a_salvage() {
+    let (mut cluster, disk) = start_cluster(3);
+    cluster.nodes[2].kill();
+    let node = &mut cluster.nodes[0];
+    store_hints(node, &disk);
+    assert!(node.terminate().success());
+    fs::write(disk.data.join("engine/damage-found"), "a bad block").expect("a new file");
+    // A copy of the engine must leave 48 MiB free.
+    set_free_space(&disk, 32 * MIB);
+    node.start();
+    wait_for_status(node, "hints for node n3 were dropped", true);
+    node.get("/kv/key").expect_status(200);
+}
+
+#[test]
+fn corrupt_files_give_up_their_space_once_they_are_replaced() {
+    let (mut cluster, disk) = start_cluster(3);
+    corrupt_wal(&mut cluster.nodes[0]);
+    let of_unknown_origin = disk.data.join("engine.quarantined-1");
+    fs::create_dir(&of_unknown_origin).expect("a new directory");
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_ready();
+    let quarantine = disk.data.join("wal.quarantined");
+    assert!(quarantine.exists());
+    set_free_space(&disk, RESERVE_BYTES + 16 * MIB);
+    wait_until_deleted(&quarantine);
+    wait_for_cleanup(&disk);
+    assert!(of_unknown_origin.exists());
+}
+
+#[test]
+fn corrupt_files_without_another_copy_are_kept() {
+    let (mut cluster, disk) = start_cluster(1);
+    let node = &mut cluster.nodes[0];
+    corrupt_wal(node);
+    set_free_space(&disk, RESERVE_BYTES + 40 * MIB);
+    node.spec.arguments.push("--salvage".to_owned());
+    node.start();
+    wait_until("the groups are recovered", WAIT_TIMEOUT, || {
+        match run_coterie_cli(node, &["raft", "recover", "--yes"]) {
+            (0, ..) => Ok(()),
+            failed => Err(failed),
+        }
+    });
+    node.wait_ready();
+    wait_for_cleanup(&disk);
+    assert!(used_bytes(&disk.data.join("wal.quarantined")) > 0);
+}
+
+#[test]
+fn change_feed_is_shortened_on_a_nearly_full_disk() {
+    let mut cluster = Cluster::prepare(1, &["--partitions=8", "--max-memtable-age=1s"]);
+    let disk = FaultyDisk::attach(&mut cluster.nodes[0].spec, false);
+    cluster.nodes[0].start();
+    cluster.wait_until_formed();
+    let node = &cluster.nodes[0];
+    let create =
+        ["keyspace", "create", "jobs", "--mode=strong", "--shards=1", "--feed-retention=1h"];
+    assert_eq!(run_coterie_cli(node, &create).0, 0);
+    for _ in 0..16 {
+        put(node, "jobs/key");
+    }
+    wait_until("the change feed has all writes", WAIT_TIMEOUT, || {
+        let bytes = metric(node, "coterie_feed_bytes ");
+        if bytes >= 8 * MIB { Ok(()) } else { Err(bytes) }
+    });
+    set_free_space(&disk, 300 * MIB);
+    wait_until("the feed has its minimum size", WAIT_TIMEOUT, || {
+        let bytes = metric(node, "coterie_feed_bytes ");
+        if (3 * MIB..=4 * MIB).contains(&bytes) { Ok(()) } else { Err(bytes) }
+    });
+}
+
+/// Starts a cluster, and returns it with the disk of its first node.
+fn start_cluster(nodes: usize) -> (Cluster, FaultyDisk) {
+    let mut cluster = Cluster::prepare(nodes, &ARGUMENTS);
+    let disk = FaultyDisk::attach(&mut cluster.nodes[0].spec, false);
+    cluster.nodes.iter_mut().for_each(NodeProcess::start);
+    cluster.wait_until_formed();
+    (cluster, disk)
+}
+
+/// Writes a large value. Retries after a timeout, but not if a disk is full.
+fn put(node: &NodeProcess, path: &str) {
+    let headers = [("content-type", "application/octet-stream")];
+    let path = format!("/v1/kv/{path}");
+    let reply = wait_for("the write succeeds or the disk is full", WAIT_TIMEOUT, || {
+        let reply = node.http_request("PUT", &path, &headers, &vec![7; VALUE_BYTES]);
+        let is_final = reply.status == 200 || reply.text().contains("disk");
+        if is_final { Ok(reply) } else { Err(reply.text()) }
+    });
+    reply.expect_status(200);
+}
+
+/// Stores 32 MiB of hints for a node that is down.
+fn store_hints(node: &NodeProcess, disk: &FaultyDisk) {
+    for _ in 0..64 {
+        put(node, "default/key");
+    }
+    wait_until("the hints are on disk", WAIT_TIMEOUT, || {
+        let bytes = used_bytes(&disk.data.join("hints"));
+        if bytes >= 32 * MIB { Ok(()) } else { Err(bytes) }
+    });
+}
+
+/// Kills a node, and corrupts a commit in the middle of its WAL.
+fn corrupt_wal(node: &mut NodeProcess) {
+    put(node, "default/first?level=all");
+    put(node, "default/second?level=all");
+    node.kill();
+    let wal = node.spec.data_dir.join("wal");
+    let segment = list_files(&wal).into_iter().min().expect("a segment");
+    let file = fs::File::options().write(true).open(wal.join(segment)).expect("a segment");
+    file.write_all_at(b"corrupt", VALUE_BYTES as u64).expect("a writable file");
+}
+
+fn used_bytes(dir: &Path) -> u64 {
+    let files = list_files(dir).into_iter().filter_map(|file| dir.join(file).metadata().ok());
+    files.map(|metadata| metadata.blocks() * 512).sum()
+}
+
+fn set_free_space(disk: &FaultyDisk, bytes: u64) {
+    disk.inject_fault("size", &(used_bytes(&disk.data) + bytes).to_string());
+}
+
+fn wait_for_status(node: &NodeProcess, text: &str, is_expected: bool) {
+    wait_until(&format!("the status mentions {text:?}: {is_expected}"), WAIT_TIMEOUT, || {
+        let (_, status, _) = run_coterie_cli(node, &["status", "--verbose"]);
+        let unwrapped = status.split_whitespace().collect::<Vec<_>>().join(" ");
+        let is_met = !status.is_empty() && unwrapped.contains(text) == is_expected;
+        if is_met { Ok(()) } else { Err(status) }
+    });
+}
+
+/// Waits until a node that is short of space has looked for files to delete, from start to end.
+fn wait_for_cleanup(disk: &FaultyDisk) {
+    let hints = disk.data.join("hints");
+    fs::create_dir_all(&hints).expect("a directory");
+    let file = hints.join("segment.damaged");
+    for _ in 0..2 {
+        fs::write(&file, "").expect("a new file");
+        wait_until_deleted(&file);
+    }
+}
+
+fn wait_until_deleted(path: &Path) {
+    wait_until(
+        "the path is deleted",
+        WAIT_TIMEOUT,
+        || {
+            if path.exists() { Err(path) } else { Ok(()) }
+        },
+    );
+}
