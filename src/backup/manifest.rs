@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::cluster::system::keyspace::{Keyspace, MAX_KEYSPACES};
-use coterie_core::types::{ReplicaId, Sha256};
+use coterie_core::types::{NodeId, ReplicaId, Sha256};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -96,6 +96,10 @@ pub struct Manifest {
     /// The `random_id` of the base backup, whose name may be reused after it has been removed.
     /// `None` for a full backup, or if an older version of Coterie wrote the manifest.
     pub base_id: Option<u64>,
+    /// The generation in which each member was running when the backup started. A member that has
+    /// salvaged files in a later one may have lost rows since.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub member_generations: BTreeMap<NodeId, u64>,
     /// The keyspaces that the user requested to back up. An empty set means all keyspaces.
     pub requested_keyspaces: BTreeSet<String>,
     /// The keyspaces that the backup contains.
@@ -141,6 +145,9 @@ pub struct BackupPart {
     /// `None` if the group has never had a forced recovery, if the keyspace is a quorum keyspace,
     /// or if an older version of Coterie wrote the part.
     pub generation: Option<ReplicaId>,
+    /// Identifies the latest accepted loss in the shard when this part was copied, if there was any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub loss_id: Option<u64>,
     /// The keyspace's history when the copy started. `None` if an older version of Coterie wrote
     /// the part, which can then be restored but not be built on.
     pub history: Option<HistoryId>,
@@ -341,6 +348,7 @@ mod tests {
             since,
             through,
             generation,
+            loss_id: None,
             history: None,
             rows: 2,
             chunks: vec![chunk],

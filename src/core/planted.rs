@@ -376,6 +376,8 @@ pub enum PlantedBug {
     RecoveryResetsWatermark,
     /// Bug: a backup is incremental although tombstones since its base have been removed.
     IncrementalBehindWatermark,
+    /// Bug: a backup builds on a base from before a shard lost or regained rows.
+    IncrementalAcrossLoss,
     /// Bug: a leader removes the tombstones that a backup has asked it to keep.
     BackupHoldIgnored,
     /// Bug: a read does not wait for a prepared transaction that writes its key.

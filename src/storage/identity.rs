@@ -68,6 +68,9 @@ pub struct NodeIdentity {
     /// Whether the `incomplete` partitions may have rows whose deletion was lost. They are not
     /// served until they have been compared with another replica.
     pub has_suspect_rows: bool,
+    /// The latest generation that started with suspect rows, or 0 if none did.
+    #[serde(default)]
+    pub salvage_generation: u64,
     /// Whether the engine may have rows that bypassed the WAL, so that a replay cannot rebuild it.
     pub has_unlogged_rows: bool,
     /// The ring epoch of the latest transfer that the node may have reported as copied.
@@ -241,6 +244,7 @@ mod tests {
             checkpoint_lsn: Lsn(5),
             incomplete: PartitionSet::all(),
             has_suspect_rows: true,
+            salvage_generation: 0,
             has_unlogged_rows: true,
             reported_epoch: Epoch(3),
             encrypted: true,
@@ -317,7 +321,7 @@ mod tests {
         let expected = "node_id incarnation generation cluster is_bootstrap_node members \
                         clock_floor reap_fence rollback incomplete encrypted certified denied \
                         lagging_replicas bootstrap_vote checkpoint_lsn has_suspect_rows \
-                        has_unlogged_rows reported_epoch";
+                        salvage_generation has_unlogged_rows reported_epoch";
         assert_eq!(keys.collect::<BTreeSet<_>>(), expected.split(' ').collect::<BTreeSet<_>>());
     }
 

@@ -337,3 +337,31 @@ fn incremental_backup_has_a_delete_whose_tombstone_was_lost() {
     node.get("/v1/kv/copy/key-0").expect_status(404);
     node.get("/v1/kv/copy/key-1").expect_status(200);
 }
+
+#[test]
+fn incremental_backup_matches_a_quorum_keyspace_that_was_salvaged() {
+    let arguments = ARGUMENTS.map(|it| if it == "--partitions=4" { "--partitions=1" } else { it });
+    let mut cluster = Cluster::start_with(1, &arguments);
+    let node = &mut cluster.nodes[0];
+    run_until_success(node, &["keyspace", "create", "firm", "-n", "1"]);
+    for number in 0..2 {
+        wait_for_status(200, || node.put(&key_path(number), VALUE));
+    }
+    let backups = tempfile::tempdir().expect("a directory");
+    let path = backups.path().to_str().expect("UTF-8");
+    let back_up = ["backup", "create", path, "-k", "firm", "--incremental"];
+    run_until_success(node, &back_up);
+    stop_and_lose_tombstone(node);
+    node.spec.arguments.push("--salvage=true".to_owned());
+    // The node must still know about the loss after another restart.
+    node.start();
+    node.wait_ready();
+    wait_for_status(404, || node.get(&key_path(0)));
+    node.kill();
+    node.start();
+    node.wait_ready();
+    run_until_success(node, &back_up);
+    run_until_success(node, &["restore", path, "--into", "copy"]);
+    node.get("/v1/kv/copy/key-0").expect_status(404);
+    node.get("/v1/kv/copy/key-1").expect_status(200);
+}

@@ -315,6 +315,7 @@ impl StateMachine {
     pub fn accept_stored_rows(&mut self) -> bool {
         let Some(difference) = self.verification.accept_stored_rows() else { return false };
         self.applied.digest -= difference;
+        self.applied.tombstones.set_loss_id(self.applied.revision.0 ^ difference.hash);
         true
     }
 

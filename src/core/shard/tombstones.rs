@@ -21,6 +21,10 @@ use crate::types::{KeyspaceId, Moment, Revision, Row, RowData};
 /// The maximum number of holds in a group. The oldest hold is evicted first.
 const MAX_HOLDS: usize = 16;
 
+/// The holder of a hold that retains nothing, and has the [loss ID](TombstoneState::loss_id) in
+/// place of its time. It is above every revision, so it is never released or evicted.
+const LOSS_HOLDER: u64 = 0;
+
 /// While keys are being deleted, the watermark rises this many times per retention period.
 const STEPS_PER_RETENTION: u32 = 4;
 
@@ -83,13 +87,25 @@ impl TombstoneState {
         self.raise_watermark(revision);
     }
 
+    /// Identifies the latest accepted loss in the history of these rows, if there was any.
+    ///
+    /// Unlike the rest of the state, it spreads only with snapshots, as the loss itself does. It
+    /// must therefore not affect the outcome of any command.
+    pub fn loss_id(&self) -> Option<u64> {
+        self.holds.get(&LOSS_HOLDER).map(|hold| hold.placed_ms)
+    }
+
+    pub(super) fn set_loss_id(&mut self, id: u64) {
+        self.holds.insert(LOSS_HOLDER, TombstoneHold { above: Revision(u64::MAX), placed_ms: id });
+    }
+
     /// Replaces the hold of `holder`. `time_ms` is the group's time.
     pub(super) fn place_hold(&mut self, holder: u64, above: Revision, time_ms: u64) {
         self.holds.remove(&holder);
         if above < self.watermark {
             return;
         }
-        if self.holds.len() >= MAX_HOLDS
+        if self.holds.range(LOSS_HOLDER + 1..).count() >= MAX_HOLDS
             && let Some((&oldest, _)) = self.holds.iter().min_by_key(|(_, hold)| hold.above)
         {
             self.holds.remove(&oldest);
@@ -257,6 +273,16 @@ mod tests {
         assert_eq!(state.hold_limit(5_000_000, RETENTION.after_backup), Some(Revision(5)));
         assert_eq!(state.hold_limit(1000, RETENTION.after_backup), None, "dated in the future");
         assert_eq!(state.hold_limit(5_000_000, Duration::ZERO), None);
+    }
+
+    #[test]
+    fn loss_id_outlasts_holds_and_watermarks() {
+        let mut state = TombstoneState::default();
+        state.set_loss_id(7);
+        (1..=20).for_each(|number| state.place_hold(number, Revision(number), 0));
+        assert_eq!(state.hold_limit(0, RETENTION.after_backup), Some(Revision(5)));
+        state.record_loss(Revision(30));
+        assert_eq!(state.loss_id(), Some(7));
     }
 
     #[test]

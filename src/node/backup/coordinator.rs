@@ -24,7 +24,7 @@ use coterie_backup::manifest::{
 };
 use coterie_backup::{Backup, BackupProgress, BackupRequest};
 use coterie_core::cluster::system::SystemState;
-use coterie_core::cluster::system::keyspace::Keyspace;
+use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::kv::QuorumSize;
 use coterie_core::load::admission::TrafficClass;
@@ -601,13 +601,7 @@ impl BackupCoordinator<'_> {
         let started =
             self.start_or_resume_backup(state, files, started, request.incremental).await?;
         self.note_incomplete_keyspaces(&started.keyspaces);
-        let part_requests = self.build_partition_backup_requests(state, &started).await?;
-        self.progress.lock().parts = part_requests.len() as u64;
-        let jobs = part_requests
-            .into_iter()
-            .map(|part_request| self.back_up_partition(state, files, part_request));
-        let parts = self.run_concurrently(jobs.collect()).await?;
-        let mut parts: Vec<BackupPart> = parts.into_iter().flatten().collect();
+        let mut parts = self.write_parts(state, files, &started).await?;
         for BackupKeyspace { keyspace, .. } in &started.keyspaces {
             let cut = extend_to_consistent_cut(self, &name, keyspace, &mut parts).await;
             if cut.is_err() && !self.is_keyspace_dropped(keyspace.id).await? {
@@ -618,6 +612,53 @@ impl BackupCoordinator<'_> {
         self.store_document(object_name(&name, USERS_FILE), &snapshot_users_and_roles(state))
             .await?;
         self.store_final_manifest(manifest).await
+    }
+
+    /// Writes one part for each partition or shard of each keyspace in `started`.
+    async fn write_parts(
+        &self,
+        state: &SystemState,
+        files: &FileLocations,
+        started: &Manifest,
+    ) -> Result<Vec<BackupPart>, BackupError> {
+        let (lineage, _files) = self.load_base(started).await?;
+        let mut base = lineage.into_iter().next().unwrap_or_default();
+        self.discard_salvaged_parts(&mut base).await?;
+        let initial = self.progress.lock().clone();
+        // Write the parts again if a member salvaged its files meanwhile. That happens at most
+        // once, because the base then has no more parts to discard.
+        loop {
+            let requests = self.build_partition_backup_requests(state, started, &base).await?;
+            *self.progress.lock() =
+                BackupProgress { parts: requests.len() as u64, ..initial.clone() };
+            let jobs = requests.into_iter().map(|it| self.back_up_partition(state, files, it));
+            let parts = self.run_concurrently(jobs.collect()).await?;
+            if !self.discard_salvaged_parts(&mut base).await? {
+                return Ok(parts.into_iter().flatten().collect());
+            }
+        }
+    }
+
+    /// Removes the parts of quorum keyspaces from `base` if a member may have salvaged corrupt files
+    /// since, which can lose rows and tombstones. Returns whether any part was removed.
+    async fn discard_salvaged_parts(&self, base: &mut Manifest) -> Result<bool, BackupError> {
+        let keyspaces = base.keyspaces.iter().map(|entry| &entry.keyspace);
+        let quorum: BTreeSet<&String> =
+            keyspaces.filter(|it| it.mode == Mode::Quorum).map(|it| &it.name).collect();
+        if !base.parts.iter().any(|part| quorum.contains(&part.keyspace)) {
+            return Ok(false);
+        }
+        let (reported, _failure) = self.collect_results::<u64>(&BackupJob::SalvageGeneration).await;
+        let state = self.worker.fetch_system_state().await?;
+        let is_salvaged = state.members().iter().any(|(node, entry)| {
+            // A member that does not respond may have salvaged files at its latest start.
+            let generation = reported.get(node).unwrap_or(&entry.member.revision);
+            base.member_generations.get(node).is_none_or(|at_base| generation > at_base)
+        });
+        if is_salvaged {
+            base.parts.retain(|part| !quorum.contains(&part.keyspace));
+        }
+        Ok(is_salvaged)
     }
 
     /// Handles a request for a name that already has a manifest. Succeeds only for a retry that
@@ -799,6 +840,8 @@ impl BackupCoordinator<'_> {
             state.keyspaces().filter(|keyspace| is_requested(&keyspace.name)).map(copy).collect();
         started.summary.keyspaces =
             started.keyspaces.iter().map(|entry| entry.keyspace.name.clone()).collect();
+        started.member_generations =
+            state.members().iter().map(|(node, entry)| (*node, entry.member.revision)).collect();
         self.check_read_quorums_available(&started.keyspaces)?;
         if incremental && let Some(base) = self.choose_base(cluster_id).await? {
             started.summary.base = base.summary.name;
@@ -819,9 +862,8 @@ impl BackupCoordinator<'_> {
         &self,
         state: &SystemState,
         started: &Manifest,
+        base: &Manifest,
     ) -> Result<Vec<PartitionBackupRequest>, BackupError> {
-        let (lineage, _files) = self.load_base(started).await?;
-        let base = lineage.into_iter().next().unwrap_or_default();
         let mut part_requests = Vec::new();
         let keys = self.worker.read_encryption_keys().await?.fingerprint();
         for BackupKeyspace { keyspace, restoring_from } in &started.keyspaces {
@@ -1064,6 +1106,7 @@ mod tests {
             since: None,
             through: 9,
             generation: None,
+            loss_id: None,
             history: None,
             rows: 1,
             chunks,

@@ -87,6 +87,8 @@ pub(crate) enum BackupJob {
     RestoreCollections { chain: Vec<(String, BackupPart)>, into: KeyspaceId, run: u64 },
     /// Waits until this node rejects client requests for the keyspaces of the restore attempt `run`.
     AwaitRestoreMark { into: Vec<KeyspaceId>, run: u64 },
+    /// Returns the latest generation in which this node has salvaged corrupt files, or 0.
+    SalvageGeneration,
     /// An operation on the backup files that neither reads nor writes the cluster's data.
     Files(BackupFileJob),
 }
@@ -175,7 +177,7 @@ impl BackupWorker {
         // Only tasks that hold rows in memory count against the concurrency limit.
         let has_rows = match &job {
             BackupJob::Files(job) => matches!(job, BackupFileJob::VerifyPart { .. }),
-            BackupJob::AwaitRestoreMark { .. } => false,
+            BackupJob::AwaitRestoreMark { .. } | BackupJob::SalvageGeneration => false,
             BackupJob::Write(_)
             | BackupJob::Extend { .. }
             | BackupJob::Restore { .. }
@@ -208,6 +210,9 @@ impl BackupWorker {
             BackupJob::AwaitRestoreMark { into, run } => {
                 self.run_unless_superseded(&into, run, self.wait_for_restore_mark(&into)).await?;
                 Ok(to_json(()))
+            }
+            BackupJob::SalvageGeneration => {
+                Ok(to_json(self.ownership.replica.identity.salvage_generation()))
             }
             BackupJob::Files(job) => self.run_file_job(destination, job).await,
         }

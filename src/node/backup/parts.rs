@@ -339,7 +339,11 @@ impl BackupWorker {
         // An incremental backup is possible only if no forced recovery has happened since the base
         // backup. A recovery can lose writes without leaving tombstones, so restoring an
         // incremental backup would not remove those rows. Take a full backup in that case.
-        let since = base.filter(|base| base.generation == generation).map(|base| base.through);
+        let base = base.filter(|base| base.generation == generation);
+        // An accepted loss leaves no tombstones either.
+        let loss_id = copy.loss_id;
+        plant!(IncrementalAcrossLoss, let loss_id = None);
+        let since = base.filter(|base| base.loss_id == loss_id).map(|base| base.through);
         // The same applies if the tombstones of deletes since the base may have been removed.
         let lacks_deletes = |since: u64, watermark: Revision| {
             plant!(IncrementalBehindWatermark, return false);
@@ -347,6 +351,7 @@ impl BackupWorker {
         };
         let since = since.filter(|since| !lacks_deletes(*since, copy.watermark));
         writer.part.generation = generation;
+        writer.part.loss_id = loss_id;
         writer.part.since = since;
         // Phase 1: scan the store while the group keeps applying writes.
         if !is_continued || since.is_none() {

@@ -67,6 +67,11 @@ impl IdentityStore {
         self.identity.lock().generation
     }
 
+    /// Returns the latest generation that started with suspect rows, or 0 if none did.
+    pub(crate) fn salvage_generation(&self) -> u64 {
+        self.identity.lock().salvage_generation
+    }
+
     /// Returns a copy of the current identity from memory.
     pub fn get(&self) -> NodeIdentity {
         self.identity.lock().clone()

@@ -23,6 +23,8 @@ pub(crate) enum VerifyEvent {
     /// Takes the next step toward rebuilding the replica from one of the given voters. The reply is
     /// `true` if the replica now waits for a snapshot.
     Rebuild(BTreeSet<ReplicaId>, oneshot::Sender<bool>),
+    /// Like `Rebuild`, but only transfers the leadership, if the replica still has it.
+    StepDown(BTreeSet<ReplicaId>),
     /// Makes the group continue with the stored rows of its corrupt leader. The reply is `false` if
     /// some of the rows are unreadable.
     AcceptLoss(oneshot::Sender<bool>),

@@ -161,6 +161,8 @@ pub(crate) struct KeyspaceCopyHandle {
     pub(crate) id: u64,
     /// The group's tombstone watermark when the copy started.
     pub(crate) watermark: Revision,
+    /// The ID of the group's latest accepted loss when the copy started.
+    pub(crate) loss_id: Option<u64>,
     pub(crate) leadership: oneshot::Receiver<()>,
 }
 

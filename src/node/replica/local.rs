@@ -150,6 +150,7 @@ pub(crate) fn load_or_create_identity(
         checkpoint_lsn: Lsn(0),
         incomplete: PartitionSet::default(),
         has_suspect_rows: false,
+        salvage_generation: 0,
         has_unlogged_rows: false,
         reported_epoch: Default::default(),
         encrypted: files.cipher().is_some(),
@@ -219,6 +220,7 @@ fn recover(
         loss = Some(cause.to_owned());
     }
     if identity.has_suspect_rows {
+        identity.salvage_generation = identity.generation;
         let logs = group_logs.get_mut();
         salvage::mark_suspect_rows(&mut replay, identity, logs, wal.last_lsn(), env.now())
             .map_err(|error| StartError::new("cannot store the salvaged rows", &error))?;

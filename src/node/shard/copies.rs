@@ -80,10 +80,12 @@ impl KeyspaceCopies {
         let mut changed = replica.overlay.keys();
         changed.retain(|(keyspace, _)| is_copied(group, *keyspace));
         let term = replica.raft.term();
-        let tracker = KeyspaceCopyTracker { group, term, changed, was_complete: false, task };
+        let loss_id = replica.machine.applied_state().tombstones.loss_id();
+        let tracker =
+            KeyspaceCopyTracker { group, term, loss_id, changed, was_complete: false, task };
         self.trackers.insert(id, tracker);
         let watermark = replica.machine.applied_state().tombstones.watermark;
-        Ok(KeyspaceCopyHandle { group, id, watermark, leadership })
+        Ok(KeyspaceCopyHandle { group, id, watermark, loss_id, leadership })
     }
 
     pub(crate) fn take_changes(
@@ -130,6 +132,8 @@ struct KeyspaceCopyTracker {
     /// once the term changes, because the replica may since have installed a snapshot, and rows
     /// that a snapshot changes are not recorded in `changed`.
     term: Term,
+    /// The copy is also invalid once a loss has been accepted.
+    loss_id: Option<u64>,
     changed: BTreeSet<(KeyspaceId, Key)>,
     /// Whether the task has taken all changes. It may then leave the copy open for a long time.
     was_complete: bool,
@@ -141,10 +145,13 @@ impl KeyspaceCopyTracker {
     /// Returns whether the copy is still valid and in use: the local task still holds its handle,
     /// and this node has led the group since the copy started.
     fn is_active(&self, group: Option<&GroupReplica>) -> bool {
-        let is_still_leader =
-            |group: &GroupReplica| group.raft.is_leader() && group.raft.term() == self.term;
+        let is_valid = |group: &GroupReplica| {
+            group.raft.is_leader()
+                && group.raft.term() == self.term
+                && group.machine.applied_state().tombstones.loss_id() == self.loss_id
+        };
         let is_too_large = self.was_complete && self.changed.len() > MAX_OPEN_COPY_KEYS;
-        !self.task.is_closed() && !is_too_large && group.is_some_and(is_still_leader)
+        !self.task.is_closed() && !is_too_large && group.is_some_and(is_valid)
     }
 
     /// Removes a batch of keys from `changed` and returns their current rows.

@@ -104,6 +104,11 @@ pub(crate) fn on_verify_event(
         VerifyEvent::ScanPage { restart, reply } => start_page_read(deps, host, id, restart, reply),
         VerifyEvent::PageRead(read) => on_page_read(deps, host, id, *read),
         VerifyEvent::Rebuild(sources, reply) => _ = reply.send(rebuild(deps, host, id, &sources)),
+        VerifyEvent::StepDown(sources) => {
+            if host.group(id).is_some_and(|group| group.raft.is_leader()) {
+                rebuild(deps, host, id, &sources);
+            }
+        }
         VerifyEvent::AcceptLoss(reply) => accept_loss(host, id, reply),
         VerifyEvent::Resume => resume(host, id),
         VerifyEvent::AssumeTombstonesLost => {
@@ -258,6 +263,7 @@ fn accept_loss(host: &mut GroupHost, id: GroupId, reply: oneshot::Sender<bool>) 
     let GroupStateMachine::Strong(machine) = &mut group.machine else { return };
     // The applied state is stored only after an entry, so this command also makes the new digest
     // durable. After a crash before then, the replica reports the same loss again.
+    // A new leader may discard the command, so backups rely on the loss ID instead.
     let command = Command::new(Operation::RecordLoss);
     if is_corrupt_leader && group.raft.propose(command.encode()).is_ok() {
         _ = reply.send(machine.accept_stored_rows());

@@ -20,7 +20,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::cluster::system::SystemState;
+use coterie_core::load::shares::UserId;
 use coterie_core::message::{GroupRequest, GroupResponse};
+use coterie_core::plant;
+use coterie_core::shard::command::{Command, Operation};
 use coterie_core::shard::verification::{
     ReplicaReport, RowCondition, Verdict, is_shrink_safe, judge_replica, should_defer_rebuild,
     should_keep_values,
@@ -431,7 +434,9 @@ impl ReplicaVerifier {
             Verdict::Rebuild { .. } if is_deferred && deferred_for < MAX_REBUILD_DELAY => {
                 Err(VerifyError::InProgress)
             }
-            Verdict::Rebuild { sources } => Err(self.rebuild(group, sources, schedule).await),
+            Verdict::Rebuild { sources } => {
+                Err(self.rebuild(group, &view, sources, schedule).await)
+            }
             Verdict::NoIntactReplica
                 if blocked_for >= MIN_BLOCKED_TIME
                     && all_settled == Err(VerifyError::Unreachable) =>
@@ -446,7 +451,8 @@ impl ReplicaVerifier {
             Verdict::NoMajority if accept_loss && !is_leader => {
                 all_settled?;
                 let intact = peers.iter().filter(|peer| peer.condition == RowCondition::Intact);
-                Err(self.rebuild(group, intact.map(|peer| peer.replica).collect(), schedule).await)
+                let sources = intact.map(|peer| peer.replica).collect();
+                Err(self.rebuild(group, &view, sources, schedule).await)
             }
             Verdict::NoMajority => all_settled.and(Err(VerifyError::NoMajority)),
         }
@@ -514,12 +520,24 @@ impl ReplicaVerifier {
     async fn rebuild(
         &self,
         group: GroupId,
+        view: &ReplicaView,
         sources: BTreeSet<ReplicaId>,
         schedule: &mut Schedule,
     ) -> VerifyError {
         let now = self.local.env.now();
         if schedule.rebuild_started_at.is_some_and(|at| now.since(at) < MIN_REBUILD_INTERVAL) {
             return VerifyError::Disagreement;
+        }
+        if view.leader == Some(view.report.replica) {
+            self.client
+                .gateway
+                .push_event(DriverEvent::Verify(group, VerifyEvent::StepDown(sources)));
+            return VerifyError::NoIntactLeader;
+        }
+        // This replica may have been backed up before its rows were known to be wrong.
+        let has_source = view.leader.is_some_and(|leader| sources.contains(&leader));
+        if !has_source || !self.require_full_backup(group).await {
+            return VerifyError::NoIntactLeader;
         }
         match self.request(group, |reply| VerifyEvent::Rebuild(sources, reply)).await {
             Ok(true) => {
@@ -529,6 +547,15 @@ impl ReplicaVerifier {
             Ok(false) => VerifyError::NoIntactLeader,
             Err(error) => error,
         }
+    }
+
+    /// Makes the next backup copy the shard in full. Returns whether that is committed.
+    async fn require_full_backup(&self, group: GroupId) -> bool {
+        plant!(IncrementalAcrossLoss, return true);
+        let command = Command::new(Operation::RecordLoss);
+        let request = || GroupRequest::Propose(command.encode(), UserId::ANONYMOUS);
+        let deadline = self.local.env.now() + REPORT_TIMEOUT;
+        self.client.send(group, &request, deadline, true).await.is_ok()
     }
 
     /// Makes the group continue with the local leader's rows, and returns why the replica is not

@@ -18,6 +18,7 @@ use coterie_storage::memory::MemoryDisk;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
+use crate::backups::{BackupDestination, run_backup_request};
 use crate::cluster::{ClusterSpec, RepairMode, SimCluster};
 use crate::directed::corruption::{leader_seen_by, strong_options};
 use crate::directed::moves::assert_detects_planted_bug;
@@ -188,6 +189,32 @@ impl Fixture {
         let is_done = || progress().iter().all(ShardRepairProgress::is_done);
         assert!(wait_until(&self.cluster, 2 * STEP_TIMEOUT, is_done).await, "{:?}", progress());
         progress()
+    }
+
+    /// Takes a backup, which is incremental unless it is the first.
+    async fn back_up(&self, destination: &BackupDestination, name: &str) {
+        let mut request = destination.request("create", name, strong::KEYSPACE);
+        request.incremental = true;
+        let result = run_backup_request(&self.cluster, 0, &request).await;
+        result.expect("the node is up").expect("the backup completes");
+    }
+
+    /// Takes another backup, and returns whether it restores the values that clients read.
+    async fn is_next_backup_exact(&self, destination: &BackupDestination) -> bool {
+        self.back_up(destination, "next").await;
+        let mut request = destination.request("restore", "next", strong::KEYSPACE);
+        request.into = Some("copy".to_owned());
+        let result = run_backup_request(&self.cluster, 0, &request).await;
+        result.expect("the node is up").expect("the restore completes");
+        let mut is_exact = true;
+        for number in 0..KEYS {
+            let options = RequestOptions { keyspace: Some("copy".into()), ..strong_options() };
+            let restored = self.node(0).get(key(number), options).await.expect("readable");
+            let current = self.node(0).get(key(number), strong_options()).await.expect("readable");
+            is_exact &= restored.value == current.value;
+        }
+        self.cluster.shut_down();
+        is_exact
     }
 
     /// Waits until every one of `machines` warns that it has no intact replica to rebuild from.
@@ -404,6 +431,55 @@ fn loss_in_the_only_replica_is_reported_until_it_is_accepted() {
         fixture.wait_for_checkpoints().await;
         assert!(fixture.metric("coterie_group_scans_total").iter().all(|scans| *scans > 0));
         assert!(fixture.is_repaired_by_rebuilds([0; 3]).await);
+    });
+}
+
+/// The leader accepts a loss, but is deposed before it can replicate any entry, and later crashes.
+#[test]
+fn backup_is_exact_if_the_leader_changes_while_a_loss_is_accepted() {
+    assert_detects_planted_bug(PlantedBug::IncrementalAcrossLoss, async || {
+        let fixture = Fixture::start(3).await;
+        let destination = BackupDestination::new();
+        fixture.back_up(&destination, "base").await;
+        fixture.restart_with(&[0, 1, 2], |_, disk| fixture.lose_row(disk, 7));
+        assert!(fixture.warns_of_unrepairable_replica(&[0, 1, 2]).await);
+        let [leader, follower, other] = fixture.leader_and_followers().await;
+        let block_entries = |is_blocked| {
+            fixture.cluster.network.set_raft_blocked(follower, is_blocked);
+            fixture.cluster.network.set_raft_blocked(other, is_blocked);
+        };
+        block_entries(true);
+        let started = fixture.node(leader).repairs.start_repair(Some(strong::KEYSPACE), None, true);
+        started.expect("the repair starts");
+        let is_accepted = || fixture.metric("coterie_groups_corrupt")[leader] == 0;
+        assert!(wait_until(&fixture.cluster, STEP_TIMEOUT, is_accepted).await);
+        fixture.cluster.network.set_partitioned(&[leader].into(), true);
+        block_entries(false);
+        fixture.wait_for_checkpoints().await;
+        let put = vec![(key(0), Action::Put(Bytes::from_static(b"new")))];
+        fixture.node(follower).transact(put, strong_options()).await.expect("has a new leader");
+        fixture.cluster.network.set_partitioned(&[leader].into(), false);
+        let is_repaired = || fixture.metric("coterie_groups_corrupt") == [0; 3];
+        assert!(wait_until(&fixture.cluster, 3 * STEP_TIMEOUT, is_repaired).await);
+        fixture.restart_with(&[leader], |_, _| {});
+        fixture.wait_for_checkpoints().await;
+        fixture.is_next_backup_exact(&destination).await
+    });
+}
+
+/// The base lacks a row that the leader had lost unnoticed. The repair gives it no new revision.
+#[test]
+fn backup_is_exact_after_the_source_of_its_base_was_rebuilt() {
+    assert_detects_planted_bug(PlantedBug::IncrementalAcrossLoss, async || {
+        let fixture = Fixture::start_with(SPEC_WITHOUT_SCRUB, 3).await;
+        let [leader, ..] = fixture.leader_and_followers().await;
+        fixture.lose_row(fixture.cluster.engine_disk(leader), 7);
+        let destination = BackupDestination::new();
+        fixture.back_up(&destination, "base").await;
+        let results = fixture.repair(false).await;
+        assert_eq!(results[leader].rebuilt.len(), 1, "{results:?}");
+        assert!(fixture.has_copies_of_each_key(3));
+        fixture.is_next_backup_exact(&destination).await
     });
 }
 
