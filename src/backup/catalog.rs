@@ -13,7 +13,7 @@ use crate::chunk::{decode_chunk, object_name};
 use crate::encryption::{BackupFileError, BackupKeys};
 use crate::manifest::{
     BackupChunk, BackupPart, MANIFEST_FILE, MAX_CHUNK_FILE_BYTES, MAX_DOCUMENT_BYTES, Manifest,
-    ManifestSummary, START_FILE, decode_document, decrypt_document, is_backup_file,
+    ManifestSummary, START_FILE, USERS_FILE, decode_document, decrypt_document, is_backup_file,
 };
 use crate::{Backup, BackupProgress};
 
@@ -73,7 +73,7 @@ pub enum RepositoryError {
     /// The destination has no complete backup, and others are unreadable for these reasons.
     #[error("no complete, readable backup found: {}", .0.join("; "))]
     NoReadableBackup(Vec<String>),
-    /// The destination has complete backups of these clusters, but none of this cluster.
+    /// The destination has complete backups of these clusters, and none of them is preferred.
     #[error(
         "this destination has backups of several clusters ({}); choose one from `coterie backup \
          list` with --name",
@@ -248,20 +248,28 @@ impl BackupRepository {
     }
 
     /// Verifies a backup by reading every chunk file that a restore would read, including those of
-    /// its base backups. `now_ms` is the current Unix time in milliseconds.
+    /// its base backups. An empty name selects the latest backup of each keyspace. `now_ms` is the
+    /// current Unix time in milliseconds.
     pub fn verify(&self, name: &str, now_ms: u64) -> Result<BackupProgress, RepositoryError> {
         let backups = self.list_backups()?;
-        let (name, note) = resolve_backup_name(&backups, name, "", now_ms)?;
-        let mut loaded = LoadedLineage::default();
-        self.load_lineage(&backups, name, &mut loaded)?;
-        let manifests = loaded.manifests;
-        let name = name.to_owned();
+        let (names, note) = backups_to_verify(&backups, name, "", now_ms)?;
+        let name = names[0].to_owned();
         let mut progress = BackupProgress { name, note, done: true, ..BackupProgress::default() };
-        for keyspace in &manifests[0].summary.keyspaces {
-            for (backup, part) in resolve_part_chains(&manifests, keyspace)?.into_iter().flatten() {
-                self.verify_part(backup, part)?;
-                progress.row_count += part.rows;
-                progress.bytes += part.stored_bytes();
+        let mut loaded = LoadedLineage::default();
+        for name in names {
+            self.load_lineage(&backups, name, &mut loaded)?;
+            let manifests = &loaded.manifests;
+            for keyspace in &manifests[0].summary.keyspaces {
+                for (backup, part) in resolve_part_chains(manifests, keyspace)?.concat() {
+                    self.verify_part(backup, part)?;
+                    progress.row_count += part.rows;
+                    progress.bytes += part.stored_bytes();
+                }
+            }
+            self.read_document_json(&object_name(name, USERS_FILE))?;
+            note_verified(&mut progress, name);
+            if manifests[0].has_all_keyspaces() {
+                break;
             }
         }
         Ok(progress)
@@ -379,11 +387,52 @@ pub fn backup_lineage(backups: &BackupCatalog, name: &str) -> Result<Vec<String>
 }
 
 /// Returns the most recent complete backup.
-pub fn latest_complete_backup<'b>(
+fn latest_complete_backup<'b>(
     summaries: impl IntoIterator<Item = &'b Backup>,
 ) -> Option<&'b Backup> {
     let complete = summaries.into_iter().filter(|summary| summary.completed_ms.is_some());
     complete.max_by_key(|summary| summary.started_ms)
+}
+
+/// Returns the most recent complete backup of each keyspace of a cluster, by keyspace name.
+pub fn latest_backup_by_keyspace<'b>(
+    backups: &'b BackupCatalog,
+    cluster_id: &str,
+) -> BTreeMap<&'b str, &'b Backup> {
+    let is_usable = |it: &&Backup| it.cluster_id == cluster_id && it.completed_ms.is_some();
+    let mut oldest_first: Vec<&Backup> = backups.values().filter(is_usable).collect();
+    oldest_first.sort_by_key(|backup| backup.started_ms);
+    let mut latest = BTreeMap::new();
+    for backup in oldest_first {
+        latest.extend(backup.keyspaces.iter().map(|name| (name.as_str(), backup)));
+    }
+    latest
+}
+
+/// Like [`resolve_backup_name`], but if `name` is empty, continues with the latest backups of the
+/// other keyspaces, newest first. Those after a backup of all keyspaces add only dropped keyspaces.
+pub fn backups_to_verify<'b>(
+    backups: &'b BackupCatalog,
+    name: &'b str,
+    cluster_id: &str,
+    now_ms: u64,
+) -> Result<(Vec<&'b str>, String), RepositoryError> {
+    let (first, note) = resolve_backup_name(backups, name, cluster_id, now_ms)?;
+    let mut names = vec![first];
+    if name.is_empty() {
+        let latest = latest_backup_by_keyspace(backups, &backups[first].cluster_id);
+        let by_time =
+            BTreeSet::from_iter(latest.into_values().map(|it| (it.started_ms, &*it.name)));
+        names.extend(by_time.into_iter().rev().map(|(_, name)| name).filter(|name| *name != first));
+    }
+    Ok((names, note))
+}
+
+/// Reports that the backup `name` was verified, unless it is the one that `progress` names.
+pub fn note_verified(progress: &mut BackupProgress, name: &str) {
+    if progress.name != name {
+        add_note(progress, &format!("also read {name}, the latest backup of other keyspaces"));
+    }
 }
 
 /// Returns `name`, or the name of the most recent complete backup if `name` is empty.
@@ -474,10 +523,14 @@ pub fn resolve_part_chains<'b>(
 /// backups of other clusters. Every backup that a retained backup is based on is also retained. A
 /// backup that is dated in the future is retained without displacing the ones taken after it.
 ///
+/// The latest backup of each of the cluster's current `keyspaces` is retained too, because the
+/// schedule may no longer include that keyspace.
+///
 /// The names are ordered newest first, so that a backup is deleted before its base.
 pub fn backups_to_prune(
     backups: &BackupCatalog,
     cluster_id: &str,
+    keyspaces: &[&str],
     keep: usize,
     now_ms: u64,
 ) -> Vec<String> {
@@ -494,6 +547,8 @@ pub fn backups_to_prune(
     let others = summaries().filter(|summary| !is_own_scheduled(summary));
     let mut needed: BTreeSet<&str> =
         newest_complete.chain(others).map(|summary| &*summary.name).collect();
+    let latest = latest_backup_by_keyspace(backups, cluster_id);
+    needed.extend(keyspaces.iter().filter_map(|name| Some(&*latest.get(*name)?.name)));
     // Also keep every backup that a retained incremental backup is based on, directly or
     // indirectly.
     loop {
@@ -638,7 +693,7 @@ mod tests {
         ]);
         all.get_mut("scheduled-9-1").unwrap().started_ms = u64::MAX;
         all.extend([unreadable_backup("scheduled-3-2", "it has another key")]);
-        assert_eq!(backups_to_prune(&all, "1", 1, 9), ["scheduled-1-1"]);
+        assert_eq!(backups_to_prune(&all, "1", &[], 1, 9), ["scheduled-1-1"]);
     }
 
     #[test]
@@ -687,6 +742,15 @@ mod tests {
     }
 
     #[test]
+    fn retention_keeps_the_latest_backup_of_each_existing_keyspace() {
+        let mut all = build_catalog(&[("scheduled-1", None, 1), ("scheduled-2", None, 2)]);
+        all.get_mut("scheduled-1").unwrap().keyspaces = vec!["a".to_owned(), "b".to_owned()];
+        all.get_mut("scheduled-2").unwrap().keyspaces = vec!["a".to_owned()];
+        assert!(backups_to_prune(&all, "1", &["a", "b"], 1, 9).is_empty());
+        assert_eq!(backups_to_prune(&all, "1", &["a"], 1, 9), ["scheduled-1"]);
+    }
+
+    #[test]
     fn retention_keeps_bases_of_retained_backups() {
         let all = build_catalog(&[
             ("mine", Some("scheduled-1"), 1),
@@ -697,10 +761,10 @@ mod tests {
             ("scheduled-5", None, 0),
             ("scheduled-6", Some("scheduled-4"), 6),
         ]);
-        assert_eq!(backups_to_prune(&all, "1", 1, 9), ["scheduled-5", "scheduled-2"]);
-        assert_eq!(backups_to_prune(&all, "1", 4, 9), ["scheduled-5"]);
+        assert_eq!(backups_to_prune(&all, "1", &[], 1, 9), ["scheduled-5", "scheduled-2"]);
+        assert_eq!(backups_to_prune(&all, "1", &[], 4, 9), ["scheduled-5"]);
         assert!(
-            backups_to_prune(&all, "2", 1, 9).is_empty(),
+            backups_to_prune(&all, "2", &[], 1, 9).is_empty(),
             "backups of another cluster are never deleted"
         );
         let mut chain = build_catalog(&[
@@ -708,12 +772,12 @@ mod tests {
             ("scheduled-2", Some("scheduled-1"), 2),
             ("scheduled-3", None, 3),
         ]);
-        assert_eq!(backups_to_prune(&chain, "1", 1, 9), ["scheduled-2", "scheduled-1"]);
+        assert_eq!(backups_to_prune(&chain, "1", &[], 1, 9), ["scheduled-2", "scheduled-1"]);
         chain.extend([unreadable_backup("scheduled-0", "it is corrupt")]);
-        assert_eq!(backups_to_prune(&chain, "1", 1, 9), ["scheduled-2", "scheduled-1"]);
+        assert_eq!(backups_to_prune(&chain, "1", &[], 1, 9), ["scheduled-2", "scheduled-1"]);
         chain.extend([unreadable_backup("scheduled-4", "the disk did not respond")]);
         assert!(
-            backups_to_prune(&chain, "1", 1, 9).is_empty(),
+            backups_to_prune(&chain, "1", &[], 1, 9).is_empty(),
             "the unreadable backup may depend on any of them"
         );
     }

@@ -174,6 +174,11 @@ pub struct BackupChunk {
 }
 
 impl Manifest {
+    /// Returns whether the backup was taken of the whole cluster, and not of named keyspaces.
+    pub fn has_all_keyspaces(&self) -> bool {
+        self.requested_keyspaces.is_empty()
+    }
+
     /// Returns whether the summary, the keyspaces and the parts of a complete backup agree. If they
     /// do not, a restore could report success although it has skipped rows.
     pub fn is_consistent(&self) -> bool {

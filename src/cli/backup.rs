@@ -41,7 +41,7 @@ pub(crate) enum BackupCommand {
     Verify {
         #[command(flatten)]
         location: BackupSourceArgs,
-        /// Verify this backup [default: the latest complete backup].
+        /// Verify this backup [default: the latest complete backup of each keyspace].
         #[arg(id = "backup", long = "name", value_name = "NAME")]
         name: Option<String>,
     },
@@ -106,7 +106,7 @@ pub(crate) struct RestoreArgs {
     /// The directory or bucket that contains the backup.
     #[arg(required_unless_present = "abort")]
     source: Option<String>,
-    /// Restore this backup [default: the latest complete backup].
+    /// Restore this backup [default: the latest complete backup of the keyspaces].
     #[arg(id = "backup", long = "name", value_name = "NAME")]
     name: Option<String>,
     #[command(flatten)]

@@ -76,7 +76,10 @@ impl BackupOperation {
             let error = match stream.next().await {
                 Ok(progress) => {
                     self.failures = 0;
-                    if !progress.name.is_empty() {
+                    // A verification without a name may cover several backups.
+                    if !progress.name.is_empty()
+                        && self.request.action() != v1::BackupAction::Verify
+                    {
                         // Store the backup's name in the request, so that a retry resumes this
                         // backup instead of starting a new one.
                         self.request.name.clone_from(&progress.name);

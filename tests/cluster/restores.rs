@@ -182,3 +182,61 @@ fn grants_survive_drop_and_restore() {
     run_expecting_success(node, "keyspace create orders");
     assert_eq!(grants("support"), json!([]));
 }
+
+#[test]
+fn recovery_omits_no_keyspace_if_the_latest_backup_has_only_some() {
+    let lost = Cluster::start_with(1, &["--partitions=1"]);
+    let node = &lost.nodes[0];
+    run_expecting_success(node, "keyspace create dropped");
+    run_expecting_success(node, "keyspace create rec --merge record");
+    run_expecting_success(node, "put k old -k rec");
+    let path = back_up_orders(&lost);
+    run_expecting_success(node, "keyspace drop dropped --yes");
+    run_expecting_success(node, "put k new -k rec");
+    run_expecting_success(node, "user create ada");
+    run_expecting_success(node, &format!("backup create {path} -k rec --name partial"));
+
+    let cluster = Cluster::start_with(1, &["--partitions=1"]);
+    let new = &cluster.nodes[0];
+    for arguments in [&["restore", &path][..], &["restore", &path, "--overwrite"]] {
+        let (code, _, error) = run_coterie_cli(new, arguments);
+        assert!(code == 1 && error.contains("lacks these keyspaces: default, orders;"), "{error}");
+        for command in error.split('`').filter_map(|text| text.strip_prefix("coterie ")) {
+            run_expecting_success(new, command);
+        }
+    }
+    run_expecting_success(new, &format!("restore {path} --users"));
+    assert_eq!(run_expecting_success(new, "get k -k rec"), "new");
+    assert_eq!(run_expecting_success(new, "get k0 -k orders"), "old");
+    assert!(run_expecting_success(new, "user list").contains("ada"));
+    assert!(!run_expecting_success(new, "keyspace list").contains("dropped"));
+    run_expecting_success(new, &format!("restore {path} -k orders --into copy"));
+
+    // A backup of the new cluster must not hide those of the lost one.
+    run_expecting_success(new, &format!("backup create {path} -k default"));
+    for flag in ["--overwrite", "--users"] {
+        run_expecting_failure(new, &format!("restore {path} {flag}"), "several clusters");
+    }
+}
+
+#[test]
+fn backup_of_one_keyspace_does_not_hide_the_backup_of_all() {
+    let cluster = Cluster::start_with(1, &["--partitions=1"]);
+    let node = &cluster.nodes[0];
+    let path = back_up_orders(&cluster);
+    let assert_verification_fails = |reason| {
+        run_expecting_failure(node, &format!("backup verify {path}"), reason);
+        run_expecting_failure(node, &format!("backup verify {path} --offline"), reason);
+    };
+    let (hidden, chunk) = hide_chunk(&path);
+    run_expecting_success(node, &format!("backup create {path} -k default --name partial"));
+    assert_verification_fails("rows/orders");
+    fs::rename(hidden, chunk).expect("moved");
+    run_expecting_success(node, &format!("backup verify {path}"));
+
+    let next =
+        run_expecting_success(node, &format!("backup create {path} --incremental --name next"));
+    assert_eq!(next, "wrote next\n", "no row has changed");
+    fs::remove_file(Path::new(&path).join("next/users.json")).expect("removed");
+    assert_verification_fails("users.json");
+}

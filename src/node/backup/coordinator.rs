@@ -5,6 +5,7 @@
 
 mod cut;
 pub(crate) mod error;
+pub(crate) mod selection;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,9 +13,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_backup::archive::ObjectSizes;
 use coterie_backup::catalog::{
-    BackupCatalog, PartChain, add_note, backup_lineage, check_base, check_manifest,
-    is_dated_in_future, latest_complete_backup, latest_row_times, resolve_backup_name,
-    resolve_part_chains,
+    BackupCatalog, PartChain, add_note, backup_lineage, backups_to_verify, check_base,
+    check_manifest, is_dated_in_future, latest_row_times, note_verified, resolve_part_chains,
 };
 use coterie_backup::chunk::object_name;
 use coterie_backup::history::HistoryId;
@@ -44,7 +44,7 @@ use serde_json::json;
 use crate::backup::coordinator::cut::extend_to_consistent_cut;
 use crate::backup::coordinator::error::{BackupError, TaskError};
 use crate::backup::parts::{PartitionBackupRequest, RestoreOptions, RestoredRows};
-use crate::backup::users::snapshot_users_and_roles;
+use crate::backup::users::{UsersSnapshot, snapshot_users_and_roles};
 use crate::backup::{BackupFileJob, BackupJob, BackupWorker, MAX_CONCURRENT_PARTS};
 use crate::config::MAX_CLOCK_OFFSET;
 use crate::peers::calls::PeerCalls;
@@ -262,21 +262,7 @@ impl BackupCoordinator<'_> {
     }
 
     /// Loads the manifests of a backup and of the earlier backups that it builds on, newest first,
-    /// and lists all their files. An empty name selects the latest complete backup.
-    pub(crate) async fn load_manifests(
-        &self,
-        name: &str,
-    ) -> Result<(Vec<Manifest>, FileLocations), BackupError> {
-        let backups = self.list_backups().await?;
-        let state = self.worker.fetch_system_state().await?;
-        let cluster_id = state.settings().cluster_id.to_string();
-        let (name, note) = resolve_backup_name(&backups, name, &cluster_id, self.now_ms())?;
-        *self.progress.lock() =
-            BackupProgress { name: name.to_owned(), note, ..Default::default() };
-        self.load_lineage(&backups, name).await
-    }
-
-    /// Like [`Self::load_manifests`], for a backup in the catalog `backups`.
+    /// and lists all their files.
     pub(crate) async fn load_lineage(
         &self,
         backups: &BackupCatalog,
@@ -679,15 +665,22 @@ impl BackupCoordinator<'_> {
         check_lineage_files(&lineage, &files)
     }
 
-    /// Returns the manifest of this cluster's most recent complete backup, on which an incremental
-    /// backup builds. Returns `None` if there is none or if it cannot be restored.
-    async fn choose_base(&self, cluster_id: &str) -> Result<Option<Manifest>, BackupError> {
+    /// Returns the manifest of the backup on which the incremental backup `new` builds: among this
+    /// cluster's complete backups with the most of its keyspaces, the latest. Returns `None` if there
+    /// is none or if it cannot be restored.
+    async fn choose_base(&self, new: &Backup) -> Result<Option<Manifest>, BackupError> {
         let backups = self.list_backups().await?;
         let now_ms = self.now_ms();
         let candidates = backups.values().filter(|summary| {
-            summary.cluster_id == cluster_id && !is_dated_in_future(summary, now_ms)
+            summary.cluster_id == new.cluster_id
+                && summary.completed_ms.is_some()
+                && !is_dated_in_future(summary, now_ms)
         });
-        let Some(Backup { name, .. }) = latest_complete_backup(candidates) else {
+        let rank = |base: &&Backup| {
+            let shared = base.keyspaces.iter().filter(|name| new.keyspaces.contains(name));
+            (shared.count(), base.started_ms)
+        };
+        let Some(Backup { name, .. }) = candidates.max_by_key(rank) else {
             return Ok(None);
         };
         let loaded = self
@@ -843,7 +836,7 @@ impl BackupCoordinator<'_> {
         started.member_generations =
             state.members().iter().map(|(node, entry)| (*node, entry.member.revision)).collect();
         self.check_read_quorums_available(&started.keyspaces)?;
-        if incremental && let Some(base) = self.choose_base(cluster_id).await? {
+        if incremental && let Some(base) = self.choose_base(&started.summary).await? {
             started.summary.base = base.summary.name;
             started.base_id = Some(base.random_id);
         }
@@ -951,13 +944,27 @@ impl BackupCoordinator<'_> {
     }
 
     /// Reads and checks the data of every partition in a backup and in the backups that it depends
-    /// on.
+    /// on. An empty name selects the latest backup of each keyspace.
     pub(crate) async fn verify_backup(&self, name: &str) -> Result<(), BackupError> {
         // All members must have the same backup encryption keys. Otherwise the result would depend
         // on which member reads a file.
         self.check_encryption_keys_match().await?;
-        let (manifests, files) = self.load_manifests(name).await?;
-        self.verify_or_restore_keyspaces(&manifests, &files, &manifests[0].keyspaces, None).await
+        let backups = self.list_backups().await?;
+        let cluster_id = self.worker.fetch_system_state().await?.settings().cluster_id.to_string();
+        let (names, note) = backups_to_verify(&backups, name, &cluster_id, self.now_ms())?;
+        *self.progress.lock() =
+            BackupProgress { name: names[0].to_owned(), note, ..Default::default() };
+        for name in names {
+            let (manifests, files) = self.load_lineage(&backups, name).await?;
+            let backup = &manifests[0];
+            self.verify_or_restore_keyspaces(&manifests, &files, &backup.keyspaces, None).await?;
+            self.read_document::<UsersSnapshot>(&files, object_name(name, USERS_FILE)).await?;
+            note_verified(&mut self.progress.lock(), name);
+            if backup.has_all_keyspaces() {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Deletes the files of a backup. Each member checks for itself that the directory is a backup,

@@ -35,6 +35,11 @@ pub(crate) fn snapshot_users_and_roles(state: &SystemState) -> UsersSnapshot {
 }
 
 impl UsersSnapshot {
+    /// Returns the names of all keyspaces that the cluster had, including any that the backup omits.
+    pub(crate) fn into_keyspace_names(self) -> Vec<String> {
+        self.keyspaces.into_values().collect()
+    }
+
     /// Returns the names of the roles that exist in `state` but lack one of their backed-up grants.
     /// A restore does not add such grants, because they may have been revoked deliberately.
     pub(crate) fn roles_lacking_grants(&self, state: &SystemState) -> Vec<String> {

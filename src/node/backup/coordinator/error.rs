@@ -72,6 +72,8 @@ pub(crate) enum BackupError {
     NotABackup { destination: String, name: String },
     #[error("nothing was restored: {0}")]
     RestoreNotStarted(Box<BackupError>),
+    #[error("nothing was restored: backup {backup} lacks these keyspaces: {omitted}; {remedy}")]
+    KeyspacesOmitted { backup: String, omitted: String, remedy: String },
     #[error(
         "another cluster has already started a backup named {0:?} at this destination; choose \
          another name"

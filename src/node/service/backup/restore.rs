@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 
 use crate::backup::collections::discard_unpublished_collections;
 use crate::backup::coordinator::error::BackupError;
+use crate::backup::coordinator::selection::load_backup_to_restore;
 use crate::backup::coordinator::{BackupCoordinator, FileLocations};
 use crate::backup::users::UsersSnapshot;
 use crate::backup::{BackupJob, BackupJobError};
@@ -92,7 +93,7 @@ impl BackupRestorer {
         coordinator: &BackupCoordinator<'_>,
         request: &BackupRequest,
     ) -> Result<(), RequestError> {
-        let (manifests, files) = coordinator.load_manifests(&request.name).await?;
+        let (manifests, files) = load_backup_to_restore(coordinator, request).await?;
         let backup = &manifests[0];
         if request.users_only {
             let name = object_name(&backup.summary.name, USERS_FILE);

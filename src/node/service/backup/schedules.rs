@@ -147,7 +147,9 @@ impl BackupScheduler {
         }
         let now_ms = self.local.clock.corrected_wall_ms();
         let backups = self.backups.list_backups(destination).await?;
-        for name in backups_to_prune(&backups, &cluster_id, schedule.keep as usize, now_ms) {
+        let keyspaces: Vec<&str> = state.keyspaces().map(|keyspace| &*keyspace.name).collect();
+        let keep = schedule.keep as usize;
+        for name in backups_to_prune(&backups, &cluster_id, &keyspaces, keep, now_ms) {
             self.backups.delete_backup(destination, &name).await?;
         }
         Ok(())
