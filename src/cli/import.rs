@@ -7,7 +7,8 @@
 pub(super) mod decoder;
 mod record;
 
-use std::collections::{HashSet, VecDeque};
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::io::{self, BufRead};
 use std::mem;
 use std::time::Duration;
@@ -17,9 +18,11 @@ use coterie_client::{
 };
 use coterie_core::shard::procedure::elements::MAX_PAGE_ELEMENTS;
 use coterie_core::time::ttl::MAX_TTL;
+use coterie_core::types::Key;
 use coterie_node::config::units::parse_duration;
 use coterie_node::context::env::{Env, SystemEnv};
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -75,12 +78,20 @@ pub(crate) async fn run_import(cluster: &ClusterEndpoints, args: ImportArgs) -> 
     };
     let keyspace = client.keyspace(name);
     let mut importer = Importer {
-        destination: Destination { keyspace, kind, level: args.level, w: args.w },
+        destination: Destination {
+            keyspace,
+            kind,
+            level: args.level,
+            w: args.w,
+            accepted_size: Mutex::default(),
+            incomplete_keys: Mutex::default(),
+        },
         concurrency: MAX_BATCH_ROWS,
         backoff: StallBackoff::new(args.retry_for),
         progress: Progress::new("imported"),
         next_line: args.from_line,
         has_unknown_writes: false,
+        continuation_lines: 0,
         expired: 0,
         shortened: 0,
     };
@@ -103,7 +114,14 @@ pub(crate) async fn run_import(cluster: &ClusterEndpoints, args: ImportArgs) -> 
     let keys = importer.progress.keys();
     let expired = importer.expired;
     let shortened = importer.shortened;
+    let incomplete = importer.destination.list_incomplete_keys();
     drop(importer);
+    if !incomplete.is_empty() {
+        print_diagnostic(format_args!(
+            "warning: these collections have fewer elements than their `length`, so the input is \
+             truncated or they changed during the export: {incomplete}"
+        ));
+    }
     if shortened > 0 {
         print_diagnostic(format_args!(
             "note: the TTL of {} was shortened to the maximum of ten years",
@@ -156,6 +174,32 @@ struct Destination {
     /// Applies to reads and writes.
     level: Option<Level>,
     w: Option<u32>,
+    /// The largest request that the nodes' limits are known to allow.
+    accepted_size: Mutex<record::Size>,
+    /// The keys that hold only a part of their imported value.
+    incomplete_keys: Mutex<BTreeSet<Key>>,
+}
+
+impl Destination {
+    /// Imports a row, and records whether its key is then complete.
+    async fn import(&self, row: &Row) -> Result<RowOutcome, ClientError> {
+        let outcome = import_row(self, row).await?;
+        if row.expects_continuation() && outcome != RowOutcome::Expired {
+            self.mark_incomplete(row);
+        } else {
+            self.incomplete_keys.lock().remove(&row.key);
+        }
+        Ok(outcome)
+    }
+
+    fn list_incomplete_keys(&self) -> String {
+        self.incomplete_keys.lock().iter().map(Key::quoted).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Records that the key of `row` has been changed, but does not have its whole value yet.
+    fn mark_incomplete(&self, row: &Row) {
+        self.incomplete_keys.lock().insert(row.key.clone());
+    }
 }
 
 /// Writes rows to a keyspace, and tracks how far the import has come.
@@ -169,6 +213,8 @@ struct Importer {
     next_line: u64,
     /// Whether a write that was not acknowledged may have been applied.
     has_unknown_writes: bool,
+    /// The number of imported lines that continue a collection, and do not count as keys.
+    continuation_lines: u64,
     /// The number of rows that were skipped because they had expired.
     expired: u64,
     /// The number of rows whose TTL was shortened.
@@ -236,7 +282,7 @@ impl Importer {
     /// failed, in the order of the input.
     async fn write_next_rows(&mut self, pending: &mut VecDeque<Row>) -> Vec<(Row, ClientError)> {
         let rows: Vec<Row> = pending.drain(..self.concurrency.min(pending.len())).collect();
-        let writes = rows.iter().map(|row| import_row(&self.destination, row));
+        let writes = rows.iter().map(|row| self.destination.import(row));
         let results = join_all(writes).await;
         let mut failed = Vec::new();
         for (row, result) in rows.into_iter().zip(results) {
@@ -244,6 +290,7 @@ impl Importer {
                 Ok(RowOutcome::Expired) => self.expired += u64::from(!row.is_continuation()),
                 Ok(_) if row.is_continuation() => {
                     self.backoff.reset();
+                    self.continuation_lines += 1;
                     self.progress.record_bytes(row.data_bytes());
                 }
                 Ok(outcome) => {
@@ -263,15 +310,27 @@ impl Importer {
     /// Adds to the failure that stopped the import what was written and how to resume.
     fn describe_partial_import(&self, failure: &Failure) -> Failure {
         let keys = self.progress.keys();
-        let imported = format!("imported {} before stopping", format_count(keys, "key"));
-        let effect = match (keys, self.has_unknown_writes) {
-            (0, false) => "nothing was changed".to_owned(),
-            (_, false) => imported,
-            (_, true) => format!("{imported}, and more may have been written"),
-        };
+        let mut effect = format!("imported {}", format_count(keys, "key"));
+        if self.continuation_lines > 0 {
+            effect += &format!(
+                " and {} of collections",
+                format_count(self.continuation_lines, "further line")
+            );
+        }
+        effect += " before stopping";
+        if self.has_unknown_writes {
+            effect += ", and more may have been written";
+        }
+        let incomplete = self.destination.list_incomplete_keys();
+        if !incomplete.is_empty() {
+            effect += &format!("; these keys are only partly imported: {incomplete}");
+        }
+        let has_effect =
+            keys + self.continuation_lines > 0 || self.has_unknown_writes || !incomplete.is_empty();
+        let effect = if has_effect { &effect } else { "nothing was changed" };
         // The exit code for "unavailable" promises that nothing was changed.
         let exit = match failure.exit {
-            CliExitCode::Unavailable if keys > 0 || self.has_unknown_writes => CliExitCode::Unknown,
+            CliExitCode::Unavailable if has_effect => CliExitCode::Unknown,
             exit => exit,
         };
         let line = self.next_line;
@@ -328,7 +387,7 @@ async fn import_row(to: &Destination, row: &Row) -> Result<RowOutcome, ClientErr
     let Destination { keyspace, kind, .. } = to;
     check_row_is_supported(kind, row)?;
     if kind == "strong" && row.is_set {
-        put_set(keyspace, row).await?;
+        put_set(to, row).await?;
         return Ok(RowOutcome::Imported);
     }
     if let Some(part) = row.collection.as_ref().filter(|_| kind == "strong") {
@@ -344,19 +403,21 @@ async fn import_row(to: &Destination, row: &Row) -> Result<RowOutcome, ClientErr
 }
 
 /// Replaces a key of a strong keyspace with a set that was exported as a JSON array.
-async fn put_set(keyspace: &Keyspace, row: &Row) -> Result<(), ClientError> {
+async fn put_set(to: &Destination, row: &Row) -> Result<(), ClientError> {
     let to_element = |member: String| Element { member: Some(member.into()), ..Element::default() };
-    let mut elements = set_elements(row)?.into_iter().map(to_element).peekable();
+    let mut members = set_elements(row)?;
+    // If any member is too large, the first request must fail, because it replaces the key.
+    members.sort_by_key(|member| Reverse(member.len()));
     let mut offset = 0;
-    loop {
-        let page = elements.by_ref().take(MAX_PAGE_ELEMENTS as usize).collect();
-        let put = keyspace.put_elements(&row.key, CollectionType::Set, page);
+    for page in record::split_into_batches(members, MAX_PAGE_ELEMENTS as usize, String::len) {
+        let count = page.len() as u64;
+        let elements = page.into_iter().map(to_element).collect();
+        let put = to.keyspace.put_elements(&row.key, CollectionType::Set, elements);
         put.offset(offset).expires_at_ms(row.expires_at_ms).await?;
-        if elements.peek().is_none() {
-            return Ok(());
-        }
-        offset += u64::from(MAX_PAGE_ELEMENTS);
+        to.mark_incomplete(row);
+        offset += count;
     }
+    Ok(())
 }
 
 fn set_elements(row: &Row) -> Result<Vec<String>, ClientError> {
@@ -375,10 +436,10 @@ fn invalid_value(row: &Row, expected: &str) -> ClientError {
 async fn write_row(to: &Destination, row: &Row, ttl: Ttl) -> Result<(), ClientError> {
     let Row { key, value, .. } = row;
     if !row.fields.is_empty() {
-        return record::replace_record(to, key, &row.fields, ttl).await;
+        return record::replace_record(to, row, ttl).await;
     }
     if row.is_set || row.collection.is_some() {
-        return record::add_to_set(to, key, set_elements(row)?, ttl).await;
+        return record::add_to_set(to, row, set_elements(row)?, ttl).await;
     }
     // In a siblings keyspace, read the key's context first and pass it to the put. The imported
     // value then replaces the existing siblings instead of becoming another sibling.

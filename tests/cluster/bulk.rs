@@ -230,3 +230,80 @@ fn check_interrupted_import(node: &NodeProcess) {
     let err = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.code() == Some(5) && err.contains("resume with --from-line"), "{err}");
 }
+
+#[test]
+fn rejected_line_leaves_its_key_unchanged() {
+    let cluster = Cluster::start_with(1, &["--partitions=1", "--max-batch-keys=900"]);
+    let node = &cluster.nodes[0];
+    run_ok(node, "keyspace create rec --merge record", "");
+    run_ok(node, "keyspace create firm --mode strong --shards 1", "");
+    let record = |fields: Value| json!({ "key": "k", "fields": fields });
+    let set = |all: Value| json!({ "key": "k", "value": all.to_string(), "is_set": true });
+    let numbers = |count: usize| (0..count).map(|number| number.to_string());
+    let oversized = "x".repeat((1 << 20) + 1);
+    let large = &oversized[..900 << 10];
+    let ada = record(json!({ "name": "Ada", "credit": 100 }));
+    let bare = json!({ "key": "k", "value": "bare" });
+    let cases = [
+        ("rec", &ada, record(json!({ "photo": oversized }))),
+        ("rec", &ada, record(json!({ "name": "Bob", "tags": ["a", oversized] }))),
+        ("rec", &ada, record(json!({ "a": large, "tags": Vec::from_iter(numbers(901)) }))),
+        ("rec", &ada, record(numbers(5).map(|name| (name, large)).collect())),
+        ("rec", &ada, record(numbers(10_001).map(|name| (name, "")).collect())),
+        ("rec", &bare, record(json!({ "photo": oversized }))),
+        ("rec", &set(json!(["old"])), set(json!(["new", oversized]))),
+        ("firm", &bare, set(numbers(1000).chain([oversized.clone()]).collect())),
+    ];
+    let mut changed = Vec::new();
+    for (index, (keyspace, before, line)) in cases.into_iter().enumerate() {
+        let import = format!("import -k {keyspace}");
+        run_ok(node, &format!("delete k -k {keyspace}"), "");
+        run_ok(node, &import, &before.to_string());
+        let (code, _, err) = run(node, &import, &line.to_string());
+        assert!(code != 0 && err.contains("nothing was changed"), "case {index}: {err}");
+        if export_without_versions(node, keyspace).first() != Some(before) {
+            changed.push(index);
+        }
+    }
+    assert!(changed.is_empty(), "these cases changed the key: {changed:?}");
+
+    // Each record is valid, but a mix of them would be too large.
+    for fields in [
+        json!({ "c": large, "d": large, "e": large, "f": &oversized[2..] }),
+        json!({ "a": large, "c": "", "d": "", "e": "", "f": "" }),
+    ] {
+        let line = record(fields);
+        run_ok(node, "import -k rec", &line.to_string());
+        assert!(export_without_versions(node, "rec") == [line]);
+    }
+}
+
+#[test]
+fn import_that_stops_within_a_key_reports_the_change() {
+    let cluster = Cluster::start_with(1, &["--partitions=1"]);
+    let node = &cluster.nodes[0];
+    // The first write overdraws the limit for much longer than the test runs.
+    run_ok(node, "keyspace create firm --mode strong --shards 1 --limit-bytes 1", "");
+    let members: Value = (0..1001).map(|number| number.to_string()).collect();
+    let line = json!({ "key": "k", "value": members.to_string(), "is_set": true }).to_string();
+    let (code, _, err) = run(node, "import -k firm --retry-for 0s", &line);
+    assert!(code == 5 && err.contains("only partly imported: \"k\""), "{code} {err}");
+    run_ok(node, "keyspace alter firm --limit-bytes 0", "");
+    run_ok(
+        node,
+        &format!("import -k firm --from-line {}", value_after(&err, "--from-line")),
+        &line,
+    );
+    assert_eq!(export_without_versions(node, "firm")[0]["collection"]["length"], 1001);
+
+    let more =
+        r#"{"key":"k","collection":{"type":"set"},"offset":1001,"elements":[{"member":"a"}]}"#;
+    let (_, _, err) = run(node, "import -k firm", &format!("{more}\ninvalid"));
+    assert!(err.contains("1 further line"), "{err}");
+
+    let first = r#"{"key":"k","collection":{"type":"set","length":2},"elements":[{"member":"a"}]}"#;
+    let (_, _, err) = run(node, "import -k firm", &format!("{first}\ninvalid"));
+    assert!(err.contains("only partly imported: \"k\""), "{err}");
+    let (_, _, err) = run(node, "import -k firm", first);
+    assert!(err.contains("the input is truncated"), "{err}");
+}

@@ -88,8 +88,7 @@ fn decode_record(
 #[serde(deny_unknown_fields)]
 struct ExportedCollection {
     r#type: String,
-    #[serde(rename = "length")]
-    _length: Option<IgnoredAny>,
+    length: Option<u64>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -143,6 +142,8 @@ pub(super) struct CollectionPart {
     pub(super) collection_type: CollectionType,
     /// The number of elements in earlier lines. The line at offset 0 replaces the key.
     pub(super) offset: u64,
+    /// The number of elements in the whole collection when this line was exported.
+    length: u64,
     pub(super) elements: Vec<Element>,
     pub(super) last_id: Option<String>,
 }
@@ -173,6 +174,12 @@ impl Row {
     /// Returns whether the line continues a collection that an earlier line started.
     pub(super) fn is_continuation(&self) -> bool {
         self.collection.as_ref().is_some_and(|part| part.offset > 0)
+    }
+
+    /// Returns whether a later line should continue this line's collection.
+    pub(super) fn expects_continuation(&self) -> bool {
+        let Some(part) = &self.collection else { return false };
+        part.offset.saturating_add(part.elements.len() as u64) < part.length
     }
 
     /// Returns the set elements of this row: the members of its collection if it has one, and
@@ -253,6 +260,7 @@ fn parse_line(line: u64, text: &[u8]) -> anyhow::Result<Row> {
         (Some(collection), Some(elements)) => Some(CollectionPart {
             collection_type: CollectionType::named(&collection.r#type),
             offset: row.offset.unwrap_or(0),
+            length: collection.length.unwrap_or(0),
             last_id: row.last_id,
             elements: elements
                 .into_iter()
