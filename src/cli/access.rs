@@ -265,7 +265,11 @@ pub(crate) async fn run_token_command(
             // Print the new secret before revoking the old token, so that a failure cannot leave
             // the user without a usable token.
             create(old.user, ttl_ms, old.login).await?;
-            drop(old.id).await.map(|_| ())
+            let state = format!(
+                "the new token was created; revoke the old one with `coterie token drop {}`",
+                old.id
+            );
+            drop(old.id).await.map(|_| ()).map_err(|failure| failure.after_partial_effect(state))
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::cli::bulk::{DEFAULT_RETRY_TIME, StallBackoff, is_back_pressure};
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::KeyspaceArg;
 use crate::cli::failure::{Failure, Result};
-use crate::cli::output::{self, format_count, print_result};
+use crate::cli::output::{format_count, print_result};
 use crate::cli::range_args::{RangeArgs, RangeBounds};
 
 #[derive(Debug, clap::Args)]
@@ -71,17 +71,17 @@ pub(crate) async fn run(cluster: &ClusterEndpoints, args: DeleteRangeArgs) -> Re
         let batch = match request.clone().cursor(cursor.clone()).send_batch().await {
             Ok(batch) => batch,
             Err(error) if is_transient(&error) && backoff.wait().await => continue,
+            Err(error) if args.dry_run => return Err(Failure::from_read(error)),
             Err(error) => {
+                let failure = Failure::from_write(error);
                 // The error may be about the cursor that the user passed, so never suggest that one.
-                if let Some(cursor) = cursor.as_ref().filter(|_| cursor != args.cursor)
-                    && !args.dry_run
-                {
-                    output::print_diagnostic(format_args!(
-                        "interrupted after deleting {}; resume with --cursor {cursor}",
-                        format_count(deleted, "key")
-                    ));
-                }
-                return Err(Failure::from_write(error));
+                let Some(cursor) = cursor.as_ref().filter(|_| cursor != args.cursor) else {
+                    return Err(failure);
+                };
+                return Err(failure.after_partial_effect(format_args!(
+                    "interrupted after deleting at least {}; resume with --cursor {cursor}",
+                    format_count(deleted, "key")
+                )));
             }
         };
         backoff.reset();

@@ -65,6 +65,13 @@ impl Failure {
         Failure::new(CliExitCode::Unknown, message)
     }
 
+    /// Wraps the failure of one step of a command whose earlier steps had an effect. `state` describes
+    /// that effect and how to continue. It replaces the step's exit code and hint, which may claim
+    /// that nothing was changed.
+    pub(crate) fn after_partial_effect(self, state: impl Display) -> Self {
+        Failure::new(CliExitCode::Unknown, format!("{}; {state}", self.message))
+    }
+
     /// Creates a general failure (exit code 1).
     pub(crate) fn from_message(message: impl Into<String>) -> Self {
         Failure::new(CliExitCode::Failed, message)

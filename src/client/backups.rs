@@ -37,6 +37,8 @@ pub struct BackupOperation {
     stream: Option<MessageStream<v1::BackupProgress>>,
     /// Number of stream failures since the last progress message.
     failures: u32,
+    /// Whether an attempt has ended that may have had an effect.
+    was_interrupted: bool,
 }
 
 impl Admin {
@@ -57,7 +59,13 @@ impl Admin {
     /// # }
     /// ```
     pub fn run_backup(&self, request: v1::BackupRequest) -> BackupOperation {
-        BackupOperation { core: self.core.clone(), request, stream: None, failures: 0 }
+        BackupOperation {
+            core: self.core.clone(),
+            request,
+            stream: None,
+            failures: 0,
+            was_interrupted: false,
+        }
     }
 }
 
@@ -70,7 +78,8 @@ impl BackupOperation {
     pub async fn next(&mut self) -> Result<v1::BackupProgress> {
         loop {
             let Some(stream) = &mut self.stream else {
-                self.stream = Some(self.core.call_any_node(self.request.clone()).await?);
+                let started = self.core.call_any_node(self.request.clone()).await;
+                self.stream = Some(started.map_err(|error| self.with_earlier_attempts(error))?);
                 continue;
             };
             let error = match stream.next().await {
@@ -92,13 +101,22 @@ impl BackupOperation {
             self.stream = None;
             self.failures += 1;
             let is_final = error.source == ErrorSource::Node && !error.is_retryable_elsewhere();
+            let outcome = error.outcome.unwrap_or(Outcome::Unknown);
             if is_final || self.failures > MAX_STREAM_FAILURES {
                 let AttemptError { code: status, error_code: code, message, .. } = error;
                 let status = StatusCode::from_grpc(status);
-                let outcome = error.outcome.unwrap_or(Outcome::Unknown);
-                return Err(ClientError::Rejected { status, code, message, outcome });
+                let error = ClientError::Rejected { status, code, message, outcome };
+                return Err(self.with_earlier_attempts(error));
             }
+            self.was_interrupted |= outcome == Outcome::Unknown;
             tokio::time::sleep(RETRY_DELAY).await;
         }
+    }
+
+    fn with_earlier_attempts(&self, error: ClientError) -> ClientError {
+        if !self.was_interrupted || self.request.action() == v1::BackupAction::Verify {
+            return error;
+        }
+        error.after_partial_effect("an interrupted attempt may have taken effect")
     }
 }

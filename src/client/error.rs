@@ -244,6 +244,18 @@ impl ClientError {
         }
     }
 
+    /// Turns the error of one request into that of a call whose earlier requests had `effect`.
+    pub(crate) fn after_partial_effect(mut self, effect: &str) -> ClientError {
+        if let ClientError::Rejected { message, outcome, .. }
+        | ClientError::NoResponse { message, outcome, .. }
+        | ClientError::HandshakeFailed { message, outcome } = &mut self
+        {
+            *message = format!("{effect}, but the next request failed: {message}");
+            *outcome = Outcome::Unknown;
+        }
+        self
+    }
+
     /// Returns the error for a call that timed out before it was sent.
     pub(crate) fn timed_out_before_send(code: &'static str, message: &str) -> ClientError {
         ClientError::NoResponse { code, message: message.into(), outcome: Outcome::NotAttempted }

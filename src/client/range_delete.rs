@@ -16,9 +16,10 @@ impl Keyspace {
     /// # Errors
     /// An empty prefix, start or end is rejected with `invalid_argument`.
     ///
-    /// Fails with a [`ClientError`] if a batch fails. Its outcome describes only that batch: earlier
-    /// batches stay deleted. A batch whose outcome is unknown is not retried, because the retry
-    /// could delete keys that were written in between. If that is acceptable, repeat the call.
+    /// Fails with a [`ClientError`] if a batch fails. If earlier batches have deleted keys, its outcome
+    /// is unknown, and its message has their number. A batch whose outcome is unknown is not retried,
+    /// because the retry could delete keys that were written in between. If that is acceptable, repeat
+    /// the call.
     ///
     /// # Examples
     ///
@@ -97,7 +98,12 @@ impl DeleteRange {
     pub async fn send(mut self) -> Result<u64, ClientError> {
         let mut deleted = 0;
         loop {
-            let batch = self.clone().send_batch().await?;
+            let batch = match self.clone().send_batch().await {
+                Err(error) if deleted > 0 && !self.call.request.dry_run => {
+                    return Err(error.after_partial_effect(&format!("{deleted} keys were deleted")));
+                }
+                result => result?,
+            };
             deleted += batch.deleted;
             let Some(cursor) = batch.cursor else { return Ok(deleted) };
             self = self.cursor(cursor);

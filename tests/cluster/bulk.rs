@@ -4,6 +4,7 @@ use std::io::Write;
 use std::ops::Range;
 use std::process::Stdio;
 
+use coterie_client::{Client, Outcome};
 use coterie_test_support::binary::coterie_command;
 use coterie_test_support::harness::{
     Cluster, NodeProcess, WAIT_TIMEOUT, run_to_completion, signals, wait_until,
@@ -306,4 +307,28 @@ fn import_that_stops_within_a_key_reports_the_change() {
     assert!(err.contains("only partly imported: \"k\""), "{err}");
     let (_, _, err) = run(node, "import -k firm", first);
     assert!(err.contains("the input is truncated"), "{err}");
+}
+
+#[test]
+fn range_delete_that_stops_partway_reports_the_deleted_keys() {
+    let cluster = Cluster::start_with(1, &["--partitions=1"]);
+    let node = &cluster.nodes[0];
+    for keyspace in ["cli", "library"] {
+        run_ok(node, &format!("keyspace create {keyspace} --mode strong --shards 1"), "");
+        run_ok(node, &format!("import -k {keyspace}"), &rows(0..1001, "v"));
+        // The first batch overdraws the limit for much longer than the test runs.
+        run_ok(node, &format!("keyspace alter {keyspace} --limit-operations 1"), "");
+    }
+    let (code, _, err) = run(node, "delete-range -k cli --all --retry-for 0s", "");
+    assert!(code == 5 && err.contains("1000 keys") && !err.contains("nothing was"), "{code} {err}");
+    run_ok(node, "keyspace alter cli --limit-operations 0", "");
+    let resume = format!("delete-range -k cli --all --cursor {}", value_after(&err, "--cursor"));
+    assert_eq!(run_ok(node, &resume, ""), "deleted 1 key\n");
+
+    let result = node.grpc_clients().block_on(async {
+        let builder = Client::builder().nodes([node.spec.client_address.to_string()]);
+        let client = builder.connect().expect("a client");
+        client.keyspace("library").delete_range().all(true).await
+    });
+    assert_eq!(result.expect_err("rate-limited").outcome(), Outcome::Unknown);
 }

@@ -258,3 +258,15 @@ def test_streams_learn_and_check_the_cluster_id(cluster: Cluster, strong: Keyspa
         # Another call learns a different ID while the stream is being opened.
         with pytest.raises(AttemptError, match="another cluster"):
             read_first_message(TransportSettings(None, None, None, None), "0" * 16)
+
+
+def test_range_delete_that_fails_partway_has_an_unknown_outcome(
+    proxy: Proxy, proxied: Client, strong: Keyspace
+) -> None:
+    strong.put_many({f"{{partway}}{number}": "v" for number in range(1000)})
+    strong.put("{partway}last", "v")
+    denial = reject(StatusCode.PERMISSION_DENIED, "permission_denied", "not-attempted")
+    proxy.faults = [lambda forward, _: forward(), denial]
+    with pytest.raises(CoterieError, match="1000 keys were deleted") as raised:
+        proxied.keyspace("strong").delete_range("{partway}")
+    assert raised.value.outcome == Outcome.UNKNOWN

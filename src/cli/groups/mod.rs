@@ -98,7 +98,13 @@ pub(crate) async fn transfer_leadership(
     let mut leader = None;
     for group in &snapshot.groups {
         if group.most_recent().group.members.iter().any(is_target) {
-            leader = Some(transfer_group(cluster, &group.name, to).await?);
+            leader = match transfer_group(cluster, &group.name, to).await {
+                Err(failure) if !transferred.is_empty() => {
+                    let state = format!("{to} already leads {} of the groups", transferred.len());
+                    return Err(failure.after_partial_effect(state));
+                }
+                result => Some(result?),
+            };
             transferred.push(&group.name);
         }
     }

@@ -111,17 +111,21 @@ pub(crate) async fn run_forced_recovery(
 
 /// Sends the recovery request of each step in `plan` to that step's surviving node.
 async fn execute_recovery_plan(cluster: &ClusterEndpoints, plan: &[RecoveryStep]) -> Result<()> {
-    for RecoveryStep { groups, survivor, .. } in plan {
+    let after_first_step = |failure: Failure| {
+        failure.after_partial_effect("some groups were recovered; check `coterie raft status`")
+    };
+    for (index, RecoveryStep { groups, survivor, .. }) in plan.iter().enumerate() {
         let message = v1::RecoverGroupsRequest { groups: groups.clone() };
-        cluster.with_member(survivor).call(message).await?;
+        let result = cluster.with_member(survivor).call(message).await;
+        result.map_err(|failure| if index > 0 { after_first_step(failure) } else { failure })?;
         // Wait for the system group to elect a leader, because the shards in the
         // remaining steps cannot be recovered without it.
         if *groups == [SYSTEM_GROUP] {
-            wait_for_group_leaders(cluster, groups).await?;
+            wait_for_group_leaders(cluster, groups).await.map_err(after_first_step)?;
         }
     }
     let all: Vec<String> = plan.iter().flat_map(|step| step.groups.clone()).collect();
-    wait_for_group_leaders(cluster, &all).await
+    wait_for_group_leaders(cluster, &all).await.map_err(after_first_step)
 }
 
 /// Waits until all of `groups` have a leader.

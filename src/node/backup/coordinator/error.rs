@@ -102,6 +102,8 @@ pub(crate) enum BackupError {
          keyspace first"
     )]
     RoleKeyspaceMissing { role: String, keyspace: String },
+    #[error("only {restored} of the users and roles were restored: {cause}; run the command again")]
+    UsersIncomplete { restored: usize, cause: Box<RequestError> },
     #[error(
         "restore of {keyspaces} is incomplete: {cause}; fix the cause and run the same command \
          again to resume. Until then, clients cannot use these keyspaces; see `coterie restore \

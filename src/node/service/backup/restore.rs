@@ -150,7 +150,11 @@ impl BackupRestorer {
         };
         self.cluster
             .propose_and_wait_until_applied(SystemCommand::Backup(finish), None, unmarked)
-            .await?;
+            .await
+            .map_err(|error| BackupError::RestoreIncomplete {
+                keyspaces: names.join(", "),
+                cause: Box::new(BackupError::Job(error.into())),
+            })?;
         self.discard_unpublished_collections(&names).await
     }
 
@@ -296,8 +300,11 @@ impl BackupRestorer {
         let lacking = users.roles_lacking_grants(&state);
         let (commands, existing) = users.into_restore_commands(&state)?;
         progress.lock().parts = commands.len() as u64;
-        for command in commands {
-            self.access.commit_access_command(command).await?;
+        for (restored, command) in commands.into_iter().enumerate() {
+            self.access.commit_access_command(command).await.map_err(|error| match restored {
+                0 => error,
+                _ => BackupError::UsersIncomplete { restored, cause: Box::new(error) }.into(),
+            })?;
             progress.lock().parts_done += 1;
         }
         self.cluster.wait_for_members_to_apply_changes(None).await;

@@ -638,7 +638,13 @@ class Keyspace:
         )
         total = 0
         while True:
-            batch = await self._write("DeleteRange", request, kv_pb2.DeleteRangeResponse)
+            try:
+                batch = await self._write("DeleteRange", request, kv_pb2.DeleteRangeResponse)
+            except CoterieError as error:
+                if total and not dry_run:
+                    error.outcome = Outcome.UNKNOWN
+                    error.args = (f"{total} keys were deleted, but the next batch failed: {error}",)
+                raise
             total += batch.deleted
             if not batch.cursor:
                 return total
