@@ -391,6 +391,17 @@ impl ClusterEndpoints {
             true => (relayed, direct().ok().map(|client| client.admin())),
             false => (direct()?.admin(), Some(relayed)),
         };
+        if serves_only_local_clients(member)
+            && let Ok(status) = first.send(v1::StatusRequest {}).await
+            && !status.node_id.is_empty()
+            && status.node_id != member.node_id
+        {
+            return Err(Failure::from_message(format!(
+                "another node responds at {}, the client address of {}; run the command on that \
+                 member's machine, or restart it with a --listen address that is not on loopback",
+                member.client_address, member.name
+            )));
+        }
         let result = first.send(message.clone()).await;
         let Some(second) = second.filter(|_| is_unreachable(&result) && member.state == "up")
         else {
@@ -491,6 +502,15 @@ impl ClusterEndpoints {
         }
         false
     }
+}
+
+/// Returns whether `member` has a loopback address for clients, but not for peers. On any other
+/// machine, its client address may lead to another member.
+fn serves_only_local_clients(member: &v1::Member) -> bool {
+    let is_loopback = |address: &str| {
+        address.parse::<std::net::SocketAddr>().is_ok_and(|it| it.ip().is_loopback())
+    };
+    is_loopback(&member.client_address) && !is_loopback(&member.peer_address)
 }
 
 /// Returns whether `node` is, or resolves to, the advertised address of one of `members`.

@@ -23,7 +23,7 @@ use std::num::NonZero;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use coterie_core::cluster::access::join_token::GeneratedToken;
+use coterie_core::cluster::access::join_token::{GeneratedToken, JoinToken};
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::cluster::system::replication::{Replication, ReplicationOptions};
 use coterie_core::names;
@@ -329,6 +329,18 @@ impl Config {
         self.peer_advertise.unwrap_or(self.peer_listen)
     }
 
+    /// Returns addresses in the cluster that this node joins: its seeds, or else the members that
+    /// came with its certificate or its join token. May block to read their files.
+    pub(crate) fn cluster_addresses(&self) -> Vec<String> {
+        if !self.seeds.is_empty() {
+            return self.seeds.clone();
+        }
+        let token = self.enrollment.token_text().and_then(|text| text.parse::<JoinToken>().ok());
+        let mut addresses = self.key_dir().seeds();
+        addresses.extend(token.iter().flat_map(|it| &it.members).map(SocketAddr::to_string));
+        addresses
+    }
+
     /// Returns the name of a node without `--name`, which differs for each peer address.
     pub(crate) fn default_name(&self) -> String {
         let address = self.peer_address();
@@ -399,8 +411,17 @@ pub struct EnrollmentOptions {
 impl EnrollmentOptions {
     /// Returns the join token if it is a generated one. May block to read the token file.
     pub(crate) fn generated_token(&self) -> Option<GeneratedToken> {
+        GeneratedToken::parse(&self.token_text()?)
+    }
+
+    /// Returns whether the node has to wait for its join token file.
+    pub(crate) fn is_token_pending(&self) -> bool {
+        self.join_token_file.is_some() && !self.insecure && self.token_text().is_none()
+    }
+
+    fn token_text(&self) -> Option<String> {
         let read_file = || std::fs::read_to_string(self.join_token_file.as_ref()?).ok();
-        GeneratedToken::parse(&self.join_token.clone().or_else(read_file)?)
+        self.join_token.clone().or_else(read_file)
     }
 }
 

@@ -5,6 +5,7 @@
 //! attaches the transport and gossip. Simulations skip this module and use [`assembly`] directly.
 
 mod activities;
+mod address_check;
 pub mod assembly;
 mod enrollment;
 mod gossip_keys;
@@ -25,7 +26,7 @@ use coterie_core::cluster::compatibility::{AdvertisedVersions, ProtocolVersion};
 use coterie_core::cluster::membership::MemberSet;
 use coterie_core::cluster::system::settings::ClusterSettings;
 use coterie_core::kv::RequestError;
-use coterie_core::types::{ClusterId, Sha256};
+use coterie_core::types::{ClusterId, NodeId, Sha256};
 use coterie_net::connections::RemoteIdentity;
 use coterie_net::gossip::{ChitchatDiscovery, GossipOptions, GossipSealer};
 use coterie_net::peer::PeerTransport;
@@ -49,6 +50,7 @@ use crate::config::{Config, Trigger};
 use crate::context::env::{Env, SystemEnv};
 use crate::context::identity::StartMode;
 use crate::context::start_error::StartError;
+use crate::launch::address_check::{AddressError, RECHECK_INTERVAL};
 use crate::launch::assembly::{ClusterAttachment, attach_to_cluster};
 use crate::launch::open_files::OpenFileBudget;
 use crate::launch::removal_check::{RecentCallers, RemovalCheck};
@@ -286,8 +288,11 @@ async fn enter_cluster(
     // This node may have been removed from the cluster while it was down, or its data directory may
     // have been copied from a node that is still running. Check for both before this node gossips
     // or connects to peers.
-    if start_mode == StartMode::Resuming && !check.verify_at_startup(&node).await {
-        return;
+    if start_mode == StartMode::Resuming {
+        if !check.verify_at_startup(&node).await {
+            return;
+        }
+        address_check::wait_while_new_address_is_unreachable(&node, cluster.cluster_id).await;
     }
     if let Err(error) = start_networking(&node, &server, cluster, members, start_mode, sealer).await
     {
@@ -371,9 +376,12 @@ async fn poll_seeds(node: &Node) -> Option<ClusterInfo> {
                 for ClusterSeed { peer_address, .. } in seeds {
                     let seed = peer_address.to_string();
                     match fetch_cluster_info(&node.tls, &seed, None, SEED_TIMEOUT).await {
-                        Ok(info) => match find_conflicting_member(node, &info.members) {
+                        Ok(info) => match find_reason_not_to_join(node, &info).await {
                             None => return Some(info),
-                            Some(reason) => report(reason),
+                            Some(reason) => {
+                                report(reason);
+                                tokio::time::sleep(RECHECK_INTERVAL).await;
+                            }
                         },
                         Err(error) => report(format!("waiting for a seed: {error}")),
                     }
@@ -381,6 +389,16 @@ async fn poll_seeds(node: &Node) -> Option<ClusterInfo> {
             }
         }
         tokio::time::sleep(SEED_RETRY_INTERVAL).await;
+    }
+}
+
+/// Returns why this node cannot join the cluster that a seed has described, if it cannot.
+async fn find_reason_not_to_join(node: &Node, info: &ClusterInfo) -> Option<String> {
+    match address_check::check_new_node(node, info).await.err() {
+        // This takes precedence. A node that advertises the address of a running member must not
+        // advise the operator to remove that member.
+        Some(error @ AddressError::NotReached { .. }) => Some(error.to_string()),
+        error => find_conflicting_member(node, &info.members).or(error.map(|it| it.to_string())),
     }
 }
 
@@ -552,6 +570,10 @@ impl ClusterInfoProvider for NodeIntroducer {
                 client_address: self.client_address()?,
             },
         })
+    }
+
+    fn node_id(&self) -> Option<NodeId> {
+        Some(self.node.upgrade()?.local.identity.node_id())
     }
 
     fn generated_token(&self) -> Option<&GeneratedToken> {

@@ -6,6 +6,7 @@
 #![allow(clippy::print_stdout, reason = "tests print their diagnostics")]
 
 mod access;
+mod addresses;
 mod admission;
 mod amplification;
 mod attacks;

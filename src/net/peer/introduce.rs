@@ -15,6 +15,7 @@ use coterie_core::types::{ClusterId, NodeId};
 
 use crate::peer::dialer::connect;
 use crate::peer::link::format_error_chain;
+use crate::peer::probe::DIAL_BACK_TIMEOUT;
 use crate::proto as wire;
 use crate::proto::peer_client::PeerClient;
 use crate::tls::{BoxError, NodeTls};
@@ -112,8 +113,48 @@ pub async fn fetch_cluster_info(
     caller: Option<SocketAddr>,
     timeout: Duration,
 ) -> Result<ClusterInfo, SeedError> {
-    let reply =
-        with_seed_timeout(seed, timeout, send_cluster_info_request(tls, seed, caller)).await?;
+    let request = wire::IntroduceRequest {
+        protocol_version: ProtocolVersion::NEWEST.0,
+        caller_address: caller.map(|caller| caller.to_string()).unwrap_or_default(),
+        dial_back: None,
+    };
+    let call = send_cluster_info_request(tls, seed, request);
+    decode_reply(seed, with_seed_timeout(seed, timeout, call).await?)
+}
+
+/// The result of another node's attempt to reach this node at its advertised address.
+#[derive(Debug)]
+pub struct DialBackReport {
+    /// The cluster of the node that made the attempt.
+    pub info: ClusterInfo,
+    /// Why the attempt failed, or `None` if it succeeded.
+    pub failure: Option<String>,
+}
+
+/// Requests that the member at `peer` connect to `address`, and check that `node` responds there.
+///
+/// # Errors
+///
+/// Same as [`fetch_cluster_info`]. An error implies nothing about `address`.
+pub async fn request_dial_back(
+    tls: &NodeTls,
+    peer: &str,
+    node: NodeId,
+    address: SocketAddr,
+) -> Result<DialBackReport, SeedError> {
+    let request = wire::IntroduceRequest {
+        protocol_version: ProtocolVersion::NEWEST.0,
+        caller_address: String::new(),
+        dial_back: Some(wire::DialBack { address: address.to_string(), node_id: node.0 }),
+    };
+    let call = send_cluster_info_request(tls, peer, request);
+    // The member must have time to report that its own attempt timed out.
+    let mut reply = with_seed_timeout(peer, 2 * DIAL_BACK_TIMEOUT, call).await?;
+    let failure = reply.dial_back_error.take();
+    Ok(DialBackReport { info: decode_reply(peer, reply)?, failure })
+}
+
+fn decode_reply(seed: &str, reply: wire::IntroduceReply) -> Result<ClusterInfo, SeedError> {
     let seed = seed.to_owned();
     if reply.magic != wire::MAGIC {
         return Err(SeedError::Prerelease { seed });
@@ -190,12 +231,8 @@ pub(super) fn decode_cluster_info(
 async fn send_cluster_info_request(
     tls: &NodeTls,
     seed: &str,
-    caller: Option<SocketAddr>,
+    request: wire::IntroduceRequest,
 ) -> Result<wire::IntroduceReply, BoxError> {
-    let request = wire::IntroduceRequest {
-        protocol_version: ProtocolVersion::NEWEST.0,
-        caller_address: caller.map(|caller| caller.to_string()).unwrap_or_default(),
-    };
     let mut last_error: BoxError = "host name did not resolve to any address".into();
     for address in tokio::net::lookup_host(seed).await? {
         let call = async {

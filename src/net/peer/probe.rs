@@ -1,4 +1,5 @@
-//! The `Probe` RPC, with which a new node finds out whether a seed is new too.
+//! The `Probe` RPC, with which a new node finds out whether a seed is new too, and a member checks
+//! the address that another node advertises.
 //!
 //! The nodes of a secure cluster elect their bootstrap node before the CA exists, so this RPC is also
 //! served in plaintext. It changes no state and returns no secrets. The generated join token
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use coterie_core::cluster::access::join_token::GeneratedToken;
 use coterie_core::cluster::bootstrap::Ballot;
-use coterie_core::types::Sha256;
+use coterie_core::types::{NodeId, Sha256};
 use ring::hmac::{self, HMAC_SHA256, Key};
 use ring::rand::{SystemRandom, generate};
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,7 @@ use tonic::Status;
 use crate::peer::dialer::connect;
 use crate::peer::introduce::{SeedError, with_seed_timeout};
 use crate::proto::peer_client::PeerClient;
-use crate::proto::{ProbeReply, ProbeRequest};
+use crate::proto::{DialBack, ProbeReply, ProbeRequest};
 use crate::tls::{BoxError, Connector};
 
 /// The HTTP path of the RPC.
@@ -26,6 +27,9 @@ pub(crate) const PATH: &str = "/coterie.cluster.v1.Peer/Probe";
 
 /// The length is fixed, so that the boundary between the nonce and the status is unambiguous.
 const NONCE_BYTES: usize = 32;
+
+/// Timeout of a dial-back. It allows for a connection and a request between distant regions.
+pub(super) const DIAL_BACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether a seed belongs to a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,6 +69,24 @@ pub async fn probe_seed(
     with_seed_timeout(&seed, timeout, call).await?.ok_or(SeedError::WrongToken { seed })
 }
 
+/// Checks that the node in `request` responds at the address that it advertises.
+///
+/// The probe is sent in plaintext, so that the result does not depend on whether the two nodes
+/// already know each other's keys. It detects misconfiguration, and grants no access.
+pub(super) async fn dial_back(request: &DialBack) -> Result<(), BoxError> {
+    let address: SocketAddr = request.address.parse()?;
+    let call = async {
+        let mut client = PeerClient::new(connect(address, Connector::default()).await?);
+        let reply = client.probe(ProbeRequest { nonce: vec![0; NONCE_BYTES].into() }).await;
+        Ok::<_, BoxError>(reply.ok().and_then(|reply| reply.into_inner().node_id))
+    };
+    match tokio::time::timeout(DIAL_BACK_TIMEOUT, call).await.map_err(|_| "no response")?? {
+        Some(node) if node == request.node_id => Ok(()),
+        Some(node) => Err(format!("another node ({}) responds there", NodeId(node)).into()),
+        None => Err("another service responds there".into()),
+    }
+}
+
 /// Encodes the response to a probe, and authenticates it if this node has a token.
 pub(crate) fn encode_reply(
     status: SeedStatus,
@@ -78,7 +100,7 @@ pub(crate) fn encode_reply(
     let status = serde_json::to_vec(&status).expect("invariant: a seed status is serializable");
     let tag = token.map(|token| hmac::sign(&hmac_key(token), &[nonce, &status].concat()));
     let tag = tag.map(|tag| tag.as_ref().to_vec()).unwrap_or_default();
-    Ok(ProbeReply { status: status.into(), tag: tag.into() })
+    Ok(ProbeReply { status: status.into(), tag: tag.into(), node_id: None })
 }
 
 fn is_authentic(reply: &ProbeReply, nonce: &[u8], token: &GeneratedToken) -> bool {
@@ -91,8 +113,6 @@ fn hmac_key(token: &GeneratedToken) -> Key {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::types::NodeId;
-
     use super::*;
 
     #[test]

@@ -31,7 +31,7 @@ use crate::cpu_time::CheckedExecutor;
 use crate::peer::introduce::ClusterInfo;
 use crate::peer::link::{
     CONNECTION_WINDOW_BYTES, HANDSHAKE_TIMEOUT, HTTP2_FRAME_BYTES, KEEP_ALIVE_TIMEOUT,
-    MAX_PEER_FRAME_BYTES, STREAM_WINDOW_BYTES, keep_alive_interval,
+    MAX_PEER_FRAME_BYTES, STREAM_WINDOW_BYTES, format_error_chain, keep_alive_interval,
 };
 use crate::peer::probe::{self, SeedStatus};
 use crate::peer::{PeerTransport, enrollment, introduce};
@@ -66,6 +66,11 @@ pub trait ClusterInfoProvider: Send + Sync {
 
     /// Returns the response to a probe, or `None` if the node cannot provide one at present.
     fn seed_status(&self) -> Option<SeedStatus> {
+        None
+    }
+
+    /// Returns the ID with which this node responds to probes.
+    fn node_id(&self) -> Option<NodeId> {
         None
     }
 
@@ -306,7 +311,9 @@ impl Peer for PeerServer {
         let status = self.info_provider.seed_status();
         let status = status.ok_or_else(|| Status::unavailable("node is starting or stopping"))?;
         let token = self.info_provider.generated_token();
-        probe::encode_reply(status, &request.get_ref().nonce, token).map(Response::new)
+        let reply = probe::encode_reply(status, &request.get_ref().nonce, token)?;
+        let node_id = self.info_provider.node_id().map(|node| node.0);
+        Ok(Response::new(ProbeReply { node_id, ..reply }))
     }
 
     async fn introduce(
@@ -314,7 +321,8 @@ impl Peer for PeerServer {
         request: Request<IntroduceRequest>,
     ) -> Result<Response<IntroduceReply>, Status> {
         let (_, certificate) = remote_identity_of_request(&request);
-        let caller = request.into_inner().caller_address.parse().ok();
+        let request = request.into_inner();
+        let caller = request.caller_address.parse().ok();
         let mut introduction = self.info_provider.cluster_info(caller);
         if let Some(response) = introduction.as_mut() {
             // Identify the requester by the node ID in its certificate. Every certificate that the
@@ -325,11 +333,18 @@ impl Peer for PeerServer {
                 .map_or(NodeId(0), |name| name.node);
             self.redact_cluster_info(response, node, &certificate)?;
         }
+        // Only a caller that may see the members can cause this node to open a connection.
+        let is_authorized = introduction.as_ref().is_some_and(|it| !it.members.members.is_empty());
+        let dial_back_error = match request.dial_back.filter(|_| is_authorized) {
+            Some(dial_back) => probe::dial_back(&dial_back).await.err(),
+            None => None,
+        };
         let version = introduction.as_ref().map_or(ProtocolVersion::OLDEST, |it| it.version);
         Ok(Response::new(IntroduceReply {
             magic: crate::proto::MAGIC,
             protocol_version: version.0,
             introduction: introduction.as_ref().map(introduce::encode_cluster_info),
+            dial_back_error: dial_back_error.map(|error| format_error_chain(error.as_ref())),
         }))
     }
 

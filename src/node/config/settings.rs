@@ -130,7 +130,7 @@ settings! {
             "Listen for peers (TCP) and gossip (UDP) on this address";
         "peer-advertise" "HOST:PORT" config.peer_advertise as OPTIONAL_ADDRESS,
             "Advertise this peer address. If --peer-listen is 0.0.0.0, the default is the address \
-             from which the seeds are reached";
+             from which the seeds, or the members in the join token, are reached";
         "seeds" "HOST:PORT,..." config.seeds as SEEDS,
             "Join the cluster of these peers, or form one with them if all are new. A name may \
              resolve to several peers. Without seeds, a new node bootstraps a cluster alone";

@@ -87,9 +87,12 @@ fn require_min_size(setting: &str, bytes: u64, min: u64) -> Result<(), ConfigErr
 fn check_addresses(config: &Config) -> Result<(), ConfigError> {
     check_address("listen", config.listen, "advertise", config.advertise)?;
     check_address("peer-listen", config.peer_listen, "peer-advertise", config.peer_advertise)?;
-    // With seeds, the node advertises the address from which it reaches them.
-    let is_known = !config.seeds.is_empty() || !config.peer_address().ip().is_unspecified();
-    let message = "this address cannot be advertised; set seeds or peer-advertise";
+    // A node that listens on all interfaces advertises the address from which it reaches the cluster.
+    let is_known = !config.peer_address().ip().is_unspecified()
+        || config.enrollment.is_token_pending()
+        || !config.cluster_addresses().is_empty();
+    let message = "this address cannot be advertised; set peer-advertise, seeds, or a join token \
+                   from `coterie token create --join`";
     require(is_known, "peer-listen", config.peer_listen, message)?;
     let same = config.listen == config.peer_listen;
     require(!same, "peer-listen", config.peer_listen, "must use a different port than listen")
@@ -122,7 +125,8 @@ fn check_seeds(config: &Config) -> Result<(), ConfigError> {
         address.is_some_and(|address| local_addresses.contains(&Some(address)))
     };
     let only_local = !config.seeds.is_empty() && config.seeds.iter().all(is_local);
-    let message = "this is the node's own address; omit seeds to bootstrap a cluster";
+    let message = "this is the node's own address; omit seeds to bootstrap a cluster, or correct \
+                   peer-listen or peer-advertise";
     require(!only_local, "seeds", config.seeds.join(","), message)
 }
 

@@ -119,7 +119,12 @@ impl SeedPoller<'_> {
         let Some(local) = self.identity.get().ballot() else {
             let errors = seeds.into_iter().filter_map(|seed| seed.ballot.err());
             let errors: String = errors.map(|error| format!("; {error}")).collect();
-            return PollOutcome::Wait(format!("waiting for a seed that is a member{errors}"));
+            return PollOutcome::Wait(format!(
+                "waiting for a seed that is a member{errors}; if {} are not the members' addresses \
+                 as seen from this machine, correct their --peer-listen or --peer-advertise, and \
+                 restart this node with --seeds",
+                self.config.seeds.join(", ")
+            ));
         };
         // Stale DNS records can lead two seeds to one node, and hide a node that has data.
         let expected = self.config.expected_nodes as usize;
@@ -171,8 +176,7 @@ pub(super) async fn infer_advertised_addresses(
         // A member uses the stored addresses, so that it can restart while DNS is unavailable.
         let members = identity.iter().flat_map(|identity| identity.members.iter());
         let members: Vec<String> = members.map(|(_, it)| it.peer_address.to_string()).collect();
-        let peers = if members.len() > 1 { &members } else { &config.seeds };
-        let ip = wait_for_route(peers, config).await;
+        let ip = wait_for_route(&members, config).await;
         config.peer_advertise = Some(SocketAddr::new(ip, config.peer_listen.port()));
         if has_default_name {
             config.name = config.default_name();
@@ -183,13 +187,20 @@ pub(super) async fn infer_advertised_addresses(
     }
 }
 
-/// Returns the source address of the route to a seed. It is a loopback address only if all seeds
-/// are on loopback.
-async fn wait_for_route(seeds: &[String], config: &Config) -> IpAddr {
+/// Returns the source address of the route to the stored `members`, or to the seeds if there are no
+/// other members. It is a loopback address only if all of them are on loopback.
+async fn wait_for_route(members: &[String], config: &Config) -> IpAddr {
     let mut log = WaitLog::default();
     loop {
+        let seeds = if members.len() > 1 { members.to_vec() } else { config.cluster_addresses() };
+        if seeds.is_empty() {
+            log.report(
+                "cannot derive --peer-advertise until --join-token-file contains a token from \
+                 `coterie token create --join`",
+            );
+        }
         let mut loopback = Vec::new();
-        for seed in seeds {
+        for seed in &seeds {
             match source_address(seed, config).await {
                 Ok(ip) if ip.is_loopback() => loopback.push(ip),
                 Ok(ip) => return ip,

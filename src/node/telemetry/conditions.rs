@@ -74,7 +74,8 @@ conditions! {
     Silent = "silent", Fault,
         "The process may be hung, the host overloaded, or the network link newly broken.";
     /// Two running members cannot reach each other.
-    LinkCut = "link_cut", Fault, "Check the network and the firewall rules for their peer ports.";
+    LinkCut = "link_cut", Fault,
+        "Check the network, the firewall rules for their peer ports, and their `--peer-advertise`.";
     /// A peer rejects this node's connections, or this node rejects the peer's.
     ConnectionRejected = "connection_rejected", Node;
     /// A member responds much more slowly than the others.
