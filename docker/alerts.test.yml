@@ -109,6 +109,7 @@ tests:
       - { series: 'coterie_condition{job="coterie",condition="certificate_expiring"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="certificate_reload_failed"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="ca_rotation"}', values: 1x70 }
+      - { series: 'coterie_condition{job="coterie",condition="ca_key_at_risk"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="audit_log_failed"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="sled_garbage"}', values: 1x70 }
       - { series: 'coterie_build_info{job="coterie",instance="n1",version="1"}', values: 1x70 }
@@ -150,6 +151,7 @@ tests:
           - { labels: '{alertname="CoterieCertificateExpiring"}', value: 1 }
           - { labels: '{alertname="CoterieCertificateReloadFailed"}', value: 1 }
           - { labels: '{alertname="CoterieCaRotation"}', value: 1 }
+          - { labels: '{alertname="CoterieCaKeyAtRisk"}', value: 1 }
           - { labels: '{alertname="CoterieSecurityWarning"}', value: 1 }
           - { labels: '{alertname="CoterieRecommendation"}', value: 1 }
           - { labels: '{alertname="CoterieVersionsDiffer"}', value: 1 }

@@ -347,6 +347,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot load its changed certificate files."
           runbook_url: docs/how-to/runbooks.md#a-certificate-needs-attention
+      - alert: CoterieCaKeyAtRisk
+        expr: max by (job) (coterie_condition{condition="ca_key_at_risk"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "At most one running member has the CA key."
+          runbook_url: docs/how-to/runbooks.md#a-certificate-needs-attention
       - alert: CoterieCaRotation
         expr: max by (job) (coterie_condition{condition="ca_rotation"}) == 1
         for: 5m

@@ -17,6 +17,7 @@ mod batches;
 mod binary_keys;
 mod bootstrap;
 mod bulk;
+mod ca_key;
 mod churn;
 mod client_names;
 mod clocks;

@@ -222,8 +222,13 @@ impl KeyDir {
 
     /// Durably stores the keys of a newly generated CA.
     pub fn store_ca(&self, ca: &CertificateAuthority) -> io::Result<()> {
+        self.store_ca_keys(&ca.keys)
+    }
+
+    /// Durably stores CA keys in the format of [`CertificateAuthority::keys`].
+    pub fn store_ca_keys(&self, keys: &str) -> io::Result<()> {
         self.create_dir()?;
-        self.write_secret_file(CA_KEY_FILE, &ca.keys)
+        self.write_secret_file(CA_KEY_FILE, keys)
     }
 
     /// Durably stores a newly issued certificate and its private key. Also stores the trusted CA

@@ -44,6 +44,9 @@ const REJECTIONS_PER_BACKOFF_STEP: u32 = 10;
 /// and whether the CA must be rotated.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
+/// How often a node compares its [`RenewalInputs`] between those checks. This needs no I/O.
+const INPUT_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
 /// How a new node obtains a certificate when the operator has not provided one.
 #[derive(Debug, PartialEq, Eq)]
 enum EnrollmentMode {
@@ -390,12 +393,18 @@ async fn enroll_with_token(
 
 /// Periodically renews this node's certificate if the cluster's built-in CA issued it, and rotates
 /// the CA on request.
-pub(super) async fn run_certificate_renewal(node: Weak<Node>) {
+pub(super) async fn run_certificate_renewal(weak_node: Weak<Node>) {
     let mut last_logged = String::new();
     let mut failures = 0;
-    while let Some(node) = node.upgrade().filter(|node| node.tls.node_name().is_some()) {
+    // The first renewal may wait for the system group, which must not delay this announcement.
+    if let Some(node) = weak_node.upgrade() {
+        node.enrollment.announce_ca_keys().await;
+    }
+    while let Some(node) = weak_node.upgrade().filter(|node| node.tls.node_name().is_some()) {
+        let inputs = RenewalInputs::of(&node);
         let rotated = node.enrollment.advance_ca_rotation().await;
         let renewed = node.enrollment.renew_certificate_if_needed().await.and(rotated);
+        node.enrollment.announce_ca_keys().await;
         failures = if renewed.is_err() { failures + 1 } else { 0 };
         if let Err(error) = renewed {
             let reason = error.to_string();
@@ -409,8 +418,34 @@ pub(super) async fn run_certificate_renewal(node: Weak<Node>) {
         // `RENEWAL_INTERVAL`.
         let is_trusted = node.tls.local_certificate().names.iter().any(|name| name == NODE_NAME);
         drop(node);
-        let interval = if is_trusted { RENEWAL_INTERVAL } else { RETRY_INTERVAL };
-        tokio::time::sleep(enrollment_backoff(interval, failures)).await;
+        let interval = if is_trusted && failures == 0 { RENEWAL_INTERVAL } else { RETRY_INTERVAL };
+        let delay = enrollment_backoff(interval, failures);
+        let _elapsed = tokio::time::timeout(delay, inputs.wait_for_change(&weak_node)).await;
+    }
+}
+
+/// The state whose change starts the next renewal check early, so that a CA key spreads promptly.
+#[derive(PartialEq, Eq)]
+struct RenewalInputs {
+    ca_revision: Option<u64>,
+    key_holders: Option<BTreeSet<NodeId>>,
+}
+
+impl RenewalInputs {
+    fn of(node: &Node) -> RenewalInputs {
+        RenewalInputs {
+            ca_revision: node.cluster.system_state().map(|it| it.access().ca_state().revision),
+            key_holders: node.enrollment.ca_key_holders(),
+        }
+    }
+
+    async fn wait_for_change(&self, node: &Weak<Node>) {
+        loop {
+            tokio::time::sleep(INPUT_POLL_INTERVAL).await;
+            if node.upgrade().is_none_or(|node| RenewalInputs::of(&node) != *self) {
+                return;
+            }
+        }
     }
 }
 

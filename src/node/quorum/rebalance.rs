@@ -71,6 +71,18 @@ pub(crate) fn is_about_to_leave(state: &SystemState, node: NodeId) -> bool {
         && state.reason_cannot_retire(node).is_none()
 }
 
+/// Returns true if the CA key has yet to reach a member that stays in the cluster.
+pub(crate) fn is_ca_key_only_on_leaving_members(
+    members: &MembershipTracker,
+    state: &SystemState,
+) -> bool {
+    let holders = members.ca_key_holders(&state.access().ca_state().current);
+    let is_leaving = |node: &NodeId| {
+        state.members().get(node).is_none_or(|member| member.ring_state == RingState::Leaving)
+    };
+    !holders.is_empty() && holders.iter().all(is_leaving)
+}
+
 impl Rebalancer {
     pub(crate) async fn run(self) {
         let mut progress = LeaveProgress::default();
@@ -131,6 +143,7 @@ impl Rebalancer {
             *progress = LeaveProgress::default();
         } else if self.have_requests_drained(state, progress)
             && has_no_hints()
+            && !is_ca_key_only_on_leaving_members(&self.members, state)
             && has_drain_delay_elapsed
         {
             self.propose_own_removal().await;

@@ -6,10 +6,10 @@
 //! * The system group records the public key of each certificate before the certificate is issued.
 //!   A member is authenticated by that recorded key, not just by the name in its certificate,
 //!   because anyone who holds the CA key could sign a certificate with a member's name.
-//! * A member renews its certificate by presenting its current one. A voter of the system group
-//!   also receives the CA key when it renews. The CA key therefore survives the loss of the
-//!   bootstrap node, even though it is stored neither in the replicated state nor on learners. The
-//!   system state records which nodes hold the CA key.
+//! * A member renews its certificate by presenting its current one. A voter of the system group,
+//!   or any member of a small cluster, also receives the CA key when it renews. The CA key therefore
+//!   survives the loss of the bootstrap node, even though it is not in the replicated state.
+//! * Each member gossips which CA keys it can read, so that health checks count the actual copies.
 //! * A member without the CA key forwards a new node's request to the other members.
 //! * The leader of the system group rotates the CA when an operator requests it.
 
@@ -22,6 +22,7 @@ use coterie_core::cluster::access::{
     JoinTokenRecord, NODE_PREFIX,
 };
 use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::voters::MAX_VOTERS;
 use coterie_core::kv::RequestError;
 use coterie_core::types::{GroupId, NodeId, Sha256, random_bytes};
 use coterie_net::connections::RemoteIdentity;
@@ -54,6 +55,11 @@ const DEFAULT_TOKEN_USES: u32 = 2;
 
 /// Maximum number of member addresses embedded in a join token.
 const MAX_TOKEN_MEMBERS: usize = 5;
+
+/// The cause and the remedies if the built-in CA cannot be used.
+const CA_KEY_MISSING: &str = "no running member has the CA key; start a member that has it, put a copy of keys/ca.key \
+     into a member's data directory, or restart all nodes with your own certificates (see \
+     docs/how-to/secure-a-cluster.md)";
 
 /// Creates join tokens, issues and renews node certificates, and rotates the built-in CA.
 pub struct EnrollmentService {
@@ -176,7 +182,7 @@ impl EnrollmentService {
             check_join_token(&state, &self.local.identity.deny_list(), &request)?;
         }
         let ca_state = state.access().ca_state();
-        let Some(ca) = self.load_ca(local_name, &ca_state.current).await? else {
+        let Some(ca) = self.load_ca(local_name, &ca_state.current).await else {
             return match requester {
                 None => self.request_certificate_from_peers(&request).await,
                 // This node cannot sign without the CA key. Unlike a new node's request, a member's
@@ -216,9 +222,8 @@ impl EnrollmentService {
                 None => AccessCommand::RedeemJoinToken { hash, node, now_ms, key },
             })
             .await?;
-        // If the requester is a voter of the system group, also give it the CA's private key.
-        // Before doing so, record in the system state that the requester holds the key.
-        if is_member && self.is_system_voter(request.node).await {
+        // Before sending the CA's private key, record in the system state that the requester has it.
+        if is_member && self.should_hold_ca_key(request.node, &state).await {
             if let Some(next) = ca_state.with_key_holder(request.node) {
                 // This update fails if another voter was concurrently recorded as a holder of the
                 // CA key. The requester then retries its certificate request.
@@ -237,8 +242,8 @@ impl EnrollmentService {
     /// Renews this node's certificate if necessary.
     ///
     /// A renewal is necessary when less than a third of the certificate's validity period remains,
-    /// when the CAs or the node's addresses have changed, or when the node is a voter of the system
-    /// group but lacks the CA key.
+    /// or when the CAs or the node's addresses have changed. Also fetches the CA key if this node
+    /// should hold it.
     pub(crate) async fn renew_certificate_if_needed(&self) -> Result<(), RequestError> {
         let local_name = self.local_node_name()?;
         self.check_clock_before_signing()?;
@@ -252,7 +257,7 @@ impl EnrollmentService {
             .filter(|state| state.members().contains_key(&local_name.node));
         let Some(state) = state else { return Ok(()) };
         let ca_state = state.access().ca_state();
-        let ca = self.load_ca(local_name, &ca_state.current).await?;
+        let ca = self.load_ca(local_name, &ca_state.current).await;
         let trusted = ca_state.trusted_certs();
         let chain = ca_state.certificate_chain();
         let is_current =
@@ -267,11 +272,13 @@ impl EnrollmentService {
         let certificate = self.tls.local_certificate();
         let address_changed = !addresses.iter().all(|address| certificate.is_valid_for(*address));
         let is_due = time_left < NODE_CERT_VALIDITY / 3 || !is_current || address_changed;
-        // A voter of the system group that lacks the CA key renews immediately to obtain it, even
-        // if a member is disconnected. The CA key must reach more nodes quickly, because it would
-        // be lost if its only holder failed.
-        let lacks_key = is_current && ca.is_none() && self.is_system_voter(local_name.node).await;
-        if !lacks_key && (can_wait || !is_due) {
+        let should_renew = is_due && !can_wait;
+        // The CA key is fetched even if a member is disconnected, because it would be lost if its
+        // only holder failed.
+        let should_fetch_key = ca.is_none()
+            && self.ca_key_holders().is_some_and(|holders| !holders.is_empty())
+            && self.should_hold_ca_key(local_name.node, &state).await;
+        if !should_renew && !should_fetch_key {
             return Ok(());
         }
         let fresh = PendingKey::generate(local_name.node, addresses, Vec::new());
@@ -280,6 +287,17 @@ impl EnrollmentService {
             Some(_) => self.issue_node_certificate(request, &certificate).await?,
             None => self.request_certificate_from_peers(&request).await?,
         };
+        if !should_renew {
+            // Discard the new certificate, so that absent members still recognize this node.
+            let reason = "the member that has the CA key does not regard this node as a voter yet";
+            let keys = issued.ca_keys.ok_or_else(|| RequestError::not_serving(reason))?;
+            let stored = self.with_key_dir(move |dir: KeyDir| dir.store_ca_keys(&keys)).await;
+            stored.map_err(|error| {
+                RequestError::not_serving(format!("cannot store the CA key: {error}"))
+            })?;
+            tracing::info!("fetched the CA key from another member");
+            return Ok(());
+        }
         let tls = Arc::clone(&self.tls);
         let store = move |dir: KeyDir| {
             dir.store_certificate(&issued, &key).map(|()| tls.reload_if_changed())
@@ -344,20 +362,77 @@ impl EnrollmentService {
     /// Requests a rotation of the built-in CA.
     ///
     /// # Errors
-    /// Same as [`Self::create_join_token`].
+    /// [`RequestError::Rejected`] if no running member has the key that must sign the new CA.
+    /// Otherwise the same as [`Self::create_join_token`].
     pub async fn rotate_ca(&self) -> Result<(), RequestError> {
         self.local_node_name()?;
-        self.set_ca_state(
-            self.cluster.require_system_state()?.access().ca_state().with_rotation_requested(),
-        )
-        .await
+        let state = self.cluster.require_system_state()?;
+        if self.is_ca_lost_without(&BTreeSet::new()) {
+            let reason = format!("cannot rotate the CA: {CA_KEY_MISSING}");
+            return Err(RequestError::Rejected { reason });
+        }
+        self.set_ca_state(state.access().ca_state().with_rotation_requested()).await
+    }
+
+    /// Reads this node's CA keys from disk, and gossips which ones it has.
+    pub(crate) async fn announce_ca_keys(&self) {
+        let Some(local_name) = self.tls.node_name() else { return };
+        let Some(attached) = self.cluster.attached() else { return };
+        let Some(state) = self.cluster.system_state() else { return };
+        let ca_state = state.access().ca_state();
+        let mut held = Vec::new();
+        for certificate in BTreeSet::from([&*ca_state.current, ca_state.oldest_trusted_cert()]) {
+            if self.load_ca(local_name, certificate).await.is_some() {
+                held.push(certificate);
+            }
+        }
+        attached.members.announce_ca_keys(&held);
+    }
+
+    /// Returns the live members that have the current CA's key, or `None` if this node does not use
+    /// the built-in CA or has no cluster metadata.
+    pub(crate) fn ca_key_holders(&self) -> Option<BTreeSet<NodeId>> {
+        self.tls.node_name()?;
+        let state = self.cluster.system_state()?;
+        Some(self.cluster.attached()?.members.ca_key_holders(&state.access().ca_state().current))
+    }
+
+    /// Returns whether the built-in CA is in use, and no live member outside `lost` has the key that
+    /// a rotation needs. Until all members have switched to a new CA, that is the previous CA's key.
+    pub(crate) fn is_ca_lost_without(&self, lost: &BTreeSet<NodeId>) -> bool {
+        let Some(attached) = self.cluster.attached() else { return false };
+        let Some(state) = self.cluster.system_state() else { return false };
+        let signer = state.access().ca_state().oldest_trusted_cert();
+        self.tls.node_name().is_some() && attached.members.ca_key_holders(signer).is_subset(lost)
+    }
+
+    /// Returns a warning if no live member has the CA key, or if only one of several does.
+    pub(crate) fn ca_key_warning(&self) -> Option<String> {
+        let state = self.cluster.system_state()?;
+        match Vec::from_iter(self.ca_key_holders()?).as_slice() {
+            [] if self.is_ca_lost_without(&BTreeSet::new()) => {
+                Some(format!("nodes cannot join or renew their certificates: {CA_KEY_MISSING}"))
+            }
+            [] => Some(
+                "no running member has the key of the new CA; if this persists, start the members \
+                 that are down, or run `coterie cluster rotate-ca` again"
+                    .to_owned(),
+            ),
+            [holder] if state.members().len() > 1 => Some(format!(
+                "{} is the only running member that has the CA key; keep its disk until another \
+                 member has fetched the key, which takes seconds unless that member logs an error",
+                state.node_name(*holder)
+            )),
+            _ => None,
+        }
     }
 
     /// Performs this node's part of a CA rotation. Once the current CA has issued the node's
     /// certificate, the node announces through gossip that it has switched to that CA.
     ///
     /// If this node leads the system group, it also starts a requested CA rotation, or advances
-    /// a running rotation to its next phase.
+    /// a running rotation to its next phase. If the leader lacks the key that must sign the new CA,
+    /// a member that has it starts the rotation instead.
     pub(crate) async fn advance_ca_rotation(&self) -> Result<(), RequestError> {
         let local_name = self.local_node_name()?;
         let attached = self.cluster.attached();
@@ -368,18 +443,24 @@ impl EnrollmentService {
         if self.tls.local_certificate().is_issued_by_any_of(&ca_state.current) {
             attached.members.update_metadata(|facts| facts.ca_version = ca_state.revision);
         }
-        if attached.groups.gateway.known_leader_of(GroupId::SYSTEM) != Some(local_name.node) {
+        let starts_rotation = ca_state.is_rotation_requested();
+        let mut proposer = attached.groups.gateway.known_leader_of(GroupId::SYSTEM);
+        if starts_rotation {
+            let signers = attached.members.ca_key_holders(ca_state.oldest_trusted_cert());
+            proposer =
+                proposer.and_then(|leader| signers.get(&leader).or(signers.first()).copied());
+        }
+        if proposer != Some(local_name.node) {
             return Ok(());
         }
         // The overlap period must not start or end by a wrong clock.
         let Some(time) = self.local.clock.confirmed_time() else { return Ok(()) };
         let now_ms = time.reached_ms;
-        let starts_rotation = ca_state.is_rotation_requested();
         let next = if starts_rotation {
             // Create the new CA, cross-signed by the previous one. Persist the new CA's private key
             // before proposing the CA to the system group, so that the cluster never trusts a CA
             // whose key is lost.
-            let Some(previous) = self.load_ca(local_name, ca_state.oldest_trusted_cert()).await?
+            let Some(previous) = self.load_ca(local_name, ca_state.oldest_trusted_cert()).await
             else {
                 return Ok(());
             };
@@ -475,7 +556,12 @@ impl EnrollmentService {
         Err(RequestError::not_serving(failure))
     }
 
-    async fn is_system_voter(&self, node: NodeId) -> bool {
+    /// Returns whether the member `node` votes in the system group, or the cluster is so small that
+    /// it may have to. A cluster of two has only one voter, but needs two copies of the key.
+    async fn should_hold_ca_key(&self, node: NodeId, state: &SystemState) -> bool {
+        if state.members().len() <= MAX_VOTERS {
+            return true;
+        }
         let groups = self.raft.group_statuses().await;
         let system = groups.iter().find(|status| status.group == GroupId::SYSTEM);
         system.is_some_and(|system| {
@@ -484,14 +570,17 @@ impl EnrollmentService {
     }
 
     /// Loads the CA with the given certificate, if this node holds its key.
+    ///
+    /// An unreadable key counts as missing, so that the node fetches it again from another member.
     async fn load_ca(
         &self,
         local_name: NodeDnsName,
         certificate: &str,
-    ) -> Result<Option<CertificateAuthority>, RequestError> {
+    ) -> Option<CertificateAuthority> {
         let certificate = certificate.to_owned();
         let find = move |dir: KeyDir| dir.load_ca(local_name.cluster, &certificate);
-        self.with_key_dir(find).await.map_err(RequestError::not_serving)
+        let loaded = self.with_key_dir(find).await;
+        loaded.inspect_err(|error| tracing::warn!(%error, "ignoring an unusable CA key")).ok()?
     }
 
     /// Returns the node name in this node's certificate. Fails if the cluster has no built-in CA.

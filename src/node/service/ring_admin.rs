@@ -26,6 +26,7 @@ use coterie_proto::v1::{
 use futures_util::FutureExt;
 
 use crate::dispatcher::ClusterComponents;
+use crate::quorum::rebalance::is_ca_key_only_on_leaving_members;
 use crate::replica::LocalNode;
 use crate::service::cluster::{ClusterService, NO_PLACEMENT_REASON};
 use crate::service::intact_replicas::IntactReplicas;
@@ -47,6 +48,28 @@ impl RingService {
             return None;
         }
         Some(self.reports.survey_intact_replicas(self.cluster.attached()?).boxed().await)
+    }
+
+    /// Describes the risk if `commands` remove a node that may have the last copy of the CA key.
+    fn describe_ca_key_risk(
+        &self,
+        state: &SystemState,
+        commands: &[SystemCommand],
+    ) -> Option<String> {
+        let removed = BTreeSet::from_iter(commands.iter().filter_map(|command| match command {
+            SystemCommand::Remove { node, .. } => Some(*node),
+            _ => None,
+        }));
+        let ca_state = state.access().ca_state();
+        // A request for a rotation erases the record of the nodes that received the key.
+        let may_have_key = |node: &NodeId| {
+            ca_state.is_rotation_requested() || ca_state.key_holders().contains(node)
+        };
+        let is_at_risk = removed.iter().any(may_have_key)
+            && self.reports.enrollment.is_ca_lost_without(&removed);
+        let risk = "no other running member has the CA key, without which no node can join; if \
+                    possible, run the node until another member has fetched the key";
+        is_at_risk.then(|| risk.to_owned())
     }
 
     /// Computes which partitions a ring change would move, without applying it. `reported` has the
@@ -84,6 +107,7 @@ impl RingService {
         let uncounted = describe_uncounted_nodes(attached, &planned, intact);
         let mut plan = to_ring_plan(attached, &state, planned, bytes);
         plan.at_risk.extend(uncounted);
+        plan.at_risk.extend(self.describe_ca_key_risk(&state, &commands));
         plan.at_risk.extend(plan_bypass(attached, &state, &commands)?.map(|it| it.to_string()));
         Ok(plan)
     }
@@ -110,6 +134,7 @@ impl RingService {
             check_liveness_of_departing_members(attached, &commands)?;
             let mut risks = describe_removal_risks(attached, &state, &commands, &planned);
             risks.extend(describe_uncounted_nodes(attached, &planned, intact));
+            risks.extend(self.describe_ca_key_risk(&state, &commands));
             risks.extend(bypass.filter(|it| it.is_caused_by_change).map(|it| it.to_string()));
             // The system group checks each command for shortages too, but a change must not be
             // applied in part.
@@ -217,6 +242,9 @@ impl RingService {
                     holds: match state.reason_cannot_retire(*node) {
                         Some(needed) => needed,
                         None if record.ring_state != RingState::Leaving => String::new(),
+                        None if is_ca_key_only_on_leaving_members(&attached.members, &state) => {
+                            "waiting for a remaining member to fetch the CA key".to_owned()
+                        }
                         None => pending_leave_reason(attached, state.epoch()),
                     },
                 })

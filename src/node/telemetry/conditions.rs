@@ -144,6 +144,8 @@ conditions! {
     CertificateExpiring = "certificate_expiring", Node;
     /// A node cannot load its changed certificate files.
     CertificateReloadFailed = "certificate_reload_failed", Node;
+    /// No running member has the key of the built-in CA, or only one of several does.
+    CaKeyAtRisk = "ca_key_at_risk", Cluster;
     /// Clients must switch to a new CA certificate.
     CaRotation = "ca_rotation", Cluster;
     /// A node cannot rotate the key that encrypts its data directory.

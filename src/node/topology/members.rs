@@ -24,7 +24,7 @@ use coterie_core::cluster::system::settings::ClusterSettings;
 use coterie_core::cluster::system::state::RingState;
 use coterie_core::kv::RequestError;
 use coterie_core::ring::RingError;
-use coterie_core::types::{Epoch, NodeId};
+use coterie_core::types::{Epoch, NodeId, Sha256};
 use coterie_net::peer::REMOVED_NODE_REASON;
 use coterie_net::transport::{DiscoveredNode, Discovery, DiscoveryHealth, NodeMetadata, Transport};
 use parking_lot::Mutex;
@@ -290,6 +290,28 @@ impl MembershipTracker {
         }
         reports.insert(inner.metadata.node_id, report(&inner.metadata, inner.state.epoch(), true));
         reports
+    }
+
+    /// Gossips that this node has the private keys of exactly the CAs with these `certificates`.
+    pub(crate) fn announce_ca_keys(&self, certificates: &[&str]) {
+        let ids = certificates.iter().copied().map(ca_key_id).collect();
+        self.update_metadata(|metadata| metadata.ca_keys = Some(ids));
+    }
+
+    /// Returns the live members that have the private key of the CA with this `certificate`.
+    ///
+    /// The system state records only to which nodes the key was sent. They may have failed to store
+    /// it, or lost it since, so that record counts only for a node that reports nothing itself.
+    pub(crate) fn ca_key_holders(&self, certificate: &str) -> BTreeSet<NodeId> {
+        let id = ca_key_id(certificate);
+        let inner = self.inner.lock();
+        let has_key = |metadata: &&NodeMetadata| match &metadata.ca_keys {
+            Some(ids) => ids.contains(&id),
+            None => inner.state.access().ca_state().key_holders().contains(&metadata.node_id),
+        };
+        let alive = inner.discovered_members().filter(|it| it.alive).map(|it| &it.metadata);
+        let others = alive.filter(|metadata| metadata.node_id != inner.metadata.node_id);
+        others.chain([&inner.metadata]).filter(has_key).map(|metadata| metadata.node_id).collect()
     }
 
     /// Returns the newest ring epoch that a live node gossips.
@@ -567,6 +589,11 @@ fn correct_liveness_with_connections(
         DiscoveredNode { alive, metadata: entry.metadata.clone() }
     });
     previous.chain(gossiped).map(|entry| (entry.metadata.node_id, entry)).collect()
+}
+
+/// Returns the identifier of a CA's key in gossip.
+fn ca_key_id(certificate: &str) -> String {
+    Sha256::digest(certificate.as_bytes()).short_id()
 }
 
 /// Copies gossiped metadata to `known`, unless the topology or the peer list may have to change.

@@ -105,6 +105,11 @@ impl Survey {
         self.available.excluding(&excluded)
     }
 
+    /// Returns whether `node` is the only responding member that has the CA key.
+    pub(super) fn has_only_ca_key(&self, node: NodeId) -> bool {
+        self.available.ca_key_holders.iter().eq([&node])
+    }
+
     /// Returns both ends of each broken link between two responding members other than `ignored`.
     pub(super) fn nodes_with_broken_links(&self, ignored: Option<NodeId>) -> BTreeSet<NodeId> {
         let mut nodes = ids_where(&self.members, |it| is_running_member(it) && it.report.is_some());

@@ -184,6 +184,8 @@ pub(super) struct AvailableNodes {
     leaderless: BTreeSet<GroupId>,
     /// What is known about the replicas of each Raft group.
     pub(super) groups: BTreeMap<GroupId, GroupHealth>,
+    /// The responding nodes that have the key of the built-in CA.
+    pub(super) ca_key_holders: BTreeSet<NodeId>,
 }
 
 impl AvailableNodes {
@@ -205,6 +207,7 @@ impl AvailableNodes {
             readers: responding.iter().copied().filter(|id| !is_refilling(*id)).collect(),
             incomplete: BTreeSet::new(),
             suspect: BTreeSet::new(),
+            ca_key_holders: &service.enrollment.ca_key_holders().unwrap_or_default() & &responding,
             coordinators: responding,
             // A node that has lost its data has no votes until it has registered again. After a
             // rollback, it also rejects writes.
@@ -414,7 +417,12 @@ impl AvailableNodes {
         // The system group has a single voter until the cluster has three members.
         let staying = state.members().values().filter(|it| it.ring_state != RingState::Leaving);
         let at_best = usize::from(staying.count() >= 3).checked_sub(lost.len());
-        let now = remaining.surplus_of_group(GroupId::SYSTEM, None);
+        let mut now = remaining.surplus_of_group(GroupId::SYSTEM, None);
+        // The CA key is metadata too, although the group does not replicate it. If it is already
+        // missing, nothing more can be lost, and the remedy may require restarts.
+        if !self.ca_key_holders.is_empty() {
+            now = now.min(self.ca_key_holders.difference(lost).count().checked_sub(1));
+        }
         surpluses.insert((GroupId::SYSTEM.keyspace, Surplus { now, at_best }));
         surpluses
     }

@@ -90,7 +90,10 @@ fn describe_causes(survey: &Survey, stopping: NodeId) -> String {
         };
         Some(format!("{} {condition}", member.name))
     };
-    let causes: Vec<String> = survey.members.iter().filter_map(describe).collect();
+    let mut causes: Vec<String> = survey.members.iter().filter_map(describe).collect();
+    if survey.has_only_ca_key(stopping) {
+        causes.push("no other running member has the CA key".to_owned());
+    }
     match causes.is_empty() {
         true => "an election or a change of replicas is in progress".to_owned(),
         false => join_names(&causes),

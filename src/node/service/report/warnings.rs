@@ -109,6 +109,7 @@ pub(super) fn general_warnings(
         warnings.extend(warn(Condition::UnderReplicated, shortage_warnings(state)));
         warnings.extend(warn(Condition::HandoverPending, handover_warning(state)));
         warnings.extend(warn(Condition::DataLost, partial_loss_warning(service, attached)));
+        warnings.extend(warn(Condition::CaKeyAtRisk, service.enrollment.ca_key_warning()));
         let rejection = service.local.health.registration_warning();
         warnings.extend(warn(Condition::RegistrationRejected, rejection));
         warnings.extend(warn(Condition::LeaderRegionEmpty, leader_region_warnings(state)));
