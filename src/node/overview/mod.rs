@@ -21,6 +21,7 @@ use prost::Message;
 
 pub(crate) use self::findings::describe_unavailable_keyspaces;
 pub use self::findings::join_names;
+pub(crate) use self::recommendations::recommend_revoking_token;
 use crate::telemetry::Condition;
 
 /// Encodes the report for sending to a peer.
@@ -48,7 +49,8 @@ pub(crate) fn aggregate_reports(overview: &mut Overview) {
     sum_reports(overview);
     overview.replication_lag = highest_replication_lag(overview);
     overview.findings = findings::diagnose(overview);
-    overview.recommendations = recommendations::recommend(overview);
+    let recommendations = recommendations::recommend(overview);
+    overview.recommendations.extend(recommendations);
     overview.health = String::from(match overview.findings.is_empty() {
         _ if !overview.is_fully_available() => "outage",
         true => "ok",

@@ -163,6 +163,8 @@ conditions! {
     /// A peer sent a message that a correctly working node never sends.
     ProtocolViolation = "protocol_violation", Node;
 
+    /// The generated token with which the cluster was started has not been revoked.
+    PermanentJoinToken = "permanent_join_token", Advice;
     /// The cluster has exactly two regions.
     TwoRegions = "two_regions", Advice, "Add a node in a third region.";
     /// A node stores far more in sled than fits in its cache.

@@ -16,7 +16,7 @@ use crate::dispatcher::ClusterComponents;
 use crate::overview::replicas::{GroupHealth, assess_groups};
 use crate::overview::{
     decode_report, describe_unavailable_keyspaces, has_diverged_replicas, has_warning,
-    partial_loss_of,
+    partial_loss_of, recommend_revoking_token,
 };
 use crate::service::report::quorums::{AvailableNodes, MAX_SHARD_EXAMPLES};
 use crate::service::report::{ReportService, members, quorums};
@@ -286,6 +286,9 @@ fn build_overview(service: &ReportService, survey: Option<Survey>, scope: Report
             let names = available.unavailable_keyspaces(&topology, state);
             let total = state.keyspaces().count();
             overview.findings.extend(describe_unavailable_keyspaces(&names, total));
+        }
+        if let Some(state) = state.as_ref().filter(|_| !is_forming) {
+            overview.recommendations.extend(recommend_revoking_token(state.access()));
         }
         overview.lagging = survey.lagging_nodes(state.as_deref().unwrap_or(&topology.state));
         let state = state.filter(|_| availability.quorums.is_fully_available());
