@@ -6,6 +6,7 @@
 
 use std::io::{self, IsTerminal};
 use std::path;
+use std::time::Duration;
 
 use console::Term;
 use coterie_client::low_level::{bearer_token, validate_address};
@@ -28,6 +29,12 @@ use crate::cli::credentials::{CredentialStore, SavedLogin};
 use crate::cli::failure::{ActionContext, Failure, Result};
 use crate::cli::output::{self, print_result};
 use crate::cli::runtime::build_current_thread_runtime;
+
+/// How long `cluster rotate-ca` waits for the new CA. It allows for an election and a few retries.
+const ROTATION_START_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Delay between checks of whether the new CA exists.
+const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct LoginArgs {
@@ -210,10 +217,27 @@ pub(crate) async fn print_ca(cluster: &ClusterEndpoints) -> Result<()> {
     print_result(json!(bundle), bundle.certificates.trim_end())
 }
 
-/// Runs `coterie cluster rotate-ca`.
+/// Runs `coterie cluster rotate-ca`. Waits until the new CA exists, because a member creates it in
+/// the background, and may have lost the old key since it last reported it.
 pub(crate) async fn rotate_ca(cluster: &ClusterEndpoints) -> Result<()> {
+    // Keep this connection, because the rotation invalidates the certificate of `--as-node`.
+    let admin = cluster.client()?.admin();
+    let before = admin.send(v1::GetCaRequest {}).await.map_err(Failure::from_read)?.certificates;
     cluster.call(v1::RotateCaRequest {}).await?;
-    let message = "CA rotation will start within seconds; run `coterie status` to see its progress";
+    // A bundle starts with the current CA. The previous one may be dropped from it at any time.
+    let has_new_ca = |bundle: v1::GetCaResponse| !before.starts_with(&bundle.certificates);
+    let started = async {
+        while !admin.send(v1::GetCaRequest {}).await.is_ok_and(has_new_ca) {
+            tokio::time::sleep(ROTATION_POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(ROTATION_START_TIMEOUT, started).await.map_err(|_| {
+        Failure::from_message(
+            "the rotation was requested and all join tokens were revoked, but there is no new CA \
+             yet; the rotation starts once the problems in `coterie status` are resolved",
+        )
+    })?;
+    let message = "CA rotation has started; run `coterie status` to see its progress";
     print_result(json!({ "requested": true }), message)
 }
 

@@ -177,9 +177,8 @@ pub struct NodeMetadata {
     pub requires_tls: bool,
     /// The version of the list of built-in CAs that the node currently uses.
     pub ca_version: u64,
-    /// The short fingerprints of the trusted CAs whose private keys the node can read. `None` if its
-    /// version does not report them.
-    #[serde(default)]
+    /// The short fingerprints of the trusted CAs whose private keys the node can read. `None` until it
+    /// has looked for them.
     pub ca_keys: Option<Vec<String>>,
     /// Whether the node has been drained for maintenance. A drained node should not serve clients
     /// or lead Raft groups.

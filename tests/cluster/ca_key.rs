@@ -183,8 +183,11 @@ fn cluster_without_the_key_grows_again_with_the_operators_certificates() {
         node.spec.arguments.clone_from(&files.node_args);
         node.start();
     }
-    let login = ["--ca", &files.ca, "--token", token.trim()];
-    let run = |command: &[&str]| run_coterie_cli(&cluster.nodes[2], &[&login, command].concat());
+    let token_file = cluster.root.path().join("token").display().to_string();
+    fs::write(&token_file, token).expect("written");
+    let login = ["--ca", &files.ca, "--token-file", &token_file];
+    let run =
+        |command: &[&str]| run_coterie_cli(&cluster.nodes[2], &[&login[..], command].concat());
     wait_for("the cluster is healthy", WAIT_TIMEOUT, || match run(&["status"]) {
         (0, status, _) if status.contains(SURVIVES) && !status.contains("CA key") => Ok(()),
         other => Err(other),

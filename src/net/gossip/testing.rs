@@ -29,7 +29,7 @@ pub fn test_node_metadata(node: u64) -> NodeMetadata {
         max_protocol_version: ProtocolVersion::NEWEST,
         requires_tls: false,
         ca_version: 0,
-        ca_keys: Some(Vec::new()),
+        ca_keys: None,
         drained: false,
         disk_stalled: false,
         disk_full: false,

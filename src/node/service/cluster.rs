@@ -325,7 +325,7 @@ impl ClusterService {
             max_protocol_version: config.max_protocol_version,
             requires_tls: self.tls.is_required(),
             ca_version: 0,
-            ca_keys: Some(Vec::new()),
+            ca_keys: None,
             drained: false,
             disk_stalled: false,
             disk_full: false,

@@ -409,7 +409,11 @@ impl EnrollmentService {
     /// Returns a warning if no live member has the CA key, or if only one of several does.
     pub(crate) fn ca_key_warning(&self) -> Option<String> {
         let state = self.cluster.system_state()?;
+        let attached = self.cluster.attached()?;
         match Vec::from_iter(self.ca_key_holders()?).as_slice() {
+            // A node that has just started or is cut off cannot conclude that the key is missing.
+            [] if !attached.members.are_ca_keys_announced() => None,
+            [] if attached.groups.gateway.known_leader_of(GroupId::SYSTEM).is_none() => None,
             [] if self.is_ca_lost_without(&BTreeSet::new()) => {
                 Some(format!("nodes cannot join or renew their certificates: {CA_KEY_MISSING}"))
             }
@@ -580,7 +584,7 @@ impl EnrollmentService {
         let certificate = certificate.to_owned();
         let find = move |dir: KeyDir| dir.load_ca(local_name.cluster, &certificate);
         let loaded = self.with_key_dir(find).await;
-        loaded.inspect_err(|error| tracing::warn!(%error, "ignoring an unusable CA key")).ok()?
+        loaded.inspect_err(|error| tracing::debug!(%error, "ignoring an unusable CA key")).ok()?
     }
 
     /// Returns the node name in this node's certificate. Fails if the cluster has no built-in CA.

@@ -298,19 +298,28 @@ impl MembershipTracker {
         self.update_metadata(|metadata| metadata.ca_keys = Some(ids));
     }
 
+    /// Returns whether the CA keys of this node and of all connected members are known.
+    pub(crate) fn are_ca_keys_announced(&self) -> bool {
+        let inner = self.inner.lock();
+        let others = inner.other_member_ids().into_iter();
+        let mut connected = others.filter(|node| self.deps.transport.is_connected(*node));
+        let is_announced = |node: NodeId| {
+            inner.discovered.get(&node).is_some_and(|it| it.metadata.ca_keys.is_some())
+        };
+        inner.metadata.ca_keys.is_some() && connected.all(is_announced)
+    }
+
     /// Returns the live members that have the private key of the CA with this `certificate`.
     ///
     /// The system state records only to which nodes the key was sent. They may have failed to store
-    /// it, or lost it since, so that record counts only for a node that reports nothing itself.
+    /// it, or lost it since.
     pub(crate) fn ca_key_holders(&self, certificate: &str) -> BTreeSet<NodeId> {
         let id = ca_key_id(certificate);
         let inner = self.inner.lock();
-        let has_key = |metadata: &&NodeMetadata| match &metadata.ca_keys {
-            Some(ids) => ids.contains(&id),
-            None => inner.state.access().ca_state().key_holders().contains(&metadata.node_id),
-        };
-        let alive = inner.discovered_members().filter(|it| it.alive).map(|it| &it.metadata);
-        let others = alive.filter(|metadata| metadata.node_id != inner.metadata.node_id);
+        let has_key = |it: &&NodeMetadata| it.ca_keys.as_ref().is_some_and(|ids| ids.contains(&id));
+        let members = inner.discovered_members().map(|it| &it.metadata);
+        // A closed connection reveals a crash sooner than gossip does.
+        let others = members.filter(|it| self.deps.transport.is_connected(it.node_id));
         others.chain([&inner.metadata]).filter(has_key).map(|metadata| metadata.node_id).collect()
     }
 

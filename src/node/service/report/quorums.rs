@@ -203,11 +203,19 @@ impl AvailableNodes {
                 sighting.is_some_and(|sighting| !sighting.metadata.complete)
             }
         };
+        let mut ca_key_holders = BTreeSet::new();
+        if let Some(holders) = service.enrollment.ca_key_holders() {
+            ca_key_holders = &holders & &responding;
+            // Until the holders are known, assume the worst case, which is a single copy.
+            if ca_key_holders.is_empty() && !attached.members.are_ca_keys_announced() {
+                ca_key_holders.insert(attached.ownership.local_id);
+            }
+        }
         AvailableNodes {
             readers: responding.iter().copied().filter(|id| !is_refilling(*id)).collect(),
             incomplete: BTreeSet::new(),
             suspect: BTreeSet::new(),
-            ca_key_holders: &service.enrollment.ca_key_holders().unwrap_or_default() & &responding,
+            ca_key_holders,
             coordinators: responding,
             // A node that has lost its data has no votes until it has registered again. After a
             // rollback, it also rejects writes.
