@@ -306,15 +306,12 @@ fn burst_ends_only_the_watches_of_its_keys() {
                 node.transact(vec![put], strong_options()).await.expect("the replica is local");
             }
         };
-        let is_notified = async |(number, mut watch): (usize, Watch)| match watch
-            .next()
-            .await
-            .expect("a message")
-            .update
-        {
-            WatchUpdate::Changes(changes) => changes[0].entry.events[0].key == key(number),
-            WatchUpdate::Lost(_) => number < BURST,
-            _ => false,
+        let is_notified = |(number, mut watch): (usize, Watch)| async move {
+            match watch.next().await.expect("a message").update {
+                WatchUpdate::Changes(changes) => changes[0].entry.events[0].key == key(number),
+                WatchUpdate::Lost(_) => number < BURST,
+                _ => false,
+            }
         };
         let ((), notified) = join(write, join_all(watches.into_iter().map(is_notified))).await;
         cluster.shut_down();
