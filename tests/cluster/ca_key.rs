@@ -92,15 +92,20 @@ fn node_joins_after_the_bootstrap_node_is_lost_as_soon_as_status_allows() {
 #[test]
 fn only_holder_of_the_key_is_reported_and_cannot_be_stopped_or_removed() {
     let mut cluster = start_cluster(3);
-    cluster.nodes[1..].iter().for_each(lose_key);
     let first = &cluster.nodes[0];
+    wait_for_output(first, "status", SURVIVES);
+    cluster.nodes[1..].iter().for_each(lose_key);
     assert_ne!(wait_for_output(first, "node check-stop n1", "has the CA key"), 0);
+    // Each node learns about the lost keys from gossip.
+    for node in &cluster.nodes {
+        wait_for_output(node, "status --verbose", "n1 is the only running member that has the CA");
+    }
     let status = run(first, "status --verbose").1;
-    assert!(status.contains("n1 is the only running member that has the CA key"), "{status}");
     assert!(!status.contains(SURVIVES), "{status}");
 
     cluster.nodes[0].terminate();
     cluster.nodes[1..].iter().for_each(allow_key_writes);
+    wait_for_output(&cluster.nodes[1], "status --verbose", KEY_MISSING);
     let remove = "cluster remove n1 --allow-fewer-replicas";
     assert_ne!(wait_for_output(&cluster.nodes[1], remove, "has the CA key"), 0);
     cluster.nodes[0].start();

@@ -152,6 +152,7 @@ impl Fixture {
     async fn restart_after_salvage(&self, salvaged: &[usize]) {
         let cluster = &self.cluster;
         cluster.shut_down();
+        cluster.set_paused(STALE, false);
         salvaged.iter().for_each(|machine| cluster.record_salvage(*machine));
         (0..cluster.spec.machines).for_each(|machine| cluster.start_node(machine));
         assert!(wait_until(cluster, TIMEOUT, || cluster.is_settled()).await, "no refill");
@@ -430,6 +431,7 @@ fn salvage_keeps_the_restored_keys_that_the_intact_owner_has_missed() {
 }
 
 /// The circumstances in which corruption brings back a deleted key, right after a restore.
+#[derive(Debug)]
 struct RevivedKey {
     is_older_than_backup: bool,
     /// The backup is restored once for each of these machines, which is down meanwhile.
@@ -446,7 +448,10 @@ impl RevivedKey {
         let mut before = fixture.write_and_reap(&deleted).await;
         fixture.back_up().await;
         fixture.write_all_keys(keyspace, Operation::Delete).await;
-        fixture.wait_for_floors().await;
+        // The restore brings these keys back once no file has their tombstones.
+        for _ in 0..3 {
+            fixture.wait_for_floors().await;
+        }
         if !self.is_older_than_backup {
             before = fixture.write_and_reap(&deleted).await;
         }
@@ -465,7 +470,7 @@ impl RevivedKey {
         fixture.cluster.shut_down();
         self.salvaged.iter().for_each(|machine| fixture.revert_row(*machine, &deleted, &before));
         fixture.restart_after_salvage(self.salvaged).await;
-        assert!(fixture.has_all_originals(&[keyspace]).await, "restored keys were lost");
+        assert!(fixture.has_all_originals(&[keyspace]).await, "restored keys were lost: {self:?}");
         let has_returned = fixture.has_original(keyspace, &deleted).await;
         fixture.cluster.shut_down();
         !has_returned
@@ -482,6 +487,29 @@ fn salvage_after_a_restore_brings_back_no_deleted_key() {
     ] {
         assert_detects_planted_bug(PlantedBug::SuspectRowsKept, async || {
             case.stays_deleted().await
+        });
+    }
+}
+
+/// A restore may or may not bring back a key whose tombstone is just being reaped. If a client has
+/// read it, it must stay.
+#[test]
+fn salvage_keeps_keys_that_were_restored_over_recently_reaped_tombstones() {
+    for delay_ms in [0, 4000, 20_000] {
+        run_in_virtual_time(async {
+            let fixture = Fixture::start(SPEC).await;
+            let keyspace = KEYSPACES[0];
+            fixture.back_up().await;
+            fixture.write_all_keys(keyspace, Operation::Delete).await;
+            fixture.wait_for_floors().await;
+            fixture.cluster.scheduler.sleep(Duration::from_millis(delay_ms)).await;
+            let request = fixture.destination.request("restore", keyspace, keyspace);
+            fixture.run_backup(&BackupRequest { overwrite: true, ..request }).await;
+            let was_restored = fixture.has_all_originals(&[keyspace]).await;
+            assert!(was_restored || delay_ms < 20_000);
+            fixture.restart_after_salvage(&[0, 1, 2]).await;
+            assert_eq!(fixture.has_all_originals(&[keyspace]).await, was_restored, "{delay_ms}");
+            fixture.cluster.shut_down();
         });
     }
 }
