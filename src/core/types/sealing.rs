@@ -7,7 +7,8 @@
 
 use std::fmt;
 
-use chacha20poly1305::{AeadInOut, KeyInit, XChaCha20Poly1305};
+use chacha20::{R20, hchacha};
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use zeroize::Zeroizing;
 
 /// The size of a key.
@@ -50,27 +51,35 @@ impl SecretKey {
     /// Encrypts `buffer[from..]` in place and appends a tag that also authenticates `aad`, the
     /// associated data.
     pub fn seal(&self, nonce: &[u8; NONCE_BYTES], aad: &[u8], buffer: &mut Vec<u8>, from: usize) {
-        let tag = self
-            .cipher()
-            .encrypt_inout_detached(nonce.into(), aad, (&mut buffer[from..]).into())
+        let (cipher, nonce) = self.derive_cipher(nonce);
+        let tag = cipher
+            .seal_in_place_separate_tag(nonce, Aad::from(aad), &mut buffer[from..])
             .expect("invariant: a message is far below the AEAD limit of 256 GiB");
-        buffer.extend_from_slice(&tag);
+        buffer.extend_from_slice(tag.as_ref());
     }
 
     /// Decrypts a sealed message. Returns `None` if authentication fails, because the message was
     /// modified or was sealed with a different key, nonce or `aad`.
     pub fn open(&self, nonce: &[u8; NONCE_BYTES], aad: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
-        let (ciphertext, tag) = sealed.split_last_chunk::<TAG_BYTES>()?;
-        let mut message = ciphertext.to_vec();
-        self.cipher()
-            .decrypt_inout_detached(nonce.into(), aad, message.as_mut_slice().into(), tag.into())
-            .ok()?;
+        let (cipher, nonce) = self.derive_cipher(nonce);
+        let mut message = sealed.to_vec();
+        let length = cipher.open_in_place(nonce, Aad::from(aad), &mut message).ok()?.len();
+        message.truncate(length);
         Some(message)
     }
 
-    /// Returns the AEAD, which zeroizes its own copy of the key when it is dropped.
-    fn cipher(&self) -> XChaCha20Poly1305 {
-        XChaCha20Poly1305::new(self.as_bytes().into())
+    /// Derives the ChaCha20-Poly1305 key and nonce of one message (section 2 of the draft).
+    ///
+    /// `ring` has no XChaCha20, but is much faster for short messages than the crates that do. It
+    /// does not zeroize the derived key, which reveals nothing about this key.
+    fn derive_cipher(&self, nonce: &[u8; NONCE_BYTES]) -> (LessSafeKey, Nonce) {
+        let (head, tail) = nonce.split_first_chunk::<16>().expect("invariant: a nonce is longer");
+        let subkey = Zeroizing::new(hchacha::<R20>(self.as_bytes().into(), head.into()).0);
+        let subkey = UnboundKey::new(&CHACHA20_POLY1305, subkey.as_slice())
+            .expect("invariant: HChaCha20 returns a 256-bit key");
+        let mut short_nonce = [0; NONCE_LEN];
+        short_nonce[NONCE_LEN - tail.len()..].copy_from_slice(tail);
+        (LessSafeKey::new(subkey), Nonce::assume_unique_for_key(short_nonce))
     }
 }
 
