@@ -1,6 +1,8 @@
 //! Makes the storage engine of one node lose rows without an error. The node must repair what other
 //! replicas have without an operator, and report the rest.
 
+use std::fs;
+
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, PartitionId};
 use coterie_storage::StorageOptions;
 use coterie_storage::disk::DiskFiles;
@@ -162,10 +164,16 @@ fn record_salvage(node: &NodeProcess) {
 }
 
 fn record_salvage_of(node: &NodeProcess, lost: PartitionSet) {
+    update_identity(node, |identity| {
+        identity.incomplete = lost;
+        identity.has_suspect_rows = true;
+    });
+}
+
+fn update_identity(node: &NodeProcess, update: impl FnOnce(&mut NodeIdentity)) {
     let files = DiskFiles::open(&node.spec.data_dir).expect("the node has stopped");
     let mut identity = NodeIdentity::load(&files).expect("readable").expect("an identity");
-    identity.incomplete = lost;
-    identity.has_suspect_rows = true;
+    update(&mut identity);
     identity.store(&files).expect("the disk works");
 }
 
@@ -254,6 +262,33 @@ fn salvaged_survivors_serve_their_intact_partitions_until_a_dead_node_is_removed
     for path in &paths {
         node.get("/readyz").expect_status(200);
         wait_for_status(200, || node.get(path));
+    }
+}
+
+#[test]
+fn corrupt_files_are_kept_if_the_only_intact_owner_dies_during_the_refill() {
+    let mut cluster = Cluster::start_with(3, &ARGUMENTS);
+    wait_until_healthy(&cluster.nodes[0]);
+    let dead = cluster.nodes[2].node_id();
+    cluster.nodes.iter_mut().for_each(NodeProcess::kill);
+    let quarantine = |node: &NodeProcess| node.spec.data_dir.join("engine.quarantined-1");
+    // Both survivors have compared a salvaged partition with the third node, but not yet copied it.
+    for node in &mut cluster.nodes[..2] {
+        let location = (KeyspaceId::DEFAULT, PartitionId(0));
+        update_identity(node, |identity| identity.incomplete.insert_range(location, location));
+        fs::create_dir(quarantine(node)).expect("a new directory");
+        fs::write(quarantine(node).join("EXPENDABLE"), "").expect("a new file");
+        fs::write(&node.spec.log, "").expect("an empty log");
+        node.start();
+    }
+    cluster.nodes[..2].iter_mut().for_each(NodeProcess::wait_ready);
+    run_until_success(&cluster.nodes[0], &["cluster", "remove", &dead, "--force"]);
+    for node in &cluster.nodes[..2] {
+        wait_until("the refill ends", WAIT_TIMEOUT, || {
+            node.read_log().contains("refill complete").then_some(()).ok_or("not yet")
+        });
+        assert!(!quarantine(node).join("EXPENDABLE").exists(), "the files may be deleted");
+        assert!(quarantine(node).exists(), "the files were deleted");
     }
 }
 

@@ -19,8 +19,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::cluster::system::owner_quorums::OwnerThreshold;
+use coterie_core::message::ReplicaRejection;
 use coterie_core::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
 
+use crate::context::env::run_blocking;
 use crate::quorum::copying::{CopySources, PartitionCopier, QuorumOverlap, SourceCopyResult};
 use crate::quorum::old_rows::review_old_rows;
 use crate::topology::{Placement, Topology};
@@ -37,13 +39,17 @@ impl PartitionCopier {
         completed: impl FnOnce(),
     ) {
         let ownership = &self.ownership;
+        let first_owners = self.owners_of_incomplete_partitions();
         review_old_rows(&self, salvage).await;
         while ownership.replica.health.is_rebuilding() && !ownership.replica.health.is_failed() {
             // An older state may lack the floors that reveal a source to be rolled back.
             ownership.topology.wait_until(|topology| topology.is_registered).await;
             let plan = self.plan(&ownership.topology.load());
             self.copy_from_pending_sources(&plan).await;
-            if ownership.replica.bulk.sync().await.is_ok() && self.is_refill_complete(&plan) {
+            if ownership.replica.bulk.sync().await.is_ok()
+                && self.keep_unreplaced_files(&plan, &first_owners).await.is_ok()
+                && self.is_refill_complete(&plan)
+            {
                 return completed();
             }
             self.forget_copies_from_refilled_sources(&plan).await;
@@ -93,6 +99,40 @@ impl PartitionCopier {
             && plan.iter().all(|(partition_key, copy_sources)| {
                 self.has_copied_enough_sources(*partition_key, copy_sources)
             })
+    }
+
+    fn owners_of_incomplete_partitions(&self) -> BTreeSet<NodeId> {
+        let topology = self.ownership.topology.load();
+        let mut owners = BTreeSet::new();
+        for (location, placement) in topology.keyspace_partitions() {
+            if self.ownership.replica.health.is_incomplete(location) {
+                owners.extend(placement.ring_for_reads(location.1).primaries(location.1));
+            }
+        }
+        owners
+    }
+
+    /// Exempts the quarantined files from deletion if they may have the only copy of a write: no
+    /// source of a partition was intact, or an owner was removed before the refill could end.
+    async fn keep_unreplaced_files(
+        &self,
+        plan: &RefillPlan,
+        first_owners: &BTreeSet<NodeId>,
+    ) -> Result<(), ReplicaRejection> {
+        let lacks_intact_source = plan.iter().any(|(location, copy_sources)| {
+            copy_sources.sources.iter().all(|source| {
+                let result = self.copy_result_for_source(*location, *source);
+                result.is_some_and(|result| result != SourceCopyResult::Complete)
+            })
+        });
+        let owners = first_owners | &self.owners_of_incomplete_partitions();
+        let has_all_owners =
+            self.ownership.topology.load().state.removed_nodes().is_disjoint(&owners);
+        if has_all_owners && !lacks_intact_source {
+            return Ok(());
+        }
+        let local = Arc::clone(&self.ownership.replica);
+        run_blocking(&*self.ownership.env, move || local.keep_quarantined_files()).await
     }
 
     /// Makes the incomplete partitions copy a source again if it was refilling and has finished since.
