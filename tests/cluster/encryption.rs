@@ -337,7 +337,7 @@ fn existing_data_is_encrypted_while_serving_and_then_requires_the_key() {
     for path in ["/kv/old", "/kv/new"] {
         assert_eq!(node.get(path).expect_status(200).json()["value"], VALUE);
     }
-    assert!(!node.spec.data_dir.join("engine.quarantined-1").exists());
+    assert!(!node.read_log().contains("engine.quarantined"));
 }
 
 #[test]

@@ -78,17 +78,16 @@ fn hints_give_up_their_space_for_a_salvage() {
 }
 
 #[test]
-fn corrupt_files_give_up_their_space_once_they_are_replaced() {
+fn corrupt_files_are_deleted_once_they_are_replaced() {
     let (mut cluster, disk) = start_cluster(3);
     corrupt_wal(&mut cluster.nodes[0]);
     let of_unknown_origin = disk.data.join("engine.quarantined-1");
     fs::create_dir(&of_unknown_origin).expect("a new directory");
     cluster.nodes[0].start();
     cluster.nodes[0].wait_ready();
-    let quarantine = disk.data.join("wal.quarantined");
-    assert!(quarantine.exists());
+    assert!(cluster.nodes[0].read_log().contains("wal.quarantined"));
+    wait_until_deleted(&disk.data.join("wal.quarantined"));
     set_free_space(&disk, RESERVE_BYTES + 16 * MIB);
-    wait_until_deleted(&quarantine);
     wait_for_cleanup(&disk);
     assert!(of_unknown_origin.exists());
 }

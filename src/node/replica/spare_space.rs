@@ -108,14 +108,11 @@ impl LocalNode {
         }
     }
 
-    /// Deletes the quarantined files that are no longer needed whenever the margin is in use. This is
-    /// a separate task, because deleting a whole engine is slow.
+    /// Deletes the quarantined files that are no longer needed. This is a separate task, because
+    /// deleting a whole engine is slow.
     pub(crate) async fn run_quarantine_cleanup(self: Arc<Self>, topology: Arc<TopologyCell>) {
         loop {
             self.env.sleep_until(self.env.now() + CHECK_INTERVAL).await;
-            if self.missing_bytes() == 0 {
-                continue;
-            }
             let local = Arc::clone(&self);
             let topology = Arc::clone(&topology);
             let delete = move || local.delete_quarantined_files(&topology);
@@ -126,7 +123,10 @@ impl LocalNode {
     }
 
     fn delete_quarantined_files(&self, topology: &TopologyCell) -> io::Result<()> {
-        self.hint_log.remove_quarantined().map_err(io::Error::other)?;
+        // No repair is known to replace these hints, so they stay while there is space.
+        if self.missing_bytes() > 0 {
+            self.hint_log.remove_quarantined().map_err(io::Error::other)?;
+        }
         if quarantine::list_expendable(&*self.files)?.is_empty() || !self.has_recovered() {
             return Ok(());
         }
@@ -136,7 +136,10 @@ impl LocalNode {
         }
         // List them again, because a recovery that loses data removes the markers before it ends.
         for dir in quarantine::list_expendable(&*self.files)? {
-            tracing::warn!(dir, "deleting quarantined files, because the disk is short of space");
+            tracing::info!(
+                dir,
+                "deleting quarantined files, because their partitions are repaired"
+            );
             self.files.remove_dir(&dir)?;
         }
         Ok(())
