@@ -79,6 +79,12 @@ pub struct EngineStats {
     /// The minimum free disk space that this engine needs. The node keeps at least this much in
     /// reserve, even if the configured disk reserve is smaller.
     pub min_reserve_bytes: u64,
+    /// The free disk space that the largest compaction needs, minus what the running one has
+    /// written. The node keeps it free in addition to the disk reserve.
+    pub compaction_headroom_bytes: u64,
+    /// The space that background work will free without any further writes. On a nearly full disk,
+    /// writers wait for it, so it excludes garbage that the engine will not or cannot reclaim.
+    pub reclaimable_bytes: u64,
     /// The number of checkpoints completed since the engine was opened.
     pub checkpoints: u64,
     /// The number of times that the engine's watchdog tried to unblock a call that was stuck in the

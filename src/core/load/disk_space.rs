@@ -47,13 +47,18 @@ impl DiskSpace {
         let for_deletes = if has_some { unflushed.max(reserve / 8) } else { reserve / 2 };
         let for_rewrites = reserve.min(reserve / 2 + REWRITE_MARGIN_BYTES);
         let for_rewrites = (reserve / 16 * 3).max(for_rewrites.saturating_sub(reusable));
-        let for_writes = (reserve / 4).max(reserve.saturating_sub(reusable));
+        let for_writes = DiskSpace::min_free_for_writes(reusable, reserve);
         match free {
             _ if free < for_deletes => DiskSpace::Exhausted,
             _ if free >= for_writes.saturating_add(for_flush) => DiskSpace::Available,
             _ if free >= for_rewrites + for_flush => DiskSpace::ReserveOnly,
             _ => DiskSpace::DeletesOnly,
         }
+    }
+
+    /// Returns the free space below which no data may be added, even if the memtables are empty.
+    pub fn min_free_for_writes(reusable: u64, reserve: u64) -> u64 {
+        (reserve / 4).max(reserve.saturating_sub(reusable))
     }
 
     /// Returns whether this level allows a write that needs the level `required`.

@@ -268,7 +268,7 @@ impl LocalNode {
         }
     }
 
-    pub(super) fn disk_reserve_bytes(&self) -> u64 {
+    pub(crate) fn disk_reserve_bytes(&self) -> u64 {
         self.live.disk_reserve_bytes.get().max(self.store.engine_stats().min_reserve_bytes)
     }
 
