@@ -35,7 +35,7 @@ use coterie_core::load::shares::UserId;
 use coterie_core::message::GroupRequest;
 use coterie_core::plant;
 use coterie_core::quorum::listing::MergedPage;
-use coterie_core::shard::command::Operation::HoldTombstones;
+use coterie_core::shard::command::Operation::{HoldTombstones, RaiseRevision};
 use coterie_core::shard::command::{Action, Command, Precondition, SessionTag};
 use coterie_core::shard::session_watermarks::MAX_START_LEAD_MS;
 use coterie_core::shard::stored::StoredValue;
@@ -58,9 +58,7 @@ use crate::context::env::run_blocking;
 use crate::quorum::lists::PageQuery;
 use crate::quorum::rule::level_for_backups;
 use crate::raft::events::KeyspaceCopyHandle;
-use crate::shard::coordinator::{
-    MAX_TRANSACTION_BYTES, StrongKeyspaceCoordinator, raise_group_revision,
-};
+use crate::shard::coordinator::{MAX_TRANSACTION_BYTES, StrongKeyspaceCoordinator, commit_command};
 use crate::topology::{AccessKind, Topology};
 
 /// Maximum size of one page of rows that a backup reads.
@@ -464,9 +462,8 @@ impl BackupWorker {
         let hash = Sha256::digest(destination.as_bytes()).0;
         let holder = hash.into_iter().take(8).fold(0, |sum, byte| (sum << 8) | u64::from(byte));
         let command = Command::new(HoldTombstones { holder, above });
-        let request = || GroupRequest::Propose(command.encode(), UserId::ANONYMOUS);
         let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
-        if let Err(error) = self.groups.client.send(group, &request, deadline, true).await {
+        if let Err(error) = commit_command(&self.groups.client, group, command, deadline).await {
             tracing::warn!(%group, %error,
                 "cannot make a shard keep its tombstones; its next backup may be a full copy");
         }
@@ -597,7 +594,8 @@ impl BackupWorker {
         let raise = |group| {
             self.with_retries(move || {
                 let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
-                raise_group_revision(&self.groups.client, group, floor, deadline)
+                let command = Command::new(RaiseRevision { floor });
+                commit_command(&self.groups.client, group, command, deadline)
             })
         };
         try_join_all(keyspace.groups().map(raise)).await?;

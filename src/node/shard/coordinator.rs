@@ -19,7 +19,7 @@ use coterie_core::listing::{KeyRange, ListRange};
 use coterie_core::load::shares::UserId;
 use coterie_core::message::{GroupRequest, GroupResponse, ListPage};
 use coterie_core::plant;
-use coterie_core::shard::command::Operation::{DeleteRange, RaiseRevision, ResetTime, Write};
+use coterie_core::shard::command::Operation::{DeleteRange, ResetTime, Write};
 use coterie_core::shard::command::{
     Action, Command, MAX_UPDATED_SET_ELEMENTS, SessionTag, TxnOp, TxnOps,
 };
@@ -709,14 +709,13 @@ pub(crate) async fn reset_group_time(
     Ok(results.first().is_some_and(|result| result.count > 0))
 }
 
-/// Makes every later revision of a group higher than `floor`. Safe to repeat.
-pub(crate) async fn raise_group_revision(
+/// Commits an idempotent command that accesses no keys. Fails if the shard rejects it.
+pub(crate) async fn commit_command(
     client: &GroupClient,
     group: GroupId,
-    floor: Revision,
+    command: Command,
     deadline: Moment,
 ) -> Result<(), RequestError> {
-    let command = Command::new(RaiseRevision { floor });
     let mut proposal = Proposal::without_keys(group, &command);
     propose_write(client, &mut proposal, deadline).await.map(drop)
 }

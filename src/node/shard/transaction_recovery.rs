@@ -80,7 +80,7 @@ async fn recover(client: &GroupClient, group: GroupId, home: PartitionId, id: Tr
         return;
     };
     let resolve = CrossShardCommand::Resolve(vec![Resolution { id, committed }]);
-    if send_step(client, group, resolve).await.is_ok() {
+    if let Ok(CommandReply::Written { .. }) = send_step(client, group, resolve).await {
         client.metrics.transactions_recovered.inc();
         tracing::debug!(%group, %id, is_committed = committed.is_some(), "finished a transaction for its coordinator");
     }

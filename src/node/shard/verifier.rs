@@ -20,7 +20,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::cluster::system::SystemState;
-use coterie_core::load::shares::UserId;
 use coterie_core::message::{GroupRequest, GroupResponse};
 use coterie_core::plant;
 use coterie_core::shard::command::{Command, Operation};
@@ -43,6 +42,7 @@ use crate::overview::events::EventLog;
 use crate::raft::client::GroupClient;
 use crate::raft::events::DriverEvent;
 use crate::replica::LocalNode;
+use crate::shard::coordinator::commit_command;
 
 /// How often the task looks for due checks. It is also the longest time for which the task works
 /// before it looks for more urgent ones.
@@ -553,9 +553,8 @@ impl ReplicaVerifier {
     async fn require_full_backup(&self, group: GroupId) -> bool {
         plant!(IncrementalAcrossLoss, return true);
         let command = Command::new(Operation::RecordLoss);
-        let request = || GroupRequest::Propose(command.encode(), UserId::ANONYMOUS);
         let deadline = self.local.env.now() + REPORT_TIMEOUT;
-        self.client.send(group, &request, deadline, true).await.is_ok()
+        commit_command(&self.client, group, command, deadline).await.is_ok()
     }
 
     /// Makes the group continue with the local leader's rows, and returns why the replica is not
