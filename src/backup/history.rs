@@ -9,6 +9,9 @@ use coterie_core::types::{KeyspaceId, Sha256};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+/// Changes every ID, so that no backup builds on the unverified parts of 0.1.0-rc.1.
+const HISTORY_VERSION: u32 = 2;
+
 /// A hash that changes whenever a keyspace's rows may have changed other than by writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryId(Sha256);
@@ -25,6 +28,7 @@ impl HistoryId {
     pub fn of(state: &SystemState, keyspace: KeyspaceId) -> HistoryId {
         let members = state.members().iter().map(|(node, entry)| (node, entry.member.incarnation));
         let inputs = json!([
+            HISTORY_VERSION,
             Vec::from_iter(members),
             state.removed_nodes(),
             keyspace,

@@ -378,6 +378,8 @@ pub enum PlantedBug {
     IncrementalBehindWatermark,
     /// Bug: a backup builds on a base from before a shard lost or regained rows.
     IncrementalAcrossLoss,
+    /// Bug: a shard's backup is compared with neither its leader's digest nor the other replicas.
+    BackupNotVerified,
     /// Bug: a leader removes the tombstones that a backup has asked it to keep.
     BackupHoldIgnored,
     /// Bug: a read does not wait for a prepared transaction that writes its key.

@@ -335,6 +335,9 @@ impl RaftDriver {
             DriverEvent::RecoverSystem => self.recovery.request_system_recovery(),
             // In the arms below, ignore a failure to send the reply: the requester may be gone.
             DriverEvent::StartCopy(group, reply) => _ = reply.send(self.copies.start(host, group)),
+            DriverEvent::CopiedPage(page, reply) => {
+                _ = reply.send(self.copies.add_page(host, *page))
+            }
             DriverEvent::TakeChanges(group, copy, reply) => {
                 _ = reply.send(self.copies.take_changes(host, balancer, group, copy));
             }
@@ -419,7 +422,6 @@ impl RaftDriver {
         self.deps.send_responses(effects.responses.drain(..));
         for (group, _, rows) in effects.applied.drain(..) {
             self.snapshots().record_changed_rows(group, &rows);
-            self.copies.record_changed_rows(group, &rows);
             // A tombstone has an expiry time only if it replaces an expired value.
             let tombstones = rows.iter().filter(|row| row.record.value.is_none());
             let expired = tombstones.filter(|row| row.record.expires_at.is_some()).count();

@@ -285,6 +285,13 @@ impl StateMachine {
         is_complete
     }
 
+    /// Returns whether a copy that has read all pages and changed rows matches the digest. If not,
+    /// the replica is marked as corrupt.
+    pub fn verify_copy(&mut self, id: u64) -> bool {
+        let expected = self.applied.digest - self.internal_digest();
+        self.verification.verify_copy(id, expected)
+    }
+
     /// Lets a suspect replica resume if it is intact and the watermark has passed every tombstone.
     /// The digest does not cover tombstones, so a scan cannot show that none was lost.
     pub fn resume_if_complete(&mut self) {
@@ -524,7 +531,7 @@ impl StateMachine {
         let stored = StoredValue::from_record(&row.record).unwrap_or_default();
         let change = StateDigest::of_value_in(row.keyspace, &row.key, &stored) - replaced.digest;
         self.applied.digest += change;
-        self.verification.on_row_changed(row.keyspace, &row.key, change);
+        self.verification.on_row_changed(&row, replaced.digest, change);
         if row.keyspace == KeyspaceId::ELEMENTS && CollectionId::marks_garbage(&row.key) {
             let markers = self.applied.garbage_markers + u64::from(stored.value.is_some());
             self.applied.garbage_markers = markers.saturating_sub(replaced.has_value.into());

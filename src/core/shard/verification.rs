@@ -18,6 +18,10 @@
 //! sum as it changes the rolling digest. When the cursor reaches the end, both describe the same log
 //! index. The scan needs constant memory.
 //!
+//! # Verifying a copy
+//!
+//! A backup reads all rows anyway, so it is a scan of its own ([`CopyScan`]).
+//!
 //! # Finding a common log index
 //!
 //! The replicas of a busy group are rarely at the same index. Each therefore keeps the digests at
@@ -33,7 +37,7 @@ use crate::collection::store::rows::Table;
 use crate::plant;
 use crate::raft::membership::Membership;
 use crate::shard::digest::StateDigest;
-use crate::types::{Key, KeyspaceId, LogIndex, ReplicaId};
+use crate::types::{Key, KeyspaceId, LogIndex, ReplicaId, Row};
 
 /// Digests are sampled at multiples of the powers of two up to this exponent.
 const MAX_SAMPLE_LEVEL: u32 = 20;
@@ -121,6 +125,74 @@ struct Scan {
     unreadable_rows: u64,
 }
 
+impl Scan {
+    fn table(&self) -> Table {
+        if self.has_read_keys { Table::Elements } else { Table::Keys }
+    }
+
+    fn has_passed(&self, keyspace: KeyspaceId, key: &Key) -> bool {
+        let table = if keyspace == KeyspaceId::ELEMENTS { Table::Elements } else { Table::Keys };
+        (table, Some(key)) <= (self.table(), self.cursor.as_ref())
+    }
+
+    /// Adds the next page, and returns whether it was the last one.
+    fn add_page(&mut self, page: DigestPage) -> bool {
+        self.sum += page.rows.values().flatten().copied().sum::<StateDigest>();
+        self.unreadable_rows += page.rows.values().filter(|row| row.is_none()).count() as u64;
+        let is_complete = self.has_read_keys && page.last.is_none();
+        self.has_read_keys |= page.last.is_none();
+        self.cursor = page.last;
+        is_complete
+    }
+
+    fn mismatch(&self, expected: StateDigest) -> Option<ScanMismatch> {
+        plant!(ScanMismatchIgnored, return None);
+        let Scan { sum, unreadable_rows, .. } = *self;
+        let is_intact = sum == expected && unreadable_rows == 0;
+        (!is_intact).then_some(ScanMismatch { difference: expected - sum, unreadable_rows })
+    }
+}
+
+/// Tracks a copy of the replica's rows, which reads all pages and then the rows that have changed.
+///
+/// Invariant: the sum is the digest of the rows that the copy has read and need not read again.
+/// Once no changed rows remain, it must therefore equal the rolling digest.
+#[derive(Clone, Debug, Default)]
+pub struct CopyScan {
+    scan: Scan,
+    has_read_all_pages: bool,
+    changed: BTreeSet<(KeyspaceId, Key)>,
+}
+
+impl CopyScan {
+    /// Adds the next page, which has rows of `keyspace`. It may have been read at any time since the
+    /// copy started.
+    pub fn add_page(&mut self, keyspace: KeyspaceId, mut page: DigestPage) {
+        debug_assert!(!self.has_read_all_pages, "invariant: a copy reads each page once");
+        page.rows.retain(|key, _| !self.changed.contains(&(keyspace, key.clone())));
+        self.has_read_all_pages = self.scan.add_page(page);
+    }
+
+    /// Returns the keys of the rows that must be read again after the last page.
+    pub fn changed_keys(&self) -> &BTreeSet<(KeyspaceId, Key)> {
+        &self.changed
+    }
+
+    /// Adds the current version of a changed row.
+    pub fn add_changed_row(&mut self, row: &Row) {
+        debug_assert!(self.has_read_all_pages, "invariant: changed rows follow the last page");
+        self.changed.remove(&(row.keyspace, row.key.clone()));
+        self.scan.sum += StateDigest::of_record(row.keyspace, &row.key, &row.record);
+    }
+
+    fn on_row_changed(&mut self, row: &Row, replaced: StateDigest) {
+        let was_read = self.has_read_all_pages || self.scan.has_passed(row.keyspace, &row.key);
+        if self.changed.insert((row.keyspace, row.key.clone())) && was_read {
+            self.scan.sum -= replaced;
+        }
+    }
+}
+
 /// The verification state of one replica. It is held in memory and is not replicated.
 #[derive(Clone, Debug, Default)]
 pub struct Verification {
@@ -128,6 +200,8 @@ pub struct Verification {
     mismatch: Option<ScanMismatch>,
     pub(super) is_suspect: bool,
     scan: Scan,
+    /// The copies in progress, by ID.
+    copies: BTreeMap<u64, CopyScan>,
     /// The latest sample for each number of trailing zero bits in the log index.
     samples: BTreeMap<u32, DigestSample>,
 }
@@ -182,7 +256,7 @@ impl Verification {
 
     /// Returns the table from which the next page of the scan is read.
     pub fn scan_table(&self) -> Table {
-        if self.scan.has_read_keys { Table::Elements } else { Table::Keys }
+        self.scan.table()
     }
 
     /// Returns the key after which the next page of the scan starts, or `None` for the first page
@@ -213,21 +287,55 @@ impl Verification {
     /// Marks the replica as corrupt, because a command or a read needed a row that failed its
     /// checksum. The replica is then repaired as if a scan had found the row.
     pub fn on_unreadable_row(&mut self) {
+        self.mark_corrupt(ScanMismatch { difference: StateDigest::default(), unreadable_rows: 1 });
+    }
+
+    fn mark_corrupt(&mut self, mismatch: ScanMismatch) {
         if self.condition == RowCondition::Corrupt {
             return;
         }
         self.condition = RowCondition::Corrupt;
-        self.mismatch =
-            Some(ScanMismatch { difference: StateDigest::default(), unreadable_rows: 1 });
-        // A scan in progress may have passed the row while it was still readable.
+        self.mismatch = Some(mismatch);
+        // A scan in progress may have passed the rows while they were still intact.
         self.restart_scan();
     }
 
-    /// Records that an entry changed the digest of the row at `key` by `change`.
-    pub(super) fn on_row_changed(&mut self, keyspace: KeyspaceId, key: &Key, change: StateDigest) {
+    /// Starts tracking a copy. Its pages may lack the current rows of the keys in `changed`.
+    pub fn start_copy(&mut self, id: u64, changed: BTreeSet<(KeyspaceId, Key)>) {
+        self.copies.insert(id, CopyScan { changed, ..CopyScan::default() });
+    }
+
+    /// Returns a copy in progress. Accepting a loss ends all copies.
+    pub fn copy(&self, id: u64) -> Option<&CopyScan> {
+        self.copies.get(&id)
+    }
+
+    /// Like [`Self::copy`], for modification.
+    pub fn copy_mut(&mut self, id: u64) -> Option<&mut CopyScan> {
+        self.copies.get_mut(&id)
+    }
+
+    /// Stops tracking a copy.
+    pub fn end_copy(&mut self, id: u64) {
+        self.copies.remove(&id);
+    }
+
+    /// Returns whether a complete copy has the digest `expected`. If not, the replica is corrupt.
+    pub(super) fn verify_copy(&mut self, id: u64, expected: StateDigest) -> bool {
+        plant!(BackupNotVerified, return true);
+        let Some(copy) = self.copies.get(&id) else { return false };
+        let Some(mismatch) = copy.scan.mismatch(expected) else { return true };
+        self.mark_corrupt(mismatch);
+        false
+    }
+
+    /// Records that an entry wrote `row`, which changed its digest from `replaced` by `change`.
+    pub(super) fn on_row_changed(&mut self, row: &Row, replaced: StateDigest, change: StateDigest) {
+        for copy in self.copies.values_mut() {
+            copy.on_row_changed(row, replaced);
+        }
         plant!(ScanIgnoresConcurrentWrites, return);
-        let table = if keyspace == KeyspaceId::ELEMENTS { Table::Elements } else { Table::Keys };
-        if (table, Some(key)) <= (self.scan_table(), self.scan_cursor()) {
+        if self.scan.has_passed(row.keyspace, &row.key) {
             self.scan.sum += change;
         }
     }
@@ -241,19 +349,11 @@ impl Verification {
     /// Adds a page to the scan, and returns whether the scan is complete. `expected` is the current
     /// rolling digest without the sessions.
     pub(super) fn add_page(&mut self, page: DigestPage, expected: StateDigest) -> bool {
-        self.scan.sum += page.rows.values().flatten().copied().sum::<StateDigest>();
-        self.scan.unreadable_rows += page.rows.values().filter(|row| row.is_none()).count() as u64;
-        if page.last.is_some() || !self.scan.has_read_keys {
-            self.scan.has_read_keys |= page.last.is_none();
-            self.scan.cursor = page.last;
+        if !self.scan.add_page(page) {
             return false;
         }
-        let Scan { sum, unreadable_rows, .. } = std::mem::take(&mut self.scan);
-        let is_intact = sum == expected && unreadable_rows == 0;
-        plant!(ScanMismatchIgnored, let is_intact = true);
-        self.condition = if is_intact { RowCondition::Intact } else { RowCondition::Corrupt };
-        self.mismatch =
-            (!is_intact).then_some(ScanMismatch { difference: expected - sum, unreadable_rows });
+        self.mismatch = std::mem::take(&mut self.scan).mismatch(expected);
+        self.condition = self.mismatch.map_or(RowCondition::Intact, |_| RowCondition::Corrupt);
         true
     }
 

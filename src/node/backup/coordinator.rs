@@ -428,11 +428,18 @@ impl BackupCoordinator<'_> {
                     Err(error) if error.is_no_response() && self.must_not_overlap(task) => {
                         return Err(error);
                     }
+                    // A shard's leader is tried first, and its followers only refer to it.
+                    Err(_) if tried.len() > 1 && self.has_leader(candidates) => {}
                     Err(error) => last_error = error,
                 }
             }
         }
         Err(last_error)
+    }
+
+    fn has_leader(&self, candidates: &CandidateNodes) -> bool {
+        let CandidateNodes::Owners(partition) = candidates else { return false };
+        self.partition_owners_and_leader(*partition).1.is_some()
     }
 
     /// Returns whether `task` must not be reassigned while a member may still be running it.

@@ -55,6 +55,8 @@ pub(crate) enum BackupJobError {
     Rejected { reason: String },
     #[error("the stored record of {key:?} is corrupt on this node")]
     CorruptRecord { key: Key },
+    #[error("this node's replica of the shard failed verification; see `coterie status`")]
+    CorruptReplica,
     #[error(
         "cannot store {name}: its {bytes} bytes exceed the limit of {MAX_DOCUMENT_BYTES} bytes; \
          back up fewer keyspaces at a time with --keyspace"

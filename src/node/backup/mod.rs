@@ -39,6 +39,7 @@ use crate::quorum::lists::ListService;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::replica::write_pacer::WritePacer;
 use crate::shard::procedure_client::ProcedureClient;
+use crate::shard::verifier::ReplicaVerifier;
 use crate::system::GroupHandles;
 
 /// Maximum number of backup parts that a node processes concurrently, across all backups. A part is
@@ -57,6 +58,7 @@ pub(crate) struct BackupWorker {
     pub(crate) lists: Arc<ListService>,
     pub(crate) groups: GroupHandles,
     pub(crate) procedures: Arc<ProcedureClient>,
+    pub(crate) verifier: Arc<ReplicaVerifier>,
     pub(crate) write_pacer: Arc<WritePacer>,
     /// Limits the rate, in bytes per second, at which backups read rows and restores write them.
     pub(crate) rate: PacedRateLimiter,

@@ -9,7 +9,7 @@
 //! is backdated (see [`backdate_record`]).
 //!
 //! **Strong keyspaces** have one part per shard. The shard's leader reads it as a consistent
-//! snapshot (see `raft::copies`). A row that changed while the backup ran
+//! snapshot (see `shard::copies`). A row that changed while the backup ran
 //! can appear in the files more than once, and the last entry must win. A restore therefore writes
 //! the rows in file order, using transactions. The snapshot includes the element rows of
 //! collections, in chunks of their own. The `collections` module restores those.
@@ -57,8 +57,9 @@ use crate::config::{Limits, MAX_CLOCK_OFFSET};
 use crate::context::env::run_blocking;
 use crate::quorum::lists::PageQuery;
 use crate::quorum::rule::level_for_backups;
-use crate::raft::events::KeyspaceCopyHandle;
+use crate::raft::events::{CopiedPage, KeyspaceCopyHandle};
 use crate::shard::coordinator::{MAX_TRANSACTION_BYTES, StrongKeyspaceCoordinator, commit_command};
+use crate::shard::verification::hash_page;
 use crate::topology::{AccessKind, Topology};
 
 /// Maximum size of one page of rows that a backup reads.
@@ -122,6 +123,12 @@ const OPEN_COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 pub(crate) struct OpenCopy {
     handle: KeyspaceCopyHandle,
     through: u64,
+}
+
+impl OpenCopy {
+    fn continues(&self, base: &BackupPart) -> bool {
+        base.through == self.through && base.loss_id == self.handle.loss_id
+    }
 }
 
 /// Specifies how a part is restored.
@@ -319,15 +326,6 @@ impl BackupWorker {
         // Perform a linearizable read first. After it, the local store has applied all previously
         // acknowledged writes, so the scan below sees them.
         self.read_as_leader(group, keyspace, Key::default()).await.map_err(to_error)?;
-        // An open copy has tracked every change since the base, so it makes the scan unnecessary.
-        let open = self.open_copies.lock().remove(&(writer.backup.clone(), group));
-        let open = open.filter(|open| base.is_some_and(|base| base.through == open.through));
-        let open = open.and_then(|mut open| open.handle.is_still_leader().then_some(open.handle));
-        let is_continued = open.is_some();
-        let mut copy = match open {
-            Some(handle) => handle,
-            None => gateway.start_keyspace_copy(group).await.map_err(to_error)?,
-        };
         // A forced recovery rebuilds a Raft group from one surviving replica after the majority was
         // lost. `generation` is the ID of the replica that the group was last recovered from, or
         // `None` if the group was never recovered. Comparing it between two backups shows whether a
@@ -338,6 +336,18 @@ impl BackupWorker {
         // backup. A recovery can lose writes without leaving tombstones, so restoring an
         // incremental backup would not remove those rows. Take a full backup in that case.
         let base = base.filter(|base| base.generation == generation);
+        // An open copy has tracked every change since the base, so it makes the scan unnecessary.
+        let open = self.open_copies.lock().remove(&(writer.backup.clone(), group));
+        let open = open.filter(|open| base.is_some_and(|base| open.continues(base)));
+        let open = open.and_then(|mut open| open.handle.is_still_leader().then_some(open.handle));
+        let is_continued = open.is_some();
+        let copy = match open {
+            Some(handle) => handle,
+            None => match gateway.start_keyspace_copy(group).await {
+                Err(ForwardRejection::Storage) => return Err(BackupJobError::CorruptReplica),
+                started => started.map_err(to_error)?,
+            },
+        };
         // An accepted loss leaves no tombstones either.
         let loss_id = copy.loss_id;
         plant!(IncrementalAcrossLoss, let loss_id = None);
@@ -352,9 +362,10 @@ impl BackupWorker {
         writer.part.loss_id = loss_id;
         writer.part.since = since;
         // Phase 1: scan the store while the group keeps applying writes.
-        if !is_continued || since.is_none() {
+        debug_assert!(since.is_some() || !is_continued, "invariant: an open copy extends its base");
+        if !is_continued {
             for table in [Table::Keys, Table::Elements] {
-                self.scan_table(group, table, &mut copy, writer).await?;
+                self.scan_table(group, table, &copy, writer).await?;
             }
         }
         // Phase 2: append the rows that changed during the scan. Repeat until the group reports no
@@ -366,6 +377,14 @@ impl BackupWorker {
                 writer.add_row(table, &key, &record).await?;
             }
             if let Some(through) = changes.through {
+                // A continued copy does not wait for other voters, because transactions are paused.
+                if changes.is_corrupt
+                    || (!is_continued
+                        && self.verifier.has_diverged(group).await.map_err(to_error)?)
+                {
+                    self.wait_for_leader_change(copy).await;
+                    return Err(BackupJobError::CorruptReplica);
+                }
                 if since > Some(through.0) {
                     return Err(BackupJobError::BaseAhead);
                 }
@@ -384,13 +403,23 @@ impl BackupWorker {
         }
     }
 
+    /// Gives the verifier time to transfer the leadership to an intact replica, which then serves
+    /// the coordinator's next attempt.
+    async fn wait_for_leader_change(&self, copy: KeyspaceCopyHandle) {
+        let env = &self.ownership.env;
+        tokio::select! { biased;
+            _ = copy.leadership => {}
+            () = env.sleep_until(env.now() + REQUEST_TIMEOUT) => {}
+        }
+    }
+
     /// Copies one table of a shard from the local store. An incremental part gets only the rows that
     /// changed since its base, including tombstones.
     async fn scan_table(
         &self,
         group: GroupId,
         table: Table,
-        copy: &mut KeyspaceCopyHandle,
+        copy: &KeyspaceCopyHandle,
         writer: &mut PartitionBackupWriter<'_>,
     ) -> Result<(), BackupJobError> {
         let keyspace = table.keyspace(group.keyspace);
@@ -401,19 +430,21 @@ impl BackupWorker {
             let max_bytes = self.wait_for_page_budget().await as usize;
             let store = Arc::clone(&self.ownership.replica.store);
             let from = after.take();
-            let scan = move || store.scan(group.location_of(keyspace), from.as_ref(), max_bytes);
+            let scan = move || {
+                let page = store.scan(group.location_of(keyspace), from.as_ref(), max_bytes);
+                page.map(|page| (hash_page(keyspace, &page), page))
+            };
             let page = run_blocking(&*self.ownership.env, scan).await;
-            let mut page = page.map_err(|error| BackupJobError::Store(error.into()))?;
+            let (digests, mut page) = page.map_err(|error| BackupJobError::Store(error.into()))?;
             if let Some(key) = page.first_corrupt_key_without_row().cloned() {
                 // Read the corrupt key through the Raft group, so that the group's local replica
                 // also detects the corruption and transfers leadership to another replica.
                 let _result = self.read_as_leader(group, keyspace, key.clone()).await;
                 return Err(BackupJobError::CorruptRecord { key });
             }
-            if !copy.is_still_leader() {
-                let leader = self.groups.gateway.known_leader_of(group);
-                return Err(self.rejection_error(ForwardRejection::NotLeader { leader }));
-            }
+            let copied = CopiedPage { group, copy: copy.id, keyspace, digests };
+            let added = self.groups.gateway.add_copied_page(copied).await;
+            added.map_err(|rejection| self.rejection_error(rejection))?;
             self.rate.charge(page.cost_bytes());
             after = page.rows.last().map(|(key, _)| key.clone());
             done = page.done;

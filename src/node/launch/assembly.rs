@@ -167,6 +167,7 @@ fn build_cluster_components(
         events,
         scrub_interval,
     );
+    let verifier = Arc::new(verifier);
     let reaper = TombstoneGc {
         ownership: Arc::clone(&ownership),
         anti_entropy: Arc::clone(&anti_entropy),
@@ -175,6 +176,7 @@ fn build_cluster_components(
     };
     let procedures = Arc::new(ProcedureClient::new(&groups.client, &local.clock));
     let backups = BackupWorker {
+        verifier: Arc::clone(&verifier),
         procedures: Arc::clone(&procedures),
         ownership: Arc::clone(&ownership),
         coordinator: build_coordinator(node, &calls, &ownership, &handoff),
@@ -218,7 +220,7 @@ fn build_cluster_components(
         backups: Arc::new(backups),
         subscriptions: Arc::clone(&node.broadcasts.registry),
         broadcasts: BroadcastQueue::new(node.config.limits.effective_max_pending_bytes() / 2),
-        verifier: Arc::new(verifier),
+        verifier,
         write_pacer,
         anti_entropy,
         transport,

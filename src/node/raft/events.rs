@@ -11,6 +11,7 @@ use coterie_core::raft::liveness::NodeHeartbeat;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::cross_shard::PendingTransaction;
 use coterie_core::shard::expiry::ExpiryScanEvent;
+use coterie_core::shard::verification::DigestPage;
 use coterie_core::types::{GroupId, Key, KeyspaceId, NodeId, ReplicaId, Revision, Row, RowData};
 use coterie_proto::v1::ReplicaReport;
 use coterie_storage::store::StoreError;
@@ -67,6 +68,8 @@ pub(crate) enum DriverEvent {
     /// A task on this node starts copying the rows of a keyspace from a group. The driver then
     /// tracks the rows that change during the copy.
     StartCopy(GroupId, oneshot::Sender<Result<KeyspaceCopyHandle, ForwardRejection>>),
+    /// The task that makes a keyspace copy has read its next page.
+    CopiedPage(Box<CopiedPage>, oneshot::Sender<Result<(), ForwardRejection>>),
     /// Requests the rows that have changed since a keyspace copy started. Sent by the task that
     /// makes the copy.
     TakeChanges(GroupId, u64, oneshot::Sender<Result<ChangedRows, ForwardRejection>>),
@@ -95,6 +98,7 @@ impl DriverEvent {
             DriverEvent::GroupsAffected(groups) => *groups.first().unwrap_or(&GroupId::SYSTEM),
             DriverEvent::SnapshotReply(reply) => reply.group,
             DriverEvent::Fetched(fetched) => fetched.group,
+            DriverEvent::CopiedPage(page, _) => page.group,
             DriverEvent::ArchiveRead(job) => job.group,
             DriverEvent::TurnFinished(turn) => turn.group,
             DriverEvent::SnapshotRows((group, _), ..)
@@ -141,6 +145,16 @@ pub(crate) enum FetchedRows {
     },
 }
 
+/// The digests of a page that a keyspace copy has read from the store.
+pub(crate) struct CopiedPage {
+    pub(crate) group: GroupId,
+    /// The ID of the copy.
+    pub(crate) copy: u64,
+    /// The keyspace of the rows, which is an internal one for elements.
+    pub(crate) keyspace: KeyspaceId,
+    pub(crate) digests: DigestPage,
+}
+
 /// A batch of rows, including tombstones, that must be copied again because they changed during a
 /// keyspace copy.
 #[derive(Debug)]
@@ -148,6 +162,8 @@ pub(crate) struct ChangedRows {
     pub(crate) rows: Vec<Row>,
     /// The revision as of which the whole copy is consistent. Set only on the final batch.
     pub(crate) through: Option<Revision>,
+    /// Whether this is the final batch, and the copy does not match the replica's digest.
+    pub(crate) is_corrupt: bool,
     /// The group's current tombstone watermark.
     pub(crate) watermark: Revision,
 }

@@ -20,7 +20,7 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use crate::machine::pending::{GroupResult, Requester};
 use crate::machine::verification::ReplicaSummary;
-use crate::raft::events::{ChangedRows, DriverEvent, KeyspaceCopyHandle};
+use crate::raft::events::{ChangedRows, CopiedPage, DriverEvent, KeyspaceCopyHandle};
 use crate::raft::report::{GroupStats, GroupStatus};
 
 /// Maximum number of drivers per node. Each can have one WAL batch in flight.
@@ -331,6 +331,13 @@ impl RaftGateway {
     ) -> Result<KeyspaceCopyHandle, ForwardRejection> {
         let (sender, receiver) = oneshot::channel();
         self.try_push_event(DriverEvent::StartCopy(group, sender))?;
+        receiver.await.unwrap_or(Err(ForwardRejection::NotServing))
+    }
+
+    /// Adds a page to the digest of a copy. Fails if the copy is no longer valid.
+    pub(crate) async fn add_copied_page(&self, page: CopiedPage) -> Result<(), ForwardRejection> {
+        let (sender, receiver) = oneshot::channel();
+        self.push_event(DriverEvent::CopiedPage(Box::new(page), sender));
         receiver.await.unwrap_or(Err(ForwardRejection::NotServing))
     }
 

@@ -8,13 +8,13 @@
 use std::collections::BTreeSet;
 
 use coterie_core::collection::store::rows::Table;
-use coterie_core::message::GroupResponse;
+use coterie_core::message::{GroupResponse, ScanPage};
 use coterie_core::plant;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::command::{Command, Operation};
 use coterie_core::shard::digest::StateDigest;
 use coterie_core::shard::verification::{DigestPage, DigestSample, ReplicaReport, RowCondition};
-use coterie_core::types::{GroupId, Key, NodeId, ReplicaId, Revision};
+use coterie_core::types::{GroupId, Key, KeyspaceId, NodeId, ReplicaId, Revision};
 use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::WalRecord;
 use tokio::sync::oneshot;
@@ -76,7 +76,7 @@ impl GroupHost {
     }
 
     /// Returns whether the store may still have rows of the group that are about to be dropped.
-    fn is_dropping_rows(&self, id: GroupId) -> bool {
+    pub(super) fn is_dropping_rows(&self, id: GroupId) -> bool {
         let batches = self.in_flight.iter().chain([&self.next_batch]);
         batches.flat_map(|batch| batch.all_records()).any(|record| match record {
             WalRecord::DropPartition(keyspace, shard) => (*keyspace, *shard) == id.data_location(),
@@ -283,28 +283,31 @@ fn read_digest_page(
     after: Option<&Key>,
     max_bytes: usize,
 ) -> Result<(DigestPage, u64), StoreError> {
-    let mut page = DigestPage::default();
     let keyspace = table.keyspace(group.keyspace);
     let location = group.location_of(keyspace);
     let stored = match store.scan(location, after, max_bytes) {
         // The store gives up after very many corrupt rows. End the scan with one of them.
         Err(StoreError::TooManyCorrupt { key, .. }) => {
-            page.rows.insert(key, None);
-            return Ok((page, 0));
+            return Ok((DigestPage { rows: [(key, None)].into(), last: None }, 0));
         }
         stored => stored?,
     };
     store.track_scanned_tombstones(location, &stored.rows);
+    Ok((hash_page(keyspace, &stored), stored.cost_bytes()))
+}
+
+/// Returns the digests of a page of the stored rows of `keyspace`.
+pub(crate) fn hash_page(keyspace: KeyspaceId, stored: &ScanPage) -> DigestPage {
     // Collecting sorted rows builds the map without a search for each key.
     let hashed = stored
         .rows
         .iter()
         .map(|(key, record)| (key.clone(), Some(StateDigest::of_record(keyspace, key, record))));
-    page.rows = hashed.collect();
+    let last = stored.rows.last().filter(|_| !stored.done).map(|(key, _)| key.clone());
+    let mut page = DigestPage { rows: hashed.collect(), last };
     // A memtable may have a newer version of a corrupt row, which then keeps its digest.
     for key in &stored.corrupt_keys {
         page.rows.entry(key.clone()).or_insert(None);
     }
-    page.last = stored.rows.last().filter(|_| !stored.done).map(|(key, _)| key.clone());
-    Ok((page, stored.cost_bytes()))
+    page
 }

@@ -8,6 +8,7 @@
 //!   entry since they last agreed.
 //! * An on-demand repair does both immediately.
 //! * A replica that has found an unreadable row during a request is corrupt without a scan.
+//! * A backup scans the leader itself, and then requests a comparison.
 //! * A leader is also scanned after a corrupt replica has requested a snapshot from it.
 //!
 //! Every node judges and rebuilds only its own replicas, so there is no coordinator.
@@ -22,6 +23,7 @@ use std::time::Duration;
 use coterie_core::cluster::system::SystemState;
 use coterie_core::message::{GroupRequest, GroupResponse};
 use coterie_core::plant;
+use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::command::{Command, Operation};
 use coterie_core::shard::verification::{
     ReplicaReport, RowCondition, Verdict, is_shrink_safe, judge_replica, should_defer_rebuild,
@@ -177,6 +179,33 @@ impl ReplicaVerifier {
     /// Returns warnings about the replicas that have failed verification and are not repaired yet.
     pub(crate) fn warnings(&self) -> Vec<String> {
         self.findings.warnings()
+    }
+
+    /// Compares a local replica whose rows match its digest with the other voters. If it differs,
+    /// starts its repair and returns `true`. Fails unless a majority responds.
+    pub(crate) async fn has_diverged(&self, group: GroupId) -> Result<bool, ForwardRejection> {
+        plant!(BackupNotVerified, return Ok(false));
+        let view = self.request(group, VerifyEvent::Inspect).await;
+        let view = view.or(Err(ForwardRejection::NotReplica))?;
+        let mut peers = self.collect_reports(group, &view).await;
+        let has_responded = |voter: ReplicaId| {
+            voter == view.report.replica || peers.iter().any(|peer| peer.replica == voter)
+        };
+        if !view.membership.has_quorum(has_responded) {
+            return Err(ForwardRejection::NotLeader { leader: None });
+        }
+        peers.retain(|peer| !peer.is_suspect());
+        // The digest of an unscanned voter is evidence too. A rebuild still waits for its scan.
+        for peer in peers.iter_mut().filter(|peer| peer.condition == RowCondition::Unverified) {
+            peer.condition = RowCondition::Intact;
+        }
+        let local = ReplicaReport { condition: RowCondition::Intact, ..view.report };
+        let verdict = judge_replica(&local, &peers, &view.membership);
+        let differs = matches!(verdict, Verdict::Rebuild { .. } | Verdict::NoMajority);
+        if differs && let Some(state) = self.client.gateway.durable_system_state() {
+            self.findings.open(group, state.group_name(group), "differs from the other replicas");
+        }
+        Ok(differs)
     }
 
     /// Runs each check when it becomes due.
@@ -534,7 +563,7 @@ impl ReplicaVerifier {
                 .push_event(DriverEvent::Verify(group, VerifyEvent::StepDown(sources)));
             return VerifyError::NoIntactLeader;
         }
-        // This replica may have been backed up before its rows were known to be wrong.
+        // This replica may have been backed up while no other voter could be compared with it.
         let has_source = view.leader.is_some_and(|leader| sources.contains(&leader));
         if !has_source || !self.require_full_backup(group).await {
             return VerifyError::NoIntactLeader;

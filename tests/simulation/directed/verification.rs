@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::kv::RequestError;
-use coterie_core::planted::PlantedBug;
+use coterie_core::planted::{PlantedBug, planted};
 use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::shard::command::Action;
 use coterie_core::shard::digest::StateDigest;
@@ -44,6 +44,9 @@ const SPEC: ClusterSpec = ClusterSpec {
 /// Without periodic scans, which would eventually find every lost row.
 const SPEC_WITHOUT_SCRUB: ClusterSpec =
     ClusterSpec { repair_mode: RepairMode::AntiEntropy, ..SPEC };
+
+/// Without periodic comparisons either.
+const SPEC_WITHOUT_REPAIR: ClusterSpec = ClusterSpec { repair_mode: RepairMode::Hints, ..SPEC };
 
 const KEYS: usize = 24;
 
@@ -128,6 +131,24 @@ impl Fixture {
         disk.lose_row(self.group.data_location(), &key(number));
     }
 
+    /// Restarts a machine without a row, and with a digest that matches the remaining rows.
+    fn restart_diverged(&self, machine: usize) {
+        let lost = StateDigest::of_record(
+            self.group.keyspace,
+            &key(7),
+            &self.stored(machine, 7).expect("stored"),
+        );
+        let location = self.group.state_location();
+        self.restart_with(&[machine], |_, disk| {
+            self.lose_row(disk, 7);
+            let record = disk.record(location, &AppliedState::row_key()).expect("stored");
+            let row = Row { record, ..AppliedState::default().to_row() };
+            let mut applied = AppliedState::from_row(&row).expect("valid").expect("present");
+            applied.digest -= lost;
+            disk.set_record(location, &row.key, Some(&applied.to_row().record));
+        });
+    }
+
     /// Makes a row fail its checksum while the node keeps running.
     fn corrupt_row(&self, machine: usize, number: usize) {
         self.cluster.engine_disk(machine).corrupt_row(self.group.data_location(), &key(number));
@@ -202,7 +223,12 @@ impl Fixture {
     /// Takes another backup, and returns whether it restores the values that clients read.
     async fn is_next_backup_exact(&self, destination: &BackupDestination) -> bool {
         self.back_up(destination, "next").await;
-        let mut request = destination.request("restore", "next", strong::KEYSPACE);
+        self.is_backup_exact(destination, "next").await
+    }
+
+    /// Returns whether a backup restores the values that clients read.
+    async fn is_backup_exact(&self, destination: &BackupDestination, name: &str) -> bool {
+        let mut request = destination.request("restore", name, strong::KEYSPACE);
         request.into = Some("copy".to_owned());
         let result = run_backup_request(&self.cluster, 0, &request).await;
         result.expect("the node is up").expect("the restore completes");
@@ -302,20 +328,7 @@ fn replica_that_lost_its_applied_state_is_rebuilt() {
 fn replica_that_differs_from_the_majority_is_rebuilt() {
     assert_detects_planted_bug(PlantedBug::ReplicaDigestsNotCompared, async || {
         let fixture = Fixture::start(3).await;
-        let lost = StateDigest::of_record(
-            fixture.group.keyspace,
-            &key(7),
-            &fixture.stored(1, 7).expect("stored"),
-        );
-        let location = fixture.group.state_location();
-        fixture.restart_with(&[1], |_, disk| {
-            fixture.lose_row(disk, 7);
-            let record = disk.record(location, &AppliedState::row_key()).expect("stored");
-            let row = Row { record, ..AppliedState::default().to_row() };
-            let mut applied = AppliedState::from_row(&row).expect("valid").expect("present");
-            applied.digest -= lost;
-            disk.set_record(location, &row.key, Some(&applied.to_row().record));
-        });
+        fixture.restart_diverged(1);
         fixture.is_repaired_by_rebuilds([0, 1, 0]).await
     });
 }
@@ -467,7 +480,8 @@ fn backup_is_exact_if_the_leader_changes_while_a_loss_is_accepted() {
     });
 }
 
-/// The base lacks a row that the leader had lost unnoticed. The repair gives it no new revision.
+/// The base lacks a row, as it can if no voter is comparable with a diverged leader. The repair
+/// gives that row no new revision.
 #[test]
 fn backup_is_exact_after_the_source_of_its_base_was_rebuilt() {
     assert_detects_planted_bug(PlantedBug::IncrementalAcrossLoss, async || {
@@ -475,12 +489,101 @@ fn backup_is_exact_after_the_source_of_its_base_was_rebuilt() {
         let [leader, ..] = fixture.leader_and_followers().await;
         fixture.lose_row(fixture.cluster.engine_disk(leader), 7);
         let destination = BackupDestination::new();
+        let bug = Some(PlantedBug::IncrementalAcrossLoss).filter(|bug| planted(*bug));
+        PlantedBug::set(Some(PlantedBug::BackupNotVerified));
         fixture.back_up(&destination, "base").await;
+        PlantedBug::set(bug);
         let results = fixture.repair(false).await;
         assert_eq!(results[leader].rebuilt.len(), 1, "{results:?}");
         assert!(fixture.has_copies_of_each_key(3));
         fixture.is_next_backup_exact(&destination).await
     });
+}
+
+/// No scan is due, so only the backup can notice that the leader has lost a row.
+#[test]
+fn backup_is_exact_if_the_leader_is_silently_corrupt() {
+    for is_incremental in [false, true] {
+        assert_detects_planted_bug(PlantedBug::BackupNotVerified, async || {
+            let fixture = Fixture::start_with(SPEC_WITHOUT_SCRUB, 3).await;
+            let destination = BackupDestination::new();
+            if is_incremental {
+                fixture.back_up(&destination, "base").await;
+            }
+            fixture.write(7, "new").await;
+            fixture.wait_for_checkpoints().await;
+            let [leader, ..] = fixture.leader_and_followers().await;
+            fixture.lose_row(fixture.cluster.engine_disk(leader), 7);
+            assert!(fixture.stored(leader, 7).is_none());
+            fixture.back_up(&destination, "next").await;
+            fixture.repair(false).await;
+            fixture.is_backup_exact(&destination, "next").await
+        });
+    }
+}
+
+#[test]
+fn backup_fails_if_the_only_replica_is_silently_corrupt() {
+    assert_detects_planted_bug(PlantedBug::BackupNotVerified, async || {
+        let fixture = Fixture::start_with(SPEC_WITHOUT_SCRUB, 1).await;
+        fixture.lose_row(fixture.cluster.engine_disk(fixture.hosts[0]), 7);
+        let destination = BackupDestination::new();
+        let request = destination.request("create", "base", strong::KEYSPACE);
+        let result = run_backup_request(&fixture.cluster, 0, &request).await;
+        let result = result.expect("the node is up");
+        let is_reported = result
+            .is_err_and(|error| error.to_string().contains("failed verification"))
+            && fixture.warns_of_unrepairable_replica(&fixture.hosts).await;
+        fixture.cluster.shut_down();
+        is_reported
+    });
+}
+
+/// The leader's rows match its own digest, and no comparison is due.
+#[test]
+fn backup_is_exact_if_the_leader_differs_from_the_majority() {
+    assert_detects_planted_bug(PlantedBug::BackupNotVerified, async || {
+        let fixture = Fixture::start_with(SPEC_WITHOUT_REPAIR, 3).await;
+        let [leader, ..] = fixture.leader_and_followers().await;
+        fixture.restart_diverged(leader);
+        fixture.wait_for_checkpoints().await;
+        let [successor, ..] = fixture.leader_and_followers().await;
+        if successor != leader {
+            let target = fixture.cluster.node_ids()[&leader];
+            let result = fixture.node(successor).raft.transfer_leader(fixture.group, target).await;
+            result.expect("the replica has caught up");
+            fixture.wait_for_checkpoints().await;
+        }
+        assert!(fixture.stored(leader, 7).is_none());
+        let destination = BackupDestination::new();
+        fixture.back_up(&destination, "base").await;
+        fixture.repair(false).await;
+        fixture.is_backup_exact(&destination, "base").await
+    });
+}
+
+#[test]
+fn backup_passes_verification_under_concurrent_writes() {
+    assert!(run_in_virtual_time(async {
+        let fixture = Fixture::start(3).await;
+        let destination = BackupDestination::new();
+        (0..3).for_each(|machine| fixture.cluster.machine(machine).set_max_disk_job_ms(Some(50)));
+        let writes = async {
+            for number in 0..usize::MAX {
+                fixture.write(number % 3, "new").await;
+            }
+        };
+        let backups = async {
+            for number in 0..8 {
+                fixture.back_up(&destination, &format!("backup-{number}")).await;
+            }
+        };
+        tokio::select! { biased;
+            () = backups => {}
+            () = writes => {}
+        }
+        fixture.is_repaired_by_rebuilds([0; 3]).await
+    }));
 }
 
 /// One replica loses a row after its last scan. In one of the runs, it is the replica that remains.

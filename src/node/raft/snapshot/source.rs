@@ -348,7 +348,7 @@ impl SnapshotSource {
 }
 
 /// Returns the row to copy for a key whose current record is `record`, or `None` if none is needed.
-pub(crate) fn changed_row(
+fn changed_row(
     applied: &AppliedState,
     keyspace: KeyspaceId,
     key: Key,
