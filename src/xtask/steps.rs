@@ -203,6 +203,10 @@ pub(crate) const STEPS: &[Step] = &[
             cargo_test("--test cluster large_cluster:: -- --ignored --nocapture").run_tests()
         },
     ),
+    Step::new("extended", "addresses", "Join nodes that listen on all interfaces", || {
+        require("root iproute")?;
+        slow_cluster_tests("addresses::").run_tests()
+    }),
     Step::new("extended", "large-shard", "Restart and rebuild a large shard under load", || {
         let keys = env_or("COTERIE_TEST_KEYS", "500000");
         slow_cluster_tests("rolling_restart::").env("COTERIE_TEST_KEYS", &keys).run_tests()
@@ -303,7 +307,8 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [
 const TEST_FEATURES: [&str; 2] = ["testing", "test-util"];
 
 /// The ignored cluster tests that `cluster-other` leaves to other steps.
-const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 9] = [
+const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 10] = [
+    "addresses::",
     "churn::",
     "differential::",
     "large_cluster::",

@@ -11,6 +11,7 @@ use crate::enrollment::{
     wait_until_formed_securely,
 };
 use crate::identity::wait_until_not_serving;
+use crate::large_cluster::run_in_network_namespace;
 
 const NOT_REACHED: &str = "cannot reach this node at its advertised address";
 
@@ -76,7 +77,18 @@ fn no_node_joins_a_bootstrap_node_that_advertises_an_unreachable_address() {
 }
 
 #[test]
-fn unreachable_node_with_only_a_token_joins_once_it_listens_on_all_interfaces() {
+fn unreachable_node_with_only_a_token_joins_once_it_is_reachable() {
+    join_with_only_a_token(Ipv4Addr::LOCALHOST);
+}
+
+#[test]
+#[ignore = "needs root; run by `cargo xtask extended`"]
+fn node_with_only_a_token_can_listen_on_all_interfaces() {
+    let name = "addresses::node_with_only_a_token_can_listen_on_all_interfaces";
+    run_in_network_namespace(name, || join_with_only_a_token(Ipv4Addr::UNSPECIFIED));
+}
+
+fn join_with_only_a_token(listen: Ipv4Addr) {
     let mut cluster = Cluster::prepare(3, &["--partitions=8"]);
     let mut new_nodes = cluster.nodes.split_off(1);
     let mut cluster = start_prepared_cluster_securely(cluster);
@@ -94,7 +106,7 @@ fn unreachable_node_with_only_a_token_joins_once_it_listens_on_all_interfaces() 
     // n2 has its certificate, and no longer needs the token. n3 starts for the first time.
     new_nodes[0].spec.arguments.pop();
     for mut node in new_nodes {
-        node.spec.peer_address.set_ip(Ipv4Addr::UNSPECIFIED.into());
+        node.spec.peer_address.set_ip(listen.into());
         restart(&mut node);
         cluster.nodes.push(node);
     }

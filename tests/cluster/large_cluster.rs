@@ -38,11 +38,13 @@ const PEER_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 #[test]
 #[ignore = "needs root and takes several minutes; run by `cargo xtask extended`"]
 fn cluster_forms_and_restarts_without_ip_fragments() {
-    if env::var_os(IN_NAMESPACE).is_none() {
-        return run_again_in_new_namespace();
-    }
+    run_in_network_namespace(TEST_NAME, form_and_restart_cluster);
+}
+
+fn form_and_restart_cluster() {
     configure_network();
-    let count = env::var("COTERIE_TEST_NODES").map_or(DEFAULT_NODES, |text| text.parse().unwrap());
+    let count = env::var("COTERIE_TEST_NODES")
+        .map_or(DEFAULT_NODES, |text| text.parse().expect("a number"));
     let mut cluster = prepare_cluster(count);
 
     let started = Instant::now();
@@ -68,16 +70,22 @@ fn cluster_forms_and_restarts_without_ip_fragments() {
     assert!(idle_bytes <= MAX_IDLE_BYTES_PER_SECOND, "an idle node sends {idle_bytes:.0} B/s");
 }
 
-fn run_again_in_new_namespace() {
+/// Runs `body` in a network namespace with only a loopback interface, by starting the ignored test
+/// `name` again there.
+pub(crate) fn run_in_network_namespace(name: &str, body: fn()) {
+    if env::var_os(IN_NAMESPACE).is_some() {
+        run_tool("ip", &["link", "set", "lo", "up"]);
+        return body();
+    }
     let mut command = Command::new("unshare");
     command.arg("--net").arg(env::current_exe().expect("the test binary")).env(IN_NAMESPACE, "1");
-    let status = command.args(["--exact", TEST_NAME, "--ignored", "--nocapture"]).status();
+    let status = command.args(["--exact", name, "--ignored", "--nocapture"]).status();
     assert!(status.expect("`unshare` is installed").success());
 }
 
 /// Gives the loopback interface the MTU of Ethernet, and installs the packet filter.
 fn configure_network() {
-    run_tool("ip", &["link", "set", "lo", "up", "mtu", "1500"]);
+    run_tool("ip", &["link", "set", "lo", "mtu", "1500"]);
     // The kernel reassembles fragments at priority -400, so the chain must run before that.
     let rules = format!(
         "table ip test {{
