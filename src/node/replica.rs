@@ -22,7 +22,7 @@ pub(crate) mod wide_tags;
 pub(crate) mod write_pacer;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
 use coterie_core::listing::{ListMode, ReplicaPage};
@@ -88,6 +88,8 @@ pub struct LocalNode {
     pub(crate) committer: Arc<Committer>,
     pub(crate) bulk: BulkPath,
     pub(crate) admission: AdmissionControl,
+    /// Whether lost files were detected and have not been written back yet.
+    has_unsaved_files: AtomicBool,
     pub(crate) hint_log: Arc<HintLog>,
     pub(crate) space_pressure: Mutex<SpacePressure>,
     pub(crate) meters: Arc<KeyspaceRateLimiters>,

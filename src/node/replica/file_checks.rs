@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coterie_core::load::admission::TrafficClass;
@@ -31,6 +32,12 @@ impl LocalNode {
             () = lost => {}
             () = failed => {}
         }
+        // A checkpoint may have found the loss first. Unlike later checks, this one has no timeout.
+        if self.store.engine_failure().is_some() {
+            let store = Arc::clone(&self.store);
+            let lost = run_blocking(&*self.env, move || store.find_lost_file()).await;
+            self.has_unsaved_files.fetch_or(lost.is_some(), Ordering::AcqRel);
+        }
     }
 
     /// Returns whether a file was deleted, moved, replaced or overwritten. If so, the node fails.
@@ -38,6 +45,10 @@ impl LocalNode {
         // A node that was removed from its cluster, for example, may be wiped while it runs.
         if self.health.disabled_reason().is_some() {
             return false;
+        }
+        // A known loss must not depend on the disk, because the process ends if this call times out.
+        if self.has_unsaved_files.load(Ordering::Acquire) {
+            return true;
         }
         let node = Arc::clone(self);
         let find = move || node.files.find_lost_file().or_else(|| node.store.find_lost_file());
@@ -51,6 +62,7 @@ impl LocalNode {
             let _recorded = run_blocking(&*self.env, move || store.check_truncation()).await;
             return false;
         };
+        self.has_unsaved_files.store(true, Ordering::Release);
         self.health.mark_failed(cause);
         true
     }
@@ -88,6 +100,7 @@ impl LocalNode {
         } else {
             tracing::warn!("saved the node's data from its open files and memory");
         }
+        self.has_unsaved_files.store(false, Ordering::Release);
         Ok(())
     }
 
@@ -113,5 +126,33 @@ impl LocalNode {
             };
             self.env.sleep_until(self.env.now() + pause).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_test_support::ports::free_address;
+    use futures_util::FutureExt;
+
+    use crate::config::Config;
+    use crate::launch::launch_node;
+
+    #[tokio::test]
+    async fn known_loss_is_reported_without_waiting_for_the_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = Config {
+            name: "n".to_owned(),
+            data_dir: dir.path().to_owned(),
+            listen: free_address(),
+            peer_listen: free_address(),
+            ..Config::default()
+        };
+        let node = launch_node(config).await.unwrap();
+        node.stop().await;
+        std::fs::remove_dir_all(dir.path().join("wal")).unwrap();
+        assert!(node.local.has_lost_files().await);
+        assert_eq!(node.local.has_lost_files().now_or_never(), Some(true));
+        node.local.save_lost_files().await.unwrap();
+        assert!(!node.local.has_lost_files().await);
     }
 }

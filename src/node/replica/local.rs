@@ -103,6 +103,7 @@ impl LocalNode {
             clock,
             store: Arc::clone(store),
             admission,
+            has_unsaved_files: false.into(),
             hint_log,
             space_pressure: Mutex::default(),
             meters: Arc::default(),
