@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::SocketAddr;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -12,9 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use tempfile::TempDir;
 
-use crate::process::{
-    ServerProcess, free_address, http_get, server_command, wait_until, wait_with_timeout,
-};
+use crate::process::{ServerProcess, free_address, http_get, server_command, wait_with_timeout};
 use crate::size::cgroup::MemoryCgroup;
 
 const INITIAL_NODES: usize = 3;
@@ -24,7 +21,7 @@ const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The cluster is idle if it uses at most a quarter of a core in an interval of this length.
 const IDLE_INTERVAL: Duration = Duration::from_millis(200);
 const LOG_LINES_SHOWN: usize = 30;
-/// Watching the transfers fails if a single poll times out, although the transfers continue.
+/// A command that watches transfers or a repair fails if a single poll times out.
 const MAX_WATCH_FAILURES: usize = 10;
 
 /// How every node of a cluster is started.
@@ -160,7 +157,7 @@ impl OperatedCluster {
     }
 
     async fn wait_for_state(&self, name: &str, state: &str) -> Result<()> {
-        wait_until(&format!("{name} is {state}"), async || {
+        wait_with_timeout(&format!("{name} is {state}"), START_TIMEOUT, async || {
             let members = self.cli(&["cluster", "members"]).await?;
             let is_match = |line: &str| line.contains(name) && line.contains(state);
             ensure!(members.lines().any(is_match), "the members are:\n{members}");
@@ -203,16 +200,24 @@ impl OperatedCluster {
     /// Runs a command that puts a node on the ring, and times the resulting transfers.
     async fn fill(&self, name: &str, command: &[&str]) -> Result<Duration> {
         // The system group may still be electing a leader.
-        wait_until("the ring change is accepted", async || self.cli(command).await).await?;
+        let change_ring = async || self.cli(command).await;
+        wait_with_timeout("the ring change is accepted", START_TIMEOUT, change_ring).await?;
         let started = Instant::now();
-        let mut failures = 0;
-        while let Err(error) = self.cli(&["cluster", "transfers", "--watch", "--for", name]).await {
-            failures += 1;
-            ensure!(failures < MAX_WATCH_FAILURES, "{error:#}");
-            self.check_running()?;
-            eprintln!("{error:#}");
-        }
+        self.cli_with_retries(&["cluster", "transfers", "--watch", "--for", name]).await?;
         Ok(started.elapsed())
+    }
+
+    /// Like [`OperatedCluster::cli`], for a long command that is safe to retry.
+    pub(super) async fn cli_with_retries(&self, arguments: &[&str]) -> Result<String> {
+        for _ in 1..MAX_WATCH_FAILURES {
+            match self.cli(arguments).await {
+                Ok(output) => return Ok(output),
+                Err(error) => eprintln!("{error:#}"),
+            }
+            self.check_running()?;
+            tokio::time::sleep(LIVENESS_INTERVAL).await;
+        }
+        self.cli(arguments).await
     }
 
     /// Returns the CPU time that all nodes have used.
@@ -244,9 +249,9 @@ impl OperatedCluster {
         Ok(peak_kib / 1024)
     }
 
-    /// Returns the size of the largest data directory.
-    pub(super) fn max_disk_bytes(&self) -> u64 {
-        self.nodes.values().map(|node| disk_usage(&node.data)).max().unwrap_or(0)
+    /// Returns the parent of the nodes' data directories.
+    pub(super) fn directory(&self) -> &Path {
+        self.directory.path()
     }
 }
 
@@ -256,12 +261,4 @@ fn spawn_in(cgroup: Option<&MemoryCgroup>, command: &mut Command) -> Result<Serv
         cgroup.add_process(process.pid())?;
     }
     Ok(process)
-}
-
-/// Returns the bytes allocated to a directory tree. Files that are deleted meanwhile count as empty.
-fn disk_usage(path: &Path) -> u64 {
-    match fs::read_dir(path) {
-        Ok(entries) => entries.flatten().map(|entry| disk_usage(&entry.path())).sum(),
-        Err(_) => path.metadata().map_or(0, |file| file.blocks() * 512),
-    }
 }

@@ -5,6 +5,7 @@
 
 mod cgroup;
 pub(crate) mod cluster;
+mod disk_use;
 mod load;
 pub(crate) mod rows;
 
@@ -22,6 +23,7 @@ use tempfile::TempDir;
 use crate::compare::plan::{Engine, KeyOrder, format_number};
 use crate::compare::setup;
 use crate::size::cluster::{NodeOptions, OperatedCluster};
+use crate::size::disk_use::DiskSampler;
 use crate::size::load::{ClientLoad, VALUE_BYTES};
 use crate::size::rows::{BulkClient, RowAction, row_count, scattered};
 
@@ -29,15 +31,13 @@ use crate::size::rows::{BulkClient, RowAction, row_count, scattered};
 const CLIENTS_ONLY_DURATION: Duration = Duration::from_secs(10);
 /// How long to wait for flushes and compactions before a step that needs an idle cluster.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// An engine removes a dropped keyspace in its next flush, so this exceeds `--max-memtable-age`.
-const DROP_START_TIME: Duration = Duration::from_secs(35);
 const DROP_TIMEOUT: Duration = Duration::from_secs(180);
 /// The disk space for WALs, reserves and the rows that the clients write.
 const FIXED_DISK_MEGABYTES: u64 = 3000;
 
 const TABLE_HEADER: &str = "\
-| Step | Seconds | Peak memory (MiB) | Disk (MB) | Client ops/s | Read p99 (ms) | Write p99 (ms) | Failed |
-|---|--:|--:|--:|--:|--:|--:|--:|";
+| Step | Seconds | Peak memory (MiB) | Peak disk (MB) | Final disk (MB) | Client ops/s | Read p99 (ms) | Write p99 (ms) | Failed |
+|---|--:|--:|--:|--:|--:|--:|--:|--:|";
 
 /// The options of `cargo xtask size`.
 #[derive(Debug, clap::Args)]
@@ -48,7 +48,7 @@ pub(crate) struct Args {
     /// Measure these engines, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "sled,lsm")]
     engines: Vec<Engine>,
-    /// Run once for each of these sizes per node. Defaults to 200,2000 on sled and 500,5000 on LSM.
+    /// Run once for each of these sizes per node. Defaults to 200,2000 on sled and 400,4000 on LSM.
     #[arg(long, value_delimiter = ',')]
     megabytes: Vec<u64>,
     /// Start each node with this --memory.
@@ -63,6 +63,9 @@ pub(crate) struct Args {
     /// Send this many client operations per second, but at most a third of the peak.
     #[arg(long, default_value_t = 500)]
     rate: u32,
+    /// Skip the backup, the restore and the steps on the restored keyspace.
+    #[arg(long)]
+    skip_backup: bool,
     /// Write size-sled.md and size-lsm.md in this directory.
     #[arg(long, value_name = "DIR", default_value = "docs/performance")]
     output: PathBuf,
@@ -73,7 +76,7 @@ impl Args {
         match engine {
             _ if !self.megabytes.is_empty() => self.megabytes.as_slice(),
             Engine::Sled => &[200, 2000],
-            Engine::Lsm => &[500, 5000],
+            Engine::Lsm => &[400, 4000],
         }
     }
 
@@ -90,6 +93,7 @@ enum Step {
     Restart(&'static str),
     Repair,
     Join,
+    CleanUp,
     Replace(&'static str),
     BackUp,
     Restore,
@@ -97,6 +101,12 @@ enum Step {
     DeleteHalf,
     Verify,
     DropRestored,
+}
+
+impl Step {
+    fn needs_backup(self) -> bool {
+        matches!(self, Step::BackUp | Step::Restore | Step::VerifyRestored | Step::DropRestored)
+    }
 }
 
 /// The client load during a step.
@@ -109,7 +119,7 @@ enum Clients {
     Light,
 }
 
-const STEPS: [(&str, Step, Clients); 14] = [
+const STEPS: [(&str, Step, Clients); 15] = [
     ("Load", Step::Load, Clients::Off),
     ("Replace a node, without clients", Step::Replace("node-2"), Clients::Off),
     ("Peak load", Step::ClientsOnly, Clients::Peak),
@@ -117,6 +127,7 @@ const STEPS: [(&str, Step, Clients); 14] = [
     ("Repair", Step::Repair, Clients::Light),
     ("A third of peak load", Step::ClientsOnly, Clients::ThirdOfPeak),
     ("Join a fourth node, at that load", Step::Join, Clients::ThirdOfPeak),
+    ("Reclaim space after the join, at that load", Step::CleanUp, Clients::ThirdOfPeak),
     ("Replace a node", Step::Replace("node-1"), Clients::Light),
     ("Back up", Step::BackUp, Clients::Light),
     ("Restore into a new keyspace", Step::Restore, Clients::Light),
@@ -151,8 +162,9 @@ pub(crate) async fn run(args: Args) -> Result<()> {
 fn check_free_space(args: &Args) -> Result<()> {
     let free = setup::free_megabytes()?;
     for &engine in &args.engines {
-        // After the restore, there are six replicas with the engine's overhead, and the backup.
-        let factor: u64 = if engine == Engine::Sled { 25 } else { 11 };
+        // A keyspace has three replicas with the engine's overhead. The restore adds a second one.
+        let per_keyspace: u64 = if engine == Engine::Sled { 12 } else { 5 };
+        let factor = if args.skip_backup { per_keyspace } else { 2 * per_keyspace + 1 };
         for &megabytes in args.sizes(engine) {
             let needed = factor * megabytes + FIXED_DISK_MEGABYTES;
             ensure!(free >= needed, "TMPDIR has {free} of {needed} MB free; reduce --megabytes");
@@ -198,6 +210,7 @@ impl Report {
 /// The steps on one engine at one size.
 struct SizeRun<'a> {
     args: &'a Args,
+    disk_use: DiskSampler,
     cluster: OperatedCluster,
     backups: TempDir,
     load: ClientLoad,
@@ -221,6 +234,7 @@ impl<'a> SizeRun<'a> {
         Ok(SizeRun {
             args,
             load: ClientLoad::new(cluster.addresses()[0], rows)?,
+            disk_use: DiskSampler::start(cluster.directory()),
             cluster,
             backups: tempfile::tempdir()?,
             megabytes,
@@ -232,9 +246,21 @@ impl<'a> SizeRun<'a> {
 
     async fn measure_steps(&mut self, report: &mut Report) -> Result<()> {
         report.append(&format!("\n## {} MB per node\n\n{TABLE_HEADER}", self.megabytes))?;
+        let mut backup_error = None;
         for (name, step, clients) in STEPS {
-            report.append(&self.measure_step(name, step, clients).await.context(name)?)?;
+            if (self.args.skip_backup || backup_error.is_some()) && step.needs_backup() {
+                continue;
+            }
+            match self.measure_step(name, step, clients).await.context(name) {
+                // The other steps are still worth measuring.
+                Err(error) if step.needs_backup() => {
+                    eprintln!("{error:#}");
+                    backup_error = Some(error);
+                }
+                row => report.append(&row?)?,
+            }
         }
+        backup_error.map_or(Ok(()), Err)?;
         report.append(&format!(
             "\nNo key was lost or wrong among {} loaded rows, half of them deleted, and {} writes\n\
              that were acknowledged during the steps.",
@@ -281,6 +307,7 @@ impl<'a> SizeRun<'a> {
                 self.peak_per_second = requests.per_second;
             }
         }
+        let disk_use = self.disk_use.take();
         let speed = match (step, clients) {
             // In these steps, a node receives exactly the loaded rows.
             (Step::Load | Step::Replace(_), Clients::Off) => {
@@ -289,9 +316,10 @@ impl<'a> SizeRun<'a> {
             _ => String::new(),
         };
         Ok(format!(
-            "| {name}{speed} | {seconds:.1} | {} | {} | {} |",
+            "| {name}{speed} | {seconds:.1} | {} | {} | {} | {} |",
             self.cluster.take_peak_memory_mib()?,
-            self.cluster.max_disk_bytes() / 1_000_000,
+            disk_use.peak_bytes / 1_000_000,
+            disk_use.current_bytes / 1_000_000,
             requests.as_ref().map(client_cells).unwrap_or_default().join(" | ")
         ))
     }
@@ -311,9 +339,10 @@ impl<'a> SizeRun<'a> {
             Step::ClientsOnly => tokio::time::sleep(CLIENTS_ONLY_DURATION).await,
             Step::Restart(node) => self.cluster.kill_and_restart(node).await?,
             Step::Repair => {
-                eprint!("{}", self.cluster.cli(&["repair"]).await?);
+                eprint!("{}", self.cluster.cli_with_retries(&["repair"]).await?);
             }
             Step::Join => return self.cluster.join().await,
+            Step::CleanUp => self.disk_use.wait_until_reclaimed().await,
             Step::Replace(node) => return self.cluster.replace(node).await,
             Step::BackUp => {
                 self.backed_up_rows = self.load.acknowledged_rows().await;
@@ -336,7 +365,7 @@ impl<'a> SizeRun<'a> {
             }
             Step::DropRestored => {
                 self.cluster.cli(&["keyspace", "drop", "restored", "--yes"]).await?;
-                tokio::time::sleep(DROP_START_TIME).await;
+                self.disk_use.wait_until_reclaimed().await;
                 self.cluster.settle(DROP_TIMEOUT).await?;
             }
         }
