@@ -22,6 +22,7 @@ tests:
       - { series: 'coterie_wal_sync_seconds_sum{job="coterie"}', values: 0+1x70 }
       - { series: 'coterie_wal_sync_seconds_count{job="coterie"}', values: 0+1000x70 }
       - { series: 'coterie_disk_free_bytes{job="coterie"}', values: 9000-1x70 }
+      - { series: 'coterie_disk_reserved_bytes{job="coterie"}', values: 5000x70 }
       - { series: 'coterie_corrupt_rows_total{job="coterie"}', values: 4x70 }
       - { series: 'coterie_group_digest_mismatches_total{job="coterie"}', values: 4x70 }
       - { series: 'coterie_hints_rejected_total{job="coterie"}', values: 4x70 }
@@ -47,7 +48,8 @@ tests:
       - { series: 'coterie_request_latency_seconds_bucket{job="coterie",keyspace="a",le="+Inf"}', values: 0+1000x70 }
       - { series: 'coterie_wal_sync_seconds_sum{job="coterie"}', values: 0+100x70 }
       - { series: 'coterie_wal_sync_seconds_count{job="coterie"}', values: 0+1000x70 }
-      - { series: 'coterie_disk_free_bytes{job="coterie"}', values: 9000-100x70 }
+      - { series: 'coterie_disk_free_bytes{job="coterie"}', values: 9000-15x70 }
+      - { series: 'coterie_disk_reserved_bytes{job="coterie"}', values: 5000x70 }
       - { series: 'coterie_corrupt_rows_total{job="coterie"}', values: 0x60 1x10 }
       - { series: 'coterie_group_digest_mismatches_total{job="coterie"}', values: 0x60 1x10 }
       - { series: 'coterie_hints_rejected_total{job="coterie"}', values: 0x70 }

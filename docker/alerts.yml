@@ -37,7 +37,7 @@ groups:
           summary: "The p99 latency of keyspace {{ $labels.keyspace }} is {{ $value | humanizeDuration }}."
           runbook_url: docs/how-to/runbooks.md#requests-fail-or-are-slow
       - alert: CoterieDiskFillingUp
-        expr: predict_linear(coterie_disk_free_bytes[1h], 6 * 3600) < 0
+        expr: predict_linear(coterie_disk_free_bytes[1h], 6 * 3600) < coterie_disk_reserved_bytes
         for: 30m
         labels: { severity: warning }
         annotations:

@@ -19,6 +19,7 @@ pub(crate) mod sizes;
 pub(crate) mod spare_space;
 pub(crate) mod usage_scan;
 pub(crate) mod wide_tags;
+mod write_limits;
 pub(crate) mod write_pacer;
 
 use std::sync::Arc;

@@ -198,6 +198,7 @@ metrics! {
     engine_rows_flushed: Counter, "Rows flushed to the storage engine";
     engine_checkpoints: Counter, "Durable checkpoints of the storage engine";
     engine_disk_bytes: IntGauge, "Size of the storage engine's files in bytes";
+    engine_reclaimable_bytes: IntGauge, "Disk bytes that the storage engine frees if space is short";
     engine_reusable_bytes: IntGauge, "Bytes in the storage engine's files that can be reused";
     engine_stalls: Counter, "Times that a stalled storage engine call had to be unblocked";
     engine_compactions: Counter, "Compactions (LSM engine only)";
@@ -206,6 +207,7 @@ metrics! {
     engine_compaction_shortfall_bytes: IntGauge, "Disk bytes lacking for a pending compaction";
     corrupt_rows: Counter, "Stored rows that failed checksum verification";
     disk_free_bytes: IntGauge, "Free bytes on the file system of the data directory";
+    disk_reserved_bytes: IntGauge, "Free bytes kept for the disk reserve and for compactions";
     writes_rejected: Counter, "Replica writes rejected by this node";
     write_pressure_ratio: FloatGauge,
         "How far the storage engine is behind; writes that need this node slow down above 0 and \

@@ -64,11 +64,8 @@ use crate::replica::committer::queue::{
     CommitQueue, QueueEntry, QueuedRow, RowStatus, reject_expired_rows, row_bytes,
 };
 use crate::replica::committer::ranking::RecentVersions;
+use crate::replica::write_limits::{MAX_BACKLOG_MEMTABLES, WriteLimits};
 use crate::telemetry::Metrics;
-
-/// The limit on unflushed data, as a multiple of the maximum memtable size. Above this limit, new
-/// writes are rejected as overloaded. Write pacing keeps the replicas that a write needs below it.
-const MAX_BACKLOG_MEMTABLES: usize = 4;
 
 /// The minimum value of the limit that [`Committer::unflushed_bytes_utilization_for_raft`] returns.
 ///
@@ -123,6 +120,7 @@ struct Publisher {
 pub(crate) struct Committer {
     pub(super) env: Arc<dyn Env>,
     pub(super) options: StorageOptions,
+    write_limits: Mutex<WriteLimits>,
     /// The WAL. Its lock is held during syncs, so an async task must not wait for it: a stalled disk
     /// would then block a worker thread of the runtime.
     pub(crate) wal: Arc<Mutex<Wal>>,
@@ -172,6 +170,7 @@ impl Committer {
         Committer {
             env,
             options,
+            write_limits: Mutex::new(WriteLimits::configured(&options)),
             wal_stats: Mutex::new(wal.stats()),
             segment_preparer: wal.segment_preparer(),
             commit_sequence: AtomicU64::new(0),
@@ -235,7 +234,7 @@ impl Committer {
         let before = queue.ready_records();
         let unmerged_before = queue.unmerged_rows();
         let entries = rows.map(QueueEntry::Row);
-        if let Err(rejection) = self.health.check_writable() {
+        if let Err(rejection) = self.check_space_for_new_data() {
             // When the disk is nearly full, the rows are accepted only if all of them are deletes.
             let mut entries: Vec<QueueEntry> = entries.collect();
             if !entries.iter_mut().all(QueueEntry::admit_on_full_disk) {
@@ -251,6 +250,26 @@ impl Committer {
         }
         self.wake_commit_task(queue, before);
         Ok(())
+    }
+
+    fn check_space_for_new_data(&self) -> Result<(), ReplicaRejection> {
+        self.health.check_writable()?;
+        // Pacing does not protect a replica that a write does not need.
+        if self.write_limits().are_writes_paused() {
+            return Err(ReplicaRejection::Overloaded);
+        }
+        Ok(())
+    }
+
+    pub(super) fn write_limits(&self) -> WriteLimits {
+        *self.write_limits.lock()
+    }
+
+    pub(super) fn set_write_limits(&self, limits: WriteLimits) {
+        *self.write_limits.lock() = limits;
+        if limits.garbage_pressure > WritePressure::NONE {
+            self.under_pressure.notify_one();
+        }
     }
 
     /// Queues Raft log records, and the rows produced by applied Raft commands, for the next WAL
@@ -307,9 +326,9 @@ impl Committer {
     pub(crate) fn write_load_utilization(&self) -> (Utilization, Utilization) {
         let used = self.queue.lock().bytes;
         let max = self.options.max_wal_queue_bytes;
-        let normal = self.options.max_memtable_bytes.saturating_mul(NORMAL_MEMTABLES);
         let Utilization { used: backlog_bytes, max: max_backlog } =
             self.unflushed_bytes_utilization();
+        let normal = max_backlog / MAX_BACKLOG_MEMTABLES * NORMAL_MEMTABLES;
         let tables =
             Utilization { used: backlog_bytes.saturating_sub(normal), max: max_backlog - normal };
         (Utilization { used, max }, tables)
@@ -325,15 +344,16 @@ impl Committer {
         Utilization { used, max: memtables.max }
     }
 
-    /// Returns how far the storage engine is behind.
+    /// Returns how far the storage engine is behind with flushing rows or with reclaiming space.
     pub(crate) fn write_pressure(&self) -> WritePressure {
         WritePressure::new(self.projected_memtable_utilization())
+            .max(self.write_limits().garbage_pressure)
     }
 
     /// Returns the number of memtable bytes not yet flushed to the storage engine, and the limit
     /// above which writes are rejected.
     fn unflushed_bytes_utilization(&self) -> Utilization {
-        let max = self.options.max_memtable_bytes.saturating_mul(MAX_BACKLOG_MEMTABLES);
+        let max = self.write_limits().max_memtable_bytes.saturating_mul(MAX_BACKLOG_MEMTABLES);
         Utilization { used: self.store.unflushed_bytes(), max }
     }
 
@@ -702,7 +722,7 @@ impl Committer {
     async fn apply_to_store(self: &Arc<Self>, last_lsn: Lsn, batch: &mut Vec<QueueEntry>) {
         let superseded = self.publish_batch(last_lsn, batch);
         self.quotas.record_written_rows(&mut rows_to_publish(batch).map(|(_, row)| row));
-        if self.store.active_memtable_bytes() >= self.options.max_memtable_bytes {
+        if self.store.active_memtable_bytes() >= self.write_limits().max_memtable_bytes {
             self.memtable_full.notify_one();
         }
         if self.write_pressure() > WritePressure::NONE {

@@ -8,6 +8,7 @@ use coterie_core::load::disk_space::DiskSpace;
 use coterie_core::load::pacing::ThrottleFactor;
 use coterie_core::load::write_control::WritePressure;
 use coterie_core::types::{Moment, PartitionId, Row};
+use coterie_storage::engine::EngineStats;
 use coterie_storage::group_log::{self, CommitError};
 use coterie_storage::identity::IdentityError;
 use coterie_storage::store::{FlushProgress, Store, StoreError};
@@ -18,6 +19,7 @@ use crate::context::tasks::StopSignal;
 use crate::replica::LocalNode;
 use crate::replica::group_rows::system_rows_record;
 use crate::replica::spare_space::SpacePressure;
+use crate::replica::write_limits::WriteLimits;
 
 /// The number of rows in the first slice of a flush. A memtable is flushed in slices, each of which
 /// is one blocking task. Later slices grow until they take about [`FLUSH_SLICE_TIME`].
@@ -42,6 +44,10 @@ const MAX_SHUTDOWN_FLUSH_TIME: Duration = Duration::from_secs(5);
 /// Deleting a large value makes the engine rewrite the adjacent rows, so a regular slice might not
 /// fit on the disk.
 const LOW_SPACE_SLICE_ROWS: usize = 4;
+
+/// The size at which the memtable is flushed on a full disk. Rows usually take less space than is
+/// set aside for their flush, and deletes free none before it.
+const FULL_DISK_MEMTABLE_BYTES: usize = 1 << 20;
 
 /// The longest pause between two slices of a throttled memtable flush. The fill level of the active
 /// memtable is checked again after each pause.
@@ -206,7 +212,11 @@ impl LocalNode {
         let aged = self.store.oldest_write_at().is_some_and(|oldest| {
             self.env.now().since(oldest) >= self.committer.options.max_memtable_age
         });
-        let large = self.store.active_memtable_bytes() >= self.committer.options.max_memtable_bytes;
+        let mut max_bytes = self.committer.write_limits().max_memtable_bytes;
+        if self.health.is_disk_full() {
+            max_bytes = max_bytes.min(FULL_DISK_MEMTABLE_BYTES);
+        }
+        let large = self.store.active_memtable_bytes() >= max_bytes;
         let is_needed = aged
             || large
             || self.bulk.needs_flush()
@@ -245,10 +255,7 @@ impl LocalNode {
                 self.metrics.disk_free_bytes.set(free);
                 let engine = self.store.engine_stats();
                 let reserve = self.disk_reserve_bytes();
-                // Acknowledged rows that are not flushed yet will also need space.
-                let unflushed = self.store.unflushed_bytes() as u64;
-                let space = DiskSpace::classify(free, engine.reusable_bytes, unflushed, reserve);
-                self.health.set_disk_space(space);
+                let space = self.update_write_admission(free, &engine);
                 self.update_space_pressure(free);
                 // A flush after a keyspace drop skips the dropped rows and frees their WAL space,
                 // so it may use most of the remaining reserve. A flush that shrinks the WAL may
@@ -268,7 +275,32 @@ impl LocalNode {
         }
     }
 
-    pub(crate) fn disk_reserve_bytes(&self) -> u64 {
+    /// Decides which writes the node accepts with `free` bytes of disk space, and how fast.
+    fn update_write_admission(&self, free: u64, engine: &EngineStats) -> DiskSpace {
+        let options = &self.committer.options;
+        let reserve = self.disk_reserve_bytes();
+        let headroom = engine.compaction_headroom_bytes;
+        self.metrics.disk_reserved_bytes.set(reserve.saturating_add(headroom));
+        let usable = free.saturating_sub(headroom);
+        let min_free = DiskSpace::min_free_for_writes(engine.reusable_bytes, reserve);
+        let limits = WriteLimits::new(options, usable.saturating_sub(min_free), engine);
+        // Acknowledged rows that are not flushed yet will also need space.
+        let unflushed = self.store.unflushed_bytes() as u64;
+        let mut space = DiskSpace::classify(usable, engine.reusable_bytes, unflushed, reserve);
+        // Coordinators do not pace writes for a full node, so they would fill it again at once.
+        if self.health.is_disk_full() && limits.garbage_pressure > WritePressure::NONE {
+            space = space.max(DiskSpace::ReserveOnly);
+        }
+        self.health.set_disk_space(space);
+        // A full disk must not delay the deletes and drops that free it.
+        self.committer.set_write_limits(match space {
+            DiskSpace::Available => limits,
+            _ => WriteLimits::configured(options),
+        });
+        space
+    }
+
+    pub(super) fn disk_reserve_bytes(&self) -> u64 {
         self.live.disk_reserve_bytes.get().max(self.store.engine_stats().min_reserve_bytes)
     }
 
@@ -441,7 +473,7 @@ impl LocalNode {
         }
         let needed = ThrottleFactor::from_ratio(
             self.store.active_memtable_bytes(),
-            self.committer.options.max_memtable_bytes / 2,
+            self.committer.write_limits().max_memtable_bytes / 2,
         );
         let pause = self
             .admission

@@ -38,9 +38,10 @@ impl LocalNode {
     pub(super) fn update_space_pressure(&self, free: u64) {
         let min_free = self.min_free_bytes();
         self.committer.archive.set_free_space(free, min_free);
+        let engine = self.store.engine_stats();
         let without_half_margin = DiskSpace::classify(
-            free.saturating_sub(self.margin_bytes() / 2),
-            self.store.engine_stats().reusable_bytes,
+            free.saturating_sub(engine.compaction_headroom_bytes + self.margin_bytes() / 2),
+            engine.reusable_bytes,
             self.store.unflushed_bytes() as u64,
             self.disk_reserve_bytes(),
         );
@@ -82,10 +83,11 @@ impl LocalNode {
     /// Returns the free space that spare data must leave. As for writes, space that the engine can
     /// reuse counts toward the reserve.
     fn min_free_bytes(&self) -> u64 {
-        let reusable = self.store.engine_stats().reusable_bytes;
-        let reserve = self.disk_reserve_bytes().saturating_sub(reusable);
+        let engine = self.store.engine_stats();
+        let reserve = self.disk_reserve_bytes().saturating_sub(engine.reusable_bytes);
         let for_flush = FLUSH_SPACE_FACTOR * self.store.unflushed_bytes() as u64;
-        reserve.saturating_add(for_flush).saturating_add(self.margin_bytes())
+        let for_engine = for_flush + engine.compaction_headroom_bytes;
+        reserve.saturating_add(for_engine).saturating_add(self.margin_bytes())
     }
 
     /// Returns how much space spare data must give up.

@@ -267,9 +267,7 @@ impl ReportService {
                 cache_bytes: self.config.storage.engine_cache_bytes,
             }),
             disk_free_bytes: local.metrics.disk_free_bytes.get(),
-            disk_reserve_bytes: local
-                .disk_reserve_bytes()
-                .saturating_add(engine.compaction_headroom_bytes),
+            disk_reserve_bytes: local.metrics.disk_reserved_bytes.get(),
             disk_full: local.health.is_disk_full(),
             disk_stalled: local.health.is_disk_stalled(),
             clock_error_ms: local.clock.skew_ms(),

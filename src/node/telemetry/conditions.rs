@@ -99,7 +99,7 @@ conditions! {
     Failed = "failed", Fault, "Check its disk. It restarts by itself.";
     /// A node rejects writes because its disk is full.
     DiskFull = "disk_full", Fault,
-        "The node rejects writes. Free up disk space, delete keys or keyspaces, add a node, or \
+        "The node rejects writes. Free up disk space, delete keys or keyspaces, add nodes, or \
          lower `disk-reserve`.";
     /// A keyspace that does not evict keys has reached its storage quota, or is close to it.
     Quota = "quota", Cluster;

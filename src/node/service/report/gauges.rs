@@ -37,6 +37,7 @@ pub(super) fn refresh_gauges(service: &ReportService) {
     metrics.memory_limit_bytes.set(service.config.memory.unwrap_or(0));
     let engine = local.store.engine_stats();
     metrics.engine_disk_bytes.set(engine.disk_bytes);
+    metrics.engine_reclaimable_bytes.set(engine.reclaimable_bytes);
     metrics.engine_reusable_bytes.set(engine.reusable_bytes);
     raise_counter_to(&metrics.engine_stalls, engine.stalls);
     raise_counter_to(&metrics.engine_compactions, engine.compactions);

@@ -100,8 +100,7 @@ pub(super) fn general_warnings(
     warnings.extend((shortfall > 0).then(|| {
         let shortfall = human_size(shortfall);
         Condition::CompactionBlocked.warning(format!(
-            "compaction needs {shortfall} more free disk space; the storage engine will fail \
-             unless space is freed"
+            "compaction needs {shortfall} more free disk space; free up or add disk space"
         ))
     }));
     if let Some(attached) = attached {
