@@ -184,6 +184,21 @@ pub(crate) const STEPS: &[Step] = &[
         },
     )
     .timeout_minutes(45),
+    Step::new("extended", "disk-advice", "Fill clusters and follow the advice of `status`", || {
+        require("root")?;
+        ["sled", "lsm"].into_iter().try_for_each(|engine| {
+            cargo_test(
+                "--test crash small_volumes -- --ignored --skip mostly_full --test-threads 1",
+            )
+            .env("COTERIE_TEST_ENGINE", engine)
+            .run_tests()
+        })
+    }),
+    Step::new("extended", "mostly-full", "Operate LSM nodes on volumes that are 70% full", || {
+        require("root")?;
+        cargo_test("--test crash mostly_full -- --ignored --nocapture").run_tests()
+    })
+    .timeout_minutes(60),
     Step::new("extended", "memory", "Check that both engines stay below --memory", || {
         slow_cluster_tests("memory::").run_tests()
     }),

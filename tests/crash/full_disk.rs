@@ -7,8 +7,7 @@ use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 use std::time::Duration;
 
 use coterie_proto::v1::Level;
@@ -20,10 +19,12 @@ use coterie_test_support::ledger::{Ledger, assert_no_violations};
 use coterie_test_support::load::{
     Workload, WorkloadMix, acknowledged_count, new_writers, verify_all_keys,
 };
+use coterie_test_support::rng::SimRng;
 use tonic::Code;
 
 use crate::plan::TestPlan;
 use crate::power_loss::SMALL_STORAGE_ARGS;
+use crate::small_volumes::volume::Volume;
 
 const MIB: usize = 1 << 20;
 const DISK_BYTES: usize = 128 * MIB;
@@ -212,7 +213,8 @@ fn node_starts_on_a_disk_without_free_space() {
     disk.inject_fault("size", &(used_bytes(&disk.data) - MIB as u64).to_string());
     node.start();
     wait_until("the value is served", WAIT_TIMEOUT, || {
-        let reply = node.try_http_request("GET", "/v1/kv/default/0", &[], b"");
+        let headers = [("accept", "application/octet-stream")];
+        let reply = node.try_http_request("GET", "/v1/kv/default/0", &headers, b"");
         if reply.is_ok_and(|reply| reply.status == 200) { Ok(()) } else { Err(node.read_log()) }
     });
 }
@@ -270,7 +272,8 @@ fn put_until_full(node: &NodeProcess, keyspace: &str, count: usize) -> usize {
 
 fn put_large_value(node: &NodeProcess, keyspace: &str, key: usize) -> HttpReply {
     let headers = [("content-type", "application/octet-stream")];
-    node.http_request("PUT", &format!("/v1/kv/{keyspace}/{key}"), &headers, &vec![7; 400 << 10])
+    let value = SimRng::new(key as u64).random_bytes(400 << 10);
+    node.http_request("PUT", &format!("/v1/kv/{keyspace}/{key}"), &headers, &value)
 }
 
 /// Runs the full-disk scenario on a real, small file system instead of the simulated disk.
@@ -279,8 +282,8 @@ fn put_large_value(node: &NodeProcess, keyspace: &str, key: usize) -> HttpReply 
 fn disk_full() {
     let plan = TestPlan::new("full_disk::disk_full", 1, 1);
     let root = tempfile::tempdir().expect("a temporary directory");
-    let spec = small_disk_node_spec(root.path());
-    let _tmpfs = Tmpfs::mount(&spec.data_dir);
+    let volume = Volume::tmpfs(DISK_BYTES);
+    let spec = NodeSpec { data_dir: volume.path(), ..small_disk_node_spec(root.path()) };
     run_full_disk_scenario(&plan, NodeProcess::new(spec));
 }
 
@@ -364,30 +367,4 @@ fn is_write_rejected(node: &NodeProcess, key: &str) -> bool {
     assert_eq!(status.metadata().get("coterie-outcome").expect("a trailer"), "failed");
     node.get(&path).expect_status(404);
     true
-}
-
-/// A small tmpfs mount, unmounted on drop.
-struct Tmpfs {
-    path: PathBuf,
-}
-
-impl Tmpfs {
-    fn mount(dir: &Path) -> Self {
-        fs::create_dir_all(dir).expect("a directory");
-        let size = format!("size={DISK_BYTES}");
-        let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(dir);
-        assert!(mount.status().expect("mount runs").success(), "needs root");
-        Tmpfs { path: dir.to_owned() }
-    }
-}
-
-impl Drop for Tmpfs {
-    fn drop(&mut self) {
-        // Unmount lazily, because a node that is being killed may still have files open.
-        let unmounted = Command::new("umount").arg("-l").arg(&self.path).status();
-        if !unmounted.is_ok_and(|status| status.success()) {
-            eprintln!("{} is still mounted", self.path.display());
-        }
-    }
 }

@@ -28,6 +28,7 @@ mod lost_files;
 mod plan;
 mod power_loss;
 mod silent_loss;
+mod small_volumes;
 mod spare_data;
 mod stalled_disk;
 mod wal_corruption;

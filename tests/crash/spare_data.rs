@@ -187,7 +187,7 @@ fn set_free_space(disk: &FaultyDisk, bytes: u64) {
     disk.inject_fault("size", &(used_bytes(&disk.data) + bytes).to_string());
 }
 
-fn wait_for_status(node: &NodeProcess, text: &str, is_expected: bool) {
+pub(crate) fn wait_for_status(node: &NodeProcess, text: &str, is_expected: bool) {
     wait_until(&format!("the status mentions {text:?}: {is_expected}"), WAIT_TIMEOUT, || {
         let (_, status, _) = run_coterie_cli(node, &["status", "--verbose"]);
         let unwrapped = status.split_whitespace().collect::<Vec<_>>().join(" ");

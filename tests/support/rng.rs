@@ -46,6 +46,14 @@ impl SimRng {
         usize::try_from(self.between(0, len as u64 - 1)).expect("index fits in usize")
     }
 
+    /// Returns `len` bytes, which cannot be compressed.
+    pub fn random_bytes(&mut self, len: usize) -> Vec<u8> {
+        let words: Vec<[u8; 8]> = (0..len.div_ceil(8)).map(|_| self.next().to_le_bytes()).collect();
+        let mut bytes = words.into_flattened();
+        bytes.truncate(len);
+        bytes
+    }
+
     /// Returns true with probability `per_mille / 1000`.
     pub fn chance(&mut self, per_mille: u64) -> bool {
         self.between(0, 999) < per_mille

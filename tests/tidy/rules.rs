@@ -48,6 +48,7 @@ pub(crate) const SLEEP_ALLOWLIST: &[(&str, &str)] = &[
     ("tests/soak/", "paces its workloads, faults and samples in real time"),
     ("tests/crash/plan.rs", "lets real nodes run for a random time before killing them"),
     ("tests/crash/engine_rewrite.rs", "polls for a file that exists for only milliseconds"),
+    ("tests/crash/small_volumes/", "backs off after a rejection, and polls busy nodes sparingly"),
     ("tests/crash/full_disk.rs", "paces changes of TTLs, so that they span several flushes"),
     ("src/node/frontend/batch/tests.rs", "simulates the work of an item in virtual time"),
     ("benches/compare/cluster.rs", "samples the CPU time of real processes at an interval"),
