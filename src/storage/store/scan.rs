@@ -53,7 +53,7 @@ impl Store {
             self.iter_merged_rows(location, KeyRange::above(after), Direction::Forward);
         let mut page = ScanPage::default();
         let mut bytes_left = max_page_bytes;
-        for entry in merge_iter.by_ref() {
+        while let Some(entry) = merge_iter.next() {
             let (key, MergedEntry { record, corruption }) = entry?;
             if corruption.is_some() {
                 if page.corrupt_keys.len() == MAX_CORRUPT_KEYS {
@@ -66,6 +66,13 @@ impl Store {
             page.rows.push((key, record));
             if bytes_left == 0 {
                 break;
+            }
+            if merge_iter.batch.len() == 0 {
+                // Read only as many rows as are likely to fit. The next page would read the others
+                // again.
+                let row_bytes = (max_page_bytes - bytes_left).div_ceil(page.rows.len());
+                let fitting_rows = bytes_left.div_ceil(row_bytes).max(INITIAL_BATCH_ROWS);
+                merge_iter.batch_rows = merge_iter.batch_rows.min(fitting_rows);
             }
         }
         page.done = merge_iter.is_done();
