@@ -66,6 +66,12 @@ pub(crate) struct Args {
     /// Fill the replacement with this amount of keys and values.
     #[arg(long, default_value_t = 20)]
     fill_megabytes: u64,
+    /// Fill the replacement with values of this size.
+    #[arg(long, default_value_t = VALUE_BYTES)]
+    fill_value_bytes: usize,
+    /// Put the replacement in another region, with this simulated round trip, such as 40ms.
+    #[arg(long, value_parser = humantime::parse_duration)]
+    fill_round_trip: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -189,8 +195,9 @@ impl<'a> Contender<'a> {
             }
             Scenario::Sustained => {}
             Scenario::Fill => {
-                let bulk = BulkClient { nodes, keyspace: "default", value_bytes: VALUE_BYTES };
-                let rows = row_count(args.fill_megabytes, VALUE_BYTES);
+                let bulk =
+                    BulkClient { nodes, keyspace: "default", value_bytes: args.fill_value_bytes };
+                let rows = row_count(args.fill_megabytes, args.fill_value_bytes);
                 bulk.apply(RowAction::Write, scattered(rows)).await?;
             }
         }
@@ -213,6 +220,9 @@ impl<'a> Contender<'a> {
             Scenario::Record => return self.measure_records().await,
             Scenario::Sustained => return self.measure_sustained().await,
             Scenario::Fill => {
+                if let Some(round_trip) = self.args.fill_round_trip {
+                    self.cluster.delay_new_nodes(round_trip);
+                }
                 let seconds = self.cluster.replace("node-2").await?.as_secs_f64();
                 let rate = self.args.fill_megabytes as f64 / seconds;
                 return Ok(vec![("Fill, s".to_owned(), seconds), ("Fill, MB/s".to_owned(), rate)]);

@@ -99,6 +99,12 @@ impl OperatedCluster {
         Ok(name)
     }
 
+    /// Adds `round_trip` to the messages that later nodes receive from the current ones.
+    pub(crate) fn delay_new_nodes(&mut self, round_trip: Duration) {
+        let latency = format!("--simulated-region-latency={}ms", round_trip.as_millis());
+        self.options.flags.extend(["--region=distant".to_owned(), latency]);
+    }
+
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         self.nodes.values().map(|node| node.address).collect()
     }
