@@ -38,6 +38,8 @@ pub enum PlantedBug {
     WalReplacesUnloggedRows,
     /// Bug: a transfer or refill completes while its unlogged rows are not durable.
     CopyCompletesBeforeSync,
+    /// A copy continues after the page that ends last, although those of other sources end earlier.
+    CopySkipsToFurthestPage,
     /// Bug: a commit detects conflicts before the previous commit is visible.
     CommitReadsStaleStore,
     /// Bug: a commit continues the change log without the entries of the commit being published.

@@ -125,8 +125,8 @@ fn interrupted_copy_resumes_and_an_outdated_engine_is_refilled() {
     let [source, joiner] = &mut cluster.nodes[..] else { panic!("two nodes") };
     source.start();
     source.wait_ready();
-    // Each value fills a compared range, so that even a throttled page contains a whole range.
-    let value = "v".repeat(64 << 10);
+    // Each value fills a page, so that the compared ranges do not depend on throttling.
+    let value = "v".repeat(256 << 10);
     for number in 0..OLD_KEYS {
         write_until_acknowledged(source, &format!("/kv/old-{number}"), Some(&value));
     }

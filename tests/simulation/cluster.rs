@@ -168,6 +168,8 @@ pub(crate) struct SimCluster {
     pub(crate) anti_entropy_interval: Mutex<Duration>,
     /// The memtable size of nodes that start from now on, unless they use production settings.
     pub(crate) max_memtable_bytes: Mutex<usize>,
+    /// The `--max-pending-bytes` of nodes that start from now on.
+    pub(crate) max_pending_bytes: Mutex<usize>,
     /// The audit settings of nodes that start from now on.
     pub(crate) audit: Mutex<AuditOptions>,
     pub(crate) gossip: Arc<SimGossip>,
@@ -365,6 +367,7 @@ impl SimCluster {
             production_settings: AtomicBool::default(),
             anti_entropy_interval: Mutex::new(ANTI_ENTROPY_INTERVAL),
             max_memtable_bytes: Mutex::new(8 * 1024),
+            max_pending_bytes: Mutex::new(Config::default().limits.max_pending_bytes),
             audit: Mutex::default(),
             gossip,
             hosts,

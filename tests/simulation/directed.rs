@@ -24,6 +24,7 @@ mod links;
 pub(crate) mod moves;
 mod outages;
 mod outdated_state;
+mod pipelining;
 mod procedures;
 mod quiet;
 mod quorum_feed;

@@ -113,6 +113,7 @@ struct NetworkState {
 pub(crate) struct CapturedMessage {
     pub(crate) from: usize,
     pub(crate) to: usize,
+    pub(crate) at: Moment,
     pub(crate) message: Message,
 }
 
@@ -374,7 +375,7 @@ impl Network {
         );
         let mut state = self.state.lock();
         if let Some(captured) = &mut state.captured {
-            captured.push(CapturedMessage { from, to, message: message.clone() });
+            captured.push(CapturedMessage { from, to, at: now, message: message.clone() });
         }
         let planted = state.planted;
         let (message, reply) = match planted {

@@ -35,6 +35,9 @@ const MIN_WATCH_READ_BYTES: usize = 40 << 20;
 /// Upper bound of the pool for the reads of watches.
 const MAX_WATCH_READ_BYTES: usize = 256 << 20;
 
+/// Lower bound of the pool for copies. It fits the smallest window of each kind of copy.
+const MIN_COPY_BYTES: usize = 8 << 20;
+
 /// The pools of a node. Their sizes are derived from `--max-pending-bytes`.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
@@ -57,6 +60,8 @@ pub(crate) struct MemoryBudget {
     pub(crate) watch_reads: Arc<ByteBudget>,
     /// The events that the clients of watches have not read.
     pub(crate) watch_events: Arc<ByteBudget>,
+    /// The rows that transfers, refills, anti-entropy and Raft snapshots have in flight.
+    pub(crate) copies: Arc<ByteBudget>,
 }
 
 /// The error returned when the value budget is exhausted.
@@ -86,6 +91,7 @@ impl MemoryBudget {
                 pending_bytes.clamp(MIN_WATCH_READ_BYTES, MAX_WATCH_READ_BYTES),
             ),
             watch_events: ByteBudget::new(pending_bytes),
+            copies: ByteBudget::new((pending_bytes / 2).max(MIN_COPY_BYTES)),
         }
     }
 

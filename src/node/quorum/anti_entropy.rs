@@ -47,6 +47,7 @@ use self::status::ComparisonResults;
 use crate::context::pacing::PacedRateLimiter;
 use crate::peers::calls::{PeerCall, PeerCalls};
 use crate::quorum::anti_entropy::outcome::{AntiEntropyError, AntiEntropyStats};
+use crate::quorum::copy_window::{CopyPermit, CopyWindow};
 use crate::quorum::hints::HintedHandoff;
 use crate::replica::KeyLookup;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
@@ -65,14 +66,39 @@ const QUERY_RESEND_INTERVAL: Duration = Duration::from_secs(30);
 /// minutes, because it may first scan a whole partition for each root query that arrived earlier.
 const MAX_QUERY_RESENDS: usize = 19;
 
-/// The maximum number of rows in flight per exchange.
-const MAX_ROWS_IN_FLIGHT: usize = 16;
+/// The maximum size of the window that all exchanges share.
+const MAX_WINDOW_BYTES: usize = 2 << 20;
+
+/// The target size of the rows that one exchange has in flight.
+const BATCH_BYTES: usize = 256 << 10;
+
+/// The number of rows in the first batch, for which the size of the rows is not known yet.
+const FIRST_BATCH_ROWS: usize = 16;
+
+/// The least that a row counts toward the window. Each row is a message, and the send queues also
+/// limit the number of messages.
+const MIN_ROW_BYTES: usize = 4 << 10;
 
 /// The timeout for copying one row.
 const COPY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often the schedule is checked if nothing else wakes the task.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The direction in which an exchange copies rows.
+#[derive(Clone, Copy)]
+enum CopyDirection {
+    Send,
+    Fetch,
+}
+
+/// The rows that an exchange has in flight.
+struct RowBatch<'w> {
+    permit: CopyPermit<'w>,
+    rows: u64,
+    bytes: usize,
+    largest_row_bytes: usize,
+}
 
 /// Runs anti-entropy exchanges and serves the queries of peers.
 pub(crate) struct AntiEntropy {
@@ -88,7 +114,7 @@ pub(crate) struct AntiEntropy {
     handoff: Arc<HintedHandoff>,
     scrubs: ScrubSchedule,
     refreshes: Mutex<RefreshTimes>,
-    rate: PacedRateLimiter,
+    window: CopyWindow,
     /// For each replica pair, the timestamp confirmed by its last successful exchange: at the end
     /// of that exchange, both replicas had the same rows up to this timestamp. Tombstone GC reports
     /// these timestamps to the system group, which uses them to decide which tombstones can be
@@ -108,6 +134,10 @@ impl AntiEntropy {
         scrub_interval: Duration,
     ) -> Arc<AntiEntropy> {
         let live = &ownership.replica.live;
+        let rate = PacedRateLimiter::new(
+            &ownership.replica.admission.pacing,
+            &live.anti_entropy_bytes_per_second,
+        );
         Arc::new(AntiEntropy {
             ownership: Arc::clone(ownership),
             calls: Arc::clone(calls),
@@ -117,9 +147,11 @@ impl AntiEntropy {
             handoff: Arc::clone(handoff),
             scrubs: ScrubSchedule::new(scrub_interval),
             refreshes: Mutex::default(),
-            rate: PacedRateLimiter::new(
-                &ownership.replica.admission.pacing,
-                &live.anti_entropy_bytes_per_second,
+            window: CopyWindow::new(
+                &ownership.replica,
+                TrafficClass::AntiEntropy,
+                rate,
+                MAX_WINDOW_BYTES,
             ),
             sync_marks: Mutex::default(),
             schedule: Mutex::new(AntiEntropySchedule::new(
@@ -293,12 +325,10 @@ impl AntiEntropy {
                 AntiEntropyEffect::Wait(until) => self.ownership.env.sleep_until(until).await,
                 // If a copy fails, the next exchange finds the remaining differences.
                 AntiEntropyEffect::Repair(repairs) => {
-                    for keys in repairs.send.chunks(MAX_ROWS_IN_FLIGHT) {
-                        outcome.sent += self.send_rows(pair, epoch, keys).await?;
-                    }
-                    for keys in repairs.fetch.chunks(MAX_ROWS_IN_FLIGHT) {
-                        outcome.fetched += self.fetch_rows(pair, epoch, keys).await?;
-                    }
+                    outcome.sent +=
+                        self.copy_rows(pair, epoch, CopyDirection::Send, &repairs.send).await?;
+                    outcome.fetched +=
+                        self.copy_rows(pair, epoch, CopyDirection::Fetch, &repairs.fetch).await?;
                     exchange.on_repaired();
                 }
                 AntiEntropyEffect::Done(summary) => {
@@ -372,10 +402,34 @@ impl AntiEntropy {
         self.calls.wait_for_reply(call, QUERY_RESEND_INTERVAL).await
     }
 
-    /// Waits until admission control and the rate limit allow more rows.
-    async fn wait_for_capacity(&self) {
-        self.ownership.replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
-        self.rate.wait_until_ready().await;
+    /// Copies the rows of `keys` in batches, and returns their number. Each batch assumes that its
+    /// rows are as large as the largest row of the previous one.
+    async fn copy_rows(
+        &self,
+        pair: ReplicaPair,
+        epoch: Epoch,
+        direction: CopyDirection,
+        mut keys: &[Key],
+    ) -> Result<u64, AntiEntropyError> {
+        let mut count = 0;
+        let mut row_bytes = MIN_ROW_BYTES;
+        let mut batch_rows = FIRST_BATCH_ROWS;
+        while !keys.is_empty() {
+            let next = &keys[..batch_rows.min(keys.len())];
+            let permit = self.window.acquire(next.len() * row_bytes).await;
+            let mut batch = RowBatch { permit, rows: 0, bytes: 0, largest_row_bytes: 0 };
+            let started = self.ownership.env.now();
+            let finished = match direction {
+                CopyDirection::Send => self.send_rows(pair, epoch, next, &mut batch).await?,
+                CopyDirection::Fetch => self.fetch_rows(pair, epoch, next, &mut batch).await?,
+            };
+            batch.permit.on_response(pair.peer, started, batch.bytes);
+            count += batch.rows;
+            row_bytes = batch.largest_row_bytes.max(MIN_ROW_BYTES);
+            batch_rows = BATCH_BYTES.div_ceil(row_bytes).min(2 * batch_rows);
+            keys = &keys[finished..];
+        }
+        Ok(count)
     }
 
     /// Reads the local row for `key` on the blocking thread pool. Returns `None` if there is no
@@ -397,8 +451,8 @@ impl AntiEntropy {
         Ok(into_record(found).map(|record| Row { keyspace, key: key.clone(), record }))
     }
 
-    /// Sends the local rows for `keys` to the peer, waits until the peer has made them durable, and
-    /// returns the number of rows sent.
+    /// Sends the local rows for `keys` to the peer, and waits until the peer has made them durable.
+    /// Stops early if the batch is full. Returns the number of keys that are finished.
     ///
     /// Each row is sent as soon as it has been read. Its timeout starts only when the previous row
     /// is acknowledged, because large rows may queue behind each other on a slow connection.
@@ -407,20 +461,23 @@ impl AntiEntropy {
         pair: ReplicaPair,
         epoch: Epoch,
         keys: &[Key],
-    ) -> Result<u64, AntiEntropyError> {
-        self.wait_for_capacity().await;
+        batch: &mut RowBatch<'_>,
+    ) -> Result<usize, AntiEntropyError> {
         let class = TrafficClass::AntiEntropy;
         let mut calls = Vec::with_capacity(keys.len());
-        for key in keys {
+        let mut finished = 0;
+        while batch.bytes < BATCH_BYTES
+            && let Some(key) = keys.get(finished)
+        {
+            finished += 1;
             let Some(row) = self.read_local_row(pair, epoch, key).await? else { continue };
-            self.charge_row_to_rate_limit(&row);
+            self.charge_row(&row, batch);
             let call = self.calls.send(pair.peer, class, |request| {
                 let unverified = self.ownership.unverified_sender(epoch);
                 Message::write_of_copy(request, row.into(), epoch, class, COPY_TIMEOUT, unverified)
             })?;
             calls.push(call);
         }
-        let sent = calls.len() as u64;
         for call in calls {
             let Message::WriteReply(reply) = self.calls.wait_for_reply(call, COPY_TIMEOUT).await?
             else {
@@ -429,23 +486,28 @@ impl AntiEntropy {
             reply.outcome?;
             self.ownership.replica.metrics.anti_entropy_rows_sent.inc();
         }
-        Ok(sent)
+        Ok(finished)
     }
 
-    fn charge_row_to_rate_limit(&self, row: &Row) {
-        self.rate.charge(row.cost_bytes() as u64);
+    /// Counts a row toward its batch, the rate limit and the metrics.
+    fn charge_row(&self, row: &Row, batch: &mut RowBatch<'_>) {
+        batch.rows += 1;
+        batch.bytes += row.cost_bytes();
+        batch.largest_row_bytes = batch.largest_row_bytes.max(row.cost_bytes());
+        batch.permit.grow_to(batch.bytes);
+        self.window.rate.charge(row.cost_bytes() as u64);
         self.ownership.replica.metrics.anti_entropy_row_bytes.inc_by(row.cost_bytes() as u64);
     }
 
-    /// Fetches the rows that the peer has for `keys`, waits until they are durable locally, and
-    /// returns the number of rows fetched.
+    /// Fetches the rows that the peer has for `keys`, and waits until they are durable locally.
+    /// Returns the number of keys that are finished, which is all of them.
     async fn fetch_rows(
         &self,
         pair: ReplicaPair,
         epoch: Epoch,
         keys: &[Key],
-    ) -> Result<u64, AntiEntropyError> {
-        self.wait_for_capacity().await;
+        batch: &mut RowBatch<'_>,
+    ) -> Result<usize, AntiEntropyError> {
         let ReplicaPair { keyspace, partition, peer } = pair;
         let class = TrafficClass::AntiEntropy;
         let mode = ReadMode::Value;
@@ -470,15 +532,14 @@ impl AntiEntropy {
             let is_valid = |record: &RowData| is_valid_record(keyspace.merge_strategy(), record);
             let Some(record) = into_record(reply.outcome?).filter(is_valid) else { continue };
             let row = Row { keyspace, key: key.clone(), record };
-            self.charge_row_to_rate_limit(&row);
+            self.charge_row(&row, batch);
             copies.push(self.ownership.write_with_ack(row, partition, epoch, class, time_left)?);
         }
-        let fetched = copies.len() as u64;
         for durable in copies {
             durable.await.unwrap_or(Err(ReplicaRejection::NotServing))?;
             self.ownership.replica.metrics.anti_entropy_rows_fetched.inc();
         }
-        Ok(fetched)
+        Ok(keys.len())
     }
 }
 

@@ -2,10 +2,14 @@
 //! ([`crate::quorum::refill`]) or to receive a transfer
 //! ([`crate::quorum::transfers`]).
 //!
-//! A partition is copied from one source node at a time. The copy is complete when the set of fully
-//! copied sources overlaps every possible write quorum of the keyspace's default size, and every
-//! local quorum of this node's region, because those sources then hold every acknowledged write
-//! between them.
+//! A partition is copied in key order, in *rounds*. A round requests the same page from each source
+//! in turn, with a digest of rows that this node already has. A source sends rows only if its own
+//! digest differs, so the first source sends what is missing, and the others send almost nothing.
+//! The rounds of many partitions share a [window](crate::quorum::copy_window).
+//!
+//! The copy is complete when the set of fully copied sources overlaps every possible write quorum of
+//! the keyspace's default size, and every local quorum of this node's region, because those sources
+//! then hold every acknowledged write between them.
 //! A source that is refilling or has
 //! corrupt rows does not count toward that set. If all sources have been copied, the copy is
 //! complete regardless, because no other node has more data.
@@ -39,17 +43,22 @@ use crate::context::env::run_blocking;
 use crate::context::pacing::PacedRateLimiter;
 use crate::overview::join_names;
 use crate::peers::calls::PeerCalls;
+use crate::quorum::copy_window::{CopyPermit, CopyWindow};
 use crate::replica::committer::{ReplyTo, RowSubmission};
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::replica::write_pacer::WritePacer;
 
 /// The maximum size of one page of rows requested from a source node.
-const PAGE_BYTES: u32 = 256 << 10;
+pub(super) const PAGE_BYTES: u32 = 256 << 10;
 
-/// The size of each key range whose digest is compared with the source node's. A mismatch makes the
-/// source send rows for the range, so smaller ranges waste less traffic when only one row differs.
-/// Nodes that disagree on this size find mismatches in equal rows, which only costs traffic.
-pub(super) const COMPARE_RANGE_BYTES: u32 = 64 << 10;
+/// The smallest size to which throttling may shrink a page. For smaller pages, the overhead of the
+/// request would exceed the cost of reading the rows.
+pub(super) const MIN_PAGE_BYTES: u32 = 32 << 10;
+
+/// The maximum number of partitions that are copied concurrently. Each has one page in flight.
+pub(super) const MAX_CONCURRENT_COPIES: usize = 32;
+
+const MAX_WINDOW_BYTES: usize = MAX_CONCURRENT_COPIES * PAGE_BYTES as usize;
 
 /// The timeout for one page request.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -86,12 +95,20 @@ pub(super) enum SourceCopyResult {
     Complete,
 }
 
+/// A source whose copy is in progress.
+struct ActiveSource {
+    node: NodeId,
+    /// Whether the source has reported on any page that it is refilling.
+    was_refilling: bool,
+    corrupt_rows: u64,
+}
+
 /// Copies partitions from other nodes at a limited rate.
 pub(crate) struct PartitionCopier {
     pub(crate) ownership: Arc<OwnershipCheckedReplica>,
     calls: Arc<PeerCalls>,
     write_pacer: Arc<WritePacer>,
-    rate: PacedRateLimiter,
+    window: CopyWindow,
     reason: CopyReason,
     /// The result of each finished copy, by partition and source node.
     pub(super) copied: Mutex<BTreeMap<(KeyspacePartition, NodeId), SourceCopyResult>>,
@@ -111,7 +128,12 @@ impl PartitionCopier {
             ownership: Arc::clone(ownership),
             calls: Arc::clone(calls),
             write_pacer: Arc::clone(write_pacer),
-            rate,
+            window: CopyWindow::new(
+                &ownership.replica,
+                TrafficClass::Transfer,
+                rate,
+                MAX_WINDOW_BYTES,
+            ),
             reason,
             copied: Mutex::default(),
             wakeup: Notify::new(),
@@ -124,48 +146,149 @@ impl PartitionCopier {
     }
 
     /// Copies a partition from each connected source from which it has not been copied yet. A
-    /// source that fails is added to `failed_sources` and skipped from then on.
+    /// source that fails is added to `failed_sources`, and no further copy from it is started.
     pub(super) async fn copy_from_sources(
         &self,
         partition_key: KeyspacePartition,
-        sources: impl IntoIterator<Item = NodeId>,
+        sources: Vec<NodeId>,
         epoch: Epoch,
-        failed_sources: &mut BTreeSet<NodeId>,
+        failed_sources: &Mutex<BTreeSet<NodeId>>,
     ) {
         if self.ownership.replica.check_not_rolled_back(partition_key).is_err() {
             // The partition may yet be dropped, along with the copied rows.
             return;
         }
-        let keyspace = partition_key.0.0;
-        let partition = partition_key.1.0;
-        for source in sources {
-            let is_copied = self.copy_result_for_source(partition_key, source).is_some();
-            if is_copied
-                || failed_sources.contains(&source)
-                || !self.calls.transport.is_connected(source)
-            {
+        let mut sources: Vec<ActiveSource> = (sources.into_iter())
+            .filter(|node| self.copy_result_for_source(partition_key, *node).is_none())
+            .filter(|node| self.calls.transport.is_connected(*node))
+            .map(|node| ActiveSource { node, was_refilling: false, corrupt_rows: 0 })
+            .collect();
+        let mut after = None;
+        while !sources.is_empty() {
+            match self.start_round(partition_key, after, epoch).await {
+                Ok((scan, permit)) => {
+                    after = self.copy_round(scan, permit, &mut sources, failed_sources).await;
+                }
+                Err(rejection) => {
+                    return tracing::debug!(?partition_key, %rejection, "cannot read the local rows of a copy");
+                }
+            }
+        }
+    }
+
+    /// Waits for the window, and builds the request for the page that follows the key `after`, with
+    /// a digest of the local rows. A source rejects it until its ring has reached `epoch`.
+    async fn start_round(
+        &self,
+        partition_key: KeyspacePartition,
+        after: Option<Key>,
+        epoch: Epoch,
+    ) -> Result<(Scan, CopyPermit<'_>), ReplicaRejection> {
+        let permit = self.window.acquire(PAGE_BYTES as usize).await;
+        let mut scan = build_scan_request(partition_key, after, epoch);
+        scan.max_page_bytes = self.window.rate.scale_batch_size(PAGE_BYTES).max(MIN_PAGE_BYTES);
+        scan.compare = self.local_range_digest(&scan).await?;
+        Ok((scan, permit))
+    }
+
+    /// Copies one page from each of `sources`, and removes those that have finished or failed.
+    /// Returns the key up to which all remaining sources have been copied.
+    async fn copy_round(
+        &self,
+        mut scan: Scan,
+        mut permit: CopyPermit<'_>,
+        sources: &mut Vec<ActiveSource>,
+        failed_sources: &Mutex<BTreeSet<NodeId>>,
+    ) -> Option<Key> {
+        let partition_key = (scan.keyspace, scan.partition);
+        let mut page_ends = Vec::new();
+        for mut source in std::mem::take(sources) {
+            if scan.after.is_none() && failed_sources.lock().contains(&source.node) {
                 continue;
             }
-            let result = match self.copy_partition_from_source(partition_key, source, epoch).await {
-                Ok(result) => result,
+            match self.copy_page(&mut scan, &mut permit, &mut source).await {
+                Ok(Some(last)) => {
+                    page_ends.push(last);
+                    sources.push(source);
+                }
+                Ok(None) => self.finish_source(partition_key, &source),
                 // The source node rejects the scan if it has more corrupt rows than one page can
                 // report. Treat the copy from it as partial.
-                Err(ReplicaRejection::Corrupt) => Some(SourceCopyResult::Partial),
-                Err(rejection) => {
-                    let operation =
-                        if self.reason == CopyReason::Refill { "refill" } else { "transfer" };
-                    tracing::debug!(keyspace, partition, %source, %rejection, "{operation} from source failed");
-                    failed_sources.insert(source);
-                    continue;
+                Err(ReplicaRejection::Corrupt) => {
+                    self.record_result(partition_key, source.node, SourceCopyResult::Partial);
                 }
-            };
-            if result == Some(SourceCopyResult::Partial) && self.reason == CopyReason::Transfer {
-                tracing::error!(keyspace, partition, %source,
-                    "the source node has corrupt rows in a partition that is being transferred; \
-                     copying it from the other owners instead");
+                Err(rejection) => {
+                    tracing::debug!(?partition_key, source = %source.node, reason = ?self.reason,
+                        %rejection, "copy from source failed");
+                    failed_sources.lock().insert(source.node);
+                }
             }
-            self.copied.lock().extend(result.map(|result| ((partition_key, source), result)));
         }
+        // The pages of sources that have different rows end at different keys.
+        plant!(CopySkipsToFurthestPage, return page_ends.into_iter().max());
+        page_ends.into_iter().min()
+    }
+
+    /// Copies one page from `source`, and updates the digest in `scan` for the next source. Returns
+    /// the last key of the page, or `None` if the source has no further rows.
+    async fn copy_page(
+        &self,
+        scan: &mut Scan,
+        permit: &mut CopyPermit<'_>,
+        source: &mut ActiveSource,
+    ) -> Result<Option<Key>, ReplicaRejection> {
+        let reply = self.request_page_in_window(source.node, scan, permit).await?;
+        let mut page = reply.outcome?;
+        source.was_refilling |= !reply.complete;
+        // Count rows that are invalid for this keyspace as corrupt rows of the source node. They
+        // will be rejected when the page is stored locally.
+        let strategy = scan.keyspace.merge_strategy();
+        let invalid = page.rows.iter().filter(|(_, record)| !is_valid_record(strategy, record));
+        page.corrupt_keys.extend(invalid.map(|(key, _)| key.clone()));
+        source.corrupt_rows += page.corrupt_keys.len() as u64;
+        plant!(CorruptSourceCounted, source.corrupt_rows = 0);
+        let last = page_end(scan, &page);
+        // A digest may cover only rows that have been stored, because no later source sends them.
+        let digest = page_digest(&page).filter(|_| page.corrupt_keys.is_empty());
+        if digest.is_some() && !page.done {
+            // A throttled source returns less than requested. The next page must end at the same row.
+            scan.max_page_bytes = page.cost_bytes().min(scan.max_page_bytes.into()) as u32;
+        }
+        plant!(AbsenceProvesDeletion if reply.complete, delete_absent_rows(self, scan, &mut page));
+        self.store_page((scan.keyspace, scan.partition), page, scan.epoch).await?;
+        scan.compare = digest.or(scan.compare.take());
+        Ok(last)
+    }
+
+    /// Records that the last page of `source` has been stored.
+    fn finish_source(&self, partition_key: KeyspacePartition, source: &ActiveSource) {
+        if self.reason == CopyReason::Transfer {
+            self.ownership.replica.metrics.corrupt_rows_skipped.inc_by(source.corrupt_rows);
+        }
+        let result = match (source.was_refilling, source.corrupt_rows) {
+            (false, 0) => SourceCopyResult::Complete,
+            (false, _) => SourceCopyResult::Partial,
+            // A transfer copies from this source again later.
+            (true, _) if self.reason == CopyReason::Transfer => return,
+            // When this node is refilling, a copy from a source that is also refilling is
+            // recorded too. Otherwise two refilling nodes would wait for each other.
+            (true, _) => SourceCopyResult::Refilling,
+        };
+        self.record_result(partition_key, source.node, result);
+    }
+
+    fn record_result(
+        &self,
+        partition_key: KeyspacePartition,
+        source: NodeId,
+        result: SourceCopyResult,
+    ) {
+        if result == SourceCopyResult::Partial && self.reason == CopyReason::Transfer {
+            tracing::error!(keyspace = partition_key.0.0, partition = partition_key.1.0, %source,
+                "the source node has corrupt rows in a partition that is being transferred; \
+                 copying it from the other owners instead");
+        }
+        self.copied.lock().insert((partition_key, source), result);
     }
 
     /// Returns a phrase that names those of `sources` to which this node has no connection, if any.
@@ -216,93 +339,22 @@ impl PartitionCopier {
         )
     }
 
-    /// Copies a partition from one source node, page by page. The source rejects the requests until
-    /// its ring epoch (the version of its ring) has reached `epoch`.
+    /// Requests the page that follows the key `after`, without storing it. Also returns its last
+    /// key, unless it extends to the end of the partition.
     ///
-    /// Returns `None` if this is a transfer and the source is still refilling after data loss. The
-    /// caller must then copy from that source again later.
-    async fn copy_partition_from_source(
-        &self,
-        partition_key: KeyspacePartition,
-        source: NodeId,
-        epoch: Epoch,
-    ) -> Result<Option<SourceCopyResult>, ReplicaRejection> {
-        let mut after = None;
-        let mut complete = true;
-        let mut corrupt = 0;
-        loop {
-            let (reply, up_to) =
-                self.compare_page(partition_key, source, after.clone(), epoch).await?;
-            // The copy from this source counts as complete only if the source reported on every
-            // page that it is not refilling.
-            complete &= reply.complete;
-            let mut page = reply.outcome?;
-            // Count rows that are invalid for this keyspace as corrupt rows of the source node.
-            // They will be rejected when the page is stored locally.
-            let invalid = page
-                .rows
-                .iter()
-                .filter(|(_, record)| !is_valid_record(partition_key.0.merge_strategy(), record));
-            page.corrupt_keys.extend(invalid.map(|(key, _)| key.clone()));
-            corrupt += page.corrupt_keys.len() as u64;
-            plant!(CorruptSourceCounted, corrupt = 0);
-            // If the digests matched, continue after the end of the compared key range. Otherwise
-            // continue after the last row that the source returned.
-            let (last, done) = match page.same {
-                true => (up_to.clone(), up_to.is_none()),
-                false => (page.rows.last().map(|(key, _)| key.clone()), page.done),
-            };
-            plant!(AbsenceProvesDeletion if after.is_none() && page.done && reply.complete, {
-                use coterie_core::types::{Incarnation, Version};
-                let floor = self.ownership.topology.load().reap_floor(partition_key.1);
-                let local = self.ownership.replica.store.scan(partition_key, None, usize::MAX);
-                for (key, record) in local.unwrap_or_default().rows {
-                    let is_listed = page.rows.iter().any(|(listed, _)| *listed == key);
-                    if !page.same && !is_listed && floor.is_at_or_above_record(&record) {
-                        let version = Version { incarnation: Incarnation(u64::MAX), ..record.version };
-                        page.rows.push((key, RowData::new(version, None)));
-                    }
-                }
-            });
-            after = last.or(after);
-            self.store_page(partition_key, page, epoch).await?;
-            if !done {
-                continue;
-            }
-            if self.reason == CopyReason::Transfer {
-                self.ownership.replica.metrics.corrupt_rows_skipped.inc_by(corrupt);
-            }
-            return Ok(match (complete, corrupt) {
-                (true, 0) => Some(SourceCopyResult::Complete),
-                (false, _) if self.reason == CopyReason::Transfer => None,
-                // When this node is refilling, a copy from a source that is also refilling is
-                // recorded too. Otherwise two refilling nodes would wait for each other.
-                (false, _) => Some(SourceCopyResult::Refilling),
-                (true, _) => Some(SourceCopyResult::Partial),
-            });
-        }
-    }
-
-    /// Requests the page that follows the key `after`. Also returns the last key of the compared
-    /// range, unless it extends to the end of the partition.
-    ///
-    /// The request includes a digest of the next local rows, and the source returns rows only if
-    /// its own digest differs. The first source therefore sends what is missing, and later sources
-    /// send almost nothing.
+    /// # Errors
+    /// Fails with [`ReplicaRejection::NotServing`] if the source is refilling.
     pub(super) async fn compare_page(
         &self,
         partition_key: KeyspacePartition,
         source: NodeId,
         after: Option<Key>,
-        epoch: Epoch,
-    ) -> Result<(ScanReply, Option<Key>), ReplicaRejection> {
-        // Client traffic has priority.
-        self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
-        self.rate.wait_until_ready().await;
-        let mut scan = build_scan_request(partition_key, after, epoch);
-        scan.compare = self.local_range_digest(&scan).await?;
-        let up_to = scan.compare.as_ref().and_then(|local| local.up_to.clone());
-        Ok((self.request_page(source, scan).await?, up_to))
+    ) -> Result<(ScanPage, Option<Key>), ReplicaRejection> {
+        let (scan, mut permit) = self.start_round(partition_key, after, Epoch(0)).await?;
+        let reply = self.request_page_in_window(source, &scan, &mut permit).await?;
+        let page = reply.outcome?;
+        let last = page_end(&scan, &page);
+        reply.complete.then_some((page, last)).ok_or(ReplicaRejection::NotServing)
     }
 
     /// Returns a digest of the local rows after the scan's start key, for the source to compare.
@@ -311,7 +363,7 @@ impl PartitionCopier {
         scan: &Scan,
     ) -> Result<Option<RangeDigest>, ReplicaRejection> {
         let replica = Arc::clone(&self.ownership.replica);
-        let local = Scan { max_page_bytes: COMPARE_RANGE_BYTES, ..scan.clone() };
+        let local = scan.clone();
         let local =
             match run_blocking(&*self.ownership.env, move || replica.scan_partition_page(&local))
                 .await
@@ -320,8 +372,23 @@ impl PartitionCopier {
                 Err(ReplicaRejection::Corrupt) => return Ok(None),
                 local => local?,
             };
-        self.rate.charge(local.cost_bytes() / READ_COST_DIVISOR);
+        self.window.rate.charge(local.cost_bytes() / READ_COST_DIVISOR);
         Ok(page_digest(&local))
+    }
+
+    /// Requests a page, and charges it to the window and the rate limit.
+    async fn request_page_in_window(
+        &self,
+        source: NodeId,
+        scan: &Scan,
+        permit: &mut CopyPermit<'_>,
+    ) -> Result<ScanReply, ReplicaRejection> {
+        let sent_at = self.ownership.env.now();
+        let reply = self.request_page(source, scan.clone()).await?;
+        let bytes = reply.outcome.as_ref().map_or(0, ScanPage::cost_bytes);
+        permit.on_response(source, sent_at, bytes as usize);
+        self.window.rate.charge(bytes);
+        Ok(reply)
     }
 
     /// Requests a page from a source, and retries for a while if the source is overloaded.
@@ -349,8 +416,8 @@ impl PartitionCopier {
         }
     }
 
-    /// Stores a page, and updates the metrics and the rate limit. Then waits until the
-    /// storage engine has capacity for the next page.
+    /// Stores a page, and updates the metrics. Then waits until the storage engine has capacity
+    /// for the next page.
     async fn store_page(
         &self,
         partition_key: KeyspacePartition,
@@ -371,7 +438,11 @@ impl PartitionCopier {
                 metrics.transfer_bytes.inc_by(bytes);
             }
         }
-        self.rate.charge(bytes);
+        if rows == 0 {
+            return Ok(());
+        }
+        // The other pages in the window may have filled the memtables since this one was requested.
+        self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
         self.store_rows(partition_key, page.rows, epoch).await?;
         let nodes = std::iter::once(self.ownership.local_id).collect();
         let needs = vec![NeededReplicas { nodes, count: 1 }];
@@ -427,8 +498,7 @@ impl PartitionCopier {
         for durable in waiting {
             match durable.await.unwrap_or(Err(ReplicaRejection::NotServing)) {
                 // `Corrupt` means that the row was invalid. Ignore that here, because
-                // `copy_partition_from_source` has already counted the row as corrupt on the source
-                // node.
+                // `copy_page` has already counted the row as corrupt on the source node.
                 Ok(()) | Err(ReplicaRejection::Corrupt) => {}
                 rejected => return rejected,
             }
@@ -437,12 +507,21 @@ impl PartitionCopier {
     }
 }
 
-/// Returns the digest of a local page, or `None` if the page is empty.
-pub(super) fn page_digest(local: &ScanPage) -> Option<RangeDigest> {
-    let (last, _) = local.rows.last()?;
+/// Returns the last key that the response to `scan` covers, or `None` if it covers the rest of the
+/// partition.
+fn page_end(scan: &Scan, page: &ScanPage) -> Option<Key> {
+    match page.same {
+        true => scan.compare.as_ref().and_then(|compared| compared.up_to.clone()),
+        false => page.rows.last().filter(|_| !page.done).map(|(key, _)| key.clone()),
+    }
+}
+
+/// Returns the digest of a page, or `None` if the page is empty.
+pub(super) fn page_digest(page: &ScanPage) -> Option<RangeDigest> {
+    let (last, _) = page.rows.last()?;
     let mut digest = Digest::default();
-    local.rows.iter().for_each(|(key, record)| digest.toggle_row(key, record.row_version()));
-    Some(RangeDigest { up_to: (!local.done).then(|| last.clone()), digest: digest.value() })
+    page.rows.iter().for_each(|(key, record)| digest.toggle_row(key, record.row_version()));
+    Some(RangeDigest { up_to: (!page.done).then(|| last.clone()), digest: digest.value() })
 }
 
 /// Builds the request for the page of rows that follows the key `after`, or for the first page if
@@ -524,6 +603,25 @@ impl CopySources {
         //    source may have writes that did not reach a quorum.
         let missed = self.sources.iter().any(|source| !is_copied(source) && connected(*source));
         self.overlaps.iter().all(is_overlapped) && !missed && self.leaving.iter().all(is_copied)
+    }
+}
+
+/// A planted bug: if `page` is a whole partition, adds tombstones for the old local rows that it lacks.
+#[allow(dead_code, reason = "the features of another crate decide whether `plant!` calls it")]
+fn delete_absent_rows(copier: &PartitionCopier, scan: &Scan, page: &mut ScanPage) {
+    use coterie_core::types::{Incarnation, Version};
+    if scan.after.is_some() || !page.done {
+        return;
+    }
+    let floor = copier.ownership.topology.load().reap_floor(scan.partition);
+    let local =
+        copier.ownership.replica.store.scan((scan.keyspace, scan.partition), None, usize::MAX);
+    for (key, record) in local.unwrap_or_default().rows {
+        let is_listed = page.rows.iter().any(|(listed, _)| *listed == key);
+        if !is_listed && floor.is_at_or_above_record(&record) {
+            let version = Version { incarnation: Incarnation(u64::MAX), ..record.version };
+            page.rows.push((key, RowData::new(version, None)));
+        }
     }
 }
 

@@ -23,6 +23,7 @@
 pub(crate) mod anti_entropy;
 mod batch;
 pub(crate) mod cleanup;
+mod copy_window;
 pub(crate) mod copying;
 mod crdt_request;
 mod crdt_write;

@@ -36,7 +36,7 @@ use std::time::Duration;
 use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::{ReplicaRejection, ScanPage};
 use coterie_core::plant;
-use coterie_core::types::{Epoch, Key, KeyspacePartition, NodeId, RowData};
+use coterie_core::types::{Key, KeyspacePartition, NodeId, RowData};
 use coterie_storage::partition_set::PartitionSet;
 use coterie_storage::wal::WalRecord;
 
@@ -207,16 +207,8 @@ async fn remove_deleted_rows(
         let mut pages = Vec::new();
         let mut page_ends = Vec::new();
         for owner in owners {
-            let (reply, up_to) =
-                copier.compare_page(location, *owner, after.clone(), Epoch(0)).await?;
-            let page = reply.outcome?;
-            if !reply.complete {
-                return Err(ReplicaRejection::NotServing);
-            }
-            page_ends.extend(match page.same {
-                true => up_to,
-                false => page.rows.last().filter(|_| !page.done).map(|(key, _)| key.clone()),
-            });
+            let (page, last) = copier.compare_page(location, *owner, after.clone()).await?;
+            page_ends.extend(last);
             pages.push(page);
         }
         after = page_ends.into_iter().min();

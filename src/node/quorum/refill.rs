@@ -21,9 +21,13 @@ use std::time::Duration;
 use coterie_core::cluster::system::owner_quorums::OwnerThreshold;
 use coterie_core::message::ReplicaRejection;
 use coterie_core::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
+use futures_util::stream::{self, StreamExt};
+use parking_lot::Mutex;
 
 use crate::context::env::run_blocking;
-use crate::quorum::copying::{CopySources, PartitionCopier, QuorumOverlap, SourceCopyResult};
+use crate::quorum::copying::{
+    CopySources, MAX_CONCURRENT_COPIES, PartitionCopier, QuorumOverlap, SourceCopyResult,
+};
 use crate::quorum::old_rows::review_old_rows;
 use crate::topology::{Placement, Topology};
 
@@ -162,15 +166,17 @@ impl PartitionCopier {
     /// Copies from every reachable source in the plan that has not been copied yet. A source that
     /// fails is skipped until the next call.
     async fn copy_from_pending_sources(&self, plan: &RefillPlan) {
-        let mut failed_sources = BTreeSet::new();
+        let failed_sources = Mutex::default();
         let topology = self.ownership.topology.load();
         let region = topology.region_of(self.ownership.local_id);
-        for (partition_key, copy_sources) in plan {
+        let copy = |partition_key: KeyspacePartition| {
             let partition = partition_key.1;
             let ring = topology.default_placement().ring_for_reads(partition);
-            let sources = copy_sources.in_copy_order(partition, ring, region);
-            self.copy_from_sources(*partition_key, sources, Epoch(0), &mut failed_sources).await;
-        }
+            let sources = plan[&partition_key].in_copy_order(partition, ring, region);
+            self.copy_from_sources(partition_key, sources, Epoch(0), &failed_sources)
+        };
+        let partitions: Vec<KeyspacePartition> = plan.keys().copied().collect();
+        stream::iter(partitions).for_each_concurrent(MAX_CONCURRENT_COPIES, copy).await;
     }
 }
 

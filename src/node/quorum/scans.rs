@@ -18,7 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::context::env::run_blocking;
 use crate::context::pacing::PacedRateLimiter;
 use crate::peers::calls::PeerCalls;
-use crate::quorum::copying::{COMPARE_RANGE_BYTES, READ_COST_DIVISOR, page_digest};
+use crate::quorum::copying::{MIN_PAGE_BYTES, PAGE_BYTES, READ_COST_DIVISOR, page_digest};
 use crate::replica::LocalNode;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 
@@ -32,9 +32,9 @@ const MAX_QUEUED_SCANS: usize = 64;
 /// is shorter than the requesting peer's timeout, so the peer does not have to retry.
 const MAX_RATE_LIMIT_WAIT: Duration = Duration::from_secs(2);
 
-/// The smallest size to which throttling may shrink a page. For smaller pages, the overhead of the
-/// request would exceed the cost of reading the rows.
-const MIN_PAGE_BYTES: u32 = 32 << 10;
+/// How long a page request waits for the ring in which its transfer started. The requesting node
+/// often receives that ring a moment before this one.
+const RING_PROPAGATION_TIMEOUT: Duration = Duration::from_millis(500);
 
 type ScanResult = Result<ScanReply, ReplicaRejection>;
 
@@ -66,7 +66,7 @@ impl ScanService {
     /// is full or admission control defers transfers.
     pub(crate) fn serve_scan_request(self: &Arc<Self>, from: NodeId, scan: Scan) {
         let request = scan.request;
-        let permit = match self.admit(&scan) {
+        let permit = match self.admit() {
             Ok(permit) => permit,
             Err(rejection) => return self.send_reply(from, request, Err(rejection)),
         };
@@ -78,11 +78,22 @@ impl ScanService {
         });
     }
 
-    /// Checks that this node can serve the scan, and reserves a place in the queue for it.
-    fn admit(&self, scan: &Scan) -> Result<OwnedSemaphorePermit, ReplicaRejection> {
+    /// Reserves a slot in the queue, unless this node is overloaded.
+    fn admit(&self) -> Result<OwnedSemaphorePermit, ReplicaRejection> {
         let is_admitted = self.ownership.replica.admission.may_start_work(TrafficClass::Transfer);
         let permit = Arc::clone(&self.queue).try_acquire_owned().ok().filter(|_| is_admitted);
-        let permit = permit.ok_or(ReplicaRejection::Overloaded)?;
+        permit.ok_or(ReplicaRejection::Overloaded)
+    }
+
+    /// Checks that this node's ring and rows are recent enough for `scan`.
+    async fn check_is_current(&self, scan: &Scan) -> Result<(), ReplicaRejection> {
+        let env = &self.ownership.env;
+        if self.ownership.topology.load().epoch < scan.epoch {
+            tokio::select! { biased;
+                () = self.ownership.topology.wait_until(|topology| topology.epoch >= scan.epoch) => {}
+                () = env.sleep_until(env.now() + RING_PROPAGATION_TIMEOUT) => {}
+            }
+        }
         // Reject the scan until this node has received the ring in which the transfer started. With
         // an older ring, this node could still accept writes that are not sent to the new owners,
         // and the scan might miss them.
@@ -94,15 +105,15 @@ impl ScanService {
         }
         let location = (scan.keyspace, scan.partition);
         self.ownership.check_rows_are_current(&topology, location, scan.floor)?;
-        Ok(permit)
+        self.ownership.replica.check_not_rolled_back(location)
     }
 
     /// Waits until fewer than `MAX_CONCURRENT_SCANS` pages are being read and the rate limit allows
     /// another, and then reads the requested page.
-    async fn build_reply(&self, scan: Scan) -> ScanResult {
+    async fn build_reply(&self, mut scan: Scan) -> ScanResult {
         let request = scan.request;
         let location = (scan.keyspace, scan.partition);
-        self.ownership.replica.check_not_rolled_back(location)?;
+        self.check_is_current(&scan).await?;
         let env = &self.ownership.env;
         let wait_deadline = env.now() + MAX_RATE_LIMIT_WAIT;
         // The semaphore is never closed.
@@ -113,8 +124,11 @@ impl ScanService {
             () = self.rate.wait_until_ready() => {}
             () = env.sleep_until(wait_deadline) => {}
         }
-        let max_page_bytes = self.rate.scale_batch_size(scan.max_page_bytes).max(MIN_PAGE_BYTES);
-        let scan = Scan { max_page_bytes: max_page_bytes.min(scan.max_page_bytes), ..scan };
+        // A digest can match only a page of the requested size.
+        if scan.compare.is_none() {
+            let throttled_bytes = self.rate.scale_batch_size(PAGE_BYTES).max(MIN_PAGE_BYTES);
+            scan.max_page_bytes = scan.max_page_bytes.min(throttled_bytes);
+        }
         // Before the first page of a transfer, wait until the writes that were accepted under the
         // old ring have been committed, so that the scan sees them.
         let starts_transfer = scan.epoch > Epoch(0) && scan.after.is_none();
@@ -147,18 +161,12 @@ pub(crate) fn rejection_reply(request: RequestId, rejection: ReplicaRejection) -
 /// Reads a page, or returns an empty page marked `same` if the peer's digest matches. Also returns
 /// the number of bytes read.
 fn read_page(replica: &LocalNode, scan: &Scan) -> Result<(ScanPage, u64), ReplicaRejection> {
-    let mut read = 0;
-    if scan.compare.is_some() {
-        // If the peer has the same rows, a page of the size that it used ends at the same key.
-        let range = Scan { max_page_bytes: COMPARE_RANGE_BYTES, ..scan.clone() };
-        let range = replica.scan_partition_page(&range)?;
-        read = range.cost_bytes();
-        if page_digest(&range) == scan.compare {
-            let corrupt_keys = range.corrupt_keys;
-            return Ok((ScanPage { same: true, corrupt_keys, ..ScanPage::default() }, read));
-        }
-    }
     let page = replica.scan_partition_page(scan)?;
-    read += page.cost_bytes();
+    let read = page.cost_bytes();
+    // The digest covers a page of the requested size, so equal rows end at the same key.
+    if scan.compare.is_some() && page_digest(&page) == scan.compare {
+        let corrupt_keys = page.corrupt_keys;
+        return Ok((ScanPage { same: true, corrupt_keys, ..ScanPage::default() }, read));
+    }
     Ok((page, read))
 }

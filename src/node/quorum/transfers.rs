@@ -29,19 +29,11 @@ use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
 
 use crate::config::units::human_size;
-use crate::quorum::copying::{CopySources, PartitionCopier, QuorumOverlap};
+use crate::quorum::copying::{CopySources, MAX_CONCURRENT_COPIES, PartitionCopier, QuorumOverlap};
 use crate::system::GroupHandles;
 use crate::system::client::SYSTEM_PROPOSAL_TIMEOUT;
 use crate::topology::members::MembershipTracker;
 use crate::topology::{Placement, Topology, WriteRings};
-
-/// The maximum number of partitions that are copied concurrently.
-const MAX_CONCURRENT_COPIES: usize = 4;
-
-/// How long to wait for a partition's current owners to learn about its transfer. After this
-/// timeout the receiving node starts copying anyway, and the owners reject its requests until they
-/// have the new ring.
-const RING_PROPAGATION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How often unfinished transfers are retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -110,7 +102,6 @@ impl TransferReceiver {
 
     /// Copies the incoming partitions and reports the complete ones to the system group.
     async fn receive_incoming_partitions(&self, incoming: IncomingPartitions) {
-        self.wait_for_ring_propagation(&incoming).await;
         let copies = incoming.into_iter().map(|(partition, since)| async move {
             self.receive_partition(partition, since).await.then_some((partition, since))
         });
@@ -147,22 +138,6 @@ impl TransferReceiver {
         }
     }
 
-    /// Waits briefly until all live members have a ring that includes the `incoming` transfers.
-    /// This reduces the number of requests that are rejected for using the old ring once the copy
-    /// starts.
-    async fn wait_for_ring_propagation(&self, incoming: &IncomingPartitions) {
-        let Some(newest) = incoming.values().max() else { return };
-        let env = &self.copier.ownership.env;
-        let until = env.now() + RING_PROPAGATION_TIMEOUT;
-        while env.now() < until {
-            let reports = self.members.member_reports();
-            if reports.values().all(|report| !report.up || report.epoch >= *newest) {
-                return;
-            }
-            env.sleep_until((env.now() + RETRY_INTERVAL / 4).min(until)).await;
-        }
-    }
-
     /// Copies a partition for all quorum keyspaces. `since` is the ring epoch in which the transfer
     /// was prepared. Returns `true` if the copy is complete.
     async fn receive_partition(&self, partition: PartitionId, since: Epoch) -> bool {
@@ -172,9 +147,7 @@ impl TransferReceiver {
         let ring = topology.default_placement().rings_for_writes(partition).current;
         for (partition_key, copy_sources) in self.copy_sources_by_keyspace(&topology, partition) {
             let sources = copy_sources.in_copy_order(partition, ring, region);
-            self.copier
-                .copy_from_sources(partition_key, sources, since, &mut BTreeSet::new())
-                .await;
+            self.copier.copy_from_sources(partition_key, sources, since, &Mutex::default()).await;
         }
         // Reload the topology, because a keyspace may have been created during the copy.
         let copy_sources = self.copy_sources_by_keyspace(&ownership.topology.load(), partition);

@@ -70,7 +70,9 @@ impl Snapshots<'_> {
         let source =
             SnapshotSource::new(replica, self.keyspaces_of_group(group), self.snapshot_limits());
         let route = ChunkRoute { group, from: replica.replica, to };
-        let outgoing = OutgoingSnapshot::new(node, self.deps.local.env.random(), route, source);
+        let memory = self.deps.local.admission.memory.copies.new_reservation();
+        let outgoing =
+            OutgoingSnapshot::new(node, self.deps.local.env.random(), route, source, memory);
         self.host.snapshots.insert((group, to), outgoing);
         self.deps.local.metrics.group_snapshots_sent.inc();
         tracing::info!(%group, replica = %to, %node, "sending a snapshot");

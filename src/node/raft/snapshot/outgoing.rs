@@ -14,6 +14,7 @@ use std::time::Duration;
 use coterie_core::message::{ChunkRoute, SnapshotChunk};
 use coterie_core::raft::window::SendWindow;
 use coterie_core::types::{LogIndex, NodeId, Row};
+use coterie_net::budget::ByteReservation;
 
 use crate::context::ticks::duration_to_ticks;
 use crate::raft::group::GroupReplica;
@@ -36,6 +37,8 @@ pub(crate) struct OutgoingSnapshot {
     unacknowledged: VecDeque<SentChunk>,
     /// How many of those are in flight. The others have to be sent again.
     in_flight: usize,
+    /// The size of the unacknowledged chunks, in the pool for copies.
+    memory: ByteReservation,
     window: SendWindow,
     /// The tick at which the chunks in flight are considered lost.
     loss_tick: u64,
@@ -68,6 +71,7 @@ impl OutgoingSnapshot {
         transfer: u64,
         route: ChunkRoute,
         source: SnapshotSource,
+        memory: ByteReservation,
     ) -> OutgoingSnapshot {
         OutgoingSnapshot {
             node,
@@ -77,6 +81,7 @@ impl OutgoingSnapshot {
             next_number: 0,
             unacknowledged: VecDeque::new(),
             in_flight: 0,
+            memory,
             window: SendWindow::default(),
             loss_tick: 0,
             paused_until: 0,
@@ -130,6 +135,7 @@ impl OutgoingSnapshot {
             self.unacknowledged.front().is_some_and(|sent| next < sent.chunk.number);
         while self.unacknowledged.front().is_some_and(|sent| sent.chunk.number < next) {
             let sent = self.unacknowledged.pop_front()?;
+            self.memory.release(sent.bytes);
             self.in_flight = self.in_flight.saturating_sub(1);
             self.window.on_acknowledged(now.saturating_sub(sent.first_sent_tick));
             self.source.chunk_size.on_acknowledged(sent.bytes, waited);
@@ -157,8 +163,11 @@ impl OutgoingSnapshot {
 
     /// Builds the next chunk, if its rows are available and the memory limit allows it.
     fn add_chunk(&mut self, group: &GroupReplica, now: u64) {
-        let buffered: usize = self.unacknowledged.iter().map(|sent| sent.bytes).sum();
-        if buffered > self.source.limits.max_held_bytes / 2 {
+        // One chunk is always allowed, so that other copies cannot stall a snapshot. Snapshots do not
+        // queue for the pool, so they leave a quarter of it to the copies that do.
+        let is_pool_full = !self.unacknowledged.is_empty()
+            && self.memory.would_exceed_budget(self.memory.budget().max_bytes / 4);
+        if is_pool_full || self.memory.bytes() > self.source.limits.max_held_bytes / 2 {
             return;
         }
         let Some(ChunkContents { rows, start }) = self.source.next_contents() else { return };
@@ -166,6 +175,7 @@ impl OutgoingSnapshot {
             self.silent_since = now;
         }
         let bytes = rows.iter().map(Row::cost_bytes).sum();
+        self.memory.force_grow(bytes);
         let log_start = group.raft.log().start_position().index;
         let chunk =
             SnapshotChunk::new(self.route, self.transfer, self.next_number, log_start, rows, start);
