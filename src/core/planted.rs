@@ -121,6 +121,12 @@ pub enum PlantedBug {
     MissedRestoreIgnored,
     /// Bug: a salvaged node removes an old row whose new TTL an intact owner has missed.
     MissedTtlChangeDiscarded,
+    /// Bug: a salvaged node removes a record with restored fields if an intact owner has a later one.
+    RestoredFieldsDiscarded,
+    /// Bug: a reaped row that is still in a replica's files supersedes an older, restored row.
+    ReapedRowsSupersede,
+    /// Bug: a delayed row of a base backup replaces the tombstone of an incremental backup.
+    RestoredDeletesReaped,
     /// Bug: a replica of a shard serves after its engine was salvaged, without being verified.
     SuspectReplicaServes,
     /// Bug: a node passes its rollback check if its disk image was taken during a refill.

@@ -57,7 +57,7 @@ use crate::context::traces::Tracer;
 use crate::context::turns::RunningTurns;
 use crate::replica::admission::AdmissionControl;
 use crate::replica::bulk::BulkPath;
-use crate::replica::committer::{ClientCrdtUpdate, Committer, ReplyTo, RowSubmission};
+use crate::replica::committer::{ClientCrdtUpdate, Committer, ReapedRows, ReplyTo, RowSubmission};
 use crate::replica::spare_space::SpacePressure;
 use crate::telemetry::Metrics;
 
@@ -132,6 +132,13 @@ pub(crate) struct KeyLookup {
     pub(crate) deadline: Moment,
 }
 
+/// The partition that a write changes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WriteTarget {
+    pub(crate) partition: PartitionId,
+    pub(crate) reaped: ReapedRows,
+}
+
 impl LocalNode {
     /// Queues the rows of one write for commit. `reply_to` is notified when the write is durable or
     /// has been rejected. `updates` is either empty, or has one CRDT update for each row.
@@ -143,11 +150,12 @@ impl LocalNode {
         &self,
         rows: WriteRows,
         updates: Vec<ClientCrdtUpdate>,
-        partition: PartitionId,
+        target: WriteTarget,
         class: TrafficClass,
         time_left: Duration,
         reply_to: ReplyTo,
     ) -> Result<(), ReplicaRejection> {
+        let WriteTarget { partition, reaped } = target;
         self.check_keyspace_is_known(rows.first.keyspace)?;
         self.check_not_rolled_back((rows.first.keyspace, partition))?;
         if !self.admission.may_start_work(class) {
@@ -164,7 +172,7 @@ impl LocalNode {
         let submissions = rows.into_rows().enumerate().map(|(index, row)| {
             let reply_to = reply_to.take_if(|_| index == last);
             let reply_to = reply_to.unwrap_or(ReplyTo::NextRow(request_kind));
-            RowSubmission { row, update: updates.next(), partition, deadline, reply_to }
+            RowSubmission { row, update: updates.next(), partition, reaped, deadline, reply_to }
         });
         self.committer.submit(submissions).inspect_err(|_| {
             self.metrics.writes_rejected.inc();
@@ -201,7 +209,7 @@ impl LocalNode {
             .store
             .read((*keyspace, *partition), key)
             .map_err(|error| self.rejection_for_store_error(&error))?;
-        self.build_read_result(record, lookup.want, complete)
+        self.build_read_result(record, lookup, complete)
     }
 
     /// Reads a key without blocking. Returns `None` if the read may need the disk.
@@ -215,7 +223,7 @@ impl LocalNode {
         let complete = self.has_all_rows((*keyspace, *partition));
         let read = self.store.read_nonblocking((*keyspace, *partition), key);
         let record = read.map_err(|error| self.rejection_for_store_error(&error))?;
-        record.map(|record| self.build_read_result(record, lookup.want, complete)).transpose()
+        record.map(|record| self.build_read_result(record, lookup, complete)).transpose()
     }
 
     /// Returns whether this node has all of its data. Returns `false` while the node is copying its
@@ -345,10 +353,12 @@ impl LocalNode {
     fn build_read_result(
         &self,
         record: Option<RowData>,
-        want: ReadMode,
+        lookup: &KeyLookup,
         complete: bool,
     ) -> Result<ReplicaReadResult, ReplicaRejection> {
-        let stored = match (record, want) {
+        // The coordinator may know a higher floor than the store.
+        let record = record.filter(|it| !ReapedRows::up_to(lookup.floor).contains(it));
+        let stored = match (record, lookup.want) {
             (None, _) => None,
             (Some(record), ReadMode::Version) => Some(DataOrVersion::Version(record.row_version())),
             (Some(record), ReadMode::Clock) => {

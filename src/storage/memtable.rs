@@ -23,7 +23,7 @@ use coterie_core::types::{
     cost_bytes,
 };
 use coterie_core::version::lww::supersedes;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 /// An in-memory table of recently committed rows that have not yet been flushed to the storage
 /// engine.
@@ -38,6 +38,21 @@ pub(crate) struct Memtable {
     /// The partitions that were cleared while this memtable was active. Their rows in older
     /// memtables and in the engine count as deleted.
     cleared: RwLock<BTreeSet<KeyspacePartition>>,
+    dropped_keys: RwLock<DroppedKeys>,
+}
+
+/// The keys whose rows in a memtable replace those in the older layers, whatever their versions.
+#[derive(Debug, Default)]
+pub(crate) struct DroppedKeys(BTreeMap<KeyspacePartition, BTreeSet<Key>>);
+
+impl DroppedKeys {
+    fn cost_bytes(key: &Key) -> usize {
+        size_of::<Key>() + key.0.len()
+    }
+
+    pub(crate) fn contains(&self, location: KeyspacePartition, key: &Key) -> bool {
+        self.0.get(&location).is_some_and(|keys| keys.contains(key))
+    }
 }
 
 /// Summary statistics of a memtable: its size, and the highest LSN and timestamp that it contains.
@@ -45,7 +60,7 @@ pub(crate) struct Memtable {
 pub(crate) struct MemtableTotals {
     /// The number of rows, including tombstones.
     pub(crate) rows: usize,
-    /// The total size of the rows, as counted by [`Row::cost_bytes`].
+    /// The total size of the rows, as counted by [`Row::cost_bytes`], and of the dropped keys.
     pub(crate) bytes: usize,
     /// The highest LSN whose rows were inserted into this memtable, or `None` if there is none yet.
     /// The rows of every WAL record up to this LSN are in this memtable or an older one.
@@ -71,7 +86,7 @@ impl Memtable {
     pub(crate) fn new(floor: Timestamp) -> Self {
         let stripes = (0..STRIPES).map(|_| RwLock::default()).collect();
         let (totals, dropped, cleared) = Default::default();
-        Memtable { floor, stripes, totals, dropped, cleared }
+        Memtable { floor, stripes, totals, dropped, cleared, dropped_keys: RwLock::default() }
     }
 
     /// Returns whether `record` is certain to supersede any record for its key in older memtables
@@ -131,6 +146,8 @@ impl Memtable {
         let removed =
             self.lock_stripe_for(location.1).write().remove(&location).unwrap_or_default();
         self.cleared.write().insert(location);
+        let keys = self.dropped_keys.write().0.remove(&location).unwrap_or_default();
+        self.totals.lock().bytes -= keys.iter().map(DroppedKeys::cost_bytes).sum::<usize>();
         self.totals.lock().subtract_removed_rows(removed, now);
     }
 
@@ -142,6 +159,29 @@ impl Memtable {
 
     pub(crate) fn cleared_partitions(&self) -> BTreeSet<KeyspacePartition> {
         self.cleared.read().clone()
+    }
+
+    /// Replaces a key's rows in this memtable and the older layers with a tombstone that is below
+    /// every other row and every reap floor.
+    pub(crate) fn drop_key(&self, location: KeyspacePartition, key: &Key, now: Moment) {
+        let mut dropped_keys = self.dropped_keys.write();
+        let is_new = dropped_keys.0.entry(location).or_default().insert(key.clone());
+        let tombstone = RowData::new(Version::NONE, None);
+        let mut totals = self.totals();
+        totals.rows += 1;
+        totals.bytes += cost_bytes(key, &tombstone);
+        if is_new {
+            totals.bytes += DroppedKeys::cost_bytes(key);
+        }
+        let mut stripe = self.lock_stripe_for(location.1).write();
+        let replaced = stripe.entry(location).or_default().insert(key.clone(), tombstone);
+        totals.subtract_removed_rows(replaced.map(|record| (key.clone(), record)), now);
+        *self.totals.lock() = totals;
+    }
+
+    /// Returns the dropped keys. No key is dropped while the result is held.
+    pub(crate) fn dropped_keys(&self) -> RwLockReadGuard<'_, DroppedKeys> {
+        self.dropped_keys.read()
     }
 
     pub(crate) fn get(&self, location: KeyspacePartition, key: &Key) -> Option<RowData> {

@@ -484,10 +484,11 @@ impl Memtables {
         }
         // The older layers (the frozen memtable and the engine) can be skipped in two cases. Either
         // the memtable's record is newer than anything those layers can contain, or the memtable
-        // has recorded that the partition was dropped.
+        // has recorded that the partition or the key was dropped.
         let is_conclusive = |table: &Memtable, record: Option<&RowData>| {
             record.is_some_and(|record| table.supersedes_older_data(record))
                 || table.is_partition_cleared(location)
+                || (record.is_some() && table.dropped_keys().contains(location, key))
         };
         let active = self.active.get(location, key);
         if is_conclusive(&self.active, active.as_ref()) {

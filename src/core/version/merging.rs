@@ -91,6 +91,15 @@ pub fn row_to_restore(backup: RowData, current: &Context) -> Option<RowData> {
     CrdtRow::from_record(&backup).ok()?.merged_with(&deleted).to_record()
 }
 
+/// Returns whether two CRDT rows have a common writer, and `other` has an update that `row` lacks.
+pub fn lacks_updates_of(row: &RowData, other: &RowData) -> bool {
+    let (Ok(clock), Ok(other)) = (CrdtRow::clock_of(row), CrdtRow::clock_of(other)) else {
+        return false;
+    };
+    other.dots().any(|dot| clock.0.contains_key(&dot.writer))
+        && other.dots().any(|dot| !clock.covers(dot))
+}
+
 /// Decodes a row, if a node could have written it to a keyspace with this merge strategy.
 fn decode_valid_row(merge: MergeStrategy, record: &RowData) -> Option<CrdtRow> {
     let row = CrdtRow::from_record(record).ok()?;

@@ -44,7 +44,7 @@ use crate::context::pacing::PacedRateLimiter;
 use crate::overview::join_names;
 use crate::peers::calls::PeerCalls;
 use crate::quorum::copy_window::{CopyPermit, CopyWindow};
-use crate::replica::committer::{ReplyTo, RowSubmission};
+use crate::replica::committer::{ReapedRows, ReplyTo, RowSubmission};
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::replica::write_pacer::WritePacer;
 
@@ -466,6 +466,14 @@ impl PartitionCopier {
         replica.clock.observe_remote_timestamp(latest.unwrap_or_default());
         // After a report, even one that seemed to fail, reads can move to this node at any time.
         let is_unreported = epoch > replica.identity.get().reported_epoch;
+        let topology = self.ownership.topology.load();
+        // Only a restored row can be older than a reaped one, so other keyspaces save a read per row.
+        let backups = topology.state.backups();
+        let reaped =
+            match backups.is_restoring(keyspace) || backups.restored.contains_key(&keyspace) {
+                true => self.ownership.reaped_rows(&topology, partition_key),
+                false => ReapedRows::default(),
+            };
         let mut waiting = Vec::new();
         let submissions = rows.into_iter().enumerate().map(|(index, (key, record))| {
             // The rows are committed together, so waiting for the last row is enough. In a CRDT
@@ -478,7 +486,14 @@ impl PartitionCopier {
                 ReplyTo::Discard
             };
             let row = Row { keyspace, key, record };
-            RowSubmission { row, update: None, partition, deadline: Moment(u64::MAX), reply_to }
+            RowSubmission {
+                row,
+                update: None,
+                partition,
+                reaped,
+                deadline: Moment(u64::MAX),
+                reply_to,
+            }
         });
         // The transfer may have been aborted since the page was read. Rows that were stored after
         // the cleanup of the partition would never be dropped.
@@ -609,7 +624,7 @@ impl CopySources {
 /// A planted bug: if `page` is a whole partition, adds tombstones for the old local rows that it lacks.
 #[allow(dead_code, reason = "the features of another crate decide whether `plant!` calls it")]
 fn delete_absent_rows(copier: &PartitionCopier, scan: &Scan, page: &mut ScanPage) {
-    use coterie_core::types::{Incarnation, Version};
+    use coterie_core::types::Version;
     if scan.after.is_some() || !page.done {
         return;
     }
@@ -619,7 +634,7 @@ fn delete_absent_rows(copier: &PartitionCopier, scan: &Scan, page: &mut ScanPage
     for (key, record) in local.unwrap_or_default().rows {
         let is_listed = page.rows.iter().any(|(listed, _)| *listed == key);
         if !is_listed && floor.is_at_or_above_record(&record) {
-            let version = Version { incarnation: Incarnation(u64::MAX), ..record.version };
+            let version = Version { timestamp: Timestamp(floor.at.0 + 1), ..record.version };
             page.rows.push((key, RowData::new(version, None)));
         }
     }

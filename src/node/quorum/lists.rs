@@ -29,6 +29,7 @@ use crate::context::slots::{NoSlot, Slot, Slots};
 use crate::peers::calls::PeerCalls;
 use crate::quorum::Coordinator;
 use crate::quorum::list_stats::ListStats;
+use crate::replica::committer::ReapedRows;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::topology::{AccessKind, Topology};
 
@@ -142,7 +143,7 @@ impl ListService {
         } else {
             self.calls.transport.send(node, TrafficClass::Client, Message::List(list))
         };
-        let outcome = match sent {
+        let mut outcome = match sent {
             Ok(()) => match call.recv_reply().await {
                 Some(Message::ListReply(reply)) => Some(reply.outcome),
                 _ => None,
@@ -150,6 +151,15 @@ impl ListService {
             Err(SendError::NotConnected { .. }) => None,
             Err(SendError::QueueFull { .. }) => Some(Err(ReplicaRejection::Overloaded)),
         };
+        if let Some(Ok(reply)) = &mut outcome {
+            // A replica that has not learned about a floor still returns the rows that it covers.
+            reply.page.rows.retain(|(key, record)| {
+                let own_floor =
+                    || topology.agreed_floor((keyspace, topology.ring.partition_of(key))).at;
+                !(ReapedRows::up_to(floor).contains(record)
+                    && ReapedRows::up_to(own_floor()).contains(record))
+            });
+        }
         (id, outcome)
     }
 

@@ -26,6 +26,7 @@ mod held;
 mod hot_rows;
 mod queue;
 mod ranking;
+mod reaped;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -64,6 +65,7 @@ use crate::replica::committer::queue::{
     CommitQueue, QueueEntry, QueuedRow, RowStatus, reject_expired_rows, row_bytes,
 };
 use crate::replica::committer::ranking::RecentVersions;
+pub(crate) use crate::replica::committer::reaped::ReapedRows;
 use crate::replica::write_limits::{MAX_BACKLOG_MEMTABLES, WriteLimits};
 use crate::telemetry::Metrics;
 
@@ -582,6 +584,7 @@ impl Committer {
         let previous = publisher.logged.as_ref().filter(|logged| logged.written.is_ok());
         let mut change_logs = self.change_logs.start_commit(previous.map(|it| &it.change_logs));
         let reads_store = change_logs.new_topology.is_some()
+            || batch.iter().filter_map(QueueEntry::as_row).any(reaped::is_below_floor)
             || batch
                 .iter()
                 .any(|entry| entry.is_barrier() || conflict_detection::is_checked(entry));
@@ -671,6 +674,7 @@ impl Committer {
             self.merge(batch, StoredRecords::new());
         }
         conflict_detection::find_conflicts(&self.store, batch);
+        reaped::prepend_key_drops(&self.store, batch);
         atomic::build_batch_records(batch);
         self.prepend_change_log_records(batch, change_logs);
         let records = batch.iter().flat_map(QueueEntry::wal_records);
@@ -750,8 +754,8 @@ impl Committer {
         batch: &mut [QueueEntry],
     ) -> Vec<(usize, SupersededRow)> {
         let now = self.env.now();
-        // Apply keyspace and partition drops before any rows. Otherwise a drop would remove rows
-        // that were written after it in the same batch.
+        // Apply the drops before any rows. Otherwise a drop would remove rows that were
+        // written after it in the same batch.
         let mut drops_partition = false;
         for record in batch.iter().flat_map(QueueEntry::raft_records) {
             match record {
@@ -759,6 +763,9 @@ impl Committer {
                 WalRecord::DropPartition(keyspace, partition) => {
                     self.store.drop_partition((*keyspace, *partition), now);
                     drops_partition = true;
+                }
+                WalRecord::DropKey { keyspace, partition, key, .. } => {
+                    self.store.drop_key((*keyspace, *partition), key, now);
                 }
                 _ => {}
             }

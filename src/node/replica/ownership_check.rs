@@ -10,6 +10,7 @@
 //! Requests are also checked against the reap floors, so that deleted keys do not return through a
 //! delayed write or from a disk that was rolled back.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,14 +22,16 @@ use coterie_core::types::{
     Epoch, KeyspacePartition, NodeId, PartitionId, Row, RowData, Timestamp, Version, WriteRows,
 };
 use coterie_core::version::dvv::MAX_RECORD_BYTES;
+use parking_lot::RwLock;
 use tokio::sync::oneshot;
 
 use crate::context::blocking_reads::BlockingReadLimiter;
 use crate::context::env::{Env, run_blocking};
 use crate::context::tasks::NodeTasks;
-use crate::replica::committer::{self, ReplyTo};
+use crate::peers::pending::RequestKind;
+use crate::replica::committer::{self, ReapedRows, ReplyTo};
 use crate::replica::fence::ReapFence;
-use crate::replica::{KeyLookup, LocalNode};
+use crate::replica::{KeyLookup, LocalNode, WriteTarget};
 pub(crate) use crate::topology::RejectReason;
 use crate::topology::{AccessKind, Topology, TopologyCell};
 
@@ -43,6 +46,20 @@ pub(crate) struct OwnershipCheckedReplica {
     pub(crate) env: Arc<dyn Env>,
     pub(crate) tasks: Arc<NodeTasks>,
     blocking_reads: Arc<BlockingReadLimiter>,
+    restored_deletes: RwLock<BTreeMap<KeyspacePartition, RestoredDeletes>>,
+}
+
+/// The tombstones and expired rows that the latest restore has written to a partition.
+///
+/// They can be below the reap floor, but must supersede the delayed rows of the base backup. They
+/// count as reaped only once the floor has passed their arrival, or another restore has started.
+#[derive(Clone, Copy, Debug)]
+struct RestoredDeletes {
+    run: u64,
+    /// The restores that this node had missed. A change reveals one whose rows it never received.
+    missed_ms: Option<u64>,
+    latest: Timestamp,
+    arrived_ms: u64,
 }
 
 impl OwnershipCheckedReplica {
@@ -62,6 +79,7 @@ impl OwnershipCheckedReplica {
             fence: ReapFence::new(replica, reap_after),
             env: Arc::clone(&replica.env),
             tasks: Arc::clone(tasks),
+            restored_deletes: RwLock::default(),
             blocking_reads: BlockingReadLimiter::new(
                 &replica.env,
                 tasks,
@@ -110,10 +128,60 @@ impl OwnershipCheckedReplica {
                 self.replica.metrics.late_hints_dropped.inc();
                 return Err(RejectReason::Rejected(ReplicaRejection::ClockOffset));
             }
-            let queued =
-                self.replica.write(rows, Vec::new(), partition, class, time_left, reply_to);
+            if reply_to.request_kind() == Some(RequestKind::Restored) {
+                // Either the restore has ended, or this node has yet to learn about it.
+                let run = topology.state.backups().runs.get(&partition_key.0).copied();
+                let run = run.ok_or(RejectReason::Rejected(ReplicaRejection::NotServing))?;
+                self.track_restored_row(topology, run, partition_key, &rows.first.record);
+            }
+            let mut reaped = self.reaped_rows(topology, partition_key);
+            if epoch > topology.epoch {
+                reaped.max_unknown_floor = self.fence.fence_timestamp();
+            }
+            let target = WriteTarget { partition, reaped };
+            let queued = self.replica.write(rows, Vec::new(), target, class, time_left, reply_to);
             queued.map_err(RejectReason::Rejected)
         })
+    }
+
+    /// Returns the rows that do not count for a write which is accepted now.
+    pub(crate) fn reaped_rows(
+        &self,
+        topology: &Topology,
+        location: KeyspacePartition,
+    ) -> ReapedRows {
+        let floor = topology.reap_floor(location.1).at;
+        let restored = self.restored_deletes.read().get(&location).copied();
+        let restored = restored.filter(|it| match topology.state.backups().runs.get(&location.0) {
+            Some(run) => it.run == *run,
+            None => {
+                floor.wall_ms() < it.arrived_ms
+                    && it.missed_ms == topology.state.missed_restore_ms(self.local_id, location)
+            }
+        });
+        let restored_up_to = restored.map(|it| it.latest).unwrap_or_default();
+        ReapedRows { restored_up_to, ..ReapedRows::up_to(floor) }
+    }
+
+    /// Adds a row from a backup to the partition's [`RestoredDeletes`], if it deletes its key.
+    fn track_restored_row(
+        &self,
+        topology: &Topology,
+        run: u64,
+        location: KeyspacePartition,
+        record: &RowData,
+    ) {
+        plant!(RestoredDeletesReaped, return);
+        let arrived_ms =
+            self.replica.clock.expiry_check_ms().max(self.fence.fence_timestamp().wall_ms() + 1);
+        if !record.is_dead(arrived_ms) {
+            return;
+        }
+        let missed_ms = topology.state.missed_restore_ms(self.local_id, location);
+        let mut restored = self.restored_deletes.write();
+        let earlier = restored.get(&location).filter(|it| it.run == run);
+        let latest = record.latest_timestamp().max(earlier.map(|it| it.latest).unwrap_or_default());
+        restored.insert(location, RestoredDeletes { run, missed_ms, latest, arrived_ms });
     }
 
     /// Queues a row like [`OwnershipCheckedReplica::write`], and returns a receiver that resolves
@@ -164,13 +232,15 @@ impl OwnershipCheckedReplica {
             )?;
             self.check_rows_are_current(topology, (keyspace, partition), floor)?;
             self.check_sender_is_current(topology, (keyspace, partition), unverified)?;
+            let mut reaped = self.reaped_rows(topology, (keyspace, partition));
+            reaped.floor = reaped.floor.max(floor);
             let floor = topology.agreed_floor((keyspace, partition)).at;
             let updates = (updates.into_iter())
                 .map(|(_, update)| committer::ClientCrdtUpdate::new(update, fence, floor));
             let queued = self.replica.write(
                 rows,
                 updates.collect(),
-                partition,
+                WriteTarget { partition, reaped },
                 TrafficClass::Client,
                 time_left,
                 reply_to,

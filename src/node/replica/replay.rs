@@ -69,7 +69,16 @@ impl RowReplay {
             WalRecord::DropPartition(keyspace, partition) if is_wanted((keyspace, partition)) => {
                 self.store.drop_partition((keyspace, partition), self.now);
             }
-            WalRecord::DropPartition(..) | WalRecord::Group(_) => {}
+            WalRecord::DropKey { keyspace, partition, key, floor }
+                if is_wanted((keyspace, partition)) =>
+            {
+                // The engine can be ahead of this record, and the WAL may lack the key's later rows.
+                let stored = self.store.read_including_reaped((keyspace, partition), &key);
+                if stored.ok().flatten().is_none_or(|it| it.version.timestamp <= floor) {
+                    self.store.drop_key((keyspace, partition), &key, self.now);
+                }
+            }
+            WalRecord::DropKey { .. } | WalRecord::DropPartition(..) | WalRecord::Group(_) => {}
         }
         rows.retain(|(partition, row)| is_wanted((row.keyspace, *partition)));
         self.publish(lsn, &rows);

@@ -350,6 +350,7 @@ fn to_engine_changes(
         // above that bound is certainly newer than the engine's version. Only the other rows, which
         // arrived late, must be compared with the engine's version.
         let is_newer = frozen.supersedes_older_data(record)
+            || frozen.dropped_keys().contains(*location, key)
             || match store.read_from_engine(*location, key) {
                 // Treat a corrupt record as absent, so that this row repairs it.
                 Err(StoreError::Corrupt { .. }) => true,

@@ -3,7 +3,8 @@
 //! A partition's reap floor is the timestamp up to which such rows may be removed. The rows are
 //! hidden immediately, by comparing them with the floor at read time. It therefore does not matter
 //! when their space is reclaimed or whether a crash brings them back, and reclaiming needs no WAL
-//! record.
+//! record. Only a restore can bring back an older row of such a key. [`Store::drop_key`], which has a
+//! WAL record, then removes the hidden rows first.
 //!
 //! An old row can arrive after a newer row for the same key was flushed to the engine. The old row
 //! stays in a memtable until the next flush. The newer row must not be reclaimed before then, or
@@ -21,7 +22,8 @@ use bytes::Bytes;
 use coterie_core::cluster::reaping::ReapFloor;
 use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::plant;
-use coterie_core::types::{Key, KeyspacePartition, ROW_OVERHEAD_BYTES, RowData, Timestamp};
+use coterie_core::types::{Key, KeyspacePartition, Moment, ROW_OVERHEAD_BYTES, RowData, Timestamp};
+use coterie_core::version::lww::merge_optional_records;
 
 use super::{Store, StoreError};
 use crate::engine::RowChange;
@@ -63,6 +65,26 @@ impl Store {
     pub(super) fn is_reaped(&self, location: KeyspacePartition, record: &RowData) -> bool {
         let is_reapable = record.value.is_none() || record.expires_at.is_some();
         is_reapable && self.reap_floor(location).can_purge_record(record)
+    }
+
+    /// Like [`Store::read`], but also returns a row that is hidden and not yet reclaimed.
+    pub fn read_including_reaped(
+        &self,
+        location: KeyspacePartition,
+        key: &Key,
+    ) -> Result<Option<RowData>, StoreError> {
+        let (record, needs_engine) = self.tables.read().lookup(location, key);
+        let stored = if needs_engine { self.read_from_engine(location, key)? } else { None };
+        Ok(merge_optional_records(record, stored))
+    }
+
+    /// Drops all rows of a reaped key, so that its next row is stored whatever its version.
+    ///
+    /// To keep WAL order, call this from the task that calls [`Store::publish_rows`], before
+    /// passing that row to it.
+    pub fn drop_key(&self, location: KeyspacePartition, key: &Key, now: Moment) {
+        // The exclusive lock makes the change atomic for lookups.
+        self.tables.write().active.drop_key(location, key, now);
     }
 
     /// Scans the next `max_rows` engine rows of a partition. Deletes a tombstone or expired value
@@ -407,6 +429,35 @@ mod tests {
         flush_memtable(&store);
         let one = TombstoneSummary { count: 1, oldest: Some(Timestamp(20)) };
         assert_eq!(store.tombstone_summary(LOCATION), Some(one));
+    }
+
+    #[test]
+    fn dropped_key_accepts_an_older_row_wherever_its_rows_are() {
+        let key = Key::from("k");
+        // After each of four steps, the memtable stays active, is frozen or is flushed.
+        for layout in 0..3_u32.pow(4) {
+            let engine = Arc::new(MemoryEngine::open(MemoryDisk::new()));
+            let store = Store::new(engine).expect("failed to open the store");
+            let finish_step = |step: u32, expected: Option<&[u8]>| {
+                let choice = layout / 3_u32.pow(step) % 3;
+                for _ in 0..choice {
+                    while !store.flush_batch(10).expect("flush failed").done {}
+                    store.freeze_memtable();
+                }
+                let read = store.read(LOCATION, &key).expect("read failed");
+                let mut scanned = store.scan(LOCATION, None, usize::MAX).expect("scan failed").rows;
+                assert_eq!(scanned.pop().map(|(_, record)| record), read, "{layout}, {step}");
+                assert_eq!(read.and_then(|it| it.value).as_deref(), expected, "{layout}, {step}");
+            };
+            publish_row(&store, 1, 15, Some(b"deleted"));
+            finish_step(0, Some(b"deleted"));
+            publish_row(&store, 2, 20, None);
+            finish_step(1, None);
+            store.drop_key(LOCATION, &key, Moment(0));
+            finish_step(2, None);
+            publish_row(&store, 3, 10, Some(b"restored"));
+            finish_step(3, Some(b"restored"));
+        }
     }
 
     #[test]

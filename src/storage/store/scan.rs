@@ -54,7 +54,7 @@ impl Store {
         let mut page = ScanPage::default();
         let mut bytes_left = max_page_bytes;
         while let Some(entry) = merge_iter.next() {
-            let (key, MergedEntry { record, corruption }) = entry?;
+            let (key, MergedEntry { record, corruption, .. }) = entry?;
             if corruption.is_some() {
                 if page.corrupt_keys.len() == MAX_CORRUPT_KEYS {
                     return Err(StoreError::TooManyCorrupt { keyspace: location.0, key });
@@ -175,18 +175,25 @@ struct MergedEntry {
     /// The error for a corrupt engine row. A memtable may still have a newer record. The error is
     /// boxed because it is rare, and every entry is moved several times.
     corruption: Option<Box<StoreError>>,
+    /// Whether the key was dropped, so that its rows in the older layers do not count.
+    hides_older: bool,
 }
 
 impl MergedEntry {
     fn intact(record: RowData) -> MergedEntry {
-        MergedEntry { record: Some(record), corruption: None }
+        MergedEntry { record: Some(record), ..MergedEntry::default() }
     }
 
     fn corrupt(error: StoreError) -> MergedEntry {
-        MergedEntry { record: None, corruption: Some(Box::new(error)) }
+        MergedEntry { corruption: Some(Box::new(error)), ..MergedEntry::default() }
     }
 
+    /// Adds the entry of the next older layer.
     fn merge(&mut self, other: MergedEntry) {
+        if self.hides_older {
+            return;
+        }
+        self.hides_older = other.hides_older;
         self.record = merge_optional_records(self.record.take(), other.record);
         self.corruption = self.corruption.take().or(other.corruption);
     }
@@ -220,10 +227,13 @@ impl MergeIter<'_> {
         let mut merged = Vec::<(Key, MergedEntry)>::new();
         let mut batch_ends = Vec::new();
         for table in tables {
+            let dropped_keys = table.dropped_keys();
             let page = table.scan_page(location, keys, direction, batch_rows);
             batch_ends.extend(page.reached);
-            let rows = page.rows.into_iter();
-            merged.extend(rows.map(|(key, record)| (key, MergedEntry::intact(record))));
+            merged.extend(page.rows.into_iter().map(|(key, record)| {
+                let hides_older = dropped_keys.contains(location, &key);
+                (key, MergedEntry { hides_older, ..MergedEntry::intact(record) })
+            }));
         }
         if include_engine {
             let page = store.engine.scan_range(location, keys, direction, batch_rows)?;
@@ -300,7 +310,7 @@ fn list_page(
     let mut page = Page::default();
     let mut bytes = 0;
     for entry in merge_iter.by_ref() {
-        let (key, MergedEntry { record, corruption }) = entry?;
+        let (key, MergedEntry { record, corruption, .. }) = entry?;
         if let Some(error) = corruption.filter(|_| !monotonic || record.is_none()) {
             return Err(*error);
         }

@@ -6,7 +6,7 @@
 //! provides the checksum, and the format of the data directory covers the version.
 
 use coterie_core::codec::{Codec, DecodeError, Reader, Writer, codec_enum, encoded_len};
-use coterie_core::types::{KeyspaceId, Lsn, PartitionId, Row};
+use coterie_core::types::{Key, KeyspaceId, Lsn, PartitionId, Row, Timestamp};
 
 use crate::wal::group_record::GroupRecord;
 
@@ -24,6 +24,17 @@ pub enum WalRecord {
     Rows(Vec<(PartitionId, Row)>),
     /// A change to a replica's persistent Raft state.
     Group(GroupRecord),
+    /// Deletes the reaped rows of a key, so that they do not supersede the older row that follows.
+    DropKey {
+        /// The keyspace of the key.
+        keyspace: KeyspaceId,
+        /// The partition of the key.
+        partition: PartitionId,
+        /// The key, which is absent at this point of the WAL.
+        key: Key,
+        /// The reap floor. Any row above it was written after this record.
+        floor: Timestamp,
+    },
 }
 
 codec_enum! { WalRecord {
@@ -32,6 +43,7 @@ codec_enum! { WalRecord {
     3 => (WalRecord::Rows(rows)) rows;
     4 => (WalRecord::DropPartition(keyspace, partition)) keyspace, partition;
     5 => (WalRecord::Group(record)) record;
+    6 => (WalRecord::DropKey { keyspace, partition, key, floor }) keyspace, partition, key, floor;
 } }
 
 /// The tag of [`WalRecord::Row`].
@@ -147,6 +159,10 @@ mod tests {
             2 => proptest::collection::vec(partitioned_row, 0..4).prop_map(WalRecord::Rows),
             4 => any_group_record().prop_map(WalRecord::Group),
             1 => any::<u32>().prop_map(|id| WalRecord::DropKeyspace(KeyspaceId(id))),
+            1 => any_row().prop_map(|Row { keyspace, key, record }| {
+                let floor = record.version.timestamp;
+                WalRecord::DropKey { keyspace, partition: PartitionId(7), key, floor }
+            }),
         ]
     }
 

@@ -39,6 +39,8 @@ const SPEC: ClusterSpec = ClusterSpec {
 /// The timeout of each wait, in virtual time.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
+const SHORT_TTL: Duration = Duration::from_secs(1);
+
 /// A last-write-wins keyspace and a CRDT keyspace.
 const KEYSPACES: [&str; 2] = ["default", SETS];
 const SETS: &str = "sets";
@@ -143,6 +145,41 @@ impl Fixture {
         }
     }
 
+    async fn restore_in_place(&self) {
+        for keyspace in KEYSPACES {
+            let request = self.destination.request("restore", keyspace, keyspace);
+            self.run_backup(&BackupRequest { overwrite: true, ..request }).await;
+        }
+    }
+
+    /// Backs up all keys, and then applies `removal` to them.
+    async fn with_removed_keys(spec: ClusterSpec, removal: Operation) -> Fixture {
+        let fixture = Fixture::start(spec).await;
+        fixture.back_up().await;
+        for keyspace in KEYSPACES {
+            fixture.write_all_keys(keyspace, removal.clone()).await;
+        }
+        fixture.cluster.scheduler.sleep(SHORT_TTL).await;
+        fixture
+    }
+
+    /// Adds an element to every set, without the need for the stale node.
+    async fn update_sets(&self, keyspace: &str, element: &'static str) {
+        let node = self.node(0);
+        for key in keys() {
+            let write = || {
+                node.request(key.clone(), add_element(element), options(keyspace, Level::Quorum))
+            };
+            retry(&self.cluster, write).await.expect("a quorum is up");
+        }
+    }
+
+    fn start_repairs(&self) {
+        for node in self.cluster.running_nodes() {
+            node.repairs.start_repair(None, None, false).expect("the repair starts");
+        }
+    }
+
     async fn stop_stale_node(&self) {
         self.cluster.crash(STALE, UnsyncedDataSurvival::Everything);
         self.cluster.scheduler.sleep(Duration::from_secs(10)).await;
@@ -203,6 +240,10 @@ impl Fixture {
     fn stores_original(&self, machine: usize, keyspace: &str, key: &Key) -> bool {
         let record = read_local_record(&self.node(machine), Some(keyspace), key);
         contains_original(record.ok().flatten().and_then(|record| record.value))
+    }
+
+    fn stores_all_originals(&self, machine: usize) -> bool {
+        KEYSPACES.iter().all(|it| keys().all(|key| self.stores_original(machine, it, &key)))
     }
 
     /// Restarts all nodes. The stale one gets no Raft messages, so it cannot check for a rollback.
@@ -448,10 +489,7 @@ impl RevivedKey {
         let mut before = fixture.write_and_reap(&deleted).await;
         fixture.back_up().await;
         fixture.write_all_keys(keyspace, Operation::Delete).await;
-        // The restore brings these keys back once no file has their tombstones.
-        for _ in 0..3 {
-            fixture.wait_for_floors().await;
-        }
+        fixture.wait_for_floors().await;
         if !self.is_older_than_backup {
             before = fixture.write_and_reap(&deleted).await;
         }
@@ -491,28 +529,113 @@ fn salvage_after_a_restore_brings_back_no_deleted_key() {
     }
 }
 
-/// A restore may or may not bring back a key whose tombstone is just being reaped. If a client has
-/// read it, it must stay.
-#[test]
-#[ignore = "fails; see \"Restores and backups\" in docs/known-issues.md"]
-fn salvage_keeps_keys_that_were_restored_over_recently_reaped_tombstones() {
-    for delay_ms in [0, 4000, 20_000] {
-        run_in_virtual_time(async {
-            let fixture = Fixture::start(SPEC).await;
-            let keyspace = KEYSPACES[0];
-            fixture.back_up().await;
-            fixture.write_all_keys(keyspace, Operation::Delete).await;
-            fixture.wait_for_floors().await;
-            fixture.cluster.scheduler.sleep(Duration::from_millis(delay_ms)).await;
-            let request = fixture.destination.request("restore", keyspace, keyspace);
-            fixture.run_backup(&BackupRequest { overwrite: true, ..request }).await;
-            let was_restored = fixture.has_all_originals(&[keyspace]).await;
-            assert!(was_restored || delay_ms < 20_000);
-            fixture.restart_after_salvage(&[0, 1, 2]).await;
-            assert_eq!(fixture.has_all_originals(&[keyspace]).await, was_restored, "{delay_ms}");
-            fixture.cluster.shut_down();
+/// Restores keys `delay_ms` after their `removal` was reaped, and crashes all nodes. Returns whether
+/// each node has every key, both before and after that.
+async fn keys_survive_restart(removal: Operation, delay_ms: u64, salvaged: &[usize]) -> bool {
+    let fixture = Fixture::with_removed_keys(SPEC, removal).await;
+    fixture.wait_for_floors().await;
+    fixture.cluster.scheduler.sleep(Duration::from_millis(delay_ms)).await;
+    fixture.restore_in_place().await;
+    let is_stored = || (0..SPEC.machines).all(|machine| fixture.stores_all_originals(machine));
+    let was_restored = is_stored();
+    (0..SPEC.machines).for_each(|it| fixture.cluster.crash(it, UnsyncedDataSurvival::Pages(0)));
+    fixture.restart_after_salvage(salvaged).await;
+    let has_survived = is_stored() && fixture.has_all_originals(&KEYSPACES).await;
+    fixture.cluster.shut_down();
+    was_restored && has_survived
+}
+
+fn assert_restored_keys_survive_restart(salvaged: &[usize]) {
+    for removal in [Operation::Delete, Operation::Expire(Ttl::After(SHORT_TTL))] {
+        assert_detects_planted_bug(PlantedBug::ReapedRowsSupersede, async || {
+            keys_survive_restart(removal.clone(), 0, salvaged).await
         });
     }
+    for delay_ms in [4000, 20_000] {
+        let scenario = keys_survive_restart(Operation::Delete, delay_ms, salvaged);
+        assert!(run_in_virtual_time(scenario), "keys were lost after {delay_ms} ms");
+    }
+}
+
+#[test]
+fn salvage_keeps_keys_that_were_restored_over_recently_reaped_tombstones() {
+    assert_restored_keys_survive_restart(&[0, 1, 2]);
+}
+
+#[test]
+fn crash_keeps_keys_that_were_restored_over_recently_reaped_tombstones() {
+    assert_restored_keys_survive_restart(&[]);
+}
+
+#[test]
+fn owner_that_has_missed_a_floor_does_not_delete_restored_keys() {
+    assert_detects_planted_bug(PlantedBug::ReapedRowsSupersede, async || {
+        // Only a repair raises the floors of this cluster.
+        let spec = ClusterSpec { repair_mode: RepairMode::ReapingWithoutAntiEntropy, ..SPEC };
+        let fixture = Fixture::with_removed_keys(spec, Operation::Delete).await;
+        let cluster = &fixture.cluster;
+        let has_tombstone =
+            |machine, key: &Key| read_local_record(&fixture.node(machine), None, key) != Ok(None);
+        cluster.network.set_system_group_blocked(STALE, true);
+        cluster.scheduler.sleep(REAP_AFTER * 2).await;
+        fixture.start_repairs();
+        let is_reaped = || keys().all(|key| !has_tombstone(0, &key) && !has_tombstone(1, &key));
+        assert!(wait_until(cluster, TIMEOUT, is_reaped).await, "the floors did not rise");
+        fixture.stop_stale_node().await;
+        fixture.restore_in_place().await;
+        fixture.update_sets(SETS, "hinted").await;
+
+        cluster.start_node(STALE);
+        cluster.scheduler.sleep(Duration::from_secs(2)).await;
+        assert!(keys().all(|key| has_tombstone(STALE, &key)), "the node knows the floors");
+        fixture.update_sets(SETS, "replicated").await;
+        let is_listed = fixture.lists_original(0, Level::All).await == Some(true);
+        for key in keys() {
+            let _may_fail = fixture.node(0).get(key, options(KEYSPACES[0], Level::All)).await;
+        }
+        cluster.network.set_system_group_blocked(STALE, false);
+        cluster.scheduler.sleep(Duration::from_secs(10)).await;
+        let has_every_key = fixture.has_all_originals(&KEYSPACES).await;
+        cluster.shut_down();
+        is_listed && has_every_key
+    });
+}
+
+#[test]
+fn old_tombstones_of_an_incremental_backup_apply_until_the_next_restore() {
+    assert_detects_planted_bug(PlantedBug::RestoredDeletesReaped, async || {
+        let repair_mode = RepairMode::LateReaping;
+        let source = Fixture::start(ClusterSpec { repair_mode, ..SPEC }).await;
+        let keyspace = KEYSPACES[0];
+        let request = |action, name| source.destination.request(action, name, keyspace);
+        source.run_backup(&request("create", "base")).await;
+        source.write_all_keys(keyspace, Operation::Delete).await;
+        source.run_backup(&BackupRequest { incremental: true, ..request("create", "next") }).await;
+        source.cluster.shut_down();
+
+        // The floors rise only once, so they stay older than the restored keyspace.
+        let spec = ClusterSpec { repair_mode: RepairMode::ReapingWithoutAntiEntropy, ..SPEC };
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(2));
+        start_initial_nodes(&cluster).await;
+        cluster.scheduler.sleep(TIMEOUT / 2).await;
+        let fixture = Fixture { cluster, destination: BackupDestination::new() };
+        fixture.start_repairs();
+        fixture.cluster.scheduler.sleep(Duration::from_secs(10)).await;
+        let mut is_deleted = true;
+        for target in [keyspace, "new"] {
+            let into = || Some(target.to_owned());
+            let restore =
+                |name| BackupRequest { into: into(), overwrite: true, ..request("restore", name) };
+            fixture.run_backup(&restore("next")).await;
+            for key in keys() {
+                is_deleted &= !fixture.has_original(target, &key).await;
+            }
+            fixture.run_backup(&restore("base")).await;
+            assert!(fixture.has_all_originals(&[target]).await, "{target} lacks the base");
+        }
+        fixture.cluster.shut_down();
+        is_deleted
+    });
 }
 
 #[test]

@@ -530,6 +530,9 @@ async fn rows_dated_in_the_future_are_backdated_and_keep_their_order() {
         }
         let base = (fixture.write_part(&records[0]).await, now_ms - 2);
         let incremental = (fixture.write_part(&records[2]).await, now_ms - 1);
+        let keyspace = node.cluster.system_state().unwrap().keyspace(into).unwrap().clone();
+        let keyspaces = vec![RestoreTarget::new(keyspace, true)];
+        fixture.propose(BackupCommand::Restore { backup: "b".to_owned(), keyspaces, run: 1 }).await;
         // A task that was reassigned can write the rows of the base again.
         for (part, latest_ms) in [&base, &incremental, &base] {
             let options = RestoreOptions { into, run: 1, latest_ms: *latest_ms };
@@ -539,6 +542,8 @@ async fn rows_dated_in_the_future_are_backdated_and_keep_their_order() {
                 RestoredRows { written: 1, backdated: 1, headers: 0 }
             );
         }
+        fixture.propose(BackupCommand::Restored { keyspaces: [into].into(), run: 1 }).await;
+        worker.ownership.topology.wait_until(|it| !it.state.backups().is_restoring(into)).await;
         let read = execute_operation(node, name, "k", Operation::Get { one: false }).await;
         assert_eq!(read.value.unwrap(), before);
         assert_eq!(read.receipt.version.unwrap().timestamp.wall_ms(), now_ms - 1, "{name}");

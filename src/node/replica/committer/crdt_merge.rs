@@ -30,7 +30,7 @@ use coterie_core::version::delta::replication::{
     DeltaError, delta_record, is_delta, is_new_delta, is_valid_row_or_delta, merge_delta,
 };
 use coterie_core::version::dvv::CrdtRow;
-use coterie_core::version::merging::{MergedRow, merge_incoming};
+use coterie_core::version::merging::{MergedRow, lacks_updates_of, merge_incoming};
 use coterie_core::version::update::{CrdtChange, OwnerState, RowUpdate, UpdateError};
 use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::WalRecord;
@@ -211,7 +211,7 @@ impl<'s> BatchMerger<'s> {
         // The dot must be later than every write in the stored rows and in the updates' contexts.
         let mut latest = None;
         for queued in &*rows {
-            let stored = self.read_stored_record(queued)?;
+            let stored = self.read_stored_record(queued)?.filter(|it| !queued.reaped.contains(it));
             stored_bytes += stored.as_ref().map_or(0, RowData::value_len);
             if stored_bytes > max_bytes {
                 return Err(ReplicaRejection::BatchTooLarge);
@@ -302,6 +302,14 @@ impl<'s> BatchMerger<'s> {
         let location = queued.location();
         let row = &queued.row;
         let merge = row.keyspace.merge_strategy();
+        // If the stored row has been reaped, its delete or expiry must not apply to restored fields.
+        if let Some(stored) = stored.filter(|it| queued.reaped.may_contain(it)) {
+            if is_delta(merge, &row.record) {
+                return Err(ReplicaRejection::ContextNotReached);
+            } else if lacks_updates_of(&row.record, stored) {
+                return Err(ReplicaRejection::NotServing);
+            }
+        }
         let NewRow { record, adds_content } = match queued.update.as_deref_mut().zip(dot) {
             Some((client, dot)) => self.apply_update(location, stored, client, dot)?,
             None => self.merge_with_stored_record(location, stored, &row.record)?,

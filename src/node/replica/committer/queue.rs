@@ -27,6 +27,7 @@ use coterie_storage::wal::{WalRecord, WalRecordRef};
 use tokio::sync::oneshot;
 
 use crate::peers::pending::RequestKind;
+use crate::replica::committer::reaped::ReapedRows;
 
 /// The recipient of a queued write's outcome, once the write is committed or rejected.
 #[derive(Debug)]
@@ -101,6 +102,7 @@ pub(crate) struct RowSubmission {
     /// version are ignored.
     pub(crate) update: Option<Box<ClientCrdtUpdate>>,
     pub(crate) partition: PartitionId,
+    pub(crate) reaped: ReapedRows,
     /// The deadline after which the row is rejected instead of committed.
     pub(crate) deadline: Moment,
     pub(crate) reply_to: ReplyTo,
@@ -115,6 +117,7 @@ pub(super) struct QueuedRow {
     /// because it is large and most rows have none.
     pub(super) update: Option<Box<ClientCrdtUpdate>>,
     pub(super) partition: PartitionId,
+    pub(super) reaped: ReapedRows,
     pub(super) deadline: Moment,
     pub(super) origin: RowOrigin,
     /// False if the row bypasses the WAL.
@@ -158,19 +161,22 @@ pub(super) enum RowOrigin {
 
 impl From<RowSubmission> for QueuedRow {
     fn from(submission: RowSubmission) -> QueuedRow {
-        let RowSubmission { row, update, partition, deadline, reply_to } = submission;
+        let RowSubmission { row, update, partition, reaped, deadline, reply_to } = submission;
         let origin = match reply_to.request_kind() {
             _ if row.keyspace.merge_strategy().is_crdt() => RowOrigin::Crdt,
             Some(RequestKind::Write) => RowOrigin::ClientWrite,
             Some(RequestKind::Read) => RowOrigin::ReadRepair,
             _ => RowOrigin::Copy,
         };
-        let status = RowStatus::Accepted;
+        // A replica that has not learned about the floor can still send a reaped row.
+        let status =
+            if reaped.contains(&row.record) { RowStatus::Skipped } else { RowStatus::Accepted };
         let ack = WriteAck::default();
         QueuedRow {
             row,
             update,
             partition,
+            reaped,
             deadline,
             origin,
             is_logged: true,
@@ -190,7 +196,8 @@ impl QueuedRow {
     pub(super) fn for_test(partition: PartitionId, row: Row, seen: Option<Version>) -> QueuedRow {
         let reply_to = ReplyTo::Local(RequestId(0), seen);
         let deadline = Moment(u64::MAX);
-        QueuedRow::from(RowSubmission { row, update: None, partition, deadline, reply_to })
+        let reaped = ReapedRows::default();
+        QueuedRow::from(RowSubmission { row, update: None, partition, reaped, deadline, reply_to })
     }
 
     /// Returns the number of bytes that the row counts toward the commit queue's size limit.

@@ -26,9 +26,9 @@ use tokio::sync::oneshot;
 use super::*;
 use crate::context::env::{BlockingJob, Sleep, SystemEnv};
 use crate::context::tasks::NodeTasks;
-use crate::replica::KeyLookup;
 use crate::replica::committer::CommittedWrite;
-use crate::replica::committer::{CommitListener, ReplyTo, RowSubmission};
+use crate::replica::committer::{CommitListener, ReapedRows, ReplyTo, RowSubmission};
+use crate::replica::{KeyLookup, WriteTarget};
 
 const GROUP: GroupId = GroupId::for_test(3);
 const REPLICA: ReplicaId = ReplicaId(30);
@@ -47,10 +47,11 @@ struct CommitOutcomeForwarder;
 
 impl CommitListener for CommitOutcomeForwarder {
     fn on_committed(&self, reply_to: ReplyTo, outcome: Result<CommittedWrite, ReplicaRejection>) {
-        let ReplyTo::Waiter(waiter) = reply_to else {
-            panic!("unexpected reply destination: {reply_to:?}")
-        };
-        waiter.send(outcome.map(drop)).unwrap();
+        match reply_to {
+            ReplyTo::Waiter(waiter) => waiter.send(outcome.map(drop)).unwrap(),
+            ReplyTo::Discard => {}
+            _ => panic!("unexpected reply destination: {reply_to:?}"),
+        }
     }
 }
 
@@ -282,7 +283,8 @@ impl LocalStorageFixture {
     fn write(&self, row: Row) -> Result<(), ReplicaRejection> {
         let time_left = Duration::from_secs(60);
         let class = TrafficClass::Client;
-        self.replica.write(row.into(), Vec::new(), PARTITION, class, time_left, ReplyTo::Discard)
+        let target = WriteTarget { partition: PARTITION, reaped: ReapedRows::default() };
+        self.replica.write(row.into(), Vec::new(), target, class, time_left, ReplyTo::Discard)
     }
 
     fn read(&self, keyspace: u32) -> Result<ReplicaReadResult, ReplicaRejection> {
@@ -394,6 +396,7 @@ async fn raft_records_bypass_queue_limit_until_wal_fails() {
         let partition = PARTITION;
         let deadline = Moment(u64::MAX);
         fixture.replica.committer.submit([RowSubmission {
+            reaped: ReapedRows::default(),
             row,
             update,
             partition,
@@ -469,6 +472,7 @@ impl LocalStorageFixture {
             let (sender, outcome) = oneshot::channel();
             outcomes.push(outcome);
             RowSubmission {
+                reaped: ReapedRows::default(),
                 row: numbered_row(number),
                 update: None,
                 partition: PARTITION,
@@ -577,7 +581,14 @@ impl LocalStorageFixture {
         let (sender, outcome) = oneshot::channel();
         let reply_to = ReplyTo::Waiter(sender);
         let deadline = Moment(u64::MAX);
-        let row = RowSubmission { row, update: None, partition: PARTITION, deadline, reply_to };
+        let row = RowSubmission {
+            reaped: ReapedRows::default(),
+            row,
+            update: None,
+            partition: PARTITION,
+            deadline,
+            reply_to,
+        };
         self.replica.committer.submit([row]).unwrap();
         outcome
     }
@@ -662,6 +673,7 @@ async fn write_conflicts_with_the_commit_ahead_of_it() {
             tokio::task::yield_now().await;
         }
         let second = RowSubmission {
+            reaped: ReapedRows::default(),
             row: Row { key: first.key.clone(), ..numbered_row(9) },
             update: None,
             partition: PARTITION,
@@ -696,6 +708,7 @@ async fn write_that_duplicates_a_copied_row_is_logged() {
         let reply_to = ReplyTo::Waiter(sender);
         let deadline = Moment(u64::MAX);
         let copy = RowSubmission {
+            reaped: ReapedRows::default(),
             row: row.clone(),
             update: None,
             partition: PARTITION,
@@ -709,5 +722,50 @@ async fn write_that_duplicates_a_copied_row_is_logged() {
         assert_eq!(logged(), u64::from(row.keyspace.merge_strategy().is_crdt()));
         wait_until_committed(vec![fixture.submit_row(row)]).await;
         assert_eq!(logged(), 1);
+    }
+}
+
+#[tokio::test]
+async fn tombstone_supersedes_only_the_rows_for_which_it_is_not_reaped() {
+    let value = numbered_row(1);
+    let tombstone =
+        Row { record: RowData::new(numbered_row(5).record.version, None), ..value.clone() };
+    let before = ReapedRows::up_to(Timestamp(4));
+    let after = ReapedRows::up_to(Timestamp(5));
+    let restored = ReapedRows { restored_up_to: Timestamp(5), ..after };
+    let cases: [(&[ReapedRows], bool); 4] =
+        [(&[before], false), (&[after], true), (&[before, after], false), (&[restored], false)];
+    for is_logged in [true, false] {
+        for (copies, is_stored) in cases {
+            let fixture = LocalStorageFixture::start_without_timers();
+            let commit = |row: &Row, copies: &[ReapedRows]| {
+                let mut outcomes = Vec::new();
+                let page = copies.iter().map(|reaped| {
+                    let (sender, outcome) = oneshot::channel();
+                    outcomes.push(outcome);
+                    RowSubmission {
+                        row: row.clone(),
+                        update: None,
+                        partition: PARTITION,
+                        reaped: *reaped,
+                        deadline: Moment(u64::MAX),
+                        reply_to: ReplyTo::Waiter(sender),
+                    }
+                });
+                match is_logged {
+                    true => fixture.replica.committer.submit(page).unwrap(),
+                    false => fixture.replica.bulk.submit(page).unwrap(),
+                }
+                wait_until_committed(outcomes)
+            };
+            commit(&tombstone, &[before]).await;
+            commit(&value, copies).await;
+            commit(&tombstone, &[after]).await;
+            assert_eq!(
+                fixture.stored_value(&value).is_some(),
+                is_stored,
+                "{copies:?}, {is_logged}"
+            );
+        }
     }
 }

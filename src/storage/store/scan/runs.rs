@@ -113,7 +113,7 @@ impl<'s> PageReader<'s> {
         let mut bytes = 0;
         let mut open_gap: Option<Gap> = None;
         while let Some(entry) = rows.next() {
-            let (key, MergedEntry { record, corruption }) = entry?;
+            let (key, MergedEntry { record, corruption, .. }) = entry?;
             if let Some(error) = corruption {
                 return Err(*error);
             }
