@@ -36,7 +36,8 @@ use std::time::Duration;
 use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::{ReplicaRejection, ScanPage};
 use coterie_core::plant;
-use coterie_core::types::{Key, KeyspacePartition, NodeId, RowData};
+use coterie_core::types::{Key, KeyspacePartition, MergeStrategy, NodeId, RowData, Timestamp};
+use coterie_core::version::dvv::Context;
 use coterie_storage::partition_set::PartitionSet;
 use coterie_storage::wal::WalRecord;
 
@@ -196,6 +197,7 @@ async fn remove_deleted_rows(
     // The floor cannot rise between this run's registration and the end of the refill.
     let floor = topology.reap_floor(location.1).at;
     let missed_ms = jointly_missed_ms(topology, location, owners);
+    let merge = location.0.merge_strategy();
     let store_error = |error| ownership.replica.rejection_for_store_error(&error);
     // After the loss of the whole engine, this saves reading the owner's rows twice.
     let store = Arc::clone(&ownership.replica.store);
@@ -217,7 +219,7 @@ async fn remove_deleted_rows(
                 after.as_ref().map_or(rest.clone(), |it| rest.through(it, Direction::Forward));
             let is_stale = move |key: &Key, record: &RowData| {
                 record.version.timestamp <= floor
-                    && pages.iter().all(|page| is_superseded(key, record, page, missed_ms))
+                    && pages.iter().all(|page| is_superseded(merge, key, record, page, missed_ms))
             };
             let store = Arc::clone(&ownership.replica.store);
             let remove = move || store.remove_stale_rows(location, keys, &is_stale);
@@ -230,7 +232,13 @@ async fn remove_deleted_rows(
 
 /// Returns whether an intact owner's `page` shows that the `local` row, which is at or below the reap
 /// floor, was replaced or deleted. The owner may lack restored rows up to `missed_ms`.
-fn is_superseded(key: &Key, local: &RowData, page: &ScanPage, missed_ms: Option<u64>) -> bool {
+fn is_superseded(
+    merge: MergeStrategy,
+    key: &Key,
+    local: &RowData,
+    page: &ScanPage,
+    missed_ms: Option<u64>,
+) -> bool {
     if page.corrupt_keys.contains(key) {
         return false;
     }
@@ -241,12 +249,23 @@ fn is_superseded(key: &Key, local: &RowData, page: &ScanPage, missed_ms: Option<
     match missed_ms {
         // A change of the TTL keeps the version, so the floor does not prove that the owner has it.
         None => intact.is_none_or(|intact| intact.version != local.version),
-        // A record that has merged with a restored one has a new version, but keeps its timestamp.
-        Some(missed_ms) => {
-            timestamp.wall_ms() > missed_ms
-                && intact.is_none_or(|intact| intact.version.timestamp != timestamp)
+        Some(missed_ms) if timestamp.wall_ms() <= missed_ms => false,
+        Some(missed_ms) if merge.is_crdt() => {
+            intact.is_none_or(|intact| !has_updates_after(intact, local, missed_ms))
         }
+        Some(_) => intact.is_none_or(|intact| intact.version.timestamp != timestamp),
     }
+}
+
+/// Returns whether the CRDT row `intact` has all updates of `local` that are later than `missed_ms`.
+///
+/// If so, the key has not been reaped since those updates. A merge of the two rows then keeps the
+/// restored fields of `local`, and removes the deleted ones.
+fn has_updates_after(intact: &RowData, local: &RowData, missed_ms: u64) -> bool {
+    plant!(RestoredFieldsDiscarded, return intact.version.timestamp == local.version.timestamp);
+    let missed = Timestamp(Timestamp::from_wall_ms(missed_ms + 1).0 - 1);
+    let clocks = Context::from_clock_of(intact).ok().zip(Context::from_clock_of(local).ok());
+    clocks.is_some_and(|(intact, local)| intact.covers(&local.retain_entries_later_than(missed)))
 }
 
 /// Returns the time, in Unix milliseconds, up to which a restored row may be missing on all of the
@@ -308,7 +327,7 @@ async fn find_intact_owners(
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::types::{Timestamp, Version};
+    use coterie_core::types::Version;
 
     use super::*;
 
@@ -329,7 +348,8 @@ mod tests {
         ] {
             let rows = Vec::from_iter(intact_ms.map(|ms| (key.clone(), row(ms))));
             let page = ScanPage { rows, ..ScanPage::default() };
-            let superseded = is_superseded(&key, &row(local_ms), &page, Some(5));
+            let superseded =
+                is_superseded(MergeStrategy::Lww, &key, &row(local_ms), &page, Some(5));
             assert_eq!(superseded, expected, "{local_ms}, {intact_ms:?}");
         }
     }

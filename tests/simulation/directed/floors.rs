@@ -471,6 +471,41 @@ fn salvage_keeps_the_restored_keys_that_the_intact_owner_has_missed() {
     }
 }
 
+#[test]
+fn salvage_keeps_the_restored_fields_of_a_record_that_the_intact_owner_has_updated() {
+    assert_detects_planted_bug(PlantedBug::RestoredFieldsDiscarded, async || {
+        let fixture = Fixture::start(SPEC).await;
+        let cluster = &fixture.cluster;
+        let target = restored_name(SETS);
+        fixture.back_up().await;
+        fixture.restore().await;
+        fixture.write_all_keys(SETS, add_element("restored")).await;
+        fixture.run_backup(&fixture.destination.request("create", "later", SETS)).await;
+        fixture.wait_for_floors().await;
+        fixture.write_all_keys(&target, add_element("shared")).await;
+        fixture.wait_for_floors().await;
+        fixture.stop_stale_node().await;
+        let request = fixture.destination.request("restore", "later", SETS);
+        let into = Some(target.clone());
+        fixture.run_backup(&BackupRequest { into, overwrite: true, ..request }).await;
+
+        cluster.shut_down();
+        cluster.start_node(STALE);
+        cluster.scheduler.sleep(Duration::from_secs(10)).await;
+        let key = Key::from("k0");
+        let one = options(&target, Level::One);
+        fixture.node(STALE).request(key.clone(), add_element("latest"), one).await.expect("served");
+        fixture.restart_after_salvage(&[0, 1]).await;
+        let node = fixture.node(0);
+        let read = retry(cluster, || node.get(key.clone(), options(&target, Level::All))).await;
+        let value = read.expect("all nodes are up").value.unwrap_or_default();
+        cluster.shut_down();
+        ["restored", "shared", "latest"]
+            .iter()
+            .all(|it| String::from_utf8_lossy(&value).contains(it))
+    });
+}
+
 /// The circumstances in which corruption brings back a deleted key, right after a restore.
 #[derive(Debug)]
 struct RevivedKey {
