@@ -12,6 +12,7 @@ pub(crate) mod flusher;
 pub(crate) mod group_rows;
 pub mod local;
 pub(crate) mod ownership_check;
+mod reclaimer;
 mod replay;
 pub(crate) mod rollback;
 pub(crate) mod salvage;

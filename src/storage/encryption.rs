@@ -187,12 +187,16 @@ impl Engine for EncryptedEngine {
         self.engine.lookup_may_block(location, key)
     }
 
-    fn delete_partition(
-        &self,
-        location: KeyspacePartition,
-        max_rows: usize,
-    ) -> Result<bool, EngineError> {
-        self.engine.delete_partition(location, max_rows)
+    fn drop_partition(&self, location: KeyspacePartition) -> Result<(), EngineError> {
+        self.engine.drop_partition(location)
+    }
+
+    fn needs_reclaim(&self) -> bool {
+        self.engine.needs_reclaim()
+    }
+
+    fn reclaim(&self, max_rows: usize) -> Result<(), EngineError> {
+        self.engine.reclaim(max_rows)
     }
 
     fn checkpoint(&self) -> Result<(), EngineError> {

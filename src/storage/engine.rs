@@ -139,7 +139,7 @@ pub trait Engine: Send + Sync {
 
     /// Drops a keyspace and its rows. Does nothing if it does not exist.
     ///
-    /// This may block for a long time, but other keyspaces remain available. It must not run
+    /// Like [`Engine::drop_partition`], this does not depend on the number of rows. It must not run
     /// concurrently with the creation of the same keyspace.
     fn drop_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError>;
 
@@ -204,12 +204,22 @@ pub trait Engine: Send + Sync {
         Ok(Some(from.1))
     }
 
-    /// Removes up to `max_rows` rows of a partition. Returns `true` once the partition is empty.
-    fn delete_partition(
-        &self,
-        location: KeyspacePartition,
-        max_rows: usize,
-    ) -> Result<bool, EngineError>;
+    /// Drops all rows of a partition, at a cost that does not depend on their number.
+    ///
+    /// On return, the partition is empty and writable. The drop is durable at the next checkpoint,
+    /// and before any later write to the partition. The space is freed in the background.
+    fn drop_partition(&self, location: KeyspacePartition) -> Result<(), EngineError>;
+
+    /// Returns whether dropped rows are waiting for [`Engine::reclaim`]. The default suits an engine
+    /// that frees their space by itself.
+    fn needs_reclaim(&self) -> bool {
+        false
+    }
+
+    /// Deletes up to `max_rows` dropped rows, or fewer if they are large. Blocks on disk I/O.
+    fn reclaim(&self, _max_rows: usize) -> Result<(), EngineError> {
+        Ok(())
+    }
 
     /// Makes everything applied so far durable. Blocks for tens of milliseconds.
     ///

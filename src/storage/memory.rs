@@ -175,21 +175,13 @@ impl Engine for MemoryEngine {
         }))
     }
 
-    fn delete_partition(
-        &self,
-        partition_key: KeyspacePartition,
-        max_rows: usize,
-    ) -> Result<bool, EngineError> {
-        let (keyspace, partition) = partition_key;
+    fn drop_partition(&self, location: KeyspacePartition) -> Result<(), EngineError> {
         let mut image = self.image.write();
         self.dirty.store(true, Ordering::Relaxed);
-        let partitions = image.keyspaces.get_mut(&keyspace);
-        let rows = partitions.and_then(|partitions| partitions.get_mut(&partition));
-        let Some(rows) = rows.map(Arc::make_mut) else { return Ok(true) };
-        for _ in 0..max_rows {
-            rows.pop_first();
+        if let Some(partitions) = image.keyspaces.get_mut(&location.0) {
+            partitions.remove(&location.1);
         }
-        Ok(rows.is_empty())
+        Ok(())
     }
 
     fn checkpoint(&self) -> Result<(), EngineError> {

@@ -18,12 +18,11 @@
 //! A dropped keyspace disappears for readers immediately and accepts no further rows. The active
 //! memtable records the drop, and the engine drops the keyspace when that memtable is flushed,
 //! which is before the WAL record of the drop can be truncated. Flushes skip the keyspace's rows.
-//! A large sled engine drops the keyspace later. See `reclaim`.
 //!
 //! A partition that has moved to other nodes is dropped in the same way, except that it still
 //! accepts later rows. The active memtable removes its own rows of the partition, and records that
 //! the partition's rows in the older layers are deleted. The flush of that memtable starts by
-//! deleting the partition from the engine.
+//! dropping the partition in the engine. No flush waits for the space to be freed. See `reclaim`.
 //!
 //! A reap floor, which is unrelated to a memtable's floor, is the timestamp up to which a
 //! partition's tombstones and expired values may be removed. Such rows read as absent as soon as
@@ -134,6 +133,7 @@ impl Store {
             frozen: None,
             created: engine.keyspaces(),
             dropped: BTreeSet::new(),
+            pending_partition_drops: BTreeSet::new(),
         };
         Ok(Store {
             engine,
@@ -196,13 +196,16 @@ impl Store {
 
     /// Drops all rows that a partition has received so far. Later rows are accepted as usual.
     ///
-    /// The partition reads as empty immediately, and the engine deletes the rows when the active
+    /// The partition reads as empty immediately, and the engine drops the rows when the active
     /// memtable is flushed.
     ///
     /// To keep WAL order, call this from the task that calls [`Store::publish_rows`], before
     /// passing the LSN of the drop's WAL record to that method.
     pub fn drop_partition(&self, location: KeyspacePartition, now: Moment) {
-        self.tables.write().active.clear_partition(location, now);
+        let mut tables = self.tables.write();
+        tables.active.clear_partition(location, now);
+        tables.pending_partition_drops.insert(location);
+        drop(tables);
         self.trees.invalidate(location);
         self.runs.remove_partitions(|cached| cached == location);
     }
@@ -473,6 +476,8 @@ struct Memtables {
     /// immediately, even if the engine still has it.
     created: BTreeSet<KeyspaceId>,
     dropped: BTreeSet<KeyspaceId>,
+    /// The partitions whose latest drop has not reached the engine. It has none of their later rows.
+    pending_partition_drops: BTreeSet<KeyspacePartition>,
 }
 
 impl Memtables {

@@ -55,6 +55,7 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     let committer_stop = stop();
     tasks.spawn(async move { committer.run(completions, committer_stop).await });
     tasks.spawn(Arc::clone(&node.local).run_flusher(stop()));
+    tasks.spawn(Arc::clone(&node.local).run_reclaimer(stop()));
     tasks.spawn(Arc::clone(&node.local).preallocate_wal_segments(stop()));
     tasks.spawn_until_stop(Arc::clone(&node.local).encrypt_plaintext_data());
     tasks.spawn(Arc::clone(&attached.coordinator).run_deadline_timers(stop()));

@@ -8,14 +8,12 @@
 //! partition starts moving to a node only after the node has applied the partition's floor
 //! ([`coterie_core::cluster::system::transfers`]).
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
 use coterie_core::types::{Epoch, KeyspacePartition, NodeId, PartitionId};
-use coterie_storage::store::Store;
 use coterie_storage::wal::WalRecord;
 use tokio::sync::oneshot;
 
@@ -33,7 +31,6 @@ const CLEANUP_DELAY: Duration = Duration::from_secs(2);
 /// applies the reap floors.
 pub(crate) async fn run(ownership: Arc<OwnershipCheckedReplica>, members: Arc<MembershipTracker>) {
     let mut cleaned_epoch = Epoch(0);
-    let mut unfinished = BTreeSet::new();
     let env = &ownership.env;
     loop {
         ownership
@@ -46,7 +43,7 @@ pub(crate) async fn run(ownership: Arc<OwnershipCheckedReplica>, members: Arc<Me
             continue;
         }
         let topology = ownership.topology.load();
-        match apply_floors(&ownership, &topology, &mut unfinished).await {
+        match apply_floors(&ownership, &topology).await {
             Ok(floor_epoch) => {
                 members.update_metadata(|metadata| metadata.floor_epoch = floor_epoch);
                 cleaned_epoch = topology.epoch;
@@ -61,11 +58,10 @@ pub(crate) async fn run(ownership: Arc<OwnershipCheckedReplica>, members: Arc<Me
 /// Durably drops the partitions that this node does not own, and raises its fence to the highest
 /// floor. Returns the epoch of the newest floor.
 async fn apply_floors(
-    ownership: &Arc<OwnershipCheckedReplica>,
+    ownership: &OwnershipCheckedReplica,
     topology: &Topology,
-    unfinished: &mut BTreeSet<KeyspacePartition>,
 ) -> Result<Epoch, ReplicaRejection> {
-    drop_unowned_partitions(ownership, topology, unfinished).await?;
+    drop_unowned_partitions(ownership, topology).await?;
     let floors = || topology.state.reap_state().floors().map(|(_, floor)| floor);
     if let Some(highest) = floors().map(|floor| floor.at).max() {
         ownership.fence.durably_reject_writes_up_to(highest).await?;
@@ -75,12 +71,9 @@ async fn apply_floors(
 
 /// Drops every partition that this node does not own and that may have rows. Returns once the drops
 /// are durable.
-///
-/// `unfinished` holds the partitions of failed attempts, which may be empty only until a crash.
 async fn drop_unowned_partitions(
-    ownership: &Arc<OwnershipCheckedReplica>,
+    ownership: &OwnershipCheckedReplica,
     topology: &Topology,
-    unfinished: &mut BTreeSet<KeyspacePartition>,
 ) -> Result<(), ReplicaRejection> {
     plant!(LeftoversKept, return Ok(()));
     // The scans must see the rows that were accepted under earlier rings.
@@ -97,31 +90,14 @@ async fn drop_unowned_partitions(
         let scan_first = move || store.scan(partition_key, None, 1);
         let first = run_blocking(&*ownership.env, scan_first).await;
         let is_empty = first.is_ok_and(|page| page.rows.is_empty() && page.corrupt_keys.is_empty());
-        if !is_empty || unfinished.contains(&partition_key) {
-            unfinished.insert(partition_key);
-            shrink_partition(ownership, partition_key).await;
+        if !is_empty {
             drops.extend(queue_partition_drop(ownership, partition_key)?);
         }
     }
     for durable in drops {
         durable.await.unwrap_or(Err(ReplicaRejection::NotServing))?;
     }
-    unfinished.clear();
     Ok(())
-}
-
-/// Deletes the rows of a partition in slices, for as long as this node does not own it. Otherwise,
-/// the flush of its drop would have to delete them all while writes wait.
-async fn shrink_partition(ownership: &Arc<OwnershipCheckedReplica>, location: KeyspacePartition) {
-    while ownership.replica.store.should_shrink_partitions() {
-        let owner = Arc::clone(ownership);
-        let is_unwanted = move || !must_keep_rows(&owner.topology.load(), owner.local_id, location);
-        let slice =
-            move |store: &Store, rows: usize| store.shrink_partition(location, rows, &is_unwanted);
-        if !ownership.replica.run_deletion_slice(slice).await {
-            break;
-        }
-    }
 }
 
 /// Queues a WAL record that drops the partition, unless this node owns the partition again. The

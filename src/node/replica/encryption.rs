@@ -41,9 +41,9 @@ impl LocalNode {
         if let Err(error) = self.encrypt_plaintext_rows().await {
             return self.health.mark_failed(format!("the storage engine failed: {error}"));
         }
-        // The rows of dropped keyspaces were not rewritten. Wait until the flusher has deleted
-        // them, so that the checkpoints below cover the deletion too.
-        while !self.store.unreclaimed_keyspaces().is_empty() {
+        // Dropped rows were not rewritten. Wait until they are deleted, so that the checkpoints
+        // below cover the deletion too.
+        while self.store.has_pending_drops() || self.store.needs_reclaim() {
             self.env.sleep_until(self.env.now() + CHECK_INTERVAL).await;
         }
         let checkpoints = || self.store.engine_stats().checkpoints;

@@ -51,7 +51,7 @@ const FULL_DISK_MEMTABLE_BYTES: usize = 1 << 20;
 
 /// The longest pause between two slices of a throttled memtable flush. The fill level of the active
 /// memtable is checked again after each pause.
-const MAX_FLUSH_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const MAX_FLUSH_PAUSE: Duration = Duration::from_millis(100);
 
 /// How often the memtable's age and the free disk space are checked.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -85,19 +85,10 @@ impl LocalNode {
         let mut dirty_since = None;
         while !stop.is_stop_requested() {
             self.release_spare_space().await;
-            self.free_dropped_keyspaces().await;
             if self.needs_flush().await && self.refresh_disk_space_state() {
                 self.flush_and_checkpoint(FlushMode::Background(stop.clone())).await;
             }
             self.checkpoint_if_dirty_too_long(&mut dirty_since).await;
-            if let Some(keyspace) = self.store.next_keyspace_to_reclaim() {
-                let slice = move |store: &Store, rows: usize| {
-                    store.reclaim_keyspace(keyspace, rows).map(|()| true)
-                };
-                if self.run_deletion_slice(slice).await {
-                    continue;
-                }
-            }
             let next_check = self.env.now() + CHECK_INTERVAL;
             tokio::select! { biased;
                 () = stop.wait_for_stop() => {}
@@ -228,7 +219,7 @@ impl LocalNode {
         is_needed && !self.health.is_failed()
     }
 
-    fn is_short_of_space(&self) -> bool {
+    pub(super) fn is_short_of_space(&self) -> bool {
         self.health.is_disk_full() || *self.space_pressure.lock() > SpacePressure::None
     }
 
@@ -304,70 +295,6 @@ impl LocalNode {
         self.live.disk_reserve_bytes.get().max(self.store.engine_stats().min_reserve_bytes)
     }
 
-    /// Returns whether there is space to delete rows in batches.
-    ///
-    /// If deleting all rows at once could exhaust the node's memory, the batches may use a part of
-    /// the reserve. They must stay well above its lower half, where flushes stop.
-    pub(crate) fn has_space_for_deletion(&self) -> bool {
-        let min_free_bytes = self.disk_reserve_bytes() / 8 * 5;
-        !self.health.is_disk_full()
-            || (self.store.must_empty_before_drop()
-                && self.files.free_bytes().is_ok_and(|free| free >= min_free_bytes))
-    }
-
-    /// Removes dropped keyspaces from the engine at once if there is no space to delete their rows,
-    /// even if there is not enough space for a flush.
-    async fn free_dropped_keyspaces(&self) {
-        if self.has_space_for_deletion()
-            || self.health.is_failed()
-            || self.store.unreclaimed_keyspaces().is_empty()
-        {
-            return;
-        }
-        // The engine needs some free space to log the drop.
-        let min_free_bytes = self.store.engine_stats().min_reserve_bytes / 32;
-        if self.files.free_bytes().is_ok_and(|free| free <= min_free_bytes) {
-            return;
-        }
-        let store = Arc::clone(&self.store);
-        let dropped = run_blocking(&*self.env, move || -> Result<(), FlushError> {
-            if store.drop_keyspaces_early()? {
-                store.checkpoint()?;
-            }
-            Ok(())
-        });
-        self.handle_background_result("cannot drop a keyspace", dropped.await);
-        self.refresh_disk_space_state();
-    }
-
-    /// Runs `slice`, which deletes up to the given number of engine rows, and then pauses. Returns
-    /// its result, or `false` if there is no space for it or the node has failed.
-    pub(crate) async fn run_deletion_slice(
-        &self,
-        slice: impl FnOnce(&Store, usize) -> Result<bool, StoreError> + Send + 'static,
-    ) -> bool {
-        self.refresh_disk_space_state();
-        if !self.has_space_for_deletion() || self.health.is_failed() {
-            return false;
-        }
-        let started = self.env.now();
-        let store = Arc::clone(&self.store);
-        let free = self.files.free_bytes().unwrap_or(u64::MAX);
-        let deleted = run_blocking(&*self.env, move || -> Result<bool, FlushError> {
-            let has_more = slice(&store, FLUSH_SLICE_ROWS)?;
-            // As in `flush_slice`, nothing may stay buffered when space is short.
-            if free < store.engine_stats().min_reserve_bytes {
-                store.checkpoint()?;
-            }
-            Ok(has_more)
-        });
-        let deleted = deleted.await;
-        let has_more = matches!(deleted, Ok(true));
-        self.handle_background_result("cannot delete dropped rows", deleted.map(drop));
-        self.pause_after_work(self.env.now().since(started)).await;
-        has_more
-    }
-
     /// Checkpoints the storage engine once it has held non-durable changes for `CHECKPOINT_DELAY`.
     ///
     /// This covers changes that are made outside a memtable flush, such as the removal of
@@ -398,7 +325,7 @@ impl LocalNode {
 
     /// Handles the result of a background operation. Transient errors are tolerated, and any other
     /// error puts the node into the failed state.
-    fn handle_background_result(&self, context: &str, outcome: Result<(), FlushError>) {
+    pub(super) fn handle_background_result(&self, context: &str, outcome: Result<(), FlushError>) {
         match outcome {
             Ok(()) => {}
             // The node could not persist its latest timestamp in the identity file. No data is

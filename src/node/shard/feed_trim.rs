@@ -4,7 +4,8 @@
 //! Each replica trims its own rows, oldest first. That needs neither a Raft command nor a WAL
 //! record, so it wakes no idle group and works without a leader and on a full disk. If a crash
 //! brings some rows back, they are deleted again. The [change
-//! logs](crate::replica::change_log) of quorum keyspaces are trimmed in the same way.
+//! logs](crate::replica::change_log) of quorum keyspaces are trimmed in the same way. A disabled
+//! change feed is dropped as a whole.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -65,7 +66,9 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>) {
             previous.clear();
         }
         let is_short = *local.space_pressure.lock() == SpacePressure::Severe;
-        let max_bytes = match is_short && can_delete_rows(&local) {
+        // Deleting rows needs space before it frees any.
+        let can_delete_rows = local.health.disk_space().allows(DiskSpace::DeletesOnly);
+        let max_bytes = match is_short && can_delete_rows {
             true => limit_to_free(&mut full_sizes, local.missing_bytes()),
             false => u64::MAX,
         };
@@ -95,14 +98,6 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>) {
         if max_bytes == u64::MAX {
             full_sizes = sizes;
         }
-    }
-}
-
-/// Returns whether the disk has space to delete many rows, which at first grows sled's file.
-fn can_delete_rows(local: &LocalNode) -> bool {
-    match local.store.must_empty_before_drop() {
-        true => local.has_space_for_deletion(),
-        false => local.health.disk_space().allows(DiskSpace::DeletesOnly),
     }
 }
 
@@ -191,6 +186,12 @@ impl ShardFeed {
         now_ms: u64,
     ) -> Result<bool, StoreError> {
         let location = self.group.feed_location();
+        if self.settings.retention.is_none() {
+            store.purge_flushed_partition(location, &|| {
+                let applied = read_applied_state(self.group, store).ok().flatten();
+                applied.is_some_and(|applied| self.settings.generation >= applied.feed.generation)
+            })?;
+        }
         let page = store.scan(location, self.trimmed_through.as_ref(), page_bytes)?;
         // The state is read after the rows, so that it is at least as new. If it is unreadable, the
         // group itself reports the error.

@@ -11,7 +11,7 @@ use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::{Engine, EngineError, RowChange};
+use super::{Engine, EngineError, RowChange, for_each_row};
 
 /// An engine under test that can be crashed and reopened.
 pub(crate) trait Harness {
@@ -48,7 +48,8 @@ macro_rules! conformance_tests {
             pages_have_no_gaps_or_overlaps
             page_has_at_least_one_row
             random_ranges_match_model
-            delete_partition_is_incremental_and_isolated
+            dropped_partition_is_empty_and_others_are_unchanged
+            only_the_last_refill_is_visible
             recreated_keyspace_is_empty
             repeated_read_sees_every_kind_of_change
             read_sees_completed_write_despite_concurrent_readers
@@ -157,6 +158,22 @@ fn scan_all(
     }
 }
 
+pub(crate) fn all_rows(engine: &dyn Engine) -> Vec<RowChange> {
+    let mut rows = Vec::new();
+    let mut collect = |row| {
+        rows.push(row);
+        Ok(())
+    };
+    for_each_row(engine, &mut collect).unwrap();
+    rows
+}
+
+pub(crate) fn reclaim_all(engine: &dyn Engine) {
+    while engine.needs_reclaim() {
+        engine.reclaim(256).unwrap();
+    }
+}
+
 fn key_strings(rows: &[(Key, Bytes)]) -> Vec<String> {
     rows.iter().map(|(key, _)| key.to_string()).collect()
 }
@@ -203,7 +220,7 @@ pub(crate) fn unknown_keyspace_is_empty_and_rejects_writes<H: Harness>() {
     assert!(matches!(error, EngineError::UnknownKeyspace { keyspace: B }), "{error}");
     assert_eq!(get(engine, B, FIRST, "k"), None);
     assert_eq!(engine.scan((B, FIRST), None, 1).unwrap(), Page::default());
-    assert!(engine.delete_partition((B, FIRST), 1).unwrap());
+    engine.drop_partition((B, FIRST)).unwrap();
     assert!(!engine.keyspaces().contains(&B));
     engine
         .apply(&[put_change(A, FIRST, "k", b"")], Lsn(2))
@@ -301,7 +318,7 @@ pub(crate) fn page_has_at_least_one_row<H: Harness>() {
     );
 }
 
-pub(crate) fn delete_partition_is_incremental_and_isolated<H: Harness>() {
+pub(crate) fn dropped_partition_is_empty_and_others_are_unchanged<H: Harness>() {
     let harness = start_with_keyspaces::<H>(&[A, B]);
     let engine = harness.engine();
     let large = random_value(2, 200_000);
@@ -312,20 +329,31 @@ pub(crate) fn delete_partition_is_incremental_and_isolated<H: Harness>() {
         batch.push(put_change(B, PartitionId(partition), "b", b"v"));
         engine.apply(&batch, Lsn(lsn)).unwrap();
     }
-    let mut calls = 1;
-    while !engine.delete_partition((A, PartitionId(4)), 3).unwrap() {
-        calls += 1;
-        assert!(calls < 20, "delete_partition never finished");
-    }
-    assert!(calls >= 4, "deleting 11 rows at 3 per call took only {calls} calls");
+    engine.drop_partition((A, PartitionId(4))).unwrap();
+    engine.drop_partition((A, PartitionId(99))).unwrap();
+    reclaim_all(engine);
     let remaining = |partition| scan_all(engine, A, PartitionId(partition), 100).len();
     assert_eq!([remaining(3), remaining(4), remaining(5)], [11, 0, 11]);
     assert_eq!(scan_all(engine, B, PartitionId(4), 100).len(), 1);
     assert_eq!(get(engine, A, PartitionId(5), "large"), Some(large));
-    assert!(
-        engine.delete_partition((A, PartitionId(99)), 3).unwrap(),
-        "an empty partition must report completion"
-    );
+}
+
+/// Reads the rows in the way that a copy of the engine does.
+pub(crate) fn only_the_last_refill_is_visible<H: Harness>() {
+    let mut harness = start_with_keyspaces::<H>(&[A]);
+    let kept = put_change(A, LAST, "kept", b"v");
+    harness.engine().apply(std::slice::from_ref(&kept), Lsn(1)).unwrap();
+    for round in 0..4 {
+        let refill = put_change(A, FIRST, &round.to_string(), b"v");
+        harness.engine().drop_partition((A, FIRST)).unwrap();
+        harness.engine().apply(std::slice::from_ref(&refill), Lsn(1)).unwrap();
+        if round >= 2 {
+            harness.engine().checkpoint().unwrap();
+            harness.crash_and_reopen();
+            reclaim_all(harness.engine());
+        }
+        assert_eq!(all_rows(harness.engine()), [refill, kept.clone()]);
+    }
 }
 
 pub(crate) fn recreated_keyspace_is_empty<H: Harness>() {
@@ -364,7 +392,7 @@ pub(crate) fn repeated_read_sees_every_kind_of_change<H: Harness>() {
     for len in [Some(10), Some(20), Some(40_000), Some(50_000), None, Some(0)] {
         write_and_read(len.map(|len| random_value(1, len)));
     }
-    while !engine.delete_partition((A, FIRST), 10).unwrap() {}
+    engine.drop_partition((A, FIRST)).unwrap();
     assert_eq!(get(engine, A, FIRST, "k"), None);
     write_and_read(Some(random_value(2, 10)));
     engine.drop_keyspace(A).unwrap();
@@ -406,7 +434,7 @@ pub(crate) fn engine_is_dirty_until_checkpoint<H: Harness>() {
     assert!(engine.is_dirty());
     engine.checkpoint().unwrap();
     assert!(!engine.is_dirty());
-    engine.delete_partition((A, FIRST), 10).unwrap();
+    engine.drop_partition((A, FIRST)).unwrap();
     assert!(engine.is_dirty());
 }
 
@@ -514,10 +542,11 @@ impl<H: Harness> ModelTest<H> {
 
     fn run_random_step(&mut self) {
         match self.rng.random_range(0..100) {
-            0..70 => self.apply_random_batch(),
-            70..85 => self.check_random_read(),
-            85..90 => self.harness.engine().checkpoint().unwrap(),
-            90..92 => self.delete_random_partition(),
+            0..65 => self.apply_random_batch(),
+            65..73 => self.harness.engine().reclaim(50).unwrap(),
+            73..85 => self.check_random_read(),
+            85..88 => self.harness.engine().checkpoint().unwrap(),
+            88..92 => self.drop_random_partition(),
             92..95 => self.crash_and_recover(),
             _ => self.assert_engine_matches_model(),
         }
@@ -565,12 +594,10 @@ impl<H: Harness> ModelTest<H> {
         assert!(stored.as_ref() == self.model.get(&(keyspace, partition, key.clone())), "{key}");
     }
 
-    /// Deletes a random partition from the engine and the model. It then checkpoints, because the
-    /// test's replay log does not record partition deletes, so a crash would otherwise undo the
-    /// delete.
-    fn delete_random_partition(&mut self) {
+    /// Drops a random partition. It then checkpoints, because the test's log does not record drops.
+    fn drop_random_partition(&mut self) {
         let (keyspace, partition) = self.random_location();
-        while !self.harness.engine().delete_partition((keyspace, partition), 10).unwrap() {}
+        self.harness.engine().drop_partition((keyspace, partition)).unwrap();
         self.model.retain(|row_id, _| (row_id.0, row_id.1) != (keyspace, partition));
         self.harness.engine().checkpoint().unwrap();
     }

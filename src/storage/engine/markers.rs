@@ -13,7 +13,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use coterie_core::codec::{Format, Reader, codec_structs};
-use coterie_core::types::{KeyspaceId, KeyspacePartition, Lsn};
+use coterie_core::types::{KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 
 use super::guard::is_corruption;
 use crate::disk::sync_dir;
@@ -23,6 +23,9 @@ pub(super) const CHECKPOINT_MARKER_FILE: &str = "checkpoint-mark";
 const CORRUPTION_MARKER_FILE: &str = "damage-found";
 
 const FORMAT: Format = Format { name: "the checkpoint marker", version: 1 };
+
+/// What a drop applies to: one partition, or with `None` the whole keyspace.
+pub(crate) type DropScope = (KeyspaceId, Option<PartitionId>);
 
 /// The contents of the checkpoint marker. The default describes an empty engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,9 +38,11 @@ pub(crate) struct Checkpoint {
     pub(crate) digests: BTreeMap<KeyspacePartition, u64>,
     /// LSM only: the key prefix of each keyspace.
     pub(crate) prefixes: BTreeMap<KeyspaceId, u64>,
+    /// sled only: the generation that the last drop of each keyspace or partition has started.
+    pub(crate) generations: BTreeMap<DropScope, u32>,
 }
 
-codec_structs! { Checkpoint { lsn, number, digests, prefixes } }
+codec_structs! { Checkpoint { lsn, number, digests, prefixes, generations } }
 
 impl Checkpoint {
     /// Reads the newest intact copy of the marker in `dir`, if there is one.
@@ -68,7 +73,9 @@ impl Checkpoint {
     fn decode(bytes: &[u8]) -> Option<Checkpoint> {
         let (body, checksum) = bytes.split_last_chunk()?;
         let is_intact = crc32c::crc32c(body) == u32::from_be_bytes(*checksum);
-        is_intact.then(|| FORMAT.decode(Reader::new(body)).ok())?
+        let decode = |body: &[u8]| FORMAT.decode(Reader::new(body)).ok();
+        // A marker of 0.1.0-rc.1 ends before the number of generations.
+        is_intact.then(|| decode(body).or_else(|| decode(&[body, &[0]].concat())))?
     }
 }
 
@@ -96,8 +103,6 @@ pub(super) fn record_corruption(dir: &Path, detail: &str) {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::types::PartitionId;
-
     use super::*;
 
     #[test]
@@ -116,6 +121,15 @@ mod tests {
             fs::write(&path, corrupt).unwrap();
             assert_eq!(Checkpoint::load(dir.path()).unwrap().as_ref(), Some(&shorter), "bit {bit}");
         }
+    }
+
+    #[test]
+    fn marker_without_generations_is_readable() {
+        let checkpoint = Checkpoint { lsn: Lsn(77), number: 3, ..Checkpoint::default() };
+        let maps = (checkpoint.digests.clone(), checkpoint.prefixes.clone());
+        let mut bytes = FORMAT.encode(&((checkpoint.lsn, checkpoint.number), maps)).to_vec();
+        bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
+        assert_eq!(Checkpoint::decode(&bytes), Some(checkpoint));
     }
 
     #[test]

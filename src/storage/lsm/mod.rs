@@ -151,6 +151,29 @@ impl LsmEngine {
         }
         Ok(page)
     }
+
+    fn delete_partition(
+        &self,
+        location: KeyspacePartition,
+        max_rows: usize,
+    ) -> Result<bool, EngineError> {
+        let Some(area) = self.keyspace_prefix(location.0) else { return Ok(true) };
+        let mut delete_cursor = self.delete_cursor.lock();
+        self.tree.guard.write_and_mark_dirty("deleting a partition", || {
+            let after = delete_cursor
+                .take()
+                .filter(|(cursor_location, _)| *cursor_location == location)
+                .map(|(_, key)| key);
+            let keys = KeyRange::above(after.as_ref());
+            let page = self.read_page(area, location, &keys, Direction::Forward, max_rows)?;
+            for (key, _) in &page.rows {
+                self.tree.put(&layout::row_key(area, location.1, key.as_bytes()), None)?;
+            }
+            *delete_cursor = page.reached.map(|key| (location, key));
+            self.flush_if_memtable_full()?;
+            Ok(delete_cursor.is_none())
+        })
+    }
 }
 
 impl Engine for LsmEngine {
@@ -286,27 +309,9 @@ impl Engine for LsmEngine {
         })
     }
 
-    fn delete_partition(
-        &self,
-        location: KeyspacePartition,
-        max_rows: usize,
-    ) -> Result<bool, EngineError> {
-        let Some(area) = self.keyspace_prefix(location.0) else { return Ok(true) };
-        let mut delete_cursor = self.delete_cursor.lock();
-        self.tree.guard.write_and_mark_dirty("deleting a partition", || {
-            let after = delete_cursor
-                .take()
-                .filter(|(cursor_location, _)| *cursor_location == location)
-                .map(|(_, key)| key);
-            let keys = KeyRange::above(after.as_ref());
-            let page = self.read_page(area, location, &keys, Direction::Forward, max_rows)?;
-            for (key, _) in &page.rows {
-                self.tree.put(&layout::row_key(area, location.1, key.as_bytes()), None)?;
-            }
-            *delete_cursor = page.reached.map(|key| (location, key));
-            self.flush_if_memtable_full()?;
-            Ok(delete_cursor.is_none())
-        })
+    fn drop_partition(&self, location: KeyspacePartition) -> Result<(), EngineError> {
+        while !self.delete_partition(location, 256)? {}
+        Ok(())
     }
 
     fn checkpoint(&self) -> Result<(), EngineError> {

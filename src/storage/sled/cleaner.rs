@@ -10,9 +10,9 @@
 
 use ::sled::Db;
 
-use super::layout::{CHUNK_BYTES, SEGMENT_BYTES};
+use super::layout::SEGMENT_BYTES;
+use crate::engine::EngineError;
 use crate::engine::guard::ErrorContext;
-use crate::engine::{EngineError, RowChange};
 
 /// The name of the tree behind [`Db`] itself. It holds only the value that [`Cleaner`] changes.
 pub(super) const DEFAULT_TREE: &str = "__sled__default";
@@ -32,12 +32,12 @@ pub(super) struct Cleaner {
 }
 
 impl Cleaner {
-    /// Runs up to one step for each row or chunk of `batch`, in proportion to the share of the file
-    /// that is excessive. The file thus stops growing at the size at which the cleaner keeps up.
+    /// Runs up to one step for each of the changed rows and chunks, in proportion to the share of
+    /// the file that is excessive. The file thus stops growing once the cleaner keeps up.
     pub(super) fn run_after_batch(
         &mut self,
         db: &Db,
-        batch: &[RowChange],
+        changed_entries: usize,
         disk_bytes: u64,
         stored_bytes: u64,
     ) -> Result<(), EngineError> {
@@ -45,9 +45,7 @@ impl Cleaner {
         let half_full_bytes = self.peak_stored_bytes.saturating_mul(2);
         let excess_bytes = disk_bytes.saturating_sub(half_full_bytes).saturating_sub(SLACK_BYTES);
         let excess_percent = excess_bytes * 100 / disk_bytes.max(1);
-        let values = batch.iter().filter_map(|change| change.value.as_ref());
-        let chunks: usize = values.map(|value| value.len() / CHUNK_BYTES).sum();
-        let steps = ((batch.len() + chunks) as u64 * excess_percent).div_ceil(100);
+        let steps = (changed_entries as u64 * excess_percent).div_ceil(100);
         for write in 0..steps * WRITES_PER_STEP {
             // sled ignores a write that does not change the value.
             let value = [u8::from(write.is_multiple_of(2))];

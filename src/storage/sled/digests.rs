@@ -4,7 +4,7 @@
 //! digests outside sled. After a crash, sled also has some prefix of the later writes. Each group
 //! of writes is therefore preceded, in sled's own log, by an *intent*: the list of digests that the
 //! partition will pass through. A partition is intact if it has the digest in the marker, or one in
-//! an intent that is newer than the marker.
+//! an intent that is newer than the marker. A newer drop makes the digest in the marker 0.
 
 use std::collections::BTreeMap;
 
@@ -12,9 +12,10 @@ use ::sled::Tree;
 use bytes::Buf;
 use coterie_core::types::{KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 
+use super::generations::Generations;
 use crate::engine::EngineError;
 use crate::engine::guard::ErrorContext;
-use crate::engine::markers::Checkpoint;
+use crate::engine::markers::{Checkpoint, DropScope};
 
 /// The tree that holds the latest intent of each partition.
 pub(super) const INTENTS_TREE: &str = "intents";
@@ -78,14 +79,13 @@ impl Digests {
         inserted.map(drop).with_operation_context("writing a digest")
     }
 
-    /// Logs the intents for the atomic removal of all rows of a keyspace.
-    pub(super) fn prepare_drop(&mut self, keyspace: KeyspaceId) -> Result<(), EngineError> {
-        let locations = (keyspace, PartitionId(0))..=(keyspace, PartitionId(u16::MAX));
-        let partitions = self.partitions.range(locations);
-        for (location, digest) in Vec::from_iter(partitions.map(|(at, it)| (*at, it.digest))) {
-            self.prepare_writes(location, std::iter::once(digest))?;
+    /// Resets the digests of dropped partitions. The record of the drop serves as their intent.
+    pub(super) fn clear(&mut self, (keyspace, partition): DropScope) {
+        let first = (keyspace, partition.unwrap_or(PartitionId(0)));
+        let last = (keyspace, partition.unwrap_or(PartitionId(u16::MAX)));
+        for (_, state) in self.partitions.range_mut(first..=last) {
+            state.digest = 0;
         }
-        Ok(())
     }
 
     /// Removes the intents of partitions that were already empty at the last checkpoint, which must
@@ -103,10 +103,11 @@ impl Digests {
     }
 
     /// Returns the marker to store once all previous writes are durable.
-    pub(super) fn start_checkpoint(&mut self, lsn: Lsn) -> Checkpoint {
+    pub(super) fn start_checkpoint(&mut self, lsn: Lsn, generations: &Generations) -> Checkpoint {
         self.checkpoint += 1;
         let digests = self.partitions.iter().map(|(location, state)| (*location, state.digest));
         let digests = digests.filter(|(_, digest)| *digest != 0).collect();
-        Checkpoint { lsn, number: self.checkpoint, digests, ..Checkpoint::default() }
+        let generations = generations.0.clone();
+        Checkpoint { lsn, number: self.checkpoint, digests, generations, ..Checkpoint::default() }
     }
 }

@@ -5,7 +5,7 @@
 //! memory, regardless of the cache size. [`GarbageLimit`] makes those threads wait too.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -51,7 +51,6 @@ impl GarbageMarker {
 #[derive(Default)]
 pub(super) struct GarbageLimit {
     window: Mutex<Window>,
-    suspensions: Arc<AtomicUsize>,
 }
 
 #[derive(Default)]
@@ -61,18 +60,6 @@ struct Window {
 }
 
 impl GarbageLimit {
-    /// Runs a sled call that is long even on a healthy disk. The limit is off until its
-    /// garbage has been freed, which takes quadratic time in the number of pages.
-    pub(super) fn suspend_during<T>(&self, call: impl FnOnce() -> T) -> T {
-        self.suspensions.fetch_add(1, Ordering::Relaxed);
-        let result = call();
-        let suspensions = Arc::clone(&self.suspensions);
-        let guard = ::sled::pin();
-        guard.defer(move || suspensions.fetch_sub(1, Ordering::Relaxed));
-        guard.flush();
-        result
-    }
-
     /// Counts a finished read of rows with the given sizes. If that fills the window, blocks until
     /// the garbage from before the window is freed, which has normally happened long ago.
     #[allow(clippy::disallowed_methods, reason = "sled's garbage collection cannot be awaited")]
@@ -89,9 +76,7 @@ impl GarbageLimit {
         }
         let is_freed = |marker: &GarbageMarker| (0..COLLECTIONS_PER_POLL).any(|_| marker.collect());
         // Keep the lock, so that the other readers wait as well.
-        while self.suspensions.load(Ordering::Relaxed) == 0
-            && !window.start.as_ref().is_none_or(is_freed)
-        {
+        while !window.start.as_ref().is_none_or(is_freed) {
             pause();
         }
         *window = Window { start: Some(GarbageMarker::enqueue()), read_bytes: 0 };
@@ -149,17 +134,5 @@ mod tests {
             std::thread::yield_now();
         });
         assert!(stalled_call.is_none(), "the reader continued after {pauses} pauses");
-    }
-
-    #[test]
-    fn reader_does_not_wait_while_the_limit_is_suspended() {
-        let limit = GarbageLimit::default();
-        let long_call = stall(&limit);
-        limit.suspend_during(|| limit.record_bytes(WINDOW_BYTES, || panic!("the reader waited")));
-        limit.record_bytes(WINDOW_BYTES, || panic!("the reader waited for the call's garbage"));
-        drop(long_call);
-        while limit.suspensions.load(Ordering::Relaxed) > 0 {
-            ::sled::pin().flush();
-        }
     }
 }

@@ -4,24 +4,25 @@
 //! refers to them, and delete the old chunks. sled recovers a prefix of its log, so a crash leaves
 //! either the old or the new value, plus the orphaned chunks of one value per writer. Orphans are
 //! deleted when a large value is next written to or removed from the key, or when the partition is
-//! deleted. A reader that races with an overwrite may find a chunk missing, in which case it reads
+//! dropped. A reader that races with an overwrite may find a chunk missing, in which case it reads
 //! the row again.
 
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use ::sled::{IVec, Tree};
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
-use coterie_core::types::{KeyspacePartition, PartitionId};
+use coterie_core::types::PartitionId;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::digests::Digests;
-use super::layout::{self, CHUNK_BYTES, ChunkManifest, MAX_INLINE_BYTES, StoredValue};
+use super::layout::{self, CHUNK_BYTES, ChunkManifest, MAX_INLINE_BYTES, StoredValue, TreeId};
 use crate::engine::cache::RowCache;
 use crate::engine::guard::ErrorContext;
-use crate::engine::{EngineError, MAX_PAGE_BYTES, RowChange};
+use crate::engine::{EngineError, MAX_PAGE_BYTES, RowChange, partition_at};
 
 /// To make sled's cache evict large values sooner, reading or writing a value is counted as one
 /// cache access per this many bytes. See `accelerate_eviction`.
@@ -31,21 +32,22 @@ const BYTES_PER_ACCESS: usize = 1024;
 /// flush, a lookup loads a whole leaf for a single access.
 const LOOKUP_WEIGHT: usize = 4;
 
-/// The two sled trees that store one keyspace: one for rows and one for the chunks of large values.
+/// A batch of deletions ends at this size, because sled rewrites the adjacent entries.
+const MAX_DELETION_BYTES: usize = 256 << 10;
+
+/// The two sled trees that store one [generation](super::generations) of a keyspace.
 #[derive(Clone)]
 pub(super) struct KeyspaceTrees {
+    pub(super) id: TreeId,
     /// Maps a row key to its value or, for a large value, to a `ChunkManifest` that refers to the
     /// value's chunks.
     pub(super) rows: Tree,
     /// Maps a chunk key to one chunk of a large value.
     pub(super) chunks: Tree,
-    /// The total size of the keys and values in both trees. May be slightly off after a crash.
+    /// The total size of the keys and values in both trees.
     pub(super) stored_bytes: Arc<AtomicI64>,
     /// The engine's row cache, which all keyspaces share.
     pub(super) row_cache: Arc<RowCache>,
-    /// The prefix of this keyspace's keys in the row cache. It is never reused, so a keyspace that
-    /// is dropped and created again does not see its old rows.
-    pub(super) cache_prefix: u64,
 }
 
 impl KeyspaceTrees {
@@ -55,7 +57,7 @@ impl KeyspaceTrees {
 
     /// Returns the key under which a row is stored in the row cache.
     pub(super) fn cache_key(&self, row_key: &[u8]) -> SmallVec<[u8; 64]> {
-        let mut cache_key = SmallVec::from_slice(&self.cache_prefix.to_be_bytes());
+        let mut cache_key = SmallVec::from_slice(&self.id.number().to_be_bytes());
         cache_key.extend_from_slice(row_key);
         cache_key
     }
@@ -69,11 +71,11 @@ impl KeyspaceTrees {
     ) -> Result<(), EngineError> {
         let Some(first) = changes.first() else { return Ok(()) };
         let mut hashes = Vec::with_capacity(changes.len());
-        for RowChange { keyspace, partition, key, value } in changes {
+        for RowChange { partition, key, value, .. } in changes {
             let row_key = layout::row_key(*partition, key);
             let old =
                 read_from_tree(&self.rows, &row_key).with_operation_context("reading a row")?;
-            let new = value.as_ref().map(|value| layout::row_hash(*keyspace, &row_key, value));
+            let new = value.as_ref().map(|value| layout::row_hash(self.id, &row_key, value));
             hashes.push((old.as_deref().map_or(0, layout::stored_hash), new.unwrap_or(0)));
         }
         let location = (first.keyspace, first.partition);
@@ -177,44 +179,47 @@ impl KeyspaceTrees {
         Ok(page)
     }
 
-    /// Returns the changes that remove the first `max_rows` rows of a partition, or fewer if their
-    /// values are large. Removing chunks rewrites their pages, which takes disk space.
-    pub(super) fn removals_of_first_rows(
+    /// Returns the first partition that has rows in these trees, starting at `from`.
+    pub(super) fn seek_partition(
         &self,
-        (keyspace, partition): KeyspacePartition,
-        max_rows: usize,
-    ) -> Result<Vec<RowChange>, EngineError> {
-        let mut removals = Vec::new();
-        let mut chunked_bytes = 0;
-        for row in self.rows.range(layout::partition_key_range(partition)).take(max_rows) {
-            let (row_key, stored) = row.with_operation_context("scanning a partition")?;
-            let key = layout::user_key_from_row_key(&row_key);
-            removals.push(RowChange { keyspace, partition, key, value: None });
-            chunked_bytes += ChunkManifest::decode(&stored).map_or(0, |manifest| manifest.len);
-            if chunked_bytes >= MAX_PAGE_BYTES as u64 {
-                break;
-            }
-        }
-        Ok(removals)
+        from: PartitionId,
+    ) -> Result<Option<PartitionId>, EngineError> {
+        let Some(row) = self.rows.range(from.0.to_be_bytes()..).next() else { return Ok(None) };
+        let (key, _) = row.with_operation_context("seeking a partition")?;
+        partition_at(&key, 0).map(Some)
     }
 
-    /// If a partition has no rows, removes up to `max_rows` of its chunks. Returns `true` if it has
-    /// no rows or chunks left.
-    pub(super) fn remove_orphaned_chunks(
+    /// Returns whether a partition has neither rows nor chunks in these trees.
+    pub(super) fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, EngineError> {
+        let keys = layout::partition_key_range(partition);
+        let first = self.rows.range(keys.clone()).chain(self.chunks.range(keys)).next();
+        Ok(first.transpose().with_operation_context("scanning a partition")?.is_none())
+    }
+
+    /// Deletes the first rows or chunks of a dropped partition, or with `None` of any partition.
+    /// Returns their sizes. Neither the digests nor any reader depend on these entries.
+    pub(super) fn delete_dropped_entries(
         &self,
-        partition: PartitionId,
-        max_rows: usize,
-    ) -> Result<bool, EngineError> {
-        if !self.is_partition_empty(&self.rows, partition)? {
-            return Ok(false);
+        partition: Option<PartitionId>,
+        max_entries: usize,
+    ) -> ::sled::Result<Vec<usize>> {
+        let keys =
+            partition.map_or((Bound::Unbounded, Bound::Unbounded), layout::partition_key_range);
+        let mut sizes = Vec::new();
+        let mut bytes = 0;
+        for tree in [&self.chunks, &self.rows] {
+            for entry in tree.range(keys.clone()) {
+                let (key, value) = entry?;
+                self.put_or_remove(tree, &key, None)?;
+                let size = key.len() + value.len();
+                sizes.push(size);
+                bytes += size;
+                if sizes.len() >= max_entries || bytes >= MAX_DELETION_BYTES {
+                    return Ok(sizes);
+                }
+            }
         }
-        for chunk in self.chunks.range(layout::partition_key_range(partition)).keys().take(max_rows)
-        {
-            let chunk = chunk.with_operation_context("scanning chunks")?;
-            self.put_or_remove(&self.chunks, &chunk, None)
-                .with_operation_context("removing a chunk")?;
-        }
-        self.is_partition_empty(&self.chunks, partition)
+        Ok(sizes)
     }
 
     /// Writes or removes a value, updates `stored_bytes`, and returns the previous value.
@@ -233,11 +238,6 @@ impl KeyspaceTrees {
         self.stored_bytes.fetch_add(delta, Ordering::Relaxed);
         accelerate_eviction(tree, key, value.or(old.as_deref()).map_or(0, <[u8]>::len))?;
         Ok(old)
-    }
-
-    fn is_partition_empty(&self, tree: &Tree, partition: PartitionId) -> Result<bool, EngineError> {
-        let first = tree.range(layout::partition_key_range(partition)).next().transpose();
-        Ok(first.with_operation_context("scanning a partition")?.is_none())
     }
 
     /// Writes or removes a row, then deletes the chunks of the key's previous large values.

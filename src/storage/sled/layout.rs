@@ -36,12 +36,8 @@ pub(super) const META_TREE: &str = "meta";
 pub(super) const FORMAT_KEY: &str = "format";
 /// The metadata key for the number of times the engine has been opened (u64).
 pub(super) const OPEN_COUNT_KEY: &str = "open-count";
-pub(super) const FORMAT: u16 = 1;
-
-/// Returns the metadata key for the total size of a keyspace's keys and values (u64).
-pub(super) fn stored_bytes_key(keyspace: KeyspaceId) -> String {
-    format!("stored-bytes-{:08x}", keyspace.0)
-}
+/// Format 1 is the subset of this format in which all trees have generation 0.
+pub(super) const FORMAT: u16 = 2;
 
 /// Values larger than this are split into chunks.
 ///
@@ -73,13 +69,28 @@ pub(super) struct ChunkManifest {
 pub(super) const ROWS_PREFIX: &str = "rows.";
 pub(super) const CHUNKS_PREFIX: &str = "chunks.";
 
-pub(super) fn tree_name(prefix: &str, keyspace: KeyspaceId) -> String {
-    format!("{prefix}{:08x}", keyspace.0)
+/// Identifies a row tree and its chunk tree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct TreeId {
+    pub(super) keyspace: KeyspaceId,
+    /// See [`super::generations`]. It is unrelated to the generation of a value's chunks.
+    pub(super) generation: u32,
 }
 
-pub(super) fn keyspace_from_tree_name(tree: &[u8], prefix: &str) -> Option<KeyspaceId> {
-    let digits = std::str::from_utf8(tree).ok()?.strip_prefix(prefix)?;
-    u32::from_str_radix(digits, 16).ok().map(KeyspaceId)
+impl TreeId {
+    pub(super) fn name(self, prefix: &str) -> String {
+        format!("{prefix}{:08x}", self.number())
+    }
+
+    pub(super) fn from_name(name: &[u8], prefix: &str) -> Option<TreeId> {
+        let digits = std::str::from_utf8(name).ok()?.strip_prefix(prefix)?;
+        let number = u64::from_str_radix(digits, 16).ok()?;
+        Some(TreeId { keyspace: KeyspaceId(number as u32), generation: (number >> 32) as u32 })
+    }
+
+    pub(super) fn number(self) -> u64 {
+        u64::from(self.generation) << 32 | u64::from(self.keyspace.0)
+    }
 }
 
 /// Returns the sled key of a row. A key of typical length needs no allocation.
@@ -129,8 +140,8 @@ pub(super) fn generation_from_chunk_key(prefix: &[u8], chunk_key: &[u8]) -> Opti
 }
 
 /// Returns the hash of a row, which is its contribution to the digest of its partition.
-pub(super) fn row_hash(keyspace: KeyspaceId, row_key: &[u8], value: &[u8]) -> u64 {
-    xxh3_64_with_seed(value, xxh3_64_with_seed(row_key, keyspace.0.into()))
+pub(super) fn row_hash(tree: TreeId, row_key: &[u8], value: &[u8]) -> u64 {
+    xxh3_64_with_seed(value, xxh3_64_with_seed(row_key, tree.number()))
 }
 
 /// Returns the hash with which a stored value starts.
@@ -209,18 +220,13 @@ mod tests {
 
     #[test]
     fn tree_name_round_trips() {
-        for id in [0, 17, u32::MAX] {
-            let keyspace = KeyspaceId(id);
-            for prefix in [ROWS_PREFIX, CHUNKS_PREFIX] {
-                let name = tree_name(prefix, keyspace);
-                assert_eq!(keyspace_from_tree_name(name.as_bytes(), prefix), Some(keyspace));
-            }
-            assert_eq!(
-                keyspace_from_tree_name(tree_name(CHUNKS_PREFIX, keyspace).as_bytes(), ROWS_PREFIX),
-                None
-            );
+        for (generation, name) in [(0, "rows.00000011"), (u32::MAX, "rows.ffffffff00000011")] {
+            let id = TreeId { keyspace: KeyspaceId(17), generation };
+            assert_eq!(id.name(ROWS_PREFIX), name);
+            assert_eq!(TreeId::from_name(name.as_bytes(), ROWS_PREFIX), Some(id));
+            assert_eq!(TreeId::from_name(name.as_bytes(), CHUNKS_PREFIX), None);
         }
-        assert_eq!(keyspace_from_tree_name(META_TREE.as_bytes(), ROWS_PREFIX), None);
+        assert_eq!(TreeId::from_name(META_TREE.as_bytes(), ROWS_PREFIX), None);
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //! * `watchdog` detects calls that never return.
 //! * `garbage` limits the memory that readers use while a call is stalled.
 //! * `cleaner` makes sled reuse segments that are almost empty.
+//! * `generations` avoids dropping full trees, for which sled reads all their pages into memory.
 //! * `keyspace` splits large values into chunks.
 //! * `verify` compares the rows with their `digests` before sled opens its file, and salvages a
 //!   corrupt one. It reads the file through `log` and `pages`.
@@ -25,11 +26,13 @@
 //! Limitation: the files never shrink. Space freed by drops and deletes is reused for new rows
 //! after later checkpoints.
 
+mod catalog;
 mod cleaner;
 mod digests;
 mod durability;
 mod failure;
 mod garbage;
+mod generations;
 mod keyspace;
 mod layout;
 mod log;
@@ -38,9 +41,8 @@ mod pages;
 mod verify;
 mod watchdog;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
-use std::ops::Bound;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,28 +54,33 @@ use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 use parking_lot::{Mutex, RwLock};
 
+use self::catalog::Catalog;
 use self::cleaner::Cleaner;
 use self::digests::{Digests, MAX_INTENT_ROWS};
 use self::garbage::{GarbageLimit, GarbageMarker};
-use self::keyspace::KeyspaceTrees;
+use self::generations::scope_key;
 use self::log::TruncationDetector;
 pub(crate) use self::verify::salvage;
 use self::watchdog::Watchdog;
 use crate::EngineKind;
 use crate::engine::cache::RowCache;
 use crate::engine::guard::{EngineGuard, ErrorContext};
-use crate::engine::{Engine, EngineError, EngineStats, FlushPlan, RowChange, partition_at};
+use crate::engine::markers::DropScope;
+use crate::engine::{Engine, EngineError, EngineStats, FlushPlan, RowChange};
 
 /// An `Engine` backed by sled.
 pub struct SledEngine {
     db: Db,
-    meta: Tree,
-    keyspaces: RwLock<BTreeMap<KeyspaceId, KeyspaceTrees>>,
+    /// The tree [`generations::GENERATIONS_TREE`].
+    drops: Tree,
+    /// Calls that must not block use `read_recursive`, which overtakes a writer that is waiting for
+    /// a slow reader.
+    catalog: RwLock<Catalog>,
     row_cache: Arc<RowCache>,
     applied: AtomicU64,
     digests: Mutex<Digests>,
     /// Shared by the batches that are being applied, whose digests are ahead of their rows. All
-    /// other users of `digests` hold it exclusively.
+    /// other users of `digests` hold it exclusively, and so does the deletion of dropped rows.
     write_lock: RwLock<()>,
     /// The next chunk generation, which is the unique ID that tags the chunks of one large value.
     next_generation: AtomicU64,
@@ -101,51 +108,51 @@ fn abort_on_stall(waited: Duration) {
 
 impl Engine for SledEngine {
     fn create_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {
-        let mut keyspaces = self.keyspaces.write();
-        if keyspaces.contains_key(&keyspace) {
+        let mut catalog = self.catalog.write();
+        if catalog.has_keyspace(keyspace) {
             return Ok(());
         }
+        let id = catalog.generations.base(keyspace);
         let created = self.guard.write_and_mark_dirty("creating a keyspace", || {
-            open::open_keyspace(&self.db, &self.meta, &self.row_cache, keyspace)
+            open::open_trees(&self.db, &self.row_cache, id, 0)
         })?;
-        keyspaces.insert(keyspace, created);
+        catalog.trees.insert(id, created);
         Ok(())
     }
 
     fn keyspaces(&self) -> BTreeSet<KeyspaceId> {
-        self.keyspaces.read().keys().copied().collect()
+        let catalog = self.catalog.read_recursive();
+        let stored = catalog.trees.keys().map(|id| id.keyspace);
+        stored.filter(|keyspace| catalog.has_keyspace(*keyspace)).collect()
     }
 
     fn drop_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {
-        // Unregister the keyspace first, so that the lock is not held during the slow drop of its
-        // trees.
-        let removed = self.keyspaces.write().remove(&keyspace);
-        if removed.is_none() {
+        const OPERATION: &str = "dropping a keyspace";
+        let _exclusive = self.write_lock.write();
+        let catalog = self.catalog.read();
+        if !catalog.has_keyspace(keyspace) {
             return Ok(());
         }
-        drop(removed);
-        let _exclusive = self.write_lock.write();
-        let mut digests = self.digests.lock();
-        self.guard.write_and_mark_dirty("dropping a keyspace", || {
-            digests.prepare_drop(keyspace)?;
-            for prefix in [layout::ROWS_PREFIX, layout::CHUNKS_PREFIX] {
-                let tree = layout::tree_name(prefix, keyspace);
-                let dropped = self.garbage_limit.suspend_during(|| self.db.drop_tree(tree));
-                dropped.with_operation_context("dropping a keyspace")?;
+        let _call = self.watchdog.track_call();
+        self.guard.write_and_mark_dirty(OPERATION, || {
+            let next = catalog.generations.first_unused(keyspace);
+            self.record_drop((keyspace, None), next.generation)?;
+            for partition in catalog.generations.dropped_partitions(keyspace) {
+                let superseded = scope_key((keyspace, Some(partition)));
+                self.drops.remove(superseded).with_operation_context(OPERATION)?;
             }
-            self.meta
-                .remove(layout::stored_bytes_key(keyspace))
-                .with_operation_context("dropping a keyspace")?;
+            drop(catalog);
+            self.catalog.write().drop_keyspace(next);
             Ok(())
         })
     }
 
     fn apply(&self, batch: &[RowChange], last_lsn: Lsn) -> Result<(), EngineError> {
         let _shared = self.write_lock.read();
-        let keyspaces = self.keyspaces.read();
+        let catalog = self.catalog.read();
         let _call = self.watchdog.track_call();
         self.guard.write_and_mark_dirty("applying a batch", || {
-            self.write_rows(&keyspaces, batch)?;
+            self.write_rows(&catalog, batch)?;
             self.applied.fetch_max(last_lsn.0, Ordering::AcqRel);
             Ok(())
         })
@@ -160,8 +167,8 @@ impl Engine for SledEngine {
     }
 
     fn get(&self, location: KeyspacePartition, key: &Key) -> Result<Option<Bytes>, EngineError> {
-        let keyspaces = self.keyspaces.read();
-        let Some(trees) = keyspaces.get(&location.0) else { return Ok(None) };
+        let catalog = self.catalog.read();
+        let Some(trees) = catalog.trees_of(location) else { return Ok(None) };
         let row_key = layout::row_key(location.1, key);
         self.row_cache.get_or_load(&trees.cache_key(&row_key), || {
             let _call = self.watchdog.track_call();
@@ -191,8 +198,8 @@ impl Engine for SledEngine {
             return false;
         }
         // Do not wait for the lock, because creating a keyspace holds it during disk I/O.
-        let Some(keyspaces) = self.keyspaces.try_read() else { return true };
-        keyspaces.get(&location.0).is_some_and(|trees| {
+        let Some(catalog) = self.catalog.try_read() else { return true };
+        catalog.trees_of(location).is_some_and(|trees| {
             !self.row_cache.contains(&trees.cache_key(&layout::row_key(location.1, key)))
         })
     }
@@ -204,8 +211,8 @@ impl Engine for SledEngine {
         direction: Direction,
         max_rows: usize,
     ) -> Result<Page<Bytes>, EngineError> {
-        let keyspaces = self.keyspaces.read();
-        let Some(trees) = keyspaces.get(&location.0) else { return Ok(Page::default()) };
+        let catalog = self.catalog.read();
+        let Some(trees) = catalog.trees_of(location) else { return Ok(Page::default()) };
         let _call = self.watchdog.track_call();
         // Without unflushed changes, no call waits for a sync.
         let may_block = self.guard.is_dirty();
@@ -220,33 +227,62 @@ impl Engine for SledEngine {
     }
 
     fn seek_partition(&self, from: KeyspacePartition) -> Result<Option<PartitionId>, EngineError> {
-        const OPERATION: &str = "seeking a partition";
-        let keyspaces = self.keyspaces.read();
-        let Some(trees) = keyspaces.get(&from.0) else { return Ok(None) };
+        let catalog = self.catalog.read();
         let _call = self.watchdog.track_call();
-        self.guard.run_read_operation(OPERATION, || {
-            let (start, _) = layout::partition_key_range(from.1);
-            let keys = (start, Bound::<Vec<u8>>::Unbounded);
-            let Some(row) = trees.rows.range(keys).next() else { return Ok(None) };
-            let (key, _) = row.with_operation_context(OPERATION)?;
-            partition_at(&key, 0).map(Some)
+        self.guard.run_read_operation("seeking a partition", || {
+            let mut candidates = Vec::new();
+            for trees in catalog.trees_in_use(from.0) {
+                candidates.extend(trees.seek_partition(from.1)?);
+            }
+            Ok(candidates.into_iter().min())
         })
     }
 
-    fn delete_partition(
-        &self,
-        location: KeyspacePartition,
-        max_rows: usize,
-    ) -> Result<bool, EngineError> {
+    fn drop_partition(&self, location: KeyspacePartition) -> Result<(), EngineError> {
+        let (keyspace, partition) = location;
         let _exclusive = self.write_lock.write();
-        let keyspaces = self.keyspaces.read();
-        let Some(trees) = keyspaces.get(&location.0) else { return Ok(true) };
+        let Some(old) = self.catalog.read().trees_of(location).cloned() else { return Ok(()) };
         let _call = self.watchdog.track_call();
-        self.guard.write_and_mark_dirty("deleting a partition", || {
-            let removals = trees.removals_of_first_rows(location, max_rows)?;
-            self.write_rows(&keyspaces, &removals)?;
-            trees.remove_orphaned_chunks(location.1, max_rows)
+        self.guard.write_and_mark_dirty("dropping a partition", || {
+            if old.is_partition_empty(partition)? {
+                return Ok(());
+            }
+            let next = self.catalog.read().generations.after_drop(location);
+            self.record_drop((keyspace, Some(partition)), next.generation)?;
+            let new = open::open_trees(&self.db, &self.row_cache, next, 0)?;
+            self.catalog.write().drop_partition(partition, new);
+            Ok(())
         })
+    }
+
+    fn needs_reclaim(&self) -> bool {
+        self.catalog.read_recursive().next_dropped().is_some()
+    }
+
+    fn reclaim(&self, max_rows: usize) -> Result<(), EngineError> {
+        const OPERATION: &str = "deleting dropped rows";
+        let exclusive = self.write_lock.write();
+        let Some((trees, partition)) = self.catalog.read().next_dropped() else { return Ok(()) };
+        let _call = self.watchdog.track_call();
+        let sizes = self.guard.write_and_mark_dirty(OPERATION, || {
+            let sizes = trees.delete_dropped_entries(partition, max_rows);
+            let sizes = sizes.with_operation_context(OPERATION)?;
+            if sizes.is_empty() {
+                if partition.is_none() {
+                    for prefix in [layout::ROWS_PREFIX, layout::CHUNKS_PREFIX] {
+                        self.db
+                            .drop_tree(trees.id.name(prefix))
+                            .with_operation_context(OPERATION)?;
+                    }
+                }
+                self.catalog.write().mark_reclaimed(trees.id, partition);
+            }
+            self.clean_after_batch(&self.catalog.read(), sizes.len())?;
+            Ok(sizes)
+        })?;
+        drop(exclusive);
+        self.garbage_limit.record_read(sizes.into_iter());
+        Ok(())
     }
 
     fn checkpoint(&self) -> Result<(), EngineError> {
@@ -260,15 +296,10 @@ impl Engine for SledEngine {
             self.guard.run_write_operation("writing a checkpoint", || {
                 digests.forget_empty_partitions()
             })?;
-            let checkpoint = digests.start_checkpoint(self.applied_lsn());
+            let checkpoint =
+                digests.start_checkpoint(self.applied_lsn(), &self.catalog.read().generations);
             drop(digests);
             drop(exclusive);
-            // Persist the size counters in the same flush as the rows.
-            for (keyspace, trees) in &*self.keyspaces.read() {
-                let size_bytes = trees.stored_bytes().to_be_bytes();
-                let result = self.meta.insert(layout::stored_bytes_key(*keyspace), &size_bytes);
-                result.with_operation_context("writing the keyspace size")?;
-            }
             self.db.flush().with_operation_context("flushing")?;
             self.check_truncation()?;
             collect_garbage();
@@ -305,12 +336,14 @@ impl Engine for SledEngine {
 
     fn stats(&self) -> EngineStats {
         let disk_bytes = self.disk_bytes.load(Ordering::Relaxed);
-        let stored_bytes = self.keyspaces.read().values().map(KeyspaceTrees::stored_bytes).sum();
+        let catalog = self.catalog.read_recursive();
+        let stored_bytes = catalog.stored_bytes();
         EngineStats {
             kind: Some(EngineKind::Sled),
             stored_bytes: Some(stored_bytes),
             disk_bytes,
             reusable_bytes: reusable_bytes(disk_bytes, stored_bytes),
+            reclaimable_bytes: catalog.max_dropped_bytes(),
             min_reserve_bytes: MIN_RESERVE_BYTES,
             checkpoints: self.guard.checkpoint_count(),
             stalls: self.watchdog.stall_count(),
@@ -338,11 +371,7 @@ impl SledEngine {
     ///
     /// The sort is stable, so the last change to a key stays ahead of the earlier ones. It costs
     /// almost nothing for the batches of a memtable flush, which are already sorted.
-    fn write_rows(
-        &self,
-        keyspaces: &BTreeMap<KeyspaceId, KeyspaceTrees>,
-        batch: &[RowChange],
-    ) -> Result<(), EngineError> {
+    fn write_rows(&self, catalog: &Catalog, batch: &[RowChange]) -> Result<(), EngineError> {
         let mut changes: Vec<&RowChange> = batch.iter().rev().collect();
         changes.sort_by(|a, b| row_change_sort_key(a).cmp(&row_change_sort_key(b)));
         changes.dedup_by(|a, b| row_change_sort_key(a) == row_change_sort_key(b));
@@ -350,16 +379,31 @@ impl SledEngine {
             changes.chunk_by(|a, b| (a.keyspace, a.partition) == (b.keyspace, b.partition));
         for group in partitions.flat_map(|changes| changes.chunks(MAX_INTENT_ROWS)) {
             let keyspace = group[0].keyspace;
-            let trees =
-                keyspaces.get(&keyspace).ok_or(EngineError::UnknownKeyspace { keyspace })?;
+            let trees = catalog.trees_of((keyspace, group[0].partition));
+            let trees = trees.ok_or(EngineError::UnknownKeyspace { keyspace })?;
             trees.write_rows(group, &self.digests, &self.next_generation)?;
         }
+        let values = batch.iter().filter_map(|change| change.value.as_ref());
+        let chunks: usize = values.map(|value| value.len() / layout::CHUNK_BYTES).sum();
+        self.clean_after_batch(catalog, batch.len() + chunks)
+    }
+
+    /// Writes the record that starts a new generation. The caller holds `write_lock` exclusively.
+    fn record_drop(&self, scope: DropScope, generation: u32) -> Result<(), EngineError> {
+        let inserted = self.drops.insert(scope_key(scope), &generation.to_be_bytes());
+        inserted.with_operation_context("recording a drop")?;
+        self.digests.lock().clear(scope);
+        Ok(())
+    }
+
+    /// Frees memory and segments after a batch has changed the given number of rows and chunks.
+    fn clean_after_batch(&self, catalog: &Catalog, entries: usize) -> Result<(), EngineError> {
         // Each thread keeps up to 64 replaced pages until it has enough to free them together.
         // Batches run on many threads, so hand this thread's pages over for collection now.
         ::sled::pin().flush();
         let disk_bytes = self.disk_bytes.load(Ordering::Relaxed);
-        let stored_bytes = keyspaces.values().map(KeyspaceTrees::stored_bytes).sum();
-        self.cleaner.lock().run_after_batch(&self.db, batch, disk_bytes, stored_bytes)
+        let stored_bytes = catalog.stored_bytes();
+        self.cleaner.lock().run_after_batch(&self.db, entries, disk_bytes, stored_bytes)
     }
 }
 

@@ -1,26 +1,27 @@
 //! Opens a sled directory. Verifies that the directory is intact and that flushes are durable.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::{Duration, Instant};
 
 use ::sled::{Db, Tree};
-use coterie_core::types::{KeyspaceId, KeyspacePartition};
 use parking_lot::{Mutex, RwLock};
 
-use super::digests::{Digests, INTENTS_TREE, PartitionState};
+use super::catalog::Catalog;
+use super::digests::{Digests, INTENTS_TREE};
 use super::garbage::GarbageLimit;
+use super::generations::{GENERATIONS_TREE, Generations};
 use super::keyspace::KeyspaceTrees;
 use super::layout::{
     self, CHUNKS_PREFIX, DATA_FILE, FORMAT, FORMAT_KEY, META_TREE, OPEN_COUNT_KEY, ROWS_PREFIX,
-    SEGMENT_BYTES,
+    SEGMENT_BYTES, TreeId,
 };
 use super::log::TruncationDetector;
-use super::verify::verify;
+use super::verify::{Scan, verify};
 use super::watchdog::{Watchdog, WatchdogConfig};
 use super::{SledEngine, abort_on_stall, durability};
 use crate::engine::EngineError;
@@ -45,9 +46,6 @@ const SNAPSHOT_PREFIX: &str = "snap.";
 
 const SETTINGS_FILE: &str = "conf";
 
-/// The next value of [`KeyspaceTrees::cache_prefix`].
-static NEXT_CACHE_PREFIX: AtomicU64 = AtomicU64::new(0);
-
 impl SledEngine {
     /// Opens the engine in `dir`, creating the directory if needed. `cache_bytes` limits the total
     /// size of sled's page cache and the row cache.
@@ -68,11 +66,11 @@ impl SledEngine {
                 config.open().with_operation_context("opening the database")
             })
         };
-        let mut partitions = verify_data_file(dir, &checkpoint)?;
+        let mut scan = verify_data_file(dir, &checkpoint)?;
         let db = open().or_else(|error| {
             tracing::warn!(%error, "rebuilding the files that sled derives from its data file");
             remove_files(dir, |name| name.starts_with(SNAPSHOT_PREFIX) || name == SETTINGS_FILE)?;
-            partitions = verify_data_file(dir, &checkpoint)?;
+            scan = verify_data_file(dir, &checkpoint)?;
             open()
         })?;
         // Verifying the trees may panic. Keep `db` outside the closure so that a panic does not
@@ -83,15 +81,18 @@ impl SledEngine {
             check_format(&meta)?;
             let intents =
                 db.open_tree(INTENTS_TREE).with_operation_context("opening the digests")?;
+            let drops =
+                db.open_tree(GENERATIONS_TREE).with_operation_context("opening the generations")?;
+            let Scan { partitions, generations, stored_bytes, .. } = scan;
             // A checkpoint may have started after the last one that was completed.
             let started = partitions.values().map(|state| state.changed_after);
             let started = started.fold(checkpoint.number, u64::max);
             let mut digests = Digests { intents, checkpoint: started, partitions };
-            let keyspaces = RwLock::new(open_all_keyspaces(&db, &meta, &row_cache)?);
+            let catalog = open_catalog(&db, &row_cache, generations, &stored_bytes)?;
             let open_count = verify_durable_flush(&db, &meta)?;
             // The flush in `verify_durable_flush` synced the whole file, so the state that sled
             // recovered is now durable too.
-            let recovered = digests.start_checkpoint(checkpoint.lsn);
+            let recovered = digests.start_checkpoint(checkpoint.lsn, &catalog.generations);
             recovered.store(dir).with_operation_context("writing the checkpoint marker")?;
             durability::sync_dir_and_entries(dir)
                 .with_operation_context("syncing the engine directory")?;
@@ -111,8 +112,8 @@ impl SledEngine {
             let watchdog = Watchdog::start(WATCHDOG_CONFIG, unblock, abort_on_stall);
             Ok(SledEngine {
                 db: db.clone(),
-                meta,
-                keyspaces,
+                drops,
+                catalog: RwLock::new(catalog),
                 row_cache,
                 applied: AtomicU64::new(checkpoint.lsn.0),
                 digests: Mutex::new(digests),
@@ -129,42 +130,28 @@ impl SledEngine {
     }
 }
 
-pub(super) fn open_keyspace(
+/// Opens or creates a pair of trees, whose keys and values have the size `stored_bytes`.
+pub(super) fn open_trees(
     db: &Db,
-    meta: &Tree,
     row_cache: &Arc<RowCache>,
-    keyspace: KeyspaceId,
+    id: TreeId,
+    stored_bytes: usize,
 ) -> Result<KeyspaceTrees, EngineError> {
     // Create the chunk tree before the row tree. A crash between the two then leaves only an
     // orphaned chunk tree, which is dropped when the engine is next opened.
-    let chunks = db
-        .open_tree(layout::tree_name(CHUNKS_PREFIX, keyspace))
-        .with_operation_context("creating a keyspace")?;
-    let rows = db
-        .open_tree(layout::tree_name(ROWS_PREFIX, keyspace))
-        .with_operation_context("creating a keyspace")?;
-    let stored = match read_metadata_u64(meta, &layout::stored_bytes_key(keyspace))? {
-        Some(stored) => stored,
-        None if rows.is_empty() => 0,
-        // The process crashed before a checkpoint recorded the keyspace's size. Use the size of the
-        // whole database, which conservatively treats none of its space as reusable.
-        None => db.size_on_disk().with_operation_context("reading the database size")?,
-    };
-    let stored_bytes = Arc::new(AtomicI64::new(i64::try_from(stored).unwrap_or(i64::MAX)));
-    let cache_prefix = NEXT_CACHE_PREFIX.fetch_add(1, Ordering::Relaxed);
-    Ok(KeyspaceTrees { rows, chunks, stored_bytes, row_cache: Arc::clone(row_cache), cache_prefix })
+    let chunks = db.open_tree(id.name(CHUNKS_PREFIX)).with_operation_context("opening a tree")?;
+    let rows = db.open_tree(id.name(ROWS_PREFIX)).with_operation_context("opening a tree")?;
+    let stored_bytes = Arc::new(AtomicI64::new(stored_bytes as i64));
+    Ok(KeyspaceTrees { id, rows, chunks, stored_bytes, row_cache: Arc::clone(row_cache) })
 }
 
 /// Verifies the data file, and returns the digests of its partitions.
 #[allow(clippy::disallowed_methods, reason = "opening a real engine is not simulated")]
-fn verify_data_file(
-    dir: &Path,
-    checkpoint: &Checkpoint,
-) -> Result<BTreeMap<KeyspacePartition, PartitionState>, EngineError> {
+fn verify_data_file(dir: &Path, checkpoint: &Checkpoint) -> Result<Scan, EngineError> {
     let started = Instant::now();
     let file = match File::options().read(true).write(true).open(dir.join(DATA_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound && checkpoint.lsn.0 == 0 => {
-            return Ok(BTreeMap::new());
+            return Ok(Scan::default());
         }
         file => file.map_err(|error| classify_read_error("opening the data file", &error))?,
     };
@@ -174,10 +161,10 @@ fn verify_data_file(
     let position =
         |name: &String| u64::from_str_radix(name.strip_prefix(SNAPSHOT_PREFIX)?, 16).ok();
     let snapshot_position = list_files(dir)?.iter().filter_map(position).max().unwrap_or(0);
-    let partitions = verify(&file, snapshot_position, checkpoint)?;
+    let scan = verify(&file, snapshot_position, checkpoint)?;
     let elapsed_ms = started.elapsed().as_millis() as u64;
     tracing::info!(elapsed_ms, "verified the rows of the storage engine");
-    Ok(partitions)
+    Ok(scan)
 }
 
 fn list_files(dir: &Path) -> Result<Vec<String>, EngineError> {
@@ -227,7 +214,7 @@ fn sled_config(dir: &Path, cache_bytes: u64) -> ::sled::Config {
 fn check_format(meta: &Tree) -> Result<(), EngineError> {
     let stored = meta.get(FORMAT_KEY).with_operation_context("checking the format version")?;
     match stored.as_deref().map(|bytes| bytes.first_chunk().copied().map(u16::from_be_bytes)) {
-        None => meta
+        None | Some(Some(1)) => meta
             .insert(FORMAT_KEY, &FORMAT.to_be_bytes())
             .with_operation_context("writing the format version")
             .map(drop),
@@ -256,24 +243,30 @@ fn read_metadata_u64(meta: &Tree, key: &str) -> Result<Option<u64>, EngineError>
     number.ok_or_else(corrupt).map(Some)
 }
 
-/// Opens all keyspaces and drops chunk trees that have no row tree.
-fn open_all_keyspaces(
+/// Opens all trees, and drops chunk trees that have no row tree.
+fn open_catalog(
     db: &Db,
-    meta: &Tree,
     row_cache: &Arc<RowCache>,
-) -> Result<BTreeMap<KeyspaceId, KeyspaceTrees>, EngineError> {
+    generations: Generations,
+    stored_bytes: &BTreeMap<TreeId, usize>,
+) -> Result<Catalog, EngineError> {
     let names = db.tree_names();
-    let ids = names.iter().filter_map(|name| layout::keyspace_from_tree_name(name, ROWS_PREFIX));
-    let keyspaces: BTreeMap<_, _> = ids
-        .map(|id| Ok((id, open_keyspace(db, meta, row_cache, id)?)))
-        .collect::<Result<_, EngineError>>()?;
-    let chunked =
-        names.iter().filter_map(|name| layout::keyspace_from_tree_name(name, CHUNKS_PREFIX));
-    for orphan in chunked.filter(|id| !keyspaces.contains_key(id)) {
-        db.drop_tree(layout::tree_name(CHUNKS_PREFIX, orphan))
+    let with_prefix = |prefix| names.iter().filter_map(move |name| TreeId::from_name(name, prefix));
+    let mut ids: BTreeSet<TreeId> = with_prefix(ROWS_PREFIX).collect();
+    // A crash can come between the record of a drop and the creation of the new trees.
+    for base in with_prefix(ROWS_PREFIX).filter(|id| *id == generations.base(id.keyspace)) {
+        ids.extend(generations.in_use(base.keyspace));
+    }
+    for orphan in with_prefix(CHUNKS_PREFIX).filter(|id| !ids.contains(id)) {
+        db.drop_tree(orphan.name(CHUNKS_PREFIX))
             .with_operation_context("dropping an orphaned chunk tree")?;
     }
-    Ok(keyspaces)
+    let mut trees = BTreeMap::new();
+    for id in ids {
+        let bytes = stored_bytes.get(&id).copied().unwrap_or(0);
+        trees.insert(id, open_trees(db, row_cache, id, bytes)?);
+    }
+    Catalog::new(generations, trees)
 }
 
 /// Checks that sled's flushes are durable, then increments and flushes the number of times the

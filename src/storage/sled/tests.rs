@@ -1,5 +1,7 @@
 //! Tests specific to the sled engine, in addition to the shared conformance suite.
 
+mod drops;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,9 +10,10 @@ use std::sync::atomic::AtomicBool;
 use coterie_core::types::PartitionId;
 use tempfile::TempDir;
 
+use super::keyspace::KeyspaceTrees;
 use super::watchdog::WatchdogConfig;
 use super::*;
-use crate::engine::conformance::{Harness, conformance_tests, copy_dir, random_value};
+use crate::engine::conformance::{Harness, conformance_tests, copy_dir, random_value, reclaim_all};
 
 const CACHE_BYTES: u64 = 8 * 1024 * 1024;
 /// Sizes of test values that are split into two and three chunks. In both, the last chunk is only
@@ -87,8 +90,12 @@ fn start_with_rows() -> SledHarness {
     harness
 }
 
+fn current_trees(engine: &SledEngine) -> KeyspaceTrees {
+    engine.catalog.read().trees_of((KEYSPACE, PARTITION)).unwrap().clone()
+}
+
 fn stored_chunk_count(engine: &SledEngine) -> usize {
-    engine.keyspaces.read()[&KEYSPACE].chunks.len()
+    engine.catalog.read().trees.values().map(|trees| trees.chunks.len()).sum()
 }
 
 #[test]
@@ -163,7 +170,8 @@ fn only_a_log_that_ends_before_the_checkpoint_is_corrupt() {
     let engine = harness.sled();
     let rows = (0..40).map(|n| put_row_change(&format!("{n:02}"), random_value(n, 50)));
     engine.apply(&Vec::from_iter(rows), Lsn(501)).unwrap();
-    engine.delete_partition((KEYSPACE, PARTITION), 100).unwrap();
+    engine.drop_partition((KEYSPACE, PARTITION)).unwrap();
+    engine.reclaim(100).unwrap();
     engine.drop_keyspace(KEYSPACE).unwrap();
     let checkpoint = engine.guard.last_checkpoint().unwrap();
     harness.stop();
@@ -220,10 +228,16 @@ fn unfinished_snapshot_loses_no_rows() {
 fn newer_format_is_rejected_but_not_as_corrupt() {
     let mut harness = start_with_rows();
     let later = (layout::FORMAT + 1).to_be_bytes();
-    harness.sled().meta.insert(layout::FORMAT_KEY, &later).unwrap();
+    harness
+        .sled()
+        .db
+        .open_tree(layout::META_TREE)
+        .unwrap()
+        .insert(layout::FORMAT_KEY, &later)
+        .unwrap();
     harness.stop();
     let error = SledEngine::open(&harness.path(), CACHE_BYTES).err().unwrap();
-    assert!(error.to_string().contains("unsupported format 2"), "{error}");
+    assert!(error.to_string().contains("unsupported format 3"), "{error}");
 }
 
 #[test]
@@ -236,7 +250,7 @@ fn writes_are_rejected_after_a_failed_write() {
         harness.sled().apply(&[put_row_change("k", random_value(1, 1))], Lsn(999)),
         harness.sled().checkpoint(),
         harness.sled().create_keyspace(KeyspaceId(77)),
-        harness.sled().delete_partition((KEYSPACE, PARTITION), 1).map(drop),
+        harness.sled().drop_partition((KEYSPACE, PARTITION)),
     ];
     assert!(results.iter().all(|result| matches!(result, Err(EngineError::Failed { .. }))));
     assert!(harness.sled().get((KEYSPACE, PARTITION), &Key::from("007")).unwrap().is_some());
@@ -319,9 +333,9 @@ fn chunks_are_deleted_with_their_value() {
 }
 
 #[test]
-fn orphaned_chunks_are_deleted_on_overwrite_or_partition_delete() {
+fn orphaned_chunks_are_deleted_on_overwrite_or_partition_drop() {
     let harness = start_with_rows();
-    let trees = harness.sled().keyspaces.read()[&KEYSPACE].clone();
+    let trees = current_trees(harness.sled());
     let orphan = |key: &str| {
         let prefix = layout::chunk_prefix(&layout::row_key(PARTITION, &Key::from(key)));
         trees.chunks.insert(layout::chunk_key(&prefix, 1, 9), b"left by a crash").unwrap();
@@ -333,7 +347,8 @@ fn orphaned_chunks_are_deleted_on_overwrite_or_partition_delete() {
         .unwrap();
     assert_eq!(stored_chunk_count(harness.sled()), 2);
     (0..10).for_each(|n| orphan(&format!("other-{n}")));
-    while !harness.sled().delete_partition((KEYSPACE, PARTITION), 100).unwrap() {}
+    harness.sled().drop_partition((KEYSPACE, PARTITION)).unwrap();
+    reclaim_all(harness.sled());
     assert_eq!(stored_chunk_count(harness.sled()), 0);
 }
 
@@ -341,7 +356,7 @@ fn orphaned_chunks_are_deleted_on_overwrite_or_partition_delete() {
 fn missing_chunk_is_reported_as_corruption() {
     let harness = start_with_rows();
     harness.sled().apply(&[put_row_change("k", random_value(1, 300_000))], Lsn(600)).unwrap();
-    let trees = harness.sled().keyspaces.read()[&KEYSPACE].clone();
+    let trees = current_trees(harness.sled());
     trees.chunks.pop_max().unwrap();
     let error = harness.sled().get((KEYSPACE, PARTITION), &Key::from("k")).unwrap_err();
     assert!(matches!(error, EngineError::Corrupt { .. }), "{error}");
@@ -394,7 +409,7 @@ fn checkpoint_runs_sled_garbage_collection() {
 #[test]
 fn keyspace_size_is_tracked_and_survives_restart() {
     let mut harness = start_with_rows();
-    let stored = |harness: &SledHarness| harness.sled().keyspaces.read()[&KEYSPACE].stored_bytes();
+    let stored = |harness: &SledHarness| current_trees(harness.sled()).stored_bytes();
     let before = stored(&harness);
     assert!((500 * 100..500 * 120).contains(&before), "{before}");
     for bytes in [10, THREE_CHUNK_VALUE_BYTES, TWO_CHUNK_VALUE_BYTES] {
@@ -420,7 +435,7 @@ fn keyspace_size_is_tracked_and_survives_restart() {
 fn cleaner_runs_only_if_the_file_is_larger_than_its_rows_ever_required() {
     let mut harness = start_with_rows();
     let engine = harness.sled();
-    let trees = engine.keyspaces.read()[&KEYSPACE].clone();
+    let trees = current_trees(engine);
     for (disk_mib, stored_mib, runs) in [(250, 100, false), (250, 1, false), (300, 1, true)] {
         engine.disk_bytes.store(disk_mib << 20, Ordering::Relaxed);
         trees.stored_bytes.store(stored_mib << 20, Ordering::Relaxed);

@@ -8,11 +8,12 @@ use std::ops::Range;
 use std::path::Path;
 
 use bytes::Bytes;
-use coterie_core::types::{KeyspaceId, KeyspacePartition};
+use coterie_core::types::KeyspacePartition;
 
 use super::cleaner::DEFAULT_TREE;
 use super::digests::{INTENTS_TREE, Intent, PartitionState};
-use super::layout::{self, CHUNKS_PREFIX, DATA_FILE, ROWS_PREFIX, StoredValue};
+use super::generations::{GENERATIONS_TREE, Generations};
+use super::layout::{self, CHUNKS_PREFIX, DATA_FILE, ROWS_PREFIX, StoredValue, TreeId};
 use super::log::SledLog;
 use super::pages::TreeReader;
 use crate::engine::guard::{ErrorContext, classify_read_error};
@@ -26,10 +27,15 @@ const OPERATION: &str = "reading the data file";
 type RowVisitor<'v> = &'v mut dyn FnMut(KeyspacePartition, &[u8], Bytes) -> Result<(), EngineError>;
 
 /// The result of reading all rows.
-struct Scan {
-    partitions: BTreeMap<KeyspacePartition, PartitionState>,
+#[derive(Default)]
+pub(super) struct Scan {
+    pub(super) partitions: BTreeMap<KeyspacePartition, PartitionState>,
+    pub(super) generations: Generations,
+    /// The size of the keys and values in each pair of trees, including dropped ones.
+    pub(super) stored_bytes: BTreeMap<TreeId, usize>,
     mismatched: PartitionSet,
-    has_missing_page: bool,
+    /// Whether a page or the record of a drop is missing.
+    is_incomplete: bool,
 }
 
 /// Checks that sled will recover every row, makes those rows durable, and returns their digests.
@@ -40,20 +46,20 @@ pub(super) fn verify(
     file: &File,
     snapshot_position: u64,
     checkpoint: &Checkpoint,
-) -> Result<BTreeMap<KeyspacePartition, PartitionState>, EngineError> {
+) -> Result<Scan, EngineError> {
     let log = SledLog::recoverable(file, snapshot_position);
     let log = log.map_err(|error| classify_read_error(OPERATION, &error))?;
     let scan = scan_rows(&log, checkpoint, &mut |_, _, _| Ok(()))?;
-    if scan.has_missing_page || !scan.mismatched.is_empty() {
+    if scan.is_incomplete || !scan.mismatched.is_empty() {
         let detail = format!("the rows in the file `{DATA_FILE}` do not match their digests");
         return Err(EngineError::Corrupt { detail });
     }
     log.rewrite_tail().with_operation_context("syncing the data file")?;
-    Ok(scan.partitions)
+    Ok(scan)
 }
 
-/// Passes every intact row in the engine directory `dir` to `sink`. Returns the partitions in which
-/// rows are missing or outdated.
+/// Passes every intact row in the engine directory `dir` to `sink`, except dropped ones. Returns the
+/// partitions in which rows are missing or outdated.
 pub(crate) fn salvage(
     dir: &Path,
     checkpoint: &Checkpoint,
@@ -79,29 +85,42 @@ fn scan_rows(
     let mut trees = TreeReader::new(log)?;
     let mut partitions: BTreeMap<KeyspacePartition, PartitionState> =
         checkpoint.digests.keys().map(|location| (*location, PartitionState::default())).collect();
-    let names = trees.roots.keys();
-    let keyspaces: Vec<KeyspaceId> =
-        names.filter_map(|name| layout::keyspace_from_tree_name(name, ROWS_PREFIX)).collect();
-    for keyspace in keyspaces {
+    let mut generations = Generations(checkpoint.generations.clone());
+    trees.for_each_entry(GENERATIONS_TREE, &mut |key, value| {
+        generations.merge_entry(key, &value.bytes);
+        Ok(())
+    })?;
+    let ids = trees.roots.keys().filter_map(|name| TreeId::from_name(name, ROWS_PREFIX));
+    let mut stored_bytes: BTreeMap<TreeId, usize> = ids.map(|id| (id, 0)).collect();
+    for (&id, bytes) in &mut stored_bytes {
+        let live_location = |key: &[u8]| {
+            let location = (id.keyspace, partition_at(key, 0).ok()?);
+            (generations.current(location) == id).then_some(location)
+        };
         let mut chunks = BTreeMap::new();
-        trees.for_each_entry(&layout::tree_name(CHUNKS_PREFIX, keyspace), &mut |key, chunk| {
+        trees.for_each_entry(&id.name(CHUNKS_PREFIX), &mut |key, chunk| {
+            *bytes += key.len() + chunk.bytes.len();
             chunks.insert(key.to_vec(), chunk.range());
             Ok(())
         })?;
-        trees.for_each_entry(&layout::tree_name(ROWS_PREFIX, keyspace), &mut |row_key, row| {
-            let Ok(partition) = partition_at(row_key, 0) else { return Ok(()) };
+        trees.for_each_entry(&id.name(ROWS_PREFIX), &mut |row_key, row| {
+            *bytes += row_key.len() + row.bytes.len();
+            let Some(location) = live_location(row_key) else { return Ok(()) };
             let hash = layout::stored_hash(&row.bytes);
             let value = read_value(log, &chunks, row_key, row.bytes)?;
             // A lost message can leave a row with the wrong key, or even in the wrong tree.
-            let value = value.filter(|value| layout::row_hash(keyspace, row_key, value) == hash);
+            let value = value.filter(|value| layout::row_hash(id, row_key, value) == hash);
             let Some(value) = value else { return Ok(()) };
-            partitions.entry((keyspace, partition)).or_default().digest ^= hash;
-            visit((keyspace, partition), row_key, value)
+            partitions.entry(location).or_default().digest ^= hash;
+            visit(location, row_key, value)
         })?;
     }
     // This tree has no rows, but a missing page would make a later write fail.
     trees.for_each_entry(DEFAULT_TREE, &mut |_, _| Ok(()))?;
     let mut expected = checkpoint.digests.clone();
+    let checkpointed = Generations(checkpoint.generations.clone());
+    expected
+        .retain(|location, _| checkpointed.current(*location) == generations.current(*location));
     trees.for_each_entry(INTENTS_TREE, &mut |key, value| {
         let Some(intent) = Intent::decode(key, &value.bytes) else { return Ok(()) };
         let state = partitions.entry(intent.location).or_default();
@@ -117,7 +136,11 @@ fn scan_rows(
             mismatched.insert_range(*location, *location);
         }
     }
-    Ok(Scan { partitions, mismatched, has_missing_page: trees.has_missing_page })
+    // A later drop would move a partition into such trees, and expose their rows.
+    let has_unknown_trees =
+        stored_bytes.keys().any(|id| *id >= generations.first_unused(id.keyspace));
+    let is_incomplete = trees.has_missing_page || has_unknown_trees;
+    Ok(Scan { partitions, generations, stored_bytes, mismatched, is_incomplete })
 }
 
 /// Returns the value of a stored row, or `None` if it is malformed or a chunk is missing.

@@ -4,10 +4,10 @@
 //!
 //! 1. Persist the watermark, an upper bound on the timestamps of the engine's rows, and create any
 //!    missing keyspaces.
-//! 2. Delete the engine's rows in partitions that were dropped.
+//! 2. Pass the memtable's drops of keyspaces and partitions to the engine.
 //! 3. Write the memtable's rows, one batch per call. The partitions are divided among *lanes*,
 //!    and each lane's part of a batch has its own thread.
-//! 4. With the last batch, drop keyspaces, advance the engine's applied LSN and free the memtable.
+//! 4. With the last batch, advance the engine's applied LSN and free the memtable.
 //!
 //! The LSN advances last, so after a crash at any point the whole memtable is replayed from the
 //! WAL.
@@ -87,13 +87,6 @@ impl Store {
         // The cursor has been taken out of `flush_state` and is put back only on success. After an
         // error, the flush therefore starts over, which is safe because applying rows is
         // idempotent.
-        //
-        // Delete the engine's rows in dropped partitions before writing any rows, because the
-        // memtable may hold rows that were written to those partitions after the drop.
-        if cursor.delete_from_next_dropped_partition(self, max_rows)? {
-            flush_state.cursor = Some(cursor);
-            return Ok(FlushProgress { rows: 0, done: false });
-        }
         let parts = cursor.next_batch(&frozen, max_rows);
         let rows = || parts.iter().flatten();
         debug_assert!(
@@ -121,14 +114,6 @@ impl Store {
         // memtable.
         let done = cursor.lanes.is_empty();
         let covered = frozen.totals().highest_lsn.filter(|_| done);
-        if done && !self.must_empty_before_drop() {
-            // Drop keyspaces in the engine before advancing its applied LSN. Once the LSN has
-            // passed the WAL records of the drops, a restart would no longer replay them.
-            for keyspace in frozen.dropped_keyspaces() {
-                self.engine.drop_keyspace(keyspace)?;
-                flush_state.reap_schedule.remove_keyspace(keyspace);
-            }
-        }
         let last_lsn = covered.unwrap_or_else(|| self.engine.applied_lsn());
         match is_table {
             true => self.engine.apply_as_table(&changes, last_lsn)?,
@@ -195,8 +180,6 @@ impl Store {
 /// The position of the next row to flush.
 #[derive(Debug)]
 struct FlushCursor {
-    /// The partitions to delete from the engine before any row is flushed.
-    to_clear: Vec<KeyspacePartition>,
     plan: FlushPlan,
     /// The lanes that have rows left.
     lanes: Vec<Lane>,
@@ -231,30 +214,27 @@ fn start_flush(
     // from WAL replay before this node has learned about their keyspace.
     let keyspaces: BTreeSet<KeyspaceId> = locations.iter().map(|(keyspace, _)| *keyspace).collect();
     keyspaces.into_iter().try_for_each(|keyspace| store.create_keyspace(keyspace))?;
-    let to_clear = frozen.cleared_partitions().into_iter().collect();
+    for keyspace in frozen.dropped_keyspaces() {
+        store.engine.drop_keyspace(keyspace)?;
+        flush_state.reap_schedule.remove_keyspace(keyspace);
+    }
+    // The memtable's own rows of these partitions were written after the drop.
+    for location in frozen.cleared_partitions() {
+        store.engine.drop_partition(location)?;
+        let mut tables = store.tables.write();
+        if !tables.active.is_partition_cleared(location) {
+            tables.pending_partition_drops.remove(&location);
+        }
+    }
     let plan = store.engine.flush_plan();
     let lanes = (0..plan.threads.min(locations.len())).map(|lane| {
         let share = locations.iter().rev().skip(lane).step_by(plan.threads);
         Lane { locations: share.copied().collect(), after: None }
     });
-    Ok(FlushCursor { to_clear, plan, lanes: lanes.collect(), passed_bytes: 0 })
+    Ok(FlushCursor { plan, lanes: lanes.collect(), passed_bytes: 0 })
 }
 
 impl FlushCursor {
-    /// Deletes up to `max_rows` engine rows from the next partition that the memtable has recorded
-    /// as dropped. Returns `false` if no such partitions remain.
-    fn delete_from_next_dropped_partition(
-        &mut self,
-        store: &Store,
-        max_rows: usize,
-    ) -> Result<bool, StoreError> {
-        let Some(location) = self.to_clear.last().copied() else { return Ok(false) };
-        if store.engine.delete_partition(location, max_rows)? {
-            self.to_clear.pop();
-        }
-        Ok(true)
-    }
-
     /// Returns the next rows of some lanes, and advances the cursor past them.
     fn next_batch(&mut self, frozen: &Memtable, max_rows: usize) -> Vec<Vec<FlushedRow>> {
         let lanes = self.lanes.len().min(max_rows / MIN_LANE_ROWS).max(1);

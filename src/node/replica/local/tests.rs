@@ -246,7 +246,7 @@ async fn encryption_is_incomplete_until_dropped_keyspaces_are_deleted() {
     assert!(tokio::time::timeout(Duration::from_secs(1), &mut encryption).await.is_err());
     assert!(replica.has_plaintext_data());
 
-    replica.store.reclaim_keyspace(KeyspaceId(7), 1).unwrap();
+    replica.store.drop_early().unwrap();
     tokio::time::timeout(Duration::from_secs(30), encryption).await.unwrap();
     assert!(!replica.has_plaintext_data());
 }

@@ -1,4 +1,4 @@
-//! Tests of implicit keyspace creation, and of dropping keyspaces across flushes and WAL replay.
+//! Tests of implicit keyspace creation, and of drops across flushes and WAL replay.
 
 use super::*;
 
@@ -154,38 +154,29 @@ fn failed_keyspace_drop_is_retried() {
 }
 
 #[test]
-fn flushes_do_not_wait_for_the_rows_of_a_large_dropped_keyspace() {
+fn early_drop_reaches_the_engine_without_a_flush() {
     let (engine, store) = store_with_instrumented_engine();
-    engine.set_large_sled(true);
-    publish_rows(&store, 1, &["a", "b", "c"].map(|key| row_in_keyspace(DROPPED, key, 1)));
+    publish_rows(&store, 1, &[KEYSPACE, DROPPED].map(|id| row_in_keyspace(id, "old", 1)));
     store.flush_and_checkpoint().unwrap();
-    drop_keyspace_at_lsn(&store, 2, DROPPED, &[]);
-    for (lsn, rows_left) in [(3, 3), (4, 2), (5, 1)] {
-        publish_rows(&store, lsn, &[row_in_keyspace(KEYSPACE, "kept", lsn)]);
-        assert_eq!(store.flush_and_checkpoint().unwrap(), Lsn(lsn));
-        assert_eq!(engine.scan((DROPPED, PARTITION), None, 10).unwrap().rows.len(), rows_left);
-        assert_eq!(key_count(&store, DROPPED), 0);
-        assert_eq!(store.next_keyspace_to_reclaim(), Some(DROPPED));
-        store.reclaim_keyspace(DROPPED, 1).unwrap();
-    }
-    engine.set_large_sled(false);
-    store.reclaim_keyspace(DROPPED, 1).unwrap();
-    assert!(!engine.keyspaces().contains(&DROPPED));
-    assert_eq!(stored_timestamp(&store, KEYSPACE, "kept"), Some(5));
+    store.drop_partition((KEYSPACE, PARTITION), Moment(2));
+    assert!(store.has_pending_drops());
+    drop_keyspace_at_lsn(&store, 2, DROPPED, &[row_in_keyspace(KEYSPACE, "new", 2)]);
+    store.drop_early().unwrap();
+    assert!(!store.has_pending_drops() && !engine.keyspaces().contains(&DROPPED));
+    assert_eq!(engine.scan((KEYSPACE, PARTITION), None, 1).unwrap().rows, []);
+    assert_eq!((engine.applied_lsn(), key_count(&store, KEYSPACE)), (Lsn(1), 1));
 }
 
 #[test]
-fn partition_shrinks_between_flushes_until_it_is_wanted_again() {
+fn purge_of_a_partition_keeps_wanted_and_unflushed_rows() {
     let (_, store) = store_with_instrumented_engine();
-    let location = (KEYSPACE, PARTITION);
-    publish_rows(&store, 1, &["a", "b", "c"].map(|key| row_in_keyspace(KEYSPACE, key, 1)));
+    publish_rows(&store, 1, &["a", "b"].map(|key| row_in_keyspace(KEYSPACE, key, 1)));
     store.flush_and_checkpoint().unwrap();
-    assert!(store.shrink_partition(location, 1, &|| true).unwrap());
-    assert_eq!(key_count(&store, KEYSPACE), 2);
-    publish_rows(&store, 2, &[row_in_keyspace(KEYSPACE, "a", 2)]);
-    assert_eq!(store.flush_and_checkpoint().unwrap(), Lsn(2));
-    assert!(!store.shrink_partition(location, 1, &|| false).unwrap());
-    assert_eq!(key_count(&store, KEYSPACE), 3);
+    publish_rows(&store, 2, &[row_in_keyspace(KEYSPACE, "c", 2)]);
+    for (is_unwanted, rows_left) in [(false, 3), (true, 1)] {
+        store.purge_flushed_partition((KEYSPACE, PARTITION), &|| is_unwanted).unwrap();
+        assert_eq!(key_count(&store, KEYSPACE), rows_left);
+    }
 }
 
 /// An operation in the property test.
@@ -193,6 +184,8 @@ fn partition_shrinks_between_flushes_until_it_is_wanted_again() {
 enum KeyspaceDropTestOperation {
     Publish(Vec<(u32, u8)>),
     Drop(u32),
+    DropPartition(u32),
+    DropEarly,
     Freeze,
     Flush(usize),
     Checkpoint,
@@ -203,6 +196,8 @@ fn any_drop_test_operation() -> impl Strategy<Value = KeyspaceDropTestOperation>
     prop_oneof![
         8 => proptest::collection::vec((0..4u32, 0..4u8), 1..5).prop_map(KeyspaceDropTestOperation::Publish),
         1 => (0..4u32).prop_map(KeyspaceDropTestOperation::Drop),
+        2 => (0..4u32).prop_map(KeyspaceDropTestOperation::DropPartition),
+        2 => Just(KeyspaceDropTestOperation::DropEarly),
         2 => Just(KeyspaceDropTestOperation::Freeze),
         4 => (1..4usize).prop_map(KeyspaceDropTestOperation::Flush),
         1 => Just(KeyspaceDropTestOperation::Checkpoint),
@@ -214,6 +209,7 @@ fn any_drop_test_operation() -> impl Strategy<Value = KeyspaceDropTestOperation>
 enum WalEntry {
     Rows(Vec<(PartitionId, Row)>),
     Drop(KeyspaceId),
+    DropPartition(KeyspaceId),
 }
 
 /// The state of the property test: a store with its disk and WAL, and its expected contents. The
@@ -247,6 +243,11 @@ impl StoreModel {
                 self.model.retain(|(id, _), _| id.0 != keyspace);
                 self.append_to_wal_and_apply(WalEntry::Drop(KeyspaceId(keyspace)));
             }
+            KeyspaceDropTestOperation::DropPartition(keyspace) => {
+                self.model.retain(|(id, _), _| id.0 != keyspace);
+                self.append_to_wal_and_apply(WalEntry::DropPartition(KeyspaceId(keyspace)));
+            }
+            KeyspaceDropTestOperation::DropEarly => self.store.drop_early().unwrap(),
             KeyspaceDropTestOperation::Freeze => drop(self.store.freeze_memtable()),
             KeyspaceDropTestOperation::Flush(max_rows) => {
                 self.store.flush_batch(max_rows).unwrap();
@@ -306,6 +307,10 @@ impl StoreModel {
 fn apply_wal_entry(store: &Store, lsn: u64, entry: &WalEntry) {
     match entry {
         WalEntry::Rows(rows) => publish_rows(store, lsn, rows),
+        WalEntry::DropPartition(keyspace) => {
+            store.drop_partition((*keyspace, PARTITION), Moment(lsn));
+            publish_rows(store, lsn, &[]);
+        }
         WalEntry::Drop(keyspace) => drop_keyspace_at_lsn(store, lsn, *keyspace, &[]),
     }
 }
@@ -314,7 +319,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn dropped_keyspaces_never_reappear_and_others_survive(
+    fn dropped_rows_never_reappear_and_others_survive(
         steps in proptest::collection::vec(any_drop_test_operation(), 1..80),
     ) {
         let mut world = StoreModel::new();

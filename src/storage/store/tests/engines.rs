@@ -35,3 +35,25 @@ fn flushed_rows_replace_older_ones_and_survive_reopening() {
         check(&open().unwrap(), 2);
     }
 }
+
+#[test]
+fn flush_after_a_drop_is_one_batch_at_any_size() {
+    for kind in [EngineKind::Sled, EngineKind::Lsm] {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StorageOptions { engine: Some(kind), ..StorageOptions::default() };
+        let store =
+            Store::new(EngineDir::new(dir.path(), options).unwrap().open().unwrap()).unwrap();
+        for size in [20, 2000_u64] {
+            let rows = (0..size).map(|number| row(&number.to_string(), record(size, 1, Some("v"))));
+            let rows = Vec::from_iter(rows);
+            publish_rows(&store, size, &rows);
+            store.flush_and_checkpoint().unwrap();
+            let location = (KEYSPACE, rows[0].0);
+            store.drop_partition(location, Moment(0));
+            publish_rows(&store, size + 1, &rows[..1]);
+            store.freeze_memtable();
+            assert_eq!(store.flush_batch(2).unwrap(), FlushProgress { rows: 1, done: true });
+            assert_eq!(store.scan(location, None, 1 << 20).unwrap().rows.len(), 1, "{kind:?}");
+        }
+    }
+}

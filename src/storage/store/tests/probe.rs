@@ -7,7 +7,6 @@ use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 
-use crate::EngineKind;
 use crate::engine::{Engine, EngineError, EngineStats, RowChange};
 use crate::memory::MemoryEngine;
 
@@ -17,25 +16,13 @@ pub(super) struct InstrumentedEngine {
     gets: AtomicU64,
     rows_scanned: AtomicU64,
     failing: AtomicBool,
-    is_large_sled: AtomicBool,
 }
 
 impl InstrumentedEngine {
     pub(super) fn new(inner: MemoryEngine) -> Self {
         let gets = AtomicU64::new(0);
         let rows_scanned = AtomicU64::new(0);
-        InstrumentedEngine {
-            inner,
-            gets,
-            rows_scanned,
-            failing: AtomicBool::new(false),
-            is_large_sled: AtomicBool::new(false),
-        }
-    }
-
-    /// Makes the statistics describe a sled engine with a gigabyte of rows.
-    pub(super) fn set_large_sled(&self, is_large_sled: bool) {
-        self.is_large_sled.store(is_large_sled, Ordering::Relaxed);
+        InstrumentedEngine { inner, gets, rows_scanned, failing: AtomicBool::new(false) }
     }
 
     /// Returns and resets the number of rows scanned.
@@ -112,12 +99,8 @@ impl Engine for InstrumentedEngine {
         Ok(page)
     }
 
-    fn delete_partition(
-        &self,
-        location: KeyspacePartition,
-        max_rows: usize,
-    ) -> Result<bool, EngineError> {
-        self.inner.delete_partition(location, max_rows)
+    fn drop_partition(&self, location: KeyspacePartition) -> Result<(), EngineError> {
+        self.inner.drop_partition(location)
     }
 
     fn checkpoint(&self) -> Result<(), EngineError> {
@@ -125,11 +108,6 @@ impl Engine for InstrumentedEngine {
     }
 
     fn stats(&self) -> EngineStats {
-        let mut stats = self.inner.stats();
-        if self.is_large_sled.load(Ordering::Relaxed) {
-            stats.kind = Some(EngineKind::Sled);
-            stats.stored_bytes = Some(1 << 30);
-        }
-        stats
+        self.inner.stats()
     }
 }
