@@ -23,12 +23,20 @@ const WRITES_PER_STEP: u64 = 10;
 /// The space for segments that are being written, or are empty but not reusable yet.
 const SLACK_BYTES: u64 = 8 * SEGMENT_BYTES as u64;
 
-/// Adds steps of sled's cleaner while the file is larger than its rows have ever required.
+/// How many steps may go into the space of deleted rows after the file has grown. Even with small
+/// rows, they empty dozens of segments.
+const STEPS_PER_GROWTH: u64 = 1 << 18;
+
+/// Adds steps of sled's cleaner while the file is larger than its rows require.
 #[derive(Default)]
 pub(super) struct Cleaner {
-    /// The file rarely shrinks after deletes, so comparing it with the current size of the rows
-    /// would keep the cleaner running in vain.
+    /// The file rarely shrinks after deletes, so always comparing it with the current size of the
+    /// rows would keep the cleaner running in vain.
     peak_stored_bytes: u64,
+    last_disk_bytes: u64,
+    /// The remaining steps for which the file is compared with the current size of the rows. A
+    /// growing file shows that the space of deleted rows is not reusable yet.
+    steps_for_deleted_rows: u64,
 }
 
 impl Cleaner {
@@ -41,16 +49,45 @@ impl Cleaner {
         disk_bytes: u64,
         stored_bytes: u64,
     ) -> Result<(), EngineError> {
-        self.peak_stored_bytes = self.peak_stored_bytes.max(stored_bytes);
-        let half_full_bytes = self.peak_stored_bytes.saturating_mul(2);
-        let excess_bytes = disk_bytes.saturating_sub(half_full_bytes).saturating_sub(SLACK_BYTES);
-        let excess_percent = excess_bytes * 100 / disk_bytes.max(1);
-        let steps = (changed_entries as u64 * excess_percent).div_ceil(100);
+        let steps = self.take_steps(changed_entries as u64, disk_bytes, stored_bytes);
         for write in 0..steps * WRITES_PER_STEP {
             // sled ignores a write that does not change the value.
             let value = [u8::from(write.is_multiple_of(2))];
             db.insert(b"", &value[..]).with_operation_context("cleaning segments")?;
         }
         Ok(())
+    }
+
+    fn take_steps(&mut self, changed_entries: u64, disk_bytes: u64, stored_bytes: u64) -> u64 {
+        self.peak_stored_bytes = self.peak_stored_bytes.max(stored_bytes);
+        let excess_bytes = |row_bytes: u64| {
+            disk_bytes.saturating_sub(row_bytes.saturating_mul(2)).saturating_sub(SLACK_BYTES)
+        };
+        if disk_bytes > self.last_disk_bytes && excess_bytes(stored_bytes) > 0 {
+            self.steps_for_deleted_rows = STEPS_PER_GROWTH;
+        }
+        self.last_disk_bytes = disk_bytes;
+        let row_bytes =
+            if self.steps_for_deleted_rows > 0 { stored_bytes } else { self.peak_stored_bytes };
+        let excess_percent = excess_bytes(row_bytes) * 100 / disk_bytes.max(1);
+        let steps = (changed_entries * excess_percent).div_ceil(100);
+        self.steps_for_deleted_rows = self.steps_for_deleted_rows.saturating_sub(steps);
+        steps
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn space_of_deleted_rows_is_cleaned_until_the_file_stops_growing() {
+        let mut cleaner = Cleaner::default();
+        assert_eq!(cleaner.take_steps(1000, 600 << 20, 300 << 20), 0);
+        for disk_bytes in [608 << 20, 616 << 20] {
+            let mut take_steps = || cleaner.take_steps(1000, disk_bytes, 150 << 20);
+            assert!(take_steps() > 0);
+            assert!((0..1000).any(|_| take_steps() == 0));
+        }
     }
 }

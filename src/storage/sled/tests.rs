@@ -432,7 +432,7 @@ fn keyspace_size_is_tracked_and_survives_restart() {
 
 /// The extended check `churn` tests the effect on the file, which takes gigabytes of writes.
 #[test]
-fn cleaner_runs_only_if_the_file_is_larger_than_its_rows_ever_required() {
+fn cleaner_runs_only_if_the_file_grows_larger_than_its_rows_require() {
     let mut harness = start_with_rows();
     let engine = harness.sled();
     let trees = current_trees(engine);
