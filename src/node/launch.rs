@@ -35,6 +35,7 @@ use coterie_net::peer::link::PeerInfo;
 use coterie_net::peer::probe::SeedStatus;
 use coterie_net::peer::server::{ClusterInfoProvider, PeerServer, serve};
 use coterie_net::tls::ca::{CertificateRequest, IssuedCertificate};
+use coterie_storage::EngineKind;
 use coterie_storage::data_keys;
 use coterie_storage::disk::DiskFiles;
 use coterie_storage::encryption::RandomSource;
@@ -247,6 +248,7 @@ fn assemble_node(
     let rewrite_warning = rewrite_error.map(|error| {
         let setting = match config.storage.engine {
             Some(kind) if engine.stats().kind != Some(kind) => format!("--engine {kind}"),
+            _ if engine.stats().kind == Some(EngineKind::Lsm) => "the new LSM layout".to_owned(),
             _ => "--compact-engine".to_owned(),
         };
         format!(

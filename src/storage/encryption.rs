@@ -21,7 +21,9 @@ use coterie_core::types::sealing::{NONCE_BYTES, SecretKey, TAG_BYTES};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId, random_bytes};
 use parking_lot::RwLock;
 
-use crate::engine::{Engine, EngineError, EngineStats, FlushPlan, RowChange, VerifiedFile};
+use crate::engine::{
+    CompactionPace, Engine, EngineError, EngineStats, FlushPlan, RowChange, VerifiedFile,
+};
 use crate::record_codec::FORMAT_ENCRYPTED;
 
 /// The number of bytes that encryption adds to a plaintext.
@@ -138,6 +140,10 @@ impl Engine for EncryptedEngine {
         let batch: Vec<RowChange> =
             batch.iter().map(|change| self.encrypt_row_change(change)).collect();
         self.engine.apply_as_table(&batch, last_lsn)
+    }
+
+    fn set_compaction_pace(&self, pace: CompactionPace) {
+        self.engine.set_compaction_pace(pace);
     }
 
     fn flush_plan(&self) -> FlushPlan {

@@ -12,9 +12,11 @@ pub(crate) mod markers;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
+use coterie_core::load::pacing::ThrottleFactor;
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 
 use crate::options::EngineKind;
@@ -22,6 +24,10 @@ use crate::options::EngineKind;
 /// A scan ends its page once the values in the page reach this total size, even if more rows were
 /// requested. Without this limit, a page of 256 maximum-size rows would take 256 MiB.
 pub(crate) const MAX_PAGE_BYTES: usize = 1 << 20;
+
+/// The partition whose changes become durable no later than any subsequent change. It uses the
+/// highest keyspace ID, which is reserved.
+pub(crate) const LEADING_PARTITION: KeyspacePartition = (KeyspaceId(u32::MAX), PartitionId(0));
 
 /// An error returned by a storage engine.
 #[derive(Debug, thiserror::Error)]
@@ -119,10 +125,19 @@ impl FlushPlan {
     }
 }
 
+/// How eagerly an engine compacts its files.
+#[derive(Clone)]
+pub enum CompactionPace {
+    /// Compaction works for the share of the time that the function returns.
+    Throttled(Arc<dyn Fn() -> ThrottleFactor + Send + Sync>),
+    /// Disk space is short. Compaction runs at full speed, and tolerates less garbage.
+    Urgent,
+}
+
 /// A file that [`Engine::verify_file`] has found to be intact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VerifiedFile {
-    /// Newer files have higher numbers.
+    /// Identifies the file among those of the engine.
     pub number: u64,
     /// The approximate size of the file.
     pub bytes: u64,
@@ -130,6 +145,14 @@ pub struct VerifiedFile {
 
 /// An ordered store of rows, addressed by keyspace, partition and key. A keyspace that does not
 /// exist reads as empty.
+///
+/// A crash can lose changes that no checkpoint covers. Callers may rely only on this order:
+///
+/// * Each partition, and each Raft group, keeps a prefix of its changes.
+/// * A change to `LEADING_PARTITION` survives if any later change does.
+/// * The applied LSN survives only with all earlier changes. If it was advanced as
+///   [`Engine::flush_plan`] prescribes, later changes survive only with it. Otherwise, WAL replay
+///   could restore a row whose tombstone has been reaped.
 pub trait Engine: Send + Sync {
     /// Creates a keyspace. Does nothing if it already exists.
     fn create_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError>;
@@ -159,6 +182,9 @@ pub trait Engine: Send + Sync {
     fn flush_plan(&self) -> FlushPlan {
         FlushPlan { threads: 1, table_bytes: None }
     }
+
+    /// Sets the pace of background compaction, which is unthrottled until the first call.
+    fn set_compaction_pace(&self, _pace: CompactionPace) {}
 
     /// Returns the WAL position (LSN) up to which changes have been applied: the highest `last_lsn`
     /// passed to [`Engine::apply`]. After a crash the position may be lower than before the crash,
@@ -227,8 +253,8 @@ pub trait Engine: Send + Sync {
     /// After [`EngineError::Failed`], this process must not use the engine again.
     fn checkpoint(&self) -> Result<(), EngineError>;
 
-    /// Verifies the checksum of the newest file whose number is below the given one. Returns `None`
-    /// if there is no such file, or if the engine has no checksums of whole files.
+    /// Verifies the checksum of the file with the highest number below the given one. Returns
+    /// `None` if there is no such file, or if the engine has no checksums of whole files.
     fn verify_file(&self, _below: u64) -> Result<Option<VerifiedFile>, EngineError> {
         Ok(None)
     }

@@ -1,7 +1,8 @@
 //! The `engine` subdirectory of a data directory: detects the engine, opens it, and rewrites it.
 //!
-//! A rewrite copies all rows into new files at startup, either to convert them to another engine or
-//! to compact sled's files. It writes the copy to `engine.partial`, verifies it, and renames it to
+//! A rewrite copies all rows into new files at startup, to convert them to another engine, to
+//! compact sled's files, or to divide the single LSM tree of version 0.1.0-rc.1.
+//! It writes the copy to `engine.partial`, verifies it, and renames it to
 //! `engine.complete`. That rename is the commit point. If the process crashes before the rename,
 //! the node keeps its old engine. If it crashes after the rename, the next start replaces the old
 //! engine with the new one.
@@ -210,6 +211,9 @@ impl EngineDir {
     fn rewrite_target(&self, stats: &EngineStats) -> Option<EngineKind> {
         if self.options.engine.is_some() && self.options.engine != stats.kind {
             return self.options.engine;
+        }
+        if LsmEngine::needs_conversion(&self.path) {
+            return Some(EngineKind::Lsm);
         }
         if !self.options.compact_engine {
             return None;

@@ -66,7 +66,7 @@ pub use self::reap_schedule::TombstoneSummary;
 use self::run_cache::RunCache;
 use self::trees::MerkleTreeCache;
 pub use self::trees::{MerkleRefreshResult, RefreshMode};
-use crate::engine::{Engine, EngineError, EngineStats, VerifiedFile};
+use crate::engine::{CompactionPace, Engine, EngineError, EngineStats, VerifiedFile};
 use crate::memtable::Memtable;
 pub use crate::memtable::SupersededRow;
 use crate::record_codec::{self, CorruptRecord};
@@ -454,6 +454,11 @@ impl Store {
     /// Calls [`Engine::restore_lost_files`]. Blocks on disk I/O.
     pub fn restore_lost_files(&self) -> io::Result<()> {
         self.engine.restore_lost_files()
+    }
+
+    /// Calls [`Engine::set_compaction_pace`].
+    pub fn set_compaction_pace(&self, pace: CompactionPace) {
+        self.engine.set_compaction_pace(pace);
     }
 
     /// Returns the engine's statistics.

@@ -45,7 +45,7 @@ fn conversion_preserves_encrypted_rows_and_the_incarnation() {
             key.to_string()
         );
     }
-    assert!(node.spec.data_dir.join("engine/tables").exists());
+    assert!(node.spec.data_dir.join("engine/tree-00/tables").exists());
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn remove_engine(data_dir: &Path, _: &mut SimRng) {
 /// Flips a bit in each file that holds rows.
 fn corrupt_engine(data_dir: &Path, rng: &mut SimRng) {
     let mut files = list_files(data_dir);
-    files.retain(|file| file.starts_with("engine/db") || file.starts_with("engine/tables"));
+    files.retain(|file| file.starts_with("engine/db") || file.iter().any(|name| name == "tables"));
     assert!(!files.is_empty());
     for file in files.iter().map(|file| data_dir.join(file)) {
         flip_bit(&file, random_used_offset(&file, rng).expect("a file")).expect("a flipped bit");

@@ -144,7 +144,7 @@ fn idle_node_restores_its_data_directory() {
 #[test]
 #[ignore = "slow; run by cargo xtask extended"]
 fn idle_node_reports_truncated_engine_files() {
-    for (engine, files) in [("--engine=sled", "engine/db"), ("--engine=lsm", "engine/tables/*")] {
+    for (engine, files) in [("--engine=sled", "engine/db"), ("--engine=lsm", "engine/*/tables/*")] {
         let mut fixture = Fixture::start(&[engine]);
         run_in_data_dir(fixture.node(), &format!("truncate -s 0 {files}"));
         wait_for_log(fixture.node(), "--salvage");
@@ -173,7 +173,7 @@ fn every_loss_with_each_engine() {
             "mv wal ../moved",
             "rm -r wal; cp -a ../old/wal .",
             "cp ../old/wal/*.log wal",
-            "rm -f engine/db engine/tables/*",
+            "rm -f engine/db engine/*/tables/*",
             "rm -r engine",
             "rm -r engine; cp -a ../old/engine .",
             "rm wal/*.new; truncate -s 0 wal/*.log",

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use coterie_core::load::disk_space::{DiskSpace, FLUSH_SPACE_FACTOR};
 use coterie_core::message::ReplicaRejection;
+use coterie_storage::engine::CompactionPace;
 use coterie_storage::quarantine;
 
 use crate::context::env::run_blocking;
@@ -45,11 +46,19 @@ impl LocalNode {
             self.store.unflushed_bytes() as u64,
             self.disk_reserve_bytes(),
         );
-        *self.space_pressure.lock() = match without_half_margin {
+        let pressure = match without_half_margin {
             DiskSpace::Available if free >= min_free => SpacePressure::None,
             DiskSpace::Available => SpacePressure::Moderate,
             _ => SpacePressure::Severe,
         };
+        *self.space_pressure.lock() = pressure;
+        let pacing = Arc::clone(&self.admission.pacing);
+        self.store.set_compaction_pace(match pressure {
+            SpacePressure::None => {
+                CompactionPace::Throttled(Arc::new(move || pacing.throttle_factor()))
+            }
+            _ => CompactionPace::Urgent,
+        });
     }
 
     /// Deletes hints and archived Raft entries until the margin is free, and entries that are too old.

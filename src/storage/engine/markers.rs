@@ -18,6 +18,7 @@ use coterie_core::types::{KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 use super::guard::is_corruption;
 use crate::disk::sync_dir;
 use crate::files::{copy_names, load_either_copy};
+use crate::lsm::prefixes::{Prefixes, TreeCheckpoint};
 
 pub(super) const CHECKPOINT_MARKER_FILE: &str = "checkpoint-mark";
 const CORRUPTION_MARKER_FILE: &str = "damage-found";
@@ -36,13 +37,36 @@ pub(crate) struct Checkpoint {
     pub(crate) number: u64,
     /// sled only: the digest of each partition that has rows.
     pub(crate) digests: BTreeMap<KeyspacePartition, u64>,
-    /// LSM only: the key prefix of each keyspace.
-    pub(crate) prefixes: BTreeMap<KeyspaceId, u64>,
     /// sled only: the generation that the last drop of each keyspace or partition has started.
     pub(crate) generations: BTreeMap<DropScope, u32>,
+    /// LSM only: the state of each tree.
+    pub(crate) trees: Vec<TreeCheckpoint>,
 }
 
-codec_structs! { Checkpoint { lsn, number, digests, prefixes, generations } }
+/// The marker of 0.1.0-rc.1. A current marker never decodes as one, because bytes would remain.
+struct LegacyCheckpoint {
+    lsn: Lsn,
+    number: u64,
+    digests: BTreeMap<KeyspacePartition, u64>,
+    /// The key prefixes in the single LSM tree.
+    keyspaces: BTreeMap<KeyspaceId, u64>,
+}
+
+codec_structs! {
+    Checkpoint { lsn, number, digests, generations, trees }
+    LegacyCheckpoint { lsn, number, digests, keyspaces }
+}
+
+impl From<LegacyCheckpoint> for Checkpoint {
+    fn from(LegacyCheckpoint { lsn, number, digests, keyspaces }: LegacyCheckpoint) -> Checkpoint {
+        let mut checkpoint = Checkpoint { lsn, number, digests, ..Checkpoint::default() };
+        if !keyspaces.is_empty() {
+            let prefixes = Prefixes { keyspaces, ..Prefixes::default() };
+            checkpoint.trees.push(TreeCheckpoint { next_seqno: 0, prefixes });
+        }
+        checkpoint
+    }
+}
 
 impl Checkpoint {
     /// Reads the newest intact copy of the marker in `dir`, if there is one.
@@ -52,8 +76,13 @@ impl Checkpoint {
             read => read.map(|bytes| Checkpoint::decode(&bytes)),
         };
         load_either_copy(CHECKPOINT_MARKER_FILE, load, |second, first| {
-            (second.lsn, second.number) > (first.lsn, first.number)
+            second.progress() > first.progress()
         })
+    }
+
+    /// Returns a value that increases from one checkpoint to the next.
+    fn progress(&self) -> impl Ord {
+        (self.lsn, self.number, self.trees.iter().map(|tree| tree.next_seqno).sum::<u64>())
     }
 
     /// Writes and syncs both copies of the marker. The data that it describes must be durable.
@@ -72,10 +101,11 @@ impl Checkpoint {
 
     fn decode(bytes: &[u8]) -> Option<Checkpoint> {
         let (body, checksum) = bytes.split_last_chunk()?;
-        let is_intact = crc32c::crc32c(body) == u32::from_be_bytes(*checksum);
-        let decode = |body: &[u8]| FORMAT.decode(Reader::new(body)).ok();
-        // A marker of 0.1.0-rc.1 ends before the number of generations.
-        is_intact.then(|| decode(body).or_else(|| decode(&[body, &[0]].concat())))?
+        if crc32c::crc32c(body) != u32::from_be_bytes(*checksum) {
+            return None;
+        }
+        let legacy = FORMAT.decode::<LegacyCheckpoint>(Reader::new(body));
+        legacy.map(Checkpoint::from).or_else(|_| FORMAT.decode(Reader::new(body))).ok()
     }
 }
 
@@ -87,7 +117,7 @@ pub(crate) fn recorded_corruption(dir: &Path) -> Option<String> {
 
 /// Writes the corruption marker, unless it exists. A failure is only logged, because the corruption
 /// will be found again.
-pub(super) fn record_corruption(dir: &Path, detail: &str) {
+pub(crate) fn record_corruption(dir: &Path, detail: &str) {
     let write = || {
         let mut file = File::create_new(dir.join(CORRUPTION_MARKER_FILE))?;
         file.write_all(detail.as_bytes())?;
@@ -126,7 +156,7 @@ mod tests {
     #[test]
     fn marker_without_generations_is_readable() {
         let checkpoint = Checkpoint { lsn: Lsn(77), number: 3, ..Checkpoint::default() };
-        let maps = (checkpoint.digests.clone(), checkpoint.prefixes.clone());
+        let maps = (checkpoint.digests.clone(), BTreeMap::<KeyspaceId, u64>::new());
         let mut bytes = FORMAT.encode(&((checkpoint.lsn, checkpoint.number), maps)).to_vec();
         bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
         assert_eq!(Checkpoint::decode(&bytes), Some(checkpoint));

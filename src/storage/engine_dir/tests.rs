@@ -131,7 +131,8 @@ fn crash_during_rewrite_leaves_old_or_new_engine() {
 #[test]
 fn corrupt_engine_is_not_converted() {
     let dir = dir_with_sample_rows(Lsm);
-    let table = fs::read_dir(dir.path().join("engine/tables")).unwrap().next().unwrap().unwrap();
+    let table =
+        fs::read_dir(dir.path().join("engine/tree-15/tables")).unwrap().next().unwrap().unwrap();
     let mut bytes = fs::read(table.path()).unwrap();
     bytes[300_000] ^= 1;
     fs::write(table.path(), bytes).unwrap();

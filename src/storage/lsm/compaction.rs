@@ -1,446 +1,522 @@
-//! The compaction thread, which keeps reads fast and reclaims disk space.
+//! The compaction thread, which keeps reads fast and reclaims disk space, one tree at a time.
 //!
-//! * After each flush, the thread runs the *leveled* compaction of the `lsm-tree` crate, which is
-//!   driven by the number of bytes written.
-//! * A small delete can make a large row obsolete, and dropping a keyspace writes almost nothing.
-//!   Because so few bytes are written, leveled compaction would leave such garbage on disk for a
-//!   long time. The thread therefore runs a *full* compaction when a fifth of the bytes are
-//!   garbage. Under sustained writes, full compactions take at most a tenth of the thread's time. A
-//!   full compaction can take a long time, so level 0 is compacted concurrently with it.
+//! Each flush adds a sorted run to level 0 of a tree. Each lower level is one run, and these levels
+//! fill from the bottom up. A step [merges](super::merge) two levels, so it never needs more space
+//! than its tree has. There are two reasons for a step:
 //!
-//! A compaction writes its output before it deletes its input, and starts only if there is enough
-//! free space for the output.
+//! * **Too many runs.** Level 0 is merged at [`L0_MERGE_RUNS`], and neighboring levels when their
+//!   sizes are similar. If the thread falls behind, flushes merge level 0 themselves.
+//! * **Garbage.** A small delete can make a large row obsolete, and a drop writes almost nothing, so
+//!   the sizes of the levels do not reveal garbage. The tree with the largest share of it is
+//!   *reclaimed*: all its levels are merged into the last one.
+//!
+//! Merges follow the node's throttle, unless space or level 0 runs short.
 
-use std::collections::BTreeSet;
-use std::ops::{Bound, Range};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::RecvTimeoutError;
-use std::sync::{Arc, mpsc};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, MoveDown, PullDown};
-use lsm_tree::{AbstractTree, Guard as _, Table};
+use lsm_tree::compaction::MoveDown;
+use lsm_tree::{AbstractTree, Table, TableId};
 use parking_lot::{Condvar, Mutex};
 
-use super::layout::{self, KeyspacePrefix};
-use super::table;
-use super::tree::{LsmTree, ROW_OVERHEAD_BYTES};
-use crate::StorageOptions;
+use super::garbage;
+use super::merge::{Merge, OPERATION};
+use super::prefixes::DroppedKeys;
+use super::tree::Tree;
+use super::view::{LATEST_SEQNO, file_bytes};
 use crate::disk::free_bytes;
-use crate::engine::EngineError;
-use crate::engine::guard::ErrorContext;
-use crate::lsm::view::LATEST_SEQNO;
+use crate::engine::guard::{EngineGuard, ErrorContext};
+use crate::engine::{CompactionPace, EngineError, EngineStats};
 
-const OPERATION: &str = "compacting";
-
-/// The bottom level, which holds the oldest rows. New tables are flushed to level 0.
+/// The bottom level, which holds the oldest rows.
 const LAST_LEVEL: u8 = 6;
 
-/// The number of level 0 tables that triggers a compaction. This is higher than the `lsm-tree`
-/// crate's default of 4, to reduce write amplification.
-const L0_COMPACTION_TRIGGER: u8 = 16;
+/// A level is merged into the next one unless that is more than this many times as large.
+const LEVEL_RATIO: u64 = 2;
 
-/// The approximate maximum number of tables that a leveled compaction reads from lower levels.
-const MAX_TABLES_PER_COMPACTION: u64 = 32;
+/// The number of runs in level 0 at which the compaction thread merges them.
+pub(super) const L0_MERGE_RUNS: usize = 16;
 
-/// The number of sorted runs at which level 0 is urgently compacted into level 1. This happens even
-/// when low disk space or a running full compaction prevents a regular leveled compaction.
-const L0_URGENT_RUNS: usize = 32;
+/// The number of runs in level 0 at which merges are no longer throttled.
+const L0_URGENT_RUNS: usize = 24;
 
-/// Once level 0 has this many sorted runs, memtable flushes wait for the running compaction to
-/// reduce their number (a write stall).
-const L0_STALL_RUNS: usize = 64;
+/// The number of runs in level 0 at which a flush merges them first.
+const L0_ASSIST_RUNS: usize = 32;
 
-/// A full compaction starts only if it would reclaim at least this many bytes of overwritten,
-/// deleted or dropped rows.
-const MIN_GARBAGE_BYTES: u64 = 4 << 20;
+/// The number of runs in level 0 at which a flush waits for a merge of them that is in progress.
+pub(super) const L0_STALL_RUNS: usize = 64;
 
-/// An idle engine also runs a full compaction if it has at least this many delete markers, and they
-/// are at least 1/[`MARKER_RATIO_DIVISOR`] of its entries. Markers take little space, but every
-/// scan has to skip them, which makes listing an empty keyspace slow.
-const MIN_DELETE_MARKERS: u64 = 256;
+/// The number of runs in level 0 at which a flush waits for the space to merge them. The manifest
+/// stores the number of runs in one byte.
+pub(super) const L0_MAX_RUNS: usize = 254;
 
-const MARKER_RATIO_DIVISOR: u64 = 20;
+/// Less garbage than this is never worth the rewrite of a tree.
+const MIN_GARBAGE_BYTES: u64 = 256 << 10;
 
-/// A full compaction starts when garbage makes up at least 1/`GARBAGE_RATIO_DIVISOR` (20%) of the
-/// bytes on disk.
-///
-/// The goal is to keep the files below 1.5 times the size of the live data. With a threshold of 25%
-/// and rows of 1 KiB, they could stay above that size, because keys, versions and tombstones also
-/// take space.
-const GARBAGE_RATIO_DIVISOR: u64 = 5;
+/// A tree is reclaimed when 1/`GARBAGE_DIVISOR` of it is garbage. With keys, versions and
+/// tombstones, that keeps the files below 1.5 times the size of the live data.
+const GARBAGE_DIVISOR: u64 = 5;
 
-/// After this long without a flush, the engine is considered idle and full compactions are no
-/// longer rate limited.
+/// Replaces [`GARBAGE_DIVISOR`] when disk space is short.
+const URGENT_GARBAGE_DIVISOR: u64 = 32;
+
+/// Under sustained writes, reclaiming overwritten rows takes at most 1/`RECLAIM_TIME_DIVISOR` of the
+/// thread's time, unless disk space is short.
+const RECLAIM_TIME_DIVISOR: u32 = 10;
+
+/// An idle engine also reclaims a tree that has at least this many delete markers, if they are at
+/// least 1/[`MARKER_DIVISOR`] of its entries. Markers take little space, but every scan has to skip
+/// them, which makes listing an empty keyspace slow.
+const MIN_DELETE_MARKERS: u64 = 16;
+
+const MARKER_DIVISOR: u64 = 20;
+
+/// A merge starts if its output is expected to leave this much free disk space, and is abandoned at
+/// half of that.
+pub(super) const MIN_FREE_BYTES: u64 = 4 << 20;
+
+/// After this long without a flush, the engine is considered idle.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
-/// How often the compaction thread checks for work if no memtable flush wakes it.
+/// How often the compaction thread checks for work if no flush wakes it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Schedules and runs the compactions of an LSM tree.
+/// The longest pause of a throttled merge or a stalled flush.
+const MAX_PAUSE: Duration = Duration::from_millis(100);
+
+/// Returns the free disk space.
+pub(super) type FreeSpace = Box<dyn Fn() -> io::Result<u64> + Send + Sync>;
+
+/// Schedules and runs the compactions of all trees.
 pub(super) struct Compactor {
-    tree: Arc<LsmTree>,
-    /// The free disk space below which the node rejects writes.
-    reserve_bytes: u64,
-    /// The target size of the table files that compactions write. It is about the size of the table
-    /// that one memtable flush produces.
-    table_bytes: u64,
-    state: Mutex<CompactorState>,
+    trees: Vec<TreeState>,
+    guard: Arc<EngineGuard>,
+    pub(super) free_space: FreeSpace,
+    pace: Mutex<Option<CompactionPace>>,
+    schedule: Mutex<Schedule>,
     changed: Condvar,
-    pub(super) compactions: AtomicU64,
-    /// The additional disk space that a pending compaction needs, or 0 if there is enough.
-    pub(super) shortfall_bytes: AtomicU64,
+    is_closing: AtomicBool,
+    compactions: AtomicU64,
+    /// The output so far of the compaction thread's current merge.
+    written_bytes: Arc<AtomicU64>,
 }
 
-#[derive(Default)]
-struct CompactorState {
+struct Schedule {
     /// Whether the thread has been woken since it last checked for work.
     is_notified: bool,
-    /// Whether a keyspace has been dropped since the thread last checked for work.
-    keyspace_dropped: bool,
-    is_running: bool,
+    idle_at: Instant,
+    next_reclaim_at: Instant,
 }
 
+/// A tree, and what the compactor knows about it.
+struct TreeState {
+    tree: Arc<Tree>,
+    /// Held while tables leave level 0 or 1. Only the compaction thread changes the other levels.
+    upper_levels: Mutex<()>,
+    dropped: Mutex<DroppedBytes>,
+    /// The additional disk space that a pending merge needs.
+    shortfall_bytes: AtomicU64,
+    /// Added to the expected output after an abandoned merge, so that it is not retried in vain.
+    underestimate_bytes: AtomicU64,
+}
+
+/// The size of the dropped rows in each table.
+#[derive(Clone, Default)]
+struct DroppedBytes {
+    /// The latest drop that the sizes reflect.
+    last_drop: u64,
+    tables: BTreeMap<TableId, u64>,
+    total: u64,
+}
+
+#[allow(clippy::disallowed_methods, reason = "compaction is not simulated")]
 impl Compactor {
-    pub(super) fn new(tree: Arc<LsmTree>, options: &StorageOptions) -> Self {
-        let reserve_bytes = options.disk_reserve_bytes;
-        let table_bytes = (options.max_memtable_bytes as u64).clamp(8 << 20, 64 << 20);
-        let (state, changed, compactions, shortfall_bytes) = Default::default();
-        Compactor { tree, reserve_bytes, table_bytes, state, changed, compactions, shortfall_bytes }
+    pub(super) fn new(trees: &[Arc<Tree>], guard: Arc<EngineGuard>) -> Self {
+        let dir = trees[0].dir.clone();
+        let now = Instant::now();
+        let schedule =
+            Schedule { is_notified: false, idle_at: now + IDLE_AFTER, next_reclaim_at: now };
+        Compactor {
+            trees: trees.iter().cloned().map(TreeState::new).collect(),
+            guard,
+            free_space: Box::new(move || free_bytes(&dir)),
+            pace: Mutex::default(),
+            schedule: Mutex::new(schedule),
+            changed: Condvar::new(),
+            is_closing: AtomicBool::new(false),
+            compactions: AtomicU64::new(0),
+            written_bytes: Arc::default(),
+        }
     }
 
-    /// Wakes the compaction thread to check for work.
+    pub(super) fn set_pace(&self, pace: CompactionPace) {
+        *self.pace.lock() = Some(pace);
+    }
+
+    /// Wakes the compaction thread after a flush.
     pub(super) fn notify(&self) {
-        self.state.lock().is_notified = true;
+        let mut schedule = self.schedule.lock();
+        schedule.is_notified = true;
+        schedule.idle_at = Instant::now() + IDLE_AFTER;
         self.changed.notify_all();
     }
 
-    /// Wakes the compaction thread to reclaim the disk space of a dropped keyspace, bypassing the
-    /// rate limit on full compactions.
-    pub(super) fn notify_keyspace_dropped(&self) {
-        self.state.lock().keyspace_dropped = true;
+    /// Ends the compaction thread, and makes all merges fail.
+    pub(super) fn close(&self) {
+        self.is_closing.store(true, Ordering::Relaxed);
         self.notify();
     }
 
-    /// Blocks while compaction is running and level 0 has too many runs (a write stall).
-    pub(super) fn wait_for_l0_capacity(&self) {
-        let mut state = self.state.lock();
-        while state.is_running && self.tree.lsm.l0_run_count() >= L0_STALL_RUNS {
-            self.changed.wait_for(&mut state, POLL_INTERVAL / 10);
+    /// Returns the statistics about compaction and disk space.
+    pub(super) fn stats(&self) -> EngineStats {
+        let mut stats = EngineStats::default();
+        for state in &self.trees {
+            let shortfall_bytes = state.shortfall_bytes.load(Ordering::Relaxed);
+            let garbage_bytes = state.garbage_bytes();
+            if shortfall_bytes == 0 && state.is_wasteful(garbage_bytes, URGENT_GARBAGE_DIVISOR) {
+                stats.reclaimable_bytes += garbage_bytes;
+            }
+            stats.disk_bytes += state.disk_bytes();
+            stats.compaction_shortfall_bytes =
+                stats.compaction_shortfall_bytes.max(shortfall_bytes);
         }
-    }
-
-    /// Runs compactions until the engine closes or fails.
-    #[allow(
-        clippy::disallowed_methods,
-        reason = "this loop paces background work, which is not simulated"
-    )]
-    pub(super) fn run(&self) {
-        let is_closing = || self.tree.shared.is_closing.load(Ordering::Relaxed);
-        let mut next_full_compaction = Instant::now();
-        let mut idle_at = Instant::now() + IDLE_AFTER;
-        lower_thread_priority();
-        while !is_closing() {
-            // Take the pending wakeup flags and reset them. A wakeup that arrives after this point
-            // sets them again and causes another iteration of the loop.
-            let working = CompactorState { is_running: true, ..CompactorState::default() };
-            let pending = std::mem::replace(&mut *self.state.lock(), working);
-            let result = self.tree.guard.run_write_operation(OPERATION, || {
-                let started = Instant::now();
-                if pending.is_notified {
-                    idle_at = started + IDLE_AFTER;
-                }
-                // Full compactions are rate limited to a tenth of this thread's time: the next
-                // attempt waits for ten times the duration of the current attempt, measured from
-                // its start. Ignore the limit if a keyspace was dropped or the engine is idle.
-                if pending.keyspace_dropped || started >= next_full_compaction.min(idle_at) {
-                    self.reclaim_garbage(started >= idle_at && self.has_many_delete_markers())?;
-                    next_full_compaction = started + 10 * started.elapsed();
-                }
-                self.run_leveled_compaction()
-            });
-            let mut state = self.state.lock();
-            state.is_running = matches!(result, Ok(true));
-            // Loop again immediately if a compaction ran or a wakeup is pending. Otherwise, sleep.
-            // An error while the engine is closing is expected, because closing aborts the running
-            // compaction.
-            match result {
-                Ok(true) => {}
-                Ok(false) if state.is_notified || is_closing() => {}
-                Ok(false) => drop(self.changed.wait_for(&mut state, POLL_INTERVAL)),
-                Err(_) if is_closing() => return,
-                Err(error) => {
-                    return tracing::error!(%error, "LSM compaction failed");
-                }
-            }
-        }
-    }
-
-    /// Runs one leveled compaction. Returns `false` if none is needed or there is not enough space.
-    fn run_leveled_compaction(&self) -> Result<bool, EngineError> {
-        let lsm = &self.tree.lsm;
-        let available_bytes = self.bytes_available_for_compaction()?;
-        let before = lsm.current_version();
-        let bytes_in = |level| before.level(level).map_or(0, |level| level.size());
-        // Estimate the worst-case output: all of level 0 plus the tables that it overlaps.
-        let needed =
-            lsm.disk_space().min(bytes_in(0) + MAX_TABLES_PER_COMPACTION * self.table_bytes);
-        let is_l0_urgent = before.l0().run_count() >= L0_URGENT_RUNS;
-        let strategy: Arc<dyn CompactionStrategy> = match available_bytes {
-            _ if needed <= available_bytes => Arc::new(
-                Leveled::default()
-                    .with_table_target_size(self.table_bytes)
-                    .with_l0_threshold(L0_COMPACTION_TRIGGER),
-            ),
-            // There is not enough disk space for a regular compaction. Merge only level 0 into
-            // level 1, so that the number of level 0 runs stays bounded.
-            _ if is_l0_urgent && bytes_in(0) + bytes_in(1) <= available_bytes => {
-                Arc::new(PullDown(0, 1))
-            }
-            _ => {
-                self.shortfall_bytes.fetch_max(needed - available_bytes, Ordering::Relaxed);
-                return Ok(false);
-            }
+        let largest_step_bytes = match &self.trees[..] {
+            // An unconverted engine has no space for a copy of its tree, and must stay writable.
+            [only] => only.tree.view.read().level_bytes[..2].iter().sum(),
+            trees => trees.iter().map(TreeState::disk_bytes).max().unwrap_or(0),
         };
-        self.verify_and_compact(strategy)?;
-        // Detect whether anything was compacted by checking whether any level has lost a table. A
-        // concurrent flush cannot cause that, because it only adds tables.
-        let after = lsm.current_version();
-        let did_compact = (before.iter_levels().zip(after.iter_levels()))
-            .any(|(old, new)| !old.list_ids().is_subset(&new.list_ids()));
-        if did_compact {
-            // Compute the reclaimed bytes as the total table size before the compaction minus the
-            // total after it. Tables flushed during the compaction appear only in the second total,
-            // so add their size to the first total too. These are the level 0 tables whose IDs are
-            // higher than the ID of every table that existed before.
-            let newest = before.iter_tables().map(Table::id).max();
-            let flushed = after.l0().iter().flat_map(|run| run.iter());
-            let flushed = flushed.filter(|table| Some(table.id()) > newest);
-            let total_bytes = total_file_size(before.iter_tables()) + total_file_size(flushed);
-            self.tree
-                .on_compacted(total_bytes.saturating_sub(total_file_size(after.iter_tables())))?;
-            self.compactions.fetch_add(1, Ordering::Relaxed);
-        }
-        Ok(did_compact)
+        stats.compaction_headroom_bytes =
+            largest_step_bytes.saturating_sub(self.written_bytes.load(Ordering::Relaxed));
+        stats.compactions = self.compactions.load(Ordering::Relaxed);
+        stats
     }
 
-    /// Runs a compaction after verifying the tables that it will merge. Its output has new checksums,
-    /// so a stale or misplaced block could never be detected afterward.
-    fn verify_and_compact(&self, strategy: Arc<dyn CompactionStrategy>) -> Result<(), EngineError> {
-        let lsm = &self.tree.lsm;
-        let mut verified = BTreeSet::new();
-        // A flush can change the strategy's choice. Write stalls limit how often that happens.
-        loop {
-            let version = lsm.current_version();
-            match strategy.choose(&version, lsm.tree_config(), &Default::default()) {
-                Choice::DoNothing => return Ok(()),
-                Choice::Move(_) | Choice::Drop(_) => {}
-                Choice::Merge(input) => {
-                    for table in version.iter_tables() {
-                        if input.table_ids.contains(&table.id()) && verified.insert(table.id()) {
-                            self.verify_input(table)?;
-                        }
-                    }
-                }
+    /// Makes sure that level 0 of each tree can take another run.
+    ///
+    /// If the compaction thread is behind, the caller merges the fullest level 0. One tree for each
+    /// flush is enough to keep up, and slows writes down evenly.
+    pub(super) fn prepare_flush(self: &Arc<Self>) -> Result<(), EngineError> {
+        while let Some(state) = self.trees.iter().max_by_key(|state| state.l0_runs()) {
+            let upper_levels = match state.l0_runs() {
+                ..L0_ASSIST_RUNS => break,
+                L0_ASSIST_RUNS..L0_STALL_RUNS => state.upper_levels.try_lock(),
+                _ => Some(state.upper_levels.lock()),
+            };
+            if let Some(_locked) = upper_levels.filter(|_| state.l0_runs() >= L0_ASSIST_RUNS) {
+                self.run_on(state, || self.merge(state, [0, 1], &Arc::default()))?;
             }
-            if lsm.current_version().id() == version.id() {
+            if self.trees.iter().all(|state| state.l0_runs() < L0_MAX_RUNS) {
                 break;
             }
-        }
-        lsm.compact(strategy, LATEST_SEQNO).with_operation_context(OPERATION)
-    }
-
-    fn verify_input(&self, input: &Table) -> Result<(), EngineError> {
-        if self.tree.shared.is_closing.load(Ordering::Relaxed) {
-            let detail = "the storage engine is closing".to_owned();
-            return Err(EngineError::Failed { during: OPERATION, detail });
-        }
-        table::verify(input)
-    }
-
-    fn has_many_delete_markers(&self) -> bool {
-        let lsm = &self.tree.lsm;
-        let entries = lsm.approximate_len() as u64;
-        lsm.tombstone_count() >= MIN_DELETE_MARKERS.max(entries / MARKER_RATIO_DIVISOR)
-    }
-
-    /// Deletes the tables that contain only rows of dropped keyspaces. Then runs a full compaction
-    /// if enough bytes are obsolete or `purge_markers` is set, and there is enough free disk space.
-    fn reclaim_garbage(&self, purge_markers: bool) -> Result<(), EngineError> {
-        let lsm = &self.tree.lsm;
-        let shadowed = self.tree.garbage.lock().bytes;
-        let mut garbage = shadowed;
-        for dropped in self.dropped_prefix_ranges()? {
-            let keys = layout::key_range_for_prefixes(&dropped);
-            // A table that is entirely within a dropped range can be deleted without a rewrite.
-            let is_within = |table: &Table| {
-                let range = &table.metadata.key_range;
-                range.min()[..] >= keys.start[..] && range.max()[..] < keys.end[..]
-            };
-            if lsm.current_version().iter_tables().any(is_within) {
-                lsm.drop_range(keys.clone()).with_operation_context(OPERATION)?;
-                // The `lsm-tree` crate keeps its previous list of tables, which prevents the
-                // dropped table files from being deleted. Discard that old list now to free the
-                // disk space.
-                lsm.get_version_history_lock()
-                    .maintenance(&self.tree.dir, LATEST_SEQNO)
-                    .with_operation_context(OPERATION)?;
-                self.tree.on_compacted(0)?;
-            }
-            // Tables that contain both dropped and live rows can be cleaned only by a compaction.
-            // Count their whole size as garbage.
-            let bounds = (Bound::Included(&keys.start[..]), Bound::Excluded(&keys.end[..]));
-            let version = lsm.current_version();
-            let overlaps = |table: &&Table| table.metadata.key_range.overlaps_with_bounds(&bounds);
-            garbage =
-                garbage.saturating_add(total_file_size(version.iter_tables().filter(overlaps)));
-        }
-        let total_bytes = lsm.disk_space();
-        let available_bytes = self.bytes_available_for_compaction()?;
-        let is_wasteful = garbage >= MIN_GARBAGE_BYTES.max(total_bytes / GARBAGE_RATIO_DIVISOR);
-        // Markers alone do not justify a compaction that is short of disk space.
-        let should_compact = is_wasteful || purge_markers && total_bytes <= available_bytes;
-        // A full compaction needs free space for a copy of the live rows. Measuring their size
-        // requires a full scan, so skip the measurement if there is space for a copy of all tables
-        // anyway.
-        let needed =
-            if should_compact && total_bytes > available_bytes { self.live_bytes()? } else { 0 };
-        self.shortfall_bytes.store(needed.saturating_sub(available_bytes), Ordering::Relaxed);
-        if should_compact && needed <= available_bytes {
-            match total_bytes <= available_bytes {
-                true => self.compact_all()?,
-                // There is no space for a copy of all tables, so compact everything in a single
-                // pass instead of level by level. A single pass needs the least disk space, but
-                // blocks all other compactions while it runs.
-                false => {
-                    lsm.current_version().iter_tables().try_for_each(|it| self.verify_input(it))?;
-                    lsm.major_compact(self.table_bytes, LATEST_SEQNO)
-                        .with_operation_context(OPERATION)?;
-                }
-            }
-            self.tree.on_compacted(shadowed)?;
-            self.compactions.fetch_add(1, Ordering::Relaxed);
-            // Flush to persist the reduced garbage estimate. Otherwise, the next startup would load
-            // the old estimate and repeat the full compaction.
-            self.tree.flush()?;
+            std::thread::sleep(MAX_PAUSE);
         }
         Ok(())
     }
 
-    /// Compacts all tables into the last level.
-    pub(super) fn compact_all(&self) -> Result<(), EngineError> {
-        let compact_into_next_level = |mut levels: Range<u8>| {
-            levels.try_for_each(|level| self.compact_into_next_level(level))
-        };
-        // Empty levels 0 and 1 first, so that they can take new tables during the long compaction
-        // of the lower levels.
-        compact_into_next_level(0..2)?;
-        self.compact_l0_during(|| compact_into_next_level(2..LAST_LEVEL))?;
-        // Some tables may have reached level 1 during the long compaction. Move them down to just
-        // above the last level, because leveled compaction expects levels to fill from the bottom
-        // up.
-        compact_into_next_level(1..LAST_LEVEL - 1)
+    /// Runs compactions until the engine closes or fails.
+    pub(super) fn run(self: &Arc<Self>) {
+        let is_closing = || self.is_closing.load(Ordering::Relaxed);
+        lower_thread_priority();
+        while !is_closing() {
+            match self.compact_next_tree() {
+                Ok(true) => {}
+                Ok(false) => {
+                    let mut schedule = self.schedule.lock();
+                    if !schedule.is_notified {
+                        self.changed.wait_for(&mut schedule, POLL_INTERVAL);
+                    }
+                    schedule.is_notified = false;
+                }
+                Err(_) if is_closing() => return,
+                Err(error) => return tracing::error!(%error, "LSM compaction failed"),
+            }
+        }
     }
 
-    /// Runs `operation` on another thread. Until it finishes, the calling thread compacts level 0
-    /// into level 1 whenever level 0 has too many runs. `operation` must therefore not touch levels
-    /// 0 and 1.
-    pub(super) fn compact_l0_during(
+    /// Does the most important work for which there is space. Returns `false` if there is none.
+    pub(super) fn compact_next_tree(self: &Arc<Self>) -> Result<bool, EngineError> {
+        for state in &self.trees {
+            self.run_on(state, || state.survey_dropped_rows())?;
+        }
+        let is_urgent = self.is_short_of_space();
+        let mut trees: Vec<&TreeState> = self.trees.iter().collect();
+        trees.sort_by_cached_key(|it| Reverse(it.garbage_bytes() * 1000 / it.disk_bytes().max(1)));
+        for state in trees.iter().filter(|state| self.should_reclaim(state, is_urgent)) {
+            let started = Instant::now();
+            if self.run_on(state, || self.reclaim(state))? {
+                let interval = RECLAIM_TIME_DIVISOR * started.elapsed();
+                self.schedule.lock().next_reclaim_at = started + interval;
+                return Ok(true);
+            }
+        }
+        trees.sort_by_cached_key(|state| Reverse(state.l0_runs()));
+        for state in trees {
+            let similar = state.levels_to_merge();
+            let is_l0_full = state.l0_runs() >= L0_MERGE_RUNS;
+            if similar.is_none() && !is_l0_full && !self.should_reclaim(state, is_urgent) {
+                state.shortfall_bytes.store(0, Ordering::Relaxed);
+            }
+            let reduce_runs = || {
+                Ok(state.close_gap()?
+                    || similar
+                        .map_or(Ok(false), |levels| self.merge_lower_levels(state, levels))?
+                    || is_l0_full && self.merge_level_0(state)?.is_some())
+            };
+            if self.run_on(state, reduce_runs)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn run_on<T>(
         &self,
-        operation: impl FnOnce() -> Result<(), EngineError> + Send,
-    ) -> Result<(), EngineError> {
-        let lsm = &self.tree.lsm;
-        let (sender, receiver) = mpsc::channel();
-        std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().name("compaction-full".into());
-            thread
-                .spawn_scoped(scope, move || sender.send(operation()))
-                .with_operation_context(OPERATION)?;
-            loop {
-                match receiver.recv_timeout(POLL_INTERVAL / 10) {
-                    Err(RecvTimeoutError::Timeout) => {}
-                    // A disconnected channel means that the thread panicked. The scope propagates
-                    // the panic.
-                    result => return result.unwrap_or(Ok(())),
-                }
-                if lsm.l0_run_count() >= L0_URGENT_RUNS
-                    && lsm.disk_space() <= self.bytes_available_for_compaction()?
-                {
-                    self.compact_into_next_level(0)?;
+        state: &TreeState,
+        operation: impl FnOnce() -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
+        self.guard.run_write_operation(OPERATION, || state.tree.run(OPERATION, operation))
+    }
+
+    /// Returns whether the node reports a shortage, or garbage has taken half of the space that
+    /// writes could use. The latter gives large trees time to finish before writes have to wait.
+    fn is_short_of_space(&self) -> bool {
+        let stats = self.stats();
+        let needed_bytes = stats.compaction_headroom_bytes + stats.reclaimable_bytes;
+        (self.free_space)().is_ok_and(|free| free < needed_bytes)
+            || matches!(*self.pace.lock(), Some(CompactionPace::Urgent))
+    }
+
+    fn should_reclaim(&self, state: &TreeState, is_urgent: bool) -> bool {
+        let now = Instant::now();
+        let is_idle = now >= self.schedule.lock().idle_at;
+        let is_due = is_urgent || is_idle || now >= self.schedule.lock().next_reclaim_at;
+        let bytes = if is_due { state.garbage_bytes() } else { state.dropped.lock().total };
+        let divisor = if is_urgent { URGENT_GARBAGE_DIVISOR } else { GARBAGE_DIVISOR };
+        state.is_wasteful(bytes, divisor) || is_idle && state.has_many_delete_markers()
+    }
+
+    /// Merges all levels of a tree into the last one. Returns `false` if there is no space.
+    fn reclaim(self: &Arc<Self>, state: &TreeState) -> Result<bool, EngineError> {
+        let added_before = state.tree.added_garbage_bytes.load(Ordering::Relaxed);
+        let mut rewritten = 0;
+        if state.l0_runs() > 0 {
+            let Some(level) = self.merge_level_0(state)? else { return Ok(false) };
+            rewritten = level;
+        }
+        if rewritten < LAST_LEVEL {
+            while state.close_gap()? {}
+            // The last level is rewritten even if there is nothing above it.
+            let top = state.lower_levels().first().map_or(LAST_LEVEL, |level| level.number);
+            for upper in top.min(LAST_LEVEL - 1)..LAST_LEVEL {
+                if !self.merge_lower_levels(state, [upper, upper + 1])? {
+                    return Ok(false);
                 }
             }
+        }
+        // The next checkpoint stores the new estimate, so that a restart does not repeat the work.
+        self.guard.write_and_mark_dirty(OPERATION, || {
+            state.tree.on_reclaimed(added_before);
+            Ok(true)
         })
     }
 
-    /// Moves the tables of `level` into the next level. If the next level is the last one, it is
-    /// rewritten even if `level` is empty, so that its garbage is removed.
-    fn compact_into_next_level(&self, level: u8) -> Result<(), EngineError> {
-        let lsm = &self.tree.lsm;
-        let next = level + 1;
-        let is_empty =
-            |level: u8| lsm.level_table_count(level.into()).is_none_or(|count| count == 0);
-        let strategy: Arc<dyn CompactionStrategy> = match (is_empty(level), is_empty(next)) {
-            (true, is_next_empty) if is_next_empty || next < LAST_LEVEL => return Ok(()),
-            // Tables below level 0 do not overlap, so they can move to an empty level without a
-            // rewrite.
-            (false, true) if level > 0 && next < LAST_LEVEL => Arc::new(MoveDown(level, next)),
-            _ => Arc::new(PullDown(level, next)),
+    /// Merges level 0 into the highest other run or, if that is much larger, into a run above it.
+    /// Returns the level of the output, or `None` if there is no space.
+    fn merge_level_0(self: &Arc<Self>, state: &TreeState) -> Result<Option<u8>, EngineError> {
+        let _locked = state.upper_levels.lock();
+        let l0_bytes = state.tree.view.read().level_bytes[0];
+        let target = match state.lower_levels().first() {
+            Some(top) if top.number > 1 && top.bytes > LEVEL_RATIO * l0_bytes => top.number - 1,
+            Some(top) => top.number,
+            None => LAST_LEVEL,
         };
-        self.verify_and_compact(strategy)?;
-        self.tree.on_compacted(0)
+        Ok(self.merge(state, [0, target], &self.written_bytes)?.then_some(target))
     }
 
-    /// Returns the ranges of key prefixes that belong to no existing keyspace but still have rows.
-    /// Those rows are left over from dropped keyspaces.
-    fn dropped_prefix_ranges(&self) -> Result<Vec<Range<KeyspacePrefix>>, EngineError> {
-        let (live, next) = self.tree.keyspace_prefixes_in_use();
-        let ends = live.iter().copied().skip(1).chain([next]);
-        let gaps = live.iter().zip(ends).map(|(area, end)| area + 1..end);
-        let mut dropped = Vec::new();
-        for gap in gaps.filter(|gap| !gap.is_empty()) {
-            if let Some(row) =
-                self.tree.lsm.range(layout::key_range_for_prefixes(&gap), LATEST_SEQNO, None).next()
-            {
-                row.key().with_operation_context(OPERATION)?;
-                dropped.push(gap);
-            }
+    fn merge_lower_levels(
+        self: &Arc<Self>,
+        state: &TreeState,
+        levels: [u8; 2],
+    ) -> Result<bool, EngineError> {
+        let _locked = (levels[0] == 1).then(|| state.upper_levels.lock());
+        self.merge(state, levels, &self.written_bytes)
+    }
+
+    /// Merges two levels. Returns `false` if there is no space.
+    fn merge(
+        self: &Arc<Self>,
+        state: &TreeState,
+        levels: [u8; 2],
+        written_bytes: &Arc<AtomicU64>,
+    ) -> Result<bool, EngineError> {
+        let tree = &state.tree;
+        let input_bytes = state.bytes_without_dropped_rows(&levels);
+        let expected_bytes = input_bytes.saturating_sub(tree.garbage_bytes.load(Ordering::Relaxed));
+        let needed_bytes =
+            expected_bytes + state.underestimate_bytes.load(Ordering::Relaxed) + MIN_FREE_BYTES;
+        let free = (self.free_space)().with_operation_context("checking free disk space")?;
+        let shortfall_bytes = needed_bytes.saturating_sub(free);
+        state.shortfall_bytes.store(shortfall_bytes, Ordering::Relaxed);
+        if shortfall_bytes > 0 {
+            return Ok(false);
         }
-        Ok(dropped)
-    }
-
-    /// Scans all live rows and returns an upper bound on the output of a full compaction.
-    fn live_bytes(&self) -> Result<u64, EngineError> {
-        let mut bytes = 0;
-        for area in self.tree.keyspace_prefixes_in_use().0 {
-            let rows = self.tree.lsm.range(
-                layout::key_range_for_prefixes(&(area..area + 1)),
-                LATEST_SEQNO,
-                None,
-            );
-            for row in rows.take_while(|_| !self.tree.shared.is_closing.load(Ordering::Relaxed)) {
-                let (key, value) = row.into_inner().with_operation_context(OPERATION)?;
-                bytes += (key.len() + value.len()) as u64 + ROW_OVERHEAD_BYTES;
-            }
+        let compactor = Arc::clone(self);
+        let supervisor = Box::new(move |work| compactor.supervise(work));
+        let merged = Merge::new(tree, levels, Arc::clone(written_bytes), supervisor).run();
+        let written_bytes = written_bytes.swap(0, Ordering::Relaxed);
+        if !merged? {
+            let next_attempt_bytes = (free + free / 4).min(input_bytes).max(written_bytes);
+            let underestimate_bytes = next_attempt_bytes.saturating_sub(expected_bytes);
+            state.underestimate_bytes.store(underestimate_bytes, Ordering::Relaxed);
+            state.shortfall_bytes.store(MIN_FREE_BYTES, Ordering::Relaxed);
+            return Ok(false);
         }
-        Ok(bytes)
+        if levels[1] == LAST_LEVEL {
+            state.underestimate_bytes.store(0, Ordering::Relaxed);
+        }
+        let output_bytes = state.bytes_without_dropped_rows(&levels[1..]);
+        tree.on_garbage_freed(input_bytes.saturating_sub(output_bytes));
+        self.compactions.fetch_add(1, Ordering::Relaxed);
+        Ok(true)
     }
 
-    /// Returns how many bytes of rows a compaction may write. An eighth of the usable free space is
-    /// held back for table indexes and for new writes.
-    ///
-    /// The node rejects writes when free space falls below `reserve_bytes`, so a compaction
-    /// normally leaves at least that much free. On a nearly full disk, however, a compaction may
-    /// use half of that reserve, because compacting is the only way to free space.
-    fn bytes_available_for_compaction(&self) -> Result<u64, EngineError> {
-        let free = free_bytes(&self.tree.dir).with_operation_context("checking free disk space")?;
-        let nearly_full = self.reserve_bytes.saturating_add(self.reserve_bytes / 4);
-        let keep_free = if free < nearly_full { self.reserve_bytes / 2 } else { nearly_full };
-        Ok(free.saturating_sub(keep_free) / 8 * 7)
+    /// Pauses a merge after a slice of `work`, or ends it.
+    fn supervise(&self, work: Duration) -> io::Result<()> {
+        if self.is_closing.load(Ordering::Relaxed) {
+            return Err(io::Error::other("the storage engine is closing"));
+        }
+        if (self.free_space)()? < MIN_FREE_BYTES / 2 {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let pace = self.pace.lock().clone();
+        if let Some(CompactionPace::Throttled(factor)) = pace
+            && self.trees.iter().all(|state| state.l0_runs() < L0_URGENT_RUNS)
+            && !self.is_short_of_space()
+        {
+            std::thread::sleep(factor().sleep_time_after_work(work).min(MAX_PAUSE));
+        }
+        Ok(())
     }
 }
 
-fn total_file_size<'t>(tables: impl Iterator<Item = &'t Table>) -> u64 {
-    tables.map(|table| table.metadata.file_size).sum()
+/// A level below level 0 that has tables.
+struct Level {
+    number: u8,
+    bytes: u64,
+}
+
+impl TreeState {
+    fn new(tree: Arc<Tree>) -> TreeState {
+        TreeState {
+            tree,
+            upper_levels: Mutex::default(),
+            dropped: Mutex::default(),
+            shortfall_bytes: AtomicU64::new(0),
+            underestimate_bytes: AtomicU64::new(0),
+        }
+    }
+
+    fn l0_runs(&self) -> usize {
+        self.tree.view.read().l0_runs
+    }
+
+    fn disk_bytes(&self) -> u64 {
+        self.tree.view.read().level_bytes.iter().sum()
+    }
+
+    fn garbage_bytes(&self) -> u64 {
+        let bytes = self.tree.garbage_bytes.load(Ordering::Relaxed) + self.dropped.lock().total;
+        bytes.min(self.disk_bytes())
+    }
+
+    fn is_wasteful(&self, garbage_bytes: u64, divisor: u64) -> bool {
+        garbage_bytes >= MIN_GARBAGE_BYTES.max(self.disk_bytes() / divisor)
+    }
+
+    fn has_many_delete_markers(&self) -> bool {
+        let view = self.tree.view.read();
+        let entries: u64 = view.tables().map(|table| table.metadata.item_count).sum();
+        let markers: u64 = view.tables().map(Table::tombstone_count).sum();
+        markers >= MIN_DELETE_MARKERS.max(entries / MARKER_DIVISOR)
+    }
+
+    fn bytes_without_dropped_rows(&self, levels: &[u8]) -> u64 {
+        let tables = self.tree.tables_in(levels);
+        let dropped = self.dropped.lock();
+        let dropped_bytes = tables.iter().filter_map(|table| dropped.tables.get(&table.id())).sum();
+        tables.iter().map(file_bytes).sum::<u64>().saturating_sub(dropped_bytes)
+    }
+
+    fn lower_levels(&self) -> Vec<Level> {
+        let view = self.tree.view.read();
+        let level = |number| Level { number, bytes: view.level_bytes[usize::from(number)] };
+        (1..=LAST_LEVEL).map(level).filter(|level| level.bytes > 0).collect()
+    }
+
+    /// Returns the neighboring levels of the most similar sizes, if they are similar enough or no
+    /// level is free for the next run.
+    fn levels_to_merge(&self) -> Option<[u8; 2]> {
+        let levels = self.lower_levels();
+        let pair = levels.windows(2).min_by_key(|pair| pair[1].bytes * 100 / pair[0].bytes)?;
+        let is_full = levels.len() == usize::from(LAST_LEVEL);
+        (is_full || pair[1].bytes <= LEVEL_RATIO * pair[0].bytes)
+            .then_some([pair[0].number, pair[1].number])
+    }
+
+    /// Moves a run down past empty levels, without a rewrite. Returns `false` if there are none.
+    fn close_gap(&self) -> Result<bool, EngineError> {
+        let _locked = self.upper_levels.lock();
+        let mut targets = self.lower_levels().into_iter().rev().zip((1..=LAST_LEVEL).rev());
+        let Some((level, target)) = targets.find(|(level, target)| level.number != *target) else {
+            return Ok(false);
+        };
+        if !self.has_space_for_manifest() {
+            return Ok(false);
+        }
+        let strategy = Arc::new(MoveDown(level.number, target));
+        self.tree.lsm.compact(strategy, LATEST_SEQNO).with_operation_context(OPERATION)?;
+        self.tree.publish_tables().map(|()| true)
+    }
+
+    fn has_space_for_manifest(&self) -> bool {
+        free_bytes(&self.tree.dir).is_ok_and(|free| free >= MIN_FREE_BYTES / 4)
+    }
+
+    /// Deletes the tables that have only dropped rows, and measures the dropped rows in the others.
+    fn survey_dropped_rows(&self) -> Result<(), EngineError> {
+        let tree = &self.tree;
+        let last_drop = tree.last_durable_drop.load(Ordering::Acquire);
+        if last_drop == 0 {
+            return Ok(());
+        }
+        let dropped = DroppedKeys::new(&tree.durable.lock());
+        let known = self.dropped.lock().clone();
+        let mut measured = DroppedBytes { last_drop, ..DroppedBytes::default() };
+        let tables: Vec<Table> = tree.view.read().tables().cloned().collect();
+        for table in tables {
+            let keys = &table.metadata.key_range;
+            if dropped.contains_range(keys.min(), keys.max()) && self.has_space_for_manifest() {
+                let _locked = self.upper_levels.lock();
+                tree.delete_tables_within(keys)?;
+                continue;
+            }
+            let bytes = match known.tables.get(&table.id()) {
+                Some(bytes) if known.last_drop == last_drop => *bytes,
+                _ => garbage::dropped_bytes(&table, &dropped)?,
+            };
+            measured.tables.insert(table.id(), bytes);
+            measured.total += bytes;
+        }
+        if measured.total == 0 {
+            tree.on_dropped_rows_removed(last_drop);
+        }
+        *self.dropped.lock() = measured;
+        Ok(())
+    }
 }
 
 /// Lowers the priority of the current thread, so that it gets about a quarter of a CPU core when it

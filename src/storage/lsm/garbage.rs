@@ -1,80 +1,79 @@
-//! Estimates how many bytes a full compaction would reclaim.
+//! Estimates how many bytes of a tree are garbage.
 //!
 //! Finding out whether a write makes an older row obsolete requires a read, which would double the
-//! cost of the write. Only a sample of the writes is therefore checked, and each sample is weighted
-//! by the number of writes until the next sample. Right after a flush, every write is sampled. The
-//! sampling rate then decreases, so that about 400 of the first 30,000 writes are sampled.
+//! cost of the write. Only a sample of each batch is therefore checked. Dropped rows are measured
+//! later, from the indexes of the tables.
 
-/// Controls how quickly the sampling rate decreases. The interval between two sampled writes grows
-/// by one write each time this many writes have been counted.
-const WRITES_PER_STEP: u64 = 64;
+use std::io;
 
-/// An estimate of how many bytes in the LSM tree belong to overwritten or deleted rows.
-#[derive(Debug, Default)]
-pub(super) struct GarbageEstimate {
-    /// The bytes on disk that are taken by overwritten or deleted rows, and by the LSM tree's
-    /// delete markers.
-    pub(super) bytes: u64,
-    /// The estimated bytes that were made obsolete by writes since the last memtable flush.
-    unflushed_bytes: u64,
-    writes: u64,
-    next_sample: u64,
+use coterie_core::rng::SplitMix64;
+use lsm_tree::table::Block;
+use lsm_tree::table::block::BlockType;
+use lsm_tree::{CompressionType, Table};
+
+use super::prefixes::DroppedKeys;
+use super::table;
+use crate::engine::EngineError;
+
+/// The maximum number of writes that are sampled from one tree's part of a batch.
+const MAX_SAMPLES: usize = 24;
+
+/// The approximate bytes that an entry takes in a table in addition to its key and value.
+const ENTRY_OVERHEAD_BYTES: u64 = 8;
+
+/// Estimates the sum of `measure` over all `writes` by stratified sampling.
+pub(super) fn estimate_sum<T, E>(
+    writes: &[T],
+    seed: u64,
+    mut measure: impl FnMut(&T) -> Result<u64, E>,
+) -> Result<u64, E> {
+    let mut rng = SplitMix64(seed);
+    let mut sum = 0;
+    for stratum in writes.chunks(writes.len().div_ceil(MAX_SAMPLES).max(1)) {
+        let weight = stratum.len() as u64;
+        sum += weight * measure(&stratum[rng.random_below(weight) as usize])?;
+    }
+    Ok(sum)
 }
 
-impl GarbageEstimate {
-    /// Counts a write. If the write is sampled, calls `measure` to find out how many bytes the
-    /// write makes obsolete, and adds the result to the estimate.
-    pub(super) fn on_write<E>(
-        &mut self,
-        measure: impl FnOnce() -> Result<u64, E>,
-    ) -> Result<(), E> {
-        if self.writes == self.next_sample {
-            let weight = 1 + self.writes / WRITES_PER_STEP;
-            self.unflushed_bytes += weight * measure()?;
-            self.next_sample += weight;
-        }
-        self.writes += 1;
-        Ok(())
-    }
+/// Estimates the size of an entry on disk. The result is too high for small rows that resemble
+/// their neighbors, so their space is reclaimed somewhat early.
+pub(super) fn entry_bytes(key: &[u8], value: &[u8]) -> u64 {
+    let block = Block::write_into(&mut io::sink(), value, BlockType::Data, CompressionType::Lz4);
+    let value_bytes = block.map_or(value.len() as u64, |header| header.data_length.into());
+    key.len() as u64 + value_bytes + ENTRY_OVERHEAD_BYTES
+}
 
-    /// Returns the estimated bytes of garbage, including the garbage created by writes that have
-    /// not been flushed yet.
-    pub(super) fn bytes_including_unflushed(&self) -> u64 {
-        self.bytes.saturating_add(self.unflushed_bytes)
-    }
-
-    /// Resets sampling for a new memtable and returns the garbage created by the previous one.
-    pub(super) fn take_unflushed_garbage_bytes(&mut self) -> u64 {
-        std::mem::replace(self, GarbageEstimate::new(self.bytes)).unflushed_bytes
-    }
-
-    pub(super) fn new(bytes: u64) -> Self {
-        GarbageEstimate { bytes, ..GarbageEstimate::default() }
-    }
+/// Returns the size of the blocks of a table that end with a dropped key.
+pub(super) fn dropped_bytes(of: &Table, dropped: &DroppedKeys) -> Result<u64, EngineError> {
+    let keys = &of.metadata.key_range;
+    let bounds = table::KeyBounds { first: keys.min().clone(), last: keys.max().clone() };
+    let Some(index) = table::read_index(&of.path, &bounds) else {
+        return table::verify(of).map(|()| 0);
+    };
+    let blocks = index.iter().filter(|block| dropped.contains(block.end_key()));
+    Ok(blocks.map(|block| u64::from(block.size())).sum())
 }
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::rng::SplitMix64;
-
     use super::*;
 
     #[test]
     fn garbage_of_many_writes_is_estimated_from_few_samples() {
-        for writes in [1, 64, 1000, 30_000, 500_000] {
-            let mut garbage = GarbageEstimate::default();
-            let mut rng = SplitMix64(1);
+        let mut rng = SplitMix64(1);
+        for count in [0, 1, 64, 1000, 30_000] {
             let mut exact = 0;
+            let mut estimate = 0;
             let mut samples = 0;
-            for _ in 0..writes {
-                let shadowed = 1000 * rng.random_below(2);
-                exact += shadowed;
-                let measure = || Ok::<u64, ()>(shadowed).inspect(|_| samples += 1);
-                garbage.on_write(measure).unwrap();
+            for seed in 0..16 {
+                let writes: Vec<u64> = (0..count).map(|_| 1000 * rng.random_below(2)).collect();
+                exact += writes.iter().sum::<u64>();
+                let measure = |bytes: &u64| Ok::<u64, ()>(*bytes).inspect(|_| samples += 1);
+                estimate += estimate_sum(&writes, seed, measure).unwrap();
             }
-            let estimate = garbage.take_unflushed_garbage_bytes();
             assert!(estimate.abs_diff(exact) <= exact / 5, "estimated {estimate}, actual {exact}");
-            assert!(samples < 700, "{samples} samples for {writes} writes");
+            assert!(samples < 400, "{samples} samples for {count} writes");
         }
     }
 }

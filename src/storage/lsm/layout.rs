@@ -1,24 +1,33 @@
-//! The key layout of the LSM tree, which all keyspaces share.
+//! The assignment of partitions to trees, and the keys within a tree.
 //!
 //! ```text
 //! key                                     value
 //! prefix 0, "f"                           the format version
-//! prefix 0, "l"                           the applied LSN
+//! prefix 0, "l"                           an LSN that is durable in all trees
+//! prefix 0, "t"                           the index of the tree
+//! prefix 0, "d"                           not 0 while the tables may have dropped rows
 //! prefix 0, "g"                           the garbage estimate, in bytes
 //! prefix 0, "c"                           1, once any row has been split into chunks
 //! prefix 0, "k", keyspace ID              the keyspace's prefix
+//! prefix 0, "p", keyspace ID, partition   the partition's own prefix, once it has been dropped
 //! prefix, 0, partition, user key          the row, or its first chunk
 //! prefix, 1, partition, user key, index   a further chunk
 //! ```
 //!
-//! Numbers are big-endian. Each keyspace is allocated a numeric key prefix (called `area` in the
-//! code) when it is created. Rows whose prefix belongs to no keyspace are garbage, so dropping a
-//! keyspace only needs to remove one key.
+//! Numbers are big-endian. Each tree allocates its own [prefixes](super::prefixes).
 
 use std::ops::Range;
+use std::path::{Path, PathBuf};
 
 use coterie_core::listing::KeyRange;
-use coterie_core::types::{KeyspaceId, PartitionId};
+use coterie_core::types::{KeyspaceId, KeyspacePartition, Lsn, PartitionId};
+
+use super::manifest::{CURRENT_FILE, TABLES_DIR};
+use crate::engine::markers::Checkpoint;
+
+/// The number of trees. The partition numbers of a Raft group differ by multiples of this, so its
+/// rows share a tree.
+pub(super) const TREE_COUNT: usize = 16;
 
 /// The key prefix under which the rows of one keyspace are stored.
 pub(super) type KeyspacePrefix = u64;
@@ -26,12 +35,16 @@ pub(super) type KeyspacePrefix = u64;
 /// The key prefix that is reserved for the engine's metadata instead of a keyspace's rows.
 pub(super) const META_PREFIX: KeyspacePrefix = 0;
 
-pub(super) const FORMAT: u64 = 1;
+/// Format 1 had a single tree, no compression and no prefixes of partitions.
+pub(super) const FORMAT: u64 = 2;
 pub(super) const FORMAT_KEY: &[u8] = b"\0\0\0\0\0\0\0\0f";
 pub(super) const APPLIED_KEY: &[u8] = b"\0\0\0\0\0\0\0\0l";
 pub(super) const GARBAGE_KEY: &[u8] = b"\0\0\0\0\0\0\0\0g";
 pub(super) const HAS_CHUNKS_KEY: &[u8] = b"\0\0\0\0\0\0\0\0c";
-pub(super) const KEYSPACES_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0k";
+pub(super) const TREE_INDEX_KEY: &[u8] = b"\0\0\0\0\0\0\0\0t";
+pub(super) const LAST_DROP_KEY: &[u8] = b"\0\0\0\0\0\0\0\0d";
+const PARTITIONS_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0p";
+const KEYSPACES_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0k";
 
 /// The length of the prefix that precedes the user key in a row's key: 8 bytes that identify the
 /// keyspace, a tag and a 2-byte partition number.
@@ -45,6 +58,39 @@ const CHUNK_TAG: u8 = 1;
 /// A compaction or scan holds one block from each sorted run, and an entry cannot span blocks. With
 /// 64 runs in level 0, whole rows of 8 MiB would need 512 MiB, whereas chunks need 16 MiB.
 pub(super) const CHUNK_BYTES: usize = 256 << 10;
+
+/// Returns the tree of a partition. The keyspace is added, so that keyspaces with few shards do not
+/// all use the first trees.
+pub(super) fn tree_index(location: KeyspacePartition, tree_count: usize) -> usize {
+    location.0.0.wrapping_add(location.1.0.into()) as usize % tree_count
+}
+
+/// Returns the directories of the trees. Version 0.1.0-rc.1 kept a single tree in the engine's own
+/// directory. Its checkpoint identifies such an engine even if the tree is missing.
+pub(super) fn tree_dirs(dir: &Path, checkpoint: &Checkpoint) -> Vec<PathBuf> {
+    let subdirs: Vec<PathBuf> =
+        (0..TREE_COUNT).map(|index| dir.join(format!("tree-{index:02}"))).collect();
+    let is_single = has_tree(dir) || checkpoint.lsn > Lsn(0) && checkpoint.trees.len() == 1;
+    if is_single && !subdirs.iter().any(|dir| has_tree(dir)) {
+        vec![dir.to_owned()]
+    } else {
+        subdirs
+    }
+}
+
+pub(super) fn has_tree(dir: &Path) -> bool {
+    [CURRENT_FILE, TABLES_DIR].iter().any(|name| dir.join(name).exists())
+}
+
+pub(super) fn partition_metadata_key((keyspace, partition): KeyspacePartition) -> Vec<u8> {
+    [PARTITIONS_PREFIX, &keyspace.0.to_be_bytes(), &partition.0.to_be_bytes()].concat()
+}
+
+pub(super) fn parse_partition_metadata_key(key: &[u8]) -> Option<KeyspacePartition> {
+    let (keyspace, partition) = key.strip_prefix(PARTITIONS_PREFIX)?.split_first_chunk()?;
+    let partition = PartitionId(u16::from_be_bytes(partition.try_into().ok()?));
+    Some((KeyspaceId(u32::from_be_bytes(*keyspace)), partition))
+}
 
 pub(super) fn keyspace_metadata_key(keyspace: KeyspaceId) -> Vec<u8> {
     [KEYSPACES_PREFIX, &keyspace.0.to_be_bytes()].concat()
@@ -91,9 +137,8 @@ pub(super) fn parse_keyspace_prefix(key: &[u8]) -> Option<KeyspacePrefix> {
     key.first_chunk().copied().map(KeyspacePrefix::from_be_bytes)
 }
 
-/// Returns the range of LSM keys that start with one of the keyspace prefixes in `areas`.
-pub(super) fn key_range_for_prefixes(areas: &Range<KeyspacePrefix>) -> Range<[u8; 8]> {
-    areas.start.to_be_bytes()..areas.end.to_be_bytes()
+pub(super) fn parse_partition(key: &[u8]) -> Option<PartitionId> {
+    Some(PartitionId(u16::from_be_bytes(*key.get(..PREFIX_BYTES)?.last_chunk()?)))
 }
 
 /// Returns the LSM key range of the rows in `partition` whose user keys are in `keys`.

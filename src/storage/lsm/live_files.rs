@@ -21,18 +21,18 @@ pub(super) struct LiveFiles {
 
 impl LiveFiles {
     /// Switches to the current version of the tree, and returns the path of a lost file, if any. At
-    /// most `max_files` are held.
+    /// most `max_tables` are held.
     pub(super) fn refresh(
         &mut self,
         lsm: &AnyTree,
-        max_files: usize,
+        max_tables: usize,
     ) -> io::Result<Option<PathBuf>> {
         let dir = &lsm.tree_config().path;
         loop {
             let version = lsm.current_version();
             let tables = version.iter_tables().map(|table| table.path.to_path_buf());
             let is_new = !self.is_final && self.version != Some(version.id());
-            let next = is_new.then(|| self.open_version(dir, version.id(), tables, max_files));
+            let next = is_new.then(|| self.open_version(dir, version.id(), tables, max_tables));
             let lost = match &next {
                 Some(Ok(next)) => next.find_lost(),
                 _ => self.find_lost(),
@@ -53,13 +53,13 @@ impl LiveFiles {
         dir: &Path,
         version: u64,
         tables: impl Iterator<Item = PathBuf>,
-        max_files: usize,
+        max_tables: usize,
     ) -> io::Result<LiveFiles> {
         let mut next = LiveFiles { version: Some(version), ..LiveFiles::default() };
         next.held.open(dir.join(CURRENT_FILE))?;
         next.held.open(dir.join(format!("v{version}")))?;
         for path in tables {
-            if next.held.0.len() >= max_files {
+            if next.held_tables() >= max_tables {
                 next.unheld.push(path);
             } else if let Some(held) = self.held.0.get(&path) {
                 next.held.0.insert(path, held.clone());
@@ -70,12 +70,17 @@ impl LiveFiles {
         Ok(next)
     }
 
+    pub(super) fn held_tables(&self) -> usize {
+        // The other two files are the manifest and the pointer to it.
+        self.held.0.len().saturating_sub(2)
+    }
+
     fn find_lost(&self) -> Option<PathBuf> {
         let is_missing = |path: &&PathBuf| matches!(path.try_exists(), Ok(false));
         self.held.lost_paths().chain(self.unheld.iter().filter(is_missing)).next().cloned()
     }
 
-    /// Restores the held files in the engine directory `dir`. The next start reports any others.
+    /// Restores the held files in the tree's directory `dir`. The next start reports any others.
     pub(super) fn restore(&mut self, dir: &Path) -> io::Result<()> {
         self.is_final = true;
         // The tree does not open if there is any other file among its tables.

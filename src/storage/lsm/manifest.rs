@@ -28,9 +28,10 @@ pub(super) struct ListedTable {
 pub(super) fn read_tables(dir: &Path) -> Result<Vec<ListedTable>, EngineError> {
     let read_error = |error| classify_read_error("reading the manifest", &error);
     let corrupt = || EngineError::Corrupt { detail: "lsm: the manifest is corrupt".to_owned() };
-    let has_tables = fs::read_dir(dir.join(TABLES_DIR)).is_ok_and(|mut all| all.next().is_some());
     let current = match fs::read(dir.join(CURRENT_FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound && !has_tables => return Ok(vec![]),
+        Err(error) if error.kind() == io::ErrorKind::NotFound && !has_tables(dir) => {
+            return Ok(vec![]);
+        }
         current => current.map_err(read_error)?,
     };
     let mut fields = &current[..];
@@ -40,6 +41,10 @@ pub(super) fn read_tables(dir: &Path) -> Result<Vec<ListedTable>, EngineError> {
         return Err(corrupt());
     }
     decode_tables(dir, &manifest).ok_or_else(corrupt)
+}
+
+pub(super) fn has_tables(dir: &Path) -> bool {
+    fs::read_dir(dir.join(TABLES_DIR)).is_ok_and(|mut all| all.next().is_some())
 }
 
 fn decode_tables(dir: &Path, manifest: &[u8]) -> Option<Vec<ListedTable>> {

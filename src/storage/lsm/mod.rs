@@ -1,21 +1,25 @@
-//! The LSM engine: a log-structured merge tree for data sets that are larger than memory.
+//! The LSM engine: log-structured merge trees for data sets that are larger than memory.
 //!
 //! It uses the `lsm-tree` crate without a journal, because the node has its own WAL. The rows of a
-//! flush go straight into a table. Other changes wait in the tree's own memtable, which becomes
-//! part of the next table. Tables are added atomically, so after a crash the engine holds a prefix
-//! of the applied changes together with the matching LSN.
+//! flush go straight into tables. Other changes wait in the memtable of their tree, which becomes
+//! part of its next table.
 //!
-//! All keyspaces share one tree, as described in the `layout` module. The `tree` module opens and
-//! flushes the tree, and `view` serves the point reads that miss the row cache. `compaction` limits
-//! the number and size of the files, guided by the estimate in `garbage`. `writeback` keeps table
-//! writes from delaying WAL commits. `table` verifies files, and `salvage` reads a corrupt tree.
-//! See decision record 0033.
+//! The partitions are divided among 16 independent trees, so that compaction and salvage rewrite
+//! only a small part of the data at a time. A flush is atomic in each tree, and
+//! `LsmEngine::flush` orders the trees as the [`Engine`] trait requires.
+//!
+//! `layout` and `prefixes` describe the keys. `tree` opens and flushes a tree, and `view` serves the
+//! point reads that miss the row cache. `compaction` chooses what to `merge`, guided by `garbage`.
+//! `writeback` keeps table writes from delaying WAL commits. `table` verifies files, and `salvage`
+//! reads a corrupt tree. See decision record 0033.
 
 mod compaction;
 mod garbage;
 mod layout;
 mod live_files;
 mod manifest;
+mod merge;
+pub(crate) mod prefixes;
 mod salvage;
 mod table;
 mod tree;
@@ -26,42 +30,44 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
-use lsm_tree::{AbstractTree, Guard as _};
-use parking_lot::Mutex;
+use lsm_tree::{AbstractTree, Table};
+use parking_lot::{Mutex, RwLock};
 
 use self::compaction::Compactor;
-use self::layout::{KeyspacePrefix, PREFIX_BYTES};
 pub(crate) use self::salvage::salvage;
-use self::tree::LsmTree;
-use crate::engine::guard::ErrorContext;
+use self::tree::{Tree, TreeResources, corruption_error};
+use crate::disk::{sync_dir, sync_parent_dir};
+use crate::engine::guard::{EngineGuard, ErrorContext, fail_if_lost};
+use crate::engine::markers::Checkpoint;
 use crate::engine::{
-    Engine, EngineError, EngineStats, FlushPlan, MAX_PAGE_BYTES, RowChange, VerifiedFile,
-    partition_at,
+    CompactionPace, Engine, EngineError, EngineStats, FlushPlan, LEADING_PARTITION, RowChange,
+    VerifiedFile,
 };
-use crate::lsm::view::LATEST_SEQNO;
 use crate::{EngineKind, StorageOptions};
 
-/// An `Engine` backed by an LSM tree.
+/// The number of trees that are flushed concurrently. Much of a flush is spent waiting for syncs.
+const FLUSH_THREADS: usize = 4;
+
+/// An `Engine` backed by LSM trees.
 pub(crate) struct LsmEngine {
-    tree: Arc<LsmTree>,
+    trees: Vec<Arc<Tree>>,
+    resources: Arc<TreeResources>,
+    guard: Arc<EngineGuard>,
     compactor: Arc<Compactor>,
     thread: Mutex<Option<JoinHandle<()>>>,
+    /// The keyspaces that have a prefix in any tree.
+    keyspaces: RwLock<BTreeSet<KeyspaceId>>,
     applied: AtomicU64,
-    /// The tree's memtable is flushed at this size, even without a checkpoint.
+    /// The applied LSN as of the last flush. The mutex serializes row writes, drops and flushes.
+    flushed: Mutex<Lsn>,
+    /// The trees' memtables are flushed at this total size, even without a checkpoint.
     max_memtable_bytes: u64,
-    /// Held while a keyspace is created. A concurrent call for the same keyspace therefore returns
-    /// only after the first call has written the keyspace's metadata.
-    create_lock: Mutex<()>,
-    /// The partition that `delete_partition` is deleting in batches, and the last key deleted so
-    /// far. The next call resumes after that key, and so does not have to scan past the delete
-    /// markers from previous calls.
-    delete_cursor: Mutex<Option<(KeyspacePartition, Key)>>,
 }
 
 impl LsmEngine {
@@ -72,195 +78,248 @@ impl LsmEngine {
     /// Returns `EngineError::Corrupt` if the files are inconsistent, and `EngineError::Failed` for
     /// other problems such as missing permissions, a full disk or a newer format.
     pub(crate) fn open(dir: &Path, options: &StorageOptions) -> Result<Self, EngineError> {
-        let (tree, applied) = LsmTree::open(dir, options.engine_cache_bytes)?;
-        let tree = Arc::new(tree);
-        let compactor = Arc::new(Compactor::new(Arc::clone(&tree), options));
-        let worker = Arc::clone(&compactor);
+        let engine = LsmEngine::open_without_compaction(dir, options)?;
+        let worker = Arc::clone(&engine.compactor);
         let thread =
             std::thread::Builder::new().name("compaction".into()).spawn(move || worker.run());
-        let thread = Some(thread.with_operation_context("starting the compaction thread")?);
-        let applied = AtomicU64::new(applied.0);
-        let (create_lock, delete_cursor) = Default::default();
-        // The node's memtable can exceed its limit, and should still fit into one table.
-        let max_memtable_bytes = (options.max_memtable_bytes as u64).saturating_mul(2);
-        Ok(LsmEngine {
-            tree,
-            compactor,
-            thread: Mutex::new(thread),
-            applied,
-            max_memtable_bytes,
-            create_lock,
-            delete_cursor,
-        })
+        *engine.thread.lock() =
+            Some(thread.with_operation_context("starting the compaction thread")?);
+        Ok(engine)
+    }
+
+    fn open_without_compaction(dir: &Path, options: &StorageOptions) -> Result<Self, EngineError> {
+        let guard = Arc::new(EngineGuard::new(dir)?);
+        let checkpoint = guard.last_checkpoint()?;
+        let resources = TreeResources::new(options.engine_cache_bytes);
+        let trees = open_trees(dir, &checkpoint, &resources)?;
+        let mut keyspaces = BTreeSet::new();
+        let mut applied = checkpoint.lsn;
+        for tree in &trees {
+            keyspaces.extend(tree.prefixes.read().keyspaces.keys());
+            applied = applied.max(stored_lsn(tree)?);
+        }
+        let engine = LsmEngine {
+            compactor: Arc::new(Compactor::new(&trees, Arc::clone(&guard))),
+            trees,
+            resources,
+            guard,
+            thread: Mutex::default(),
+            keyspaces: RwLock::new(keyspaces),
+            applied: AtomicU64::new(applied.0),
+            flushed: Mutex::new(applied),
+            // The node's memtable can exceed its limit, and should still fit into one flush.
+            max_memtable_bytes: (options.max_memtable_bytes as u64).saturating_mul(2),
+        };
+        sync_dir(dir)
+            .and_then(|()| engine.describe_checkpoint(applied).store(dir))
+            .and_then(|()| sync_dir(dir))
+            .and_then(|()| sync_parent_dir(dir))
+            .with_operation_context("syncing the engine directory")?;
+        engine.guard.hold_files(&[])?;
+        Ok(engine)
     }
 
     /// Returns whether `dir` contains files of this engine.
     pub(crate) fn exists_in(dir: &Path) -> bool {
-        [manifest::CURRENT_FILE, manifest::TABLES_DIR].iter().any(|name| dir.join(name).exists())
+        layout::tree_dirs(dir, &Checkpoint::default()).iter().any(|dir| layout::has_tree(dir))
     }
 
-    fn keyspace_prefix(&self, keyspace: KeyspaceId) -> Option<KeyspacePrefix> {
-        self.tree.shared.areas.read().get(&keyspace).copied()
+    /// Returns whether `dir` has the single tree of version 0.1.0-rc.1.
+    pub(crate) fn needs_conversion(dir: &Path) -> bool {
+        layout::tree_dirs(dir, &Checkpoint::default()).len() == 1
     }
 
-    /// Flushes the tree's memtable, stalling first if compaction has fallen behind.
-    fn flush(&self) -> Result<(), EngineError> {
-        self.compactor.wait_for_l0_capacity();
-        self.tree.flush()?;
+    fn tree_of(&self, location: KeyspacePartition) -> &Arc<Tree> {
+        &self.trees[layout::tree_index(location, self.trees.len())]
+    }
+
+    fn describe_checkpoint(&self, lsn: Lsn) -> Checkpoint {
+        let trees = self.trees.iter().map(|tree| tree.durable.lock().clone()).collect();
+        Checkpoint { lsn, trees, ..Checkpoint::default() }
+    }
+
+    /// Returns each tree's part of `batch`.
+    fn split<'b>(&self, batch: &'b [RowChange]) -> Result<Vec<Vec<&'b RowChange>>, EngineError> {
+        let keyspaces = self.keyspaces.read();
+        let mut parts = vec![Vec::new(); self.trees.len()];
+        for change in batch {
+            if !keyspaces.contains(&change.keyspace) {
+                return Err(EngineError::UnknownKeyspace { keyspace: change.keyspace });
+            }
+            parts[self.tree_of((change.keyspace, change.partition)).index].push(change);
+        }
+        Ok(parts)
+    }
+
+    /// Makes the memtables and `batch` durable, in the trees that have changes.
+    ///
+    /// A crash can fall between two trees. The tree of [`LEADING_PARTITION`] therefore goes first,
+    /// and only the last tree stores the applied LSN.
+    fn flush(&self, flushed: &mut Lsn, batch: &[RowChange], lsn: Lsn) -> Result<(), EngineError> {
+        let parts = self.split(batch)?;
+        let lsn = lsn.max(self.applied_lsn());
+        let leading = self.tree_of(LEADING_PARTITION);
+        let mut changed: Vec<&Arc<Tree>> = self.trees.iter().collect();
+        changed.retain(|tree| tree.memtable_bytes() > 0 || !parts[tree.index].is_empty());
+        changed.sort_by_key(|tree| tree.index != leading.index);
+        let Some(last) = changed.pop().or((lsn > *flushed).then_some(leading)) else {
+            return Ok(());
+        };
+        self.compactor.prepare_flush()?;
+        let flush = |tree: &Tree, lsn| tree.run("flushing", || tree.flush(&parts[tree.index], lsn));
+        if let Some((first, others)) = changed.split_first() {
+            flush(first, None)?;
+            for_each_in_parallel(others, &|tree| flush(tree, None))?;
+        }
+        flush(last, Some(lsn))?;
+        *flushed = lsn;
+        self.applied.store(lsn.0, Ordering::Release);
         self.compactor.notify();
         Ok(())
     }
 
+    /// Runs a change, with exclusive access to the trees and to the flushed LSN.
+    fn write(
+        &self,
+        during: &'static str,
+        change: impl FnOnce(&mut Lsn) -> Result<(), EngineError>,
+    ) -> Result<(), EngineError> {
+        let mut flushed = self.flushed.lock();
+        self.guard.write_and_mark_dirty(during, || change(&mut flushed))
+    }
+
+    fn read<T>(
+        &self,
+        tree: &Tree,
+        during: &'static str,
+        operation: impl FnOnce() -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
+        self.guard.run_read_operation(during, || tree.run(during, operation))
+    }
+
     fn stop_compactions(&self) {
-        self.tree.shared.is_closing.store(true, Ordering::Relaxed);
-        self.compactor.notify();
+        self.compactor.close();
         // Ignore the result of the join: the compaction thread has already converted any panic into
         // an error and logged it.
         let _result = self.thread.lock().take().map(JoinHandle::join);
     }
+}
 
-    fn flush_if_memtable_full(&self) -> Result<(), EngineError> {
-        let is_large = self.tree.lsm.active_memtable().size() >= self.max_memtable_bytes;
-        if is_large { self.flush() } else { Ok(()) }
-    }
-
-    /// Reads a page of a partition.
-    fn read_page(
-        &self,
-        area: KeyspacePrefix,
-        location: KeyspacePartition,
-        keys: &KeyRange,
-        direction: Direction,
-        max_rows: usize,
-    ) -> Result<Page<Bytes>, EngineError> {
-        let mut page = Page { rows: Vec::<(Key, Bytes)>::new(), reached: None };
-        if keys.is_empty() {
-            return Ok(page);
+/// Opens or creates all trees, and checks that none is older than `checkpoint`.
+fn open_trees(
+    dir: &Path,
+    checkpoint: &Checkpoint,
+    resources: &Arc<TreeResources>,
+) -> Result<Vec<Arc<Tree>>, EngineError> {
+    let dirs = layout::tree_dirs(dir, checkpoint);
+    let has_data = checkpoint.lsn > Lsn(0) || dirs.iter().any(|dir| manifest::has_tables(dir));
+    let mut trees = Vec::new();
+    for (index, dir) in dirs.iter().enumerate() {
+        let lost = |state| corruption_error(&format!("the tree in {} is {state}", dir.display()));
+        if has_data && !dir.join(manifest::CURRENT_FILE).exists() {
+            return Err(lost("missing"));
         }
-        let keys = layout::row_key_range(area, location.1, keys);
-        let mut bytes = 0;
-        for row in direction.iterate(self.tree.lsm.range(keys, LATEST_SEQNO, None)) {
-            let (key, value) = row.into_inner().with_operation_context("scanning a partition")?;
-            if page.rows.len() >= max_rows.max(1) || bytes >= MAX_PAGE_BYTES {
-                page.reached = page.rows.last().map(|(key, _)| key.clone());
-                break;
-            }
-            let Some(value) = self.tree.complete_row(&key, &value)? else { continue };
-            bytes += value.len();
-            page.rows.push((Key::new(&key[PREFIX_BYTES..]), value));
+        let tree = Tree::open(dir, index, resources)?;
+        let is_outdated = match &checkpoint.trees[..] {
+            // Format 1 does not retain its highest sequence number.
+            [_] if dirs.len() == 1 => stored_lsn(&tree)? < checkpoint.lsn,
+            all => all.get(index).is_some_and(|it| tree.durable.lock().next_seqno < it.next_seqno),
+        };
+        if is_outdated {
+            return Err(lost("older than the last checkpoint"));
         }
-        Ok(page)
+        trees.push(Arc::new(tree));
     }
+    Ok(trees)
+}
 
-    fn delete_partition(
-        &self,
-        location: KeyspacePartition,
-        max_rows: usize,
-    ) -> Result<bool, EngineError> {
-        let Some(area) = self.keyspace_prefix(location.0) else { return Ok(true) };
-        let mut delete_cursor = self.delete_cursor.lock();
-        self.tree.guard.write_and_mark_dirty("deleting a partition", || {
-            let after = delete_cursor
-                .take()
-                .filter(|(cursor_location, _)| *cursor_location == location)
-                .map(|(_, key)| key);
-            let keys = KeyRange::above(after.as_ref());
-            let page = self.read_page(area, location, &keys, Direction::Forward, max_rows)?;
-            for (key, _) in &page.rows {
-                self.tree.put(&layout::row_key(area, location.1, key.as_bytes()), None)?;
-            }
-            *delete_cursor = page.reached.map(|key| (location, key));
-            self.flush_if_memtable_full()?;
-            Ok(delete_cursor.is_none())
+fn stored_lsn(tree: &Tree) -> Result<Lsn, EngineError> {
+    Ok(Lsn(tree.get_meta(layout::APPLIED_KEY)?.unwrap_or(0)))
+}
+
+/// Runs `job` for each tree, on this thread and on as many others as can be started.
+fn for_each_in_parallel(
+    trees: &[&Arc<Tree>],
+    job: &(dyn Fn(&Tree) -> Result<(), EngineError> + Sync),
+) -> Result<(), EngineError> {
+    let next = AtomicUsize::new(0);
+    let work = || {
+        std::iter::from_fn(|| trees.get(next.fetch_add(1, Ordering::Relaxed)))
+            .try_for_each(|tree| job(tree))
+    };
+    std::thread::scope(|scope| {
+        let spawn = |_| std::thread::Builder::new().name("flush".into()).spawn_scoped(scope, work);
+        let threads: Vec<_> = (1..FLUSH_THREADS.min(trees.len())).flat_map(spawn).collect();
+        work()?;
+        threads.into_iter().try_for_each(|thread| {
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
-    }
+    })
 }
 
 impl Engine for LsmEngine {
     fn create_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {
-        let _create_guard = self.create_lock.lock();
-        if self.keyspace_prefix(keyspace).is_some() {
+        if self.keyspaces.read().contains(&keyspace) {
             return Ok(());
         }
-        self.tree.guard.write_and_mark_dirty("creating a keyspace", || {
-            // Allocate the keyspace's key prefix and register it under the same lock. Otherwise a
-            // compaction could see an allocated prefix that belongs to no keyspace, and treat its
-            // rows as dropped.
-            let mut areas = self.tree.shared.areas.write();
-            let area = *areas.entry(keyspace).or_insert(self.tree.seqnos.next());
-            // Release the `areas` lock before writing, to avoid a deadlock: a compaction locks
-            // `areas` while it holds another lock that this write needs.
-            drop(areas);
-            self.tree.put_meta(&layout::keyspace_metadata_key(keyspace), area);
+        // One tree is enough to record the keyspace. The others add it with its first row.
+        self.guard.write_and_mark_dirty("creating a keyspace", || {
+            self.tree_of(LEADING_PARTITION).get_or_create_prefix((keyspace, PartitionId(0)));
+            self.keyspaces.write().insert(keyspace);
             Ok(())
         })
     }
 
     fn keyspaces(&self) -> BTreeSet<KeyspaceId> {
-        self.tree.shared.areas.read().keys().copied().collect()
+        self.keyspaces.read().clone()
     }
 
     fn drop_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {
-        if self.keyspace_prefix(keyspace).is_none() {
+        if !self.keyspaces.read().contains(&keyspace) {
             return Ok(());
         }
-        self.tree.guard.write_and_mark_dirty("dropping a keyspace", || {
-            self.tree.put_meta(&layout::keyspace_metadata_key(keyspace), None);
-            // Flush to make the drop durable before removing the keyspace from the in-memory map of
-            // key prefixes. Once it is removed from that map, compaction may discard its rows,
-            // which is safe only if a crash can no longer bring the keyspace back.
-            self.flush()?;
-            self.tree.shared.areas.write().remove(&keyspace);
-            self.compactor.notify_keyspace_dropped();
+        self.write("dropping a keyspace", |_| {
+            self.trees.iter().for_each(|tree| tree.drop_keyspace(keyspace));
+            self.keyspaces.write().remove(&keyspace);
+            Ok(())
+        })
+    }
+
+    fn drop_partition(&self, location: KeyspacePartition) -> Result<(), EngineError> {
+        self.write("dropping a partition", |_| {
+            self.tree_of(location).drop_partition(location);
             Ok(())
         })
     }
 
     fn apply(&self, batch: &[RowChange], last_lsn: Lsn) -> Result<(), EngineError> {
-        let mut delete_cursor = self.delete_cursor.lock();
-        // Reset the cursor of any partition delete in progress. This batch may add rows whose keys
-        // sort before the cursor, and the delete would otherwise miss them.
-        *delete_cursor = None;
-        self.tree.guard.write_and_mark_dirty("applying a batch", || {
-            for RowChange { keyspace, partition, key, value } in batch {
-                let unknown = EngineError::UnknownKeyspace { keyspace: *keyspace };
-                let area = self.keyspace_prefix(*keyspace).ok_or(unknown)?;
-                let key = layout::row_key(area, *partition, key.as_bytes());
-                self.tree.put(&key, value.as_deref())?;
+        const OPERATION: &str = "applying a batch";
+        self.write(OPERATION, |flushed| {
+            for (tree, part) in self.trees.iter().zip(self.split(batch)?) {
+                if !part.is_empty() {
+                    tree.run(OPERATION, || tree.apply(&part))?;
+                }
             }
-            // Write the applied LSN after the rows, so that a flush can never persist the LSN
-            // without the rows that it covers.
-            if last_lsn > self.applied_lsn() {
-                self.tree.put_meta(layout::APPLIED_KEY, last_lsn.0);
-                self.applied.store(last_lsn.0, Ordering::Release);
+            self.applied.fetch_max(last_lsn.0, Ordering::AcqRel);
+            let bytes: u64 = self.trees.iter().map(|tree| tree.memtable_bytes()).sum();
+            if bytes >= self.max_memtable_bytes {
+                self.flush(flushed, &[], last_lsn)
+            } else {
+                Ok(())
             }
-            self.flush_if_memtable_full()
         })
     }
 
     fn apply_as_table(&self, batch: &[RowChange], last_lsn: Lsn) -> Result<(), EngineError> {
-        // The lock also keeps other writers of rows out until the table is visible.
-        let mut delete_cursor = self.delete_cursor.lock();
-        *delete_cursor = None;
-        self.tree.guard.write_and_mark_dirty("writing a table", || {
-            let mut rows = Vec::with_capacity(batch.len());
-            for RowChange { keyspace, partition, key, value } in batch {
-                let unknown = EngineError::UnknownKeyspace { keyspace: *keyspace };
-                let area = self.keyspace_prefix(*keyspace).ok_or(unknown)?;
-                let key = layout::row_key(area, *partition, key.as_bytes());
-                rows.extend(self.tree.prepare_table_row(key, value.as_deref())?);
-            }
-            rows.sort_by(|a, b| a.key.cmp(&b.key));
-            self.compactor.wait_for_l0_capacity();
-            self.tree.flush_with(&rows, (last_lsn > self.applied_lsn()).then_some(last_lsn))?;
-            self.applied.fetch_max(last_lsn.0, Ordering::AcqRel);
-            self.compactor.notify();
-            Ok(())
-        })
+        self.write("writing a table", |flushed| self.flush(flushed, batch, last_lsn))
     }
 
     fn flush_plan(&self) -> FlushPlan {
         FlushPlan::parallel(usize::try_from(self.max_memtable_bytes).ok())
+    }
+
+    fn set_compaction_pace(&self, pace: CompactionPace) {
+        self.compactor.set_pace(pace);
     }
 
     fn applied_lsn(&self) -> Lsn {
@@ -268,20 +327,24 @@ impl Engine for LsmEngine {
     }
 
     fn get(&self, location: KeyspacePartition, key: &Key) -> Result<Option<Bytes>, EngineError> {
-        let Some(area) = self.keyspace_prefix(location.0) else { return Ok(None) };
-        let key = layout::row_key(area, location.1, key.as_bytes());
-        let read = || self.tree.get(&key);
-        self.tree.row_cache.get_or_load(&key, || self.tree.guard.run_point_read(read))
+        let tree = self.tree_of(location);
+        let Some(prefix) = tree.prefix(location) else { return Ok(None) };
+        let key = layout::row_key(prefix, location.1, key.as_bytes());
+        let read = || self.guard.run_point_read(|| tree.run("reading a row", || tree.get(&key)));
+        self.resources.row_cache.get_or_load(&tree.cache_key(&key), read)
     }
 
     fn is_dirty(&self) -> bool {
-        self.tree.guard.is_dirty()
+        self.guard.is_dirty()
     }
 
     fn lookup_may_block(&self, location: KeyspacePartition, key: &Key) -> bool {
-        let is_cached =
-            |area| self.tree.row_cache.contains(&layout::row_key(area, location.1, key.as_bytes()));
-        self.tree.guard.are_reads_slow() && !self.keyspace_prefix(location.0).is_none_or(is_cached)
+        let tree = self.tree_of(location);
+        let is_cached = |prefix| {
+            let key = layout::row_key(prefix, location.1, key.as_bytes());
+            self.resources.row_cache.contains(&tree.cache_key(&key))
+        };
+        self.guard.are_reads_slow() && !tree.prefix(location).is_none_or(is_cached)
     }
 
     fn scan_range(
@@ -291,78 +354,81 @@ impl Engine for LsmEngine {
         direction: Direction,
         max_rows: usize,
     ) -> Result<Page<Bytes>, EngineError> {
-        let Some(area) = self.keyspace_prefix(location.0) else { return Ok(Page::default()) };
-        let scan = || self.read_page(area, location, keys, direction, max_rows);
-        self.tree.guard.run_read_operation("scanning a partition", scan)
+        let tree = self.tree_of(location);
+        let scan = || tree.read_page(location, keys, direction, max_rows);
+        self.read(tree, "scanning a partition", scan)
     }
 
     fn seek_partition(&self, from: KeyspacePartition) -> Result<Option<PartitionId>, EngineError> {
-        const OPERATION: &str = "seeking a partition";
-        let Some(area) = self.keyspace_prefix(from.0) else { return Ok(None) };
-        let start = layout::row_key(area, from.1, b"");
-        let end = layout::row_key_range(area, PartitionId(u16::MAX), &KeyRange::default()).end;
-        self.tree.guard.run_read_operation(OPERATION, || {
-            let mut rows = self.tree.lsm.range(start..end, LATEST_SEQNO, None);
-            let Some(row) = rows.next() else { return Ok(None) };
-            let (key, _) = row.into_inner().with_operation_context(OPERATION)?;
-            partition_at(&key, PREFIX_BYTES - size_of::<u16>()).map(Some)
-        })
-    }
-
-    fn drop_partition(&self, location: KeyspacePartition) -> Result<(), EngineError> {
-        while !self.delete_partition(location, 256)? {}
-        Ok(())
+        let mut first = None;
+        // Consecutive partitions are in different trees, so this visits each tree at most once.
+        for partition in (from.1.0..=u16::MAX).take(self.trees.len()).map(PartitionId) {
+            let tree = self.tree_of((from.0, partition));
+            let found = self.read(tree, "seeking a partition", || tree.seek_partition(from))?;
+            first = first.into_iter().chain(found).min();
+            if first == Some(partition) {
+                break;
+            }
+        }
+        Ok(first)
     }
 
     fn checkpoint(&self) -> Result<(), EngineError> {
-        self.tree.guard.checkpoint(|| {
-            let checkpoint = self.tree.describe_checkpoint(self.applied_lsn());
-            self.flush().map(|()| checkpoint)
+        let mut flushed = self.flushed.lock();
+        self.guard.checkpoint(|| {
+            self.flush(&mut flushed, &[], self.applied_lsn())?;
+            fail_if_lost(self.find_lost_file())?;
+            Ok(self.describe_checkpoint(*flushed))
         })
     }
 
     fn verify_file(&self, below: u64) -> Result<Option<VerifiedFile>, EngineError> {
-        let version = self.tree.lsm.current_version();
-        let older = version.iter_tables().filter(|table| table.id() < below);
-        let Some(newest) = older.max_by_key(|table| table.id()) else { return Ok(None) };
-        self.tree.guard.run_read_operation("verifying a table", || table::verify(newest))?;
-        Ok(Some(VerifiedFile { number: newest.id(), bytes: newest.metadata.file_size }))
+        let candidates = self.trees.iter().filter_map(|tree| {
+            let number = |table: &Table| table.id() * self.trees.len() as u64 + tree.index as u64;
+            let view = tree.view.read();
+            let newest = view.tables().filter(|it| number(it) < below).max_by_key(|it| it.id())?;
+            Some((number(newest), tree, newest.clone()))
+        });
+        let Some((number, tree, newest)) = candidates.max_by_key(|(number, ..)| *number) else {
+            return Ok(None);
+        };
+        self.read(tree, "verifying a table", || table::verify(&newest))?;
+        Ok(Some(VerifiedFile { number, bytes: newest.metadata.file_size }))
     }
 
     fn check_truncation(&self) -> Result<(), EngineError> {
-        self.tree.guard.run_write_operation("checking its files", || {
-            self.tree.lsm.current_version().iter_tables().try_for_each(table::check_length)
+        const OPERATION: &str = "checking its files";
+        self.trees.iter().try_for_each(|tree| {
+            let check =
+                || tree.lsm.current_version().iter_tables().try_for_each(table::check_length);
+            self.guard.run_write_operation(OPERATION, || tree.run(OPERATION, check))
         })
     }
 
     fn find_lost_file(&self) -> Option<PathBuf> {
-        self.tree.find_lost_file().or_else(|| self.tree.guard.find_lost_file())
+        let lost = self.trees.iter().find_map(|tree| tree.find_lost_file());
+        lost.or_else(|| self.guard.find_lost_file())
     }
 
     fn restore_lost_files(&self) -> io::Result<()> {
-        self.tree.guard.reject_writes();
+        self.guard.reject_writes();
         self.stop_compactions();
-        self.tree.guard.restore_lost_files()?;
-        match self.tree.find_lost_file() {
-            Some(_) => self.tree.files.lock().restore(&self.tree.dir),
-            None => Ok(()),
-        }
+        self.guard.restore_lost_files()?;
+        let mut affected = self.trees.iter().filter(|tree| tree.find_lost_file().is_some());
+        affected.try_for_each(|tree| tree.files.lock().restore(&tree.dir))
     }
 
     fn failure(&self) -> Option<&str> {
-        self.tree.guard.failure()
+        self.guard.failure()
     }
 
     fn stats(&self) -> EngineStats {
         EngineStats {
             kind: Some(EngineKind::Lsm),
-            disk_bytes: self.tree.view.read().disk_bytes,
-            checkpoints: self.tree.guard.checkpoint_count(),
-            compactions: self.compactor.compactions.load(Ordering::Relaxed),
-            compaction_shortfall_bytes: self.compactor.shortfall_bytes.load(Ordering::Relaxed),
-            cache_hits: self.tree.row_cache.hits.load(Ordering::Relaxed),
-            cache_misses: self.tree.row_cache.misses.load(Ordering::Relaxed),
-            ..EngineStats::default()
+            checkpoints: self.guard.checkpoint_count(),
+            cache_hits: self.resources.row_cache.hits.load(Ordering::Relaxed),
+            cache_misses: self.resources.row_cache.misses.load(Ordering::Relaxed),
+            ..self.compactor.stats()
         }
     }
 }

@@ -10,16 +10,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use coterie_core::types::{Key, KeyspaceId};
+use coterie_core::types::Key;
 use lsm_tree::merge::Merger;
 use lsm_tree::{InternalValue, SeqNo, Slice};
 
-use super::layout::{self, CHUNK_BYTES, KeyspacePrefix, PREFIX_BYTES};
+use super::layout::{self, CHUNK_BYTES, PREFIX_BYTES};
 use super::manifest::{self, ListedTable, TABLES_DIR};
+use super::prefixes::{PrefixOwners, TreeCheckpoint};
 use super::table::{self, BlockSelection, KeyBounds, TableReader};
 use crate::engine::guard::ErrorContext;
 use crate::engine::markers::Checkpoint;
-use crate::engine::{EngineError, RowChange, RowSink, partition_at};
+use crate::engine::{EngineError, RowChange, RowSink};
 use crate::partition_set::PartitionSet;
 
 const OPERATION: &str = "reading a table";
@@ -31,14 +32,26 @@ pub(crate) fn salvage(
     checkpoint: &Checkpoint,
     sink: RowSink<'_>,
 ) -> Result<PartitionSet, EngineError> {
+    let mut lost = PartitionSet::default();
+    for (index, dir) in layout::tree_dirs(dir, checkpoint).iter().enumerate() {
+        let tree = checkpoint.trees.get(index).cloned().unwrap_or_default();
+        lost.insert_all(&salvage_tree(dir, &tree, sink)?);
+    }
+    Ok(lost)
+}
+
+fn salvage_tree(
+    dir: &Path,
+    checkpoint: &TreeCheckpoint,
+    sink: RowSink<'_>,
+) -> Result<PartitionSet, EngineError> {
     let (tables, is_complete) = list_tables(dir)?;
-    let keyspaces = checkpoint.prefixes.iter().map(|(id, prefix)| (*prefix, *id)).collect();
-    let mut survey = Survey { keyspaces, ..Survey::default() };
+    let mut survey = Survey { owners: checkpoint.prefixes.owners(), ..Survey::default() };
     for table in &tables {
         survey.add_table(table).with_operation_context(OPERATION)?;
     }
     // A manifest can be intact but outdated. Unreadable metadata leaves that open.
-    let is_outdated = survey.applied < checkpoint.lsn.0 && !survey.has_lost_metadata;
+    let is_outdated = survey.next_seqno < checkpoint.next_seqno && !survey.has_lost_metadata;
     if !is_complete || is_outdated {
         survey.lost = PartitionSet::all();
     }
@@ -115,12 +128,11 @@ struct ChunkLocation<'a> {
 /// What a first pass over the tables has found.
 #[derive(Default)]
 struct Survey<'a> {
-    keyspaces: BTreeMap<KeyspacePrefix, KeyspaceId>,
+    owners: PrefixOwners,
     chunks: BTreeMap<Slice, ChunkLocation<'a>>,
     lost: PartitionSet,
     has_lost_metadata: bool,
-    /// The highest applied LSN in any table.
-    applied: u64,
+    next_seqno: u64,
 }
 
 impl<'a> Survey<'a> {
@@ -129,9 +141,7 @@ impl<'a> Survey<'a> {
         while let Some(entry) = reader.next().transpose()? {
             let key = entry.key.user_key;
             let seqno = entry.key.seqno;
-            if let (layout::APPLIED_KEY, Some(lsn)) = (&key[..], entry.value.first_chunk()) {
-                self.applied = self.applied.max(u64::from_be_bytes(*lsn));
-            }
+            self.next_seqno = self.next_seqno.max(seqno + 1);
             if layout::is_chunk_key(&key) && self.chunks.get(&key).is_none_or(|it| it.seqno < seqno)
             {
                 // Copy the key, so that it does not keep its block in memory.
@@ -153,7 +163,7 @@ impl<'a> Survey<'a> {
     /// Records that entries between two keys, inclusive, may be lost.
     fn add_gap(&mut self, after: &[u8], before: &[u8]) {
         self.has_lost_metadata |= after <= layout::APPLIED_KEY;
-        for (prefix, keyspace) in &self.keyspaces {
+        for (prefix, keyspace) in &self.owners.keyspaces {
             for (first, last) in layout::partitions_between(*prefix, after, before) {
                 self.lost.insert_range((*keyspace, first), (*keyspace, last));
             }
@@ -163,14 +173,12 @@ impl<'a> Survey<'a> {
     /// Returns the row that starts with `entry`, if there is one and all of its chunks are intact.
     fn to_row(&self, entry: &InternalValue) -> Result<Option<RowChange>, EngineError> {
         let key = &entry.key.user_key;
-        let prefix = layout::parse_keyspace_prefix(key);
-        let Some(&keyspace) = prefix.and_then(|it| self.keyspaces.get(&it)) else {
+        let Some((keyspace, partition)) = self.owners.locate(key) else {
             return Ok(None);
         };
         if entry.is_tombstone() || layout::is_chunk_key(key) {
             return Ok(None);
         }
-        let partition = partition_at(key, PREFIX_BYTES - size_of::<u16>())?;
         let mut value = entry.value.to_vec();
         let mut index = 1;
         while value.len() == index * CHUNK_BYTES {

@@ -6,30 +6,70 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use coterie_core::types::PartitionId;
+use coterie_core::load::pacing::ThrottleFactor;
+use coterie_core::rng::SplitMix64;
+use coterie_core::types::GroupId;
+use lsm_tree::Guard as _;
 use tempfile::TempDir;
 
+use super::compaction::{L0_MAX_RUNS, L0_MERGE_RUNS, L0_STALL_RUNS, MIN_FREE_BYTES};
+use super::layout::TREE_COUNT;
+use super::merge::Merge;
+use super::view::LATEST_SEQNO;
 use super::*;
+use crate::engine::MAX_PAGE_BYTES;
 use crate::engine::conformance::{
     Harness, conformance_tests, copy_dir, random_value, try_scan_all,
 };
+use crate::engine_dir::{EngineDir, RewriteError};
 
 const MIB: u64 = 1 << 20;
 const MAIN_PARTITION: KeyspacePartition = (KeyspaceId(5), PartitionId(7));
-const OTHER_KEYSPACE_PARTITION: KeyspacePartition = (KeyspaceId(6), PartitionId(7));
+
+// These share a tree with `MAIN_PARTITION`.
+const OTHER_PARTITION: KeyspacePartition = (KeyspaceId(5), PartitionId(23));
+const OTHER_KEYSPACE_PARTITION: KeyspacePartition = (KeyspaceId(6), PartitionId(6));
 
 struct LsmHarness {
     engine: Option<LsmEngine>,
     dir: TempDir,
-    reserve_bytes: u64,
+    has_compaction_thread: bool,
 }
 
 impl LsmHarness {
-    fn with_reserve_bytes(reserve_bytes: u64) -> Self {
-        let mut harness =
-            LsmHarness { engine: None, dir: tempfile::tempdir().unwrap(), reserve_bytes };
+    fn new(has_compaction_thread: bool) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let mut harness = LsmHarness { engine: None, dir, has_compaction_thread };
         harness.reopen().unwrap();
         harness
+    }
+
+    /// Starts an engine that compacts only when the test calls [`LsmHarness::compact`].
+    fn manual() -> Self {
+        LsmHarness::new(false)
+    }
+
+    fn compact(&self) {
+        while self.lsm().compactor.compact_next_tree().unwrap() {}
+    }
+
+    fn set_free_space(&mut self, free: impl Fn() -> u64 + Send + Sync + 'static) {
+        let compactor = Arc::get_mut(&mut self.engine.as_mut().unwrap().compactor).unwrap();
+        compactor.free_space = Box::new(move || Ok(free()));
+    }
+
+    /// Simulates a disk on which tables can take `bytes`.
+    fn set_capacity(&mut self, bytes: u64) {
+        let path = self.path();
+        self.set_free_space(move || (MIN_FREE_BYTES + bytes).saturating_sub(table_bytes(&path)));
+    }
+
+    fn main_tree(&self) -> &Arc<Tree> {
+        self.lsm().tree_of(MAIN_PARTITION)
+    }
+
+    fn main_dir(&self) -> PathBuf {
+        self.path().join("tree-12")
     }
 
     fn path(&self) -> PathBuf {
@@ -42,11 +82,11 @@ impl LsmHarness {
 
     fn reopen(&mut self) -> Result<(), EngineError> {
         self.engine = None;
-        let engine_cache_bytes = 8 * MIB;
-        let disk_reserve_bytes = self.reserve_bytes;
-        let options =
-            StorageOptions { engine_cache_bytes, disk_reserve_bytes, ..Default::default() };
-        self.engine = Some(LsmEngine::open(&self.path(), &options)?);
+        let options = StorageOptions { engine_cache_bytes: 8 * MIB, ..Default::default() };
+        self.engine = Some(match self.has_compaction_thread {
+            true => LsmEngine::open(&self.path(), &options)?,
+            false => LsmEngine::open_without_compaction(&self.path(), &options)?,
+        });
         Ok(())
     }
 
@@ -73,16 +113,30 @@ impl LsmHarness {
         try_scan_all(self.lsm(), location).unwrap().iter().map(|(_, value)| value.len()).collect()
     }
 
-    /// Returns the total size of the table files, as reported by the file system.
     fn bytes_on_disk(&self) -> u64 {
-        let tables = fs::read_dir(self.path().join("tables")).unwrap();
-        tables.filter_map(|table| table.ok()?.metadata().ok()).map(|table| table.len()).sum()
+        table_bytes(&self.path())
     }
+}
+
+/// Returns the total size of an engine's table files, as reported by the file system.
+fn table_bytes(dir: &Path) -> u64 {
+    let trees = layout::tree_dirs(dir, &Checkpoint::default());
+    let tables = trees.iter().flat_map(|tree| fs::read_dir(tree.join("tables")).unwrap());
+    tables.filter_map(|table| table.ok()?.metadata().ok()).map(|table| table.len()).sum()
+}
+
+fn one_partition_per_tree() -> impl Iterator<Item = KeyspacePartition> {
+    (0..TREE_COUNT as u16).map(|partition| (MAIN_PARTITION.0, PartitionId(partition)))
+}
+
+fn row_change((keyspace, partition): KeyspacePartition, number: usize, value: &[u8]) -> RowChange {
+    let value = Some(Bytes::copy_from_slice(value));
+    RowChange { keyspace, partition, key: numbered_key(number), value }
 }
 
 impl Harness for LsmHarness {
     fn start() -> Self {
-        LsmHarness::with_reserve_bytes(0)
+        LsmHarness::new(true)
     }
 
     fn engine(&self) -> &dyn Engine {
@@ -143,7 +197,7 @@ fn cached_row_does_not_block_when_disk_is_slow() {
     harness.write_and_checkpoint(MAIN_PARTITION, 2, Some(3));
     (0..3).for_each(|_| assert!(engine.get(MAIN_PARTITION, &numbered_key(0)).unwrap().is_some()));
     assert_eq!((engine.stats().cache_hits, engine.stats().cache_misses), (2, 1));
-    (0..100).for_each(|_| engine.tree.guard.record_read_latency(Duration::from_secs(1)));
+    (0..100).for_each(|_| engine.guard.record_read_latency(Duration::from_secs(1)));
     assert_eq!(
         [0, 1].map(|row| engine.lookup_may_block(MAIN_PARTITION, &numbered_key(row))),
         [false, true]
@@ -151,38 +205,88 @@ fn cached_row_does_not_block_when_disk_is_slow() {
 }
 
 #[test]
-fn space_is_reclaimed_after_keyspace_drop_and_crash() {
-    // With a disk reserve of `u64::MAX`, there is never enough free space to compact. The dropped
-    // rows therefore stay on disk until the engine is reopened with a reserve of 0.
-    let mut harness = LsmHarness::with_reserve_bytes(u64::MAX);
-    harness.write_and_checkpoint(MAIN_PARTITION, 100, Some(10_000));
-    harness.write_and_checkpoint(OTHER_KEYSPACE_PARTITION, 1000, Some(10_000));
-    harness.lsm().drop_keyspace(OTHER_KEYSPACE_PARTITION.0).unwrap();
-    harness.reserve_bytes = 0;
-    harness.crash_and_reopen();
-    harness.write_and_checkpoint(OTHER_KEYSPACE_PARTITION, 1, Some(7));
-    wait_until("the files have shrunk", || harness.bytes_on_disk() < 1_500_000);
-    assert_eq!(
-        (harness.value_lengths(MAIN_PARTITION), harness.value_lengths(OTHER_KEYSPACE_PARTITION)),
-        (vec![10_000; 100], vec![7])
-    );
+fn dropped_rows_are_reclaimed_only_once_the_drop_is_durable() {
+    for dropped in [OTHER_PARTITION, OTHER_KEYSPACE_PARTITION] {
+        let drop_rows = |engine: &LsmEngine| match dropped {
+            OTHER_PARTITION => engine.drop_partition(dropped).unwrap(),
+            _ => engine.drop_keyspace(dropped.0).unwrap(),
+        };
+        let mut harness = LsmHarness::manual();
+        harness.write_and_checkpoint(dropped, 300, Some(10_000));
+        (0..3).for_each(|_| harness.write_and_checkpoint(MAIN_PARTITION, 100, Some(10_000)));
+        drop_rows(harness.lsm());
+        harness.compact();
+        assert_eq!(harness.main_tree().lsm.table_count(), 1);
+        harness.crash_and_reopen();
+        assert_eq!(harness.value_lengths(dropped).len(), 300);
+        harness.compact();
+
+        let before = harness.bytes_on_disk();
+        drop_rows(harness.lsm());
+        harness.write_and_checkpoint(dropped, 1, Some(7));
+        assert!(harness.bytes_on_disk() < before + 8192, "a drop is a small write");
+        harness.crash_and_reopen();
+        harness.compact();
+        assert!(harness.bytes_on_disk() < 1_100_000, "{}", harness.bytes_on_disk());
+        assert_eq!(harness.value_lengths(MAIN_PARTITION), [10_000; 100]);
+        assert_eq!(harness.value_lengths(dropped), [7]);
+        assert_eq!(harness.lsm().stats().reclaimable_bytes, 0);
+    }
+}
+
+#[test]
+fn tables_of_dropped_rows_are_deleted_without_space_for_a_merge() {
+    let mut harness = LsmHarness::manual();
+    harness.set_free_space(|| 0);
+    harness.write_and_checkpoint(MAIN_PARTITION, 750, Some(100_000));
+    harness.write_and_checkpoint(OTHER_PARTITION, 1, Some(7));
+    harness.lsm().drop_partition(MAIN_PARTITION).unwrap();
+    harness.lsm().checkpoint().unwrap();
+    harness.compact();
+    assert!(harness.bytes_on_disk() < 70_000_000, "{}", harness.bytes_on_disk());
+    assert_eq!(harness.value_lengths(OTHER_PARTITION), [7]);
+}
+
+#[test]
+fn seek_finds_partitions_in_all_trees_and_generations() {
+    let harness = LsmHarness::manual();
+    let engine = harness.lsm();
+    let keyspace = MAIN_PARTITION.0;
+    engine.create_keyspace(keyspace).unwrap();
+    let mut rng = SplitMix64(1);
+    let mut model = BTreeSet::new();
+    for _ in 0..400 {
+        let [changed, from] =
+            [(); 2].map(|()| PartitionId((rng.random_below(60) as u16).wrapping_sub(3)));
+        if rng.random_below(4) == 0 {
+            engine.apply(&[row_change((keyspace, changed), 0, b"")], Lsn(1)).unwrap();
+            model.insert(changed);
+        } else {
+            engine.drop_partition((keyspace, changed)).unwrap();
+            model.remove(&changed);
+        }
+        assert_eq!(
+            engine.seek_partition((keyspace, from)).unwrap(),
+            model.range(from..).next().copied()
+        );
+    }
 }
 
 #[test]
 fn garbage_estimate_excludes_new_rows_and_survives_crash() {
-    let mut harness = LsmHarness::with_reserve_bytes(u64::MAX);
-    let garbage = |harness: &LsmHarness| harness.lsm().tree.garbage.lock().bytes;
+    let mut harness = LsmHarness::manual();
+    let garbage = |harness: &LsmHarness| harness.main_tree().garbage_bytes.load(Ordering::Relaxed);
     harness.write_and_checkpoint(MAIN_PARTITION, 1000, Some(10_000));
     harness.write_and_checkpoint(OTHER_KEYSPACE_PARTITION, 1000, Some(10_000));
     assert_eq!(garbage(&harness), 0);
     harness.write_and_checkpoint(MAIN_PARTITION, 900, None);
     harness.crash_and_reopen();
     assert!((9_000_000..9_300_000).contains(&garbage(&harness)), "{}", garbage(&harness));
-    harness.reserve_bytes = 0;
+    harness.compact();
+    assert!(harness.lsm().is_dirty());
+    harness.lsm().checkpoint().unwrap();
     harness.crash_and_reopen();
-    let persisted =
-        || harness.lsm().tree.lsm.get(layout::GARBAGE_KEY, LATEST_SEQNO).unwrap().unwrap();
-    wait_until("the estimate is persisted as zero", || persisted()[..] == [0; 8]);
+    assert_eq!(garbage(&harness), 0);
     assert!(harness.bytes_on_disk() < 11_500_000);
 }
 
@@ -190,7 +294,7 @@ fn garbage_estimate_excludes_new_rows_and_survives_crash() {
 fn read_does_not_wait_for_compaction_lock() {
     let harness = LsmHarness::start();
     harness.write_and_checkpoint(MAIN_PARTITION, 10, Some(3));
-    let _guard = harness.lsm().tree.lsm.get_version_history_lock();
+    let _guard = harness.main_tree().lsm.get_version_history_lock();
     assert_eq!(
         harness.lsm().get(MAIN_PARTITION, &numbered_key(4)).unwrap(),
         Some(random_value(1, 3))
@@ -227,85 +331,202 @@ fn reads_see_latest_write_during_flush_and_compaction() {
     });
 }
 
-/// Opens a tree without a compaction thread, so that the test controls all compactions.
-fn open_tree_without_compaction_thread(dir: &TempDir) -> (Arc<LsmTree>, Compactor) {
-    let tree = Arc::new(LsmTree::open(dir.path(), MIB).unwrap().0);
-    let options = StorageOptions { disk_reserve_bytes: 0, ..Default::default() };
-    (Arc::clone(&tree), Compactor::new(tree, &options))
-}
-
-/// Overwrites one of ten keys, chosen by `round`, with the number `round`, and flushes the
-/// memtable. Each call adds a table to level 0.
-fn write_and_flush(tree: &LsmTree, round: u64) {
-    tree.put_meta(&[(round % 10) as u8], round);
-    tree.put_meta(layout::APPLIED_KEY, round);
-    tree.flush().unwrap();
-}
-
-/// Level 0 must keep being compacted while a long full compaction runs. This is a regression test:
-/// once 64 checkpoints had each added a table to level 0, writes used to be rejected until the full
-/// compaction finished.
 #[test]
-fn level_0_is_compacted_during_full_compaction() {
-    let dir = tempfile::tempdir().unwrap();
-    let (tree, compactor) = open_tree_without_compaction_thread(&dir);
-    let long_compaction = || {
-        (0..40).for_each(|round| write_and_flush(&tree, round));
-        wait_until("level 0 is compacted", || tree.lsm.l0_run_count() < 32);
-        Ok(())
-    };
-    compactor.compact_l0_during(long_compaction).unwrap();
-    assert_eq!(tree.lsm.level_table_count(1), Some(1));
-    compactor.compact_all().unwrap();
-    assert_eq!((tree.lsm.table_count(), tree.lsm.level_table_count(6)), (1, Some(1)));
-}
-
-#[test]
-fn full_compaction_never_shadows_newer_rows() {
-    let dir = tempfile::tempdir().unwrap();
-    let (tree, compactor) = open_tree_without_compaction_thread(&dir);
+fn merges_never_shadow_newer_rows() {
+    let harness = LsmHarness::manual();
+    let engine = harness.lsm();
+    harness.write_and_checkpoint(OTHER_PARTITION, 100, Some(10_000));
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
-            for round in 0..150 {
-                write_and_flush(&tree, round);
-                for written in round.saturating_sub(9)..=round {
-                    let found = tree.view.read().get(&[(written % 10) as u8]).unwrap();
-                    assert_eq!(found.as_deref(), Some(&written.to_be_bytes()[..]), "round {round}");
-                }
+            for round in 0..250 {
+                harness.write_and_checkpoint(MAIN_PARTITION, 1 + round % 3, Some(5000 + round));
+                let row = engine.get(MAIN_PARTITION, &numbered_key(0)).unwrap().unwrap();
+                assert_eq!(row.len(), 5000 + round);
             }
         });
+        // During the pauses, flushes have to merge level 0.
+        let is_paused = || engine.applied_lsn().0 % 100 > 50;
         while !writer.is_finished() {
-            compactor.compact_all().unwrap();
+            wait_until("the pause ends", || !is_paused() || writer.is_finished());
+            harness.compact();
         }
     });
 }
 
 #[test]
-fn compaction_waits_for_disk_space_and_reports_shortfall() {
-    let harness = LsmHarness::with_reserve_bytes(u64::MAX);
-    (0..5).for_each(|_| harness.write_and_checkpoint(MAIN_PARTITION, 500, Some(10_000)));
-    wait_until("a shortfall is reported", || {
-        harness.lsm().stats().compaction_shortfall_bytes > 4 * MIB
-    });
-    assert_eq!(
-        (harness.lsm().stats().compactions, harness.value_lengths(MAIN_PARTITION).len()),
-        (0, 500)
-    );
+fn runs_stay_few_as_a_tree_grows() {
+    let harness = LsmHarness::manual();
+    for round in 0..14 * L0_MERGE_RUNS {
+        let partition = PartitionId(7 + (round * TREE_COUNT) as u16);
+        harness.write_and_checkpoint((MAIN_PARTITION.0, partition), 1, Some(5000));
+        harness.compact();
+        assert!(harness.main_tree().lsm.table_count() < L0_MERGE_RUNS + 3, "round {round}");
+    }
 }
 
-/// If compaction cannot run, flushes must fail with an error before level 0 has more than 255
-/// sorted runs. The manifest stores the number of runs in one byte, so more runs would corrupt it.
 #[test]
-fn too_many_level_0_runs_cause_error_not_corruption() {
-    let mut harness = LsmHarness::with_reserve_bytes(u64::MAX);
-    harness.write_and_checkpoint(MAIN_PARTITION, 1, Some(1));
-    let flush = |lsn| harness.lsm().apply(&[], Lsn(lsn)).and_then(|()| harness.lsm().checkpoint());
-    let error = (2..300).find_map(|lsn| flush(lsn).err()).expect("a flush must eventually fail");
-    assert!(error.to_string().contains("not enough disk space to compact"), "{error}");
-    harness.reserve_bytes = 0;
+fn step_needs_less_than_a_tenth_of_the_data() {
+    for rows in [10, 40] {
+        let mut harness = LsmHarness::manual();
+        for location in one_partition_per_tree() {
+            harness.write_and_checkpoint(location, rows, Some(100_000));
+            harness.write_and_checkpoint(location, rows * 3 / 10, Some(100_000));
+        }
+        let data_bytes = (TREE_COUNT * rows * 100_000) as u64;
+        let headroom = harness.lsm().stats().compaction_headroom_bytes;
+        assert!(headroom < data_bytes / 10, "{headroom} of {data_bytes}");
+        harness.set_capacity(harness.bytes_on_disk() + headroom);
+        let tables = || -> BTreeSet<PathBuf> {
+            let trees = harness.lsm().trees.iter();
+            trees.flat_map(|it| manifest::read_tables(&it.dir).unwrap()).map(|it| it.path).collect()
+        };
+        let mut before = tables();
+        while harness.lsm().compactor.compact_next_tree().unwrap() {
+            let written: u64 =
+                (&tables() - &before).iter().map(|it| it.metadata().unwrap().len()).sum();
+            assert!(written <= headroom, "{written} of {data_bytes}");
+            harness.lsm().set_compaction_pace(CompactionPace::Urgent);
+            before = tables();
+        }
+        assert!(harness.bytes_on_disk() < data_bytes / 100 * 102, "{}", harness.bytes_on_disk());
+    }
+}
+
+#[test]
+fn most_garbage_goes_first_and_only_a_shortage_lifts_the_limits() {
+    let harness = LsmHarness::manual();
+    let engine = harness.lsm();
+    for (location, deleted) in one_partition_per_tree().zip([3, 20, 4]) {
+        harness.write_and_checkpoint(location, 30, Some(100_000));
+        harness.write_and_checkpoint(location, deleted, None);
+    }
+    let pauses = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&pauses);
+    engine.set_compaction_pace(CompactionPace::Throttled(Arc::new(move || {
+        counter.fetch_add(1, Ordering::Relaxed);
+        ThrottleFactor::from_ratio(1, 2)
+    })));
+    let runs = || [5, 6, 7].map(|index| engine.trees[index].lsm.l0_run_count());
+    harness.compact();
+    assert_eq!(runs(), [2, 0, 2]);
+    assert!(pauses.swap(0, Ordering::Relaxed) > 0);
+    assert!(engine.stats().reclaimable_bytes >= 700_000);
+    engine.set_compaction_pace(CompactionPace::Urgent);
+    assert!(engine.compactor.compact_next_tree().unwrap());
+    assert_eq!(runs(), [2, 0, 0]);
+    harness.compact();
+    assert_eq!(engine.stats().reclaimable_bytes, 0);
+    assert_eq!(pauses.load(Ordering::Relaxed), 0);
+}
+
+#[test]
+fn compaction_waits_for_disk_space_and_survives_a_full_disk() {
+    let mut harness = LsmHarness::manual();
+    (0..2).for_each(|_| harness.write_and_checkpoint(MAIN_PARTITION, 500, Some(10_000)));
+    let before = harness.bytes_on_disk();
+    harness.set_capacity(before);
+    harness.compact();
+    let stats = harness.lsm().stats();
+    assert!(
+        stats.compaction_shortfall_bytes > 4 * MIB && stats.reclaimable_bytes == 0,
+        "{stats:?}"
+    );
+
+    // Something else fills the disk during the merge.
+    let path = harness.path();
+    harness.set_free_space(move || if table_bytes(&path) > before + MIB { 0 } else { 10 * MIB });
+    harness.compact();
+    assert_eq!(harness.bytes_on_disk(), before);
+    assert_eq!(harness.lsm().failure(), None);
+
+    harness.set_capacity(2 * before);
+    harness.compact();
+    assert!(harness.bytes_on_disk() < 5_200_000);
+    assert_eq!(harness.lsm().stats().compaction_shortfall_bytes, 0);
+    assert_eq!(harness.value_lengths(MAIN_PARTITION).len(), 500);
+}
+
+/// The manifest stores the number of runs in one byte, so more than 255 would corrupt it.
+#[test]
+fn flush_waits_for_space_and_then_merges_a_full_level_0() {
+    let mut harness = LsmHarness::manual();
+    harness.set_free_space(|| 0);
+    (0..L0_MAX_RUNS).for_each(|_| harness.write_and_checkpoint(MAIN_PARTITION, 1, Some(1)));
     harness.crash_and_reopen();
-    wait_until("level 0 is compacted", || harness.lsm().tree.lsm.l0_run_count() <= 1);
-    harness.write_and_checkpoint(MAIN_PARTITION, 2, Some(1));
+    let checks = AtomicU64::new(0);
+    harness.set_free_space(move || checks.fetch_add(1, Ordering::Relaxed) / 2 * 100 * MIB);
+    for _ in 0..L0_STALL_RUNS {
+        harness.write_and_checkpoint(MAIN_PARTITION, 2, Some(1));
+        assert!(harness.main_tree().lsm.l0_run_count() < L0_STALL_RUNS);
+    }
+}
+
+#[test]
+fn flush_writes_only_to_changed_trees_and_compresses() {
+    let harness = LsmHarness::manual();
+    let engine = harness.lsm();
+    let tables = || engine.trees.iter().map(|tree| tree.lsm.table_count()).sum::<usize>();
+    harness.write_and_checkpoint(MAIN_PARTITION, 1, Some(1));
+    let before = tables();
+    engine.apply_as_table(&[row_change(MAIN_PARTITION, 0, &[7; 200_000])], Lsn(9)).unwrap();
+    (0..2).for_each(|_| engine.checkpoint().unwrap());
+    assert_eq!(tables(), before + 1);
+    assert!(harness.bytes_on_disk() < 10_000);
+}
+
+#[test]
+fn interrupted_flush_keeps_the_order_of_the_engine_trait() {
+    for failing in [0, 7, 14, 15] {
+        let mut harness = LsmHarness::manual();
+        let engine = harness.lsm();
+        engine.create_keyspace(LEADING_PARTITION.0).unwrap();
+        engine.create_keyspace(MAIN_PARTITION.0).unwrap();
+        engine.apply(&[row_change(LEADING_PARTITION, 0, b"")], Lsn(0)).unwrap();
+        fs::remove_dir(engine.trees[failing].dir.join(manifest::TABLES_DIR)).unwrap();
+        let batch: Vec<_> = one_partition_per_tree().map(|it| row_change(it, 0, b"")).collect();
+        engine.apply_as_table(&batch, Lsn(1)).unwrap_err();
+        harness.crash_and_reopen();
+        let has_row = |location| !harness.value_lengths(location).is_empty();
+        assert_eq!(harness.lsm().applied_lsn(), Lsn(0), "tree {failing}");
+        assert_eq!(
+            one_partition_per_tree().any(has_row),
+            has_row(LEADING_PARTITION),
+            "tree {failing}"
+        );
+    }
+}
+
+#[test]
+fn rows_of_a_raft_group_share_a_tree() {
+    let group = GroupId::new(KeyspaceId(9), PartitionId(1001));
+    let kinds = [KeyspaceId::GROUP, KeyspaceId::SESSIONS, KeyspaceId::FEED, KeyspaceId::ELEMENTS];
+    let tree = |location| layout::tree_index(location, TREE_COUNT);
+    assert_eq!(kinds.map(|kind| tree(group.location_of(kind))), [tree(group.data_location()); 4]);
+    assert_eq!(tree(group.marker_location()), tree(group.data_location()));
+}
+
+#[test]
+fn single_tree_is_converted_once_there_is_space() {
+    let mut harness = LsmHarness {
+        engine: None,
+        dir: tempfile::tempdir().unwrap(),
+        has_compaction_thread: false,
+    };
+    fs::create_dir_all(harness.path().join(manifest::TABLES_DIR)).unwrap();
+    harness.reopen().unwrap();
+    one_partition_per_tree()
+        .for_each(|location| harness.write_and_checkpoint(location, 2, Some(3)));
+    for (disk_reserve_bytes, trees) in [(1 << 60, 1), (0, TREE_COUNT)] {
+        harness.engine = None;
+        let options = StorageOptions { disk_reserve_bytes, ..Default::default() };
+        let dir = EngineDir::new(harness.dir.path(), options).unwrap();
+        let error = dir.rewrite_if_needed(dir.open().unwrap()).unwrap().1;
+        assert_eq!(matches!(error, Some(RewriteError::NoSpace { .. })), trees == 1, "{error:?}");
+        harness.reopen().unwrap();
+        assert_eq!(harness.lsm().trees.len(), trees);
+        assert_eq!(harness.lsm().applied_lsn(), Lsn(16));
+        assert!(one_partition_per_tree().all(|location| harness.value_lengths(location) == [3; 2]));
+    }
 }
 
 #[test]
@@ -314,7 +535,8 @@ fn large_rows_are_split_and_leave_no_chunks_behind() {
     // The key range of the last partition is next to that of the chunks.
     let location = (KeyspaceId(5), PartitionId(u16::MAX));
     let entry_sizes = |harness: &LsmHarness| -> Vec<usize> {
-        let entries = harness.lsm().tree.lsm.range(1_u64.to_be_bytes().., LATEST_SEQNO, None);
+        let entries =
+            harness.lsm().tree_of(location).lsm.range(1_u64.to_be_bytes().., LATEST_SEQNO, None);
         entries.map(|entry| entry.into_inner().unwrap().1.len()).collect()
     };
     let mut harness = LsmHarness::start();
@@ -328,8 +550,7 @@ fn large_rows_are_split_and_leave_no_chunks_behind() {
         assert_eq!(sizes.len(), 2 * (bytes / CHUNK + 1));
         assert!(sizes.iter().all(|size| *size <= CHUNK));
     }
-    harness.write_and_checkpoint(location, 1, None);
-    assert!(harness.lsm().delete_partition(location, 10).unwrap());
+    harness.write_and_checkpoint(location, 2, None);
     assert!(entry_sizes(&harness).is_empty());
 }
 
@@ -366,25 +587,15 @@ fn page_of_large_values_ends_early() {
     );
 }
 
-#[test]
-fn rows_written_during_partition_delete_are_deleted() {
-    let harness = LsmHarness::start();
-    harness.write_and_checkpoint(MAIN_PARTITION, 10, Some(1));
-    assert!(!harness.lsm().delete_partition(MAIN_PARTITION, 5).unwrap());
-    harness.write_and_checkpoint(MAIN_PARTITION, 2, Some(1));
-    while !harness.lsm().delete_partition(MAIN_PARTITION, 5).unwrap() {}
-    assert_eq!(harness.value_lengths(MAIN_PARTITION), [0; 0]);
-}
-
 /// Opening the engine must fail after a bit flip in any byte of the manifest. Without Coterie's own
 /// checksum check, the `lsm-tree` crate would accept many such corrupt manifests. It would then
 /// delete every table that the manifest does not list.
 #[test]
 fn every_corrupt_manifest_byte_is_detected() {
-    let mut harness = LsmHarness::with_reserve_bytes(u64::MAX);
+    let mut harness = LsmHarness::manual();
     (1..4).for_each(|rows| harness.write_and_checkpoint(MAIN_PARTITION, rows, Some(1)));
     harness.engine = None;
-    let paths = fs::read_dir(harness.path()).unwrap().map(|entry| entry.unwrap().path());
+    let paths = fs::read_dir(harness.main_dir()).unwrap().map(|entry| entry.unwrap().path());
     let is_manifest = |path: &PathBuf| path.file_name().unwrap().to_string_lossy().starts_with('v');
     let [manifest] = &paths.filter(is_manifest).collect::<Vec<PathBuf>>()[..] else {
         panic!("expected exactly one manifest")
@@ -406,7 +617,7 @@ fn huge_section_count_is_corruption() {
     let mut harness = LsmHarness::start();
     harness.write_and_checkpoint(MAIN_PARTITION, 10, Some(1));
     harness.engine = None;
-    for table in fs::read_dir(harness.path().join(manifest::TABLES_DIR)).unwrap() {
+    for table in fs::read_dir(harness.main_dir().join(manifest::TABLES_DIR)).unwrap() {
         let path = table.unwrap().path();
         let mut bytes = fs::read(&path).unwrap();
         let list = bytes.windows(4).rposition(|magic| magic == b"TOC!").unwrap();
@@ -422,7 +633,7 @@ fn missing_manifest_is_corruption_and_keeps_tables() {
     harness.write_and_checkpoint(MAIN_PARTITION, 10, Some(1000));
     harness.engine = None;
     let before = harness.bytes_on_disk();
-    fs::remove_file(harness.path().join(manifest::CURRENT_FILE)).unwrap();
+    fs::remove_file(harness.main_dir().join(manifest::CURRENT_FILE)).unwrap();
     for _ in 0..2 {
         assert!(matches!(harness.reopen(), Err(EngineError::Corrupt { .. })));
     }
@@ -431,7 +642,7 @@ fn missing_manifest_is_corruption_and_keeps_tables() {
 
 #[test]
 fn rolled_back_files_are_reported_as_corruption() {
-    let mut harness = LsmHarness::with_reserve_bytes(u64::MAX);
+    let mut harness = LsmHarness::manual();
     harness.write_and_checkpoint(MAIN_PARTITION, 1, Some(1));
     let earlier = tempfile::tempdir().unwrap();
     copy_dir(&harness.path(), earlier.path());
@@ -441,37 +652,61 @@ fn rolled_back_files_are_reported_as_corruption() {
     harness.engine = None;
     copy_dir(earlier.path(), &harness.path());
     let error = harness.reopen().unwrap_err().to_string();
-    assert!(error.contains("up to LSN 1, but its last checkpoint covered LSN 2"), "{error}");
+    assert!(error.contains("tree-12 is older than the last checkpoint"), "{error}");
 }
 
 #[test]
 fn newer_format_is_rejected_but_not_reported_as_corruption() {
     let mut harness = LsmHarness::start();
-    harness.lsm().tree.put_meta(layout::FORMAT_KEY, layout::FORMAT + 1);
-    harness.lsm().checkpoint().unwrap();
+    let tree = harness.main_tree();
+    tree.lsm.insert(layout::FORMAT_KEY, (layout::FORMAT + 1).to_be_bytes(), tree.seqnos.get() + 99);
+    tree.flush(&[], None).unwrap();
     let error = harness.reopen().unwrap_err();
     assert!(matches!(error, EngineError::Failed { .. }), "{error}");
-    assert!(error.to_string().contains("unsupported format 2"), "{error}");
+    assert!(error.to_string().contains("unsupported format 3"), "{error}");
 }
 
-/// Every block of the table is valid, so only the checksum of the file reveals the fault.
 #[test]
-fn compaction_does_not_hide_a_stale_block() {
-    use lsm_tree::coding::Decode;
-    use lsm_tree::table::block::Header;
+fn missing_tree_is_corruption() {
+    let mut harness = LsmHarness::manual();
+    harness.write_and_checkpoint(MAIN_PARTITION, 1, Some(1));
+    fs::remove_dir_all(harness.main_dir()).unwrap();
+    assert!(matches!(harness.reopen(), Err(EngineError::Corrupt { .. })));
+    assert!(!harness.main_dir().exists());
+}
 
-    let dir = tempfile::tempdir().unwrap();
-    let (tree, compactor) = open_tree_without_compaction_thread(&dir);
-    [0, 10, 20].into_iter().for_each(|round| write_and_flush(&tree, round));
-    let mut tables = manifest::read_tables(dir.path()).unwrap();
-    tables.sort_by_key(|table| table.id);
-    let stale = fs::read(&tables[1].path).unwrap();
-    let header = Header::decode_from(&mut &stale[..]).unwrap();
-    let block = ..Header::serialized_len() + header.data_length as usize;
-    let mut bytes = fs::read(&tables[2].path).unwrap();
-    bytes[block].copy_from_slice(&stale[block]);
-    fs::write(&tables[2].path, bytes).unwrap();
-    assert_eq!(tree.view.read().get(&[0]).unwrap().as_deref(), Some(&10_u64.to_be_bytes()[..]));
-    assert!(matches!(compactor.compact_all(), Err(EngineError::Corrupt { .. })));
-    assert_eq!(tree.lsm.table_count(), 3);
+/// Flushes a table in which one block has replaced another. Every block is valid, so only the
+/// checksum of the file reveals the fault.
+fn flush_table_with_misplaced_block(tree: &Tree) {
+    let value = random_value(1, 5000);
+    let rows: Vec<_> = (0..3).map(|number| row_change(MAIN_PARTITION, number, &value)).collect();
+    let id = tree.lsm.next_table_id();
+    tree.flush(&Vec::from_iter(&rows), None).unwrap();
+    let path = tree.table_path(id);
+    let index = table::read_index(&path, &table::read_key_bounds(&path, id).unwrap()).unwrap();
+    assert_eq!(index[1].size(), index[2].size());
+    let [second, third] = [1, 2].map(|block| index[block].offset().0 as usize);
+    let mut bytes = fs::read(&path).unwrap();
+    bytes.copy_within(second..third, third);
+    fs::write(path, bytes).unwrap();
+}
+
+#[test]
+fn merge_does_not_hide_a_misplaced_block() {
+    for is_flushed_as_merge_starts in [false, true] {
+        let harness = LsmHarness::manual();
+        harness.write_and_checkpoint(MAIN_PARTITION, 1, Some(1));
+        let tree = harness.main_tree();
+        let mut unflushed = Some(Arc::clone(tree));
+        let mut supervisor = move |_: Duration| -> io::Result<()> {
+            unflushed.take().inspect(|tree| flush_table_with_misplaced_block(tree));
+            Ok(())
+        };
+        if !is_flushed_as_merge_starts {
+            supervisor(Duration::ZERO).unwrap();
+        }
+        let merged = Merge::new(tree, [0, 6], Arc::default(), Box::new(supervisor)).run();
+        assert!(matches!(merged, Err(EngineError::Corrupt { .. })), "{merged:?}");
+        assert_eq!(tree.lsm.table_count(), 2);
+    }
 }

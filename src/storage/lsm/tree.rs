@@ -1,182 +1,222 @@
-//! Opening, writing and flushing the LSM tree.
+//! Opening, reading, writing and flushing one tree. A tree depends on no other tree.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use coterie_core::types::{KeyspaceId, Lsn};
-use lsm_tree::compaction::filter::Context;
-use lsm_tree::compaction::{CompactionFilter, Factory, ItemAccessor, Verdict};
-use lsm_tree::config::PinningPolicy;
+use coterie_core::listing::{Direction, KeyRange, Page};
+use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
+use lsm_tree::config::{CompressionPolicy, PinningPolicy};
 use lsm_tree::{
-    AbstractTree, AnyTree, Cache, Config, DescriptorTable, Guard as _, InternalValue, Memtable,
-    SequenceNumberCounter, Slice, ValueType,
+    AbstractTree, AnyTree, Cache, CompressionType, Config, DescriptorTable, Guard as _,
+    InternalValue, Memtable, SequenceNumberCounter, Slice, Table, TableId, ValueType,
 };
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rlimit::Resource;
+use smallvec::SmallVec;
 
-use super::garbage::GarbageEstimate;
-use super::layout::{self, CHUNK_BYTES, KeyspacePrefix, META_PREFIX};
+use super::layout::{self, CHUNK_BYTES, KeyspacePrefix, META_PREFIX, PREFIX_BYTES};
 use super::live_files::LiveFiles;
 use super::manifest::{self, TABLES_DIR};
-use super::table;
+use super::merge::FilterFactory;
+use super::prefixes::{Prefixes, TreeCheckpoint};
 use super::view::{LATEST_SEQNO, ReadView};
 use super::writeback::WritebackPacer;
-use crate::disk::{sync_dir, sync_parent_dir};
-use crate::engine::EngineError;
+use super::{garbage, table};
+use crate::disk::sync_dir;
 use crate::engine::cache::RowCache;
-use crate::engine::guard::{
-    EngineGuard, ErrorContext, catch_panic, classify_read_error, fail_if_lost,
-};
-use crate::engine::markers::Checkpoint;
-
-/// An upper bound on the bytes that a row takes in a table in addition to its key and value.
-pub(super) const ROW_OVERHEAD_BYTES: u64 = 24;
-
-/// The maximum number of sorted runs in level 0. Flushes fail at this limit, because the manifest
-/// stores the number of runs in one byte.
-const MAX_L0_RUNS: usize = 250;
+use crate::engine::guard::{ErrorContext, catch_panic, classify_read_error, fail_if_lost};
+use crate::engine::markers::{record_corruption, recorded_corruption};
+use crate::engine::{EngineError, MAX_PAGE_BYTES, RowChange, partition_at};
 
 /// The tables that stay open for reads even with a low descriptor limit. Others are opened on demand.
-const MIN_CACHED_TABLES: usize = 128;
+const MIN_CACHED_TABLES: usize = 96;
 
 /// The same for [`LiveFiles`]. Both fit into the descriptors that a node withholds from clients.
-const MIN_HELD_FILES: usize = 32;
+const MIN_HELD_TABLES: usize = 32;
+
+/// The memory and file descriptors that all trees share.
+pub(super) struct TreeResources {
+    pub(super) row_cache: RowCache,
+    block_cache: Arc<Cache>,
+    descriptors: Arc<DescriptorTable>,
+    /// The number of tables that the [`LiveFiles`] of all trees hold.
+    held_tables: AtomicUsize,
+}
+
+impl TreeResources {
+    pub(super) fn new(cache_bytes: u64) -> Arc<TreeResources> {
+        // The block cache also holds the index blocks, which take about 1% of the data size.
+        Arc::new(TreeResources {
+            row_cache: RowCache::new(cache_bytes / 2),
+            block_cache: Arc::new(Cache::with_capacity_bytes(cache_bytes / 2)),
+            descriptors: Arc::new(DescriptorTable::new(spare_descriptors().max(MIN_CACHED_TABLES))),
+            held_tables: AtomicUsize::new(0),
+        })
+    }
+}
 
 /// A row that goes into a table without passing through the tree's memtable.
-pub(super) struct TableRow<'v> {
-    pub(super) key: Vec<u8>,
+struct TableRow<'v> {
+    key: Vec<u8>,
     value: &'v [u8],
 }
 
-/// The LSM tree, shared by the engine and the compaction thread.
-pub(super) struct LsmTree {
+/// One LSM tree. Its row writes, drops and flushes must not run concurrently with one another.
+pub(super) struct Tree {
     pub(super) dir: PathBuf,
+    pub(super) index: usize,
     pub(super) lsm: AnyTree,
-    pub(super) guard: EngineGuard,
+    resources: Arc<TreeResources>,
     pub(super) files: Mutex<LiveFiles>,
-    pub(super) shared: Arc<CompactionSharedState>,
-    /// The counter that allocates both the sequence numbers of writes and the key prefixes of new
-    /// keyspaces.
+    pub(super) writeback: WritebackPacer,
+    /// Allocates both the sequence numbers of writes and key prefixes.
     ///
     /// Sharing one counter ensures that a prefix is never reused while rows with that prefix remain
-    /// in the tree. A keyspace's prefix is lower than the sequence numbers of its rows, and after a
-    /// restart the counter resumes above the highest sequence number in the tree.
+    /// in the tree. A prefix is lower than the sequence numbers of its rows, and after a restart the
+    /// counter resumes above the highest sequence number in the tree.
     pub(super) seqnos: SequenceNumberCounter,
-    /// The estimate of how many bytes a full compaction would reclaim.
-    ///
-    /// This mutex also serializes row writes with replacements of `view`, which ensures that `view`
-    /// includes every written row.
-    pub(super) garbage: Mutex<GarbageEstimate>,
+    /// Serializes writes with replacements of `view`, so that `view` includes every written row.
+    writer: Mutex<WriterState>,
     pub(super) view: RwLock<ReadView>,
-    pub(super) row_cache: RowCache,
+    pub(super) prefixes: RwLock<Prefixes>,
+    /// The state after the last flush.
+    pub(super) durable: Mutex<TreeCheckpoint>,
+    /// The sequence number of the last flushed drop, or 0 if the tables have no dropped rows.
+    pub(super) last_durable_drop: AtomicU64,
+    /// The estimated size of the overwritten and deleted rows in the tables.
+    pub(super) garbage_bytes: AtomicU64,
+    /// The total that flushes have added to `garbage_bytes`.
+    pub(super) added_garbage_bytes: AtomicU64,
+    /// Shared by the merges in progress.
+    pub(super) merge_lock: RwLock<()>,
     /// Held while a row of several chunks is read or replaced, so that no read mixes two versions.
     chunk_lock: RwLock<()>,
     /// Whether any row has ever had several chunks. Until then, writes do not look for old chunks.
     has_chunks: AtomicBool,
 }
 
-/// The engine state that is shared with the compaction filters, which discard the rows of dropped
-/// keyspaces.
 #[derive(Default)]
-pub(super) struct CompactionSharedState {
-    /// The key prefix of each existing keyspace.
-    pub(super) areas: RwLock<BTreeMap<KeyspaceId, KeyspacePrefix>>,
-    pub(super) is_closing: AtomicBool,
-    /// Paces the writing of new table files to disk. Set once the tree is open.
-    writeback: OnceLock<WritebackPacer>,
+struct WriterState {
+    /// The estimated bytes that writes have made obsolete since the last flush.
+    unflushed_garbage_bytes: u64,
+    /// Like [`Tree::last_durable_drop`], including unflushed drops.
+    last_drop: u64,
 }
 
-impl LsmTree {
-    /// Opens or creates the tree in `dir` and returns it with its applied LSN. Fails if the tree is
-    /// corrupt.
-    pub(super) fn open(dir: &Path, cache_bytes: u64) -> Result<(Self, Lsn), EngineError> {
-        let guard = EngineGuard::new(dir)?;
+impl Tree {
+    /// Opens or creates the tree in `dir`. Fails if it is corrupt.
+    pub(super) fn open(
+        dir: &Path,
+        index: usize,
+        resources: &Arc<TreeResources>,
+    ) -> Result<Tree, EngineError> {
+        if let Some(detail) = recorded_corruption(dir) {
+            return Err(EngineError::Corrupt { detail });
+        }
         // The `lsm-tree` crate does not check that a file holds the table that it is named after.
         for listed in manifest::read_tables(dir)? {
             table::read_key_bounds(&listed.path, listed.id)?;
         }
-        let durable = guard.last_checkpoint()?.lsn;
-        // Split the cache memory evenly between the row cache and the block cache. The block cache
-        // also holds the index blocks, which take about 1% of the data size.
-        let row_cache = RowCache::new(cache_bytes / 2);
-        let block_cache_bytes = cache_bytes / 2;
         let seqnos = SequenceNumberCounter::new(1);
-        let shared = Arc::<CompactionSharedState>::default();
         // Pin complete indexes and filters only for level 0. Other levels load theirs in small
         // blocks through the cache, so that memory use does not grow with the data.
         let config = Config::new(dir, seqnos.clone(), SequenceNumberCounter::default())
-            .use_cache(Arc::new(Cache::with_capacity_bytes(block_cache_bytes)))
-            .use_descriptor_table(Some(Arc::new(DescriptorTable::new(
-                spare_descriptors().max(MIN_CACHED_TABLES),
-            ))))
+            .use_cache(Arc::clone(&resources.block_cache))
+            .use_descriptor_table(Some(Arc::clone(&resources.descriptors)))
+            .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
             .index_block_pinning_policy(PinningPolicy::new([true, false]))
             .index_block_partitioning_policy(PinningPolicy::new([false, true]))
             .filter_block_partitioning_policy(PinningPolicy::new([false, true]))
-            .with_compaction_filter_factory(Some(Arc::new(LiveRowFilterFactory(
-                AssertUnwindSafe(shared.clone()),
-            ))));
+            .with_compaction_filter_factory(Some(Arc::new(FilterFactory)));
         catch_panic("opening", || {
             let lsm = config.open().with_operation_context("opening")?;
-            // Resume the counter above every persisted sequence number. The key prefixes of
-            // keyspaces come from the same counter, so a new keyspace cannot reuse a prefix that is
-            // still on disk.
-            seqnos.fetch_max(lsm.get_highest_persisted_seqno().map_or(1, |highest| highest + 1));
-            if let AnyTree::Standard(opened) = &lsm {
-                let tables = opened.table_id_counter.clone();
-                shared.writeback.get_or_init(|| WritebackPacer::new(dir.join(TABLES_DIR), tables));
-            }
-            let garbage = Mutex::default();
-            let view = RwLock::new(ReadView::new(&lsm, None));
-            let tree = LsmTree {
+            let AnyTree::Standard(opened) = &lsm else {
+                unreachable!("invariant: values are not stored in separate files")
+            };
+            let tree = Tree {
                 dir: dir.to_owned(),
-                lsm,
-                guard,
+                index,
+                resources: Arc::clone(resources),
                 files: Mutex::default(),
-                shared,
+                writeback: WritebackPacer::new(
+                    dir.join(TABLES_DIR),
+                    opened.table_id_counter.clone(),
+                ),
                 seqnos,
-                garbage,
-                view,
-                row_cache,
+                writer: Mutex::default(),
+                view: RwLock::new(ReadView::new(&lsm, None)),
+                lsm,
+                prefixes: RwLock::default(),
+                durable: Mutex::default(),
+                last_durable_drop: AtomicU64::new(0),
+                garbage_bytes: AtomicU64::new(0),
+                added_garbage_bytes: AtomicU64::new(0),
+                merge_lock: RwLock::default(),
                 chunk_lock: RwLock::default(),
                 has_chunks: AtomicBool::default(),
             };
-            let applied = Lsn(tree.get_meta(layout::APPLIED_KEY)?.unwrap_or(0));
-            if applied < durable {
-                return Err(corruption_error(&format!(
-                    "the engine has lost data: it contains changes up to LSN {}, but its last \
-                     checkpoint covered LSN {}",
-                    applied.0, durable.0
-                )));
-            }
             tree.check_format()?;
-            let has_chunks = tree.get_meta(layout::HAS_CHUNKS_KEY)?.is_some();
-            tree.has_chunks.store(has_chunks, Ordering::Relaxed);
-            *tree.garbage.lock() =
-                GarbageEstimate::new(tree.get_meta(layout::GARBAGE_KEY)?.unwrap_or(0));
-            *tree.shared.areas.write() = tree.read_keyspace_prefixes()?;
-            sync_dir(dir)
-                .and_then(|()| tree.describe_checkpoint(applied).store(dir))
-                .and_then(|()| sync_dir(dir))
-                .and_then(|()| sync_parent_dir(dir))
-                .with_operation_context("syncing the engine directory")?;
-            tree.guard.hold_files(&[])?;
+            tree.load_metadata()?;
+            sync_dir(dir).with_operation_context("syncing the engine directory")?;
             tree.check_files()?;
-            Ok((tree, applied))
+            Ok(tree)
         })
     }
 
+    fn load_metadata(&self) -> Result<(), EngineError> {
+        if self.get_meta(layout::TREE_INDEX_KEY)?.is_some_and(|index| index != self.index as u64) {
+            return Err(corruption_error(&format!("{} holds another tree", self.dir.display())));
+        }
+        let mut prefixes = Prefixes::default();
+        for entry in self.lsm.prefix(META_PREFIX.to_be_bytes(), LATEST_SEQNO, None) {
+            let (key, value) = entry.into_inner().with_operation_context("reading metadata")?;
+            prefixes.apply_entry(&key, Some(decode_u64(&value)?));
+        }
+        let next_seqno = self.lsm.get_highest_persisted_seqno().map_or(0, |highest| highest + 1);
+        self.seqnos.fetch_max(next_seqno);
+        *self.prefixes.write() = prefixes.clone();
+        *self.durable.lock() = TreeCheckpoint { next_seqno, prefixes };
+        // Format 1 does not record whether there are dropped rows.
+        let last_drop = self.get_meta(layout::LAST_DROP_KEY)?.unwrap_or(next_seqno.min(1));
+        self.writer.lock().last_drop = last_drop;
+        self.last_durable_drop.store(last_drop, Ordering::Release);
+        self.garbage_bytes
+            .store(self.get_meta(layout::GARBAGE_KEY)?.unwrap_or(0), Ordering::Relaxed);
+        self.has_chunks.store(self.get_meta(layout::HAS_CHUNKS_KEY)?.is_some(), Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Runs an operation on this tree, and records any corruption in the tree's directory.
+    pub(super) fn run<T>(
+        &self,
+        during: &'static str,
+        operation: impl FnOnce() -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
+        let result = catch_panic(during, operation);
+        if let Err(EngineError::Corrupt { detail }) = &result {
+            record_corruption(&self.dir, detail);
+        }
+        result
+    }
+
     /// Holds the files of the current version, and releases all others. Fails if one is lost.
-    fn check_files(&self) -> Result<(), EngineError> {
+    pub(super) fn check_files(&self) -> Result<(), EngineError> {
         fail_if_lost(self.refresh_files().with_operation_context("checking its files")?)
     }
 
     fn refresh_files(&self) -> io::Result<Option<PathBuf>> {
-        self.files.lock().refresh(&self.lsm, spare_descriptors().max(MIN_HELD_FILES))
+        let held_tables = &self.resources.held_tables;
+        let limit = spare_descriptors().max(MIN_HELD_TABLES);
+        let mut files = self.files.lock();
+        let before = files.held_tables();
+        let unused = limit.saturating_sub(held_tables.load(Ordering::Relaxed));
+        let lost = files.refresh(&self.lsm, before + unused);
+        held_tables.fetch_add(files.held_tables(), Ordering::Relaxed);
+        held_tables.fetch_sub(before, Ordering::Relaxed);
+        lost
     }
 
     /// Returns the path of a lost manifest or table.
@@ -190,22 +230,17 @@ impl LsmTree {
         }
     }
 
-    /// Returns the marker for a checkpoint that covers the WAL up to `lsn`.
-    pub(super) fn describe_checkpoint(&self, lsn: Lsn) -> Checkpoint {
-        Checkpoint { lsn, prefixes: self.shared.areas.read().clone(), ..Checkpoint::default() }
-    }
-
     fn check_format(&self) -> Result<(), EngineError> {
         let supported = layout::FORMAT;
         match self.get_meta(layout::FORMAT_KEY)? {
-            None if self.lsm.table_count() == 0 => self.put_meta(layout::FORMAT_KEY, supported),
+            None if self.lsm.table_count() == 0 => {}
             None => {
                 return Err(corruption_error(
                     "the LSM tree has table files, but the format version is missing from its \
                  metadata",
                 ));
             }
-            Some(found) if found == supported => {}
+            Some(found) if (1..=supported).contains(&found) => {}
             Some(found) => {
                 let detail = format!(
                     "the engine's data has unsupported format {found} (this version supports \
@@ -217,26 +252,126 @@ impl LsmTree {
         Ok(())
     }
 
-    fn read_keyspace_prefixes(&self) -> Result<BTreeMap<KeyspaceId, KeyspacePrefix>, EngineError> {
-        let entries = self.lsm.prefix(layout::KEYSPACES_PREFIX, LATEST_SEQNO, None).map(|row| {
-            let (key, area) =
-                row.into_inner().with_operation_context("reading the keyspace list")?;
-            let keyspace = layout::parse_keyspace_metadata_key(&key)
-                .ok_or_else(|| corruption_error("an ID in the keyspace list is truncated"))?;
-            Ok((keyspace, decode_u64(&area)?))
-        });
-        entries.collect()
-    }
-
-    fn get_meta(&self, key: &[u8]) -> Result<Option<u64>, EngineError> {
+    pub(super) fn get_meta(&self, key: &[u8]) -> Result<Option<u64>, EngineError> {
         let stored = self.view.read().get(key).with_operation_context("reading metadata")?;
         stored.as_ref().map(decode_u64).transpose()
     }
 
     /// Writes a metadata key, or removes it if `number` is `None`.
-    pub(super) fn put_meta(&self, key: &[u8], number: impl Into<Option<u64>>) {
-        let number = number.into().map(u64::to_be_bytes);
-        self.write_to_memtable(&self.garbage.lock(), key, number.as_ref().map(|bytes| &bytes[..]));
+    fn put_meta(&self, writer: &WriterState, key: &[u8], number: Option<u64>) {
+        let bytes = number.map(u64::to_be_bytes);
+        self.write_to_memtable(writer, key, bytes.as_ref().map(|bytes| &bytes[..]));
+        self.prefixes.write().apply_entry(key, number);
+    }
+
+    /// Returns the prefix of a partition, and adds its keyspace to this tree if necessary.
+    pub(super) fn get_or_create_prefix(&self, location: KeyspacePartition) -> KeyspacePrefix {
+        let writer = self.writer.lock();
+        self.prefix(location).unwrap_or_else(|| {
+            let prefix = self.seqnos.next();
+            self.put_meta(&writer, &layout::keyspace_metadata_key(location.0), Some(prefix));
+            prefix
+        })
+    }
+
+    pub(super) fn prefix(&self, location: KeyspacePartition) -> Option<KeyspacePrefix> {
+        self.prefixes.read().get(location)
+    }
+
+    pub(super) fn drop_partition(&self, location: KeyspacePartition) {
+        let mut writer = self.writer.lock();
+        if self.prefix(location).is_some() {
+            let prefix = self.seqnos.next();
+            writer.last_drop = prefix;
+            self.put_meta(&writer, &layout::partition_metadata_key(location), Some(prefix));
+        }
+    }
+
+    pub(super) fn drop_keyspace(&self, keyspace: KeyspaceId) {
+        let first = (keyspace, PartitionId(0));
+        let mut writer = self.writer.lock();
+        if self.prefix(first).is_some() {
+            writer.last_drop = self.seqnos.next();
+            // The keyspace goes first, or reads would return the first generation of a partition.
+            self.put_meta(&writer, &layout::keyspace_metadata_key(keyspace), None);
+            for location in self.partitions_with_own_prefix(first) {
+                self.put_meta(&writer, &layout::partition_metadata_key(location), None);
+            }
+        }
+    }
+
+    fn partitions_with_own_prefix(&self, from: KeyspacePartition) -> Vec<KeyspacePartition> {
+        let range = from..=(from.0, PartitionId(u16::MAX));
+        self.prefixes.read().partitions.range(range).map(|(location, _)| *location).collect()
+    }
+
+    /// Returns the first partition of a keyspace that has rows in this tree, starting at `from`.
+    pub(super) fn seek_partition(
+        &self,
+        from: KeyspacePartition,
+    ) -> Result<Option<PartitionId>, EngineError> {
+        let Some(shared) = self.prefixes.read().keyspaces.get(&from.0).copied() else {
+            return Ok(None);
+        };
+        let seek = |prefix, first, last| {
+            let start = layout::row_key(prefix, first, b"");
+            let end = layout::row_key_range(prefix, last, &KeyRange::default()).end;
+            let Some(row) = self.lsm.range(start..end, LATEST_SEQNO, None).next() else {
+                return Ok(None);
+            };
+            let key = row.key().with_operation_context("seeking a partition")?;
+            partition_at(&key, PREFIX_BYTES - size_of::<u16>()).map(Some)
+        };
+        let mut start = from.1;
+        for (keyspace, partition) in self.partitions_with_own_prefix(from) {
+            if start < partition
+                && let Some(found) = seek(shared, start, PartitionId(partition.0 - 1))?
+            {
+                return Ok(Some(found));
+            }
+            if let Some(own) = self.prefix((keyspace, partition))
+                && let Some(found) = seek(own, partition, partition)?
+            {
+                return Ok(Some(found));
+            }
+            let Some(next) = partition.0.checked_add(1) else { return Ok(None) };
+            start = PartitionId(next);
+        }
+        seek(shared, start, PartitionId(u16::MAX))
+    }
+
+    /// Reads a page of a partition.
+    pub(super) fn read_page(
+        &self,
+        location: KeyspacePartition,
+        keys: &KeyRange,
+        direction: Direction,
+        max_rows: usize,
+    ) -> Result<Page<Bytes>, EngineError> {
+        let mut page = Page { rows: Vec::<(Key, Bytes)>::new(), reached: None };
+        let Some(prefix) = self.prefix(location).filter(|_| !keys.is_empty()) else {
+            return Ok(page);
+        };
+        let keys = layout::row_key_range(prefix, location.1, keys);
+        let mut bytes = 0;
+        for row in direction.iterate(self.lsm.range(keys, LATEST_SEQNO, None)) {
+            let (key, value) = row.into_inner().with_operation_context("scanning a partition")?;
+            if page.rows.len() >= max_rows.max(1) || bytes >= MAX_PAGE_BYTES {
+                page.reached = page.rows.last().map(|(key, _)| key.clone());
+                break;
+            }
+            let Some(value) = self.complete_row(&key, &value)? else { continue };
+            bytes += value.len();
+            page.rows.push((Key::new(&key[PREFIX_BYTES..]), value));
+        }
+        Ok(page)
+    }
+
+    /// Returns the key of a row in the row cache. Different trees use the same prefixes.
+    pub(super) fn cache_key(&self, key: &[u8]) -> SmallVec<[u8; 128]> {
+        let mut cache_key = SmallVec::from_slice(key);
+        cache_key.push(self.index as u8);
+        cache_key
     }
 
     /// Reads a row, bypassing the row cache.
@@ -246,11 +381,7 @@ impl LsmTree {
 
     /// Returns the row whose first chunk has been read. A row with further chunks is read again, so
     /// the result may be a newer version, or `None` if the row has been deleted since.
-    pub(super) fn complete_row(
-        &self,
-        key: &[u8],
-        first_chunk: &[u8],
-    ) -> Result<Option<Bytes>, EngineError> {
+    fn complete_row(&self, key: &[u8], first_chunk: &[u8]) -> Result<Option<Bytes>, EngineError> {
         if first_chunk.len() < CHUNK_BYTES {
             return Ok(Some(Bytes::copy_from_slice(first_chunk)));
         }
@@ -260,8 +391,8 @@ impl LsmTree {
         while chunks.last().is_some_and(|chunk| chunk.len() == CHUNK_BYTES) {
             match self.get_entry(&layout::chunk_key(key, chunks.len()))? {
                 Some(chunk) => chunks.push(chunk),
-                // Compactions remove the entries of a dropped keyspace in any order.
-                None if self.is_in_dropped_keyspace(key) => return Ok(None),
+                // Compactions remove dropped entries in any order.
+                None if self.prefixes.read().owners().locate(key).is_none() => return Ok(None),
                 None => return Err(corruption_error("a chunk of a large row is missing")),
             }
         }
@@ -270,23 +401,30 @@ impl LsmTree {
         Ok(Some(row.into()))
     }
 
-    fn is_in_dropped_keyspace(&self, key: &[u8]) -> bool {
-        let prefix = layout::parse_keyspace_prefix(key);
-        !self.shared.areas.read().values().any(|area| Some(*area) == prefix)
-    }
-
     fn get_entry(&self, key: &[u8]) -> Result<Option<Slice>, EngineError> {
         self.view.read().get(key).with_operation_context("reading a row")
     }
 
+    /// Writes `changes` to the memtable.
+    pub(super) fn apply(&self, changes: &[&RowChange]) -> Result<(), EngineError> {
+        self.estimate_garbage(changes)?;
+        changes
+            .iter()
+            .try_for_each(|change| self.put(&self.key_of(change), change.value.as_deref()))
+    }
+
+    fn key_of(&self, change: &RowChange) -> Vec<u8> {
+        let prefix = self.get_or_create_prefix((change.keyspace, change.partition));
+        layout::row_key(prefix, change.partition, change.key.as_bytes())
+    }
+
     /// Writes a row to the memtable, or removes it if `value` is `None`.
-    pub(super) fn put(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), EngineError> {
-        // A flush needs this mutex too, so it persists either all chunks of the row or none.
-        let mut garbage = self.garbage.lock();
+    fn put(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), EngineError> {
         let old_chunks = self.count_further_chunks(key)?;
         let new_chunks = value.map_or(0, |value| value.len() / CHUNK_BYTES);
+        let writer = self.writer.lock();
         if new_chunks > 0 && !self.has_chunks.swap(true, Ordering::Relaxed) {
-            self.write_to_memtable(&garbage, layout::HAS_CHUNKS_KEY, Some(&1_u64.to_be_bytes()));
+            self.put_meta(&writer, layout::HAS_CHUNKS_KEY, Some(1));
         }
         let chunk = |index: usize| {
             let rest = value?.get(index * CHUNK_BYTES..)?;
@@ -295,35 +433,38 @@ impl LsmTree {
         let further_keys: Vec<Vec<u8>> =
             (1..=old_chunks.max(new_chunks)).map(|index| layout::chunk_key(key, index)).collect();
         let keys = std::iter::once(key).chain(further_keys.iter().map(Vec::as_slice)).enumerate();
-        // Finish all reads before the first write, so that an error cannot leave a partial row.
-        for (index, key) in keys.clone() {
-            self.estimate_garbage(&mut garbage, key, chunk(index))?;
-        }
         let chunk_guard = (!further_keys.is_empty()).then(|| self.chunk_lock.write());
         for (index, key) in keys {
-            self.write_to_memtable(&garbage, key, chunk(index));
+            self.write_to_memtable(&writer, key, chunk(index));
         }
         drop(chunk_guard);
         // Invalidate the cache after the write, so that a concurrent reader cannot cache the old
         // value.
-        self.row_cache.invalidate(key);
+        self.resources.row_cache.invalidate(&self.cache_key(key));
         Ok(())
     }
 
-    /// Returns a row for [`LsmTree::flush_with`]. A removal, or a change that involves several
+    /// Returns `changes` as sorted rows for a table. A removal, or a change that involves several
     /// chunks, is written to the memtable instead.
-    pub(super) fn prepare_table_row<'v>(
+    fn prepare_table_rows<'v>(
         &self,
-        key: Vec<u8>,
-        value: Option<&'v [u8]>,
-    ) -> Result<Option<TableRow<'v>>, EngineError> {
-        match value {
-            Some(value) if value.len() < CHUNK_BYTES && self.count_further_chunks(&key)? == 0 => {
-                self.estimate_garbage(&mut self.garbage.lock(), &key, Some(value))?;
-                Ok(Some(TableRow { key, value }))
+        changes: &[&'v RowChange],
+    ) -> Result<Vec<TableRow<'v>>, EngineError> {
+        self.estimate_garbage(changes)?;
+        let mut rows = Vec::with_capacity(changes.len());
+        for change in changes {
+            let key = self.key_of(change);
+            match change.value.as_deref() {
+                Some(value)
+                    if value.len() < CHUNK_BYTES && self.count_further_chunks(&key)? == 0 =>
+                {
+                    rows.push(TableRow { key, value });
+                }
+                value => self.put(&key, value)?,
             }
-            _ => self.put(&key, value).map(|()| None),
         }
+        rows.sort_by(|a, b| a.key.cmp(&b.key));
+        Ok(rows)
     }
 
     /// Returns the number of stored chunks of a row, excluding the first.
@@ -337,95 +478,89 @@ impl LsmTree {
         Ok(count)
     }
 
-    /// Updates the garbage estimate for an entry that is about to be written or removed.
-    fn estimate_garbage(
-        &self,
-        garbage: &mut GarbageEstimate,
-        key: &[u8],
-        value: Option<&[u8]>,
-    ) -> Result<(), EngineError> {
-        let row_bytes = |value: &[u8]| (key.len() + value.len()) as u64 + ROW_OVERHEAD_BYTES;
-        garbage.on_write(|| {
-            let delete_bytes = if value.is_none() { row_bytes(b"") } else { 0 };
-            let shadowed = self.get_entry(key);
-            shadowed.map(|shadowed| shadowed.as_deref().map_or(0, row_bytes) + delete_bytes)
-        })
+    /// Updates the garbage estimate for changes that are about to be written.
+    fn estimate_garbage(&self, changes: &[&RowChange]) -> Result<(), EngineError> {
+        let bytes = garbage::estimate_sum(changes, self.seqnos.get(), |change| {
+            let key = self.key_of(change);
+            let marker_bytes =
+                if change.value.is_none() { garbage::entry_bytes(&key, b"") } else { 0 };
+            let replaced = self.get(&key);
+            replaced.map(|row| marker_bytes + row.map_or(0, |row| garbage::entry_bytes(&key, &row)))
+        })?;
+        self.writer.lock().unflushed_garbage_bytes += bytes;
+        Ok(())
     }
 
-    /// Writes to the memtable. The `_locked` argument proves that the caller holds the `garbage`
-    /// mutex, which serializes writes.
-    fn write_to_memtable(&self, _locked: &GarbageEstimate, key: &[u8], value: Option<&[u8]>) {
+    /// Writes to the memtable. The `_locked` argument proves that the caller holds `writer`.
+    fn write_to_memtable(&self, _locked: &WriterState, key: &[u8], value: Option<&[u8]>) {
         match value {
             Some(value) => self.lsm.insert(key, value, self.seqnos.next()),
             None => self.lsm.remove(key, self.seqnos.next()),
         };
     }
 
-    /// Flushes the memtable to table files, atomically and durably.
-    pub(super) fn flush(&self) -> Result<(), EngineError> {
-        self.flush_with(&[], None)
+    pub(super) fn memtable_bytes(&self) -> u64 {
+        self.view.read().active.size()
     }
 
-    /// Like [`LsmTree::flush`], and includes the sorted `rows` and a new applied LSN. No row may be
-    /// written concurrently.
-    pub(super) fn flush_with(
+    /// Writes the memtable, `changes` with distinct keys, and a new applied LSN to table files,
+    /// atomically and durably.
+    pub(super) fn flush(
         &self,
-        rows: &[TableRow<'_>],
+        changes: &[&RowChange],
         applied: Option<Lsn>,
     ) -> Result<(), EngineError> {
+        let rows = self.prepare_table_rows(changes)?;
         let _flush_guard = self.lsm.get_flush_lock();
-        if self.lsm.l0_run_count() >= MAX_L0_RUNS {
-            let detail = format!(
-                "there is not enough disk space to compact the LSM tree, and level 0 has reached \
-                 its limit of {MAX_L0_RUNS} sorted runs; free some disk space"
-            );
-            return Err(EngineError::Failed { during: "flushing", detail });
-        }
-        // Under the flush lock, no other flush can persist the LSN without the rows.
+        let mut writer = self.writer.lock();
+        let rows_seqno = self.seqnos.next();
+        let last_drop = writer.last_drop;
+        let new_garbage_bytes = std::mem::take(&mut writer.unflushed_garbage_bytes);
+        let garbage_bytes = self.garbage_bytes.load(Ordering::Relaxed) + new_garbage_bytes;
+        // These entries have the highest sequence numbers, and no compaction removes them. The
+        // tree's highest number therefore decreases only if its files are rolled back.
+        self.put_meta(&writer, layout::FORMAT_KEY, Some(layout::FORMAT));
+        self.put_meta(&writer, layout::TREE_INDEX_KEY, Some(self.index as u64));
+        self.put_meta(&writer, layout::LAST_DROP_KEY, Some(last_drop));
+        self.put_meta(&writer, layout::GARBAGE_KEY, Some(garbage_bytes));
         if let Some(applied) = applied {
-            self.put_meta(layout::APPLIED_KEY, applied.0);
+            self.put_meta(&writer, layout::APPLIED_KEY, Some(applied.0));
         }
-        // Store the garbage estimate in the memtable being flushed, so that both persist together.
-        let persisted = self.get_meta(layout::GARBAGE_KEY)?.unwrap_or(0);
-        let mut garbage = self.garbage.lock();
-        if garbage.bytes_including_unflushed() != persisted {
-            let bytes = garbage.bytes_including_unflushed().to_be_bytes();
-            self.write_to_memtable(&garbage, layout::GARBAGE_KEY, Some(&bytes));
-        }
-        // Seal the memtable and install a read view that includes it. Do both before releasing the
-        // `garbage` mutex, which blocks writes. The sealed memtable's rows then stay readable
-        // during their flush to table files.
-        let new_garbage = garbage.take_unflushed_garbage_bytes();
-        let sealed = self.lsm.rotate_memtable();
-        self.replace_read_view(garbage, sealed.clone());
+        let sealed = self.lsm.rotate_memtable().expect("invariant: the memtable has metadata");
+        let flushed = TreeCheckpoint {
+            next_seqno: sealed.get_highest_seqno().map_or(0, |highest| highest + 1),
+            prefixes: self.prefixes.read().clone(),
+        };
+        // The sealed memtable stays readable during its flush.
+        self.replace_read_view(writer, Some(Arc::clone(&sealed)));
         // A flush reads no existing table, so its failure is no sign of corruption.
-        match self.write_tables(sealed.as_deref(), rows) {
+        match self.write_tables(&sealed, &rows, rows_seqno) {
             Err(lsm_tree::Error::Io(error)) => {
                 return Err(error).with_operation_context("flushing");
             }
             written => written.with_operation_context("flushing")?,
         }
-        // The flushed rows are now in table files. Add the bytes that they made obsolete to the
-        // garbage estimate, and remove the sealed memtable from the read view.
-        let mut garbage = self.garbage.lock();
-        garbage.bytes = garbage.bytes.saturating_add(new_garbage);
-        self.replace_read_view(garbage, None);
-        rows.iter().for_each(|row| self.row_cache.invalidate(&row.key));
-        self.check_files()
+        self.replace_read_view(self.writer.lock(), None);
+        rows.iter().for_each(|row| self.resources.row_cache.invalidate(&self.cache_key(&row.key)));
+        self.check_files()?;
+        // Compaction learns about the new garbage only after it can see the new tables.
+        let _writer = self.writer.lock();
+        *self.durable.lock() = flushed;
+        self.last_durable_drop.store(last_drop, Ordering::Release);
+        self.garbage_bytes.fetch_add(new_garbage_bytes, Ordering::Relaxed);
+        self.added_garbage_bytes.fetch_add(new_garbage_bytes, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Writes a sealed memtable and the newer `rows` to table files, and replaces the memtable with
     /// those tables in the tree.
     fn write_tables(
         &self,
-        sealed: Option<&Memtable>,
+        sealed: &Memtable,
         rows: &[TableRow<'_>],
+        seqno: u64,
     ) -> lsm_tree::Result<()> {
-        if sealed.is_none() && rows.is_empty() {
-            return Ok(());
-        }
-        let seqno = self.seqnos.next();
-        let mut older = sealed.into_iter().flat_map(|sealed| sealed.iter()).peekable();
+        let mut older = sealed.iter().peekable();
         let mut newer = rows.iter().peekable();
         let merged = std::iter::from_fn(|| {
             let bound = older.peek().map(|old| &old.key.user_key[..]);
@@ -439,51 +574,86 @@ impl LsmTree {
                 None => older.next(),
             }
         });
-        let mut writeback = self.shared.writeback.get().cloned();
+        let mut writeback = self.writeback.clone();
         let mut last_key = None;
         // Keep only the newest version of each key, which the iterator yields first.
         let newest = merged.filter(|row| {
             last_key.replace(row.key.user_key.clone()).is_none_or(|last| last != row.key.user_key)
         });
-        let rows = newest.inspect(|row| {
-            writeback.iter_mut().for_each(|writeback| {
-                writeback.on_row_written(row.key.user_key.len() + row.value.len())
-            });
-        });
+        let rows = newest
+            .inspect(|row| writeback.on_row_written(row.key.user_key.len() + row.value.len()));
         let Some((tables, _)) = self.lsm.flush_to_tables(rows.map(Ok))? else { return Ok(()) };
-        let sealed_id = sealed.map(|sealed| sealed.id);
-        self.lsm.register_tables(&tables, None, None, sealed_id.as_slice(), LATEST_SEQNO)
+        self.lsm.register_tables(&tables, None, None, &[sealed.id], LATEST_SEQNO)
     }
 
-    /// Publishes the result of a compaction to readers and subtracts `freed_bytes` from the garbage
-    /// estimate.
-    pub(super) fn on_compacted(&self, freed_bytes: u64) -> Result<(), EngineError> {
-        let mut garbage = self.garbage.lock();
-        garbage.bytes = garbage.bytes.saturating_sub(freed_bytes);
+    pub(super) fn table_path(&self, id: TableId) -> PathBuf {
+        self.dir.join(TABLES_DIR).join(id.to_string())
+    }
+
+    pub(super) fn tables_in(&self, levels: &[u8]) -> Vec<Table> {
+        let version = self.lsm.current_version();
+        let levels = levels.iter().filter_map(|level| version.level(usize::from(*level)));
+        levels.flat_map(|level| level.iter()).flat_map(|run| run.iter()).cloned().collect()
+    }
+
+    /// Deletes the tables that have no key outside `keys`.
+    pub(super) fn delete_tables_within(
+        &self,
+        keys: &lsm_tree::KeyRange,
+    ) -> Result<(), EngineError> {
+        let during = "deleting dropped tables";
+        self.lsm
+            .drop_range(keys.min().clone()..=keys.max().clone())
+            .with_operation_context(during)?;
+        // The `lsm-tree` crate keeps its previous list of tables, and with it their files.
+        let released = self.lsm.get_version_history_lock().maintenance(&self.dir, LATEST_SEQNO);
+        released.with_operation_context(during)?;
+        self.publish_tables()
+    }
+
+    /// Publishes the result of a compaction to readers, and releases its input files.
+    pub(super) fn publish_tables(&self) -> Result<(), EngineError> {
+        let writer = self.writer.lock();
         let sealed = self.view.read().sealed.clone();
-        self.replace_read_view(garbage, sealed);
+        self.replace_read_view(writer, sealed);
         self.check_files()
     }
 
+    pub(super) fn on_garbage_freed(&self, bytes: u64) {
+        let _writer = self.writer.lock();
+        let remaining = self.garbage_bytes.load(Ordering::Relaxed).saturating_sub(bytes);
+        self.garbage_bytes.store(remaining, Ordering::Relaxed);
+    }
+
+    /// Records that all garbage is gone that existed when `added_garbage_bytes` was `added_before`.
+    pub(super) fn on_reclaimed(&self, added_before: u64) {
+        let writer = self.writer.lock();
+        let remaining = self.added_garbage_bytes.load(Ordering::Relaxed) - added_before;
+        self.garbage_bytes.store(remaining, Ordering::Relaxed);
+        self.put_meta(&writer, layout::GARBAGE_KEY, Some(remaining));
+    }
+
+    /// Records that the tables have no rows of the drops up to `last_drop`.
+    pub(super) fn on_dropped_rows_removed(&self, last_drop: u64) {
+        let mut writer = self.writer.lock();
+        if writer.last_drop == last_drop {
+            writer.last_drop = 0;
+            self.last_durable_drop.store(0, Ordering::Release);
+        }
+    }
+
     /// Replaces the view that point reads use with a snapshot of the tree's current tables and
-    /// memtables. Then releases `garbage_guard`, which unblocks writes.
+    /// memtables. Then releases `writer`.
     fn replace_read_view(
         &self,
-        garbage_guard: MutexGuard<'_, GarbageEstimate>,
+        writer: MutexGuard<'_, WriterState>,
         sealed: Option<Arc<Memtable>>,
     ) {
         let view = ReadView::new(&self.lsm, sealed);
         let previous = std::mem::replace(&mut *self.view.write(), view);
         // Release the lock before dropping the previous view. Dropping the view can free memtables
         // and delete table files, and writers must not wait for that.
-        drop((garbage_guard, previous));
-    }
-
-    /// Returns the key prefixes that are in use by existing keyspaces or by the metadata. Also
-    /// returns a number that is greater than every prefix allocated so far.
-    pub(super) fn keyspace_prefixes_in_use(&self) -> (BTreeSet<KeyspacePrefix>, KeyspacePrefix) {
-        let areas = self.shared.areas.read();
-        (areas.values().copied().chain([META_PREFIX]).collect(), self.seqnos.get())
+        drop((writer, previous));
     }
 }
 
@@ -503,7 +673,7 @@ fn decode_u64(stored: &Slice) -> Result<u64, EngineError> {
     Ok(u64::from_be_bytes(bytes))
 }
 
-fn corruption_error(detail: &str) -> EngineError {
+pub(super) fn corruption_error(detail: &str) -> EngineError {
     EngineError::Corrupt { detail: format!("lsm: {detail}") }
 }
 
@@ -526,47 +696,4 @@ impl<T> ErrorContext<T> for lsm_tree::Result<T> {
 /// or a corrupt offset.
 fn is_invalid_seek(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::InvalidInput
-}
-
-/// Creates a [`LiveRowFilter`] for each compaction.
-struct LiveRowFilterFactory(AssertUnwindSafe<Arc<CompactionSharedState>>);
-
-impl Factory for LiveRowFilterFactory {
-    fn name(&self) -> &str {
-        "dropped keyspaces"
-    }
-
-    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        let areas = self.0.areas.read().values().copied().chain([META_PREFIX]).collect();
-        Box::new(LiveRowFilter {
-            areas,
-            shared: Arc::clone(&self.0),
-            writeback: self.0.writeback.get().cloned(),
-        })
-    }
-}
-
-/// A compaction filter that discards the rows of dropped keyspaces. It also paces writeback and
-/// aborts the compaction when the engine closes.
-struct LiveRowFilter {
-    /// The key prefixes of the keyspaces that existed when the compaction chose its input tables.
-    /// Keyspaces created later have no rows in those tables, so a row with any other prefix belongs
-    /// to a dropped keyspace.
-    areas: BTreeSet<KeyspacePrefix>,
-    shared: Arc<CompactionSharedState>,
-    writeback: Option<WritebackPacer>,
-}
-
-impl CompactionFilter for LiveRowFilter {
-    fn filter_item(&mut self, row: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
-        if self.shared.is_closing.load(Ordering::Relaxed) {
-            return Err(io::Error::other("the storage engine is closing").into());
-        }
-        let is_live =
-            layout::parse_keyspace_prefix(row.key()).is_none_or(|area| self.areas.contains(&area));
-        if is_live && let Some(writeback) = &mut self.writeback {
-            writeback.on_row_written(row.key().len() + row.value()?.len());
-        }
-        Ok(if is_live { Verdict::Keep } else { Verdict::Destroy })
-    }
 }

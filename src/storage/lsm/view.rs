@@ -16,13 +16,14 @@ pub(super) const LATEST_SEQNO: SeqNo = SeqNo::MAX;
 /// A snapshot of the tree's memtables and tables. It keeps the table files from being deleted.
 pub(super) struct ReadView {
     /// The memtable that receives writes.
-    active: Arc<Memtable>,
+    pub(super) active: Arc<Memtable>,
     /// The previous memtable, while it is being flushed.
     pub(super) sealed: Option<Arc<Memtable>>,
     /// The sorted runs, newest first. The tables within a run are in key order and do not overlap.
     runs: Vec<Vec<Table>>,
-    /// The total size of the table files.
-    pub(super) disk_bytes: u64,
+    /// The size of the table files in each level.
+    pub(super) level_bytes: Vec<u64>,
+    pub(super) l0_runs: usize,
 }
 
 impl ReadView {
@@ -30,8 +31,16 @@ impl ReadView {
         let version = lsm.current_version();
         let runs = version.iter_levels().flat_map(|level| level.iter());
         let runs: Vec<Vec<Table>> = runs.map(|run| run.iter().cloned().collect()).collect();
-        let disk_bytes = runs.iter().flatten().map(|table| table.metadata.file_size).sum();
-        ReadView { active: lsm.active_memtable(), sealed, runs, disk_bytes }
+        let level_bytes = version
+            .iter_levels()
+            .map(|level| level.iter().flat_map(|run| run.iter()).map(file_bytes).sum())
+            .collect();
+        let l0_runs = version.l0().run_count();
+        ReadView { active: lsm.active_memtable(), sealed, runs, level_bytes, l0_runs }
+    }
+
+    pub(super) fn tables(&self) -> impl Iterator<Item = &Table> {
+        self.runs.iter().flatten()
     }
 
     /// Returns the newest value of `key`, or `None` if it is absent or deleted.
@@ -51,4 +60,9 @@ impl ReadView {
         }
         Ok(found.filter(|row| !row.is_tombstone()).map(|row| row.value))
     }
+}
+
+/// Returns the size of a table including its index and filter, which precede its metadata.
+pub(super) fn file_bytes(table: &Table) -> u64 {
+    table.regions.metadata.offset().0
 }

@@ -18,13 +18,12 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::types::{
-    Incarnation, Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId, RowData, Timestamp, Version,
-    cost_bytes,
+    Incarnation, Key, KeyspaceId, KeyspacePartition, Lsn, RowData, Timestamp, Version, cost_bytes,
 };
 use coterie_core::version::lww::supersedes;
 
 use super::{Store, StoreError};
-use crate::engine::{Engine, EngineError, FlushPlan, RowChange, for_each_row};
+use crate::engine::{Engine, EngineError, FlushPlan, LEADING_PARTITION, RowChange, for_each_row};
 use crate::memtable::Memtable;
 use crate::record_codec;
 use crate::store::reap_schedule::ReapSchedule;
@@ -346,15 +345,13 @@ fn to_engine_changes(
 }
 
 /// The location and key of the row that stores the watermark, an upper bound on the timestamps of
-/// the engine's rows. It uses the highest keyspace ID, which is reserved; user keyspaces are
-/// numbered from 0.
-const WATERMARK_ROW: (KeyspacePartition, &str) =
-    ((KeyspaceId(u32::MAX), PartitionId(0)), "watermark");
+/// the engine's rows.
+const WATERMARK_ROW: (KeyspacePartition, &str) = (LEADING_PARTITION, "watermark");
 
 /// Reads the watermark, an upper bound on the timestamps of all rows in the engine.
 ///
-/// The watermark is itself a row, written before the rows that it bounds. Engines recover a prefix
-/// of their writes, so any row that survives a crash is covered by the surviving watermark.
+/// The watermark is itself a row, written before the rows that it bounds. Its partition becomes
+/// durable first, so any row that survives a crash is covered by the surviving watermark.
 pub(super) fn load_watermark(engine: &dyn Engine) -> Result<Timestamp, EngineError> {
     let location = WATERMARK_ROW.0;
     let key = Key::from(WATERMARK_ROW.1);
