@@ -220,7 +220,9 @@ impl LocalNode {
     }
 
     pub(super) fn is_short_of_space(&self) -> bool {
-        self.health.is_disk_full() || *self.space_pressure.lock() > SpacePressure::None
+        self.health.is_disk_full()
+            || *self.space_pressure.lock() > SpacePressure::None
+            || self.committer.write_limits().garbage_pressure > WritePressure::NONE
     }
 
     /// Returns the disk space in bytes that a flush needs, if the flush would free more than that

@@ -7,7 +7,6 @@ use std::io;
 use std::sync::Arc;
 
 use coterie_core::load::disk_space::{DiskSpace, FLUSH_SPACE_FACTOR};
-use coterie_core::load::write_control::WritePressure;
 use coterie_core::message::ReplicaRejection;
 use coterie_storage::engine::CompactionPace;
 use coterie_storage::quarantine;
@@ -54,14 +53,10 @@ impl LocalNode {
         };
         *self.space_pressure.lock() = pressure;
         // With a small margin, writers can be waiting for compaction before the margin is in use.
-        let has_waiting_writers =
-            self.committer.write_limits().garbage_pressure > WritePressure::NONE;
         let pacing = Arc::clone(&self.admission.pacing);
-        self.store.set_compaction_pace(match pressure {
-            SpacePressure::None if !has_waiting_writers => {
-                CompactionPace::Throttled(Arc::new(move || pacing.throttle_factor()))
-            }
-            _ => CompactionPace::Urgent,
+        self.store.set_compaction_pace(match self.is_short_of_space() {
+            true => CompactionPace::Urgent,
+            false => CompactionPace::Throttled(Arc::new(move || pacing.throttle_factor())),
         });
     }
 
