@@ -26,7 +26,7 @@ use coterie_core::cluster::compatibility::{AdvertisedVersions, ProtocolVersion};
 use coterie_core::cluster::membership::MemberSet;
 use coterie_core::cluster::system::settings::ClusterSettings;
 use coterie_core::kv::RequestError;
-use coterie_core::types::{ClusterId, NodeId, Sha256};
+use coterie_core::types::{ClusterId, Lsn, NodeId, Sha256};
 use coterie_net::connections::RemoteIdentity;
 use coterie_net::gossip::{ChitchatDiscovery, GossipOptions, GossipSealer};
 use coterie_net::peer::PeerTransport;
@@ -39,11 +39,11 @@ use coterie_storage::EngineKind;
 use coterie_storage::data_keys;
 use coterie_storage::disk::DiskFiles;
 use coterie_storage::encryption::RandomSource;
-use coterie_storage::engine::{Engine, EngineError};
+use coterie_storage::engine::EngineError;
 use coterie_storage::engine_dir::EngineDir;
 use coterie_storage::files::Files;
 use coterie_storage::identity::NodeIdentity;
-use coterie_storage::{quarantine, wal};
+use coterie_storage::wal;
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
 
@@ -71,6 +71,10 @@ use crate::telemetry::Condition;
 /// cluster information from this node. If this node is the only member of its cluster, it queries
 /// the callers to detect whether it should belong to their cluster instead.
 const MAX_RECENT_CALLERS: usize = 8;
+
+/// The maximum number of salvages in one start. After one that has lost rows, the next verifies all
+/// files.
+const MAX_SALVAGES: usize = 3;
 
 /// Starts a node: opens and recovers its data directory, and listens for peers.
 ///
@@ -165,12 +169,12 @@ fn lock_data_dir(
 }
 
 /// Prevents a node that has lost its identity from starting as a new node with the old data.
-fn check_data_has_identity(files: &dyn Files, engine: &dyn Engine) -> Result<(), StartError> {
+fn check_data_has_identity(files: &dyn Files, applied: Lsn) -> Result<(), StartError> {
     let context = "cannot use the data directory";
     if NodeIdentity::load(files).map_err(|error| StartError::new(context, &error))?.is_some() {
         return Ok(());
     }
-    let mut has_data = engine.applied_lsn().0 > 0;
+    let mut has_data = applied > Lsn(0);
     wal::read_intact_records(files, &mut |_, _| has_data = true)
         .map_err(|error| StartError::new(context, &error))?;
     if has_data {
@@ -194,16 +198,21 @@ fn open_node(
     // This removes the copy of an interrupted rewrite, which could make the disk look full.
     let engine_dir = EngineDir::new(&config.data_dir, config.storage).map_err(engine_error)?;
     free_space_for_startup(&config, &files, &*env)?;
-    let quarantined = quarantine::list(&*files);
-    let was_corrupt = engine_dir.has_found_corruption();
-    let open = || assemble_node(config.clone(), &engine_dir, Arc::clone(&files), Arc::clone(&env));
-    let node = match open() {
-        // Recovery has read a corrupt part of the engine, which the second attempt salvages.
-        Err(_) if !was_corrupt && engine_dir.has_found_corruption() => open()?,
-        opened => opened?,
+    // Salvage needs the identity to record a loss.
+    check_data_has_identity(&*files, Lsn(0))?;
+    let mut corruptions = Vec::new();
+    let node = loop {
+        let (engine, found) = open_or_salvage_engine(&config, &files, &engine_dir, env.wall_ms())?;
+        corruptions.extend(found);
+        let resources = NodeResources { env: env.clone(), files: Arc::clone(&files), engine };
+        match assemble_node(config.clone(), &engine_dir, resources) {
+            // Recovery has read a corrupt part of the engine, which the next attempt salvages.
+            Err(_) if engine_dir.has_found_corruption() && corruptions.len() < MAX_SALVAGES => {}
+            assembled => break assembled?,
+        }
     };
-    if let Err(error) = quarantined.and_then(|earlier| quarantine::mark_new(&*files, &earlier)) {
-        tracing::warn!(%error, "cannot mark the quarantined files; they are kept until you delete them");
+    for corruption in corruptions {
+        node.local.health.add_operator_notice(Condition::DataLost, corruption);
     }
     check_protocol_version(&node)?;
     enrollment::check_tls_required_if_auth_enabled(&node)?;
@@ -239,11 +248,10 @@ fn engine_error(error: EngineError) -> StartError {
 fn assemble_node(
     config: Config,
     engine_dir: &EngineDir,
-    files: Arc<dyn Files>,
-    env: Arc<SystemEnv>,
+    resources: NodeResources,
 ) -> Result<Arc<Node>, StartError> {
-    let (engine, corruption) = open_or_salvage_engine(&config, &files, engine_dir, env.wall_ms())?;
-    check_data_has_identity(&*files, &*engine)?;
+    let NodeResources { env, files, engine } = resources;
+    check_data_has_identity(&*files, engine.applied_lsn())?;
     let (engine, rewrite_error) = engine_dir.rewrite_if_needed(engine).map_err(engine_error)?;
     let rewrite_warning = rewrite_error.map(|error| {
         let setting = match config.storage.engine {
@@ -257,9 +265,6 @@ fn assemble_node(
         )
     });
     let node = Node::assemble(config, NodeResources { env, files, engine })?;
-    if let Some(corruption) = corruption {
-        node.local.health.add_operator_notice(Condition::DataLost, corruption);
-    }
     if let Some(warning) = rewrite_warning {
         node.local.health.add_operator_notice(Condition::EngineRewriteFailed, warning);
     }

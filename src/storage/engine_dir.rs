@@ -10,7 +10,8 @@
 //! A rewrite is optional work, so a failure before the commit point does not stop the node. See
 //! decision 0033 in `docs/decisions`.
 //!
-//! A corrupt engine is *salvaged* in the same way: its intact rows are copied into new files.
+//! A corrupt engine is *salvaged* in the same way: its intact rows are copied into new files. The
+//! LSM engine replaces only the directories of its corrupt trees, one at a time.
 
 mod copy;
 
@@ -21,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use self::copy::{EngineCopy, MIN_FREE_BYTES, plan_space};
-use crate::disk::sync_parent_dir;
+use crate::disk::{sync_dir, sync_parent_dir};
 use crate::engine::guard::ErrorContext;
 use crate::engine::markers::{Checkpoint, recorded_corruption};
 use crate::engine::{Engine, EngineError, EngineStats, RowChange, for_each_row};
@@ -29,22 +30,19 @@ use crate::lsm::{self, LsmEngine};
 use crate::partition_set::PartitionSet;
 use crate::sled::{self, SledEngine};
 use crate::store::unknown_watermark_row;
-use crate::{EngineKind, StorageOptions};
+use crate::{EngineKind, StorageOptions, quarantine};
 
 /// The name of the subdirectory of the data directory that holds the storage engine's files.
 pub const DIR_NAME: &str = "engine";
 
-/// A copy that is being written.
-const PARTIAL_DIR: &str = "engine.partial";
+/// The extension of a copy that is being written.
+const PARTIAL: &str = "partial";
 
-/// A verified copy, which supersedes the engine.
-const COMPLETE_DIR: &str = "engine.complete";
+/// The extension of a verified copy, which supersedes the original directory.
+const COMPLETE: &str = "complete";
 
-/// Like [`COMPLETE_DIR`], for a copy that lacks user data. The old engine is quarantined.
-const SALVAGED_DIR: &str = "engine.salvaged";
-
-/// The name of a quarantined engine, without its number.
-pub(crate) const QUARANTINE_PREFIX: &str = "engine.quarantined-";
+/// Like [`COMPLETE`], for a copy that lacks user data. The original is quarantined.
+const SALVAGED: &str = "salvaged";
 
 /// A file whose length is the number of consecutive rewrites that started and never ended.
 const ATTEMPTS_FILE: &str = "engine.attempts";
@@ -113,7 +111,9 @@ impl EngineDir {
     /// Returns `EngineError::Failed` if a directory cannot be renamed or removed.
     pub fn new(data_dir: &Path, options: StorageOptions) -> Result<Self, EngineError> {
         let engine_dir = EngineDir { path: data_dir.join(DIR_NAME), options };
-        engine_dir.finish_rewrite().with_operation_context("finishing a rewrite")?;
+        for path in [&engine_dir.path].into_iter().chain(&lsm::tree_subdirs(&engine_dir.path)) {
+            engine_dir.finish_rewrite(path).with_operation_context("finishing a rewrite")?;
+        }
         Ok(engine_dir)
     }
 
@@ -142,32 +142,60 @@ impl EngineDir {
         recorded_corruption(&self.path).is_some()
     }
 
-    /// Copies the intact rows of a corrupt engine into new files. The engine itself is unchanged
-    /// until [`SalvagedEngine::install`] is called.
+    /// Returns the parts to salvage, after [`Self::open`] has reported corruption.
+    ///
+    /// # Errors
+    /// Returns `EngineError::Failed` if the directory cannot be used.
+    pub fn find_corrupt_parts(&self) -> Result<Vec<CorruptPart>, EngineError> {
+        if self.engine_kind() == EngineKind::Sled {
+            return Ok(vec![CorruptPart { tree: None }]);
+        }
+        let trees = lsm::find_corrupt_trees(&self.path, self.quarantine_path(1).exists())?;
+        Ok(trees.into_iter().map(|tree| CorruptPart { tree: Some(tree) }).collect())
+    }
+
+    /// Copies the intact rows of a corrupt part into new files. The part itself is unchanged until
+    /// [`SalvagedPart::install`] is called.
     ///
     /// # Errors
     /// Fails if the copy cannot be written, for example because it does not fit on the disk.
-    pub fn salvage(&self) -> Result<SalvagedEngine<'_>, RewriteError> {
-        let mut salvaged = SalvagedEngine { dir: self, lost: PartitionSet::default() };
-        let checkpoint = Checkpoint::load(&self.path)?.unwrap_or_else(|| {
-            salvaged.lost = PartitionSet::all();
-            Checkpoint::default()
-        });
-        let kind = self.engine_kind();
-        let partial = self.create_partial_dir()?;
-        let mut copy = EngineCopy::create(&partial, kind, self.options, MIN_FREE_BYTES)?;
+    pub fn salvage(&self, part: &CorruptPart) -> Result<SalvagedPart<'_>, RewriteError> {
+        let mut salvaged = SalvagedPart {
+            dir: self,
+            path: part.tree.as_ref().map_or(&self.path, |tree| &tree.dir).clone(),
+            lost: PartitionSet::default(),
+            copied_files: Vec::new(),
+        };
+        let checkpoint = Checkpoint::load(&self.path)?;
+        let partial = self.create_partial_dir(&salvaged.path)?;
+        if let Some(tree) = &part.tree {
+            let report = tree.copy_to(&partial, checkpoint.as_ref())?;
+            sync_dir(&partial)?;
+            salvaged.lost = report.lost;
+            salvaged.copied_files = report.copied_files;
+        } else {
+            salvaged.lost = self.salvage_sled(&partial, checkpoint)?;
+        }
+        Ok(salvaged)
+    }
+
+    fn salvage_sled(
+        &self,
+        target: &Path,
+        checkpoint: Option<Checkpoint>,
+    ) -> Result<PartitionSet, RewriteError> {
+        let has_digests = checkpoint.is_some();
+        let checkpoint = checkpoint.unwrap_or_default();
+        let mut copy = EngineCopy::create(target, EngineKind::Sled, self.options, MIN_FREE_BYTES)?;
         let watermark = unknown_watermark_row();
         let mut add_row = |row: RowChange| match row.keyspace == watermark.keyspace {
             true => Ok(()),
             false => copy.add_row(row),
         };
-        salvaged.lost.insert_all(&match kind {
-            EngineKind::Sled => sled::salvage(&self.path, &checkpoint, &mut add_row)?,
-            EngineKind::Lsm => lsm::salvage(&self.path, &checkpoint, &mut add_row)?,
-        });
+        let lost = sled::salvage(&self.path, &checkpoint, &mut add_row)?;
         copy.add_row(watermark)?;
         copy.finish(checkpoint.lsn)?;
-        Ok(salvaged)
+        Ok(if has_digests { lost } else { PartitionSet::all() })
     }
 
     /// Converts or compacts `engine` if the options call for it. `engine` must be the only handle
@@ -189,15 +217,15 @@ impl EngineDir {
             return Ok((engine, None));
         };
         if let Err(reason) = self.write_copy(&*engine, kind) {
-            if let Err(error) = self.discard_copy() {
-                tracing::warn!(%error, "cannot remove {PARTIAL_DIR} from the data directory");
+            if let Err(error) = discard_copy(&self.path) {
+                tracing::warn!(%error, "cannot remove {DIR_NAME}.{PARTIAL} from the data directory");
             }
             self.reset_attempts();
             return Ok((engine, Some(reason)));
         }
         drop(engine);
-        fs::rename(self.path.with_file_name(PARTIAL_DIR), self.path.with_file_name(COMPLETE_DIR))
-            .and_then(|()| self.finish_rewrite())
+        fs::rename(self.path.with_extension(PARTIAL), self.path.with_extension(COMPLETE))
+            .and_then(|()| self.finish_rewrite(&self.path))
             .with_operation_context("finishing a rewrite")?;
         self.reset_attempts();
         let engine = open_engine(&self.path, kind, &self.options)?;
@@ -228,19 +256,19 @@ impl EngineDir {
         stats.kind
     }
 
-    fn create_partial_dir(&self) -> Result<PathBuf, RewriteError> {
-        let partial = self.path.with_file_name(PARTIAL_DIR);
-        fs::create_dir(&partial)?;
+    fn create_partial_dir(&self, original: &Path) -> Result<PathBuf, RewriteError> {
         let current = self.path.symlink_metadata()?;
-        if current.is_symlink() || current.dev() != partial.metadata()?.dev() {
+        if current.is_symlink() || current.dev() != self.path.join("..").metadata()?.dev() {
             return Err(RewriteError::NotReplaceable);
         }
+        let partial = original.with_extension(PARTIAL);
+        fs::create_dir(&partial)?;
         Ok(partial)
     }
 
-    /// Writes a durable and verified copy of `source` to [`PARTIAL_DIR`].
+    /// Writes a durable and verified copy of `source` to `engine.partial`.
     fn write_copy(&self, source: &dyn Engine, kind: EngineKind) -> Result<(), RewriteError> {
-        let partial = self.create_partial_dir()?;
+        let partial = self.create_partial_dir(&self.path)?;
         let min_free_bytes = plan_space(&source.stats(), &partial, kind, &self.options)?;
         self.count_attempt()?;
         tracing::info!(%kind, "rewriting the storage engine; the node starts when this is done");
@@ -276,69 +304,90 @@ impl EngineDir {
         let _best_effort = fs::remove_file(self.path.with_file_name(ATTEMPTS_FILE));
     }
 
-    /// Replaces the engine with the verified copy if there is one, and removes any unfinished copy.
-    fn finish_rewrite(&self) -> io::Result<()> {
-        for name in [COMPLETE_DIR, SALVAGED_DIR] {
-            let copy = self.path.with_file_name(name);
+    /// Replaces the engine or tree at `path` with its verified copy if there is one, and removes any
+    /// unfinished copy.
+    fn finish_rewrite(&self, path: &Path) -> io::Result<()> {
+        for extension in [COMPLETE, SALVAGED] {
+            let copy = path.with_extension(extension);
             if !copy.try_exists()? {
                 continue;
             }
-            // The commit must be durable before the first file of the old engine is removed.
+            // The commit must be durable before the first file of the original is removed.
             sync_parent_dir(&copy)?;
-            if name == SALVAGED_DIR && self.path.try_exists()? {
-                fs::rename(&self.path, self.next_quarantine_path())?;
+            if extension == SALVAGED && path.try_exists()? {
+                File::create(path.join(quarantine::MARKER_FILE))?.sync_all()?;
+                fs::rename(path, self.next_quarantine_path())?;
+                sync_parent_dir(&self.path)?;
             }
-            remove_dir_if_present(&self.path)?;
-            fs::rename(copy, &self.path)?;
-            sync_parent_dir(&self.path)?;
+            remove_dir_if_present(path)?;
+            fs::rename(copy, path)?;
+            sync_parent_dir(path)?;
         }
-        self.discard_copy()
+        discard_copy(path)
+    }
+
+    fn quarantine_path(&self, number: u64) -> PathBuf {
+        self.path.with_file_name(format!("{}{number}", quarantine::QUARANTINE_PREFIX))
     }
 
     fn next_quarantine_path(&self) -> PathBuf {
-        let mut paths =
-            (1_u64..).map(|n| self.path.with_file_name(format!("{QUARANTINE_PREFIX}{n}")));
+        let mut paths = (1..).map(|number| self.quarantine_path(number));
         paths.find(|path| !path.exists()).expect("invariant: the sequence is endless")
     }
-
-    fn discard_copy(&self) -> io::Result<()> {
-        let partial = self.path.with_file_name(PARTIAL_DIR);
-        // A failed sled engine never closes its file, so removal alone would not free the space.
-        let _best_effort = File::options().write(true).truncate(true).open(partial.join("db"));
-        remove_dir_if_present(&partial)
-    }
 }
 
-/// The intact rows of a corrupt engine. Dropping this value discards them.
+/// The unit of salvage: one tree of the LSM engine, or all of sled.
 #[derive(Debug)]
-pub struct SalvagedEngine<'a> {
+pub struct CorruptPart {
+    tree: Option<lsm::CorruptTree>,
+}
+
+/// The intact rows of a [`CorruptPart`]. Dropping this value discards them.
+#[derive(Debug)]
+pub struct SalvagedPart<'a> {
     dir: &'a EngineDir,
+    path: PathBuf,
     /// The partitions in which rows may be missing, or may have reverted to an earlier version.
     pub lost: PartitionSet,
+    /// The files in `path` that need no quarantine.
+    copied_files: Vec<PathBuf>,
 }
 
-impl SalvagedEngine<'_> {
-    /// Replaces the corrupt engine. The caller must have durably recorded the loss.
+impl SalvagedPart<'_> {
+    /// Replaces the corrupt part. The caller must have durably recorded the loss.
     ///
-    /// If user data is lost, the old files are kept, and their new path is returned.
+    /// If user data is lost, the corrupt files are kept, and their new path is returned.
     ///
     /// # Errors
     /// Fails if a directory cannot be renamed or removed.
     pub fn install(self) -> io::Result<Option<PathBuf>> {
-        let path = &self.dir.path;
         let quarantine = self.lost.has_user_data().then(|| self.dir.next_quarantine_path());
-        let name = if quarantine.is_some() { SALVAGED_DIR } else { COMPLETE_DIR };
-        fs::rename(path.with_file_name(PARTIAL_DIR), path.with_file_name(name))?;
-        self.dir.finish_rewrite()?;
+        let extension = if quarantine.is_some() { SALVAGED } else { COMPLETE };
+        // A missing tree leaves an empty quarantine.
+        fs::create_dir_all(&self.path)?;
+        fs::rename(self.path.with_extension(PARTIAL), self.path.with_extension(extension))?;
+        sync_parent_dir(&self.path)?;
+        // The repair and the next corrupt tree need this space. Any leftover is deleted later.
+        for name in &self.copied_files {
+            let _best_effort = fs::remove_file(self.path.join(name));
+        }
+        self.dir.finish_rewrite(&self.path)?;
         Ok(quarantine)
     }
 }
 
-impl Drop for SalvagedEngine<'_> {
+impl Drop for SalvagedPart<'_> {
     fn drop(&mut self) {
         // If this fails, the next start removes the copy.
-        let _best_effort = self.dir.discard_copy();
+        let _best_effort = discard_copy(&self.path);
     }
+}
+
+fn discard_copy(original: &Path) -> io::Result<()> {
+    let partial = original.with_extension(PARTIAL);
+    // A failed sled engine never closes its file, so removal alone would not free the space.
+    let _best_effort = File::options().write(true).truncate(true).open(partial.join("db"));
+    remove_dir_if_present(&partial)
 }
 
 fn open_engine(
@@ -356,5 +405,7 @@ fn remove_dir_if_present(path: &Path) -> io::Result<()> {
     if path.try_exists()? { fs::remove_dir_all(path) } else { Ok(()) }
 }
 
+#[cfg(test)]
+mod salvage_tests;
 #[cfg(test)]
 mod tests;

@@ -1,25 +1,18 @@
-//! The directories in which salvage has left a corrupt engine or WAL.
+//! The directories in which salvage has left a corrupt engine, LSM tree or WAL.
 
 use std::io;
 
-use crate::engine_dir::QUARANTINE_PREFIX;
 use crate::files::Files;
-use crate::wal::QUARANTINE_DIR;
+
+/// The name of a quarantined engine or tree, without its number.
+pub(crate) const QUARANTINE_PREFIX: &str = "engine.quarantined-";
+
+/// The subdirectory that receives the segments of a corrupt WAL.
+pub const QUARANTINE_DIR: &str = "wal.quarantined";
 
 /// The node may delete a directory that contains a file of this name, once it has recovered from the
 /// corruption. Any other directory may hold the only copy of some rows.
-const MARKER_FILE: &str = "EXPENDABLE";
-
-/// Marks the quarantined directories that are not in `earlier` as expendable.
-///
-/// # Errors
-/// Fails if a marker cannot be written.
-pub fn mark_new(files: &dyn Files, earlier: &[String]) -> io::Result<()> {
-    for dir in list(files)?.iter().filter(|dir| !earlier.contains(dir)) {
-        files.create(&format!("{dir}/{MARKER_FILE}"))?;
-    }
-    Ok(())
-}
+pub(crate) const MARKER_FILE: &str = "EXPENDABLE";
 
 /// Returns the quarantined directories that are marked as expendable.
 ///
@@ -48,10 +41,7 @@ pub fn keep_all(files: &dyn Files) -> io::Result<()> {
 }
 
 /// Returns all quarantined directories.
-///
-/// # Errors
-/// Fails if the data directory cannot be listed.
-pub fn list(files: &dyn Files) -> io::Result<Vec<String>> {
+fn list(files: &dyn Files) -> io::Result<Vec<String>> {
     let has_number = |dir: &str| {
         dir.strip_prefix(QUARANTINE_PREFIX).is_some_and(|number| number.parse::<u64>().is_ok())
     };

@@ -181,3 +181,22 @@ fn lsm_fixtures_are_readable() {
 fn encrypted_lsm_fixtures_are_readable() {
     check_all_versions("lsm", true);
 }
+
+/// Version 0.1.0-rc.1 had a single tree without compression.
+#[test]
+fn corrupt_single_tree_is_salvaged_and_converted() {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility/v1");
+    let fixture = Fixture { directory, engine: "lsm", is_encrypted: false };
+    // The first fault loses nothing, so the WAL does not restore any row that the copy lacks.
+    for file in ["damage-found", "current"] {
+        let mut cluster = Cluster::prepare(1, &[]);
+        fixture.run_tar("-xozf", &cluster);
+        let spec = &mut cluster.nodes[0].spec;
+        let engine = spec.data_dir.join("engine");
+        fs::write(engine.join(file), "corrupt").expect("a file");
+        spec.environment.push(("COTERIE_SALVAGE".into(), "true".into()));
+        fixture.start(&mut cluster);
+        fixture.check_data(&cluster.nodes[0], "salvaged data directory");
+        assert!(engine.join("tree-00").exists());
+    }
+}

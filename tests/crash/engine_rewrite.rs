@@ -43,7 +43,7 @@ fn assert_serves_all_rows(node: &mut NodeProcess, engine: &str) {
 }
 
 /// Kills the node as soon as `file` exists, or else once it has started.
-fn kill_when_file_appears(node: &mut NodeProcess, file: &str) {
+pub(crate) fn kill_when_file_appears(node: &mut NodeProcess, file: &str) {
     let started = Instant::now();
     while !node.spec.data_dir.join(file).exists()
         && TcpStream::connect(node.spec.client_address).is_err()

@@ -174,6 +174,7 @@ fn every_loss_with_each_engine() {
             "rm -r wal; cp -a ../old/wal .",
             "cp ../old/wal/*.log wal",
             "rm -f engine/db engine/*/tables/*",
+            "rm -rf engine/db engine/tree-00",
             "rm -r engine",
             "rm -r engine; cp -a ../old/engine .",
             "rm wal/*.new; truncate -s 0 wal/*.log",

@@ -190,7 +190,7 @@ impl NodeHealth {
 
     /// Returns whether the node is rebuilding after a loss that is confined to known partitions.
     pub(crate) fn has_partial_loss(&self) -> bool {
-        self.is_rebuilding() && self.incomplete != PartitionSet::all()
+        self.is_rebuilding() && !self.incomplete.is_all()
     }
 
     pub(crate) fn set_rolled_back(&self, rolled_back: bool) {

@@ -13,6 +13,7 @@ use coterie_storage::hint_log::HintLog;
 use coterie_storage::identity::NodeIdentity;
 use coterie_storage::log_archive::{ArchiveLimits, LogArchive};
 use coterie_storage::partition_set::PartitionSet;
+use coterie_storage::quarantine::QUARANTINE_DIR;
 use coterie_storage::wal::{self, Wal, WalError, WalRecord};
 use parking_lot::Mutex;
 
@@ -200,7 +201,7 @@ fn recover(
     if let Err(error @ WalError::Corrupt { .. }) = &replayed {
         drop(replay);
         salvage::salvage_wal(config, resources, identity, &error.to_string())?;
-        let path = config.data_dir.join(wal::QUARANTINE_DIR);
+        let path = config.data_dir.join(QUARANTINE_DIR);
         let path = path.display();
         loss = Some(format!(
             "{error}; its intact records were kept, and its files moved to {path}; a shard \

@@ -53,23 +53,28 @@ pub(crate) fn open_or_salvage_engine(
     };
     tracing::error!("{cause}; copying its intact rows");
     let failed = |error: &dyn Error| StartError::new("cannot salvage the storage engine", error);
-    let salvaged = match dir.salvage() {
-        // The usual cause is a lack of space for the copy.
-        Err(_) if delete_spare_files(files, now_ms).map_err(|error| failed(&*error))? => {
-            dir.salvage()
+    let mut quarantines = Vec::new();
+    for part in dir.find_corrupt_parts().map_err(|error| failed(&error))? {
+        let salvaged = match dir.salvage(&part) {
+            // The usual cause is a lack of space for the copy.
+            Err(_) if delete_spare_files(files, now_ms).map_err(|error| failed(&*error))? => {
+                dir.salvage(&part)
+            }
+            salvaged => salvaged,
+        };
+        let salvaged = salvaged.map_err(|error| failed(&error))?;
+        if let Some(mut identity) = NodeIdentity::load(&**files).map_err(|error| failed(&error))? {
+            record_loss(config, &**files, &mut identity, &salvaged.lost, &cause)?;
         }
-        salvaged => salvaged,
-    };
-    let salvaged = salvaged.map_err(|error| failed(&error))?;
-    let files = &**files;
-    if let Some(mut identity) = NodeIdentity::load(files).map_err(|error| failed(&error))? {
-        record_loss(config, files, &mut identity, &salvaged.lost, &cause)?;
+        let quarantine = salvaged.install().map_err(|error| failed(&error))?;
+        quarantines.extend(quarantine.map(|path| path.display().to_string()));
     }
-    cause += &match salvaged.install().map_err(|error| failed(&error))? {
-        Some(path) => {
-            format!("; its intact rows were kept, and its files moved to {}", path.display())
-        }
-        None => "; all keys were intact, and were copied to new files".to_owned(),
+    cause += &match quarantines.is_empty() {
+        true => "; all keys were intact".to_owned(),
+        false => format!(
+            "; its intact rows were kept, and its corrupt files moved to {}",
+            quarantines.join(", ")
+        ),
     };
     Ok((dir.open().map_err(open_error)?, Some(cause)))
 }

@@ -131,6 +131,14 @@ pub(crate) fn record_corruption(dir: &Path, detail: &str) {
     }
 }
 
+/// Removes the corruption marker, if there is one.
+pub(crate) fn clear_corruption(dir: &Path) -> io::Result<()> {
+    match fs::remove_file(dir.join(CORRUPTION_MARKER_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -116,9 +116,11 @@ fn symlinked_engine_directory_is_kept() {
 #[test]
 fn crash_during_rewrite_leaves_old_or_new_engine() {
     let copy = dir_with_sample_rows(Lsm);
-    for (name, is_old_engine_removed, kind) in
-        [(PARTIAL_DIR, false, Sled), (COMPLETE_DIR, false, Lsm), (COMPLETE_DIR, true, Lsm)]
-    {
+    for (name, is_old_engine_removed, kind) in [
+        ("engine.partial", false, Sled),
+        ("engine.complete", false, Lsm),
+        ("engine.complete", true, Lsm),
+    ] {
         let dir = dir_with_sample_rows(Sled);
         copy_dir(&copy.path().join(DIR_NAME), &dir.path().join(name));
         if is_old_engine_removed {

@@ -33,7 +33,7 @@ use crate::engine::guard::{EngineGuard, ErrorContext};
 use crate::engine::{CompactionPace, EngineError, EngineStats};
 
 /// The bottom level, which holds the oldest rows.
-const LAST_LEVEL: u8 = 6;
+pub(super) const LAST_LEVEL: u8 = 6;
 
 /// A level is merged into the next one unless that is more than this many times as large.
 const LEVEL_RATIO: u64 = 2;

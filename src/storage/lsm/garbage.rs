@@ -47,8 +47,7 @@ pub(super) fn entry_bytes(key: &[u8], value: &[u8]) -> u64 {
 /// Returns the size of the blocks of a table that end with a dropped key.
 pub(super) fn dropped_bytes(of: &Table, dropped: &DroppedKeys) -> Result<u64, EngineError> {
     let keys = &of.metadata.key_range;
-    let bounds = table::KeyBounds { first: keys.min().clone(), last: keys.max().clone() };
-    let Some(index) = table::read_index(&of.path, &bounds) else {
+    let Some(index) = table::read_index(&of.path, keys.max()) else {
         return table::verify(of).map(|()| 0);
     };
     let blocks = index.iter().filter(|block| dropped.contains(block.end_key()));

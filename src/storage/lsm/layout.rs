@@ -4,7 +4,6 @@
 //! key                                     value
 //! prefix 0, "f"                           the format version
 //! prefix 0, "l"                           an LSN that is durable in all trees
-//! prefix 0, "t"                           the index of the tree
 //! prefix 0, "d"                           not 0 while the tables may have dropped rows
 //! prefix 0, "g"                           the garbage estimate, in bytes
 //! prefix 0, "c"                           1, once any row has been split into chunks
@@ -27,7 +26,11 @@ use crate::engine::markers::Checkpoint;
 
 /// The number of trees. The partition numbers of a Raft group differ by multiples of this, so its
 /// rows share a tree.
-pub(super) const TREE_COUNT: usize = 16;
+pub(crate) const TREE_COUNT: usize = 16;
+
+/// The higher bits of a sequence number or prefix hold the index of its tree. A block, table or
+/// directory that is misplaced can therefore not pass for that of another tree.
+const SEQNO_BITS: u32 = 52;
 
 /// The key prefix under which the rows of one keyspace are stored.
 pub(super) type KeyspacePrefix = u64;
@@ -41,7 +44,6 @@ pub(super) const FORMAT_KEY: &[u8] = b"\0\0\0\0\0\0\0\0f";
 pub(super) const APPLIED_KEY: &[u8] = b"\0\0\0\0\0\0\0\0l";
 pub(super) const GARBAGE_KEY: &[u8] = b"\0\0\0\0\0\0\0\0g";
 pub(super) const HAS_CHUNKS_KEY: &[u8] = b"\0\0\0\0\0\0\0\0c";
-pub(super) const TREE_INDEX_KEY: &[u8] = b"\0\0\0\0\0\0\0\0t";
 pub(super) const LAST_DROP_KEY: &[u8] = b"\0\0\0\0\0\0\0\0d";
 const PARTITIONS_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0p";
 const KEYSPACES_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0k";
@@ -61,15 +63,26 @@ pub(super) const CHUNK_BYTES: usize = 256 << 10;
 
 /// Returns the tree of a partition. The keyspace is added, so that keyspaces with few shards do not
 /// all use the first trees.
-pub(super) fn tree_index(location: KeyspacePartition, tree_count: usize) -> usize {
+pub(crate) fn tree_index(location: KeyspacePartition, tree_count: usize) -> usize {
     location.0.0.wrapping_add(location.1.0.into()) as usize % tree_count
+}
+
+pub(super) fn first_seqno(tree: usize) -> u64 {
+    ((tree as u64) << SEQNO_BITS) + 1
+}
+
+pub(super) fn tree_of_seqno(seqno: u64) -> usize {
+    (seqno >> SEQNO_BITS) as usize
+}
+
+pub(crate) fn tree_subdirs(dir: &Path) -> Vec<PathBuf> {
+    (0..TREE_COUNT).map(|index| dir.join(format!("tree-{index:02}"))).collect()
 }
 
 /// Returns the directories of the trees. Version 0.1.0-rc.1 kept a single tree in the engine's own
 /// directory. Its checkpoint identifies such an engine even if the tree is missing.
 pub(super) fn tree_dirs(dir: &Path, checkpoint: &Checkpoint) -> Vec<PathBuf> {
-    let subdirs: Vec<PathBuf> =
-        (0..TREE_COUNT).map(|index| dir.join(format!("tree-{index:02}"))).collect();
+    let subdirs = tree_subdirs(dir);
     let is_single = has_tree(dir) || checkpoint.lsn > Lsn(0) && checkpoint.trees.len() == 1;
     if is_single && !subdirs.iter().any(|dir| has_tree(dir)) {
         vec![dir.to_owned()]
@@ -113,24 +126,6 @@ pub(super) fn chunk_key(row_key: &[u8], index: usize) -> Vec<u8> {
 
 pub(super) fn is_chunk_key(key: &[u8]) -> bool {
     key.get(size_of::<KeyspacePrefix>()) == Some(&CHUNK_TAG)
-}
-
-/// Returns the inclusive ranges of a keyspace's partitions that can have rows or chunks between two
-/// LSM keys.
-pub(super) fn partitions_between(
-    area: KeyspacePrefix,
-    first: &[u8],
-    last: &[u8],
-) -> impl Iterator<Item = (PartitionId, PartitionId)> {
-    [ROW_TAG, CHUNK_TAG].into_iter().filter_map(move |tag| {
-        let prefix = [&area.to_be_bytes()[..], &[tag]].concat();
-        let partition_of = |key: &[u8]| {
-            key.strip_prefix(&prefix[..])?.first_chunk().copied().map(u16::from_be_bytes)
-        };
-        let from = partition_of(first).or((first < &prefix[..]).then_some(0))?;
-        let through = partition_of(last).or((last > &prefix[..]).then_some(u16::MAX))?;
-        Some((PartitionId(from), PartitionId(through)))
-    })
 }
 
 pub(super) fn parse_keyspace_prefix(key: &[u8]) -> Option<KeyspacePrefix> {

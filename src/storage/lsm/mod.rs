@@ -40,7 +40,8 @@ use lsm_tree::{AbstractTree, Table};
 use parking_lot::{Mutex, RwLock};
 
 use self::compaction::Compactor;
-pub(crate) use self::salvage::salvage;
+pub(crate) use self::layout::{TREE_COUNT, tree_index, tree_subdirs};
+pub(crate) use self::salvage::{CorruptTree, find_corrupt_trees};
 use self::tree::{Tree, TreeResources, corruption_error};
 use crate::disk::{sync_dir, sync_parent_dir};
 use crate::engine::guard::{EngineGuard, ErrorContext, fail_if_lost};
@@ -87,11 +88,16 @@ impl LsmEngine {
         Ok(engine)
     }
 
-    fn open_without_compaction(dir: &Path, options: &StorageOptions) -> Result<Self, EngineError> {
+    pub(crate) fn open_without_compaction(
+        dir: &Path,
+        options: &StorageOptions,
+    ) -> Result<Self, EngineError> {
         let guard = Arc::new(EngineGuard::new(dir)?);
         let checkpoint = guard.last_checkpoint()?;
         let resources = TreeResources::new(options.engine_cache_bytes);
-        let trees = open_trees(dir, &checkpoint, &resources)?;
+        let dirs = layout::tree_dirs(dir, &checkpoint);
+        let open = |index| open_tree(&dirs, index, &checkpoint, &resources).map(Arc::new);
+        let trees = (0..dirs.len()).map(open).collect::<Result<Vec<_>, _>>()?;
         let mut keyspaces = BTreeSet::new();
         let mut applied = checkpoint.lsn;
         for tree in &trees {
@@ -205,32 +211,29 @@ impl LsmEngine {
     }
 }
 
-/// Opens or creates all trees, and checks that none is older than `checkpoint`.
-fn open_trees(
-    dir: &Path,
+/// Opens or creates one of the trees in `dirs`, and checks that it is not older than `checkpoint`.
+fn open_tree(
+    dirs: &[PathBuf],
+    index: usize,
     checkpoint: &Checkpoint,
     resources: &Arc<TreeResources>,
-) -> Result<Vec<Arc<Tree>>, EngineError> {
-    let dirs = layout::tree_dirs(dir, checkpoint);
+) -> Result<Tree, EngineError> {
     let has_data = checkpoint.lsn > Lsn(0) || dirs.iter().any(|dir| manifest::has_tables(dir));
-    let mut trees = Vec::new();
-    for (index, dir) in dirs.iter().enumerate() {
-        let lost = |state| corruption_error(&format!("the tree in {} is {state}", dir.display()));
-        if has_data && !dir.join(manifest::CURRENT_FILE).exists() {
-            return Err(lost("missing"));
-        }
-        let tree = Tree::open(dir, index, resources)?;
-        let is_outdated = match &checkpoint.trees[..] {
-            // Format 1 does not retain its highest sequence number.
-            [_] if dirs.len() == 1 => stored_lsn(&tree)? < checkpoint.lsn,
-            all => all.get(index).is_some_and(|it| tree.durable.lock().next_seqno < it.next_seqno),
-        };
-        if is_outdated {
-            return Err(lost("older than the last checkpoint"));
-        }
-        trees.push(Arc::new(tree));
+    let dir = &dirs[index];
+    let lost = |state| corruption_error(&format!("the tree in {} is {state}", dir.display()));
+    if has_data && !dir.join(manifest::CURRENT_FILE).exists() {
+        return Err(lost("missing"));
     }
-    Ok(trees)
+    let tree = Tree::open(dir, index, resources)?;
+    let is_outdated = match &checkpoint.trees[..] {
+        // Format 1 does not retain its highest sequence number.
+        [_] if dirs.len() == 1 => stored_lsn(&tree)? < checkpoint.lsn,
+        all => all.get(index).is_some_and(|it| tree.durable.lock().next_seqno < it.next_seqno),
+    };
+    if is_outdated {
+        return Err(lost("older than the last checkpoint"));
+    }
+    Ok(tree)
 }
 
 fn stored_lsn(tree: &Tree) -> Result<Lsn, EngineError> {
@@ -331,7 +334,7 @@ impl Engine for LsmEngine {
         let Some(prefix) = tree.prefix(location) else { return Ok(None) };
         let key = layout::row_key(prefix, location.1, key.as_bytes());
         let read = || self.guard.run_point_read(|| tree.run("reading a row", || tree.get(&key)));
-        self.resources.row_cache.get_or_load(&tree.cache_key(&key), read)
+        self.resources.row_cache.get_or_load(&key, read)
     }
 
     fn is_dirty(&self) -> bool {
@@ -342,7 +345,7 @@ impl Engine for LsmEngine {
         let tree = self.tree_of(location);
         let is_cached = |prefix| {
             let key = layout::row_key(prefix, location.1, key.as_bytes());
-            self.resources.row_cache.contains(&tree.cache_key(&key))
+            self.resources.row_cache.contains(&key)
         };
         self.guard.are_reads_slow() && !tree.prefix(location).is_none_or(is_cached)
     }

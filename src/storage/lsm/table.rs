@@ -14,6 +14,7 @@ use lsm_tree::table::{Block, DataBlock, IndexBlock, KeyedBlockHandle};
 use lsm_tree::{CompressionType, InternalValue, Slice, Table};
 use xxhash_rust::xxh3::Xxh3Default;
 
+use super::layout::tree_of_seqno;
 use crate::engine::EngineError;
 use crate::engine::guard::{ErrorContext, classify_read_error};
 use crate::files::FileHandle;
@@ -55,17 +56,11 @@ pub(super) fn verify_checksum(path: &Path, expected: u128) -> Result<(), EngineE
     Err(EngineError::Corrupt { detail })
 }
 
-/// The keys that a table covers, inclusive.
-pub(super) struct KeyBounds {
-    pub(super) first: Slice,
-    pub(super) last: Slice,
-}
-
-/// Reads the key range from the metadata of table `id`.
+/// Reads the last key from the metadata of table `id` of a `tree`.
 ///
 /// # Errors
 /// Returns [`EngineError::Corrupt`] if the metadata is unreadable or belongs to another table.
-pub(super) fn read_key_bounds(path: &Path, id: u64) -> Result<KeyBounds, EngineError> {
+pub(super) fn read_last_key(path: &Path, tree: usize, id: u64) -> Result<Slice, EngineError> {
     let file = File::open(path).map_err(|error| classify_read_error("opening a table", &error))?;
     let read = || {
         let entries = decode_entries(read_section(&file, &["meta"], BlockType::Meta)?.pop()?);
@@ -73,17 +68,18 @@ pub(super) fn read_key_bounds(path: &Path, id: u64) -> Result<KeyBounds, EngineE
             let entry = entries.iter().find(|entry| &*entry.key.user_key == name.as_bytes())?;
             Some(entry.value.clone())
         };
-        let bounds = KeyBounds { first: property("key#min")?, last: property("key#max")? };
-        (property("table_id")?[..] == id.to_le_bytes()).then_some(bounds)
+        let number = |name| property(name)?.first_chunk().copied().map(u64::from_le_bytes);
+        let is_in_place = number("table_id")? == id && tree_of_seqno(number("seqno#max")?) == tree;
+        property("key#max").filter(|_| is_in_place)
     };
     read().ok_or_else(|| EngineError::Corrupt {
-        detail: format!("lsm: table {id} has invalid metadata, or that of another table"),
+        detail: format!("lsm: {} has invalid metadata, or that of another table", path.display()),
     })
 }
 
 /// Returns the position and the last key of each data block, if the index is readable and describes
 /// consecutive blocks that end with the table's last key.
-pub(super) fn read_index(path: &Path, bounds: &KeyBounds) -> Option<Vec<KeyedBlockHandle>> {
+pub(super) fn read_index(path: &Path, last_key: &Slice) -> Option<Vec<KeyedBlockHandle>> {
     let mut index = Vec::new();
     // Without an index section, the top-level index points directly to the data blocks.
     for block in read_section(&File::open(path).ok()?, &["index", "tli"], BlockType::Index)? {
@@ -92,7 +88,7 @@ pub(super) fn read_index(path: &Path, bounds: &KeyBounds) -> Option<Vec<KeyedBlo
     }
     let is_consecutive = index
         .is_sorted_by(|a: &KeyedBlockHandle, b| a.offset().0 + u64::from(a.size()) == b.offset().0);
-    (is_consecutive && *index.last()?.end_key() == bounds.last).then_some(index)
+    (is_consecutive && index.last()?.end_key() == last_key).then_some(index)
 }
 
 /// Returns the blocks of the first existing section in `names`, if all of them are valid.
@@ -123,6 +119,15 @@ fn read_section_count(file: &File) -> io::Result<u32> {
     Ok(u32::from_le_bytes(count))
 }
 
+/// Decodes a block with or without compression, because the metadata that names it may be lost.
+///
+/// An uncompressed data block starts with a value type, which is below 16. To LZ4, that is a
+/// reference to earlier output, and so always an error.
+fn decode_block(bytes: &[u8]) -> lsm_tree::Result<Block> {
+    let decode = |compression| Block::from_reader(&mut &bytes[..], compression);
+    decode(CompressionType::Lz4).or_else(|_| decode(CompressionType::None))
+}
+
 fn decode_entries(block: Block) -> Vec<InternalValue> {
     let block = DataBlock::new(block);
     block.iter().map(|entry| entry.materialize(block.as_slice())).collect()
@@ -141,6 +146,8 @@ pub(super) enum BlockSelection {
 /// Iterates over the entries in the selected blocks of a table, in key order.
 pub(super) struct TableReader<'a> {
     path: &'a Path,
+    /// The blocks of any other tree are skipped.
+    tree: usize,
     selection: &'a BlockSelection,
     /// The remaining entries of the block at `block_offset`.
     entries: std::vec::IntoIter<InternalValue>,
@@ -151,9 +158,15 @@ pub(super) struct TableReader<'a> {
 }
 
 impl<'a> TableReader<'a> {
-    pub(super) fn new(path: &'a Path, selection: &'a BlockSelection, offset: u64) -> Self {
+    pub(super) fn new(
+        path: &'a Path,
+        tree: usize,
+        selection: &'a BlockSelection,
+        offset: u64,
+    ) -> Self {
         TableReader {
             path,
+            tree,
             selection,
             entries: Default::default(),
             last_key: Slice::empty(),
@@ -172,16 +185,21 @@ impl<'a> TableReader<'a> {
             self.block_offset = self.next_offset;
             self.next_offset += length as u64;
             let bytes = file.read_around_bad_blocks(self.block_offset, length)?;
-            let entries = match Block::from_reader(&mut &bytes[..], CompressionType::None) {
-                Ok(block) if block.header.block_type == BlockType::Data => decode_entries(block),
+            if Header::decode_from(&mut &bytes[..]).is_ok_and(|it| it.block_type != BlockType::Data)
+            {
+                continue;
+            }
+            let entries = match decode_block(&bytes) {
+                Ok(block) => decode_entries(block),
                 Err(error) if matches!(self.selection, BlockSelection::All) => return Err(error),
-                _ => continue,
+                Err(_) => continue,
             };
             let Some((first, last)) = entries.first().zip(entries.last()) else { continue };
             let matches_index = indexed.is_none_or(|indexed| {
                 *indexed.end_key() == last.key.user_key && indexed.seqno() == last.key.seqno
             });
-            if matches_index && first.key.user_key >= self.last_key {
+            let is_in_tree = tree_of_seqno(last.key.seqno) == self.tree;
+            if is_in_tree && matches_index && first.key.user_key >= self.last_key {
                 self.last_key = last.key.user_key.clone();
                 self.entries = entries.into_iter();
                 self.blocks_read += 1;

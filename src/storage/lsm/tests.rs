@@ -683,7 +683,8 @@ fn flush_table_with_misplaced_block(tree: &Tree) {
     let id = tree.lsm.next_table_id();
     tree.flush(&Vec::from_iter(&rows), None).unwrap();
     let path = tree.table_path(id);
-    let index = table::read_index(&path, &table::read_key_bounds(&path, id).unwrap()).unwrap();
+    let index =
+        table::read_index(&path, &table::read_last_key(&path, tree.index, id).unwrap()).unwrap();
     assert_eq!(index[1].size(), index[2].size());
     let [second, third] = [1, 2].map(|block| index[block].offset().0 as usize);
     let mut bytes = fs::read(&path).unwrap();

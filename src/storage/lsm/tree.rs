@@ -15,7 +15,6 @@ use lsm_tree::{
 };
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rlimit::Resource;
-use smallvec::SmallVec;
 
 use super::layout::{self, CHUNK_BYTES, KeyspacePrefix, META_PREFIX, PREFIX_BYTES};
 use super::live_files::LiveFiles;
@@ -118,9 +117,9 @@ impl Tree {
         }
         // The `lsm-tree` crate does not check that a file holds the table that it is named after.
         for listed in manifest::read_tables(dir)? {
-            table::read_key_bounds(&listed.path, listed.id)?;
+            table::read_last_key(&listed.path, index, listed.id)?;
         }
-        let seqnos = SequenceNumberCounter::new(1);
+        let seqnos = SequenceNumberCounter::new(layout::first_seqno(index));
         // Pin complete indexes and filters only for level 0. Other levels load theirs in small
         // blocks through the cache, so that memory use does not grow with the data.
         let config = Config::new(dir, seqnos.clone(), SequenceNumberCounter::default())
@@ -167,9 +166,6 @@ impl Tree {
     }
 
     fn load_metadata(&self) -> Result<(), EngineError> {
-        if self.get_meta(layout::TREE_INDEX_KEY)?.is_some_and(|index| index != self.index as u64) {
-            return Err(corruption_error(&format!("{} holds another tree", self.dir.display())));
-        }
         let mut prefixes = Prefixes::default();
         for entry in self.lsm.prefix(META_PREFIX.to_be_bytes(), LATEST_SEQNO, None) {
             let (key, value) = entry.into_inner().with_operation_context("reading metadata")?;
@@ -367,13 +363,6 @@ impl Tree {
         Ok(page)
     }
 
-    /// Returns the key of a row in the row cache. Different trees use the same prefixes.
-    pub(super) fn cache_key(&self, key: &[u8]) -> SmallVec<[u8; 128]> {
-        let mut cache_key = SmallVec::from_slice(key);
-        cache_key.push(self.index as u8);
-        cache_key
-    }
-
     /// Reads a row, bypassing the row cache.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.get_entry(key)?.map_or(Ok(None), |first_chunk| self.complete_row(key, &first_chunk))
@@ -440,7 +429,7 @@ impl Tree {
         drop(chunk_guard);
         // Invalidate the cache after the write, so that a concurrent reader cannot cache the old
         // value.
-        self.resources.row_cache.invalidate(&self.cache_key(key));
+        self.resources.row_cache.invalidate(key);
         Ok(())
     }
 
@@ -520,7 +509,6 @@ impl Tree {
         // These entries have the highest sequence numbers, and no compaction removes them. The
         // tree's highest number therefore decreases only if its files are rolled back.
         self.put_meta(&writer, layout::FORMAT_KEY, Some(layout::FORMAT));
-        self.put_meta(&writer, layout::TREE_INDEX_KEY, Some(self.index as u64));
         self.put_meta(&writer, layout::LAST_DROP_KEY, Some(last_drop));
         self.put_meta(&writer, layout::GARBAGE_KEY, Some(garbage_bytes));
         if let Some(applied) = applied {
@@ -541,7 +529,7 @@ impl Tree {
             written => written.with_operation_context("flushing")?,
         }
         self.replace_read_view(self.writer.lock(), None);
-        rows.iter().for_each(|row| self.resources.row_cache.invalidate(&self.cache_key(&row.key)));
+        rows.iter().for_each(|row| self.resources.row_cache.invalidate(&row.key));
         self.check_files()?;
         // Compaction learns about the new garbage only after it can see the new tables.
         let _writer = self.writer.lock();

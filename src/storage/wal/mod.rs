@@ -55,7 +55,7 @@ pub use preparer::SegmentPreparer;
 pub use record::{WalRecord, WalRecordRef};
 use recovery::RecoveryScan;
 pub use recovery::{WalRecoveryReport, remove_spare_segments};
-pub use salvage::{QUARANTINE_DIR, list_segments, read_intact_records};
+pub use salvage::{list_segments, read_intact_records};
 pub use segment::WAL_DIR;
 pub(crate) use segment::active_or_sealed_segment_path;
 use segment::{ActiveSegment, SealedSegment, find_last_frame, max_payload_bytes, segment_size_for};
@@ -141,7 +141,7 @@ impl Wal {
     }
 
     /// Replaces a corrupt WAL with one that holds only `records`, starting at `first_lsn`. The old
-    /// segments move to [`QUARANTINE_DIR`].
+    /// segments move to [`crate::quarantine::QUARANTINE_DIR`].
     ///
     /// The new WAL skips a segment number, so it is reported as corrupt again if the process stops
     /// while any old segment remains.

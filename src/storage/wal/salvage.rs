@@ -6,6 +6,7 @@ use coterie_core::codec::Reader;
 use coterie_core::types::Lsn;
 
 use crate::files::Files;
+use crate::quarantine::{MARKER_FILE, QUARANTINE_DIR};
 use crate::wal::encoding::SEGMENT_HEADER_BYTES;
 use crate::wal::error::WalError;
 use crate::wal::frame::{self, Frame};
@@ -14,9 +15,6 @@ use crate::wal::recovery::len_without_trailing_zeros;
 use crate::wal::segment::{
     STARTED_SUFFIX, SegmentHeader, WAL_DIR, active_or_sealed_segment_path, parse_segment_number,
 };
-
-/// The subdirectory that receives the segments of a corrupt WAL.
-pub const QUARANTINE_DIR: &str = "wal.quarantined";
 
 /// Returns the numbers of the WAL's segment files, in order.
 ///
@@ -67,6 +65,11 @@ pub fn read_intact_records(
 
 /// Moves `segments` to [`QUARANTINE_DIR`].
 pub(super) fn quarantine_segments(files: &dyn Files, segments: &[u64]) -> Result<(), WalError> {
+    // Segments that were kept after an earlier loss must not become expendable.
+    if files.list(QUARANTINE_DIR).map_err(WalError::map_io_error("list", 0))?.is_empty() {
+        let marker = files.create(&format!("{QUARANTINE_DIR}/{MARKER_FILE}"));
+        marker.map_err(WalError::map_io_error("move", 0))?;
+    }
     for segment in segments {
         let path = active_or_sealed_segment_path(*segment);
         let moved = files.rename(&path, &path.replacen(WAL_DIR, QUARANTINE_DIR, 1));

@@ -1,14 +1,15 @@
 //! Crosses every kind of file in a data directory with every kind of disk fault.
 //!
 //! No read may return a wrong result, and a write may be lost only if the fault has hit all of its
-//! copies and the cluster has reported that. `COTERIE_FAULT_CASE` selects one case by its number,
-//! or all cases of a fault by its name.
+//! copies and the cluster has reported that. `COTERIE_FAULT_CASE` selects cases by their number,
+//! fault, kind of file, engine or victims. For example, `7,lsm+Removal+3of3` has two alternatives.
 
 mod deleted_keys;
 pub(crate) mod fixture;
 pub(crate) mod model;
 mod operator;
 mod table;
+mod trees;
 mod wrong_contents;
 
 use std::collections::BTreeSet;
@@ -29,8 +30,8 @@ use self::fixture::{Fixture, MARKER_KEY, OLD_KEYS, RECENT_KEYS, Setup};
 use self::model::{KEY_SUFFIX_BYTES, QUORUM, STRONG, key};
 use self::operator::Operator;
 use self::table::{
-    Case, FILES_WITH_ROWS, Fault, FileKind, KEY_FILES, LSM_TABLE, Position, SLED_DATA,
-    SLED_SNAPSHOT, WAL, all_cases, file_kinds, is_of_kind, pairwise,
+    Case, FILES_WITH_ROWS, Fault, FileKind, KEY_FILES, LSM_MANIFESTS, LSM_TABLE, Position,
+    SLED_DATA, SLED_SNAPSHOT, WAL, all_cases, file_kinds, is_of_kind, pairwise,
 };
 use crate::plan::TestPlan;
 
@@ -118,8 +119,15 @@ fn run_cases(plan: &TestPlan, cases: &[Case]) {
     let only = std::env::var("COTERIE_FAULT_CASE").ok();
     let mut cases = Vec::from_iter(cases.iter().enumerate());
     cases.retain(|(n, case)| {
-        let names = [n.to_string(), format!("{:?}", case.fault)];
-        only.as_ref().is_none_or(|it| it.split(',').any(|it| names.contains(&it.to_owned())))
+        let names = [
+            n.to_string(),
+            format!("{:?}", case.fault),
+            case.kind.to_owned(),
+            case.setup.engine.to_owned(),
+            format!("{}of{}", case.victims, case.setup.nodes),
+        ];
+        let is_match = |terms: &str| terms.split('+').all(|it| names.contains(&it.to_owned()));
+        only.as_ref().is_none_or(|only| only.split(',').any(is_match))
     });
     let run_setup = |setup: Setup| {
         let mut fixture = Fixture::new(setup);
@@ -150,7 +158,12 @@ fn assert_all_files_are_known(data_dir: &Path, kinds: &[FileKind]) {
     for file in list_files(data_dir) {
         // A kill may have interrupted the replacement of a file.
         let replaced = file.to_string_lossy().trim_end_matches(".new").to_owned();
-        let is_known = |kind: &FileKind| is_of_kind(&file, kind) || replaced == *kind;
+        let replaced = match replaced.split_once("/.tmp") {
+            Some((tree, _)) => format!("{tree}/current"),
+            None => replaced,
+        };
+        let is_known =
+            |kind: &FileKind| is_of_kind(&file, kind) || is_of_kind(Path::new(&replaced), kind);
         assert!(kinds.iter().any(is_known), "the table lacks {}", file.display());
     }
 }
@@ -186,12 +199,23 @@ fn run_case(fixture: &mut Fixture, case: &Case, rng: &mut SimRng) -> String {
     operator.restore_health();
     // The list of the LSM tables is not derived, so its loss needs the operator's consent too.
     let has_hit_all_copies = case.victims == case.setup.nodes && !case.fault.is_temporary();
-    let is_manifest = ["engine/current", "engine/v*"].contains(&case.kind);
+    let is_manifest = LSM_MANIFESTS.contains(&case.kind);
     let may_need_help = has_hit_all_copies && (FILES_WITH_ROWS.contains(&case.kind) || is_manifest);
     let actions = BTreeSet::from_iter(operator.actions);
     assert!(may_need_help || actions.iter().all(|it| *it == "--rolled-back"), "{actions:?}");
+    if case.victims == 1 && case.setup.nodes > 1 {
+        wait_until_quarantine_is_deleted(&cluster.nodes[0]);
+    }
     let salvaged = cluster.nodes.iter().filter(|node| node.read_log().contains(" is corrupt"));
     format!("{} nodes found corruption, actions: {actions:?}", salvaged.count())
+}
+
+fn wait_until_quarantine_is_deleted(node: &NodeProcess) {
+    wait_until("the quarantined files are deleted", WAIT_TIMEOUT, || {
+        let entries = fs::read_dir(&node.spec.data_dir).expect("a data directory").flatten();
+        let mut names = entries.map(|entry| entry.file_name());
+        names.find(|name| name.to_string_lossy().contains(".quarantined")).map_or(Ok(()), Err)
+    });
 }
 
 /// Returns how many keys of the quorum keyspace and of the strong one may be lost.

@@ -54,7 +54,10 @@ impl Model {
         let version = self.history.get(&key(self.keyspace, number)).map_or(0, Vec::len);
         // sled stores the large values in chunks.
         let bytes = if number % 150 == 149 { 20_000 } else { 400 };
-        self.try_write(node, number, Some(format!("{number:04}.{version:04};").repeat(bytes / 10)))
+        // The values are incompressible, so that the number of keys in a disk block is known.
+        let mut rng = SimRng::new(number as u64).fork(&version.to_string());
+        let words = Vec::from_iter((0..bytes / 16).map(|_| format!("{:016x}", rng.next())));
+        self.try_write(node, number, Some(words.concat()))
     }
 
     fn try_write(

@@ -13,7 +13,8 @@ pub(super) type FileKind = &'static str;
 pub(super) const WAL: FileKind = "wal/*.log";
 pub(super) const SLED_DATA: FileKind = "engine/db";
 pub(super) const SLED_SNAPSHOT: FileKind = "engine/snap.*";
-pub(super) const LSM_TABLE: FileKind = "engine/tables/*";
+pub(super) const LSM_TABLE: FileKind = "engine/tree-*/tables/*";
+pub(super) const LSM_MANIFESTS: [FileKind; 2] = ["engine/tree-*/current", "engine/tree-*/v*"];
 pub(super) const FILES_WITH_ROWS: [FileKind; 3] = [WAL, SLED_DATA, LSM_TABLE];
 
 /// The files of a node with a certificate from the cluster's CA.
@@ -33,7 +34,7 @@ pub(super) fn file_kinds(setup: Setup) -> Vec<FileKind> {
     ];
     kinds.extend(match setup.engine {
         "sled" => [SLED_DATA, SLED_SNAPSHOT, "engine/conf"],
-        _ => [LSM_TABLE, "engine/current", "engine/v*"],
+        _ => [LSM_TABLE, LSM_MANIFESTS[0], LSM_MANIFESTS[1]],
     });
     if setup.is_encrypted {
         kinds.extend(["data-keys", "data-keys.copy"]);
@@ -46,8 +47,13 @@ pub(super) fn file_kinds(setup: Setup) -> Vec<FileKind> {
 
 /// Returns whether the relative path `file` is of the given kind.
 pub(super) fn is_of_kind(file: &Path, kind: FileKind) -> bool {
-    let name = file.to_string_lossy();
-    let Some((prefix, suffix)) = kind.split_once('*') else { return name == kind };
+    let mut components = file.iter().zip(kind.split('/'));
+    file.iter().count() == kind.split('/').count()
+        && components.all(|(name, pattern)| matches_pattern(&name.to_string_lossy(), pattern))
+}
+
+fn matches_pattern(name: &str, pattern: &str) -> bool {
+    let Some((prefix, suffix)) = pattern.split_once('*') else { return name == pattern };
     let number = name.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(suffix));
     number.is_some_and(|number| number.chars().all(|it| it.is_ascii_hexdigit() || it == '-'))
 }

@@ -5,12 +5,12 @@ use std::io;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use coterie_test_support::corruption::{find_last, flip_bit};
+use coterie_test_support::corruption::flip_bit;
 use coterie_test_support::disk::{FaultyDisk, list_files};
 use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_for};
 
 use super::fixture::{ARGUMENTS, earlier_copy};
-use super::model::{KEY_SUFFIX_BYTES, Model, QUORUM, key};
+use super::model::{Model, QUORUM};
 use super::table::{Case, Fault, FileKind, LSM_TABLE, WAL, is_of_kind};
 use super::{MAX_KEYS_PER_BLOCK, restart};
 use crate::plan::stop_gracefully;
@@ -65,7 +65,8 @@ fn write_and_flush(node: &mut NodeProcess, model: &mut Model, keys: std::ops::Ra
 /// Applies `fault` to a large and a small table of a single node, which must report a loss without
 /// any request, and keep the rows that remain in the files.
 fn assert_table_fault_is_reported(fault: fn(&Path, &Path) -> io::Result<()>) {
-    let mut cluster = Cluster::prepare(1, &[&ARGUMENTS[..], &["--engine=lsm"]].concat());
+    let arguments = ARGUMENTS.map(|it| if it == "--partitions=16" { "--partitions=1" } else { it });
+    let mut cluster = Cluster::prepare(1, &[&arguments[..], &["--engine=lsm"]].concat());
     let node = &mut cluster.nodes[0];
     let mut model = Model::new(QUORUM);
     write_and_flush(node, &mut model, 0..100);
@@ -77,11 +78,12 @@ fn assert_table_fault_is_reported(fault: fn(&Path, &Path) -> io::Result<()>) {
     }
     node.delete("/kv/filler").expect_status(200);
     stop_gracefully(node);
-    let tables = files_by_size(&node.spec.data_dir, LSM_TABLE);
-    let key = key(QUORUM, 50);
-    let suffix = &key[key.len() - KEY_SUFFIX_BYTES..];
-    let large = tables.iter().find(|table| find_last(table, suffix).is_some());
-    fault(large.expect("a table with the keys"), &tables[0]).expect("a fault");
+    // The filler is compressed, so the keys are in the largest table.
+    let mut tables = files_by_size(&node.spec.data_dir, LSM_TABLE);
+    let tree = tables.last().and_then(|it| it.parent()).expect("a table").to_owned();
+    tables.retain(|table| table.starts_with(&tree));
+    let [small, .., large] = &tables[..] else { panic!("too few tables: {tables:?}") };
+    fault(large, small).expect("a fault");
 
     node.start();
     wait_for("the node exits", WAIT_TIMEOUT, || node.exit_status().ok_or("it is running"));

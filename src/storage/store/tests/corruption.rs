@@ -57,7 +57,8 @@ fn nonempty_files_in(dir: &Path) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
-        .filter(|path| path.is_file() && path.metadata().unwrap().len() > 0)
+        .flat_map(|path| if path.is_dir() { nonempty_files_in(&path) } else { vec![path] })
+        .filter(|path| path.metadata().unwrap().len() > 0)
         .collect();
     files.sort();
     files
@@ -65,11 +66,8 @@ fn nonempty_files_in(dir: &Path) -> Vec<PathBuf> {
 
 /// Corrupts one file, usually a data file, and returns a description of the change.
 fn corrupt_random_file(dir: &Path, rng: &mut StdRng) -> String {
-    let files = nonempty_files_in(dir);
-    let rows = match dir.join("tables") {
-        tables if tables.exists() => nonempty_files_in(&tables),
-        _ => vec![dir.join("db")],
-    };
+    let has_rows = |path: &PathBuf| path.ends_with("db") || path.iter().any(|it| it == "tables");
+    let (rows, files): (Vec<_>, Vec<_>) = nonempty_files_in(dir).into_iter().partition(has_rows);
     let rows = rows[rng.random_range(0..rows.len())].clone();
     let other = files[rng.random_range(0..files.len())].clone();
     let path = if rng.random_bool(0.7) { rows } else { other };
@@ -123,9 +121,12 @@ fn flip_bit(file: &mut fs::File, offset: u64, bit: u8) {
 fn open_or_salvage(dir: &EngineDir) -> (Arc<dyn Engine>, PartitionSet) {
     match dir.open().and_then(|engine| for_each_row(&*engine, &mut |_| Ok(())).map(|()| engine)) {
         Err(EngineError::Corrupt { .. }) => {
-            let salvaged = dir.salvage().unwrap();
-            let lost = salvaged.lost.clone();
-            salvaged.install().unwrap();
+            let mut lost = PartitionSet::default();
+            for part in dir.find_corrupt_parts().unwrap() {
+                let salvaged = dir.salvage(&part).unwrap();
+                lost.insert_all(&salvaged.lost);
+                salvaged.install().unwrap();
+            }
             (dir.open().unwrap(), lost)
         }
         opened => (opened.unwrap(), PartitionSet::default()),
