@@ -72,8 +72,8 @@ fn lsm_node_stays_below_memory_limit() {
 #[test]
 #[ignore = "slow; run by cargo xtask extended"]
 fn drop_on_full_disk_stays_below_smallest_limit() {
-    /// Less than the default `--disk-reserve`.
-    const FREE_BYTES: u64 = 240 << 20;
+    /// Less than half of the default `--disk-reserve`, so that the node cannot even delete keys.
+    const FREE_BYTES: u64 = 120 << 20;
     let memory = format!("--memory={MIN_MEMORY_MIB}MiB");
     for load in [WORKLOADS[1], WORKLOADS[2]] {
         let mut cluster = Cluster::prepare(1, &[&memory, "--engine=sled"]);

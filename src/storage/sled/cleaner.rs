@@ -27,6 +27,10 @@ const SLACK_BYTES: u64 = 8 * SEGMENT_BYTES as u64;
 /// rows, they empty dozens of segments.
 const STEPS_PER_GROWTH: u64 = 1 << 18;
 
+/// Deleting this many bytes of dropped entries adds a step. A larger entry also adds only one,
+/// because a step moves a whole page of any size.
+const RECLAIMED_BYTES_PER_STEP: usize = 512;
+
 /// Adds steps of sled's cleaner while the file is larger than its rows require.
 #[derive(Default)]
 pub(super) struct Cleaner {
@@ -50,12 +54,7 @@ impl Cleaner {
         stored_bytes: u64,
     ) -> Result<(), EngineError> {
         let steps = self.take_steps(changed_entries as u64, disk_bytes, stored_bytes);
-        for write in 0..steps * WRITES_PER_STEP {
-            // sled ignores a write that does not change the value.
-            let value = [u8::from(write.is_multiple_of(2))];
-            db.insert(b"", &value[..]).with_operation_context("cleaning segments")?;
-        }
-        Ok(())
+        run_steps(db, steps)
     }
 
     fn take_steps(&mut self, changed_entries: u64, disk_bytes: u64, stored_bytes: u64) -> u64 {
@@ -74,6 +73,27 @@ impl Cleaner {
         self.steps_for_deleted_rows = self.steps_for_deleted_rows.saturating_sub(steps);
         steps
     }
+}
+
+/// Empties the segments from which dropped entries with the given sizes were just deleted. Without
+/// this, the deletion would grow the file, and most of the freed space would not be reusable.
+pub(super) fn run_after_reclaim(db: &Db, sizes: &[usize]) -> Result<(), EngineError> {
+    let bytes: usize = sizes.iter().map(|size| RECLAIMED_BYTES_PER_STEP.min(*size)).sum();
+    for _ in 0..bytes.div_ceil(RECLAIMED_BYTES_PER_STEP) {
+        run_steps(db, 1)?;
+        // Free the old copy of the moved page.
+        ::sled::pin().flush();
+    }
+    Ok(())
+}
+
+fn run_steps(db: &Db, steps: u64) -> Result<(), EngineError> {
+    for write in 0..steps * WRITES_PER_STEP {
+        // sled ignores a write that does not change the value.
+        let value = [u8::from(write.is_multiple_of(2))];
+        db.insert(b"", &value[..]).with_operation_context("cleaning segments")?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -277,7 +277,7 @@ impl Engine for SledEngine {
                 }
                 self.catalog.write().mark_reclaimed(trees.id, partition);
             }
-            self.clean_after_batch(&self.catalog.read(), sizes.len())?;
+            cleaner::run_after_reclaim(&self.db, &sizes)?;
             Ok(sizes)
         })?;
         drop(exclusive);
@@ -385,7 +385,17 @@ impl SledEngine {
         }
         let values = batch.iter().filter_map(|change| change.value.as_ref());
         let chunks: usize = values.map(|value| value.len() / layout::CHUNK_BYTES).sum();
-        self.clean_after_batch(catalog, batch.len() + chunks)
+        // Each thread keeps up to 64 replaced pages until it has enough to free them together.
+        // Batches run on many threads, so hand this thread's pages over for collection now.
+        ::sled::pin().flush();
+        let disk_bytes = self.disk_bytes.load(Ordering::Relaxed);
+        let stored_bytes = catalog.stored_bytes();
+        self.cleaner.lock().run_after_batch(
+            &self.db,
+            batch.len() + chunks,
+            disk_bytes,
+            stored_bytes,
+        )
     }
 
     /// Writes the record that starts a new generation. The caller holds `write_lock` exclusively.
@@ -394,16 +404,6 @@ impl SledEngine {
         inserted.with_operation_context("recording a drop")?;
         self.digests.lock().clear(scope);
         Ok(())
-    }
-
-    /// Frees memory and segments after a batch has changed the given number of rows and chunks.
-    fn clean_after_batch(&self, catalog: &Catalog, entries: usize) -> Result<(), EngineError> {
-        // Each thread keeps up to 64 replaced pages until it has enough to free them together.
-        // Batches run on many threads, so hand this thread's pages over for collection now.
-        ::sled::pin().flush();
-        let disk_bytes = self.disk_bytes.load(Ordering::Relaxed);
-        let stored_bytes = catalog.stored_bytes();
-        self.cleaner.lock().run_after_batch(&self.db, entries, disk_bytes, stored_bytes)
     }
 }
 

@@ -82,6 +82,30 @@ fn reclaiming_is_bounded_and_resumes_after_a_crash() {
 }
 
 #[test]
+fn space_of_dropped_partitions_is_reused() {
+    let harness = start_with_rows();
+    let engine = harness.sled();
+    let value = random_value(1, 400_000);
+    let fill = |numbers: Range<u16>| {
+        for number in numbers {
+            let row = put_row_change(&number.to_string(), value.clone());
+            engine
+                .apply(&[RowChange { partition: PartitionId(number % 16), ..row }], Lsn(1))
+                .unwrap();
+        }
+        engine.checkpoint().unwrap();
+        engine.stats().disk_bytes
+    };
+    let before = fill(0..320);
+    for partition in (0..16).step_by(2) {
+        engine.drop_partition((KEYSPACE, PartitionId(partition))).unwrap();
+    }
+    reclaim_all(engine);
+    let after = fill(320..400);
+    assert!(after <= before + LOG_TAIL_BYTES, "the file grew from {before} to {after} bytes");
+}
+
+#[test]
 fn repeated_drops_leave_no_trees_behind() {
     let harness = SledHarness::start();
     let engine = harness.sled();
