@@ -61,9 +61,11 @@ impl Catalog {
         self.trees.values().map(KeyspaceTrees::stored_bytes).sum()
     }
 
-    /// Returns an upper bound on the size of the dropped rows: that of the trees that hold them.
-    pub(super) fn max_dropped_bytes(&self) -> u64 {
-        self.dropped.keys().map(|id| self.trees[id].stored_bytes()).sum()
+    /// Returns the size of the trees that hold only dropped rows. The sizes of single partitions
+    /// are unknown.
+    pub(super) fn unused_bytes(&self) -> u64 {
+        let unused = self.dropped.iter().filter(|(_, partitions)| partitions.contains(&None));
+        unused.map(|(id, _)| self.trees[id].stored_bytes()).sum()
     }
 
     /// Moves a partition to the generation of `trees`.

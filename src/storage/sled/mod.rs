@@ -52,7 +52,7 @@ use ::sled::{Db, Tree};
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockUpgradableReadGuard};
 
 use self::catalog::Catalog;
 use self::cleaner::Cleaner;
@@ -80,7 +80,7 @@ pub struct SledEngine {
     applied: AtomicU64,
     digests: Mutex<Digests>,
     /// Shared by the batches that are being applied, whose digests are ahead of their rows. All
-    /// other users of `digests` hold it exclusively, and so does the deletion of dropped rows.
+    /// other users of `digests` hold it exclusively.
     write_lock: RwLock<()>,
     /// The next chunk generation, which is the unique ID that tags the chunks of one large value.
     next_generation: AtomicU64,
@@ -261,13 +261,16 @@ impl Engine for SledEngine {
 
     fn reclaim(&self, max_rows: usize) -> Result<(), EngineError> {
         const OPERATION: &str = "deleting dropped rows";
-        let exclusive = self.write_lock.write();
+        // This excludes drops and other calls of this method, but not the batches of a flush.
+        let shared = self.write_lock.upgradable_read();
         let Some((trees, partition)) = self.catalog.read().next_dropped() else { return Ok(()) };
         let _call = self.watchdog.track_call();
         let sizes = self.guard.write_and_mark_dirty(OPERATION, || {
             let sizes = trees.delete_dropped_entries(partition, max_rows);
             let sizes = sizes.with_operation_context(OPERATION)?;
+            cleaner::run_after_reclaim(&self.db, &sizes)?;
             if sizes.is_empty() {
+                let _exclusive = RwLockUpgradableReadGuard::upgrade(shared);
                 if partition.is_none() {
                     for prefix in [layout::ROWS_PREFIX, layout::CHUNKS_PREFIX] {
                         self.db
@@ -277,10 +280,8 @@ impl Engine for SledEngine {
                 }
                 self.catalog.write().mark_reclaimed(trees.id, partition);
             }
-            cleaner::run_after_reclaim(&self.db, &sizes)?;
             Ok(sizes)
         })?;
-        drop(exclusive);
         self.garbage_limit.record_read(sizes.into_iter());
         Ok(())
     }
@@ -343,7 +344,7 @@ impl Engine for SledEngine {
             stored_bytes: Some(stored_bytes),
             disk_bytes,
             reusable_bytes: reusable_bytes(disk_bytes, stored_bytes),
-            reclaimable_bytes: catalog.max_dropped_bytes(),
+            reclaimable_bytes: catalog.unused_bytes(),
             min_reserve_bytes: MIN_RESERVE_BYTES,
             checkpoints: self.guard.checkpoint_count(),
             stalls: self.watchdog.stall_count(),

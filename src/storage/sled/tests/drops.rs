@@ -69,13 +69,13 @@ fn reclaiming_is_bounded_and_resumes_after_a_crash() {
         let engine = harness.sled();
         engine.apply(&[put_row_change("large", random_value(1, 600_000))], Lsn(501)).unwrap();
         drop_rows(engine);
-        let before = engine.stats().reclaimable_bytes;
+        let before = engine.stats().stored_bytes.unwrap();
         engine.reclaim(usize::MAX).unwrap();
-        let after = engine.stats().reclaimable_bytes;
+        let after = engine.stats().stored_bytes.unwrap();
         assert!((1..300_000).contains(&(before - after)), "{before} to {after} bytes");
         engine.db.flush().unwrap();
         harness.crash_and_reopen();
-        assert_eq!(harness.sled().stats().reclaimable_bytes, after);
+        assert_eq!(harness.sled().stats().stored_bytes.unwrap(), after);
         reclaim_all(harness.sled());
         assert_eq!(harness.sled().stats().stored_bytes, Some(0));
     }
@@ -103,6 +103,22 @@ fn space_of_dropped_partitions_is_reused() {
     reclaim_all(engine);
     let after = fill(320..400);
     assert!(after <= before + LOG_TAIL_BYTES, "the file grew from {before} to {after} bytes");
+}
+
+#[test]
+fn reclaiming_runs_concurrently_with_writes_to_the_same_trees() {
+    let mut harness = SledHarness::start();
+    let engine = harness.sled();
+    let rows = write_rows(engine, 0..3000).into_iter();
+    let adjacent = Vec::from_iter(rows.map(|row| RowChange { partition: PartitionId(6), ..row }));
+    engine.drop_partition(LOCATION).unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| reclaim_all(engine));
+        engine.apply(&adjacent, Lsn(2)).unwrap();
+    });
+    engine.checkpoint().unwrap();
+    harness.crash_and_reopen();
+    assert!(all_rows(harness.sled()) == adjacent);
 }
 
 #[test]
