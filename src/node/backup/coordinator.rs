@@ -24,7 +24,7 @@ use coterie_backup::manifest::{
 };
 use coterie_backup::{Backup, BackupProgress, BackupRequest};
 use coterie_core::cluster::system::SystemState;
-use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
+use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::kv::QuorumSize;
 use coterie_core::load::admission::TrafficClass;
@@ -632,13 +632,10 @@ impl BackupCoordinator<'_> {
         }
     }
 
-    /// Removes the parts of quorum keyspaces from `base` if a member may have salvaged corrupt files
+    /// Removes all parts from `base` if a member may have salvaged corrupt files
     /// since, which can lose rows and tombstones. Returns whether any part was removed.
     async fn discard_salvaged_parts(&self, base: &mut Manifest) -> Result<bool, BackupError> {
-        let keyspaces = base.keyspaces.iter().map(|entry| &entry.keyspace);
-        let quorum: BTreeSet<&String> =
-            keyspaces.filter(|it| it.mode == Mode::Quorum).map(|it| &it.name).collect();
-        if !base.parts.iter().any(|part| quorum.contains(&part.keyspace)) {
+        if base.parts.is_empty() {
             return Ok(false);
         }
         let (reported, _failure) = self.collect_results::<u64>(&BackupJob::SalvageGeneration).await;
@@ -649,7 +646,7 @@ impl BackupCoordinator<'_> {
             base.member_generations.get(node).is_none_or(|at_base| generation > at_base)
         });
         if is_salvaged {
-            base.parts.retain(|part| !quorum.contains(&part.keyspace));
+            base.parts.clear();
         }
         Ok(is_salvaged)
     }

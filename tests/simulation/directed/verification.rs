@@ -522,6 +522,26 @@ fn backup_is_exact_if_the_leader_is_silently_corrupt() {
     }
 }
 
+/// The digest does not cover tombstones, so only the salvage reveals that the base may lack a delete.
+#[test]
+fn backup_is_exact_after_the_source_of_its_base_was_salvaged() {
+    assert!(run_in_virtual_time(async {
+        let fixture = Fixture::start_with(SPEC_WITHOUT_SCRUB, 3).await;
+        let destination = BackupDestination::new();
+        fixture.back_up(&destination, "first").await;
+        let delete = vec![(key(7), Action::Delete)];
+        fixture.node(0).transact(delete, strong_options()).await.expect("nodes are up");
+        fixture.wait_for_checkpoints().await;
+        let [leader, ..] = fixture.leader_and_followers().await;
+        assert!(fixture.stored(leader, 7).is_some(), "the backup holds the tombstone");
+        fixture.lose_row(fixture.cluster.engine_disk(leader), 7);
+        fixture.back_up(&destination, "base").await;
+        fixture.restart_with(&[leader], |machine, _| fixture.cluster.record_salvage(machine));
+        fixture.wait_for_checkpoints().await;
+        fixture.is_next_backup_exact(&destination).await
+    }));
+}
+
 #[test]
 fn backup_fails_if_the_only_replica_is_silently_corrupt() {
     assert_detects_planted_bug(PlantedBug::BackupNotVerified, async || {
