@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use coterie_net::connections::PortConnections;
+use coterie_storage::lsm::max_open_tables;
 
 use crate::topology::TopologyCell;
 
 /// Number of file descriptors that are reserved and cannot be used for client connections. The
-/// reserve covers about 30 descriptors for storage and listening sockets, the first
-/// [`MEMBERS_IN_RESERVE`] members, and some for operators' connections. It takes at most half of the
-/// open file limit.
+/// reserve covers storage, compactions and listening sockets, the first
+/// [`MEMBERS_IN_RESERVE`] members, and some for operators' connections. Together with the open LSM
+/// tables, it takes at most half of the open file limit.
 const RESERVED_FILES: usize = 256;
 
 const MEMBERS_IN_RESERVE: usize = 16;
@@ -49,7 +50,8 @@ impl OpenFileBudget {
     /// Returns the number of client connections that fit in a cluster with this many members.
     pub(super) fn client_connection_limit(self, members: usize) -> usize {
         let for_members = members.saturating_sub(MEMBERS_IN_RESERVE) * FILES_PER_MEMBER;
-        let reserved = RESERVED_FILES.min(self.files / 2) + for_members;
+        let reserved =
+            (RESERVED_FILES + max_open_tables(self.files)).min(self.files / 2) + for_members;
         let available = self.files.saturating_sub(reserved);
         available.max(self.files / MIN_CLIENT_SHARE_DIVISOR).min(self.max_connections)
     }
@@ -90,7 +92,8 @@ mod tests {
             let budget = OpenFileBudget { files, max_connections: 4096 };
             [3, 16, 300, 900].map(|members| budget.client_connection_limit(members))
         };
-        assert_eq!(limits(1024), [768, 768, 200, 128]);
+        assert_eq!(limits(1024), [640, 640, 128, 128]);
+        assert_eq!(limits(2048), [1536, 1536, 968, 256]);
         assert_eq!(limits(65_536), [4096; 4]);
     }
 }

@@ -55,6 +55,11 @@ use crate::{EngineKind, StorageOptions};
 /// The number of trees that are flushed concurrently. Much of a flush is spent waiting for syncs.
 const FLUSH_THREADS: usize = 4;
 
+/// Returns how many descriptors the engine keeps for its tables, given the open file limit.
+pub fn max_open_tables(file_limit: usize) -> usize {
+    (file_limit / 8).clamp(32, 16_384)
+}
+
 /// An `Engine` backed by LSM trees.
 pub(crate) struct LsmEngine {
     trees: Vec<Arc<Tree>>,
