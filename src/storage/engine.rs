@@ -132,6 +132,12 @@ pub enum CompactionPace {
     Throttled(Arc<dyn Fn() -> ThrottleFactor + Send + Sync>),
     /// Disk space is short. Compaction runs at full speed, and tolerates less garbage.
     Urgent,
+    /// The node rejects writes. Deletes have only the disk reserve, so compaction must free even the
+    /// little garbage that they can create.
+    DiskFull {
+        /// The size of the disk reserve.
+        reserve_bytes: u64,
+    },
 }
 
 /// A file that [`Engine::verify_file`] has found to be intact.

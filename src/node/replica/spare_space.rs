@@ -52,9 +52,11 @@ impl LocalNode {
             _ => SpacePressure::Severe,
         };
         *self.space_pressure.lock() = pressure;
-        // With a small margin, writers can be waiting for compaction before the margin is in use.
         let pacing = Arc::clone(&self.admission.pacing);
         self.store.set_compaction_pace(match self.is_short_of_space() {
+            true if self.health.is_disk_full() => {
+                CompactionPace::DiskFull { reserve_bytes: self.disk_reserve_bytes() }
+            }
             true => CompactionPace::Urgent,
             false => CompactionPace::Throttled(Arc::new(move || pacing.throttle_factor())),
         });

@@ -58,11 +58,15 @@ pub(super) const L0_MAX_RUNS: usize = 254;
 const MIN_GARBAGE_BYTES: u64 = 256 << 10;
 
 /// A tree is reclaimed when 1/`GARBAGE_DIVISOR` of it is garbage. With keys, versions and
-/// tombstones, that keeps the files below 1.5 times the size of the live data.
+/// tombstones, that keeps the files of an idle engine below 1.5 times the size of the live data.
 const GARBAGE_DIVISOR: u64 = 5;
 
 /// Replaces [`GARBAGE_DIVISOR`] when disk space is short.
 const URGENT_GARBAGE_DIVISOR: u64 = 32;
+
+/// On a full disk, garbage of 1/`RESERVE_DIVISOR` of the disk reserve is also enough. Deletes may use
+/// half of the reserve, which is twice that amount for each tree.
+const RESERVE_DIVISOR: u64 = 64;
 
 /// Under sustained writes, reclaiming overwritten rows takes at most 1/`RECLAIM_TIME_DIVISOR` of the
 /// thread's time, unless disk space is short.
@@ -78,6 +82,10 @@ const MARKER_DIVISOR: u64 = 20;
 /// A merge starts if its output is expected to leave this much free disk space, and is abandoned at
 /// half of that.
 pub(super) const MIN_FREE_BYTES: u64 = 4 << 20;
+
+/// Replaces [`MIN_FREE_BYTES`] for the large merges of an unconverted engine, for which the node
+/// keeps no space free.
+const UNCONVERTED_MIN_FREE_BYTES: u64 = 128 << 20;
 
 /// After this long without a flush, the engine is considered idle.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
@@ -110,6 +118,10 @@ struct Schedule {
     is_notified: bool,
     idle_at: Instant,
     next_reclaim_at: Instant,
+    /// The total time for which merges have been throttled.
+    paused: Duration,
+    /// How many more merges of runs take precedence over reclaiming, so that neither starves.
+    preferred_merges: usize,
 }
 
 /// A tree, and what the compactor knows about it.
@@ -138,8 +150,13 @@ impl Compactor {
     pub(super) fn new(trees: &[Arc<Tree>], guard: Arc<EngineGuard>) -> Self {
         let dir = trees[0].dir.clone();
         let now = Instant::now();
-        let schedule =
-            Schedule { is_notified: false, idle_at: now + IDLE_AFTER, next_reclaim_at: now };
+        let schedule = Schedule {
+            is_notified: false,
+            idle_at: now + IDLE_AFTER,
+            next_reclaim_at: now,
+            paused: Duration::ZERO,
+            preferred_merges: 0,
+        };
         Compactor {
             trees: trees.iter().cloned().map(TreeState::new).collect(),
             guard,
@@ -177,7 +194,7 @@ impl Compactor {
         for state in &self.trees {
             let shortfall_bytes = state.shortfall_bytes.load(Ordering::Relaxed);
             let garbage_bytes = state.garbage_bytes();
-            if shortfall_bytes == 0 && state.is_wasteful(garbage_bytes, URGENT_GARBAGE_DIVISOR) {
+            if shortfall_bytes == 0 && garbage_bytes >= self.garbage_threshold(state, true) {
                 stats.reclaimable_bytes += garbage_bytes;
             }
             stats.disk_bytes += state.disk_bytes();
@@ -239,20 +256,41 @@ impl Compactor {
 
     /// Does the most important work for which there is space. Returns `false` if there is none.
     pub(super) fn compact_next_tree(self: &Arc<Self>) -> Result<bool, EngineError> {
+        // An unconverted engine leaves the disk to its conversion until the node has started.
+        if self.trees.len() == 1 && self.pace.lock().is_none() {
+            return Ok(false);
+        }
         for state in &self.trees {
             self.run_on(state, || state.survey_dropped_rows())?;
         }
         let is_urgent = self.is_short_of_space();
+        if !is_urgent && self.schedule.lock().preferred_merges > 0 && self.merge_runs(is_urgent)? {
+            self.schedule.lock().preferred_merges -= 1;
+            return Ok(true);
+        }
+        Ok(self.reclaim_most_garbage(is_urgent)? || self.merge_runs(is_urgent)?)
+    }
+
+    fn reclaim_most_garbage(self: &Arc<Self>, is_urgent: bool) -> Result<bool, EngineError> {
         let mut trees: Vec<&TreeState> = self.trees.iter().collect();
         trees.sort_by_cached_key(|it| Reverse(it.garbage_bytes() * 1000 / it.disk_bytes().max(1)));
         for state in trees.iter().filter(|state| self.should_reclaim(state, is_urgent)) {
             let started = Instant::now();
+            let paused_before = self.schedule.lock().paused;
             if self.run_on(state, || self.reclaim(state))? {
-                let interval = RECLAIM_TIME_DIVISOR * started.elapsed();
-                self.schedule.lock().next_reclaim_at = started + interval;
+                let mut schedule = self.schedule.lock();
+                let work = started.elapsed().saturating_sub(schedule.paused - paused_before);
+                schedule.next_reclaim_at = started + RECLAIM_TIME_DIVISOR * work;
+                schedule.preferred_merges = 2 * self.trees.len();
                 return Ok(true);
             }
         }
+        Ok(false)
+    }
+
+    /// Takes one step in a tree that has too many runs.
+    fn merge_runs(self: &Arc<Self>, is_urgent: bool) -> Result<bool, EngineError> {
+        let mut trees: Vec<&TreeState> = self.trees.iter().collect();
         trees.sort_by_cached_key(|state| Reverse(state.l0_runs()));
         for state in trees {
             let similar = state.levels_to_merge();
@@ -287,7 +325,20 @@ impl Compactor {
         let stats = self.stats();
         let needed_bytes = stats.compaction_headroom_bytes + stats.reclaimable_bytes;
         (self.free_space)().is_ok_and(|free| free < needed_bytes)
-            || matches!(*self.pace.lock(), Some(CompactionPace::Urgent))
+            || matches!(
+                *self.pace.lock(),
+                Some(CompactionPace::Urgent | CompactionPace::DiskFull { .. })
+            )
+    }
+
+    /// Returns the bytes of garbage at which a tree is reclaimed.
+    fn garbage_threshold(&self, state: &TreeState, is_urgent: bool) -> u64 {
+        let divisor = if is_urgent { URGENT_GARBAGE_DIVISOR } else { GARBAGE_DIVISOR };
+        let mut bytes = state.disk_bytes() / divisor;
+        if let Some(CompactionPace::DiskFull { reserve_bytes }) = *self.pace.lock() {
+            bytes = bytes.min(reserve_bytes / RESERVE_DIVISOR);
+        }
+        bytes.max(MIN_GARBAGE_BYTES)
     }
 
     fn should_reclaim(&self, state: &TreeState, is_urgent: bool) -> bool {
@@ -295,8 +346,8 @@ impl Compactor {
         let is_idle = now >= self.schedule.lock().idle_at;
         let is_due = is_urgent || is_idle || now >= self.schedule.lock().next_reclaim_at;
         let bytes = if is_due { state.garbage_bytes() } else { state.dropped.lock().total };
-        let divisor = if is_urgent { URGENT_GARBAGE_DIVISOR } else { GARBAGE_DIVISOR };
-        state.is_wasteful(bytes, divisor) || is_idle && state.has_many_delete_markers()
+        bytes >= self.garbage_threshold(state, is_urgent)
+            || is_idle && state.has_many_delete_markers()
     }
 
     /// Merges all levels of a tree into the last one. Returns `false` if there is no space.
@@ -356,8 +407,10 @@ impl Compactor {
         let tree = &state.tree;
         let input_bytes = state.bytes_without_dropped_rows(&levels);
         let expected_bytes = input_bytes.saturating_sub(tree.garbage_bytes.load(Ordering::Relaxed));
+        let has_headroom = self.trees.len() > 1 || levels == [0, 1];
+        let min_free_bytes = if has_headroom { MIN_FREE_BYTES } else { UNCONVERTED_MIN_FREE_BYTES };
         let needed_bytes =
-            expected_bytes + state.underestimate_bytes.load(Ordering::Relaxed) + MIN_FREE_BYTES;
+            expected_bytes + state.underestimate_bytes.load(Ordering::Relaxed) + min_free_bytes;
         let free = (self.free_space)().with_operation_context("checking free disk space")?;
         let shortfall_bytes = needed_bytes.saturating_sub(free);
         state.shortfall_bytes.store(shortfall_bytes, Ordering::Relaxed);
@@ -397,7 +450,9 @@ impl Compactor {
             && self.trees.iter().all(|state| state.l0_runs() < L0_URGENT_RUNS)
             && !self.is_short_of_space()
         {
-            std::thread::sleep(factor().sleep_time_after_work(work).min(MAX_PAUSE));
+            let pause = factor().sleep_time_after_work(work).min(MAX_PAUSE);
+            self.schedule.lock().paused += pause;
+            std::thread::sleep(pause);
         }
         Ok(())
     }
@@ -431,10 +486,6 @@ impl TreeState {
     fn garbage_bytes(&self) -> u64 {
         let bytes = self.tree.garbage_bytes.load(Ordering::Relaxed) + self.dropped.lock().total;
         bytes.min(self.disk_bytes())
-    }
-
-    fn is_wasteful(&self, garbage_bytes: u64, divisor: u64) -> bool {
-        garbage_bytes >= MIN_GARBAGE_BYTES.max(self.disk_bytes() / divisor)
     }
 
     fn has_many_delete_markers(&self) -> bool {

@@ -18,15 +18,15 @@ use lsm_tree::{AbstractTree, TableId};
 use super::prefixes::DroppedKeys;
 use super::tree::Tree;
 use super::view::LATEST_SEQNO;
-use super::writeback::WritebackPacer;
+use super::writeback::{STEP_BYTES, write_back};
 use super::{manifest, table};
 use crate::engine::EngineError;
 use crate::engine::guard::ErrorContext;
 
 pub(super) const OPERATION: &str = "compacting";
 
-/// The bytes of rows that a merge processes between two calls of its [`Supervisor`].
-const SLICE_BYTES: usize = 512 << 10;
+/// How long a finished merge waits for readers to release its input files.
+const MAX_RELEASE_TIME: Duration = Duration::from_secs(2);
 
 /// The size at which the `lsm-tree` crate starts the next output table.
 const TABLE_BYTES: u64 = 64_000_000;
@@ -48,11 +48,11 @@ impl Factory for FilterFactory {
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(NEXT_FILTER.take().expect("invariant: only `Merge::run` merges tables"))
+        Box::new(NEXT_FILTER.take().expect("invariant: only `Merge::run` starts compactions"))
     }
 }
 
-/// A merge of all tables of two levels into the lower one. The levels between them must be empty.
+/// A compaction of two levels into the lower one. The levels between them must be empty.
 pub(super) struct Merge {
     tree: Arc<Tree>,
     levels: [u8; 2],
@@ -60,7 +60,6 @@ pub(super) struct Merge {
     dropped: DroppedKeys,
     verified: BTreeSet<TableId>,
     output: OutputMeter,
-    writeback: WritebackPacer,
     has_started: bool,
     /// Set after the last row. From then on, the manifest may refer to the output.
     is_committing: Arc<AtomicBool>,
@@ -85,7 +84,6 @@ impl Merge {
             dropped: DroppedKeys::new(&tree.durable.lock()),
             verified: BTreeSet::new(),
             output: OutputMeter { next_id, growing: Vec::new(), complete_bytes: 0, written_bytes },
-            writeback: tree.writeback.clone(),
             has_started: false,
             is_committing: Arc::default(),
             slice_bytes: 0,
@@ -99,6 +97,8 @@ impl Merge {
         let is_committing = Arc::clone(&self.is_committing);
         let first_id = self.output.next_id;
         let strategy = Arc::new(PullDown(self.levels[0], self.levels[1]));
+        let inputs: Vec<_> =
+            tree.tables_in(&self.levels).iter().map(|it| it.path.clone()).collect();
         let running = tree.merge_lock.read();
         let merged = self.verify_inputs().and_then(|()| {
             NEXT_FILTER.set(Some(self));
@@ -113,7 +113,13 @@ impl Merge {
             return remove_unlisted(&tree, first_id..tree.lsm.next_table_id()).map(|()| false);
         }
         merged.with_operation_context(OPERATION)?;
-        tree.publish_tables().map(|()| true)
+        tree.publish_tables()?;
+        // The last reader of an input deletes it. Until then, the merge still takes extra space.
+        let deadline = Instant::now() + MAX_RELEASE_TIME;
+        while inputs.iter().any(|path| path.exists()) && Instant::now() < deadline {
+            std::thread::sleep(MAX_RELEASE_TIME / 200);
+        }
+        Ok(true)
     }
 
     /// Verifies the input tables. The output has new checksums, so a stale or misplaced block could
@@ -135,6 +141,8 @@ impl Merge {
 
     fn end_slice(&mut self) -> io::Result<()> {
         self.output.measure(&self.tree);
+        let growing = self.output.growing.iter().map(|id| self.tree.table_path(*id));
+        growing.flat_map(fs::File::open).for_each(|table| write_back(&table));
         (self.supervisor)(self.slice_started.elapsed())?;
         self.slice_bytes = 0;
         self.slice_started = Instant::now();
@@ -149,15 +157,13 @@ impl CompactionFilter for Merge {
         if !std::mem::replace(&mut self.has_started, true) {
             self.verify_inputs()?;
         }
-        let bytes = row.key().len() + row.value()?.len();
-        self.slice_bytes += bytes;
-        if self.slice_bytes >= SLICE_BYTES {
+        self.slice_bytes += row.key().len() + row.value()?.len();
+        if self.slice_bytes >= STEP_BYTES {
             self.end_slice()?;
         }
         if self.dropped.contains(row.key()) {
             return Ok(Verdict::Destroy);
         }
-        self.writeback.on_row_written(bytes);
         Ok(Verdict::Keep)
     }
 

@@ -420,6 +420,32 @@ fn most_garbage_goes_first_and_only_a_shortage_lifts_the_limits() {
 }
 
 #[test]
+fn full_disk_reclaims_a_small_share_of_garbage() {
+    let harness = LsmHarness::manual();
+    harness.write_and_checkpoint(MAIN_PARTITION, 150, Some(100_000));
+    harness.write_and_checkpoint(MAIN_PARTITION, 3, None);
+    let full = CompactionPace::DiskFull { reserve_bytes: 16 * MIB };
+    for (pace, is_reclaimed) in [(CompactionPace::Urgent, false), (full, true)] {
+        harness.lsm().set_compaction_pace(pace);
+        assert_eq!(harness.lsm().stats().reclaimable_bytes > 0, is_reclaimed);
+        harness.compact();
+        assert_eq!(harness.bytes_on_disk() < 15_000_000, is_reclaimed);
+    }
+}
+
+#[test]
+fn reclaiming_does_not_starve_level_0() {
+    let harness = LsmHarness::manual();
+    for location in one_partition_per_tree().take(2) {
+        harness.write_and_checkpoint(location, 5, Some(100_000));
+        harness.lsm().drop_partition(location).unwrap();
+    }
+    (0..L0_MERGE_RUNS).for_each(|_| harness.write_and_checkpoint(MAIN_PARTITION, 1, Some(1)));
+    (0..2).for_each(|_| assert!(harness.lsm().compactor.compact_next_tree().unwrap()));
+    assert_eq!(harness.main_tree().lsm.l0_run_count(), 0);
+}
+
+#[test]
 fn compaction_waits_for_disk_space_and_survives_a_full_disk() {
     let mut harness = LsmHarness::manual();
     (0..2).for_each(|_| harness.write_and_checkpoint(MAIN_PARTITION, 500, Some(10_000)));
@@ -516,6 +542,7 @@ fn single_tree_is_converted_once_there_is_space() {
     harness.reopen().unwrap();
     one_partition_per_tree()
         .for_each(|location| harness.write_and_checkpoint(location, 2, Some(3)));
+    assert!(!harness.lsm().compactor.compact_next_tree().unwrap(), "the conversion goes first");
     for (disk_reserve_bytes, trees) in [(1 << 60, 1), (0, TREE_COUNT)] {
         harness.engine = None;
         let options = StorageOptions { disk_reserve_bytes, ..Default::default() };

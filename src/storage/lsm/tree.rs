@@ -30,12 +30,6 @@ use crate::engine::guard::{ErrorContext, catch_panic, classify_read_error, fail_
 use crate::engine::markers::{record_corruption, recorded_corruption};
 use crate::engine::{EngineError, MAX_PAGE_BYTES, RowChange, partition_at};
 
-/// The tables that stay open for reads even with a low descriptor limit. Others are opened on demand.
-const MIN_CACHED_TABLES: usize = 96;
-
-/// The same for [`LiveFiles`]. Both fit into the descriptors that a node withholds from clients.
-const MIN_HELD_TABLES: usize = 32;
-
 /// The memory and file descriptors that all trees share.
 pub(super) struct TreeResources {
     pub(super) row_cache: RowCache,
@@ -51,7 +45,7 @@ impl TreeResources {
         Arc::new(TreeResources {
             row_cache: RowCache::new(cache_bytes / 2),
             block_cache: Arc::new(Cache::with_capacity_bytes(cache_bytes / 2)),
-            descriptors: Arc::new(DescriptorTable::new(spare_descriptors().max(MIN_CACHED_TABLES))),
+            descriptors: Arc::new(DescriptorTable::new(table_descriptors())),
             held_tables: AtomicUsize::new(0),
         })
     }
@@ -70,7 +64,7 @@ pub(super) struct Tree {
     pub(super) lsm: AnyTree,
     resources: Arc<TreeResources>,
     pub(super) files: Mutex<LiveFiles>,
-    pub(super) writeback: WritebackPacer,
+    writeback: WritebackPacer,
     /// Allocates both the sequence numbers of writes and key prefixes.
     ///
     /// Sharing one counter ensures that a prefix is never reused while rows with that prefix remain
@@ -205,7 +199,7 @@ impl Tree {
 
     fn refresh_files(&self) -> io::Result<Option<PathBuf>> {
         let held_tables = &self.resources.held_tables;
-        let limit = spare_descriptors().max(MIN_HELD_TABLES);
+        let limit = table_descriptors();
         let mut files = self.files.lock();
         let before = files.held_tables();
         let unused = limit.saturating_sub(held_tables.load(Ordering::Relaxed));
@@ -646,12 +640,9 @@ impl Tree {
 }
 
 /// Returns how many tables may stay open for reads, and how many more for [`LiveFiles`].
-///
-/// Client connections need file descriptors more than tables do, so the result is zero unless the
-/// process's descriptor limit is very high.
-fn spare_descriptors() -> usize {
-    let spare = Resource::NOFILE.get_soft().unwrap_or(0).saturating_sub(16_384);
-    (spare / 8).min(8192) as usize
+fn table_descriptors() -> usize {
+    let limit = Resource::NOFILE.get_soft().unwrap_or(0);
+    super::max_open_tables(usize::try_from(limit).unwrap_or(usize::MAX)) / 2
 }
 
 fn decode_u64(stored: &Slice) -> Result<u64, EngineError> {

@@ -12,12 +12,12 @@ use lsm_tree::SequenceNumberCounter;
 
 /// The number of row bytes that a flush or compaction writes to a table before it waits for the
 /// disk.
-const STEP_BYTES: usize = 512 << 10;
+pub(super) const STEP_BYTES: usize = 512 << 10;
 
 /// The maximum number of tables written concurrently: one by a flush and two by compactions.
 const MAX_CONCURRENT_TABLES: u64 = 3;
 
-/// Spreads out the disk writes of one flush or compaction, so that WAL commits do not queue behind
+/// Spreads out the disk writes of one flush, so that WAL commits do not queue behind
 /// one large burst.
 #[derive(Clone)]
 pub(super) struct WritebackPacer {
@@ -59,7 +59,7 @@ impl WritebackPacer {
 /// of its remaining dirty pages.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code, reason = "the standard library has no sync_file_range")]
-fn write_back(file: &File) {
+pub(super) fn write_back(file: &File) {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
     let file = std::os::fd::AsRawFd::as_raw_fd(file);
     // Make the system call directly instead of calling libc's `sync_file_range`. This binary
@@ -69,6 +69,6 @@ fn write_back(file: &File) {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn write_back(file: &File) {
+pub(super) fn write_back(file: &File) {
     let _result = file.sync_data();
 }
