@@ -23,6 +23,9 @@ use crate::wal::{self, WAL_DIR};
 
 const LOCK_NAME: &str = "LOCK";
 
+/// The name of a subdirectory while it is removed, so that a crash leaves all of it or nothing.
+const REMOVED_DIR: &str = "directory.removed";
+
 /// A data directory on disk, locked by this process until the value is dropped.
 #[derive(Debug)]
 pub struct DiskFiles {
@@ -59,6 +62,8 @@ impl DiskFiles {
         }
         let lock_path = dir.join(LOCK_NAME);
         let lock = HeldFile::new(&lock_path, Arc::new(lock_directory(dir)?))?;
+        // The directory rarely exists, and only wastes space.
+        let _best_effort = fs::remove_dir_all(dir.join(REMOVED_DIR));
         sync_dir(dir)?;
         Ok(DiskFiles {
             dir: dir.to_owned(),
@@ -240,7 +245,9 @@ impl Files for DiskFiles {
 
     fn remove_dir(&self, subdir: &str) -> io::Result<()> {
         self.dir_handles.lock().remove(subdir);
-        fs::remove_dir_all(self.dir.join(subdir))
+        let removed = self.dir.join(REMOVED_DIR);
+        fs::rename(self.dir.join(subdir), &removed)?;
+        fs::remove_dir_all(removed)
     }
 
     fn cipher(&self) -> Option<&Arc<Cipher>> {
@@ -410,6 +417,13 @@ mod tests {
         assert_eq!(buffer, [0, 0, b'a', b'b', b'c', 9, 9, 9]);
         file.set_len(4).unwrap();
         assert_eq!(files.open("wal/a").unwrap().size_bytes().unwrap(), 4);
+    }
+
+    #[test]
+    fn interrupted_removal_of_a_directory_is_completed() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(dir.path().join(REMOVED_DIR).join("tables")).unwrap();
+        assert_eq!(DiskFiles::open(dir.path()).unwrap().list_dirs().unwrap(), [""; 0]);
     }
 
     #[test]
