@@ -43,7 +43,7 @@ use coterie_storage::engine::EngineError;
 use coterie_storage::engine_dir::EngineDir;
 use coterie_storage::files::Files;
 use coterie_storage::identity::NodeIdentity;
-use coterie_storage::wal;
+use coterie_storage::{quarantine, wal};
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
 
@@ -214,6 +214,10 @@ fn open_node(
     for corruption in corruptions {
         node.local.health.add_operator_notice(Condition::DataLost, corruption);
     }
+    let state = load_system_state(&node.local.store).ok().flatten();
+    (node.local.track_recoveries(state.as_ref()))
+        .or_else(|_| quarantine::keep_all(&*files))
+        .map_err(|error| StartError::new("cannot mark the quarantined files", &error))?;
     check_protocol_version(&node)?;
     enrollment::check_tls_required_if_auth_enabled(&node)?;
     Ok(node)

@@ -28,16 +28,37 @@ pub fn list_expendable(files: &dyn Files) -> io::Result<Vec<String>> {
     Ok(marked)
 }
 
+/// Stores the ID of the `latest` forced Raft recovery in each new marker, and removes the markers that
+/// have another ID. A later recovery may have discarded entries that are still in their directories.
+///
+/// # Errors
+/// Fails if a marker cannot be read, written or removed.
+pub fn track_recoveries(files: &dyn Files, latest: u64) -> io::Result<()> {
+    for dir in list_expendable(files)? {
+        let marker = files.open(&format!("{dir}/{MARKER_FILE}"))?;
+        let stored = marker.read_all()?;
+        if stored.is_empty() {
+            marker.write_at(0, &latest.to_be_bytes())?;
+            marker.sync_data()?;
+        } else if stored != latest.to_be_bytes() {
+            keep(files, &dir)?;
+        }
+    }
+    Ok(())
+}
+
 /// Durably removes all markers.
 ///
 /// # Errors
 /// Fails if a marker cannot be removed.
 pub fn keep_all(files: &dyn Files) -> io::Result<()> {
-    for dir in list_expendable(files)? {
-        files.remove(&format!("{dir}/{MARKER_FILE}"))?;
-        files.sync_dir(&dir)?;
-    }
-    Ok(())
+    list_expendable(files)?.iter().try_for_each(|dir| keep(files, dir))
+}
+
+fn keep(files: &dyn Files, dir: &str) -> io::Result<()> {
+    tracing::warn!(dir, "keeping quarantined files, which may have the only copy of some writes");
+    files.remove(&format!("{dir}/{MARKER_FILE}"))?;
+    files.sync_dir(dir)
 }
 
 /// Returns all quarantined directories.
@@ -48,4 +69,21 @@ fn list(files: &dyn Files) -> io::Result<Vec<String>> {
     let mut dirs = files.list_dirs()?;
     dirs.retain(|dir| dir == QUARANTINE_DIR || has_number(dir));
     Ok(dirs)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::DiskFiles;
+
+    #[test]
+    fn only_a_recovery_after_the_salvage_keeps_the_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = DiskFiles::open(dir.path()).unwrap();
+        files.create(&format!("{QUARANTINE_DIR}/{MARKER_FILE}")).unwrap();
+        for (latest, expendable) in [(7, 1), (7, 1), (9, 0)] {
+            track_recoveries(&files, latest).unwrap();
+            assert_eq!(list_expendable(&files).unwrap().len(), expendable);
+        }
+    }
 }

@@ -6,6 +6,7 @@
 use std::io;
 use std::sync::Arc;
 
+use coterie_core::cluster::system::SystemState;
 use coterie_core::load::disk_space::{DiskSpace, FLUSH_SPACE_FACTOR};
 use coterie_core::message::ReplicaRejection;
 use coterie_storage::engine::CompactionPace;
@@ -85,6 +86,14 @@ impl LocalNode {
         })
     }
 
+    /// Keeps the quarantined directories that are older than the latest forced recovery in `state`.
+    /// The first call must precede the start of the Raft groups. Blocks on the disk.
+    pub(crate) fn track_recoveries(&self, state: Option<&SystemState>) -> io::Result<()> {
+        let groups = state.into_iter().flat_map(|state| state.groups().values());
+        let survivor = groups.filter_map(|placement| placement.survivor).max();
+        quarantine::track_recoveries(&*self.files, survivor.map_or(0, |replica| replica.0))
+    }
+
     fn margin_bytes(&self) -> u64 {
         let segment_bytes = self.committer.options.wal_segment_bytes;
         self.disk_reserve_bytes().max(segment_bytes.saturating_mul(MIN_MARGIN_SEGMENTS))
@@ -142,10 +151,7 @@ impl LocalNode {
         if quarantine::list_expendable(&*self.files)?.is_empty() || !self.has_recovered() {
             return Ok(());
         }
-        // A forced recovery may have discarded entries that are still in the quarantined files.
-        if topology.load().state.groups().values().any(|placement| placement.survivor.is_some()) {
-            return quarantine::keep_all(&*self.files);
-        }
+        self.track_recoveries(Some(&topology.load().state))?;
         // List them again, because a recovery that loses data removes the markers before it ends.
         for dir in quarantine::list_expendable(&*self.files)? {
             tracing::info!(
