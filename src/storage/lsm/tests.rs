@@ -632,7 +632,8 @@ fn every_corrupt_manifest_byte_is_detected() {
         let mut corrupt = intact.clone();
         corrupt[offset] ^= 1;
         fs::write(manifest, corrupt).unwrap();
-        assert!(matches!(harness.reopen(), Err(EngineError::Corrupt { .. })), "byte {offset}");
+        let opened = Tree::open(&harness.main_dir(), 12, &TreeResources::new(MIB));
+        assert!(matches!(opened, Err(EngineError::Corrupt { .. })), "byte {offset}");
     }
     fs::write(manifest, intact).unwrap();
     harness.reopen().unwrap();
