@@ -116,18 +116,19 @@ impl PartitionCopier {
         owners
     }
 
-    /// Exempts the quarantined files from deletion if they may have the only copy of a write: no
-    /// source of a partition was intact, or an owner was removed before the refill could end.
+    /// Exempts the quarantined files from deletion if they may have the only copy of a write: a
+    /// partition has no source or an incomplete one, or an owner was removed during the refill.
     async fn keep_unreplaced_files(
         &self,
         plan: &RefillPlan,
         first_owners: &BTreeSet<NodeId>,
     ) -> Result<(), ReplicaRejection> {
         let lacks_intact_source = plan.iter().any(|(location, copy_sources)| {
-            copy_sources.sources.iter().all(|source| {
-                let result = self.copy_result_for_source(*location, *source);
-                result.is_some_and(|result| result != SourceCopyResult::Complete)
-            })
+            copy_sources.sources.is_empty()
+                || copy_sources.sources.iter().any(|source| {
+                    let result = self.copy_result_for_source(*location, *source);
+                    result.is_some_and(|result| result != SourceCopyResult::Complete)
+                })
         });
         let owners = first_owners | &self.owners_of_incomplete_partitions();
         let has_all_owners =
