@@ -365,6 +365,10 @@ impl AntiEntropy {
         // responses in parallel.
         let (request, call) = self.calls.register_call(peer);
         let send = || {
+            // A node that has left may stay connected, but its responses are discarded.
+            if self.ownership.topology.load().state.removed_nodes().contains(&peer) {
+                return Err(ReplicaRejection::NotServing);
+            }
             let query = query.clone();
             let message =
                 Message::TreeRequest(TreeRequest { request, keyspace, partition, epoch, query });
