@@ -16,13 +16,9 @@
 //! Numbers are big-endian. Each tree allocates its own [prefixes](super::prefixes).
 
 use std::ops::Range;
-use std::path::{Path, PathBuf};
 
 use coterie_core::listing::KeyRange;
-use coterie_core::types::{KeyspaceId, KeyspacePartition, Lsn, PartitionId};
-
-use super::manifest::{CURRENT_FILE, TABLES_DIR};
-use crate::engine::markers::Checkpoint;
+use coterie_core::types::{KeyspaceId, KeyspacePartition, PartitionId};
 
 /// The number of trees. The partition numbers of a Raft group differ by multiples of this, so its
 /// rows share a tree.
@@ -73,26 +69,6 @@ pub(super) fn first_seqno(tree: usize) -> u64 {
 
 pub(super) fn tree_of_seqno(seqno: u64) -> usize {
     (seqno >> SEQNO_BITS) as usize
-}
-
-pub(crate) fn tree_subdirs(dir: &Path) -> Vec<PathBuf> {
-    (0..TREE_COUNT).map(|index| dir.join(format!("tree-{index:02}"))).collect()
-}
-
-/// Returns the directories of the trees. Version 0.1.0-rc.1 kept a single tree in the engine's own
-/// directory. Its checkpoint identifies such an engine even if the tree is missing.
-pub(super) fn tree_dirs(dir: &Path, checkpoint: &Checkpoint) -> Vec<PathBuf> {
-    let subdirs = tree_subdirs(dir);
-    let is_single = has_tree(dir) || checkpoint.lsn > Lsn(0) && checkpoint.trees.len() == 1;
-    if is_single && !subdirs.iter().any(|dir| has_tree(dir)) {
-        vec![dir.to_owned()]
-    } else {
-        subdirs
-    }
-}
-
-pub(super) fn has_tree(dir: &Path) -> bool {
-    [CURRENT_FILE, TABLES_DIR].iter().any(|name| dir.join(name).exists())
 }
 
 pub(super) fn partition_metadata_key((keyspace, partition): KeyspacePartition) -> Vec<u8> {

@@ -14,6 +14,7 @@
 //! reads a corrupt tree. See decision record 0033.
 
 mod compaction;
+mod directories;
 mod garbage;
 mod layout;
 mod live_files;
@@ -40,8 +41,10 @@ use lsm_tree::{AbstractTree, Table};
 use parking_lot::{Mutex, RwLock};
 
 use self::compaction::Compactor;
-pub(crate) use self::layout::{TREE_COUNT, tree_index, tree_subdirs};
+pub(crate) use self::directories::tree_subdirs;
+pub(crate) use self::layout::{TREE_COUNT, tree_index};
 pub(crate) use self::salvage::{CorruptTree, find_corrupt_trees};
+pub use self::tree::max_open_tables;
 use self::tree::{Tree, TreeResources, corruption_error};
 use crate::disk::{sync_dir, sync_parent_dir};
 use crate::engine::guard::{EngineGuard, ErrorContext, fail_if_lost};
@@ -54,11 +57,6 @@ use crate::{EngineKind, StorageOptions};
 
 /// The number of trees that are flushed concurrently. Much of a flush is spent waiting for syncs.
 const FLUSH_THREADS: usize = 4;
-
-/// Returns how many descriptors the engine keeps for its tables, given the open file limit.
-pub fn max_open_tables(file_limit: usize) -> usize {
-    (file_limit / 8).clamp(32, 16_384)
-}
 
 /// An `Engine` backed by LSM trees.
 pub(crate) struct LsmEngine {
@@ -100,7 +98,7 @@ impl LsmEngine {
         let guard = Arc::new(EngineGuard::new(dir)?);
         let checkpoint = guard.last_checkpoint()?;
         let resources = TreeResources::new(options.engine_cache_bytes);
-        let dirs = layout::tree_dirs(dir, &checkpoint);
+        let dirs = directories::tree_dirs(dir, &checkpoint);
         let open = |index| open_tree(&dirs, index, &checkpoint, &resources).map(Arc::new);
         let trees = (0..dirs.len()).map(open).collect::<Result<Vec<_>, _>>()?;
         let mut keyspaces = BTreeSet::new();
@@ -132,12 +130,14 @@ impl LsmEngine {
 
     /// Returns whether `dir` contains files of this engine.
     pub(crate) fn exists_in(dir: &Path) -> bool {
-        layout::tree_dirs(dir, &Checkpoint::default()).iter().any(|dir| layout::has_tree(dir))
+        directories::tree_dirs(dir, &Checkpoint::default())
+            .iter()
+            .any(|dir| directories::has_tree(dir))
     }
 
     /// Returns whether `dir` has the single tree of version 0.1.0-rc.1.
     pub(crate) fn needs_conversion(dir: &Path) -> bool {
-        layout::tree_dirs(dir, &Checkpoint::default()).len() == 1
+        directories::tree_dirs(dir, &Checkpoint::default()).len() == 1
     }
 
     fn tree_of(&self, location: KeyspacePartition) -> &Arc<Tree> {

@@ -17,6 +17,7 @@ use lsm_tree::merge::Merger;
 use lsm_tree::{AbstractTree, CompressionType, Config, InternalValue, SeqNo, Slice, ValueType};
 
 use super::compaction::LAST_LEVEL;
+use super::directories;
 use super::layout::{self, CHUNK_BYTES, META_PREFIX};
 use super::manifest::{self, ListedTable, TABLES_DIR};
 use super::open_tree;
@@ -61,7 +62,7 @@ pub(crate) fn find_corrupt_trees(
     is_recurring: bool,
 ) -> Result<Vec<CorruptTree>, EngineError> {
     let checkpoint = Checkpoint::load(dir).with_operation_context(OPERATION)?.unwrap_or_default();
-    let dirs = layout::tree_dirs(dir, &checkpoint);
+    let dirs = directories::tree_dirs(dir, &checkpoint);
     let resources = TreeResources::new(0);
     let mut corrupt = BTreeSet::new();
     for index in 0..dirs.len() {

@@ -120,7 +120,7 @@ impl LsmHarness {
 
 /// Returns the total size of an engine's table files, as reported by the file system.
 fn table_bytes(dir: &Path) -> u64 {
-    let trees = layout::tree_dirs(dir, &Checkpoint::default());
+    let trees = directories::tree_dirs(dir, &Checkpoint::default());
     let tables = trees.iter().flat_map(|tree| fs::read_dir(tree.join("tables")).unwrap());
     tables.filter_map(|table| table.ok()?.metadata().ok()).map(|table| table.len()).sum()
 }

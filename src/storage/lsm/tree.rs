@@ -642,7 +642,12 @@ impl Tree {
 /// Returns how many tables may stay open for reads, and how many more for [`LiveFiles`].
 fn table_descriptors() -> usize {
     let limit = Resource::NOFILE.get_soft().unwrap_or(0);
-    super::max_open_tables(usize::try_from(limit).unwrap_or(usize::MAX)) / 2
+    max_open_tables(usize::try_from(limit).unwrap_or(usize::MAX)) / 2
+}
+
+/// Returns how many descriptors the engine keeps for its tables, given the open file limit.
+pub fn max_open_tables(file_limit: usize) -> usize {
+    (file_limit / 8).clamp(32, 16_384)
 }
 
 fn decode_u64(stored: &Slice) -> Result<u64, EngineError> {
