@@ -89,6 +89,8 @@ struct NetworkState {
     /// The open connection endpoints. The key `(a, b)` maps to the connection that machine `a`
     /// believes it has to machine `b`.
     endpoints: BTreeMap<(usize, usize), ConnectionId>,
+    /// See [`Network::set_keep_alive_timeout`].
+    keep_alive_timeout_ms: Option<u64>,
     /// Connects and disconnects happen at multiples of this duration.
     connection_step: Duration,
     /// Messages arrive at multiples of this duration.
@@ -165,6 +167,7 @@ impl Network {
             connection_step: Duration::from_micros(1),
             arrival_step: Duration::from_micros(1),
             connections: 0,
+            keep_alive_timeout_ms: None,
             pending: BTreeSet::new(),
             arrivals: BTreeMap::new(),
             framed: BTreeMap::new(),

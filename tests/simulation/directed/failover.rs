@@ -418,6 +418,8 @@ fn brief_stall_of_the_leader_fails_no_write() {
         let coordinator = (leader + 1) % 3;
         let node = cluster.session(coordinator).expect("node is running").node;
         node.transact(vec![append(&key)], options()).await.expect("there are no faults");
+        // With the timeout of a real node, the stall closes no connection.
+        cluster.network.set_keep_alive_timeout(Duration::from_secs(3));
         cluster.set_paused(leader, true);
         let resume = async {
             cluster.scheduler.sleep(Duration::from_millis(700)).await;

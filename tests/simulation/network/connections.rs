@@ -77,7 +77,7 @@ impl NetworkState {
         let (low, high) = if self.is_half_open(a, b) && can_receive {
             RESET_DETECTION_MS
         } else {
-            KEEP_ALIVE_DETECTION_MS
+            self.keep_alive_timeout_ms.map_or(KEEP_ALIVE_DETECTION_MS, |timeout| (timeout, timeout))
         };
         self.rng.between(low, high)
     }
@@ -119,6 +119,11 @@ impl NetworkState {
 }
 
 impl Network {
+    /// Replaces the random keep-alive timeout, which can be much shorter than that of a real node.
+    pub(crate) fn set_keep_alive_timeout(&self, timeout: Duration) {
+        self.state.lock().keep_alive_timeout_ms = Some(timeout.as_millis() as u64);
+    }
+
     pub(super) fn set_peers(
         self: &Arc<Self>,
         machine: usize,
