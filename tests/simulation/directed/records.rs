@@ -214,6 +214,8 @@ async fn fields_after_updating_an_expired_record(operation: Operation) -> Vec<By
     let cluster = &fixture.cluster;
     fixture.cut_off_remote_node();
     fixture.update_one(0, update_field("user", FieldAction::Set("alice".into()), seconds(2))).await;
+    // Creations with the same timestamp would share a generation.
+    fixture.sleep(1).await;
     // The element is so large that later updates are replicated as deltas.
     let cart = FieldAction::AddElements(BTreeSet::from(["tea".repeat(1_000).into()]));
     fixture.update_one(REMOTE, update_field("cart", cart, None)).await;
