@@ -60,6 +60,7 @@ const FLUSH_THREADS: usize = 4;
 
 /// An `Engine` backed by LSM trees.
 pub(crate) struct LsmEngine {
+    dir: PathBuf,
     trees: Vec<Arc<Tree>>,
     resources: Arc<TreeResources>,
     guard: Arc<EngineGuard>,
@@ -102,12 +103,16 @@ impl LsmEngine {
         let open = |index| open_tree(&dirs, index, &checkpoint, &resources).map(Arc::new);
         let trees = (0..dirs.len()).map(open).collect::<Result<Vec<_>, _>>()?;
         let mut keyspaces = BTreeSet::new();
-        let mut applied = checkpoint.lsn;
         for tree in &trees {
             keyspaces.extend(tree.prefixes.read().keyspaces.keys());
-            applied = applied.max(stored_lsn(tree)?);
         }
+        // A tree proves nothing about the others, which may have been rolled back with the marker.
+        let applied = match &trees[..] {
+            [only] => stored_lsn(only)?.max(checkpoint.lsn),
+            _ => checkpoint.lsn,
+        };
         let engine = LsmEngine {
+            dir: dir.to_owned(),
             compactor: Arc::new(Compactor::new(&trees, Arc::clone(&guard))),
             trees,
             resources,
@@ -165,7 +170,7 @@ impl LsmEngine {
     /// Makes the memtables and `batch` durable, in the trees that have changes.
     ///
     /// A crash can fall between two trees. The tree of [`LEADING_PARTITION`] therefore goes first,
-    /// and only the last tree stores the applied LSN.
+    /// and the checkpoint marker receives the applied LSN last.
     fn flush(&self, flushed: &mut Lsn, batch: &[RowChange], lsn: Lsn) -> Result<(), EngineError> {
         let parts = self.split(batch)?;
         let lsn = lsn.max(self.applied_lsn());
@@ -173,16 +178,20 @@ impl LsmEngine {
         let mut changed: Vec<&Arc<Tree>> = self.trees.iter().collect();
         changed.retain(|tree| tree.memtable_bytes() > 0 || !parts[tree.index].is_empty());
         changed.sort_by_key(|tree| tree.index != leading.index);
-        let Some(last) = changed.pop().or((lsn > *flushed).then_some(leading)) else {
-            return Ok(());
-        };
-        self.compactor.prepare_flush()?;
-        let flush = |tree: &Tree, lsn| tree.run("flushing", || tree.flush(&parts[tree.index], lsn));
-        if let Some((first, others)) = changed.split_first() {
-            flush(first, None)?;
-            for_each_in_parallel(others, &|tree| flush(tree, None))?;
+        if changed.is_empty() && lsn > *flushed {
+            changed.push(leading);
         }
-        flush(last, Some(lsn))?;
+        let Some((first, others)) = changed.split_first() else { return Ok(()) };
+        self.compactor.prepare_flush()?;
+        // An unconverted tree is checked against the marker by its LSN.
+        let tree_lsn = (self.trees.len() == 1).then_some(lsn);
+        let flush = |tree: &Tree| tree.run("flushing", || tree.flush(&parts[tree.index], tree_lsn));
+        flush(first)?;
+        for_each_in_parallel(others, &flush)?;
+        if lsn > *flushed {
+            let stored = self.describe_checkpoint(lsn).store(&self.dir);
+            stored.with_operation_context("writing the checkpoint marker")?;
+        }
         *flushed = lsn;
         self.applied.store(lsn.0, Ordering::Release);
         self.compactor.notify();

@@ -668,6 +668,30 @@ fn missing_manifest_is_corruption_and_keeps_tables() {
     assert_eq!(harness.bytes_on_disk(), before);
 }
 
+/// The node then finds that the engine is behind the WAL.
+#[test]
+fn other_trees_do_not_advance_the_lsn_of_an_outdated_or_missing_marker() {
+    for has_marker in [true, false] {
+        let mut harness = LsmHarness::manual();
+        harness.write_and_checkpoint(MAIN_PARTITION, 1, Some(1));
+        let markers = ["checkpoint-mark", "checkpoint-mark.copy"].map(|it| harness.path().join(it));
+        let old_marker = fs::read(&markers[0]).unwrap();
+        let old_tree = tempfile::tempdir().unwrap();
+        copy_dir(&harness.main_dir(), old_tree.path());
+        one_partition_per_tree().for_each(|it| harness.write_and_checkpoint(it, 2, Some(1)));
+        harness.engine = None;
+        copy_dir(old_tree.path(), &harness.main_dir());
+        for marker in markers {
+            match has_marker {
+                true => fs::write(marker, &old_marker).unwrap(),
+                false => fs::remove_file(marker).unwrap(),
+            }
+        }
+        harness.reopen().unwrap();
+        assert_eq!(harness.lsm().applied_lsn(), Lsn(has_marker.into()));
+    }
+}
+
 #[test]
 fn rolled_back_files_are_reported_as_corruption() {
     let mut harness = LsmHarness::manual();
