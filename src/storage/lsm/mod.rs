@@ -106,11 +106,7 @@ impl LsmEngine {
         for tree in &trees {
             keyspaces.extend(tree.prefixes.read().keyspaces.keys());
         }
-        // A tree proves nothing about the others, which may have been rolled back with the marker.
-        let applied = match &trees[..] {
-            [only] => stored_lsn(only)?.max(checkpoint.lsn),
-            _ => checkpoint.lsn,
-        };
+        let applied = recover_applied_lsn(&trees, &checkpoint)?;
         let engine = LsmEngine {
             dir: dir.to_owned(),
             compactor: Arc::new(Compactor::new(&trees, Arc::clone(&guard))),
@@ -183,14 +179,15 @@ impl LsmEngine {
         }
         let Some((first, others)) = changed.split_first() else { return Ok(()) };
         self.compactor.prepare_flush()?;
-        // An unconverted tree is checked against the marker by its LSN.
-        let tree_lsn = (self.trees.len() == 1).then_some(lsn);
+        // A tree stores the LSN that all trees have reached once its own flush is durable.
+        let tree_lsn = if self.trees.len() == 1 { lsn } else { *flushed };
         let flush = |tree: &Tree| tree.run("flushing", || tree.flush(&parts[tree.index], tree_lsn));
         flush(first)?;
         for_each_in_parallel(others, &flush)?;
         if lsn > *flushed {
             let stored = self.describe_checkpoint(lsn).store(&self.dir);
             stored.with_operation_context("writing the checkpoint marker")?;
+            fail_if_lost(self.guard.find_lost_file())?;
         }
         *flushed = lsn;
         self.applied.store(lsn.0, Ordering::Release);
@@ -248,6 +245,22 @@ fn open_tree(
         return Err(lost("older than the last checkpoint"));
     }
     Ok(tree)
+}
+
+/// Returns the LSN up to which all trees are known to have the changes.
+///
+/// A tree proves nothing about the others, which may have been rolled back with the marker. If a
+/// tree shows that the marker is outdated, the node must replay the whole WAL or report a loss.
+fn recover_applied_lsn(trees: &[Arc<Tree>], checkpoint: &Checkpoint) -> Result<Lsn, EngineError> {
+    if let [only] = trees {
+        return Ok(stored_lsn(only)?.max(checkpoint.lsn));
+    }
+    for tree in trees {
+        if stored_lsn(tree)? > checkpoint.lsn {
+            return Ok(Lsn(0));
+        }
+    }
+    Ok(checkpoint.lsn)
 }
 
 fn stored_lsn(tree: &Tree) -> Result<Lsn, EngineError> {

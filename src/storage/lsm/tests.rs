@@ -670,7 +670,7 @@ fn missing_manifest_is_corruption_and_keeps_tables() {
 
 /// The node then finds that the engine is behind the WAL.
 #[test]
-fn other_trees_do_not_advance_the_lsn_of_an_outdated_or_missing_marker() {
+fn outdated_or_missing_marker_resets_the_applied_lsn() {
     for has_marker in [true, false] {
         let mut harness = LsmHarness::manual();
         harness.write_and_checkpoint(MAIN_PARTITION, 1, Some(1));
@@ -688,7 +688,7 @@ fn other_trees_do_not_advance_the_lsn_of_an_outdated_or_missing_marker() {
             }
         }
         harness.reopen().unwrap();
-        assert_eq!(harness.lsm().applied_lsn(), Lsn(has_marker.into()));
+        assert_eq!(harness.lsm().applied_lsn(), Lsn(0));
     }
 }
 
@@ -712,7 +712,7 @@ fn newer_format_is_rejected_but_not_reported_as_corruption() {
     let mut harness = LsmHarness::start();
     let tree = harness.main_tree();
     tree.lsm.insert(layout::FORMAT_KEY, (layout::FORMAT + 1).to_be_bytes(), tree.seqnos.get() + 99);
-    tree.flush(&[], None).unwrap();
+    tree.flush(&[], Lsn(0)).unwrap();
     let error = harness.reopen().unwrap_err();
     assert!(matches!(error, EngineError::Failed { .. }), "{error}");
     assert!(error.to_string().contains("unsupported format 3"), "{error}");
@@ -733,7 +733,7 @@ fn flush_table_with_misplaced_block(tree: &Tree) {
     let value = random_value(1, 5000);
     let rows: Vec<_> = (0..3).map(|number| row_change(MAIN_PARTITION, number, &value)).collect();
     let id = tree.lsm.next_table_id();
-    tree.flush(&Vec::from_iter(&rows), None).unwrap();
+    tree.flush(&Vec::from_iter(&rows), Lsn(0)).unwrap();
     let path = tree.table_path(id);
     let index =
         table::read_index(&path, &table::read_last_key(&path, tree.index, id).unwrap()).unwrap();

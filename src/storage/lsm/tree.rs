@@ -486,13 +486,9 @@ impl Tree {
         self.view.read().active.size()
     }
 
-    /// Writes the memtable, `changes` with distinct keys, and a new applied LSN to table files,
+    /// Writes the memtable, `changes` with distinct keys, and the applied LSN to table files,
     /// atomically and durably.
-    pub(super) fn flush(
-        &self,
-        changes: &[&RowChange],
-        applied: Option<Lsn>,
-    ) -> Result<(), EngineError> {
+    pub(super) fn flush(&self, changes: &[&RowChange], applied: Lsn) -> Result<(), EngineError> {
         let rows = self.prepare_table_rows(changes)?;
         let _flush_guard = self.lsm.get_flush_lock();
         let mut writer = self.writer.lock();
@@ -505,9 +501,7 @@ impl Tree {
         self.put_meta(&writer, layout::FORMAT_KEY, Some(layout::FORMAT));
         self.put_meta(&writer, layout::LAST_DROP_KEY, Some(last_drop));
         self.put_meta(&writer, layout::GARBAGE_KEY, Some(garbage_bytes));
-        if let Some(applied) = applied {
-            self.put_meta(&writer, layout::APPLIED_KEY, Some(applied.0));
-        }
+        self.put_meta(&writer, layout::APPLIED_KEY, Some(applied.0));
         let sealed = self.lsm.rotate_memtable().expect("invariant: the memtable has metadata");
         let flushed = TreeCheckpoint {
             next_seqno: sealed.get_highest_seqno().map_or(0, |highest| highest + 1),
