@@ -80,6 +80,8 @@ fn hints_give_up_their_space_for_a_salvage() {
 #[test]
 fn corrupt_files_are_deleted_once_they_are_replaced() {
     let (mut cluster, disk) = start_cluster(3);
+    // Until then, the first node may be the only voter of the system group.
+    wait_for_status(&cluster.nodes[0], "survives the loss of any one node", true);
     corrupt_wal(&mut cluster.nodes[0]);
     let of_unknown_origin = disk.data.join("engine.quarantined-1");
     fs::create_dir(&of_unknown_origin).expect("a new directory");
