@@ -178,6 +178,18 @@ fn missing_stale_and_swapped_trees_are_lost() {
 }
 
 #[test]
+fn outdated_manifest_loses_none_of_the_newer_tables() {
+    let fixture = Fixture::new(ROWS);
+    copy_dir(&fixture.path("tree-01"), &fixture.path("stale"));
+    fixture.write(&rows_of(1, ROWS + 1, 1));
+    copy_dir(&fixture.path("stale"), &fixture.path("tree-01"));
+    assert!(matches!(fixture.open(), Err(EngineError::Corrupt { .. })));
+    assert!(fixture.path("tree-01/tables/1").exists());
+    assert_eq!(fixture.salvage(), [1]);
+    assert_eq!(fixture.count_rows(1), ROWS + 1);
+}
+
+#[test]
 fn table_of_another_tree_contributes_no_rows() {
     let fixture = Fixture::new(ROWS);
     fixture.write(&rows_of(1, 1, 1));

@@ -235,13 +235,16 @@ fn open_tree(
     if has_data && !dir.join(manifest::CURRENT_FILE).exists() {
         return Err(lost("missing"));
     }
+    // Format 1 does not retain its highest sequence number.
+    let is_single = dirs.len() == 1;
+    // This check comes first, because opening a tree deletes the tables that its manifest lacks.
+    if let Some(durable) = checkpoint.trees.get(index).filter(|_| !is_single)
+        && table::read_next_seqno(&manifest::read_tables(dir)?, index)? < durable.next_seqno
+    {
+        return Err(lost("older than the last checkpoint"));
+    }
     let tree = Tree::open(dir, index, resources)?;
-    let is_outdated = match &checkpoint.trees[..] {
-        // Format 1 does not retain its highest sequence number.
-        [_] if dirs.len() == 1 => stored_lsn(&tree)? < checkpoint.lsn,
-        all => all.get(index).is_some_and(|it| tree.durable.lock().next_seqno < it.next_seqno),
-    };
-    if is_outdated {
+    if is_single && stored_lsn(&tree)? < checkpoint.lsn {
         return Err(lost("older than the last checkpoint"));
     }
     Ok(tree)

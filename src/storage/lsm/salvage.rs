@@ -19,7 +19,7 @@ use lsm_tree::{AbstractTree, CompressionType, Config, InternalValue, SeqNo, Slic
 use super::compaction::LAST_LEVEL;
 use super::directories;
 use super::layout::{self, CHUNK_BYTES, META_PREFIX};
-use super::manifest::{self, ListedTable, TABLES_DIR};
+use super::manifest::{self, TABLES_DIR};
 use super::open_tree;
 use super::prefixes::{Prefixes, TreeCheckpoint};
 use super::table::{self, BlockSelection, TableReader};
@@ -106,7 +106,7 @@ impl CorruptTree {
         let durable =
             checkpoint.and_then(|it| it.trees.get(self.index)).cloned().unwrap_or_default();
         let lsn = checkpoint.map_or(0, |checkpoint| checkpoint.lsn.0);
-        let (tables, is_listed) = self.list_tables()?;
+        let (tables, is_listed) = self.list_tables(&durable)?;
         let survey = Survey::read(&tables, is_listed).with_operation_context(OPERATION)?;
         let applied = survey.metadata.get(layout::APPLIED_KEY).and_then(|it| it.value).unwrap_or(0);
         // A manifest can be intact but outdated. Format 1 does not retain its highest number.
@@ -178,8 +178,9 @@ impl CorruptTree {
         self.table_paths()?.into_iter().filter(is_unlisted).try_for_each(fs::remove_file)
     }
 
-    /// Returns the table files, and whether they are exactly those in the manifest.
-    fn list_tables(&self) -> Result<(Vec<TableFile>, bool), EngineError> {
+    /// Returns the table files, and whether they are exactly those in the manifest. If the manifest
+    /// is outdated or names a missing table, the unlisted files are included, as they may be newer.
+    fn list_tables(&self, durable: &TreeCheckpoint) -> Result<(Vec<TableFile>, bool), EngineError> {
         let paths = self.table_paths().with_operation_context("listing the tables")?;
         let tree = self.index;
         let listed = match manifest::read_tables(&self.dir) {
@@ -189,11 +190,20 @@ impl CorruptTree {
             }
             listed => listed?,
         };
-        let is_complete = self.dir.join(manifest::CURRENT_FILE).exists()
+        let is_outdated = self.tree_count > 1
+            && table::read_next_seqno(&listed, tree).is_ok_and(|next| next < durable.next_seqno);
+        let is_complete = !is_outdated
+            && self.dir.join(manifest::CURRENT_FILE).exists()
             && listed.iter().all(|table| paths.contains(&table.path));
-        let existing = listed.into_iter().filter(|table| paths.contains(&table.path));
-        let tables = existing.map(|listed| TableFile::inspect(listed, tree));
-        Ok((tables.collect::<Result<_, _>>()?, is_complete))
+        let mut tables = Vec::new();
+        for path in paths {
+            match listed.iter().find(|table| table.path == path) {
+                Some(table) => tables.push(TableFile::inspect(path, table.checksum, tree)?),
+                None if is_complete => {}
+                None => tables.push(TableFile::unverified(path, tree)),
+            }
+        }
+        Ok((tables, is_complete))
     }
 
     /// Returns the metadata of the new tree, which has no garbage.
@@ -244,8 +254,7 @@ struct TableFile {
 }
 
 impl TableFile {
-    fn inspect(listed: ListedTable, tree: usize) -> Result<TableFile, EngineError> {
-        let ListedTable { path, checksum, .. } = listed;
+    fn inspect(path: PathBuf, checksum: u128, tree: usize) -> Result<TableFile, EngineError> {
         match table::verify_checksum(&path, checksum) {
             Ok(()) => Ok(TableFile { path, tree, selection: BlockSelection::All }),
             Err(EngineError::Corrupt { .. }) => Ok(TableFile::unverified(path, tree)),

@@ -15,6 +15,7 @@ use lsm_tree::{CompressionType, InternalValue, Slice, Table};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::layout::tree_of_seqno;
+use super::manifest::ListedTable;
 use crate::engine::EngineError;
 use crate::engine::guard::{ErrorContext, classify_read_error};
 use crate::files::FileHandle;
@@ -61,6 +62,24 @@ pub(super) fn verify_checksum(path: &Path, expected: u128) -> Result<(), EngineE
 /// # Errors
 /// Returns [`EngineError::Corrupt`] if the metadata is unreadable or belongs to another table.
 pub(super) fn read_last_key(path: &Path, tree: usize, id: u64) -> Result<Slice, EngineError> {
+    read_metadata(path, tree, id).map(|metadata| metadata.last_key)
+}
+
+/// Returns the sequence number after the highest one in `tables`. Fails like [`read_last_key`].
+pub(super) fn read_next_seqno(tables: &[ListedTable], tree: usize) -> Result<u64, EngineError> {
+    let mut next_seqno = 0;
+    for table in tables {
+        next_seqno = next_seqno.max(read_metadata(&table.path, tree, table.id)?.max_seqno + 1);
+    }
+    Ok(next_seqno)
+}
+
+struct TableMetadata {
+    last_key: Slice,
+    max_seqno: u64,
+}
+
+fn read_metadata(path: &Path, tree: usize, id: u64) -> Result<TableMetadata, EngineError> {
     let file = File::open(path).map_err(|error| classify_read_error("opening a table", &error))?;
     let read = || {
         let entries = decode_entries(read_section(&file, &["meta"], BlockType::Meta)?.pop()?);
@@ -69,8 +88,9 @@ pub(super) fn read_last_key(path: &Path, tree: usize, id: u64) -> Result<Slice, 
             Some(entry.value.clone())
         };
         let number = |name| property(name)?.first_chunk().copied().map(u64::from_le_bytes);
-        let is_in_place = number("table_id")? == id && tree_of_seqno(number("seqno#max")?) == tree;
-        property("key#max").filter(|_| is_in_place)
+        let max_seqno = number("seqno#max")?;
+        let is_in_place = number("table_id")? == id && tree_of_seqno(max_seqno) == tree;
+        is_in_place.then_some(TableMetadata { last_key: property("key#max")?, max_seqno })
     };
     read().ok_or_else(|| EngineError::Corrupt {
         detail: format!("lsm: {} has invalid metadata, or that of another table", path.display()),
