@@ -581,6 +581,28 @@ fn large_rows_are_split_and_leave_no_chunks_behind() {
     assert!(entry_sizes(&harness).is_empty());
 }
 
+/// Salvage relies on this to match the chunks of a row.
+#[test]
+fn chunks_have_consecutive_sequence_numbers_despite_a_concurrent_merge() {
+    let harness = LsmHarness::manual();
+    harness.write_and_checkpoint(MAIN_PARTITION, 1, Some(layout::CHUNK_BYTES));
+    let tree = harness.main_tree();
+    let change = row_change(MAIN_PARTITION, 0, &random_value(2, layout::CHUNK_BYTES));
+    std::thread::scope(|scope| {
+        // A merge takes a sequence number under this lock, for which the first chunk has to wait.
+        let _committing = tree.lsm.get_version_history_lock();
+        let before = tree.seqnos.get();
+        scope.spawn(|| tree.apply(&[&change]).unwrap());
+        wait_until("the write has started", || tree.seqnos.get() > before);
+        let _taken = tree.seqnos.next();
+    });
+    let prefix = tree.prefix(MAIN_PARTITION).unwrap();
+    let key = layout::row_key(prefix, MAIN_PARTITION.1, change.key.as_bytes());
+    let seqno_of =
+        |key: &[u8]| tree.lsm.get_internal_entry(key, LATEST_SEQNO).unwrap().unwrap().key.seqno;
+    assert_eq!(seqno_of(&layout::chunk_key(&key, 1)), seqno_of(&key) + 1);
+}
+
 #[test]
 fn read_never_mixes_the_chunks_of_two_versions() {
     let harness = LsmHarness::start();

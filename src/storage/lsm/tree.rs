@@ -250,7 +250,8 @@ impl Tree {
     /// Writes a metadata key, or removes it if `number` is `None`.
     fn put_meta(&self, writer: &WriterState, key: &[u8], number: Option<u64>) {
         let bytes = number.map(u64::to_be_bytes);
-        self.write_to_memtable(writer, key, bytes.as_ref().map(|bytes| &bytes[..]));
+        let value = bytes.as_ref().map(|bytes| &bytes[..]);
+        self.write_to_memtable(writer, key, value, self.seqnos.next());
         self.prefixes.write().apply_entry(key, number);
     }
 
@@ -417,8 +418,12 @@ impl Tree {
             (1..=old_chunks.max(new_chunks)).map(|index| layout::chunk_key(key, index)).collect();
         let keys = std::iter::once(key).chain(further_keys.iter().map(Vec::as_slice)).enumerate();
         let chunk_guard = (!further_keys.is_empty()).then(|| self.chunk_lock.write());
+        // Salvage matches chunks by their consecutive numbers. A merge also takes a number from the
+        // counter, but writes no entry with it.
+        let first_seqno = self.seqnos.next();
+        self.seqnos.fetch_max(first_seqno + further_keys.len() as u64 + 1);
         for (index, key) in keys {
-            self.write_to_memtable(&writer, key, chunk(index));
+            self.write_to_memtable(&writer, key, chunk(index), first_seqno + index as u64);
         }
         drop(chunk_guard);
         // Invalidate the cache after the write, so that a concurrent reader cannot cache the old
@@ -475,10 +480,16 @@ impl Tree {
     }
 
     /// Writes to the memtable. The `_locked` argument proves that the caller holds `writer`.
-    fn write_to_memtable(&self, _locked: &WriterState, key: &[u8], value: Option<&[u8]>) {
+    fn write_to_memtable(
+        &self,
+        _locked: &WriterState,
+        key: &[u8],
+        value: Option<&[u8]>,
+        seqno: u64,
+    ) {
         match value {
-            Some(value) => self.lsm.insert(key, value, self.seqnos.next()),
-            None => self.lsm.remove(key, self.seqnos.next()),
+            Some(value) => self.lsm.insert(key, value, seqno),
+            None => self.lsm.remove(key, seqno),
         };
     }
 
