@@ -83,6 +83,9 @@ const MARKER_DIVISOR: u64 = 20;
 /// half of that.
 pub(super) const MIN_FREE_BYTES: u64 = 4 << 20;
 
+/// The smallest disk reserve. Deletes may use half of it, and merges need the rest.
+const MIN_RESERVE_BYTES: u64 = 2 * MIN_FREE_BYTES;
+
 /// Replaces [`MIN_FREE_BYTES`] for the large merges of an unconverted engine, for which the node
 /// keeps no space free.
 const UNCONVERTED_MIN_FREE_BYTES: u64 = 128 << 20;
@@ -190,7 +193,7 @@ impl Compactor {
 
     /// Returns the statistics about compaction and disk space.
     pub(super) fn stats(&self) -> EngineStats {
-        let mut stats = EngineStats::default();
+        let mut stats = EngineStats { min_reserve_bytes: MIN_RESERVE_BYTES, ..Default::default() };
         for state in &self.trees {
             let shortfall_bytes = state.shortfall_bytes.load(Ordering::Relaxed);
             let garbage_bytes = state.garbage_bytes();
@@ -409,8 +412,9 @@ impl Compactor {
         let expected_bytes = input_bytes.saturating_sub(tree.garbage_bytes.load(Ordering::Relaxed));
         let has_headroom = self.trees.len() > 1 || levels == [0, 1];
         let min_free_bytes = if has_headroom { MIN_FREE_BYTES } else { UNCONVERTED_MIN_FREE_BYTES };
-        let needed_bytes =
-            expected_bytes + state.underestimate_bytes.load(Ordering::Relaxed) + min_free_bytes;
+        // The abandoned merge may have been much larger than this one.
+        let extra_bytes = state.underestimate_bytes.load(Ordering::Relaxed).min(input_bytes);
+        let needed_bytes = expected_bytes + extra_bytes + min_free_bytes;
         let free = (self.free_space)().with_operation_context("checking free disk space")?;
         let shortfall_bytes = needed_bytes.saturating_sub(free);
         state.shortfall_bytes.store(shortfall_bytes, Ordering::Relaxed);

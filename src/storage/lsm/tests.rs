@@ -472,6 +472,44 @@ fn compaction_waits_for_disk_space_and_survives_a_full_disk() {
     assert_eq!(harness.value_lengths(MAIN_PARTITION).len(), 500);
 }
 
+#[test]
+fn abandoned_merge_does_not_block_smaller_ones() {
+    let mut harness = LsmHarness::manual();
+    harness.write_and_checkpoint(MAIN_PARTITION, 1000, Some(10_000));
+    (1..L0_MERGE_RUNS).for_each(|_| harness.write_and_checkpoint(OTHER_PARTITION, 1, Some(1)));
+    harness.compact();
+    harness.write_and_checkpoint(MAIN_PARTITION, 400, None);
+    let before = harness.bytes_on_disk();
+    let path = harness.path();
+    harness.set_free_space(move || if table_bytes(&path) > before + MIB { 0 } else { 100 * MIB });
+    harness.compact();
+    assert!(harness.lsm().stats().compaction_shortfall_bytes > 0);
+
+    harness.set_free_space(|| MIN_FREE_BYTES + MIB);
+    (0..L0_STALL_RUNS).for_each(|_| harness.write_and_checkpoint(OTHER_PARTITION, 1, Some(1)));
+    assert!(harness.main_tree().lsm.l0_run_count() < L0_STALL_RUNS);
+}
+
+/// Deletes may use half of the reserve, and the node checkpoints while a quarter of it is free.
+#[test]
+fn minimum_reserve_covers_a_merge_and_a_checkpoint_of_all_trees() {
+    let mut harness = LsmHarness::manual();
+    let reserve = harness.lsm().stats().min_reserve_bytes;
+    one_partition_per_tree().for_each(|it| harness.write_and_checkpoint(it, 1, Some(300_000)));
+    let before = harness.bytes_on_disk();
+    let delete = |location| RowChange { value: None, ..row_change(location, 0, b"") };
+    let deletes: Vec<RowChange> = one_partition_per_tree().map(delete).collect();
+    harness.lsm().apply(&deletes, Lsn(0)).unwrap();
+    harness.lsm().checkpoint().unwrap();
+    assert!(harness.bytes_on_disk() - before < reserve / 4);
+
+    let free = harness.lsm().stats().compaction_headroom_bytes + reserve / 2;
+    harness.set_free_space(move || free);
+    harness.lsm().set_compaction_pace(CompactionPace::DiskFull { reserve_bytes: reserve });
+    harness.compact();
+    assert!(harness.bytes_on_disk() < MIB, "{}", harness.bytes_on_disk());
+}
+
 /// The manifest stores the number of runs in one byte, so more than 255 would corrupt it.
 #[test]
 fn flush_waits_for_space_and_then_merges_a_full_level_0() {
