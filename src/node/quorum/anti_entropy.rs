@@ -72,8 +72,8 @@ const MAX_WINDOW_BYTES: usize = 2 << 20;
 /// The target size of the rows that one exchange has in flight.
 const BATCH_BYTES: usize = 256 << 10;
 
-/// The number of rows in the first batch, for which the size of the rows is not known yet.
-const FIRST_BATCH_ROWS: usize = 16;
+/// The number of rows from which batches double, for as long as their rows fit in [`BATCH_BYTES`].
+const INITIAL_BATCH_ROWS: usize = 16;
 
 /// The least that a row counts toward the window. Each row is a message, and the send queues also
 /// limit the number of messages.
@@ -417,7 +417,12 @@ impl AntiEntropy {
     ) -> Result<u64, AntiEntropyError> {
         let mut count = 0;
         let mut row_bytes = MIN_ROW_BYTES;
-        let mut batch_rows = FIRST_BATCH_ROWS;
+        let mut batch_rows = match direction {
+            CopyDirection::Send => INITIAL_BATCH_ROWS,
+            // A fetch cannot end early, and its responses share the peer's queue for clients. It
+            // therefore starts with one row, to learn the size of the rows.
+            CopyDirection::Fetch => 1,
+        };
         while !keys.is_empty() {
             let next = &keys[..batch_rows.min(keys.len())];
             let permit = self.window.acquire(next.len() * row_bytes).await;
@@ -430,7 +435,8 @@ impl AntiEntropy {
             batch.permit.on_response(pair.peer, started, batch.bytes);
             count += batch.rows;
             row_bytes = batch.largest_row_bytes.max(MIN_ROW_BYTES);
-            batch_rows = BATCH_BYTES.div_ceil(row_bytes).min(2 * batch_rows);
+            let max_rows = (2 * batch_rows).max(INITIAL_BATCH_ROWS);
+            batch_rows = BATCH_BYTES.div_ceil(row_bytes).min(max_rows);
             keys = &keys[finished..];
         }
         Ok(count)

@@ -42,9 +42,13 @@ const ROWS: usize = 2_000;
 static VALUE: [u8; 24 << 10] = [b'v'; 24 << 10];
 
 async fn start_cluster(spec: ClusterSpec) -> Arc<SimCluster> {
+    start_cluster_with_budget(spec, 2 * POOL_BYTES).await
+}
+
+async fn start_cluster_with_budget(spec: ClusterSpec, max_pending_bytes: usize) -> Arc<SimCluster> {
     let cluster = SimCluster::new(Arc::new(Trace::counts_only()), spec, &SimRng::new(1));
     *cluster.max_memtable_bytes.lock() = 16 * MIB;
-    *cluster.max_pending_bytes.lock() = 2 * POOL_BYTES;
+    *cluster.max_pending_bytes.lock() = max_pending_bytes;
     start_initial_nodes(&cluster).await;
     while spec.late_joiners == 0 && system_group_voter_machines(&cluster).await.len() < 3 {
         cluster.scheduler.sleep(Duration::from_secs(1)).await;
@@ -250,6 +254,42 @@ fn repair_ends_a_batch_early_if_large_rows_follow_small_ones() {
         _ => None,
     });
     assert!(flow.peak_in_flight < MIB / 2, "{flow:?}");
+}
+
+/// The size of a fetched row is unknown until it arrives, and many exchanges start together.
+#[test]
+fn repair_fetches_large_rows_within_the_window() {
+    const LARGE_ROWS: usize = 600;
+    const LARGE_VALUE_BYTES: usize = 64 << 10;
+    run_in_virtual_time(async {
+        // The capture keeps every response, and with it the sender's reservation of the value.
+        let cluster = start_cluster_with_budget(SPEC, 2 * LARGE_ROWS * LARGE_VALUE_BYTES).await;
+        cluster.crash(RECEIVER, UnsyncedDataSurvival::Everything);
+        let value = Bytes::from(vec![b'v'; LARGE_VALUE_BYTES]);
+        let large =
+            (0..LARGE_ROWS).map(|number| (Key::from(format!("k{number:04}")), value.clone()));
+        write(&cluster, 0, large.collect(), RequestOptions::default()).await;
+        // The coordinator has the hints, so the receiver must fetch every row from machine 1.
+        cluster.crash(0, UnsyncedDataSurvival::Everything);
+        cluster.start_node(RECEIVER);
+        cluster.scheduler.sleep(Duration::from_secs(15)).await;
+        for (from, to) in [(1, RECEIVER), (RECEIVER, 1)] {
+            cluster.network.set_link_delay(from, to, ROUND_TRIP / 2);
+            cluster.machine(from).set_max_disk_job_ms(Some(0));
+        }
+        cluster.network.start_capture();
+        let node = cluster.session(RECEIVER).expect("the node is running").node;
+        node.repairs.start_repair(None, None, false).expect("the repair starts");
+        let has_all = || received_rows(&cluster) == LARGE_ROWS;
+        assert!(wait_until(&cluster, TIMEOUT, has_all).await, "{}", cluster.describe_nodes());
+        let flow = Flow::measure(&cluster.network.finish_capture(), |message| match message {
+            Message::Read(_) => Some(LARGE_VALUE_BYTES),
+            _ => None,
+        });
+        cluster.shut_down();
+        // A full window has 2 MiB, and the last batch may exceed it.
+        assert!(flow.peak_in_flight < 3 * MIB, "{flow:?}");
+    });
 }
 
 /// Each source has several pages of one partition that the other lacks.
