@@ -24,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::cluster::reaping::ReapFloor;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::load::write_control::NeededReplicas;
 use coterie_core::message::{
@@ -237,6 +238,7 @@ impl PartitionCopier {
         permit: &mut CopyPermit<'_>,
         source: &mut ActiveSource,
     ) -> Result<Option<Key>, ReplicaRejection> {
+        let floor = self.ownership.topology.load().reap_floor(scan.partition);
         let reply = self.request_page_in_window(source.node, scan, permit).await?;
         let mut page = reply.outcome?;
         source.was_refilling |= !reply.complete;
@@ -255,7 +257,7 @@ impl PartitionCopier {
             scan.max_page_bytes = page.cost_bytes().min(scan.max_page_bytes.into()) as u32;
         }
         plant!(AbsenceProvesDeletion if reply.complete, delete_absent_rows(self, scan, &mut page));
-        self.store_page((scan.keyspace, scan.partition), page, scan.epoch).await?;
+        self.store_page((scan.keyspace, scan.partition), page, scan.epoch, floor).await?;
         scan.compare = digest.or(scan.compare.take());
         Ok(last)
     }
@@ -423,6 +425,7 @@ impl PartitionCopier {
         partition_key: KeyspacePartition,
         page: ScanPage,
         epoch: Epoch,
+        floor: ReapFloor,
     ) -> Result<(), ReplicaRejection> {
         let metrics = &self.ownership.replica.metrics;
         let rows = page.rows.len() as u64;
@@ -443,7 +446,7 @@ impl PartitionCopier {
         }
         // The other pages in the window may have filled the memtables since this one was requested.
         self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
-        self.store_rows(partition_key, page.rows, epoch).await?;
+        self.store_rows(partition_key, page.rows, epoch, floor).await?;
         let nodes = std::iter::once(self.ownership.local_id).collect();
         let needs = vec![NeededReplicas { nodes, count: 1 }];
         self.write_pacer.pace_background_write(partition_key.0, bytes, needs).await;
@@ -451,11 +454,13 @@ impl PartitionCopier {
     }
 
     /// Stores rows and waits until they are visible. `epoch` is that of the transfer, if any.
+    /// `floor` is the partition's reap floor from before the rows were requested.
     async fn store_rows(
         &self,
         partition_key: KeyspacePartition,
         rows: Vec<(Key, RowData)>,
         epoch: Epoch,
+        floor: ReapFloor,
     ) -> Result<(), ReplicaRejection> {
         let (keyspace, partition) = partition_key;
         let Some(last) = rows.len().checked_sub(1) else { return Ok(()) };
@@ -502,6 +507,11 @@ impl PartitionCopier {
             let placement = (topology.placement(keyspace))
                 .filter(|it| it.is_partition_owner(local_id, partition))
                 .ok_or(ReplicaRejection::StaleRing)?;
+            // A page may wait for admission until a later transfer has started. Its keys may have
+            // been deleted in between, and their tombstones reaped.
+            if topology.reap_floor(partition) != floor {
+                return Err(ReplicaRejection::StaleRing);
+            }
             let readers = placement.ring_for_reads(partition).primaries(partition);
             match self.reason == CopyReason::Refill
                 || (is_unreported && !readers.contains(&local_id))
