@@ -189,6 +189,34 @@ fn outdated_manifest_loses_none_of_the_newer_tables() {
     assert_eq!(fixture.count_rows(1), ROWS + 1);
 }
 
+/// A memory fault can change a block after its own checksum was computed, and before that of the file.
+#[test]
+fn invalid_block_is_skipped_although_its_table_matches_the_manifest() {
+    let fixture = Fixture::new(ROWS);
+    let read = |name: &str| fs::read(fixture.path(name)).unwrap();
+    let checksum = |name: &str| xxhash_rust::xxh3::xxh3_128(&read(name)).to_le_bytes();
+    let update_checksum = |name: &str, old: [u8; 16], new: [u8; 16]| {
+        let mut bytes = read(name);
+        let start = bytes.windows(old.len()).position(|it| *it == old[..]).unwrap();
+        bytes[start..start + new.len()].copy_from_slice(&new);
+        fs::write(fixture.path(name), bytes).unwrap();
+    };
+    let table = "tree-01/tables/0";
+    let current = "tree-01/current";
+    let number = u64::from_le_bytes(read(current)[..8].try_into().unwrap());
+    let manifest = format!("tree-01/v{number}");
+    let old_table = checksum(table);
+    let old_manifest = checksum(&manifest);
+    fixture.flip_bit(table, 50_000);
+    update_checksum(&manifest, old_table, checksum(table));
+    update_checksum(current, old_manifest, checksum(&manifest));
+    fixture.scrub().unwrap();
+    assert!(fixture.open().unwrap().scan(location(1), None, usize::MAX).is_err());
+    assert_eq!(fixture.salvage(), [1]);
+    assert_eq!(fixture.count_rows(1), ROWS - 1);
+    assert!(fixture.quarantine().join("tables/0").exists());
+}
+
 #[test]
 fn table_of_another_tree_contributes_no_rows() {
     let fixture = Fixture::new(ROWS);

@@ -106,8 +106,8 @@ impl CorruptTree {
         let durable =
             checkpoint.and_then(|it| it.trees.get(self.index)).cloned().unwrap_or_default();
         let lsn = checkpoint.map_or(0, |checkpoint| checkpoint.lsn.0);
-        let (tables, is_listed) = self.list_tables(&durable)?;
-        let survey = Survey::read(&tables, is_listed).with_operation_context(OPERATION)?;
+        let (mut tables, is_listed) = self.list_tables(&durable)?;
+        let survey = Survey::read(&mut tables, is_listed)?;
         let applied = survey.metadata.get(layout::APPLIED_KEY).and_then(|it| it.value).unwrap_or(0);
         // A manifest can be intact but outdated. Format 1 does not retain its highest number.
         let is_current = match self.tree_count {
@@ -306,26 +306,39 @@ struct Survey {
 }
 
 impl Survey {
-    fn read(tables: &[TableFile], is_listed: bool) -> lsm_tree::Result<Survey> {
+    /// Reads all tables. A table with an invalid block becomes unverified, even if it matches its
+    /// checksum, because the block may have been corrupted in memory before it was written.
+    fn read(tables: &mut [TableFile], is_listed: bool) -> Result<Survey, EngineError> {
         let mut survey = Survey::default();
         for table in tables {
-            let mut reader = table.read_from(0);
-            for entry in &mut reader {
-                survey.add_entry(&entry?);
-            }
-            let is_intact = match &table.selection {
-                // The table may belong to another tree.
-                BlockSelection::All => reader.blocks_read > 0,
-                // Without a manifest, the index is the only evidence.
-                BlockSelection::Indexed(index) => !is_listed && reader.blocks_read == index.len(),
-                BlockSelection::Found => false,
-            };
-            if is_intact {
-                let name = table.path.file_name().unwrap_or_default();
-                survey.intact_tables.push(Path::new(TABLES_DIR).join(name));
+            match survey.add_table(table, is_listed) {
+                Err(EngineError::Corrupt { .. }) => {
+                    *table = TableFile::unverified(table.path.clone(), table.tree);
+                    survey.add_table(table, is_listed)?;
+                }
+                added => added?,
             }
         }
         Ok(survey)
+    }
+
+    fn add_table(&mut self, table: &TableFile, is_listed: bool) -> Result<(), EngineError> {
+        let mut reader = table.read_from(0);
+        for entry in &mut reader {
+            self.add_entry(&entry.with_operation_context(OPERATION)?);
+        }
+        let is_intact = match &table.selection {
+            // The table may belong to another tree.
+            BlockSelection::All => reader.blocks_read > 0,
+            // Without a manifest, the index is the only evidence.
+            BlockSelection::Indexed(index) => !is_listed && reader.blocks_read == index.len(),
+            BlockSelection::Found => false,
+        };
+        if is_intact {
+            let name = table.path.file_name().unwrap_or_default();
+            self.intact_tables.push(Path::new(TABLES_DIR).join(name));
+        }
+        Ok(())
     }
 
     fn add_entry(&mut self, entry: &InternalValue) {
