@@ -652,9 +652,62 @@ fn delete_absent_rows(copier: &PartitionCopier, scan: &Scan, page: &mut ScanPage
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::types::Version;
+    use coterie_core::cluster::system::replication::Replication;
+    use coterie_core::types::{KeyspaceId, Version};
+    use coterie_test_support::ports::free_address;
 
     use super::*;
+    use crate::config::Config;
+    use crate::launch::launch_node;
+
+    #[tokio::test]
+    async fn page_is_discarded_if_the_reap_floor_has_risen_since_its_request() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = Config {
+            name: "n".to_owned(),
+            data_dir: dir.path().join("data"),
+            listen: free_address(),
+            peer_listen: free_address(),
+            partitions: 4,
+            replication: Replication::with_majority_quorums(1).into(),
+            ..Config::default()
+        };
+        config.hints.window = Duration::from_secs(4);
+        config.anti_entropy.reap_after = Duration::from_secs(5);
+        let node = launch_node(config).await.unwrap();
+        let scenario = async {
+            while !node.cluster.readiness().ready {
+                tokio::task::yield_now().await;
+            }
+            let copier = &node.cluster.require_cluster_components().unwrap().refill;
+            let topology = &copier.ownership.topology;
+            let key = Key::from("k");
+            let partition = topology
+                .load()
+                .default_placement()
+                .ring_for_reads(PartitionId(0))
+                .partition_of(&key);
+            let location = (KeyspaceId::DEFAULT, partition);
+            let version = Version { timestamp: Timestamp(1), ..Version::NONE };
+            let rows = || vec![(key.clone(), RowData::new(version, Some("old".into())))];
+            let store = |floor| copier.store_rows(location, rows(), Epoch(0), floor);
+            let current_floor = || topology.load().reap_floor(partition);
+            let is_stored = || node.local.store.read(location, &key).unwrap().is_some();
+
+            let floor = current_floor();
+            topology.wait_until(|topology| topology.reap_floor(partition) != floor).await;
+            assert_eq!(store(floor).await, Err(ReplicaRejection::StaleRing));
+            assert!(!is_stored());
+
+            // The floor keeps rising, so this can take more than one attempt.
+            while store(current_floor()).await.is_err() {
+                tokio::task::yield_now().await;
+            }
+            assert!(is_stored());
+        };
+        tokio::time::timeout(Duration::from_secs(60), scenario).await.unwrap();
+        node.stop().await;
+    }
 
     #[test]
     fn digest_covers_only_local_rows() {
