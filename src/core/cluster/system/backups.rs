@@ -66,6 +66,14 @@ impl MissedRestore {
     pub(super) fn is_synced(&self, floor_epoch: Epoch) -> bool {
         self.ended_in.is_some_and(|ended_in| floor_epoch > ended_in)
     }
+
+    /// Returns a record that covers the missed rows of both.
+    pub(super) fn merged_with(self, other: MissedRestore) -> MissedRestore {
+        MissedRestore {
+            latest_ms: self.latest_ms.max(other.latest_ms),
+            ended_in: self.ended_in.zip(other.ended_in).map(|(own, other)| own.max(other)),
+        }
+    }
 }
 
 /// A schedule for automatic backups.
