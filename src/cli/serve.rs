@@ -120,7 +120,10 @@ async fn serve(loaded: LoadedConfig, set_log_level: LogLevelSetter) -> Result<()
     print_line_best_effort(format!("{name} is listening for {addresses}"));
     tokio::select! { biased;
         signal = signals.recv() => tracing::info!(signal, "received a stop signal; draining and stopping the node"),
-        result = &mut server => return Err(server_exit_error(result)),
+        result = &mut server => {
+            save_before_exit(&mut signals, &node).await?;
+            return Err(server_exit_error(result));
+        }
         () = node.local.wait_for_failure() => {
             // Neither the backoff nor a stop signal may come before the first attempt.
             save_lost_files(&node).await;
