@@ -474,7 +474,22 @@ pub fn resolve_backup_name<'b>(
     if !errors.is_empty() {
         notes.push(format!("skipped unreadable backups: {}", errors.join("; ")));
     }
+    notes.extend(describe_newer_incomplete_backup(backups, latest));
     Ok((&latest.name, notes.join("; ")))
+}
+
+/// Describes the cluster's newest backup if it is more recent than the `latest` complete one.
+fn describe_newer_incomplete_backup(backups: &BackupCatalog, latest: &Backup) -> Option<String> {
+    let is_newer =
+        |it: &&Backup| it.cluster_id == latest.cluster_id && it.started_ms > latest.started_ms;
+    let newest = backups.values().filter(is_newer).max_by_key(|backup| backup.started_ms)?;
+    let mut note = format!("skipped the newer backup {}, which is incomplete", newest.name);
+    let omitted = newest.keyspaces.iter().filter(|name| !latest.keyspaces.contains(name));
+    let omitted: Vec<&str> = omitted.map(String::as_str).collect();
+    if !omitted.is_empty() {
+        note += &format!(" and lists keyspaces that {} lacks: {}", latest.name, omitted.join(", "));
+    }
+    Some(note)
 }
 
 /// Returns, for each partition of `keyspace`, the backup parts that a restore must apply, oldest
@@ -668,6 +683,18 @@ mod tests {
                 .to_string()
                 .ends_with("readable backup found: c is corrupt")
         );
+    }
+
+    #[test]
+    fn skipped_incomplete_backup_is_reported_with_its_other_keyspaces() {
+        let mut all = build_catalog(&[("a", None, 1), ("b", None, 0)]);
+        all.get_mut("a").unwrap().keyspaces = vec!["default".to_owned()];
+        let newer = all.get_mut("b").unwrap();
+        newer.started_ms = 2;
+        newer.keyspaces = vec!["default".to_owned(), "orders".to_owned()];
+        let (name, note) = resolve_backup_name(&all, "", "1", 9).unwrap();
+        assert_eq!(name, "a");
+        assert!(note.contains("newer backup b") && note.ends_with("lacks: orders"), "{note}");
     }
 
     #[test]
