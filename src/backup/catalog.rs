@@ -474,20 +474,29 @@ pub fn resolve_backup_name<'b>(
     if !errors.is_empty() {
         notes.push(format!("skipped unreadable backups: {}", errors.join("; ")));
     }
-    notes.extend(describe_newer_incomplete_backup(backups, latest));
     Ok((&latest.name, notes.join("; ")))
 }
 
-/// Describes the cluster's newest backup if it is more recent than the `latest` complete one.
-fn describe_newer_incomplete_backup(backups: &BackupCatalog, latest: &Backup) -> Option<String> {
-    let is_newer =
-        |it: &&Backup| it.cluster_id == latest.cluster_id && it.started_ms > latest.started_ms;
-    let newest = backups.values().filter(is_newer).max_by_key(|backup| backup.started_ms)?;
+/// Returns a note about the newest incomplete backup of any of `keyspaces`, if it is more recent than
+/// the `selected` backup. An empty list stands for all keyspaces.
+pub fn describe_newer_incomplete_backup(
+    backups: &BackupCatalog,
+    selected: &Backup,
+    keyspaces: &[String],
+) -> Option<String> {
+    let is_wanted = |name: &String| keyspaces.is_empty() || keyspaces.contains(name);
+    let skipped = backups.values().filter(|backup| {
+        backup.cluster_id == selected.cluster_id
+            && backup.started_ms > selected.started_ms
+            && backup.completed_ms.is_none()
+            && backup.keyspaces.iter().any(is_wanted)
+    });
+    let newest = skipped.max_by_key(|backup| backup.started_ms)?;
     let mut note = format!("skipped the newer backup {}, which is incomplete", newest.name);
-    let omitted = newest.keyspaces.iter().filter(|name| !latest.keyspaces.contains(name));
-    let omitted: Vec<&str> = omitted.map(String::as_str).collect();
+    let is_omitted = |name: &&String| is_wanted(name) && !selected.keyspaces.contains(name);
+    let omitted = Vec::from_iter(newest.keyspaces.iter().filter(is_omitted).cloned()).join(", ");
     if !omitted.is_empty() {
-        note += &format!(" and lists keyspaces that {} lacks: {}", latest.name, omitted.join(", "));
+        note += &format!(" and lists keyspaces that {} lacks: {omitted}", selected.name);
     }
     Some(note)
 }
@@ -692,9 +701,12 @@ mod tests {
         let newer = all.get_mut("b").unwrap();
         newer.started_ms = 2;
         newer.keyspaces = vec!["default".to_owned(), "orders".to_owned()];
-        let (name, note) = resolve_backup_name(&all, "", "1", 9).unwrap();
-        assert_eq!(name, "a");
+        let describe =
+            |wanted: &[String]| describe_newer_incomplete_backup(&all, &all["a"], wanted);
+        let note = describe(&[]).unwrap();
         assert!(note.contains("newer backup b") && note.ends_with("lacks: orders"), "{note}");
+        assert!(describe(&["default".to_owned()]).unwrap().ends_with("incomplete"));
+        assert_eq!(describe(&["users".to_owned()]), None);
     }
 
     #[test]

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use coterie_backup::catalog::{add_note, latest_backup_by_keyspace, resolve_backup_name};
+use coterie_backup::catalog::{
+    add_note, describe_newer_incomplete_backup, latest_backup_by_keyspace, resolve_backup_name,
+};
 use coterie_backup::chunk::object_name;
 use coterie_backup::manifest::{Manifest, USERS_FILE};
 use coterie_backup::{Backup, BackupProgress, BackupRequest};
@@ -35,6 +37,12 @@ pub(crate) async fn load_backup_to_restore(
     }
     let (manifests, files) = coordinator.load_lineage(&backups, name).await?;
     let mut progress = BackupProgress { name: name.to_owned(), note, ..Default::default() };
+    if request.name.is_empty()
+        && let Some(note) =
+            describe_newer_incomplete_backup(&backups, &backups[name], &request.keyspaces)
+    {
+        add_note(&mut progress, &note);
+    }
     let mut expected = request.keyspaces.clone();
     if restores_all && !request.users_only && !manifests[0].has_all_keyspaces() {
         let users =
