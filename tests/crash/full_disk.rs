@@ -248,7 +248,10 @@ fn node_with_full_disk_gives_up_leadership() {
     (0..64).for_each(|key| put(&cluster.nodes[1], key, b"later"));
     disk.clear_fault("size");
     wait_until("the node catches up", WAIT_TIMEOUT, || {
-        let read = cluster.nodes[2].get("/v1/kv/firm/63?consistency=stale&max_staleness=1s");
+        // If the disk filled up during a flush, the node is restarting.
+        let path = "/v1/kv/firm/63?consistency=stale&max_staleness=1s";
+        let read = cluster.nodes[2].try_http_request("GET", path, &[], b"");
+        let read = read.map_err(|error| error.to_string())?;
         if read.status == 200 { Ok(()) } else { Err(read.text()) }
     });
 }
