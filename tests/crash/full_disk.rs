@@ -244,7 +244,7 @@ fn node_with_full_disk_gives_up_leadership() {
     disk.inject_fault("size", "1");
     let value = vec![7; 200 << 10];
     (0..64).for_each(|key| put(&cluster.nodes[0], key, &value));
-    check_reports_full_disk(&cluster.nodes[2]).expect("the disk is full by now");
+    wait_until("the disk is full", WAIT_TIMEOUT, || check_reports_full_disk(&cluster.nodes[2]));
     (0..64).for_each(|key| put(&cluster.nodes[1], key, b"later"));
     disk.clear_fault("size");
     wait_until("the node catches up", WAIT_TIMEOUT, || {
