@@ -95,7 +95,12 @@ fn fill_and_drop_keyspace(mode: &str) {
     create("first");
     let accepted = put_until_full(&node, "first", 2000);
     assert!(accepted < 2000, "the disk did not fill up");
-    node.delete("/v1/kv/first/0").expect_status(200);
+    // While the puts are being flushed, the node can reject any write as overloaded.
+    let deleted = wait_for("the engine has caught up", WAIT_TIMEOUT, || {
+        let reply = node.delete("/v1/kv/first/0");
+        if reply.status == 429 { Err(reply.text()) } else { Ok(reply) }
+    });
+    deleted.expect_status(200);
     let dropped = run_coterie_cli(&node, &["keyspace", "drop", "first", "--yes"]);
     assert_eq!(dropped.0, 0, "{dropped:?}");
     create("second");
