@@ -28,6 +28,7 @@ use coterie_core::types::{GroupId, MergeStrategy, NodeId, ReplicaId};
 use coterie_node::context::slots::Slots;
 use coterie_node::raft::report::GroupStatus;
 use coterie_node::service::Node;
+use coterie_node::service::repair::RepairMode;
 use coterie_proto::v1;
 use coterie_proto::v1::admin_server::Admin;
 use futures_util::stream;
@@ -135,7 +136,8 @@ grpc_service! {
                     check_keyspace_admin(node, name, &origin)?;
                 }
                 let keyspace = request.keyspace.as_deref();
-                node.repairs.start_repair(keyspace, request.partition, request.accept_loss)?
+                let mode = RepairMode { is_full: request.full, accept_loss: request.accept_loss };
+                node.repairs.start_repair(keyspace, request.partition, mode)?
             }
         };
         Response::new(progress.to_proto())

@@ -23,6 +23,9 @@ pub(crate) struct RepairArgs {
     /// Repair only this keyspace [default: all keyspaces].
     #[arg(long, short, value_name = "NAME")]
     keyspace: Option<String>,
+    /// Compare all rows of quorum keyspaces, instead of only those that have changed.
+    #[arg(long)]
+    full: bool,
     /// If a shard cannot be repaired from another replica, continue with its leader's rows.
     ///
     /// Rows that the leader has lost are then lost permanently. Requires the admin permission on
@@ -63,9 +66,9 @@ pub(crate) async fn run(cluster: &ClusterEndpoints, args: RepairArgs) -> Result<
 
 /// Starts a repair on one node and polls it until it is done.
 async fn repair_node(node: ClusterEndpoints, args: &RepairArgs) -> Result<v1::RepairResponse> {
-    let RepairArgs { partition, accept_loss, .. } = *args;
+    let RepairArgs { partition, full, accept_loss, .. } = *args;
     let keyspace = args.keyspace.clone();
-    let request = v1::RepairRequest { keyspace, partition, accept_loss, run: None };
+    let request = v1::RepairRequest { keyspace, partition, full, accept_loss, run: None };
     let mut progress = node.call(request).await?;
     while !progress.done {
         sleep(POLL_INTERVAL).await;

@@ -37,8 +37,8 @@ pub use group::{
 pub use replica::{
     CrdtUpdate, CrdtUpdateReply, DataOrVersion, FanOutFailure, FanOutWrite, ForwardedWrite, List,
     ListPage, ListReply, MissedWrite, RangeDigest, Read, ReadMode, ReadReply, ReplicaReadResult,
-    ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, TreeQuery, TreeReply, TreeRequest,
-    TreeResult, UpdatedRow, VersionPage, VersionRank, Write, WriteAck, WriteReply,
+    ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, UpdatedRow, VersionPage, VersionRank,
+    Write, WriteAck, WriteReply,
 };
 
 /// A message between two nodes.
@@ -75,10 +75,10 @@ pub enum Message {
     Scan(Scan),
     /// A page of a partition's rows.
     ScanReply(ScanReply),
-    /// Queries a partition's Merkle tree.
-    TreeRequest(TreeRequest),
-    /// The requested hashes or row versions.
-    TreeReply(TreeReply),
+    /// A query for the receiver's journal or rows. See [`crate::quorum::anti_entropy`].
+    AntiEntropy(OpaqueMessage),
+    /// The result of an anti-entropy query, or the reason why it was rejected.
+    AntiEntropyReply(OpaqueMessage),
     /// Lists rows of a partition on behalf of a client.
     List(List),
     /// A page of listed rows.
@@ -164,7 +164,7 @@ impl Message {
             | Message::CrdtUpdateReply(CrdtUpdateReply { request, .. })
             | Message::ReadReply(ReadReply { request, .. })
             | Message::ScanReply(ScanReply { request, .. })
-            | Message::TreeReply(TreeReply { request, .. })
+            | Message::AntiEntropyReply(OpaqueMessage { request, .. })
             | Message::ListReply(ListReply { request, .. })
             | Message::ForwardReply(ForwardReply { request, .. })
             | Message::BroadcastReply(BroadcastReply { request, .. })

@@ -86,11 +86,23 @@ pub enum PlantedBug {
     FormerOwnerIgnoresFloor,
     /// Bug: a node leaves the cluster before it has delivered its hints.
     LeavesWithHints,
-    /// Bug: a delete does not mark the Merkle tree as stale.
-    TreeMissesDeletes,
-    /// Bug: a Merkle tree refresh keeps the old hashes of stale buckets.
-    StaleBucketsKept,
-    /// Bug: anti-entropy copies the older row over the newer one.
+    /// Bug: an anti-entropy round counts as complete without reading any entries.
+    RoundEndsEarly,
+    /// Bug: a cursor still covers its partitions after a gap in the peer's journal.
+    JournalGapIgnored,
+    /// Bug: a cursor advances past the entries whose rows could not be fetched.
+    FailedFetchSkipped,
+    /// Bug: a cursor still covers a partition that one of the two nodes has given up.
+    CursorSurvivesMove,
+    /// Bug: a node keeps its cursors after a salvage or a declared rollback.
+    CursorSurvivesSalvage,
+    /// Bug: a cursor still covers a partition in which a corrupt row was found.
+    CursorSurvivesCorruption,
+    /// Bug: a cursor covers a partition without a full comparison.
+    CoveredWithoutComparison,
+    /// Bug: a node's rounds count toward floors together with those from before it lost rows.
+    LossKeepsSyncReports,
+    /// Bug: anti-entropy fetches a row only if it is older than the local one.
     RepairsBackwards,
     /// Bug: anti-entropy ignores rows that are missing entirely from one replica.
     MissingRowsIgnored,
@@ -99,8 +111,8 @@ pub enum PlantedBug {
     HintsIgnoreReapFloor,
     /// Bug: a change of a last-write-wins value's TTL gives the value a new version.
     ExpireAssignsNewVersion,
-    /// Bug: Merkle trees ignore the changes of a value's TTL.
-    ExpiryVersionNotHashed,
+    /// Bug: anti-entropy ignores the changes of a value's TTL.
+    ExpiryVersionNotCompared,
     /// Bug: an expired value is purged before the reap floor has passed the change of its TTL.
     ReapIgnoresExpiryVersion,
     /// Bug: a change of a TTL is accepted although the value was read before the reap floor rose.

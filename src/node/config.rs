@@ -181,13 +181,15 @@ with_defaults! {
     /// The schedule and rate limits of anti-entropy in quorum keyspaces.
     #[derive(Clone, Copy, Debug, PartialEq)]
     pub struct AntiEntropyOptions {
-        /// How often this node's replica of each partition is compared with each of the partition's
-        /// other replicas. Zero disables scheduled comparisons, so that comparisons run only on
+        /// How often the replicas of each shard are compared. Quorum keyspaces are synchronized
+        /// every few seconds, or at this interval if it is shorter. With zero, both happen only on
         /// demand.
         pub interval: Duration = Duration::from_secs(600),
         /// How often all rows of a partition are read and verified. Zero disables scrubbing.
         /// Only simulations change it.
         pub scrub_interval: Duration = Duration::from_secs(7 * 24 * 3600),
+        /// The maximum size of the journal, apart from the entries that change feeds retain.
+        pub max_journal_bytes: u64 = 16 << 30,
         /// The rate limit for rows that this node sends or fetches during repair.
         pub bytes_per_second: u64 = 4 << 20,
         /// The rate limit for reading local rows during scheduled anti-entropy comparisons. Urgent

@@ -207,6 +207,7 @@ impl Inbox for Dispatcher {
         attached.rollback_detector.on_connected(peer);
         attached.ownership.replica.clock.on_connected(&*attached.transport, peer);
         attached.handoff.on_peer_reachable(peer);
+        attached.anti_entropy.on_connected(peer);
         attached.refill.wake();
         attached.transfers.copier.wake();
     }
@@ -319,7 +320,7 @@ impl ClusterComponents {
             }
             Message::MissedWrites(missed) => self.anti_entropy.on_missed_writes(missed),
             Message::ReadReply(reply) => self.coordinator.on_read_reply(from, reply, arrival.now),
-            Message::TreeRequest(request) => self.anti_entropy.serve_tree_request(from, request),
+            Message::AntiEntropy(request) => self.anti_entropy.on_request(from, request),
             Message::Scan(scan) => self.scans.serve_scan_request(from, scan),
             Message::List(list) => self.lists.serve_page_request(from, list),
             Message::Feed(request) => self.feeds.on_request(from, request),
@@ -362,7 +363,7 @@ impl ClusterComponents {
             // Replies to requests made through `PeerCalls` were already handled at the top of this
             // function. A reply that reaches this point has no request waiting for it, so drop it.
             Message::CrdtUpdateReply(_)
-            | Message::TreeReply(_)
+            | Message::AntiEntropyReply(_)
             | Message::ScanReply(_)
             | Message::ListReply(_)
             | Message::FeedReply(_)
@@ -507,9 +508,7 @@ impl ClusterComponents {
             Message::Scan(scan) => {
                 Message::ScanReply(scans::rejection_reply(scan.request, rejection))
             }
-            Message::TreeRequest(request) => {
-                Message::TreeReply(serving::rejection_reply(request.request, rejection))
-            }
+            Message::AntiEntropy(query) => serving::rejection_reply(query.request, rejection),
             Message::Forward(Forward { request, .. }) => {
                 let outcome = Err(ForwardRejection::NotServing);
                 Message::ForwardReply(ForwardReply { request: *request, outcome })

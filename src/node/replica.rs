@@ -1,4 +1,4 @@
-//! The node's local components, which serve reads, writes, scans and anti-entropy queries from this
+//! The node's local components, which serve reads, writes and scans from this
 //! node's store.
 
 pub(crate) mod admission;
@@ -30,10 +30,8 @@ use std::time::Duration;
 use coterie_core::listing::{ListMode, ReplicaPage};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
-    DataOrVersion, List, ReadMode, ReplicaReadResult, ReplicaRejection, Scan, ScanPage, TreeQuery,
-    TreeResult,
+    DataOrVersion, List, ReadMode, ReplicaReadResult, ReplicaRejection, Scan, ScanPage,
 };
-use coterie_core::quorum::merkle::{BRANCHES, BucketSet};
 use coterie_core::types::{
     Epoch, Key, KeyspaceId, KeyspacePartition, Moment, PartitionId, RowData, Timestamp, WriteRows,
 };
@@ -41,7 +39,7 @@ use coterie_core::version::dvv::Context;
 use coterie_storage::data_keys::KeyRotation;
 use coterie_storage::files::Files;
 use coterie_storage::hint_log::HintLog;
-use coterie_storage::store::{RefreshMode, Store, StoreError};
+use coterie_storage::store::{Store, StoreError};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -264,52 +262,6 @@ impl LocalNode {
         self.store
             .scan((scan.keyspace, scan.partition), scan.after.as_ref(), max_bytes)
             .map_err(|error| self.rejection_for_store_error(&error))
-    }
-
-    /// Serves an anti-entropy query from a partition's hash tree or rows. May block for a full scan
-    /// of the partition.
-    pub(crate) fn serve_tree_query(
-        &self,
-        keyspace: KeyspaceId,
-        partition: PartitionId,
-        query: &TreeQuery,
-        pass: RefreshMode,
-    ) -> Result<TreeResult, ReplicaRejection> {
-        self.check_keyspace_is_known(keyspace)?;
-        self.check_not_rolled_back((keyspace, partition))?;
-        if let TreeQuery::Rows { buckets, after } = query {
-            let buckets: BucketSet = buckets.iter().copied().collect();
-            let list = self.store.bucket_versions((keyspace, partition), &buckets, after.clone());
-            return list
-                .map(TreeResult::Rows)
-                .map_err(|error| self.rejection_for_store_error(&error));
-        }
-        let hashed = self.store.merkle_tree((keyspace, partition), pass);
-        let hashed = hashed.map_err(|error| self.rejection_for_store_error(&error))?;
-        self.metrics.anti_entropy_rows_hashed.inc_by(hashed.rows);
-        if hashed.mismatched_buckets > 0 {
-            let keyspace = keyspace.0;
-            let partition = partition.0;
-            let buckets = hashed.mismatched_buckets;
-            tracing::warn!(
-                keyspace,
-                partition,
-                buckets,
-                "the disk may be corrupting data: a background integrity check (scrub) found rows \
-                 that changed without a write; check the disk that holds the data directory"
-            );
-            self.metrics.anti_entropy_mismatched_buckets.inc_by(u64::from(buckets));
-        }
-        let tree = hashed.tree;
-        Ok(TreeResult::Hashes(match query {
-            TreeQuery::Branches => tree.branch_hashes(),
-            TreeQuery::Buckets(branches) => branches
-                .iter()
-                .take(BRANCHES)
-                .flat_map(|branch| tree.bucket_hashes(*branch))
-                .collect(),
-            TreeQuery::Root | TreeQuery::Rows { .. } => vec![tree.root_hash()],
-        }))
     }
 
     /// Returns one page of some partitions for a client listing. May block on the disk.

@@ -256,16 +256,15 @@ metrics! {
         "Unix time up to which tombstones may be reaped in all local partitions; 0 if there is none";
     late_hints_dropped: Counter, "Hints dropped because they predate reaped tombstones";
     outdated_writes_rejected: Counter, "Writes rejected because they predate reaped tombstones";
-    anti_entropy_exchanges: Counter, "Anti-entropy comparisons of a partition with a peer";
-    anti_entropy_failures: Counter, "Anti-entropy comparisons that did not complete";
+    anti_entropy_rounds: Counter, "Anti-entropy rounds that read a peer's journal to its end";
+    anti_entropy_comparisons: Counter, "Full comparisons of a partition with a peer";
+    anti_entropy_failures: Counter, "Anti-entropy rounds and comparisons that did not complete";
     anti_entropy_rows_sent: Counter, "Rows sent to other replicas by anti-entropy";
     anti_entropy_rows_fetched: Counter, "Rows fetched from other replicas by anti-entropy";
     anti_entropy_row_bytes: Counter, "Bytes of rows sent and fetched by anti-entropy";
-    anti_entropy_tree_bytes: Counter, "Bytes of hashes and versions exchanged by anti-entropy";
-    anti_entropy_rows_hashed: Counter, "Rows read to update hash trees";
-    anti_entropy_mismatched_buckets: Counter, "Hash tree buckets that changed without a write";
-    anti_entropy_divergent_rows: Family<Label<u32>, IntGauge>,
-        "Rows that differed in the last comparison, by partition";
+    anti_entropy_version_bytes: Counter, "Bytes of keys and versions received by anti-entropy";
+    anti_entropy_rows_hashed: Counter, "Rows read for full comparisons and the scrub";
+    journal_bytes: IntGauge, "Size of the journal entries that this node keeps";
     backup_age_seconds: Family<Label<String>, IntGauge>,
         "Seconds since the last scheduled backup completed, by destination";
     backup_failures: Counter, "Failed attempts at a scheduled backup on this node";
@@ -290,7 +289,6 @@ metrics! {
 }
 
 impl Metrics {
-    /// Records how many rows of a partition differed between replicas in the last anti-entropy
     /// comparison. No time series is created for a partition that has never diverged.
     pub fn record_divergence(&self, partition: PartitionId, rows: u64) {
         let labels = [("partition", u32::from(partition.0))];

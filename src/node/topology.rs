@@ -231,6 +231,11 @@ impl Placement {
         WriteRings { current: self.ring_for_layout(located.layout), next }
     }
 
+    /// Returns the owners of `partition`, without those that it is still moving to.
+    pub(crate) fn current_owners(&self, partition: PartitionId) -> &[NodeId] {
+        self.ring_for_layout(self.partition_location(partition).layout).primaries(partition)
+    }
+
     /// Returns whether `partition` is moving away from `node`: the new owners do not include
     /// `node`, and reads have not switched to them yet.
     ///
@@ -507,6 +512,12 @@ impl Topology {
             AccessKind::Write => located.write_fence,
             AccessKind::Read => located.read_fence,
         }
+    }
+
+    /// Returns an epoch that changes with every move of `partition`. It can also change when the
+    /// moves of other partitions end.
+    pub(crate) fn last_move_epoch(&self, partition: PartitionId) -> Epoch {
+        self.oldest_accepted_epoch(partition, AccessKind::Read)
     }
 
     /// Returns the placement of a quorum keyspace, or `None` if this node knows no such keyspace.

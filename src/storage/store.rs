@@ -37,12 +37,12 @@
 //!   keyspace. The replica, not the store, decides which keyspaces to accept.
 
 mod flush;
+mod losses;
 mod reap;
 mod reap_schedule;
 mod reclaim;
 mod run_cache;
 mod scan;
-mod trees;
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,11 +61,10 @@ use parking_lot::{Mutex, RwLock};
 pub use self::flush::FlushProgress;
 use self::flush::FlushState;
 pub(crate) use self::flush::unknown_watermark_row;
+use self::losses::Losses;
 pub use self::reap::ReapProgress;
 pub use self::reap_schedule::TombstoneSummary;
 use self::run_cache::RunCache;
-use self::trees::MerkleTreeCache;
-pub use self::trees::{MerkleRefreshResult, RefreshMode};
 use crate::engine::{CompactionPace, Engine, EngineError, EngineStats, VerifiedFile};
 use crate::memtable::Memtable;
 pub use crate::memtable::SupersededRow;
@@ -116,7 +115,7 @@ pub struct Store {
     /// The size of the frozen memtable's rows that have been flushed.
     flushed_bytes: AtomicUsize,
     corrupt_rows: AtomicU64,
-    trees: MerkleTreeCache,
+    losses: Losses,
     runs: RunCache,
     /// The reap floor of each partition, up to which its tombstones and expired values may be
     /// removed.
@@ -136,12 +135,12 @@ impl Store {
             pending_partition_drops: BTreeSet::new(),
         };
         Ok(Store {
+            losses: Losses::load(&*engine)?,
             engine,
             tables: RwLock::new(tables),
             flush_state: Mutex::new(FlushState::idle(watermark)),
             flushed_bytes: AtomicUsize::new(0),
             corrupt_rows: AtomicU64::new(0),
-            trees: MerkleTreeCache::default(),
             runs: RunCache::default(),
             floors: RwLock::default(),
         })
@@ -178,7 +177,6 @@ impl Store {
         tables.dropped.insert(keyspace);
         tables.active.record_dropped_keyspace(keyspace, now);
         drop(tables);
-        self.trees.invalidate_keyspace(keyspace);
         self.runs.remove_partitions(|(id, _)| id == keyspace);
     }
 
@@ -206,7 +204,6 @@ impl Store {
         tables.active.clear_partition(location, now);
         tables.pending_partition_drops.insert(location);
         drop(tables);
-        self.trees.invalidate(location);
         self.runs.remove_partitions(|cached| cached == location);
     }
 
@@ -308,11 +305,7 @@ impl Store {
         });
         let superseded = tables.active.insert_committed_rows(last_lsn, accepted, now);
         drop(tables);
-        self.runs.end_publish(rows.clone());
-        // Mark the rows' Merkle tree buckets as stale only after the rows are visible. If a
-        // concurrent tree refresh clears a mark, the refresh is then guaranteed to see the row that
-        // caused the mark.
-        self.trees.mark_stale(rows);
+        self.runs.end_publish(rows);
         superseded
     }
 
@@ -535,16 +528,18 @@ impl Store {
     ) -> Result<Option<RowData>, StoreError> {
         let Some(bytes) = self.engine.get(location, key)? else { return Ok(None) };
         let record = record_codec::decode(key, &bytes);
-        record.map(Some).map_err(|source| self.report_corrupt_record(location.0, key, source))
+        record.map(Some).map_err(|source| self.report_corrupt_record(location, key, source))
     }
 
     /// Counts and logs a corrupt record, and returns the error for it.
     fn report_corrupt_record(
         &self,
-        keyspace: KeyspaceId,
+        location: KeyspacePartition,
         key: &Key,
         source: CorruptRecord,
     ) -> StoreError {
+        let keyspace = location.0;
+        self.losses.record(location, key);
         self.corrupt_rows.fetch_add(1, Ordering::Relaxed);
         tracing::warn!(keyspace = keyspace.0, %key, error = %source,
             "a stored record is corrupt and cannot be read from this replica; check the disk if \

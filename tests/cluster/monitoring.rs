@@ -39,7 +39,6 @@ fn exported_metrics(node: &NodeProcess) -> BTreeSet<String> {
     // A node omits some labeled metrics from its output until they have a sample. Record a sample
     // for each of them in a separate registry, to learn their names.
     let lazy_metrics = Metrics::default();
-    lazy_metrics.record_divergence(PartitionId(0), 1);
     lazy_metrics.backup_age_seconds.get_or_create(&[("destination", String::new())]).set(1);
     lazy_metrics.background_tasks_deferred.get_or_create(&[("class", "")]).inc();
     lazy_metrics.replication_lag_seconds.get_or_create(&[("region", String::new())]).set(1.0);

@@ -28,12 +28,8 @@ const KEYS: usize = 6;
 const PARTITIONED: usize = 2;
 
 /// Planted bugs in anti-entropy, each of which should leave the replicas diverged.
-const BUGS: [PlantedBug; 4] = [
-    PlantedBug::TreeMissesDeletes,
-    PlantedBug::StaleBucketsKept,
-    PlantedBug::RepairsBackwards,
-    PlantedBug::MissingRowsIgnored,
-];
+const BUGS: [PlantedBug; 3] =
+    [PlantedBug::RoundEndsEarly, PlantedBug::RepairsBackwards, PlantedBug::MissingRowsIgnored];
 
 #[test]
 fn anti_entropy_repairs_replica_without_reads_or_hints() {
@@ -120,8 +116,7 @@ fn keys_still_diverged_after_anti_entropy(bug: Option<PlantedBug>) -> Vec<String
         for key in keys_with_prefix("changed").into_iter().chain(keys_with_prefix("deleted")) {
             write_with_retries(&cluster, &node, &key, Some("before"), Level::All).await;
         }
-        // Wait long enough for anti-entropy to build every Merkle tree and compare it again, so
-        // that the following writes must update existing trees.
+        // Wait until the cursors cover every partition, so that only rounds repair the next writes.
         cluster.scheduler.sleep(Duration::from_secs(20)).await;
         set_partitioned(&cluster, true);
         for key in keys_with_prefix("changed").into_iter().chain(keys_with_prefix("new")) {

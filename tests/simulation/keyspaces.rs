@@ -423,7 +423,8 @@ mod tests {
             assert_eventually(&cluster, || epoch(leads) > before).await;
             assert_eq!(epoch(lagging), before);
             let repairer = if lagging_node_repairs { node(lagging) } else { node(leads) };
-            let started = repairer.repairs.start_repair(None, None, false).unwrap().partitions;
+            let started =
+                repairer.repairs.start_repair(None, None, Default::default()).unwrap().partitions;
             cluster.scheduler.sleep(Duration::from_millis(300)).await;
             cluster.network.set_raft_blocked(lagging, false);
             let done = || repairer.repairs.repair_progress(started.run).unwrap().is_done();

@@ -11,9 +11,9 @@
 //! 1. Each owner durably promises to accept no new write or hint at or below a timestamp called its
 //!    *reap fence* ([`write_cutoff_timestamp_at`]). The fence trails the clock by `--reap-after`,
 //!    so it is older than any in-flight request and any stored hint.
-//! 2. Each pair of owners runs anti-entropy. A successful exchange that started after both owners
-//!    made their promises proves that the pair is in sync up to the lower of their two fences
-//!    ([`SyncMark`]).
+//! 2. Each owner completes an anti-entropy round with each other owner. A round that started after
+//!    both had made their promises proves that the first has the other's rows up to the lower of
+//!    their two fences ([`SyncMark`]).
 //! 3. Once all owners have reported such a result for all of their pairs, the system group raises
 //!    the floor in a new ring epoch.
 //!
@@ -30,8 +30,8 @@
 //! Invariants of the system group's [`ReapState`]:
 //!
 //! * A floor never decreases. It rises only when every owner, in its current incarnation, has
-//!   reported exchanges that started after the partition's last move completed.
-//! * Any change of a partition's owners, and any new incarnation of an owner, invalidates earlier
+//!   reported rounds that started after the partition's last move completed.
+//! * Any change of a partition's owners, and any loss of rows on an owner, invalidates earlier
 //!   reports.
 
 #[cfg(test)]
@@ -153,13 +153,13 @@ pub fn next_fence(
     write_cutoff_timestamp_at(limit_ms.min(wall_ms), reap_after)
 }
 
-/// The result of an anti-entropy exchange: the timestamp up to which the replicas are known to have
+/// The result of an anti-entropy round: the timestamp up to which the replicas are known to have
 /// the same rows, and the ring epoch in which the exchange started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncMark {
     /// Rows with timestamps up to and including this one are in sync.
     pub at: Timestamp,
-    /// The ring epoch in which the anti-entropy exchange started.
+    /// The ring epoch in which the anti-entropy round started.
     pub epoch: Epoch,
 }
 
@@ -170,22 +170,21 @@ impl SyncMark {
     }
 }
 
-/// Returns, for each of `partitions`, the timestamp up to which this node can report being in sync
-/// with the other replicas.
+/// Returns, for each of `partitions`, the timestamp up to which this node can report having the
+/// rows of the other owners.
 ///
-/// `compared` lists the replica pairs that this node is responsible for comparing, and `marks`
-/// holds the result of each pair's last exchange. `local` is this node's own mark, which no result
-/// may exceed: a partition's mark is the minimum of `local` and the marks of the partition's pairs.
-/// A partition is omitted if any of its pairs has no entry in `marks` yet.
+/// `pairs` lists all other owners, and `marks` holds the result of the last complete round with
+/// each. `local` is this node's own mark, which no result may exceed. A partition is omitted if any
+/// of its pairs has no entry in `marks`.
 pub fn partition_sync_marks(
     marks: &BTreeMap<ReplicaPair, SyncMark>,
     partitions: impl IntoIterator<Item = PartitionId>,
-    compared: impl IntoIterator<Item = ReplicaPair>,
+    pairs: impl IntoIterator<Item = ReplicaPair>,
     local: SyncMark,
 ) -> BTreeMap<PartitionId, SyncMark> {
     let mut result: BTreeMap<PartitionId, SyncMark> =
         partitions.into_iter().map(|item| (item, local)).collect();
-    for pair in compared {
+    for pair in pairs {
         match (result.get_mut(&pair.partition), marks.get(&pair)) {
             (Some(entry), Some(with_peer)) => *entry = entry.fieldwise_min(*with_peer),
             _ => drop(result.remove(&pair.partition)),
@@ -200,7 +199,7 @@ pub fn partition_sync_marks(
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReapState {
     partitions: BTreeMap<PartitionId, PartitionReapState>,
-    /// An owner's sync report is ignored if its anti-entropy exchange started before this ring
+    /// An owner's sync report is ignored if its anti-entropy round started before this ring
     /// epoch. Applies to all partitions.
     pub(crate) since: Epoch,
     /// The ring epoch in which each quorum keyspace was created. Keyspaces that are older than the
@@ -214,7 +213,7 @@ pub struct ReapState {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct PartitionReapState {
     floor: ReapFloor,
-    /// An owner's sync report is ignored if its anti-entropy exchange started before this ring
+    /// An owner's sync report is ignored if its anti-entropy round started before this ring
     /// epoch. Applies to this partition only.
     since: Epoch,
     /// The highest timestamp that each owner has reported as in sync.
@@ -286,7 +285,7 @@ impl ReapState {
     }
 
     /// Discards the sync reports that the owners of `partitions` have made so far. Later reports
-    /// are ignored too if their anti-entropy exchange started before ring epoch `epoch`.
+    /// are ignored too if their anti-entropy round started before ring epoch `epoch`.
     pub(crate) fn discard_sync_reports(
         &mut self,
         partitions: &BTreeSet<PartitionId>,
@@ -308,7 +307,7 @@ impl ReapState {
     }
 
     /// Discards the sync reports of every partition. Later reports are ignored
-    /// too if their anti-entropy exchange started before ring epoch `epoch`.
+    /// too if their anti-entropy round started before ring epoch `epoch`.
     pub(crate) fn discard_all_sync_reports(&mut self, epoch: Epoch) {
         self.since = epoch;
         self.partitions.values_mut().for_each(|entry| entry.reported.clear());

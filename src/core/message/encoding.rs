@@ -17,8 +17,7 @@ use crate::message::{
     GroupRequest, GroupResponse, List, ListPage, ListReply, Message, MissedWrite, Namespace,
     OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply, RelayMode, ReplicaReadResult,
     ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotChunk, SnapshotRejection,
-    SnapshotReply, TopicMessage, TreeQuery, TreeReply, TreeRequest, TreeResult, UpdatedRow,
-    VersionPage, VersionRank, Write, WriteAck, WriteReply,
+    SnapshotReply, TopicMessage, UpdatedRow, VersionPage, VersionRank, Write, WriteAck, WriteReply,
 };
 use crate::raft::encoding::{check_replicas_have_nodes, copy_command};
 use crate::shard::ForwardRejection;
@@ -50,8 +49,6 @@ codec_enum! { Message {
     8 => (Message::ReadReply(reply)) reply;
     9 => (Message::Scan(scan)) scan;
     10 => (Message::ScanReply(reply)) reply;
-    11 => (Message::TreeRequest(request)) request;
-    12 => (Message::TreeReply(reply)) reply;
     13 => (Message::List(list)) list;
     14 => (Message::ListReply(reply)) reply;
     15 => (Message::Group(message)) message;
@@ -82,6 +79,8 @@ codec_enum! { Message {
     39 => (Message::WritePressure(pressure)) pressure;
     48 => (Message::Feed(request)) request;
     49 => (Message::FeedReply(reply)) reply;
+    50 => (Message::AntiEntropy(request)) request;
+    51 => (Message::AntiEntropyReply(reply)) reply;
 } }
 
 codec_structs! {
@@ -124,7 +123,7 @@ codec_enum! { ReplicaRejection {
     34 => (ReplicaRejection::PriorReadRequired);
 }}
 
-// Quorum keyspaces: reads, writes, scans, lists and Merkle tree exchanges.
+// Quorum keyspaces: reads, writes, scans and lists.
 
 codec_structs! {
     Write { request, rows, epoch, hint_for, seen, class, time_left, unverified }
@@ -154,8 +153,6 @@ codec_structs! {
     ListReply { request, outcome }
     ListPage { rows, reached }
 
-    TreeRequest { request, keyspace, partition, epoch, query }
-    TreeReply { request, outcome, complete, fence }
     VersionPage { rows, reached }
 }
 
@@ -180,18 +177,6 @@ codec_enum! { DataOrVersion {
     0 => (DataOrVersion::Data(record)) record;
     1 => (DataOrVersion::Version(version)) version;
     2 => (DataOrVersion::Clock(version, clock)) version, clock;
-} }
-
-codec_enum! { TreeQuery {
-    0 => (TreeQuery::Root);
-    1 => (TreeQuery::Branches);
-    2 => (TreeQuery::Buckets(branches)) branches;
-    3 => (TreeQuery::Rows { buckets, after }) buckets, after;
-} }
-
-codec_enum! { TreeResult {
-    0 => (TreeResult::Hashes(hashes)) hashes;
-    1 => (TreeResult::Rows(page)) page;
 } }
 
 impl Codec for Context {

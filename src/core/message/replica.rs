@@ -1,4 +1,4 @@
-//! Messages to the replicas of a partition: reads, writes, scans and Merkle tree queries.
+//! Messages to the replicas of a partition: reads, writes, scans and listings.
 //!
 //! Requests share these fields:
 //!
@@ -469,68 +469,5 @@ pub type ListReply = PeerReply<ReplicaPage>;
 /// A page of listed records. For a quorum keyspace, it includes tombstones.
 pub type ListPage = Page<RowData>;
 
-/// An anti-entropy request for part of a partition's Merkle tree. The reply is a [`TreeReply`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TreeRequest {
-    /// The ID of the request. The reply contains the same ID.
-    pub request: RequestId,
-    /// The keyspace of the tree. Each keyspace has a separate tree for each partition.
-    pub keyspace: KeyspaceId,
-    /// The partition whose rows the tree covers.
-    pub partition: PartitionId,
-    /// The version of the ring that the sender used to choose the receiver.
-    pub epoch: Epoch,
-    /// The tree hashes or row versions to return.
-    pub query: TreeQuery,
-}
-
-/// A query on a partition's Merkle tree. A replica runs each query both locally and on its peer,
-/// and compares the results.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TreeQuery {
-    /// The root hash. Every exchange starts with this query, which makes the replica refresh its
-    /// tree. Later hash queries reuse the refreshed tree.
-    Root,
-    /// The hashes of all branches (the children of the root), in branch order.
-    Branches,
-    /// The hashes of the buckets in these branches, in branch order.
-    Buckets(Vec<u8>),
-    /// Requests the keys and versions of the rows in these buckets, starting after the key `after`.
-    Rows {
-        /// The buckets (leaves) to list, numbered across the whole tree, in the range `0..1024`.
-        buckets: Vec<u16>,
-        /// The page starts after this key, or at the first key in the buckets if this is `None`.
-        after: Option<Key>,
-    },
-}
-
-/// The result of a [`TreeQuery`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TreeResult {
-    /// The requested Merkle tree hashes, in the order of the query.
-    Hashes(Vec<u64>),
-    /// A page of the keys and versions in the buckets requested by `TreeQuery::Rows`.
-    Rows(VersionPage),
-}
-
 /// A page of keys and versions, including tombstones.
 pub type VersionPage = Page<RowVersion>;
-
-/// The reply to a [`TreeRequest`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TreeReply {
-    /// The ID of the request that this message replies to.
-    pub request: RequestId,
-    /// The result of the query, or the reason why it was rejected.
-    pub outcome: Result<TreeResult, ReplicaRejection>,
-    /// Whether the replica holds all of its data. It is false while the replica is still copying
-    /// lost data from other replicas, and its Merkle tree must then not be compared.
-    pub complete: bool,
-    /// For a query of the root hash, the replica's reap fence: the timestamp at or below which the
-    /// replica accepts no new writes. Zero for other queries.
-    ///
-    /// The Merkle tree includes every write at or below the fence that the replica has accepted.
-    /// Tombstone garbage collection relies on this guarantee to determine the timestamp up to which
-    /// the replicas agree.
-    pub fence: Timestamp,
-}

@@ -8,7 +8,7 @@
 //! replicas a request needs.
 //!
 //! A replica that has missed writes receives them from [`hints`], or from [`anti_entropy`], which
-//! compares [`merkle`] trees. [`crate::cluster::reaping`] decides when tombstones may be removed.
+//! reads the journals of the other owners. [`crate::cluster::reaping`] decides when tombstones may be removed.
 //! Watches follow the [change feed](feed).
 
 pub mod anti_entropy;
@@ -16,7 +16,6 @@ pub mod fan_out;
 pub mod feed;
 pub mod hints;
 pub mod listing;
-pub mod merkle;
 pub mod owners;
 pub mod read;
 #[cfg(test)]

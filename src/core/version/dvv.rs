@@ -25,7 +25,7 @@
 //!
 //! # Ordering
 //!
-//! Storage, Merkle trees and partition transfers compare rows by a single [`Version`]. So that they
+//! Storage, anti-entropy and partition transfers compare rows by a single [`Version`]. So that they
 //! can handle these rows too, [`CrdtRow::to_record`] derives such a version from three values,
 //! compared in this order: the row's latest timestamp, a tie-breaking counter called its *height*,
 //! and a hash of its content. Replicas must still merge an incoming row with the stored one.

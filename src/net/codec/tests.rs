@@ -31,7 +31,6 @@ use super::*;
 
 mod groups;
 mod listing;
-mod tree;
 mod watch;
 
 fn bytes_strategy() -> impl Strategy<Value = Bytes> {
@@ -272,6 +271,8 @@ fn backup_or_report_message_strategy() -> impl Strategy<Value = Message> {
         Message::ReportReply,
         Message::SystemState,
         Message::SystemStateReply,
+        Message::AntiEntropy,
+        Message::AntiEntropyReply,
         Message::Feed,
         Message::FeedReply,
     ];
@@ -364,8 +365,6 @@ fn message_strategy() -> impl Strategy<Value = Message> {
         groups::forward_reply_strategy(),
         groups::snapshot_chunk_strategy(),
         groups::snapshot_reply_strategy(),
-        tree::merkle_tree_request_strategy(),
-        tree::merkle_tree_reply_strategy(),
         backup_or_report_message_strategy(),
         broadcast_message_strategy(),
         ping_message_strategy(),

@@ -2,8 +2,7 @@
 
 use coterie_core::listing::{KeyRange, ListMode, ReplicaPage};
 use coterie_core::message::{
-    BroadcastOperation, DataOrVersion, GroupRequest, GroupResponse, ListPage, Message, TreeQuery,
-    TreeResult,
+    BroadcastOperation, DataOrVersion, GroupRequest, GroupResponse, ListPage, Message,
 };
 use coterie_core::raft::entry::Entry;
 use coterie_core::raft::message::Body;
@@ -45,8 +44,6 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         Message::ScanReply(reply) => {
             reply.outcome.as_ref().map_or(0, |page| estimated_rows_bytes(&page.rows))
         }
-        Message::TreeRequest(request) => estimated_tree_query_bytes(&request.query),
-        Message::TreeReply(reply) => reply.outcome.as_ref().map_or(0, estimated_tree_result_bytes),
         Message::List(list) => {
             size_of_val(&list.partitions[..])
                 + estimated_bounds_bytes(&list.range.keys)
@@ -88,6 +85,8 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         | Message::SystemRevisionReply(task)
         | Message::SystemState(task)
         | Message::SystemStateReply(task)
+        | Message::AntiEntropy(task)
+        | Message::AntiEntropyReply(task)
         | Message::Feed(task)
         | Message::FeedReply(task)
         | Message::Report(task)
@@ -131,25 +130,6 @@ fn estimated_replica_page_bytes(reply: &ReplicaPage) -> usize {
 
 fn estimated_list_page_bytes(page: &ListPage) -> usize {
     estimated_rows_bytes(&page.rows) + page.reached.as_ref().map_or(0, |reached| reached.0.len())
-}
-
-fn estimated_tree_query_bytes(query: &TreeQuery) -> usize {
-    match query {
-        TreeQuery::Root | TreeQuery::Branches => 0,
-        TreeQuery::Buckets(branches) => branches.len(),
-        TreeQuery::Rows { buckets, after } => {
-            2 * buckets.len() + after.as_ref().map_or(0, |key| key.0.len())
-        }
-    }
-}
-
-fn estimated_tree_result_bytes(result: &TreeResult) -> usize {
-    match result {
-        TreeResult::Hashes(hashes) => size_of_val(&hashes[..]),
-        TreeResult::Rows(list) => {
-            list.rows.iter().map(|(key, _)| key.0.len() + MESSAGE_OVERHEAD_BYTES).sum()
-        }
-    }
 }
 
 fn estimated_group_response_bytes(response: &GroupResponse) -> usize {

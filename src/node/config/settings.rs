@@ -222,8 +222,10 @@ settings! {
     }
     "replication" {
         "anti-entropy-interval" "DURATION" config.anti_entropy.interval as DURATION,
-            "Compare each partition and shard with its other replicas at this interval. 0s means \
-             on demand only";
+            "Compare the replicas of each shard at this interval. Quorum keyspaces are \
+             synchronized at least every 5s. 0s makes both run on demand only";
+        "max-journal-size" "SIZE" config.anti_entropy.max_journal_bytes as SIZE,
+            "Limit the journal of changes, which otherwise takes a tenth of the stored data";
         "anti-entropy-bytes-per-second" "SIZE" config.anti_entropy.bytes_per_second as SIZE,
             "Limit the rows copied by anti-entropy repair to this rate";
         "anti-entropy-read-bytes-per-second" "SIZE" config.anti_entropy.read_bytes_per_second

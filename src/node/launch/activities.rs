@@ -77,12 +77,14 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     tasks.spawn_until_stop(Arc::clone(&attached.rollback_detector).run());
     tasks.spawn(Arc::clone(&attached.handoff).run(hint_completions, stop()));
     tasks.spawn_until_stop(Arc::clone(&attached.anti_entropy).run());
-    tasks.spawn_until_stop(Arc::clone(&attached.anti_entropy).scrub_unreplicated_partitions());
+    let scrub_interval = node.config.anti_entropy.scrub_interval;
+    tasks.spawn_until_stop(Arc::clone(&attached.anti_entropy).run_scrub(scrub_interval));
     tasks.spawn_until_stop(Arc::clone(&attached.verifier).run());
     tasks.spawn(Arc::clone(&attached.reaper).run(stop()));
     tasks.spawn_until_stop(tombstone_sweep::run(Arc::clone(&node.local)));
     let gateway = Arc::clone(&attached.groups.gateway);
-    tasks.spawn_until_stop(feed_trim::run(Arc::clone(&node.local), gateway));
+    let max_journal_bytes = node.config.anti_entropy.max_journal_bytes;
+    tasks.spawn_until_stop(feed_trim::run(Arc::clone(&node.local), gateway, max_journal_bytes));
     let ownership = Arc::clone(&attached.ownership);
     let groups = attached.groups.clone();
     tasks.spawn_until_stop(expiry_scan::run(ownership, groups));
@@ -98,7 +100,8 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     };
     tasks.spawn_until_stop(rebalance.run());
     let members = Arc::clone(&attached.members);
-    tasks.spawn_until_stop(cleanup::run(Arc::clone(&attached.ownership), members));
+    let anti_entropy = Arc::clone(&attached.anti_entropy);
+    tasks.spawn_until_stop(cleanup::run(Arc::clone(&attached.ownership), anti_entropy, members));
     let weak_node = Arc::downgrade(node);
     let completed = move || {
         if let Some(node) = weak_node.upgrade() {

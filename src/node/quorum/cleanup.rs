@@ -18,6 +18,7 @@ use coterie_storage::wal::WalRecord;
 use tokio::sync::oneshot;
 
 use crate::context::env::run_blocking;
+use crate::quorum::anti_entropy::AntiEntropy;
 use crate::replica::committer::ReplyTo;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::topology::members::MembershipTracker;
@@ -29,7 +30,11 @@ const CLEANUP_DELAY: Duration = Duration::from_secs(2);
 
 /// After each ring change, deletes the rows of partitions that this node no longer owns, and
 /// applies the reap floors.
-pub(crate) async fn run(ownership: Arc<OwnershipCheckedReplica>, members: Arc<MembershipTracker>) {
+pub(crate) async fn run(
+    ownership: Arc<OwnershipCheckedReplica>,
+    anti_entropy: Arc<AntiEntropy>,
+    members: Arc<MembershipTracker>,
+) {
     let mut cleaned_epoch = Epoch(0);
     let env = &ownership.env;
     loop {
@@ -43,7 +48,7 @@ pub(crate) async fn run(ownership: Arc<OwnershipCheckedReplica>, members: Arc<Me
             continue;
         }
         let topology = ownership.topology.load();
-        match apply_floors(&ownership, &topology).await {
+        match apply_floors(&ownership, &anti_entropy, &topology).await {
             Ok(floor_epoch) => {
                 members.update_metadata(|metadata| metadata.floor_epoch = floor_epoch);
                 cleaned_epoch = topology.epoch;
@@ -59,8 +64,10 @@ pub(crate) async fn run(ownership: Arc<OwnershipCheckedReplica>, members: Arc<Me
 /// floor. Returns the epoch of the newest floor.
 async fn apply_floors(
     ownership: &OwnershipCheckedReplica,
+    anti_entropy: &AntiEntropy,
     topology: &Topology,
 ) -> Result<Epoch, ReplicaRejection> {
+    anti_entropy.store_cursors().await?;
     drop_unowned_partitions(ownership, topology).await?;
     let floors = || topology.state.reap_state().floors().map(|(_, floor)| floor);
     if let Some(highest) = floors().map(|floor| floor.at).max() {

@@ -14,7 +14,7 @@ use coterie_core::listing::{Direction, KeyRange, ListRange};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, OpaqueMessage, ReplicaRejection};
 use coterie_core::plant;
-use coterie_core::quorum::feed::log::{LogPosition, LogRow, log_location};
+use coterie_core::quorum::feed::log::LogPosition;
 use coterie_core::quorum::feed::{
     ChangedRow, FeedPage, FeedQuery, FeedRequest, Holding, MESSAGE_FORMAT,
 };
@@ -44,9 +44,6 @@ pub(crate) const MAX_PAGE_BYTES: u32 = 256 << 10;
 
 /// The maximum number of rows in a page of a listing.
 const MAX_LISTED_ROWS: u32 = 1024;
-
-/// The size of the log rows that are scanned for one page.
-const MAX_SCAN_BYTES: usize = 64 << 10;
 
 /// How long a poll collects changes before it reads them. A watch therefore reads at most 100 pages
 /// per second from a node, however many commits there are.
@@ -184,12 +181,10 @@ impl FeedService {
         let requested = request.marks.keys().copied();
         let intact =
             BTreeSet::from_iter(requested.filter(|it| replica.has_all_rows((keyspace, *it))));
-        let current = self.ownership.topology.load();
-        if !logs.is_up_to_date_with(&current) {
-            replica.wait_for_queued_commits().await?;
-        }
+        replica.update_journal().await?;
         let found = logs.get(keyspace);
-        let found = found.filter(|(log, _)| log.header.disabled_in == request.disabled_in);
+        let found =
+            found.filter(|(log, _)| log.has_feed && log.header.disabled_in == request.disabled_in);
         let (log, topology) = found.ok_or(ReplicaRejection::NotServing)?;
         let placement = topology.placement(keyspace).ok_or(ReplicaRejection::NotServing)?;
         let mut holdings = BTreeMap::new();
@@ -305,7 +300,7 @@ impl PageRead {
 
     /// Returns the rows for the next entries of the log, and advances the position past them.
     fn read_changes(&mut self, store: &Store) -> Result<Vec<ChangedRow>, StoreError> {
-        let log_rows = self.next_log_rows(store)?;
+        let log_rows = self.log.rows_after(store, self.request.target.keyspace, self.position)?;
         if log_rows.is_empty() && self.position != self.log.end {
             plant!(PositionSurvivesRollback if self.position > self.log.end, return Ok(Vec::new()));
             self.has_gap = true;
@@ -340,20 +335,6 @@ impl PageRead {
             }
         }
         Ok(rows.into_values().collect())
-    }
-
-    /// Returns the next intact rows of the log, up to its end.
-    fn next_log_rows(&self, store: &Store) -> Result<Vec<LogRow>, StoreError> {
-        if self.position >= self.log.end {
-            return Ok(Vec::new());
-        }
-        let location = log_location(self.request.target.keyspace);
-        let page = match store.scan(location, Some(&self.position.key()), MAX_SCAN_BYTES) {
-            Err(error) if error.is_corruption() => return Ok(Vec::new()),
-            scanned => scanned?,
-        };
-        let rows = page.rows.iter().filter_map(|(_, record)| LogRow::decode(record));
-        Ok(rows.take_while(|row| row.last <= self.log.end).collect())
     }
 
     /// Returns the row to deliver for a log entry, or `None` if the entry is skipped.

@@ -299,6 +299,14 @@ impl TombstoneGc {
         }
     }
 
+    async fn discard_sync_reports(&self, loss_count: u64) {
+        let command = SystemCommand::DiscardSyncReports { node: self.ownership.local_id };
+        match self.groups.system.propose(command, SYSTEM_PROPOSAL_TIMEOUT).await {
+            Ok(_) => self.anti_entropy.on_sync_reports_discarded(loss_count),
+            Err(error) => tracing::debug!(%error, "cannot discard the sync reports; will retry"),
+        }
+    }
+
     /// Returns the partitions to report to the system group, each with a timestamp. Anti-entropy
     /// has confirmed that the partition's owners agree up to that timestamp. A partition is
     /// included only if the timestamp is above the partition's reap floor and has not been reported
@@ -318,21 +326,21 @@ impl TombstoneGc {
         }
         let local_share =
             SyncMark { at: self.ownership.fence.raise().await?, epoch: topology.epoch };
+        // A restart or a corrupt row may have lost rows that the earlier reports rely on.
+        if let Some(loss_count) = self.anti_entropy.unreported_loss_count() {
+            if local_share.at > Timestamp::default() {
+                self.discard_sync_reports(loss_count).await;
+            }
+            return Ok(BTreeMap::new());
+        }
         // Only partitions that are not being transferred can get a new reap floor.
         let pairs = replica_pairs(&topology, self.ownership.local_id, false);
         let stable =
             topology.partitions_owned_by(self.ownership.local_id).filter(|(.., moves)| !moves);
         let stable = stable.map(|((_, partition), ..)| partition);
-        let mut shares = self.anti_entropy.sync_marks.lock();
-        // Discard the anti-entropy results for pairs of replicas that no longer exist because
-        // partition ownership has changed.
-        shares.retain(|pair, _| pairs.contains(pair));
-        plant!(ReapedBeforeSync, let pairs = Default::default());
-        // For each pair of replicas, the node with the lower ID reports the result of their
-        // comparison.
-        let compared = pairs.into_iter().filter(|pair| pair.peer > self.ownership.local_id);
-        let mut reports = partition_sync_marks(&shares, stable, compared, local_share);
-        drop(shares);
+        let marks = self.anti_entropy.sync_marks(&pairs);
+        plant!(ReapedBeforeSync, let pairs = BTreeSet::new());
+        let mut reports = partition_sync_marks(&marks, stable, pairs, local_share);
         let gc_state = self.gc_state.lock();
         reports.retain(|partition, share| {
             share.at > topology.reap_floor(*partition).at

@@ -1,7 +1,7 @@
 //! The bulk path, on which copied rows bypass the WAL.
 //!
 //! An *unlogged* row takes all other steps of a commit and of a flush, so merging, ordering,
-//! digests, Merkle trees and change logs work as usual. It is visible at once, but durable only after
+//! digests and the journal work as usual. It is visible at once, but durable only after
 //! a checkpoint. No acknowledged write is lost, and no majority read goes back in time, because:
 //!
 //! * The node does not count toward the partition's read quorums until it records the copy as

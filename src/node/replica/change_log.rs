@@ -1,5 +1,5 @@
-//! Writes and trims this node's [change logs](coterie_core::quorum::feed::log), one for each quorum
-//! keyspace that has a change feed.
+//! Writes, reads and trims this node's journal: its [change
+//! logs](coterie_core::quorum::feed::log), one for each quorum keyspace.
 //!
 //! Only commits change a log. Each commit first brings the logs up to date with the current
 //! topology, so a row is logged under settings at least as new as those under which it was accepted.
@@ -10,12 +10,13 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use coterie_core::cluster::system::feed::FeedRetention;
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::listing::{Direction, KeyRange, ListRange};
+use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
+use coterie_core::quorum::anti_entropy::{JournalEnds, LogEnd};
 use coterie_core::quorum::feed::PartitionFloors;
-use coterie_core::quorum::feed::log::{LogHeader, LogPosition, LogRow, log_location};
+use coterie_core::quorum::feed::log::{LogHeader, LogPage, LogPosition, LogRow, log_location};
 use coterie_core::ring::partition_ids;
 use coterie_core::types::{Incarnation, Key, KeyspaceId, NodeId, PartitionId, Row, RowData};
 use coterie_storage::store::{Store, StoreError};
@@ -24,10 +25,14 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::context::identity::IdentityStore;
+use crate::replica::LocalNode;
 use crate::topology::{Topology, TopologyCell};
 
 /// The maximum number of entries in one row of a log. A larger commit adds several rows.
 const MAX_ROW_ENTRIES: usize = 256;
+
+/// The size of the log rows that are read for one page.
+const READ_PAGE_BYTES: usize = 64 << 10;
 
 /// The size of the rows that are deleted at a time. Memtable flushes wait in the meantime.
 const TRIM_PAGE_BYTES: usize = 64 << 10;
@@ -42,26 +47,51 @@ pub(crate) struct ChangeLogs {
     writer: OnceLock<LogWriter>,
     /// The logs as of the last commit.
     committed: Mutex<Option<LogSet>>,
-    /// The last key that was trimmed from each log. Skipping deleted rows is slow in an LSM tree.
-    trimmed_through: Mutex<BTreeMap<KeyspaceId, Key>>,
-    /// Notified after each commit that changes a log.
+    trim_states: Mutex<BTreeMap<KeyspaceId, TrimState>>,
+    /// Notified after each commit that changes the log of a change feed, or applies a topology.
     pub(crate) changed: Notify,
 }
 
 /// The logs, and the topology with which their headers are up to date.
-#[derive(Clone)]
 struct LogSet {
     topology: Arc<Topology>,
     logs: BTreeMap<KeyspaceId, ChangeLog>,
 }
 
-/// The logs as of a commit that is not visible yet.
+/// The changes of a commit that is not visible yet.
 #[derive(Default)]
 pub(super) struct StagedLogs {
-    set: Option<LogSet>,
     /// The topology that the commit must apply. Applying it reads the store.
     pub(super) new_topology: Option<Arc<Topology>>,
-    is_changed: bool,
+    /// All logs, if the commit has applied a topology.
+    replaced: Option<LogSet>,
+    /// The logs that the previous commit has extended, if that is not visible yet either.
+    inherited: BTreeMap<KeyspaceId, ChangeLog>,
+    /// The logs that this commit has extended.
+    extended: BTreeMap<KeyspaceId, ChangeLog>,
+}
+
+/// What is known about the start of a log.
+struct TrimState {
+    /// The last key that was trimmed. Skipping deleted rows is slow in an LSM tree.
+    trimmed_through: Key,
+    /// The oldest remaining row, without its entries, or `None` if the log must be scanned for it.
+    oldest: Option<LogRow>,
+}
+
+/// The size limits for [`ChangeLogs::trim`].
+#[derive(Clone, Copy)]
+pub(crate) struct TrimLimits {
+    /// The size that each log keeps for anti-entropy and backups.
+    pub(crate) journal_bytes: u64,
+    /// A limit on the size that each log keeps for its change feed, in addition to its retention.
+    pub(crate) feed_bytes: u64,
+}
+
+/// The size of a log after it was trimmed.
+pub(crate) struct LogSize {
+    pub(crate) bytes: u64,
+    pub(crate) has_feed: bool,
 }
 
 /// The state of one log.
@@ -72,6 +102,8 @@ pub(crate) struct ChangeLog {
     pub(crate) end: LogPosition,
     /// The total size of all rows that were ever added.
     end_offset: u64,
+    /// Whether the keyspace has a change feed.
+    pub(crate) has_feed: bool,
 }
 
 /// Creates the records of this process.
@@ -102,11 +134,6 @@ impl ChangeLogs {
         Some((set.logs.get(&keyspace)?.clone(), Arc::clone(&set.topology)))
     }
 
-    /// Returns whether the node has no log.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.committed.lock().as_ref().is_none_or(|set| set.logs.is_empty())
-    }
-
     /// Returns whether the logs are up to date with `topology`. If not, any commit updates them,
     /// even an empty one.
     pub(crate) fn is_up_to_date_with(&self, topology: &Topology) -> bool {
@@ -114,39 +141,18 @@ impl ChangeLogs {
         committed.as_ref().is_some_and(|set| Arc::ptr_eq(&set.topology.state, &topology.state))
     }
 
-    /// Returns whether a keyspace has or had a change feed, and no commit has applied the current
-    /// topology to the logs.
-    pub(crate) fn needs_commit(&self) -> bool {
-        let Some(writer) = self.writer.get() else { return false };
-        let topology = writer.topology.load();
-        let has_feed_settings = keyspaces_with_feed_settings(&topology).next().is_some();
-        has_feed_settings && !self.is_up_to_date_with(&topology)
-    }
-
-    /// Returns the current topology if the next commit must apply it to the logs. Only the commit
-    /// task may call this.
+    /// Returns the current topology if the next commit must apply it to the logs.
     fn unapplied_topology(&self) -> Option<Arc<Topology>> {
         let topology = self.writer.get()?.topology.load();
-        if self.is_up_to_date_with(&topology) {
-            return None;
-        }
-        if keyspaces_with_feed_settings(&topology).next().is_some() {
-            return Some(topology);
-        }
-        *self.committed.lock() = Some(LogSet { topology, logs: BTreeMap::new() });
-        None
+        (!self.is_up_to_date_with(&topology)).then_some(topology)
     }
 
     /// Returns the logs that a commit continues, once it has taken its rows from the queue.
     /// `previous` belongs to the commit that is durable but not yet visible, if there is one.
     pub(super) fn start_commit(&self, previous: Option<&StagedLogs>) -> StagedLogs {
-        let new_topology = self.unapplied_topology();
-        plant!(ChangeLogForked, let previous = None);
-        let set = match previous.filter(|previous| previous.is_changed) {
-            Some(previous) => previous.set.clone(),
-            None => self.committed.lock().clone(),
-        };
-        StagedLogs { set, new_topology, is_changed: false }
+        plant!(ChangeLogForked, let previous = previous.filter(|_| false));
+        let inherited = previous.map(|previous| previous.extended.clone()).unwrap_or_default();
+        StagedLogs { new_topology: self.unapplied_topology(), inherited, ..StagedLogs::default() }
     }
 
     /// Adds the `rows` of a commit to its logs, and returns the WAL records that must precede the
@@ -161,21 +167,23 @@ impl ChangeLogs {
         let mut records = Vec::new();
         let Some(writer) = self.writer.get() else { return records };
         if let Some(topology) = commit.new_topology.take() {
-            let logs = commit.set.take().map(|set| set.logs).unwrap_or_default();
-            commit.set = Some(writer.apply_topology(logs, topology, store, &mut records));
-            commit.is_changed = true;
+            let logs = self.committed.lock().as_ref().map(|set| set.logs.clone());
+            let mut logs = logs.unwrap_or_default();
+            logs.append(&mut commit.inherited);
+            commit.replaced = Some(writer.apply_topology(logs, topology, store, &mut records));
         }
-        let staged = commit.set.as_mut().filter(|set| !set.logs.is_empty());
-        let Some(staged) = staged else { return records };
-
         let mut entries: BTreeMap<KeyspaceId, Vec<(Key, RowData)>> = BTreeMap::new();
-        for row in rows.filter(|row| staged.logs.contains_key(&row.keyspace)) {
+        for row in rows {
             entries.entry(row.keyspace).or_default().push(LogRow::entry_for(row));
         }
-        for (keyspace, log) in &mut staged.logs {
-            for chunk in
-                entries.get(keyspace).into_iter().flat_map(|all| all.chunks(MAX_ROW_ENTRIES))
-            {
+        for (keyspace, entries) in entries {
+            let log = match (&commit.replaced, commit.inherited.get(&keyspace)) {
+                (Some(set), _) => set.logs.get(&keyspace).cloned(),
+                (None, Some(log)) => Some(log.clone()),
+                (None, None) => self.get(keyspace).map(|(log, _)| log),
+            };
+            let Some(mut log) = log else { continue };
+            for chunk in entries.chunks(MAX_ROW_ENTRIES) {
                 let row = LogRow {
                     previous: log.end,
                     last: writer.allocate_positions(chunk.len()),
@@ -185,59 +193,170 @@ impl ChangeLogs {
                 };
                 log.end = row.last;
                 log.end_offset = row.end_offset();
-                records.push(to_wal_record(row.to_row(*keyspace)));
+                records.push(to_wal_record(row.to_row(keyspace)));
             }
+            commit.extended.insert(keyspace, log);
         }
-        commit.is_changed |= !records.is_empty();
         records
     }
 
     /// Publishes a commit's changes to readers, once its rows are visible.
     pub(super) fn finish_commit(&self, commit: StagedLogs) {
-        if commit.is_changed {
-            *self.committed.lock() = commit.set;
+        let StagedLogs { replaced, extended, .. } = commit;
+        let concerns_feeds = replaced.is_some() || extended.values().any(|log| log.has_feed);
+        let mut committed = self.committed.lock();
+        *committed = replaced.or_else(|| committed.take());
+        if let Some(set) = committed.as_mut() {
+            set.logs.extend(extended);
+        }
+        drop(committed);
+        if concerns_feeds {
             self.changed.notify_waiters();
         }
     }
 
-    /// Deletes the flushed rows that exceed their retention at the Unix time `now_ms`. Returns the
-    /// remaining size of each log. Skips a log that is too corrupt to scan. Blocks on the disk.
-    ///
-    /// `max_bytes` is a further limit on the size of each log.
+    /// Deletes the flushed rows that exceed both the journal's limit and the retention of their
+    /// change feed at the Unix time `now_ms`. Returns the remaining size of each log. Skips a log that
+    /// is too corrupt to scan. Blocks on the disk.
     pub(crate) fn trim(
         &self,
         store: &Store,
         now_ms: u64,
-        max_bytes: u64,
-    ) -> Result<Vec<u64>, StoreError> {
-        let committed = self.committed.lock().clone();
-        let Some((LogSet { logs, .. }, writer)) = committed.zip(self.writer.get()) else {
-            return Ok(Vec::new());
-        };
+        limits: TrimLimits,
+    ) -> Result<Vec<LogSize>, StoreError> {
+        let logs = self.committed.lock().as_ref().map(|set| set.logs.clone());
+        let Some((logs, writer)) = logs.zip(self.writer.get()) else { return Ok(Vec::new()) };
         // The retention must be current even if commits fail because the disk is full.
         let topology = writer.topology.load();
-        let mut cursors = self.trimmed_through.lock();
-        cursors.retain(|keyspace, _| logs.contains_key(keyspace));
+        let mut states = self.trim_states.lock();
+        states.retain(|keyspace, _| logs.contains_key(keyspace));
         let mut sizes = Vec::new();
         for keyspace in topology.state.keyspaces() {
-            if let Some((log, retention)) = logs.get(&keyspace.id).zip(keyspace.feed.retention) {
-                let cursor = cursors.entry(keyspace.id).or_insert(LogPosition::ORIGIN.key());
-                let max_bytes = retention.max_bytes.min(max_bytes);
-                let retention = FeedRetention { max_bytes, ..retention };
-                match log.trim(store, keyspace.id, retention, now_ms, cursor) {
-                    Err(error) if error.is_corruption() => {
-                        let keyspace = &keyspace.name;
-                        tracing::error!(%keyspace, %error, "cannot trim the change log; will retry");
-                    }
-                    remaining => sizes.push(remaining?),
+            let Some(log) = logs.get(&keyspace.id).filter(|log| log.end_offset > 0) else {
+                continue;
+            };
+            let is_retained = |row: &LogRow| {
+                let bytes = log.bytes_from(row);
+                bytes <= limits.journal_bytes
+                    || keyspace.feed.retention.is_some_and(|feed| {
+                        now_ms.saturating_sub(row.time_ms) <= feed.max_age_ms
+                            && bytes <= feed.max_bytes.min(limits.feed_bytes)
+                    })
+            };
+            let trimmed_through = LogPosition::ORIGIN.key();
+            let state =
+                states.entry(keyspace.id).or_insert(TrimState { trimmed_through, oldest: None });
+            match log.trim(store, keyspace.id, &is_retained, state) {
+                Err(error) if error.is_corruption() => {
+                    let keyspace = &keyspace.name;
+                    tracing::error!(%keyspace, %error, "cannot trim the journal; will retry");
                 }
+                bytes => sizes.push(LogSize { bytes: bytes?, has_feed: log.has_feed }),
             }
         }
         Ok(sizes)
     }
 }
 
+impl LocalNode {
+    /// Waits until the journal has a log for each quorum keyspace that this node knows. Only a commit
+    /// opens a log, and an idle node does not commit.
+    pub(crate) async fn update_journal(&self) -> Result<(), ReplicaRejection> {
+        match self.committer.change_logs.unapplied_topology() {
+            Some(_) => self.wait_for_queued_commits().await,
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the current state of a keyspace's log.
+    ///
+    /// # Errors
+    /// Returns [`ReplicaRejection::NotServing`] for an unknown keyspace.
+    pub(crate) async fn journal(
+        &self,
+        keyspace: KeyspaceId,
+    ) -> Result<ChangeLog, ReplicaRejection> {
+        self.update_journal().await?;
+        let found = self.committer.change_logs.get(keyspace);
+        found.map(|(log, _)| log).ok_or(ReplicaRejection::NotServing)
+    }
+
+    /// Returns the ends of the logs that have grown since an earlier call returned `since`. Returns
+    /// all logs if that call was to another process.
+    pub(crate) async fn journal_ends(
+        &self,
+        since: Option<LogPosition>,
+    ) -> Result<JournalEnds, ReplicaRejection> {
+        self.update_journal().await?;
+        let logs = &self.committer.change_logs;
+        let committed = logs.committed.lock();
+        let (set, writer) =
+            committed.as_ref().zip(logs.writer.get()).ok_or(ReplicaRejection::NotServing)?;
+        let since = since.filter(|since| since.run == writer.run);
+        let mut all = LogPosition { run: writer.run, sequence: 0 };
+        let mut logs = BTreeMap::new();
+        for (keyspace, log) in &set.logs {
+            all = all.max(log.end);
+            if since.is_none_or(|since| log.end > since) {
+                logs.insert(*keyspace, LogEnd { position: log.end, bytes: log.end_offset });
+            }
+        }
+        Ok(JournalEnds { all, logs })
+    }
+}
+
 impl ChangeLog {
+    /// Returns the next intact rows after the position `after`, up to the end. Blocks on the disk.
+    pub(crate) fn rows_after(
+        &self,
+        store: &Store,
+        keyspace: KeyspaceId,
+        after: LogPosition,
+    ) -> Result<Vec<LogRow>, StoreError> {
+        if after >= self.end {
+            return Ok(Vec::new());
+        }
+        let page = match store.scan(log_location(keyspace), Some(&after.key()), READ_PAGE_BYTES) {
+            Err(error) if error.is_corruption() => return Ok(Vec::new()),
+            scanned => scanned?,
+        };
+        let rows = page.rows.iter().filter_map(|(_, record)| LogRow::decode(record));
+        Ok(rows.take_while(|row| row.last <= self.end).collect())
+    }
+
+    /// Returns the next entries after the position `after`, up to the end. Blocks on the disk.
+    pub(crate) fn read_after(
+        &self,
+        store: &Store,
+        keyspace: KeyspaceId,
+        after: LogPosition,
+    ) -> Result<LogPage, StoreError> {
+        let rows = self.rows_after(store, keyspace, after)?;
+        if rows.is_empty() {
+            return Ok(LogPage {
+                entries: Vec::new(),
+                position: self.end,
+                has_gap: after != self.end,
+            });
+        }
+        let mut page = LogPage { entries: Vec::new(), position: after, has_gap: false };
+        for row in rows {
+            page.has_gap |= !row.continues_from(page.position);
+            page.entries.extend(row.entries_after(page.position).map(|(_, entry)| entry.clone()));
+            page.position = row.last;
+        }
+        Ok(page)
+    }
+
+    /// Returns the size of `row` and of all later rows.
+    fn bytes_from(&self, row: &LogRow) -> u64 {
+        self.end_offset.saturating_sub(row.offset)
+    }
+
+    fn new(header: LogHeader) -> ChangeLog {
+        ChangeLog { end: header.start, header: Arc::new(header), end_offset: 0, has_feed: false }
+    }
+
     /// Reads the state of the stored log. Returns `None` if its last row is unreadable.
     fn load(store: &Store, keyspace: KeyspaceId, header: LogHeader) -> Option<ChangeLog> {
         let range = ListRange {
@@ -248,7 +367,7 @@ impl ChangeLog {
             keys_only: false,
         };
         let page = store.list_monotonic(log_location(keyspace), &range).ok()?;
-        let mut log = ChangeLog { end: header.start, header: Arc::new(header), end_offset: 0 };
+        let mut log = ChangeLog::new(header);
         if let Some((_, record)) = page.rows.first() {
             let last = LogRow::decode(record)?;
             log.end = last.last;
@@ -257,30 +376,33 @@ impl ChangeLog {
         Some(log)
     }
 
-    /// Deletes the rows after `cursor` that exceed `retention`, and returns the size of the others.
+    /// Deletes the oldest rows that are not retained, and returns the size of the others.
     /// The last row is always kept, because a restart reads the end of the log from it.
     fn trim(
         &self,
         store: &Store,
         keyspace: KeyspaceId,
-        retention: FeedRetention,
-        now_ms: u64,
-        cursor: &mut Key,
+        is_retained: &dyn Fn(&LogRow) -> bool,
+        state: &mut TrimState,
     ) -> Result<u64, StoreError> {
+        if let Some(oldest) =
+            state.oldest.as_ref().filter(|it| it.last == self.end || is_retained(it))
+        {
+            return Ok(self.bytes_from(oldest));
+        }
+        state.oldest = None;
         let location = log_location(keyspace);
-        let bytes_from = |row: &LogRow| self.end_offset.saturating_sub(row.offset);
-        let is_retained = |row: &LogRow| {
-            now_ms.saturating_sub(row.time_ms) <= retention.max_age_ms
-                && bytes_from(row) <= retention.max_bytes
-        };
+        let cursor = &mut state.trimmed_through;
         // Usually no row is due, so the first page has only the oldest row.
         let mut page_bytes = 1;
         let mut bytes = 0;
         for _ in 0..MAX_TRIM_PAGES {
             let page = store.scan(location, Some(&*cursor), page_bytes)?;
             let rows = || page.rows.iter().filter_map(|(_, record)| LogRow::decode(record));
-            let kept =
-                rows().find(is_retained).map_or(self.end, |row| row.last.min(self.end)).key();
+            let kept = rows()
+                .find(|row| is_retained(row))
+                .map_or(self.end, |row| row.last.min(self.end))
+                .key();
             let keys = page.rows.iter().map(|(key, _)| key).chain(&page.corrupt_keys);
             let mut due: Vec<Key> = keys.filter(|key| **key < kept).cloned().collect();
             due.sort_unstable();
@@ -290,9 +412,11 @@ impl ChangeLog {
                 cursor.clone_from(last);
             }
             if let Some(oldest) = rows().find(|row| row.last.key() > *cursor) {
-                return Ok(bytes_from(&oldest));
+                let bytes = self.bytes_from(&oldest);
+                state.oldest = Some(LogRow { entries: Vec::new(), ..oldest });
+                return Ok(bytes);
             }
-            bytes = rows().next_back().as_ref().map_or(0, bytes_from);
+            bytes = rows().next_back().map_or(0, |row| self.bytes_from(&row));
             if deleted == 0 {
                 break;
             }
@@ -320,28 +444,27 @@ impl LogWriter {
         records: &mut Vec<WalRecord>,
     ) -> LogSet {
         let mut logs = BTreeMap::new();
-        for keyspace in keyspaces_with_feed_settings(&topology) {
+        for keyspace in topology.state.keyspaces().filter(|it| it.mode == Mode::Quorum) {
             let id = keyspace.id;
-            let open = previous.remove(&id).filter(|log| self.is_current(&log.header, keyspace));
-            let mut log = open.or_else(|| self.reopen_log(keyspace, store, records));
-            let is_new = log.is_none();
-            if is_new && keyspace.feed.retention.is_some() {
-                log = Some(self.start_log(keyspace, &topology, store));
+            let open = previous.remove(&id).or_else(|| self.reopen_log(keyspace, store, records));
+            let is_new = open.is_none();
+            let mut log = open.unwrap_or_else(|| self.start_log(keyspace, &topology, store));
+            log.has_feed = keyspace.feed.retention.is_some();
+            let mut header = LogHeader::clone(&log.header);
+            if !log.has_feed || header.disabled_in != keyspace.feed.disabled_in {
+                header.disabled_in = keyspace.feed.disabled_in;
+                header.acquired.clear();
             }
-            let Some(mut log) = log else { continue };
-            let acquired = self.acquired_floors(&log.header.acquired, id, &topology);
-            if is_new || acquired != log.header.acquired {
-                Arc::make_mut(&mut log.header).acquired = acquired;
-                records.push(to_wal_record(log.header.to_row(id, self.allocate_positions(1))));
+            if log.has_feed {
+                header.acquired = self.acquired_floors(&header.acquired, id, &topology);
+            }
+            if is_new || header != *log.header {
+                records.push(to_wal_record(header.to_row(id, self.allocate_positions(1))));
+                log.header = Arc::new(header);
             }
             logs.insert(id, log);
         }
         LogSet { topology, logs }
-    }
-
-    /// Returns whether a log belongs to this incarnation and to the keyspace's current change feed.
-    fn is_current(&self, header: &LogHeader, keyspace: &Keyspace) -> bool {
-        header.incarnation == self.incarnation && header.disabled_in == keyspace.feed.disabled_in
     }
 
     /// Returns the stored log if it can be continued. Otherwise deletes it, if there is one.
@@ -354,7 +477,7 @@ impl LogWriter {
         let location = log_location(keyspace.id);
         let stored = store.read_monotonic(location, &LogPosition::ORIGIN.key());
         let header = stored.ok().flatten().as_ref().and_then(LogHeader::decode);
-        let header = header.filter(|header| self.is_current(header, keyspace));
+        let header = header.filter(|header| header.incarnation == self.incarnation);
         let log = header.and_then(|header| ChangeLog::load(store, keyspace.id, header));
         if log.is_none() && may_have_rows(store, keyspace.id, location.1) {
             records.push(WalRecord::DropPartition(keyspace.id, location.1));
@@ -375,7 +498,7 @@ impl LogWriter {
             start,
             acquired: PartitionFloors::new(),
         };
-        ChangeLog { header: Arc::new(header), end: start, end_offset: 0 }
+        ChangeLog::new(header)
     }
 
     /// Returns the partitions that this node holds. Those that are not in `previous` get their
@@ -401,12 +524,6 @@ impl LogWriter {
         })
         .collect()
     }
-}
-
-/// Returns the quorum keyspaces that have or had a change feed.
-fn keyspaces_with_feed_settings(topology: &Topology) -> impl Iterator<Item = &Keyspace> {
-    let keyspaces = topology.state.keyspaces();
-    keyspaces.filter(|keyspace| keyspace.mode == Mode::Quorum && !keyspace.feed.is_unset())
 }
 
 fn may_have_rows(store: &Store, keyspace: KeyspaceId, partition: PartitionId) -> bool {

@@ -713,7 +713,8 @@ impl Committer {
             }),
             let logged = &logged[..0]
         );
-        let rows = rows_to_publish(logged).map(|(_, row)| row);
+        let queued = logged.iter().filter_map(QueueEntry::as_row);
+        let rows = queued.filter(|queued| queued.is_accepted()).map(|queued| &queued.row);
         let records =
             self.change_logs.prepare_commit(change_logs, &self.store, rows, || self.env.wall_ms());
         if !records.is_empty() {

@@ -28,6 +28,15 @@ impl RepairStatus {
     }
 }
 
+/// What a repair does in addition to its default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RepairMode {
+    /// Compare all rows of quorum keyspaces, instead of only the changes that the journals list.
+    pub is_full: bool,
+    /// Continue with the rows of its leader if a shard cannot be repaired.
+    pub accept_loss: bool,
+}
+
 /// Starts repairs and reports their progress.
 pub struct RepairService {
     pub(super) cluster: Arc<ClusterService>,
@@ -35,11 +44,10 @@ pub struct RepairService {
 
 impl RepairService {
     /// Starts repairing this node's replicas, with priority over scheduled background work. Each
-    /// partition of a quorum keyspace is compared with its other owners. Each shard of a strong
+    /// partition of a quorum keyspace fetches what it lacks from its other owners. Each shard of a strong
     /// keyspace is verified, and rebuilt if it is corrupt.
     ///
-    /// The repair can be restricted to one keyspace, one partition or shard number, or both. With
-    /// `accept_loss`, a shard that cannot be repaired continues with the rows of its leader.
+    /// The repair can be restricted to one keyspace, one partition or shard number, or both.
     ///
     /// # Errors
     /// [`RequestError::Invalid`] for an unknown keyspace or partition, or for `accept_loss` without
@@ -48,8 +56,9 @@ impl RepairService {
         &self,
         keyspace: Option<&str>,
         partition: Option<u32>,
-        accept_loss: bool,
+        mode: RepairMode,
     ) -> Result<RepairStatus, RequestError> {
+        let RepairMode { is_full, accept_loss } = mode;
         let attached = self.cluster.require_cluster_components()?;
         let state = self.cluster.require_system_state()?;
         let keyspace = keyspace.map(|name| find_keyspace(&state, name)).transpose()?;
@@ -60,7 +69,8 @@ impl RepairService {
         let partition = partition.map(|number| find_partition(&state, keyspace, number));
         let partition = partition.transpose()?;
         let keyspace = keyspace.map(|keyspace| keyspace.id);
-        let partitions = attached.anti_entropy.start_repair(&RepairScope { keyspace, partition });
+        let partitions =
+            attached.anti_entropy.start_repair(&RepairScope { keyspace, partition, is_full });
         let shards = state.groups().iter().filter(|(group, placement)| {
             **group != GroupId::SYSTEM
                 && keyspace.is_none_or(|keyspace| keyspace == group.keyspace)

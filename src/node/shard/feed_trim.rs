@@ -3,9 +3,8 @@
 //!
 //! Each replica trims its own rows, oldest first. That needs neither a Raft command nor a WAL
 //! record, so it wakes no idle group and works without a leader and on a full disk. If a crash
-//! brings some rows back, they are deleted again. The [change
-//! logs](crate::replica::change_log) of quorum keyspaces are trimmed in the same way. A disabled
-//! change feed is dropped as a whole.
+//! brings some rows back, they are deleted again. A disabled change feed is dropped as a whole.
+//! The [journal](crate::replica::change_log) of the quorum keyspaces is trimmed in the same way.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +19,7 @@ use coterie_storage::store::{Store, StoreError};
 use crate::context::env::run_blocking;
 use crate::raft::gateway::RaftGateway;
 use crate::replica::LocalNode;
+use crate::replica::change_log::{LogSize, TrimLimits};
 use crate::replica::group_rows::read_applied_state;
 use crate::replica::spare_space::SpacePressure;
 
@@ -38,6 +38,16 @@ const PAGE_BYTES: usize = 64 << 10;
 /// consumers that keep up are not interrupted.
 const MIN_FEED_BYTES: u64 = 4 << 20;
 
+/// The journal keeps one part in this many of the stored data. A peer that is further behind needs
+/// a full comparison, whose cost is then proportional to what it has missed.
+const JOURNAL_SHARE_DIVISOR: u64 = 10;
+
+/// The size that the journal keeps on a node with little data.
+const MIN_JOURNAL_BYTES: u64 = 8 << 20;
+
+/// The size that the journal keeps while the disk is short of space.
+const SHORT_JOURNAL_BYTES: u64 = 1 << 20;
+
 /// The change feed of one local replica.
 #[derive(Clone, Debug)]
 struct ShardFeed {
@@ -51,12 +61,13 @@ struct ShardFeed {
 }
 
 /// Trims the feeds, one at a time, until the storage engine fails.
-pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>) {
+pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>, max_journal_bytes: u64) {
     let env = &local.env;
     let mut cursors = BTreeMap::new();
     // The sizes from before the disk ran short of space. The engine reclaims deleted rows late, so
     // subtracting the missing space from the current sizes would delete it again in every round.
     let mut full_sizes: Vec<u64> = Vec::new();
+    let mut log_sizes = Vec::new();
     let mut last_full_scan = env.now();
     loop {
         env.sleep_until(env.now() + POLL_INTERVAL).await;
@@ -69,7 +80,10 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>) {
         // Deleting rows needs space before it frees any.
         let can_delete_rows = local.health.disk_space().allows(DiskSpace::DeletesOnly);
         let max_bytes = match is_short && can_delete_rows {
-            true => limit_to_free(&mut full_sizes, local.missing_bytes()),
+            true => {
+                let budget = full_sizes.iter().sum::<u64>().saturating_sub(local.missing_bytes());
+                common_limit(&mut full_sizes, budget).max(MIN_FEED_BYTES)
+            }
             false => u64::MAX,
         };
         let mut sizes = Vec::new();
@@ -88,8 +102,16 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>) {
                 }
             }
         }
-        match trim_change_logs(&local, max_bytes).await {
-            Ok(log_sizes) => sizes.extend(log_sizes),
+        let budget = journal_budget(&local).min(max_journal_bytes);
+        // A log that grows is cut to the whole budget at first, and to its share in the next pass.
+        let share = common_limit(&mut log_sizes, budget).min(budget);
+        let journal_bytes = if can_delete_rows { share } else { u64::MAX };
+        match trim_journal(&local, TrimLimits { journal_bytes, feed_bytes: max_bytes }).await {
+            Ok(logs) => {
+                log_sizes = logs.iter().map(|log| log.bytes).collect();
+                local.metrics.journal_bytes.set(log_sizes.iter().sum());
+                sizes.extend(logs.iter().filter(|log| log.has_feed).map(|log| log.bytes));
+            }
             Err(error) => {
                 return local.health.mark_failed(format!("the storage engine failed: {error}"));
             }
@@ -101,37 +123,38 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>) {
     }
 }
 
-/// Returns the highest common size limit at which change feeds of the given `sizes` give up
-/// `missing_bytes`, but at least [`MIN_FEED_BYTES`].
-fn limit_to_free(sizes: &mut [u64], missing_bytes: u64) -> u64 {
+/// Returns the highest common size limit at which logs of the given `sizes` fit in `budget`.
+fn common_limit(sizes: &mut [u64], mut budget: u64) -> u64 {
     sizes.sort_unstable();
-    let mut budget = sizes.iter().sum::<u64>().saturating_sub(missing_bytes);
     for (index, size) in sizes.iter().enumerate() {
         let share = budget / (sizes.len() - index) as u64;
         if *size > share {
-            return share.max(MIN_FEED_BYTES);
+            return share;
         }
         budget -= size;
     }
     u64::MAX
 }
 
-/// Trims the change logs of quorum keyspaces, and returns their remaining sizes.
-async fn trim_change_logs(local: &LocalNode, max_bytes: u64) -> Result<Vec<u64>, StoreError> {
-    // Only a commit opens a log or deletes the log of a disabled change feed, and an idle node does
-    // not commit.
-    if local.committer.change_logs.needs_commit()
-        && let Err(rejection) = local.wait_for_queued_commits().await
-    {
-        tracing::debug!(%rejection, "cannot update the change logs; will retry");
+/// Returns the total size that the logs keep for anti-entropy and backups.
+fn journal_budget(local: &LocalNode) -> u64 {
+    if *local.space_pressure.lock() > SpacePressure::None {
+        return SHORT_JOURNAL_BYTES;
     }
-    if local.committer.change_logs.is_empty() {
-        return Ok(Vec::new());
+    let engine = local.store.engine_stats();
+    (engine.stored_bytes.unwrap_or(engine.disk_bytes) / JOURNAL_SHARE_DIVISOR)
+        .max(MIN_JOURNAL_BYTES)
+}
+
+/// Trims the logs of the quorum keyspaces, and returns their remaining sizes.
+async fn trim_journal(local: &LocalNode, limits: TrimLimits) -> Result<Vec<LogSize>, StoreError> {
+    if let Err(rejection) = local.update_journal().await {
+        tracing::debug!(%rejection, "cannot update the journal; will retry");
     }
     let now_ms = local.clock.confirmed_reached_ms();
     let committer = Arc::clone(&local.committer);
     let store = Arc::clone(&local.store);
-    run_blocking(&*local.env, move || committer.change_logs.trim(&store, now_ms, max_bytes)).await
+    run_blocking(&*local.env, move || committer.change_logs.trim(&store, now_ms, limits)).await
 }
 
 /// Returns the local replicas that have or had a feed, each with the settings for its shard.

@@ -332,7 +332,10 @@ fn to_engine_changes(
             || frozen.dropped_keys().contains(*location, key)
             || match store.read_from_engine(*location, key) {
                 // Treat a corrupt record as absent, so that this row repairs it.
-                Err(StoreError::Corrupt { .. }) => true,
+                Err(StoreError::Corrupt { .. }) => {
+                    store.losses.prepare_replacement(&*store.engine, *location, key)?;
+                    true
+                }
                 stored => stored?.is_none_or(|stored| supersedes(record, &stored)),
             };
         if is_newer {

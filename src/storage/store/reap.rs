@@ -47,12 +47,7 @@ impl Store {
     /// Replaces the reap floors: for each partition, the timestamp up to which tombstones and
     /// expired values may be purged. Nothing is purged from partitions that are not in `floors`.
     pub fn set_reap_floors(&self, floors: BTreeMap<KeyspacePartition, ReapFloor>) {
-        let before = std::mem::replace(&mut *self.floors.write(), floors.clone());
-        let changed =
-            floors.into_iter().filter(|(location, floor)| before.get(location) != Some(floor));
-        // Raising a reap floor hides old tombstones from reads without marking their Merkle tree
-        // buckets as stale, so the partition's tree must be rebuilt.
-        changed.for_each(|(location, _)| self.trees.invalidate(location));
+        *self.floors.write() = floors;
     }
 
     pub(super) fn reap_floor(&self, location: KeyspacePartition) -> ReapFloor {
@@ -286,7 +281,6 @@ impl Store {
                 let removal = |(key, _)| RowChange { keyspace, partition, key, value: None };
                 let removals = Vec::from_iter(page.rows.into_iter().map(removal));
                 self.engine.apply(&removals, self.engine.applied_lsn())?;
-                self.trees.invalidate(location);
                 self.runs.remove_partitions(|cached| cached == location);
             }
             let Some(reached) = page.reached else { return Ok(()) };

@@ -12,9 +12,10 @@ mod runs;
 use std::sync::Arc;
 use std::vec::IntoIter;
 
+use coterie_core::cluster::reaping::ReapFloor;
 use coterie_core::listing::page_builder::PageBuilder;
 use coterie_core::listing::{Direction, KeyRange, ListRange, Page};
-use coterie_core::message::ScanPage;
+use coterie_core::message::{ScanPage, VersionPage};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, PartitionId, RowData, cost_bytes};
 use coterie_core::version::lww::merge_optional_records;
 
@@ -38,7 +39,35 @@ const MAX_SINGLE_BATCH_ROWS: usize = 16;
 /// fails, because that much corruption indicates a larger problem than a few flipped bits.
 const MAX_CORRUPT_KEYS: usize = 1024;
 
+/// The limits on one page of [`Store::scan_versions`]. The size includes the values.
+const MAX_VERSION_PAGE_ROWS: usize = 1024;
+const MAX_VERSION_PAGE_BYTES: usize = 1 << 20;
+
 impl Store {
+    /// Returns the versions of the first rows in the range `keys`, and the size of those rows. Omits
+    /// corrupt rows, and rows that `floor` hides. Blocks on disk I/O.
+    pub fn scan_versions(
+        &self,
+        location: KeyspacePartition,
+        keys: KeyRange,
+        floor: ReapFloor,
+    ) -> Result<(VersionPage, u64), StoreError> {
+        let mut page = VersionPage::default();
+        let mut bytes = 0;
+        for entry in self.iter_merged_rows(location, keys, Direction::Forward) {
+            let (key, MergedEntry { record, .. }) = entry?;
+            let Some(record) = record.filter(|it| !floor.can_purge_record(it)) else { continue };
+            // A page ends early only if a row follows, so equal replicas return equal pages.
+            if page.rows.len() == MAX_VERSION_PAGE_ROWS || bytes >= MAX_VERSION_PAGE_BYTES {
+                page.reached = page.rows.last().map(|(key, _)| key.clone());
+                break;
+            }
+            bytes += cost_bytes(&key, &record);
+            page.rows.push((key, record.row_version()));
+        }
+        Ok((page, bytes as u64))
+    }
+
     /// Returns the rows of a partition after the key `after`, in key order.
     ///
     /// The page ends once it reaches `max_page_bytes`, and has at least one row if any remain.
@@ -240,7 +269,7 @@ impl MergeIter<'_> {
             batch_ends.extend(page.reached);
             merged.extend(page.rows.into_iter().map(|(key, bytes)| {
                 let entry = record_codec::decode(&key, &bytes)
-                    .map_err(|source| store.report_corrupt_record(location.0, &key, source))
+                    .map_err(|source| store.report_corrupt_record(location, &key, source))
                     .map_or_else(MergedEntry::corrupt, MergedEntry::intact);
                 (key, entry)
             }));

@@ -6,7 +6,6 @@ mod engines;
 mod list;
 mod probe;
 mod runs;
-mod trees;
 
 use std::collections::BTreeMap;
 

@@ -158,7 +158,7 @@ fn read_returns_and_repairs_a_missed_change_of_the_ttl() {
 
 #[test]
 fn anti_entropy_repairs_a_missed_change_of_the_ttl() {
-    assert_detects_planted_bug(PlantedBug::ExpiryVersionNotHashed, async || {
+    assert_detects_planted_bug(PlantedBug::ExpiryVersionNotCompared, async || {
         let fixture = Fixture::start(RepairMode::AntiEntropy).await;
         expire_without_stale_node(&fixture).await;
         let has_ttl = || fixture.stored_record(STALE).is_some_and(|it| it.expires_at.is_some());

@@ -176,7 +176,7 @@ impl Fixture {
 
     fn start_repairs(&self) {
         for node in self.cluster.running_nodes() {
-            node.repairs.start_repair(None, None, false).expect("the repair starts");
+            node.repairs.start_repair(None, None, Default::default()).expect("the repair starts");
         }
     }
 

@@ -279,7 +279,7 @@ fn repair_fetches_large_rows_within_the_window() {
         }
         cluster.network.start_capture();
         let node = cluster.session(RECEIVER).expect("the node is running").node;
-        node.repairs.start_repair(None, None, false).expect("the repair starts");
+        node.repairs.start_repair(None, None, Default::default()).expect("the repair starts");
         let has_all = || received_rows(&cluster) == LARGE_ROWS;
         assert!(wait_until(&cluster, TIMEOUT, has_all).await, "{}", cluster.describe_nodes());
         let flow = Flow::measure(&cluster.network.finish_capture(), |message| match message {

@@ -13,7 +13,7 @@ use coterie_core::shard::digest::StateDigest;
 use coterie_core::types::{GroupId, Key, Row, RowData};
 use coterie_node::config::GroupOptions;
 use coterie_node::service::Node;
-use coterie_node::service::repair::ShardRepairProgress;
+use coterie_node::service::repair::{self, ShardRepairProgress};
 use coterie_storage::memory::MemoryDisk;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
@@ -198,7 +198,8 @@ impl Fixture {
     /// Runs a repair on all nodes, and returns the result of each.
     async fn repair(&self, accept_loss: bool) -> Vec<ShardRepairProgress> {
         let start = |node: &Arc<Node>| {
-            let started = node.repairs.start_repair(Some(strong::KEYSPACE), None, accept_loss);
+            let mode = repair::RepairMode { accept_loss, ..Default::default() };
+            let started = node.repairs.start_repair(Some(strong::KEYSPACE), None, mode);
             started.expect("the repair starts").partitions.run
         };
         let nodes = self.cluster.running_nodes();
@@ -462,7 +463,8 @@ fn backup_is_exact_if_the_leader_changes_while_a_loss_is_accepted() {
             fixture.cluster.network.set_raft_blocked(other, is_blocked);
         };
         block_entries(true);
-        let started = fixture.node(leader).repairs.start_repair(Some(strong::KEYSPACE), None, true);
+        let mode = repair::RepairMode { accept_loss: true, ..Default::default() };
+        let started = fixture.node(leader).repairs.start_repair(Some(strong::KEYSPACE), None, mode);
         started.expect("the repair starts");
         let is_accepted = || fixture.metric("coterie_groups_corrupt")[leader] == 0;
         assert!(wait_until(&fixture.cluster, STEP_TIMEOUT, is_accepted).await);

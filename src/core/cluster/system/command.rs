@@ -89,6 +89,9 @@ pub enum SystemCommand {
         incarnation: Incarnation,
         partitions: BTreeMap<PartitionId, SyncMark>,
     },
+    /// Discards the sync reports of all nodes, including those of rounds in progress, because
+    /// `node` may have lost rows.
+    DiscardSyncReports { node: NodeId },
     /// Completes a graceful leave: permanently removes a member that has left the ring and no
     /// longer holds any needed data.
     Retire { node: NodeId },

@@ -21,7 +21,7 @@ use crate::types::level::Level;
 use crate::types::{Epoch, GroupId, Key, KeyspaceId, LogIndex, MAX_SHARDS};
 
 /// The maximum number of keyspaces, not counting dropped ones. The number is limited because each
-/// keyspace needs a Merkle tree per partition.
+/// keyspace needs its own log and anti-entropy cursors.
 pub const MAX_KEYSPACES: usize = 1024;
 
 /// The maximum number of shards of all strong keyspaces together. The number is limited because

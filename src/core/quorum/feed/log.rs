@@ -1,5 +1,8 @@
 //! The rows of a change log, which lists the keys that one node has stored in one keyspace.
 //!
+//! A node's logs of all quorum keyspaces form its *journal*, and share one sequence of positions.
+//! Anti-entropy, change feeds and incremental backups read them.
+//!
 //! The log is a [`LogHeader`] followed by a chain of [`LogRow`]s. Each row names the position that
 //! precedes it, so one comparison detects every kind of gap: trimmed or corrupt rows, a log that was
 //! started on existing data, and a position from a history that was rolled back.
@@ -53,6 +56,7 @@ pub struct LogHeader {
     /// rows when the log was started, so a reader without a position otherwise finds a gap.
     pub start: LogPosition,
     /// The partitions that the node holds, each with the reap floor at which the node acquired it.
+    /// It is empty while the keyspace has no change feed.
     pub acquired: PartitionFloors,
 }
 
@@ -135,12 +139,24 @@ impl LogRow {
     }
 }
 
+/// Consecutive entries of a log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogPage {
+    /// The entries, as returned by [`LogRow::entry_for`].
+    pub entries: Vec<(Key, RowData)>,
+    /// The position after which the next page starts.
+    pub position: LogPosition,
+    /// Whether entries between the requested position and `position` are missing.
+    pub has_gap: bool,
+}
+
 fn decode_value<T: Codec>(format: Format, record: &RowData) -> Option<T> {
     format.decode(Reader::new(record.value.as_ref()?)).ok()
 }
 
 codec_structs! {
     LogPosition { run, sequence }
+    LogPage { entries, position, has_gap }
     LogHeader { incarnation, disabled_in, start, acquired }
     LogRow { previous, last, offset, time_ms, entries }
 }

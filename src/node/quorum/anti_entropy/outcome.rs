@@ -1,9 +1,8 @@
-//! The outcome of an exchange between two replicas.
+//! The outcome of a round or a comparison.
 
 use coterie_core::message::ReplicaRejection;
-use coterie_core::quorum::anti_entropy::UnexpectedResponse;
 
-/// The reason that an exchange failed.
+/// The reason that a round or a comparison failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum AntiEntropyError {
     #[error("{0}")]
@@ -13,8 +12,8 @@ pub(crate) enum AntiEntropyError {
          finished"
     )]
     Incomplete,
-    #[error("{0}")]
-    InvalidResponse(#[from] UnexpectedResponse),
+    #[error("the peer's anti-entropy response does not match the request")]
+    InvalidResponse,
     #[error(
         "the other replica is not connected; repair again when `coterie status` shows all \
          members as up"
@@ -29,7 +28,7 @@ pub(crate) enum AntiEntropyError {
 }
 
 impl AntiEntropyError {
-    /// Returns true if the exchange failed only because of a ring change or a busy replica, so that
+    /// Returns true if the attempt failed only because of a ring change or a busy replica, so that
     /// a retry may succeed without intervention.
     ///
     /// Such failures are common even when membership is stable, because the ring epoch also
@@ -45,7 +44,7 @@ impl AntiEntropyError {
     }
 }
 
-/// The row counts of a completed exchange.
+/// The row counts of a page of entries, or of a range of keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct AntiEntropyStats {
     pub(super) differing: u64,

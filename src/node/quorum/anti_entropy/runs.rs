@@ -1,8 +1,11 @@
 //! Tracks the progress of on-demand repairs.
+//!
+//! A regular repair is finished for a replica pair once a round that started after it is complete,
+//! and covers the partition. A full repair needs a full comparison instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coterie_core::types::{KeyspaceId, PartitionId, ReplicaPair};
+use coterie_core::types::{KeyspaceId, NodeId, PartitionId, ReplicaPair};
 
 use crate::quorum::anti_entropy::outcome::{AntiEntropyError, AntiEntropyStats};
 
@@ -10,7 +13,7 @@ use crate::quorum::anti_entropy::outcome::{AntiEntropyError, AntiEntropyStats};
 const MAX_RUNS: usize = 32;
 /// The maximum number of attempts that a repair makes to compare one replica pair. If every attempt
 /// ends in a transient error, the pair counts as failed.
-const MAX_ATTEMPTS: u32 = 5;
+pub(super) const MAX_ATTEMPTS: u32 = 5;
 
 /// The keyspaces and partitions to repair.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -19,6 +22,8 @@ pub(crate) struct RepairScope {
     pub(crate) keyspace: Option<KeyspaceId>,
     /// The partition to repair, or `None` for all partitions.
     pub(crate) partition: Option<PartitionId>,
+    /// Whether to compare all rows instead of following the journals.
+    pub(crate) is_full: bool,
 }
 
 impl RepairScope {
@@ -68,7 +73,18 @@ impl RepairProgress {
 struct RepairRun {
     /// The replica pairs that still have to be compared, each with the number of attempts so far.
     remaining: BTreeMap<ReplicaPair, u32>,
+    is_full: bool,
     progress: RepairProgress,
+}
+
+impl RepairRun {
+    fn finish_pair(&mut self, pair: ReplicaPair, error: Option<AntiEntropyError>) {
+        match (self.remaining.remove(&pair), error) {
+            (None, _) => {}
+            (Some(_), None) => self.progress.compared += 1,
+            (Some(_), Some(error)) => self.progress.record_failed_pair(error),
+        }
+    }
 }
 
 /// Tracks the progress of recent on-demand repairs by run number.
@@ -86,6 +102,7 @@ impl RepairRunTracker {
         &mut self,
         remaining: Vec<ReplicaPair>,
         moving: Vec<ReplicaPair>,
+        is_full: bool,
     ) -> RepairProgress {
         self.last += 1;
         if self.runs.len() == MAX_RUNS {
@@ -94,7 +111,7 @@ impl RepairRunTracker {
         let pairs = (remaining.len() + moving.len()) as u64;
         let progress = RepairProgress { run: self.last, pairs, ..Default::default() };
         let remaining = remaining.into_iter().map(|pair| (pair, 0)).collect();
-        let mut run = RepairRun { remaining, progress };
+        let mut run = RepairRun { remaining, is_full, progress };
         moving.iter().for_each(|_| run.progress.record_failed_pair(AntiEntropyError::Moving));
         let progress = run.progress.clone();
         self.runs.insert(self.last, run);
@@ -114,39 +131,87 @@ impl RepairRunTracker {
         })
     }
 
-    /// Marks a repair's pending replica pairs as failed if they are no longer in `pairs`. `pairs`
-    /// is the set that this node can currently compare. A pair drops out of that set when its
-    /// partition starts to move to other nodes.
-    pub(super) fn fail_pairs_not_in(&mut self, pairs: &BTreeSet<ReplicaPair>) {
-        for RepairRun { remaining, progress } in self.runs.values_mut() {
-            let before = remaining.len();
-            remaining.retain(|pair, _| pairs.contains(pair));
-            (remaining.len()..before)
-                .for_each(|_| progress.record_failed_pair(AntiEntropyError::Moving));
+    /// Fails the pending replica pairs that `current_pairs` no longer returns, because their
+    /// partitions have started to move.
+    pub(super) fn fail_pairs_not_in(&mut self, current_pairs: impl Fn() -> BTreeSet<ReplicaPair>) {
+        for run in self.runs.values_mut().filter(|run| !run.remaining.is_empty()) {
+            let current = current_pairs();
+            let gone = run.remaining.keys().copied().filter(|pair| !current.contains(pair));
+            for pair in Vec::from_iter(gone) {
+                run.finish_pair(pair, Some(AntiEntropyError::Moving));
+            }
         }
     }
 
-    /// Records the outcome of an exchange in every repair that still has to compare `pair`.
-    pub(super) fn on_exchange_finished(
+    /// Returns whether any repair waits for `pair`.
+    pub(super) fn awaits(&self, pair: ReplicaPair) -> bool {
+        self.runs.values().any(|run| run.remaining.contains_key(&pair))
+    }
+
+    /// Returns the pairs with `peer` that regular repairs wait for, each with the repair's number.
+    pub(super) fn pairs_awaiting_round(&self, peer: NodeId) -> Vec<(u64, ReplicaPair)> {
+        self.remaining_pairs(peer, false)
+    }
+
+    /// Like [`RepairRunTracker::pairs_awaiting_round`], for full repairs.
+    pub(super) fn pairs_awaiting_comparison(&self, peer: NodeId) -> Vec<(u64, ReplicaPair)> {
+        self.remaining_pairs(peer, true)
+    }
+
+    fn remaining_pairs(&self, peer: NodeId, is_full: bool) -> Vec<(u64, ReplicaPair)> {
+        let runs = self.runs.iter().filter(|(_, run)| run.is_full == is_full);
+        let pairs = runs.flat_map(|(number, run)| run.remaining.keys().map(|it| (*number, *it)));
+        pairs.filter(|(_, pair)| pair.peer == peer).collect()
+    }
+
+    /// Records the outcome of a round for a pair. After a transient error, the pair stays pending
+    /// until it has had [`MAX_ATTEMPTS`].
+    pub(super) fn on_attempt_finished(
         &mut self,
+        number: u64,
         pair: ReplicaPair,
-        outcome: Result<AntiEntropyStats, AntiEntropyError>,
+        error: Option<AntiEntropyError>,
     ) {
-        for RepairRun { remaining, progress } in self.runs.values_mut() {
-            let Some(attempts) = remaining.get_mut(&pair) else { continue };
-            *attempts += 1;
-            if *attempts < MAX_ATTEMPTS && outcome.is_err_and(AntiEntropyError::is_transient) {
-                continue;
-            }
-            remaining.remove(&pair);
-            match outcome {
-                Ok(AntiEntropyStats { differing, sent, fetched }) => {
-                    progress.compared += 1;
-                    progress.differing += differing;
-                    progress.sent += sent;
-                    progress.fetched += fetched;
-                }
-                Err(error) => progress.record_failed_pair(error),
+        let run = self.runs.get_mut(&number);
+        let Some(attempts) = run.and_then(|run| run.remaining.get_mut(&pair)) else { return };
+        *attempts += 1;
+        if *attempts >= MAX_ATTEMPTS || !error.is_some_and(AntiEntropyError::is_transient) {
+            self.finish_pair(number, pair, error);
+        }
+    }
+
+    /// Records the final outcome for a pair.
+    pub(super) fn finish_pair(
+        &mut self,
+        number: u64,
+        pair: ReplicaPair,
+        error: Option<AntiEntropyError>,
+    ) {
+        if let Some(run) = self.runs.get_mut(&number) {
+            run.finish_pair(pair, error);
+        }
+    }
+
+    /// Fails a pair in the regular repairs, because the comparison that they wait for has failed.
+    pub(super) fn fail_rounds_for(&mut self, pair: ReplicaPair, error: AntiEntropyError) {
+        for run in self.runs.values_mut().filter(|run| !run.is_full) {
+            run.finish_pair(pair, Some(error));
+        }
+    }
+
+    /// Adds copied rows to the repairs that wait for a pair of that peer and keyspace.
+    pub(super) fn add_stats(
+        &mut self,
+        peer: NodeId,
+        keyspace: KeyspaceId,
+        stats: AntiEntropyStats,
+    ) {
+        let is_affected = |pair: &ReplicaPair| pair.peer == peer && pair.keyspace == keyspace;
+        for RepairRun { remaining, progress, .. } in self.runs.values_mut() {
+            if stats.differing > 0 && remaining.keys().any(is_affected) {
+                progress.differing += stats.differing;
+                progress.sent += stats.sent;
+                progress.fetched += stats.fetched;
             }
         }
     }
@@ -155,7 +220,6 @@ impl RepairRunTracker {
 #[cfg(test)]
 mod tests {
     use coterie_core::message::ReplicaRejection;
-    use coterie_core::types::NodeId;
 
     use super::*;
 
@@ -167,17 +231,15 @@ mod tests {
     #[test]
     fn repair_is_done_when_every_replica_pair_has_an_outcome() {
         let mut runs = RepairRunTracker::default();
-        let run = runs.start(vec![replica_pair(1), replica_pair(2)], Vec::new()).run;
-        runs.on_exchange_finished(
-            replica_pair(1),
-            Ok(AntiEntropyStats { differing: 3, sent: 1, fetched: 2 }),
-        );
-        runs.on_exchange_finished(
-            replica_pair(1),
-            Ok(AntiEntropyStats { differing: 3, sent: 1, fetched: 2 }),
-        );
-        assert!(!runs.progress(run).expect("run is tracked").is_done());
-        runs.on_exchange_finished(replica_pair(2), Err(AntiEntropyError::NotConnected));
+        let run = runs.start(vec![replica_pair(1), replica_pair(2)], Vec::new(), false).run;
+        let stats = AntiEntropyStats { differing: 3, sent: 1, fetched: 2 };
+        runs.add_stats(NodeId(1), KeyspaceId::DEFAULT, stats);
+        runs.add_stats(NodeId(2), KeyspaceId::DEFAULT, stats);
+        runs.on_attempt_finished(run, replica_pair(1), None);
+        runs.on_attempt_finished(run, replica_pair(1), None);
+        assert_eq!(runs.pairs_awaiting_round(NodeId(1)), [(run, replica_pair(2))]);
+        assert_eq!(runs.pairs_awaiting_comparison(NodeId(1)), []);
+        runs.fail_rounds_for(replica_pair(2), AntiEntropyError::NotConnected);
         let progress = runs.progress(run).expect("run is tracked");
         assert!(progress.is_done());
         assert_eq!((progress.compared, progress.failed, progress.differing), (1, 1, 3));
@@ -188,11 +250,12 @@ mod tests {
     #[test]
     fn repair_counts_partitions_in_transfer_as_failed() {
         let mut runs = RepairRunTracker::default();
-        let started = runs.start(vec![replica_pair(1), replica_pair(2)], vec![replica_pair(3)]);
+        let started =
+            runs.start(vec![replica_pair(1), replica_pair(2)], vec![replica_pair(3)], true);
         assert_eq!((started.pairs, started.failed, started.is_done()), (3, 1, false));
-        runs.on_exchange_finished(replica_pair(1), Ok(AntiEntropyStats::default()));
+        runs.finish_pair(started.run, replica_pair(1), None);
         // The second partition starts to move, so it is no longer compared.
-        runs.fail_pairs_not_in(&BTreeSet::from([replica_pair(1)]));
+        runs.fail_pairs_not_in(|| BTreeSet::from([replica_pair(1)]));
         let progress = runs.progress(started.run).expect("run is tracked");
         assert!(progress.is_done());
         assert_eq!(progress.failures, BTreeMap::from([(AntiEntropyError::Moving.to_string(), 2)]));
@@ -200,26 +263,26 @@ mod tests {
 
     #[test]
     fn stale_ring_rejection_is_retried() {
-        let stale = Err(AntiEntropyError::Rejected(ReplicaRejection::StaleRing));
+        let stale = Some(AntiEntropyError::Rejected(ReplicaRejection::StaleRing));
         let mut runs = RepairRunTracker::default();
-        let once = runs.start(vec![replica_pair(1)], Vec::new()).run;
-        runs.on_exchange_finished(replica_pair(1), stale);
+        let once = runs.start(vec![replica_pair(1)], Vec::new(), false).run;
+        runs.on_attempt_finished(once, replica_pair(1), stale);
         assert!(!runs.progress(once).expect("run is tracked").is_done());
-        runs.on_exchange_finished(replica_pair(1), Ok(AntiEntropyStats::default()));
+        runs.on_attempt_finished(once, replica_pair(1), None);
         let progress = runs.progress(once).expect("run is tracked");
         assert_eq!((progress.compared, progress.failed), (1, 0));
-        let never = runs.start(vec![replica_pair(2)], Vec::new()).run;
-        (0..MAX_ATTEMPTS).for_each(|_| runs.on_exchange_finished(replica_pair(2), stale));
+        let never = runs.start(vec![replica_pair(2)], Vec::new(), false).run;
+        (0..MAX_ATTEMPTS).for_each(|_| runs.on_attempt_finished(never, replica_pair(2), stale));
         assert_eq!(runs.progress(never).expect("run is tracked").failed, 1);
     }
 
     #[test]
     fn old_repairs_are_evicted_and_empty_repair_is_done() {
         let mut runs = RepairRunTracker::default();
-        let first = runs.start(Vec::new(), Vec::new());
+        let first = runs.start(Vec::new(), Vec::new(), false);
         assert!(first.is_done());
         for _ in 0..MAX_RUNS {
-            runs.start(Vec::new(), Vec::new());
+            runs.start(Vec::new(), Vec::new(), false);
         }
         assert_eq!(runs.progress(first.run), None);
     }
@@ -229,6 +292,7 @@ mod tests {
         let scope_of = |keyspace, partition| RepairScope {
             keyspace: Option::map(keyspace, KeyspaceId),
             partition: Option::map(partition, PartitionId),
+            is_full: false,
         };
         for (scope, expected) in [
             (scope_of(None, None), true),

@@ -1,74 +1,70 @@
-//! The result of the latest anti-entropy comparison of each local partition with each of its other
-//! replicas, for status output and metrics.
+//! Reports how far this node is behind its peers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
-use coterie_core::types::{Moment, PartitionId, ReplicaPair};
+use coterie_core::quorum::anti_entropy::cursor::RoundStart;
+use coterie_core::ring::partition_ids;
+use coterie_core::types::{Epoch, KeyspaceId, NodeId};
 use coterie_proto::v1::Activity;
 
-use crate::config::units::human_duration;
 use crate::quorum::anti_entropy::AntiEntropy;
+use crate::topology::{Topology, WriteRings};
 
-/// The maximum number of partitions that a status line lists.
-const MAX_LISTED: usize = 8;
-
-/// When a partition was last compared with one other replica, and how many rows differed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct LastComparison {
-    at: Moment,
-    differing: u64,
-}
-
-/// The result of the latest anti-entropy comparison of each replica pair.
-#[derive(Debug, Default)]
-pub(super) struct ComparisonResults {
-    last: BTreeMap<ReplicaPair, LastComparison>,
-}
-
-impl ComparisonResults {
-    /// Records how many rows differed in the comparison of `pair`. Returns the sum of differing
-    /// rows over the latest comparisons of this partition with all of its other replicas.
-    pub(super) fn record(&mut self, pair: ReplicaPair, differing: u64, at: Moment) -> u64 {
-        self.last.insert(pair, LastComparison { at, differing });
-        let of_partition = self.last.iter().filter(|(other, _)| other.partition == pair.partition);
-        of_partition.map(|(_, last)| last.differing).sum()
-    }
-
-    pub(super) fn retain(&mut self, pairs: &BTreeSet<ReplicaPair>) {
-        self.last.retain(|pair, _| pairs.contains(pair));
-    }
-
-    /// Returns the partitions that differed in their last comparison.
-    fn divergent_partitions(&self) -> BTreeSet<PartitionId> {
-        let differing = self.last.iter().filter(|(_, last)| last.differing > 0);
-        differing.map(|(pair, _)| pair.partition).collect()
-    }
-
-    fn oldest_comparison_time(&self) -> Option<Moment> {
-        self.last.values().map(|last| last.at).min()
-    }
+/// The ages of this node's last complete rounds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SyncAges {
+    /// The epoch of the ring that determines the peers.
+    pub(crate) epoch: Epoch,
+    /// For each quorum keyspace and each other current or next owner of a local partition: this node
+    /// has every row that the peer had committed this long ago. `None` if no such time is known.
+    pub(crate) ages: BTreeMap<(KeyspaceId, NodeId), Option<Duration>>,
 }
 
 impl AntiEntropy {
+    /// Returns how long ago this node was last known to have the rows of each peer.
+    pub(crate) fn sync_ages(&self) -> SyncAges {
+        let env = &self.ownership.env;
+        let now = env.now();
+        let wall_ms = env.wall_ms();
+        // The monotonic clock stops while the machine is suspended.
+        let age_of = |round: RoundStart| {
+            now.since(round.at).max(Duration::from_millis(wall_ms.saturating_sub(round.wall_ms)))
+        };
+        let has_all_data = self.ownership.replica.has_all_data();
+        let state = self.cursors.lock();
+        // Before the cursors are loaded, the ring is unknown.
+        let Some(topology) = &state.topology else {
+            return SyncAges { epoch: Epoch(0), ages: BTreeMap::new() };
+        };
+        let mut ages = BTreeMap::new();
+        for (keyspace, cursors) in &state.keyspaces {
+            for peer in cursors.peers() {
+                let round = cursors.synced_round(peer).filter(|_| has_all_data);
+                ages.insert((*keyspace, peer), round.map(age_of));
+            }
+        }
+        for pair in pairs_with_a_next_owner(topology, self.ownership.local_id) {
+            ages.insert(pair, None);
+        }
+        SyncAges { epoch: topology.epoch, ages }
+    }
+
     pub(crate) fn activity_status(&self) -> Activity {
-        let results = self.comparisons.lock();
-        let schedule = self.schedule.lock();
-        let ago = results.oldest_comparison_time().map(|at| self.ownership.env.now().since(at));
-        let ago = human_duration(ago.unwrap_or_default());
-        let divergent_partitions = results.divergent_partitions();
+        let keyspaces = &self.cursors.lock().keyspaces;
+        let uncovered =
+            keyspaces.values().flat_map(|it| it.peers().flat_map(|peer| it.uncovered(peer)));
+        let uncovered = uncovered.count();
+        let scrubbed = keyspaces.values().filter(|it| it.scrub().next.is_some()).count();
         let metrics = &self.ownership.replica.metrics;
         let sent = metrics.anti_entropy_rows_sent.get();
         let fetched = metrics.anti_entropy_rows_fetched.get();
         let detail = format!(
-            "{} of {} replica pairs compared by this node, the oldest {ago} ago; {}; {sent} rows \
-             sent, {fetched} fetched",
-            results.last.len(),
-            schedule.len(),
-            describe_divergent_partitions(&divergent_partitions)
+            "{uncovered} replica pairs await a full comparison; {scrubbed} keyspaces are being \
+             scrubbed; {sent} rows sent, {fetched} fetched"
         );
-        let state = match schedule.urgent_count() {
-            0 if self.ownership.replica.live.anti_entropy_interval.get().is_zero() => "off",
-            0 if schedule.is_backing_off(self.ownership.env.now()) => "throttled",
+        let state = match uncovered + scrubbed {
+            _ if !self.is_enabled() => "off",
             0 => "idle",
             _ => "busy",
         };
@@ -76,49 +72,24 @@ impl AntiEntropy {
     }
 }
 
-fn describe_divergent_partitions(partitions: &BTreeSet<PartitionId>) -> String {
-    if partitions.is_empty() {
-        return "none differed".to_owned();
+/// Returns the keyspaces and peers that share a moving partition with `local_id`, if one of the two
+/// nodes is still receiving it. No cursor covers that partition.
+fn pairs_with_a_next_owner(topology: &Topology, local_id: NodeId) -> Vec<(KeyspaceId, NodeId)> {
+    let default = topology.default_placement();
+    let partitions = partition_ids(topology.ring.partition_count());
+    let mut pairs = Vec::new();
+    for partition in partitions.filter(|it| default.rings_for_writes(*it).next.is_some()) {
+        for (keyspace, placement) in topology.placements() {
+            let WriteRings { current, next } = placement.rings_for_writes(partition);
+            let current = current.primaries(partition);
+            let all = || current.iter().chain(next.map_or(&[][..], |it| it.primaries(partition)));
+            if all().any(|owner| *owner == local_id) {
+                let is_unknown = |peer: &&NodeId| {
+                    **peer != local_id && !(current.contains(peer) && current.contains(&local_id))
+                };
+                pairs.extend(all().filter(is_unknown).map(|peer| (keyspace, *peer)));
+            }
+        }
     }
-    let first: Vec<String> =
-        partitions.iter().take(MAX_LISTED).map(|partition| partition.0.to_string()).collect();
-    let more = if partitions.len() > MAX_LISTED { ", ..." } else { "" };
-    format!("{} partitions differed ({}{more})", partitions.len(), first.join(", "))
-}
-
-#[cfg(test)]
-mod tests {
-    use coterie_core::types::{KeyspaceId, NodeId};
-
-    use super::*;
-
-    fn replica_pair(partition: u16, peer: u64) -> ReplicaPair {
-        let keyspace = KeyspaceId::DEFAULT;
-        ReplicaPair { keyspace, partition: PartitionId(partition), peer: NodeId(peer) }
-    }
-
-    #[test]
-    fn divergence_reflects_only_last_comparison_of_each_replica_pair() {
-        let mut results = ComparisonResults::default();
-        assert_eq!(results.record(replica_pair(3, 1), 5, Moment(1)), 5);
-        assert_eq!(results.record(replica_pair(3, 2), 2, Moment(2)), 7);
-        assert_eq!(results.record(replica_pair(4, 1), 1, Moment(3)), 1);
-        assert_eq!(
-            describe_divergent_partitions(&results.divergent_partitions()),
-            "2 partitions differed (3, 4)"
-        );
-        assert_eq!(results.record(replica_pair(3, 1), 0, Moment(4)), 2);
-        assert_eq!(
-            (results.record(replica_pair(3, 2), 0, Moment(5)), results.oldest_comparison_time()),
-            (0, Some(Moment(3)))
-        );
-        results.retain(&BTreeSet::from([replica_pair(3, 1)]));
-        assert_eq!(
-            (
-                describe_divergent_partitions(&results.divergent_partitions()),
-                results.oldest_comparison_time()
-            ),
-            ("none differed".to_owned(), Some(Moment(4)))
-        );
-    }
+    pairs
 }

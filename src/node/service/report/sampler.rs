@@ -93,7 +93,7 @@ fn task_progress(service: &ReportService, attached: &ClusterComponents) -> Vec<T
     let refill = refills.map_or((0, 0), |(done, total)| ((total - done) as u64, total as u64));
     let is_drained = topology.drained.contains(&attached.ownership.local_id);
     let led = if is_drained { metrics.groups_led.get() } else { 0 };
-    let repaired = metrics.anti_entropy_tree_bytes.get() + metrics.anti_entropy_row_bytes.get();
+    let repaired = metrics.anti_entropy_version_bytes.get() + metrics.anti_entropy_row_bytes.get();
     let mut readings = vec![
         cluster_task("transfer", "partitions", moving, metrics.transfer_bytes.get()),
         cluster_task("group_move", "groups", groups, 0),

@@ -82,6 +82,11 @@ impl SystemState {
             SystemCommand::ReportSyncMarks { node, incarnation, partitions } => {
                 self.record_sync_marks(*node, *incarnation, partitions)
             }
+            SystemCommand::DiscardSyncReports { node } => {
+                self.members.get(node).ok_or(SystemRejection::UnknownMember { node: *node })?;
+                self.invalidate_sync_marks();
+                Ok(SystemReply::RingChanged { epoch: self.epoch })
+            }
             SystemCommand::Retire { node } => self.retire_member(index, *node),
             SystemCommand::Remove { node, expected_epoch, abandon_shards } => {
                 self.remove_member(index, *node, *expected_epoch, *abandon_shards)

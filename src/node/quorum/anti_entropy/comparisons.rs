@@ -1,0 +1,215 @@
+//! Full comparisons: compares a partition with a peer, one range of keys at a time.
+//!
+//! Each range uses the ring epoch in which it starts, so a comparison survives a rising reap floor.
+//! A row that was read before the floor rose carries the old epoch, and is rejected.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::listing::{Direction, KeyRange};
+use coterie_core::load::admission::TrafficClass;
+use coterie_core::message::{ReplicaRejection, VersionPage};
+use coterie_core::plant;
+use coterie_core::quorum::anti_entropy::{RangeDifferences, SyncQuery, SyncReply, range_digest};
+use coterie_core::types::{Key, KeyspacePartition, NodeId, ReplicaPair, Timestamp};
+use futures_util::stream::{self, StreamExt};
+
+use super::outcome::{AntiEntropyError, AntiEntropyStats};
+use super::rows::CopyDirection;
+use super::runs::MAX_ATTEMPTS;
+use super::{AntiEntropy, PeerSignals};
+use crate::context::env::run_blocking;
+use crate::topology::{AccessKind, Topology};
+
+/// The maximum number of partitions that are compared with one peer concurrently.
+const MAX_CONCURRENT_COMPARISONS: usize = 8;
+
+/// The number of partitions after which the comparisons with a peer check for new repairs.
+const BATCH_PARTITIONS: usize = 256;
+
+/// The delay before a range is compared again after a failure.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Why a partition is compared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// This node's cursor does not cover it. The peer has its own cursor, so no rows are sent.
+    Cover,
+    /// The operator has requested a full repair with this number.
+    Repair(u64),
+    /// The scrub is due.
+    Scrub,
+}
+
+impl AntiEntropy {
+    /// Runs the full comparisons with `peer` until the task is cancelled. Every round wakes it.
+    pub(super) async fn run_comparisons(&self, peer: NodeId, signals: &PeerSignals) {
+        loop {
+            signals.comparisons.notified().await;
+            let compare = |(pair, purpose)| self.run_comparison(pair, purpose);
+            let due = stream::iter(self.due_comparisons(peer)).map(compare);
+            let results: Vec<bool> =
+                due.buffer_unordered(MAX_CONCURRENT_COMPARISONS).collect().await;
+            if results.contains(&true) {
+                signals.round.notify_one();
+                signals.comparisons.notify_one();
+            }
+        }
+    }
+
+    fn due_comparisons(&self, peer: NodeId) -> Vec<(ReplicaPair, Purpose)> {
+        let runs = self.runs.lock();
+        let repairs = runs.pairs_awaiting_comparison(peer).into_iter();
+        let mut due = Vec::from_iter(repairs.map(|(run, pair)| (pair, Purpose::Repair(run))));
+        if self.check_can_sync_with(peer).is_err() {
+            return due;
+        }
+        let state = self.cursors.lock();
+        let uncovered = state.keyspaces.iter().flat_map(|(keyspace, cursors)| {
+            let keyspace = *keyspace;
+            cursors.uncovered(peer).map(move |partition| ReplicaPair { keyspace, partition, peer })
+        });
+        let (requested, mut others): (Vec<_>, Vec<_>) = uncovered.partition(|it| runs.awaits(*it));
+        if !self.is_enabled() {
+            others.clear();
+        }
+        // A random start keeps the partitions that always fail from starving the others.
+        if others.len() > BATCH_PARTITIONS {
+            let start = self.ownership.env.random() % others.len() as u64;
+            others.rotate_left(start as usize);
+            others.truncate(BATCH_PARTITIONS);
+        }
+        due.extend(requested.into_iter().chain(others).map(|pair| (pair, Purpose::Cover)));
+        due
+    }
+
+    /// Compares a partition, and reports the result to the repairs that wait for it. Returns
+    /// whether the comparison is complete.
+    async fn run_comparison(&self, pair: ReplicaPair, purpose: Purpose) -> bool {
+        let result = self.compare_partition(pair, purpose).await;
+        match (purpose, result) {
+            (Purpose::Repair(run), _) => self.runs.lock().finish_pair(run, pair, result.err()),
+            (_, Err(error)) => self.runs.lock().fail_rounds_for(pair, error),
+            (_, Ok(())) => {}
+        }
+        result.is_ok()
+    }
+
+    /// Compares a partition, and retries a range a few times after a transient error.
+    pub(super) async fn compare_partition(
+        &self,
+        pair: ReplicaPair,
+        purpose: Purpose,
+    ) -> Result<(), AntiEntropyError> {
+        let ReplicaPair { keyspace, partition, peer } = pair;
+        let env = &self.ownership.env;
+        let mut after = None;
+        let mut attempts = 0;
+        loop {
+            if purpose == Purpose::Cover {
+                let next = self.cursors.with(keyspace, |it| it.next_range(peer, partition));
+                after = next.flatten().ok_or(AntiEntropyError::Moving)?;
+            }
+            attempts += 1;
+            match self.compare_range(pair, after.clone(), purpose).await {
+                Ok(reached) => after = reached,
+                Err(error) if error.is_transient() && attempts < MAX_ATTEMPTS => {
+                    env.sleep_until(env.now() + RETRY_DELAY).await;
+                    continue;
+                }
+                Err(error) => {
+                    self.on_failure(peer, error);
+                    return Err(error);
+                }
+            }
+            attempts = 0;
+            if purpose == Purpose::Cover {
+                self.cursors.with(keyspace, |it| it.finish_range(peer, partition, after.clone()));
+            }
+            if after.is_none() {
+                self.ownership.replica.metrics.anti_entropy_comparisons.inc();
+                return Ok(());
+            }
+        }
+    }
+
+    /// Compares the next range after the key `after`, and copies the rows that differ. Returns the
+    /// last key of the range, or `None` at the end of the partition.
+    async fn compare_range(
+        &self,
+        pair: ReplicaPair,
+        after: Option<Key>,
+        purpose: Purpose,
+    ) -> Result<Option<Key>, AntiEntropyError> {
+        let ReplicaPair { keyspace, partition, peer } = pair;
+        let location = (keyspace, partition);
+        plant!(CoveredWithoutComparison if purpose == Purpose::Cover, return Ok(None));
+        self.check_can_sync_with(peer)?;
+        if !self.runs.lock().awaits(pair) {
+            self.read_rate.wait_until_ready().await;
+        }
+        self.ownership.replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
+        let topology = self.cursors.refresh().await;
+        let local = self.scan_versions(&topology, location, after.as_ref(), None).await?;
+        let through = local.reached.clone();
+        let digest = range_digest(&local.rows);
+        let query = SyncQuery::Range { location, after: after.clone(), through, digest };
+        let remote = match self.query(peer, topology.epoch, query).await? {
+            SyncReply::SameRange => return Ok(local.reached),
+            SyncReply::Versions(page) if page.reached.is_none() || page.reached > after => page,
+            _ => return Err(AntiEntropyError::InvalidResponse),
+        };
+        let mut differences = RangeDifferences::find(keyspace.merge_strategy(), local, remote);
+        if purpose == Purpose::Cover {
+            differences.send.clear();
+            differences.count = differences.fetch.len() as u64;
+        }
+        let copy = |direction, keys| self.copier.copy(peer, keyspace, &topology, direction, keys);
+        let sent = copy(CopyDirection::Send, &differences.send).await?.into_rows()?;
+        let fetched = copy(CopyDirection::Fetch, &differences.fetch).await?.into_rows()?;
+        if differences.count > 0 && purpose != Purpose::Cover {
+            tracing::info!(keyspace = keyspace.0, partition = partition.0, %peer, sent, fetched,
+                "repaired differences between replicas");
+        }
+        let stats = AntiEntropyStats { differing: differences.count, sent, fetched };
+        self.runs.lock().add_stats(peer, keyspace, stats);
+        Ok(differences.reached)
+    }
+
+    /// Reads the first versions in a range of a local partition, and charges them to the limit on
+    /// reads. The range starts after the key `after`, and includes the key `through`.
+    pub(super) async fn scan_versions(
+        &self,
+        topology: &Topology,
+        location: KeyspacePartition,
+        after: Option<&Key>,
+        through: Option<&Key>,
+    ) -> Result<VersionPage, ReplicaRejection> {
+        let ownership = &self.ownership;
+        let replica = &ownership.replica;
+        ownership.check_rows_are_current(topology, location, Timestamp::default())?;
+        replica.check_not_rolled_back(location)?;
+        let mut keys = KeyRange::above(after);
+        if let Some(through) = through {
+            keys = keys.through(through, Direction::Forward);
+        }
+        let floor = topology.reap_floor(location.1);
+        let store = Arc::clone(&replica.store);
+        // Acquiring cannot fail, because the semaphore is never closed.
+        let _permit = self.scan_permits.acquire().await;
+        let scan = move || store.scan_versions(location, keys, floor);
+        let scanned = run_blocking(&*ownership.env, scan).await;
+        let (page, bytes) = scanned.map_err(|error| replica.rejection_for_store_error(&error))?;
+        self.read_rate.charge(bytes);
+        replica.metrics.anti_entropy_rows_hashed.inc_by(page.rows.len() as u64);
+        // The partition may have moved away and been dropped during the scan.
+        let current = ownership.topology.load();
+        current.check_can_serve_request(
+            ownership.local_id,
+            AccessKind::Read,
+            location,
+            topology.epoch,
+        )?;
+        Ok(page)
+    }
+}
