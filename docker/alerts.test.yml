@@ -102,7 +102,6 @@ tests:
       - { series: 'coterie_condition{job="coterie",condition="disk_slow"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="data_lost"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="hints_corrupt"}', values: 1x70 }
-      - { series: 'coterie_condition{job="coterie",condition="hints_dropped"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="replica_corrupt"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="replica_stopped"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="backup_failed"}', values: 1x70 }
@@ -144,7 +143,6 @@ tests:
           - { labels: '{alertname="CoterieDiskSlow"}', value: 1 }
           - { labels: '{alertname="CoterieDataLost"}', value: 1 }
           - { labels: '{alertname="CoterieHintsCorrupt"}', value: 1 }
-          - { labels: '{alertname="CoterieNoSpaceForHints"}', value: 1 }
           - { labels: '{alertname="CoterieReplicaCorrupt"}', value: 1 }
           - { labels: '{alertname="CoterieReplicaStopped"}', value: 1 }
           - { labels: '{alertname="CoterieBackupFailing"}', value: 1 }

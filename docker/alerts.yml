@@ -60,7 +60,7 @@ groups:
           increase(coterie_hints_rejected_total[15m]) + increase(coterie_hints_expired_total[15m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has dropped hints. Run a repair once the target node is back."
+          summary: "{{ $labels.instance }} has dropped hints. Anti-entropy repairs their target once it is back."
           runbook_url: docs/how-to/runbooks.md#hints-were-dropped
       - alert: CoterieReplicationLag
         expr: max by (job, region) (coterie_replication_lag_seconds) > 60
@@ -285,12 +285,6 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has lost hints in a corrupt file. Run a repair."
-          runbook_url: docs/how-to/runbooks.md#hints-were-dropped
-      - alert: CoterieNoSpaceForHints
-        expr: coterie_condition{condition="hints_dropped"} == 1
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.instance }} has dropped hints because its disk is short of space."
           runbook_url: docs/how-to/runbooks.md#hints-were-dropped
       - alert: CoterieReplicaCorrupt
         expr: coterie_condition{condition="replica_corrupt"} == 1

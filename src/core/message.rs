@@ -36,7 +36,7 @@ pub use group::{
 };
 pub use replica::{
     CrdtUpdate, CrdtUpdateReply, DataOrVersion, FanOutFailure, FanOutWrite, ForwardedWrite, List,
-    ListPage, ListReply, MissedWrite, RangeDigest, Read, ReadMode, ReadReply, ReplicaReadResult,
+    ListPage, ListReply, RangeDigest, Read, ReadMode, ReadReply, ReplicaReadResult,
     ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, UpdatedRow, VersionPage, VersionRank,
     Write, WriteAck, WriteReply,
 };
@@ -59,9 +59,6 @@ pub enum Message {
     ForwardedWrite(Box<ForwardedWrite>),
     /// Reports the replicas to which a write could not be forwarded.
     FanOutFailure(FanOutFailure),
-    /// Asks an owner of the listed partitions to repair replicas that have missed writes. The sender
-    /// coordinated those writes, but has no replica from which it could repair them.
-    MissedWrites(Vec<MissedWrite>),
     /// Asks a replica to apply an update to a key in a siblings or record keyspace, and to
     /// assign the update its unique ID (dot).
     CrdtUpdate(CrdtUpdate),

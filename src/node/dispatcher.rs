@@ -318,7 +318,6 @@ impl ClusterComponents {
             Message::FanOutFailure(failure) => {
                 self.coordinator.on_fan_out_failure(from, &failure, arrival.now);
             }
-            Message::MissedWrites(missed) => self.anti_entropy.on_missed_writes(missed),
             Message::ReadReply(reply) => self.coordinator.on_read_reply(from, reply, arrival.now),
             Message::AntiEntropy(request) => self.anti_entropy.on_request(from, request),
             Message::Scan(scan) => self.scans.serve_scan_request(from, scan),

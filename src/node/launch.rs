@@ -202,7 +202,7 @@ fn open_node(
     check_data_has_identity(&*files, Lsn(0))?;
     let mut corruptions = Vec::new();
     let node = loop {
-        let (engine, found) = open_or_salvage_engine(&config, &files, &engine_dir, env.wall_ms())?;
+        let (engine, found) = open_or_salvage_engine(&config, &files, &engine_dir)?;
         corruptions.extend(found);
         let resources = NodeResources { env: env.clone(), files: Arc::clone(&files), engine };
         match assemble_node(config.clone(), &engine_dir, resources) {

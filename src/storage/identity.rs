@@ -5,7 +5,7 @@
 //! could make the node assign the same version to two writes. The file has two copies, which are
 //! replaced atomically.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 
 use coterie_core::cluster::access::DenyEntry;
@@ -83,11 +83,6 @@ pub struct NodeIdentity {
     /// This node's local deny list: the users, tokens and nodes whose requests it rejects,
     /// regardless of their cluster-wide permissions.
     pub denied: BTreeSet<DenyEntry>,
-    /// The nodes in other regions that have missed writes for which this node has no hint, each with
-    /// the time of its oldest missed write in Unix milliseconds. Also lists the nodes in this region
-    /// whose hints were dropped to save disk space.
-    #[serde(default)]
-    pub lagging_replicas: BTreeMap<NodeId, u64>,
 }
 
 /// An error while reading or writing `identity.json`.
@@ -255,7 +250,6 @@ mod tests {
                 DenyEntry::Node(NodeId(0xbad)),
             ]
             .into(),
-            lagging_replicas: [(NodeId(u64::MAX - 3), 1_700_000_000_000)].into(),
         }
     }
 
@@ -320,9 +314,17 @@ mod tests {
         let keys = file["identity"].as_object().unwrap().keys().map(String::as_str);
         let expected = "node_id incarnation generation cluster is_bootstrap_node members \
                         clock_floor reap_fence rollback incomplete encrypted certified denied \
-                        lagging_replicas bootstrap_vote checkpoint_lsn has_suspect_rows \
+                        bootstrap_vote checkpoint_lsn has_suspect_rows \
                         salvage_generation has_unlogged_rows reported_epoch";
         assert_eq!(keys.collect::<BTreeSet<_>>(), expected.split(' ').collect::<BTreeSet<_>>());
+    }
+
+    #[test]
+    fn removed_field_of_rc1_is_ignored() {
+        let mut body = serde_json::to_value(sample_identity(1)).unwrap();
+        body["lagging_replicas"] = serde_json::json!({ "00000000000000aa": 1_700_000_000 });
+        let text = wrap_in_envelope(RC1_FORMAT, &body.to_string());
+        assert_eq!(decode(&text).unwrap(), sample_identity(1));
     }
 
     #[test]

@@ -107,12 +107,9 @@ fn inspect_compares_replicas_without_repairing() {
             "{report}"
         );
     }
-    // Make n3, which is down, miss a write. Hints are disabled, so the coordinator (n2) instead
-    // records in memory that it must run anti-entropy with n3 for this partition. Restart n2 to
-    // clear that record, so that n3 stays out of date.
+    // Make n3, which is down, miss a write. Hints are disabled, so it stays out of date.
     cluster.nodes[1].put("/kv/k", "secret again").expect_status(200);
-    cluster.nodes[1].kill();
-    cluster.nodes[1..].iter_mut().for_each(NodeProcess::start);
+    cluster.nodes[2].start();
     cluster.wait_until_formed();
     let behind = "2 of 3 replicas have the newest value; n3 is behind.";
     for node in &cluster.nodes {

@@ -37,10 +37,6 @@ fn start_diverged_cluster(arguments: &[&str]) -> Cluster {
 fn manual_repair_copies_missed_rows() {
     let no_anti_entropy = ["--anti-entropy-interval", "0s", "--max-hint-size-per-node", "0"];
     let mut cluster = start_diverged_cluster(&no_anti_entropy);
-    // The coordinator records in memory which hints it has dropped, and would repair those rows as
-    // soon as the stale node is up. Restart it, so that only the manual repair copies rows.
-    cluster.nodes[0].kill();
-    cluster.nodes[0].start();
     cluster.nodes[STALE_NODE].start();
     cluster.wait_until_formed();
     let reports = run_repair(&cluster, &[]);
@@ -64,26 +60,18 @@ fn manual_repair_copies_missed_rows() {
 }
 
 #[test]
-fn lost_hints_trigger_anti_entropy() {
-    // Schedule periodic anti-entropy long after this test ends, and set the hint size limit to 0,
-    // so that all hints are dropped. Any repair must then have been triggered by dropping those
-    // hints.
-    let rare_anti_entropy = ["--anti-entropy-interval", "3h", "--max-hint-size-per-node", "0"];
-    let mut cluster = start_diverged_cluster(&rare_anti_entropy);
+fn anti_entropy_copies_the_rows_of_lost_hints() {
+    let mut cluster = start_diverged_cluster(&["--max-hint-size-per-node", "0"]);
     cluster.nodes[STALE_NODE].start();
     cluster.wait_until_formed();
-    wait_until("the missed rows are sent", WAIT_TIMEOUT, || {
-        let sent: u64 = cluster
-            .nodes
-            .iter()
-            .map(|node| anti_entropy_rows_sent(&node.get("/metrics").text()))
-            .sum();
-        if sent >= MISSED_WRITES { Ok(()) } else { Err(format!("{sent} rows were sent")) }
+    wait_until("the missed rows are fetched", WAIT_TIMEOUT, || {
+        let fetched = anti_entropy_rows_fetched(&cluster.nodes[STALE_NODE].get("/metrics").text());
+        if fetched >= MISSED_WRITES { Ok(()) } else { Err(format!("{fetched} rows were fetched")) }
     });
 }
 
-fn anti_entropy_rows_sent(metrics: &str) -> u64 {
-    let counter = "coterie_anti_entropy_rows_sent_total ";
+fn anti_entropy_rows_fetched(metrics: &str) -> u64 {
+    let counter = "coterie_anti_entropy_rows_fetched_total ";
     let line = metrics.lines().find_map(|line| line.strip_prefix(counter));
     line.and_then(|count| count.parse().ok()).unwrap_or_default()
 }

@@ -14,12 +14,7 @@ use crate::file_faults::fixture::metric;
 const MIB: u64 = 1 << 20;
 const RESERVE_BYTES: u64 = 64 * MIB;
 const VALUE_BYTES: usize = 512 << 10;
-const ARGUMENTS: [&str; 4] = [
-    "--partitions=8",
-    "--disk-reserve=64MiB",
-    "--wal-segment-size=4MiB",
-    "--anti-entropy-interval=24h",
-];
+const ARGUMENTS: [&str; 3] = ["--partitions=8", "--disk-reserve=64MiB", "--wal-segment-size=4MiB"];
 
 /// Either the hints or the WAL alone would fill the disk.
 #[test]
@@ -30,7 +25,7 @@ fn overwrites_continue_while_a_node_is_down() {
     for _ in 0..180 {
         put(&cluster.nodes[0], "default/key");
     }
-    wait_for_status(&cluster.nodes[1], "hints for node n3 were dropped", true);
+    wait_for_dropped_hints(&cluster.nodes[0]);
 }
 
 #[test]
@@ -42,22 +37,19 @@ fn stored_hints_give_up_their_space_and_their_target_is_repaired() {
     wait_for_status(&cluster.nodes[1], "PENDING HINTS", true);
 
     set_free_space(&disk, RESERVE_BYTES - MIB);
-    wait_for_status(&cluster.nodes[1], "hints for node n3 were dropped", true);
+    wait_for_dropped_hints(&cluster.nodes[0]);
     put(&cluster.nodes[0], "default/key");
     wait_for_status(&cluster.nodes[1], "PENDING HINTS", false);
 
-    // The need for a repair must survive a restart, as the hints would have.
-    wait_until("the missed writes are persisted", WAIT_TIMEOUT, || {
-        let identity = fs::read_to_string(disk.data.join("identity.json")).expect("an identity");
-        let compact: String = identity.split_whitespace().collect();
-        if compact.contains(r#""lagging_replicas":{""#) { Ok(()) } else { Err(identity) }
-    });
+    // The repair must not depend on anything that the coordinator has in memory.
     cluster.nodes[0].kill();
     cluster.nodes[0].start();
-    wait_for_status(&cluster.nodes[0], "were dropped", true);
     cluster.nodes[2].start();
     cluster.nodes[2].wait_ready();
-    wait_for_status(&cluster.nodes[0], "were dropped", false);
+    wait_until("n3 has fetched both keys", WAIT_TIMEOUT, || {
+        let rows = metric(&cluster.nodes[2], "coterie_anti_entropy_rows_fetched_total ");
+        if rows >= 2 { Ok(()) } else { Err(rows) }
+    });
     cluster.nodes[..2].iter_mut().for_each(NodeProcess::kill);
     cluster.nodes[2].get("/kv/missed?level=one").expect_status(200);
 }
@@ -73,7 +65,8 @@ fn hints_give_up_their_space_for_a_salvage() {
     // A copy of the engine must leave 48 MiB free.
     set_free_space(&disk, 32 * MIB);
     node.start();
-    wait_for_status(node, "hints for node n3 were dropped", true);
+    wait_for_status(node, "n3 is down", true);
+    assert!(used_bytes(&disk.data.join("hints")) < MIB);
     node.get("/kv/key").expect_status(200);
 }
 
@@ -187,6 +180,14 @@ fn used_bytes(dir: &Path) -> u64 {
 
 fn set_free_space(disk: &FaultyDisk, bytes: u64) {
     disk.inject_fault("size", &(used_bytes(&disk.data) + bytes).to_string());
+}
+
+pub(crate) fn wait_for_dropped_hints(node: &NodeProcess) {
+    wait_until("hints were dropped", WAIT_TIMEOUT, || {
+        let counters = ["coterie_hints_expired_total ", "coterie_hints_rejected_total "];
+        let counts = counters.map(|name| metric(node, name));
+        if counts == [0, 0] { Err(counts) } else { Ok(()) }
+    });
 }
 
 pub(crate) fn wait_for_status(node: &NodeProcess, text: &str, is_expected: bool) {

@@ -103,8 +103,7 @@ pub(crate) enum RepairMode {
     /// Like `Everything`, with the default `--reap-after`, which no run reaches. Backups of quorum
     /// keyspaces can then be incremental. Used only by hand-written scenarios.
     LateReaping,
-    /// No hints, and only the anti-entropy exchanges that a dropped hint triggers. Used only by
-    /// hand-written scenarios.
+    /// Neither hints nor anti-entropy. Used only by hand-written scenarios.
     DroppedHints,
 }
 
@@ -124,7 +123,10 @@ impl RepairMode {
 
     /// Returns whether replicas converge in this mode even if no read triggers read repair.
     pub(crate) fn converges_without_reads(self) -> bool {
-        !matches!(self, RepairMode::Hints | RepairMode::ReapingWithoutAntiEntropy)
+        !matches!(
+            self,
+            RepairMode::Hints | RepairMode::ReapingWithoutAntiEntropy | RepairMode::DroppedHints
+        )
     }
 
     /// Returns whether tombstones are reaped.

@@ -14,7 +14,7 @@ use crate::load::admission::TrafficClass;
 use crate::message::{
     Broadcast, BroadcastOperation, BroadcastReply, BroadcastResult, CrdtUpdate, CrdtUpdateReply,
     DataOrVersion, FanOutFailure, FanOutWrite, Forward, ForwardReply, ForwardedWrite, GroupMessage,
-    GroupRequest, GroupResponse, List, ListPage, ListReply, Message, MissedWrite, Namespace,
+    GroupRequest, GroupResponse, List, ListPage, ListReply, Message, Namespace,
     OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply, RelayMode, ReplicaReadResult,
     ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotChunk, SnapshotRejection,
     SnapshotReply, TopicMessage, UpdatedRow, VersionPage, VersionRank, Write, WriteAck, WriteReply,
@@ -68,7 +68,6 @@ codec_enum! { Message {
     28 => (Message::FanOutWrite(write)) write;
     29 => (Message::ForwardedWrite(write)) write;
     30 => (Message::FanOutFailure(failure)) failure;
-    31 => (Message::MissedWrites(missed)) missed;
     32 => (Message::Broadcast(broadcast)) broadcast;
     33 => (Message::BroadcastReply(reply)) reply;
     34 => (Message::SystemState(request)) request;
@@ -133,7 +132,6 @@ codec_structs! {
     FanOutWrite { write, targets }
     ForwardedWrite { coordinator, write }
     FanOutFailure { request, targets }
-    MissedWrite { pair, since_ms }
     CrdtUpdate { request, keyspace, updates, epoch, time_left, floor, unverified }
     CrdtUpdateReply { request, outcome }
     UpdatedRow { record, context, is_empty, existed, results }

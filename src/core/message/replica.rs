@@ -15,8 +15,8 @@ use crate::cluster::reaping::UnverifiedSender;
 use crate::listing::{ListMode, ListRange, Page, ReplicaPage};
 use crate::load::admission::TrafficClass;
 use crate::types::{
-    Epoch, Key, KeyspaceId, NodeId, PartitionId, ReplicaPair, RowData, RowVersion, Timestamp,
-    Version, WriteRows, cost_bytes,
+    Epoch, Key, KeyspaceId, NodeId, PartitionId, RowData, RowVersion, Timestamp, Version,
+    WriteRows, cost_bytes,
 };
 use crate::version::dvv::Context;
 use crate::version::fields::FieldResult;
@@ -76,15 +76,6 @@ pub struct FanOutFailure {
     pub request: RequestId,
     /// The targets to which the write was not sent.
     pub targets: Vec<NodeId>,
-}
-
-/// A replica that has missed writes to a partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MissedWrite {
-    /// The partition. Its `peer` is the replica that missed the writes.
-    pub pair: ReplicaPair,
-    /// The time of the oldest missed write, in Unix milliseconds.
-    pub since_ms: u64,
 }
 
 /// The reply to a request from a peer.

@@ -360,12 +360,6 @@ impl WriteQuorum {
         self.may_be_applied = true;
     }
 
-    /// Returns whether `primary` has rejected the write for a reason that rules out a hint.
-    pub fn is_hint_forbidden(&self, primary: NodeId) -> bool {
-        let slot = self.slots.iter().find(|slot| slot.primary == primary);
-        slot.is_some_and(|slot| slot.substitute == MissedWriteDestination::Forbidden)
-    }
-
     /// Advances the state machine's clock to `now`. This can time out the write.
     pub fn on_tick(&mut self, now: Moment) {
         self.check_for_completion(now);

@@ -8,9 +8,9 @@ use coterie_core::load::admission::{TrafficClass, Utilization};
 use coterie_core::load::write_control::WritePressure;
 use coterie_core::message::{
     CrdtUpdate, CrdtUpdateReply, DataOrVersion, FanOutFailure, FanOutWrite, ForwardedWrite,
-    MissedWrite, OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply, ReplicaReadResult,
-    ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotRejection, UpdatedRow,
-    VersionRank, Write, WriteAck, WriteReply,
+    OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply, ReplicaReadResult, ReplicaRejection,
+    RequestId, Scan, ScanPage, ScanReply, SnapshotRejection, UpdatedRow, VersionRank, Write,
+    WriteAck, WriteReply,
 };
 use coterie_core::raft::message::Body;
 use coterie_core::shard::verification::RowCondition;
@@ -18,8 +18,8 @@ use coterie_core::time::clock_skew::ClockReading;
 use coterie_core::types::tampering::any_tampered_copy;
 use coterie_core::types::trace::TraceParent;
 use coterie_core::types::{
-    Epoch, Expiry, Incarnation, Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId,
-    ReplicaPair, Row, RowData, RowVersion, Timestamp, Version, WriteRows,
+    Epoch, Expiry, Incarnation, Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId, Row,
+    RowData, RowVersion, Timestamp, Version, WriteRows,
 };
 use coterie_core::version::dvv::CrdtRow;
 use coterie_core::version::fields::{FieldAction, FieldOperation, FieldResult};
@@ -92,23 +92,19 @@ fn write_request_strategy() -> impl Strategy<Value = Message> {
 
 fn cross_region_message_strategy() -> impl Strategy<Value = Message> {
     let nodes = prop::collection::vec(any::<u64>().prop_map(NodeId), 0..4);
-    let ids = any::<(u64, u16, u64)>();
-    (write_request_strategy(), nodes, ids, 0..4).prop_map(|(message, targets, ids, kind)| {
-        let Message::Write(write) = message else { unreachable!("the strategy creates writes") };
-        let (node, partition, since_ms) = ids;
-        let node = NodeId(node);
-        match kind {
-            0 => Message::FanOutWrite(Box::new(FanOutWrite { write, targets })),
-            1 => Message::ForwardedWrite(Box::new(ForwardedWrite { coordinator: node, write })),
-            2 => Message::FanOutFailure(FanOutFailure { request: write.request, targets }),
-            _ => {
-                let partition = PartitionId(partition);
-                let pair =
-                    ReplicaPair { keyspace: write.rows.first.keyspace, partition, peer: node };
-                Message::MissedWrites(vec![MissedWrite { pair, since_ms }])
+    (write_request_strategy(), nodes, any::<u64>(), 0..3).prop_map(
+        |(message, targets, node, kind)| {
+            let Message::Write(write) = message else {
+                unreachable!("the strategy creates writes")
+            };
+            let node = NodeId(node);
+            match kind {
+                0 => Message::FanOutWrite(Box::new(FanOutWrite { write, targets })),
+                1 => Message::ForwardedWrite(Box::new(ForwardedWrite { coordinator: node, write })),
+                _ => Message::FanOutFailure(FanOutFailure { request: write.request, targets }),
             }
-        }
-    })
+        },
+    )
 }
 
 fn write_reply_strategy() -> impl Strategy<Value = Message> {

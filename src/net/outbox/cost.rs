@@ -23,7 +23,6 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         }
         Message::ForwardedWrite(forwarded) => forwarded.write.rows.cost_bytes(),
         Message::FanOutFailure(failure) => size_of_val(&failure.targets[..]),
-        Message::MissedWrites(missed) => size_of_val(&missed[..]),
         Message::CrdtUpdate(request) => {
             let updates = request.updates.iter();
             size_of_val(&request.updates[..])

@@ -1,7 +1,7 @@
 //! Access to the node's identity file (`identity.json`), which holds its node ID, its cluster and
 //! other state that must survive a restart. All changes to the file go through this module.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coterie_core::cluster::access::DenyEntry;
@@ -91,11 +91,6 @@ impl IdentityStore {
     /// no older write can arrive to resurrect a deleted key.
     pub(crate) fn raise_reap_fence(&self, fence: Timestamp) -> Result<(), IdentityError> {
         self.update(|identity| identity.reap_fence = identity.reap_fence.max(fence))
-    }
-
-    /// Returns whether the persisted [`NodeIdentity::lagging_replicas`] equal `replicas`.
-    pub(crate) fn has_lagging_replicas(&self, replicas: &BTreeMap<NodeId, u64>) -> bool {
-        self.identity.lock().lagging_replicas == *replicas
     }
 
     /// Applies `modify` and persists the identity if it changed. On error, the identity is

@@ -11,14 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::load::admission::TrafficClass;
-use coterie_core::message::{Message, MissedWrite, ReplicaRejection};
+use coterie_core::message::{Message, ReplicaRejection};
 use coterie_core::plant;
 use coterie_core::quorum::hints::delivery::FetchedHint;
-use coterie_core::quorum::hints::missed_writes::MissedWrites;
 use coterie_core::quorum::hints::{
     DeliveryConfig, DeliveryEffect, HintDelivery, HintPolicy, HintRejection,
 };
-use coterie_core::types::{Epoch, Moment, NodeId, ReplicaPair, Row, WriteRows};
+use coterie_core::types::{Epoch, Moment, NodeId, Row, WriteRows};
 use coterie_net::transport::Transport;
 use coterie_proto::v1::Activity;
 use coterie_storage::hint_log::{Hint, HintKind, HintLog, HintLogError, HintQueueId};
@@ -67,8 +66,6 @@ struct QueueState {
 struct ForwardedHint {
     /// The owners that have not replied yet.
     awaiting: BTreeSet<NodeId>,
-    /// The owners that do not get the row from this node, and are left to anti-entropy.
-    missed: BTreeSet<NodeId>,
 }
 
 impl QueueState {
@@ -98,9 +95,6 @@ enum HintDiskOperation {
 /// Stores hints and delivers them to their targets.
 pub(crate) struct HintedHandoff {
     log: Arc<HintLog>,
-    /// The writes that no hint will deliver, for example because the hint was rejected or has
-    /// expired. Anti-entropy compares the affected replicas early.
-    pub(crate) missed_writes: Mutex<MissedWrites>,
     transport: Arc<dyn Transport>,
     members: Arc<MembershipTracker>,
     /// The local replica, wrapped so that each write is checked for partition ownership. It also
@@ -113,8 +107,6 @@ pub(crate) struct HintedHandoff {
     /// could mark a different hint as delivered.
     id_offset: u64,
     queues: Mutex<BTreeMap<HintQueueId, QueueState>>,
-    /// The targets whose hints were dropped for lack of disk space, until they have been repaired.
-    pub(crate) targets_without_space: Mutex<BTreeSet<NodeId>>,
     /// Sloppy quorum writes to acknowledge once their hints are durable.
     waiting: Mutex<Vec<ReplyTo>>,
     /// Notified when there may be hints to write or deliver.
@@ -130,12 +122,10 @@ impl HintedHandoff {
         let handoff = HintedHandoff {
             id_offset: first_op_id(ownership.env.random()),
             log: Arc::clone(&ownership.replica.hint_log),
-            missed_writes: Mutex::default(),
             transport: Arc::clone(transport),
             members: Arc::clone(members),
             ownership: Arc::clone(ownership),
             queues: Mutex::new(BTreeMap::new()),
-            targets_without_space: Mutex::default(),
             waiting: Mutex::new(Vec::new()),
             wakeup: Notify::new(),
         };
@@ -155,70 +145,16 @@ impl HintedHandoff {
         self.ownership.replica.live.hint_replay_bytes_per_second.get()
     }
 
-    /// Records that `target` has just missed `row` and gets no hint, so that anti-entropy compares
-    /// the row's partition with `target` early. Otherwise `target` might not receive the row for a
-    /// long time.
-    pub(crate) fn record_missed_row(&self, target: NodeId, row: &Row) {
-        self.record_row_missed_since(target, row, self.ownership.replica.clock.corrected_wall_ms());
-    }
-
-    fn record_row_missed_since(&self, target: NodeId, row: &Row, since_ms: u64) {
-        let partition = self.ownership.topology.load().ring.partition_of(&row.key);
-        let pair = ReplicaPair { keyspace: row.keyspace, partition, peer: target };
-        self.missed_writes.lock().record(MissedWrite { pair, since_ms });
-    }
-
-    /// Records that `peer` may have missed writes in any of its partitions.
-    pub(crate) fn record_all_partitions_missed(&self, peer: NodeId, since_ms: u64) {
-        let topology = self.ownership.topology.load();
-        let mut listed = self.missed_writes.lock();
-        for ((keyspace, partition), ..) in topology.partitions_owned_by(peer) {
-            let pair = ReplicaPair { keyspace, partition, peer };
-            listed.record(MissedWrite { pair, since_ms });
-        }
-    }
-
-    /// Leaves the hints that were deleted to free disk space to anti-entropy. They were not read,
-    /// so their partitions are unknown.
-    pub(crate) fn record_dropped_hints(&self) {
-        for queue in self.log.take_trimmed_queues() {
-            let since_ms = self.queues.lock().get(&queue).and_then(|it| it.undelivered_since_ms());
-            let now_ms = self.ownership.replica.clock.corrected_wall_ms();
-            self.record_all_partitions_missed(queue.target, since_ms.unwrap_or(now_ms));
-            self.targets_without_space.lock().insert(queue.target);
-        }
-        let mut targets = self.targets_without_space.lock();
-        let missed_writes = self.missed_writes.lock();
-        targets.retain(|target| missed_writes.iter().any(|write| write.pair.peer == *target));
-    }
-
-    /// Returns a warning for each node that lacks writes because there was no space for its hints.
-    pub(crate) fn dropped_hint_warnings(&self) -> Vec<String> {
-        let describe = |target| {
-            format!(
-                "hints for node {target} were dropped to save disk space; anti-entropy repairs \
-                 that node once it is reachable"
-            )
-        };
-        let targets = self.targets_without_space.lock();
-        targets.iter().copied().map(describe).collect()
-    }
-
-    /// Returns the nodes that still lack writes for which this node has a hint or awaits
-    /// anti-entropy, each with the time of such a write in Unix milliseconds. A node may be listed
-    /// several times, and one of its entries is its oldest write.
+    /// Returns the nodes for which this node has hints, each with the time of the oldest hint in a
+    /// queue, in Unix milliseconds.
     pub(crate) fn undelivered_writes(&self) -> Vec<(NodeId, u64)> {
-        self.record_dropped_hints();
         let queues = self.queues.lock();
-        let hinted =
-            self.log.pending_queues().into_iter().filter_map(|queue| {
-                Some((queue.target, queues.get(&queue)?.undelivered_since_ms()?))
-            });
-        let missed_writes = self.missed_writes.lock();
-        hinted.chain(missed_writes.iter().map(|write| (write.pair.peer, write.since_ms))).collect()
+        let oldest =
+            |queue: HintQueueId| Some((queue.target, queues.get(&queue)?.undelivered_since_ms()?));
+        self.log.pending_queues().into_iter().filter_map(oldest).collect()
     }
 
-    pub(crate) fn is_in_remote_region(&self, node: NodeId) -> bool {
+    fn is_in_remote_region(&self, node: NodeId) -> bool {
         let topology = self.ownership.topology.load();
         topology.region_of(node) != topology.region_of(self.ownership.local_id)
     }
@@ -249,7 +185,7 @@ impl HintedHandoff {
     }
 
     /// Stores a hint for an unreachable primary. Returns false if the hint is rejected, or if the
-    /// row must not be stored in this node's region. An owner then repairs the primary instead.
+    /// row must not be stored in this node's region. Anti-entropy then repairs the primary.
     pub(crate) fn try_store_hint(&self, target: NodeId, rows: WriteRows) -> bool {
         self.try_append_hint(HintQueueId { target, kind: HintKind::Spare }, rows)
     }
@@ -257,16 +193,11 @@ impl HintedHandoff {
     fn try_append_hint(&self, queue: HintQueueId, rows: WriteRows) -> bool {
         let target = queue.target;
         if self.is_confined_elsewhere(&rows.first) {
-            self.record_missed_row(target, &rows.first);
             return false;
         }
         if let Err(reason) = self.check_can_store_hint(queue, &rows) {
             tracing::debug!(%target, %reason, "hint rejected");
             self.ownership.replica.metrics.hints_rejected.inc();
-            self.record_missed_row(target, &rows.first);
-            if reason == HintRejection::ShortOfSpace {
-                self.targets_without_space.lock().insert(target);
-            }
             return false;
         }
         self.append_hint(queue, rows);
@@ -323,9 +254,6 @@ impl HintedHandoff {
             }
             // Leave the row to anti-entropy.
             Err(rejection) if is_permanent(rejection) => {
-                if let Some(hint) = state.fetched.get(&id) {
-                    self.record_row_missed_since(from, &hint.rows.first, hint.created_wall_ms);
-                }
                 state.finish_hint(id, now);
                 self.ownership.replica.metrics.hints_expired.inc();
             }
@@ -345,19 +273,12 @@ impl HintedHandoff {
         let now = self.ownership.env.now();
         let Some(forwarded) = state.forwarded.get_mut(&id) else { return };
         self.wakeup.notify_one();
-        match outcome {
-            Ok(()) => {}
-            Err(rejection) if is_permanent(rejection) => _ = forwarded.missed.insert(from),
-            Err(_) => return state.delivery.on_send_failed(id, now),
+        if outcome.is_err_and(|rejection| !is_permanent(rejection)) {
+            return state.delivery.on_send_failed(id, now);
         }
         forwarded.awaiting.remove(&from);
         if !forwarded.awaiting.is_empty() {
             return;
-        }
-        if let Some(hint) = state.fetched.get(&id) {
-            for owner in &forwarded.missed {
-                self.record_row_missed_since(*owner, &hint.rows.first, hint.created_wall_ms);
-            }
         }
         state.finish_hint(id, now);
         self.ownership.replica.metrics.hints_redirected.inc();
@@ -571,14 +492,8 @@ impl HintedHandoff {
                         // Delivered hints have already been removed, so the rest have expired.
                         state.forwarded = state.forwarded.split_off(&(up_to + 1));
                         let later = state.fetched.split_off(&(up_to + 1));
-                        for hint in std::mem::replace(&mut state.fetched, later).into_values() {
-                            self.ownership.replica.metrics.hints_expired.inc();
-                            self.record_row_missed_since(
-                                queue.target,
-                                &hint.rows.first,
-                                hint.created_wall_ms,
-                            );
-                        }
+                        let expired = std::mem::replace(&mut state.fetched, later).len();
+                        self.ownership.replica.metrics.hints_expired.inc_by(expired as u64);
                         work.push((*queue, HintDiskOperation::Acknowledge { up_to }));
                     }
                 }
@@ -644,7 +559,7 @@ impl HintedHandoff {
     }
 
     /// Sends the hint `number` for `target` to those of `owners` that are reachable and keep the
-    /// partition. Returns `None` if there are none.
+    /// partition. Returns `None` if there are none. The other owners are left to anti-entropy.
     fn forward_hint(
         &self,
         topology: &Topology,
@@ -657,10 +572,11 @@ impl HintedHandoff {
         let partition = topology.ring.partition_of(&rows.first.key);
         // Each target numbers its hints separately. Its random ID keeps the numbers distinct.
         let number = number.wrapping_add(target.0);
-        let (awaiting, missed): (BTreeSet<NodeId>, BTreeSet<NodeId>) = (owners.into_iter())
+        let awaiting: BTreeSet<NodeId> = (owners.into_iter())
             .filter(|owner| !placement.is_moving_away_from(*owner, partition))
-            .partition(|owner| self.send_rows(*owner, number, rows, topology.epoch));
-        (!awaiting.is_empty()).then_some(ForwardedHint { awaiting, missed })
+            .filter(|owner| self.send_rows(*owner, number, rows, topology.epoch))
+            .collect();
+        (!awaiting.is_empty()).then_some(ForwardedHint { awaiting })
     }
 
     /// Sends a hint, and returns whether it was queued. `number` identifies the reply.

@@ -108,7 +108,6 @@ enum WriteAction {
     Send { to: NodeId, write: Write, partition: PartitionId },
     FanOut { to: NodeId, fan_out: Box<FanOutWrite> },
     Hint { target: NodeId, rows: WriteRows, waited: Duration },
-    Missed { target: NodeId, row: Row },
     FetchFullRow { rows: WriteRows, deadline: Moment },
 }
 
@@ -486,9 +485,8 @@ impl Coordinator {
         if matches!(outcome, Err(_) | Ok(WriteAck { rank: VersionRank::Unknown, .. })) {
             self.record_missed_write(from);
         }
-        let started = self.update_write(op_id, now, |operation, actions| {
-            operation.on_response(from, outcome, now, actions);
-        });
+        let started =
+            self.update_write(op_id, now, |operation, _| operation.on_response(from, outcome, now));
         if let (Some(started), Ok(_)) = (started, outcome) {
             self.latencies.writes.lock().on_response(from, now.since(started), now);
         }
@@ -559,7 +557,6 @@ impl Coordinator {
             WriteAction::FetchFullRow { rows, deadline } => {
                 self.start_full_row_fetch(op_id, rows, deadline);
             }
-            WriteAction::Missed { target, row } => self.handoff.record_missed_row(target, &row),
             WriteAction::Hint { target, rows, waited } => {
                 if self.calls.transport.is_connected(target) {
                     // The target is connected but has not acknowledged the write, so record the
@@ -580,14 +577,14 @@ impl Coordinator {
     /// Handles a write that was definitely not sent to `to`.
     fn on_write_send_error(&self, op_id: u64, to: NodeId, error: SendError, now: Moment) {
         self.record_missed_write(to);
-        self.update_write(op_id, now, |operation, actions| match error {
+        self.update_write(op_id, now, |operation, _| match error {
             SendError::NotConnected { .. } => {
                 operation.fan_out.iter_mut().for_each(|fan_out| fan_out.on_send_failed(to));
                 operation.core.on_send_failed(to, now);
             }
             // Report a full send queue as an overloaded replica.
             SendError::QueueFull { .. } => {
-                operation.on_response(to, Err(ReplicaRejection::Overloaded), now, actions);
+                operation.on_response(to, Err(ReplicaRejection::Overloaded), now);
             }
         });
     }

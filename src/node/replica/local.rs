@@ -157,7 +157,6 @@ pub(crate) fn load_or_create_identity(
         reported_epoch: Default::default(),
         encrypted: files.cipher().is_some(),
         certified: false,
-        lagging_replicas: Default::default(),
         denied: Default::default(),
     });
     if let Some(certificate_id) =

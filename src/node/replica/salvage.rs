@@ -44,7 +44,6 @@ pub(crate) fn open_or_salvage_engine(
     config: &Config,
     files: &Arc<dyn Files>,
     dir: &EngineDir,
-    now_ms: u64,
 ) -> Result<(Arc<dyn Engine>, Option<String>), StartError> {
     let open_error = |error| StartError::new("cannot open the storage engine", &error);
     let mut cause = match dir.open() {
@@ -57,7 +56,7 @@ pub(crate) fn open_or_salvage_engine(
     for part in dir.find_corrupt_parts().map_err(|error| failed(&error))? {
         let salvaged = match dir.salvage(&part) {
             // The usual cause is a lack of space for the copy.
-            Err(_) if delete_spare_files(files, now_ms).map_err(|error| failed(&*error))? => {
+            Err(_) if delete_spare_files(files).map_err(|error| failed(&*error))? => {
                 dir.salvage(&part)
             }
             salvaged => salvaged,
@@ -79,21 +78,12 @@ pub(crate) fn open_or_salvage_engine(
     Ok((dir.open().map_err(open_error)?, Some(cause)))
 }
 
-/// Deletes the Raft log archive and the spare hints, and schedules the repair of their targets.
-/// Returns whether there were any.
-fn delete_spare_files(files: &Arc<dyn Files>, now_ms: u64) -> Result<bool, Box<dyn Error>> {
+/// Deletes the Raft log archive and the spare hints. Returns whether there were any.
+fn delete_spare_files(files: &Arc<dyn Files>) -> Result<bool, Box<dyn Error>> {
     let archived = files.list(ARCHIVE_DIR)?;
     archived.iter().try_for_each(|name| files.remove(&format!("{ARCHIVE_DIR}/{name}")))?;
     let (hint_log, _) = HintLog::open(Arc::clone(files), u64::MAX)?;
     let hints = hint_log.release_space(u64::MAX, 0)?;
-    if hints > 0
-        && let Some(mut identity) = NodeIdentity::load(&**files)?
-    {
-        for queue in hint_log.take_trimmed_queues() {
-            identity.lagging_replicas.entry(queue.target).or_insert(now_ms);
-        }
-        identity.store(&**files)?;
-    }
     Ok(hints > 0 || !archived.is_empty())
 }
 

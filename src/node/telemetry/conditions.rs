@@ -118,8 +118,6 @@ conditions! {
     DataLost = "data_lost", Node;
     /// A node found at startup that a hint file was corrupt.
     HintsCorrupt = "hints_corrupt", Node;
-    /// A node had no disk space for hints, and their target has not been repaired yet.
-    HintsDropped = "hints_dropped", Node;
     /// A replica of a shard failed verification and is not repaired yet.
     ReplicaCorrupt = "replica_corrupt", DataAtRisk;
     /// A replica of a Raft group was stopped by an unrecoverable error.

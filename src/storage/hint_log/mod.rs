@@ -14,12 +14,12 @@
 //! flushes fail, for example on a full disk. The caller bounds that memory by checking
 //! [`HintLog::buffered_bytes`] before it appends.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use coterie_core::types::{NodeId, WriteRows};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 
 use crate::files::Files;
 
@@ -58,8 +58,6 @@ pub struct HintRecoveryReport {
 pub struct HintLog {
     shared: Arc<HintLogSharedState>,
     queues: RwLock<BTreeMap<HintQueueId, Arc<TargetHintQueue>>>,
-    /// See [`HintLog::take_trimmed_queues`].
-    trimmed: Mutex<BTreeSet<HintQueueId>>,
 }
 
 impl HintLog {
@@ -85,7 +83,7 @@ impl HintLog {
             (id, Arc::new(TargetHintQueue::new(id, Arc::clone(&shared), recovered)))
         });
         let queues = RwLock::new(queues.collect());
-        Ok((HintLog { shared, queues, trimmed: Mutex::default() }, report))
+        Ok((HintLog { shared, queues }, report))
     }
 
     /// Queues a hint in memory and returns its sequence number. The hint is not durable until
@@ -170,17 +168,11 @@ impl HintLog {
             let segments = queues.iter().filter_map(|queue| queue.oldest_segment());
             let oldest = segments.filter(is_expendable).min_by_key(|segment| segment.newest_ms);
             let Some(segment) = oldest else { break };
-            self.trimmed.lock().insert(segment.id.queue());
             self.acknowledge(segment.id.queue(), segment.last)?;
             freed_bytes += segment.bytes;
             hints += segment.last + 1 - segment.first;
         }
         Ok(hints)
-    }
-
-    /// Returns the queues that have lost hints to [`HintLog::release_space`] since the last call.
-    pub fn take_trimmed_queues(&self) -> BTreeSet<HintQueueId> {
-        std::mem::take(&mut *self.trimmed.lock())
     }
 
     /// Returns the queues that have unacknowledged hints.

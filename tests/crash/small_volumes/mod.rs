@@ -11,7 +11,7 @@ use coterie_test_support::harness::{Cluster, NodeProcess, NodeSpec, run_coterie_
 
 use self::rows::Rows;
 use self::volume::Volume;
-use crate::spare_data::wait_for_status;
+use crate::spare_data::wait_for_dropped_hints;
 
 const MIB: u64 = 1 << 20;
 
@@ -139,6 +139,6 @@ fn hints_leave_space_for_overwrites_while_a_node_is_down() {
         }
         rows.verify(0..50);
     }
-    wait_for_status(&survivors[0], "hints for node n3 were dropped", true);
+    wait_for_dropped_hints(&survivors[0]);
     assert_eq!(testbed.restart_counts(), [0; 3]);
 }

@@ -13,6 +13,7 @@ use coterie_core::types::level::Level;
 
 use super::moves::assert_detects_planted_bug;
 use super::regions::{EU, SPEC, TIMEOUT, US, count_replicas_with, start_cluster, write};
+use crate::cluster::{ClusterSpec, RepairMode};
 use crate::disk::UnsyncedDataSurvival;
 use crate::invariants::confined_data_stays_in_its_regions as invariant;
 use crate::keyspaces::alter_region_options;
@@ -23,7 +24,8 @@ use crate::run::wait_until;
 /// Writes through `us` while a replica in `eu` is down. Returns whether the disks in `us` stay free
 /// of the rows.
 async fn run_remote_coordinator_scenario() -> bool {
-    let cluster = &start_cluster(SPEC, "eu=3,us=3").await;
+    let spec = ClusterSpec { repair_mode: RepairMode::Everything, ..SPEC };
+    let cluster = &start_cluster(spec, "eu=3,us=3").await;
     let replicas = "eu=3".parse().expect("the replicas are valid");
     let home = RegionalKeyspace { name: HOME_KEYSPACE, replicas, ..RegionalKeyspace::default() };
     let setup = RegionalSetup { keyspaces: vec![home], ..RegionalSetup::default() };
@@ -42,7 +44,6 @@ async fn run_remote_coordinator_scenario() -> bool {
         cluster.scheduler.sleep(Duration::from_secs(5)).await;
     }
 
-    // Regular anti-entropy is off, so only a hint or a delegated exchange repairs the replica.
     cluster.start_node(EU);
     let is_repaired =
         || writes.iter().all(|(key, _)| count_replicas_with(cluster, key, Some("v")) == 3);

@@ -162,56 +162,21 @@ fn lag_covers_hints_across_a_restart_and_until_they_are_repaired() {
 }
 
 #[test]
-fn writes_without_hints_count_as_lag_and_are_repaired_after_a_restart() {
-    run_in_virtual_time(async {
-        let spec = ClusterSpec { repair_mode: RepairMode::DroppedHints, ..SPEC };
-        let cluster = &start_cluster(spec, "eu=3,us=3").await;
-        cluster.set_region_cut_off("us", true);
-        cluster.scheduler.sleep(DETECTION_TIME).await;
-        write(cluster, EU, KEY, Some("v"), Level::LocalQuorum).await;
-        cluster.scheduler.sleep(DETECTION_TIME).await;
-
-        let restart_coordinator = async || {
-            cluster.crash(EU, UnsyncedDataSurvival::Pages(0));
-            cluster.start_node(EU);
-            cluster.scheduler.sleep(DETECTION_TIME).await;
-        };
-        restart_coordinator().await;
-        assert!(lag_to_us(cluster, EU) > DETECTION_TIME);
-
-        cluster.set_region_cut_off("us", false);
-        assert!(wait_until(cluster, TIMEOUT, || lag_to_us(cluster, EU).is_zero()).await);
-        assert_eq!(count_replicas_with(cluster, KEY, Some("v")), 6);
-
-        // The repair is also persisted, so a later restart reports no lag.
-        cluster.scheduler.sleep(DETECTION_TIME).await;
-        cluster.set_region_cut_off("us", true);
-        restart_coordinator().await;
-        assert_eq!(lag_to_us(cluster, EU), Duration::ZERO);
-        cluster.shut_down();
-    });
-}
-
-#[test]
-fn coordinator_without_a_replica_delegates_the_repair_of_dropped_hints() {
+fn write_of_a_coordinator_without_a_replica_spreads_without_hints() {
     const AP: usize = 5;
     run_in_virtual_time(async {
         let regions = &["eu", "us", "eu", "us", "eu", "ap"];
         let geography = Geography { regions, ..TWO_REGIONS };
-        let spec = ClusterSpec { geography, repair_mode: RepairMode::DroppedHints, ..SPEC };
+        let spec = ClusterSpec { geography, repair_mode: RepairMode::AntiEntropy, ..SPEC };
         let cluster = &start_cluster(spec, "eu=3,us=2").await;
         cluster.set_region_cut_off("us", true);
         cluster.scheduler.sleep(DETECTION_TIME).await;
         write(cluster, AP, KEY, Some("v"), Level::Quorum).await;
         cluster.scheduler.sleep(DETECTION_TIME).await;
-        assert!(lag_to_us(cluster, AP) >= DETECTION_TIME);
 
         cluster.set_region_cut_off("us", false);
         let has_spread = || count_replicas_with(cluster, KEY, Some("v")) == 5;
-        assert!(wait_until(cluster, TIMEOUT, has_spread).await, "no owner repaired the replicas");
-        let has_no_lag =
-            || [0, 2, 4, AP].iter().all(|sender| lag_to_us(cluster, *sender).is_zero());
-        assert!(wait_until(cluster, TIMEOUT, has_no_lag).await);
+        assert!(wait_until(cluster, TIMEOUT, has_spread).await, "the replicas were not repaired");
         cluster.shut_down();
     });
 }

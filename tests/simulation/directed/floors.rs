@@ -307,12 +307,11 @@ fn ring_change_during_a_restore_keeps_the_restored_keys() {
     assert_detects_planted_bug(PlantedBug::AbsenceProvesDeletion, scenario);
 }
 
-/// Restored rows are too old for hints, and this cluster has no scheduled anti-entropy.
+/// Restored rows are too old for hints, so anti-entropy must copy them.
 #[test]
 fn replica_that_missed_a_restore_is_repaired_when_it_returns() {
     run_in_virtual_time(async {
-        let repair_mode = RepairMode::ReapingWithoutAntiEntropy;
-        let fixture = Fixture::start(ClusterSpec { machines: 5, repair_mode, ..SPEC }).await;
+        let fixture = Fixture::start(ClusterSpec { machines: 5, ..SPEC }).await;
         let cluster = &fixture.cluster;
         fixture.back_up().await;
         cluster.scheduler.sleep(REAP_AFTER * 2).await;

@@ -218,8 +218,7 @@ fn snapshot_keeps_a_window_in_flight() {
 
 /// Returns the messages with which anti-entropy copies `rows` to [`RECEIVER`].
 async fn repair(rows: Vec<(Key, Bytes)>) -> Vec<CapturedMessage> {
-    let cluster =
-        start_cluster(ClusterSpec { repair_mode: RepairMode::DroppedHints, ..SPEC }).await;
+    let cluster = start_cluster(ClusterSpec { repair_mode: RepairMode::AntiEntropy, ..SPEC }).await;
     cluster.crash(RECEIVER, UnsyncedDataSurvival::Everything);
     let count = rows.len();
     write(&cluster, 0, rows, RequestOptions::default()).await;

@@ -75,8 +75,7 @@ impl Fixture {
         retry(&self.cluster, delete).await.expect("enough replicas are up");
     }
 
-    /// Runs `writes` while the stale node is down. Then restarts all nodes, so that none of them
-    /// remembers that the stale node needs a repair.
+    /// Runs `writes` while the stale node is down, and then restarts all nodes.
     async fn without_stale_node(&self, writes: impl Future<Output = ()>) {
         self.cluster.crash(STALE, UnsyncedDataSurvival::Everything);
         writes.await;

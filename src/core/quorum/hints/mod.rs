@@ -6,7 +6,6 @@
 //! [`HintDelivery`] decides what to read from one target's hint log, what to send and what to drop.
 
 pub mod delivery;
-pub mod missed_writes;
 
 use std::time::Duration;
 

@@ -9,7 +9,7 @@ use coterie_core::quorum::PrimaryReplica;
 use coterie_core::quorum::fan_out::{FanOut, RemoteReplica};
 use coterie_core::types::{Moment, NodeId, ReplicaList};
 
-use super::{WriteAction, WriteActions, WriteOperation};
+use super::{WriteActions, WriteOperation};
 use crate::quorum::{Coordinator, RequestKind};
 use crate::topology::Topology;
 
@@ -163,27 +163,18 @@ impl Coordinator {
 
 impl WriteOperation {
     /// Handles a replica's acknowledgment or rejection.
-    ///
-    /// A remote replica that rejects the write and gets no hint would otherwise count as up to date
-    /// in the replication lag, so its missed write is recorded.
     pub(super) fn on_response(
         &mut self,
         from: NodeId,
         mut outcome: Result<WriteAck, ReplicaRejection>,
         now: Moment,
-        actions: &mut WriteActions,
     ) {
-        let mut is_remote = false;
         if let Some(fan_out) = &mut self.fan_out {
-            is_remote = fan_out.awaited_replicas().any(|replica| replica == from);
             outcome = fan_out.on_response(from, outcome);
         }
         match outcome {
             Ok(WriteAck { rank, .. }) => self.core.on_ack(from, rank, now),
             Err(rejection) => self.core.on_rejection(from, rejection, now),
-        }
-        if is_remote && self.core.is_hint_forbidden(from) {
-            actions.push(WriteAction::Missed { target: from, row: self.write.rows.first.clone() });
         }
     }
 }

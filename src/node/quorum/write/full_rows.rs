@@ -60,7 +60,7 @@ impl WriteOperation {
             }
             self.full_row_recipients[index].is_waiting = false;
             if self.has_delta() {
-                self.on_response(node, Err(ReplicaRejection::ContextNotReached), now, actions);
+                self.on_response(node, Err(ReplicaRejection::ContextNotReached), now);
             } else {
                 actions.push(self.send_action(node, hint_for, now));
             }

@@ -114,7 +114,6 @@ pub(super) fn general_warnings(
         warnings.extend(warn(Condition::LeaderRegionEmpty, leader_region_warnings(state)));
         warnings.extend(warn(Condition::StalePermissions, stale_permissions_warning(attached)));
         warnings.extend(warn(Condition::ReplicaCorrupt, attached.verifier.warnings()));
-        warnings.extend(warn(Condition::HintsDropped, attached.handoff.dropped_hint_warnings()));
         let stats = attached.groups.gateway.stats();
         warnings.extend(groups::leaderless_group_warnings(&stats, state));
         warnings.extend(warn(Condition::ShardStuck, groups::stuck_shard_warning(service, state)));

@@ -213,7 +213,6 @@ fn space_is_released_from_the_oldest_spare_or_expired_hints() {
     assert!((1..30).contains(&dropped), "{dropped}");
     assert_eq!(read_row_numbers(&log, spare), range_to_vec(30 + dropped..60));
     assert_eq!(log.release_space(u64::MAX, 0).unwrap(), 30 - dropped);
-    assert_eq!(log.take_trimmed_queues(), [spare].into());
     assert_eq!(read_row_numbers(&log, A), range_to_vec(1..30));
 
     let expired = log.release_space(u64::MAX, 1020).unwrap();
