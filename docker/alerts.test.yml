@@ -28,7 +28,7 @@ tests:
       - { series: 'coterie_hints_rejected_total{job="coterie"}', values: 4x70 }
       - { series: 'coterie_hints_expired_total{job="coterie"}', values: 4x70 }
       - { series: 'coterie_partitions_moving{job="coterie"}', values: 99-1x70 }
-      - { series: 'coterie_replication_lag_seconds{job="coterie",region="us"}', values: 0.08x63 60+60x6 }
+      - { series: 'coterie_condition{job="coterie",condition="not_converged",member="n3"}', values: 1x70 }
       - { series: 'coterie_client_connections{job="coterie"}', values: 50x70 }
       - { series: 'coterie_client_connections_limit{job="coterie"}', values: 100x70 }
       - { series: 'coterie_backup_age_seconds{job="coterie",destination="d"}', values: 86400x70 }
@@ -55,7 +55,6 @@ tests:
       - { series: 'coterie_hints_rejected_total{job="coterie"}', values: 0x70 }
       - { series: 'coterie_hints_expired_total{job="coterie"}', values: 0+1x70 }
       - { series: 'coterie_partitions_moving{job="coterie"}', values: 9x70 }
-      - { series: 'coterie_replication_lag_seconds{job="coterie",region="us"}', values: 0+60x70 }
       - { series: 'coterie_client_connections{job="coterie"}', values: 95x70 }
       - { series: 'coterie_client_connections_limit{job="coterie"}', values: 100x70 }
       - { series: 'coterie_backup_age_seconds{job="coterie",destination="d"}', values: 180000x70 }
@@ -71,7 +70,6 @@ tests:
           - { labels: '{alertname="CoterieRowsCorrupt"}', value: 1 }
           - { labels: '{alertname="CoterieReplicaMismatch"}', value: 1 }
           - { labels: '{alertname="CoterieHintsLost"}', value: 1 }
-          - { labels: '{alertname="CoterieReplicationLag"}', value: 1 }
           - { labels: '{alertname="CoterieTransfersStalled"}', value: 1 }
           - { labels: '{alertname="CoterieConnectionsNearLimit"}', value: 1 }
           - { labels: '{alertname="CoterieBackupOverdue"}', value: 1 }
@@ -89,6 +87,7 @@ tests:
       - { series: 'coterie_condition{job="coterie",condition="slow"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="not_serving"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="clock"}', values: 1x70 }
+      - { series: 'coterie_condition{job="coterie",condition="not_converged",member="n3"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="time_ahead"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="shard_stuck"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="fence_ahead"}', values: 1x70 }
@@ -122,6 +121,7 @@ tests:
           - { labels: '{alertname="CoterieQuorumLost"}', value: 1 }
           - { labels: '{alertname="CoterieGroupsWithoutLeader"}', value: 1 }
           - { labels: '{alertname="CoterieSystemGroupWithoutLeader"}', value: 1 }
+          - { labels: '{alertname="CoterieNotConverged"}', value: 1 }
           - { labels: '{alertname="CoterieUnderReplicated"}', value: 1 }
           - { labels: '{alertname="CoteriePlacementAtRisk"}', value: 1 }
           - { labels: '{alertname="CoterieMemberDown"}', value: 1 }

@@ -62,13 +62,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has dropped hints. Anti-entropy repairs their target once it is back."
           runbook_url: docs/how-to/runbooks.md#hints-were-dropped
-      - alert: CoterieReplicationLag
-        expr: max by (job, region) (coterie_replication_lag_seconds) > 60
-        for: 10m
-        labels: { severity: warning }
-        annotations:
-          summary: "Replicas in region {{ $labels.region }} lack writes from {{ $value | humanizeDuration }} ago."
-          runbook_url: docs/how-to/runbooks.md#a-region-is-behind
       - alert: CoterieTransfersStalled
         expr: coterie_partitions_moving > 0 and changes(coterie_partitions_moving[30m]) == 0
         for: 30m
@@ -131,6 +124,16 @@ groups:
         annotations:
           summary: "Raft replicas have not caught up, so their groups tolerate fewer failures."
           runbook_url: docs/how-to/runbooks.md#a-node-is-catching-up
+      # The lag is unknown while partitions move. CoterieTransfersStalled covers that time.
+      - alert: CoterieNotConverged
+        expr: |
+          max by (job, member) (coterie_condition{condition="not_converged"}) == 1
+          unless on (job) coterie_partitions_moving > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.member }} may lack writes to quorum keyspaces that are more than a minute old."
+          runbook_url: docs/how-to/runbooks.md#replicas-have-not-converged
       - alert: CoterieUnderReplicated
         expr: max by (job) (coterie_condition{condition="under_replicated"}) == 1
         for: 5m
@@ -363,7 +366,7 @@ groups:
           summary: "{{ $labels.instance }} reports a security warning ({{ $labels.condition }})."
           runbook_url: docs/how-to/runbooks.md#a-node-reports-a-security-warning
       - alert: CoterieRecommendation
-        expr: max by (job, condition, member) (coterie_condition{condition=~"permanent_join_token|two_regions|sled_exceeds_cache|sled_garbage|wide_tag|tombstone_scans"}) == 1
+        expr: max by (job, condition, member) (coterie_condition{condition=~"permanent_join_token|two_regions|anti_entropy_disabled|sled_exceeds_cache|sled_garbage|wide_tag|tombstone_scans"}) == 1
         for: 1h
         labels: { severity: info }
         annotations:

@@ -2,11 +2,13 @@
 
 mod local;
 
+use std::collections::BTreeSet;
 use std::io::{IsTerminal, stdout};
 use std::pin::pin;
 
 use console::{Term, style, truncate_str};
 use coterie_node::config::units::{human_count, human_latency, human_millis, human_size};
+use coterie_node::overview::convergence::{format_lag, highest_lag_ms};
 use coterie_node::overview::join_names;
 use coterie_node::overview::load::SAMPLE_INTERVAL;
 use coterie_proto::v1::{
@@ -174,7 +176,7 @@ fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
     let mut text = format_health(overview, limit(MAX_FINDINGS));
     text.push_str(&format_quorum_availability(overview, limit(MAX_DEGRADED_GROUPS)));
     text.push_str(&format_fault_tolerance(overview));
-    text.push_str(&format_replication_lag(overview));
+    text.push_str(&format_convergence(overview));
     let nodes = columns!(&overview.nodes, node => "NODE" name, "STATE" (format_node_state(node)),
         "?REGION" (or_dash(&node.region)), "ZONE" (or_dash(&node.zone)),
         "VERSION" (report_cell(node, |report| report.binary_version.clone())),
@@ -190,7 +192,8 @@ fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
         ">R" (keyspace.read_default.as_deref().unwrap_or("-")),
         ">W" (keyspace.write_default.as_deref().unwrap_or("-")),
         ">KEYS" (human_count(keyspace.key_count as f64)),
-        ">DATA" (human_size(keyspace.data_bytes)), ">REQ/S" (human_count(request_rate(&load_or_default(&keyspace.load)))));
+        ">DATA" (human_size(keyspace.data_bytes)), ">REQ/S" (human_count(request_rate(&load_or_default(&keyspace.load)))),
+        "?>LAG" (format_keyspace_lag(overview, &keyspace.name)));
     text.push_str(&format_status_tables(overview, &nodes, &keyspaces));
     text + &format_recommendations(overview, limit(MAX_FINDINGS))
 }
@@ -312,16 +315,38 @@ fn format_degraded_shards(degraded: &DegradedShards) -> String {
     format!("{shards} without {missing}: {effect} ({}{more})", examples.join(", "))
 }
 
-/// Formats the replication lag of each region. Returns an empty string if there are no regions.
-fn format_replication_lag(overview: &Overview) -> String {
-    if overview.replication_lag.is_empty() {
+/// Formats the time up to which all quorum keyspaces have converged, and the exceptions.
+fn format_convergence(overview: &Overview) -> String {
+    if overview.convergence.is_empty() {
         return String::new();
     }
-    let describe = |lag: &v1::RegionLag| format!("{} to {}", human_millis(lag.lag_ms), lag.region);
-    let lags: Vec<String> = overview.replication_lag.iter().map(describe).collect();
-    let is_complete = overview.nodes.iter().all(|node| node.report.is_some());
-    let scope = if is_complete { "" } else { " (from the nodes that responded)" };
-    word_wrap("", &format!("Replication lag{scope}: {}.", lags.join(", ")))
+    let mut text = match highest_lag_ms(overview.convergence.iter()) {
+        Some(lag_ms) => {
+            format!(
+                "Writes to quorum keyspaces older than {} are on all replicas.",
+                format_lag(lag_ms)
+            )
+        }
+        None => "It is unknown whether all replicas of quorum keyspaces have converged.".to_owned(),
+    };
+    let behind = overview.convergence.iter().flat_map(|keyspace| keyspace.behind.iter().cloned());
+    let behind = Vec::from_iter(behind.collect::<BTreeSet<String>>());
+    if !behind.is_empty() {
+        text.push_str(&format!(" Behind: {}.", join_names(&behind)));
+    }
+    if overview.fallback_hint_count > 0 {
+        let writes = output::format_count(overview.fallback_hint_count as usize, "sloppy write");
+        text.push_str(&format!(" Up to {writes} may exist only as hints."));
+    }
+    word_wrap("", &text)
+}
+
+/// Formats the LAG column of a keyspace. A strong keyspace has a dash.
+fn format_keyspace_lag(overview: &Overview, name: &str) -> String {
+    match overview.convergence.iter().find(|convergence| convergence.keyspace == name) {
+        Some(convergence) => convergence.lag_ms.map_or_else(|| "unknown".to_owned(), format_lag),
+        None => "-".to_owned(),
+    }
 }
 
 /// Formats the sentence that states which further failures the cluster survives.

@@ -113,6 +113,8 @@ metrics! {
     keyspace_bytes: Family<Label<String>, IntGauge>, "Approximate bytes of live keys and values";
     keyspace_tombstones: Family<Label<String>, IntGauge>,
         "Approximate number of tombstones and expired values on this node";
+    keyspace_convergence_lag_seconds: Family<Label<String>, FloatGauge>,
+        "This node has every write that another owner had stored this long ago; infinite if unknown";
     keyspace_missing_replicas: Family<Label<String>, IntGauge>,
         "Copies that each key lacks because the ring or a region has fewer nodes than replicas";
     transfer_rows: Counter, "Rows received in partition transfers";
@@ -223,8 +225,6 @@ metrics! {
     writes_forwarded: Counter, "Writes from other regions forwarded to a replica in this region";
     forwarded_writes_resent: Counter,
         "Writes sent directly to a replica in another region, because its forwarder failed or was late";
-    replication_lag_seconds: Family<Label<String>, FloatGauge>,
-        "Age of the oldest write that this node must still deliver to a replica, by remote region";
     clock_error_seconds: FloatGauge,
         "Offset of this node's wall clock from its peers; 0 if within 500 ms";
     hints_stored: Counter, "Hints stored for unreachable primaries";
@@ -233,6 +233,7 @@ metrics! {
     hints_delivered: Counter, "Hints acknowledged by their target";
     hints_expired: Counter, "Hints discarded: expired, no disk space, or keyspace dropped";
     hint_bytes: ByPeer<IntGauge>, "Bytes of undelivered hints, by target node";
+    fallback_hints: IntGauge, "Undelivered hints of sloppy writes, which may be their only copy";
     refill_rows: Counter, "Rows received while refilling after data loss or a join";
     refill_bytes: Counter, "Bytes received while refilling";
     corrupt_rows_skipped: Counter, "Rows skipped during a copy because the source was corrupt";

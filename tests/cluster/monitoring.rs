@@ -41,7 +41,6 @@ fn exported_metrics(node: &NodeProcess) -> BTreeSet<String> {
     let lazy_metrics = Metrics::default();
     lazy_metrics.backup_age_seconds.get_or_create(&[("destination", String::new())]).set(1);
     lazy_metrics.background_tasks_deferred.get_or_create(&[("class", "")]).inc();
-    lazy_metrics.replication_lag_seconds.get_or_create(&[("region", String::new())]).set(1.0);
     let peer = [("peer", String::new()), ("peer_name", String::new())];
     lazy_metrics.peer_uncompressed_bytes_sent.get_or_create(&peer).inc();
     lazy_metrics.peer_compressed_bytes_sent.get_or_create(&peer).inc();

@@ -28,14 +28,22 @@ fn status_json(node: &NodeProcess) -> Value {
 fn status_tracks_paused_and_killed_nodes() {
     let mut cluster = Cluster::start(3);
     let all_available = "\nAll 256 partitions are readable and writable at their default levels.\n";
-    wait_for_status(&cluster.nodes[0], 0, &["OK: all 3 nodes are up", all_available]);
+    wait_for_status(
+        &cluster.nodes[0],
+        0,
+        &["OK: all 3 nodes are up", all_available, " s are on all replicas."],
+    );
     cluster.nodes[2].pause();
     // The status may describe the paused node as unresponsive or, once its connections have closed,
     // as down. Accept either by matching only the start of the warning.
     wait_for_status(&cluster.nodes[0], 0, &["WARNING: n3 is ", all_available]);
     cluster.nodes[2].kill();
     let degraded = "256 without n3: still available";
-    wait_for_status(&cluster.nodes[0], 0, &["WARNING: n3 is down", all_available, degraded]);
+    wait_for_status(
+        &cluster.nodes[0],
+        0,
+        &["WARNING: n3 is down", all_available, degraded, "Behind: n3."],
+    );
     // Unlike `status`, the probe relies on gossip, which may briefly suspect a busy node.
     wait_until("n1 has a quorum", WAIT_TIMEOUT, || {
         let ready = cluster.nodes[0].get("/readyz?quorum=true");

@@ -46,10 +46,8 @@ fn stored_hints_give_up_their_space_and_their_target_is_repaired() {
     cluster.nodes[0].start();
     cluster.nodes[2].start();
     cluster.nodes[2].wait_ready();
-    wait_until("n3 has fetched both keys", WAIT_TIMEOUT, || {
-        let rows = metric(&cluster.nodes[2], "coterie_anti_entropy_rows_fetched_total ");
-        if rows >= 2 { Ok(()) } else { Err(rows) }
-    });
+    // Its lag is unknown until it has completed a round with each peer.
+    wait_for_status(&cluster.nodes[2], "are on all replicas", true);
     cluster.nodes[..2].iter_mut().for_each(NodeProcess::kill);
     cluster.nodes[2].get("/kv/missed?level=one").expect_status(200);
 }

@@ -5,6 +5,7 @@ mod batches;
 mod bulk_path;
 mod catch_up;
 mod confinement;
+mod convergence;
 mod corruption;
 mod cross_region;
 mod deltas;

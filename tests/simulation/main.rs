@@ -327,6 +327,18 @@ fn planted_clock_skew_bugs_are_caught() {
 
 #[test]
 #[ignore = "slow; run by cargo xtask extended"]
+fn planted_convergence_bugs_are_caught() {
+    for (bug, expected) in planted::CONVERGENCE_BUGS {
+        assert_bug_is_caught(bug, expected, |seed| RunConfig {
+            kind: RunKind::Quorum,
+            node_bug: Some(bug),
+            ..strong_keyspace_run_config(seed)
+        });
+    }
+}
+
+#[test]
+#[ignore = "slow; run by cargo xtask extended"]
 fn planted_list_bugs_are_caught() {
     for (bug, expected) in planted::LISTING_BUGS {
         assert_bug_is_caught(bug, expected, |seed| RunConfig {

@@ -295,6 +295,10 @@ pub(crate) const CLOCK_SKEW_BUGS: [(NodePlanted, &[&str], u64); 2] = [
     (NodePlanted::EngineLookupSkipped, &[invariants::later_writes_supersede::NAME], 97),
 ];
 
+/// Bugs that make the reported convergence optimistic, each with the invariants that should detect it.
+pub(crate) const CONVERGENCE_BUGS: [(NodePlanted, &[&str]); 1] =
+    [(NodePlanted::RoundEndsEarly, &[invariants::convergence_is_never_optimistic::NAME])];
+
 /// Bugs to plant in key listing, each with the invariants that should detect it.
 pub(crate) const LISTING_BUGS: [(NodePlanted, &[&str]); 1] =
     [(NodePlanted::ListedBeyondComplete, &[invariants::lists_are_complete::NAME])];

@@ -23,6 +23,7 @@ use crate::crdt_workload::CrdtHistory;
 use crate::faults::{self, PlannedFault};
 use crate::feeds::Feeds;
 use crate::history::{Action, History, OperationResult, RecordedRun, ReplicaRecords};
+use crate::invariants::convergence_is_never_optimistic::ConvergenceChecker;
 use crate::invariants::{self, Violation, disks_are_encrypted, permissions_are_enforced};
 use crate::operations::Operator;
 use crate::planted::InfrastructureBug;
@@ -265,6 +266,8 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
         records,
     };
     let healthy_until_ms = healthy_until_ms(&cluster, &plan);
+    let converges = config.kind == RunKind::Quorum && shape.repair_mode.converges_without_reads();
+    let convergence = converges.then(|| ConvergenceChecker::start(&cluster, &history, &plan));
     // Run the clients under faults, then let the cluster heal.
     let (monitors, _) = join(
         run_fault_phase(&cluster, workloads, plan, &rng),
@@ -282,6 +285,7 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     cluster.plant_bug(config.planted.map(InfrastructureBug::after_healing));
     let strong = collect_strong_keyspace_results(&cluster, &strong_clients, strong, &rng).await;
     drop(monitors);
+    let optimistic_lags = convergence.map(ConvergenceChecker::finish);
     let mut reader = FinalReader { cluster: &cluster, history: &history, rng: rng.fork("judge") };
     let mut evidence = reader.collect_final_state(&workload::workload_keys(&workload)).await;
     if has_siblings {
@@ -312,6 +316,7 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
         .step_violations
         .extend(invariants::confined_data_stays_in_its_regions::check(&cluster));
     evidence.step_violations.extend(operator_violations.into_iter().flatten());
+    evidence.step_violations.extend(optimistic_lags.into_iter().flatten());
     evidence.hints_left = hints_left;
     evidence.operations = history.operations();
     evidence.lists = history.list_results();

@@ -33,7 +33,7 @@ const SETTINGS: [&str; 11] = [
     "--finalize=manual",
     // Retention is shortened from hours to minutes, so that a run reaches a steady state.
     "--hint-window=1m",
-    "--anti-entropy-interval=1m",
+    "--anti-entropy-interval=5s",
     "--reap-after=10m",
     "--backup-tombstone-retention=5m",
     "--session-timeout=5m",

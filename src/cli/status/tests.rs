@@ -48,21 +48,31 @@ fn status_of_healthy_cluster_starts_with_ok() {
 }
 
 #[test]
-fn status_shows_the_highest_replication_lag_of_each_region() {
+fn status_shows_the_convergence_and_its_exceptions() {
     let mut overview = healthy_cluster_overview(3);
-    assert_eq!(format_replication_lag(&aggregate_overview(overview.clone())), "");
-    for (node, (region, lag_ms)) in
-        overview.nodes.iter_mut().zip([("us", 125_000), ("us", 40), ("eu", 80)])
-    {
-        report_mut(node).replication_lag = vec![v1::RegionLag { region: region.into(), lag_ms }];
+    for (keyspace, lag_ms) in [("a", 40), ("b", 1001)] {
+        let keyspace = keyspace.to_owned();
+        overview.convergence.push(v1::Convergence {
+            keyspace,
+            lag_ms: Some(lag_ms),
+            behind: Vec::new(),
+        });
     }
     let output = strip_colors(&format_cluster_status(&aggregate_overview(overview.clone()), false));
-    assert!(output.contains("Replication lag: 80 ms to eu, 2 min to us.\n"), "{output}");
-    kill_node(&mut overview.nodes, 2);
-    assert_eq!(
-        format_replication_lag(&aggregate_overview(overview)),
-        "Replication lag (from the nodes that responded): 2 min to us.\n"
+    let expected = "\nWrites to quorum keyspaces older than 2 s are on all replicas.\n";
+    assert!(output.starts_with("OK") && output.contains(expected), "{output}");
+    assert_eq!(format_keyspace_lag(&overview, "a"), "1 s");
+
+    overview.convergence[0].lag_ms = None;
+    overview.convergence[0].behind = vec!["n3".to_owned()];
+    report_mut(&mut overview.nodes[0]).fallback_hint_count = 2;
+    let output = strip_colors(&format_cluster_status(&aggregate_overview(overview), false));
+    assert!(
+        output.starts_with("WARNING: n3 may lack writes of any age in keyspace a\n"),
+        "{output}"
     );
+    let expected = "have converged. Behind: n3. Up to 2 sloppy writes may exist only as hints.";
+    assert!(output.replace('\n', " ").contains(expected), "{output}");
 }
 
 #[test]

@@ -176,7 +176,7 @@ impl FanOut {
     }
 
     /// Returns the replicas whose responses are outstanding.
-    pub fn awaited_replicas(&self) -> impl Iterator<Item = NodeId> {
+    fn awaited_replicas(&self) -> impl Iterator<Item = NodeId> {
         self.in_flight().map(|delivery| delivery.replica)
     }
 

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use coterie_proto::v1::{Finding, LaggingNode, Member, Overview, Warning};
 
 use crate::config::units::{human_latency, human_millis, human_size};
+use crate::overview::convergence::find_unconverged_nodes;
 use crate::overview::{is_connected, peer_entry, reports};
 use crate::telemetry::{Condition, ConditionClass};
 
@@ -74,6 +75,10 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
         let text = "some partitions or shards have no quorum".to_owned();
         let remedy = "Run `coterie status --verbose`.".to_owned();
         findings.push(Finding { remedy, ..Condition::NoQuorum.finding(Vec::new(), text) });
+    }
+    // A fault also keeps the replicas from converging.
+    if !findings.iter().any(can_cause_outage) {
+        findings.extend(find_unconverged_nodes(overview));
     }
     findings
 }

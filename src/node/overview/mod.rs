@@ -4,6 +4,7 @@
 //! `coterie status`, `coterie top` and the web console display the result.
 //! `proto/coterie/v1/status.proto` documents the fields.
 
+pub mod convergence;
 pub(crate) mod events;
 mod findings;
 pub mod load;
@@ -16,7 +17,7 @@ pub mod testing;
 use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::types::{KeyspaceId, KeyspacePartition, PartitionId, ROW_OVERHEAD_BYTES};
-use coterie_proto::v1::{KeyspaceReport, Member, NodeReport, Overview, RegionLag};
+use coterie_proto::v1::{KeyspaceReport, Member, NodeReport, Overview};
 use prost::Message;
 
 pub(crate) use self::findings::describe_unavailable_keyspaces;
@@ -47,7 +48,6 @@ pub(crate) fn aggregate_reports(overview: &mut Overview) {
         overview.fault_tolerance = None;
     }
     sum_reports(overview);
-    overview.replication_lag = highest_replication_lag(overview);
     overview.findings = findings::diagnose(overview);
     let recommendations = recommendations::recommend(overview);
     overview.recommendations.extend(recommendations);
@@ -87,6 +87,7 @@ pub(crate) fn finalize_report(report: &mut NodeReport) {
     report.tasks.clear();
     report.replica_reports.clear();
     report.partial_loss = None;
+    report.sync = None;
     report.history.clear();
     let keyspace_loads = report.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.load);
     keyspace_loads.chain(&mut report.load).for_each(load::finalize_for_display);
@@ -159,35 +160,12 @@ fn cross_check_reports(overview: &mut Overview) {
     }
 }
 
-/// Returns the highest lag that any member reports for each region, or that a member in the region
-/// has while it catches up or refills.
-fn highest_replication_lag(overview: &Overview) -> Vec<RegionLag> {
-    let nodes = &overview.nodes;
-    let mut highest = BTreeMap::<&str, u64>::new();
-    for RegionLag { region, lag_ms } in reports(nodes).flat_map(|report| &report.replication_lag) {
-        let highest_ms = highest.entry(region).or_default();
-        *highest_ms = (*highest_ms).max(*lag_ms);
-    }
-    for node in nodes {
-        let Some(highest_ms) = highest.get_mut(node.region.as_str()) else { continue };
-        let lagging = overview.lagging.iter().filter(|lagging| lagging.node == node.name);
-        // A refilling node has lacked data at least since it started.
-        let refilling = node.report.iter().filter(|report| {
-            report.members.iter().any(|member| member.is_self && !member.complete)
-        });
-        let lags = lagging.map(|it| it.lag_ms).chain(refilling.map(|report| report.uptime_ms));
-        *highest_ms = lags.fold(*highest_ms, u64::max);
-    }
-    let describe = |(region, lag_ms): (&str, u64)| RegionLag { region: region.to_owned(), lag_ms };
-    highest.into_iter().map(describe).collect()
-}
-
 /// Returns the number of partitions, or 0 if the responding node has not joined a cluster.
 fn partition_count(overview: &Overview) -> u32 {
     overview.quorums.as_ref().map_or(0, |quorums| quorums.partitions)
 }
 
-/// Sums the load, keyspace sizes and tasks of all members.
+/// Sums the load, keyspace sizes, fallback hints and tasks of all members.
 fn sum_reports(overview: &mut Overview) {
     let partitions = partition_count(overview);
     let mut keyspaces = BTreeMap::<&str, KeyspaceReport>::new();
@@ -232,6 +210,8 @@ fn sum_reports(overview: &mut Overview) {
         KeyspaceReport { key_count: keys, data_bytes, partitions, ..sum }
     };
     overview.keyspaces = keyspaces.into_values().map(deduplicate).collect();
+    let hint_counts = reports(&overview.nodes).map(|node| node.fallback_hint_count);
+    overview.fallback_hint_count = hint_counts.fold(0, u64::saturating_add);
     overview.tasks = tasks::merge_tasks(reports(&overview.nodes).flat_map(|node| &node.tasks));
     let partition_bytes = average_partition_bytes(overview);
     overview.tasks.iter_mut().for_each(|task| tasks::estimate_transfer_time(task, partition_bytes));

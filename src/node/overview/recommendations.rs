@@ -7,6 +7,8 @@ use coterie_proto::v1::{EngineReport, Finding, KeyspaceReport, Overview};
 use coterie_storage::EngineKind;
 
 use crate::config::units::human_size;
+use crate::overview::convergence::has_disabled_anti_entropy;
+use crate::overview::join_names;
 use crate::telemetry::Condition;
 
 /// sled is too slow once its rows exceed this multiple of its cache, because most reads and writes
@@ -32,6 +34,15 @@ pub(super) fn recommend(overview: &Overview) -> Vec<Finding> {
     found.extend(overview.nodes.iter().filter_map(|node| {
         recommend_leaving_sled(&node.name, node.report.as_ref()?.engine.as_ref()?)
     }));
+    let disabled = overview.nodes.iter().filter(|node| has_disabled_anti_entropy(node));
+    let names: Vec<String> = disabled.map(|node| node.name.clone()).collect();
+    if !names.is_empty() {
+        let text = format!(
+            "anti-entropy is disabled on {}, so replicas may lack writes although the status is OK",
+            join_names(&names)
+        );
+        found.push(Condition::AntiEntropyDisabled.finding(names, text));
+    }
     for KeyspaceReport { name, wide_tag_rows, dead_rows_per_page, .. } in &overview.keyspaces {
         if *wide_tag_rows > 0 {
             // The tag is not named, because the caller may not be allowed to read its keys.

@@ -54,11 +54,6 @@ struct QueueState {
     fetched: BTreeMap<u64, Hint>,
     /// The fetched hints that were sent to the current owners instead of the target, by ID.
     forwarded: BTreeMap<u64, ForwardedHint>,
-    /// A lower bound on the creation times of the hints that have not been fetched, in Unix
-    /// milliseconds. `None` if none is known.
-    unfetched_since_ms: Option<u64>,
-    /// The ID of the last hint that was stored since the node started.
-    last_appended: u64,
 }
 
 /// A hint that is sent from memory to the owners of its key. It cannot be redirected, because the
@@ -75,11 +70,6 @@ impl QueueState {
         self.fetched.remove(&id);
         self.forwarded.remove(&id);
         self.delivery.on_ack(id, now);
-    }
-
-    /// Returns when the oldest undelivered hint was created, in Unix milliseconds.
-    fn undelivered_since_ms(&self) -> Option<u64> {
-        self.fetched.values().next().map(|hint| hint.created_wall_ms).or(self.unfetched_since_ms)
     }
 }
 
@@ -145,34 +135,9 @@ impl HintedHandoff {
         self.ownership.replica.live.hint_replay_bytes_per_second.get()
     }
 
-    /// Returns the nodes for which this node has hints, each with the time of the oldest hint in a
-    /// queue, in Unix milliseconds.
-    pub(crate) fn undelivered_writes(&self) -> Vec<(NodeId, u64)> {
-        let queues = self.queues.lock();
-        let oldest =
-            |queue: HintQueueId| Some((queue.target, queues.get(&queue)?.undelivered_since_ms()?));
-        self.log.pending_queues().into_iter().filter_map(oldest).collect()
-    }
-
     fn is_in_remote_region(&self, node: NodeId) -> bool {
         let topology = self.ownership.topology.load();
         topology.region_of(node) != topology.region_of(self.ownership.local_id)
-    }
-
-    /// Finds the age of the hints for other regions that were stored before the node started. They
-    /// count toward the replication lag, but are not fetched while their targets are unreachable.
-    async fn read_age_of_recovered_hints(&self) {
-        let queues = self.log.pending_queues().into_iter();
-        for queue in queues.filter(|queue| self.is_in_remote_region(queue.target)) {
-            let log = Arc::clone(&self.log);
-            // Delivery reads the same hint again, and reports any error.
-            let first = run_blocking(&*self.ownership.env, move || log.read(queue, 0, 1)).await;
-            if let Some(hint) = first.unwrap_or_default().first() {
-                self.with_queue_state(queue, |state, _| {
-                    state.unfetched_since_ms = Some(hint.created_wall_ms);
-                });
-            }
-        }
     }
 
     /// Returns whether the keyspace of `row` is confined to regions other than this node's.
@@ -303,7 +268,6 @@ impl HintedHandoff {
         completions: Arc<dyn CommitListener>,
         mut stop: StopSignal,
     ) {
-        self.read_age_of_recovered_hints().await;
         let mut flushed_at = self.ownership.env.now();
         while !stop.is_stop_requested() {
             // Flush periodically, or immediately if a sloppy quorum write is waiting.
@@ -399,13 +363,9 @@ impl HintedHandoff {
 
     fn append_hint(&self, queue: HintQueueId, rows: WriteRows) {
         let wall_ms = self.ownership.replica.clock.corrected_wall_ms();
-        let id = self.log.append(queue, rows, wall_ms);
+        self.log.append(queue, rows, wall_ms);
         self.ownership.replica.metrics.hints_stored.inc();
-        self.with_queue_state(queue, |state, now| {
-            state.last_appended = state.last_appended.max(id);
-            state.unfetched_since_ms.get_or_insert(wall_ms);
-            state.delivery.on_hint_queued(now);
-        });
+        self.with_delivery_state(queue, HintDelivery::on_hint_queued);
         self.wakeup.notify_one();
     }
 
@@ -416,10 +376,6 @@ impl HintedHandoff {
         queue: HintQueueId,
         event: impl FnOnce(&mut HintDelivery, Moment),
     ) {
-        self.with_queue_state(queue, |state, now| event(&mut state.delivery, now));
-    }
-
-    fn with_queue_state(&self, queue: HintQueueId, event: impl FnOnce(&mut QueueState, Moment)) {
         let now = self.ownership.env.now();
         let mut queues = self.queues.lock();
         let state = queues.entry(queue).or_insert_with(|| {
@@ -431,15 +387,9 @@ impl HintedHandoff {
             if self.transport.is_connected(queue.target) {
                 delivery.on_target_up(now);
             }
-            QueueState {
-                delivery,
-                fetched: BTreeMap::new(),
-                forwarded: BTreeMap::new(),
-                unfetched_since_ms: None,
-                last_appended: 0,
-            }
+            QueueState { delivery, fetched: BTreeMap::new(), forwarded: BTreeMap::new() }
         });
-        event(state, now);
+        event(&mut state.delivery, now);
     }
 
     fn next_deadline(&self, flushed_at: Moment) -> Option<Moment> {
@@ -597,7 +547,7 @@ impl HintedHandoff {
             HintDiskOperation::Fetch { after, max_bytes } => {
                 let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
                 let fetched = run_blocking(env, move || log.read(queue, after, max_bytes)).await;
-                let fetched = fetched.map(|hints| self.on_hints_read_from_log(queue, after, hints));
+                let fetched = fetched.map(|hints| self.on_hints_read_from_log(queue, hints));
                 fetched.inspect_err(|_| {
                     self.with_delivery_state(queue, HintDelivery::on_fetch_failed);
                 })
@@ -675,17 +625,13 @@ impl HintedHandoff {
     }
 
     /// Keeps hints that were read from the hint log in memory, and reports them to the delivery
-    /// state machine of `queue`. They are the hints that follow the ID `after`.
-    fn on_hints_read_from_log(&self, queue: HintQueueId, after: u64, hints: Vec<Hint>) {
+    /// state machine of `queue`.
+    fn on_hints_read_from_log(&self, queue: HintQueueId, hints: Vec<Hint>) {
         let now = self.ownership.env.now();
         let wall_ms = self.ownership.replica.clock.corrected_wall_ms();
         let mut queues = self.queues.lock();
         let Some(state) = queues.get_mut(&queue) else { return };
         let mut fetched = Vec::with_capacity(hints.len());
-        // An empty result shows that all hints were fetched, unless one was stored during the read.
-        if !hints.is_empty() || state.last_appended <= after {
-            state.unfetched_since_ms = hints.last().map(|hint| hint.created_wall_ms);
-        }
         for hint in hints {
             let time_left = self.hint_policy().time_until_expiry(hint.created_wall_ms, wall_ms);
             let bytes = hint.rows.cost_bytes() as u64;

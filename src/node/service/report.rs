@@ -7,11 +7,11 @@
 
 mod activities;
 mod collect;
+mod convergence;
 mod gauges;
 mod groups;
 mod members;
 mod quorums;
-mod replication_lag;
 mod sampler;
 mod state;
 mod stop_check;
@@ -271,7 +271,8 @@ impl ReportService {
             disk_full: local.health.is_disk_full(),
             disk_stalled: local.health.is_disk_stalled(),
             clock_error_ms: local.clock.skew_ms(),
-            replication_lag: attached.map(replication_lag::replication_lag).unwrap_or_default(),
+            sync: attached.map(convergence::sync_report),
+            fallback_hint_count: local.hint_log.fallback_hint_count(),
             keyspaces,
             ..NodeReport::default()
         };

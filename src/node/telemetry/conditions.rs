@@ -86,6 +86,10 @@ conditions! {
     /// Raft replicas on a running member lag, or need or receive a snapshot.
     CatchingUp = "catching_up", Fault,
         "Stop no other node until `coterie node check-stop NAME --wait` succeeds for it.";
+    /// The lag of a quorum keyspace is unknown or above a minute.
+    NotConverged = "not_converged", Node,
+        "Anti-entropy copies the writes by itself, once any partition transfers have finished. \
+         Meanwhile, reads from one replica may return old values.";
     /// A member's wall clock differs from those of its peers.
     Clock = "clock", Node, "Correct the clock and keep it synchronized with NTP.";
     /// The time of a Raft group is in the future.
@@ -165,6 +169,9 @@ conditions! {
     PermanentJoinToken = "permanent_join_token", Advice;
     /// The cluster has exactly two regions.
     TwoRegions = "two_regions", Advice, "Add a node in a third region.";
+    /// Anti-entropy is disabled on a node.
+    AntiEntropyDisabled = "anti_entropy_disabled", Advice,
+        "Set `anti-entropy-interval` to a few seconds, or run `coterie repair` regularly.";
     /// A node stores far more in sled than fits in its cache.
     SledExceedsCache = "sled_exceeds_cache", Advice,
         "Restart with `--engine lsm`, one node at a time.";

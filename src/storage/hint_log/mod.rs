@@ -181,6 +181,13 @@ impl HintLog {
         queues.iter().filter(|(_, log)| log.stats().hints > 0).map(|(id, _)| *id).collect()
     }
 
+    /// Returns the number of unacknowledged fallback hints for all targets.
+    pub fn fallback_hint_count(&self) -> u64 {
+        let queues = self.queues.read();
+        let fallback = queues.iter().filter(|(id, _)| id.kind == HintKind::Fallback);
+        fallback.map(|(_, log)| log.stats().hints).sum()
+    }
+
     /// Returns the number and size of the stored hints for each node that has unacknowledged hints.
     pub fn stats_by_target(&self) -> Vec<TargetHintStats> {
         let mut totals: Vec<TargetHintStats> = Vec::new();

@@ -1,5 +1,5 @@
 //! Scenarios for replication between regions: failures of the replica that forwards a write within
-//! its region, and the replication lag.
+//! its region, and the convergence lag.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,8 +60,9 @@ fn metric(cluster: &SimCluster, machine: usize, series: &str) -> f64 {
     value.unwrap_or_else(|| panic!("n{machine} does not export {series}"))
 }
 
-fn lag_to_us(cluster: &SimCluster, machine: usize) -> Duration {
-    Duration::from_secs_f64(metric(cluster, machine, r#"replication_lag_seconds{region="us"}"#))
+/// Returns a node's lag in seconds, which is infinite if it is unknown.
+fn lag_of(cluster: &SimCluster, machine: usize) -> f64 {
+    metric(cluster, machine, r#"keyspace_convergence_lag_seconds{keyspace="default"}"#)
 }
 
 async fn assert_reaches_all_replicas(cluster: &SimCluster, value: &str) {
@@ -119,21 +120,21 @@ fn forwarder_without_connections_is_bypassed_at_once_and_then_avoided() {
 }
 
 #[test]
-fn lag_covers_hints_across_a_restart_and_until_they_are_repaired() {
+fn lag_covers_an_outage_until_its_writes_are_repaired() {
     run_in_virtual_time(async {
         let spec = ClusterSpec { repair_mode: RepairMode::ReapingWithExpiringHints, ..SPEC };
         let cluster = &start_cluster(spec, "eu=3,us=3").await;
-        assert_eq!(lag_to_us(cluster, EU), Duration::ZERO);
-        write(cluster, EU, KEY, Some("in flight"), Level::LocalQuorum).await;
-        cluster.scheduler.sleep(TWO_REGIONS.delay).await;
-        assert!(lag_to_us(cluster, EU) >= TWO_REGIONS.delay);
-        assert!(wait_until(cluster, TIMEOUT, || lag_to_us(cluster, EU).is_zero()).await);
+        let has_converged = || {
+            (0..SPEC.machines)
+                .all(|machine| lag_of(cluster, machine) < DETECTION_TIME.as_secs_f64())
+        };
+        assert!(wait_until(cluster, TIMEOUT, has_converged).await);
 
         cluster.set_region_cut_off("us", true);
         write(cluster, EU, KEY, Some("hinted"), Level::LocalQuorum).await;
         let outage = REAP_AFTER * 4;
         cluster.scheduler.sleep(outage).await;
-        assert!(lag_to_us(cluster, EU) > outage - DETECTION_TIME);
+        assert!(lag_of(cluster, US) >= outage.as_secs_f64());
         for (machine, cause) in [(EU, "region us"), (US, "region eu")] {
             assert_eq!(metric(cluster, machine, "reap_paused_partitions"), 4.0);
             let activities = node(cluster, machine).reports.status().activities;
@@ -146,14 +147,15 @@ fn lag_covers_hints_across_a_restart_and_until_they_are_repaired() {
         cluster.crash(EU, UnsyncedDataSurvival::Everything);
         cluster.start_node(EU);
         cluster.scheduler.sleep(DETECTION_TIME).await;
-        assert!(lag_to_us(cluster, EU) > outage);
+        assert!(lag_of(cluster, EU).is_infinite());
         assert_eq!(metric(cluster, EU, "reap_floor_timestamp_seconds"), paused_floor);
 
         // The hints have expired by now, so only anti-entropy can end the lag.
         cluster.set_region_cut_off("us", false);
-        assert!(wait_until(cluster, TIMEOUT, || lag_to_us(cluster, EU).is_zero()).await);
-        assert_eq!(metric(cluster, EU, "hints_expired_total"), 3.0);
+        assert!(wait_until(cluster, TIMEOUT, has_converged).await);
         assert_eq!(count_replicas_with(cluster, KEY, Some("hinted")), 6);
+        let expired_hints = || metric(cluster, EU, "hints_expired_total") as u64;
+        assert!(wait_until(cluster, TIMEOUT, || expired_hints() == 3).await);
         let has_resumed = || metric(cluster, EU, "reap_floor_timestamp_seconds") > paused_floor;
         assert!(wait_until(cluster, TIMEOUT, has_resumed).await);
         assert_eq!(metric(cluster, EU, "reap_paused_partitions"), 0.0);

@@ -9,6 +9,7 @@
 //! events for a Raft group. `permissions_are_enforced` is checked after every response.
 //! `permitted_stop_keeps_keyspaces_writable` is checked by a probe that stops a node.
 //! `feed_consumers_converge` is checked before the healed cluster is shut down.
+//! `convergence_is_never_optimistic` is checked by a task that polls the status.
 
 use crate::history::RecordedRun;
 
@@ -18,6 +19,7 @@ pub(crate) mod cluster_serves_after_healing;
 pub(crate) mod confined_data_stays_in_its_regions;
 pub(crate) mod consecutive_quorums_overlap;
 pub(crate) mod contended_requests_complete;
+pub(crate) mod convergence_is_never_optimistic;
 pub(crate) mod disks_are_encrypted;
 pub(crate) mod each_quorum_overlaps_every_region;
 pub(crate) mod elections_are_safe;

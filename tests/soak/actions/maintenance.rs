@@ -95,7 +95,7 @@ pub(super) fn inspect(operator: &mut Operator) -> Result<()> {
         }
     }
     let commands = [
-        "config set anti-entropy-interval 5s --all",
+        "config set anti-entropy-interval 2s --all",
         "status --verbose",
         "top --count 2",
         "events",

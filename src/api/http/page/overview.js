@@ -66,13 +66,20 @@ export function loadTiles(load) {
   ];
 }
 
-// Returns a tile with the highest replication lag and the lag of each region, or nothing without regions.
-function replicationLagTile(lags = []) {
-  const detail = lags.map(({ region, lag_ms }) => `${formatDuration(lag_ms)} to ${region}`).join(", ");
-  return lags.length > 0 && statTile("Replication lag", formatDuration(Math.max(...lags.map(({ lag_ms }) => lag_ms))), detail);
+// Formats the highest lag of the given keyspaces, rounded up so that it remains an upper bound.
+function formatLag(convergence) {
+  const lagMs = Math.max(...convergence.map(({ lag_ms }) => lag_ms ?? Infinity));
+  if (lagMs === Infinity) return "unknown";
+  return lagMs < 120_000 ? `${Math.ceil(lagMs / 1000)} s` : `${Math.ceil(lagMs / 60_000)} min`;
 }
 
-function summaryTiles({ nodes, keyspaces, load, replication_lag }) {
+function convergenceTile(convergence, hintCount) {
+  const behind = [...new Set(convergence.flatMap((keyspace) => keyspace.behind))];
+  const exceptions = [behind.length && `behind: ${behind.join(", ")}`, hintCount && `up to ${plural(hintCount, "write")} only in hints`];
+  return convergence.length > 0 && statTile("Convergence lag", formatLag(convergence), exceptions.filter(Boolean).join("; ") || "of quorum keyspaces");
+}
+
+function summaryTiles({ nodes, keyspaces, load, convergence, fallback_hint_count }) {
   const sum = (field) => keyspaces.reduce((total, keyspace) => total + keyspace[field], 0);
   // Zones in different regions may have the same name.
   const zones = new Set(nodes.filter((node) => node.zone).map((node) => `${node.region}/${node.zone}`));
@@ -83,7 +90,7 @@ function summaryTiles({ nodes, keyspaces, load, replication_lag }) {
     statTile("Nodes up", `${up} of ${nodes.length}`, domains.length ? `in ${domains.join(" and ")}` : "no zones configured"),
     loadTiles(load),
     statTile("Keys", formatCount(sum("key_count")), `${formatSize(sum("data_bytes"))} in ${plural(keyspaces.length, "keyspace")}`),
-    replicationLagTile(replication_lag),
+    convergenceTile(convergence, fallback_hint_count),
   ];
 }
 
@@ -104,7 +111,8 @@ function nodeTable({ nodes, findings }) {
   });
 }
 
-export function keyspaceTable(keyspaces) {
+export function keyspaceTable(keyspaces, convergence) {
+  const lags = new Map(convergence?.map((entry) => [entry.keyspace, formatLag([entry])]));
   return table(keyspaces.toSorted((a, b) => a.name.localeCompare(b.name)), {
     Keyspace: ({ name }) => h("a", { href: pageUrl("keys", { keyspace: name }) }, name),
     Kind: ({ kind }) => formatKeyspaceKind(kind),
@@ -118,6 +126,7 @@ export function keyspaceTable(keyspaces) {
     ">Writes/s": ({ load }) => formatCount(load.writes_per_second),
     ">Errors/s": ({ load }) => formatCount(load.errors_per_second),
     ">p99": ({ load }) => formatLatency(load.p99_us),
+    ...(convergence && { ">Lag": ({ name }) => lags.get(name) }),
   });
 }
 
@@ -161,7 +170,7 @@ export function createOverviewPage() {
       setContent(tiles, summaryTiles(overview));
       setContent(tasks, taskCard(overview.tasks), recommendationCard(overview.recommendations));
       setContent(nodes, nodeTable(overview));
-      setContent(keyspaces, keyspaceTable(overview.keyspaces));
+      setContent(keyspaces, keyspaceTable(overview.keyspaces, overview.convergence));
       charts.update(overview.history);
       await Promise.all([
         getJson("/v1/admin/ring").then((body) => setContent(ring, drawRing(overview, body))),

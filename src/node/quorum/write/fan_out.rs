@@ -119,20 +119,6 @@ impl Coordinator {
         }
     }
 
-    /// Returns each remote replica whose response to a write is outstanding, with the time at which
-    /// that write started. A replica is listed once for each such write.
-    pub(crate) fn awaited_remote_replicas(&self) -> Vec<(NodeId, Moment)> {
-        let mut awaited = Vec::new();
-        for op_id in self.writes.op_ids() {
-            self.writes.with_operation(op_id, |operation| {
-                let replicas = operation.fan_out.iter().flat_map(FanOut::awaited_replicas);
-                awaited.extend(replicas.map(|replica| (replica, operation.started)));
-                ((), false)
-            });
-        }
-        awaited
-    }
-
     /// Sends the write directly to `targets`, which may also receive it from their forwarder.
     fn send_duplicates(
         &self,

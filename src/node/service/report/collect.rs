@@ -8,18 +8,19 @@ use coterie_core::cluster::system::SystemState;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, OpaqueMessage};
 use coterie_core::plant;
-use coterie_core::types::{GroupId, NodeId};
-use coterie_proto::v1::{LaggingNode, Member, NodeReport, Overview};
+use coterie_core::types::{GroupId, Moment, NodeId};
+use coterie_proto::v1::{Convergence, LaggingNode, Member, NodeReport, Overview};
 use futures_util::future::join_all;
 
 use crate::dispatcher::ClusterComponents;
+use crate::overview::convergence::assess_convergence;
 use crate::overview::replicas::{GroupHealth, assess_groups};
 use crate::overview::{
     decode_report, describe_unavailable_keyspaces, has_diverged_replicas, has_warning,
     partial_loss_of, recommend_revoking_token,
 };
 use crate::service::report::quorums::{AvailableNodes, MAX_SHARD_EXAMPLES};
-use crate::service::report::{ReportService, members, quorums};
+use crate::service::report::{ReportService, convergence, members, quorums};
 use crate::telemetry::Condition;
 
 /// How long to wait for a member's report, in addition to two network round trips.
@@ -65,6 +66,8 @@ pub(super) struct Survey {
     pub(super) members: BTreeMap<NodeId, Member>,
     pub(super) groups: BTreeMap<GroupId, GroupHealth>,
     available: AvailableNodes,
+    /// When the reports were requested.
+    requested_at: Moment,
 }
 
 impl Survey {
@@ -73,6 +76,7 @@ impl Survey {
         attached: &ClusterComponents,
         members: BTreeMap<NodeId, Member>,
         groups: BTreeMap<GroupId, GroupHealth>,
+        requested_at: Moment,
     ) -> Survey {
         let responding = ids_where(&members, is_running_member);
         let writers = ids_where(&members, accepts_writes);
@@ -85,7 +89,7 @@ impl Survey {
         for (node, member) in members.iter().filter(|(_, member)| is_running_member(member)) {
             available.apply_partial_loss(*node, member);
         }
-        Survey { members, groups, available }
+        Survey { members, groups, available, requested_at }
     }
 
     /// Returns the nodes that can be relied on if another node stops. These are the available nodes
@@ -120,6 +124,22 @@ impl Survey {
             ends.extend(nodes.difference(&connected).flat_map(|peer| [*node, *peer]));
         }
         ends
+    }
+
+    /// Returns the convergence of each quorum keyspace among the owners that `is_included` accepts.
+    fn convergence(
+        &self,
+        attached: &ClusterComponents,
+        is_included: impl Fn(NodeId) -> bool,
+    ) -> Vec<Convergence> {
+        let topology = attached.topology.load();
+        let mut keyspaces = convergence::keyspace_owners(&topology);
+        for keyspace in &mut keyspaces {
+            keyspace.owners.retain(|owner| is_included(*owner));
+        }
+        let move_epoch = convergence::move_epoch(&topology);
+        let elapsed = attached.ownership.env.now().since(self.requested_at);
+        assess_convergence(keyspaces, move_epoch, &self.members, elapsed)
     }
 
     /// Lists the members that accept writes and have replicas that are behind. A member with
@@ -178,6 +198,7 @@ pub(super) async fn survey_members(
     let started = env.now();
     let mut healthy_before = BTreeMap::new();
     loop {
+        let requested_at = env.now();
         let known = members::describe_members(service, attached).into_iter();
         let fetch = |(id, member): (NodeId, Member)| async move {
             (id, fetch_report(service, attached, id, member, scope).await)
@@ -196,7 +217,7 @@ pub(super) async fn survey_members(
             }
         }
         if groups.values().all(is_healthy) || env.now().since(started) >= RECHECK_WINDOW {
-            return Survey::new(service, attached, members, groups);
+            return Survey::new(service, attached, members, groups, requested_at);
         }
         env.sleep_until(env.now() + RECHECK_INTERVAL).await;
     }
@@ -219,12 +240,17 @@ pub(super) async fn collect_reports(service: &ReportService, scope: ReportScope)
         Ok(attached) => Some(survey_members(service, attached, scope).await),
         Err(_) => None,
     };
-    build_overview(service, survey, scope)
+    let cluster = service.cluster.attached().zip(survey.as_ref());
+    let convergence = cluster.map(|(attached, survey)| survey.convergence(attached, |_| true));
+    let overview = build_overview(service, survey, scope);
+    Overview { convergence: convergence.unwrap_or_default(), ..overview }
 }
 
 /// Like [`collect_reports`], but contacts no other node. Only this node has a report, and the
-/// states of the other members follow from gossip and from this node's connections.
+/// states of the other members follow from gossip and from this node's connections. The
+/// convergence covers only the writes that this node may lack.
 pub(super) fn local_overview(service: &ReportService) -> Overview {
+    let requested_at = service.local.env.now();
     let attached = service.cluster.require_cluster_components().ok();
     let nodes = attached.map(|attached| members::describe_members(service, attached));
     let mut nodes = nodes.unwrap_or_default();
@@ -240,9 +266,13 @@ pub(super) fn local_overview(service: &ReportService) -> Overview {
     }
     let survey = attached.map(|attached| {
         let groups = assume_groups_as_placed(attached);
-        Survey::new(service, attached, nodes, groups)
+        Survey::new(service, attached, nodes, groups, requested_at)
     });
-    build_overview(service, survey, ReportScope::Summary)
+    let convergence = attached.zip(survey.as_ref()).map(|(attached, survey)| {
+        survey.convergence(attached, |owner| owner == attached.ownership.local_id)
+    });
+    let overview = build_overview(service, survey, ReportScope::Summary);
+    Overview { convergence: convergence.unwrap_or_default(), ..overview }
 }
 
 /// Returns the health of the Raft groups without the other members' reports. Each group is assumed

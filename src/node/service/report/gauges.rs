@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::types::NodeId;
+use coterie_proto::v1::Overview;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::dispatcher::ClusterComponents;
@@ -13,7 +14,6 @@ use crate::overview::aggregate_reports;
 use crate::service::report::ReportService;
 use crate::service::report::collect::local_overview;
 use crate::service::report::quorums::quorum_availability;
-use crate::service::report::replication_lag::replication_lag;
 use crate::telemetry::{ByPeer, Condition, FloatGauge, IntGauge};
 
 /// Refreshes all scrape-time metrics.
@@ -53,7 +53,11 @@ pub(super) fn refresh_gauges(service: &ReportService) {
     raise_counter_to(&metrics.audit_lines, lines);
     raise_counter_to(&metrics.audit_lines_lost, lost);
     metrics.clock_error_seconds.set(local.clock.skew_ms().unsigned_abs() as f64 / 1000.0);
-    refresh_condition_gauge(service);
+    metrics.fallback_hints.set(local.hint_log.fallback_hint_count());
+    let mut overview = local_overview(service);
+    aggregate_reports(&mut overview);
+    refresh_condition_gauge(service, &overview);
+    refresh_convergence_gauge(service, &overview);
     let version = ("version", env!("CARGO_PKG_VERSION").to_owned());
     let build = [version, ("protocol", ProtocolVersion::NEWEST.to_string())];
     metrics.build_info.get_or_create(&build).set(1);
@@ -67,9 +71,7 @@ pub(super) fn refresh_gauges(service: &ReportService) {
 /// Every node runs the same diagnosis, so together the nodes export the conditions of the whole
 /// cluster, and a scrape does not depend on any other node. Comparisons between nodes, such as of
 /// their versions, are left to the alert rules.
-fn refresh_condition_gauge(service: &ReportService) {
-    let mut overview = local_overview(service);
-    aggregate_reports(&mut overview);
+fn refresh_condition_gauge(service: &ReportService, overview: &Overview) {
     let gauge = &service.local.metrics.condition;
     let set = |condition: &str, member: &str, value: u64| {
         let labels = [("condition", condition.to_owned()), ("member", member.to_owned())];
@@ -89,6 +91,16 @@ fn refresh_condition_gauge(service: &ReportService) {
         if is_known && findings().all(|finding| finding.kind != condition.name()) {
             set(condition.name(), "", 0);
         }
+    }
+}
+
+/// Exports this node's part of each keyspace's lag, which is the maximum over all nodes.
+fn refresh_convergence_gauge(service: &ReportService, overview: &Overview) {
+    let gauge = &service.local.metrics.keyspace_convergence_lag_seconds;
+    gauge.clear();
+    for convergence in &overview.convergence {
+        let seconds = convergence.lag_ms.map_or(f64::INFINITY, |ms| ms as f64 / 1000.0);
+        gauge.get_or_create(&[("keyspace", convergence.keyspace.clone())]).set(seconds);
     }
 }
 
@@ -184,11 +196,6 @@ fn refresh_cluster_gauges(service: &ReportService, attached: &ClusterComponents)
     raise_counter_to(&metrics.gossip_datagrams_rejected, gossip.rejected);
     metrics.reap_paused_partitions.set(attached.reaper.paused_partitions().count as u64);
     metrics.reap_floor_timestamp_seconds.set(attached.reaper.oldest_floor().wall_ms() / 1000);
-    metrics.replication_lag_seconds.clear();
-    for lag in replication_lag(attached) {
-        let seconds = lag.lag_ms as f64 / 1000.0;
-        metrics.replication_lag_seconds.get_or_create(&[("region", lag.region)]).set(seconds);
-    }
     refresh_listing_counters(service, attached);
     refresh_backup_gauges(service);
     refresh_hint_gauges(service, attached);

@@ -214,6 +214,7 @@ fn space_is_released_from_the_oldest_spare_or_expired_hints() {
     assert_eq!(read_row_numbers(&log, spare), range_to_vec(30 + dropped..60));
     assert_eq!(log.release_space(u64::MAX, 0).unwrap(), 30 - dropped);
     assert_eq!(read_row_numbers(&log, A), range_to_vec(1..30));
+    assert_eq!(log.fallback_hint_count(), 29);
 
     let expired = log.release_space(u64::MAX, 1020).unwrap();
     assert!((1..20).contains(&expired), "{expired}");
