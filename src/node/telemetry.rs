@@ -22,8 +22,6 @@ use prometheus_client::registry::Registry;
 #[cfg(any(test, feature = "testing"))]
 use prometheus_client::{encoding::EncodeMetric, metrics::MetricType};
 
-use coterie_core::types::PartitionId;
-
 pub use self::conditions::Condition;
 pub(crate) use self::conditions::ConditionClass;
 pub(crate) use self::histogram::{Histogram, LATENCY_BUCKETS_S};
@@ -290,14 +288,6 @@ metrics! {
 }
 
 impl Metrics {
-    /// comparison. No time series is created for a partition that has never diverged.
-    pub fn record_divergence(&self, partition: PartitionId, rows: u64) {
-        let labels = [("partition", u32::from(partition.0))];
-        if rows > 0 || self.anti_entropy_divergent_rows.get(&labels).is_some() {
-            self.anti_entropy_divergent_rows.get_or_create(&labels).set(rows);
-        }
-    }
-
     /// Encodes all node and process metrics in the OpenMetrics format.
     pub fn encode_open_metrics(&self) -> String {
         let mut text = String::new();

@@ -14,10 +14,10 @@ use crate::load::admission::TrafficClass;
 use crate::message::{
     Broadcast, BroadcastOperation, BroadcastReply, BroadcastResult, CrdtUpdate, CrdtUpdateReply,
     DataOrVersion, FanOutFailure, FanOutWrite, Forward, ForwardReply, ForwardedWrite, GroupMessage,
-    GroupRequest, GroupResponse, List, ListPage, ListReply, Message, Namespace,
-    OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply, RelayMode, ReplicaReadResult,
-    ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotChunk, SnapshotRejection,
-    SnapshotReply, TopicMessage, UpdatedRow, VersionPage, VersionRank, Write, WriteAck, WriteReply,
+    GroupRequest, GroupResponse, List, ListPage, ListReply, Message, Namespace, OpaqueMessage,
+    RangeDigest, Read, ReadMode, ReadReply, RelayMode, ReplicaReadResult, ReplicaRejection,
+    RequestId, Scan, ScanPage, ScanReply, SnapshotChunk, SnapshotRejection, SnapshotReply,
+    TopicMessage, UpdatedRow, VersionPage, VersionRank, Write, WriteAck, WriteReply,
 };
 use crate::raft::encoding::{check_replicas_have_nodes, copy_command};
 use crate::shard::ForwardRejection;

@@ -94,7 +94,7 @@ async fn heal(cluster: &SimCluster) {
 /// replicas have the keys with the given prefixes.
 async fn assert_repair_spreads_keys(cluster: &SimCluster, prefixes: &[&str]) {
     for node in cluster.running_nodes() {
-        node.repairs.start_repair(None, None, false).expect("the repair starts");
+        node.repairs.start_repair(None, None, Default::default()).expect("the repair starts");
     }
     for key in prefixes.iter().copied().flat_map(keys) {
         let has_spread = || count_replicas_with(cluster, &key, Some("v")) == 6;
