@@ -154,7 +154,8 @@ pub struct VerifiedFile {
 ///
 /// A crash can lose changes that no checkpoint covers. Callers may rely only on this order:
 ///
-/// * Each partition, and each Raft group, keeps a prefix of its changes.
+/// * Each partition keeps a prefix of its changes. So does each Raft group, and each section of a
+///   due index together with the partitions that it covers.
 /// * A change to `LEADING_PARTITION` survives if any later change does.
 /// * The applied LSN survives only with all earlier changes. If it was advanced as
 ///   [`Engine::flush_plan`] prescribes, later changes survive only with it. Otherwise, WAL replay

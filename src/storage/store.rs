@@ -26,7 +26,7 @@
 //!
 //! A reap floor, which is unrelated to a memtable's floor, is the timestamp up to which a
 //! partition's tombstones and expired values may be removed. Such rows read as absent as soon as
-//! the store receives the reap floor. Their space is reclaimed later. See `reap`.
+//! the store receives the reap floor. Their space is reclaimed later. See `reap` and `due_index`.
 //!
 //! Invariants:
 //!
@@ -36,6 +36,7 @@
 //!   the engine has lost its keyspace, and a peer cannot make this node fail by naming an unknown
 //!   keyspace. The replica, not the store, decides which keyspaces to accept.
 
+mod due_index;
 mod flush;
 mod losses;
 mod reap;
@@ -58,6 +59,7 @@ use coterie_core::types::{
 use coterie_core::version::lww::merge_optional_records;
 use parking_lot::{Mutex, RwLock};
 
+pub use self::due_index::{DueCursor, DueProgress, due_index_location, due_index_locations};
 pub use self::flush::FlushProgress;
 use self::flush::FlushState;
 pub(crate) use self::flush::unknown_watermark_row;

@@ -28,6 +28,7 @@ pub(crate) mod copying;
 mod crdt_request;
 mod crdt_write;
 pub(crate) mod deadlines;
+mod due_sweep;
 mod expire;
 pub(crate) mod feed;
 pub(crate) mod hints;

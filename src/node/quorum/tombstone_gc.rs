@@ -9,7 +9,7 @@
 //! 2. [`AntiEntropy`] confirms that the owners have the same rows up to their fences.
 //! 3. The node reports the confirmed timestamp to the system group (the Raft group that stores
 //!    cluster metadata), which commits a new floor.
-//! 4. The node hides the tombstones at or below the floor, and then deletes them.
+//! 4. The node hides the tombstones at or below the floor, and then [deletes](super::due_sweep) them.
 //!
 //! This task also detects a data directory that was rolled back, for example to an old disk image.
 //! Such a directory may contain rows that were deleted later and whose tombstones the other owners
@@ -30,22 +30,18 @@ use std::time::Duration;
 
 use coterie_core::cluster::reaping::{FENCE_STEPS, ReapFloor, SyncMark, partition_sync_marks};
 use coterie_core::cluster::system::SystemCommand;
-use coterie_core::load::admission::TrafficClass;
-use coterie_core::load::rate_limiter::RateLimiter;
 use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
-use coterie_core::types::{Key, KeyspacePartition, Moment, NodeId, PartitionId, Timestamp};
+use coterie_core::types::{KeyspacePartition, NodeId, PartitionId, Timestamp};
 use coterie_proto::v1::Activity;
-use coterie_storage::store::StoreError;
 use parking_lot::Mutex;
 
 use crate::config::units::human_millis;
-use crate::context::env::run_blocking;
 use crate::context::tasks::StopSignal;
 use crate::overview::join_names;
 use crate::quorum::anti_entropy::{AntiEntropy, replica_pairs};
+use crate::quorum::due_sweep::DueSweep;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
-use crate::replica::{SWEEP_BATCH_ROWS, SWEEP_BURST};
 use crate::system::GroupHandles;
 use crate::system::client::SYSTEM_PROPOSAL_TIMEOUT;
 use crate::topology::Topology;
@@ -61,32 +57,11 @@ pub(crate) struct GcState {
     /// The current reap floor of each owned partition. Tombstones at or below this timestamp can be
     /// deleted.
     floors: BTreeMap<KeyspacePartition, ReapFloor>,
-    /// For each partition, the reap floor up to which its tombstones have already been deleted from
-    /// storage.
-    swept: BTreeMap<KeyspacePartition, ReapFloor>,
+    /// Whether hidden rows may still be in storage.
+    is_sweeping: bool,
     /// For each partition, the last report from this node that the system group accepted. A report
     /// gives the timestamp up to which the partition's owners have the same rows.
     reported: BTreeMap<PartitionId, SyncMark>,
-}
-
-impl GcState {
-    /// Returns the partitions that have not been swept up to their floors yet.
-    fn unswept(&self) -> impl Iterator<Item = (KeyspacePartition, ReapFloor)> {
-        let floors = self.floors.iter().map(|(location, floor)| (*location, *floor));
-        floors.filter(|(location, floor)| self.swept.get(location) != Some(floor))
-    }
-}
-
-/// The background scan that deletes tombstones and expired rows from storage, up to each
-/// partition's reap floor (the timestamp up to which all owners have the same rows).
-///
-/// The scan restarts when the node starts and whenever reap floors rise. On a large data set with
-/// many deletes it runs continuously, so it is rate limited.
-struct TombstoneSweep {
-    rate: RateLimiter,
-    /// The position at which the rate limit paused the sweep. The fields are the partition being
-    /// scanned, that partition's reap floor when its scan started, and the last key scanned.
-    cursor: Option<(KeyspacePartition, ReapFloor, Option<Key>)>,
 }
 
 /// The local partitions whose reap floors cannot rise, because an owner is unreachable.
@@ -113,13 +88,12 @@ impl TombstoneGc {
         let mut topologies = self.ownership.topology.subscribe();
         let mut next_report = self.ownership.env.now();
         let reap_after = self.ownership.fence.reap_after;
-        let rate = self.ownership.replica.live.anti_entropy_read_bytes_per_second.get();
-        let mut sweep = TombstoneSweep { rate: RateLimiter::new(rate, SWEEP_BURST), cursor: None };
+        let mut sweep = DueSweep::new(&self.ownership.replica, reap_after);
         while !stop.is_stop_requested() {
             // Apply the reap floors that the system group has committed, and compare them with this
             // node's reap fence to detect a rolled-back data directory.
             let topology = self.ownership.topology.load();
-            self.apply_reap_floors(&topology);
+            self.apply_reap_floors(&topology, &mut sweep);
             self.check_for_rollback(&topology).await;
             // The reap fence advances in steps of `reap_after / FENCE_STEPS`. Report about once per
             // step, because the fence does not move in between.
@@ -131,8 +105,8 @@ impl TombstoneGc {
             }
             // Delete reaped rows until the rate limit is reached. Then sleep until the rate limit
             // allows more work, the next report is due, or the topology changes.
-            let resume_at =
-                stop.run_until_stopped(self.sweep_pending_partitions(&mut sweep)).await.flatten();
+            let resume_at = stop.run_until_stopped(sweep.run(&topology)).await.flatten();
+            self.gc_state.lock().is_sweeping = sweep.has_work();
             let wake_at = resume_at.map_or(next_report, |at| at.min(next_report));
             tokio::select! { biased;
                 () = stop.wait_for_stop() => {}
@@ -184,7 +158,6 @@ impl TombstoneGc {
             return Activity::new("reaping", "waiting", detail);
         }
         let gc_state = self.gc_state.lock();
-        let waiting = gc_state.unswept().count();
         let oldest =
             gc_state.floors.values().map(|floor| floor.at.wall_ms()).min().unwrap_or_default();
         let ago = human_millis(self.ownership.env.wall_ms().saturating_sub(oldest));
@@ -194,10 +167,10 @@ impl TombstoneGc {
                 (true, _) => ("off", "tombstones are never reaped (--reap-after 0s)".to_owned()),
                 (false, 0) => ("idle", "no partition has a reap floor yet".to_owned()),
                 (false, count) => (
-                    if waiting > 0 { "busy" } else { "idle" },
+                    if gc_state.is_sweeping { "busy" } else { "idle" },
                     format!(
                         "{count} keyspace partitions have a reap floor, the oldest from {ago} ago; \
-                     {waiting} waiting to be swept, {reaped} rows reaped"
+                     {reaped} rows reaped"
                     ),
                 ),
             };
@@ -206,7 +179,7 @@ impl TombstoneGc {
 
     /// Passes the reap floors of the owned partitions to the store, which then hides the tombstones
     /// at or below those floors.
-    fn apply_reap_floors(&self, topology: &Topology) {
+    fn apply_reap_floors(&self, topology: &Topology, sweep: &mut DueSweep) {
         let owned = topology.keyspace_partitions().filter(|(partition_key, placement)| {
             placement.is_partition_owner(self.ownership.local_id, partition_key.1)
         });
@@ -216,8 +189,8 @@ impl TombstoneGc {
             owned_floors.filter(|(_, floor)| floor.at > Timestamp::default()).collect();
         let mut gc_state = self.gc_state.lock();
         if gc_state.floors != floors {
-            self.ownership.replica.store.set_reap_floors(floors.clone());
-            gc_state.swept.retain(|partition_key, _| floors.contains_key(partition_key));
+            sweep.set_floors(floors.clone());
+            gc_state.is_sweeping = true;
             gc_state.floors = floors;
         }
     }
@@ -347,78 +320,6 @@ impl TombstoneGc {
                 && gc_state.reported.get(partition) != Some(share)
         });
         Ok(reports)
-    }
-
-    /// Deletes the tombstones and expired rows at or below the reap floors, as far as the rate
-    /// limit allows. Starts with the partitions that were swept longest ago. If work remains,
-    /// returns the time at which the rate limit allows the sweep to continue.
-    async fn sweep_pending_partitions(&self, sweep: &mut TombstoneSweep) -> Option<Moment> {
-        let waiting: Vec<(KeyspacePartition, ReapFloor)> = {
-            let gc_state = self.gc_state.lock();
-            let mut floors: Vec<_> = gc_state.unswept().collect();
-            let cursor = sweep.cursor.as_ref().map(|(partition_key, ..)| *partition_key);
-            let swept_at = |partition_key| gc_state.swept.get(&partition_key).map(|floor| floor.at);
-            // Start with the partition whose sweep the rate limit interrupted.
-            floors.sort_by_key(|(partition_key, _)| {
-                (Some(*partition_key) != cursor, swept_at(*partition_key))
-            });
-            floors
-        };
-        // Before this node learned the new reap floor, it may have accepted writes with timestamps
-        // below that floor. Wait until such writes are committed, so that the sweep sees their
-        // tombstones too.
-        if waiting.is_empty() || self.ownership.replica.wait_for_queued_commits().await.is_err() {
-            return None;
-        }
-        for (partition_key, floor) in waiting {
-            match self.sweep_partition(partition_key, floor, sweep).await {
-                Ok(true) => {}
-                Ok(false) => return Some(sweep.rate.ready_at() + SWEEP_BURST / 2),
-                Err(error) => {
-                    self.ownership
-                        .replica
-                        .health
-                        .mark_failed(format!("the storage engine failed: {error}"));
-                    break;
-                }
-            }
-        }
-        None
-    }
-
-    /// Deletes the reaped rows of one partition, resuming from the saved cursor if there is one.
-    /// Returns `true` if the partition is finished, and `false` if the rate limit interrupted the
-    /// scan.
-    async fn sweep_partition(
-        &self,
-        partition_key: KeyspacePartition,
-        floor: ReapFloor,
-        sweep: &mut TombstoneSweep,
-    ) -> Result<bool, StoreError> {
-        let replica = &self.ownership.replica;
-        let env = &self.ownership.env;
-        // If the reap floor rose while the sweep was paused, keep using the old floor. The rows
-        // before the cursor were swept only up to the old floor, so the partition cannot be
-        // recorded as swept up to the new one.
-        let cursor =
-            sweep.cursor.take().filter(|(cursor_partition, ..)| *cursor_partition == partition_key);
-        let (floor, mut after) = cursor.map_or((floor, None), |(_, floor, after)| (floor, after));
-        sweep.rate.set_rate(replica.live.anti_entropy_read_bytes_per_second.get(), env.now());
-        while sweep.rate.is_ready(env.now()) {
-            replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
-            let store = Arc::clone(&replica.store);
-            let reap_slice = move || store.reap(partition_key, after.as_ref(), SWEEP_BATCH_ROWS);
-            let reaped = run_blocking(&**env, reap_slice).await?;
-            replica.metrics.rows_reaped.inc_by(reaped.rows);
-            sweep.rate.charge(reaped.read_bytes, env.now());
-            after = reaped.after;
-            if after.is_none() {
-                self.gc_state.lock().swept.insert(partition_key, floor);
-                return Ok(true);
-            }
-        }
-        sweep.cursor = Some((partition_key, floor, after));
-        Ok(false)
     }
 }
 

@@ -16,7 +16,7 @@ use coterie_core::quorum::feed::log::log_location;
 use coterie_core::types::KeyspacePartition;
 use coterie_net::file_watch::wait_for_next_check;
 use coterie_proto::v1::Activity;
-use coterie_storage::store::StoreError;
+use coterie_storage::store::{StoreError, due_index_locations};
 
 use crate::context::env::run_blocking;
 use crate::context::tasks::StopSignal;
@@ -120,6 +120,7 @@ impl LocalNode {
             .flat_map(|partition| keyspaces.iter().map(move |keyspace| (*keyspace, partition)))
             .collect();
         partition_keys.extend(keyspaces.iter().copied().map(log_location));
+        partition_keys.extend(keyspaces.iter().copied().flat_map(due_index_locations));
         // A strong keyspace may have more shards than the ring has partitions, and each of its
         // groups also has sessions and state rows.
         let store = Arc::clone(&self.store);

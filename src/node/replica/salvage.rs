@@ -17,6 +17,7 @@ use std::sync::Arc;
 use coterie_core::plant;
 use coterie_core::quorum::feed::log::log_location;
 use coterie_core::raft::entry::HardState;
+use coterie_core::ring::partition_ids;
 use coterie_core::types::{GroupId, KeyspacePartition, Lsn, Moment, NodeId, Timestamp};
 use coterie_storage::engine::{Engine, EngineError};
 use coterie_storage::engine_dir::EngineDir;
@@ -26,7 +27,7 @@ use coterie_storage::hint_log::HintLog;
 use coterie_storage::identity::NodeIdentity;
 use coterie_storage::log_archive::ARCHIVE_DIR;
 use coterie_storage::partition_set::PartitionSet;
-use coterie_storage::store::Store;
+use coterie_storage::store::{Store, due_index_location, due_index_locations};
 use coterie_storage::wal::{self, GroupChange, GroupRecord, Wal, WalRecord};
 
 use crate::config::Config;
@@ -119,8 +120,8 @@ pub(super) fn is_suspect(identity: &NodeIdentity, location: KeyspacePartition) -
     identity.has_suspect_rows && identity.incomplete.contains(location)
 }
 
-/// Marks the shards and drops the change logs that have suspect rows, and flushes the store.
-/// `replay` must have received the whole WAL, which ends at `last_lsn`.
+/// Marks the shards and drops the change logs and due indexes that have suspect rows, and flushes
+/// the store. `replay` must have received the whole WAL, which ends at `last_lsn`.
 ///
 /// The system group needs neither, because the WAL always has its current rows.
 pub(super) fn mark_suspect_rows(
@@ -138,6 +139,15 @@ pub(super) fn mark_suspect_rows(
         let is_strong = groups.iter().any(|group| group.keyspace == keyspace);
         if !is_strong && is_suspect(identity, log_location(keyspace)) {
             replay.store.drop_partition(log_location(keyspace), now);
+        }
+        // A section may lack entries, or a lost change may have exposed a row that has none.
+        let partitions = identity.cluster.as_ref().map_or(0, |cluster| cluster.partitions);
+        let locations = partition_ids(partitions).map(|partition| (keyspace, partition));
+        let mut sections: BTreeSet<KeyspacePartition> =
+            locations.filter(|it| is_suspect(identity, *it)).map(due_index_location).collect();
+        sections.extend(due_index_locations(keyspace).filter(|it| is_suspect(identity, *it)));
+        for section in sections {
+            replay.store.drop_due_index_section(section)?;
         }
     }
     groups.remove(&GroupId::SYSTEM);

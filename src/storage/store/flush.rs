@@ -5,8 +5,8 @@
 //! 1. Persist the watermark, an upper bound on the timestamps of the engine's rows, and create any
 //!    missing keyspaces.
 //! 2. Pass the memtable's drops of keyspaces and partitions to the engine.
-//! 3. Write the memtable's rows, one batch per call. The partitions are divided among *lanes*,
-//!    and each lane's part of a batch has its own thread.
+//! 3. Write the memtable's rows, one batch per call, after their entries in the due index. The
+//!    partitions are divided among *lanes*, and each lane's part of a batch has its own thread.
 //! 4. With the last batch, advance the engine's applied LSN and free the memtable.
 //!
 //! The LSN advances last, so after a crash at any point the whole memtable is replayed from the
@@ -26,6 +26,7 @@ use super::{Store, StoreError};
 use crate::engine::{Engine, EngineError, FlushPlan, LEADING_PARTITION, RowChange, for_each_row};
 use crate::memtable::Memtable;
 use crate::record_codec;
+use crate::store::due_index::DueIndex;
 use crate::store::reap_schedule::ReapSchedule;
 
 /// A flush batch ends once its values total this many bytes. The limit bounds memory use, because
@@ -55,6 +56,7 @@ pub(super) struct FlushState {
     watermark: Timestamp,
     cursor: Option<FlushCursor>,
     pub(super) reap_schedule: ReapSchedule,
+    pub(super) due_index: DueIndex,
 }
 
 impl FlushState {
@@ -63,7 +65,14 @@ impl FlushState {
             watermark,
             cursor: None,
             reap_schedule: ReapSchedule::new(watermark == Timestamp(0)),
+            due_index: DueIndex::default(),
         }
+    }
+
+    /// Forgets a keyspace that the engine has dropped.
+    pub(super) fn remove_keyspace(&mut self, keyspace: KeyspaceId) {
+        self.reap_schedule.remove_keyspace(keyspace);
+        self.due_index.remove_keyspace(keyspace);
     }
 }
 
@@ -92,6 +101,7 @@ impl Store {
             rows().all(|(.., record)| record.version.timestamp <= flush_state.watermark),
             "invariant: the watermark is stored before the rows that it bounds"
         );
+        flush_state.due_index.add_rows(self, &mut rows())?;
         let is_table = cursor.plan.table_bytes.is_some();
         let applies_in_lanes = !is_table && parts.len() > 1;
         let changes = run_lanes(&parts, &|part| {
@@ -101,8 +111,6 @@ impl Store {
             }
             Ok(changes)
         })?;
-        // These rows may include tombstones and expiring values. Record the earliest time at which
-        // they can be purged, so that their partitions are not scanned for garbage before then.
         rows().for_each(|(location, _, record)| {
             flush_state.reap_schedule.track_row(*location, record)
         });
@@ -215,7 +223,7 @@ fn start_flush(
     keyspaces.into_iter().try_for_each(|keyspace| store.create_keyspace(keyspace))?;
     for keyspace in frozen.dropped_keyspaces() {
         store.engine.drop_keyspace(keyspace)?;
-        flush_state.reap_schedule.remove_keyspace(keyspace);
+        flush_state.remove_keyspace(keyspace);
     }
     // The memtable's own rows of these partitions were written after the drop.
     for location in frozen.cleared_partitions() {

@@ -10,11 +10,11 @@
 //! stays in a memtable until the next flush. The newer row must not be reclaimed before then, or
 //! the old row would become visible.
 //!
-//! Reap floors advance continuously, but most partitions have nothing to reclaim. [`ReapSchedule`]
-//! tracks which ones do, so that the others are not scanned.
+//! Quorum keyspaces find their hidden rows through the [due index](super::due_index).
 //!
 //! The shards of strong keyspaces have a watermark instead of a reap floor. It applies only to
 //! tombstones, and the Raft group hides them, not the store. See [`Store::reap_tombstones`].
+//! [`ReapSchedule`] tracks which shards have tombstones, so that the others are not scanned.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ use coterie_core::version::lww::merge_optional_records;
 use super::{Store, StoreError};
 use crate::engine::RowChange;
 use crate::record_codec;
-use crate::store::reap_schedule::{ReapDeadline, ReapSchedule, TombstoneSummary};
+use crate::store::reap_schedule::{ReapSchedule, TombstoneSummary, TrackedTombstones};
 
 /// The result of one [`Store::reap`] call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -84,7 +84,8 @@ impl Store {
 
     /// Scans the next `max_rows` engine rows of a partition. Deletes a tombstone or expired value
     /// if it is at or below the partition's reap floor (the timestamp up to which such rows may be
-    /// purged). Keys that also have a row in a memtable are skipped.
+    /// purged). Keys that also have a row in a memtable are skipped. Unlike
+    /// [`Store::reap_due`], this needs no index.
     ///
     /// If the node accepted a row before learning the current reap floor, that row must be inserted
     /// with [`Store::publish_rows`] before this call. Otherwise this call could delete the
@@ -102,12 +103,6 @@ impl Store {
         // scan and the delete below, and the delete would remove it.
         let schedule = &mut self.flush_state.lock().reap_schedule;
         let floor = self.reap_floor(location);
-        // At the start of a scan, skip the partition if none of its rows is old enough to be purged
-        // yet.
-        let deadline = schedule.deadline_mut(location);
-        if after.is_none() && deadline.is_complete && floor.at.wall_ms() < deadline.at_ms {
-            return Ok(ReapProgress::default());
-        }
         self.reap_page(schedule, location, after, max_rows, |record| floor.can_purge_record(record))
     }
 
@@ -118,9 +113,9 @@ impl Store {
     /// scan, or after they have been passed to [`Store::track_scanned_tombstones`].
     pub fn tombstone_summary(&self, location: KeyspacePartition) -> Option<TombstoneSummary> {
         let schedule = &self.flush_state.lock().reap_schedule;
-        match schedule.deadlines.get(&location) {
-            Some(ReapDeadline { tombstones, is_complete, .. }) => {
-                (*is_complete || tombstones.count > 0).then_some(*tombstones)
+        match schedule.partitions.get(&location) {
+            Some(TrackedTombstones { summary, is_complete }) => {
+                (*is_complete || summary.count > 0).then_some(*summary)
             }
             None => schedule.started_empty.then(TombstoneSummary::default),
         }
@@ -137,7 +132,7 @@ impl Store {
             return;
         }
         let schedule = &mut self.flush_state.lock().reap_schedule;
-        if !schedule.deadline_mut(location).is_complete {
+        if !schedule.partition_mut(location).is_complete {
             tombstones.for_each(|record| schedule.track_row(location, record));
         }
     }
@@ -198,9 +193,9 @@ impl Store {
         can_purge: impl Fn(&RowData) -> bool,
     ) -> Result<ReapProgress, StoreError> {
         let (keyspace, partition) = location;
-        // A scan recomputes the partition's earliest purge time from the rows that it keeps.
+        // A scan recomputes the partition's summary from the rows that it keeps.
         if after.is_none() {
-            *schedule.deadline_mut(location) = ReapDeadline::new(false);
+            *schedule.partition_mut(location) = TrackedTombstones::default();
         }
         let page = self.engine.scan(location, after, max_rows)?;
         let cost = |(key, bytes): &(Key, Bytes)| key.0.len() + bytes.len() + ROW_OVERHEAD_BYTES;
@@ -218,7 +213,6 @@ impl Store {
                 unflushed.is_some_and(|newer| newer.row_version() > record.row_version());
             if !should_remove && !is_superseded {
                 schedule.track_row(location, &record);
-                self.runs.track_stored_row(location, key, &record);
             }
             should_remove
         };
@@ -233,9 +227,8 @@ impl Store {
         if rows > 0 {
             self.engine.apply(&deletes, self.engine.applied_lsn())?;
         }
-        // The partition's earliest purge time is reliable only once the scan has seen all of the
-        // partition's rows.
-        schedule.deadline_mut(location).is_complete = page.reached.is_none();
+        // The summary is reliable only once the scan has seen all of the partition's rows.
+        schedule.partition_mut(location).is_complete = page.reached.is_none();
         Ok(ReapProgress { rows, kept_rows: scanned_rows - rows, read_bytes, after: page.reached })
     }
 
@@ -314,59 +307,6 @@ mod tests {
     fn flush_memtable(store: &Store) {
         assert!(store.freeze_memtable());
         while !store.flush_batch(10).expect("flush failed").done {}
-    }
-
-    /// Allows tombstones up to `floor_ms` to be purged, and reaps the whole partition, one row per
-    /// call. Returns the number of rows removed, and whether any rows were scanned.
-    fn reap_up_to(store: &Store, floor_ms: u64) -> (u64, bool) {
-        let floor = ReapFloor { at: Timestamp::from_wall_ms(floor_ms), epoch: Epoch(1) };
-        store.set_reap_floors(BTreeMap::from([(LOCATION, floor)]));
-        let mut rows = 0;
-        let mut read_bytes = 0;
-        let mut after = None;
-        loop {
-            let progress = store.reap(LOCATION, after.as_ref(), 1).expect("reap failed");
-            rows += progress.rows;
-            read_bytes += progress.read_bytes;
-            after = progress.after;
-            if after.is_none() {
-                return (rows, read_bytes > 0);
-            }
-        }
-    }
-
-    /// Regression test: every change of the reap floor used to cause a scan of all rows, so a node
-    /// with a lot of data read its disk continuously. The reap floor is the timestamp up to which
-    /// tombstones may be purged.
-    #[test]
-    fn tombstone_purge_scans_only_when_needed_and_once_after_restart() {
-        let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::open(MemoryDisk::new()));
-        let store = Store::new(Arc::clone(&engine)).expect("failed to open the store");
-        let write =
-            |store: &Store, key: &str, at_ms, value: Option<Bytes>, expiry_ms: Option<u64>| {
-                let timestamp = Timestamp::from_wall_ms(at_ms);
-                let record =
-                    RowData::new(Version { timestamp, incarnation: Incarnation(1) }, value);
-                let record = RowData { expires_at: expiry_ms.map(Expiry), ..record };
-                let row = Row { keyspace: LOCATION.0, key: Key::from(key), record };
-                store.publish_rows(Lsn(at_ms), std::iter::once((LOCATION.1, row)), Moment(0));
-                flush_memtable(store);
-            };
-        write(&store, "stays", 1, Some("v".into()), None);
-        assert_eq!(reap_up_to(&store, 5), (0, false));
-        write(&store, "ends", 10, Some("v".into()), Some(40));
-        write(&store, "deleted", 20, None, None);
-        write(&store, "deleted later", 60, None, None);
-        let swept = [19, 20, 39, 40, 50].map(|floor_ms| reap_up_to(&store, floor_ms));
-        assert_eq!(swept, [(0, false), (1, true), (0, false), (1, true), (0, false)]);
-
-        let store = Store::new(engine).expect("failed to reopen the store");
-        write(&store, "deleted last", 90, None, None);
-        // Start a reap scan and abandon it after one row. It has not seen all rows, so the next
-        // reap must scan the partition instead of skipping it.
-        assert!(store.reap(LOCATION, None, 1).expect("reap failed").after.is_some());
-        let swept = [51, 59, 60, 90, 100].map(|floor_ms| reap_up_to(&store, floor_ms));
-        assert_eq!(swept, [(0, true), (0, false), (1, true), (1, true), (0, false)]);
     }
 
     #[test]

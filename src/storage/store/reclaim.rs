@@ -20,7 +20,7 @@ impl Store {
         let mut flush_state = self.flush_state.lock();
         for keyspace in self.unflushed_keyspace_drops() {
             self.engine.drop_keyspace(keyspace)?;
-            flush_state.reap_schedule.remove_keyspace(keyspace);
+            flush_state.remove_keyspace(keyspace);
         }
         let pending = std::mem::take(&mut self.tables.write().pending_partition_drops);
         Ok(pending.into_iter().try_for_each(|location| self.engine.drop_partition(location))?)

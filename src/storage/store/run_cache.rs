@@ -150,18 +150,6 @@ impl RunCache {
         state.cache_finished_scans();
     }
 
-    /// Counts a stored row like a new one, so that tombstones from before a restart are scanned.
-    pub(super) fn track_stored_row(
-        &self,
-        location: KeyspacePartition,
-        key: &Key,
-        record: &RowData,
-    ) {
-        if is_deletion(record) {
-            self.state.lock().extend_span(location, key);
-        }
-    }
-
     /// Removes and returns the key ranges that have enough new tombstones for a background scan.
     pub(super) fn take_tombstone_spans(&self) -> Vec<(KeyspacePartition, KeyRange)> {
         let mut due = Vec::new();

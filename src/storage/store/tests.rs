@@ -2,6 +2,7 @@
 
 mod corruption;
 mod dropping;
+mod due_index;
 mod engines;
 mod list;
 mod probe;
