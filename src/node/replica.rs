@@ -4,6 +4,7 @@
 pub(crate) mod admission;
 pub(crate) mod bulk;
 pub(crate) mod change_log;
+mod changed_rows;
 pub(crate) mod committer;
 pub mod encryption;
 pub(crate) mod fence;
@@ -18,7 +19,6 @@ pub(crate) mod rollback;
 pub(crate) mod salvage;
 pub(crate) mod sizes;
 pub(crate) mod spare_space;
-pub(crate) mod usage_scan;
 pub(crate) mod wide_tags;
 mod write_limits;
 pub(crate) mod write_pacer;

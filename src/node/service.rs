@@ -240,7 +240,6 @@ impl Node {
             backups: Arc::clone(&backups),
             backup_schedules: Arc::clone(&backup_schedules),
             sizes: Arc::default(),
-            usage_scanner: Arc::default(),
             samples: Mutex::default(),
         });
 

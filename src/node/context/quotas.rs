@@ -11,7 +11,7 @@ use coterie_core::cluster::system::SystemState;
 use coterie_core::codec::codec_structs;
 use coterie_core::load::quota::{Quota, QuotaPolicy, QuotaSpace};
 use coterie_core::load::recent_reads::RecentReads;
-use coterie_core::types::{GroupId, KeyspaceId, PartitionId, Row, cost_bytes};
+use coterie_core::types::{GroupId, KeyspaceId, PartitionId};
 use parking_lot::RwLock;
 
 /// The quota of a keyspace, and its cluster-wide usage as this node last collected it.
@@ -76,7 +76,6 @@ struct UsageCounters {
     /// The sum of the partitions in `cluster`.
     used_bytes: u64,
     locally_evicted_keys: AtomicU64,
-    locally_written_bytes: AtomicU64,
 }
 
 impl KeyspaceQuotas {
@@ -155,26 +154,5 @@ impl KeyspaceQuotas {
     pub(crate) fn locally_evicted_keys(&self) -> BTreeMap<KeyspaceId, u64> {
         let count = |it: &TrackedKeyspace| it.counters.locally_evicted_keys.load(Ordering::Relaxed);
         self.by_keyspace.read().iter().map(|(id, tracked)| (*id, count(tracked))).collect()
-    }
-
-    /// Counts rows that this node has stored. They determine how fast the usage is measured again.
-    pub(crate) fn record_written_rows(&self, rows: &mut dyn Iterator<Item = &Row>) {
-        let by_keyspace = self.by_keyspace.read();
-        if by_keyspace.is_empty() {
-            return;
-        }
-        for row in rows {
-            if let Some(tracked) = by_keyspace.get(&row.keyspace) {
-                let bytes = cost_bytes(&row.key, &row.record) as u64;
-                tracked.counters.locally_written_bytes.fetch_add(bytes, Ordering::Relaxed);
-            }
-        }
-    }
-
-    /// Returns the size of the rows that were recorded since the previous call.
-    pub(crate) fn take_written_bytes(&self, keyspace: KeyspaceId) -> u64 {
-        let take =
-            |it: &TrackedKeyspace| it.counters.locally_written_bytes.swap(0, Ordering::Relaxed);
-        self.by_keyspace.read().get(&keyspace).map_or(0, take)
     }
 }

@@ -50,9 +50,9 @@ use tokio::sync::Notify;
 
 use crate::context::env::{Env, run_blocking};
 use crate::context::health::NodeHealth;
-use crate::context::quotas::KeyspaceQuotas;
 use crate::context::tasks::StopSignal;
 use crate::replica::change_log::{ChangeLogs, StagedLogs};
+use crate::replica::changed_rows::ChangedRows;
 use crate::replica::committer::batching::{GroupCommitPacer, TARGET_BATCH_WRITES};
 pub(crate) use crate::replica::committer::crdt_merge::DotGenerator;
 use crate::replica::committer::crdt_merge::{StoredRecords, merge_batch, prefetch_small_merge};
@@ -145,7 +145,7 @@ pub(crate) struct Committer {
     recent_versions: Mutex<RecentVersions>,
     pub(super) health: Arc<NodeHealth>,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) quotas: Arc<KeyspaceQuotas>,
+    pub(super) changed_rows: Mutex<ChangedRows>,
     queue: Mutex<CommitQueue>,
     /// Wakes the commit task when the queue becomes non-empty or holds a complete batch.
     queued: Notify,
@@ -187,7 +187,7 @@ impl Committer {
             recent_versions: Mutex::default(),
             health,
             metrics: Arc::new(Metrics::default()),
-            quotas: Arc::default(),
+            changed_rows: Mutex::default(),
             queue: Mutex::default(),
             queued: Notify::new(),
             mergeable: Notify::new(),
@@ -726,7 +726,7 @@ impl Committer {
     /// version of its key.
     async fn apply_to_store(self: &Arc<Self>, last_lsn: Lsn, batch: &mut Vec<QueueEntry>) {
         let superseded = self.publish_batch(last_lsn, batch);
-        self.quotas.record_written_rows(&mut rows_to_publish(batch).map(|(_, row)| row));
+        self.record_changed_rows(batch);
         if self.store.active_memtable_bytes() >= self.write_limits().max_memtable_bytes {
             self.memtable_full.notify_one();
         }
@@ -745,6 +745,16 @@ impl Committer {
         let mut recent_versions = self.recent_versions.lock();
         recent_versions.remember_versions_seen_by_clients(batch, now_ms);
         recent_versions.resolve_version_ranks(batch, |at| self.health.is_incomplete(at), now_ms);
+    }
+
+    fn record_changed_rows(&self, batch: &[QueueEntry]) {
+        let mut changed = self.changed_rows.lock();
+        rows_to_publish(batch).for_each(|(partition, row)| changed.record_row(partition, row));
+        for record in batch.iter().flat_map(QueueEntry::raft_records) {
+            if let WalRecord::DropPartition(keyspace, partition) = record {
+                changed.record_drop((*keyspace, *partition));
+            }
+        }
     }
 
     /// Adds the records of a durable batch to the store. Returns the result of

@@ -80,6 +80,7 @@ impl LocalNode {
             dot_generator,
             health,
         );
+        *committer.changed_rows.lock() = replay.changed_rows;
         let committer = Arc::new(committer);
         let Committer { health, store, metrics, .. } = &*committer;
         // The status can be requested before the flusher's first check, which also logs any error.
@@ -108,7 +109,7 @@ impl LocalNode {
             hint_log,
             space_pressure: Mutex::default(),
             meters: Arc::default(),
-            quotas: Arc::clone(&committer.quotas),
+            quotas: Arc::default(),
             hot_keys: HotKeySampler::new(env.now()),
             turns: Default::default(),
             encryption: Default::default(),

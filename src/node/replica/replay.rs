@@ -15,6 +15,7 @@ use coterie_storage::wal::WalRecord;
 
 use crate::context::env::Env;
 use crate::context::start_error::StartError;
+use crate::replica::changed_rows::ChangedRows;
 
 /// The environment and storage that a node runs on. Tests substitute their own implementations.
 pub struct NodeResources {
@@ -31,6 +32,7 @@ pub(super) struct RowReplay {
     pub(super) store: Store,
     /// The highest timestamp that was replayed, or saved at a checkpoint.
     pub(super) max_timestamp: Timestamp,
+    pub(super) changed_rows: ChangedRows,
     /// Maps keys to partitions. `None` if the node has not joined a cluster, and so has no rows.
     ring: Option<Ring>,
     now: Moment,
@@ -49,7 +51,13 @@ impl RowReplay {
             .map_err(|error| {
                 StartError::new("cannot build a ring from the cluster settings", &error)
             })?;
-        Ok(RowReplay { store, max_timestamp: identity.clock_floor, ring, now: resources.env.now() })
+        Ok(RowReplay {
+            store,
+            max_timestamp: identity.clock_floor,
+            changed_rows: ChangedRows::default(),
+            ring,
+            now: resources.env.now(),
+        })
     }
 
     /// Applies a record's changes to the partitions that `is_wanted` selects.
@@ -81,6 +89,9 @@ impl RowReplay {
             WalRecord::DropKey { .. } | WalRecord::DropPartition(..) | WalRecord::Group(_) => {}
         }
         rows.retain(|(partition, row)| is_wanted((row.keyspace, *partition)));
+        for (partition, row) in &rows {
+            self.changed_rows.record_replayed_row(*partition, row);
+        }
         self.publish(lsn, &rows);
     }
 

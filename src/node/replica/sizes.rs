@@ -1,38 +1,47 @@
-//! Estimates the number of keys and bytes that this node stores for each keyspace.
+//! Estimates the number of keys and bytes that this node stores for each keyspace, and the usage of
+//! the quorum keyspaces that have a quota.
 //!
 //! The storage engines cannot provide these numbers, because a write does not check whether its key
-//! is new. A background task therefore scans all local partitions repeatedly. One full pass is
-//! called a round, and is split into slices of a few megabytes with pauses between them. On a small
-//! node a single slice covers all the data, whereas on a large node a round may take hours. Keys
-//! are evenly distributed, so each partition that the round has not reached yet is assumed to have
-//! grown as much as the average partition that it has counted.
+//! is new, and a value expires without a write. A background task therefore scans partitions, in
+//! slices of a few megabytes. The same scan finds the hash tags that have very many rows.
 //!
-//! The same scan finds the hash tags that have very many rows.
+//! A partition of a quorum keyspace is scanned again only once an eighth of it has been written or
+//! has expired, so the cost follows the changes and not the stored data. The estimates are saved as
+//! a row, and survive a restart. Strong keyspaces are scanned repeatedly.
 //!
-//! The task uses at most about 1% of a core, and is mostly idle when there are no writes.
+//! The scans use at most about 1% of a core. A quorum keyspace with a quota is instead paced by its
+//! writes, so that its usage cannot fall far behind a fast writer.
+
+mod count;
+mod keyspace;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use coterie_core::quorum::feed::log::log_location;
 use coterie_core::types::{
-    GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, NodeId, PartitionId,
-    ROW_OVERHEAD_BYTES, RowData, cost_bytes,
+    Incarnation, Key, KeyspaceId, Moment, PartitionId, Row, RowData, Timestamp, Version, cost_bytes,
 };
-use coterie_core::version::dvv::CrdtRow;
 use coterie_proto::v1::Activity;
 use coterie_storage::store::Store;
+use coterie_storage::wal::WalRecord;
 use parking_lot::Mutex;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, oneshot};
 
 use crate::context::env::run_blocking;
+use crate::context::quotas::QuotaUsage;
+use crate::replica::changed_rows::ESTIMATES_KEY;
+use crate::replica::committer::ReplyTo;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
-use crate::replica::wide_tags::{TagSize, TagSketch};
+use crate::replica::sizes::count::DataSize;
+use crate::replica::sizes::keyspace::{KeyspaceEstimates, QuotaState};
+use crate::replica::wide_tags::TagSize;
 use crate::topology::Topology;
 
 /// The number of bytes that the size estimator reads in one burst of scanning (a slice) before it
 /// pauses.
-pub(super) const SLICE_BYTES: usize = 4 << 20;
+const SLICE_BYTES: usize = 4 << 20;
 /// The number of bytes read per scan call.
 const PAGE_BYTES: usize = 256 << 10;
 
@@ -50,21 +59,25 @@ const PAUSE_FACTOR: u32 = 100;
 /// burst's measured duration includes time spent waiting to run.
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 
-/// How often to recount the keys when there have been no writes. The counts can still change,
-/// because values expire.
+/// The pause between two steps of the background task.
+const STEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often to recount the strong keyspaces when there have been no writes. The counts can still
+/// change, because values expire.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The bytes that may be scanned for each byte written to a keyspace with a quota. The keyspace
+/// thus grows by at most an eighth during one round.
+const SCAN_FACTOR: u64 = 8;
+
+/// Replaces [`SCAN_FACTOR`] below a quarter of the quota, where a larger error is harmless.
+const LOW_USAGE_SCAN_FACTOR: u64 = 2;
+
+/// The number of slices of a keyspace with a quota that a step may scan without any writes.
+const MIN_QUOTA_SLICES: u64 = 8;
 
 /// How long [`SizeEstimator::measure_now`] may scan. It extrapolates what it has not reached.
 const MAX_MEASURE_TIME: Duration = Duration::from_secs(2);
-
-/// The number of live keys, the total size of those keys with their values and elements, and the
-/// number of tombstones and expired values that have not been removed yet.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct DataSize {
-    pub(crate) keys: u64,
-    pub(crate) bytes: u64,
-    pub(crate) tombstones: u64,
-}
 
 /// For each keyspace, the number of its partitions on this node and their total size.
 pub(crate) type KeyspaceSizes = BTreeMap<KeyspaceId, (u32, DataSize)>;
@@ -72,57 +85,180 @@ pub(crate) type KeyspaceSizes = BTreeMap<KeyspaceId, (u32, DataSize)>;
 /// The latest size estimates of the local partitions.
 #[derive(Default)]
 pub(crate) struct SizeEstimator {
-    counts: Mutex<PartitionCounts>,
+    /// Only the background task changes the estimates.
+    keyspaces: Mutex<BTreeMap<KeyspaceId, KeyspaceEstimates>>,
     /// The result of the scan for which callers of [`Self::measure_now`] are waiting.
     measurement: Mutex<Weak<OnceCell<KeyspaceSizes>>>,
-}
-
-/// The measured size of each local partition, and the position of the current counting pass.
-#[derive(Default)]
-struct PartitionCounts {
-    by_partition: BTreeMap<KeyspacePartition, PartitionCount>,
-    /// The position at which counting resumes: the partition being counted, the last key that was
-    /// counted, and the partition's size up to that key.
-    cursor: Option<(KeyspacePartition, Key, DataSize)>,
-    /// The tags of the rows before `cursor` in its partition.
-    cursor_tags: TagSketch,
-    /// The widest tag of each partition that had a wide tag when it was last counted.
-    wide_tags: BTreeMap<KeyspacePartition, TagSize>,
-}
-
-/// The size of one partition in the previous and the current counting pass.
-#[derive(Clone, Copy, Default)]
-struct PartitionCount {
-    /// The partition's size as of the last completed pass over all partitions.
-    previous: DataSize,
-    /// The partition's size in the current pass over all partitions, or `None` if the pass has not
-    /// reached it yet.
-    current: Option<DataSize>,
 }
 
 impl SizeEstimator {
     pub(crate) async fn run(self: Arc<Self>, ownership: Arc<OwnershipCheckedReplica>) {
         let env = &ownership.env;
         let replica = &ownership.replica;
-        let mut changes_at_start = None;
+        let mut applied: Option<Arc<Topology>> = None;
+        let mut activity_at_start = None;
         let mut started_at = env.now();
+        let mut next_slice_at = env.now();
+        let mut last_scanned = None;
+        let mut saves = 0;
         loop {
             let topology = ownership.topology.load();
-            let now = env.now();
-            // These counters change with every write. If they are unchanged, the partitions are not
-            // scanned again until `IDLE_INTERVAL` has passed.
-            let writes = replica.metrics.wal_records.get() + replica.metrics.rows_reaped.get();
-            let changes = Some((writes, replica.store.active_memtable_bytes()));
-            let needs_round = changes != changes_at_start || now.since(started_at) >= IDLE_INTERVAL;
-            if needs_round
-                && self.start_pass_if_all_counted(&local_partitions(&topology, ownership.local_id))
-            {
-                changes_at_start = changes;
-                started_at = now;
+            if !applied.as_ref().is_some_and(|it| Arc::ptr_eq(&it.state, &topology.state)) {
+                self.apply_topology(&ownership, &topology).await;
             }
-            self.count_slice(&ownership).await;
-            let pause = (env.now().since(now) * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
-            env.sleep_until(env.now() + pause).await;
+            self.plan_quorum_scans(&ownership, &topology);
+            applied = Some(topology);
+            // Save before scanning, because a replay assumes that the estimates cover all rows that
+            // precede them in the WAL.
+            saves += 1;
+            self.save(&ownership, saves).await;
+
+            // These counters change with every write.
+            let writes = replica.metrics.wal_records.get() + replica.metrics.rows_reaped.get();
+            let activity = Some((writes, replica.store.active_memtable_bytes()));
+            let is_due =
+                activity != activity_at_start || env.now().since(started_at) >= IDLE_INTERVAL;
+            if is_due && self.start_strong_rounds() {
+                activity_at_start = activity;
+                started_at = env.now();
+            }
+
+            self.scan_keyspaces_with_quotas(&ownership).await;
+            let now = env.now();
+            if now >= next_slice_at {
+                let keyspaces = self.counting_keyspaces(last_scanned);
+                last_scanned = self.count_slice(&ownership, keyspaces).await;
+                let pause = (env.now().since(now) * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
+                next_slice_at = env.now() + pause;
+            }
+            env.sleep_until(env.now() + STEP_INTERVAL).await;
+        }
+    }
+
+    /// Updates the local partitions, and loads the saved estimates of new quorum keyspaces.
+    async fn apply_topology(&self, ownership: &OwnershipCheckedReplica, topology: &Topology) {
+        let mut local = BTreeMap::<KeyspaceId, BTreeSet<PartitionId>>::new();
+        // A keyspace without local partitions is kept, so that its saved estimates are replaced.
+        local.extend(topology.placements().map(|(id, _)| (id, BTreeSet::new())));
+        let mut new_ids: Vec<KeyspaceId> = local.keys().copied().collect();
+        new_ids.retain(|id| !self.keyspaces.lock().contains_key(id));
+        let store = Arc::clone(&ownership.replica.store);
+        let salvage_generation = ownership.replica.identity.salvage_generation();
+        let load = move |id: KeyspaceId| {
+            let row = store.read(log_location(id), &Key::new(ESTIMATES_KEY)).ok().flatten();
+            let saved = row.and_then(|row| row.value);
+            (id, KeyspaceEstimates::load(saved.as_ref(), salvage_generation))
+        };
+        let load_all = move || new_ids.into_iter().map(load).collect::<Vec<_>>();
+        let loaded = run_blocking(&*ownership.env, load_all).await;
+
+        for ((id, partition), ..) in topology.partitions_owned_by(ownership.local_id) {
+            local.entry(id).or_default().insert(partition);
+        }
+        let mut keyspaces = self.keyspaces.lock();
+        keyspaces.extend(loaded);
+        let groups = topology.state.groups().iter();
+        for (group, _) in groups.filter(|(_, it)| it.replica_on(ownership.local_id).is_some()) {
+            for (id, partition) in [group.data_location(), group.elements_location()] {
+                local.entry(id).or_default().insert(partition);
+                keyspaces.entry(id).or_default().is_strong = true;
+            }
+        }
+        keyspaces.retain(|id, _| local.contains_key(id));
+        for (id, partitions) in local {
+            keyspaces.entry(id).or_default().set_partitions(&partitions);
+        }
+    }
+
+    /// Takes the changes since the last step, and starts rounds over the outdated partitions.
+    fn plan_quorum_scans(&self, ownership: &OwnershipCheckedReplica, topology: &Topology) {
+        let replica = &ownership.replica;
+        let now = ownership.env.now();
+        let now_ms = replica.clock.corrected_wall_ms();
+        let changed = std::mem::take(&mut *replica.committer.changed_rows.lock());
+        let mut keyspaces = self.keyspaces.lock();
+        for (location, changes) in changed.by_partition {
+            let Some(estimates) = keyspaces.get_mut(&location.0) else { continue };
+            match location == log_location(location.0) {
+                // The saved estimates were dropped with the log.
+                true => estimates.mark_unsaved(),
+                false => estimates.record_changes(location.1, changes, now),
+            }
+        }
+        let floors = topology.state.reap_state();
+        for (id, estimates) in keyspaces.iter_mut().filter(|(_, it)| !it.is_strong) {
+            estimates.apply_reap_floors(|it| floors.partition_reap_floor(it).at.wall_ms());
+            let quota = match replica.quotas.usage(*id) {
+                None => QuotaState::Unlimited,
+                Some(usage) if usage.is_full() => QuotaState::Full,
+                Some(_) => QuotaState::Below,
+            };
+            estimates.start_round_if_outdated(quota, now, now_ms);
+        }
+    }
+
+    /// Commits the estimates that are due to be saved. `sequence` must increase with each call.
+    async fn save(&self, ownership: &OwnershipCheckedReplica, sequence: u64) {
+        let replica = &ownership.replica;
+        if replica.health.check_writable().is_err() {
+            return;
+        }
+        let timestamp = Timestamp(replica.identity.startup_count());
+        let version = Version { timestamp, incarnation: Incarnation(sequence) };
+        let rows = self.encode_due_estimates(version, ownership.env.now());
+        if rows.is_empty() {
+            return;
+        }
+        let ids: Vec<KeyspaceId> = rows.iter().map(|(_, row)| row.keyspace).collect();
+        let (sender, committed) = oneshot::channel();
+        let records = vec![WalRecord::Rows(rows)];
+        let queued = replica.committer.submit_raft_records(records, ReplyTo::Waiter(sender));
+        if queued.is_err() || !matches!(committed.await, Ok(Ok(()))) {
+            for id in ids {
+                self.keyspaces.lock().entry(id).or_default().mark_unsaved();
+            }
+        }
+    }
+
+    fn encode_due_estimates(&self, version: Version, now: Moment) -> Vec<(PartitionId, Row)> {
+        let mut rows = Vec::new();
+        for (&keyspace, estimates) in self.keyspaces.lock().iter_mut() {
+            if let Some(value) = estimates.encode_if_due(now) {
+                let record = RowData::new(version, Some(value));
+                let row = Row { keyspace, key: Key::new(ESTIMATES_KEY), record };
+                rows.push((log_location(keyspace).1, row));
+            }
+        }
+        rows
+    }
+
+    /// Starts a round in every strong keyspace and returns true, unless one is still being counted.
+    fn start_strong_rounds(&self) -> bool {
+        let mut keyspaces = self.keyspaces.lock();
+        if keyspaces.values().any(|it| it.is_strong && it.is_counting()) {
+            return false;
+        }
+        for estimates in keyspaces.values_mut().filter(|it| it.is_strong) {
+            estimates.start_full_round();
+        }
+        true
+    }
+
+    async fn scan_keyspaces_with_quotas(self: &Arc<Self>, ownership: &OwnershipCheckedReplica) {
+        let mut budgets = Vec::new();
+        for (id, estimates) in self.keyspaces.lock().iter_mut() {
+            let written_bytes = std::mem::take(&mut estimates.written_bytes);
+            if !estimates.is_strong && estimates.is_counting() {
+                let usage = ownership.replica.quotas.usage(*id);
+                budgets.extend(usage.map(|usage| (*id, quota_slice_count(usage, written_bytes))));
+            }
+        }
+        for (id, slices) in budgets {
+            for _ in 0..slices {
+                if self.count_slice(ownership, vec![id]).await.is_none() {
+                    break;
+                }
+            }
         }
     }
 
@@ -145,16 +281,18 @@ impl SizeEstimator {
     }
 
     async fn measure(&self, ownership: &OwnershipCheckedReplica) -> KeyspaceSizes {
-        let mut counts = PartitionCounts::default();
-        for location in local_partitions(&ownership.topology.load(), ownership.local_id) {
-            let known = self.counts.lock().by_partition.get(&location).copied().unwrap_or_default();
-            let previous = known.current.unwrap_or(known.previous);
-            counts.by_partition.insert(location, PartitionCount { previous, current: None });
-        }
-        let measured = Arc::new(SizeEstimator { counts: Mutex::new(counts), ..Self::default() });
+        let keyspaces = Mutex::new(self.keyspaces.lock().clone());
+        let measured = Arc::new(SizeEstimator { keyspaces, ..Self::default() });
+        measured.apply_topology(ownership, &ownership.topology.load()).await;
+        measured.keyspaces.lock().values_mut().for_each(KeyspaceEstimates::start_full_round);
         let deadline = ownership.env.now() + MAX_MEASURE_TIME;
-        while !measured.is_pass_complete() && ownership.env.now() < deadline {
-            measured.count_slice(ownership).await;
+        let mut last_scanned = None;
+        while ownership.env.now() < deadline {
+            let keyspaces = measured.counting_keyspaces(last_scanned);
+            if keyspaces.is_empty() {
+                break;
+            }
+            last_scanned = measured.count_slice(ownership, keyspaces).await;
         }
         measured.sizes_by_keyspace()
     }
@@ -162,211 +300,104 @@ impl SizeEstimator {
     /// Returns, for each keyspace, the number of its partitions on this node and their estimated
     /// total size.
     pub(crate) fn sizes_by_keyspace(&self) -> KeyspaceSizes {
-        // Elements are extrapolated separately, because they grow independently of the keys.
-        let mut grouped = BTreeMap::<(KeyspaceId, bool), Vec<PartitionCount>>::new();
-        let state = self.counts.lock();
-        for (&location, &count) in &state.by_partition {
-            // A large partition takes many slices. Once the part that has been read exceeds the
-            // previous size, that part is the best estimate.
-            let partial = state.cursor.as_ref().filter(|(partition, ..)| *partition == location);
-            let partial = partial.map(|(.., size)| *size);
-            let previous = partial.filter(|size| size.bytes > count.previous.bytes);
-            let count = PartitionCount { previous: previous.unwrap_or(count.previous), ..count };
-            grouped.entry((location.0, holds_elements(location))).or_default().push(count);
-        }
-        drop(state);
-        let mut sizes = KeyspaceSizes::new();
-        for ((keyspace, are_elements), counts) in grouped {
-            let (partitions, size) = sizes.entry(keyspace).or_default();
-            if !are_elements {
-                *partitions = counts.len() as u32;
-                size.keys = estimate_total(&counts, |size| size.keys);
-            }
-            size.bytes += estimate_total(&counts, |size| size.bytes);
-            size.tombstones += estimate_total(&counts, |size| size.tombstones);
-        }
-        sizes
+        let keyspaces = self.keyspaces.lock();
+        let local = keyspaces.iter().filter(|(_, estimates)| estimates.partition_count() > 0);
+        local.map(|(id, estimates)| (*id, estimates.total_size(*id))).collect()
     }
 
-    /// Returns the [usage](coterie_core::load::quota) of each partition when it was last counted, for
-    /// an estimator of a single keyspace. Nothing is extrapolated, because one large partition could
-    /// then make a keyspace appear full.
-    pub(super) fn usage_by_partition(&self) -> BTreeMap<PartitionId, u64> {
-        let usage = |size: DataSize| size.bytes + size.keys * ROW_OVERHEAD_BYTES as u64;
-        let counts = self.counts.lock();
-        let partitions = counts.by_partition.iter().map(|(location, count)| {
-            let cursor = counts.cursor.as_ref().filter(|(partition, ..)| partition == location);
-            let partial_bytes = cursor.map_or(0, |(.., size)| usage(*size));
-            (location.1, usage(count.current.unwrap_or(count.previous)).max(partial_bytes))
-        });
-        partitions.collect()
-    }
-
-    /// Sets the partitions to count. If the pass is complete, starts another and returns true.
-    pub(super) fn start_pass_if_all_counted(
-        &self,
-        partitions: &BTreeSet<KeyspacePartition>,
-    ) -> bool {
-        self.counts.lock().start_pass_if_all_counted(partitions)
-    }
-
-    pub(super) fn is_pass_complete(&self) -> bool {
-        self.counts.lock().is_pass_complete()
-    }
-
-    /// Counts the next slice on the blocking pool.
-    pub(super) async fn count_slice(self: &Arc<Self>, ownership: &OwnershipCheckedReplica) {
-        let sizes = Arc::clone(self);
-        let store = Arc::clone(&ownership.replica.store);
-        let now_ms = ownership.replica.clock.corrected_wall_ms();
-        run_blocking(&*ownership.env, move || sizes.count_next_rows(&store, now_ms)).await;
+    /// Returns the usage in bytes of the local partitions of `keyspace`, if it is a quorum keyspace.
+    pub(crate) fn usage_by_partition(&self, keyspace: KeyspaceId) -> BTreeMap<PartitionId, u64> {
+        let keyspaces = self.keyspaces.lock();
+        let estimates = keyspaces.get(&keyspace).filter(|estimates| !estimates.is_strong);
+        estimates.map(KeyspaceEstimates::usage_by_partition).unwrap_or_default()
     }
 
     /// Returns the hash tag with the most rows in `keyspace` on this node, if it has very many.
     pub(crate) fn wide_tag(&self, keyspace: KeyspaceId) -> Option<TagSize> {
-        let counts = self.counts.lock();
-        let tags = counts.wide_tags.iter().filter(|(location, _)| location.0 == keyspace);
-        tags.map(|(_, tag)| tag).max_by_key(|tag| tag.rows).cloned()
+        self.keyspaces.lock().get(&keyspace)?.wide_tag()
     }
 
     /// Reports the progress of the background task that measures partition sizes.
     pub(crate) fn activity_status(&self) -> Activity {
-        let counts = self.counts.lock();
-        let total = counts.by_partition.len();
-        let counted = counts.by_partition.values().filter(|count| count.current.is_some()).count();
-        let state = if counted < total { "busy" } else { "idle" };
-        let detail = format!("{counted} of {total} partitions counted in this round");
-        Activity::new("sizes", state, detail)
+        let keyspaces = self.keyspaces.lock();
+        let total: usize = keyspaces.values().map(KeyspaceEstimates::partition_count).sum();
+        let pending: usize = keyspaces.values().map(KeyspaceEstimates::pending_count).sum();
+        let is_busy = pending > 0 || keyspaces.values().any(KeyspaceEstimates::is_settling);
+        let detail = format!("{} of {total} partitions counted", total - pending);
+        Activity::new("sizes", if is_busy { "busy" } else { "idle" }, detail)
     }
 
-    /// Reads about `SLICE_BYTES` of rows from the partitions that the current pass has not counted
-    /// yet, and updates their counts.
-    fn count_next_rows(&self, store: &Store, now_ms: u64) {
-        // Interleave the keyspaces, so that each gets an estimate early.
-        let counts = self.counts.lock();
-        let pending = counts.by_partition.iter().filter(|(_, count)| count.current.is_none());
-        let mut pending: Vec<KeyspacePartition> =
-            pending.map(|(partition_key, _)| *partition_key).collect();
-        pending.sort_by_key(|(keyspace, partition)| (*partition, *keyspace));
-        let mut cursor = counts.cursor.clone();
-        let mut tags = counts.cursor_tags.clone();
-        drop(counts);
-        let mut bytes_left = SLICE_BYTES;
-        let mut counted = Vec::new();
-        let mut pending = pending.into_iter().peekable();
-        while let Some(&partition_key) = pending.peek().filter(|_| bytes_left > 0) {
-            let (after, mut size) = match cursor.take() {
-                Some((cursor_partition, after, size)) if cursor_partition == partition_key => {
-                    (Some(after), size)
-                }
-                _ => {
-                    tags = TagSketch::default();
-                    (None, DataSize::default())
-                }
-            };
-            // Unreadable rows are not counted. Other tasks report the corruption.
-            let page = store.scan(partition_key, after.as_ref(), PAGE_BYTES).unwrap_or_default();
-            bytes_left = bytes_left.saturating_sub(SCAN_OVERHEAD_BYTES);
-            for (key, record) in &page.rows {
-                bytes_left = bytes_left.saturating_sub(cost_bytes(key, record));
-                if !holds_elements(partition_key) {
-                    tags.add_row(key);
-                }
-                if has_live_value(record, partition_key.0.merge_strategy(), now_ms) {
-                    size.keys += 1;
-                    size.bytes += (key.0.len() + record.value_len()) as u64;
-                } else {
-                    size.tombstones += 1;
+    /// Returns the keyspaces with a round in progress. They take turns, so the list starts after
+    /// `last_scanned`.
+    fn counting_keyspaces(&self, last_scanned: Option<KeyspaceId>) -> Vec<KeyspaceId> {
+        let keyspaces = self.keyspaces.lock();
+        let counting = keyspaces.iter().filter(|(_, estimates)| estimates.is_counting());
+        let mut ids: Vec<KeyspaceId> = counting.map(|(id, _)| *id).collect();
+        ids.sort_by_key(|id| Some(*id) <= last_scanned);
+        ids
+    }
+
+    /// Counts one slice of the keyspaces `ids` on the blocking pool. Returns the keyspace in which
+    /// the slice ended, or `None` if all of their rounds were completed before that.
+    async fn count_slice(
+        self: &Arc<Self>,
+        ownership: &OwnershipCheckedReplica,
+        ids: Vec<KeyspaceId>,
+    ) -> Option<KeyspaceId> {
+        if ids.is_empty() {
+            return None;
+        }
+        let sizes = Arc::clone(self);
+        let store = Arc::clone(&ownership.replica.store);
+        let now_ms = ownership.replica.clock.corrected_wall_ms();
+        let count = move || {
+            let mut read_bytes = 0;
+            for id in ids {
+                while let Some(bytes) = sizes.count_page(&store, id, now_ms) {
+                    read_bytes += bytes;
+                    if read_bytes >= SLICE_BYTES {
+                        return Some(id);
+                    }
                 }
             }
-            match page.rows.last().filter(|_| !page.done) {
-                Some((last, _)) => cursor = Some((partition_key, last.clone(), size)),
-                None => {
-                    pending.next();
-                    counted.push((partition_key, size, std::mem::take(&mut tags).into_wide_tag()));
-                }
-            }
+            None
+        };
+        run_blocking(&*ownership.env, count).await
+    }
+
+    /// Counts the next page of a keyspace's round. Returns the page's size, or `None` if the round
+    /// is complete. Blocks on the disk.
+    fn count_page(&self, store: &Store, id: KeyspaceId, now_ms: u64) -> Option<usize> {
+        let mut scan = self.keyspaces.lock().get_mut(&id)?.next_scan(id, now_ms)?;
+        // Unreadable rows are not counted. Other tasks report the corruption.
+        let page = store.scan(scan.location, scan.after.as_ref(), PAGE_BYTES).unwrap_or_default();
+        let mut bytes = SCAN_OVERHEAD_BYTES;
+        for (key, record) in &page.rows {
+            bytes += cost_bytes(key, record);
+            scan.add_row(key, record, now_ms);
         }
-        let mut counts = self.counts.lock();
-        counts.cursor = cursor;
-        counts.cursor_tags = tags;
-        for (partition_key, size, wide_tag) in counted {
-            match wide_tag {
-                Some(tag) => counts.wide_tags.insert(partition_key, tag),
-                None => counts.wide_tags.remove(&partition_key),
-            };
-            counts.by_partition.entry(partition_key).or_default().current = Some(size);
+        scan.after = page.rows.last().filter(|_| !page.done).map(|(key, _)| key.clone());
+        let mut keyspaces = self.keyspaces.lock();
+        let estimates = keyspaces.get_mut(&id)?;
+        match scan.after.is_some() {
+            true => estimates.pause_scan(scan),
+            false => estimates.finish_scan(scan),
         }
+        Some(bytes)
     }
 }
 
-impl PartitionCounts {
-    fn is_pass_complete(&self) -> bool {
-        self.by_partition.values().all(|count| count.current.is_some())
-    }
-
-    /// Updates the set of local partitions. If all of them have been counted, starts a new counting
-    /// pass and returns true.
-    fn start_pass_if_all_counted(
-        &mut self,
-        local_partitions: &BTreeSet<KeyspacePartition>,
-    ) -> bool {
-        self.by_partition.retain(|partition_key, _| local_partitions.contains(partition_key));
-        self.wide_tags.retain(|partition_key, _| local_partitions.contains(partition_key));
-        let is_complete = self.is_pass_complete();
-        for partition_key in local_partitions {
-            let count = self.by_partition.entry(*partition_key).or_default();
-            if is_complete {
-                count.previous = count.current.take().unwrap_or_default();
-            }
-        }
-        is_complete
-    }
-}
-
-/// Estimates the sum of `metric` over all partitions. The current pass may not have reached every
-/// partition yet. Each remaining partition is assumed to have grown since the previous pass by the
-/// mean growth of the partitions already counted.
-fn estimate_total(counts: &[PartitionCount], metric: fn(DataSize) -> u64) -> u64 {
-    let before: u64 = counts.iter().map(|count| metric(count.previous)).sum();
-    let grown = |count: &PartitionCount| {
-        Some(metric(count.current?) as f64 - metric(count.previous) as f64)
-    };
-    let growths: Vec<f64> = counts.iter().filter_map(grown).collect();
-    let mean = growths.iter().sum::<f64>() / growths.len().max(1) as f64;
-    (before as f64 + mean * counts.len() as f64).round().max(0.0) as u64
-}
-
-/// Returns the partitions of all keyspaces that `node` has a replica of.
-fn local_partitions(topology: &Topology, node: NodeId) -> BTreeSet<KeyspacePartition> {
-    let state = &topology.state;
-    let mut local_partitions: BTreeSet<KeyspacePartition> =
-        topology.partitions_owned_by(node).map(|(partition_key, ..)| partition_key).collect();
-    let groups = state.groups().iter().filter(|(_, group)| group.replica_on(node).is_some());
-    for (group, _) in groups {
-        local_partitions.extend([group.data_location(), group.elements_location()]);
-    }
-    local_partitions
-}
-
-/// Returns whether `location` holds the collection elements of a shard.
-fn holds_elements(location: KeyspacePartition) -> bool {
-    GroupId::from_location(location).elements_location() == location
-}
-
-fn has_live_value(record: &RowData, merge: MergeStrategy, now_ms: u64) -> bool {
-    let has_value = || match merge.is_crdt() {
-        true => CrdtRow::from_record(record).is_ok_and(|row| !row.is_empty()),
-        false => record.value.is_some(),
-    };
-    !record.is_expired(now_ms) && has_value()
+/// Returns how many slices of a keyspace with a quota one step may scan.
+fn quota_slice_count(usage: QuotaUsage, written_bytes: u64) -> u64 {
+    let is_low = usage.used_bytes < usage.quota.max_bytes / 4;
+    let factor = if is_low { LOW_USAGE_SCAN_FACTOR } else { SCAN_FACTOR };
+    (written_bytes * factor).div_ceil(SLICE_BYTES as u64).max(MIN_QUOTA_SLICES)
 }
 
 #[cfg(test)]
 mod tests {
     use coterie_core::cluster::access::{ADMIN_ROLE, AccessCommand, Caller, Grant, Permission};
     use coterie_core::cluster::system::replication::Replication;
-    use coterie_core::types::PartitionId;
     use coterie_net::tls::NODE_NAME;
     use coterie_net::tls::testing::TestCa;
     use coterie_test_support::ports::free_address;
@@ -433,52 +464,20 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(60), ready).await.unwrap();
         let reader = create_reader(&node, "own/").await;
 
-        // The partition does not exist, so no scan on another thread replaces its tag.
+        // The partition does not exist, so no scan on another thread replaces its tag. The estimator
+        // runs on this thread, and cannot remove the partition in the meantime.
         let location = (KeyspaceId::DEFAULT, PartitionId(4));
         let count_visible = |key: &str, caller: &Caller| {
             let tag = TagSize { key: Key::from(key), rows: 2_000_000 };
-            node.reports.sizes.counts.lock().wide_tags.insert(location, tag);
+            let mut keyspaces = node.reports.sizes.keyspaces.lock();
+            keyspaces.entry(location.0).or_default().set_wide_tag(location.1, tag);
+            drop(keyspaces);
             node.reports.status_for_caller(Some(caller)).wide_tags.len()
         };
         assert_eq!(count_visible("own/{a}", &reader), 1);
         assert_eq!(count_visible("other/{b}", &reader), 0);
         assert_eq!(count_visible("other/{b}", &Caller::in_process()), 1);
         node.stop().await;
-    }
-
-    fn estimate_key_count(counts: &[(u64, Option<u64>)]) -> u64 {
-        let size = |keys| DataSize { keys, ..DataSize::default() };
-        let count = |&(before, now): &(u64, Option<u64>)| PartitionCount {
-            previous: size(before),
-            current: now.map(size),
-        };
-        estimate_total(&counts.iter().map(count).collect::<Vec<_>>(), |size| size.keys)
-    }
-
-    #[test]
-    fn size_of_uncounted_partitions_is_extrapolated() {
-        assert_eq!(estimate_key_count(&[(0, None), (0, None)]), 0);
-        assert_eq!(
-            estimate_key_count(&[(0, Some(10)), (0, None), (0, None)]),
-            30,
-            "the first round extrapolates from one partition"
-        );
-        assert_eq!(
-            estimate_key_count(&[(10, None), (90, None)]),
-            100,
-            "a new round starts from the previous total"
-        );
-        assert_eq!(estimate_key_count(&[(10, Some(15)), (90, None)]), 110);
-        assert_eq!(
-            estimate_key_count(&[(10, Some(15)), (90, Some(2))]),
-            17,
-            "a completed round is exact"
-        );
-        assert_eq!(
-            estimate_key_count(&[(90, Some(0)), (10, None)]),
-            0,
-            "the estimate is never negative"
-        );
     }
 
     #[test]
@@ -488,25 +487,5 @@ mod tests {
         assert!(Arc::ptr_eq(&first, &sizes.join_measurement()));
         first.set(KeyspaceSizes::new()).unwrap();
         assert!(!sizes.join_measurement().initialized());
-    }
-
-    #[test]
-    fn new_pass_starts_after_all_local_partitions_are_counted() {
-        let partition_key = |number| (KeyspaceId::DEFAULT, PartitionId(number));
-        let mut counts = PartitionCounts::default();
-        assert!(counts.start_pass_if_all_counted(&[partition_key(1), partition_key(2)].into()));
-        let counted = Some(DataSize { keys: 3, bytes: 9, tombstones: 1 });
-        counts.by_partition.insert(
-            partition_key(1),
-            PartitionCount { current: counted, ..PartitionCount::default() },
-        );
-        assert!(!counts.start_pass_if_all_counted(&[partition_key(1), partition_key(2)].into()));
-        assert_eq!(counts.by_partition[&partition_key(1)].current, counted);
-        assert!(
-            counts.start_pass_if_all_counted(&[partition_key(1)].into()),
-            "the round ends when its last uncounted partition moves away"
-        );
-        let PartitionCount { previous, current } = counts.by_partition[&partition_key(1)];
-        assert_eq!((Some(previous), current, counts.by_partition.len()), (counted, None, 1));
     }
 }

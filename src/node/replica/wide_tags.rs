@@ -4,6 +4,7 @@
 //! zero. A count is therefore never too high. It is exact if the tag's keys are adjacent, as they
 //! are if the application lists them.
 
+use coterie_core::codec::codec_structs;
 use coterie_core::types::Key;
 use coterie_primitives::placement::hash_tag;
 
@@ -20,6 +21,8 @@ pub(crate) struct TagSize {
     pub(crate) key: Key,
     pub(crate) rows: u64,
 }
+
+codec_structs! { TagSize { key, rows } }
 
 impl TagSize {
     pub(crate) fn tag(&self) -> &[u8] {

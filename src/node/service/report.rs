@@ -86,8 +86,6 @@ impl ReportService {
         self.events.record(self.local.clock.corrected_wall_ms(), started);
         self.tasks.spawn_until_stop(sampler::run(Arc::downgrade(self)));
         self.tasks.spawn_until_stop(Arc::clone(&self.sizes).run(Arc::clone(&attached.ownership)));
-        let scanner = Arc::clone(&self.usage_scanner);
-        self.tasks.spawn_until_stop(scanner.run(Arc::clone(&attached.ownership)));
         self.tasks.spawn_until_stop(usage::run(Arc::downgrade(self)));
     }
 

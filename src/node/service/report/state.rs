@@ -14,7 +14,6 @@ use crate::overview::load::LoadHistory;
 use crate::overview::tasks::TaskTracker;
 use crate::replica::LocalNode;
 use crate::replica::sizes::SizeEstimator;
-use crate::replica::usage_scan::UsageScanner;
 use crate::service::access::AccessService;
 use crate::service::audit::AuditService;
 use crate::service::backup::BackupService;
@@ -33,7 +32,6 @@ pub struct ReportService {
     pub(crate) clients: Arc<PortConnections>,
     pub(crate) dispatcher: Arc<Dispatcher>,
     pub(crate) sizes: Arc<SizeEstimator>,
-    pub(crate) usage_scanner: Arc<UsageScanner>,
     pub(crate) events: Arc<EventLog>,
     pub(crate) cluster: Arc<ClusterService>,
     pub(crate) access: Arc<AccessService>,

@@ -73,7 +73,7 @@ fn local_usage(service: &ReportService) -> UsageReport {
     let mut report = UsageReport::new();
     let Ok(attached) = service.cluster.require_cluster_components() else { return report };
     for (keyspace, evicted_keys) in service.local.quotas.locally_evicted_keys() {
-        let partitions = service.usage_scanner.usage_by_partition(keyspace);
+        let partitions = service.sizes.usage_by_partition(keyspace);
         report.insert(keyspace, MeasuredUsage { partitions, evicted_keys });
     }
     for (group, bytes) in attached.groups.gateway.stats().used_bytes {

@@ -1,0 +1,423 @@
+//! The size estimates of one keyspace, and the rules for when they are counted again and saved.
+//!
+//! A *round* scans the partitions whose counts were outdated when it started. Keys are evenly
+//! distributed, so each partition that the round has not reached yet is assumed to have grown as
+//! much as the average partition that it has counted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::codec::{Format, Reader, codec_structs};
+use coterie_core::types::{KeyspaceId, Moment, PartitionId};
+
+use crate::replica::changed_rows::PartitionChanges;
+use crate::replica::sizes::count::{
+    DataSize, PartitionCount, PartitionScan, RECOUNT_DIVISOR, holds_elements,
+};
+use crate::replica::wide_tags::TagSize;
+
+/// Up to this size, a keyspace is counted after any change, and its estimates are not saved.
+const MAX_SMALL_BYTES: u64 = 4 << 20;
+
+/// A burst of writes has ended after this long without a write.
+const QUIET_TIME: Duration = Duration::from_secs(3);
+
+/// The pause between two saves, unless much has changed.
+const SAVE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The estimates are saved at once if one in this many bytes has changed since the last save.
+const SAVE_DIVISOR: u64 = 64;
+
+const FORMAT: Format = Format { name: "the size estimates of a keyspace", version: 1 };
+
+/// The part of the estimates that survives a restart.
+#[derive(Clone, Default)]
+struct SavedEstimates {
+    /// A salvage can remove any rows, so it voids the estimates.
+    salvage_generation: u64,
+    partitions: BTreeMap<PartitionId, PartitionEstimate>,
+    /// The partitions that the current round has not counted yet.
+    pending: BTreeSet<PartitionId>,
+}
+
+#[derive(Clone, Default)]
+struct PartitionEstimate {
+    count: PartitionCount,
+    /// The size of the changes since the partition's last scan started.
+    changed_bytes: u64,
+}
+
+codec_structs! {
+    SavedEstimates { salvage_generation, partitions, pending }
+    PartitionEstimate { count, changed_bytes }
+}
+
+/// Whether a keyspace has a storage quota, and has reached it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum QuotaState {
+    Unlimited,
+    Below,
+    Full,
+}
+
+/// The estimates of the local partitions of a keyspace.
+#[derive(Clone, Default)]
+pub(super) struct KeyspaceEstimates {
+    pub(super) is_strong: bool,
+    /// The bytes that were written since the estimator last reset this field.
+    pub(super) written_bytes: u64,
+    state: SavedEstimates,
+    /// The previous sizes of the partitions that the current round has counted.
+    previous: BTreeMap<PartitionId, DataSize>,
+    scan: Option<PartitionScan>,
+    /// The partitions that were scanned during the current burst of writes. They are scanned once
+    /// more when it ends, so that the figures are exact after a bulk load.
+    scanned_in_burst: BTreeSet<PartitionId>,
+    changed_at: Moment,
+    saved_at: Moment,
+    /// The size of the changes since the last save, or `None` if the saved state is current.
+    unsaved_bytes: Option<u64>,
+    /// Whether a restart would use saved estimates, which must then be kept current.
+    has_saved_state: bool,
+}
+
+impl KeyspaceEstimates {
+    /// Creates the estimates of a quorum keyspace from the result of [`Self::encode_if_due`].
+    pub(super) fn load(saved: Option<&Bytes>, salvage_generation: u64) -> KeyspaceEstimates {
+        let state = saved
+            .and_then(|bytes| FORMAT.decode::<SavedEstimates>(Reader::new(bytes)).ok())
+            .filter(|state| state.salvage_generation == salvage_generation && !state.is_small());
+        KeyspaceEstimates {
+            has_saved_state: state.is_some(),
+            state: state.unwrap_or(SavedEstimates { salvage_generation, ..Default::default() }),
+            ..KeyspaceEstimates::default()
+        }
+    }
+
+    /// Returns the state to save, if it is time for that. If storing it fails, the caller must call
+    /// [`Self::mark_unsaved`].
+    pub(super) fn encode_if_due(&mut self, now: Moment) -> Option<Bytes> {
+        let unsaved_bytes = self.unsaved_bytes?;
+        if self.is_strong || (!self.has_saved_state && self.state.is_small()) {
+            self.unsaved_bytes = None;
+            return None;
+        }
+        let is_urgent = unsaved_bytes.saturating_mul(SAVE_DIVISOR) > self.state.total_bytes();
+        if !is_urgent && now.since(self.saved_at) < SAVE_INTERVAL {
+            return None;
+        }
+        self.saved_at = now;
+        self.unsaved_bytes = None;
+        self.has_saved_state = true;
+        Some(FORMAT.encode(&self.state))
+    }
+
+    pub(super) fn mark_unsaved(&mut self) {
+        self.unsaved_bytes.get_or_insert(0);
+    }
+
+    /// Sets the local partitions. The new ones join the current round.
+    pub(super) fn set_partitions(&mut self, local: &BTreeSet<PartitionId>) {
+        if self.state.partitions.keys().eq(local) {
+            return;
+        }
+        self.state.partitions.retain(|partition, _| local.contains(partition));
+        self.state.pending.retain(|partition| local.contains(partition));
+        self.previous.retain(|partition, _| local.contains(partition));
+        self.scan = self.scan.take().filter(|scan| local.contains(&scan.location.1));
+        for &partition in local {
+            self.state.partitions.entry(partition).or_insert_with(|| {
+                self.state.pending.insert(partition);
+                self.scanned_in_burst.insert(partition);
+                PartitionEstimate::default()
+            });
+        }
+        self.mark_unsaved();
+    }
+
+    pub(super) fn record_changes(
+        &mut self,
+        partition: PartitionId,
+        changes: PartitionChanges,
+        now: Moment,
+    ) {
+        let Some(estimate) = self.state.partitions.get_mut(&partition) else { return };
+        // A tombstone is small, but removes a whole value.
+        let size = estimate.count.size;
+        let replaced_bytes = changes.rows.saturating_mul(size.usage() / size.keys.max(1));
+        let bytes = if changes.is_dropped { u64::MAX } else { changes.bytes.max(replaced_bytes) };
+        estimate.changed_bytes = estimate.changed_bytes.saturating_add(bytes);
+        self.unsaved_bytes = Some(self.unsaved_bytes.unwrap_or(0).saturating_add(bytes));
+        self.written_bytes += changes.bytes;
+        self.changed_at = now;
+    }
+
+    /// Forgets the tombstones that are below their partition's reap floor, without a scan.
+    pub(super) fn apply_reap_floors(&mut self, floor_ms: impl Fn(PartitionId) -> u64) {
+        for (partition, PartitionEstimate { count, .. }) in &mut self.state.partitions {
+            if count.size.tombstones > 0 && floor_ms(*partition) > count.reaped_at_ms {
+                count.size.tombstones = 0;
+                count.dead_bytes = 0;
+            }
+        }
+    }
+
+    /// Starts a round over the outdated partitions of a quorum keyspace, unless one is in progress.
+    pub(super) fn start_round_if_outdated(&mut self, quota: QuotaState, now: Moment, now_ms: u64) {
+        if self.is_counting() {
+            return;
+        }
+        self.previous.clear();
+        // Clients of a full keyspace wait for any delete or expiry to take effect.
+        let must_be_exact = quota == QuotaState::Full || self.state.is_small();
+        let is_quiet = now.since(self.changed_at) >= QUIET_TIME;
+        for (partition, PartitionEstimate { count, changed_bytes }) in &self.state.partitions {
+            let is_end_of_burst = is_quiet && self.scanned_in_burst.contains(partition);
+            // The error of a quota must be small relative to the live data alone.
+            let dead_bytes = if quota == QuotaState::Unlimited { count.dead_bytes } else { 0 };
+            let max_changed_bytes = match must_be_exact || is_end_of_burst {
+                true => 0,
+                false => (count.size.usage() + dead_bytes) / RECOUNT_DIVISOR,
+            };
+            let deadline = if must_be_exact { count.first_expiry_ms } else { count.outdated_at_ms };
+            if *changed_bytes > max_changed_bytes || deadline.is_some_and(|at_ms| at_ms <= now_ms) {
+                self.state.pending.insert(*partition);
+            }
+        }
+        match is_quiet {
+            true => self.scanned_in_burst.clear(),
+            false => self.scanned_in_burst.extend(&self.state.pending),
+        }
+    }
+
+    /// Starts a round over all partitions.
+    pub(super) fn start_full_round(&mut self) {
+        self.previous.clear();
+        self.scan = None;
+        self.state.pending = self.state.partitions.keys().copied().collect();
+    }
+
+    pub(super) fn is_counting(&self) -> bool {
+        !self.state.pending.is_empty()
+    }
+
+    /// Returns whether the estimates of a quorum keyspace may still be counted or saved because of
+    /// earlier writes.
+    pub(super) fn is_settling(&self) -> bool {
+        !self.is_strong && (self.unsaved_bytes.is_some() || !self.scanned_in_burst.is_empty())
+    }
+
+    pub(super) fn partition_count(&self) -> usize {
+        self.state.partitions.len()
+    }
+
+    pub(super) fn pending_count(&self) -> usize {
+        self.state.pending.len()
+    }
+
+    /// Returns the scan to continue, or `None` if the round is complete.
+    pub(super) fn next_scan(&mut self, id: KeyspaceId, now_ms: u64) -> Option<PartitionScan> {
+        if self.scan.is_some() {
+            return self.scan.clone();
+        }
+        let partition = *self.state.pending.first()?;
+        self.state.partitions.entry(partition).or_default().changed_bytes = 0;
+        Some(PartitionScan::new((id, partition), now_ms))
+    }
+
+    pub(super) fn pause_scan(&mut self, scan: PartitionScan) {
+        self.scan = Some(scan);
+    }
+
+    pub(super) fn finish_scan(&mut self, scan: PartitionScan) {
+        let partition = scan.location.1;
+        let estimate = self.state.partitions.entry(partition).or_default();
+        self.previous.insert(partition, estimate.count.size);
+        estimate.count = scan.finish();
+        self.state.pending.remove(&partition);
+        self.scan = None;
+        self.mark_unsaved();
+    }
+
+    /// Returns a partition's last count. A large partition takes many slices, and once the part
+    /// that has been read exceeds that count, it is the better estimate.
+    fn known_size(&self, partition: PartitionId, estimate: &PartitionEstimate) -> DataSize {
+        let scan = self.scan.as_ref().filter(|scan| scan.location.1 == partition);
+        let partial = scan.map(|scan| scan.count.size);
+        let counted = estimate.count.size;
+        partial.filter(|size| size.usage() > counted.usage()).unwrap_or(counted)
+    }
+
+    /// Returns the number of partitions or shards, and their estimated total size.
+    pub(super) fn total_size(&self, id: KeyspaceId) -> (u32, DataSize) {
+        let mut partitions = 0;
+        let mut total = DataSize::default();
+        // Elements are extrapolated separately, because they grow independently of the keys.
+        for are_elements in [false, true] {
+            let is_selected =
+                |partition: &PartitionId| holds_elements((id, *partition)) == are_elements;
+            let selected = || self.state.partitions.iter().filter(|(it, _)| is_selected(it));
+            let pending = self.state.pending.iter().copied().filter(is_selected).count();
+            let extrapolate = |metric: fn(DataSize) -> u64| {
+                let mut known = 0;
+                let mut growths = Vec::new();
+                for (partition, estimate) in selected() {
+                    let size = metric(self.known_size(*partition, estimate));
+                    known += size;
+                    let previous = self.previous.get(partition);
+                    growths.extend(previous.map(|it| size as f64 - metric(*it) as f64));
+                }
+                let mean_growth = growths.iter().sum::<f64>() / growths.len().max(1) as f64;
+                (known as f64 + mean_growth * pending as f64).round().max(0.0) as u64
+            };
+            if !are_elements {
+                partitions = selected().count() as u32;
+                total.keys = extrapolate(|size| size.keys);
+            }
+            total.bytes += extrapolate(|size| size.bytes);
+            total.tombstones += extrapolate(|size| size.tombstones);
+        }
+        (partitions, total)
+    }
+
+    /// Returns the [usage](coterie_core::load::quota) of each partition. Nothing is extrapolated,
+    /// because one large partition could then make a keyspace appear full.
+    pub(super) fn usage_by_partition(&self) -> BTreeMap<PartitionId, u64> {
+        let partitions = self.state.partitions.iter();
+        partitions.map(|(id, estimate)| (*id, self.known_size(*id, estimate).usage())).collect()
+    }
+
+    pub(super) fn wide_tag(&self) -> Option<TagSize> {
+        let tags = self.state.partitions.values().filter_map(|it| it.count.wide_tag.as_ref());
+        tags.max_by_key(|tag| tag.rows).cloned()
+    }
+
+    #[cfg(test)]
+    pub(super) fn set_wide_tag(&mut self, partition: PartitionId, tag: TagSize) {
+        self.state.partitions.entry(partition).or_default().count.wide_tag = Some(tag);
+    }
+}
+
+impl SavedEstimates {
+    /// Returns the bytes that a scan of all partitions would read.
+    fn total_bytes(&self) -> u64 {
+        self.partitions.values().map(|it| it.count.size.usage() + it.count.dead_bytes).sum()
+    }
+
+    fn is_small(&self) -> bool {
+        self.total_bytes() <= MAX_SMALL_BYTES
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ID: KeyspaceId = KeyspaceId::DEFAULT;
+    const ROW_BYTES: u64 = 1000;
+
+    fn at(seconds: u64) -> Moment {
+        Moment::default() + Duration::from_secs(seconds)
+    }
+
+    fn load(saved: Option<&Bytes>, salvage_generation: u64) -> KeyspaceEstimates {
+        let mut estimates = KeyspaceEstimates::load(saved, salvage_generation);
+        estimates.set_partitions(&[PartitionId(0), PartitionId(1)].into());
+        estimates
+    }
+
+    /// Completes the next scan with `keys` values and one tombstone.
+    fn count_next(estimates: &mut KeyspaceEstimates, keys: u64) {
+        let mut scan = estimates.next_scan(ID, 0).expect("a partition is pending");
+        scan.count.size = DataSize { keys, bytes: keys * (ROW_BYTES - 64), tombstones: 1 };
+        scan.count.reaped_at_ms = 50;
+        estimates.finish_scan(scan);
+    }
+
+    fn counted(keys: u64) -> KeyspaceEstimates {
+        let mut estimates = load(None, 0);
+        count_next(&mut estimates, keys);
+        count_next(&mut estimates, keys);
+        assert_eq!(plan(&mut estimates, QuotaState::Unlimited, 10), 0);
+        estimates
+    }
+
+    fn delete(estimates: &mut KeyspaceEstimates, rows: u64, seconds: u64) {
+        let changes = PartitionChanges { rows, bytes: rows * 70, is_dropped: false };
+        estimates.record_changes(PartitionId(0), changes, at(seconds));
+    }
+
+    /// Returns the number of partitions that must be scanned.
+    fn plan(estimates: &mut KeyspaceEstimates, quota: QuotaState, seconds: u64) -> usize {
+        estimates.start_round_if_outdated(quota, at(seconds), seconds * 1000);
+        estimates.pending_count()
+    }
+
+    #[test]
+    fn large_partition_is_scanned_after_an_eighth_has_changed_and_when_that_burst_ends() {
+        let mut estimates = counted(80_000);
+        delete(&mut estimates, 10_000, 20);
+        assert_eq!(plan(&mut estimates, QuotaState::Below, 1_000), 0);
+        delete(&mut estimates, 1, 2_000);
+        assert_eq!(plan(&mut estimates, QuotaState::Below, 2_000), 1);
+        count_next(&mut estimates, 70_000);
+        delete(&mut estimates, 1, 2_001);
+        assert_eq!(plan(&mut estimates, QuotaState::Below, 2_001), 0);
+        assert_eq!(plan(&mut estimates, QuotaState::Below, 2_010), 1, "the burst has ended");
+        count_next(&mut estimates, 70_000);
+        delete(&mut estimates, 10, 2_011);
+        assert_eq!(plan(&mut estimates, QuotaState::Below, 3_000), 0);
+    }
+
+    #[test]
+    fn small_or_full_keyspace_is_scanned_after_any_change() {
+        for (keys, quota) in [(1_000, QuotaState::Unlimited), (80_000, QuotaState::Full)] {
+            let mut estimates = counted(keys);
+            assert_eq!(plan(&mut estimates, quota, 20), 0);
+            delete(&mut estimates, 1, 20);
+            assert_eq!(plan(&mut estimates, quota, 20), 1);
+        }
+    }
+
+    #[test]
+    fn counts_and_changes_survive_a_restart_but_not_a_salvage() {
+        assert!(counted(1_000).encode_if_due(at(20)).is_none());
+        let mut estimates = counted(80_000);
+        delete(&mut estimates, 10_000, 20);
+        let saved = estimates.encode_if_due(at(20));
+        assert!(estimates.encode_if_due(at(1_000)).is_none());
+
+        let mut restarted = load(saved.as_ref(), 0);
+        assert_eq!(restarted.total_size(ID), estimates.total_size(ID));
+        assert_eq!(plan(&mut restarted, QuotaState::Unlimited, 10), 0);
+        delete(&mut restarted, 1, 20);
+        assert_eq!(plan(&mut restarted, QuotaState::Unlimited, 20), 1);
+        assert_eq!(load(saved.as_ref(), 1).pending_count(), 2);
+    }
+
+    #[test]
+    fn reaped_tombstones_are_forgotten_without_a_scan() {
+        let mut estimates = counted(80_000);
+        estimates.apply_reap_floors(|partition| 50 + u64::from(partition.0));
+        assert_eq!(estimates.total_size(ID).1.tombstones, 1);
+        assert_eq!(plan(&mut estimates, QuotaState::Unlimited, 20), 0);
+    }
+
+    #[test]
+    fn size_of_uncounted_partitions_is_extrapolated() {
+        let keys = |estimates: &KeyspaceEstimates| estimates.total_size(ID).1.keys;
+        let mut estimates = load(None, 0);
+        assert_eq!(keys(&estimates), 0);
+        count_next(&mut estimates, 90);
+        assert_eq!(keys(&estimates), 180, "the first round extrapolates from one partition");
+        count_next(&mut estimates, 10);
+        assert_eq!(keys(&estimates), 100, "a completed round is exact");
+        estimates.start_full_round();
+        assert_eq!(keys(&estimates), 100, "a new round starts from the previous total");
+        count_next(&mut estimates, 0);
+        assert_eq!(keys(&estimates), 0, "the estimate is never negative");
+        estimates.set_partitions(&[PartitionId(0)].into());
+        assert!(!estimates.is_counting(), "the last uncounted partition has moved away");
+    }
+}
