@@ -1,7 +1,7 @@
 //! Identifies the history of a keyspace, so that backups of different histories are never combined.
 //!
-//! An incremental part finds changes by their timestamps or revisions. It misses rows that were
-//! lost, reverted or restored, because they have no newer version and no tombstone. Every part
+//! An incremental part finds changes by their journal entries or revisions. It misses rows that
+//! were lost or reverted, because they have no newer version and no tombstone. Every part
 //! therefore records a [`HistoryId`], and builds only on a part with the same one.
 
 use coterie_core::cluster::system::SystemState;

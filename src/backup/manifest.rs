@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::cluster::system::keyspace::{Keyspace, MAX_KEYSPACES};
-use coterie_core::types::{NodeId, ReplicaId, Sha256};
+use coterie_core::types::{Epoch, NodeId, ReplicaId, Sha256};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -151,10 +151,75 @@ pub struct BackupPart {
     /// The keyspace's history when the copy started. `None` if an older version of Coterie wrote
     /// the part, which can then be restored but not be built on.
     pub history: Option<HistoryId>,
+    /// In a quorum keyspace, the positions after which the next backup reads the journals.
+    ///
+    /// Invariant: every row that an owner had stored at its position is reflected in this part or
+    /// in its base backups.
+    #[serde(default, skip_serializing_if = "JournalPositions::is_empty")]
+    pub journals: JournalPositions,
+    /// Why this part of a quorum keyspace is a full copy, although it had a base.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub full_copy_reason: Option<FullCopyReason>,
     /// The number of rows in the part.
     pub rows: u64,
     /// The files that hold the rows.
     pub chunks: Vec<BackupChunk>,
+}
+
+/// Positions in the journals of a partition's owners.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JournalPositions {
+    /// The epoch of the partition's latest move. A move can remove rows without a journal entry.
+    pub move_epoch: Epoch,
+    /// The position of each owner that has one.
+    pub owners: BTreeMap<NodeId, JournalPosition>,
+}
+
+impl JournalPositions {
+    fn is_empty(&self) -> bool {
+        self.owners.is_empty()
+    }
+}
+
+/// A point in one node's journal of one keyspace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JournalPosition {
+    /// The generation of the process that wrote the entry.
+    pub run: u64,
+    /// Increases with each entry of that process.
+    pub sequence: u64,
+}
+
+/// Why an incremental backup has copied a partition of a quorum keyspace in full.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum FullCopyReason {
+    /// The base has another [`HistoryId`].
+    #[error(
+        "the members changed or the keyspace was restored or recreated since the base, or an older \
+         version wrote the base"
+    )]
+    OtherHistory,
+    /// A member may have lost rows without a gap in its journal.
+    #[error("a node may have salvaged corrupt files since the base")]
+    Salvaged,
+    /// The retention has passed.
+    #[error("the base is older than --backup-tombstone-retention")]
+    BaseTooOld,
+    /// The partition's move epoch has changed.
+    #[error("they have moved since the base")]
+    Moved,
+    /// Entries were trimmed, are corrupt, or were rolled back.
+    #[error("the journals no longer reach the base (see --max-journal-size)")]
+    JournalGap,
+    /// The changed keys do not fit in memory or in a message.
+    #[error("too many keys have changed since the base")]
+    TooManyChanges,
+    /// The owners that have a position in the base and respond are not a read quorum.
+    #[error("an owner was unavailable during this backup or its base")]
+    OwnersUnavailable,
 }
 
 /// Describes one chunk file of rows.
@@ -355,6 +420,11 @@ mod tests {
             generation,
             loss_id: None,
             history: None,
+            journals: JournalPositions {
+                move_epoch: Epoch(4),
+                owners: [(NodeId(u64::MAX), JournalPosition { run: 1, sequence: 2 })].into(),
+            },
+            full_copy_reason: Some(FullCopyReason::Moved),
             rows: 2,
             chunks: vec![chunk],
         }

@@ -204,8 +204,8 @@ with_defaults! {
         pub reap_after: Duration = Duration::from_secs(6 * 3600),
         /// The minimum age of a tombstone in a strong keyspace before it is removed.
         pub tombstone_retention: Duration = Duration::from_secs(60),
-        /// How long after a backup a strong keyspace keeps the tombstones that the next incremental
-        /// backup needs. The default suffices for daily backups.
+        /// How long after a backup the next one can be incremental. A strong keyspace keeps its
+        /// tombstones until then. The default suffices for daily backups.
         pub backup_tombstone_retention: Duration = Duration::from_secs(26 * 3600),
     }
 

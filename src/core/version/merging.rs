@@ -78,7 +78,15 @@ pub fn merge_incoming(
 ///
 /// Two rows without a common writer are different keys of the same name, and the delete between
 /// them may have been reaped. They must not merge, so the newer one replaces the other.
+///
+/// A `backup` without a value stands for a row that was reaped, and whose clock is therefore
+/// unknown. It removes all entries of the key, unless the key is newer.
 pub fn row_to_restore(backup: RowData, current: &Context) -> Option<RowData> {
+    let deleted = CrdtRow { clock: current.clock.clone(), ..CrdtRow::default() };
+    if backup.value.is_none() {
+        let is_newer = current.latest_timestamp() > Some(backup.version.timestamp);
+        return deleted.to_record().filter(|_| !is_newer);
+    }
     plant!(RestoreMergesWithSuccessor, return Some(backup));
     let clock = CrdtRow::clock_of(&backup).ok()?;
     if current.is_empty() || clock.0.keys().any(|writer| current.clock.0.contains_key(writer)) {
@@ -87,7 +95,6 @@ pub fn row_to_restore(backup: RowData, current: &Context) -> Option<RowData> {
     if current.latest_timestamp() >= clock.latest_timestamp() {
         return None;
     }
-    let deleted = CrdtRow { clock: current.clock.clone(), ..CrdtRow::default() };
     CrdtRow::from_record(&backup).ok()?.merged_with(&deleted).to_record()
 }
 

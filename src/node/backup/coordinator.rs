@@ -19,12 +19,12 @@ use coterie_backup::catalog::{
 use coterie_backup::chunk::object_name;
 use coterie_backup::history::HistoryId;
 use coterie_backup::manifest::{
-    BackupKeyspace, BackupPart, DocumentFile, MANIFEST_FILE, Manifest, START_FILE, USERS_FILE,
-    is_backup_file, part_metadata_file_name,
+    BackupKeyspace, BackupPart, DocumentFile, FullCopyReason, JournalPosition, JournalPositions,
+    MANIFEST_FILE, Manifest, START_FILE, USERS_FILE, is_backup_file, part_metadata_file_name,
 };
 use coterie_backup::{Backup, BackupProgress, BackupRequest};
 use coterie_core::cluster::system::SystemState;
-use coterie_core::cluster::system::keyspace::Keyspace;
+use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::kv::QuorumSize;
 use coterie_core::load::admission::TrafficClass;
@@ -43,7 +43,7 @@ use serde_json::json;
 
 use crate::backup::coordinator::cut::extend_to_consistent_cut;
 use crate::backup::coordinator::error::{BackupError, TaskError};
-use crate::backup::parts::{PartitionBackupRequest, RestoreOptions, RestoredRows};
+use crate::backup::parts::{JournalEnds, PartitionBackupRequest, RestoreOptions, RestoredRows};
 use crate::backup::users::{UsersSnapshot, snapshot_users_and_roles};
 use crate::backup::{BackupFileJob, BackupJob, BackupWorker, MAX_CONCURRENT_PARTS};
 use crate::config::MAX_CLOCK_OFFSET;
@@ -616,7 +616,7 @@ impl BackupCoordinator<'_> {
     ) -> Result<Vec<BackupPart>, BackupError> {
         let (lineage, _files) = self.load_base(started).await?;
         let mut base = lineage.into_iter().next().unwrap_or_default();
-        self.discard_salvaged_parts(&mut base).await?;
+        let mut is_salvaged = self.discard_salvaged_parts(&mut base).await?;
         let initial = self.progress.lock().clone();
         // Write the parts again if a member salvaged its files meanwhile. That happens at most
         // once, because the base then has no more parts to discard.
@@ -627,8 +627,29 @@ impl BackupCoordinator<'_> {
             let jobs = requests.into_iter().map(|it| self.back_up_partition(state, files, it));
             let parts = self.run_concurrently(jobs.collect()).await?;
             if !self.discard_salvaged_parts(&mut base).await? {
-                return Ok(parts.into_iter().flatten().collect());
+                let parts: Vec<BackupPart> = parts.into_iter().flatten().collect();
+                self.note_full_copies(&base, &parts, is_salvaged);
+                return Ok(parts);
             }
+            is_salvaged = true;
+        }
+    }
+
+    /// Reports why partitions of quorum keyspaces were copied in full, although `base` has their
+    /// keyspace.
+    fn note_full_copies(&self, base: &Manifest, parts: &[BackupPart], is_salvaged: bool) {
+        let in_base: BTreeSet<&String> = quorum_keyspaces(base).map(|it| &it.name).collect();
+        // A part has no reason of its own if its request had no base.
+        let without_base =
+            if is_salvaged { FullCopyReason::Salvaged } else { FullCopyReason::OtherHistory };
+        let mut counts = BTreeMap::<FullCopyReason, usize>::new();
+        for part in parts.iter().filter(|it| it.since.is_none() && in_base.contains(&it.keyspace)) {
+            *counts.entry(part.full_copy_reason.unwrap_or(without_base)).or_default() += 1;
+        }
+        for (reason, count) in counts {
+            tracing::info!(count, %reason, "an incremental backup copied partitions in full");
+            let note = format!("partitions that were copied in full, because {reason}: {count}");
+            add_note(&mut self.progress.lock(), &note);
         }
     }
 
@@ -863,9 +884,23 @@ impl BackupCoordinator<'_> {
     ) -> Result<Vec<PartitionBackupRequest>, BackupError> {
         let mut part_requests = Vec::new();
         let keys = self.worker.read_encryption_keys().await?.fingerprint();
+        // The ends are read once, so that all parts need the same range of each journal. The
+        // topology is read before them, so that the next backup notices every later move.
+        let topology = self.worker.ownership.topology.load();
+        let time_ms = self.now_ms();
+        let keyspaces = quorum_keyspaces(started).map(|keyspace| keyspace.id).collect();
+        let job = BackupJob::JournalEnds { keyspaces };
+        let (ends, _failure) =
+            self.collect_results::<BTreeMap<KeyspaceId, JournalPosition>>(&job).await;
+        let journal_ends = |keyspace: KeyspaceId, partition: PartitionId| {
+            let owners =
+                topology.placement(keyspace)?.ring_for_reads(partition).primaries(partition);
+            let end_of = |node: &NodeId| Some((*node, *ends.get(node)?.get(&keyspace)?));
+            let owners = owners.iter().filter_map(end_of).collect();
+            Some(JournalPositions { move_epoch: topology.last_move_epoch(partition), owners })
+        };
         for BackupKeyspace { keyspace, restoring_from } in &started.keyspaces {
-            // A restore in progress keeps adding rows with old timestamps, which an incremental
-            // backup would miss even within one history.
+            // A keyspace that is only partially restored is always copied in full.
             let history = Some(HistoryId::of(state, keyspace.id));
             let bases = base.parts.iter().filter(|part| {
                 part.keyspace == keyspace.name
@@ -875,11 +910,13 @@ impl BackupCoordinator<'_> {
             let mut bases: BTreeMap<u16, &BackupPart> =
                 bases.map(|part| (part.partition, part)).collect();
             for partition in partition_ids(state.partitioning_of(keyspace).partition_count()) {
+                let positions = journal_ends(keyspace.id, partition).unwrap_or_default();
                 part_requests.push(PartitionBackupRequest {
                     backup: started.summary.name.clone(),
                     keyspace: keyspace.name.clone(),
                     partition: (keyspace.id, partition),
                     base: bases.remove(&partition.0).cloned(),
+                    journal_ends: JournalEnds { time_ms, positions },
                     key_fingerprint: keys.clone(),
                 });
             }
@@ -995,6 +1032,10 @@ impl BackupCoordinator<'_> {
         let destination = self.destination.to_owned();
         Err(BackupError::NotABackup { destination, name: name.to_owned() })
     }
+}
+
+fn quorum_keyspaces(manifest: &Manifest) -> impl Iterator<Item = &Keyspace> {
+    manifest.keyspaces.iter().map(|entry| &entry.keyspace).filter(|it| it.mode == Mode::Quorum)
 }
 
 fn describe_keyspaces(keyspaces: &BTreeSet<String>) -> String {
@@ -1114,13 +1155,10 @@ mod tests {
         let part = |chunks| BackupPart {
             keyspace: "orders".to_owned(),
             partition: 3,
-            since: None,
             through: 9,
-            generation: None,
-            loss_id: None,
-            history: None,
             rows: 1,
             chunks,
+            ..BackupPart::default()
         };
         let visible = |number: u32, by: &[u64]| {
             let nodes = by.iter().copied().map(NodeId).collect();

@@ -8,6 +8,7 @@
 pub(crate) mod collections;
 pub(crate) mod coordinator;
 mod error;
+pub(crate) mod journal;
 pub(crate) mod parts;
 pub(crate) mod users;
 
@@ -22,7 +23,7 @@ use coterie_backup::encryption::BackupKeys;
 use coterie_backup::manifest::{
     BackupPart, MAX_DOCUMENT_BYTES, encode_document, part_metadata_file_name,
 };
-use coterie_core::types::{GroupId, KeyspaceId};
+use coterie_core::types::{GroupId, KeyspaceId, PartitionId};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -30,10 +31,12 @@ use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 pub(crate) use self::error::BackupJobError;
+use self::journal::{JournalRange, JournalReader};
 use self::parts::{OpenCopy, PartitionBackupRequest};
 use crate::config::Config;
 use crate::context::env::run_blocking;
 use crate::context::pacing::PacedRateLimiter;
+use crate::peers::calls::PeerCalls;
 use crate::quorum::Coordinator;
 use crate::quorum::lists::ListService;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
@@ -70,6 +73,8 @@ pub(crate) struct BackupWorker {
     pub(crate) skip_permit: Semaphore,
     /// The copies of shards that are kept open for a [`BackupJob::Extend`], by backup and shard.
     pub(crate) open_copies: Arc<Mutex<BTreeMap<(String, GroupId), OpenCopy>>>,
+    pub(crate) calls: Arc<PeerCalls>,
+    pub(crate) journal: JournalReader,
 }
 
 /// An operation that a node performs against a backup destination.
@@ -91,6 +96,10 @@ pub(crate) enum BackupJob {
     AwaitRestoreMark { into: Vec<KeyspaceId>, run: u64 },
     /// Returns the latest generation in which this node has salvaged corrupt files, or 0.
     SalvageGeneration,
+    /// Returns the end of this node's journal for each of these quorum keyspaces.
+    JournalEnds { keyspaces: Vec<KeyspaceId> },
+    /// Reads this node's journal. The result is a [`journal::ChangedKeys`].
+    ChangedKeys { range: JournalRange, partition: PartitionId },
     /// An operation on the backup files that neither reads nor writes the cluster's data.
     Files(BackupFileJob),
 }
@@ -179,7 +188,11 @@ impl BackupWorker {
         // Only tasks that hold rows in memory count against the concurrency limit.
         let has_rows = match &job {
             BackupJob::Files(job) => matches!(job, BackupFileJob::VerifyPart { .. }),
-            BackupJob::AwaitRestoreMark { .. } | BackupJob::SalvageGeneration => false,
+            BackupJob::AwaitRestoreMark { .. }
+            | BackupJob::SalvageGeneration
+            | BackupJob::JournalEnds { .. } => false,
+            // The part that waits for these keys already holds a permit, possibly of this node.
+            BackupJob::ChangedKeys { .. } => false,
             BackupJob::Write(_)
             | BackupJob::Extend { .. }
             | BackupJob::Restore { .. }
@@ -215,6 +228,12 @@ impl BackupWorker {
             }
             BackupJob::SalvageGeneration => {
                 Ok(to_json(self.ownership.replica.identity.salvage_generation()))
+            }
+            BackupJob::JournalEnds { keyspaces } => {
+                Ok(to_json(self.journal.ends(&keyspaces).await))
+            }
+            BackupJob::ChangedKeys { range, partition } => {
+                Ok(to_json(self.journal.changed_keys(range, partition, &self.rate).await))
             }
             BackupJob::Files(job) => self.run_file_job(destination, job).await,
         }

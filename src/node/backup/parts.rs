@@ -1,9 +1,10 @@
 //! Backs up and restores one partition of one keyspace. The backup of one partition is called a
 //! *part*.
 //!
-//! **Quorum keyspaces** are read one page at a time, each page from a read quorum, as in a list
-//! request. For each key, the backup therefore contains the last write that was acknowledged before
-//! the backup started, or a newer write. A restore writes each row with its original version. A
+//! **Quorum keyspaces** are read one page at a time, each page from at least a read quorum. An
+//! incremental part reads only the keys that the owners have journaled since its base. For each
+//! key, the backup therefore contains the last write that was acknowledged before the backup
+//! started, or a newer write. A restore writes each row with its original version. A
 //! replica accepts a restored row regardless of its age, unless the replica already has a newer
 //! version of that key. The exception is a row that a wrong clock has dated after the backup, which
 //! is backdated (see [`backdate_record`]).
@@ -21,7 +22,7 @@ use std::time::Duration;
 use coterie_backup::catalog::BackupRepository;
 use coterie_backup::chunk::{ChunkWriter, TARGET_CHUNK_BYTES, object_name};
 use coterie_backup::history::HistoryId;
-use coterie_backup::manifest::BackupPart;
+use coterie_backup::manifest::{BackupPart, FullCopyReason, JournalPositions};
 use coterie_core::cluster::system::backups::BackupCommand;
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::cluster::system::{SystemCommand, SystemState};
@@ -32,9 +33,11 @@ use coterie_core::kv::{Guarantee, Operation, QuorumSize, Request, RequestError, 
 use coterie_core::listing::{KeyRange, ListMode, ListRange};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::load::shares::UserId;
-use coterie_core::message::GroupRequest;
+use coterie_core::message::{GroupRequest, Message, OpaqueMessage};
 use coterie_core::plant;
+use coterie_core::quorum::PrimaryReplica;
 use coterie_core::quorum::listing::MergedPage;
+use coterie_core::quorum::owners::{OwnerRole, ReplicaSet};
 use coterie_core::shard::command::Operation::{HoldTombstones, RaiseRevision};
 use coterie_core::shard::command::{Action, Command, Precondition, SessionTag};
 use coterie_core::shard::session_watermarks::MAX_START_LEAD_MS;
@@ -43,20 +46,23 @@ use coterie_core::shard::{ForwardRejection, SessionError};
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::level::Level;
 use coterie_core::types::{
-    ClientId, GroupId, Key, KeyspaceId, KeyspacePartition, MergeStrategy, NodeId, PartitionId,
-    ROW_OVERHEAD_BYTES, Revision, Row, RowData, Sha256, Timestamp, cost_bytes,
+    ClientId, GroupId, Incarnation, Key, KeyspaceId, KeyspacePartition, MergeStrategy, NodeId,
+    PartitionId, ROW_OVERHEAD_BYTES, Revision, Row, RowData, Sha256, Timestamp, Version,
+    cost_bytes,
 };
 use coterie_core::version::dvv::CrdtRow;
 use coterie_core::version::merging::is_valid_record;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
-use crate::backup::{BackupFileJob, BackupJobError, BackupWorker};
-use crate::config::{Limits, MAX_CLOCK_OFFSET};
+use crate::backup::journal::{ChangedKeys, JournalRange};
+use crate::backup::{BackupFileJob, BackupJob, BackupJobError, BackupWorker};
+use crate::config::Limits;
 use crate::context::env::run_blocking;
 use crate::quorum::lists::PageQuery;
-use crate::quorum::rule::level_for_backups;
+use crate::quorum::rule::{QuorumRule, level_for_backups};
 use crate::raft::events::{CopiedPage, KeyspaceCopyHandle};
 use crate::shard::coordinator::{MAX_TRANSACTION_BYTES, StrongKeyspaceCoordinator, commit_command};
 use crate::shard::verification::hash_page;
@@ -68,6 +74,18 @@ const PAGE_BYTES: u32 = 256 << 10;
 const PAGE_ROWS: u32 = 2000;
 /// Lower bound on the page size, which shrinks when background work is throttled.
 const MIN_PAGE_BYTES: u32 = 32 << 10;
+
+/// Maximum number of keys that an incremental backup requests at a time.
+const PAGE_KEYS: usize = 128;
+
+/// How long an owner may take to confirm that it serves a partition.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long an owner may take to read its journal, which is throttled.
+const JOURNAL_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// How often a page is requested from a fixed set of owners before any read quorum is used.
+const MAX_PAGE_ATTEMPTS: usize = 2;
 
 /// A chunk ends at `--memory` divided by this number. A node restores two chunks at once, and
 /// decoding one takes several times its size.
@@ -111,9 +129,28 @@ pub(crate) struct PartitionBackupRequest {
     /// For an incremental backup, the description of this partition in the base backup. `None`
     /// requests a full copy.
     pub(crate) base: Option<BackupPart>,
+    /// Only for quorum keyspaces.
+    pub(crate) journal_ends: JournalEnds,
     /// The fingerprint of the encryption keys for this backup. The request fails if this node's
     /// backup keys have a different fingerprint.
     pub(crate) key_fingerprint: String,
+}
+
+/// The ends of the journals of a partition's owners, read before any of the backup's rows.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct JournalEnds {
+    /// When the ends were requested, in Unix milliseconds.
+    pub(crate) time_ms: u64,
+    pub(crate) positions: JournalPositions,
+}
+
+/// What an incremental part of a quorum keyspace must copy.
+#[derive(Default)]
+struct Changes {
+    /// The changed keys, each with the latest timestamp among its journal entries.
+    keys: BTreeMap<Key, Timestamp>,
+    /// The owners whose journals were read, with their ends.
+    sources: JournalPositions,
 }
 
 /// How long a copy stays open if the backup's coordinator does not continue it.
@@ -155,12 +192,6 @@ pub(crate) struct RestoredRows {
 }
 
 impl BackupWorker {
-    /// Returns the latest time, in Unix milliseconds, that a correct clock can have reached.
-    fn latest_correct_time_ms(&self) -> u64 {
-        let offset_ms = MAX_CLOCK_OFFSET.as_millis() as u64;
-        self.ownership.replica.clock.corrected_wall_ms().saturating_add(offset_ms)
-    }
-
     /// Writes the rows of a partition to the backup destination. For a strong keyspace, this node
     /// must lead the partition; otherwise the error names the leader, if known.
     pub(crate) async fn write_partition_backup(
@@ -194,7 +225,7 @@ impl BackupWorker {
                 ..BackupPart::default()
             },
         };
-        match self.copy_partition(keyspace, base, &mut writer).await {
+        match self.copy_partition(keyspace, base, &request.journal_ends, &mut writer).await {
             Ok(()) => {
                 if keyspace.mode == Mode::Strong {
                     let group = GroupId::new(id, PartitionId(partition));
@@ -229,10 +260,13 @@ impl BackupWorker {
         &self,
         keyspace: &Keyspace,
         base: Option<&BackupPart>,
+        ends: &JournalEnds,
         writer: &mut PartitionBackupWriter<'_>,
     ) -> Result<(), BackupJobError> {
         match keyspace.mode {
-            Mode::Quorum => self.copy_quorum_partition(keyspace, base, writer).await?,
+            Mode::Quorum => {
+                Box::pin(self.copy_quorum_partition(keyspace, base, ends, writer)).await?
+            }
             Mode::Strong => self.copy_strong_partition(keyspace.id, base, writer).await?,
         }
         // Check that the keyspace still exists. If it was dropped during the copy, the scan ended
@@ -250,34 +284,192 @@ impl BackupWorker {
         writer.flush_chunk(Table::Elements).await
     }
 
-    /// Copies a partition of a quorum keyspace, reading each page from a quorum.
+    /// Copies a partition of a quorum keyspace: only its changes since `base` if possible.
     async fn copy_quorum_partition(
         &self,
         keyspace: &Keyspace,
         base: Option<&BackupPart>,
+        ends: &JournalEnds,
+        writer: &mut PartitionBackupWriter<'_>,
+    ) -> Result<(), BackupJobError> {
+        let location = (keyspace.id, PartitionId(writer.part.partition));
+        writer.part.through = Timestamp::from_wall_ms(ends.time_ms).0;
+        let serving = self.serving_owners(location, &ends.positions).await;
+        if let Some(base) = base {
+            let age_ms = ends.time_ms.saturating_sub(Timestamp(base.through).wall_ms());
+            let retention = self.ownership.replica.live.backup_tombstone_retention.get();
+            let changes = match Duration::from_millis(age_ms) < retention {
+                true => self.find_changes(location, &base.journals, &serving).await,
+                false => Err(FullCopyReason::BaseTooOld),
+            };
+            if let Ok(changes) = &changes
+                && self.copy_changes(location, changes, writer).await?
+            {
+                // The position of an owner that was not read is still valid for the next backup.
+                writer.part.journals = base.journals.clone();
+                writer.part.journals.owners.extend(changes.sources.owners.clone());
+                writer.part.since = Some(base.through);
+                return Ok(());
+            }
+            // Any rows that were already written do no harm, because a restore merges them.
+            let reason = changes.err().unwrap_or(FullCopyReason::OwnersUnavailable);
+            writer.part.full_copy_reason = Some(reason);
+        }
+        self.copy_live_rows(keyspace, serving, writer).await
+    }
+
+    /// Returns the positions of the owners that serve listings of the partition.
+    ///
+    /// This excludes owners that are down or incomplete, and those that know of a later move, whose
+    /// journals may lack acknowledged writes.
+    async fn serving_owners(
+        &self,
+        location: KeyspacePartition,
+        ends: &JournalPositions,
+    ) -> JournalPositions {
+        let probes = ends.owners.keys().map(|node| {
+            let nodes = std::slice::from_ref(node);
+            let no_keys = ListMode::Keys(Vec::new());
+            let range = ListRange { max_rows: 1, max_bytes: 1, ..ListRange::default() };
+            self.lists.read_page_from(nodes, location, range, no_keys, PROBE_TIMEOUT)
+        });
+        let probes: Vec<_> = probes.collect();
+        let results = join_all(probes).await;
+        let serving = ends.owners.iter().zip(results).filter(|(_, result)| result.is_ok());
+        let owners = serving.map(|((node, end), _)| (*node, *end)).collect();
+        JournalPositions { move_epoch: ends.move_epoch, owners }
+    }
+
+    /// Returns whether the owners in `sources` include a read quorum of the partition, which must
+    /// not have moved since.
+    fn is_read_quorum(&self, location: KeyspacePartition, sources: &JournalPositions) -> bool {
+        let (keyspace, partition) = location;
+        let topology = self.ownership.topology.load();
+        let Some(placement) = topology.placement(keyspace) else { return false };
+        let size = level_for_backups(placement, AccessKind::Read).map(QuorumSize::Level);
+        let local_id = self.ownership.local_id;
+        let rule = QuorumRule::new(&topology, placement, AccessKind::Read, size, local_id);
+        let ring = placement.ring_for_reads(partition);
+        let replica = |node: &NodeId| PrimaryReplica { node: *node, reachable: true };
+        let owners: Vec<_> = ring.primaries(partition).iter().map(replica).collect();
+        let included = ReplicaSet::matching(&owners, |it| sources.owners.contains_key(&it.node));
+        let quorums = rule.quorums(ring, partition, &owners, OwnerRole::Authoritative);
+        topology.last_move_epoch(partition) == sources.move_epoch
+            && quorums.is_ok_and(|quorums| quorums.iter().all(|it| it.is_met_by(included)))
+    }
+
+    /// Collects the keys that the owners have journaled between `base` and `ends`. Fails unless
+    /// those of a read quorum are known.
+    async fn find_changes(
+        &self,
+        location: KeyspacePartition,
+        base: &JournalPositions,
+        ends: &JournalPositions,
+    ) -> Result<Changes, FullCopyReason> {
+        if !base.owners.is_empty() && base.move_epoch != ends.move_epoch {
+            return Err(FullCopyReason::Moved);
+        }
+        let (keyspace, partition) = location;
+        let mut changes = Changes::default();
+        changes.sources.move_epoch = ends.move_epoch;
+        let mut reason = FullCopyReason::OwnersUnavailable;
+        for (&node, &through) in &ends.owners {
+            let Some(&after) = base.owners.get(&node) else { continue };
+            let range = JournalRange { keyspace, after, through };
+            match self.request_changed_keys(node, range, partition).await {
+                Ok(keys) => {
+                    for (key, timestamp) in keys {
+                        let latest = changes.keys.entry(key).or_default();
+                        *latest = timestamp.max(*latest);
+                    }
+                    changes.sources.owners.insert(node, through);
+                }
+                Err(failure) => reason = reason.min(failure),
+            }
+        }
+        if self.is_read_quorum(location, &changes.sources) { Ok(changes) } else { Err(reason) }
+    }
+
+    async fn request_changed_keys(
+        &self,
+        node: NodeId,
+        range: JournalRange,
+        partition: PartitionId,
+    ) -> ChangedKeys {
+        if range.after == range.through {
+            return Ok(Vec::new());
+        }
+        if node == self.ownership.local_id {
+            return self.journal.changed_keys(range, partition, &self.rate).await;
+        }
+        let unavailable = FullCopyReason::OwnersUnavailable;
+        // The job uses no destination.
+        let job = BackupJob::ChangedKeys { range, partition };
+        let body = json!(["", job]).to_string().into();
+        let message = |request| Message::BackupTask(OpaqueMessage { request, body });
+        let call =
+            self.calls.send(node, TrafficClass::Transfer, message).map_err(|_| unavailable)?;
+        let reply = self.calls.wait_for_reply(call, JOURNAL_TIMEOUT).await;
+        let Ok(Message::BackupTaskReply(reply)) = reply else { return Err(unavailable) };
+        match serde_json::from_slice::<Result<ChangedKeys, String>>(&reply.body) {
+            Ok(Ok(keys)) => keys,
+            _ => Err(unavailable),
+        }
+    }
+
+    /// Copies the rows of the changed keys. Returns false if one of the sources has failed.
+    async fn copy_changes(
+        &self,
+        location: KeyspacePartition,
+        changes: &Changes,
+        writer: &mut PartitionBackupWriter<'_>,
+    ) -> Result<bool, BackupJobError> {
+        let keys: Vec<&Key> = changes.keys.keys().collect();
+        let mut remaining = keys.as_slice();
+        while !remaining.is_empty() {
+            let max_bytes = self.wait_for_page_budget().await;
+            let range = ListRange { max_rows: PAGE_ROWS, max_bytes, ..ListRange::default() };
+            let batch = &remaining[..remaining.len().min(PAGE_KEYS)];
+            let mode = ListMode::Keys(batch.iter().map(|&key| (location.1, key.clone())).collect());
+            let Some(page) = self.read_from_all(location, &changes.sources, &range, mode).await
+            else {
+                return Ok(false);
+            };
+            self.rate.charge(page.rows.iter().map(|(key, row)| cost_bytes(key, row) as u64).sum());
+            let last = page.complete_up_to.as_ref();
+            let count = batch.partition_point(|&key| last.is_none_or(|last| key <= last));
+            let mut rows: BTreeMap<Key, RowData> = page.rows.into_iter().collect();
+            for &key in &batch[..count] {
+                // One of the sources has stored a row, so it can only be absent if it was reaped.
+                let record = rows.remove(key).unwrap_or_else(|| reaped_row(changes.keys[key]));
+                writer.add_row(Table::Keys, key, &record).await?;
+            }
+            remaining = &remaining[count..];
+        }
+        Ok(true)
+    }
+
+    /// Copies all live rows of a partition, and records the positions in `sources` if every page
+    /// was read from all of those owners.
+    async fn copy_live_rows(
+        &self,
+        keyspace: &Keyspace,
+        sources: JournalPositions,
         writer: &mut PartitionBackupWriter<'_>,
     ) -> Result<(), BackupJobError> {
         let partition = PartitionId(writer.part.partition);
-        // A base that is dated in the future would hide every change until then.
-        let latest_ms = self.latest_correct_time_ms();
-        let base = base.filter(|base| Timestamp(base.through).wall_ms() <= latest_ms);
-        let incremental_start = || {
-            let floor = self.ownership.topology.load().reap_floor(partition).at;
-            let reap_after = self.ownership.fence.reap_after;
-            let hint_window = self.ownership.replica.live.hint_window.get();
-            incremental_start_timestamp(Timestamp(base?.through), floor, reap_after, hint_window)
-        };
-        let since = incremental_start();
+        let location = (keyspace.id, partition);
         let now_ms = self.ownership.replica.clock.expiry_check_ms();
         let guarantee = Guarantee::for_quorum(self.quorum_size(keyspace, AccessKind::Read), None);
         let options = request_options_for_keyspace(keyspace, guarantee);
+        writer.part.journals = sources;
         let mut after = None;
         let mut done = false;
         while !done {
             let max_bytes = self.wait_for_page_budget().await;
             let keys = KeyRange::above(after.as_ref());
             let range = ListRange { keys, max_rows: PAGE_ROWS, max_bytes, ..ListRange::default() };
-            let page = self.with_retries(|| {
+            let read_from_any_quorum = || {
                 let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
                 let query = PageQuery {
                     partitions: std::slice::from_ref(&partition),
@@ -285,30 +477,60 @@ impl BackupWorker {
                     mode: ListMode::AllRows,
                 };
                 self.coordinator.list(&self.lists, keyspace.id, query, &options, deadline)
-            });
-            let MergedPage { mut rows, complete_up_to: last_key, .. } = page.await?;
+            };
+            let sources = &writer.part.journals;
+            let page = self.read_from_all(location, sources, &range, ListMode::AllRows).await;
+            let MergedPage { mut rows, complete_up_to: last_key, .. } = match page {
+                Some(page) => page,
+                None => {
+                    writer.part.journals = JournalPositions::default();
+                    self.with_retries(read_from_any_quorum).await?
+                }
+            };
             let bytes = rows.iter().map(|(key, record)| cost_bytes(key, record) as u64).sum();
             self.rate.charge(bytes);
-            // A full backup needs only live rows. An incremental backup needs every row that
-            // changed since its base, including tombstones.
-            rows.retain(|(_, record)| match since {
-                None => !is_deleted_or_expired(record, now_ms),
-                Some(since) => record.latest_timestamp() > since,
-            });
+            rows.retain(|(_, record)| !is_deleted_or_expired(record, now_ms));
             for (key, record) in rows {
                 writer.add_row(Table::Keys, &key, &record).await?;
             }
             done = last_key.is_none();
             after = last_key;
         }
-        // Tombstones may have been reaped during the copy, so check again that an incremental
-        // backup is still possible.
-        if since.is_some() && incremental_start().is_none() {
-            return Err(BackupJobError::TombstonesReaped);
-        }
-        writer.part.since = since.map(|since| since.0);
-        writer.part.through = Timestamp::from_wall_ms(now_ms).0;
         Ok(())
+    }
+
+    /// Reads a page from every owner in `sources`. Returns `None` if one of them fails, or if they
+    /// are no longer a read quorum.
+    ///
+    /// Any other read quorum could lack a write that is still in flight, although it precedes the
+    /// position of a source. The next backup would not find it in that journal either.
+    async fn read_from_all(
+        &self,
+        location: KeyspacePartition,
+        sources: &JournalPositions,
+        range: &ListRange,
+        mode: ListMode,
+    ) -> Option<MergedPage> {
+        let env = &self.ownership.env;
+        let nodes: Vec<NodeId> = sources.owners.keys().copied().collect();
+        for _ in 0..MAX_PAGE_ATTEMPTS {
+            if !self.is_read_quorum(location, sources) {
+                break;
+            }
+            let lists = &self.lists;
+            let read = lists.read_page_from(
+                &nodes,
+                location,
+                range.clone(),
+                mode.clone(),
+                REQUEST_TIMEOUT,
+            );
+            if let Ok(page) = read.await {
+                return Some(page);
+            }
+            env.sleep_until(env.now() + RETRY_BACKOFF).await;
+        }
+        None
     }
 
     /// Backs up a partition of a strong keyspace as a consistent point-in-time snapshot. This node
@@ -664,6 +886,8 @@ impl BackupWorker {
         let default_level = options(self.quorum_size(keyspace, AccessKind::Write));
         let read = Guarantee::for_quorum(self.quorum_size(keyspace, AccessKind::Read), None);
         let read = request_options_for_keyspace(keyspace, read);
+        let read_all = Guarantee::for_quorum(Some(QuorumSize::Level(Level::All)), None);
+        let read_all = request_options_for_keyspace(keyspace, read_all);
         let all_replicas = options(Some(QuorumSize::Level(Level::All)));
         let now_ms = self.ownership.replica.clock.expiry_check_ms();
         let merge = keyspace.id.merge_strategy();
@@ -672,8 +896,10 @@ impl BackupWorker {
         let mut bytes = 0;
         let mut restored = 0;
         for (key, record) in rows {
-            if Revision::from_version(record.version).is_some() || !is_valid_record(merge, &record)
-            {
+            // A reaped row is backed up as a plain tombstone, whatever the merge strategy.
+            let is_tombstone = record.value.is_none();
+            let is_valid = is_tombstone || is_valid_record(merge, &record);
+            if Revision::from_version(record.version).is_some() || !is_valid {
                 return Err(BackupJobError::IncompatibleRow { key, keyspace: name.clone() });
             }
             let record = backdate_record(record, merge, latest_ms);
@@ -697,7 +923,8 @@ impl BackupWorker {
                 bytes -= result?;
             }
             let write = if is_deleted { &all_replicas } else { &default_level };
-            in_flight.push(self.restore_row(row, write, &read, latest_ms));
+            let read = if is_tombstone { &read_all } else { &read };
+            in_flight.push(self.restore_row(row, write, read, latest_ms));
             restored += 1;
         }
         while let Some(result) = in_flight.next().await {
@@ -1045,32 +1272,12 @@ fn max_chunk_bytes(memory: Option<u64>) -> u32 {
     share.min(u64::from(TARGET_CHUNK_BYTES)) as u32
 }
 
-/// Returns the start timestamp of an incremental backup: rows with a newer timestamp must be
-/// included. Returns `None` if a full backup is required instead. `through` is the time at which
-/// the base backup was taken.
+/// Returns the tombstone that replaces a reaped row, whose latest change was at `timestamp`.
 ///
-/// A row can reach a replica up to `reap_after` later than its timestamp, through a hint or from a
-/// node with a slow clock. The base backup may lack such rows, so the start is `through -
-/// reap_after`. If `reap_after` is zero, there is no such bound on the delay, and the result is
-/// `None`.
-///
-/// An incremental backup must also contain the tombstone of every delete that the base backup
-/// lacks, or a restore would resurrect the deleted row. Such a delete either happened after the
-/// base backup or was still an undelivered hint at that time, so its timestamp is after `through -
-/// hint_window`. `floor` is the timestamp up to which tombstones have been purged. If `floor` is
-/// later than `through - hint_window`, a required tombstone may be gone, and the result is `None`.
-fn incremental_start_timestamp(
-    through: Timestamp,
-    floor: Timestamp,
-    reap_after: Duration,
-    hint_window: Duration,
-) -> Option<Timestamp> {
-    let before = |duration: Duration| {
-        let duration_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        Timestamp::from_wall_ms(through.wall_ms().saturating_sub(duration_ms))
-    };
-    let has_tombstones = !reap_after.is_zero() && floor <= before(hint_window);
-    has_tombstones.then(|| before(reap_after))
+/// It supersedes every earlier row of the key. A key that was created again is newer, because no
+/// write below the reap floor is accepted.
+fn reaped_row(timestamp: Timestamp) -> RowData {
+    RowData::new(Version { timestamp, incarnation: Incarnation(u64::MAX) }, None)
 }
 
 /// Moves the timestamps of a valid record that are after the Unix millisecond `latest_ms` back into
@@ -1082,7 +1289,7 @@ fn backdate_record(mut record: RowData, merge: MergeStrategy, latest_ms: u64) ->
     if record.latest_timestamp().wall_ms() <= latest_ms {
         return record;
     }
-    if merge.is_crdt() {
+    if merge.is_crdt() && record.value.is_some() {
         let row = CrdtRow::from_record(&record).ok();
         let backdated = row.and_then(|row| row.with_clamped_timestamps(latest_ms).to_record());
         return backdated.expect("invariant: a valid CRDT record decodes and contains a write");

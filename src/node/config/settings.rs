@@ -239,8 +239,8 @@ settings! {
             "Permanently remove the tombstones of strong keyspaces after this time";
         "backup-tombstone-retention" "DURATION" config.anti_entropy.backup_tombstone_retention
             as DURATION,
-            "Keep the tombstones of strong keyspaces for this long after a backup, so that the \
-             next one can be incremental";
+            "Allow an incremental backup for this long after the previous one. Strong keyspaces \
+             keep their tombstones until then";
         "replication-factor" "N" config.replication.factor as FACTOR,
             "Store this many replicas of each key. N, R and W apply to a new cluster; change them \
              later with `coterie keyspace alter default`";

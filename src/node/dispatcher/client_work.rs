@@ -26,8 +26,9 @@ pub(super) fn is_client_work(message: &Message, is_restoring: impl Fn(KeyspaceId
             matches!(RequestKind::split_request_id(read.request), Some((RequestKind::Read, _)))
                 && !is_restoring(read.keyspace)
         }
-        // Only backups list all rows. If they counted, the nodes would throttle each other's backups.
-        Message::List(list) => list.mode != ListMode::AllRows,
+        // Client listings start by skipping runs. If the other modes counted, the nodes would
+        // throttle each other's backups.
+        Message::List(list) => matches!(list.mode, ListMode::SkipRuns { .. }),
         Message::CrdtUpdate(_) => true,
         Message::Forward(Forward { group, operation, .. }) => {
             serves_clients(*group)

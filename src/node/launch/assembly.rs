@@ -15,6 +15,7 @@ use coterie_storage::identity::NodeIdentity;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use crate::backup::journal::JournalReader;
 use crate::backup::{BackupWorker, MAX_CONCURRENT_PARTS};
 use crate::config::Config;
 use crate::context::identity::StartMode;
@@ -188,6 +189,8 @@ fn build_cluster_components(
         permits: Semaphore::new(MAX_CONCURRENT_PARTS),
         skip_permit: Semaphore::new(1),
         open_copies: Arc::default(),
+        calls: Arc::clone(&calls),
+        journal: JournalReader::new(&ownership, node.config.memory),
     };
     ClusterComponents {
         attached_at: local.env.now(),

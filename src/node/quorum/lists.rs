@@ -14,12 +14,14 @@ use coterie_core::listing::{ListMode, ListRange, ReplicaPage};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::load::shares::UserId;
 use coterie_core::message::{List, ListReply, Message, ReplicaRejection, RequestId};
-use coterie_core::quorum::has_rejection;
 use coterie_core::quorum::listing::{
     ListEffect, ListParams, ListQuorum, MergedPage, PageRequest, PartitionQuorum,
 };
 use coterie_core::quorum::owners::OwnerRole;
-use coterie_core::types::{Key, KeyspaceId, Moment, NodeId, PartitionId, ReplicaList};
+use coterie_core::quorum::{PrimaryReplica, has_rejection};
+use coterie_core::types::{
+    Key, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId, ReplicaList,
+};
 use coterie_net::transport::SendError;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
@@ -75,6 +77,35 @@ impl ListService {
     /// Fails if `user` has used its share of the list requests in flight.
     pub(crate) fn acquire_list_permit(&self, user: UserId) -> Result<Slot, NoSlot> {
         self.listings.acquire(user, MAX_LISTINGS)
+    }
+
+    /// Requests a page of one partition from each of `nodes`, and merges the pages into one. Fails
+    /// unless all of them respond.
+    pub(crate) async fn read_page_from(
+        self: &Arc<Self>,
+        nodes: &[NodeId],
+        (keyspace, partition): KeyspacePartition,
+        range: ListRange,
+        mode: ListMode,
+        timeout: Duration,
+    ) -> Result<MergedPage, RequestError> {
+        let topology = self.ownership.topology.load();
+        let primaries =
+            nodes.iter().map(|&node| PrimaryReplica { node, reachable: true }).collect();
+        let setup = ListParams {
+            partitions: vec![PartitionQuorum {
+                partition,
+                primaries,
+                required: nodes.len() as u32,
+            }],
+            range,
+            mode,
+            partitioning: topology.ring.partitioning(),
+            merge: keyspace.merge_strategy(),
+            hedge_after: None,
+            deadline: self.ownership.env.now() + timeout,
+        };
+        self.read_quorum_page(setup, keyspace, &topology).await
     }
 
     /// Requests a page from a read quorum of each partition, and merges the pages into one. The

@@ -1,5 +1,6 @@
 //! Records across partitions, reaping and restores, and the TTLs of quorum keyspaces.
 
+mod backups;
 mod races;
 
 use std::collections::BTreeSet;

@@ -151,6 +151,7 @@ impl ConsistentCut<'_> {
                 keyspace: part.keyspace.clone(),
                 partition: (group.keyspace, group.shard),
                 base: Some(part.clone()),
+                journal_ends: Default::default(),
                 key_fingerprint: fingerprint.clone(),
             };
             jobs.push(self.extend_part(part, request, keep_open));

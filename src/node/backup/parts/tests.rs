@@ -12,7 +12,6 @@ use coterie_core::kv::{Reply, SetUpdate};
 use coterie_core::load::limits::LimitOptions;
 use coterie_core::ring::Partitioning;
 use coterie_core::time::ttl::Ttl;
-use coterie_core::types::{Incarnation, MergeStrategy, Version};
 use coterie_core::version::fields::{FieldAction, FieldOperation};
 use coterie_core::version::update::CrdtChange;
 use coterie_test_support::ports::free_address;
@@ -21,7 +20,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::backup::collections::restore_collections;
-use crate::config::Config;
+use crate::config::{Config, MAX_CLOCK_OFFSET};
 use crate::launch::launch_node;
 use crate::service::Node;
 
@@ -103,11 +102,18 @@ impl BackupFixture {
         let destination = self.dir.path().join("backups").display().to_string();
         let state = self.node.cluster.system_state().unwrap();
         let keyspace = state.keyspace_named(keyspace_name).unwrap();
+        let ownership = &self.backup_worker().ownership;
+        let ends = self.backup_worker().journal.ends(&[keyspace.id]).await;
+        let positions = JournalPositions {
+            move_epoch: ownership.topology.load().last_move_epoch(PartitionId(partition)),
+            owners: ends.into_values().map(|end| (ownership.local_id, end)).collect(),
+        };
         let request = PartitionBackupRequest {
             backup: backup.to_owned(),
             keyspace: keyspace_name.to_owned(),
             partition: (keyspace.id, PartitionId(partition)),
             base: base.cloned(),
+            journal_ends: JournalEnds { time_ms: ownership.env.wall_ms(), positions },
             key_fingerprint: self
                 .backup_worker()
                 .read_encryption_keys()
@@ -125,7 +131,8 @@ impl BackupFixture {
         let run = 1;
         self.propose(BackupCommand::Restore { backup: backup.to_owned(), keyspaces, run }).await;
         let worker = self.backup_worker();
-        let latest_ms = worker.latest_correct_time_ms();
+        let latest_ms = worker.ownership.replica.clock.corrected_wall_ms()
+            + MAX_CLOCK_OFFSET.as_millis() as u64;
         let options = RestoreOptions { into, run, latest_ms };
         let restored =
             worker.restore_partition_backup(&source, backup, part, options).await.unwrap();
@@ -419,7 +426,7 @@ async fn quorum_rows_are_restored_with_version_and_expiry() {
         let (_, base) = &parts[usize::from(partition)];
         let incremental =
             fixture.back_up_partition("later", "default", partition, Some(base)).await;
-        assert!(incremental.since < Some(base.through) && incremental.since.is_some());
+        assert_eq!(incremental.since, Some(base.through));
         parts.push(("later", incremental));
     }
 
@@ -602,21 +609,38 @@ async fn restore_is_charged_to_the_throttled_rate_limit() {
     }
 }
 
-#[test]
-fn incremental_backup_is_impossible_if_tombstones_may_have_been_reaped() {
-    let hours = |hours: u64| Duration::from_secs(hours * 3600);
-    let at_hour = |hours: u64| Timestamp::from_wall_ms(hours * 3_600_000);
-    let since = |floor, reap_after, hint_window| {
-        incremental_start_timestamp(at_hour(100), floor, hours(reap_after), hours(hint_window))
-    };
-    assert_eq!(since(at_hour(0), 6, 3), Some(at_hour(94)));
-    assert_eq!(since(at_hour(97), 6, 3), Some(at_hour(94)));
-    assert_eq!(
-        since(Timestamp(at_hour(97).0 + 1), 6, 3),
-        None,
-        "a late tombstone may have been reaped"
-    );
-    assert_eq!(since(at_hour(0), 0, 3), None, "without reap_after there is no bound on late rows");
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quorum_partition_is_copied_in_full_if_the_journal_cannot_be_used() {
+    let fixture = BackupFixture::new().await;
+    let put = || Operation::Put { value: Bytes::from("v"), ttl: None };
+    let partition =
+        Partitioning::new(PARTITIONS.into()).unwrap().partition_for_key(&"{t}".into()).0;
+    execute_operation(&fixture.node, "default", "{t}old", put()).await;
+    let base = fixture.back_up_partition("base", "default", partition, None).await;
+    execute_operation(&fixture.node, "default", "{t}new", put()).await;
+
+    let mut moved = base.clone();
+    moved.journals.move_epoch.0 += 1;
+    // The base refers to a process that never wrote to this journal, as after a rollback.
+    let mut rolled_back = base.clone();
+    rolled_back.journals.owners.values_mut().for_each(|position| position.run += 100);
+    let too_old = BackupPart { through: 0, ..base.clone() };
+    let without_positions = BackupPart { journals: JournalPositions::default(), ..base.clone() };
+    let cases = [
+        (base, None),
+        (moved, Some(FullCopyReason::Moved)),
+        (rolled_back, Some(FullCopyReason::JournalGap)),
+        (too_old, Some(FullCopyReason::BaseTooOld)),
+        (without_positions, Some(FullCopyReason::OwnersUnavailable)),
+    ];
+    for (base, reason) in cases {
+        let part = fixture.back_up_partition("next", "default", partition, Some(&base)).await;
+        assert_eq!(part.full_copy_reason, reason);
+        let expected = if reason.is_some() { (None, 2) } else { (Some(base.through), 1) };
+        assert_eq!((part.since, part.rows), expected, "{reason:?}");
+        assert_eq!(part.journals.owners.len(), 1, "{reason:?}");
+    }
+    fixture.node.stop().await;
 }
 
 #[test]

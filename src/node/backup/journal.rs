@@ -1,0 +1,253 @@
+//! Finds the keys that an incremental backup must copy, in this node's journal.
+//!
+//! All partitions of a keyspace share one chain of entries, and all parts of a backup request the
+//! same range of it. The range is therefore read once, and the keys of the other partitions are
+//! cached until their parts request them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_backup::manifest::{FullCopyReason, JournalPosition};
+use coterie_core::load::admission::TrafficClass;
+use coterie_core::quorum::feed::log::LogPosition;
+use coterie_core::ring::partition_ids;
+use coterie_core::types::{Key, KeyspaceId, MAX_ROW_BYTES, PartitionId, Timestamp, cost_bytes};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+
+use crate::context::env::run_blocking;
+use crate::context::pacing::PacedRateLimiter;
+use crate::replica::ownership_check::OwnershipCheckedReplica;
+
+/// How long a node whose disk has stalled may delay the start of a backup.
+const ENDS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The maximum number of ranges whose keys are cached.
+const MAX_CACHED_RANGES: usize = 4;
+
+/// The keys of one range use at most `--memory` divided by this number.
+const RANGE_MEMORY_DIVISOR: u64 = 128;
+
+/// The maximum size of the keys of one range, however high the memory limit is.
+const MAX_RANGE_BYTES: u64 = 64 << 20;
+
+/// How long keys stay cached if their part does not request them.
+const CACHE_TIMEOUT: Duration = Duration::from_secs(1800);
+
+/// An upper bound on the size of an entry apart from its key, in memory and as JSON.
+const ENTRY_OVERHEAD_BYTES: usize = 64;
+
+/// The maximum size of one byte of a key as JSON.
+const MAX_JSON_BYTES_PER_BYTE: usize = 4;
+
+/// The changed keys of a partition, each with the latest timestamp among its entries.
+pub(crate) type ChangedKeys = Result<Vec<(Key, Timestamp)>, FullCopyReason>;
+
+/// The entries of one keyspace between two positions of a node's journal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct JournalRange {
+    pub(crate) keyspace: KeyspaceId,
+    pub(crate) after: JournalPosition,
+    pub(crate) through: JournalPosition,
+}
+
+/// Reads the local journal for backups.
+pub(crate) struct JournalReader {
+    ownership: Arc<OwnershipCheckedReplica>,
+    max_range_bytes: usize,
+    /// Admits one request at a time, so that concurrent parts do not all read the same range.
+    permit: Semaphore,
+    /// Newest first.
+    cache: Arc<Mutex<VecDeque<RangeKeys>>>,
+}
+
+/// The changed keys of some of the partitions in a range.
+struct RangeKeys {
+    range: JournalRange,
+    partitions: BTreeMap<PartitionId, BTreeMap<Key, Timestamp>>,
+    bytes: usize,
+}
+
+impl JournalReader {
+    /// Creates a reader for a node with the memory limit `memory`.
+    pub(crate) fn new(ownership: &Arc<OwnershipCheckedReplica>, memory: Option<u64>) -> Self {
+        let share = memory.unwrap_or(u64::MAX) / RANGE_MEMORY_DIVISOR;
+        JournalReader {
+            ownership: Arc::clone(ownership),
+            max_range_bytes: share.min(MAX_RANGE_BYTES) as usize,
+            permit: Semaphore::new(1),
+            cache: Arc::default(),
+        }
+    }
+
+    /// Returns the end of each keyspace's journal. Omits those that are unavailable.
+    pub(crate) async fn ends(
+        &self,
+        keyspaces: &[KeyspaceId],
+    ) -> BTreeMap<KeyspaceId, JournalPosition> {
+        let env = &self.ownership.env;
+        let deadline = env.now() + ENDS_TIMEOUT;
+        let mut ends = BTreeMap::new();
+        for keyspace in keyspaces {
+            let journal = tokio::select! { biased;
+                journal = self.ownership.replica.journal(*keyspace) => journal,
+                () = env.sleep_until(deadline) => break,
+            };
+            if let Ok(journal) = journal {
+                let LogPosition { run, sequence } = journal.end;
+                ends.insert(*keyspace, JournalPosition { run, sequence });
+            }
+        }
+        ends
+    }
+
+    /// Returns the keys of `partition` that have an entry in `range`, and possibly some later ones.
+    pub(crate) async fn changed_keys(
+        &self,
+        range: JournalRange,
+        partition: PartitionId,
+        rate: &PacedRateLimiter,
+    ) -> ChangedKeys {
+        let _permit = self.permit.acquire().await;
+        let keys = match self.take_cached(range, partition) {
+            Some(keys) => keys,
+            None => {
+                let mut all = self.read_range(range, partition, rate).await?;
+                let keys = all.take(partition);
+                self.add_to_cache(all);
+                keys.ok_or(FullCopyReason::TooManyChanges)?
+            }
+        };
+        let json_bytes = |key: &Key| key.0.len() * MAX_JSON_BYTES_PER_BYTE + ENTRY_OVERHEAD_BYTES;
+        if keys.keys().map(json_bytes).sum::<usize>() > MAX_ROW_BYTES {
+            return Err(FullCopyReason::TooManyChanges);
+        }
+        Ok(keys.into_iter().collect())
+    }
+
+    fn take_cached(
+        &self,
+        range: JournalRange,
+        partition: PartitionId,
+    ) -> Option<BTreeMap<Key, Timestamp>> {
+        self.cache.lock().iter_mut().find(|cached| cached.range == range)?.take(partition)
+    }
+
+    fn add_to_cache(&self, keys: RangeKeys) {
+        let range = keys.range;
+        let mut cache = self.cache.lock();
+        cache.retain(|cached| cached.range != range);
+        cache.truncate(MAX_CACHED_RANGES - 1);
+        cache.push_front(keys);
+        drop(cache);
+        let cache = Arc::clone(&self.cache);
+        let env = Arc::clone(&self.ownership.env);
+        self.ownership.tasks.spawn_until_stop(async move {
+            env.sleep_until(env.now() + CACHE_TIMEOUT).await;
+            cache.lock().retain(|cached| cached.range != range);
+        });
+    }
+
+    /// Reads the keys of `first`, and of as many of the following partitions as fit in memory.
+    async fn read_range(
+        &self,
+        range: JournalRange,
+        first: PartitionId,
+        rate: &PacedRateLimiter,
+    ) -> Result<RangeKeys, FullCopyReason> {
+        let replica = &self.ownership.replica;
+        let journal = replica.journal(range.keyspace).await;
+        let journal = journal.map_err(|_| FullCopyReason::OwnersUnavailable)?;
+        let topology = self.ownership.topology.load();
+        let mut keys = RangeKeys::new(range, topology.ring.partition_count());
+        let through = to_log_position(range.through).min(journal.end);
+        let mut position = to_log_position(range.after);
+        loop {
+            replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
+            rate.wait_until_ready().await;
+            let log = journal.clone();
+            let store = Arc::clone(&replica.store);
+            let read = move || log.read_after(&store, range.keyspace, position);
+            let page = run_blocking(&*self.ownership.env, read).await;
+            let page = page.map_err(|_| FullCopyReason::OwnersUnavailable)?;
+            if page.has_gap {
+                return Err(FullCopyReason::JournalGap);
+            }
+            rate.charge(page.entries.iter().map(|(key, row)| cost_bytes(key, row) as u64).sum());
+            for (key, row) in page.entries {
+                keys.insert(topology.ring.partition_of(&key), key, row.latest_timestamp());
+            }
+            keys.shrink_to(self.max_range_bytes, first);
+            position = page.position;
+            if position >= through || keys.partitions.is_empty() {
+                return Ok(keys);
+            }
+        }
+    }
+}
+
+impl RangeKeys {
+    fn new(range: JournalRange, partition_count: u32) -> RangeKeys {
+        let partitions = partition_ids(partition_count).map(|id| (id, BTreeMap::new())).collect();
+        RangeKeys { range, partitions, bytes: 0 }
+    }
+
+    /// Adds an entry, unless its partition has been removed.
+    fn insert(&mut self, partition: PartitionId, key: Key, timestamp: Timestamp) {
+        let Some(keys) = self.partitions.get_mut(&partition) else { return };
+        if !keys.contains_key(&key) {
+            self.bytes += entry_bytes(&key);
+        }
+        let latest = keys.entry(key).or_default();
+        *latest = timestamp.max(*latest);
+    }
+
+    fn take(&mut self, partition: PartitionId) -> Option<BTreeMap<Key, Timestamp>> {
+        let keys = self.partitions.remove(&partition)?;
+        self.bytes -= keys.keys().map(entry_bytes).sum::<usize>();
+        Some(keys)
+    }
+
+    /// Removes partitions until the others fit in `max_bytes`. A backup proceeds in ascending
+    /// order, so those before `first` are removed first, and `first` itself last.
+    fn shrink_to(&mut self, max_bytes: usize, first: PartitionId) {
+        while self.bytes > max_bytes {
+            let ids = self.partitions.keys().copied();
+            let Some(last) = ids.max_by_key(|id| id.0.wrapping_sub(first.0)) else { return };
+            self.take(last);
+        }
+    }
+}
+
+fn entry_bytes(key: &Key) -> usize {
+    key.0.len() + ENTRY_OVERHEAD_BYTES
+}
+
+fn to_log_position(position: JournalPosition) -> LogPosition {
+    LogPosition { run: position.run, sequence: position.sequence }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn range_keeps_the_partitions_that_are_needed_next() {
+        let position = JournalPosition { run: 1, sequence: 1 };
+        let range = JournalRange { keyspace: KeyspaceId(1), after: position, through: position };
+        let key = Key::from("k");
+        let mut keys = RangeKeys::new(range, 4);
+        for timestamp in [2, 1] {
+            for partition in partition_ids(4) {
+                keys.insert(partition, key.clone(), Timestamp(timestamp));
+            }
+            keys.shrink_to(2 * entry_bytes(&key), PartitionId(1));
+        }
+        let expected = Some(BTreeMap::from([(key, Timestamp(2))]));
+        let taken = [0, 1, 2, 3].map(|id| keys.take(PartitionId(id)));
+        assert_eq!(taken, [None, expected.clone(), expected, None]);
+        assert_eq!(keys.bytes, 0);
+    }
+}
