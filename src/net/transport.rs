@@ -103,6 +103,8 @@ pub struct PeerStats {
     pub connects: u64,
     /// The number of frames sent.
     pub frames_sent: u64,
+    /// The size of the frames sent, before compression.
+    pub bytes_sent: u64,
     /// The number of messages sent.
     pub messages_sent: u64,
     /// The number of messages received.

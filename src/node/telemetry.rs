@@ -204,6 +204,10 @@ metrics! {
     engine_compactions: Counter, "Compactions (LSM engine only)";
     engine_cache_hits: Counter, "Row cache hits";
     engine_cache_misses: Counter, "Row cache misses";
+    engine_read_bytes: Counter,
+        "Bytes of keys and values that the storage engine returned, cached or not, excluding recovery at startup";
+    engine_journal_read_bytes: Counter,
+        "Bytes of journals and change feeds among those that the storage engine returned";
     engine_compaction_shortfall_bytes: IntGauge, "Disk bytes lacking for a pending compaction";
     corrupt_rows: Counter, "Stored rows that failed checksum verification";
     disk_free_bytes: IntGauge, "Free bytes on the file system of the data directory";
@@ -243,6 +247,7 @@ metrics! {
     peer_messages_sent: ByPeer<Counter>, "Messages sent, by peer";
     peer_messages_received: ByPeer<Counter>, "Messages received, by peer";
     peer_frames_sent: ByPeer<Counter>, "Frames sent, by peer";
+    peer_bytes_sent: ByPeer<Counter>, "Bytes sent before compression, excluding gossip, by peer";
     peer_uncompressed_bytes_sent: ByPeer<Counter>,
         "Bytes sent to a peer in another region, before compression";
     peer_compressed_bytes_sent: ByPeer<Counter>,

@@ -8,6 +8,7 @@
 pub(crate) mod cache;
 pub(crate) mod guard;
 pub(crate) mod markers;
+mod read_counter;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,6 +20,7 @@ use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::load::pacing::ThrottleFactor;
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 
+pub use self::read_counter::ReadBytes;
 use crate::options::EngineKind;
 
 /// A scan ends its page once the values in the page reach this total size, even if more rows were
@@ -105,6 +107,8 @@ pub struct EngineStats {
     pub cache_hits: u64,
     /// The number of row cache misses.
     pub cache_misses: u64,
+    /// The bytes read since the engine was opened. 0 for the in-memory engine.
+    pub read_bytes: ReadBytes,
 }
 
 /// How a memtable is best flushed to an engine.

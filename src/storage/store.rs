@@ -49,8 +49,8 @@ use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use coterie_core::cluster::reaping::ReapFloor;
 use coterie_core::types::{
@@ -67,7 +67,7 @@ use self::losses::Losses;
 pub use self::reap::ReapProgress;
 pub use self::reap_schedule::TombstoneSummary;
 use self::run_cache::RunCache;
-use crate::engine::{CompactionPace, Engine, EngineError, EngineStats, VerifiedFile};
+use crate::engine::{CompactionPace, Engine, EngineError, EngineStats, ReadBytes, VerifiedFile};
 use crate::memtable::Memtable;
 pub use crate::memtable::SupersededRow;
 use crate::record_codec::{self, CorruptRecord};
@@ -112,6 +112,8 @@ impl StoreError {
 /// The rows stored on a node, in memtables and in the engine.
 pub struct Store {
     engine: Arc<dyn Engine>,
+    /// What had been read from the engine when the WAL replay ended.
+    recovery_reads: OnceLock<ReadBytes>,
     tables: RwLock<Memtables>,
     flush_state: Mutex<FlushState>,
     /// The size of the frozen memtable's rows that have been flushed.
@@ -139,6 +141,7 @@ impl Store {
         Ok(Store {
             losses: Losses::load(&*engine)?,
             engine,
+            recovery_reads: OnceLock::new(),
             tables: RwLock::new(tables),
             flush_state: Mutex::new(FlushState::idle(watermark)),
             flushed_bytes: AtomicUsize::new(0),
@@ -459,6 +462,18 @@ impl Store {
     /// Returns the engine's statistics.
     pub fn engine_stats(&self) -> EngineStats {
         self.engine.stats()
+    }
+
+    /// Excludes all reads so far from [`Store::read_bytes`]. Call this once, after the WAL replay.
+    pub fn start_counting_reads(&self) {
+        self.recovery_reads.get_or_init(|| self.engine.stats().read_bytes);
+    }
+
+    /// Returns the bytes that have been read from the engine since the WAL replay.
+    pub fn read_bytes(&self) -> ReadBytes {
+        let excluded = self.recovery_reads.get().copied().unwrap_or_default();
+        let all = self.engine.stats().read_bytes;
+        ReadBytes { total: all.total - excluded.total, journal: all.journal - excluded.journal }
     }
 
     /// Returns how many engine reads have failed their checksum since the store was opened. A row

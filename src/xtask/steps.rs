@@ -226,6 +226,13 @@ pub(crate) const STEPS: &[Step] = &[
         let keys = env_or("COTERIE_TEST_KEYS", "500000");
         slow_cluster_tests("rolling_restart::").env("COTERIE_TEST_KEYS", &keys).run_tests()
     }),
+    Step::new("extended", "repair-cost", "Count the bytes of background work at two sizes", || {
+        run_scaled_cluster_tests("repair_cost::", "200000")
+    }),
+    Step::new("extended", "catch-up", "Catch up on 10,000 writes among a million keys", || {
+        run_scaled_cluster_tests("catch_up::", "1000000")
+    })
+    .timeout_minutes(60),
     Step::new("extended", "large-values", "Store values of 8 MiB on the smallest nodes", || {
         slow_cluster_tests("large_values::").run_tests()
     }),
@@ -408,6 +415,13 @@ fn run_unit_tests(options: &str) -> Result<()> {
 /// a few cores.
 fn slow_cluster_tests(filters: &str) -> ExternalCommand {
     cargo_test(&format!("--test cluster -- --ignored --nocapture --test-threads 1 {filters}"))
+}
+
+/// Runs cluster tests of which CI runs a small version, one at a time and with more keys.
+fn run_scaled_cluster_tests(filter: &str, default_keys: &str) -> Result<()> {
+    cargo_test(&format!("--test cluster -- --nocapture --test-threads 1 {filter}"))
+        .env("COTERIE_TEST_KEYS", &env_or("COTERIE_TEST_KEYS", default_keys))
+        .run_tests()
 }
 
 fn prepare_redis_comparison() -> Result<ExternalCommand> {

@@ -93,6 +93,12 @@ impl GroupId {
         (self.keyspace, PartitionId(FIRST_FEED_PARTITION + self.shard.0))
     }
 
+    /// Returns whether `location` holds the change feed of a group, or the journal of a quorum
+    /// keyspace.
+    pub fn is_feed_location(location: KeyspacePartition) -> bool {
+        (FIRST_FEED_PARTITION..FIRST_MARKER_PARTITION).contains(&location.1.0)
+    }
+
     /// Returns where the group's own state, such as its applied position, is stored.
     pub fn state_location(self) -> KeyspacePartition {
         (self.keyspace, PartitionId(FIRST_STATE_PARTITION + self.shard.0))

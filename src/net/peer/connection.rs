@@ -85,15 +85,16 @@ impl FrameSender {
         }
         self.single_message_frames =
             if self.batch.len() == 1 { self.single_message_frames + 1 } else { 0 };
+        let mut frame = self.encoder.encode(&self.batch);
+        let uncompressed_bytes = frame.encoded_len();
         {
             let mut counters = counters.lock();
             counters.frames_sent += 1;
+            counters.bytes_sent += uncompressed_bytes as u64;
             counters.messages_sent += self.batch.len() as u64;
         }
-        let mut frame = self.encoder.encode(&self.batch);
         self.batch.clear();
         if is_cross_region.load(Ordering::Relaxed) {
-            let uncompressed_bytes = frame.encoded_len();
             frame = compress(frame);
             let mut counters = counters.lock();
             counters.uncompressed_bytes_sent += uncompressed_bytes as u64;

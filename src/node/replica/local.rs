@@ -52,6 +52,7 @@ impl LocalNode {
         let mut identity =
             load_or_create_identity(&*resources.env, &*resources.files, certificate_id)?;
         let RecoveredState { replay, mut logs, loss } = recover(config, &resources, &mut identity)?;
+        replay.store.start_counting_reads();
         let NodeResources { env, files, .. } = resources;
         rollback::apply_declaration(config, &mut identity, logs.group_logs.get_mut(), &*env);
         let health =

@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 
 use super::EngineError;
 use super::markers::{self, Checkpoint};
+use super::read_counter::ReadCounter;
 use crate::files::{copy_names, is_bad_block};
 use crate::held_files::HeldFiles;
 
@@ -57,6 +58,7 @@ pub(crate) struct EngineGuard {
     checkpointed_changes: AtomicU64,
     checkpoints: AtomicU64,
     slow_score: AtomicU64,
+    pub(crate) reads: ReadCounter,
 }
 
 impl EngineGuard {

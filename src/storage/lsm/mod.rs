@@ -362,9 +362,12 @@ impl Engine for LsmEngine {
     fn get(&self, location: KeyspacePartition, key: &Key) -> Result<Option<Bytes>, EngineError> {
         let tree = self.tree_of(location);
         let Some(prefix) = tree.prefix(location) else { return Ok(None) };
-        let key = layout::row_key(prefix, location.1, key.as_bytes());
-        let read = || self.guard.run_point_read(|| tree.run("reading a row", || tree.get(&key)));
-        self.resources.row_cache.get_or_load(&key, read)
+        let row_key = layout::row_key(prefix, location.1, key.as_bytes());
+        let read =
+            || self.guard.run_point_read(|| tree.run("reading a row", || tree.get(&row_key)));
+        let value = self.resources.row_cache.get_or_load(&row_key, read)?;
+        self.guard.reads.record_row(location, key, value.as_ref());
+        Ok(value)
     }
 
     fn is_dirty(&self) -> bool {
@@ -389,7 +392,9 @@ impl Engine for LsmEngine {
     ) -> Result<Page<Bytes>, EngineError> {
         let tree = self.tree_of(location);
         let scan = || tree.read_page(location, keys, direction, max_rows);
-        self.read(tree, "scanning a partition", scan)
+        let page = self.read(tree, "scanning a partition", scan)?;
+        self.guard.reads.record_page(location, &page);
+        Ok(page)
     }
 
     fn seek_partition(&self, from: KeyspacePartition) -> Result<Option<PartitionId>, EngineError> {
@@ -461,6 +466,7 @@ impl Engine for LsmEngine {
             checkpoints: self.guard.checkpoint_count(),
             cache_hits: self.resources.row_cache.hits.load(Ordering::Relaxed),
             cache_misses: self.resources.row_cache.misses.load(Ordering::Relaxed),
+            read_bytes: self.guard.reads.get(),
             ..self.compactor.stats()
         }
     }

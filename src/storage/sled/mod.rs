@@ -170,16 +170,18 @@ impl Engine for SledEngine {
         let catalog = self.catalog.read();
         let Some(trees) = catalog.trees_of(location) else { return Ok(None) };
         let row_key = layout::row_key(location.1, key);
-        self.row_cache.get_or_load(&trees.cache_key(&row_key), || {
-            let _call = self.watchdog.track_call();
-            // Without unflushed changes, no call waits for a sync, and a lookup must not block.
-            let may_block = self.guard.is_dirty();
-            let value = self.guard.run_point_read(|| trees.get(&row_key))?;
-            if may_block {
-                self.garbage_limit.record_read(value.iter().map(Bytes::len));
-            }
-            Ok(value)
-        })
+        let found: Result<_, EngineError> =
+            self.row_cache.get_or_load(&trees.cache_key(&row_key), || {
+                let _call = self.watchdog.track_call();
+                // Without unflushed changes, no call waits for a sync, and a lookup must not block.
+                let may_block = self.guard.is_dirty();
+                let value = self.guard.run_point_read(|| trees.get(&row_key))?;
+                if may_block {
+                    self.garbage_limit.record_read(value.iter().map(Bytes::len));
+                }
+                Ok(value)
+            });
+        found.inspect(|value| self.guard.reads.record_row(location, key, value.as_ref()))
     }
 
     fn is_dirty(&self) -> bool {
@@ -218,6 +220,7 @@ impl Engine for SledEngine {
         let may_block = self.guard.is_dirty();
         self.guard.run_read_operation("scanning a partition", || {
             let page = trees.scan(location.1, keys, direction, max_rows)?;
+            self.guard.reads.record_page(location, &page);
             let sizes = page.rows.iter().map(|(key, value)| key.as_bytes().len() + value.len());
             if may_block {
                 self.garbage_limit.record_read(sizes);
@@ -350,6 +353,7 @@ impl Engine for SledEngine {
             stalls: self.watchdog.stall_count(),
             cache_hits: self.row_cache.hits.load(Ordering::Relaxed),
             cache_misses: self.row_cache.misses.load(Ordering::Relaxed),
+            read_bytes: self.guard.reads.get(),
             ..EngineStats::default()
         }
     }

@@ -68,6 +68,7 @@ async fn frames_are_compressed_only_between_regions() {
         transport.send(NodeId(to), TrafficClass::Client, new_write_request(7, 10_000)).unwrap();
         assert_eq!(nodes[to as usize - 1].wait_for_request_ids(from, 1).await, [7]);
         let stats = BTreeMap::from_iter(transport.peer_stats())[&NodeId(to)];
+        assert!(stats.bytes_sent > 10_000, "{stats:?}");
         assert_eq!(stats.uncompressed_bytes_sent > 10_000, is_compressed, "{stats:?}");
         assert_eq!((1..500).contains(&stats.compressed_bytes_sent), is_compressed, "{stats:?}");
     }

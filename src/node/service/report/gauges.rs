@@ -43,6 +43,9 @@ pub(super) fn refresh_gauges(service: &ReportService) {
     raise_counter_to(&metrics.engine_compactions, engine.compactions);
     raise_counter_to(&metrics.engine_cache_hits, engine.cache_hits);
     raise_counter_to(&metrics.engine_cache_misses, engine.cache_misses);
+    let read_bytes = local.store.read_bytes();
+    raise_counter_to(&metrics.engine_read_bytes, read_bytes.total);
+    raise_counter_to(&metrics.engine_journal_read_bytes, read_bytes.journal);
     metrics.engine_compaction_shortfall_bytes.set(engine.compaction_shortfall_bytes);
     let hottest = local.hot_keys.hottest_key_request_rate(local.env.now());
     metrics.hottest_key_requests_per_second.set(hottest);
@@ -241,6 +244,7 @@ fn refresh_peer_gauges(service: &ReportService, attached: &ClusterComponents) {
     metrics.peer_messages_sent.clear();
     metrics.peer_messages_received.clear();
     metrics.peer_frames_sent.clear();
+    metrics.peer_bytes_sent.clear();
     metrics.peer_queued_messages.clear();
     metrics.peer_uncompressed_bytes_sent.clear();
     metrics.peer_compressed_bytes_sent.clear();
@@ -261,6 +265,7 @@ fn refresh_peer_gauges(service: &ReportService, attached: &ClusterComponents) {
         add(&metrics.peer_messages_sent, stats.messages_sent);
         add(&metrics.peer_messages_received, stats.messages_received);
         add(&metrics.peer_frames_sent, stats.frames_sent);
+        add(&metrics.peer_bytes_sent, stats.bytes_sent);
         if stats.uncompressed_bytes_sent > 0 {
             add(&metrics.peer_uncompressed_bytes_sent, stats.uncompressed_bytes_sent);
             add(&metrics.peer_compressed_bytes_sent, stats.compressed_bytes_sent);
