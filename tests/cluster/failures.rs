@@ -62,7 +62,7 @@ fn quorum_succeeds_and_level_all_fails_with_one_node_down() {
 
 #[test]
 fn hints_are_delivered_when_node_returns() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, &["--anti-entropy-interval=0s"]);
     let id = cluster.nodes[FAILED_NODE].node_id();
     cluster.nodes[FAILED_NODE].kill();
     cluster.wait_for_member_state(0, FAILED_NODE, "down");

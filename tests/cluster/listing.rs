@@ -435,9 +435,6 @@ fn listing_resolves_the_keys_that_a_stale_replica_has_inside_a_run() {
     cluster.wait_for_member_state(0, 2, "down");
     let deleted = run_expecting_success(&cluster.nodes[0], "delete-range -p {q} --end {q}100");
     assert_eq!(deleted.trim(), "deleted 100 keys");
-    // The coordinator remembers the hints that it has dropped, and would repair the stale node.
-    cluster.nodes[0].kill();
-    cluster.nodes[0].start();
     cluster.nodes[2].start();
     cluster.wait_until_formed();
 

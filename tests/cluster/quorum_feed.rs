@@ -13,6 +13,14 @@ use crate::encryption::{files_containing, write_key_file};
 
 const SECRET: &str = "a-value-that-nobody-else-may-read";
 
+/// The logs keep only what the change feeds retain, and no round gets ahead of a hint.
+const ARGUMENTS: [&str; 4] = [
+    "--partitions=4",
+    "--max-memtable-age=500ms",
+    "--max-journal-size=0",
+    "--anti-entropy-interval=0s",
+];
+
 /// A consumer that keeps the highest version of each key.
 struct Consumer {
     stream: WatchStream,
@@ -60,7 +68,7 @@ impl Consumer {
 
 /// Starts encrypted nodes that alternate between the two storage engines.
 fn start_cluster(nodes: usize) -> Cluster {
-    let mut cluster = Cluster::prepare(nodes, &["--partitions=4", "--max-memtable-age=500ms"]);
+    let mut cluster = Cluster::prepare(nodes, &ARGUMENTS);
     let key_flag = write_key_file(&cluster, '7');
     for (node, engine) in cluster.nodes.iter_mut().zip(["lsm", "sled"].into_iter().cycle()) {
         node.spec.arguments.extend([key_flag.clone(), format!("--engine={engine}")]);
@@ -208,20 +216,20 @@ fn watch_is_lost_after_its_changes_are_trimmed_or_the_feed_is_disabled() {
     run_expecting_success(node, "keyspace alter lww --feed-retention 1h");
     let consumer = runtime.block_on(Consumer::start(&keyspace, None));
     assert_eq!(consumer.latest.keys().collect::<Vec<_>>(), ["first", "second"]);
-    wait_for_log(node, true);
+    wait_for_feed(node, true);
     run_expecting_success(node, "keyspace alter lww --feed-retention 0s");
     // The node applies the new settings although nothing writes to the keyspace or polls it.
-    wait_for_log(node, false);
+    wait_for_feed(node, false);
     run_expecting_success(node, "keyspace alter lww --feed-retention 1h");
     let resume = format!("watch -k lww --from {}", consumer.token());
     run_expecting_failure(node, &resume, "cannot resume");
 }
 
-/// Waits until `node` reports a change log with entries, or until it reports none.
-fn wait_for_log(node: &NodeProcess, has_log: bool) {
-    wait_until("the log is measured or deleted", WAIT_TIMEOUT, || {
+/// Waits until `node` reports a change feed with entries, or until it reports none.
+fn wait_for_feed(node: &NodeProcess, has_feed: bool) {
+    wait_until("the change feed is measured", WAIT_TIMEOUT, || {
         let is_empty = node.get("/metrics").text().contains("\ncoterie_feed_bytes 0\n");
-        if is_empty == has_log { Err(is_empty) } else { Ok(()) }
+        if is_empty == has_feed { Err(is_empty) } else { Ok(()) }
     });
 }
 

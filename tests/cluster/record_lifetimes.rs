@@ -89,7 +89,6 @@ fn owner_that_missed_writes_checks_the_current_type() {
     stale.kill();
     run(current, "delete deleted");
     run(current, "put live text");
-    // The coordinator remembers what the stale node has missed, and would repair it.
     current.kill();
     stale.start();
     wait_until_missing(stale, "none");

@@ -44,7 +44,7 @@ fn manual_repair_copies_missed_rows() {
     let copied =
         sum_report_field(&reports, "rows_sent") + sum_report_field(&reports, "rows_fetched");
     assert!(copied >= MISSED_WRITES, "{reports:?}");
-    let second_run = run_repair(&cluster, &["-k", "default"]);
+    let second_run = run_repair(&cluster, &["-k", "default", "--full"]);
     assert_eq!(
         (sum_report_field(&second_run, "rows_differing"), sum_report_field(&second_run, "failed")),
         (0, 0),

@@ -87,7 +87,7 @@ pub(crate) enum RepairMode {
     Everything,
     /// Anti-entropy only, without hints or scrubbing.
     AntiEntropy,
-    /// Anti-entropy with tombstone reaping, which constantly rebuilds the Merkle trees.
+    /// Like `AntiEntropy`, with tombstone reaping, which constantly changes the ring epoch.
     AntiEntropyReaping,
     /// Hinted handoff, anti-entropy and tombstone reaping (purging).
     ///
@@ -172,6 +172,8 @@ pub(crate) struct SimCluster {
     pub(crate) max_memtable_bytes: Mutex<usize>,
     /// The `--max-pending-bytes` of nodes that start from now on.
     pub(crate) max_pending_bytes: Mutex<usize>,
+    /// The `--max-journal-size` of nodes that start from now on.
+    pub(crate) max_journal_bytes: Mutex<u64>,
     /// The audit settings of nodes that start from now on.
     pub(crate) audit: Mutex<AuditOptions>,
     pub(crate) gossip: Arc<SimGossip>,
@@ -314,8 +316,7 @@ fn accelerate_background_work(cluster: &SimCluster, config: &mut Config) {
     config.anti_entropy.backup_tombstone_retention = BACKUP_TOMBSTONE_RETENTION;
     config.anti_entropy.scrub_interval = SCRUB_INTERVAL;
     if matches!(spec.repair_mode, RepairMode::AntiEntropy | RepairMode::AntiEntropyReaping) {
-        // Disable scrubbing. It would correct the Merkle trees, and so hide a bug in which writes
-        // fail to update them.
+        // Disable scrubbing. It would repair the rows that a round has missed, and so hide the bug.
         config.anti_entropy.scrub_interval = Duration::ZERO;
         config.hints.max_bytes_per_target = 0;
     }
@@ -370,6 +371,7 @@ impl SimCluster {
             anti_entropy_interval: Mutex::new(ANTI_ENTROPY_INTERVAL),
             max_memtable_bytes: Mutex::new(8 * 1024),
             max_pending_bytes: Mutex::new(Config::default().limits.max_pending_bytes),
+            max_journal_bytes: Mutex::new(Config::default().anti_entropy.max_journal_bytes),
             audit: Mutex::default(),
             gossip,
             hosts,
@@ -431,9 +433,14 @@ impl SimCluster {
 
     /// Records that a stopped node has salvaged its engine, and lost changes in all partitions.
     pub(crate) fn record_salvage(&self, machine: usize) {
+        self.record_salvage_of(machine, PartitionSet::all());
+    }
+
+    /// Records that a stopped node has salvaged its engine, and lost changes in some partitions.
+    pub(crate) fn record_salvage_of(&self, machine: usize, lost: PartitionSet) {
         let files = self.hosts[machine].disk.mount();
         let mut identity = NodeIdentity::load(&*files).ok().flatten().expect("an identity");
-        identity.incomplete = PartitionSet::all();
+        identity.incomplete = lost;
         identity.has_suspect_rows = true;
         identity.store(&*files).expect("the disk works");
     }

@@ -19,6 +19,7 @@ mod feed;
 mod floors;
 mod health;
 mod idempotency;
+mod journal;
 mod leader_regions;
 mod levels;
 mod links;

@@ -210,6 +210,10 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     *cluster.security.lock() = config.security;
     cluster.multi_driver.store(config.multiple_raft_drivers, SeqCst);
     cluster.log(format_args!("{config:?} {shape:?} {workload:?} {strong:?} {regional:?}"));
+    if let Some(bytes) = rng.fork("journal").pick(&[None, None, Some(0), Some(1000)]) {
+        cluster.log(format_args!("the journals are trimmed to {bytes} bytes"));
+        *cluster.max_journal_bytes.lock() = bytes;
+    }
     *cluster.regional.lock() = regional.clone();
     faults::prepare_machines(&cluster, &plan);
     let rewrites_history = operator.as_ref().is_some_and(|it| it.rewrites_history());

@@ -144,7 +144,7 @@ fn operate(operator: &mut Operator, plan: &Plan, actions: Vec<Action>) -> Result
     schedule.run_until(operator, end - steady_phase)?;
     if has_steady_phase {
         // Fill the caches, so that the first full scan does not look like a leak.
-        operator.run("repair")?;
+        operator.run("repair --full")?;
         timeline.log("the steady phase begins");
         let started = timeline.now();
         schedule.actions.retain(|action| action.is_steady);
@@ -157,7 +157,7 @@ fn operate(operator: &mut Operator, plan: &Plan, actions: Vec<Action>) -> Result
 
     operator.workloads.take().context("the workloads are not running")?.finish();
     // A repair also compares the digests of all Raft replicas.
-    operator.run("repair")?;
+    operator.run("repair --full")?;
     operator.wait_until_healthy()?;
     let end = timeline.now() + EXPLANATION_MARGIN;
     checks::errors_are_explained(&timeline.records(), 0, end).map(drop)

@@ -5,8 +5,10 @@ mod dropping;
 mod due_index;
 mod engines;
 mod list;
+mod losses;
 mod probe;
 mod runs;
+mod versions;
 
 use std::collections::BTreeMap;
 

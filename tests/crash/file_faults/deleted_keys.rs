@@ -37,7 +37,7 @@ fn flipped_bit_brings_back_no_deleted_key() {
     victim.start();
     cluster.wait_until_formed();
     wait_until("a repair succeeds", 2 * WAIT_TIMEOUT, || {
-        let (code, _, error) = run_coterie_cli(&cluster.nodes[0], &["repair"]);
+        let (code, _, error) = run_coterie_cli(&cluster.nodes[0], &["repair", "--full"]);
         if code == 0 { Ok(()) } else { Err(error) }
     });
     for path in deleted {

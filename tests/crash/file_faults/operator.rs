@@ -59,7 +59,7 @@ impl Operator<'_> {
             return Err(finding.to_string());
         }
         // This verifies every replica of the shard, and would spread any wrong row.
-        self.run(&["repair"])?;
+        self.run(&["repair", "--full"])?;
         self.check_reads(0, 0, "&level=all")
     }
 

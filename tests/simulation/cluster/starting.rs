@@ -38,6 +38,7 @@ impl SimCluster {
         }
         config.max_protocol_version = *self.hosts[machine].max_protocol_version.lock();
         config.limits.max_pending_bytes = *self.max_pending_bytes.lock();
+        config.anti_entropy.max_journal_bytes = *self.max_journal_bytes.lock();
         config.audit = self.audit.lock().clone();
         // The invariants allow for the loss of a partition that has only one replica.
         config.salvage = true;

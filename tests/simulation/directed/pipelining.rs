@@ -9,6 +9,7 @@ use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, ScanPage};
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::{Key, KeyspaceId, Moment, PartitionId, Row};
+use coterie_node::service::repair;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
@@ -216,6 +217,23 @@ fn snapshot_keeps_a_window_in_flight() {
     });
 }
 
+/// Returns the messages with which a full repair on another node sends `rows` to [`RECEIVER`].
+async fn send_in_full_repair(rows: Vec<(Key, Bytes)>) -> Vec<CapturedMessage> {
+    let spec = ClusterSpec { repair_mode: RepairMode::DroppedHints, ..SPEC };
+    let cluster = start_cluster(spec).await;
+    cluster.crash(RECEIVER, UnsyncedDataSurvival::Everything);
+    let count = rows.len();
+    write(&cluster, 0, rows, RequestOptions::default()).await;
+    cluster.machine(0).set_max_disk_job_ms(Some(0));
+    capture_copy(&cluster, || cluster.is_settled()).await;
+    let node = cluster.session(0).expect("the node is running").node;
+    let mode = repair::RepairMode { is_full: true, ..Default::default() };
+    node.repairs.start_repair(None, None, mode).expect("the repair starts");
+    let messages = capture_copy(&cluster, || received_rows(&cluster) == count).await;
+    cluster.shut_down();
+    messages
+}
+
 /// Returns the messages with which anti-entropy copies `rows` to [`RECEIVER`].
 async fn repair(rows: Vec<(Key, Bytes)>) -> Vec<CapturedMessage> {
     let cluster = start_cluster(ClusterSpec { repair_mode: RepairMode::AntiEntropy, ..SPEC }).await;
@@ -248,14 +266,15 @@ fn repair_keeps_a_window_in_flight() {
 #[test]
 fn repair_ends_a_batch_early_if_large_rows_follow_small_ones() {
     let mixed = [rows("{tag}a", 48, 10), rows("{tag}b", 64, VALUE.len())].concat();
-    let flow = Flow::measure(&run_in_virtual_time(repair(mixed)), |message| match message {
+    let messages = run_in_virtual_time(send_in_full_repair(mixed));
+    let flow = Flow::measure(&messages, |message| match message {
         Message::Write(write) => Some(write.rows.first.cost_bytes()),
         _ => None,
     });
     assert!(flow.peak_in_flight < MIB / 2, "{flow:?}");
 }
 
-/// The size of a fetched row is unknown until it arrives, and many exchanges start together.
+/// The size of a fetched row is unknown until it arrives, and many fetches start together.
 #[test]
 fn repair_fetches_large_rows_within_the_window() {
     const LARGE_ROWS: usize = 600;

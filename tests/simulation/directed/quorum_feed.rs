@@ -184,6 +184,8 @@ impl Fixture {
 
 async fn start_cluster(spec: ClusterSpec) -> Arc<SimCluster> {
     let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+    // The logs keep only what the change feed retains.
+    *cluster.max_journal_bytes.lock() = 0;
     start_initial_nodes(&cluster).await;
     cluster
 }

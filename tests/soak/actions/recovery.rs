@@ -89,7 +89,7 @@ pub(super) fn corrupt_disk(operator: &mut Operator) -> Result<()> {
     }
     machine.start();
     // The LSM engine finds corruption only when it reads the block, and then restarts the node.
-    operator.run("repair")?;
+    operator.run("repair --full")?;
     wait_for_refill(operator, machine)
 }
 
