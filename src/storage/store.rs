@@ -476,6 +476,16 @@ impl Store {
         ReadBytes { total: all.total - excluded.total, journal: all.journal - excluded.journal }
     }
 
+    /// Returns the number of distinct corrupt rows that were found since the store was opened.
+    pub fn loss_count(&self) -> u64 {
+        self.losses.count()
+    }
+
+    /// Returns a number for each partition that has had corrupt rows. It changes with each new one.
+    pub fn loss_digests(&self) -> BTreeMap<KeyspacePartition, u64> {
+        self.losses.digests()
+    }
+
     /// Returns how many engine reads have failed their checksum since the store was opened. A row
     /// that is read twice counts twice.
     pub fn corrupt_read_count(&self) -> u64 {

@@ -154,7 +154,7 @@ pub fn next_fence(
 }
 
 /// The result of an anti-entropy round: the timestamp up to which the replicas are known to have
-/// the same rows, and the ring epoch in which the exchange started.
+/// the same rows, and the ring epoch in which the round started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncMark {
     /// Rows with timestamps up to and including this one are in sync.

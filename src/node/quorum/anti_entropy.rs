@@ -42,7 +42,6 @@ use self::rows::RowCopier;
 pub use self::runs::RepairProgress;
 use self::runs::RepairRunTracker;
 pub(crate) use self::runs::RepairScope;
-pub(crate) use self::status::SyncAges;
 use crate::context::pacing::PacedRateLimiter;
 use crate::peers::calls::PeerCalls;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
@@ -116,11 +115,21 @@ impl AntiEntropy {
             for peer in self.cursors.take_peers_with_new_partitions() {
                 self.signals_for(peer).round.notify_one();
             }
-            let local_id = self.ownership.local_id;
-            self.runs.lock().fail_pairs_not_in(|| replica_pairs(&topology, local_id, false));
+            self.fail_impossible_repairs(&mut self.runs.lock());
             let is_newer = |next: &Topology| !Arc::ptr_eq(&next.state, &topology.state);
             self.ownership.topology.wait_until(is_newer).await;
         }
+    }
+
+    /// Fails the pending pairs whose partition has started to move, or whose peer was removed. A
+    /// removed node stays an owner until its partitions have moved.
+    fn fail_impossible_repairs(&self, runs: &mut RepairRunTracker) {
+        let topology = self.ownership.topology.load();
+        runs.fail_pairs_not_in(|| {
+            let mut pairs = replica_pairs(&topology, self.ownership.local_id, false);
+            pairs.retain(|pair| !topology.state.removed_nodes().contains(&pair.peer));
+            pairs
+        });
     }
 
     async fn store_cursors_periodically(&self) {
@@ -182,6 +191,7 @@ impl AntiEntropy {
         let stable = in_scope(false);
         let peers = BTreeSet::from_iter(stable.iter().map(|pair| pair.peer));
         let progress = runs.start(stable, in_scope(true), scope.is_full);
+        self.fail_impossible_repairs(&mut runs);
         drop(runs);
         for peer in peers {
             let signals = self.signals_for(peer);

@@ -27,6 +27,7 @@ mod hot_rows;
 mod queue;
 mod ranking;
 mod reaped;
+mod recent_rows;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -66,6 +67,7 @@ use crate::replica::committer::queue::{
 };
 use crate::replica::committer::ranking::RecentVersions;
 pub(crate) use crate::replica::committer::reaped::ReapedRows;
+use crate::replica::committer::recent_rows::RecentRows;
 use crate::replica::write_limits::{MAX_BACKLOG_MEMTABLES, WriteLimits};
 use crate::telemetry::Metrics;
 
@@ -143,6 +145,7 @@ pub(crate) struct Committer {
     dot_generator: DotGenerator,
     hot_rows: HotRows,
     recent_versions: Mutex<RecentVersions>,
+    pub(crate) recent_rows: Mutex<RecentRows>,
     pub(super) health: Arc<NodeHealth>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) changed_rows: Mutex<ChangedRows>,
@@ -185,6 +188,7 @@ impl Committer {
             dot_generator,
             hot_rows: HotRows::new(options.max_memtable_bytes),
             recent_versions: Mutex::default(),
+            recent_rows: Mutex::default(),
             health,
             metrics: Arc::new(Metrics::default()),
             changed_rows: Mutex::default(),
@@ -713,8 +717,7 @@ impl Committer {
             }),
             let logged = &logged[..0]
         );
-        let queued = logged.iter().filter_map(QueueEntry::as_row);
-        let rows = queued.filter(|queued| queued.is_accepted()).map(|queued| &queued.row);
+        let rows = stored_quorum_rows(logged);
         let records =
             self.change_logs.prepare_commit(change_logs, &self.store, rows, || self.env.wall_ms());
         if !records.is_empty() {
@@ -727,6 +730,7 @@ impl Committer {
     async fn apply_to_store(self: &Arc<Self>, last_lsn: Lsn, batch: &mut Vec<QueueEntry>) {
         let superseded = self.publish_batch(last_lsn, batch);
         self.record_changed_rows(batch);
+        self.remember_crdt_rows(batch);
         if self.store.active_memtable_bytes() >= self.write_limits().max_memtable_bytes {
             self.memtable_full.notify_one();
         }
@@ -757,6 +761,14 @@ impl Committer {
         }
     }
 
+    fn remember_crdt_rows(&self, batch: &[QueueEntry]) {
+        let mut recent = self.recent_rows.lock();
+        let rows = stored_quorum_rows(batch).filter(|row| row.keyspace.merge_strategy().is_crdt());
+        for Row { keyspace, key, record } in rows {
+            recent.insert((*keyspace, key, record.row_version()), self.store.loss_count());
+        }
+    }
+
     /// Adds the records of a durable batch to the store. Returns the result of
     /// [`Store::publish_rows`], in which the accepted rows precede the rows of Raft groups.
     fn publish_batch(
@@ -783,6 +795,7 @@ impl Committer {
         }
         if drops_partition {
             discard_dropped_rows(batch);
+            self.recent_rows.lock().clear();
         }
         self.store.publish_rows(last_lsn, rows_to_publish(batch), now)
     }
@@ -841,6 +854,12 @@ fn discard_dropped_rows(batch: &mut [QueueEntry]) {
             }
         }
     }
+}
+
+/// Returns the rows that `batch` stores in the partitions of quorum keyspaces.
+fn stored_quorum_rows(batch: &[QueueEntry]) -> impl Iterator<Item = &Row> {
+    let queued = batch.iter().filter_map(QueueEntry::as_row);
+    queued.filter(|queued| queued.is_accepted()).map(|queued| &queued.row)
 }
 
 /// Returns the accepted rows of `batch`, followed by the rows in its Raft records.

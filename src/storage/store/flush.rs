@@ -114,6 +114,7 @@ impl Store {
         rows().for_each(|(location, _, record)| {
             flush_state.reap_schedule.track_row(*location, record)
         });
+        let repaired = self.losses.find_known(rows().map(|(location, key, _)| (*location, key)));
         let rows = rows().count();
         drop(parts);
         // Only the last batch advances the engine's applied LSN. Rows are flushed in key order and
@@ -126,6 +127,7 @@ impl Store {
             true => self.engine.apply_as_table(&changes, last_lsn)?,
             false => self.engine.apply(&changes, last_lsn)?,
         }
+        self.losses.forget(&repaired);
         if done {
             // The engine now has every row, so readers no longer need the frozen memtable.
             let flushed = self.tables.write().frozen.take();
@@ -228,6 +230,7 @@ fn start_flush(
     // The memtable's own rows of these partitions were written after the drop.
     for location in frozen.cleared_partitions() {
         store.engine.drop_partition(location)?;
+        store.losses.forget_partition(location);
         let mut tables = store.tables.write();
         if !tables.active.is_partition_cleared(location) {
             tables.pending_partition_drops.remove(&location);
@@ -341,7 +344,7 @@ fn to_engine_changes(
             || match store.read_from_engine(*location, key) {
                 // Treat a corrupt record as absent, so that this row repairs it.
                 Err(StoreError::Corrupt { .. }) => {
-                    store.losses.prepare_replacement(&*store.engine, *location, key)?;
+                    store.losses.store_digests(&*store.engine)?;
                     true
                 }
                 stored => stored?.is_none_or(|stored| supersedes(record, &stored)),

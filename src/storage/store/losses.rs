@@ -12,7 +12,6 @@ use coterie_core::types::digest::Digest;
 use coterie_core::types::{Key, KeyspacePartition, RowData, Version};
 use parking_lot::Mutex;
 
-use super::Store;
 use crate::engine::{Engine, EngineError, LEADING_PARTITION, RowChange};
 use crate::record_codec;
 
@@ -53,6 +52,14 @@ impl Losses {
         })
     }
 
+    pub(super) fn count(&self) -> u64 {
+        self.count.load(Ordering::Acquire)
+    }
+
+    pub(super) fn digests(&self) -> BTreeMap<KeyspacePartition, u64> {
+        self.state.lock().digests.clone()
+    }
+
     /// Records that a row is corrupt, unless that is already known.
     pub(super) fn record(&self, location: KeyspacePartition, key: &Key) {
         let hash = hash_key(key);
@@ -67,18 +74,34 @@ impl Losses {
         }
     }
 
-    /// Stores the digests, so that a recorded row can be replaced. Blocks on disk I/O.
-    pub(super) fn prepare_replacement(
+    /// Returns those of `rows` that are known to be corrupt, for [`Losses::forget`].
+    pub(super) fn find_known<'k>(
         &self,
-        engine: &dyn Engine,
-        location: KeyspacePartition,
-        key: &Key,
-    ) -> Result<(), EngineError> {
-        let _ordered = self.store_lock.lock();
+        rows: impl Iterator<Item = (KeyspacePartition, &'k Key)>,
+    ) -> Vec<(KeyspacePartition, u64)> {
+        let state = self.state.lock();
+        if state.known.is_empty() {
+            return Vec::new();
+        }
+        let rows = rows.map(|(location, key)| (location, hash_key(key)));
+        rows.filter(|row| state.known.contains(row)).collect()
+    }
+
+    /// Forgets corrupt rows that have been replaced, so that a further corruption is a new loss.
+    pub(super) fn forget(&self, rows: &[(KeyspacePartition, u64)]) {
         let mut state = self.state.lock();
-        state.known.remove(&(location, hash_key(key)));
-        let record = RowData::new(Version::NONE, Some(FORMAT.encode(&state.digests)));
-        drop(state);
+        rows.iter().for_each(|row| _ = state.known.remove(row));
+    }
+
+    /// Forgets the corrupt rows of a partition that has been dropped.
+    pub(super) fn forget_partition(&self, location: KeyspacePartition) {
+        self.state.lock().known.retain(|(known, _)| *known != location);
+    }
+
+    /// Stores the digests, so that a recorded row can be replaced. Blocks on disk I/O.
+    pub(super) fn store_digests(&self, engine: &dyn Engine) -> Result<(), EngineError> {
+        let _ordered = self.store_lock.lock();
+        let record = RowData::new(Version::NONE, Some(FORMAT.encode(&self.state.lock().digests)));
         let (keyspace, partition) = LEADING_PARTITION;
         let key = Key::from(KEY);
         let value = Some(record_codec::encode(&key, &record));
@@ -90,16 +113,4 @@ fn hash_key(key: &Key) -> u64 {
     let mut digest = Digest::default();
     digest.toggle_row(key, Version::NONE.into());
     digest.value()
-}
-
-impl Store {
-    /// Returns the number of distinct corrupt rows that were found since the store was opened.
-    pub fn loss_count(&self) -> u64 {
-        self.losses.count.load(Ordering::Acquire)
-    }
-
-    /// Returns the loss digest of each partition that has one.
-    pub fn loss_digests(&self) -> BTreeMap<KeyspacePartition, u64> {
-        self.losses.state.lock().digests.clone()
-    }
 }

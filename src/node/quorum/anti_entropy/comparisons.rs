@@ -30,6 +30,9 @@ const BATCH_PARTITIONS: usize = 256;
 /// The delay before a range is compared again after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
+/// The longest pause after comparisons that have all failed. It doubles from [`RETRY_DELAY`].
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+
 /// Why a partition is compared.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
@@ -44,20 +47,29 @@ pub(super) enum Purpose {
 impl AntiEntropy {
     /// Runs the full comparisons with `peer` until the task is cancelled. Every round wakes it.
     pub(super) async fn run_comparisons(&self, peer: NodeId, signals: &PeerSignals) {
+        let env = &self.ownership.env;
+        let mut backoff = Duration::ZERO;
+        let mut resume_at = env.now();
         loop {
             signals.comparisons.notified().await;
-            let compare = |(pair, purpose)| self.run_comparison(pair, purpose);
-            let due = stream::iter(self.due_comparisons(peer)).map(compare);
+            let due = self.due_comparisons(peer, env.now() >= resume_at);
+            let due = stream::iter(due).map(|(pair, purpose)| self.run_comparison(pair, purpose));
             let results: Vec<bool> =
                 due.buffer_unordered(MAX_CONCURRENT_COMPARISONS).collect().await;
             if results.contains(&true) {
+                backoff = Duration::ZERO;
                 signals.round.notify_one();
                 signals.comparisons.notify_one();
+            } else if !results.is_empty() {
+                backoff = (2 * backoff).clamp(RETRY_DELAY, MAX_BACKOFF);
+                resume_at = env.now() + backoff;
             }
         }
     }
 
-    fn due_comparisons(&self, peer: NodeId) -> Vec<(ReplicaPair, Purpose)> {
+    /// Returns the comparisons that repairs wait for, and with `includes_others` also a batch of the
+    /// other partitions that are not covered.
+    fn due_comparisons(&self, peer: NodeId, includes_others: bool) -> Vec<(ReplicaPair, Purpose)> {
         let runs = self.runs.lock();
         let repairs = runs.pairs_awaiting_comparison(peer).into_iter();
         let mut due = Vec::from_iter(repairs.map(|(run, pair)| (pair, Purpose::Repair(run))));
@@ -70,7 +82,7 @@ impl AntiEntropy {
             cursors.uncovered(peer).map(move |partition| ReplicaPair { keyspace, partition, peer })
         });
         let (requested, mut others): (Vec<_>, Vec<_>) = uncovered.partition(|it| runs.awaits(*it));
-        if !self.is_enabled() {
+        if !(includes_others && self.is_enabled()) {
             others.clear();
         }
         // A random start keeps the partitions that always fail from starving the others.
@@ -145,12 +157,17 @@ impl AntiEntropy {
         let location = (keyspace, partition);
         plant!(CoveredWithoutComparison if purpose == Purpose::Cover, return Ok(None));
         self.check_can_sync_with(peer)?;
-        if !self.runs.lock().awaits(pair) {
+        let is_paced = !self.runs.lock().awaits(pair);
+        if is_paced {
             self.read_rate.wait_until_ready().await;
         }
         self.ownership.replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
         let topology = self.cursors.refresh().await;
-        let local = self.scan_versions(&topology, location, after.as_ref(), None).await?;
+        let (local, bytes) = self.scan_versions(&topology, location, after.as_ref(), None).await?;
+        if is_paced {
+            // The peer reads the range too, without waiting for its own limit.
+            self.read_rate.charge(2 * bytes);
+        }
         let through = local.reached.clone();
         let digest = range_digest(&local.rows);
         let query = SyncQuery::Range { location, after: after.clone(), through, digest };
@@ -176,15 +193,15 @@ impl AntiEntropy {
         Ok(differences.reached)
     }
 
-    /// Reads the first versions in a range of a local partition, and charges them to the limit on
-    /// reads. The range starts after the key `after`, and includes the key `through`.
+    /// Reads the first versions in a range of a local partition, and returns them with the size
+    /// of their rows. The range starts after the key `after`, and includes the key `through`.
     pub(super) async fn scan_versions(
         &self,
         topology: &Topology,
         location: KeyspacePartition,
         after: Option<&Key>,
         through: Option<&Key>,
-    ) -> Result<VersionPage, ReplicaRejection> {
+    ) -> Result<(VersionPage, u64), ReplicaRejection> {
         let ownership = &self.ownership;
         let replica = &ownership.replica;
         ownership.check_rows_are_current(topology, location, Timestamp::default())?;
@@ -200,7 +217,6 @@ impl AntiEntropy {
         let scan = move || store.scan_versions(location, keys, floor);
         let scanned = run_blocking(&*ownership.env, scan).await;
         let (page, bytes) = scanned.map_err(|error| replica.rejection_for_store_error(&error))?;
-        self.read_rate.charge(bytes);
         replica.metrics.anti_entropy_rows_hashed.inc_by(page.rows.len() as u64);
         // The partition may have moved away and been dropped during the scan.
         let current = ownership.topology.load();
@@ -210,6 +226,6 @@ impl AntiEntropy {
             location,
             topology.epoch,
         )?;
-        Ok(page)
+        Ok((page, bytes))
     }
 }

@@ -12,14 +12,15 @@ use coterie_core::quorum::anti_entropy::{
     LogEnd, SyncQuery, SyncReply, entries_to_check, lacks_row,
 };
 use coterie_core::quorum::feed::log::LogPosition;
-use coterie_core::types::{Key, KeyspaceId, NodeId, RowData};
-use coterie_storage::store::{Store, StoreError};
+use coterie_core::types::{Key, KeyspaceId, NodeId, RowData, Timestamp};
+use coterie_storage::store::StoreError;
 use futures_util::stream::{self, StreamExt};
 
 use super::outcome::{AntiEntropyError, AntiEntropyStats};
 use super::rows::CopyDirection;
 use super::{AntiEntropy, PeerSignals};
 use crate::context::env::run_blocking;
+use crate::replica::LocalNode;
 use crate::topology::Topology;
 
 /// The longest pause between two rounds with a peer. It bounds the lag of an idle cluster.
@@ -120,10 +121,14 @@ impl AntiEntropy {
                 Some(end) => self.read_log(peer, keyspace, *end).await,
                 // The peer does not know the keyspace yet.
                 None if lists_all_logs => Err(ReplicaRejection::NotServing.into()),
-                None => Ok(()),
+                None => Ok(false),
             };
+            let mut start = start;
+            if result == Ok(true) && start.mark.at > Timestamp::default() {
+                start.mark.at = start.mark.at.min(self.query_fence(peer, ends.all).await);
+            }
             match result {
-                Ok(()) => _ = self.cursors.with(keyspace, |it| it.complete_round(peer, start)),
+                Ok(_) => _ = self.cursors.with(keyspace, |it| it.complete_round(peer, start)),
                 Err(error) => self.on_failure(peer, error),
             }
             result.err().map(|error| (keyspace, error))
@@ -135,6 +140,16 @@ impl AntiEntropy {
             *since = only.is_none().then_some(ends.all);
         }
         Ok(RoundResult { has_changes: !logs.is_empty(), failures })
+    }
+
+    /// Returns the peer's current fence. It is zero if the peer has lost rows since the round started,
+    /// in which case a fetch may have returned an older row than that of its entry.
+    async fn query_fence(&self, peer: NodeId, since: LogPosition) -> Timestamp {
+        let epoch = self.cursors.refresh().await.epoch;
+        match self.query(peer, epoch, SyncQuery::Ends { since: Some(since) }).await {
+            Ok(SyncReply::Ends { fence, .. }) => fence,
+            _ => Timestamp::default(),
+        }
     }
 
     /// Returns the keyspaces that this node shares with `peer`. Resets `since` if one has no cursor.
@@ -151,19 +166,20 @@ impl AntiEntropy {
         keyspaces
     }
 
-    /// Advances a cursor to `end`, or beyond.
+    /// Advances a cursor to `end`, or beyond. Returns whether any row had to be fetched.
     async fn read_log(
         &self,
         peer: NodeId,
         keyspace: KeyspaceId,
         end: LogEnd,
-    ) -> Result<(), AntiEntropyError> {
+    ) -> Result<bool, AntiEntropyError> {
         let position = self.cursors.with(keyspace, |cursors| {
             cursors.ensure_cursor(peer, end);
             cursors.cursor(peer).map(|cursor| cursor.position())
         });
         let mut after = position.flatten().ok_or(AntiEntropyError::Moving)?;
-        plant!(RoundEndsEarly, return Ok(()));
+        plant!(RoundEndsEarly, return Ok(false));
+        let mut has_fetched = false;
         // A position beyond the end is from a history that was rolled back. The peer reports a gap.
         while after != end.position {
             let topology = self.cursors.refresh().await;
@@ -175,28 +191,28 @@ impl AntiEntropy {
                 tracing::info!(%peer, keyspace = keyspace.0,
                     "a peer's journal does not reach this node's cursor; comparing all partitions");
                 self.cursors.with(keyspace, |cursors| cursors.skip_gap(peer, end.position));
-                return Ok(());
+                return Ok(has_fetched);
             }
             if page.position <= after {
                 return Err(AntiEntropyError::InvalidResponse);
             }
             let fetched = self.fetch_missing_rows(peer, keyspace, &topology, page.entries).await;
-            plant!(FailedFetchSkipped, let fetched = fetched.or(Ok::<_, AntiEntropyError>(())));
-            fetched?;
+            plant!(FailedFetchSkipped, let fetched = fetched.or(Ok::<_, AntiEntropyError>(false)));
+            has_fetched |= fetched?;
             self.cursors.with(keyspace, |cursors| cursors.advance(peer, page.position));
             after = page.position.min(end.position);
         }
-        Ok(())
+        Ok(has_fetched)
     }
 
-    /// Fetches the current rows for the entries that this node lacks.
+    /// Fetches the current rows for the entries that this node lacks. Returns whether there were any.
     async fn fetch_missing_rows(
         &self,
         peer: NodeId,
         keyspace: KeyspaceId,
         topology: &Arc<Topology>,
         entries: Vec<(Key, RowData)>,
-    ) -> Result<(), AntiEntropyError> {
+    ) -> Result<bool, AntiEntropyError> {
         let env = &self.ownership.env;
         let mut missing = self.find_missing(keyspace, topology, entries).await?;
         let now_ms = self.ownership.replica.clock.corrected_wall_ms();
@@ -216,7 +232,7 @@ impl AntiEntropy {
         }
         let stats = AntiEntropyStats { differing: copied.rows, sent: 0, fetched: copied.rows };
         self.runs.lock().add_stats(peer, keyspace, stats);
-        Ok(())
+        Ok(!keys.is_empty())
     }
 
     async fn find_missing(
@@ -229,9 +245,9 @@ impl AntiEntropy {
             return Ok(entries);
         }
         let replica = &self.ownership.replica;
-        let store = Arc::clone(&replica.store);
+        let local = Arc::clone(replica);
         let topology = Arc::clone(topology);
-        let find = move || missing_entries(&store, &topology, keyspace, &entries);
+        let find = move || missing_entries(&local, &topology, keyspace, &entries);
         let missing = run_blocking(&*self.ownership.env, find).await;
         missing.map_err(|error| replica.rejection_for_store_error(&error))
     }
@@ -247,7 +263,7 @@ impl AntiEntropy {
 /// Reaped rows are hidden by the floors of `topology`, which the peer also has. The store may learn
 /// them later, and a reaped tombstone must not make this node skip a restored row.
 fn missing_entries(
-    store: &Store,
+    local: &LocalNode,
     topology: &Topology,
     keyspace: KeyspaceId,
     entries: &[(Key, RowData)],
@@ -260,7 +276,15 @@ fn missing_entries(
         if floor.can_purge_record(entry) {
             continue;
         }
-        let own = match store.read((keyspace, partition), key) {
+        // A row at or below the floor may have been reaped and restored since this node stored it.
+        let row = (keyspace, key, entry.row_version());
+        if merge.is_crdt()
+            && !floor.is_at_or_above_record(entry)
+            && local.committer.recent_rows.lock().contains(row, local.store.loss_count())
+        {
+            continue;
+        }
+        let own = match local.store.read((keyspace, partition), key) {
             Err(error) if error.is_corruption() => None,
             read => read?.filter(|record| !floor.can_purge_record(record)),
         };

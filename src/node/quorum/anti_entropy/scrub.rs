@@ -78,7 +78,9 @@ impl AntiEntropy {
             self.read_rate.wait_until_ready().await;
             self.ownership.replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
             let scanned = self.scan_versions(topology, location, after.as_ref(), None).await;
-            after = scanned.ok().and_then(|page| page.reached);
+            let Ok((page, bytes)) = scanned else { return };
+            self.read_rate.charge(bytes);
+            after = page.reached;
             is_read = after.is_none();
         }
     }

@@ -62,7 +62,7 @@ impl AntiEntropy {
                 if !replica.admission.may_start_work(TrafficClass::AntiEntropy) {
                     return Err(ReplicaRejection::Overloaded);
                 }
-                let page = self
+                let (page, _) = self
                     .scan_versions(&topology, location, after.as_ref(), through.as_ref())
                     .await?;
                 match page.reached.is_none() && range_digest(&page.rows) == digest {
@@ -98,6 +98,10 @@ impl AntiEntropy {
     ) -> Result<LogPage, ReplicaRejection> {
         let replica = &self.ownership.replica;
         let log = replica.journal(keyspace).await?;
+        // After a change of the ring, the log may have entries that `topology` would wrongly omit.
+        if self.ownership.topology.load().epoch != topology.epoch {
+            return Err(ReplicaRejection::StaleRing);
+        }
         let store = Arc::clone(&replica.store);
         let local_id = self.ownership.local_id;
         let read = move || {

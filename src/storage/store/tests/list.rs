@@ -76,8 +76,7 @@ fn listing_of_many_partitions_is_sorted_and_reads_few_extra_rows() {
     let (engine, store) = store_with_instrumented_engine();
     let key = |number: usize| Key::from(format!("{number:05}"));
     let row = |number: usize| {
-        let hash = coterie_primitives::placement::murmur3(key(number).as_bytes());
-        let partition = PartitionId(((hash >> 64) % 256) as u16);
+        let partition = PartitionId((crc32c::crc32c(key(number).as_bytes()) % 256) as u16);
         (partition, Row { keyspace: KEYSPACE, key: key(number), record: record(5, 1, Some("v")) })
     };
     publish_rows(&store, 1, &(0..ROWS).map(row).collect::<Vec<_>>());
