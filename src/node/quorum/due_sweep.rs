@@ -4,8 +4,10 @@
 //! sweep also enables that index, and backfills it if the keyspace already has rows: after an upgrade
 //! or a salvage, or if reaping was disabled.
 //!
-//! The backfill needs space, so it pauses while the disk is full. A pass then scans the partitions
-//! whose index is incomplete.
+//! A *deep pass* visits all buckets. It runs once a week, and while the disk is short of space.
+//!
+//! The backfill needs space, so it pauses while the disk is full. A deep pass then also scans the
+//! partitions whose index is incomplete.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -18,6 +20,7 @@ use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Moment};
 use coterie_storage::store::{DueCursor, Store, StoreError, due_index_locations};
 
 use crate::context::env::run_blocking;
+use crate::replica::spare_space::SpacePressure;
 use crate::replica::{LocalNode, SWEEP_BATCH_ROWS, SWEEP_BURST};
 use crate::topology::Topology;
 
@@ -26,6 +29,49 @@ const MAX_SLICE: Duration = Duration::from_secs(1);
 
 /// How soon to retry the work that waits for disk space, or for the store to create a keyspace.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pause after a deep pass, unless the shortage of space gets worse.
+const MIN_DEEP_PASS_PAUSE: Duration = Duration::from_secs(600);
+
+const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
+
+/// How urgently the disk needs space.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Shortage {
+    #[default]
+    None,
+    Short,
+    Full,
+}
+
+/// Decides when deep passes start.
+#[derive(Default)]
+struct DeepSchedule {
+    /// The week in which the last deep pass or this process started.
+    week: u64,
+    /// The shortage when the last deep pass started.
+    shortage: Shortage,
+    paused_until: Moment,
+}
+
+impl DeepSchedule {
+    /// Returns whether a deep pass starts now.
+    fn try_start(&mut self, now: Moment, week: u64, shortage: Shortage) -> bool {
+        let is_wanted = shortage > Shortage::None || week != self.week;
+        let is_due = shortage > self.shortage || (is_wanted && now >= self.paused_until);
+        if is_due {
+            *self = DeepSchedule { week, shortage, paused_until: now + MIN_DEEP_PASS_PAUSE };
+        }
+        is_due
+    }
+}
+
+/// Returns the number of the current week. It follows the wall clock, so that a restart neither
+/// causes nor postpones a deep pass. The weeks of different nodes start at different times.
+fn current_week(local: &LocalNode) -> u64 {
+    let offset_ms = local.identity.node_id().0 % WEEK_MS;
+    local.env.wall_ms().saturating_add(offset_ms) / WEEK_MS
+}
 
 /// A remaining part of a pass.
 enum Job {
@@ -75,6 +121,8 @@ pub(super) struct DueSweep {
     /// Whether rows may have become due since the current pass started.
     needs_pass: bool,
     pass: VecDeque<Job>,
+    deep_pass: VecDeque<Job>,
+    deep_schedule: DeepSchedule,
     /// The keyspaces whose index has been enabled, or dropped if reaping is disabled.
     prepared: BTreeSet<KeyspaceId>,
     /// The prepared keyspaces whose index is incomplete.
@@ -94,6 +142,8 @@ impl DueSweep {
             highest_floor_ms: 0,
             needs_pass: false,
             pass: VecDeque::new(),
+            deep_pass: VecDeque::new(),
+            deep_schedule: DeepSchedule { week: current_week(local), ..DeepSchedule::default() },
             prepared: BTreeSet::new(),
             backfills: BTreeSet::new(),
         }
@@ -111,7 +161,10 @@ impl DueSweep {
 
     /// Returns whether a pass or a backfill is unfinished.
     pub(super) fn has_work(&self) -> bool {
-        self.needs_pass || !self.pass.is_empty() || !self.backfills.is_empty()
+        self.needs_pass
+            || !self.pass.is_empty()
+            || !self.deep_pass.is_empty()
+            || !self.backfills.is_empty()
     }
 
     /// Works as far as the rate limit allows. If work remains, returns when to continue.
@@ -133,6 +186,7 @@ impl DueSweep {
             return Ok(None);
         };
         let is_prepared = self.prepare_keyspaces(topology, partitions).await?;
+        self.start_deep_pass_if_due();
         // Before this node learned the floors, it may have accepted writes below them. Wait until
         // those are committed, so that the tombstones that supersede them are kept.
         if self.has_work() && local.wait_for_queued_commits().await.is_err() {
@@ -143,10 +197,10 @@ impl DueSweep {
         loop {
             let is_disk_full = local.health.is_disk_full();
             if self.pass.is_empty() && std::mem::take(&mut self.needs_pass) {
-                self.start_pass(is_disk_full);
+                self.pass = self.index_jobs(&DueCursor::default());
             }
             let backfill = self.backfills.first().copied().filter(|_| !is_disk_full);
-            if self.pass.is_empty() && backfill.is_none() {
+            if self.pass.is_empty() && self.deep_pass.is_empty() && backfill.is_none() {
                 let is_done = is_prepared && self.backfills.is_empty();
                 return Ok((!is_done).then(|| env.now() + RETRY_INTERVAL));
             }
@@ -157,8 +211,9 @@ impl DueSweep {
                 return Ok(Some(env.now()));
             }
             local.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
-            // The two take turns, so that neither starves the other.
-            self.step_pass().await?;
+            // The three take turns, so that none starves the others.
+            self.step_pass(|sweep| &mut sweep.pass).await?;
+            self.step_pass(|sweep| &mut sweep.deep_pass).await?;
             if let Some(keyspace) = backfill {
                 self.step_backfill(keyspace, partitions).await?;
             }
@@ -195,19 +250,42 @@ impl DueSweep {
         Ok(self.prepared.len() == keyspaces.len())
     }
 
-    fn start_pass(&mut self, is_disk_full: bool) {
+    fn index_jobs(&self, start: &DueCursor) -> VecDeque<Job> {
         let mut keyspaces = self.prepared.clone();
         keyspaces.extend(self.locations.iter().map(|(keyspace, _)| *keyspace));
-        self.pass.extend(keyspaces.into_iter().map(|id| Job::Index(id, DueCursor::default())));
-        for &location in self.locations.iter().filter(|_| is_disk_full) {
+        keyspaces.into_iter().map(|id| Job::Index(id, start.clone())).collect()
+    }
+
+    fn start_deep_pass_if_due(&mut self) {
+        let now = self.local.env.now();
+        let is_short = *self.local.space_pressure.lock() == SpacePressure::Severe;
+        let shortage = match (self.local.health.is_disk_full(), is_short) {
+            (true, _) => Shortage::Full,
+            (false, true) => Shortage::Short,
+            (false, false) => Shortage::None,
+        };
+        if !self.deep_pass.is_empty() {
+            self.deep_schedule.paused_until = now + MIN_DEEP_PASS_PAUSE;
+        }
+        // Without floors, the pass would remove no rows, and would delay one that does.
+        if self.locations.is_empty()
+            || !self.deep_schedule.try_start(now, current_week(&self.local), shortage)
+        {
+            return;
+        }
+        self.deep_pass = self.index_jobs(&DueCursor::deep());
+        for &location in self.locations.iter().filter(|_| shortage == Shortage::Full) {
             if !self.prepared.contains(&location.0) || self.backfills.contains(&location.0) {
-                self.pass.push_back(Job::Scan(location, None));
+                self.deep_pass.push_front(Job::Scan(location, None));
             }
         }
     }
 
-    async fn step_pass(&mut self) -> Result<(), StoreError> {
-        let Some(job) = self.pass.pop_front() else { return Ok(()) };
+    async fn step_pass(
+        &mut self,
+        pass: fn(&mut DueSweep) -> &mut VecDeque<Job>,
+    ) -> Result<(), StoreError> {
+        let Some(job) = pass(self).pop_front() else { return Ok(()) };
         let store = Arc::clone(&self.local.store);
         let highest_floor_ms = self.highest_floor_ms;
         let step = move || job.step(&store, highest_floor_ms);
@@ -215,7 +293,7 @@ impl DueSweep {
         self.local.metrics.rows_reaped.inc_by(progress.rows);
         self.rate.charge(progress.read_bytes, self.local.env.now());
         if let Some(rest) = progress.rest {
-            self.pass.push_front(rest);
+            pass(self).push_front(rest);
         }
         Ok(())
     }
@@ -236,5 +314,29 @@ impl DueSweep {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deep_pass_starts_weekly_and_while_space_is_short() {
+        let mut schedule = DeepSchedule { week: 7, ..DeepSchedule::default() };
+        for (seconds, week, shortage, starts) in [
+            (0, 7, Shortage::None, false),
+            (1, 7, Shortage::Short, true),
+            (2, 7, Shortage::Full, true),
+            (3, 7, Shortage::None, false),
+            (4, 7, Shortage::Full, false),
+            (602, 7, Shortage::Full, true),
+            (5000, 7, Shortage::None, false),
+            (5001, 8, Shortage::None, true),
+            (9000, 8, Shortage::None, false),
+        ] {
+            let now = Moment::default() + Duration::from_secs(seconds);
+            assert_eq!(schedule.try_start(now, week, shortage), starts, "after {seconds} s");
+        }
     }
 }

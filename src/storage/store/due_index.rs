@@ -2,8 +2,9 @@
 //!
 //! A row is *due* once the reap floor hides it. A flush adds an *entry* for each row that can become
 //! due, to a *bucket* at or shortly after that time. It reads nothing, so the entries of replaced
-//! rows remain until the floor passes their buckets. Buckets are wider the further they are from the
-//! floor, so the entries of a key grow only logarithmically, however often its TTL is refreshed.
+//! rows remain until the floor passes their buckets, or until a [deep pass](DueCursor::deep). Buckets
+//! are wider the further they are from the floor, so the entries of a key grow only logarithmically,
+//! however often its TTL is refreshed.
 //!
 //! ```text
 //! key                              value
@@ -74,6 +75,19 @@ pub struct DueCursor {
     bucket_ms: u64,
     /// The lowest key of the bucket that has not been visited.
     start: Key,
+    is_deep: bool,
+}
+
+impl DueCursor {
+    /// Returns the start of a *deep pass*, which also looks up the entries that are not due. It
+    /// removes all hidden rows, and the entries whose rows are absent or are not due by their bucket.
+    pub fn deep() -> DueCursor {
+        DueCursor { is_deep: true, ..DueCursor::default() }
+    }
+
+    fn next_section(&self) -> DueCursor {
+        DueCursor { section: self.section + 1, is_deep: self.is_deep, ..DueCursor::default() }
+    }
 }
 
 /// The result of one [`Store::reap_due`] call.
@@ -120,6 +134,9 @@ impl SectionHeader {
 #[derive(Debug, Default)]
 pub(super) struct DueIndex {
     headers: BTreeMap<KeyspacePartition, Option<SectionHeader>>,
+    /// A lower bound of the entries in each visited bucket, by section and bucket ID. Scans start
+    /// there, so that they skip the engine's markers of deleted entries.
+    bucket_starts: BTreeMap<(KeyspacePartition, u64), Key>,
     /// The time of the first row that this process has indexed. It keeps the buckets narrow while a
     /// partition's floor is unknown.
     origin_ms: Option<u64>,
@@ -155,6 +172,7 @@ impl DueIndex {
         section: KeyspacePartition,
     ) -> Result<(), EngineError> {
         self.headers.remove(&section);
+        self.bucket_starts.retain(|(location, _), _| *location != section);
         if has_rows(engine, section)? {
             engine.drop_partition(section)?;
         }
@@ -164,6 +182,30 @@ impl DueIndex {
     /// Forgets a keyspace that the engine has dropped.
     pub(super) fn remove_keyspace(&mut self, keyspace: KeyspaceId) {
         self.headers.retain(|(id, _), _| *id != keyspace);
+        self.bucket_starts.retain(|((id, _), _), _| *id != keyspace);
+    }
+
+    /// Returns the range in which `bucket` may have entries.
+    fn remaining_keys(&self, bucket: Bucket) -> KeyRange {
+        let mut keys = KeyRange::with_prefix(&bucket.id.to_be_bytes());
+        if let Some(start) = self.bucket_starts.get(&(bucket.section, bucket.id)) {
+            keys.start = start.clone();
+        }
+        keys
+    }
+
+    /// Records the first entry of `bucket`, or removes the bucket if it has none.
+    fn trim_bucket(&mut self, engine: &dyn Engine, bucket: Bucket) -> Result<(), EngineError> {
+        let keys = self.remaining_keys(bucket);
+        let page = engine.scan_range(bucket.section, &keys, Direction::Forward, 1)?;
+        if let Some((first, _)) = page.rows.into_iter().next() {
+            self.bucket_starts.insert((bucket.section, bucket.id), first);
+            return Ok(());
+        }
+        self.bucket_starts.remove(&(bucket.section, bucket.id));
+        let mut header = self.header(engine, bucket.section)?.cloned().unwrap_or_default();
+        header.buckets.remove(&bucket.time_ms);
+        self.store_header(engine, bucket.section, header)
     }
 
     /// Writes the entries for `rows`. A flush must call this before it writes those rows.
@@ -196,6 +238,10 @@ impl DueIndex {
             });
             self.origin_ms = Some(origin_ms);
             let entry = entry_key(bucket_id, partition, key.as_bytes());
+            let start = self.bucket_starts.get_mut(&(section, bucket_id));
+            if let Some(start) = start.filter(|start| entry < **start) {
+                *start = entry.clone();
+            }
             entries.push(row_change(section, entry, Some(Bytes::new())));
         }
         for (section, header) in changed_headers {
@@ -292,7 +338,8 @@ impl Store {
     }
 
     /// Visits one page of the entries in the buckets up to `up_to_ms`, and deletes the rows that
-    /// their partitions' floors hide. Keys that also have a row in a memtable are skipped.
+    /// their partitions' floors hide. Keys that also have a row in a memtable are skipped. A
+    /// [deep pass](DueCursor::deep) ignores `up_to_ms`.
     ///
     /// The precondition of [`Store::reap`] applies. Blocks on disk I/O.
     pub fn reap_due(
@@ -310,28 +357,20 @@ impl Store {
             let header = index.header(engine, section)?;
             let first = header.and_then(|header| header.buckets.range(cursor.bucket_ms..).next());
             let first = first.map(|(time_ms, id)| Bucket { section, time_ms: *time_ms, id: *id });
-            let Some(bucket) = first.filter(|bucket| bucket.time_ms <= up_to_ms) else {
-                cursor = DueCursor { section: cursor.section + 1, ..DueCursor::default() };
+            let Some(bucket) = first.filter(|it| cursor.is_deep || it.time_ms <= up_to_ms) else {
+                cursor = cursor.next_section();
                 continue;
             };
-            let all_keys = KeyRange::with_prefix(&bucket.id.to_be_bytes());
-            let mut keys = all_keys.clone();
+            let mut keys = index.remaining_keys(bucket);
             if keys.contains(&cursor.start) {
-                keys.start = cursor.start;
+                keys.start = cursor.start.clone();
             }
-            let page = reap_bucket_page(self, bucket, keys)?;
-            let is_finished = page.next.is_none();
-            if is_finished
-                && engine.scan_range(section, &all_keys, Direction::Forward, 1)?.rows.is_empty()
-            {
-                let mut header = index.header(engine, section)?.cloned().unwrap_or_default();
-                header.buckets.remove(&bucket.time_ms);
-                index.store_header(engine, section, header)?;
-            }
-            let next = DueCursor {
-                section: cursor.section,
-                bucket_ms: bucket.time_ms + u64::from(is_finished),
-                start: page.next.unwrap_or_default(),
+            let page = reap_bucket_page(self, bucket, keys, cursor.is_deep)?;
+            index.trim_bucket(engine, bucket)?;
+            let next = match (page.next, bucket.time_ms.checked_add(1)) {
+                (Some(start), _) => DueCursor { bucket_ms: bucket.time_ms, start, ..cursor },
+                (None, Some(bucket_ms)) => DueCursor { bucket_ms, start: Key::default(), ..cursor },
+                (None, None) => cursor.next_section(),
             };
             return Ok(DueProgress {
                 rows: page.rows,
@@ -363,6 +402,7 @@ fn reap_bucket_page(
     store: &Store,
     bucket: Bucket,
     keys: KeyRange,
+    is_deep: bool,
 ) -> Result<BucketProgress, EngineError> {
     let engine = &*store.engine;
     let page = engine.scan_range(bucket.section, &keys, Direction::Forward, PAGE_ROWS)?;
@@ -387,7 +427,7 @@ fn reap_bucket_page(
             let floor = store.reap_floor(location);
             let floor_ms = floor.at.wall_ms();
             // A partition without a floor may have been dropped, so its entries are looked up.
-            if floor_ms > 0 && floor_ms < bucket.time_ms {
+            if !is_deep && floor_ms > 0 && floor_ms < bucket.time_ms {
                 next = next.max(next_partition());
                 continue;
             }
@@ -399,7 +439,9 @@ fn reap_bucket_page(
                 |it: &RowData| due_time_ms(it).is_some_and(|ms| ms <= bucket.time_ms);
             if let Some(record) = record.filter(is_in_bucket) {
                 if !floor.can_purge_record(&record) {
-                    next = next.max(next_partition());
+                    if !is_deep {
+                        next = next.max(next_partition());
+                    }
                     continue;
                 }
                 // A memtable's row may be older, and would become visible without this one.

@@ -42,11 +42,15 @@ fn indexed_store() -> (Arc<InstrumentedEngine>, Store) {
 
 /// Sets the floors, and runs a pass. Returns the number of rows removed.
 fn reap(store: &Store, floors_ms: &[(KeyspacePartition, u64)]) -> u64 {
+    reap_from(store, floors_ms, DueCursor::default())
+}
+
+fn reap_from(store: &Store, floors_ms: &[(KeyspacePartition, u64)], start: DueCursor) -> u64 {
     let floor = |ms| ReapFloor { at: Timestamp::from_wall_ms(ms), epoch: Epoch(1) };
     store.set_reap_floors(floors_ms.iter().map(|&(location, ms)| (location, floor(ms))).collect());
     let up_to_ms = floors_ms.iter().map(|(_, ms)| *ms).max().unwrap();
     let mut rows = 0;
-    let mut next = Some(DueCursor::default());
+    let mut next = Some(start);
     while let Some(cursor) = next {
         let progress = store.reap_due(KEYSPACE, up_to_ms, cursor).unwrap();
         rows += progress.rows;
@@ -136,6 +140,33 @@ fn entries_wait_for_the_floor_of_their_partition_unless_it_is_dropped() {
     store.drop_early().unwrap();
     assert!(!store.enable_due_index(KEYSPACE, PARTITIONS).unwrap());
     assert_eq!(reap(&store, &[(NEIGHBOR, 9000)]), 0);
+}
+
+#[test]
+fn deep_pass_keeps_only_the_entries_of_live_rows() {
+    let (engine, store) = indexed_store();
+    write(&store, LOCATION, 0..600, &value(1000, Some(1_000_000)));
+    write(&store, LOCATION, 600..601, &value(1000, Some(u64::MAX)));
+    // These expire in the same bucket as the first rows, but earlier.
+    write(&store, LOCATION, 601..611, &value(1000, Some(990_000)));
+    write(&store, LOCATION, 10..300, &value(2000, None));
+    write(&store, LOCATION, 300..595, &tombstone(2000));
+    write(&store, LOCATION, 595..600, &value(2000, Some(5_000_000)));
+    let floors = [(LOCATION, 995_000)];
+    assert_eq!(reap(&store, &floors), 295);
+    assert_eq!(reap_from(&store, &floors, DueCursor::deep()), 10);
+    assert_eq!(entry_count(&engine), 16);
+    assert_eq!(reap(&store, &[(LOCATION, 9_000_000)]), 15);
+}
+
+#[test]
+fn entry_below_the_visited_part_of_a_bucket_is_found() {
+    let (engine, store) = indexed_store();
+    write(&store, NEIGHBOR, 0..1, &tombstone(1000));
+    assert_eq!(reap(&store, &[(LOCATION, 2000), (NEIGHBOR, 500)]), 0);
+    write(&store, LOCATION, 0..1, &tombstone(1000));
+    assert_eq!(reap(&store, &[(LOCATION, 2000), (NEIGHBOR, 2000)]), 2);
+    assert_eq!(entry_count(&engine), 0);
 }
 
 #[test]
