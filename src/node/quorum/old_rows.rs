@@ -224,6 +224,7 @@ async fn remove_deleted_rows(
             let store = Arc::clone(&ownership.replica.store);
             let remove = move || store.remove_stale_rows(location, keys, &is_stale);
             run_blocking(&*ownership.env, remove).await.map_err(store_error)?;
+            ownership.replica.record_removed_rows(location);
         }
         is_done = after.is_none();
     }

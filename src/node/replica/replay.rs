@@ -76,6 +76,7 @@ impl RowReplay {
             WalRecord::DropKeyspace(keyspace) => self.store.drop_keyspace(keyspace, self.now),
             WalRecord::DropPartition(keyspace, partition) if is_wanted((keyspace, partition)) => {
                 self.store.drop_partition((keyspace, partition), self.now);
+                self.changed_rows.record_drop((keyspace, partition));
             }
             WalRecord::DropKey { keyspace, partition, key, floor }
                 if is_wanted((keyspace, partition)) =>

@@ -7,7 +7,7 @@
 //!
 //! A partition of a quorum keyspace is scanned again only once an eighth of it has been written or
 //! has expired, so the cost follows the changes and not the stored data. The estimates are saved as
-//! a row, and survive a restart. Strong keyspaces are scanned repeatedly.
+//! a row, and survive a restart. A strong keyspace is scanned after any change of its rows.
 //!
 //! The scans use at most about 1% of a core. A quorum keyspace with a quota is instead paced by its
 //! writes, so that its usage cannot fall far behind a fast writer.
@@ -96,7 +96,7 @@ impl SizeEstimator {
         let env = &ownership.env;
         let replica = &ownership.replica;
         let mut applied: Option<Arc<Topology>> = None;
-        let mut activity_at_start = None;
+        let mut reaped_at_start = None;
         let mut started_at = env.now();
         let mut next_slice_at = env.now();
         let mut last_scanned = None;
@@ -113,13 +113,12 @@ impl SizeEstimator {
             saves += 1;
             self.save(&ownership, saves).await;
 
-            // These counters change with every write.
-            let writes = replica.metrics.wal_records.get() + replica.metrics.rows_reaped.get();
-            let activity = Some((writes, replica.store.active_memtable_bytes()));
-            let is_due =
-                activity != activity_at_start || env.now().since(started_at) >= IDLE_INTERVAL;
-            if is_due && self.start_strong_rounds() {
-                activity_at_start = activity;
+            // Reaping removes rows without a commit.
+            let reaped = Some(replica.metrics.rows_reaped.get());
+            let are_all_due =
+                reaped != reaped_at_start || env.now().since(started_at) >= IDLE_INTERVAL;
+            if self.start_strong_rounds(are_all_due) && are_all_due {
+                reaped_at_start = reaped;
                 started_at = env.now();
             }
 
@@ -232,14 +231,17 @@ impl SizeEstimator {
         rows
     }
 
-    /// Starts a round in every strong keyspace and returns true, unless one is still being counted.
-    fn start_strong_rounds(&self) -> bool {
+    /// Starts a round in the strong keyspaces that have changed, or in all of them. Does nothing and
+    /// returns false if one is still being counted.
+    fn start_strong_rounds(&self, are_all_due: bool) -> bool {
         let mut keyspaces = self.keyspaces.lock();
         if keyspaces.values().any(|it| it.is_strong && it.is_counting()) {
             return false;
         }
         for estimates in keyspaces.values_mut().filter(|it| it.is_strong) {
-            estimates.start_full_round();
+            if are_all_due || estimates.has_changes() {
+                estimates.start_full_round();
+            }
         }
         true
     }
@@ -248,7 +250,7 @@ impl SizeEstimator {
         let mut budgets = Vec::new();
         for (id, estimates) in self.keyspaces.lock().iter_mut() {
             let written_bytes = std::mem::take(&mut estimates.written_bytes);
-            if !estimates.is_strong && estimates.is_counting() {
+            if !estimates.is_strong && estimates.is_counting() && !estimates.is_expiry_round {
                 let usage = ownership.replica.quotas.usage(*id);
                 budgets.extend(usage.map(|usage| (*id, quota_slice_count(usage, written_bytes))));
             }
@@ -369,8 +371,11 @@ impl SizeEstimator {
     /// is complete. Blocks on the disk.
     fn count_page(&self, store: &Store, id: KeyspaceId, now_ms: u64) -> Option<usize> {
         let mut scan = self.keyspaces.lock().get_mut(&id)?.next_scan(id, now_ms)?;
-        // Unreadable rows are not counted. Other tasks report the corruption.
-        let page = store.scan(scan.location, scan.after.as_ref(), PAGE_BYTES).unwrap_or_default();
+        let Ok(page) = store.scan(scan.location, scan.after.as_ref(), PAGE_BYTES) else {
+            // Other tasks report the corruption.
+            self.keyspaces.lock().get_mut(&id)?.abandon_scan(scan);
+            return Some(PAGE_BYTES);
+        };
         let mut bytes = SCAN_OVERHEAD_BYTES;
         for (key, record) in &page.rows {
             bytes += cost_bytes(key, record);

@@ -67,6 +67,9 @@ pub(super) struct KeyspaceEstimates {
     pub(super) is_strong: bool,
     /// The bytes that were written since the estimator last reset this field.
     pub(super) written_bytes: u64,
+    /// Whether the keyspace is full, and is being counted only because values have expired. That can
+    /// recur without a pause, so such a round is not accelerated.
+    pub(super) is_expiry_round: bool,
     state: SavedEstimates,
     /// The previous sizes of the partitions that the current round has counted.
     previous: BTreeMap<PartitionId, DataSize>,
@@ -85,9 +88,13 @@ pub(super) struct KeyspaceEstimates {
 impl KeyspaceEstimates {
     /// Creates the estimates of a quorum keyspace from the result of [`Self::encode_if_due`].
     pub(super) fn load(saved: Option<&Bytes>, salvage_generation: u64) -> KeyspaceEstimates {
-        let state = saved
+        let mut state = saved
             .and_then(|bytes| FORMAT.decode::<SavedEstimates>(Reader::new(bytes)).ok())
             .filter(|state| state.salvage_generation == salvage_generation && !state.is_small());
+        // The last deletes may not have been saved, so a full keyspace must be counted once.
+        for estimate in state.iter_mut().flat_map(|state| state.partitions.values_mut()) {
+            estimate.changed_bytes = estimate.changed_bytes.max(1);
+        }
         KeyspaceEstimates {
             has_saved_state: state.is_some(),
             state: state.unwrap_or(SavedEstimates { salvage_generation, ..Default::default() }),
@@ -122,6 +129,7 @@ impl KeyspaceEstimates {
         if self.state.partitions.keys().eq(local) {
             return;
         }
+        self.is_expiry_round = false;
         self.state.partitions.retain(|partition, _| local.contains(partition));
         self.state.pending.retain(|partition| local.contains(partition));
         self.previous.retain(|partition, _| local.contains(partition));
@@ -151,6 +159,7 @@ impl KeyspaceEstimates {
         self.unsaved_bytes = Some(self.unsaved_bytes.unwrap_or(0).saturating_add(bytes));
         self.written_bytes += changes.bytes;
         self.changed_at = now;
+        self.is_expiry_round = false;
     }
 
     /// Forgets the tombstones that are below their partition's reap floor, without a scan.
@@ -169,6 +178,7 @@ impl KeyspaceEstimates {
             return;
         }
         self.previous.clear();
+        self.is_expiry_round = quota == QuotaState::Full && !self.has_changes();
         // Clients of a full keyspace wait for any delete or expiry to take effect.
         let must_be_exact = quota == QuotaState::Full || self.state.is_small();
         let is_quiet = now.since(self.changed_at) >= QUIET_TIME;
@@ -196,6 +206,11 @@ impl KeyspaceEstimates {
         self.previous.clear();
         self.scan = None;
         self.state.pending = self.state.partitions.keys().copied().collect();
+    }
+
+    /// Returns whether a partition has changed since its last scan started.
+    pub(super) fn has_changes(&self) -> bool {
+        self.state.partitions.values().any(|it| it.changed_bytes > 0)
     }
 
     pub(super) fn is_counting(&self) -> bool {
@@ -238,6 +253,17 @@ impl KeyspaceEstimates {
         self.state.pending.remove(&partition);
         self.scan = None;
         self.mark_unsaved();
+    }
+
+    /// Ends a scan after a read error. Keeps the previous count, unless the scan has exceeded it.
+    pub(super) fn abandon_scan(&mut self, scan: PartitionScan) {
+        let partition = scan.location.1;
+        let counted = self.state.partitions.entry(partition).or_default().count.size;
+        if scan.count.size.usage() > counted.usage() {
+            return self.finish_scan(scan);
+        }
+        self.state.pending.remove(&partition);
+        self.scan = None;
     }
 
     /// Returns a partition's last count. A large partition takes many slices, and once the part
@@ -394,6 +420,38 @@ mod tests {
         delete(&mut restarted, 1, 20);
         assert_eq!(plan(&mut restarted, QuotaState::Unlimited, 20), 1);
         assert_eq!(load(saved.as_ref(), 1).pending_count(), 2);
+    }
+
+    #[test]
+    fn full_keyspace_is_scanned_once_after_a_restart() {
+        let mut restarted = load(counted(80_000).encode_if_due(at(20)).as_ref(), 0);
+        assert_eq!(plan(&mut restarted, QuotaState::Below, 10), 0);
+        assert_eq!(plan(&mut restarted, QuotaState::Full, 11), 2);
+        count_next(&mut restarted, 80_000);
+        count_next(&mut restarted, 80_000);
+        assert_eq!(plan(&mut restarted, QuotaState::Full, 12), 0);
+    }
+
+    #[test]
+    fn expiry_round_of_a_full_keyspace_is_slow_until_a_write() {
+        let mut estimates = counted(80_000);
+        let estimate = estimates.state.partitions.get_mut(&PartitionId(1)).unwrap();
+        estimate.count.first_expiry_ms = Some(15_000);
+        assert_eq!(plan(&mut estimates, QuotaState::Full, 20), 1);
+        assert!(estimates.is_expiry_round);
+        delete(&mut estimates, 1, 21);
+        assert!(!estimates.is_expiry_round);
+    }
+
+    #[test]
+    fn read_error_keeps_the_previous_count() {
+        let mut estimates = counted(1_000);
+        delete(&mut estimates, 1, 20);
+        assert_eq!(plan(&mut estimates, QuotaState::Unlimited, 20), 1);
+        let scan = estimates.next_scan(ID, 0).unwrap();
+        estimates.abandon_scan(scan);
+        assert!(!estimates.is_counting());
+        assert_eq!(estimates.total_size(ID).1.keys, 2_000);
     }
 
     #[test]
