@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::cluster::system::keyspace::{Keyspace, MAX_KEYSPACES};
-use coterie_core::types::{Epoch, NodeId, ReplicaId, Sha256};
+use coterie_core::types::{Epoch, NodeId, ReplicaId, Sha256, Timestamp};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -157,6 +157,10 @@ pub struct BackupPart {
     /// in its base backups.
     #[serde(default, skip_serializing_if = "JournalPositions::is_empty")]
     pub journals: JournalPositions,
+    /// In an incremental part of a siblings or record keyspace, the partition's reap floor after
+    /// the rows were read. No later row of the base backups had been reaped.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reap_floor: Option<Timestamp>,
     /// Why this part of a quorum keyspace is a full copy, although it had a base.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub full_copy_reason: Option<FullCopyReason>,
@@ -424,6 +428,7 @@ mod tests {
                 move_epoch: Epoch(4),
                 owners: [(NodeId(u64::MAX), JournalPosition { run: 1, sequence: 2 })].into(),
             },
+            reap_floor: Some(Timestamp(5)),
             full_copy_reason: Some(FullCopyReason::Moved),
             rows: 2,
             chunks: vec![chunk],

@@ -334,7 +334,7 @@ impl History {
 
     fn ignores_restores(&self, row: &CrdtRow) -> bool {
         let backups = self.backups.iter().filter_map(|backup| backup.row.to_record());
-        backups.filter_map(|backup| row_to_restore(backup, &row.context())).all(|restored| {
+        backups.filter_map(|backup| row_to_restore(backup, &row.context(), None)).all(|restored| {
             let restored = CrdtRow::from_record(&restored).expect("the row decodes");
             self.read(&row.merged_with(&restored), self.now_ms) == self.read(row, self.now_ms)
         })

@@ -5,8 +5,10 @@
 //! a higher version than both. Code that only compares versions therefore never prefers an input to
 //! the merged record.
 
+use std::ops::RangeInclusive;
+
 use crate::plant;
-use crate::types::{Incarnation, MergeStrategy, RowData};
+use crate::types::{Incarnation, MergeStrategy, RowData, Timestamp};
 use crate::version::dvv::{Context, CrdtRow, Entry, Payload};
 use crate::version::fields::is_utf8;
 use crate::version::lww;
@@ -77,11 +79,17 @@ pub fn merge_incoming(
 /// `None` if it writes nothing.
 ///
 /// Two rows without a common writer are different keys of the same name, and the delete between
-/// them may have been reaped. They must not merge, so the newer one replaces the other.
+/// them may have been reaped. They must not merge, so the newer one replaces the other. The
+/// exception is a key whose latest update is in `unreaped`, the period after the backup's reap floor
+/// and before its start. That key was not reaped, so the two rows are concurrent.
 ///
 /// A `backup` without a value stands for a row that was reaped, and whose clock is therefore
 /// unknown. It removes all entries of the key, unless the key is newer.
-pub fn row_to_restore(backup: RowData, current: &Context) -> Option<RowData> {
+pub fn row_to_restore(
+    backup: RowData,
+    current: &Context,
+    unreaped: Option<&RangeInclusive<Timestamp>>,
+) -> Option<RowData> {
     let deleted = CrdtRow { clock: current.clock.clone(), ..CrdtRow::default() };
     if backup.value.is_none() {
         let is_newer = current.latest_timestamp() > Some(backup.version.timestamp);
@@ -90,6 +98,9 @@ pub fn row_to_restore(backup: RowData, current: &Context) -> Option<RowData> {
     plant!(RestoreMergesWithSuccessor, return Some(backup));
     let clock = CrdtRow::clock_of(&backup).ok()?;
     if current.is_empty() || clock.0.keys().any(|writer| current.clock.0.contains_key(writer)) {
+        return Some(backup);
+    }
+    if unreaped.zip(current.latest_timestamp()).is_some_and(|(period, at)| period.contains(&at)) {
         return Some(backup);
     }
     if current.latest_timestamp() >= clock.latest_timestamp() {

@@ -398,10 +398,30 @@ fn removed_and_expired_fields_do_not_count_toward_the_limits() {
 fn restore_keeps_the_newer_of_two_unrelated_keys() {
     let old = create(owner_at(A, 1), until(50, set("old", "v")));
     let new = create(owner_at(A, 9), set("new", "v"));
-    assert_eq!(row_to_restore(record_of(&old), &new.context()), None);
-    let restored = row_to_restore(record_of(&new), &old.context()).expect("the backup is newer");
+    assert_eq!(row_to_restore(record_of(&old), &new.context(), None), None);
+    let restored =
+        row_to_restore(record_of(&new), &old.context(), None).expect("the backup is newer");
     let merged = CrdtRow::from_record(&restored).expect("the row decodes").merged_with(&old);
     assert_eq!([show(&merged, 9), show(&merged, 50)], ["new=v", "new=v"]);
+}
+
+#[test]
+fn restore_merges_with_an_unrelated_row_that_cannot_have_been_reaped() {
+    let a = create(owner_at(A, 5), set("a", "v"));
+    let b = create(owner_at(B, 9), set("b", "v"));
+    let at = |row: &CrdtRow| row.context().latest_timestamp().expect("the row has a write");
+    let restore = |current: &CrdtRow, backup: &CrdtRow, unreaped| {
+        let Some(row) = row_to_restore(record_of(backup), &current.context(), Some(&unreaped))
+        else {
+            return current.clone();
+        };
+        current.merged_with(&CrdtRow::from_record(&row).expect("the row decodes"))
+    };
+    let both = a.merged_with(&b);
+    assert_eq!(restore(&a, &b, at(&a)..=at(&b)), both);
+    assert_eq!(restore(&b, &a, at(&a)..=at(&b)), both);
+    assert_eq!(show(&restore(&a, &b, at(&b)..=at(&b)), 9), "b=v", "the floor has passed `a`");
+    assert_eq!(restore(&b, &a, at(&a)..=at(&a)), b, "`b` was created after the backup");
 }
 
 #[test]

@@ -4,7 +4,7 @@
 //! same range of it. The range is therefore read once, and the keys of the other partitions are
 //! cached until their parts request them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,7 +33,11 @@ const RANGE_MEMORY_DIVISOR: u64 = 128;
 /// The maximum size of the keys of one range, however high the memory limit is.
 const MAX_RANGE_BYTES: u64 = 64 << 20;
 
-/// How long keys stay cached if their part does not request them.
+/// How often a range whose keys do not fit in memory is read. The remaining partitions are copied in
+/// full, because the cost would otherwise be quadratic in the size of the range.
+const MAX_PASSES: usize = 8;
+
+/// How long a range stays cached after its latest pass.
 const CACHE_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// An upper bound on the size of an entry apart from its key, in memory and as JSON.
@@ -68,6 +72,11 @@ struct RangeKeys {
     range: JournalRange,
     partitions: BTreeMap<PartitionId, BTreeMap<Key, Timestamp>>,
     bytes: usize,
+    /// The partitions that have been requested, which later passes skip.
+    served: BTreeSet<PartitionId>,
+    /// How often the range has been read.
+    passes: usize,
+    has_gap: bool,
 }
 
 impl JournalReader {
@@ -112,12 +121,19 @@ impl JournalReader {
     ) -> ChangedKeys {
         let _permit = self.permit.acquire().await;
         let keys = match self.take_cached(range, partition) {
-            Some(keys) => keys,
+            Some(keys) => keys?,
             None => {
-                let mut all = self.read_range(range, partition, rate).await?;
-                let keys = all.take(partition);
+                let mut all = self.start_pass(range, partition);
+                let read = self.read_range(&mut all, partition, rate).await;
+                match read {
+                    Ok(()) => {}
+                    Err(FullCopyReason::JournalGap) => all.has_gap = true,
+                    Err(transient) => return Err(transient),
+                }
+                let keys = all.serve(partition);
+                all.served.insert(partition);
                 self.add_to_cache(all);
-                keys.ok_or(FullCopyReason::TooManyChanges)?
+                keys.unwrap_or(Err(FullCopyReason::TooManyChanges))?
             }
         };
         let json_bytes = |key: &Key| key.0.len() * MAX_JSON_BYTES_PER_BYTE + ENTRY_OVERHEAD_BYTES;
@@ -131,12 +147,21 @@ impl JournalReader {
         &self,
         range: JournalRange,
         partition: PartitionId,
-    ) -> Option<BTreeMap<Key, Timestamp>> {
-        self.cache.lock().iter_mut().find(|cached| cached.range == range)?.take(partition)
+    ) -> Option<Result<BTreeMap<Key, Timestamp>, FullCopyReason>> {
+        self.cache.lock().iter_mut().find(|cached| cached.range == range)?.serve(partition)
+    }
+
+    /// Returns the empty result of the next pass over `range`, which `first` has requested.
+    fn start_pass(&self, range: JournalRange, first: PartitionId) -> RangeKeys {
+        let mut keys = RangeKeys::new(range, self.ownership.topology.load().ring.partition_count());
+        if let Some(previous) = self.cache.lock().iter().find(|cached| cached.range == range) {
+            keys.continue_after(previous, first);
+        }
+        keys
     }
 
     fn add_to_cache(&self, keys: RangeKeys) {
-        let range = keys.range;
+        let (range, passes) = (keys.range, keys.passes);
         let mut cache = self.cache.lock();
         cache.retain(|cached| cached.range != range);
         cache.truncate(MAX_CACHED_RANGES - 1);
@@ -146,22 +171,22 @@ impl JournalReader {
         let env = Arc::clone(&self.ownership.env);
         self.ownership.tasks.spawn_until_stop(async move {
             env.sleep_until(env.now() + CACHE_TIMEOUT).await;
-            cache.lock().retain(|cached| cached.range != range);
+            cache.lock().retain(|cached| (cached.range, cached.passes) != (range, passes));
         });
     }
 
     /// Reads the keys of `first`, and of as many of the following partitions as fit in memory.
     async fn read_range(
         &self,
-        range: JournalRange,
+        keys: &mut RangeKeys,
         first: PartitionId,
         rate: &PacedRateLimiter,
-    ) -> Result<RangeKeys, FullCopyReason> {
+    ) -> Result<(), FullCopyReason> {
+        let range = keys.range;
         let replica = &self.ownership.replica;
         let journal = replica.journal(range.keyspace).await;
         let journal = journal.map_err(|_| FullCopyReason::OwnersUnavailable)?;
         let topology = self.ownership.topology.load();
-        let mut keys = RangeKeys::new(range, topology.ring.partition_count());
         let through = to_log_position(range.through).min(journal.end);
         let mut position = to_log_position(range.after);
         loop {
@@ -182,7 +207,7 @@ impl JournalReader {
             keys.shrink_to(self.max_range_bytes, first);
             position = page.position;
             if position >= through || keys.partitions.is_empty() {
-                return Ok(keys);
+                return Ok(());
             }
         }
     }
@@ -191,7 +216,39 @@ impl JournalReader {
 impl RangeKeys {
     fn new(range: JournalRange, partition_count: u32) -> RangeKeys {
         let partitions = partition_ids(partition_count).map(|id| (id, BTreeMap::new())).collect();
-        RangeKeys { range, partitions, bytes: 0 }
+        RangeKeys {
+            range,
+            partitions,
+            bytes: 0,
+            served: BTreeSet::new(),
+            passes: 1,
+            has_gap: false,
+        }
+    }
+
+    /// Skips the partitions that earlier passes have served. If `first` is one of them, another
+    /// backup or attempt is reading the range, and may need them all.
+    fn continue_after(&mut self, previous: &RangeKeys, first: PartitionId) {
+        if !previous.served.contains(&first) {
+            self.partitions.retain(|id, _| !previous.served.contains(id));
+            self.served.clone_from(&previous.served);
+            self.passes = previous.passes + 1;
+        }
+    }
+
+    /// Removes and returns the result for `partition`, or `None` if it needs another pass.
+    fn serve(
+        &mut self,
+        partition: PartitionId,
+    ) -> Option<Result<BTreeMap<Key, Timestamp>, FullCopyReason>> {
+        if self.has_gap {
+            return Some(Err(FullCopyReason::JournalGap));
+        }
+        let Some(keys) = self.take(partition) else {
+            return (self.passes >= MAX_PASSES).then_some(Err(FullCopyReason::TooManyChanges));
+        };
+        self.served.insert(partition);
+        Some(Ok(keys))
     }
 
     /// Adds an entry, unless its partition has been removed.
@@ -249,5 +306,20 @@ mod tests {
         let taken = [0, 1, 2, 3].map(|id| keys.take(PartitionId(id)));
         assert_eq!(taken, [None, expected.clone(), expected, None]);
         assert_eq!(keys.bytes, 0);
+    }
+
+    #[test]
+    fn passes_skip_served_partitions_and_are_limited() {
+        let position = JournalPosition { run: 1, sequence: 1 };
+        let range = JournalRange { keyspace: KeyspaceId(1), after: position, through: position };
+        let mut first = RangeKeys::new(range, 4);
+        assert_eq!(first.serve(PartitionId(1)), Some(Ok(BTreeMap::new())));
+        assert_eq!(first.serve(PartitionId(1)), None);
+
+        first.passes = MAX_PASSES - 1;
+        let mut last = RangeKeys::new(range, 4);
+        last.continue_after(&first, PartitionId(0));
+        assert_eq!(last.serve(PartitionId(0)), Some(Ok(BTreeMap::new())));
+        assert_eq!(last.serve(PartitionId(1)), Some(Err(FullCopyReason::TooManyChanges)));
     }
 }

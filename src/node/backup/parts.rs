@@ -16,6 +16,7 @@
 //! collections, in chunks of their own. The `collections` module restores those.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -84,7 +85,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an owner may take to read its journal, which is throttled.
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// How often a page is requested from a fixed set of owners before any read quorum is used.
+/// How often a page or a probe is requested from a fixed set of owners.
 const MAX_PAGE_ATTEMPTS: usize = 2;
 
 /// A chunk ends at `--memory` divided by this number. A node restores two chunks at once, and
@@ -321,8 +322,26 @@ impl BackupWorker {
     /// Returns the positions of the owners that serve listings of the partition.
     ///
     /// This excludes owners that are down or incomplete, and those that know of a later move, whose
-    /// journals may lack acknowledged writes.
+    /// journals may lack acknowledged writes. Probes again if the others are not a read quorum.
     async fn serving_owners(
+        &self,
+        location: KeyspacePartition,
+        ends: &JournalPositions,
+    ) -> JournalPositions {
+        let env = &self.ownership.env;
+        let mut serving = self.probe_owners(location, ends).await;
+        for _ in 1..MAX_PAGE_ATTEMPTS {
+            if self.is_read_quorum(location, &serving) {
+                break;
+            }
+            env.sleep_until(env.now() + RETRY_BACKOFF).await;
+            serving.owners.extend(self.probe_owners(location, ends).await.owners);
+        }
+        serving
+    }
+
+    /// Returns the positions of the owners that respond to an empty listing.
+    async fn probe_owners(
         &self,
         location: KeyspacePartition,
         ends: &JournalPositions,
@@ -417,7 +436,8 @@ impl BackupWorker {
         }
     }
 
-    /// Copies the rows of the changed keys. Returns false if one of the sources has failed.
+    /// Copies the rows of the changed keys. Returns false if one of the sources has failed, or if
+    /// the reap floor is needed but unknown.
     async fn copy_changes(
         &self,
         location: KeyspacePartition,
@@ -426,6 +446,7 @@ impl BackupWorker {
     ) -> Result<bool, BackupJobError> {
         let keys: Vec<&Key> = changes.keys.keys().collect();
         let mut remaining = keys.as_slice();
+        let mut floor = self.ownership.topology.load().reap_floor(location.1).at;
         while !remaining.is_empty() {
             let max_bytes = self.wait_for_page_budget().await;
             let range = ListRange { max_rows: PAGE_ROWS, max_bytes, ..ListRange::default() };
@@ -439,14 +460,34 @@ impl BackupWorker {
             let last = page.complete_up_to.as_ref();
             let count = batch.partition_point(|&key| last.is_none_or(|last| key <= last));
             let mut rows: BTreeMap<Key, RowData> = page.rows.into_iter().collect();
+            if batch[..count].iter().any(|&key| !rows.contains_key(key)) {
+                // The floor must be the one at the time of the read. The sources may have reaped
+                // rows above an earlier one, and a later one may cover a row that has just arrived.
+                let Some(latest) = self.read_reap_floor(location.1).await else { return Ok(false) };
+                if latest != floor {
+                    floor = latest;
+                    continue;
+                }
+            }
             for &key in &batch[..count] {
-                // One of the sources has stored a row, so it can only be absent if it was reaped.
-                let record = rows.remove(key).unwrap_or_else(|| reaped_row(changes.keys[key]));
-                writer.add_row(Table::Keys, key, &record).await?;
+                let record = rows.remove(key).or_else(|| reaped_row(changes.keys[key], floor));
+                if let Some(record) = record {
+                    writer.add_row(Table::Keys, key, &record).await?;
+                }
             }
             remaining = &remaining[count..];
         }
+        if location.0.merge_strategy().is_crdt() && !keys.is_empty() {
+            writer.part.reap_floor = self.read_reap_floor(location.1).await;
+            return Ok(writer.part.reap_floor.is_some());
+        }
         Ok(true)
+    }
+
+    /// Returns the committed reap floor, or `None` if the system group does not respond.
+    async fn read_reap_floor(&self, partition: PartitionId) -> Option<Timestamp> {
+        let state = self.groups.system.read_committed_state().await?;
+        Some(state.reap_state().partition_reap_floor(partition).at)
     }
 
     /// Copies all live rows of a partition, and records the positions in `sources` if every page
@@ -809,8 +850,7 @@ impl BackupWorker {
                 Mode::Quorum => {
                     let times = rows.iter().map(|(_, record)| record.latest_timestamp().wall_ms());
                     restored.backdated += times.filter(|ms| *ms > latest_ms).count() as u64;
-                    self.restore_quorum_rows(rows, keyspace, part.since.is_none(), latest_ms)
-                        .await?
+                    self.restore_quorum_rows(rows, keyspace, part, latest_ms).await?
                 }
                 Mode::Strong => {
                     let count = rows.len() as u64;
@@ -874,9 +914,13 @@ impl BackupWorker {
         &self,
         rows: Vec<(Key, RowData)>,
         keyspace: &Keyspace,
-        is_full_part: bool,
+        part: &BackupPart,
         latest_ms: u64,
     ) -> Result<u64, BackupJobError> {
+        let is_full_part = part.since.is_none();
+        // A row from after the start of the backup can belong to a successor of the key.
+        let started = Timestamp(part.through).min(Timestamp::from_wall_ms(latest_ms));
+        let unreaped = part.reap_floor.map(|floor| Timestamp(floor.0.saturating_add(1))..=started);
         let options = |replicas| {
             request_options_for_keyspace(
                 keyspace,
@@ -924,7 +968,7 @@ impl BackupWorker {
             }
             let write = if is_deleted { &all_replicas } else { &default_level };
             let read = if is_tombstone { &read_all } else { &read };
-            in_flight.push(self.restore_row(row, write, read, latest_ms));
+            in_flight.push(self.restore_row(row, unreaped.as_ref(), write, read, latest_ms));
             restored += 1;
         }
         while let Some(result) = in_flight.next().await {
@@ -945,6 +989,7 @@ impl BackupWorker {
     async fn restore_row(
         &self,
         row: Row,
+        unreaped: Option<&RangeInclusive<Timestamp>>,
         options: &RequestOptions,
         read_options: &RequestOptions,
         latest_ms: u64,
@@ -961,7 +1006,9 @@ impl BackupWorker {
                 latest_ms,
             )
         };
-        let write = || self.coordinator.restore_row(row.clone(), options, read_options, is_awaited);
+        let write = || {
+            self.coordinator.restore_row(row.clone(), unreaped, options, read_options, is_awaited)
+        };
         // The row is written again after owners were skipped, because a salvaged replica may have
         // removed it before then. The loop ends at the latest when all owners are skipped.
         loop {
@@ -1272,12 +1319,16 @@ fn max_chunk_bytes(memory: Option<u64>) -> u32 {
     share.min(u64::from(TARGET_CHUNK_BYTES)) as u32
 }
 
-/// Returns the tombstone that replaces a reaped row, whose latest change was at `timestamp`.
+/// Returns the tombstone for a key that has no row, and whose latest journal entry is at
+/// `timestamp`. Returns `None` if nothing has been reaped yet.
 ///
-/// It supersedes every earlier row of the key. A key that was created again is newer, because no
-/// write below the reap floor is accepted.
-fn reaped_row(timestamp: Timestamp) -> RowData {
-    RowData::new(Version { timestamp, incarnation: Incarnation(u64::MAX) }, None)
+/// An entry can outlive its row, for example after a torn commit, and that write may still arrive
+/// from another owner. The tombstone is therefore never above `floor`, which covers every reaped row
+/// and no write that is still to arrive. A restore can add rows below the floor, but it changes the
+/// [`HistoryId`], so no part builds on this one afterward.
+fn reaped_row(timestamp: Timestamp, floor: Timestamp) -> Option<RowData> {
+    let version = Version { timestamp: timestamp.min(floor), incarnation: Incarnation(u64::MAX) };
+    (floor > Timestamp::default()).then(|| RowData::new(version, None))
 }
 
 /// Moves the timestamps of a valid record that are after the Unix millisecond `latest_ms` back into

@@ -13,6 +13,7 @@ use coterie_core::load::limits::LimitOptions;
 use coterie_core::ring::Partitioning;
 use coterie_core::time::ttl::Ttl;
 use coterie_core::version::fields::{FieldAction, FieldOperation};
+use coterie_core::version::merging::merge_records;
 use coterie_core::version::update::CrdtChange;
 use coterie_test_support::ports::free_address;
 use futures_util::FutureExt;
@@ -607,6 +608,20 @@ async fn restore_is_charged_to_the_throttled_rate_limit() {
         assert!(worker.rate.wait_until_ready().now_or_never().is_none(), "{mode:?}");
         fixture.node.stop().await;
     }
+}
+
+#[test]
+fn tombstone_of_a_key_without_a_row_hides_only_writes_up_to_the_floor() {
+    let survives = |written, entry, floor| {
+        let version = Version { timestamp: Timestamp(written), incarnation: Incarnation(1) };
+        let row = RowData::new(version, Some(Bytes::from("v")));
+        let tombstone = reaped_row(Timestamp(entry), Timestamp(floor)).unwrap();
+        merge_records(MergeStrategy::Lww, row, tombstone).value.is_some()
+    };
+    assert!(survives(9, 9, 5), "the entry has outlived its row");
+    assert!(!survives(5, 9, 5), "an earlier row was reaped");
+    assert!(!survives(3, 3, 5));
+    assert_eq!(reaped_row(Timestamp(9), Timestamp(0)), None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
