@@ -32,6 +32,8 @@ use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     DataOrVersion, List, ReadMode, ReplicaReadResult, ReplicaRejection, Scan, ScanPage,
 };
+use coterie_core::quorum::anti_entropy::JournalEnds;
+use coterie_core::quorum::feed::log::LogPosition;
 use coterie_core::types::{
     Epoch, Key, KeyspaceId, KeyspacePartition, Moment, PartitionId, RowData, Timestamp, WriteRows,
 };
@@ -56,6 +58,7 @@ use crate::context::traces::Tracer;
 use crate::context::turns::RunningTurns;
 use crate::replica::admission::AdmissionControl;
 use crate::replica::bulk::BulkPath;
+use crate::replica::change_log::ChangeLog;
 use crate::replica::committer::{ClientCrdtUpdate, Committer, ReapedRows, ReplyTo, RowSubmission};
 use crate::replica::spare_space::SpacePressure;
 use crate::telemetry::Metrics;
@@ -253,6 +256,38 @@ impl LocalNode {
         let (sender, committed) = oneshot::channel();
         self.committer.submit_raft_records(Vec::new(), ReplyTo::Waiter(sender))?;
         committed.await.unwrap_or(Err(ReplicaRejection::LogFailed))
+    }
+
+    /// Waits until the journal has a log for each quorum keyspace that this node knows. Only a commit
+    /// opens a log, and an idle node does not commit.
+    pub(crate) async fn update_journal(&self) -> Result<(), ReplicaRejection> {
+        match self.committer.change_logs.unapplied_topology() {
+            Some(_) => self.wait_for_queued_commits().await,
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the current state of a keyspace's log.
+    ///
+    /// # Errors
+    /// Returns [`ReplicaRejection::NotServing`] for an unknown keyspace.
+    pub(crate) async fn journal(
+        &self,
+        keyspace: KeyspaceId,
+    ) -> Result<ChangeLog, ReplicaRejection> {
+        self.update_journal().await?;
+        let found = self.committer.change_logs.get(keyspace);
+        found.map(|(log, _)| log).ok_or(ReplicaRejection::NotServing)
+    }
+
+    /// Returns the ends of the logs that have grown since an earlier call returned `since`. Returns
+    /// all logs if that call was to another process.
+    pub(crate) async fn journal_ends(
+        &self,
+        since: Option<LogPosition>,
+    ) -> Result<JournalEnds, ReplicaRejection> {
+        self.update_journal().await?;
+        self.committer.change_logs.ends(since).ok_or(ReplicaRejection::NotServing)
     }
 
     /// Returns one page of a partition's rows for another node. May block on the disk.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use coterie_core::types::{Epoch, KeyspaceId, NodeId};
 use coterie_proto::v1::{Convergence, Finding, Member, Overview, SyncAge};
 
-use crate::overview::join_names;
+use crate::overview::names::join_names;
 use crate::telemetry::Condition;
 
 /// The highest lag at which the cluster is healthy.

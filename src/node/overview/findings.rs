@@ -11,6 +11,7 @@ use coterie_proto::v1::{Finding, LaggingNode, Member, Overview, Warning};
 
 use crate::config::units::{human_latency, human_millis, human_size};
 use crate::overview::convergence::find_unconverged_nodes;
+use crate::overview::names::join_names;
 use crate::overview::{is_connected, peer_entry, reports};
 use crate::telemetry::{Condition, ConditionClass};
 
@@ -22,9 +23,6 @@ const SLOW_SYNC_US: u64 = 100_000;
 /// least [`OUTLIER_SYNC_FACTOR`] times the sync latency of the fastest node.
 const OUTLIER_SYNC_US: u64 = 20_000;
 const OUTLIER_SYNC_FACTOR: u64 = 8;
-
-/// Maximum number of node names to list in one message. Longer lists are abbreviated.
-const MAX_NAMES: usize = 4;
 
 /// Returns the problems (findings) that the members' reports reveal, with root causes before their
 /// symptoms.
@@ -100,21 +98,6 @@ pub(crate) fn describe_unavailable_keyspaces(names: &[String], total: usize) -> 
         text.push_str("; the others are available at their default levels");
     }
     Some(Condition::NoQuorum.finding(Vec::new(), text))
-}
-
-/// Joins names as `a`, `a and b`, or `a, b and c`. A long list ends with "and N more".
-pub fn join_names(names: &[String]) -> String {
-    match names {
-        [] => String::new(),
-        [only] => only.clone(),
-        [first @ .., last] if names.len() <= MAX_NAMES => {
-            format!("{} and {last}", first.join(", "))
-        }
-        _ => {
-            let (named, others) = names.split_at(MAX_NAMES - 1);
-            format!("{} and {} more", named.join(", "), others.len())
-        }
-    }
 }
 
 /// Describes `condition` if it holds for `node`, which is one of `all` members.

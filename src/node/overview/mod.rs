@@ -8,6 +8,7 @@ pub mod convergence;
 pub(crate) mod events;
 mod findings;
 pub mod load;
+mod names;
 mod recommendations;
 pub(crate) mod replicas;
 pub(crate) mod tasks;
@@ -21,7 +22,7 @@ use coterie_proto::v1::{KeyspaceReport, Member, NodeReport, Overview};
 use prost::Message;
 
 pub(crate) use self::findings::describe_unavailable_keyspaces;
-pub use self::findings::join_names;
+pub use self::names::join_names;
 pub(crate) use self::recommendations::recommend_revoking_token;
 use crate::telemetry::Condition;
 

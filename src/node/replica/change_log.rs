@@ -12,20 +12,18 @@ use std::sync::{Arc, OnceLock};
 
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::listing::{Direction, KeyRange, ListRange};
-use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
 use coterie_core::quorum::anti_entropy::{JournalEnds, LogEnd};
 use coterie_core::quorum::feed::PartitionFloors;
 use coterie_core::quorum::feed::log::{LogHeader, LogPage, LogPosition, LogRow, log_location};
 use coterie_core::ring::partition_ids;
-use coterie_core::types::{Incarnation, Key, KeyspaceId, NodeId, PartitionId, Row, RowData};
+use coterie_core::types::{Incarnation, Key, KeyspaceId, NodeId, PartitionId, Row};
 use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::WalRecord;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::context::identity::IdentityStore;
-use crate::replica::LocalNode;
 use crate::topology::{Topology, TopologyCell};
 
 /// The maximum number of entries in one row of a log. A larger commit adds several rows.
@@ -134,6 +132,23 @@ impl ChangeLogs {
         Some((set.logs.get(&keyspace)?.clone(), Arc::clone(&set.topology)))
     }
 
+    /// Returns the ends of the logs that have grown since an earlier call returned `since`. Returns
+    /// all logs if that call was to another process, and `None` before the first commit.
+    pub(super) fn ends(&self, since: Option<LogPosition>) -> Option<JournalEnds> {
+        let committed = self.committed.lock();
+        let (set, writer) = committed.as_ref().zip(self.writer.get())?;
+        let since = since.filter(|since| since.run == writer.run);
+        let mut all = LogPosition { run: writer.run, sequence: 0 };
+        let mut logs = BTreeMap::new();
+        for (keyspace, log) in &set.logs {
+            all = all.max(log.end);
+            if since.is_none_or(|since| log.end > since) {
+                logs.insert(*keyspace, LogEnd { position: log.end, bytes: log.end_offset });
+            }
+        }
+        Some(JournalEnds { all, logs })
+    }
+
     /// Returns whether the logs are up to date with `topology`. If not, any commit updates them,
     /// even an empty one.
     pub(crate) fn is_up_to_date_with(&self, topology: &Topology) -> bool {
@@ -142,7 +157,7 @@ impl ChangeLogs {
     }
 
     /// Returns the current topology if the next commit must apply it to the logs.
-    fn unapplied_topology(&self) -> Option<Arc<Topology>> {
+    pub(super) fn unapplied_topology(&self) -> Option<Arc<Topology>> {
         let topology = self.writer.get()?.topology.load();
         (!self.is_up_to_date_with(&topology)).then_some(topology)
     }
@@ -172,24 +187,23 @@ impl ChangeLogs {
             logs.append(&mut commit.inherited);
             commit.replaced = Some(writer.apply_topology(logs, topology, store, &mut records));
         }
-        let mut entries: BTreeMap<KeyspaceId, Vec<(Key, RowData)>> = BTreeMap::new();
-        for row in rows {
-            entries.entry(row.keyspace).or_default().push(LogRow::entry_for(row));
-        }
-        for (keyspace, entries) in entries {
+        let mut rows: Vec<&Row> = rows.collect();
+        rows.sort_by_key(|row| row.keyspace);
+        for rows in rows.chunk_by(|left, right| left.keyspace == right.keyspace) {
+            let keyspace = rows[0].keyspace;
             let log = match (&commit.replaced, commit.inherited.get(&keyspace)) {
                 (Some(set), _) => set.logs.get(&keyspace).cloned(),
                 (None, Some(log)) => Some(log.clone()),
                 (None, None) => self.get(keyspace).map(|(log, _)| log),
             };
             let Some(mut log) = log else { continue };
-            for chunk in entries.chunks(MAX_ROW_ENTRIES) {
+            for chunk in rows.chunks(MAX_ROW_ENTRIES) {
                 let row = LogRow {
                     previous: log.end,
                     last: writer.allocate_positions(chunk.len()),
                     offset: log.end_offset,
                     time_ms: time_ms(),
-                    entries: chunk.to_vec(),
+                    entries: chunk.iter().copied().map(LogRow::entry_for).collect(),
                 };
                 log.end = row.last;
                 log.end_offset = row.end_offset();
@@ -255,53 +269,6 @@ impl ChangeLogs {
             }
         }
         Ok(sizes)
-    }
-}
-
-impl LocalNode {
-    /// Waits until the journal has a log for each quorum keyspace that this node knows. Only a commit
-    /// opens a log, and an idle node does not commit.
-    pub(crate) async fn update_journal(&self) -> Result<(), ReplicaRejection> {
-        match self.committer.change_logs.unapplied_topology() {
-            Some(_) => self.wait_for_queued_commits().await,
-            None => Ok(()),
-        }
-    }
-
-    /// Returns the current state of a keyspace's log.
-    ///
-    /// # Errors
-    /// Returns [`ReplicaRejection::NotServing`] for an unknown keyspace.
-    pub(crate) async fn journal(
-        &self,
-        keyspace: KeyspaceId,
-    ) -> Result<ChangeLog, ReplicaRejection> {
-        self.update_journal().await?;
-        let found = self.committer.change_logs.get(keyspace);
-        found.map(|(log, _)| log).ok_or(ReplicaRejection::NotServing)
-    }
-
-    /// Returns the ends of the logs that have grown since an earlier call returned `since`. Returns
-    /// all logs if that call was to another process.
-    pub(crate) async fn journal_ends(
-        &self,
-        since: Option<LogPosition>,
-    ) -> Result<JournalEnds, ReplicaRejection> {
-        self.update_journal().await?;
-        let logs = &self.committer.change_logs;
-        let committed = logs.committed.lock();
-        let (set, writer) =
-            committed.as_ref().zip(logs.writer.get()).ok_or(ReplicaRejection::NotServing)?;
-        let since = since.filter(|since| since.run == writer.run);
-        let mut all = LogPosition { run: writer.run, sequence: 0 };
-        let mut logs = BTreeMap::new();
-        for (keyspace, log) in &set.logs {
-            all = all.max(log.end);
-            if since.is_none_or(|since| log.end > since) {
-                logs.insert(*keyspace, LogEnd { position: log.end, bytes: log.end_offset });
-            }
-        }
-        Ok(JournalEnds { all, logs })
     }
 }
 

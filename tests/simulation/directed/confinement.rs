@@ -81,6 +81,7 @@ async fn run_redirected_hint_scenario() -> bool {
 
     // An owner that is down must not keep the hint in `us`.
     cluster.crash(4, UnsyncedDataSurvival::Everything);
+    cluster.scheduler.sleep(Duration::from_secs(5)).await;
     cluster.disk(US).watch_for_text(VALUE);
     cluster.network.start_capture();
     set_link_cut(false);

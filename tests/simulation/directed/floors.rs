@@ -16,6 +16,7 @@ use coterie_node::service::Node;
 use coterie_node::service::listing::ListRequest;
 use coterie_proto::v1::{BackupRequest, Replacement, RingChange};
 use coterie_storage::memory::MemoryDisk;
+use coterie_storage::wal::list_segments;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
@@ -747,8 +748,12 @@ fn set_links_blocked(cluster: &SimCluster, machines: &[usize], is_blocked: bool)
 async fn image_of_a_refill_is_detected() -> bool {
     let fixture = Fixture::with_five_owners().await;
     let cluster = &fixture.cluster;
-    // By then the WAL is truncated, so it cannot replace the engine.
     fixture.wait_for_floors().await;
+    // The WAL must be truncated, so that it cannot replace the engine.
+    let segments = || list_segments(&*cluster.disk(STALE).mount()).expect("the disk works");
+    let first = segments().into_iter().min();
+    let is_truncated = || segments().into_iter().min() > first;
+    assert!(wait_until(cluster, 10 * TIMEOUT, is_truncated).await, "the WAL was not truncated");
     cluster.crash(STALE, UnsyncedDataSurvival::Everything);
     cluster.wipe_storage_engine(STALE);
     let blocked = start_with_too_few_sources(&fixture).await;

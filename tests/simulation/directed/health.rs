@@ -256,7 +256,9 @@ fn rolling_restart_names_the_keyspaces_that_never_tolerate_a_stop() {
         node_on(&cluster, 0).cluster.propose(alter).await.expect("the change is valid");
         let names_both = |status: &Overview| {
             let outages = status.fault_tolerance.iter().flat_map(|tolerance| &tolerance.outages);
-            status.health == "ok" && outages.map(|it| &*it.keyspace).eq(["default", "single"])
+            // The write level of `default` now differs from the flags of the nodes.
+            status.findings.iter().all(|finding| finding.kind == "settings_mismatch")
+                && outages.map(|it| &*it.keyspace).eq(["default", "single"])
         };
         wait_for_status(&cluster, names_both).await;
         let check = check_through(&cluster, 0, 1).await;

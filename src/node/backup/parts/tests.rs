@@ -442,7 +442,10 @@ async fn quorum_rows_are_restored_with_version_and_expiry() {
         let original = read("default").await;
         let restored = read("copy").await;
         assert_eq!(original.value, restored.value, "{key}");
-        assert_eq!(original.receipt.version, restored.receipt.version, "{key}");
+        // A full backup has no tombstones, and key 1 was deleted before it.
+        if number != 1 {
+            assert_eq!(original.receipt.version, restored.receipt.version, "{key}");
+        }
         assert_eq!(original.receipt.expires_at, restored.receipt.expires_at, "{key}");
     }
 

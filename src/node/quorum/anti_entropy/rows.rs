@@ -24,7 +24,7 @@ use crate::topology::Topology;
 const MAX_WINDOW_BYTES: usize = 2 << 20;
 
 /// The number of keys in a *lane*, whose batches are copied one after another.
-const LANE_KEYS: usize = 256;
+const LANE_KEYS: usize = 112;
 
 /// The maximum number of lanes of one copy that have a batch in flight.
 const MAX_CONCURRENT_LANES: usize = 8;
