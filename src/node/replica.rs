@@ -250,6 +250,11 @@ impl LocalNode {
         }
     }
 
+    /// Makes the size estimator scan a partition whose rows were removed without a commit.
+    pub(crate) fn record_removed_rows(&self, location: KeyspacePartition) {
+        self.committer.changed_rows.lock().record_drop(location);
+    }
+
     /// Waits until every write that has been queued for commit so far is durable and visible, or
     /// has failed.
     pub(crate) async fn wait_for_queued_commits(&self) -> Result<(), ReplicaRejection> {

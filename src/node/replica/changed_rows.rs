@@ -6,8 +6,6 @@ use std::collections::BTreeMap;
 use coterie_core::quorum::feed::log::log_location;
 use coterie_core::types::{KeyspacePartition, PartitionId, Row};
 
-use crate::replica::LocalNode;
-
 /// The key in a keyspace's [`log_location`] under which its size estimates are saved. It sorts
 /// before the rows of the log.
 pub(super) const ESTIMATES_KEY: &[u8] = &[0, 0];
@@ -47,13 +45,6 @@ impl ChangedRows {
 
     pub(super) fn record_drop(&mut self, location: KeyspacePartition) {
         self.by_partition.entry(location).or_default().is_dropped = true;
-    }
-}
-
-impl LocalNode {
-    /// Makes the size estimator scan a partition whose rows were removed without a commit.
-    pub(crate) fn record_removed_rows(&self, location: KeyspacePartition) {
-        self.committer.changed_rows.lock().record_drop(location);
     }
 }
 
