@@ -287,7 +287,7 @@ groups:
         expr: coterie_condition{condition="hints_corrupt"} == 1
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has lost hints in a corrupt file. Run a repair."
+          summary: "{{ $labels.instance }} has lost hints in a corrupt file. Anti-entropy repairs their targets."
           runbook_url: docs/how-to/runbooks.md#hints-were-dropped
       - alert: CoterieReplicaCorrupt
         expr: coterie_condition{condition="replica_corrupt"} == 1
