@@ -82,7 +82,8 @@ impl ChunkWriter {
         let length = bytes.len() as u64;
         let sha256 = Sha256::digest(&bytes);
         let has_elements = self.has_elements;
-        (BackupChunk { file, bytes: length, sha256, rows: self.count, has_elements }, bytes)
+        let rows = self.count;
+        (BackupChunk { file, bytes: length, sha256, rows, has_elements, reap_floor: None }, bytes)
     }
 }
 

@@ -157,10 +157,6 @@ pub struct BackupPart {
     /// in its base backups.
     #[serde(default, skip_serializing_if = "JournalPositions::is_empty")]
     pub journals: JournalPositions,
-    /// In an incremental part of a siblings or record keyspace, the partition's reap floor after
-    /// the rows were read. No later row of the base backups had been reaped.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub reap_floor: Option<Timestamp>,
     /// Why this part of a quorum keyspace is a full copy, although it had a base.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub full_copy_reason: Option<FullCopyReason>,
@@ -240,6 +236,10 @@ pub struct BackupChunk {
     /// Whether the rows are elements of collections, and not keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_elements: bool,
+    /// For the changed rows of a siblings or record keyspace, the partition's reap floor while they
+    /// were read. A row of the base backups that they lack was reaped, unless it is above the floor.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reap_floor: Option<Timestamp>,
 }
 
 impl Manifest {
@@ -411,7 +411,8 @@ mod tests {
     fn sample_part() -> BackupPart {
         let file = "rows/orders.3.1.0".to_owned();
         let sha256 = Sha256::digest(b"rows");
-        let chunk = BackupChunk { file, bytes: 5, sha256, rows: 2, has_elements: true };
+        let reap_floor = Some(Timestamp(5));
+        let chunk = BackupChunk { file, bytes: 5, sha256, rows: 2, has_elements: true, reap_floor };
         let keyspace = "orders".to_owned();
         let since = Some(u64::MAX - 1);
         let through = u64::MAX;
@@ -428,7 +429,6 @@ mod tests {
                 move_epoch: Epoch(4),
                 owners: [(NodeId(u64::MAX), JournalPosition { run: 1, sequence: 2 })].into(),
             },
-            reap_floor: Some(Timestamp(5)),
             full_copy_reason: Some(FullCopyReason::Moved),
             rows: 2,
             chunks: vec![chunk],

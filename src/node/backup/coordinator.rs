@@ -1150,6 +1150,7 @@ mod tests {
             bytes: 1,
             sha256: Sha256::digest(b""),
             has_elements: false,
+            reap_floor: None,
             rows: 1,
         };
         let part = |chunks| BackupPart {

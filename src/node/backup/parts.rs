@@ -219,6 +219,7 @@ impl BackupWorker {
             file_prefix: format!("rows/{}.{partition}.{attempt:016x}", request.keyspace),
             keep_open,
             chunks: BTreeMap::new(),
+            reap_floor: None,
             part: BackupPart {
                 keyspace: request.keyspace.clone(),
                 partition,
@@ -313,6 +314,7 @@ impl BackupWorker {
                 return Ok(());
             }
             // Any rows that were already written do no harm, because a restore merges them.
+            writer.set_reap_floor(None).await?;
             let reason = changes.err().unwrap_or(FullCopyReason::OwnersUnavailable);
             writer.part.full_copy_reason = Some(reason);
         }
@@ -446,6 +448,7 @@ impl BackupWorker {
     ) -> Result<bool, BackupJobError> {
         let keys: Vec<&Key> = changes.keys.keys().collect();
         let mut remaining = keys.as_slice();
+        let is_crdt = location.0.merge_strategy().is_crdt();
         let mut floor = self.ownership.topology.load().reap_floor(location.1).at;
         while !remaining.is_empty() {
             let max_bytes = self.wait_for_page_budget().await;
@@ -460,7 +463,7 @@ impl BackupWorker {
             let last = page.complete_up_to.as_ref();
             let count = batch.partition_point(|&key| last.is_none_or(|last| key <= last));
             let mut rows: BTreeMap<Key, RowData> = page.rows.into_iter().collect();
-            if batch[..count].iter().any(|&key| !rows.contains_key(key)) {
+            if is_crdt || batch[..count].iter().any(|&key| !rows.contains_key(key)) {
                 // The floor must be the one at the time of the read. The sources may have reaped
                 // rows above an earlier one, and a later one may cover a row that has just arrived.
                 let Some(latest) = self.read_reap_floor(location.1).await else { return Ok(false) };
@@ -469,6 +472,7 @@ impl BackupWorker {
                     continue;
                 }
             }
+            writer.set_reap_floor(is_crdt.then_some(floor)).await?;
             for &key in &batch[..count] {
                 let record = rows.remove(key).or_else(|| reaped_row(changes.keys[key], floor));
                 if let Some(record) = record {
@@ -476,10 +480,6 @@ impl BackupWorker {
                 }
             }
             remaining = &remaining[count..];
-        }
-        if location.0.merge_strategy().is_crdt() && !keys.is_empty() {
-            writer.part.reap_floor = self.read_reap_floor(location.1).await;
-            return Ok(writer.part.reap_floor.is_some());
         }
         Ok(true)
     }
@@ -841,6 +841,7 @@ impl BackupWorker {
         let keyspace = state.keyspace(into).ok_or(BackupJobError::TargetDropped)?;
         let mut restored = RestoredRows::default();
         for chunk in part.chunks.iter().filter(|chunk| !chunk.has_elements) {
+            let reap_floor = chunk.reap_floor;
             let chunk = chunk.clone();
             let repository = repository.clone();
             let backup = backup.to_owned();
@@ -850,7 +851,7 @@ impl BackupWorker {
                 Mode::Quorum => {
                     let times = rows.iter().map(|(_, record)| record.latest_timestamp().wall_ms());
                     restored.backdated += times.filter(|ms| *ms > latest_ms).count() as u64;
-                    self.restore_quorum_rows(rows, keyspace, part, latest_ms).await?
+                    self.restore_quorum_rows(rows, keyspace, part, reap_floor, latest_ms).await?
                 }
                 Mode::Strong => {
                     let count = rows.len() as u64;
@@ -915,12 +916,13 @@ impl BackupWorker {
         rows: Vec<(Key, RowData)>,
         keyspace: &Keyspace,
         part: &BackupPart,
+        reap_floor: Option<Timestamp>,
         latest_ms: u64,
     ) -> Result<u64, BackupJobError> {
         let is_full_part = part.since.is_none();
         // A row from after the start of the backup can belong to a successor of the key.
         let started = Timestamp(part.through).min(Timestamp::from_wall_ms(latest_ms));
-        let unreaped = part.reap_floor.map(|floor| Timestamp(floor.0.saturating_add(1))..=started);
+        let unreaped = reap_floor.map(|floor| Timestamp(floor.0.saturating_add(1))..=started);
         let options = |replicas| {
             request_options_for_keyspace(
                 keyspace,
@@ -1268,6 +1270,8 @@ struct PartitionBackupWriter<'b> {
     keep_open: bool,
     /// The buffered rows of each table.
     chunks: BTreeMap<Table, ChunkWriter>,
+    /// The reap floor to record for the buffered rows.
+    reap_floor: Option<Timestamp>,
     part: BackupPart,
 }
 
@@ -1295,6 +1299,15 @@ impl PartitionBackupWriter<'_> {
         Ok(())
     }
 
+    /// Sets the reap floor of the following rows. A chunk has one floor, so a change ends it.
+    async fn set_reap_floor(&mut self, floor: Option<Timestamp>) -> Result<(), BackupJobError> {
+        if floor != self.reap_floor {
+            self.flush_chunk(Table::Keys).await?;
+            self.reap_floor = floor;
+        }
+        Ok(())
+    }
+
     /// Writes the buffered rows of a table, if any, to the backup destination as one chunk file.
     async fn flush_chunk(&mut self, table: Table) -> Result<(), BackupJobError> {
         let Some(writer) = self.chunks.remove(&table) else { return Ok(()) };
@@ -1306,7 +1319,8 @@ impl PartitionBackupWriter<'_> {
             let (chunk, bytes) = writer.finish(&backup, file, &repository.keys, || env.random());
             repository.store.put(&object_name(&backup, &chunk.file), &bytes).map(|()| chunk)
         };
-        let chunk = run_blocking(&*self.backups.ownership.env, store).await?;
+        let mut chunk = run_blocking(&*self.backups.ownership.env, store).await?;
+        chunk.reap_floor = self.reap_floor;
         self.part.rows += chunk.rows;
         self.part.chunks.push(chunk);
         Ok(())

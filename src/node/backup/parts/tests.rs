@@ -41,15 +41,15 @@ struct BackupFixture {
 
 impl BackupFixture {
     async fn new() -> BackupFixture {
-        BackupFixture::with_transfer_rate(0).await
+        BackupFixture::with_config(|_| ()).await
     }
 
-    async fn with_transfer_rate(transfer_bytes_per_second: u64) -> BackupFixture {
+    async fn with_config(configure: impl FnOnce(&mut Config)) -> BackupFixture {
         let dir = tempfile::tempdir().unwrap();
         let key_file = dir.path().join("key");
         fs::write(&key_file, "0f".repeat(32)).unwrap();
         fs::set_permissions(&key_file, Permissions::from_mode(0o600)).unwrap();
-        let config = Config {
+        let mut config = Config {
             name: "n".to_owned(),
             data_dir: dir.path().join("data"),
             listen: free_address(),
@@ -57,9 +57,10 @@ impl BackupFixture {
             partitions: PARTITIONS.into(),
             replication: Replication::with_majority_quorums(1).into(),
             backup_key_file: Some(key_file),
-            transfer_bytes_per_second,
+            transfer_bytes_per_second: 0,
             ..Config::default()
         };
+        configure(&mut config);
         let node = launch_node(config).await.unwrap();
         let ready = async {
             while !node.cluster.readiness().ready {
@@ -596,7 +597,8 @@ async fn incremental_backup_includes_an_old_value_whose_ttl_has_changed() {
 async fn restore_is_charged_to_the_throttled_rate_limit() {
     const BYTES: usize = 4096;
     for mode in [Mode::Quorum, Mode::Strong] {
-        let fixture = BackupFixture::with_transfer_rate(1).await;
+        let fixture =
+            BackupFixture::with_config(|config| config.transfer_bytes_per_second = 1).await;
         let worker = fixture.backup_worker();
         let id = fixture.create_keyspace("copy", mode, MergeStrategy::Lww).await;
         if mode == Mode::Strong {
@@ -611,6 +613,58 @@ async fn restore_is_charged_to_the_throttled_rate_limit() {
         assert!(worker.rate.wait_until_ready().now_or_never().is_none(), "{mode:?}");
         fixture.node.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_write_in_the_base_survives_a_floor_that_rises_between_two_pages() {
+    let fixture = BackupFixture::with_config(|config| {
+        config.hints.window = Duration::from_secs(4);
+        config.anti_entropy.reap_after = Duration::from_secs(5);
+    })
+    .await;
+    let worker = fixture.backup_worker();
+    let merge = MergeStrategy::Record;
+    let source = fixture.create_keyspace("source", Mode::Quorum, merge).await;
+    let copy = fixture.create_keyspace("copy", Mode::Quorum, merge).await;
+    let partition = Partitioning::new(PARTITIONS.into()).unwrap().partition_for_key(&"k".into());
+    for key in ["k", "{k}next"] {
+        let increment = Operation::Increment { by: 4, bounds: Default::default(), ttl: None };
+        execute_operation(&fixture.node, "source", key, increment).await;
+    }
+    let sources = fixture.back_up_partition("full", "source", partition.0, None).await.journals;
+    let page = |key: &'static str| Changes {
+        keys: BTreeMap::from([(Key::from(key), Timestamp::default())]),
+        sources: sources.clone(),
+    };
+    let destination = fixture.dir.path().join("backups").display().to_string();
+    let keys = worker.read_encryption_keys().await.unwrap();
+    let mut writer = PartitionBackupWriter {
+        backups: worker,
+        repository: BackupRepository::open(&destination, keys).unwrap(),
+        backup: "later".to_owned(),
+        file_prefix: "rows/source.0.0".to_owned(),
+        keep_open: false,
+        chunks: BTreeMap::new(),
+        reap_floor: None,
+        part: BackupPart { since: Some(0), through: u64::MAX, ..BackupPart::default() },
+    };
+    let location = (source, partition);
+    assert!(worker.copy_changes(location, &page("k"), &mut writer).await.unwrap());
+    let floor = worker.read_reap_floor(partition).await.unwrap();
+    let rise = worker.ownership.topology.wait_until(|it| it.reap_floor(partition).at > floor);
+    tokio::time::timeout(TIMEOUT, rise).await.unwrap();
+    assert!(worker.copy_changes(location, &page("{k}next"), &mut writer).await.unwrap());
+    writer.flush_chunk(Table::Keys).await.unwrap();
+
+    // The base has an increment that had not reached the source when the first page was read.
+    let dot = Version { timestamp: Timestamp(floor.0 + 1), incarnation: Incarnation(1) };
+    let increment = FieldOperation { field: Bytes::new(), action: FieldAction::Increment(3) };
+    let row = CrdtRow::default().with_change(merge, dot, CrdtChange::Fields(vec![increment]), None);
+    let base = fixture.write_part(&row.to_record().unwrap()).await;
+    fixture.restore_partition("b", &base, copy).await;
+    fixture.restore_partition("later", &writer.part, copy).await;
+    assert_eq!(read_value(&fixture.node, "copy", "k").await.unwrap(), "7");
+    fixture.node.stop().await;
 }
 
 #[test]
