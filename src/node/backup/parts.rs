@@ -943,8 +943,7 @@ impl BackupWorker {
         let mut restored = 0;
         for (key, record) in rows {
             // A reaped row is backed up as a plain tombstone, whatever the merge strategy.
-            let is_tombstone = record.value.is_none();
-            let is_valid = is_tombstone || is_valid_record(merge, &record);
+            let is_valid = record.value.is_none() || is_valid_record(merge, &record);
             if Revision::from_version(record.version).is_some() || !is_valid {
                 return Err(BackupJobError::IncompatibleRow { key, keyspace: name.clone() });
             }
@@ -969,7 +968,9 @@ impl BackupWorker {
                 bytes -= result?;
             }
             let write = if is_deleted { &all_replicas } else { &default_level };
-            let read = if is_tombstone { &read_all } else { &read };
+            // After a partial write, the owners that have this row may hide it. A retry must still
+            // find the predecessor on the others.
+            let read = if is_deleted { &read_all } else { &read };
             in_flight.push(self.restore_row(row, unreaped.as_ref(), write, read, latest_ms));
             restored += 1;
         }
