@@ -8,7 +8,9 @@ use bytes::Bytes;
 use coterie_core::cluster::system::replication::Replication;
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::level::Level;
-use coterie_core::types::{Key, KeyspaceId, KeyspacePartition};
+use coterie_core::types::{
+    Incarnation, Key, KeyspaceId, KeyspacePartition, RowData, Timestamp, Version,
+};
 use coterie_node::service::{Node, repair};
 use coterie_proto::v1::RingChange;
 use coterie_storage::partition_set::PartitionSet;
@@ -375,6 +377,39 @@ fn only_a_full_repair_finds_a_silently_lost_row() {
             assert!(fixture.stores(VICTIM, &key, OLD), "the repair on {machine} missed the row");
         }
         fixture.cluster.shut_down();
+    });
+}
+
+#[test]
+fn comparison_continues_after_a_row_that_cannot_be_copied() {
+    /// The number of rows in one range of a comparison.
+    const RANGE_ROWS: usize = 1024;
+    run_in_virtual_time(async {
+        let fixture = Fixture::with_manual_rounds(SPEC).await;
+        let cluster = &fixture.cluster;
+        let key = Key::from("k0");
+        let location = fixture.location(&key);
+        let earlier = (0..u32::MAX).map(|number| Key::from(format!("a{number:06}")));
+        let earlier = earlier.filter(|it| fixture.location(it) == location);
+        let earlier = Vec::from_iter(earlier.take(RANGE_ROWS + 1));
+        let store = |machine: usize, key: &Key, timestamp: Timestamp| {
+            let version = Version { timestamp, incarnation: Incarnation(1) };
+            let record = RowData::new(version, Some(Bytes::from(OLD)));
+            cluster.engine_disk(machine).set_record(location, key, Some(&record));
+        };
+        cluster.shut_down();
+        for machine in 0..SPEC.machines {
+            earlier[1..].iter().for_each(|key| store(machine, key, Timestamp(1)));
+        }
+        (0..VICTIM).for_each(|machine| store(machine, &earlier[0], Timestamp::MAX_PLAUSIBLE));
+        fixture.start_nodes().await;
+        fixture.sleep(FLUSH_TIME).await;
+
+        fixture.lose_row(VICTIM, &key);
+        fixture.repair(VICTIM, true).await;
+        assert!(!fixture.stores(VICTIM, &earlier[0], OLD), "the timestamp was accepted");
+        assert!(fixture.stores(VICTIM, &key, OLD), "the comparison ended at the first range");
+        cluster.shut_down();
     });
 }
 

@@ -44,6 +44,14 @@ pub(super) enum Purpose {
     Scrub,
 }
 
+/// The result of comparing one range of keys.
+struct ComparedRange {
+    /// The last key of the range, or `None` at the end of the partition.
+    reached: Option<Key>,
+    /// Why one of its rows could not be copied.
+    failure: Option<ReplicaRejection>,
+}
+
 impl AntiEntropy {
     /// Runs the full comparisons with `peer` until the task is cancelled. Every round wakes it.
     pub(super) async fn run_comparisons(&self, peer: NodeId, signals: &PeerSignals) {
@@ -108,6 +116,9 @@ impl AntiEntropy {
     }
 
     /// Compares a partition, and retries a range a few times after a transient error.
+    ///
+    /// A row that cannot be copied fails the comparison, but only after the later ranges have been
+    /// repaired. They do not count toward covering the partition.
     pub(super) async fn compare_partition(
         &self,
         pair: ReplicaPair,
@@ -117,14 +128,18 @@ impl AntiEntropy {
         let env = &self.ownership.env;
         let mut after = None;
         let mut attempts = 0;
+        let mut failure: Option<ReplicaRejection> = None;
         loop {
-            if purpose == Purpose::Cover {
+            if purpose == Purpose::Cover && failure.is_none() {
                 let next = self.cursors.with(keyspace, |it| it.next_range(peer, partition));
                 after = next.flatten().ok_or(AntiEntropyError::Moving)?;
             }
             attempts += 1;
             match self.compare_range(pair, after.clone(), purpose).await {
-                Ok(reached) => after = reached,
+                Ok(range) => {
+                    after = range.reached;
+                    failure = failure.or(range.failure);
+                }
                 Err(error) if error.is_transient() && attempts < MAX_ATTEMPTS => {
                     env.sleep_until(env.now() + RETRY_DELAY).await;
                     continue;
@@ -135,27 +150,33 @@ impl AntiEntropy {
                 }
             }
             attempts = 0;
-            if purpose == Purpose::Cover {
+            if purpose == Purpose::Cover && failure.is_none() {
                 self.cursors.with(keyspace, |it| it.finish_range(peer, partition, after.clone()));
             }
             if after.is_none() {
-                self.ownership.replica.metrics.anti_entropy_comparisons.inc();
-                return Ok(());
+                break;
             }
         }
+        if let Some(error) = failure.map(AntiEntropyError::Rejected) {
+            self.on_failure(peer, error);
+            return Err(error);
+        }
+        self.ownership.replica.metrics.anti_entropy_comparisons.inc();
+        Ok(())
     }
 
-    /// Compares the next range after the key `after`, and copies the rows that differ. Returns the
-    /// last key of the range, or `None` at the end of the partition.
+    /// Compares the next range after the key `after`, and copies the rows that differ.
     async fn compare_range(
         &self,
         pair: ReplicaPair,
         after: Option<Key>,
         purpose: Purpose,
-    ) -> Result<Option<Key>, AntiEntropyError> {
+    ) -> Result<ComparedRange, AntiEntropyError> {
         let ReplicaPair { keyspace, partition, peer } = pair;
         let location = (keyspace, partition);
-        plant!(CoveredWithoutComparison if purpose == Purpose::Cover, return Ok(None));
+        plant!(CoveredWithoutComparison if purpose == Purpose::Cover, {
+            return Ok(ComparedRange { reached: None, failure: None });
+        });
         self.check_can_sync_with(peer)?;
         let is_paced = !self.runs.lock().awaits(pair);
         if is_paced {
@@ -172,7 +193,9 @@ impl AntiEntropy {
         let digest = range_digest(&local.rows);
         let query = SyncQuery::Range { location, after: after.clone(), through, digest };
         let remote = match self.query(peer, topology.epoch, query).await? {
-            SyncReply::SameRange => return Ok(local.reached),
+            SyncReply::SameRange => {
+                return Ok(ComparedRange { reached: local.reached, failure: None });
+            }
             SyncReply::Versions(page) if page.reached.is_none() || page.reached > after => page,
             _ => return Err(AntiEntropyError::InvalidResponse),
         };
@@ -182,15 +205,18 @@ impl AntiEntropy {
             differences.count = differences.fetch.len() as u64;
         }
         let copy = |direction, keys| self.copier.copy(peer, keyspace, &topology, direction, keys);
-        let sent = copy(CopyDirection::Send, &differences.send).await?.into_rows()?;
-        let fetched = copy(CopyDirection::Fetch, &differences.fetch).await?.into_rows()?;
-        if differences.count > 0 && purpose != Purpose::Cover {
+        let sent = copy(CopyDirection::Send, &differences.send).await?;
+        let fetched = copy(CopyDirection::Fetch, &differences.fetch).await?;
+        let failure = sent.failures.values().chain(fetched.failures.values()).next().copied();
+        let sent = sent.rows;
+        let fetched = fetched.rows;
+        if differences.count > 0 && purpose != Purpose::Cover && failure.is_none() {
             tracing::info!(keyspace = keyspace.0, partition = partition.0, %peer, sent, fetched,
                 "repaired differences between replicas");
         }
         let stats = AntiEntropyStats { differing: differences.count, sent, fetched };
         self.runs.lock().add_stats(peer, keyspace, stats);
-        Ok(differences.reached)
+        Ok(ComparedRange { reached: differences.reached, failure })
     }
 
     /// Reads the first versions in a range of a local partition, and returns them with the size

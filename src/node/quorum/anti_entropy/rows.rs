@@ -61,11 +61,6 @@ pub(super) struct CopiedRows {
 }
 
 impl CopiedRows {
-    /// Returns the number of rows, unless one could not be copied.
-    pub(super) fn into_rows(mut self) -> Result<u64, ReplicaRejection> {
-        self.failures.pop_first().map_or(Ok(self.rows), |(_, rejection)| Err(rejection))
-    }
-
     /// Returns the value of a successful step. Records a rejection that concerns only one row, and
     /// fails on any other.
     fn check<T>(
