@@ -86,6 +86,8 @@ pub enum PlantedBug {
     FormerOwnerIgnoresFloor,
     /// Bug: a node leaves the cluster before it has delivered its hints.
     LeavesWithHints,
+    /// Bug: a node reads the ends of its logs before it confirms the fence that it returns with them.
+    EndsReadBeforeFence,
     /// Bug: an anti-entropy round counts as complete without reading any entries.
     RoundEndsEarly,
     /// Bug: a cursor still covers its partitions after a gap in the peer's journal.

@@ -134,7 +134,7 @@ impl ChangeLogs {
 
     /// Returns the ends of the logs that have grown since an earlier call returned `since`. Returns
     /// all logs if that call was to another process, and `None` before the first commit.
-    pub(super) fn ends(&self, since: Option<LogPosition>) -> Option<JournalEnds> {
+    pub(crate) fn ends(&self, since: Option<LogPosition>) -> Option<JournalEnds> {
         let committed = self.committed.lock();
         let (set, writer) = committed.as_ref().zip(self.writer.get())?;
         let since = since.filter(|since| since.run == writer.run);

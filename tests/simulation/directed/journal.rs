@@ -22,6 +22,7 @@ use super::{retry, system_group_voter_machines};
 use crate::cluster::{ClusterSpec, REAP_AFTER, RepairMode, SimCluster};
 use crate::convergence::read_local_record;
 use crate::disk::UnsyncedDataSurvival;
+use crate::planted::InfrastructureBug;
 use crate::requests::{NodeClient, RequestOptions};
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 
@@ -67,6 +68,17 @@ impl Fixture {
     /// Starts nodes that run a round only for [`Fixture::repair`].
     async fn with_manual_rounds(spec: ClusterSpec) -> Fixture {
         Fixture::start_with(spec, |it| *it.anti_entropy_interval.lock() = Duration::ZERO).await
+    }
+
+    /// Like [`Fixture::with_manual_rounds`], for nodes that reap tombstones. Any two of them can
+    /// commit a floor.
+    async fn with_manual_reaping() -> Fixture {
+        let spec = ClusterSpec { repair_mode: RepairMode::AntiEntropyReaping, ..SPEC };
+        let fixture = Fixture::with_manual_rounds(spec).await;
+        while system_group_voter_machines(&fixture.cluster).await.len() < SPEC.machines {
+            fixture.sleep(Duration::from_secs(1)).await;
+        }
+        fixture
     }
 
     async fn start_with(spec: ClusterSpec, configure: fn(&SimCluster)) -> Fixture {
@@ -305,12 +317,8 @@ async fn delete_survives_the_loss_of_its_first_copy(lose: fn(&Fixture, &Key)) ->
     const A: usize = VICTIM;
     const B: usize = 0;
     const C: usize = 1;
-    let spec = ClusterSpec { repair_mode: RepairMode::AntiEntropyReaping, ..SPEC };
-    let fixture = Fixture::with_manual_rounds(spec).await;
+    let fixture = Fixture::with_manual_reaping().await;
     let cluster = &fixture.cluster;
-    while system_group_voter_machines(cluster).await.len() < SPEC.machines {
-        fixture.sleep(Duration::from_secs(1)).await;
-    }
     let key = Key::from("k0");
     let set_isolated = async |machine: usize, is_isolated: bool| {
         cluster.network.set_partitioned(&BTreeSet::from([machine]), is_isolated);
@@ -361,6 +369,43 @@ fn tombstone_that_is_lost_in_a_restart_keeps_the_floor_from_rising() {
     };
     assert_detects_planted_bug(PlantedBug::LossKeepsSyncReports, async || {
         delete_survives_the_loss_of_its_first_copy(restart_without_row).await
+    });
+}
+
+/// Only A accepts a delete, and its disk stalls until the fences have passed the tombstone. B's
+/// only round with A starts during the stall.
+#[test]
+fn round_includes_the_writes_that_the_fence_has_waited_for() {
+    const A: usize = VICTIM;
+    const B: usize = 0;
+    const C: usize = 1;
+    assert_detects_planted_bug(PlantedBug::EndsReadBeforeFence, async || {
+        let fixture = Fixture::with_manual_reaping().await;
+        let cluster = &fixture.cluster;
+        let key = Key::from("k0");
+        fixture.sleep(SETTLE_TIME).await;
+
+        cluster.plant_bug(Some(InfrastructureBug::LostWrites));
+        cluster.machine(A).set_disk_stalled(true);
+        let deleted = fixture.node(A).delete(key.clone(), at_level(Level::One)).await;
+        assert!(deleted.is_err(), "an owner has stored the tombstone");
+        fixture.sleep(REAP_AFTER * 2).await;
+        cluster.plant_bug(None);
+        let end_stall = async {
+            fixture.sleep(Duration::from_secs(1)).await;
+            cluster.machine(A).set_disk_stalled(false);
+        };
+        tokio::join!(fixture.repair(B, false), end_stall);
+        fixture.sleep(SETTLE_TIME).await;
+        assert!(fixture.stores_tombstone(A, &key), "the delete has expired in the commit queue");
+        fixture.repair(C, false).await;
+        fixture.repair(A, false).await;
+        fixture.sleep(SETTLE_TIME).await;
+
+        let node = fixture.node(C);
+        let read = retry(cluster, || node.get(key.clone(), at_level(Level::All))).await;
+        cluster.shut_down();
+        read.expect("all nodes are up").value.is_none()
     });
 }
 

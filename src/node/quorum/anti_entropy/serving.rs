@@ -6,6 +6,7 @@ use std::time::Duration;
 use coterie_core::codec::Reader;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, OpaqueMessage, ReplicaRejection, RequestId};
+use coterie_core::plant;
 use coterie_core::quorum::anti_entropy::{
     MESSAGE_FORMAT, SyncQuery, SyncReply, SyncRequest, range_digest,
 };
@@ -51,6 +52,11 @@ impl AntiEntropy {
         let topology = self.wait_for_epoch(epoch).await?;
         Ok(Some(match query {
             SyncQuery::Ends { since } => {
+                plant!(EndsReadBeforeFence, {
+                    let ends = replica.committer.change_logs.ends(since);
+                    let ends = ends.ok_or(ReplicaRejection::NotServing)?;
+                    return Ok(Some(SyncReply::Ends { fence: self.confirm_fence().await, ends }));
+                });
                 // The order matters: the ends must include every write up to the fence.
                 let fence = self.confirm_fence().await;
                 SyncReply::Ends { fence, ends: replica.journal_ends(since).await? }
