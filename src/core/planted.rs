@@ -104,6 +104,8 @@ pub enum PlantedBug {
     CoveredWithoutComparison,
     /// Bug: a node's rounds count toward floors together with those from before it lost rows.
     LossKeepsSyncReports,
+    /// Bug: a node that has lost rows accepts old ones while its earlier reports still count.
+    RepairedBeforeDiscard,
     /// Bug: anti-entropy fetches a row only if it is older than the local one.
     RepairsBackwards,
     /// Bug: anti-entropy ignores rows that are missing entirely from one replica.

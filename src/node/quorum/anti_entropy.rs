@@ -29,7 +29,6 @@ use coterie_core::cluster::reaping::SyncMark;
 use coterie_core::codec::Reader;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, OpaqueMessage, ReplicaRejection};
-use coterie_core::plant;
 use coterie_core::quorum::anti_entropy::{MESSAGE_FORMAT, SyncQuery, SyncReply, SyncRequest};
 use coterie_core::types::{Epoch, NodeId, ReplicaPair, Timestamp};
 use futures_util::future::join;
@@ -79,8 +78,6 @@ pub(crate) struct AntiEntropy {
     /// The peers that have a task.
     peers: Mutex<BTreeMap<NodeId, Arc<PeerSignals>>>,
     runs: Mutex<RepairRunTracker>,
-    /// The store's count of corrupt rows when this process last had all sync reports discarded.
-    discarded_at_loss_count: Mutex<Option<u64>>,
 }
 
 impl AntiEntropy {
@@ -100,7 +97,6 @@ impl AntiEntropy {
             query_permits: Arc::new(Semaphore::new(MAX_SERVED_QUERIES)),
             peers: Mutex::default(),
             runs: Mutex::default(),
-            discarded_at_loss_count: Mutex::new(None),
         })
     }
 
@@ -220,27 +216,10 @@ impl AntiEntropy {
         rounds.into_iter().map(|(pair, round)| (pair, round.mark)).collect()
     }
 
-    /// Returns the store's count of corrupt rows, if this node may have lost rows since it last had
-    /// the sync reports discarded. That is the case after every start.
-    ///
-    /// Without the discard, C could fetch a tombstone from this node after its round with B, and
-    /// this node could lose it before its own round with B. The floor would then rise without B.
-    pub(super) fn unreported_loss_count(&self) -> Option<u64> {
-        plant!(LossKeepsSyncReports, return None);
-        let count = self.ownership.replica.store.loss_count();
-        (*self.discarded_at_loss_count.lock() != Some(count)).then_some(count)
-    }
-
-    /// Records that the system group has discarded the sync reports after `loss_count` was read.
-    pub(super) fn on_sync_reports_discarded(&self, loss_count: u64) {
-        *self.discarded_at_loss_count.lock() = Some(loss_count);
-    }
-
     /// Raises and returns the reap fence for a round that starts now. Returns zero if the round
     /// must not count toward a floor. It then still repairs rows.
     async fn confirm_fence(&self) -> Timestamp {
-        let fence = self.ownership.fence.raise().await.unwrap_or_default();
-        if self.unreported_loss_count().is_some() { Timestamp::default() } else { fence }
+        self.ownership.fence.raise().await.unwrap_or_default()
     }
 
     /// Returns whether anti-entropy also runs without a request of the operator.

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::cluster::reaping::{FENCE_STEPS, ReapFloor, SyncMark, partition_sync_marks};
-use coterie_core::cluster::system::SystemCommand;
+use coterie_core::cluster::system::{SystemCommand, SystemReply};
 use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
 use coterie_core::types::{KeyspacePartition, NodeId, PartitionId, Timestamp};
@@ -50,6 +50,9 @@ use crate::topology::Topology;
 /// system group.
 const REPORT_INTERVAL_BOUNDS: (Duration, Duration) =
     (Duration::from_millis(250), Duration::from_secs(30));
+
+/// How often this node checks whether it must have the sync reports discarded.
+const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state that the GC task keeps between iterations.
 #[derive(Default)]
@@ -82,9 +85,37 @@ pub(crate) struct TombstoneGc {
 }
 
 impl TombstoneGc {
-    /// Runs the tombstone GC loop until shutdown. Each iteration applies new reap floors, reports
-    /// synchronized partitions to the system group when a report is due, and deletes reaped rows.
-    pub(crate) async fn run(self: Arc<Self>, mut stop: StopSignal) {
+    /// Runs tombstone GC until shutdown.
+    pub(crate) async fn run(self: Arc<Self>, stop: StopSignal) {
+        tokio::select! { biased;
+            () = self.reap(stop) => {}
+            () = self.report_losses() => {}
+        }
+    }
+
+    /// Has the sync reports discarded whenever this node may have lost rows. Never returns.
+    async fn report_losses(&self) {
+        let OwnershipCheckedReplica { env, fence, topology, .. } = &*self.ownership;
+        loop {
+            topology.wait_until(|topology| topology.is_registered).await;
+            if let Some(loss_count) = fence.unreported_loss_count() {
+                let command = SystemCommand::DiscardSyncReports { node: self.ownership.local_id };
+                match self.groups.system.propose(command, SYSTEM_PROPOSAL_TIMEOUT).await {
+                    Ok(SystemReply::RingChanged { epoch }) => {
+                        topology.wait_until(|topology| topology.epoch >= epoch).await;
+                        fence.on_sync_reports_discarded(loss_count);
+                        self.check_for_rollback(&topology.load()).await;
+                    }
+                    reply => tracing::debug!(?reply, "cannot discard the sync reports; will retry"),
+                }
+            }
+            env.sleep_until(env.now() + LOSS_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Until shutdown, applies new reap floors, reports synchronized partitions to the system group
+    /// when a report is due, and deletes reaped rows.
+    async fn reap(&self, mut stop: StopSignal) {
         let mut topologies = self.ownership.topology.subscribe();
         let mut next_report = self.ownership.env.now();
         let reap_after = self.ownership.fence.reap_after;
@@ -199,8 +230,8 @@ impl TombstoneGc {
     ///
     /// Every owner raises its reap fence to a floor before the floor is committed, or before the
     /// partition moves to it. A floor above this node's fence therefore proves a rollback, and the
-    /// node stops serving. If there is none once the node has caught up with the system group,
-    /// `fence.allow_raising()` marks the data as verified.
+    /// node stops serving. If there is none once the node has caught up with the system group, and
+    /// its earlier reports are discarded, `fence.allow_raising()` marks the data as verified.
     ///
     /// A refilling node is no exception. It has lost its rows but not its fence, and an image may
     /// have been taken during a refill.
@@ -226,7 +257,9 @@ impl TombstoneGc {
             });
             let evidence = "it predates a removal of tombstones that this node agreed to";
             self.ownership.replica.on_rollback_detected(&self.ownership.tasks, evidence.to_owned());
-        } else if self.is_caught_up_with_system_group(topology) {
+        } else if fence.unreported_loss_count().is_none()
+            && self.is_caught_up_with_system_group(topology)
+        {
             fence.allow_raising();
         }
     }
@@ -272,14 +305,6 @@ impl TombstoneGc {
         }
     }
 
-    async fn discard_sync_reports(&self, loss_count: u64) {
-        let command = SystemCommand::DiscardSyncReports { node: self.ownership.local_id };
-        match self.groups.system.propose(command, SYSTEM_PROPOSAL_TIMEOUT).await {
-            Ok(_) => self.anti_entropy.on_sync_reports_discarded(loss_count),
-            Err(error) => tracing::debug!(%error, "cannot discard the sync reports; will retry"),
-        }
-    }
-
     /// Returns the partitions to report to the system group, each with a timestamp. Anti-entropy
     /// has confirmed that the partition's owners agree up to that timestamp. A partition is
     /// included only if the timestamp is above the partition's reap floor and has not been reported
@@ -299,13 +324,6 @@ impl TombstoneGc {
         }
         let local_share =
             SyncMark { at: self.ownership.fence.raise().await?, epoch: topology.epoch };
-        // A restart or a corrupt row may have lost rows that the earlier reports rely on.
-        if let Some(loss_count) = self.anti_entropy.unreported_loss_count() {
-            if local_share.at > Timestamp::default() {
-                self.discard_sync_reports(loss_count).await;
-            }
-            return Ok(BTreeMap::new());
-        }
         // Only partitions that are not being transferred can get a new reap floor.
         let pairs = replica_pairs(&topology, self.ownership.local_id, false);
         let stable =

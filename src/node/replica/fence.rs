@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use coterie_core::cluster::reaping::next_fence;
 use coterie_core::message::ReplicaRejection;
+use coterie_core::plant;
 use coterie_core::types::{Moment, Timestamp};
 use parking_lot::Mutex;
 
@@ -33,6 +34,8 @@ pub(crate) struct ReapFence {
     may_be_raised: AtomicBool,
     /// When the fence last advanced, or when the node started.
     advanced_at: Mutex<Moment>,
+    /// The store's count of corrupt rows when this process last had all sync reports discarded.
+    discarded_at_loss_count: Mutex<Option<u64>>,
 }
 
 impl ReapFence {
@@ -44,6 +47,7 @@ impl ReapFence {
             confirmed: AtomicU64::new(0),
             may_be_raised: AtomicBool::new(false),
             advanced_at: Mutex::new(replica.env.now()),
+            discarded_at_loss_count: Mutex::new(None),
         }
     }
 
@@ -62,16 +66,34 @@ impl ReapFence {
         self.may_be_raised.store(true, Ordering::Release);
     }
 
+    /// Returns the store's count of corrupt rows, if this node may have lost rows since it last had
+    /// the sync reports discarded. That is the case after every start.
+    ///
+    /// Until then, the earlier reports can still raise a floor up to the fence, although they may rely
+    /// on a tombstone that this node has lost.
+    pub(crate) fn unreported_loss_count(&self) -> Option<u64> {
+        plant!(LossKeepsSyncReports, return None);
+        if self.reap_after.is_zero() && self.fence_timestamp() == Timestamp::default() {
+            return None;
+        }
+        let count = self.replica.store.loss_count();
+        (*self.discarded_at_loss_count.lock() != Some(count)).then_some(count)
+    }
+
+    /// Records that the system group has discarded the sync reports after `loss_count` was read, and
+    /// that this node knows all floors from before that.
+    pub(crate) fn on_sync_reports_discarded(&self, loss_count: u64) {
+        *self.discarded_at_loss_count.lock() = Some(loss_count);
+    }
+
     /// Raises the reap fence to the current time minus `reap_after`, so that this node accepts no
     /// new writes at or below that timestamp. Waits until all previously accepted writes are
     /// visible, and then returns the new fence timestamp.
     ///
     /// Returns [`ReplicaRejection::NotServing`] until the node has verified that its data directory
-    /// was not rolled back to an earlier state.
+    /// was not rolled back to an earlier state, and while it has an unreported loss.
     pub(crate) async fn raise(&self) -> Result<Timestamp, ReplicaRejection> {
-        if !self.may_be_raised() {
-            return Err(ReplicaRejection::NotServing);
-        }
+        self.check_may_count_toward_floor()?;
         // The fence is permanent, so it must never follow a wrong clock or the HLC, which remembers
         // wrong clocks. Without a confirmed time, the fence stays where it is.
         let wall_ms = self.replica.clock.confirmed_reached_ms();
@@ -91,7 +113,14 @@ impl ReapFence {
             self.replica.wait_for_queued_commits().await?;
             self.confirmed.fetch_max(target.0, Ordering::AcqRel);
         }
-        Ok(target)
+        self.check_may_count_toward_floor().map(|()| target)
+    }
+
+    fn check_may_count_toward_floor(&self) -> Result<(), ReplicaRejection> {
+        match self.may_be_raised() && self.unreported_loss_count().is_none() {
+            true => Ok(()),
+            false => Err(ReplicaRejection::NotServing),
+        }
     }
 
     /// Starts rejecting new writes at or below `timestamp`, and persists that timestamp so that it

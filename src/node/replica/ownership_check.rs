@@ -128,7 +128,18 @@ impl OwnershipCheckedReplica {
                 self.replica.metrics.late_hints_dropped.inc();
                 return Err(RejectReason::Rejected(ReplicaRejection::ClockOffset));
             }
-            if reply_to.request_kind() == Some(RequestKind::Restored) {
+            let is_restored = reply_to.request_kind() == Some(RequestKind::Restored);
+            // This node may have lost the tombstone of an old row, while its reports still let the
+            // other owners reap theirs. Restores and transfers discard the reports themselves.
+            let may_undo_delete = !is_restored
+                && class != TrafficClass::Transfer
+                && rows.iter().any(|row| row.record.value.is_some() && is_old(row))
+                && self.fence.unreported_loss_count().is_some();
+            plant!(RepairedBeforeDiscard, let may_undo_delete = false);
+            if may_undo_delete {
+                return Err(RejectReason::Rejected(ReplicaRejection::ClockOffset));
+            }
+            if is_restored {
                 // Either the restore has ended, or this node has yet to learn about it.
                 let run = topology.state.backups().runs.get(&partition_key.0).copied();
                 let run = run.ok_or(RejectReason::Rejected(ReplicaRejection::NotServing))?;

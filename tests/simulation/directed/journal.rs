@@ -350,6 +350,58 @@ async fn delete_survives_the_loss_of_its_first_copy(lose: fn(&Fixture, &Key)) ->
     read.expect("all nodes are up").value.is_none()
 }
 
+/// A and B have a tombstone and have reported. B loses it and compares with C, which still has the
+/// value. C then fetches the tombstone from A and reports, before B can have its report discarded.
+#[test]
+fn node_that_lost_a_tombstone_after_its_report_does_not_fetch_the_deleted_value() {
+    const A: usize = 0;
+    const B: usize = VICTIM;
+    const C: usize = 1;
+    assert_detects_planted_bug(PlantedBug::RepairedBeforeDiscard, async || {
+        let fixture = Fixture::with_manual_reaping().await;
+        let cluster = &fixture.cluster;
+        let key = Key::from("k0");
+        let set_isolated = async |machine: usize, is_isolated: bool| {
+            cluster.network.set_partitioned(&BTreeSet::from([machine]), is_isolated);
+            fixture.sleep(SETTLE_TIME).await;
+        };
+        let set_raft_blocked = async |is_blocked: bool| {
+            [A, B, C].into_iter().for_each(|it| cluster.network.set_raft_blocked(it, is_blocked));
+            fixture.sleep(SETTLE_TIME).await;
+        };
+
+        set_isolated(A, true).await;
+        fixture.node(A).delete(key.clone(), at_level(Level::One)).await.expect("A is an owner");
+        fixture.sleep(REAP_AFTER * 2).await;
+        fixture.repair(C, false).await;
+        set_isolated(A, false).await;
+        fixture.repair(A, false).await;
+        fixture.repair(B, false).await;
+        fixture.sleep(FLUSH_TIME).await;
+
+        set_raft_blocked(true).await;
+        cluster.crash(B, UnsyncedDataSurvival::Everything);
+        cluster.engine_disk(B).set_record(fixture.location(&key), &key, None);
+        cluster.network.set_link_blocked(A, B, true);
+        cluster.network.set_link_blocked(B, A, true);
+        cluster.start_node(B);
+        fixture.sleep(SETTLE_TIME).await;
+        assert!(!fixture.stores_tombstone(B, &key), "the tombstone was not flushed");
+        fixture.repair(B, true).await;
+
+        set_isolated(B, true).await;
+        set_raft_blocked(false).await;
+        fixture.repair(C, false).await;
+        fixture.wait_for("the floor", || !fixture.stores_tombstone(A, &key)).await;
+        set_isolated(B, false).await;
+
+        let node = fixture.node(C);
+        let read = retry(cluster, || node.get(key.clone(), at_level(Level::All))).await;
+        cluster.shut_down();
+        read.expect("all nodes are up").value.is_none()
+    });
+}
+
 #[test]
 fn corrupt_tombstone_keeps_the_floor_from_rising() {
     let corrupt = |fixture: &Fixture, key: &Key| {
