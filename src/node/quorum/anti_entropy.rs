@@ -30,7 +30,7 @@ use coterie_core::codec::Reader;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, OpaqueMessage, ReplicaRejection};
 use coterie_core::quorum::anti_entropy::{MESSAGE_FORMAT, SyncQuery, SyncReply, SyncRequest};
-use coterie_core::types::{Epoch, NodeId, ReplicaPair, Timestamp};
+use coterie_core::types::{Epoch, Moment, NodeId, ReplicaPair, Timestamp};
 use futures_util::future::join;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
@@ -63,6 +63,8 @@ const MAX_CONCURRENT_SCANS: usize = 2;
 struct PeerSignals {
     round: Notify,
     comparisons: Notify,
+    /// When the peer last connected. Either node may have missed writes before that.
+    connected_at: Mutex<Moment>,
 }
 
 /// Keeps this node's quorum keyspaces in sync with the other owners.
@@ -166,6 +168,7 @@ impl AntiEntropy {
     /// Starts a round with a peer that has just connected.
     pub(crate) fn on_connected(&self, peer: NodeId) {
         if let Some(signals) = self.peers.lock().get(&peer) {
+            *signals.connected_at.lock() = self.ownership.env.now();
             signals.round.notify_one();
         }
     }

@@ -46,7 +46,7 @@ async fn write_keys(cluster: &SimCluster) {
     }
 }
 
-async fn status(cluster: &SimCluster) -> Overview {
+pub(super) async fn status(cluster: &SimCluster) -> Overview {
     let node = cluster.session(0).expect("the node is running").node;
     node.reports.cluster_overview(&Default::default()).await
 }

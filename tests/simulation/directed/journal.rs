@@ -17,6 +17,7 @@ use coterie_storage::partition_set::PartitionSet;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
+use super::convergence::status;
 use super::moves::assert_detects_planted_bug;
 use super::{retry, system_group_voter_machines};
 use crate::cluster::{ClusterSpec, REAP_AFTER, RepairMode, SimCluster};
@@ -296,6 +297,29 @@ fn salvage_discards_the_cursors() {
         fixture.lose_row(VICTIM, &key);
         fixture.repair(VICTIM, false).await;
         fixture.finish(OLD).await
+    });
+}
+
+#[test]
+fn lag_is_unknown_until_a_node_has_caught_up_after_a_network_partition() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::with_manual_rounds(SPEC).await;
+        let repair_all = async || {
+            for machine in 0..SPEC.machines {
+                fixture.repair(machine, false).await;
+            }
+        };
+        let lag_ms = async || status(&fixture.cluster).await.convergence[0].lag_ms;
+        repair_all().await;
+        assert!(lag_ms().await.is_some());
+        for is_isolated in [true, false] {
+            fixture.cluster.network.set_partitioned(&BTreeSet::from([VICTIM]), is_isolated);
+            fixture.sleep(SETTLE_TIME).await;
+        }
+        assert_eq!(lag_ms().await, None);
+        repair_all().await;
+        assert!(lag_ms().await.is_some());
+        fixture.cluster.shut_down();
     });
 }
 

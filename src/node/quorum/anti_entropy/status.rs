@@ -32,6 +32,9 @@ impl AntiEntropy {
             now.since(round.at).max(Duration::from_millis(wall_ms.saturating_sub(round.wall_ms)))
         };
         let has_all_data = self.ownership.replica.has_all_data();
+        let connected_at = BTreeMap::from_iter(
+            self.peers.lock().iter().map(|(peer, signals)| (*peer, *signals.connected_at.lock())),
+        );
         let state = self.cursors.lock();
         // Before the cursors are loaded, the ring is unknown.
         let Some(topology) = &state.topology else {
@@ -40,7 +43,11 @@ impl AntiEntropy {
         let mut ages = BTreeMap::new();
         for (keyspace, cursors) in &state.keyspaces {
             for peer in cursors.peers() {
-                let round = cursors.synced_round(peer).filter(|_| has_all_data);
+                // A node that returns from a pause or a network partition must catch up once.
+                let is_current = |round: &RoundStart| {
+                    has_all_data && connected_at.get(&peer).is_none_or(|at| round.at >= *at)
+                };
+                let round = cursors.synced_round(peer).filter(is_current);
                 ages.insert((*keyspace, peer), round.map(age_of));
             }
         }
