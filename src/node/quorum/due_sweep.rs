@@ -4,7 +4,7 @@
 //! sweep also enables that index, and backfills it if the keyspace already has rows: after an upgrade
 //! or a salvage, or if reaping was disabled.
 //!
-//! A *deep pass* visits all buckets. It runs once a week, and while the disk is short of space.
+//! A *deep pass* visits all buckets. It runs only while the disk is short of space.
 //!
 //! The backfill needs space, so it pauses while the disk is full. A deep pass then also scans the
 //! partitions whose index is incomplete.
@@ -33,8 +33,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a deep pass, unless the shortage of space gets worse.
 const MIN_DEEP_PASS_PAUSE: Duration = Duration::from_secs(600);
 
-const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
-
 /// How urgently the disk needs space.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Shortage {
@@ -47,8 +45,6 @@ enum Shortage {
 /// Decides when deep passes start.
 #[derive(Default)]
 struct DeepSchedule {
-    /// The week in which the last deep pass or this process started.
-    week: u64,
     /// The shortage when the last deep pass started.
     shortage: Shortage,
     paused_until: Moment,
@@ -56,21 +52,14 @@ struct DeepSchedule {
 
 impl DeepSchedule {
     /// Returns whether a deep pass starts now.
-    fn try_start(&mut self, now: Moment, week: u64, shortage: Shortage) -> bool {
-        let is_wanted = shortage > Shortage::None || week != self.week;
+    fn try_start(&mut self, now: Moment, shortage: Shortage) -> bool {
+        let is_wanted = shortage > Shortage::None;
         let is_due = shortage > self.shortage || (is_wanted && now >= self.paused_until);
         if is_due {
-            *self = DeepSchedule { week, shortage, paused_until: now + MIN_DEEP_PASS_PAUSE };
+            *self = DeepSchedule { shortage, paused_until: now + MIN_DEEP_PASS_PAUSE };
         }
         is_due
     }
-}
-
-/// Returns the number of the current week. It follows the wall clock, so that a restart neither
-/// causes nor postpones a deep pass. The weeks of different nodes start at different times.
-fn current_week(local: &LocalNode) -> u64 {
-    let offset_ms = local.identity.node_id().0 % WEEK_MS;
-    local.env.wall_ms().saturating_add(offset_ms) / WEEK_MS
 }
 
 /// A remaining part of a pass.
@@ -143,7 +132,7 @@ impl DueSweep {
             needs_pass: false,
             pass: VecDeque::new(),
             deep_pass: VecDeque::new(),
-            deep_schedule: DeepSchedule { week: current_week(local), ..DeepSchedule::default() },
+            deep_schedule: DeepSchedule::default(),
             prepared: BTreeSet::new(),
             backfills: BTreeSet::new(),
         }
@@ -268,9 +257,7 @@ impl DueSweep {
             self.deep_schedule.paused_until = now + MIN_DEEP_PASS_PAUSE;
         }
         // Without floors, the pass would remove no rows, and would delay one that does.
-        if self.locations.is_empty()
-            || !self.deep_schedule.try_start(now, current_week(&self.local), shortage)
-        {
+        if self.locations.is_empty() || !self.deep_schedule.try_start(now, shortage) {
             return;
         }
         self.deep_pass = self.index_jobs(&DueCursor::deep());
@@ -322,21 +309,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deep_pass_starts_weekly_and_while_space_is_short() {
-        let mut schedule = DeepSchedule { week: 7, ..DeepSchedule::default() };
-        for (seconds, week, shortage, starts) in [
-            (0, 7, Shortage::None, false),
-            (1, 7, Shortage::Short, true),
-            (2, 7, Shortage::Full, true),
-            (3, 7, Shortage::None, false),
-            (4, 7, Shortage::Full, false),
-            (602, 7, Shortage::Full, true),
-            (5000, 7, Shortage::None, false),
-            (5001, 8, Shortage::None, true),
-            (9000, 8, Shortage::None, false),
+    fn deep_pass_starts_only_while_space_is_short() {
+        let mut schedule = DeepSchedule::default();
+        for (seconds, shortage, starts) in [
+            (0, Shortage::None, false),
+            (1, Shortage::Short, true),
+            (2, Shortage::Full, true),
+            (3, Shortage::None, false),
+            (4, Shortage::Full, false),
+            (602, Shortage::Full, true),
+            (5000, Shortage::None, false),
         ] {
             let now = Moment::default() + Duration::from_secs(seconds);
-            assert_eq!(schedule.try_start(now, week, shortage), starts, "after {seconds} s");
+            assert_eq!(schedule.try_start(now, shortage), starts, "after {seconds} s");
         }
     }
 }
