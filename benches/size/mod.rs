@@ -339,7 +339,7 @@ impl<'a> SizeRun<'a> {
             Step::ClientsOnly => tokio::time::sleep(CLIENTS_ONLY_DURATION).await,
             Step::Restart(node) => self.cluster.kill_and_restart(node).await?,
             Step::Repair => {
-                eprint!("{}", self.cluster.cli_with_retries(&["repair"]).await?);
+                eprint!("{}", self.cluster.cli_with_retries(&["repair", "--full"]).await?);
             }
             Step::Join => return self.cluster.join().await,
             Step::CleanUp => self.disk_use.wait_until_reclaimed().await,

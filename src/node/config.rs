@@ -192,9 +192,9 @@ with_defaults! {
         pub max_journal_bytes: u64 = 16 << 30,
         /// The rate limit for rows that this node sends or fetches during repair.
         pub bytes_per_second: u64 = 4 << 20,
-        /// The rate limit for reading local rows during scheduled anti-entropy comparisons. Urgent
-        /// comparisons, such as those that an operator requests, are not limited. Tombstone reaping
-        /// has its own limiter, which uses the same rate.
+        /// The rate limit for reading local rows in the scrub and in automatic full comparisons.
+        /// Comparisons that an operator requests are not limited. Tombstone reaping has its own
+        /// limiter, which uses the same rate.
         pub read_bytes_per_second: u64 = 16 << 20,
         /// The minimum age of a tombstone or expired value before it can be reaped (purged from
         /// storage). Zero disables reaping.

@@ -327,7 +327,7 @@ fn open_hint_log(files: &Arc<dyn Files>, health: &NodeHealth) -> Result<Arc<Hint
             Condition::HintsCorrupt,
             format!(
                 "some hints (writes kept for unreachable nodes) are lost because hint segment \
-             {segment} is corrupt; run `coterie repair` to synchronize the replicas"
+             {segment} is corrupt; anti-entropy copies those that an owner has stored"
             ),
         );
     }

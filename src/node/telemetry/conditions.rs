@@ -171,7 +171,7 @@ conditions! {
     TwoRegions = "two_regions", Advice, "Add a node in a third region.";
     /// Anti-entropy is disabled on a node.
     AntiEntropyDisabled = "anti_entropy_disabled", Advice,
-        "Set `anti-entropy-interval` to a few seconds, or run `coterie repair` regularly.";
+        "Set `anti-entropy-interval` to its default of 10m, or run `coterie repair` regularly.";
     /// A node stores far more in sled than fits in its cache.
     SledExceedsCache = "sled_exceeds_cache", Advice,
         "Restart with `--engine lsm`, one node at a time.";
