@@ -158,7 +158,9 @@ fn lag_covers_an_outage_until_its_writes_are_repaired() {
         assert!(wait_until(cluster, TIMEOUT, || expired_hints() == 3).await);
         let has_resumed = || metric(cluster, EU, "reap_floor_timestamp_seconds") > paused_floor;
         assert!(wait_until(cluster, TIMEOUT, has_resumed).await);
-        assert_eq!(metric(cluster, EU, "reap_paused_partitions"), 0.0);
+        // The floor can rise before gossip reports the region as up.
+        let is_unpaused = || metric(cluster, EU, "reap_paused_partitions") == 0.0;
+        assert!(wait_until(cluster, DETECTION_TIME, is_unpaused).await);
         cluster.shut_down();
     });
 }

@@ -459,6 +459,8 @@ fn round_includes_the_writes_that_the_fence_has_waited_for() {
         let fixture = Fixture::with_manual_reaping().await;
         let cluster = &fixture.cluster;
         let key = Key::from("k0");
+        // A cursor that is behind would read entries, including those after the end.
+        fixture.repair(B, false).await;
         fixture.sleep(SETTLE_TIME).await;
 
         cluster.plant_bug(Some(InfrastructureBug::LostWrites));
