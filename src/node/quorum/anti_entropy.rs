@@ -225,6 +225,15 @@ impl AntiEntropy {
         self.ownership.fence.raise().await.unwrap_or_default()
     }
 
+    /// Returns whether an attempt that started in `epoch` has failed only because the ring changed,
+    /// and this node has the new ring. Every rise of a floor does that, so it is not a failure.
+    async fn is_overtaken_by_ring(&self, error: AntiEntropyError, epoch: Epoch) -> bool {
+        let env = &*self.ownership.env;
+        let deadline = env.now() + serving::RING_WAIT_TIMEOUT;
+        error == AntiEntropyError::Rejected(ReplicaRejection::StaleRing)
+            && self.ownership.topology.wait_for_newer_epoch(epoch, env, deadline).await
+    }
+
     /// Returns whether anti-entropy also runs without a request of the operator.
     fn is_enabled(&self) -> bool {
         !self.ownership.replica.live.anti_entropy_interval.get().is_zero()

@@ -134,8 +134,15 @@ impl AntiEntropy {
                 let next = self.cursors.with(keyspace, |it| it.next_range(peer, partition));
                 after = next.flatten().ok_or(AntiEntropyError::Moving)?;
             }
+            let epoch = self.ownership.topology.load().epoch;
+            let compared = self.compare_range(pair, after.clone(), purpose).await;
+            if let Err(error) = compared
+                && self.is_overtaken_by_ring(error, epoch).await
+            {
+                continue;
+            }
             attempts += 1;
-            match self.compare_range(pair, after.clone(), purpose).await {
+            match compared {
                 Ok(range) => {
                     after = range.reached;
                     failure = failure.or(range.failure);

@@ -59,7 +59,17 @@ impl AntiEntropy {
             if self.is_enabled() || !requested.is_empty() {
                 let only = BTreeSet::from_iter(requested.iter().map(|(_, pair)| pair.keyspace));
                 let only = (!self.is_enabled()).then_some(only);
+                let epoch = self.ownership.topology.load().epoch;
                 let result = self.run_round(peer, &mut since, only).await;
+                let first_error = match &result {
+                    Ok(round) => round.failures.values().next(),
+                    Err(error) => Some(error),
+                };
+                if let Some(&error) = first_error
+                    && self.is_overtaken_by_ring(error, epoch).await
+                {
+                    continue;
+                }
                 let is_busy = match &result {
                     Ok(round) => round.has_changes || !round.failures.is_empty(),
                     Err(error) => *error != AntiEntropyError::NotConnected,

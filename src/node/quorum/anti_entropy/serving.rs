@@ -17,8 +17,8 @@ use super::AntiEntropy;
 use crate::context::env::run_blocking;
 use crate::topology::Topology;
 
-/// How long a query waits for this node to receive the newer ring that the peer already has.
-const RING_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long this node waits to receive the newer ring that a peer already has.
+pub(super) const RING_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The response to a query. It is `Ok(None)` while the node is refilling.
 pub(super) type SyncResult = Result<Option<SyncReply>, ReplicaRejection>;
