@@ -57,9 +57,10 @@ fn cost_follows_changes_with_lsm() {
 }
 
 fn check_costs(engine: &str) {
-    let large_keys = key_count(10_000);
+    let large_keys = key_count(12_000);
     let small_keys = large_keys / 10;
-    let writes = small_keys.min(MAX_WRITES);
+    // The sizes of a partition are counted again once an eighth of it has changed.
+    let writes = (large_keys / 64).min(MAX_WRITES);
     let [small, large] = thread::scope(|scope| {
         [small_keys, large_keys]
             .map(|keys| scope.spawn(move || run_scenarios(engine, keys, writes)))
@@ -162,9 +163,12 @@ impl Run {
         let cluster = Cluster::start_with(3, &arguments);
         // The partitions that moved during the joins are compared in full once.
         wait_until_status_is_ok(&cluster.nodes[0]);
+        // With a quota, sizes are counted without delay, and so within the scenario that causes it.
+        run_expecting_success(&cluster.nodes[0], "keyspace alter default --quota 1000GiB");
         let run = Run { cluster, keys, baselines: Vec::new() };
         run.put(&spread_keys(keys, keys, ""), Level::All);
         run.wait_for_background_work();
+        run.cluster.nodes.iter().for_each(wait_until_sizes_are_counted);
         run
     }
 
@@ -366,6 +370,14 @@ pub(crate) fn check_status_is_ok(node: &NodeProcess) -> Result<(), String> {
 
 pub(crate) fn wait_until_status_is_ok(node: &NodeProcess) {
     wait_until("the status is OK", TIMEOUT, || check_status_is_ok(node));
+}
+
+fn wait_until_sizes_are_counted(node: &NodeProcess) {
+    wait_until("the sizes are counted and saved", TIMEOUT, || {
+        let activities = node.status()?["activities"].as_array().cloned().unwrap_or_default();
+        let is_idle = activities.iter().any(|it| it["name"] == "sizes" && it["state"] == "idle");
+        if is_idle { Ok(()) } else { Err(format!("{activities:?}")) }
+    });
 }
 
 fn wait_for_metric(node: &NodeProcess, name: &str, minimum: u64) {
