@@ -36,9 +36,9 @@ pub use group::{
 };
 pub use replica::{
     CrdtUpdate, CrdtUpdateReply, DataOrVersion, FanOutFailure, FanOutWrite, ForwardedWrite, List,
-    ListPage, ListReply, MissedWrite, RangeDigest, Read, ReadMode, ReadReply, ReplicaReadResult,
-    ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, TreeQuery, TreeReply, TreeRequest,
-    TreeResult, UpdatedRow, VersionPage, VersionRank, Write, WriteAck, WriteReply,
+    ListPage, ListReply, RangeDigest, Read, ReadMode, ReadReply, ReplicaReadResult,
+    ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, UpdatedRow, VersionPage, VersionRank,
+    Write, WriteAck, WriteReply,
 };
 
 /// A message between two nodes.
@@ -59,9 +59,6 @@ pub enum Message {
     ForwardedWrite(Box<ForwardedWrite>),
     /// Reports the replicas to which a write could not be forwarded.
     FanOutFailure(FanOutFailure),
-    /// Asks an owner of the listed partitions to repair replicas that have missed writes. The sender
-    /// coordinated those writes, but has no replica from which it could repair them.
-    MissedWrites(Vec<MissedWrite>),
     /// Asks a replica to apply an update to a key in a siblings or record keyspace, and to
     /// assign the update its unique ID (dot).
     CrdtUpdate(CrdtUpdate),
@@ -75,10 +72,10 @@ pub enum Message {
     Scan(Scan),
     /// A page of a partition's rows.
     ScanReply(ScanReply),
-    /// Queries a partition's Merkle tree.
-    TreeRequest(TreeRequest),
-    /// The requested hashes or row versions.
-    TreeReply(TreeReply),
+    /// A query for the receiver's journal or rows. See [`crate::quorum::anti_entropy`].
+    AntiEntropy(OpaqueMessage),
+    /// The result of an anti-entropy query, or the reason why it was rejected.
+    AntiEntropyReply(OpaqueMessage),
     /// Lists rows of a partition on behalf of a client.
     List(List),
     /// A page of listed rows.
@@ -164,7 +161,7 @@ impl Message {
             | Message::CrdtUpdateReply(CrdtUpdateReply { request, .. })
             | Message::ReadReply(ReadReply { request, .. })
             | Message::ScanReply(ScanReply { request, .. })
-            | Message::TreeReply(TreeReply { request, .. })
+            | Message::AntiEntropyReply(OpaqueMessage { request, .. })
             | Message::ListReply(ListReply { request, .. })
             | Message::ForwardReply(ForwardReply { request, .. })
             | Message::BroadcastReply(BroadcastReply { request, .. })

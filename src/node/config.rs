@@ -181,18 +181,20 @@ with_defaults! {
     /// The schedule and rate limits of anti-entropy in quorum keyspaces.
     #[derive(Clone, Copy, Debug, PartialEq)]
     pub struct AntiEntropyOptions {
-        /// How often this node's replica of each partition is compared with each of the partition's
-        /// other replicas. Zero disables scheduled comparisons, so that comparisons run only on
+        /// How often the replicas of each shard are compared. Quorum keyspaces are synchronized
+        /// every few seconds, or at this interval if it is shorter. With zero, both happen only on
         /// demand.
         pub interval: Duration = Duration::from_secs(600),
         /// How often all rows of a partition are read and verified. Zero disables scrubbing.
         /// Only simulations change it.
         pub scrub_interval: Duration = Duration::from_secs(7 * 24 * 3600),
+        /// The maximum size of the journal, apart from the entries that change feeds retain.
+        pub max_journal_bytes: u64 = 16 << 30,
         /// The rate limit for rows that this node sends or fetches during repair.
         pub bytes_per_second: u64 = 4 << 20,
-        /// The rate limit for reading local rows during scheduled anti-entropy comparisons. Urgent
-        /// comparisons, such as those that an operator requests, are not limited. Tombstone reaping
-        /// has its own limiter, which uses the same rate.
+        /// The rate limit for reading local rows in the scrub and in automatic full comparisons.
+        /// Comparisons that an operator requests are not limited. Tombstone reaping has its own
+        /// limiter, which uses the same rate.
         pub read_bytes_per_second: u64 = 16 << 20,
         /// The minimum age of a tombstone or expired value before it can be reaped (purged from
         /// storage). Zero disables reaping.
@@ -202,8 +204,8 @@ with_defaults! {
         pub reap_after: Duration = Duration::from_secs(6 * 3600),
         /// The minimum age of a tombstone in a strong keyspace before it is removed.
         pub tombstone_retention: Duration = Duration::from_secs(60),
-        /// How long after a backup a strong keyspace keeps the tombstones that the next incremental
-        /// backup needs. The default suffices for daily backups.
+        /// How long after a backup the next one can be incremental. A strong keyspace keeps its
+        /// tombstones until then. The default suffices for daily backups.
         pub backup_tombstone_retention: Duration = Duration::from_secs(26 * 3600),
     }
 

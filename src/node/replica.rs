@@ -1,9 +1,10 @@
-//! The node's local components, which serve reads, writes, scans and anti-entropy queries from this
+//! The node's local components, which serve reads, writes and scans from this
 //! node's store.
 
 pub(crate) mod admission;
 pub(crate) mod bulk;
 pub(crate) mod change_log;
+mod changed_rows;
 pub(crate) mod committer;
 pub mod encryption;
 pub(crate) mod fence;
@@ -18,7 +19,6 @@ pub(crate) mod rollback;
 pub(crate) mod salvage;
 pub(crate) mod sizes;
 pub(crate) mod spare_space;
-pub(crate) mod usage_scan;
 pub(crate) mod wide_tags;
 mod write_limits;
 pub(crate) mod write_pacer;
@@ -30,10 +30,10 @@ use std::time::Duration;
 use coterie_core::listing::{ListMode, ReplicaPage};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
-    DataOrVersion, List, ReadMode, ReplicaReadResult, ReplicaRejection, Scan, ScanPage, TreeQuery,
-    TreeResult,
+    DataOrVersion, List, ReadMode, ReplicaReadResult, ReplicaRejection, Scan, ScanPage,
 };
-use coterie_core::quorum::merkle::{BRANCHES, BucketSet};
+use coterie_core::quorum::anti_entropy::JournalEnds;
+use coterie_core::quorum::feed::log::LogPosition;
 use coterie_core::types::{
     Epoch, Key, KeyspaceId, KeyspacePartition, Moment, PartitionId, RowData, Timestamp, WriteRows,
 };
@@ -41,7 +41,7 @@ use coterie_core::version::dvv::Context;
 use coterie_storage::data_keys::KeyRotation;
 use coterie_storage::files::Files;
 use coterie_storage::hint_log::HintLog;
-use coterie_storage::store::{RefreshMode, Store, StoreError};
+use coterie_storage::store::{Store, StoreError};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -58,6 +58,7 @@ use crate::context::traces::Tracer;
 use crate::context::turns::RunningTurns;
 use crate::replica::admission::AdmissionControl;
 use crate::replica::bulk::BulkPath;
+use crate::replica::change_log::ChangeLog;
 use crate::replica::committer::{ClientCrdtUpdate, Committer, ReapedRows, ReplyTo, RowSubmission};
 use crate::replica::spare_space::SpacePressure;
 use crate::telemetry::Metrics;
@@ -249,12 +250,49 @@ impl LocalNode {
         }
     }
 
+    /// Makes the size estimator scan a partition whose rows were removed without a commit.
+    pub(crate) fn record_removed_rows(&self, location: KeyspacePartition) {
+        self.committer.changed_rows.lock().record_drop(location);
+    }
+
     /// Waits until every write that has been queued for commit so far is durable and visible, or
     /// has failed.
     pub(crate) async fn wait_for_queued_commits(&self) -> Result<(), ReplicaRejection> {
         let (sender, committed) = oneshot::channel();
         self.committer.submit_raft_records(Vec::new(), ReplyTo::Waiter(sender))?;
         committed.await.unwrap_or(Err(ReplicaRejection::LogFailed))
+    }
+
+    /// Waits until the journal has a log for each quorum keyspace that this node knows. Only a commit
+    /// opens a log, and an idle node does not commit.
+    pub(crate) async fn update_journal(&self) -> Result<(), ReplicaRejection> {
+        match self.committer.change_logs.unapplied_topology() {
+            Some(_) => self.wait_for_queued_commits().await,
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the current state of a keyspace's log.
+    ///
+    /// # Errors
+    /// Returns [`ReplicaRejection::NotServing`] for an unknown keyspace.
+    pub(crate) async fn journal(
+        &self,
+        keyspace: KeyspaceId,
+    ) -> Result<ChangeLog, ReplicaRejection> {
+        self.update_journal().await?;
+        let found = self.committer.change_logs.get(keyspace);
+        found.map(|(log, _)| log).ok_or(ReplicaRejection::NotServing)
+    }
+
+    /// Returns the ends of the logs that have grown since an earlier call returned `since`. Returns
+    /// all logs if that call was to another process.
+    pub(crate) async fn journal_ends(
+        &self,
+        since: Option<LogPosition>,
+    ) -> Result<JournalEnds, ReplicaRejection> {
+        self.update_journal().await?;
+        self.committer.change_logs.ends(since).ok_or(ReplicaRejection::NotServing)
     }
 
     /// Returns one page of a partition's rows for another node. May block on the disk.
@@ -264,52 +302,6 @@ impl LocalNode {
         self.store
             .scan((scan.keyspace, scan.partition), scan.after.as_ref(), max_bytes)
             .map_err(|error| self.rejection_for_store_error(&error))
-    }
-
-    /// Serves an anti-entropy query from a partition's hash tree or rows. May block for a full scan
-    /// of the partition.
-    pub(crate) fn serve_tree_query(
-        &self,
-        keyspace: KeyspaceId,
-        partition: PartitionId,
-        query: &TreeQuery,
-        pass: RefreshMode,
-    ) -> Result<TreeResult, ReplicaRejection> {
-        self.check_keyspace_is_known(keyspace)?;
-        self.check_not_rolled_back((keyspace, partition))?;
-        if let TreeQuery::Rows { buckets, after } = query {
-            let buckets: BucketSet = buckets.iter().copied().collect();
-            let list = self.store.bucket_versions((keyspace, partition), &buckets, after.clone());
-            return list
-                .map(TreeResult::Rows)
-                .map_err(|error| self.rejection_for_store_error(&error));
-        }
-        let hashed = self.store.merkle_tree((keyspace, partition), pass);
-        let hashed = hashed.map_err(|error| self.rejection_for_store_error(&error))?;
-        self.metrics.anti_entropy_rows_hashed.inc_by(hashed.rows);
-        if hashed.mismatched_buckets > 0 {
-            let keyspace = keyspace.0;
-            let partition = partition.0;
-            let buckets = hashed.mismatched_buckets;
-            tracing::warn!(
-                keyspace,
-                partition,
-                buckets,
-                "the disk may be corrupting data: a background integrity check (scrub) found rows \
-                 that changed without a write; check the disk that holds the data directory"
-            );
-            self.metrics.anti_entropy_mismatched_buckets.inc_by(u64::from(buckets));
-        }
-        let tree = hashed.tree;
-        Ok(TreeResult::Hashes(match query {
-            TreeQuery::Branches => tree.branch_hashes(),
-            TreeQuery::Buckets(branches) => branches
-                .iter()
-                .take(BRANCHES)
-                .flat_map(|branch| tree.bucket_hashes(*branch))
-                .collect(),
-            TreeQuery::Root | TreeQuery::Rows { .. } => vec![tree.root_hash()],
-        }))
     }
 
     /// Returns one page of some partitions for a client listing. May block on the disk.

@@ -22,8 +22,6 @@ use prometheus_client::registry::Registry;
 #[cfg(any(test, feature = "testing"))]
 use prometheus_client::{encoding::EncodeMetric, metrics::MetricType};
 
-use coterie_core::types::PartitionId;
-
 pub use self::conditions::Condition;
 pub(crate) use self::conditions::ConditionClass;
 pub(crate) use self::histogram::{Histogram, LATENCY_BUCKETS_S};
@@ -113,6 +111,8 @@ metrics! {
     keyspace_bytes: Family<Label<String>, IntGauge>, "Approximate bytes of live keys and values";
     keyspace_tombstones: Family<Label<String>, IntGauge>,
         "Approximate number of tombstones and expired values on this node";
+    keyspace_convergence_lag_seconds: Family<Label<String>, FloatGauge>,
+        "This node has every write that another owner had stored this long ago; infinite if unknown";
     keyspace_missing_replicas: Family<Label<String>, IntGauge>,
         "Copies that each key lacks because the ring or a region has fewer nodes than replicas";
     transfer_rows: Counter, "Rows received in partition transfers";
@@ -204,6 +204,10 @@ metrics! {
     engine_compactions: Counter, "Compactions (LSM engine only)";
     engine_cache_hits: Counter, "Row cache hits";
     engine_cache_misses: Counter, "Row cache misses";
+    engine_read_bytes: Counter,
+        "Bytes of keys and values that the storage engine returned, cached or not, excluding recovery at startup";
+    engine_journal_read_bytes: Counter,
+        "Bytes of journals and change feeds among those that the storage engine returned";
     engine_compaction_shortfall_bytes: IntGauge, "Disk bytes lacking for a pending compaction";
     corrupt_rows: Counter, "Stored rows that failed checksum verification";
     disk_free_bytes: IntGauge, "Free bytes on the file system of the data directory";
@@ -223,8 +227,6 @@ metrics! {
     writes_forwarded: Counter, "Writes from other regions forwarded to a replica in this region";
     forwarded_writes_resent: Counter,
         "Writes sent directly to a replica in another region, because its forwarder failed or was late";
-    replication_lag_seconds: Family<Label<String>, FloatGauge>,
-        "Age of the oldest write that this node must still deliver to a replica, by remote region";
     clock_error_seconds: FloatGauge,
         "Offset of this node's wall clock from its peers; 0 if within 500 ms";
     hints_stored: Counter, "Hints stored for unreachable primaries";
@@ -233,6 +235,7 @@ metrics! {
     hints_delivered: Counter, "Hints acknowledged by their target";
     hints_expired: Counter, "Hints discarded: expired, no disk space, or keyspace dropped";
     hint_bytes: ByPeer<IntGauge>, "Bytes of undelivered hints, by target node";
+    fallback_hints: IntGauge, "Undelivered hints of sloppy writes, which may be their only copy";
     refill_rows: Counter, "Rows received while refilling after data loss or a join";
     refill_bytes: Counter, "Bytes received while refilling";
     corrupt_rows_skipped: Counter, "Rows skipped during a copy because the source was corrupt";
@@ -244,6 +247,7 @@ metrics! {
     peer_messages_sent: ByPeer<Counter>, "Messages sent, by peer";
     peer_messages_received: ByPeer<Counter>, "Messages received, by peer";
     peer_frames_sent: ByPeer<Counter>, "Frames sent, by peer";
+    peer_bytes_sent: ByPeer<Counter>, "Bytes sent before compression, excluding gossip, by peer";
     peer_uncompressed_bytes_sent: ByPeer<Counter>,
         "Bytes sent to a peer in another region, before compression";
     peer_compressed_bytes_sent: ByPeer<Counter>,
@@ -256,16 +260,15 @@ metrics! {
         "Unix time up to which tombstones may be reaped in all local partitions; 0 if there is none";
     late_hints_dropped: Counter, "Hints dropped because they predate reaped tombstones";
     outdated_writes_rejected: Counter, "Writes rejected because they predate reaped tombstones";
-    anti_entropy_exchanges: Counter, "Anti-entropy comparisons of a partition with a peer";
-    anti_entropy_failures: Counter, "Anti-entropy comparisons that did not complete";
+    anti_entropy_rounds: Counter, "Anti-entropy rounds that read a peer's journal to its end";
+    anti_entropy_comparisons: Counter, "Full comparisons of a partition with a peer";
+    anti_entropy_failures: Counter, "Anti-entropy rounds and comparisons that did not complete";
     anti_entropy_rows_sent: Counter, "Rows sent to other replicas by anti-entropy";
     anti_entropy_rows_fetched: Counter, "Rows fetched from other replicas by anti-entropy";
     anti_entropy_row_bytes: Counter, "Bytes of rows sent and fetched by anti-entropy";
-    anti_entropy_tree_bytes: Counter, "Bytes of hashes and versions exchanged by anti-entropy";
-    anti_entropy_rows_hashed: Counter, "Rows read to update hash trees";
-    anti_entropy_mismatched_buckets: Counter, "Hash tree buckets that changed without a write";
-    anti_entropy_divergent_rows: Family<Label<u32>, IntGauge>,
-        "Rows that differed in the last comparison, by partition";
+    anti_entropy_version_bytes: Counter, "Bytes of keys and versions received by anti-entropy";
+    anti_entropy_rows_hashed: Counter, "Rows read for full comparisons and the scrub";
+    journal_bytes: IntGauge, "Size of the journal entries that this node keeps";
     backup_age_seconds: Family<Label<String>, IntGauge>,
         "Seconds since the last scheduled backup completed, by destination";
     backup_failures: Counter, "Failed attempts at a scheduled backup on this node";
@@ -290,15 +293,6 @@ metrics! {
 }
 
 impl Metrics {
-    /// Records how many rows of a partition differed between replicas in the last anti-entropy
-    /// comparison. No time series is created for a partition that has never diverged.
-    pub fn record_divergence(&self, partition: PartitionId, rows: u64) {
-        let labels = [("partition", u32::from(partition.0))];
-        if rows > 0 || self.anti_entropy_divergent_rows.get(&labels).is_some() {
-            self.anti_entropy_divergent_rows.get_or_create(&labels).set(rows);
-        }
-    }
-
     /// Encodes all node and process metrics in the OpenMetrics format.
     pub fn encode_open_metrics(&self) -> String {
         let mut text = String::new();

@@ -8,6 +8,7 @@
 pub(crate) mod cache;
 pub(crate) mod guard;
 pub(crate) mod markers;
+mod read_counter;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,6 +20,7 @@ use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::load::pacing::ThrottleFactor;
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 
+pub use self::read_counter::ReadBytes;
 use crate::options::EngineKind;
 
 /// A scan ends its page once the values in the page reach this total size, even if more rows were
@@ -105,6 +107,8 @@ pub struct EngineStats {
     pub cache_hits: u64,
     /// The number of row cache misses.
     pub cache_misses: u64,
+    /// The bytes read since the engine was opened. 0 for the in-memory engine.
+    pub read_bytes: ReadBytes,
 }
 
 /// How a memtable is best flushed to an engine.
@@ -154,7 +158,8 @@ pub struct VerifiedFile {
 ///
 /// A crash can lose changes that no checkpoint covers. Callers may rely only on this order:
 ///
-/// * Each partition, and each Raft group, keeps a prefix of its changes.
+/// * Each partition keeps a prefix of its changes. So does each Raft group, and each section of a
+///   due index together with the partitions that it covers.
 /// * A change to `LEADING_PARTITION` survives if any later change does.
 /// * The applied LSN survives only with all earlier changes. If it was advanced as
 ///   [`Engine::flush_plan`] prescribes, later changes survive only with it. Otherwise, WAL replay

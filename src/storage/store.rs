@@ -26,7 +26,7 @@
 //!
 //! A reap floor, which is unrelated to a memtable's floor, is the timestamp up to which a
 //! partition's tombstones and expired values may be removed. Such rows read as absent as soon as
-//! the store receives the reap floor. Their space is reclaimed later. See `reap`.
+//! the store receives the reap floor. Their space is reclaimed later. See `reap` and `due_index`.
 //!
 //! Invariants:
 //!
@@ -36,20 +36,21 @@
 //!   the engine has lost its keyspace, and a peer cannot make this node fail by naming an unknown
 //!   keyspace. The replica, not the store, decides which keyspaces to accept.
 
+mod due_index;
 mod flush;
+mod losses;
 mod reap;
 mod reap_schedule;
 mod reclaim;
 mod run_cache;
 mod scan;
-mod trees;
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use coterie_core::cluster::reaping::ReapFloor;
 use coterie_core::types::{
@@ -58,15 +59,15 @@ use coterie_core::types::{
 use coterie_core::version::lww::merge_optional_records;
 use parking_lot::{Mutex, RwLock};
 
+pub use self::due_index::{DueCursor, DueProgress, due_index_location, due_index_locations};
 pub use self::flush::FlushProgress;
 use self::flush::FlushState;
 pub(crate) use self::flush::unknown_watermark_row;
+use self::losses::Losses;
 pub use self::reap::ReapProgress;
 pub use self::reap_schedule::TombstoneSummary;
 use self::run_cache::RunCache;
-use self::trees::MerkleTreeCache;
-pub use self::trees::{MerkleRefreshResult, RefreshMode};
-use crate::engine::{CompactionPace, Engine, EngineError, EngineStats, VerifiedFile};
+use crate::engine::{CompactionPace, Engine, EngineError, EngineStats, ReadBytes, VerifiedFile};
 use crate::memtable::Memtable;
 pub use crate::memtable::SupersededRow;
 use crate::record_codec::{self, CorruptRecord};
@@ -111,12 +112,14 @@ impl StoreError {
 /// The rows stored on a node, in memtables and in the engine.
 pub struct Store {
     engine: Arc<dyn Engine>,
+    /// What had been read from the engine when the WAL replay ended.
+    recovery_reads: OnceLock<ReadBytes>,
     tables: RwLock<Memtables>,
     flush_state: Mutex<FlushState>,
     /// The size of the frozen memtable's rows that have been flushed.
     flushed_bytes: AtomicUsize,
     corrupt_rows: AtomicU64,
-    trees: MerkleTreeCache,
+    losses: Losses,
     runs: RunCache,
     /// The reap floor of each partition, up to which its tombstones and expired values may be
     /// removed.
@@ -136,12 +139,13 @@ impl Store {
             pending_partition_drops: BTreeSet::new(),
         };
         Ok(Store {
+            losses: Losses::load(&*engine)?,
             engine,
+            recovery_reads: OnceLock::new(),
             tables: RwLock::new(tables),
             flush_state: Mutex::new(FlushState::idle(watermark)),
             flushed_bytes: AtomicUsize::new(0),
             corrupt_rows: AtomicU64::new(0),
-            trees: MerkleTreeCache::default(),
             runs: RunCache::default(),
             floors: RwLock::default(),
         })
@@ -178,7 +182,6 @@ impl Store {
         tables.dropped.insert(keyspace);
         tables.active.record_dropped_keyspace(keyspace, now);
         drop(tables);
-        self.trees.invalidate_keyspace(keyspace);
         self.runs.remove_partitions(|(id, _)| id == keyspace);
     }
 
@@ -206,7 +209,6 @@ impl Store {
         tables.active.clear_partition(location, now);
         tables.pending_partition_drops.insert(location);
         drop(tables);
-        self.trees.invalidate(location);
         self.runs.remove_partitions(|cached| cached == location);
     }
 
@@ -308,11 +310,7 @@ impl Store {
         });
         let superseded = tables.active.insert_committed_rows(last_lsn, accepted, now);
         drop(tables);
-        self.runs.end_publish(rows.clone());
-        // Mark the rows' Merkle tree buckets as stale only after the rows are visible. If a
-        // concurrent tree refresh clears a mark, the refresh is then guaranteed to see the row that
-        // caused the mark.
-        self.trees.mark_stale(rows);
+        self.runs.end_publish(rows);
         superseded
     }
 
@@ -466,6 +464,28 @@ impl Store {
         self.engine.stats()
     }
 
+    /// Excludes all reads so far from [`Store::read_bytes`]. Call this once, after the WAL replay.
+    pub fn start_counting_reads(&self) {
+        self.recovery_reads.get_or_init(|| self.engine.stats().read_bytes);
+    }
+
+    /// Returns the bytes that have been read from the engine since the WAL replay.
+    pub fn read_bytes(&self) -> ReadBytes {
+        let excluded = self.recovery_reads.get().copied().unwrap_or_default();
+        let all = self.engine.stats().read_bytes;
+        ReadBytes { total: all.total - excluded.total, journal: all.journal - excluded.journal }
+    }
+
+    /// Returns the number of distinct corrupt rows that were found since the store was opened.
+    pub fn loss_count(&self) -> u64 {
+        self.losses.count()
+    }
+
+    /// Returns a number for each partition that has had corrupt rows. It changes with each new one.
+    pub fn loss_digests(&self) -> BTreeMap<KeyspacePartition, u64> {
+        self.losses.digests()
+    }
+
     /// Returns how many engine reads have failed their checksum since the store was opened. A row
     /// that is read twice counts twice.
     pub fn corrupt_read_count(&self) -> u64 {
@@ -535,16 +555,18 @@ impl Store {
     ) -> Result<Option<RowData>, StoreError> {
         let Some(bytes) = self.engine.get(location, key)? else { return Ok(None) };
         let record = record_codec::decode(key, &bytes);
-        record.map(Some).map_err(|source| self.report_corrupt_record(location.0, key, source))
+        record.map(Some).map_err(|source| self.report_corrupt_record(location, key, source))
     }
 
     /// Counts and logs a corrupt record, and returns the error for it.
     fn report_corrupt_record(
         &self,
-        keyspace: KeyspaceId,
+        location: KeyspacePartition,
         key: &Key,
         source: CorruptRecord,
     ) -> StoreError {
+        let keyspace = location.0;
+        self.losses.record(location, key);
         self.corrupt_rows.fetch_add(1, Ordering::Relaxed);
         tracing::warn!(keyspace = keyspace.0, %key, error = %source,
             "a stored record is corrupt and cannot be read from this replica; check the disk if \

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use coterie_core::types::PartitionId;
 use coterie_node::telemetry::{Condition, Metrics};
 use coterie_test_support::harness::{
     Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_until,
@@ -39,10 +38,8 @@ fn exported_metrics(node: &NodeProcess) -> BTreeSet<String> {
     // A node omits some labeled metrics from its output until they have a sample. Record a sample
     // for each of them in a separate registry, to learn their names.
     let lazy_metrics = Metrics::default();
-    lazy_metrics.record_divergence(PartitionId(0), 1);
     lazy_metrics.backup_age_seconds.get_or_create(&[("destination", String::new())]).set(1);
     lazy_metrics.background_tasks_deferred.get_or_create(&[("class", "")]).inc();
-    lazy_metrics.replication_lag_seconds.get_or_create(&[("region", String::new())]).set(1.0);
     let peer = [("peer", String::new()), ("peer_name", String::new())];
     lazy_metrics.peer_uncompressed_bytes_sent.get_or_create(&peer).inc();
     lazy_metrics.peer_compressed_bytes_sent.get_or_create(&peer).inc();

@@ -23,6 +23,7 @@ use crate::crdt_workload::CrdtHistory;
 use crate::faults::{self, PlannedFault};
 use crate::feeds::Feeds;
 use crate::history::{Action, History, OperationResult, RecordedRun, ReplicaRecords};
+use crate::invariants::convergence_is_never_optimistic::ConvergenceChecker;
 use crate::invariants::{self, Violation, disks_are_encrypted, permissions_are_enforced};
 use crate::operations::Operator;
 use crate::planted::InfrastructureBug;
@@ -209,6 +210,10 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     *cluster.security.lock() = config.security;
     cluster.multi_driver.store(config.multiple_raft_drivers, SeqCst);
     cluster.log(format_args!("{config:?} {shape:?} {workload:?} {strong:?} {regional:?}"));
+    if let Some(bytes) = rng.fork("journal").pick(&[None, None, Some(0), Some(1000)]) {
+        cluster.log(format_args!("the journals are trimmed to {bytes} bytes"));
+        *cluster.max_journal_bytes.lock() = bytes;
+    }
     *cluster.regional.lock() = regional.clone();
     faults::prepare_machines(&cluster, &plan);
     let rewrites_history = operator.as_ref().is_some_and(|it| it.rewrites_history());
@@ -265,6 +270,8 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
         records,
     };
     let healthy_until_ms = healthy_until_ms(&cluster, &plan);
+    let converges = config.kind == RunKind::Quorum && shape.repair_mode.converges_without_reads();
+    let convergence = converges.then(|| ConvergenceChecker::start(&cluster, &history, &plan));
     // Run the clients under faults, then let the cluster heal.
     let (monitors, _) = join(
         run_fault_phase(&cluster, workloads, plan, &rng),
@@ -282,6 +289,7 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     cluster.plant_bug(config.planted.map(InfrastructureBug::after_healing));
     let strong = collect_strong_keyspace_results(&cluster, &strong_clients, strong, &rng).await;
     drop(monitors);
+    let optimistic_lags = convergence.map(ConvergenceChecker::finish);
     let mut reader = FinalReader { cluster: &cluster, history: &history, rng: rng.fork("judge") };
     let mut evidence = reader.collect_final_state(&workload::workload_keys(&workload)).await;
     if has_siblings {
@@ -312,6 +320,7 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
         .step_violations
         .extend(invariants::confined_data_stays_in_its_regions::check(&cluster));
     evidence.step_violations.extend(operator_violations.into_iter().flatten());
+    evidence.step_violations.extend(optimistic_lags.into_iter().flatten());
     evidence.hints_left = hints_left;
     evidence.operations = history.operations();
     evidence.lists = history.list_results();

@@ -14,11 +14,10 @@ use crate::load::admission::TrafficClass;
 use crate::message::{
     Broadcast, BroadcastOperation, BroadcastReply, BroadcastResult, CrdtUpdate, CrdtUpdateReply,
     DataOrVersion, FanOutFailure, FanOutWrite, Forward, ForwardReply, ForwardedWrite, GroupMessage,
-    GroupRequest, GroupResponse, List, ListPage, ListReply, Message, MissedWrite, Namespace,
-    OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply, RelayMode, ReplicaReadResult,
-    ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotChunk, SnapshotRejection,
-    SnapshotReply, TopicMessage, TreeQuery, TreeReply, TreeRequest, TreeResult, UpdatedRow,
-    VersionPage, VersionRank, Write, WriteAck, WriteReply,
+    GroupRequest, GroupResponse, List, ListPage, ListReply, Message, Namespace, OpaqueMessage,
+    RangeDigest, Read, ReadMode, ReadReply, RelayMode, ReplicaReadResult, ReplicaRejection,
+    RequestId, Scan, ScanPage, ScanReply, SnapshotChunk, SnapshotRejection, SnapshotReply,
+    TopicMessage, UpdatedRow, VersionPage, VersionRank, Write, WriteAck, WriteReply,
 };
 use crate::raft::encoding::{check_replicas_have_nodes, copy_command};
 use crate::shard::ForwardRejection;
@@ -50,8 +49,6 @@ codec_enum! { Message {
     8 => (Message::ReadReply(reply)) reply;
     9 => (Message::Scan(scan)) scan;
     10 => (Message::ScanReply(reply)) reply;
-    11 => (Message::TreeRequest(request)) request;
-    12 => (Message::TreeReply(reply)) reply;
     13 => (Message::List(list)) list;
     14 => (Message::ListReply(reply)) reply;
     15 => (Message::Group(message)) message;
@@ -71,7 +68,6 @@ codec_enum! { Message {
     28 => (Message::FanOutWrite(write)) write;
     29 => (Message::ForwardedWrite(write)) write;
     30 => (Message::FanOutFailure(failure)) failure;
-    31 => (Message::MissedWrites(missed)) missed;
     32 => (Message::Broadcast(broadcast)) broadcast;
     33 => (Message::BroadcastReply(reply)) reply;
     34 => (Message::SystemState(request)) request;
@@ -82,6 +78,8 @@ codec_enum! { Message {
     39 => (Message::WritePressure(pressure)) pressure;
     48 => (Message::Feed(request)) request;
     49 => (Message::FeedReply(reply)) reply;
+    50 => (Message::AntiEntropy(request)) request;
+    51 => (Message::AntiEntropyReply(reply)) reply;
 } }
 
 codec_structs! {
@@ -124,7 +122,7 @@ codec_enum! { ReplicaRejection {
     34 => (ReplicaRejection::PriorReadRequired);
 }}
 
-// Quorum keyspaces: reads, writes, scans, lists and Merkle tree exchanges.
+// Quorum keyspaces: reads, writes, scans and lists.
 
 codec_structs! {
     Write { request, rows, epoch, hint_for, seen, class, time_left, unverified }
@@ -134,7 +132,6 @@ codec_structs! {
     FanOutWrite { write, targets }
     ForwardedWrite { coordinator, write }
     FanOutFailure { request, targets }
-    MissedWrite { pair, since_ms }
     CrdtUpdate { request, keyspace, updates, epoch, time_left, floor, unverified }
     CrdtUpdateReply { request, outcome }
     UpdatedRow { record, context, is_empty, existed, results }
@@ -154,8 +151,6 @@ codec_structs! {
     ListReply { request, outcome }
     ListPage { rows, reached }
 
-    TreeRequest { request, keyspace, partition, epoch, query }
-    TreeReply { request, outcome, complete, fence }
     VersionPage { rows, reached }
 }
 
@@ -180,18 +175,6 @@ codec_enum! { DataOrVersion {
     0 => (DataOrVersion::Data(record)) record;
     1 => (DataOrVersion::Version(version)) version;
     2 => (DataOrVersion::Clock(version, clock)) version, clock;
-} }
-
-codec_enum! { TreeQuery {
-    0 => (TreeQuery::Root);
-    1 => (TreeQuery::Branches);
-    2 => (TreeQuery::Buckets(branches)) branches;
-    3 => (TreeQuery::Rows { buckets, after }) buckets, after;
-} }
-
-codec_enum! { TreeResult {
-    0 => (TreeResult::Hashes(hashes)) hashes;
-    1 => (TreeResult::Rows(page)) page;
 } }
 
 impl Codec for Context {

@@ -222,8 +222,10 @@ settings! {
     }
     "replication" {
         "anti-entropy-interval" "DURATION" config.anti_entropy.interval as DURATION,
-            "Compare each partition and shard with its other replicas at this interval. 0s means \
-             on demand only";
+            "Compare the replicas of each shard at this interval. Quorum keyspaces are \
+             synchronized at least every 5s. 0s makes both run on demand only";
+        "max-journal-size" "SIZE" config.anti_entropy.max_journal_bytes as SIZE,
+            "Limit the journal of changes, which otherwise takes a tenth of the stored data";
         "anti-entropy-bytes-per-second" "SIZE" config.anti_entropy.bytes_per_second as SIZE,
             "Limit the rows copied by anti-entropy repair to this rate";
         "anti-entropy-read-bytes-per-second" "SIZE" config.anti_entropy.read_bytes_per_second
@@ -237,8 +239,8 @@ settings! {
             "Permanently remove the tombstones of strong keyspaces after this time";
         "backup-tombstone-retention" "DURATION" config.anti_entropy.backup_tombstone_retention
             as DURATION,
-            "Keep the tombstones of strong keyspaces for this long after a backup, so that the \
-             next one can be incremental";
+            "Allow an incremental backup for this long after the previous one. Strong keyspaces \
+             keep their tombstones until then";
         "replication-factor" "N" config.replication.factor as FACTOR,
             "Store this many replicas of each key. N, R and W apply to a new cluster; change them \
              later with `coterie keyspace alter default`";

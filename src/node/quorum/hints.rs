@@ -11,14 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::load::admission::TrafficClass;
-use coterie_core::message::{Message, MissedWrite, ReplicaRejection};
+use coterie_core::message::{Message, ReplicaRejection};
 use coterie_core::plant;
 use coterie_core::quorum::hints::delivery::FetchedHint;
-use coterie_core::quorum::hints::missed_writes::MissedWrites;
 use coterie_core::quorum::hints::{
     DeliveryConfig, DeliveryEffect, HintDelivery, HintPolicy, HintRejection,
 };
-use coterie_core::types::{Epoch, Moment, NodeId, ReplicaPair, Row, WriteRows};
+use coterie_core::types::{Epoch, Moment, NodeId, Row, WriteRows};
 use coterie_net::transport::Transport;
 use coterie_proto::v1::Activity;
 use coterie_storage::hint_log::{Hint, HintKind, HintLog, HintLogError, HintQueueId};
@@ -55,11 +54,6 @@ struct QueueState {
     fetched: BTreeMap<u64, Hint>,
     /// The fetched hints that were sent to the current owners instead of the target, by ID.
     forwarded: BTreeMap<u64, ForwardedHint>,
-    /// A lower bound on the creation times of the hints that have not been fetched, in Unix
-    /// milliseconds. `None` if none is known.
-    unfetched_since_ms: Option<u64>,
-    /// The ID of the last hint that was stored since the node started.
-    last_appended: u64,
 }
 
 /// A hint that is sent from memory to the owners of its key. It cannot be redirected, because the
@@ -67,8 +61,6 @@ struct QueueState {
 struct ForwardedHint {
     /// The owners that have not replied yet.
     awaiting: BTreeSet<NodeId>,
-    /// The owners that do not get the row from this node, and are left to anti-entropy.
-    missed: BTreeSet<NodeId>,
 }
 
 impl QueueState {
@@ -78,11 +70,6 @@ impl QueueState {
         self.fetched.remove(&id);
         self.forwarded.remove(&id);
         self.delivery.on_ack(id, now);
-    }
-
-    /// Returns when the oldest undelivered hint was created, in Unix milliseconds.
-    fn undelivered_since_ms(&self) -> Option<u64> {
-        self.fetched.values().next().map(|hint| hint.created_wall_ms).or(self.unfetched_since_ms)
     }
 }
 
@@ -98,9 +85,6 @@ enum HintDiskOperation {
 /// Stores hints and delivers them to their targets.
 pub(crate) struct HintedHandoff {
     log: Arc<HintLog>,
-    /// The writes that no hint will deliver, for example because the hint was rejected or has
-    /// expired. Anti-entropy compares the affected replicas early.
-    pub(crate) missed_writes: Mutex<MissedWrites>,
     transport: Arc<dyn Transport>,
     members: Arc<MembershipTracker>,
     /// The local replica, wrapped so that each write is checked for partition ownership. It also
@@ -113,8 +97,6 @@ pub(crate) struct HintedHandoff {
     /// could mark a different hint as delivered.
     id_offset: u64,
     queues: Mutex<BTreeMap<HintQueueId, QueueState>>,
-    /// The targets whose hints were dropped for lack of disk space, until they have been repaired.
-    pub(crate) targets_without_space: Mutex<BTreeSet<NodeId>>,
     /// Sloppy quorum writes to acknowledge once their hints are durable.
     waiting: Mutex<Vec<ReplyTo>>,
     /// Notified when there may be hints to write or deliver.
@@ -130,12 +112,10 @@ impl HintedHandoff {
         let handoff = HintedHandoff {
             id_offset: first_op_id(ownership.env.random()),
             log: Arc::clone(&ownership.replica.hint_log),
-            missed_writes: Mutex::default(),
             transport: Arc::clone(transport),
             members: Arc::clone(members),
             ownership: Arc::clone(ownership),
             queues: Mutex::new(BTreeMap::new()),
-            targets_without_space: Mutex::default(),
             waiting: Mutex::new(Vec::new()),
             wakeup: Notify::new(),
         };
@@ -155,88 +135,9 @@ impl HintedHandoff {
         self.ownership.replica.live.hint_replay_bytes_per_second.get()
     }
 
-    /// Records that `target` has just missed `row` and gets no hint, so that anti-entropy compares
-    /// the row's partition with `target` early. Otherwise `target` might not receive the row for a
-    /// long time.
-    pub(crate) fn record_missed_row(&self, target: NodeId, row: &Row) {
-        self.record_row_missed_since(target, row, self.ownership.replica.clock.corrected_wall_ms());
-    }
-
-    fn record_row_missed_since(&self, target: NodeId, row: &Row, since_ms: u64) {
-        let partition = self.ownership.topology.load().ring.partition_of(&row.key);
-        let pair = ReplicaPair { keyspace: row.keyspace, partition, peer: target };
-        self.missed_writes.lock().record(MissedWrite { pair, since_ms });
-    }
-
-    /// Records that `peer` may have missed writes in any of its partitions.
-    pub(crate) fn record_all_partitions_missed(&self, peer: NodeId, since_ms: u64) {
-        let topology = self.ownership.topology.load();
-        let mut listed = self.missed_writes.lock();
-        for ((keyspace, partition), ..) in topology.partitions_owned_by(peer) {
-            let pair = ReplicaPair { keyspace, partition, peer };
-            listed.record(MissedWrite { pair, since_ms });
-        }
-    }
-
-    /// Leaves the hints that were deleted to free disk space to anti-entropy. They were not read,
-    /// so their partitions are unknown.
-    pub(crate) fn record_dropped_hints(&self) {
-        for queue in self.log.take_trimmed_queues() {
-            let since_ms = self.queues.lock().get(&queue).and_then(|it| it.undelivered_since_ms());
-            let now_ms = self.ownership.replica.clock.corrected_wall_ms();
-            self.record_all_partitions_missed(queue.target, since_ms.unwrap_or(now_ms));
-            self.targets_without_space.lock().insert(queue.target);
-        }
-        let mut targets = self.targets_without_space.lock();
-        let missed_writes = self.missed_writes.lock();
-        targets.retain(|target| missed_writes.iter().any(|write| write.pair.peer == *target));
-    }
-
-    /// Returns a warning for each node that lacks writes because there was no space for its hints.
-    pub(crate) fn dropped_hint_warnings(&self) -> Vec<String> {
-        let describe = |target| {
-            format!(
-                "hints for node {target} were dropped to save disk space; anti-entropy repairs \
-                 that node once it is reachable"
-            )
-        };
-        let targets = self.targets_without_space.lock();
-        targets.iter().copied().map(describe).collect()
-    }
-
-    /// Returns the nodes that still lack writes for which this node has a hint or awaits
-    /// anti-entropy, each with the time of such a write in Unix milliseconds. A node may be listed
-    /// several times, and one of its entries is its oldest write.
-    pub(crate) fn undelivered_writes(&self) -> Vec<(NodeId, u64)> {
-        self.record_dropped_hints();
-        let queues = self.queues.lock();
-        let hinted =
-            self.log.pending_queues().into_iter().filter_map(|queue| {
-                Some((queue.target, queues.get(&queue)?.undelivered_since_ms()?))
-            });
-        let missed_writes = self.missed_writes.lock();
-        hinted.chain(missed_writes.iter().map(|write| (write.pair.peer, write.since_ms))).collect()
-    }
-
-    pub(crate) fn is_in_remote_region(&self, node: NodeId) -> bool {
+    fn is_in_remote_region(&self, node: NodeId) -> bool {
         let topology = self.ownership.topology.load();
         topology.region_of(node) != topology.region_of(self.ownership.local_id)
-    }
-
-    /// Finds the age of the hints for other regions that were stored before the node started. They
-    /// count toward the replication lag, but are not fetched while their targets are unreachable.
-    async fn read_age_of_recovered_hints(&self) {
-        let queues = self.log.pending_queues().into_iter();
-        for queue in queues.filter(|queue| self.is_in_remote_region(queue.target)) {
-            let log = Arc::clone(&self.log);
-            // Delivery reads the same hint again, and reports any error.
-            let first = run_blocking(&*self.ownership.env, move || log.read(queue, 0, 1)).await;
-            if let Some(hint) = first.unwrap_or_default().first() {
-                self.with_queue_state(queue, |state, _| {
-                    state.unfetched_since_ms = Some(hint.created_wall_ms);
-                });
-            }
-        }
     }
 
     /// Returns whether the keyspace of `row` is confined to regions other than this node's.
@@ -249,7 +150,7 @@ impl HintedHandoff {
     }
 
     /// Stores a hint for an unreachable primary. Returns false if the hint is rejected, or if the
-    /// row must not be stored in this node's region. An owner then repairs the primary instead.
+    /// row must not be stored in this node's region. Anti-entropy then repairs the primary.
     pub(crate) fn try_store_hint(&self, target: NodeId, rows: WriteRows) -> bool {
         self.try_append_hint(HintQueueId { target, kind: HintKind::Spare }, rows)
     }
@@ -257,16 +158,11 @@ impl HintedHandoff {
     fn try_append_hint(&self, queue: HintQueueId, rows: WriteRows) -> bool {
         let target = queue.target;
         if self.is_confined_elsewhere(&rows.first) {
-            self.record_missed_row(target, &rows.first);
             return false;
         }
         if let Err(reason) = self.check_can_store_hint(queue, &rows) {
             tracing::debug!(%target, %reason, "hint rejected");
             self.ownership.replica.metrics.hints_rejected.inc();
-            self.record_missed_row(target, &rows.first);
-            if reason == HintRejection::ShortOfSpace {
-                self.targets_without_space.lock().insert(target);
-            }
             return false;
         }
         self.append_hint(queue, rows);
@@ -323,9 +219,6 @@ impl HintedHandoff {
             }
             // Leave the row to anti-entropy.
             Err(rejection) if is_permanent(rejection) => {
-                if let Some(hint) = state.fetched.get(&id) {
-                    self.record_row_missed_since(from, &hint.rows.first, hint.created_wall_ms);
-                }
                 state.finish_hint(id, now);
                 self.ownership.replica.metrics.hints_expired.inc();
             }
@@ -345,19 +238,12 @@ impl HintedHandoff {
         let now = self.ownership.env.now();
         let Some(forwarded) = state.forwarded.get_mut(&id) else { return };
         self.wakeup.notify_one();
-        match outcome {
-            Ok(()) => {}
-            Err(rejection) if is_permanent(rejection) => _ = forwarded.missed.insert(from),
-            Err(_) => return state.delivery.on_send_failed(id, now),
+        if outcome.is_err_and(|rejection| !is_permanent(rejection)) {
+            return state.delivery.on_send_failed(id, now);
         }
         forwarded.awaiting.remove(&from);
         if !forwarded.awaiting.is_empty() {
             return;
-        }
-        if let Some(hint) = state.fetched.get(&id) {
-            for owner in &forwarded.missed {
-                self.record_row_missed_since(*owner, &hint.rows.first, hint.created_wall_ms);
-            }
         }
         state.finish_hint(id, now);
         self.ownership.replica.metrics.hints_redirected.inc();
@@ -382,7 +268,6 @@ impl HintedHandoff {
         completions: Arc<dyn CommitListener>,
         mut stop: StopSignal,
     ) {
-        self.read_age_of_recovered_hints().await;
         let mut flushed_at = self.ownership.env.now();
         while !stop.is_stop_requested() {
             // Flush periodically, or immediately if a sloppy quorum write is waiting.
@@ -478,13 +363,9 @@ impl HintedHandoff {
 
     fn append_hint(&self, queue: HintQueueId, rows: WriteRows) {
         let wall_ms = self.ownership.replica.clock.corrected_wall_ms();
-        let id = self.log.append(queue, rows, wall_ms);
+        self.log.append(queue, rows, wall_ms);
         self.ownership.replica.metrics.hints_stored.inc();
-        self.with_queue_state(queue, |state, now| {
-            state.last_appended = state.last_appended.max(id);
-            state.unfetched_since_ms.get_or_insert(wall_ms);
-            state.delivery.on_hint_queued(now);
-        });
+        self.with_delivery_state(queue, HintDelivery::on_hint_queued);
         self.wakeup.notify_one();
     }
 
@@ -495,10 +376,6 @@ impl HintedHandoff {
         queue: HintQueueId,
         event: impl FnOnce(&mut HintDelivery, Moment),
     ) {
-        self.with_queue_state(queue, |state, now| event(&mut state.delivery, now));
-    }
-
-    fn with_queue_state(&self, queue: HintQueueId, event: impl FnOnce(&mut QueueState, Moment)) {
         let now = self.ownership.env.now();
         let mut queues = self.queues.lock();
         let state = queues.entry(queue).or_insert_with(|| {
@@ -510,15 +387,9 @@ impl HintedHandoff {
             if self.transport.is_connected(queue.target) {
                 delivery.on_target_up(now);
             }
-            QueueState {
-                delivery,
-                fetched: BTreeMap::new(),
-                forwarded: BTreeMap::new(),
-                unfetched_since_ms: None,
-                last_appended: 0,
-            }
+            QueueState { delivery, fetched: BTreeMap::new(), forwarded: BTreeMap::new() }
         });
-        event(state, now);
+        event(&mut state.delivery, now);
     }
 
     fn next_deadline(&self, flushed_at: Moment) -> Option<Moment> {
@@ -571,14 +442,8 @@ impl HintedHandoff {
                         // Delivered hints have already been removed, so the rest have expired.
                         state.forwarded = state.forwarded.split_off(&(up_to + 1));
                         let later = state.fetched.split_off(&(up_to + 1));
-                        for hint in std::mem::replace(&mut state.fetched, later).into_values() {
-                            self.ownership.replica.metrics.hints_expired.inc();
-                            self.record_row_missed_since(
-                                queue.target,
-                                &hint.rows.first,
-                                hint.created_wall_ms,
-                            );
-                        }
+                        let expired = std::mem::replace(&mut state.fetched, later).len();
+                        self.ownership.replica.metrics.hints_expired.inc_by(expired as u64);
                         work.push((*queue, HintDiskOperation::Acknowledge { up_to }));
                     }
                 }
@@ -644,7 +509,7 @@ impl HintedHandoff {
     }
 
     /// Sends the hint `number` for `target` to those of `owners` that are reachable and keep the
-    /// partition. Returns `None` if there are none.
+    /// partition. Returns `None` if there are none. The other owners are left to anti-entropy.
     fn forward_hint(
         &self,
         topology: &Topology,
@@ -657,10 +522,11 @@ impl HintedHandoff {
         let partition = topology.ring.partition_of(&rows.first.key);
         // Each target numbers its hints separately. Its random ID keeps the numbers distinct.
         let number = number.wrapping_add(target.0);
-        let (awaiting, missed): (BTreeSet<NodeId>, BTreeSet<NodeId>) = (owners.into_iter())
+        let awaiting: BTreeSet<NodeId> = (owners.into_iter())
             .filter(|owner| !placement.is_moving_away_from(*owner, partition))
-            .partition(|owner| self.send_rows(*owner, number, rows, topology.epoch));
-        (!awaiting.is_empty()).then_some(ForwardedHint { awaiting, missed })
+            .filter(|owner| self.send_rows(*owner, number, rows, topology.epoch))
+            .collect();
+        (!awaiting.is_empty()).then_some(ForwardedHint { awaiting })
     }
 
     /// Sends a hint, and returns whether it was queued. `number` identifies the reply.
@@ -681,7 +547,7 @@ impl HintedHandoff {
             HintDiskOperation::Fetch { after, max_bytes } => {
                 let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
                 let fetched = run_blocking(env, move || log.read(queue, after, max_bytes)).await;
-                let fetched = fetched.map(|hints| self.on_hints_read_from_log(queue, after, hints));
+                let fetched = fetched.map(|hints| self.on_hints_read_from_log(queue, hints));
                 fetched.inspect_err(|_| {
                     self.with_delivery_state(queue, HintDelivery::on_fetch_failed);
                 })
@@ -759,17 +625,13 @@ impl HintedHandoff {
     }
 
     /// Keeps hints that were read from the hint log in memory, and reports them to the delivery
-    /// state machine of `queue`. They are the hints that follow the ID `after`.
-    fn on_hints_read_from_log(&self, queue: HintQueueId, after: u64, hints: Vec<Hint>) {
+    /// state machine of `queue`.
+    fn on_hints_read_from_log(&self, queue: HintQueueId, hints: Vec<Hint>) {
         let now = self.ownership.env.now();
         let wall_ms = self.ownership.replica.clock.corrected_wall_ms();
         let mut queues = self.queues.lock();
         let Some(state) = queues.get_mut(&queue) else { return };
         let mut fetched = Vec::with_capacity(hints.len());
-        // An empty result shows that all hints were fetched, unless one was stored during the read.
-        if !hints.is_empty() || state.last_appended <= after {
-            state.unfetched_since_ms = hints.last().map(|hint| hint.created_wall_ms);
-        }
         for hint in hints {
             let time_left = self.hint_policy().time_until_expiry(hint.created_wall_ms, wall_ms);
             let bytes = hint.rows.cost_bytes() as u64;

@@ -5,6 +5,7 @@ mod fan_out;
 mod full_rows;
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -108,7 +109,6 @@ enum WriteAction {
     Send { to: NodeId, write: Write, partition: PartitionId },
     FanOut { to: NodeId, fan_out: Box<FanOutWrite> },
     Hint { target: NodeId, rows: WriteRows, waited: Duration },
-    Missed { target: NodeId, row: Row },
     FetchFullRow { rows: WriteRows, deadline: Moment },
 }
 
@@ -290,9 +290,11 @@ impl Coordinator {
     /// The row keeps its original version, so it does not replace newer data. After an error, some
     /// replicas may have the row. In a record or siblings keyspace, the key is first read with
     /// `read_options`, because the row must not merge with another key of the same name.
+    /// [`row_to_restore`] explains `unreaped`.
     pub(crate) async fn restore_row(
         &self,
         row: Row,
+        unreaped: Option<&RangeInclusive<Timestamp>>,
         options: &RequestOptions,
         read_options: &RequestOptions,
         is_awaited: impl Fn(NodeId) -> bool,
@@ -303,7 +305,8 @@ impl Coordinator {
         if row.keyspace.merge_strategy().is_crdt() {
             let read_request = KeyRequest { options: read_options, ..key_request };
             let (current, _) = Box::pin(self.read_clock(&read_request, None)).await?;
-            let Some(restored) = row_to_restore(record, &current.unwrap_or_default()) else {
+            let Some(restored) = row_to_restore(record, &current.unwrap_or_default(), unreaped)
+            else {
                 return Ok(BTreeSet::new());
             };
             record = restored;
@@ -486,9 +489,8 @@ impl Coordinator {
         if matches!(outcome, Err(_) | Ok(WriteAck { rank: VersionRank::Unknown, .. })) {
             self.record_missed_write(from);
         }
-        let started = self.update_write(op_id, now, |operation, actions| {
-            operation.on_response(from, outcome, now, actions);
-        });
+        let started =
+            self.update_write(op_id, now, |operation, _| operation.on_response(from, outcome, now));
         if let (Some(started), Ok(_)) = (started, outcome) {
             self.latencies.writes.lock().on_response(from, now.since(started), now);
         }
@@ -559,7 +561,6 @@ impl Coordinator {
             WriteAction::FetchFullRow { rows, deadline } => {
                 self.start_full_row_fetch(op_id, rows, deadline);
             }
-            WriteAction::Missed { target, row } => self.handoff.record_missed_row(target, &row),
             WriteAction::Hint { target, rows, waited } => {
                 if self.calls.transport.is_connected(target) {
                     // The target is connected but has not acknowledged the write, so record the
@@ -580,14 +581,14 @@ impl Coordinator {
     /// Handles a write that was definitely not sent to `to`.
     fn on_write_send_error(&self, op_id: u64, to: NodeId, error: SendError, now: Moment) {
         self.record_missed_write(to);
-        self.update_write(op_id, now, |operation, actions| match error {
+        self.update_write(op_id, now, |operation, _| match error {
             SendError::NotConnected { .. } => {
                 operation.fan_out.iter_mut().for_each(|fan_out| fan_out.on_send_failed(to));
                 operation.core.on_send_failed(to, now);
             }
             // Report a full send queue as an overloaded replica.
             SendError::QueueFull { .. } => {
-                operation.on_response(to, Err(ReplicaRejection::Overloaded), now, actions);
+                operation.on_response(to, Err(ReplicaRejection::Overloaded), now);
             }
         });
     }

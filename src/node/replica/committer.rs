@@ -27,6 +27,7 @@ mod hot_rows;
 mod queue;
 mod ranking;
 mod reaped;
+mod recent_rows;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -50,9 +51,9 @@ use tokio::sync::Notify;
 
 use crate::context::env::{Env, run_blocking};
 use crate::context::health::NodeHealth;
-use crate::context::quotas::KeyspaceQuotas;
 use crate::context::tasks::StopSignal;
 use crate::replica::change_log::{ChangeLogs, StagedLogs};
+use crate::replica::changed_rows::ChangedRows;
 use crate::replica::committer::batching::{GroupCommitPacer, TARGET_BATCH_WRITES};
 pub(crate) use crate::replica::committer::crdt_merge::DotGenerator;
 use crate::replica::committer::crdt_merge::{StoredRecords, merge_batch, prefetch_small_merge};
@@ -66,6 +67,7 @@ use crate::replica::committer::queue::{
 };
 use crate::replica::committer::ranking::RecentVersions;
 pub(crate) use crate::replica::committer::reaped::ReapedRows;
+use crate::replica::committer::recent_rows::RecentRows;
 use crate::replica::write_limits::{MAX_BACKLOG_MEMTABLES, WriteLimits};
 use crate::telemetry::Metrics;
 
@@ -143,9 +145,10 @@ pub(crate) struct Committer {
     dot_generator: DotGenerator,
     hot_rows: HotRows,
     recent_versions: Mutex<RecentVersions>,
+    pub(crate) recent_rows: Mutex<RecentRows>,
     pub(super) health: Arc<NodeHealth>,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) quotas: Arc<KeyspaceQuotas>,
+    pub(super) changed_rows: Mutex<ChangedRows>,
     queue: Mutex<CommitQueue>,
     /// Wakes the commit task when the queue becomes non-empty or holds a complete batch.
     queued: Notify,
@@ -185,9 +188,10 @@ impl Committer {
             dot_generator,
             hot_rows: HotRows::new(options.max_memtable_bytes),
             recent_versions: Mutex::default(),
+            recent_rows: Mutex::default(),
             health,
             metrics: Arc::new(Metrics::default()),
-            quotas: Arc::default(),
+            changed_rows: Mutex::default(),
             queue: Mutex::default(),
             queued: Notify::new(),
             mergeable: Notify::new(),
@@ -713,7 +717,7 @@ impl Committer {
             }),
             let logged = &logged[..0]
         );
-        let rows = rows_to_publish(logged).map(|(_, row)| row);
+        let rows = stored_quorum_rows(logged);
         let records =
             self.change_logs.prepare_commit(change_logs, &self.store, rows, || self.env.wall_ms());
         if !records.is_empty() {
@@ -725,7 +729,8 @@ impl Committer {
     /// version of its key.
     async fn apply_to_store(self: &Arc<Self>, last_lsn: Lsn, batch: &mut Vec<QueueEntry>) {
         let superseded = self.publish_batch(last_lsn, batch);
-        self.quotas.record_written_rows(&mut rows_to_publish(batch).map(|(_, row)| row));
+        self.record_changed_rows(batch);
+        self.remember_crdt_rows(batch);
         if self.store.active_memtable_bytes() >= self.write_limits().max_memtable_bytes {
             self.memtable_full.notify_one();
         }
@@ -744,6 +749,24 @@ impl Committer {
         let mut recent_versions = self.recent_versions.lock();
         recent_versions.remember_versions_seen_by_clients(batch, now_ms);
         recent_versions.resolve_version_ranks(batch, |at| self.health.is_incomplete(at), now_ms);
+    }
+
+    fn record_changed_rows(&self, batch: &[QueueEntry]) {
+        let mut changed = self.changed_rows.lock();
+        rows_to_publish(batch).for_each(|(partition, row)| changed.record_row(partition, row));
+        for record in batch.iter().flat_map(QueueEntry::raft_records) {
+            if let WalRecord::DropPartition(keyspace, partition) = record {
+                changed.record_drop((*keyspace, *partition));
+            }
+        }
+    }
+
+    fn remember_crdt_rows(&self, batch: &[QueueEntry]) {
+        let mut recent = self.recent_rows.lock();
+        let rows = stored_quorum_rows(batch).filter(|row| row.keyspace.merge_strategy().is_crdt());
+        for Row { keyspace, key, record } in rows {
+            recent.insert((*keyspace, key, record.row_version()), self.store.loss_count());
+        }
     }
 
     /// Adds the records of a durable batch to the store. Returns the result of
@@ -772,6 +795,7 @@ impl Committer {
         }
         if drops_partition {
             discard_dropped_rows(batch);
+            self.recent_rows.lock().clear();
         }
         self.store.publish_rows(last_lsn, rows_to_publish(batch), now)
     }
@@ -830,6 +854,12 @@ fn discard_dropped_rows(batch: &mut [QueueEntry]) {
             }
         }
     }
+}
+
+/// Returns the rows that `batch` stores in the partitions of quorum keyspaces.
+fn stored_quorum_rows(batch: &[QueueEntry]) -> impl Iterator<Item = &Row> {
+    let queued = batch.iter().filter_map(QueueEntry::as_row);
+    queued.filter(|queued| queued.is_accepted()).map(|queued| &queued.row)
 }
 
 /// Returns the accepted rows of `batch`, followed by the rows in its Raft records.

@@ -52,6 +52,7 @@ impl LocalNode {
         let mut identity =
             load_or_create_identity(&*resources.env, &*resources.files, certificate_id)?;
         let RecoveredState { replay, mut logs, loss } = recover(config, &resources, &mut identity)?;
+        replay.store.start_counting_reads();
         let NodeResources { env, files, .. } = resources;
         rollback::apply_declaration(config, &mut identity, logs.group_logs.get_mut(), &*env);
         let health =
@@ -80,6 +81,7 @@ impl LocalNode {
             dot_generator,
             health,
         );
+        *committer.changed_rows.lock() = replay.changed_rows;
         let committer = Arc::new(committer);
         let Committer { health, store, metrics, .. } = &*committer;
         // The status can be requested before the flusher's first check, which also logs any error.
@@ -108,7 +110,7 @@ impl LocalNode {
             hint_log,
             space_pressure: Mutex::default(),
             meters: Arc::default(),
-            quotas: Arc::clone(&committer.quotas),
+            quotas: Arc::default(),
             hot_keys: HotKeySampler::new(env.now()),
             turns: Default::default(),
             encryption: Default::default(),
@@ -157,7 +159,6 @@ pub(crate) fn load_or_create_identity(
         reported_epoch: Default::default(),
         encrypted: files.cipher().is_some(),
         certified: false,
-        lagging_replicas: Default::default(),
         denied: Default::default(),
     });
     if let Some(certificate_id) =
@@ -326,7 +327,7 @@ fn open_hint_log(files: &Arc<dyn Files>, health: &NodeHealth) -> Result<Arc<Hint
             Condition::HintsCorrupt,
             format!(
                 "some hints (writes kept for unreachable nodes) are lost because hint segment \
-             {segment} is corrupt; run `coterie repair` to synchronize the replicas"
+             {segment} is corrupt; anti-entropy copies those that an owner has stored"
             ),
         );
     }

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use coterie_core::plant;
 use coterie_core::quorum::feed::log::log_location;
 use coterie_core::raft::entry::HardState;
+use coterie_core::ring::partition_ids;
 use coterie_core::types::{GroupId, KeyspacePartition, Lsn, Moment, NodeId, Timestamp};
 use coterie_storage::engine::{Engine, EngineError};
 use coterie_storage::engine_dir::EngineDir;
@@ -26,7 +27,7 @@ use coterie_storage::hint_log::HintLog;
 use coterie_storage::identity::NodeIdentity;
 use coterie_storage::log_archive::ARCHIVE_DIR;
 use coterie_storage::partition_set::PartitionSet;
-use coterie_storage::store::Store;
+use coterie_storage::store::{Store, due_index_location, due_index_locations};
 use coterie_storage::wal::{self, GroupChange, GroupRecord, Wal, WalRecord};
 
 use crate::config::Config;
@@ -44,7 +45,6 @@ pub(crate) fn open_or_salvage_engine(
     config: &Config,
     files: &Arc<dyn Files>,
     dir: &EngineDir,
-    now_ms: u64,
 ) -> Result<(Arc<dyn Engine>, Option<String>), StartError> {
     let open_error = |error| StartError::new("cannot open the storage engine", &error);
     let mut cause = match dir.open() {
@@ -57,7 +57,7 @@ pub(crate) fn open_or_salvage_engine(
     for part in dir.find_corrupt_parts().map_err(|error| failed(&error))? {
         let salvaged = match dir.salvage(&part) {
             // The usual cause is a lack of space for the copy.
-            Err(_) if delete_spare_files(files, now_ms).map_err(|error| failed(&*error))? => {
+            Err(_) if delete_spare_files(files).map_err(|error| failed(&*error))? => {
                 dir.salvage(&part)
             }
             salvaged => salvaged,
@@ -79,21 +79,12 @@ pub(crate) fn open_or_salvage_engine(
     Ok((dir.open().map_err(open_error)?, Some(cause)))
 }
 
-/// Deletes the Raft log archive and the spare hints, and schedules the repair of their targets.
-/// Returns whether there were any.
-fn delete_spare_files(files: &Arc<dyn Files>, now_ms: u64) -> Result<bool, Box<dyn Error>> {
+/// Deletes the Raft log archive and the spare hints. Returns whether there were any.
+fn delete_spare_files(files: &Arc<dyn Files>) -> Result<bool, Box<dyn Error>> {
     let archived = files.list(ARCHIVE_DIR)?;
     archived.iter().try_for_each(|name| files.remove(&format!("{ARCHIVE_DIR}/{name}")))?;
     let (hint_log, _) = HintLog::open(Arc::clone(files), u64::MAX)?;
     let hints = hint_log.release_space(u64::MAX, 0)?;
-    if hints > 0
-        && let Some(mut identity) = NodeIdentity::load(&**files)?
-    {
-        for queue in hint_log.take_trimmed_queues() {
-            identity.lagging_replicas.entry(queue.target).or_insert(now_ms);
-        }
-        identity.store(&**files)?;
-    }
     Ok(hints > 0 || !archived.is_empty())
 }
 
@@ -129,8 +120,8 @@ pub(super) fn is_suspect(identity: &NodeIdentity, location: KeyspacePartition) -
     identity.has_suspect_rows && identity.incomplete.contains(location)
 }
 
-/// Marks the shards and drops the change logs that have suspect rows, and flushes the store.
-/// `replay` must have received the whole WAL, which ends at `last_lsn`.
+/// Marks the shards and drops the change logs and due indexes that have suspect rows, and flushes
+/// the store. `replay` must have received the whole WAL, which ends at `last_lsn`.
 ///
 /// The system group needs neither, because the WAL always has its current rows.
 pub(super) fn mark_suspect_rows(
@@ -148,6 +139,15 @@ pub(super) fn mark_suspect_rows(
         let is_strong = groups.iter().any(|group| group.keyspace == keyspace);
         if !is_strong && is_suspect(identity, log_location(keyspace)) {
             replay.store.drop_partition(log_location(keyspace), now);
+        }
+        // A section may lack entries, or a lost change may have exposed a row that has none.
+        let partitions = identity.cluster.as_ref().map_or(0, |cluster| cluster.partitions);
+        let locations = partition_ids(partitions).map(|partition| (keyspace, partition));
+        let mut sections: BTreeSet<KeyspacePartition> =
+            locations.filter(|it| is_suspect(identity, *it)).map(due_index_location).collect();
+        sections.extend(due_index_locations(keyspace).filter(|it| is_suspect(identity, *it)));
+        for section in sections {
+            replay.store.drop_due_index_section(section)?;
         }
     }
     groups.remove(&GroupId::SYSTEM);

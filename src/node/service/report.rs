@@ -7,11 +7,11 @@
 
 mod activities;
 mod collect;
+mod convergence;
 mod gauges;
 mod groups;
 mod members;
 mod quorums;
-mod replication_lag;
 mod sampler;
 mod state;
 mod stop_check;
@@ -86,8 +86,6 @@ impl ReportService {
         self.events.record(self.local.clock.corrected_wall_ms(), started);
         self.tasks.spawn_until_stop(sampler::run(Arc::downgrade(self)));
         self.tasks.spawn_until_stop(Arc::clone(&self.sizes).run(Arc::clone(&attached.ownership)));
-        let scanner = Arc::clone(&self.usage_scanner);
-        self.tasks.spawn_until_stop(scanner.run(Arc::clone(&attached.ownership)));
         self.tasks.spawn_until_stop(usage::run(Arc::downgrade(self)));
     }
 
@@ -271,7 +269,8 @@ impl ReportService {
             disk_full: local.health.is_disk_full(),
             disk_stalled: local.health.is_disk_stalled(),
             clock_error_ms: local.clock.skew_ms(),
-            replication_lag: attached.map(replication_lag::replication_lag).unwrap_or_default(),
+            sync: attached.map(convergence::sync_report),
+            fallback_hint_count: local.hint_log.fallback_hint_count(),
             keyspaces,
             ..NodeReport::default()
         };

@@ -2,11 +2,13 @@
 
 mod corruption;
 mod dropping;
+mod due_index;
 mod engines;
 mod list;
+mod losses;
 mod probe;
 mod runs;
-mod trees;
+mod versions;
 
 use std::collections::BTreeMap;
 

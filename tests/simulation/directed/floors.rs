@@ -16,6 +16,7 @@ use coterie_node::service::Node;
 use coterie_node::service::listing::ListRequest;
 use coterie_proto::v1::{BackupRequest, Replacement, RingChange};
 use coterie_storage::memory::MemoryDisk;
+use coterie_storage::wal::list_segments;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
 
@@ -176,7 +177,7 @@ impl Fixture {
 
     fn start_repairs(&self) {
         for node in self.cluster.running_nodes() {
-            node.repairs.start_repair(None, None, false).expect("the repair starts");
+            node.repairs.start_repair(None, None, Default::default()).expect("the repair starts");
         }
     }
 
@@ -307,12 +308,11 @@ fn ring_change_during_a_restore_keeps_the_restored_keys() {
     assert_detects_planted_bug(PlantedBug::AbsenceProvesDeletion, scenario);
 }
 
-/// Restored rows are too old for hints, and this cluster has no scheduled anti-entropy.
+/// Restored rows are too old for hints, so anti-entropy must copy them.
 #[test]
 fn replica_that_missed_a_restore_is_repaired_when_it_returns() {
     run_in_virtual_time(async {
-        let repair_mode = RepairMode::ReapingWithoutAntiEntropy;
-        let fixture = Fixture::start(ClusterSpec { machines: 5, repair_mode, ..SPEC }).await;
+        let fixture = Fixture::start(ClusterSpec { machines: 5, ..SPEC }).await;
         let cluster = &fixture.cluster;
         fixture.back_up().await;
         cluster.scheduler.sleep(REAP_AFTER * 2).await;
@@ -748,8 +748,12 @@ fn set_links_blocked(cluster: &SimCluster, machines: &[usize], is_blocked: bool)
 async fn image_of_a_refill_is_detected() -> bool {
     let fixture = Fixture::with_five_owners().await;
     let cluster = &fixture.cluster;
-    // By then the WAL is truncated, so it cannot replace the engine.
     fixture.wait_for_floors().await;
+    // The WAL must be truncated, so that it cannot replace the engine.
+    let segments = || list_segments(&*cluster.disk(STALE).mount()).expect("the disk works");
+    let first = segments().into_iter().min();
+    let is_truncated = || segments().into_iter().min() > first;
+    assert!(wait_until(cluster, 10 * TIMEOUT, is_truncated).await, "the WAL was not truncated");
     cluster.crash(STALE, UnsyncedDataSurvival::Everything);
     cluster.wipe_storage_engine(STALE);
     let blocked = start_with_too_few_sources(&fixture).await;

@@ -12,8 +12,8 @@ use coterie_core::kv::{Reply, SetUpdate};
 use coterie_core::load::limits::LimitOptions;
 use coterie_core::ring::Partitioning;
 use coterie_core::time::ttl::Ttl;
-use coterie_core::types::{Incarnation, MergeStrategy, Version};
 use coterie_core::version::fields::{FieldAction, FieldOperation};
+use coterie_core::version::merging::merge_records;
 use coterie_core::version::update::CrdtChange;
 use coterie_test_support::ports::free_address;
 use futures_util::FutureExt;
@@ -21,7 +21,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::backup::collections::restore_collections;
-use crate::config::Config;
+use crate::config::{Config, MAX_CLOCK_OFFSET};
 use crate::launch::launch_node;
 use crate::service::Node;
 
@@ -41,15 +41,15 @@ struct BackupFixture {
 
 impl BackupFixture {
     async fn new() -> BackupFixture {
-        BackupFixture::with_transfer_rate(0).await
+        BackupFixture::with_config(|_| ()).await
     }
 
-    async fn with_transfer_rate(transfer_bytes_per_second: u64) -> BackupFixture {
+    async fn with_config(configure: impl FnOnce(&mut Config)) -> BackupFixture {
         let dir = tempfile::tempdir().unwrap();
         let key_file = dir.path().join("key");
         fs::write(&key_file, "0f".repeat(32)).unwrap();
         fs::set_permissions(&key_file, Permissions::from_mode(0o600)).unwrap();
-        let config = Config {
+        let mut config = Config {
             name: "n".to_owned(),
             data_dir: dir.path().join("data"),
             listen: free_address(),
@@ -57,9 +57,10 @@ impl BackupFixture {
             partitions: PARTITIONS.into(),
             replication: Replication::with_majority_quorums(1).into(),
             backup_key_file: Some(key_file),
-            transfer_bytes_per_second,
+            transfer_bytes_per_second: 0,
             ..Config::default()
         };
+        configure(&mut config);
         let node = launch_node(config).await.unwrap();
         let ready = async {
             while !node.cluster.readiness().ready {
@@ -103,11 +104,18 @@ impl BackupFixture {
         let destination = self.dir.path().join("backups").display().to_string();
         let state = self.node.cluster.system_state().unwrap();
         let keyspace = state.keyspace_named(keyspace_name).unwrap();
+        let ownership = &self.backup_worker().ownership;
+        let ends = self.backup_worker().journal.ends(&[keyspace.id]).await;
+        let positions = JournalPositions {
+            move_epoch: ownership.topology.load().last_move_epoch(PartitionId(partition)),
+            owners: ends.into_values().map(|end| (ownership.local_id, end)).collect(),
+        };
         let request = PartitionBackupRequest {
             backup: backup.to_owned(),
             keyspace: keyspace_name.to_owned(),
             partition: (keyspace.id, PartitionId(partition)),
             base: base.cloned(),
+            journal_ends: JournalEnds { time_ms: ownership.env.wall_ms(), positions },
             key_fingerprint: self
                 .backup_worker()
                 .read_encryption_keys()
@@ -125,7 +133,8 @@ impl BackupFixture {
         let run = 1;
         self.propose(BackupCommand::Restore { backup: backup.to_owned(), keyspaces, run }).await;
         let worker = self.backup_worker();
-        let latest_ms = worker.latest_correct_time_ms();
+        let latest_ms = worker.ownership.replica.clock.corrected_wall_ms()
+            + MAX_CLOCK_OFFSET.as_millis() as u64;
         let options = RestoreOptions { into, run, latest_ms };
         let restored =
             worker.restore_partition_backup(&source, backup, part, options).await.unwrap();
@@ -419,7 +428,7 @@ async fn quorum_rows_are_restored_with_version_and_expiry() {
         let (_, base) = &parts[usize::from(partition)];
         let incremental =
             fixture.back_up_partition("later", "default", partition, Some(base)).await;
-        assert!(incremental.since < Some(base.through) && incremental.since.is_some());
+        assert_eq!(incremental.since, Some(base.through));
         parts.push(("later", incremental));
     }
 
@@ -434,7 +443,10 @@ async fn quorum_rows_are_restored_with_version_and_expiry() {
         let original = read("default").await;
         let restored = read("copy").await;
         assert_eq!(original.value, restored.value, "{key}");
-        assert_eq!(original.receipt.version, restored.receipt.version, "{key}");
+        // A full backup has no tombstones, and key 1 was deleted before it.
+        if number != 1 {
+            assert_eq!(original.receipt.version, restored.receipt.version, "{key}");
+        }
         assert_eq!(original.receipt.expires_at, restored.receipt.expires_at, "{key}");
     }
 
@@ -585,7 +597,8 @@ async fn incremental_backup_includes_an_old_value_whose_ttl_has_changed() {
 async fn restore_is_charged_to_the_throttled_rate_limit() {
     const BYTES: usize = 4096;
     for mode in [Mode::Quorum, Mode::Strong] {
-        let fixture = BackupFixture::with_transfer_rate(1).await;
+        let fixture =
+            BackupFixture::with_config(|config| config.transfer_bytes_per_second = 1).await;
         let worker = fixture.backup_worker();
         let id = fixture.create_keyspace("copy", mode, MergeStrategy::Lww).await;
         if mode == Mode::Strong {
@@ -602,21 +615,104 @@ async fn restore_is_charged_to_the_throttled_rate_limit() {
     }
 }
 
-#[test]
-fn incremental_backup_is_impossible_if_tombstones_may_have_been_reaped() {
-    let hours = |hours: u64| Duration::from_secs(hours * 3600);
-    let at_hour = |hours: u64| Timestamp::from_wall_ms(hours * 3_600_000);
-    let since = |floor, reap_after, hint_window| {
-        incremental_start_timestamp(at_hour(100), floor, hours(reap_after), hours(hint_window))
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_write_in_the_base_survives_a_floor_that_rises_between_two_pages() {
+    let fixture = BackupFixture::with_config(|config| {
+        config.hints.window = Duration::from_secs(4);
+        config.anti_entropy.reap_after = Duration::from_secs(5);
+    })
+    .await;
+    let worker = fixture.backup_worker();
+    let merge = MergeStrategy::Record;
+    let source = fixture.create_keyspace("source", Mode::Quorum, merge).await;
+    let copy = fixture.create_keyspace("copy", Mode::Quorum, merge).await;
+    let partition = Partitioning::new(PARTITIONS.into()).unwrap().partition_for_key(&"k".into());
+    for key in ["k", "{k}next"] {
+        let increment = Operation::Increment { by: 4, bounds: Default::default(), ttl: None };
+        execute_operation(&fixture.node, "source", key, increment).await;
+    }
+    let sources = fixture.back_up_partition("full", "source", partition.0, None).await.journals;
+    let page = |key: &'static str| Changes {
+        keys: BTreeMap::from([(Key::from(key), Timestamp::default())]),
+        sources: sources.clone(),
     };
-    assert_eq!(since(at_hour(0), 6, 3), Some(at_hour(94)));
-    assert_eq!(since(at_hour(97), 6, 3), Some(at_hour(94)));
-    assert_eq!(
-        since(Timestamp(at_hour(97).0 + 1), 6, 3),
-        None,
-        "a late tombstone may have been reaped"
-    );
-    assert_eq!(since(at_hour(0), 0, 3), None, "without reap_after there is no bound on late rows");
+    let destination = fixture.dir.path().join("backups").display().to_string();
+    let keys = worker.read_encryption_keys().await.unwrap();
+    let mut writer = PartitionBackupWriter {
+        backups: worker,
+        repository: BackupRepository::open(&destination, keys).unwrap(),
+        backup: "later".to_owned(),
+        file_prefix: "rows/source.0.0".to_owned(),
+        keep_open: false,
+        chunks: BTreeMap::new(),
+        reap_floor: None,
+        part: BackupPart { since: Some(0), through: u64::MAX, ..BackupPart::default() },
+    };
+    let location = (source, partition);
+    assert!(worker.copy_changes(location, &page("k"), &mut writer).await.unwrap());
+    let floor = worker.read_reap_floor(partition).await.unwrap();
+    let rise = worker.ownership.topology.wait_until(|it| it.reap_floor(partition).at > floor);
+    tokio::time::timeout(TIMEOUT, rise).await.unwrap();
+    assert!(worker.copy_changes(location, &page("{k}next"), &mut writer).await.unwrap());
+    writer.flush_chunk(Table::Keys).await.unwrap();
+
+    // The base has an increment that had not reached the source when the first page was read.
+    let dot = Version { timestamp: Timestamp(floor.0 + 1), incarnation: Incarnation(1) };
+    let increment = FieldOperation { field: Bytes::new(), action: FieldAction::Increment(3) };
+    let row = CrdtRow::default().with_change(merge, dot, CrdtChange::Fields(vec![increment]), None);
+    let base = fixture.write_part(&row.to_record().unwrap()).await;
+    fixture.restore_partition("b", &base, copy).await;
+    fixture.restore_partition("later", &writer.part, copy).await;
+    assert_eq!(read_value(&fixture.node, "copy", "k").await.unwrap(), "7");
+    fixture.node.stop().await;
+}
+
+#[test]
+fn tombstone_of_a_key_without_a_row_hides_only_writes_up_to_the_floor() {
+    let survives = |written, entry, floor| {
+        let version = Version { timestamp: Timestamp(written), incarnation: Incarnation(1) };
+        let row = RowData::new(version, Some(Bytes::from("v")));
+        let tombstone = reaped_row(Timestamp(entry), Timestamp(floor)).unwrap();
+        merge_records(MergeStrategy::Lww, row, tombstone).value.is_some()
+    };
+    assert!(survives(9, 9, 5), "the entry has outlived its row");
+    assert!(!survives(5, 9, 5), "an earlier row was reaped");
+    assert!(!survives(3, 3, 5));
+    assert_eq!(reaped_row(Timestamp(9), Timestamp(0)), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quorum_partition_is_copied_in_full_if_the_journal_cannot_be_used() {
+    let fixture = BackupFixture::new().await;
+    let put = || Operation::Put { value: Bytes::from("v"), ttl: None };
+    let partition =
+        Partitioning::new(PARTITIONS.into()).unwrap().partition_for_key(&"{t}".into()).0;
+    execute_operation(&fixture.node, "default", "{t}old", put()).await;
+    let base = fixture.back_up_partition("base", "default", partition, None).await;
+    execute_operation(&fixture.node, "default", "{t}new", put()).await;
+
+    let mut moved = base.clone();
+    moved.journals.move_epoch.0 += 1;
+    // The base refers to a process that never wrote to this journal, as after a rollback.
+    let mut rolled_back = base.clone();
+    rolled_back.journals.owners.values_mut().for_each(|position| position.run += 100);
+    let too_old = BackupPart { through: 0, ..base.clone() };
+    let without_positions = BackupPart { journals: JournalPositions::default(), ..base.clone() };
+    let cases = [
+        (base, None),
+        (moved, Some(FullCopyReason::Moved)),
+        (rolled_back, Some(FullCopyReason::JournalGap)),
+        (too_old, Some(FullCopyReason::BaseTooOld)),
+        (without_positions, Some(FullCopyReason::OwnersUnavailable)),
+    ];
+    for (base, reason) in cases {
+        let part = fixture.back_up_partition("next", "default", partition, Some(&base)).await;
+        assert_eq!(part.full_copy_reason, reason);
+        let expected = if reason.is_some() { (None, 2) } else { (Some(base.through), 1) };
+        assert_eq!((part.since, part.rows), expected, "{reason:?}");
+        assert_eq!(part.journals.owners.len(), 1, "{reason:?}");
+    }
+    fixture.node.stop().await;
 }
 
 #[test]

@@ -9,7 +9,7 @@ use coterie_core::quorum::PrimaryReplica;
 use coterie_core::quorum::fan_out::{FanOut, RemoteReplica};
 use coterie_core::types::{Moment, NodeId, ReplicaList};
 
-use super::{WriteAction, WriteActions, WriteOperation};
+use super::{WriteActions, WriteOperation};
 use crate::quorum::{Coordinator, RequestKind};
 use crate::topology::Topology;
 
@@ -119,20 +119,6 @@ impl Coordinator {
         }
     }
 
-    /// Returns each remote replica whose response to a write is outstanding, with the time at which
-    /// that write started. A replica is listed once for each such write.
-    pub(crate) fn awaited_remote_replicas(&self) -> Vec<(NodeId, Moment)> {
-        let mut awaited = Vec::new();
-        for op_id in self.writes.op_ids() {
-            self.writes.with_operation(op_id, |operation| {
-                let replicas = operation.fan_out.iter().flat_map(FanOut::awaited_replicas);
-                awaited.extend(replicas.map(|replica| (replica, operation.started)));
-                ((), false)
-            });
-        }
-        awaited
-    }
-
     /// Sends the write directly to `targets`, which may also receive it from their forwarder.
     fn send_duplicates(
         &self,
@@ -163,27 +149,18 @@ impl Coordinator {
 
 impl WriteOperation {
     /// Handles a replica's acknowledgment or rejection.
-    ///
-    /// A remote replica that rejects the write and gets no hint would otherwise count as up to date
-    /// in the replication lag, so its missed write is recorded.
     pub(super) fn on_response(
         &mut self,
         from: NodeId,
         mut outcome: Result<WriteAck, ReplicaRejection>,
         now: Moment,
-        actions: &mut WriteActions,
     ) {
-        let mut is_remote = false;
         if let Some(fan_out) = &mut self.fan_out {
-            is_remote = fan_out.awaited_replicas().any(|replica| replica == from);
             outcome = fan_out.on_response(from, outcome);
         }
         match outcome {
             Ok(WriteAck { rank, .. }) => self.core.on_ack(from, rank, now),
             Err(rejection) => self.core.on_rejection(from, rejection, now),
-        }
-        if is_remote && self.core.is_hint_forbidden(from) {
-            actions.push(WriteAction::Missed { target: from, row: self.write.rows.first.clone() });
         }
     }
 }

@@ -1,0 +1,264 @@
+//! Full comparisons: compares a partition with a peer, one range of keys at a time.
+//!
+//! Each range uses the ring epoch in which it starts, so a comparison survives a rising reap floor.
+//! A row that was read before the floor rose carries the old epoch, and is rejected.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::listing::{Direction, KeyRange};
+use coterie_core::load::admission::TrafficClass;
+use coterie_core::message::{ReplicaRejection, VersionPage};
+use coterie_core::plant;
+use coterie_core::quorum::anti_entropy::{RangeDifferences, SyncQuery, SyncReply, range_digest};
+use coterie_core::types::{Key, KeyspacePartition, NodeId, ReplicaPair, Timestamp};
+use futures_util::stream::{self, StreamExt};
+
+use super::outcome::{AntiEntropyError, AntiEntropyStats};
+use super::rows::CopyDirection;
+use super::runs::MAX_ATTEMPTS;
+use super::{AntiEntropy, PeerSignals};
+use crate::context::env::run_blocking;
+use crate::topology::{AccessKind, Topology};
+
+/// The maximum number of partitions that are compared with one peer concurrently.
+const MAX_CONCURRENT_COMPARISONS: usize = 8;
+
+/// The number of partitions after which the comparisons with a peer check for new repairs.
+const BATCH_PARTITIONS: usize = 256;
+
+/// The delay before a range is compared again after a failure.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// The longest pause after comparisons that have all failed. It doubles from [`RETRY_DELAY`].
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+
+/// Why a partition is compared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// This node's cursor does not cover it. The peer has its own cursor, so no rows are sent.
+    Cover,
+    /// The operator has requested a full repair with this number.
+    Repair(u64),
+    /// The scrub is due.
+    Scrub,
+}
+
+/// The result of comparing one range of keys.
+struct ComparedRange {
+    /// The last key of the range, or `None` at the end of the partition.
+    reached: Option<Key>,
+    /// Why one of its rows could not be copied.
+    failure: Option<ReplicaRejection>,
+}
+
+impl AntiEntropy {
+    /// Runs the full comparisons with `peer` until the task is cancelled. Every round wakes it.
+    pub(super) async fn run_comparisons(&self, peer: NodeId, signals: &PeerSignals) {
+        let env = &self.ownership.env;
+        let mut backoff = Duration::ZERO;
+        let mut resume_at = env.now();
+        loop {
+            signals.comparisons.notified().await;
+            let due = self.due_comparisons(peer, env.now() >= resume_at);
+            let due = stream::iter(due).map(|(pair, purpose)| self.run_comparison(pair, purpose));
+            let results: Vec<bool> =
+                due.buffer_unordered(MAX_CONCURRENT_COMPARISONS).collect().await;
+            if results.contains(&true) {
+                backoff = Duration::ZERO;
+                signals.round.notify_one();
+                signals.comparisons.notify_one();
+            } else if !results.is_empty() {
+                backoff = (2 * backoff).clamp(RETRY_DELAY, MAX_BACKOFF);
+                resume_at = env.now() + backoff;
+            }
+        }
+    }
+
+    /// Returns the comparisons that repairs wait for, and with `includes_others` also a batch of the
+    /// other partitions that are not covered.
+    fn due_comparisons(&self, peer: NodeId, includes_others: bool) -> Vec<(ReplicaPair, Purpose)> {
+        let runs = self.runs.lock();
+        let repairs = runs.pairs_awaiting_comparison(peer).into_iter();
+        let mut due = Vec::from_iter(repairs.map(|(run, pair)| (pair, Purpose::Repair(run))));
+        if self.check_can_sync_with(peer).is_err() {
+            return due;
+        }
+        let state = self.cursors.lock();
+        let uncovered = state.keyspaces.iter().flat_map(|(keyspace, cursors)| {
+            let keyspace = *keyspace;
+            cursors.uncovered(peer).map(move |partition| ReplicaPair { keyspace, partition, peer })
+        });
+        let (requested, mut others): (Vec<_>, Vec<_>) = uncovered.partition(|it| runs.awaits(*it));
+        if !(includes_others && self.is_enabled()) {
+            others.clear();
+        }
+        // A random start keeps the partitions that always fail from starving the others.
+        if others.len() > BATCH_PARTITIONS {
+            let start = self.ownership.env.random() % others.len() as u64;
+            others.rotate_left(start as usize);
+            others.truncate(BATCH_PARTITIONS);
+        }
+        due.extend(requested.into_iter().chain(others).map(|pair| (pair, Purpose::Cover)));
+        due
+    }
+
+    /// Compares a partition, and reports the result to the repairs that wait for it. Returns
+    /// whether the comparison is complete.
+    async fn run_comparison(&self, pair: ReplicaPair, purpose: Purpose) -> bool {
+        let result = self.compare_partition(pair, purpose).await;
+        match (purpose, result) {
+            (Purpose::Repair(run), _) => self.runs.lock().finish_pair(run, pair, result.err()),
+            (_, Err(error)) => self.runs.lock().fail_rounds_for(pair, error),
+            (_, Ok(())) => {}
+        }
+        result.is_ok()
+    }
+
+    /// Compares a partition, and retries a range a few times after a transient error.
+    ///
+    /// A row that cannot be copied fails the comparison, but only after the later ranges have been
+    /// repaired. They do not count toward covering the partition.
+    pub(super) async fn compare_partition(
+        &self,
+        pair: ReplicaPair,
+        purpose: Purpose,
+    ) -> Result<(), AntiEntropyError> {
+        let ReplicaPair { keyspace, partition, peer } = pair;
+        let env = &self.ownership.env;
+        let mut after = None;
+        let mut attempts = 0;
+        let mut failure: Option<ReplicaRejection> = None;
+        loop {
+            if purpose == Purpose::Cover && failure.is_none() {
+                let next = self.cursors.with(keyspace, |it| it.next_range(peer, partition));
+                after = next.flatten().ok_or(AntiEntropyError::Moving)?;
+            }
+            let epoch = self.ownership.topology.load().epoch;
+            let compared = self.compare_range(pair, after.clone(), purpose).await;
+            if let Err(error) = compared
+                && self.is_overtaken_by_ring(error, epoch).await
+            {
+                continue;
+            }
+            attempts += 1;
+            match compared {
+                Ok(range) => {
+                    after = range.reached;
+                    failure = failure.or(range.failure);
+                }
+                Err(error) if error.is_transient() && attempts < MAX_ATTEMPTS => {
+                    env.sleep_until(env.now() + RETRY_DELAY).await;
+                    continue;
+                }
+                Err(error) => {
+                    self.on_failure(peer, error);
+                    return Err(error);
+                }
+            }
+            attempts = 0;
+            if purpose == Purpose::Cover && failure.is_none() {
+                self.cursors.with(keyspace, |it| it.finish_range(peer, partition, after.clone()));
+            }
+            if after.is_none() {
+                break;
+            }
+        }
+        if let Some(error) = failure.map(AntiEntropyError::Rejected) {
+            self.on_failure(peer, error);
+            return Err(error);
+        }
+        self.ownership.replica.metrics.anti_entropy_comparisons.inc();
+        Ok(())
+    }
+
+    /// Compares the next range after the key `after`, and copies the rows that differ.
+    async fn compare_range(
+        &self,
+        pair: ReplicaPair,
+        after: Option<Key>,
+        purpose: Purpose,
+    ) -> Result<ComparedRange, AntiEntropyError> {
+        let ReplicaPair { keyspace, partition, peer } = pair;
+        let location = (keyspace, partition);
+        plant!(CoveredWithoutComparison if purpose == Purpose::Cover, {
+            return Ok(ComparedRange { reached: None, failure: None });
+        });
+        self.check_can_sync_with(peer)?;
+        let is_paced = !self.runs.lock().awaits(pair);
+        if is_paced {
+            self.read_rate.wait_until_ready().await;
+        }
+        self.ownership.replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
+        let topology = self.cursors.refresh().await;
+        let (local, bytes) = self.scan_versions(&topology, location, after.as_ref(), None).await?;
+        if is_paced {
+            // The peer reads the range too, without waiting for its own limit.
+            self.read_rate.charge(2 * bytes);
+        }
+        let through = local.reached.clone();
+        let digest = range_digest(&local.rows);
+        let query = SyncQuery::Range { location, after: after.clone(), through, digest };
+        let remote = match self.query(peer, topology.epoch, query).await? {
+            SyncReply::SameRange => {
+                return Ok(ComparedRange { reached: local.reached, failure: None });
+            }
+            SyncReply::Versions(page) if page.reached.is_none() || page.reached > after => page,
+            _ => return Err(AntiEntropyError::InvalidResponse),
+        };
+        let mut differences = RangeDifferences::find(keyspace.merge_strategy(), local, remote);
+        if purpose == Purpose::Cover {
+            differences.send.clear();
+            differences.count = differences.fetch.len() as u64;
+        }
+        let copy = |direction, keys| self.copier.copy(peer, keyspace, &topology, direction, keys);
+        let sent = copy(CopyDirection::Send, &differences.send).await?;
+        let fetched = copy(CopyDirection::Fetch, &differences.fetch).await?;
+        let failure = sent.failures.values().chain(fetched.failures.values()).next().copied();
+        let sent = sent.rows;
+        let fetched = fetched.rows;
+        if differences.count > 0 && purpose != Purpose::Cover && failure.is_none() {
+            tracing::info!(keyspace = keyspace.0, partition = partition.0, %peer, sent, fetched,
+                "repaired differences between replicas");
+        }
+        let stats = AntiEntropyStats { differing: differences.count, sent, fetched };
+        self.runs.lock().add_stats(peer, keyspace, stats);
+        Ok(ComparedRange { reached: differences.reached, failure })
+    }
+
+    /// Reads the first versions in a range of a local partition, and returns them with the size
+    /// of their rows. The range starts after the key `after`, and includes the key `through`.
+    pub(super) async fn scan_versions(
+        &self,
+        topology: &Topology,
+        location: KeyspacePartition,
+        after: Option<&Key>,
+        through: Option<&Key>,
+    ) -> Result<(VersionPage, u64), ReplicaRejection> {
+        let ownership = &self.ownership;
+        let replica = &ownership.replica;
+        ownership.check_rows_are_current(topology, location, Timestamp::default())?;
+        replica.check_not_rolled_back(location)?;
+        let mut keys = KeyRange::above(after);
+        if let Some(through) = through {
+            keys = keys.through(through, Direction::Forward);
+        }
+        let floor = topology.reap_floor(location.1);
+        let store = Arc::clone(&replica.store);
+        // Acquiring cannot fail, because the semaphore is never closed.
+        let _permit = self.scan_permits.acquire().await;
+        let scan = move || store.scan_versions(location, keys, floor);
+        let scanned = run_blocking(&*ownership.env, scan).await;
+        let (page, bytes) = scanned.map_err(|error| replica.rejection_for_store_error(&error))?;
+        replica.metrics.anti_entropy_rows_hashed.inc_by(page.rows.len() as u64);
+        // The partition may have moved away and been dropped during the scan.
+        let current = ownership.topology.load();
+        current.check_can_serve_request(
+            ownership.local_id,
+            AccessKind::Read,
+            location,
+            topology.epoch,
+        )?;
+        Ok((page, bytes))
+    }
+}
