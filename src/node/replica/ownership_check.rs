@@ -137,7 +137,7 @@ impl OwnershipCheckedReplica {
                 && self.fence.unreported_loss_count().is_some();
             plant!(RepairedBeforeDiscard, let may_undo_delete = false);
             if may_undo_delete {
-                return Err(RejectReason::Rejected(ReplicaRejection::ClockOffset));
+                return Err(RejectReason::Rejected(ReplicaRejection::NotServing));
             }
             if is_restored {
                 // Either the restore has ended, or this node has yet to learn about it.

@@ -488,6 +488,19 @@ fn round_includes_the_writes_that_the_fence_has_waited_for() {
 }
 
 #[test]
+fn full_repair_replaces_a_corrupt_row_below_the_fence() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::with_manual_reaping().await;
+        let key = Key::from("k0");
+        fixture.sleep(REAP_AFTER * 2).await;
+        fixture.cluster.engine_disk(VICTIM).corrupt_row(fixture.location(&key), &key);
+        fixture.repair(VICTIM, true).await;
+        assert!(fixture.stores(VICTIM, &key, OLD));
+        fixture.cluster.shut_down();
+    });
+}
+
+#[test]
 fn only_a_full_repair_finds_a_silently_lost_row() {
     run_in_virtual_time(async {
         let fixture = Fixture::start(SPEC).await;
