@@ -33,6 +33,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The longest pause after comparisons that have all failed. It doubles from [`RETRY_DELAY`].
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
+/// After a comparison that has read a partition but could not copy one of its rows, the pause is at
+/// least this multiple of its duration, up to [`MAX_ROW_FAILURE_PAUSE`]. Such a row may remain for long.
+const ROW_FAILURE_PAUSE_FACTOR: u32 = 20;
+const MAX_ROW_FAILURE_PAUSE: Duration = Duration::from_secs(3600);
+
 /// Why a partition is compared.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
@@ -62,15 +67,21 @@ impl AntiEntropy {
             signals.comparisons.notified().await;
             let due = self.due_comparisons(peer, env.now() >= resume_at);
             let due = stream::iter(due).map(|(pair, purpose)| self.run_comparison(pair, purpose));
-            let results: Vec<bool> =
-                due.buffer_unordered(MAX_CONCURRENT_COMPARISONS).collect().await;
-            if results.contains(&true) {
+            let started = env.now();
+            let results: Vec<_> = due.buffer_unordered(MAX_CONCURRENT_COMPARISONS).collect().await;
+            if results.contains(&Ok(())) {
                 backoff = Duration::ZERO;
                 signals.round.notify_one();
                 signals.comparisons.notify_one();
             } else if !results.is_empty() {
                 backoff = (2 * backoff).clamp(RETRY_DELAY, MAX_BACKOFF);
-                resume_at = env.now() + backoff;
+                let mut pause = backoff;
+                if results.iter().all(|result| result.is_err_and(AntiEntropyError::is_row_failure))
+                {
+                    let scaled = env.now().since(started) * ROW_FAILURE_PAUSE_FACTOR;
+                    pause = pause.max(scaled.min(MAX_ROW_FAILURE_PAUSE));
+                }
+                resume_at = env.now() + pause;
             }
         }
     }
@@ -103,16 +114,19 @@ impl AntiEntropy {
         due
     }
 
-    /// Compares a partition, and reports the result to the repairs that wait for it. Returns
-    /// whether the comparison is complete.
-    async fn run_comparison(&self, pair: ReplicaPair, purpose: Purpose) -> bool {
+    /// Compares a partition, and reports the result to the repairs that wait for it.
+    async fn run_comparison(
+        &self,
+        pair: ReplicaPair,
+        purpose: Purpose,
+    ) -> Result<(), AntiEntropyError> {
         let result = self.compare_partition(pair, purpose).await;
         match (purpose, result) {
             (Purpose::Repair(run), _) => self.runs.lock().finish_pair(run, pair, result.err()),
             (_, Err(error)) => self.runs.lock().fail_rounds_for(pair, error),
             (_, Ok(())) => {}
         }
-        result.is_ok()
+        result
     }
 
     /// Compares a partition, and retries a range a few times after a transient error.

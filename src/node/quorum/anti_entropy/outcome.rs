@@ -42,6 +42,17 @@ impl AntiEntropyError {
         ];
         matches!(self, AntiEntropyError::Rejected(rejection) if transient.contains(&rejection))
     }
+
+    /// Returns whether the error concerns only one row, which a retry would not copy either.
+    pub(super) fn is_row_failure(self) -> bool {
+        let rejections = [
+            ReplicaRejection::Corrupt,
+            ReplicaRejection::ClockOffset,
+            ReplicaRejection::TooManySiblings,
+            ReplicaRejection::RecordTooLarge,
+        ];
+        matches!(self, AntiEntropyError::Rejected(rejection) if rejections.contains(&rejection))
+    }
 }
 
 /// The row counts of a page of entries, or of a range of keys.

@@ -69,12 +69,7 @@ impl CopiedRows {
         outcome: Result<T, ReplicaRejection>,
     ) -> Result<Option<T>, ReplicaRejection> {
         match outcome {
-            Err(
-                rejection @ (ReplicaRejection::Corrupt
-                | ReplicaRejection::ClockOffset
-                | ReplicaRejection::TooManySiblings
-                | ReplicaRejection::RecordTooLarge),
-            ) => {
+            Err(rejection) if AntiEntropyError::Rejected(rejection).is_row_failure() => {
                 self.failures.insert(partition, rejection);
                 Ok(None)
             }
