@@ -486,8 +486,15 @@ impl BackupWorker {
 
     /// Returns the committed reap floor, or `None` if the system group does not respond.
     async fn read_reap_floor(&self, partition: PartitionId) -> Option<Timestamp> {
-        let state = self.groups.system.read_committed_state().await?;
-        Some(state.reap_state().partition_reap_floor(partition).at)
+        let env = &self.ownership.env;
+        let deadline = env.now() + REQUEST_TIMEOUT;
+        while env.now() < deadline {
+            if let Some(state) = self.groups.system.read_committed_state().await {
+                return Some(state.reap_state().partition_reap_floor(partition).at);
+            }
+            env.sleep_until(env.now() + RETRY_BACKOFF).await;
+        }
+        None
     }
 
     /// Copies all live rows of a partition, and records the positions in `sources` if every page
