@@ -495,6 +495,8 @@ fn full_repair_replaces_a_corrupt_row_below_the_fence() {
         fixture.sleep(REAP_AFTER * 2).await;
         fixture.cluster.engine_disk(VICTIM).corrupt_row(fixture.location(&key), &key);
         fixture.repair(VICTIM, true).await;
+        // The row is unreadable until a flush replaces it.
+        fixture.sleep(FLUSH_TIME).await;
         assert!(fixture.stores(VICTIM, &key, OLD));
         fixture.cluster.shut_down();
     });
