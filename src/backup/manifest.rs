@@ -237,7 +237,7 @@ pub struct BackupChunk {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_elements: bool,
     /// For the changed rows of a siblings or record keyspace, the partition's reap floor while they
-    /// were read. A row of the base backups that they lack was reaped, unless it is above the floor.
+    /// were read. An update in the bases that they lack was reaped, unless it is above the floor.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reap_floor: Option<Timestamp>,
 }

@@ -5,11 +5,9 @@
 //! a higher version than both. Code that only compares versions therefore never prefers an input to
 //! the merged record.
 
-use std::ops::RangeInclusive;
-
 use crate::plant;
 use crate::types::{Incarnation, MergeStrategy, RowData, Timestamp};
-use crate::version::dvv::{Context, CrdtRow, Entry, Payload};
+use crate::version::dvv::{Context, CrdtRow, Entry, Payload, VersionVector};
 use crate::version::fields::is_utf8;
 use crate::version::lww;
 
@@ -24,6 +22,23 @@ pub struct MergedRow {
     /// The replica must then start a new incarnation, or its next dots could cover other updates
     /// that it has lost.
     pub has_lost_writes: bool,
+}
+
+/// What the restore of an incremental backup knows about the rows that its bases have written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BaseBounds {
+    /// The reap floor under which the incremental row was read. Every owner had all updates up to
+    /// it, so those that the row lacks were reaped.
+    pub reap_floor: Timestamp,
+    /// No restored row of the bases is dated after this Unix millisecond.
+    pub latest_ms: u64,
+}
+
+impl BaseBounds {
+    /// Returns whether all updates in `clock` can be from the bases.
+    fn can_contain(&self, clock: &VersionVector) -> bool {
+        clock.dots().all(|dot| dot.timestamp.wall_ms() <= self.latest_ms)
+    }
 }
 
 /// Returns true if `record` is well-formed for the keyspace's merge strategy.
@@ -78,35 +93,55 @@ pub fn merge_incoming(
 /// Returns the row that a restore writes for `backup`, given the clock that the key has now, or
 /// `None` if it writes nothing.
 ///
-/// Two rows without a common writer are different keys of the same name, and the delete between
-/// them may have been reaped. They must not merge, so the newer one replaces the other. The
-/// exception is a key whose latest update is in `unreaped`, the period after the backup's reap floor
-/// and before its start. That key was not reaped, so the two rows are concurrent.
+/// If the writers that `backup` lacks can be from its `bases`, their updates up to the reap floor
+/// were reaped, and are removed. Their later updates are concurrent with `backup`, and are kept.
+///
+/// Otherwise, two rows without a common writer are different keys of the same name, and the delete
+/// between them may have been reaped. They must not merge, so the newer one replaces the other.
 ///
 /// A `backup` without a value stands for a row that was reaped, and whose clock is therefore
-/// unknown. It removes all entries of the key, unless the key is newer.
+/// unknown. It removes the entries up to its timestamp, unless the key is newer than both it and
+/// the bases.
 pub fn row_to_restore(
     backup: RowData,
     current: &Context,
-    unreaped: Option<&RangeInclusive<Timestamp>>,
+    bases: Option<BaseBounds>,
 ) -> Option<RowData> {
-    let deleted = CrdtRow { clock: current.clock.clone(), ..CrdtRow::default() };
     if backup.value.is_none() {
-        let is_newer = current.latest_timestamp() > Some(backup.version.timestamp);
-        return deleted.to_record().filter(|_| !is_newer);
+        let deleted_at = backup.version.timestamp;
+        let is_successor = current.latest_timestamp() > Some(deleted_at)
+            && !bases.is_some_and(|bases| bases.can_contain(&current.clock));
+        return removal_through(&current.clock, deleted_at).to_record().filter(|_| !is_successor);
     }
     plant!(RestoreMergesWithSuccessor, return Some(backup));
     let clock = CrdtRow::clock_of(&backup).ok()?;
-    if current.is_empty() || clock.0.keys().any(|writer| current.clock.0.contains_key(writer)) {
+    let mut lacking = current.clock.clone();
+    lacking.0.retain(|writer, _| !clock.0.contains_key(writer));
+    let has_common_writer = lacking != current.clock;
+    let removed_through = match bases {
+        Some(bases) if bases.can_contain(&lacking) => bases.reap_floor,
+        _ if has_common_writer => return Some(backup),
+        _ if current.latest_timestamp() >= clock.latest_timestamp() => return None,
+        _ => backup.version.timestamp,
+    };
+    let removal = removal_through(&lacking, removed_through);
+    if removal.clock.0.is_empty() {
         return Some(backup);
     }
-    if unreaped.zip(current.latest_timestamp()).is_some_and(|(period, at)| period.contains(&at)) {
-        return Some(backup);
+    CrdtRow::from_record(&backup).ok()?.merged_with(&removal).to_record()
+}
+
+/// Returns an empty row that has seen the updates in `clock` up to the timestamp `through`.
+fn removal_through(clock: &VersionVector, through: Timestamp) -> CrdtRow {
+    let mut removal = CrdtRow::default();
+    for mut dot in clock.dots() {
+        // A backdated dot can precede its writer's first timestamp.
+        if dot.writer.first.min(dot.timestamp) <= through {
+            dot.timestamp = dot.timestamp.min(through);
+            removal.clock.add(dot);
+        }
     }
-    if current.latest_timestamp() >= clock.latest_timestamp() {
-        return None;
-    }
-    CrdtRow::from_record(&backup).ok()?.merged_with(&deleted).to_record()
+    removal
 }
 
 /// Returns whether two CRDT rows have a common writer, and `other` has an update that `row` lacks.

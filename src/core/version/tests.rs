@@ -15,7 +15,9 @@ use crate::version::dvv::{
     MAX_SIBLINGS_BYTES, NEVER, Payload,
 };
 use crate::version::fields::{FieldAction, FieldOperation, FieldValue, Fields, decode_fields};
-use crate::version::merging::{is_valid_record, merge_incoming, merge_records, row_to_restore};
+use crate::version::merging::{
+    BaseBounds, is_valid_record, merge_incoming, merge_records, row_to_restore,
+};
 use crate::version::update::{
     AppliedUpdate, CrdtChange, MAX_UNVERIFIED_WRITERS, OwnerState, RowUpdate, TypeMismatch,
     UpdateError,
@@ -405,23 +407,53 @@ fn restore_keeps_the_newer_of_two_unrelated_keys() {
     assert_eq!([show(&merged, 9), show(&merged, 50)], ["new=v", "new=v"]);
 }
 
+/// Returns the row that results from restoring the incremental row `backup` over `current`.
+fn restore_incremental(
+    current: &CrdtRow,
+    backup: RowData,
+    floor_ms: u64,
+    latest_ms: u64,
+) -> CrdtRow {
+    let bases = BaseBounds { reap_floor: Timestamp::from_wall_ms(floor_ms), latest_ms };
+    let Some(record) = row_to_restore(backup, &current.context(), Some(bases)) else {
+        return current.clone();
+    };
+    assert!(is_valid_record(RECORD, &record));
+    current.merged_with(&CrdtRow::from_record(&record).expect("the row decodes"))
+}
+
 #[test]
 fn restore_merges_with_an_unrelated_row_that_cannot_have_been_reaped() {
     let a = create(owner_at(A, 5), set("a", "v"));
     let b = create(owner_at(B, 9), set("b", "v"));
-    let at = |row: &CrdtRow| row.context().latest_timestamp().expect("the row has a write");
-    let restore = |current: &CrdtRow, backup: &CrdtRow, unreaped| {
-        let Some(row) = row_to_restore(record_of(backup), &current.context(), Some(&unreaped))
-        else {
-            return current.clone();
-        };
-        current.merged_with(&CrdtRow::from_record(&row).expect("the row decodes"))
-    };
     let both = a.merged_with(&b);
-    assert_eq!(restore(&a, &b, at(&a)..=at(&b)), both);
-    assert_eq!(restore(&b, &a, at(&a)..=at(&b)), both);
-    assert_eq!(show(&restore(&a, &b, at(&b)..=at(&b)), 9), "b=v", "the floor has passed `a`");
-    assert_eq!(restore(&b, &a, at(&a)..=at(&a)), b, "`b` was created after the backup");
+    assert_eq!(restore_incremental(&a, record_of(&b), 4, 9), both);
+    assert_eq!(restore_incremental(&b, record_of(&a), 4, 9), both);
+    assert_eq!(show(&restore_incremental(&a, record_of(&b), 5, 9), 9), "b=v", "`a` was reaped");
+    assert_eq!(restore_incremental(&b, record_of(&a), 4, 8), b, "`b` is newer than the bases");
+}
+
+#[test]
+fn restore_removes_reaped_entries_from_a_base_row_that_has_a_later_update() {
+    // The base has missed a delete at 2, and so has B's update. The incremental backup lacks B.
+    let deleted = create(owner_at(A, 1), set("deleted", "v"));
+    let base = apply(&deleted, owner_at(B, 5), set("later", "v"));
+    let tombstone = RowData::new(owner_at(C, 2).dot, None);
+    let successor = record_of(&create(owner_at(C, 9), set("new", "v")));
+    for (backup, expected) in [(tombstone.clone(), "later=v"), (successor, "later=v new=v")] {
+        let restored = restore_incremental(&base, backup.clone(), 3, 6);
+        assert_eq!(show(&restored, 9), expected);
+        let retried = restore_incremental(&restored.merged_with(&base), backup, 3, 6);
+        assert_eq!(show(&retried, 9), expected);
+    }
+    assert_eq!(restore_incremental(&base, tombstone, 3, 4), base, "it is newer than the bases");
+}
+
+#[test]
+fn restore_removes_reaped_entries_although_the_rows_have_a_common_writer() {
+    let concurrent = create(owner_at(B, 5), set("kept", "v"));
+    let base = create(owner_at(A, 1), set("deleted", "v")).merged_with(&concurrent);
+    assert_eq!(show(&restore_incremental(&base, record_of(&concurrent), 3, 6), 9), "kept=v");
 }
 
 #[test]

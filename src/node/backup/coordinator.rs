@@ -328,6 +328,7 @@ impl BackupCoordinator<'_> {
     ) -> Result<u64, BackupError> {
         let mut backdated = 0;
         let mut headers = 0;
+        let mut base_latest_ms = 0;
         for &(backup, part) in &chain {
             let holders = nodes_with_part_files(files, &self.reachable_members(), backup, part)?;
             let candidates = CandidateNodes::Holders(holders);
@@ -336,7 +337,7 @@ impl BackupCoordinator<'_> {
             let copy = part.clone();
             let task = match into {
                 Some((into, run)) => {
-                    let options = RestoreOptions { into, run, latest_ms };
+                    let options = RestoreOptions { into, run, latest_ms, base_latest_ms };
                     BackupJob::Restore { backup, part: copy, options }
                 }
                 None => BackupJob::Files(BackupFileJob::VerifyPart { backup, part: copy }),
@@ -346,6 +347,7 @@ impl BackupCoordinator<'_> {
                 self.run_task_on_any_candidate(&candidates, &task).await?;
             backdated += restored.map_or(0, |rows| rows.backdated);
             headers += restored.map_or(0, |rows| rows.headers);
+            base_latest_ms = latest_ms;
             self.record_part_done(part);
         }
         if let Some((into, run)) = into.filter(|_| headers > 0) {

@@ -16,7 +16,6 @@
 //! collections, in chunks of their own. The `collections` module restores those.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -52,7 +51,7 @@ use coterie_core::types::{
     cost_bytes,
 };
 use coterie_core::version::dvv::CrdtRow;
-use coterie_core::version::merging::is_valid_record;
+use coterie_core::version::merging::{BaseBounds, is_valid_record};
 use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
@@ -179,6 +178,8 @@ pub(crate) struct RestoreOptions {
     pub(crate) run: u64,
     /// Rows of a quorum keyspace that are dated after this Unix millisecond are backdated to it.
     pub(crate) latest_ms: u64,
+    /// The `latest_ms` with which the part's base was restored, or 0 if it has none.
+    pub(crate) base_latest_ms: u64,
 }
 
 /// The result of restoring one backup part.
@@ -842,13 +843,15 @@ impl BackupWorker {
         part: &BackupPart,
         options: RestoreOptions,
     ) -> Result<RestoredRows, BackupJobError> {
-        let RestoreOptions { into, run, latest_ms, .. } = options;
+        let RestoreOptions { into, run, latest_ms, base_latest_ms } = options;
         let repository = self.open_repository(source, self.read_encryption_keys().await?).await?;
         let state = self.fetch_system_state().await?;
         let keyspace = state.keyspace(into).ok_or(BackupJobError::TargetDropped)?;
         let mut restored = RestoredRows::default();
         for chunk in part.chunks.iter().filter(|chunk| !chunk.has_elements) {
-            let reap_floor = chunk.reap_floor;
+            let bases = chunk
+                .reap_floor
+                .map(|reap_floor| BaseBounds { reap_floor, latest_ms: base_latest_ms });
             let chunk = chunk.clone();
             let repository = repository.clone();
             let backup = backup.to_owned();
@@ -858,7 +861,7 @@ impl BackupWorker {
                 Mode::Quorum => {
                     let times = rows.iter().map(|(_, record)| record.latest_timestamp().wall_ms());
                     restored.backdated += times.filter(|ms| *ms > latest_ms).count() as u64;
-                    self.restore_quorum_rows(rows, keyspace, part, reap_floor, latest_ms).await?
+                    self.restore_quorum_rows(rows, keyspace, part, bases, latest_ms).await?
                 }
                 Mode::Strong => {
                     let count = rows.len() as u64;
@@ -923,13 +926,10 @@ impl BackupWorker {
         rows: Vec<(Key, RowData)>,
         keyspace: &Keyspace,
         part: &BackupPart,
-        reap_floor: Option<Timestamp>,
+        bases: Option<BaseBounds>,
         latest_ms: u64,
     ) -> Result<u64, BackupJobError> {
         let is_full_part = part.since.is_none();
-        // A row from after the start of the backup can belong to a successor of the key.
-        let started = Timestamp(part.through).min(Timestamp::from_wall_ms(latest_ms));
-        let unreaped = reap_floor.map(|floor| Timestamp(floor.0.saturating_add(1))..=started);
         let options = |replicas| {
             request_options_for_keyspace(
                 keyspace,
@@ -978,7 +978,7 @@ impl BackupWorker {
             // After a partial write, the owners that have this row may hide it. A retry must still
             // find the predecessor on the others.
             let read = if is_deleted { &read_all } else { &read };
-            in_flight.push(self.restore_row(row, unreaped.as_ref(), write, read, latest_ms));
+            in_flight.push(self.restore_row(row, bases, write, read, latest_ms));
             restored += 1;
         }
         while let Some(result) = in_flight.next().await {
@@ -999,7 +999,7 @@ impl BackupWorker {
     async fn restore_row(
         &self,
         row: Row,
-        unreaped: Option<&RangeInclusive<Timestamp>>,
+        bases: Option<BaseBounds>,
         options: &RequestOptions,
         read_options: &RequestOptions,
         latest_ms: u64,
@@ -1016,9 +1016,8 @@ impl BackupWorker {
                 latest_ms,
             )
         };
-        let write = || {
-            self.coordinator.restore_row(row.clone(), unreaped, options, read_options, is_awaited)
-        };
+        let write =
+            || self.coordinator.restore_row(row.clone(), bases, options, read_options, is_awaited);
         // The row is written again after owners were skipped, because a salvaged replica may have
         // removed it before then. The loop ends at the latest when all owners are skipped.
         loop {

@@ -5,7 +5,6 @@ mod fan_out;
 mod full_rows;
 
 use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,7 +27,7 @@ use coterie_core::types::{
     Version, WriteRows,
 };
 use coterie_core::version::dvv::Context;
-use coterie_core::version::merging::row_to_restore;
+use coterie_core::version::merging::{BaseBounds, row_to_restore};
 use coterie_net::transport::SendError;
 use tokio::sync::oneshot;
 
@@ -290,11 +289,11 @@ impl Coordinator {
     /// The row keeps its original version, so it does not replace newer data. After an error, some
     /// replicas may have the row. In a record or siblings keyspace, the key is first read with
     /// `read_options`, because the row must not merge with another key of the same name.
-    /// [`row_to_restore`] explains `unreaped`.
+    /// [`row_to_restore`] explains `bases`.
     pub(crate) async fn restore_row(
         &self,
         row: Row,
-        unreaped: Option<&RangeInclusive<Timestamp>>,
+        bases: Option<BaseBounds>,
         options: &RequestOptions,
         read_options: &RequestOptions,
         is_awaited: impl Fn(NodeId) -> bool,
@@ -305,8 +304,7 @@ impl Coordinator {
         if row.keyspace.merge_strategy().is_crdt() {
             let read_request = KeyRequest { options: read_options, ..key_request };
             let (current, _) = Box::pin(self.read_clock(&read_request, None)).await?;
-            let Some(restored) = row_to_restore(record, &current.unwrap_or_default(), unreaped)
-            else {
+            let Some(restored) = row_to_restore(record, &current.unwrap_or_default(), bases) else {
                 return Ok(BTreeSet::new());
             };
             record = restored;

@@ -135,7 +135,7 @@ impl BackupFixture {
         let worker = self.backup_worker();
         let latest_ms = worker.ownership.replica.clock.corrected_wall_ms()
             + MAX_CLOCK_OFFSET.as_millis() as u64;
-        let options = RestoreOptions { into, run, latest_ms };
+        let options = RestoreOptions { into, run, latest_ms, base_latest_ms: latest_ms };
         let restored =
             worker.restore_partition_backup(&source, backup, part, options).await.unwrap();
         if restored.headers > 0 {
@@ -457,7 +457,7 @@ async fn quorum_rows_are_restored_with_version_and_expiry() {
         assert_eq!(fixture.restore_partition("counts", &part, counts).await, part.rows);
         assert_eq!(fixture.restore_partition("counts", &part, counts).await, part.rows);
         let source = fixture.dir.path().join("backups").display().to_string();
-        let options = RestoreOptions { into: counts, run: 1, latest_ms: 0 };
+        let options = RestoreOptions { into: counts, run: 1, latest_ms: 0, base_latest_ms: 0 };
         let mismatch = fixture
             .backup_worker()
             .restore_partition_backup(&source, "whole", &parts[0].1, options)
@@ -547,7 +547,7 @@ async fn rows_dated_in_the_future_are_backdated_and_keep_their_order() {
         fixture.propose(BackupCommand::Restore { backup: "b".to_owned(), keyspaces, run: 1 }).await;
         // A task that was reassigned can write the rows of the base again.
         for (part, latest_ms) in [&base, &incremental, &base] {
-            let options = RestoreOptions { into, run: 1, latest_ms: *latest_ms };
+            let options = RestoreOptions { into, run: 1, latest_ms: *latest_ms, base_latest_ms: 0 };
             let restored = worker.restore_partition_backup(&source, "b", part, options);
             assert_eq!(
                 restored.await.unwrap(),
@@ -663,6 +663,30 @@ async fn concurrent_write_in_the_base_survives_a_floor_that_rises_between_two_pa
     let base = fixture.write_part(&row.to_record().unwrap()).await;
     fixture.restore_partition("b", &base, copy).await;
     fixture.restore_partition("later", &writer.part, copy).await;
+    assert_eq!(read_value(&fixture.node, "copy", "k").await.unwrap(), "7");
+    fixture.node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn base_row_that_is_dated_after_the_start_of_the_next_backup_merges_with_its_row() {
+    let fixture = BackupFixture::new().await;
+    let merge = MergeStrategy::Record;
+    let copy = fixture.create_keyspace("copy", Mode::Quorum, merge).await;
+    let now_ms = fixture.backup_worker().ownership.env.wall_ms();
+    let ago = |ms: u64| Timestamp::from_wall_ms(now_ms - ms);
+    let counter = |timestamp, writer, by| {
+        let dot = Version { timestamp, incarnation: Incarnation(writer) };
+        let increment = FieldOperation { field: Bytes::new(), action: FieldAction::Increment(by) };
+        let change = CrdtChange::Fields(vec![increment]);
+        CrdtRow::default().with_change(merge, dot, change, None).to_record().unwrap()
+    };
+    let base = fixture.write_part(&counter(ago(100), 1, 3)).await;
+    let mut later = fixture.write_part(&counter(ago(300), 2, 4)).await;
+    later.since = Some(ago(400).0);
+    later.through = ago(200).0;
+    later.chunks[0].reap_floor = Some(Timestamp::default());
+    fixture.restore_partition("b", &base, copy).await;
+    fixture.restore_partition("b", &later, copy).await;
     assert_eq!(read_value(&fixture.node, "copy", "k").await.unwrap(), "7");
     fixture.node.stop().await;
 }
