@@ -959,6 +959,9 @@ impl BackupWorker {
             if is_deleted && is_full_part {
                 continue;
             }
+            if is_deleted {
+                self.check_owners_are_up(keyspace, &key)?;
+            }
             self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
             let row = Row { keyspace: keyspace.id, key, record };
             bytes += row.cost_bytes();
@@ -985,6 +988,20 @@ impl BackupWorker {
             result?;
         }
         Ok(restored)
+    }
+
+    /// Fails if an owner of `key` is down, so that a write to all owners would only time out.
+    fn check_owners_are_up(&self, keyspace: &Keyspace, key: &Key) -> Result<(), BackupJobError> {
+        let topology = self.ownership.topology.load();
+        let Some(placement) = topology.placement(keyspace.id) else { return Ok(()) };
+        let up = topology.reachable_members(self.ownership.local_id, &*self.calls.transport);
+        let owners = placement.current_owners(placement.ring.partition_of(key));
+        let down = owners.iter().copied().filter(|node| !up.contains(node));
+        let names: Vec<String> = down.map(|node| topology.state.node_name(node)).collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        Err(BackupJobError::OwnersDown { keyspace: keyspace.name.clone(), nodes: names.join(", ") })
     }
 
     /// Returns the quorum with which to back up or restore a quorum keyspace, or `None` for the

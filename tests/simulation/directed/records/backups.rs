@@ -1,16 +1,19 @@
 //! Incremental backups across the reaping of tombstones, with every merge strategy.
 
+use std::collections::BTreeSet;
+
 use coterie_core::kv::Operation;
 use coterie_core::types::level::Level;
 use coterie_core::types::{Key, MergeStrategy};
 use coterie_core::version::fields::FieldAction;
 use coterie_proto::v1::BackupRequest;
 
-use super::{Fixture, KEYSPACE, SPEC, TIMEOUT, options, put, seconds, update_field};
-use crate::backups::BackupDestination;
+use super::{Fixture, KEYSPACE, REMOTE, SPEC, TIMEOUT, options, put, seconds, update_field};
+use crate::backups::{BackupDestination, run_backup_request};
 use crate::cluster::{BACKUP_TOMBSTONE_RETENTION, ClusterSpec, RepairMode};
 use crate::convergence::read_local_record;
 use crate::directed::retry;
+use crate::keyspaces::create_keyspace_with_merge_strategy;
 use crate::requests::{NodeClient, RequestOptions};
 use crate::run::{run_in_virtual_time, wait_until};
 
@@ -125,6 +128,75 @@ fn backup_is_incremental_without_one_owner_but_not_after_the_retention() {
                 "{part}"
             );
         }
+        fixture.cluster.shut_down();
+    });
+}
+
+/// With R = 1, only a read of all owners is certain to find the row that the delete must replace.
+#[test]
+fn restored_empty_record_replaces_a_predecessor_that_only_one_owner_has() {
+    run_in_virtual_time(async {
+        let merge = MergeStrategy::Record;
+        let spec = ClusterSpec { repair_mode: RepairMode::DroppedHints, ..SPEC };
+        let fixture = Fixture::start(spec, merge).await;
+        let cluster = &fixture.cluster;
+        create_keyspace_with_merge_strategy(cluster, "copy", merge, TIMEOUT).await;
+        let copy = |level| RequestOptions { keyspace: Some("copy".into()), ..options(level) };
+        let destination = BackupDestination::new();
+        back_up(&fixture, &destination, "base").await;
+
+        fixture.cut_off_remote_node();
+        fixture.sleep(10).await;
+        let remote = fixture.node(REMOTE);
+        for key in KEYS {
+            let update = update_field("old", FieldAction::Increment(1), None);
+            let reply = remote.request(Key::from(key), update, copy(Level::One)).await;
+            reply.expect("the node is an owner");
+        }
+        fixture.sleep(30).await;
+        cluster.network.set_partitioned(&BTreeSet::from([REMOTE]), false);
+        assert!(wait_until(cluster, TIMEOUT, || cluster.is_settled()).await);
+        for key in KEYS {
+            write(&fixture, merge, key, "new").await;
+            fixture.send(0, Level::All, key, Operation::Delete).await;
+        }
+        back_up(&fixture, &destination, "next").await;
+
+        let node = fixture.node(0);
+        for key in KEYS {
+            assert_eq!(read_local_record(&node, Some("copy"), &Key::from(key)), Ok(None), "{key}");
+        }
+        let restore = destination.request("restore", "next", KEYSPACE);
+        let into = Some("copy".to_owned());
+        fixture.run_backup(BackupRequest { into, overwrite: true, ..restore }).await;
+        for key in KEYS {
+            let read = retry(cluster, || node.get(Key::from(key), copy(Level::All))).await;
+            assert_eq!(read.expect("all nodes are up").value, None, "{key}");
+        }
+        cluster.shut_down();
+    });
+}
+
+#[test]
+fn restore_of_a_delete_fails_promptly_while_an_owner_is_down() {
+    run_in_virtual_time(async {
+        let merge = MergeStrategy::Lww;
+        let fixture = Fixture::start(SPEC, merge).await;
+        let destination = BackupDestination::new();
+        back_up(&fixture, &destination, "base").await;
+        fixture.send(0, Level::All, "deleted", Operation::Delete).await;
+        back_up(&fixture, &destination, "next").await;
+
+        fixture.cut_off_remote_node();
+        fixture.sleep(30).await;
+        let restore = destination.request("restore", "next", KEYSPACE);
+        let restore = BackupRequest { into: Some("copy".to_owned()), ..restore };
+        let result = tokio::select! { biased;
+            result = run_backup_request(&fixture.cluster, 0, &restore) => result,
+            () = fixture.sleep(60) => panic!("it still retries"),
+        };
+        let error = result.expect("the node is running").expect_err("an owner is down").to_string();
+        assert!(error.contains("these nodes are down"), "{error}");
         fixture.cluster.shut_down();
     });
 }
