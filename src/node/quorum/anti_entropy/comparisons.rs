@@ -3,6 +3,7 @@
 //! Each range uses the ring epoch in which it starts, so a comparison survives a rising reap floor.
 //! A row that was read before the floor rose carries the old epoch, and is rejected.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,8 +12,9 @@ use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{ReplicaRejection, VersionPage};
 use coterie_core::plant;
 use coterie_core::quorum::anti_entropy::{RangeDifferences, SyncQuery, SyncReply, range_digest};
-use coterie_core::types::{Key, KeyspacePartition, NodeId, ReplicaPair, Timestamp};
+use coterie_core::types::{Key, KeyspacePartition, Moment, NodeId, ReplicaPair, Timestamp};
 use futures_util::stream::{self, StreamExt};
+use parking_lot::Mutex;
 
 use super::outcome::{AntiEntropyError, AntiEntropyStats};
 use super::rows::CopyDirection;
@@ -33,8 +35,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The longest pause after comparisons that have all failed. It doubles from [`RETRY_DELAY`].
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// After a comparison that has read a partition but could not copy one of its rows, the pause is at
-/// least this multiple of its duration, up to [`MAX_ROW_FAILURE_PAUSE`]. Such a row may remain for long.
+/// After a comparison that has read a partition but could not copy one of its rows, that partition
+/// is paused for this multiple of the duration, up to [`MAX_ROW_FAILURE_PAUSE`]. Such a row may remain
+/// for long.
 const ROW_FAILURE_PAUSE_FACTOR: u32 = 20;
 const MAX_ROW_FAILURE_PAUSE: Duration = Duration::from_secs(3600);
 
@@ -57,17 +60,45 @@ struct ComparedRange {
     failure: Option<ReplicaRejection>,
 }
 
+/// The partitions that are not compared for now, because one of their rows cannot be copied.
+#[derive(Default)]
+struct RowFailurePauses {
+    resume_at: BTreeMap<ReplicaPair, Moment>,
+}
+
+impl RowFailurePauses {
+    /// Records the result of a comparison that ran from `started` until `now`.
+    fn record(
+        &mut self,
+        pair: ReplicaPair,
+        result: Result<(), AntiEntropyError>,
+        started: Moment,
+        now: Moment,
+    ) {
+        self.resume_at.retain(|other, resume_at| *other != pair && *resume_at > now);
+        if result.is_err_and(AntiEntropyError::is_row_failure) {
+            let pause = now.since(started) * ROW_FAILURE_PAUSE_FACTOR;
+            self.resume_at.insert(pair, now + pause.min(MAX_ROW_FAILURE_PAUSE));
+        }
+    }
+
+    fn is_paused(&self, pair: ReplicaPair, now: Moment) -> bool {
+        self.resume_at.get(&pair).is_some_and(|resume_at| now < *resume_at)
+    }
+}
+
 impl AntiEntropy {
     /// Runs the full comparisons with `peer` until the task is cancelled. Every round wakes it.
     pub(super) async fn run_comparisons(&self, peer: NodeId, signals: &PeerSignals) {
         let env = &self.ownership.env;
         let mut backoff = Duration::ZERO;
         let mut resume_at = env.now();
+        let pauses = Mutex::new(RowFailurePauses::default());
         loop {
             signals.comparisons.notified().await;
-            let due = self.due_comparisons(peer, env.now() >= resume_at);
-            let due = stream::iter(due).map(|(pair, purpose)| self.run_comparison(pair, purpose));
-            let started = env.now();
+            let due = self.due_comparisons(peer, env.now() >= resume_at, &pauses);
+            let due = stream::iter(due)
+                .map(|(pair, purpose)| self.run_comparison(pair, purpose, &pauses));
             let results: Vec<_> = due.buffer_unordered(MAX_CONCURRENT_COMPARISONS).collect().await;
             if results.contains(&Ok(())) {
                 backoff = Duration::ZERO;
@@ -75,20 +106,19 @@ impl AntiEntropy {
                 signals.comparisons.notify_one();
             } else if !results.is_empty() {
                 backoff = (2 * backoff).clamp(RETRY_DELAY, MAX_BACKOFF);
-                let mut pause = backoff;
-                if results.iter().all(|result| result.is_err_and(AntiEntropyError::is_row_failure))
-                {
-                    let scaled = env.now().since(started) * ROW_FAILURE_PAUSE_FACTOR;
-                    pause = pause.max(scaled.min(MAX_ROW_FAILURE_PAUSE));
-                }
-                resume_at = env.now() + pause;
+                resume_at = env.now() + backoff;
             }
         }
     }
 
     /// Returns the comparisons that repairs wait for, and with `includes_others` also a batch of the
-    /// other partitions that are not covered.
-    fn due_comparisons(&self, peer: NodeId, includes_others: bool) -> Vec<(ReplicaPair, Purpose)> {
+    /// other partitions that are neither covered nor paused.
+    fn due_comparisons(
+        &self,
+        peer: NodeId,
+        includes_others: bool,
+        pauses: &Mutex<RowFailurePauses>,
+    ) -> Vec<(ReplicaPair, Purpose)> {
         let runs = self.runs.lock();
         let repairs = runs.pairs_awaiting_comparison(peer).into_iter();
         let mut due = Vec::from_iter(repairs.map(|(run, pair)| (pair, Purpose::Repair(run))));
@@ -104,6 +134,8 @@ impl AntiEntropy {
         if !(includes_others && self.is_enabled()) {
             others.clear();
         }
+        let now = self.ownership.env.now();
+        others.retain(|pair| !pauses.lock().is_paused(*pair, now));
         // A random start keeps the partitions that always fail from starving the others.
         if others.len() > BATCH_PARTITIONS {
             let start = self.ownership.env.random() % others.len() as u64;
@@ -119,8 +151,12 @@ impl AntiEntropy {
         &self,
         pair: ReplicaPair,
         purpose: Purpose,
+        pauses: &Mutex<RowFailurePauses>,
     ) -> Result<(), AntiEntropyError> {
+        let env = &self.ownership.env;
+        let started = env.now();
         let result = self.compare_partition(pair, purpose).await;
+        pauses.lock().record(pair, result, started, env.now());
         match (purpose, result) {
             (Purpose::Repair(run), _) => self.runs.lock().finish_pair(run, pair, result.err()),
             (_, Err(error)) => self.runs.lock().fail_rounds_for(pair, error),
@@ -274,5 +310,36 @@ impl AntiEntropy {
             topology.epoch,
         )?;
         Ok((page, bytes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::types::{KeyspaceId, PartitionId};
+
+    use super::*;
+
+    #[test]
+    fn row_failure_pauses_only_its_own_partition() {
+        let pair = |keyspace, partition| ReplicaPair {
+            keyspace: KeyspaceId(keyspace),
+            partition: PartitionId(partition),
+            peer: NodeId(1),
+        };
+        let at = |seconds| Moment(0) + Duration::from_secs(seconds);
+        let corrupt = Err(AntiEntropyError::Rejected(ReplicaRejection::Corrupt));
+        let mut pauses = RowFailurePauses::default();
+        pauses.record(pair(1, 1), corrupt, at(0), at(10));
+        pauses.record(pair(1, 2), Err(AntiEntropyError::NotConnected), at(0), at(10));
+        pauses.record(pair(2, 1), Ok(()), at(0), at(10));
+        let pairs = [pair(1, 1), pair(1, 2), pair(2, 1)];
+        assert_eq!(pairs.map(|pair| pauses.is_paused(pair, at(209))), [true, false, false]);
+        assert!(!pauses.is_paused(pair(1, 1), at(210)));
+
+        pauses.record(pair(1, 1), corrupt, at(0), at(1000));
+        assert!(pauses.is_paused(pair(1, 1), at(4599)));
+        assert!(!pauses.is_paused(pair(1, 1), at(4600)), "the pause is limited");
+        pauses.record(pair(1, 1), Ok(()), at(1000), at(1001));
+        assert!(!pauses.is_paused(pair(1, 1), at(1001)), "a repair has succeeded");
     }
 }
