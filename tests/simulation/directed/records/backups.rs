@@ -161,6 +161,8 @@ fn restored_empty_record_replaces_a_predecessor_that_only_one_owner_has() {
             fixture.send(0, Level::All, key, Operation::Delete).await;
         }
         back_up(&fixture, &destination, "next").await;
+        // An empty row counts as deleted once the clocks have passed its timestamp.
+        fixture.sleep(5).await;
 
         let node = fixture.node(0);
         for key in KEYS {
@@ -190,7 +192,7 @@ fn restore_of_a_delete_fails_promptly_while_an_owner_is_down() {
         fixture.cut_off_remote_node();
         fixture.sleep(30).await;
         let restore = destination.request("restore", "next", KEYSPACE);
-        let restore = BackupRequest { into: Some("copy".to_owned()), ..restore };
+        let restore = BackupRequest { overwrite: true, ..restore };
         let result = tokio::select! { biased;
             result = run_backup_request(&fixture.cluster, 0, &restore) => result,
             () = fixture.sleep(60) => panic!("it still retries"),
