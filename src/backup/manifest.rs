@@ -157,6 +157,9 @@ pub struct BackupPart {
     /// in its base backups.
     #[serde(default, skip_serializing_if = "JournalPositions::is_empty")]
     pub journals: JournalPositions,
+    /// In a record keyspace, the latest timestamp of any row in this part or in its base backups.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub latest_update: Option<Timestamp>,
     /// Why this part of a quorum keyspace is a full copy, although it had a base.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub full_copy_reason: Option<FullCopyReason>,
@@ -220,6 +223,10 @@ pub enum FullCopyReason {
     /// The owners that have a position in the base and respond are not a read quorum.
     #[error("an owner was unavailable during this backup or its base")]
     OwnersUnavailable,
+    /// The bases have records above the reap floor, and one of the owners that they were read from
+    /// cannot be read now. The others may have reaped a delete that those records need.
+    #[error("the base may have updates of records that only an unavailable owner has")]
+    UnreplicatedUpdates,
 }
 
 /// Describes one chunk file of rows.
@@ -429,6 +436,7 @@ mod tests {
                 move_epoch: Epoch(4),
                 owners: [(NodeId(u64::MAX), JournalPosition { run: 1, sequence: 2 })].into(),
             },
+            latest_update: Some(Timestamp(6)),
             full_copy_reason: Some(FullCopyReason::Moved),
             rows: 2,
             chunks: vec![chunk],

@@ -44,6 +44,7 @@ use crate::replica::write_pacer::WritePacer;
 use crate::shard::procedure_client::ProcedureClient;
 use crate::shard::verifier::ReplicaVerifier;
 use crate::system::GroupHandles;
+use crate::topology::members::MembershipTracker;
 
 /// Maximum number of backup parts that a node processes concurrently, across all backups. A part is
 /// the backup of one partition of one keyspace. The limit bounds memory use: processing a part
@@ -74,6 +75,7 @@ pub(crate) struct BackupWorker {
     /// The copies of shards that are kept open for a [`BackupJob::Extend`], by backup and shard.
     pub(crate) open_copies: Arc<Mutex<BTreeMap<(String, GroupId), OpenCopy>>>,
     pub(crate) calls: Arc<PeerCalls>,
+    pub(crate) members: Arc<MembershipTracker>,
     pub(crate) journal: JournalReader,
 }
 

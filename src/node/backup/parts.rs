@@ -103,6 +103,9 @@ pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// a reconnection or a brief overload.
 const SKIP_OWNER_AFTER: Duration = Duration::from_secs(1);
 
+/// How long an owner may be down before a restore that needs it fails. This outlasts a restart.
+const MAX_OWNER_DOWNTIME: Duration = Duration::from_secs(60);
+
 /// Maximum number of concurrent row writes while restoring into a quorum keyspace.
 const MAX_ROWS_IN_FLIGHT: usize = 256;
 /// Maximum total size of the row writes in flight while restoring into a quorum keyspace.
@@ -151,6 +154,20 @@ struct Changes {
     keys: BTreeMap<Key, Timestamp>,
     /// The owners whose journals were read, with their ends.
     sources: JournalPositions,
+    /// If the bases were also read from an owner that is not a source, their latest update of a
+    /// record.
+    unreplicated_through: Option<Timestamp>,
+}
+
+impl Changes {
+    /// Returns whether rows that are read under the reap floor `floor` can be restored on the bases.
+    ///
+    /// The sources have or have reaped every update that is at or below the floor, or that the bases
+    /// read from them. Any other update can be concurrent with a delete or a TTL that they have
+    /// reaped. A restore would then lack the offsets and the expiry that apply to that update.
+    fn can_extend_bases(&self, floor: Timestamp) -> bool {
+        floor == Timestamp::default() || self.unreplicated_through <= Some(floor)
+    }
 }
 
 /// How long a copy stays open if the backup's coordinator does not continue it.
@@ -302,22 +319,23 @@ impl BackupWorker {
             let age_ms = ends.time_ms.saturating_sub(Timestamp(base.through).wall_ms());
             let retention = self.ownership.replica.live.backup_tombstone_retention.get();
             let changes = match Duration::from_millis(age_ms) < retention {
-                true => self.find_changes(location, &base.journals, &serving).await,
+                true => self.find_changes(location, base, &serving).await,
                 false => Err(FullCopyReason::BaseTooOld),
             };
-            if let Ok(changes) = &changes
-                && self.copy_changes(location, changes, writer).await?
-            {
+            writer.part.full_copy_reason = match &changes {
+                Ok(changes) => self.copy_changes(location, changes, writer).await?,
+                Err(reason) => Some(*reason),
+            };
+            if let (Ok(changes), None) = (changes, writer.part.full_copy_reason) {
                 // The position of an owner that was not read is still valid for the next backup.
                 writer.part.journals = base.journals.clone();
-                writer.part.journals.owners.extend(changes.sources.owners.clone());
+                writer.part.journals.owners.extend(changes.sources.owners);
+                writer.part.latest_update = writer.part.latest_update.max(base.latest_update);
                 writer.part.since = Some(base.through);
                 return Ok(());
             }
             // Any rows that were already written do no harm, because a restore merges them.
             writer.set_reap_floor(None).await?;
-            let reason = changes.err().unwrap_or(FullCopyReason::OwnersUnavailable);
-            writer.part.full_copy_reason = Some(reason);
         }
         self.copy_live_rows(keyspace, serving, writer).await
     }
@@ -385,10 +403,11 @@ impl BackupWorker {
     async fn find_changes(
         &self,
         location: KeyspacePartition,
-        base: &JournalPositions,
+        base: &BackupPart,
         ends: &JournalPositions,
     ) -> Result<Changes, FullCopyReason> {
-        if !base.owners.is_empty() && base.move_epoch != ends.move_epoch {
+        let starts = &base.journals;
+        if !starts.owners.is_empty() && starts.move_epoch != ends.move_epoch {
             return Err(FullCopyReason::Moved);
         }
         let (keyspace, partition) = location;
@@ -396,7 +415,7 @@ impl BackupWorker {
         changes.sources.move_epoch = ends.move_epoch;
         let mut reason = FullCopyReason::OwnersUnavailable;
         for (&node, &through) in &ends.owners {
-            let Some(&after) = base.owners.get(&node) else { continue };
+            let Some(&after) = starts.owners.get(&node) else { continue };
             let range = JournalRange { keyspace, after, through };
             match self.request_changed_keys(node, range, partition).await {
                 Ok(keys) => {
@@ -408,6 +427,9 @@ impl BackupWorker {
                 }
                 Err(failure) => reason = reason.min(failure),
             }
+        }
+        if changes.sources.owners.len() < starts.owners.len() {
+            changes.unreplicated_through = base.latest_update;
         }
         if self.is_read_quorum(location, &changes.sources) { Ok(changes) } else { Err(reason) }
     }
@@ -439,17 +461,18 @@ impl BackupWorker {
         }
     }
 
-    /// Copies the rows of the changed keys. Returns false if one of the sources has failed, or if
-    /// the reap floor is needed but unknown.
+    /// Copies the rows of the changed keys. Returns the reason if the partition must be copied in
+    /// full instead, for example because a source has failed or the reap floor is unknown.
     async fn copy_changes(
         &self,
         location: KeyspacePartition,
         changes: &Changes,
         writer: &mut PartitionBackupWriter<'_>,
-    ) -> Result<bool, BackupJobError> {
+    ) -> Result<Option<FullCopyReason>, BackupJobError> {
         let keys: Vec<&Key> = changes.keys.keys().collect();
         let mut remaining = keys.as_slice();
-        let is_crdt = location.0.merge_strategy().is_crdt();
+        let merge = location.0.merge_strategy();
+        let is_crdt = merge.is_crdt();
         let mut floor = self.ownership.topology.load().reap_floor(location.1).at;
         while !remaining.is_empty() {
             let max_bytes = self.wait_for_page_budget().await;
@@ -458,7 +481,7 @@ impl BackupWorker {
             let mode = ListMode::Keys(batch.iter().map(|&key| (location.1, key.clone())).collect());
             let Some(page) = self.read_from_all(location, &changes.sources, &range, mode).await
             else {
-                return Ok(false);
+                return Ok(Some(FullCopyReason::OwnersUnavailable));
             };
             self.rate.charge(page.rows.iter().map(|(key, row)| cost_bytes(key, row) as u64).sum());
             let last = page.complete_up_to.as_ref();
@@ -467,22 +490,27 @@ impl BackupWorker {
             if is_crdt || batch[..count].iter().any(|&key| !rows.contains_key(key)) {
                 // The floor must be the one at the time of the read. The sources may have reaped
                 // rows above an earlier one, and a later one may cover a row that has just arrived.
-                let Some(latest) = self.read_reap_floor(location.1).await else { return Ok(false) };
+                let Some(latest) = self.read_reap_floor(location.1).await else {
+                    return Ok(Some(FullCopyReason::OwnersUnavailable));
+                };
                 if latest != floor {
                     floor = latest;
                     continue;
                 }
             }
+            if !changes.can_extend_bases(floor) {
+                return Ok(Some(FullCopyReason::UnreplicatedUpdates));
+            }
             writer.set_reap_floor(is_crdt.then_some(floor)).await?;
             for &key in &batch[..count] {
                 let record = rows.remove(key).or_else(|| reaped_row(changes.keys[key], floor));
                 if let Some(record) = record {
-                    writer.add_row(Table::Keys, key, &record).await?;
+                    writer.add_quorum_row(merge, key, &record).await?;
                 }
             }
             remaining = &remaining[count..];
         }
-        Ok(true)
+        Ok(None)
     }
 
     /// Returns the committed reap floor, or `None` if the system group does not respond.
@@ -540,7 +568,7 @@ impl BackupWorker {
             self.rate.charge(bytes);
             rows.retain(|(_, record)| !is_deleted_or_expired(record, now_ms));
             for (key, record) in rows {
-                writer.add_row(Table::Keys, &key, &record).await?;
+                writer.add_quorum_row(keyspace.id.merge_strategy(), &key, &record).await?;
             }
             done = last_key.is_none();
             after = last_key;
@@ -990,13 +1018,14 @@ impl BackupWorker {
         Ok(restored)
     }
 
-    /// Fails if an owner of `key` is down, so that a write to all owners would only time out.
+    /// Fails if an owner of `key` has been down for [`MAX_OWNER_DOWNTIME`]. Until then, a write to
+    /// all owners is retried like any other.
     fn check_owners_are_up(&self, keyspace: &Keyspace, key: &Key) -> Result<(), BackupJobError> {
         let topology = self.ownership.topology.load();
         let Some(placement) = topology.placement(keyspace.id) else { return Ok(()) };
-        let up = topology.reachable_members(self.ownership.local_id, &*self.calls.transport);
         let owners = placement.current_owners(placement.ring.partition_of(key));
-        let down = owners.iter().copied().filter(|node| !up.contains(node));
+        let is_down = |node: &NodeId| self.members.downtime_of(*node) >= Some(MAX_OWNER_DOWNTIME);
+        let down = owners.iter().copied().filter(is_down);
         let names: Vec<String> = down.map(|node| topology.state.node_name(node)).collect();
         if names.is_empty() {
             return Ok(());
@@ -1321,6 +1350,19 @@ impl PartitionBackupWriter<'_> {
             self.flush_chunk(table).await?;
         }
         Ok(())
+    }
+
+    /// Adds a row of a quorum keyspace, and keeps track of the latest update of a record.
+    async fn add_quorum_row(
+        &mut self,
+        merge: MergeStrategy,
+        key: &Key,
+        record: &RowData,
+    ) -> Result<(), BackupJobError> {
+        if merge == MergeStrategy::Record {
+            self.part.latest_update = self.part.latest_update.max(Some(record.latest_timestamp()));
+        }
+        self.add_row(Table::Keys, key, record).await
     }
 
     /// Sets the reap floor of the following rows. A chunk has one floor, so a change ends it.

@@ -190,6 +190,7 @@ fn build_cluster_components(
         skip_permit: Semaphore::new(1),
         open_copies: Arc::default(),
         calls: Arc::clone(&calls),
+        members: Arc::clone(&members),
         journal: JournalReader::new(&ownership, node.config.memory),
     };
     ClusterComponents {

@@ -635,6 +635,7 @@ async fn concurrent_write_in_the_base_survives_a_floor_that_rises_between_two_pa
     let page = |key: &'static str| Changes {
         keys: BTreeMap::from([(Key::from(key), Timestamp::default())]),
         sources: sources.clone(),
+        unreplicated_through: None,
     };
     let destination = fixture.dir.path().join("backups").display().to_string();
     let keys = worker.read_encryption_keys().await.unwrap();
@@ -649,11 +650,11 @@ async fn concurrent_write_in_the_base_survives_a_floor_that_rises_between_two_pa
         part: BackupPart { since: Some(0), through: u64::MAX, ..BackupPart::default() },
     };
     let location = (source, partition);
-    assert!(worker.copy_changes(location, &page("k"), &mut writer).await.unwrap());
+    assert_eq!(worker.copy_changes(location, &page("k"), &mut writer).await.unwrap(), None);
     let floor = worker.read_reap_floor(partition).await.unwrap();
     let rise = worker.ownership.topology.wait_until(|it| it.reap_floor(partition).at > floor);
     tokio::time::timeout(TIMEOUT, rise).await.unwrap();
-    assert!(worker.copy_changes(location, &page("{k}next"), &mut writer).await.unwrap());
+    assert_eq!(worker.copy_changes(location, &page("{k}next"), &mut writer).await.unwrap(), None);
     writer.flush_chunk(Table::Keys).await.unwrap();
 
     // The base has an increment that had not reached the source when the first page was read.
@@ -689,6 +690,18 @@ async fn base_row_that_is_dated_after_the_start_of_the_next_backup_merges_with_i
     fixture.restore_partition("b", &later, copy).await;
     assert_eq!(read_value(&fixture.node, "copy", "k").await.unwrap(), "7");
     fixture.node.stop().await;
+}
+
+#[test]
+fn changes_without_an_owner_extend_only_bases_that_the_floor_has_passed() {
+    let can_extend = |latest: Option<u64>, floor| {
+        let changes = Changes { unreplicated_through: latest.map(Timestamp), ..Changes::default() };
+        changes.can_extend_bases(Timestamp(floor))
+    };
+    assert!(!can_extend(Some(6), 5));
+    assert!(can_extend(Some(5), 5));
+    assert!(can_extend(Some(6), 0), "nothing has been reaped");
+    assert!(can_extend(None, 5), "no owner is missing");
 }
 
 #[test]

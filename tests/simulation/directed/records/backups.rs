@@ -180,19 +180,77 @@ fn restored_empty_record_replaces_a_predecessor_that_only_one_owner_has() {
 }
 
 #[test]
-fn restore_of_a_delete_fails_promptly_while_an_owner_is_down() {
-    run_in_virtual_time(async {
-        let merge = MergeStrategy::Lww;
-        let fixture = Fixture::start(SPEC, merge).await;
-        let destination = BackupDestination::new();
-        back_up(&fixture, &destination, "base").await;
-        fixture.send(0, Level::All, "deleted", Operation::Delete).await;
-        back_up(&fixture, &destination, "next").await;
+fn records_above_the_floor_are_copied_in_full_without_an_owner_of_the_base() {
+    let cases = [
+        (MergeStrategy::Record, true, Some("unreplicated_updates")),
+        (MergeStrategy::Record, false, None),
+        (MergeStrategy::Siblings, true, None),
+    ];
+    for (merge, is_above_floor, reason) in cases {
+        println!("{merge:?}, above the floor: {is_above_floor}");
+        run_in_virtual_time(async move {
+            let spec = ClusterSpec { repair_mode: RepairMode::Reaping, ..SPEC };
+            let fixture = Fixture::start(spec, merge).await;
+            let destination = BackupDestination::new();
+            write(&fixture, merge, "{k}kept", "old").await;
+            write(&fixture, merge, "{k}deleted", "old").await;
+            remove_and_reap(&fixture, &["{k}deleted"]).await;
+            if is_above_floor {
+                write(&fixture, merge, "{k}kept", "new").await;
+            }
+            back_up(&fixture, &destination, "base").await;
 
-        fixture.cut_off_remote_node();
-        fixture.sleep(30).await;
-        let restore = destination.request("restore", "next", KEYSPACE);
-        let restore = BackupRequest { overwrite: true, ..restore };
+            // The floor stops rising. A part without changes is incremental in every case.
+            fixture.cut_off_remote_node();
+            fixture.sleep(10).await;
+            let parts = back_up(&fixture, &destination, "unchanged").await;
+            assert!(parts.iter().all(|part| part["since"].is_u64()), "{parts:?}");
+
+            fixture.send(0, Level::One, "{k}other", put("v", None)).await;
+            let parts = back_up(&fixture, &destination, "changed").await;
+            let full = parts.iter().filter(|part| part["since"].is_null());
+            let reasons = Vec::from_iter(full.map(|part| part["full_copy_reason"].as_str()));
+            assert_eq!(reasons, Vec::from_iter(reason.map(Some)));
+            fixture.cluster.shut_down();
+        });
+    }
+}
+
+/// Backs up a delete and cuts off an owner. Returns the request that restores the delete.
+async fn prepare_restore_without_an_owner(
+    fixture: &Fixture,
+    destination: &BackupDestination,
+) -> BackupRequest {
+    back_up(fixture, destination, "base").await;
+    fixture.send(0, Level::All, "deleted", Operation::Delete).await;
+    back_up(fixture, destination, "next").await;
+    fixture.cut_off_remote_node();
+    BackupRequest { overwrite: true, ..destination.request("restore", "next", KEYSPACE) }
+}
+
+#[test]
+fn restore_of_a_delete_waits_for_an_owner_that_is_down_briefly() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(SPEC, MergeStrategy::Lww).await;
+        let destination = BackupDestination::new();
+        let restore = prepare_restore_without_an_owner(&fixture, &destination).await;
+        fixture.sleep(15).await;
+        let reconnect = async {
+            fixture.sleep(20).await;
+            fixture.cluster.network.set_partitioned(&BTreeSet::from([REMOTE]), false);
+        };
+        tokio::join!(fixture.run_backup(restore), reconnect);
+        fixture.cluster.shut_down();
+    });
+}
+
+#[test]
+fn restore_of_a_delete_fails_promptly_if_an_owner_has_been_down_for_long() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(SPEC, MergeStrategy::Lww).await;
+        let destination = BackupDestination::new();
+        let restore = prepare_restore_without_an_owner(&fixture, &destination).await;
+        fixture.sleep(120).await;
         let result = tokio::select! { biased;
             result = run_backup_request(&fixture.cluster, 0, &restore) => result,
             () = fixture.sleep(60) => panic!("it still retries"),
