@@ -199,6 +199,8 @@ pub enum PlantedBug {
     BatchSkipsVersionFetch,
     /// Bug: during a move, an owner that gives up the partition may be the first to store a batch.
     DepartingOwnerStoresBatchFirst,
+    /// Bug: a coordinator keeps choosing a replica whose requests are overdue.
+    OverdueReplicaChosen,
     /// Bug: an owner that has reaped a row updates it again as the same writer.
     WriterReusedAfterReap,
     /// Bug: the TTL of a record also applies to the entries of its expired predecessor.

@@ -26,6 +26,7 @@ mod links;
 pub(crate) mod moves;
 mod outages;
 mod outdated_state;
+mod overdue;
 mod pipelining;
 mod procedures;
 mod quiet;

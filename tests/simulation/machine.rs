@@ -114,6 +114,7 @@ pub(crate) struct Machine {
     skew_range_ms: Mutex<(i64, i64)>,
     clock_adjustments: AtomicU64,
     max_job_ms: AtomicU64,
+    disk_delay: Mutex<Duration>,
     slow_engine: Mutex<Option<SlowEngine>>,
     disk_stalled: Mutex<bool>,
     disk_recovered: Notify,
@@ -131,6 +132,7 @@ impl Machine {
             skew_range_ms: Mutex::default(),
             clock_adjustments: AtomicU64::new(0),
             max_job_ms: AtomicU64::new(MAX_HEALTHY_JOB_MS),
+            disk_delay: Mutex::default(),
             slow_engine: Mutex::default(),
             disk_stalled: Mutex::new(false),
             disk_recovered: Notify::new(),
@@ -192,6 +194,11 @@ impl Machine {
     /// Sets the maximum duration of disk jobs. `None` restores a healthy disk.
     pub(crate) fn set_max_disk_job_ms(&self, max_job_ms: Option<u64>) {
         self.max_job_ms.store(max_job_ms.unwrap_or(MAX_HEALTHY_JOB_MS), SeqCst);
+    }
+
+    /// Adds a fixed delay to the random duration of each disk job that starts from now on.
+    pub(crate) fn set_disk_delay(&self, delay: Duration) {
+        *self.disk_delay.lock() = delay;
     }
 
     /// Limits the rate at which the engine on `disk` applies rows. The WAL is not affected.
@@ -306,8 +313,9 @@ impl Env for SimEnv {
         let machine = self.machine.clone();
         let incarnation = self.incarnation;
         let job_ms = self.rng.lock().between(0, machine.max_job_ms.load(SeqCst));
+        let duration = Duration::from_millis(job_ms) + *machine.disk_delay.lock();
         Box::pin(async move {
-            machine.scheduler.sleep(Duration::from_millis(job_ms)).await;
+            machine.scheduler.sleep(duration).await;
             machine.wait_for_disk().await;
             machine.wait_until_running(incarnation).await;
             job();

@@ -1,14 +1,10 @@
-//! Per-replica latency estimates, used to order replicas, decide when to send hedged reads, and
+//! Per-replica latency estimates, used to rank replicas, decide when to send hedged reads, and
 //! detect slow replicas.
 //!
 //! The estimator is the one that TCP uses for its retransmission timeout (RFC 6298): a smoothed
 //! mean and mean deviation. The time that an outstanding request has already waited also counts, as
 //! a lower bound on the latency. Otherwise a replica that hangs would look as good as one that has
-//! not been measured. Replicas are ranked by the base-2 logarithm of their mean latency, rounded
-//! down, so that noise rarely reorders them.
-//!
-//! Estimates expire, so that a replica that was slow is eventually tried again. Only one request at
-//! a time probes such a replica, and all other requests continue to avoid it.
+//! not been measured. Estimates expire, so that a replica that was slow is eventually tried again.
 //!
 //! A replica cannot respond faster than the baseline round-trip time to its location (see
 //! [`Distances`]). That time is assumed for a replica without a current estimate, so a distant
@@ -19,12 +15,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::load::distance::{Distances, Proximity};
-use crate::types::{Moment, NodeId, ReplicaList};
+use smallvec::SmallVec;
 
-/// A latency estimate that has not been updated for this long is stale, and the replica is probed
-/// again.
-const MAX_ESTIMATE_AGE: Duration = Duration::from_secs(5);
+use crate::load::distance::{Distances, Proximity};
+use crate::types::{Moment, NodeId};
+
+/// A latency estimate that has not been updated for this long is stale.
+pub(crate) const MAX_ESTIMATE_AGE: Duration = Duration::from_secs(5);
 
 /// How long a replica is still reported as slow after its last latency measurement. This is longer
 /// than `MAX_ESTIMATE_AGE`, so that the replica is measured again before it stops being reported.
@@ -35,7 +32,7 @@ const MAX_SLOW_AGE: Duration = Duration::from_secs(15);
 const MIN_HEDGE_DELAY: Duration = Duration::from_millis(10);
 /// Upper bound of the hedge delay. With a longer delay, the hedged request would not help within
 /// the default request timeout.
-const MAX_HEDGE_DELAY: Duration = Duration::from_millis(500);
+pub(crate) const MAX_HEDGE_DELAY: Duration = Duration::from_millis(500);
 
 /// The delay before a read is also sent to another replica, if none of the replicas has a recent
 /// latency estimate.
@@ -55,31 +52,16 @@ struct LatencyEstimate {
     mean_us: u64,
     deviation_us: u64,
     measured_at: Moment,
-    /// When the replica's latency was last measured, or when a request was last sent to it to
-    /// refresh a stale estimate.
-    probed_at: Moment,
 }
 
 impl LatencyEstimate {
     fn from_first_sample(latency_us: u64, now: Moment) -> LatencyEstimate {
-        LatencyEstimate {
-            mean_us: latency_us,
-            deviation_us: latency_us / 2,
-            measured_at: now,
-            probed_at: now,
-        }
+        LatencyEstimate { mean_us: latency_us, deviation_us: latency_us / 2, measured_at: now }
     }
 
     fn is_fresh(&self, now: Moment) -> bool {
         now.since(self.measured_at) <= MAX_ESTIMATE_AGE
     }
-}
-
-/// Returns a coarse rank for ordering replicas, which grows with the logarithm of the latency. All
-/// replicas faster than 4 ms have the same rank.
-fn latency_rank(latency_us: u64) -> u32 {
-    const RANK_UNIT_US: u64 = 4_096;
-    (latency_us / RANK_UNIT_US + 1).ilog2()
 }
 
 /// The latency estimates of all replicas, for one kind of request.
@@ -100,6 +82,11 @@ impl LatencyTracker {
         self.distances.round_trip_to(node)
     }
 
+    /// Returns how much of its location a replica shares with this node.
+    pub fn proximity(&self, node: NodeId) -> Proximity {
+        self.distances.to(node).proximity
+    }
+
     fn baseline_us(&self, node: NodeId) -> u64 {
         saturating_micros(self.baseline(node))
     }
@@ -117,7 +104,6 @@ impl LatencyTracker {
                 deviation_us: (estimate.deviation_us.saturating_mul(3).saturating_add(error_us))
                     / 4,
                 measured_at: now,
-                probed_at: now,
             }
         } else {
             first
@@ -138,39 +124,36 @@ impl LatencyTracker {
         }
     }
 
-    /// Sorts replicas by estimated latency, fastest first. Among equally fast replicas, those in
-    /// this node's zone and then its region come first. The sort is stable.
-    ///
-    /// The first call after a replica's estimate has become stale gives that replica the best rank
-    /// that its distance allows, so that one request can measure its latency again. Until that
-    /// measurement arrives, later calls keep using the stale estimate.
-    pub fn sort_by_latency<T>(
-        &mut self,
-        replicas: &mut [T],
-        node: impl Fn(&T) -> NodeId,
-        now: Moment,
-    ) {
-        // Rank each replica exactly once, because ranking may start a probe.
-        let mut ranks: ReplicaList<(u32, Proximity)> =
-            replicas.iter().map(|replica| self.rank_replica(node(replica), now)).collect();
-        // An insertion sort. Unlike `sort_by_cached_key`, it does not allocate.
-        for next in 1..replicas.len() {
-            let position = ranks[..next].partition_point(|rank| *rank <= ranks[next]);
-            ranks[position..=next].rotate_right(1);
-            replicas[position..=next].rotate_right(1);
-        }
+    /// Discards the estimate of a replica.
+    pub fn reset(&mut self, node: NodeId) {
+        self.estimates.remove(&node);
     }
 
-    fn rank_replica(&mut self, node: NodeId, now: Moment) -> (u32, Proximity) {
-        let distance = self.distances.to(node);
-        let baseline_us = saturating_micros(distance.round_trip.unwrap_or_default());
-        let rank = |latency_us: u64| (latency_rank(latency_us), distance.proximity);
-        let Some(estimate) = self.estimates.get_mut(&node) else { return rank(baseline_us) };
-        if !estimate.is_fresh(now) && now.since(estimate.probed_at) > MAX_ESTIMATE_AGE {
-            estimate.probed_at = now;
-            return rank(baseline_us);
-        }
-        rank(estimate.mean_us)
+    /// Returns the mean latency of a replica or, without a current estimate, its baseline.
+    pub fn expected_latency(&self, node: NodeId, now: Moment) -> Duration {
+        let estimate = self.estimates.get(&node).filter(|estimate| estimate.is_fresh(now));
+        estimate.map_or_else(|| self.baseline(node), |it| Duration::from_micros(it.mean_us))
+    }
+
+    /// Returns a latency that the replicas other than `node` rarely exceed, without their baseline
+    /// round-trip times.
+    ///
+    /// This is the median of their bounds, or the higher of the two middle ones. A single fast
+    /// replica, such as the local one, therefore does not make all others look slow.
+    pub fn latency_bound_of_others(&self, node: NodeId, now: Moment) -> Duration {
+        let others = self.estimates.keys().filter(|other| **other != node);
+        let mut bounds: SmallVec<[u64; 16]> =
+            others.filter_map(|other| self.latency_bound_us(*other, now)).collect();
+        bounds.sort_unstable();
+        bounds.get(bounds.len() / 2).copied().map_or(DEFAULT_HEDGE_DELAY, Duration::from_micros)
+    }
+
+    /// Returns a replica's mean latency plus four times its mean deviation, without its baseline
+    /// round-trip time.
+    fn latency_bound_us(&self, node: NodeId, now: Moment) -> Option<u64> {
+        let estimate = self.estimates.get(&node).filter(|estimate| estimate.is_fresh(now))?;
+        let bound = estimate.mean_us.saturating_add(estimate.deviation_us.saturating_mul(4));
+        Some(bound.saturating_sub(self.baseline_us(node)))
     }
 
     /// Returns how long to wait for these replicas before sending a hedged request. The delay is a
@@ -180,12 +163,7 @@ impl LatencyTracker {
     /// The delay excludes the baseline round-trip time. The caller adds
     /// [`LatencyTracker::network_delay`] for the replicas that it contacts first.
     pub fn hedge_delay(&self, replicas: impl Iterator<Item = NodeId>, now: Moment) -> Duration {
-        let upper_bound = |node: NodeId| {
-            let estimate = self.estimates.get(&node).filter(|estimate| estimate.is_fresh(now))?;
-            let bound = estimate.mean_us.saturating_add(estimate.deviation_us.saturating_mul(4));
-            Some(bound.saturating_sub(self.baseline_us(node)))
-        };
-        let fastest = replicas.filter_map(upper_bound).min();
+        let fastest = replicas.filter_map(|node| self.latency_bound_us(node, now)).min();
         fastest
             .map_or(DEFAULT_HEDGE_DELAY, Duration::from_micros)
             .clamp(MIN_HEDGE_DELAY, MAX_HEDGE_DELAY)
@@ -260,47 +238,11 @@ mod tests {
         latencies
     }
 
-    fn sorted_replicas(latencies: &mut LatencyTracker, now: Moment) -> [NodeId; 2] {
-        let mut replicas = [SLOW, FAST];
-        latencies.sort_by_latency(&mut replicas, |node| *node, now);
-        replicas
-    }
-
     #[test]
-    fn slow_replica_sorts_last_until_estimate_is_stale() {
-        let mut latencies = tracker_with_slow_replica(ms(80));
-        assert_eq!(sorted_replicas(&mut latencies, moment_at_ms(1)), [FAST, SLOW]);
-        assert_eq!(sorted_replicas(&mut latencies, moment_at_ms(6_000)), [SLOW, FAST]);
-    }
-
-    #[test]
-    fn replicas_of_equal_rank_keep_their_order() {
-        let mut latencies = LatencyTracker::default();
-        for (node, latency_ms) in [(1, 80), (2, 1), (3, 20), (4, 80), (5, 2)] {
-            latencies.on_response(NodeId(node), ms(latency_ms), moment_at_ms(0));
-        }
-        let mut replicas = [1, 2, 3, 4, 5].map(NodeId);
-        latencies.sort_by_latency(&mut replicas, |node| *node, moment_at_ms(1));
-        assert_eq!(replicas, [2, 5, 3, 1, 4].map(NodeId));
-    }
-
-    #[test]
-    fn only_one_request_remeasures_a_slow_replica() {
-        let mut latencies = tracker_with_slow_replica(ms(80));
-        assert_eq!(sorted_replicas(&mut latencies, moment_at_ms(6_000)), [SLOW, FAST]);
-        latencies.on_response(FAST, ms(2), moment_at_ms(6_000));
-        assert_eq!(sorted_replicas(&mut latencies, moment_at_ms(6_001)), [FAST, SLOW]);
-        assert_eq!(
-            sorted_replicas(&mut latencies, moment_at_ms(11_500)),
-            [SLOW, FAST],
-            "the previous probe was lost"
-        );
-        latencies.on_response(SLOW, ms(2), moment_at_ms(11_501));
-        assert_eq!(
-            sorted_replicas(&mut latencies, moment_at_ms(11_502)),
-            [SLOW, FAST],
-            "the replica has recovered"
-        );
+    fn stale_estimate_is_replaced_by_the_baseline() {
+        let latencies = tracker_with_slow_replica(ms(80));
+        assert_eq!(latencies.expected_latency(SLOW, moment_at_ms(1)), ms(80));
+        assert_eq!(latencies.expected_latency(SLOW, moment_at_ms(6_000)), Duration::ZERO);
     }
 
     #[test]
@@ -308,9 +250,7 @@ mod tests {
         let mut latencies = LatencyTracker::default();
         latencies.on_response(FAST, ms(2), moment_at_ms(0));
         latencies.on_response(SLOW, ms(1), moment_at_ms(0));
-        assert_eq!(sorted_replicas(&mut latencies, moment_at_ms(1)), [SLOW, FAST]);
         latencies.on_no_response(SLOW, ms(60), moment_at_ms(60));
-        assert_eq!(sorted_replicas(&mut latencies, moment_at_ms(60)), [FAST, SLOW]);
         assert!(
             latencies.is_slow(SLOW, moment_at_ms(60)) && !latencies.is_slow(FAST, moment_at_ms(60))
         );
@@ -367,22 +307,6 @@ mod tests {
     }
 
     #[test]
-    fn sparse_reads_use_the_nearest_replica_unless_it_is_slow() {
-        let mut latencies = tracker_with_distant_replicas();
-        let sorted = |latencies: &mut LatencyTracker, now_ms| {
-            let mut replicas = [1, 3, 4];
-            latencies.sort_by_latency(&mut replicas, |node| NodeId(*node), moment_at_ms(now_ms));
-            replicas
-        };
-        assert_eq!(sorted(&mut latencies, 0), [4, 3, 1], "nothing has been measured");
-        latencies.on_response(NodeId(1), ms(82), moment_at_ms(0));
-        latencies.on_response(NodeId(4), ms(2), moment_at_ms(0));
-        assert_eq!(sorted(&mut latencies, 60_000), [4, 3, 1], "all estimates are stale");
-        latencies.on_response(NodeId(4), ms(400), moment_at_ms(60_000));
-        assert_eq!(sorted(&mut latencies, 60_001), [3, 1, 4]);
-    }
-
-    #[test]
     fn distant_replica_is_slow_only_compared_with_its_location() {
         let mut latencies = tracker_with_distant_replicas();
         for (node, latency_ms) in [(1, 140), (2, 302), (3, 60), (4, 2), (5, 300)] {
@@ -407,10 +331,9 @@ mod tests {
     }
 
     proptest! {
-        /// For any sequence of latency samples, sorting neither adds nor drops a replica, and at
-        /// least one replica is not reported as slow.
+        /// For any sequence of latency samples, at least one replica is not reported as slow.
         #[test]
-        fn sorting_by_latency_keeps_every_replica(
+        fn some_replica_is_never_slow(
             events in proptest::collection::vec((1_u64..4, 0_u64..900, any::<bool>()), 0..60),
             step_ms in 0_u64..2_000,
         ) {
@@ -421,10 +344,7 @@ mod tests {
                     true => latencies.on_response(NodeId(node), ms(latency_ms), now),
                     false => latencies.on_no_response(NodeId(node), ms(latency_ms), now),
                 }
-                let mut replicas = [NodeId(3), NodeId(1), NodeId(2)];
-                latencies.sort_by_latency(&mut replicas, |node| *node, now);
-                replicas.sort_unstable();
-                prop_assert_eq!(replicas, [NodeId(1), NodeId(2), NodeId(3)]);
+                let replicas = [NodeId(1), NodeId(2), NodeId(3)];
                 let slow = replicas.iter().filter(|node| latencies.is_slow(**node, now)).count();
                 prop_assert!(slow < 3);
             }

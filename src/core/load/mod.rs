@@ -7,7 +7,7 @@
 //!   keyspace, and [`recent_reads`] identifies the keys that a cache should keep.
 //! * Background work: [`admission`] decides whether it may start, and [`pacing`] lowers its rate
 //!   while it delays clients.
-//! * Slow components: [`latency`] and [`distance`] rank the replicas that can serve a request, and
+//! * Slow components: [`latency`] and [`distance`] measure the replicas that can serve requests, and
 //!   [`disk_stall`] detects a stalled disk.
 //!
 //! [`rate_limiter`] enforces the rates of requests, background work and log messages.

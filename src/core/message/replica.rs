@@ -311,8 +311,8 @@ pub enum ReplicaRejection {
     #[error("the replica no longer accepts writes after a WAL failure")]
     LogFailed,
     /// The WAL write or sync of this row failed. The row may still be recovered at the next
-    /// startup.
-    #[error("the replica's WAL failed during the write, which may or may not be stored")]
+    /// startup. A coordinator also uses this for an owner whose response to an update was lost.
+    #[error("the replica or its WAL failed during the write, which may or may not be stored")]
     InDoubt,
     /// The write's timestamp is older than the replica accepts, or implausibly far in the future.
     #[error("the write's timestamp is too far from the replica's clock; check the nodes' clocks")]

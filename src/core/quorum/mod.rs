@@ -5,7 +5,7 @@
 //! for effects and performs them: it sends the messages, stores the hints and responds to the
 //! client. The local replica is treated like any other [`PrimaryReplica`]. The errors that the
 //! state machines produce are meant to be returned to the client. [`owners`] describes which
-//! replicas a request needs.
+//! replicas a request needs, and [`selection`] decides which of them to prefer.
 //!
 //! A replica that has missed writes receives them from [`hints`], or from [`anti_entropy`], which
 //! reads the journals of the other owners. [`crate::cluster::reaping`] decides when tombstones may be removed.
@@ -20,6 +20,7 @@ pub mod owners;
 pub mod read;
 #[cfg(test)]
 mod script;
+pub mod selection;
 pub mod write;
 
 use crate::kv::{Outcome, RequestError};

@@ -162,9 +162,7 @@ async fn track_distances(dispatcher: Arc<Dispatcher>) {
             let members = state.members().iter().map(|(id, entry)| (*id, location_of(entry)));
             let round_trip = |node| replica.clock.round_trip_to(node);
             let distances = Arc::new(Distances::new(location_of(local), members, round_trip));
-            let latencies = &attached.coordinator.latencies;
-            latencies.reads.lock().set_distances(Arc::clone(&distances));
-            latencies.writes.lock().set_distances(Arc::clone(&distances));
+            attached.coordinator.selector.lock().set_distances(&distances);
             attached.topology.set_distances(distances);
         }
         drop(state);

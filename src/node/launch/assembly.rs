@@ -9,6 +9,7 @@ use coterie_core::cluster::membership::MemberSet;
 use coterie_core::cluster::system::settings::ClusterSettings;
 use coterie_core::cluster::system::{SystemRejection, SystemState};
 use coterie_core::load::rate_limiter::RateLimiter;
+use coterie_core::quorum::selection::ReplicaSelector;
 use coterie_core::types::Incarnation;
 use coterie_net::transport::{Discovery, Transport};
 use coterie_storage::identity::NodeIdentity;
@@ -30,6 +31,7 @@ use crate::launch::activities::spawn_background_tasks;
 use crate::peers::calls::PeerCalls;
 use crate::peers::deferred_requests::DeferredRequests;
 use crate::peers::pending::PendingOperations;
+use crate::quorum::Coordinator;
 use crate::quorum::anti_entropy::AntiEntropy;
 use crate::quorum::copying::{CopyReason, PartitionCopier};
 use crate::quorum::deadlines::DeadlineTimer;
@@ -39,7 +41,6 @@ use crate::quorum::lists::ListService;
 use crate::quorum::scans::ScanService;
 use crate::quorum::tombstone_gc::TombstoneGc;
 use crate::quorum::transfers::TransferReceiver;
-use crate::quorum::{Coordinator, ReplicaLatencies};
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::replica::rollback::RollbackDetector;
 use crate::service::{Node, PeerShutdownFuture};
@@ -289,7 +290,7 @@ fn build_coordinator(
         sloppy: node.config.sloppy,
         ownership: Arc::clone(ownership),
         handoff: Arc::clone(handoff),
-        latencies: ReplicaLatencies::default(),
+        selector: Mutex::new(ReplicaSelector::new(ownership.local_id)),
         missed_writes: Mutex::default(),
         suspect_forwarders: Mutex::default(),
         deadlines: DeadlineTimer::new(),

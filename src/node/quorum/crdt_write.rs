@@ -14,8 +14,9 @@
 //!
 //! If an owner definitely did not apply the update, the next owner is tried. If an owner's response
 //! is lost, the update is not retried: two owners could then apply it under different dots, and the
-//! value would appear twice. Drained nodes are tried last, since they are about to stop and may not
-//! respond.
+//! value would appear twice. Owners are therefore tried in the order of their write latency, which
+//! puts one with overdue requests behind the others. Drained nodes are tried last, since they are
+//! about to stop and may not respond.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,6 +27,7 @@ use coterie_core::message::{
     CrdtUpdate, CrdtUpdateReply, Message, ReplicaRejection, RequestId, UpdatedRow,
 };
 use coterie_core::plant;
+use coterie_core::quorum::selection::WorkKind;
 use coterie_core::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
 use coterie_core::quorum::{PrimaryReplica, timeout_error};
 use coterie_core::types::{
@@ -245,12 +247,12 @@ impl Coordinator {
             let required = plan.summary.required;
             let mut rejections = Vec::new();
             let avoided = topology.nodes_to_avoid();
-            let current = self.candidate_owners(&plan.setup, &avoided, started);
+            let current = self.candidate_owners(&plan.setup, &avoided);
             let mut owners = current.clone();
             if request.updates.len() > 1
                 && let Some(first) = plan.setup.first_write_of_batch()
             {
-                owners = self.candidate_owners(&first, &avoided, started);
+                owners = self.candidate_owners(&first, &avoided);
                 owners.sort_by_key(|owner| !current.contains(owner));
             }
             // Try one owner at a time. Continue only after a rejection that guarantees that the
@@ -273,7 +275,12 @@ impl Coordinator {
                 match result {
                     Ok(updated) => return Ok(Applied::Rows(updated, epoch)),
                     Err(rejection) if rejection.is_in_doubt() => {
-                        let lost = timeout_error(required, 0, Outcome::Unknown);
+                        let lost = if self.ownership.env.now() >= deadline {
+                            timeout_error(required, 0, Outcome::Unknown)
+                        } else {
+                            let failed = vec![(owner, rejection)];
+                            RequestError::quorum_failed(required, 0, failed, Outcome::Unknown)
+                        };
                         return Err(self.record_error(lost, started));
                     }
                     Err(ReplicaRejection::PriorReadRequired) if !must_read => {
@@ -368,15 +375,11 @@ impl Coordinator {
     /// Returns the key's reachable owners, in the order in which to try them. During a partition
     /// transfer, only the current owners are included, not the future ones. At a local level, only
     /// those in this node's region are.
-    fn candidate_owners(
-        &self,
-        setup: &WriteParams,
-        avoided: &BTreeSet<NodeId>,
-        now: Moment,
-    ) -> Vec<NodeId> {
+    fn candidate_owners(&self, setup: &WriteParams, avoided: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let owners = setup.authoritative_primaries().positions().map(|at| setup.primaries[at]);
         let mut primaries: ReplicaList<_> = owners.filter(|primary| primary.reachable).collect();
-        self.order_replicas(&mut primaries, 1, now);
+        let now = self.ownership.env.now();
+        self.selector.lock().order_for_update(&mut primaries, now);
         order_avoided_nodes_last(primaries, avoided)
     }
 
@@ -389,16 +392,37 @@ impl Coordinator {
         mut update: CrdtUpdate,
         deadline: Moment,
     ) -> Result<Vec<UpdatedRow>, ReplicaRejection> {
-        let time_left = deadline.since(self.ownership.env.now());
+        let now = self.ownership.env.now();
+        let time_left = deadline.since(now);
         if time_left.is_zero() {
             return Err(ReplicaRejection::Expired);
         }
         // Give the owner half of the remaining time. If the owner cannot start the update by then,
         // it rejects the update, and there is still time to try another owner.
         update.time_left = time_left / 2;
-        if owner != self.ownership.local_id {
-            return self.apply_on_peer(owner, update, time_left).await;
+        self.selector.lock().on_request(WorkKind::Write, owner, now);
+        let outcome = match owner == self.ownership.local_id {
+            true => self.apply_locally(partition, update, deadline).await,
+            false => self.apply_on_peer(owner, update, time_left).await,
+        };
+        let now = self.ownership.env.now();
+        match outcome {
+            // An update may wait for earlier writes, so its latency is not a sample.
+            Ok(_) => self.selector.lock().on_response(WorkKind::Write, owner, None, now),
+            // The owner may not have responded.
+            Err(ReplicaRejection::InDoubt) => {}
+            Err(_) => self.selector.lock().stop_waiting(WorkKind::Write, owner),
         }
+        outcome
+    }
+
+    /// Applies the CRDT update on this node, and returns the updated row.
+    async fn apply_locally(
+        &self,
+        partition: PartitionId,
+        update: CrdtUpdate,
+        deadline: Moment,
+    ) -> Result<Vec<UpdatedRow>, ReplicaRejection> {
         let (sender, receiver) = oneshot::channel();
         let span = Span::start_for_local_replica(CRDT_UPDATE_SPAN);
         let reply_to = ReplyTo::LocalCrdtUpdate(sender);

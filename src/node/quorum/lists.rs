@@ -18,6 +18,7 @@ use coterie_core::quorum::listing::{
     ListEffect, ListParams, ListQuorum, MergedPage, PageRequest, PartitionQuorum,
 };
 use coterie_core::quorum::owners::OwnerRole;
+use coterie_core::quorum::selection::WorkKind;
 use coterie_core::quorum::{PrimaryReplica, has_rejection};
 use coterie_core::types::{
     Key, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId, ReplicaList,
@@ -340,7 +341,8 @@ impl Coordinator {
             }
         }
         let required = quorums.iter().map(|quorum| quorum.required).min()?;
-        let hedge_after = self.order_replicas(&mut nodes, required, self.ownership.env.now());
+        let now = self.ownership.env.now();
+        let hedge_after = self.selector.lock().order_for_read(&mut nodes, required, now);
         for quorum in quorums.iter_mut() {
             quorum.primaries.sort_by_key(|primary| nodes.iter().position(|node| node == primary));
         }
@@ -348,7 +350,7 @@ impl Coordinator {
             let reachable = quorum.primaries.iter().filter(|primary| primary.reachable);
             reachable.take(quorum.required as usize).map(|primary| primary.node)
         });
-        let network_delay = self.latencies.reads.lock().network_delay(contacted);
+        let network_delay = self.selector.lock().latencies(WorkKind::Read).network_delay(contacted);
         hedge_after.map(|after| after.max(MIN_HEDGE_DELAY + network_delay))
     }
 

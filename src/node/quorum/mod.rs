@@ -54,9 +54,9 @@ use coterie_core::kv::error::ReplicaOutage;
 use coterie_core::kv::{
     Guarantee, Operation, QuorumSize, Reply, Request, RequestError, RequestOptions,
 };
-use coterie_core::load::latency::LatencyTracker;
 use coterie_core::message::{ReplicaRejection, RequestId, WriteAck};
 use coterie_core::quorum::fan_out::SuspectForwarders;
+use coterie_core::quorum::selection::{ReplicaSelector, WorkKind};
 use coterie_core::quorum::{PrimaryReplica, has_rejection};
 use coterie_core::time::ttl::Ttl;
 use coterie_core::types::{
@@ -95,7 +95,8 @@ pub(crate) struct Coordinator {
     pub(crate) sloppy: bool,
     pub(crate) ownership: Arc<OwnershipCheckedReplica>,
     pub(crate) handoff: Arc<HintedHandoff>,
-    pub(crate) latencies: ReplicaLatencies,
+    /// Ranks the replicas. No other lock is acquired while this one is held.
+    pub(crate) selector: Mutex<ReplicaSelector>,
     /// The replicas that have recently missed a write from this node, and when they last did.
     pub(crate) missed_writes: Mutex<BTreeMap<NodeId, Moment>>,
     /// The replicas in other regions that should not forward this node's writes.
@@ -231,6 +232,9 @@ impl Coordinator {
     /// Notifies all operations in flight that the connection to `peer` was lost.
     pub(crate) fn on_disconnected(&self, peer: NodeId) {
         let now = self.ownership.env.now();
+        for kind in [WorkKind::Read, WorkKind::Write] {
+            self.selector.lock().stop_waiting(kind, peer);
+        }
         for op_id in self.writes.op_ids() {
             self.on_write_connection_lost(op_id, peer, now);
         }
@@ -257,6 +261,19 @@ impl Coordinator {
     /// replicas.
     pub(crate) fn operations_in_flight(&self) -> usize {
         self.writes.len() + self.reads.len()
+    }
+
+    /// Returns the latency of the replica on `node`, as measured by this node.
+    pub(crate) fn latency_summary(&self, node: NodeId, now: Moment) -> LatencySummary {
+        let selector = self.selector.lock();
+        let reads = selector.latencies(WorkKind::Read);
+        let writes = selector.latencies(WorkKind::Write);
+        LatencySummary {
+            read: reads.mean_latency(node, now),
+            write: writes.mean_latency(node, now),
+            baseline: reads.baseline(node),
+            slow: reads.is_slow(node, now) || writes.is_slow(node, now),
+        }
     }
 
     /// Tracks a request that has responded to its client but still waits for replicas.
@@ -387,14 +404,6 @@ impl Coordinator {
     }
 }
 
-/// Replica latencies as measured by this node. Reads and writes are tracked separately, because
-/// writes wait for the disk.
-#[derive(Default)]
-pub(crate) struct ReplicaLatencies {
-    pub(crate) reads: Mutex<LatencyTracker>,
-    pub(crate) writes: Mutex<LatencyTracker>,
-}
-
 /// The latency of one replica, as measured by this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LatencySummary {
@@ -406,19 +415,6 @@ pub(crate) struct LatencySummary {
     pub(crate) baseline: Duration,
     /// Whether this replica serves reads or writes much more slowly than another replica.
     pub(crate) slow: bool,
-}
-
-impl ReplicaLatencies {
-    pub(crate) fn summary(&self, node: NodeId, now: Moment) -> LatencySummary {
-        let reads = self.reads.lock();
-        let writes = self.writes.lock();
-        LatencySummary {
-            read: reads.mean_latency(node, now),
-            write: writes.mean_latency(node, now),
-            baseline: reads.baseline(node),
-            slow: reads.is_slow(node, now) || writes.is_slow(node, now),
-        }
-    }
 }
 
 #[cfg(test)]

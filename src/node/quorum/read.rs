@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Weak;
-use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::collection::ValueKind;
@@ -18,6 +17,7 @@ use coterie_core::message::{
 use coterie_core::plant;
 use coterie_core::quorum::owners::{OwnerQuorums, OwnerRole, ReplicaSet};
 use coterie_core::quorum::read::{ReadEffect, ReadParams, ReadQuorum, ReadSuccess};
+use coterie_core::quorum::selection::WorkKind;
 use coterie_core::quorum::{PrimaryReplica, timeout_error};
 use coterie_core::shard::ValueError;
 use coterie_core::types::level::Level;
@@ -289,11 +289,11 @@ impl Coordinator {
             primaries = members.positions().map(|position| primaries[position]).collect();
         }
         let required = quorums.iter().map(|quorum| quorum.required).sum();
-        let mut hedge_after = self.order_replicas(&mut primaries, required, now);
+        let mut hedge_after = self.selector.lock().order_for_read(&mut primaries, required, now);
         if quorums.len() > 1 {
             // The read waits for every region, not only for the nearest replicas.
             let nodes = primaries.iter().map(|primary| primary.node);
-            let network_delay = self.latencies.reads.lock().network_delay(nodes);
+            let network_delay = self.selector.lock().latencies(WorkKind::Read).network_delay(nodes);
             hedge_after = hedge_after.map(|after| after.max(network_delay));
         }
         if is_by_region {
@@ -301,30 +301,6 @@ impl Coordinator {
             quorums = quorums_among(&primaries)?;
         }
         Ok(ReadParams { primaries, quorums, hedge_after, ..ReadParams::default() })
-    }
-
-    /// Sorts replicas into the order in which to contact them. Returns how long to wait before also
-    /// sending the read to an additional replica (the hedge delay), or `None` if there are no more
-    /// replicas than `required`.
-    pub(super) fn order_replicas(
-        &self,
-        primaries: &mut [PrimaryReplica],
-        required: u32,
-        now: Moment,
-    ) -> Option<Duration> {
-        // The local replica comes first, because reading it needs no message.
-        primaries.sort_by_key(|primary| primary.node != self.ownership.local_id);
-        let local_count =
-            usize::from(primaries.first().is_some_and(|p| p.node == self.ownership.local_id));
-        let remote = &mut primaries[local_count..];
-        let mut latencies = self.latencies.reads.lock();
-        latencies.sort_by_latency(remote, |primary| primary.node, now);
-        (remote.len() + local_count > required as usize).then(|| {
-            let reachable = remote.iter().filter(|primary| primary.reachable);
-            let contacted = reachable.take((required as usize).saturating_sub(local_count));
-            latencies.hedge_delay(remote.iter().map(|primary| primary.node), now)
-                + latencies.network_delay(contacted.map(|primary| primary.node))
-        })
     }
 
     /// Starts one attempt of a read, and returns a future for its result.
@@ -412,9 +388,8 @@ impl Coordinator {
             sent_at = core.in_flight_requests().find(|(node, _)| *node == from).map(|(_, at)| at);
             apply_replica_response(core, from, outcome, now);
         });
-        if let Some(sent_at) = sent_at {
-            self.latencies.reads.lock().on_response(from, now.since(sent_at), now);
-        }
+        let latency = sent_at.map(|sent_at| now.since(sent_at));
+        self.selector.lock().on_response(WorkKind::Read, from, latency, now);
     }
 
     pub(super) fn on_read_repair_reply(
@@ -424,6 +399,7 @@ impl Coordinator {
         outcome: Result<WriteAck, ReplicaRejection>,
         now: Moment,
     ) {
+        self.selector.lock().on_response(WorkKind::Write, from, None, now);
         self.apply_read_event(op_id, now, |core| match outcome {
             Ok(WriteAck { rank, .. }) => core.on_repair_ack(from, rank, now),
             Err(rejection) => core.on_repair_rejected(from, rejection, now),
@@ -440,6 +416,7 @@ impl Coordinator {
         });
         if next == Some(true) {
             self.ownership.replica.metrics.reads_hedged.inc();
+            self.selector.lock().on_hedge();
         }
         let mut unresponsive = ReplicaList::new();
         self.apply_read_event(op_id, now, |core| {
@@ -458,11 +435,11 @@ impl Coordinator {
     /// Records a latency sample for each unresponsive replica, so that later reads prefer faster
     /// replicas. The sample is the time that this read has waited for the replica so far.
     fn record_unresponsive_replicas(&self, unresponsive: &[(NodeId, Moment)], now: Moment) {
-        let mut latencies = self.latencies.reads.lock();
-        // The local replica is always read first, so its latency is not tracked.
+        let mut selector = self.selector.lock();
+        // Local reads are usually inline, so their latency is not tracked.
         let others = unresponsive.iter().filter(|(node, _)| *node != self.ownership.local_id);
         for (node, sent_at) in others {
-            latencies.on_no_response(*node, now.since(*sent_at), now);
+            selector.on_no_response(WorkKind::Read, *node, now.since(*sent_at), now);
         }
     }
 
@@ -565,6 +542,7 @@ impl Coordinator {
             time_left: lookup.deadline.since(now),
             floor: lookup.floor,
         };
+        self.selector.lock().on_request(WorkKind::Read, to, now);
         let sent = self.calls.transport.send(to, TrafficClass::Client, Message::Read(read));
         if let Err(error) = sent {
             self.apply_read_event(op_id, now, |core| match error {
@@ -593,6 +571,9 @@ impl Coordinator {
         let now = self.ownership.env.now();
         let time_left = lookup.deadline.since(now);
         let class = if blocking { TrafficClass::Client } else { TrafficClass::Repair };
+        if blocking {
+            self.selector.lock().on_request(WorkKind::Write, to, now);
+        }
         let rejected = if to == self.ownership.local_id {
             let reply_to = ReplyTo::Local(request, None);
             let queued =
@@ -608,6 +589,9 @@ impl Coordinator {
             self.calls.transport.send(to, class, write).err().map(|_| ReplicaRejection::NotServing)
         };
         if let Some(rejection) = rejected {
+            if blocking {
+                self.selector.lock().stop_waiting(WorkKind::Write, to);
+            }
             self.apply_read_event(op_id, now, |core| core.on_repair_rejected(to, rejection, now));
         }
     }

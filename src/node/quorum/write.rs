@@ -18,6 +18,7 @@ use coterie_core::message::{
 use coterie_core::plant;
 use coterie_core::quorum::fan_out::{FanOut, Route, resend_delay};
 use coterie_core::quorum::owners::{OwnerRole, ReplicaSet};
+use coterie_core::quorum::selection::{Timeliness, WorkKind};
 use coterie_core::quorum::timeout_error;
 use coterie_core::quorum::write::{
     Fallback, WriteEffect, WriteError, WriteParams, WriteQuorum, WriteSuccess,
@@ -244,16 +245,20 @@ impl Coordinator {
         }
     }
 
-    /// Returns whether so many replicas are expected to miss a write that the others may be unable
-    /// to decide its outcome.
+    /// Returns whether so many replicas are expected to miss a write, or to acknowledge it late,
+    /// that the others may be unable to decide its outcome.
     fn needs_version_fetch(&self, topology: &Topology, setup: &WriteParams) -> bool {
+        let now = self.ownership.env.now();
         let mut missed_writes = self.missed_writes.lock();
-        if !missed_writes.is_empty() {
-            let now = self.ownership.env.now();
-            missed_writes.retain(|_, missed_at| now.since(*missed_at) < MISSED_WRITE_RETENTION);
-        }
+        missed_writes.retain(|_, missed_at| now.since(*missed_at) < MISSED_WRITE_RETENTION);
+        // A write that needs all of its replicas waits for a late one in any case.
+        let needs_all = setup.quorums.iter().all(|quorum| quorum.required >= quorum.members.len());
+        let is_on_time =
+            |node| self.selector.lock().write_timeliness(node, now) == Timeliness::OnTime;
         setup.needs_version_fetch(|node| {
-            !topology.stalled.contains(&node) && !missed_writes.contains_key(&node)
+            !topology.stalled.contains(&node)
+                && !missed_writes.contains_key(&node)
+                && (needs_all || is_on_time(node))
         })
     }
 
@@ -470,6 +475,7 @@ impl Coordinator {
         now: Moment,
     ) {
         if outcome == Err(ReplicaRejection::ContextNotReached) {
+            self.selector.lock().stop_waiting(WorkKind::Write, from);
             self.update_write(op_id, now, |operation, actions| {
                 operation.send_full_row(from, None, now, actions);
             });
@@ -491,9 +497,8 @@ impl Coordinator {
         }
         let started =
             self.update_write(op_id, now, |operation, _| operation.on_response(from, outcome, now));
-        if let (Some(started), Ok(_)) = (started, outcome) {
-            self.latencies.writes.lock().on_response(from, now.since(started), now);
-        }
+        let latency = started.filter(|_| outcome.is_ok()).map(|started| now.since(started));
+        self.selector.lock().on_response(WorkKind::Write, from, latency, now);
     }
 
     /// Applies an event that happened at `now` to a write, and executes the resulting effects.
@@ -537,6 +542,9 @@ impl Coordinator {
     }
 
     fn execute_write_action(&self, op_id: u64, action: WriteAction, now: Moment) {
+        if let WriteAction::Send { to, .. } | WriteAction::FanOut { to, .. } = &action {
+            self.selector.lock().on_request(WorkKind::Write, *to, now);
+        }
         match action {
             WriteAction::Send { to, write, partition } if to == self.ownership.local_id => {
                 let tracer = self.ownership.replica.tracer.as_ref();
@@ -545,6 +553,7 @@ impl Coordinator {
                 if let Err(rejection) = self.write_local(write, partition) {
                     tracer.inspect(|tracer| tracer.on_local_write_done(request, Some(rejection)));
                     self.record_missed_write(to);
+                    self.selector.lock().stop_waiting(WorkKind::Write, to);
                     self.apply_write_event(op_id, now, |core| {
                         core.on_rejection(to, rejection, now)
                     });
@@ -566,7 +575,7 @@ impl Coordinator {
                     // The target is connected but has not acknowledged the write, so record the
                     // wait as a latency sample.
                     self.record_missed_write(target);
-                    self.latencies.writes.lock().on_no_response(target, waited, now);
+                    self.selector.lock().on_no_response(WorkKind::Write, target, waited, now);
                 }
                 // A hint for the local node could never be delivered, because a node has no
                 // connection to itself. Read repair fixes the local replica instead.

@@ -7,6 +7,7 @@ use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{FanOutFailure, FanOutWrite, Message, ReplicaRejection, WriteAck};
 use coterie_core::quorum::PrimaryReplica;
 use coterie_core::quorum::fan_out::{FanOut, RemoteReplica};
+use coterie_core::quorum::selection::Timeliness;
 use coterie_core::types::{Moment, NodeId, ReplicaList};
 
 use super::{WriteActions, WriteOperation};
@@ -27,12 +28,17 @@ impl Coordinator {
         let local_region = topology.region_of(self.ownership.local_id);
         let now = self.ownership.env.now();
         let suspects = self.suspect_forwarders.lock();
+        // A late response does not count, because it may be the fault of the replica's forwarder.
+        let is_unresponsive =
+            |node| self.selector.lock().write_timeliness(node, now) == Timeliness::Unresponsive;
         let reachable = primaries.iter().filter(|primary| primary.reachable);
         let replicas = reachable.map(|&PrimaryReplica { node, .. }| RemoteReplica {
             node,
             region: topology.region_of(node),
             // A drained node is about to stop.
-            is_suspect: suspects.contains(node, now) || topology.drained.contains(&node),
+            is_suspect: suspects.contains(node, now)
+                || topology.drained.contains(&node)
+                || is_unresponsive(node),
         });
         let remote: ReplicaList<_> = replicas.filter(|it| it.region != local_region).collect();
         (!remote.is_empty()).then(|| FanOut::new(&remote))

@@ -255,7 +255,7 @@ fn refresh_peer_gauges(service: &ReportService, attached: &ClusterComponents) {
         let set_seconds = |family: &ByPeer<FloatGauge>, time: Duration| {
             family.get_or_create(&peer).set(time.as_secs_f64())
         };
-        let latency = attached.coordinator.latencies.summary(id, now);
+        let latency = attached.coordinator.latency_summary(id, now);
         set(&metrics.peer_slow, latency.slow.into());
         set_seconds(&metrics.peer_baseline_round_trip_seconds, latency.baseline);
         set_seconds(&metrics.peer_read_latency_seconds, latency.read.unwrap_or_default());

@@ -243,7 +243,7 @@ fn leader_region_warnings(state: &SystemState) -> Vec<String> {
 fn slow_replica_warnings(service: &ReportService, attached: &ClusterComponents) -> Vec<String> {
     let now = service.local.env.now();
     let describe = |(id, member): (NodeId, &Member)| {
-        let pace = attached.coordinator.latencies.summary(id, now);
+        let pace = attached.coordinator.latency_summary(id, now);
         let format_latency = |latency: Option<Duration>| match latency {
             Some(latency) => format!("{} ms", latency.as_millis()),
             None => "not measured".to_owned(),
