@@ -57,6 +57,11 @@ const MAX_HEDGE_DEBT: u32 = 4 * MAX_HEDGE_BURST;
 /// read from a frozen replica would fail.
 const OVER_BUDGET_DELAY_FACTOR: u32 = 10;
 
+/// For how many puts a coordinator expects contention after one has met a newer version. Apart
+/// from concurrent puts, at most one in this many therefore waits for a late replica to decide its
+/// outcome. Rare collisions add few version fetches.
+pub const CONTENDED_PUTS: u32 = 100;
+
 /// The kind of work that a request gives a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WorkKind {

@@ -1,7 +1,7 @@
 //! Attaches a node to its cluster and builds the components that need a cluster. Used by both
 //! production nodes and simulations.
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, Weak};
 
 use coterie_core::cluster::access::{AccessControl, CaState};
@@ -291,6 +291,7 @@ fn build_coordinator(
         ownership: Arc::clone(ownership),
         handoff: Arc::clone(handoff),
         selector: Mutex::new(ReplicaSelector::new(ownership.local_id)),
+        contended_puts: AtomicU32::new(0),
         missed_writes: Mutex::default(),
         suspect_forwarders: Mutex::default(),
         deadlines: DeadlineTimer::new(),

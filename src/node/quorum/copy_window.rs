@@ -7,8 +7,11 @@
 //! A large window hides the round trip to a distant peer. On a slow link it would delay client
 //! requests, and under a rate limit it would cause bursts. The window therefore grows only by the
 //! bytes that arrive promptly, and shrinks whenever a batch has to wait.
+//!
+//! A peer with a hung disk holds its permits until they time out. After a timeout, its [`CopyRoute`]
+//! gets one permit at a time until a batch succeeds, so that it cannot fill the window again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,6 +39,13 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A shrinking window, and the estimate of overruns, lose one part in this many at each step.
 const DECAY_DIVISOR: usize = 16;
 
+/// The peer and the direction of a batch. A peer whose writes hang may still serve reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum CopyRoute {
+    To(NodeId),
+    From(NodeId),
+}
+
 /// Limits the rate and the bytes in flight of one kind of copy.
 pub(super) struct CopyWindow {
     local: Arc<LocalNode>,
@@ -60,23 +70,27 @@ impl CopyWindow {
     }
 
     /// Waits until a batch of about `expected_bytes` may be copied. The caller must not hold another
-    /// permit. This method is cancel safe.
+    /// permit. `route` is `None` if the batch may use several peers. This method is cancel safe.
     ///
     /// A caller that has just dropped a permit goes ahead of the waiting ones, so that a small window
     /// finishes a few partitions before it starts others.
-    pub(super) async fn acquire(&self, expected_bytes: usize) -> CopyPermit<'_> {
+    pub(super) async fn acquire(
+        &self,
+        route: Option<CopyRoute>,
+        expected_bytes: usize,
+    ) -> CopyPermit<'_> {
         let env = &self.local.env;
         let admission = &self.local.admission;
         let bytes = loop {
             let released = self.released.notified();
-            if let Some(bytes) = self.state.lock().try_take(expected_bytes, env.now()) {
+            if let Some(bytes) = self.state.lock().try_take(route, expected_bytes, env.now()) {
                 break bytes;
             }
             released.await;
         };
         let memory = admission.memory.copies.new_reservation();
         let mut permit =
-            CopyPermit { window: self, expected_bytes, bytes, memory, has_waited: false };
+            CopyPermit { window: self, route, expected_bytes, bytes, memory, has_waited: false };
         let started = env.now();
         // Client traffic has priority.
         admission.wait_until_admitted(self.class).await;
@@ -90,6 +104,7 @@ impl CopyWindow {
 /// One batch's part of a [`CopyWindow`]. It must be held until the rows are stored.
 pub(super) struct CopyPermit<'w> {
     window: &'w CopyWindow,
+    route: Option<CopyRoute>,
     expected_bytes: usize,
     /// The bytes that were taken from the window.
     bytes: usize,
@@ -107,6 +122,7 @@ impl CopyPermit<'_> {
     pub(super) fn on_response(&mut self, peer: NodeId, sent_at: Moment, bytes: usize) {
         self.grow_to(bytes);
         let mut state = self.window.state.lock();
+        state.set_timed_out(self.route, false);
         state.record_overrun(bytes.saturating_sub(self.expected_bytes));
         let delay = state.measure_queueing_delay(peer, sent_at, self.window.local.env.now());
         match self.has_waited || delay > MAX_QUEUEING_DELAY {
@@ -114,11 +130,16 @@ impl CopyPermit<'_> {
             false => state.grow(bytes),
         }
     }
+
+    /// Records that the batch has timed out.
+    pub(super) fn on_timeout(&self) {
+        self.window.state.lock().set_timed_out(self.route, true);
+    }
 }
 
 impl Drop for CopyPermit<'_> {
     fn drop(&mut self) {
-        self.window.state.lock().used_bytes -= self.bytes;
+        self.window.state.lock().release(self.route, self.bytes);
         self.window.released.notify_waiters();
     }
 }
@@ -134,12 +155,21 @@ struct WindowState {
     /// The fastest response of each peer.
     round_trips: BTreeMap<NodeId, Duration>,
     last_response: Moment,
+    /// The number of permits of each route that has any.
+    permits: BTreeMap<CopyRoute, usize>,
+    /// The routes whose last batch has timed out.
+    timed_out: BTreeSet<CopyRoute>,
 }
 
 impl WindowState {
     /// Takes space for a batch and returns its size, unless the window is full. The last batch may
     /// exceed the window, so that small ones cannot starve a large one.
-    fn try_take(&mut self, expected_bytes: usize, now: Moment) -> Option<usize> {
+    fn try_take(
+        &mut self,
+        route: Option<CopyRoute>,
+        expected_bytes: usize,
+        now: Moment,
+    ) -> Option<usize> {
         if now >= self.last_response + IDLE_TIMEOUT {
             self.extra_bytes = 0;
             self.round_trips.clear();
@@ -147,9 +177,33 @@ impl WindowState {
         if self.used_bytes >= MIN_WINDOW_BYTES + self.extra_bytes {
             return None;
         }
+        if let Some(route) = route {
+            if self.timed_out.contains(&route) && self.permits.contains_key(&route) {
+                return None;
+            }
+            *self.permits.entry(route).or_default() += 1;
+        }
         let bytes = expected_bytes + self.overrun_bytes;
         self.used_bytes += bytes;
         Some(bytes)
+    }
+
+    fn release(&mut self, route: Option<CopyRoute>, bytes: usize) {
+        self.used_bytes -= bytes;
+        let Some(route) = route else { return };
+        match self.permits.get_mut(&route) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => _ = self.permits.remove(&route),
+        }
+    }
+
+    fn set_timed_out(&mut self, route: Option<CopyRoute>, has_timed_out: bool) {
+        let Some(route) = route else { return };
+        if has_timed_out {
+            self.timed_out.insert(route);
+        } else {
+            self.timed_out.remove(&route);
+        }
     }
 
     fn record_overrun(&mut self, bytes: usize) {
@@ -174,5 +228,43 @@ impl WindowState {
     fn shrink(&mut self) {
         let step = (MIN_WINDOW_BYTES + self.extra_bytes) / DECAY_DIVISOR;
         self.extra_bytes = self.extra_bytes.saturating_sub(step);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WINDOW_BATCHES: usize = 4;
+    const BATCH_BYTES: usize = MIN_WINDOW_BYTES / WINDOW_BATCHES;
+
+    /// Takes as many batches as `route` may have, and returns their number.
+    fn fill(state: &mut WindowState, route: Option<CopyRoute>) -> usize {
+        std::iter::from_fn(|| state.try_take(route, BATCH_BYTES, Moment(0))).count()
+    }
+
+    fn release(state: &mut WindowState, route: Option<CopyRoute>, batches: usize) {
+        (0..batches).for_each(|_| state.release(route, BATCH_BYTES));
+    }
+
+    #[test]
+    fn peer_that_has_timed_out_leaves_the_window_to_others_until_it_responds() {
+        let hung = Some(CopyRoute::To(NodeId(1)));
+        let healthy = Some(CopyRoute::To(NodeId(2)));
+        let mut state = WindowState::default();
+        assert_eq!(fill(&mut state, hung), WINDOW_BATCHES);
+        assert_eq!(fill(&mut state, healthy), 0);
+        state.set_timed_out(hung, true);
+        release(&mut state, hung, WINDOW_BATCHES);
+
+        // The peer still serves reads.
+        state.set_timed_out(Some(CopyRoute::From(NodeId(1))), false);
+        assert_eq!(fill(&mut state, hung), 1);
+        assert_eq!(fill(&mut state, healthy), WINDOW_BATCHES - 1);
+        release(&mut state, healthy, WINDOW_BATCHES - 1);
+
+        state.set_timed_out(hung, false);
+        release(&mut state, hung, 1);
+        assert_eq!(fill(&mut state, hung), WINDOW_BATCHES);
     }
 }

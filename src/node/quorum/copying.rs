@@ -185,7 +185,7 @@ impl PartitionCopier {
         after: Option<Key>,
         epoch: Epoch,
     ) -> Result<(Scan, CopyPermit<'_>), ReplicaRejection> {
-        let permit = self.window.acquire(PAGE_BYTES as usize).await;
+        let permit = self.window.acquire(None, PAGE_BYTES as usize).await;
         let mut scan = build_scan_request(partition_key, after, epoch);
         scan.max_page_bytes = self.window.rate.scale_batch_size(PAGE_BYTES).max(MIN_PAGE_BYTES);
         scan.compare = self.local_range_digest(&scan).await?;

@@ -47,6 +47,7 @@ pub(crate) mod transfers;
 mod write;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -97,6 +98,8 @@ pub(crate) struct Coordinator {
     pub(crate) handoff: Arc<HintedHandoff>,
     /// Ranks the replicas. No other lock is acquired while this one is held.
     pub(crate) selector: Mutex<ReplicaSelector>,
+    /// The number of further puts that are expected to meet a concurrent write of their key.
+    pub(crate) contended_puts: AtomicU32,
     /// The replicas that have recently missed a write from this node, and when they last did.
     pub(crate) missed_writes: Mutex<BTreeMap<NodeId, Moment>>,
     /// The replicas in other regions that should not forward this node's writes.

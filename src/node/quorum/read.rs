@@ -545,6 +545,9 @@ impl Coordinator {
         self.selector.lock().on_request(WorkKind::Read, to, now);
         let sent = self.calls.transport.send(to, TrafficClass::Client, Message::Read(read));
         if let Err(error) = sent {
+            if matches!(error, SendError::NotConnected { .. }) {
+                self.selector.lock().stop_waiting(WorkKind::Read, to);
+            }
             self.apply_read_event(op_id, now, |core| match error {
                 SendError::NotConnected { .. } => core.on_send_failed(to, now),
                 SendError::QueueFull { .. } => {

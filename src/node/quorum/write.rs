@@ -6,6 +6,7 @@ mod full_rows;
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,7 +19,7 @@ use coterie_core::message::{
 use coterie_core::plant;
 use coterie_core::quorum::fan_out::{FanOut, Route, resend_delay};
 use coterie_core::quorum::owners::{OwnerRole, ReplicaSet};
-use coterie_core::quorum::selection::{Timeliness, WorkKind};
+use coterie_core::quorum::selection::{CONTENDED_PUTS, Timeliness, WorkKind};
 use coterie_core::quorum::timeout_error;
 use coterie_core::quorum::write::{
     Fallback, WriteEffect, WriteError, WriteParams, WriteQuorum, WriteSuccess,
@@ -245,21 +246,50 @@ impl Coordinator {
         }
     }
 
-    /// Returns whether so many replicas are expected to miss a write, or to acknowledge it late,
-    /// that the others may be unable to decide its outcome.
+    /// Returns whether so many replicas are expected to miss a write that the others may be unable
+    /// to decide its outcome.
+    ///
+    /// A replica that is merely late counts only while puts are contended. Under saturation, some
+    /// replica is always late, and an uncontended put does not need its reply.
     fn needs_version_fetch(&self, topology: &Topology, setup: &WriteParams) -> bool {
-        let now = self.ownership.env.now();
-        let mut missed_writes = self.missed_writes.lock();
-        missed_writes.retain(|_, missed_at| now.since(*missed_at) < MISSED_WRITE_RETENTION);
+        let mut late: ReplicaList<NodeId> = ReplicaList::new();
         // A write that needs all of its replicas waits for a late one in any case.
-        let needs_all = setup.quorums.iter().all(|quorum| quorum.required >= quorum.members.len());
-        let is_on_time =
-            |node| self.selector.lock().write_timeliness(node, now) == Timeliness::OnTime;
+        if self.take_contended_put()
+            && setup.quorums.iter().any(|quorum| quorum.required < quorum.members.len())
+        {
+            let now = self.ownership.env.now();
+            let mut selector = self.selector.lock();
+            let nodes = setup.primaries.iter().map(|primary| primary.node);
+            let is_late =
+                |node: &NodeId| selector.write_timeliness(*node, now) != Timeliness::OnTime;
+            late.extend(nodes.filter(is_late));
+        }
+        let mut missed_writes = self.missed_writes.lock();
+        if !missed_writes.is_empty() {
+            let now = self.ownership.env.now();
+            missed_writes.retain(|_, missed_at| now.since(*missed_at) < MISSED_WRITE_RETENTION);
+        }
         setup.needs_version_fetch(|node| {
             !topology.stalled.contains(&node)
                 && !missed_writes.contains_key(&node)
-                && (needs_all || is_on_time(node))
+                && !late.contains(&node)
         })
+    }
+
+    /// Counts a put, and returns whether it is expected to meet a concurrent write of its key.
+    fn take_contended_put(&self) -> bool {
+        let left = self.contended_puts.load(Ordering::Relaxed);
+        if left == 0 {
+            return false;
+        }
+        // After a race, this put is not counted, which only prolongs the expectation.
+        let _may_fail = self.contended_puts.compare_exchange(
+            left,
+            left - 1,
+            Ordering::Relaxed,
+            Ordering::Relaxed,
+        );
+        true
     }
 
     /// Raises `version` above the newest version of the key on a quorum of replicas. Returns false,
@@ -495,8 +525,15 @@ impl Coordinator {
         if matches!(outcome, Err(_) | Ok(WriteAck { rank: VersionRank::Unknown, .. })) {
             self.record_missed_write(from);
         }
-        let started =
-            self.update_write(op_id, now, |operation, _| operation.on_response(from, outcome, now));
+        let is_superseded =
+            matches!(outcome, Ok(WriteAck { rank: VersionRank::SupersededBy(_), .. }));
+        let started = self.update_write(op_id, now, |operation, _| {
+            // After the response, a newer version only shows that the replica lags.
+            if is_superseded && operation.client.is_some() {
+                self.contended_puts.store(CONTENDED_PUTS, Ordering::Relaxed);
+            }
+            operation.on_response(from, outcome, now);
+        });
         let latency = started.filter(|_| outcome.is_ok()).map(|started| now.since(started));
         self.selector.lock().on_response(WorkKind::Write, from, latency, now);
     }
@@ -519,7 +556,7 @@ impl Coordinator {
         now: Moment,
         event: impl FnOnce(&mut WriteOperation, &mut WriteActions),
     ) -> Option<Moment> {
-        let mut actions = ReplicaList::new();
+        let mut actions = WriteActions::new();
         let (awaits_replicas, started) = self.writes.with_operation(op_id, |operation| {
             // The ID is assigned only when the operation is registered.
             operation.write.request = operation.kind.request_id(op_id);
@@ -530,6 +567,7 @@ impl Coordinator {
             let awaits_replicas = was_waiting && operation.client.is_none() && !done;
             ((awaits_replicas, operation.started), done)
         })?;
+        self.record_write_requests(&actions, now);
         // Execute the effects after releasing the lock, because an effect may call
         // `apply_write_event` for this same write, which would deadlock.
         for action in actions.drain(..) {
@@ -541,10 +579,20 @@ impl Coordinator {
         Some(started)
     }
 
-    fn execute_write_action(&self, op_id: u64, action: WriteAction, now: Moment) {
-        if let WriteAction::Send { to, .. } | WriteAction::FanOut { to, .. } = &action {
-            self.selector.lock().on_request(WorkKind::Write, *to, now);
+    /// Reports the requests among `actions` to the selector, whose lock is acquired at most once.
+    fn record_write_requests(&self, actions: &[WriteAction], now: Moment) {
+        if actions.is_empty() {
+            return;
         }
+        let mut selector = self.selector.lock();
+        for action in actions {
+            if let WriteAction::Send { to, .. } | WriteAction::FanOut { to, .. } = action {
+                selector.on_request(WorkKind::Write, *to, now);
+            }
+        }
+    }
+
+    fn execute_write_action(&self, op_id: u64, action: WriteAction, now: Moment) {
         match action {
             WriteAction::Send { to, write, partition } if to == self.ownership.local_id => {
                 let tracer = self.ownership.replica.tracer.as_ref();
@@ -590,6 +638,10 @@ impl Coordinator {
     /// Handles a write that was definitely not sent to `to`.
     fn on_write_send_error(&self, op_id: u64, to: NodeId, error: SendError, now: Moment) {
         self.record_missed_write(to);
+        // A full send queue does not end the wait, because it holds earlier requests.
+        if matches!(error, SendError::NotConnected { .. }) {
+            self.selector.lock().stop_waiting(WorkKind::Write, to);
+        }
         self.update_write(op_id, now, |operation, _| match error {
             SendError::NotConnected { .. } => {
                 operation.fan_out.iter_mut().for_each(|fan_out| fan_out.on_send_failed(to));

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use coterie_core::kv::{IntegerBounds, Operation};
 use coterie_core::message::Message;
 use coterie_core::planted::PlantedBug;
-use coterie_core::quorum::selection::{MAX_PENALTY, WorkKind};
+use coterie_core::quorum::selection::{CONTENDED_PUTS, MAX_PENALTY, WorkKind};
 use coterie_core::types::{Key, MergeStrategy, Moment};
 use coterie_core::version::fields::{FieldAction, FieldOperation};
 use coterie_test_support::rng::SimRng;
@@ -79,6 +79,7 @@ impl Period {
 struct Fixture {
     cluster: Arc<SimCluster>,
     keys: Vec<Key>,
+    merge: MergeStrategy,
     write: Operation,
 }
 
@@ -115,7 +116,7 @@ impl Fixture {
         let keys = (0..10 * KEYS).map(|number| Key::from(format!("key-{number}")));
         let keys = keys.filter(|key| cluster.primary_machines_in(KEYSPACE, key).contains(&VICTIM));
         let keys = keys.take(KEYS).collect();
-        Fixture { cluster, keys, write }
+        Fixture { cluster, keys, merge, write }
     }
 
     fn set_fault(&self, fault: Fault, is_active: bool) {
@@ -156,13 +157,7 @@ impl Fixture {
 
     fn hedged_reads(&self) -> usize {
         let nodes = self.cluster.running_nodes();
-        let counts = nodes.iter().map(|node| {
-            let metrics = node.reports.metrics_text();
-            let name = "coterie_reads_hedged_total ";
-            let count = metrics.lines().find_map(|line| line.strip_prefix(name));
-            count.and_then(|count| count.parse::<usize>().ok()).expect("the metric is exported")
-        });
-        counts.sum()
+        nodes.iter().map(|node| node.local.metrics.reads_hedged.get() as usize).sum()
     }
 
     /// Checks a healthy cluster, then the fault, and then the recovery. Returns the violations.
@@ -205,8 +200,17 @@ impl Fixture {
         // Each coordinator's first or second write is the first one that the victim delays.
         let overdue_at = began + 2 * TICK + PREPARATION_TIME + WorkKind::Write.min_overdue_time();
         let later = period.requests.iter().filter(|served| served.started >= overdue_at);
-        let delayed = later.filter(|it| it.latency >= MAX_LATENCY || it.error.is_some());
-        let mut violations = Vec::from_iter(delayed.map(|served| {
+        let mut delayed =
+            Vec::from_iter(later.filter(|it| it.latency >= MAX_LATENCY || it.error.is_some()));
+        if self.merge == MergeStrategy::Lww {
+            // A coordinator notices contention through a put that may have to wait for the victim.
+            let puts = (FAULT_TIME.as_millis() / TICK.as_millis()) as usize;
+            let max_waiting = coordinators.len() * puts.div_ceil(CONTENDED_PUTS as usize);
+            if delayed.iter().filter(|it| !it.is_read).count() <= max_waiting {
+                delayed.retain(|it| it.is_read);
+            }
+        }
+        let mut violations = Vec::from_iter(delayed.into_iter().map(|served| {
             let Served { coordinator, started, latency, is_read, error } = served;
             let kind = if *is_read { "read" } else { "write" };
             let offset = started.since(began);
@@ -249,6 +253,23 @@ fn assert_faulty_node_is_avoided(merge: MergeStrategy, write: &Operation) {
 #[test]
 fn contended_puts_do_not_wait_for_a_faulty_node() {
     assert_faulty_node_is_avoided(MergeStrategy::Lww, &put());
+}
+
+/// Under saturation, some replica is always late, so that must not make puts more expensive.
+#[test]
+fn uncontended_puts_fetch_no_version_while_a_replica_is_late() {
+    const COORDINATOR: usize = 1;
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(MergeStrategy::Lww, put()).await;
+        fixture.set_fault(Fault::SlowDisk, true);
+        let period = fixture.run_load(&[COORDINATOR], Duration::from_secs(1)).await;
+        for served in &period.requests {
+            assert!(served.error.is_none() && served.latency < MAX_LATENCY, "{served:?}");
+        }
+        let node = fixture.cluster.session(COORDINATOR).expect("the node is running").node;
+        assert_eq!(node.local.metrics.write_version_fetches.get(), 0);
+        fixture.cluster.shut_down();
+    });
 }
 
 #[test]

@@ -15,7 +15,7 @@ use futures_util::stream::{self, StreamExt};
 use super::outcome::AntiEntropyError;
 use crate::context::pacing::PacedRateLimiter;
 use crate::peers::calls::PeerCalls;
-use crate::quorum::copy_window::{CopyPermit, CopyWindow};
+use crate::quorum::copy_window::{CopyPermit, CopyRoute, CopyWindow};
 use crate::replica::KeyLookup;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::topology::Topology;
@@ -149,9 +149,13 @@ impl RowCopier {
             // therefore starts with one row, to learn the size of the rows.
             CopyDirection::Fetch => 1,
         };
+        let route = match direction {
+            CopyDirection::Send => CopyRoute::To(peer),
+            CopyDirection::Fetch => CopyRoute::From(peer),
+        };
         while !keys.is_empty() {
             let next = &keys[..batch_rows.min(keys.len())];
-            let permit = self.window.acquire(next.len() * row_bytes).await;
+            let permit = self.window.acquire(Some(route), next.len() * row_bytes).await;
             let copied = &mut result;
             let mut batch = RowBatch {
                 peer,
@@ -163,10 +167,14 @@ impl RowCopier {
                 largest_row_bytes: 0,
             };
             let started = self.ownership.env.now();
-            let finished = match direction {
-                CopyDirection::Send => self.send_rows(next, &mut batch).await?,
-                CopyDirection::Fetch => self.fetch_rows(next, &mut batch).await?,
+            let outcome = match direction {
+                CopyDirection::Send => self.send_rows(next, &mut batch).await,
+                CopyDirection::Fetch => self.fetch_rows(next, &mut batch).await,
             };
+            if outcome == Err(AntiEntropyError::Rejected(ReplicaRejection::Expired)) {
+                batch.permit.on_timeout();
+            }
+            let finished = outcome?;
             batch.permit.on_response(peer, started, batch.bytes);
             row_bytes = batch.largest_row_bytes.max(MIN_ROW_BYTES);
             let max_rows = (2 * batch_rows).max(INITIAL_BATCH_ROWS);

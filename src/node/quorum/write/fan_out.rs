@@ -28,9 +28,10 @@ impl Coordinator {
         let local_region = topology.region_of(self.ownership.local_id);
         let now = self.ownership.env.now();
         let suspects = self.suspect_forwarders.lock();
+        let mut selector = self.selector.lock();
         // A late response does not count, because it may be the fault of the replica's forwarder.
-        let is_unresponsive =
-            |node| self.selector.lock().write_timeliness(node, now) == Timeliness::Unresponsive;
+        let mut is_unresponsive =
+            |node| selector.write_timeliness(node, now) == Timeliness::Unresponsive;
         let reachable = primaries.iter().filter(|primary| primary.reachable);
         let replicas = reachable.map(|&PrimaryReplica { node, .. }| RemoteReplica {
             node,
