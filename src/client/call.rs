@@ -1,7 +1,8 @@
 //! The retry loop of a call: choose a node, send the request and classify the result, until the
-//! call succeeds, fails permanently or times out.
+//! call succeeds, fails permanently or times out. An attempt that is overdue may be hedged.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,18 +12,20 @@ use coterie_primitives::placement::{PartitionCount, token_of};
 use coterie_proto::v1;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
+use tokio::task::JoinSet;
 use tokio::time::timeout_at;
 
 use crate::clock::{Deadline, now, random_u64};
 use crate::cluster_pin::ClusterPin;
-use crate::error::{AttemptError, ClientError, ErrorSource, Outcome, Result, StatusCode};
+use crate::error::{AttemptError, ClientError, Outcome, Result, StatusCode};
+use crate::failover::{LatencyClass, ReconnectTimer};
 use crate::messages::{EncodedRequest, RawResponse};
 use crate::options::Mode;
 use crate::pipeline::NodeResponse;
 use crate::retry::{Idempotency, RetryDecision, RetryPolicy, RetryState};
 use crate::routing::{RequestScope, RoutingTable, ShardId};
 use crate::session::{SessionTicket, Sessions};
-use crate::transport::{BearerToken, Call, Connection, ErasedCall, is_loopback};
+use crate::transport::{BearerToken, Call, Connection, ErasedCall, is_loopback, is_pipelined};
 
 /// Default timeout of a call.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,6 +34,8 @@ const SLOW_CALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum time that a call spends refreshing the cached member list when that list is stale but
 /// still usable for routing.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout of a probe of a suspended node.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The remedy for a request that failed because it had to stay in the client's region.
 const FAILOVER_HINT: &str = "use a level that is not local, or allow region failover";
 
@@ -45,6 +50,8 @@ pub(crate) struct CallOptions {
     /// of it yet. If set, an `unknown_keyspace` error is treated as temporary, and the call is
     /// retried.
     pub(crate) keyspace_exists: bool,
+    /// The requests with which the latency is compared. If `None`, the call is never overdue.
+    pub(crate) latency_class: Option<LatencyClass>,
     pub(crate) deadline: Deadline,
 }
 
@@ -53,8 +60,30 @@ impl CallOptions {
     /// shard.
     pub(crate) fn for_any_node(idempotency: Idempotency, deadline: Deadline) -> CallOptions {
         let scope = RequestScope::Cluster;
-        CallOptions { idempotency, shard: None, scope, keyspace_exists: false, deadline }
+        CallOptions {
+            idempotency,
+            shard: None,
+            scope,
+            keyspace_exists: false,
+            latency_class: None,
+            deadline,
+        }
     }
+
+    /// Returns whether two attempts of the call may be in flight at once.
+    ///
+    /// A write in a session is not hedged. Both attempts would wait for the same leader, and the
+    /// response to a duplicate omits large results.
+    fn may_hedge(&self) -> bool {
+        matches!(self.idempotency, Idempotency::ReadOnly | Idempotency::Idempotent)
+    }
+}
+
+/// The current connection to an address.
+#[derive(Debug)]
+struct ConnectionSlot {
+    connection: Arc<Connection>,
+    reconnect_timer: ReconnectTimer,
 }
 
 /// State shared by all handles of a client.
@@ -64,7 +93,7 @@ pub(crate) struct ClientCore {
     timeout: Option<Duration>,
     retry_policy: RetryPolicy,
     pub(crate) keyspace_cache: KeyspaceCache,
-    pub(crate) routing: Mutex<RoutingTable>,
+    pub(crate) routing: Arc<Mutex<RoutingTable>>,
     /// The TLS configuration, or `None` for plaintext.
     tls: Option<Arc<ClientConfig>>,
     /// The bearer token. It is sent only over TLS or loopback connections.
@@ -73,7 +102,9 @@ pub(crate) struct ClientCore {
     /// The name or ID of the member to which the nodes relay all connections, if any.
     relay_to: Option<String>,
     /// One connection for each node address that has been used.
-    connections: Mutex<BTreeMap<Arc<str>, Arc<Connection>>>,
+    connections: Mutex<BTreeMap<Arc<str>, ConnectionSlot>>,
+    /// The probes of suspended nodes. They are aborted when the client is dropped.
+    probes: Mutex<JoinSet<()>>,
     sessions: Sessions,
     /// Held while fetching the cluster's member list, so that only one task fetches it at a time.
     refresh_lock: tokio::sync::Mutex<()>,
@@ -87,7 +118,7 @@ impl ClientCore {
         timeout: Option<Duration>,
         retry_policy: RetryPolicy,
     ) -> ClientCore {
-        let routing = Mutex::new(RoutingTable::new(nodes, retry_policy));
+        let routing = Arc::new(Mutex::new(RoutingTable::new(nodes, retry_policy)));
         ClientCore { tls, token, timeout, retry_policy, routing, ..ClientCore::default() }
     }
 
@@ -153,23 +184,22 @@ impl ClientCore {
         let mut ticket = self.acquire_session_ticket(&route).await?;
         let mut request = call.encode_with_session(ticket.as_ref().map(SessionTicket::to_proto));
         loop {
-            let (address, nodes) = {
+            self.start_due_probes();
+            let address = {
                 let mut routing = self.routing.lock();
                 let attempts = &retry.attempts_by_node;
                 let address = routing.choose_node(route.shard, route.scope, attempts, now());
                 let no_node = || empty_region_error(routing.region(), retry.may_be_applied());
-                (address.ok_or_else(no_node)?, routing.node_count_in(route.scope))
+                address.ok_or_else(no_node)?
             };
-            let timeout =
-                retry.attempt_timeout(deadline.remaining(), deadline.is_sent_to_node, nodes);
-            let error = match self
-                .send_attempt(&request, &address, timeout, deadline.is_sent_to_node)
-                .await
-            {
+            let (address, result) = self.send_hedged(&request, address, &route, &mut retry).await;
+            let error = match result {
                 Ok((leader, reply)) => {
                     let leader = leader.as_deref().and_then(|leader| str::from_utf8(leader).ok());
                     let leader = leader.filter(|leader| !leader.is_empty());
-                    self.routing.lock().on_response(&address, route.shard, leader);
+                    if let (Some(shard), Some(leader)) = (route.shard, leader) {
+                        self.routing.lock().set_leader(shard, leader);
+                    }
                     return Ok((reply, address));
                 }
                 Err(error) => error,
@@ -239,44 +269,164 @@ impl ClientCore {
         })
     }
 
-    /// Sends the request once to the node at `address` and waits up to `timeout` for the response.
-    /// If `sends_timeout` is set, the timeout is also included in the request, so that the node
-    /// enforces it.
+    /// Sends the request to the node at `address`. If the attempt becomes overdue and may be
+    /// hedged, sends it to a second node too. Returns the first result, and the address that it
+    /// came from.
+    async fn send_hedged(
+        &self,
+        request: &EncodedRequest,
+        address: Arc<str>,
+        route: &CallOptions,
+        retry: &mut RetryState,
+    ) -> (Arc<str>, Result<NodeResponse, AttemptError>) {
+        let deadline = route.deadline;
+        let sends_timeout = deadline.is_sent_to_node;
+        let nodes = self.routing.lock().node_count_in(route.scope);
+        let timeout = retry.attempt_timeout(deadline.remaining(), sends_timeout, nodes);
+        let class = self.latency_class_of_attempt(request, &address, route);
+        let connection = self.connection_to(&address);
+        let mut first =
+            pin!(self.send_attempt(request, &connection, timeout, sends_timeout, class));
+        let Some(class) = class else { return (address, first.await) };
+        if route.may_hedge() {
+            self.routing.lock().hedge_budget.on_request();
+        }
+        let other = loop {
+            let threshold = self.routing.lock().latencies.overdue_threshold(class);
+            if let Ok(result) = tokio::time::timeout(threshold, &mut first).await {
+                return (address, result);
+            }
+            if let Some(other) = self.on_overdue(&connection, threshold, route, retry) {
+                break other;
+            }
+        };
+        let timeout = retry.attempt_timeout(deadline.remaining(), sends_timeout, nodes);
+        let other_connection = self.connection_to(&other);
+        let hedge =
+            Box::pin(self.send_attempt(request, &other_connection, timeout, sends_timeout, None));
+        // An error ends the wait too. Waiting for the other attempt could mean waiting for a frozen
+        // node, whereas the retry loop can try a third one.
+        tokio::select! {
+            biased;
+            result = first => {
+                retry.on_abandoned(&other);
+                (address, result)
+            }
+            result = hedge => {
+                retry.on_abandoned(&address);
+                (other, result)
+            }
+        }
+    }
+
+    /// Returns the latency class of an attempt, or `None` if a delay would not be the node's fault.
+    /// That is so for large requests, and for those that the node has to forward to a leader.
+    fn latency_class_of_attempt(
+        &self,
+        request: &EncodedRequest,
+        address: &str,
+        route: &CallOptions,
+    ) -> Option<LatencyClass> {
+        route.latency_class.filter(|_| {
+            self.retry_policy == RetryPolicy::UntilDeadline
+                && is_pipelined(request)
+                && route.shard.is_none_or(|shard| self.routing.lock().is_leader(address, shard))
+        })
+    }
+
+    /// Records that an attempt has waited for another `threshold`. Returns the node for a hedge, if
+    /// the call may send one now.
+    fn on_overdue(
+        &self,
+        connection: &Arc<Connection>,
+        threshold: Duration,
+        route: &CallOptions,
+        retry: &RetryState,
+    ) -> Option<Arc<str>> {
+        let address = &connection.address;
+        let is_silent = self.routing.lock().on_overdue(address, threshold, now());
+        if is_silent {
+            self.on_connection_failure(connection);
+        }
+        // If all callers are waiting, no new attempt would start the probe that provides a node.
+        self.start_due_probes();
+        if !route.may_hedge() {
+            return None;
+        }
+        let attempts = &retry.attempts_by_node;
+        self.routing.lock().choose_hedge(address, is_silent, route.scope, attempts, now())
+    }
+
+    /// Sends the request once, and records whether and how fast the node responded.
     async fn send_attempt(
         &self,
         request: &EncodedRequest,
-        address: &Arc<str>,
+        connection: &Arc<Connection>,
         timeout: Duration,
         sends_timeout: bool,
+        class: Option<LatencyClass>,
     ) -> Result<NodeResponse, AttemptError> {
-        let connection = {
-            let mut connections = self.connections.lock();
-            let connection = || {
-                let is_private = self.tls.is_some() || is_loopback(address);
-                let token = self.token.clone().filter(|_| is_private);
-                let cluster = self.cluster.clone();
-                let relay_to = self.relay_to.clone();
-                Arc::new(Connection::new(address, self.tls.clone(), token, cluster, relay_to))
-            };
-            connections.entry(address.clone()).or_insert_with(connection).clone()
+        let sent_at = now();
+        let result = connection.send_with_timeout(request, timeout, sends_timeout).await;
+        let error = result.as_ref().err();
+        if error.is_none_or(AttemptError::is_from_serving_node) {
+            let now = now();
+            let latency = now.duration_since(sent_at);
+            self.routing.lock().on_response(&connection.address, class, latency, now);
+        }
+        if error.is_some_and(AttemptError::is_unavailable_or_timeout) {
+            self.on_connection_failure(connection);
+        }
+        result
+    }
+
+    /// Sends a status request in the background to each suspended node whose probe is due.
+    fn start_due_probes(&self) {
+        let due = self.routing.lock().take_due_probes(now());
+        for address in due {
+            let connection = self.connection_to(&address);
+            let routing = self.routing.clone();
+            let mut probes = self.probes.lock();
+            while probes.try_join_next().is_some() {}
+            probes.spawn(async move {
+                let request = v1::StatusRequest {}.encode_with_session(None);
+                let result = connection.send_with_timeout(&request, PROBE_TIMEOUT, true).await;
+                if result.as_ref().err().is_none_or(AttemptError::is_from_serving_node) {
+                    routing.lock().on_response(&address, None, Duration::ZERO, now());
+                }
+            });
+        }
+    }
+
+    fn connection_to(&self, address: &Arc<str>) -> Arc<Connection> {
+        let new_slot = || ConnectionSlot {
+            connection: self.new_connection(address),
+            reconnect_timer: ReconnectTimer::default(),
         };
-        let response = connection.send(request, sends_timeout.then_some(timeout));
-        let error = match tokio::time::timeout(timeout, response).await {
-            Ok(Ok(response)) => return Ok(response),
-            Ok(Err(error)) => error,
-            Err(_elapsed) => AttemptError::timed_out(),
-        };
-        // If no connection was ever established, the request cannot have been sent.
-        let (source, message) = match error.source {
-            ErrorSource::NoResponse if !connection.was_established() => {
-                (ErrorSource::NoConnection, "timed out while connecting".to_owned())
-            }
-            ErrorSource::NoResponse => {
-                (ErrorSource::NoResponse, format!("no response from {address}: {}", error.message))
-            }
-            source => (source, error.message),
-        };
-        Err(AttemptError { source, message, ..error })
+        self.connections.lock().entry(address.clone()).or_insert_with(new_slot).connection.clone()
+    }
+
+    fn new_connection(&self, address: &str) -> Arc<Connection> {
+        let is_private = self.tls.is_some() || is_loopback(address);
+        let token = self.token.clone().filter(|_| is_private);
+        let cluster = self.cluster.clone();
+        Arc::new(Connection::new(address, self.tls.clone(), token, cluster, self.relay_to.clone()))
+    }
+
+    /// Replaces a connection that keeps failing, because its address may lead to other nodes too.
+    /// The attempts in flight keep the old connection open until they finish.
+    fn on_connection_failure(&self, connection: &Arc<Connection>) {
+        if self.retry_policy == RetryPolicy::Strict {
+            return;
+        }
+        let mut connections = self.connections.lock();
+        // A failure on a connection that has been replaced says nothing about its successor.
+        if let Some(slot) = connections.get_mut(&connection.address)
+            && Arc::ptr_eq(&slot.connection, connection)
+            && slot.reconnect_timer.on_failure(now())
+        {
+            slot.connection = self.new_connection(&connection.address);
+        }
     }
 
     /// Refreshes the member list if it is stale.

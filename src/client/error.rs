@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_primitives::error_code::{CONDITION_FAILED, INVALID_ARGUMENT};
+use coterie_primitives::error_code::{CONDITION_FAILED, INVALID_ARGUMENT, NOT_SERVING};
 use coterie_proto::{
     CODE_TRAILER, LEADER_HEADER, OUTCOME_TRAILER, RETRY_AFTER_TRAILER, SESSION_START_TRAILER, v1,
 };
@@ -346,6 +346,20 @@ impl AttemptError {
     pub fn is_retryable_elsewhere(&self) -> bool {
         let may_differ = matches!(self.code, Code::Unavailable | Code::ResourceExhausted);
         may_differ && self.outcome == Some(Outcome::NotAttempted)
+    }
+
+    /// Returns whether the error shows that the node is reachable and serves requests.
+    pub(crate) fn is_from_serving_node(&self) -> bool {
+        self.source == ErrorSource::Node && self.error_code != NOT_SERVING
+    }
+
+    /// Returns whether an established connection led to a node that was unavailable or timed out.
+    pub(crate) fn is_unavailable_or_timeout(&self) -> bool {
+        match self.source {
+            ErrorSource::Node => matches!(self.code, Code::Unavailable | Code::DeadlineExceeded),
+            ErrorSource::NoResponse => true,
+            ErrorSource::NoConnection => false,
+        }
     }
 }
 

@@ -8,6 +8,7 @@ use coterie_proto::v1;
 
 use crate::call::{CallOptions, ClientCore, KeyspaceInfo};
 use crate::error::{ClientError, Outcome, Result};
+use crate::failover::LatencyClass;
 use crate::options::{Consistency, Level, Mode};
 use crate::retry::Idempotency;
 use crate::transport::Call;
@@ -102,8 +103,15 @@ impl<C: Call> PendingCall<C> {
             _ => idempotency,
         };
         let scope = info.scope_of_request(may_be_local);
+        let latency_class = (!C::MAY_BLOCK).then_some(match (info.mode, idempotency) {
+            (Mode::Quorum, Idempotency::ReadOnly) => LatencyClass::QuorumRead,
+            (Mode::Quorum, _) => LatencyClass::QuorumWrite,
+            (Mode::Strong, Idempotency::ReadOnly) => LatencyClass::StrongRead,
+            (Mode::Strong, _) => LatencyClass::StrongWrite,
+        });
+        let keyspace_exists = info.is_new;
         let route =
-            CallOptions { idempotency, shard, scope, keyspace_exists: info.is_new, deadline };
+            CallOptions { idempotency, shard, scope, keyspace_exists, latency_class, deadline };
         let result = core.call(request, route).await;
         // These error codes suggest that the keyspace was dropped, or recreated with another mode.
         // Evict it from the cache, so that the next call looks it up again.
@@ -262,11 +270,14 @@ macro_rules! call_option {
         }
     };
     (idempotent) => {
-        /// Allows retrying the write when the outcome of an attempt is unknown. Quorum keyspaces
-        /// only.
+        /// Allows sending the write again when an attempt is overdue or its outcome is unknown.
+        /// Quorum keyspaces only.
         ///
-        /// A retry gets a new timestamp. If another client writes the key between the two attempts,
-        /// the retry may therefore overwrite the other client's value, or undo its change to a set.
+        /// Each attempt gets its own timestamp, and an abandoned attempt cannot be canceled. A node
+        /// that was slow or frozen may apply it after this call has returned. It can then overwrite
+        /// a later write of the key or undo a later change to a set, **even one by this client**.
+        /// In a keyspace with siblings, the value may be stored twice. Use this option where that
+        /// is harmless, such as for keys that are written only once.
         ///
         /// Strong keyspaces do not need this option: their writes are always retried, and are
         /// applied at most once.

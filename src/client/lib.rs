@@ -38,6 +38,13 @@
 //! new session if no earlier attempt could have been applied. Otherwise it fails with
 //! [`Outcome::Unknown`].
 //!
+//! # Failover
+//!
+//! The client measures the latency of its requests, and avoids a node as soon as its requests are
+//! overdue. It sends an overdue read, or an overdue write that is marked as
+//! [idempotent](Put::idempotent), to a second node too. It replaces a connection that keeps
+//! failing, because the address may be a load balancer or a DNS name of several nodes.
+//!
 //! # Regions
 //!
 //! The client prefers the nodes in its own [zone](ClientBuilder::zone) and
@@ -59,9 +66,9 @@
 //! `low-level` (off by default) adds the `low_level` module, for tools that need a custom `rustls`
 //! configuration or call nodes with `tonic` directly.
 
-// `routing` chooses the node, `retry` decides whether and when to retry, and `session` assigns
-// sequence numbers. None of them does I/O; `call` drives them. `pipeline` multiplexes calls over
-// one stream per connection.
+// `routing` chooses the node, `failover` judges nodes by their latency, `retry` decides whether and
+// when to retry, and `session` assigns sequence numbers. None of them does I/O; `call` drives them.
+// `pipeline` multiplexes calls over one stream per connection.
 
 #![cfg_attr(
     not(feature = "low-level"),
@@ -75,6 +82,7 @@ mod clock;
 mod cluster_pin;
 mod elements;
 mod error;
+mod failover;
 mod keyspace;
 mod lease;
 mod lock;
@@ -275,7 +283,7 @@ impl ClientBuilder {
     ///
     /// By default, the client retries on any node until the call times out. A strict client tries
     /// the configured nodes in order, once each. If a response was lost and the call is safe to
-    /// retry, it tries each node twice.
+    /// retry, it tries each node twice. It does not hedge overdue requests.
     ///
     /// If no timeout is set, the node's own request timeout applies, but the client stops waiting
     /// for a node that is completely unresponsive for 5 seconds.

@@ -169,6 +169,13 @@ impl RetryState {
         }
     }
 
+    /// Records that the call stopped waiting for an attempt on `node`, because a concurrent attempt
+    /// finished first. The abandoned attempt may still be applied.
+    pub(crate) fn on_abandoned(&mut self, node: &Arc<str>) {
+        *self.attempts_by_node.entry(node.clone()).or_default() += 1;
+        self.may_be_applied = true;
+    }
+
     /// Decides how to continue after a failure of the given kind. Also updates `may_be_applied` and
     /// the count of session renewals.
     fn decide_whether_to_retry(&mut self, kind: FailureKind, delay: Duration) -> RetryDecision {

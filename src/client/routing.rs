@@ -4,25 +4,19 @@
 //! region, because the coordinator's region determines which replicas form its quorum.
 //!
 //! Routing does no I/O. It learns from the results of calls: member lists, the leaders named in
-//! responses and errors, and nodes that did not respond.
+//! responses and errors, and nodes that responded late or not at all.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coterie_primitives::backoff::BackoffPolicy;
-use coterie_primitives::error_code::NOT_SERVING;
 use coterie_proto::v1;
 
-use crate::error::{AttemptError, ErrorSource, Outcome};
+use crate::error::{AttemptError, Outcome};
+use crate::failover::{HedgeBudget, Latencies, LatencyClass, NodeHealth};
 use crate::retry::RetryPolicy;
 
-/// How long an unresponsive node is avoided after its first failure. The period doubles with each
-/// further failure.
-const NODE_BACKOFF: Duration = Duration::from_millis(500);
-/// Maximum time for which an unresponsive node is avoided.
-const MAX_NODE_BACKOFF: Duration = Duration::from_secs(32);
 /// Age after which the member list is refreshed.
 const MAX_MEMBERS_AGE: Duration = Duration::from_secs(30);
 /// Age after which the member list is refreshed if there is a sign that it is out of date: a node
@@ -71,7 +65,7 @@ enum Proximity {
     Remote,
 }
 
-/// A node to which the client can send requests, with its failure count and backoff.
+/// A node to which the client can send requests.
 #[derive(Clone, Debug)]
 struct KnownNode {
     address: Arc<str>,
@@ -79,15 +73,13 @@ struct KnownNode {
     /// Whether this is a configured seed node. Seed nodes are never removed.
     is_seed: bool,
     proximity: Proximity,
-    /// Number of failed attempts on this node since it last responded.
-    failures: u32,
-    backoff_until: Option<Instant>,
+    health: NodeHealth,
 }
 
 impl KnownNode {
     fn new(address: Arc<str>, id: Option<Arc<str>>, is_seed: bool) -> KnownNode {
         let proximity = Proximity::default();
-        KnownNode { address, id, is_seed, proximity, failures: 0, backoff_until: None }
+        KnownNode { address, id, is_seed, proximity, health: NodeHealth::default() }
     }
 
     fn has_address_or_id(&self, name: &str) -> bool {
@@ -108,6 +100,10 @@ pub(crate) struct RoutingTable {
     pub(crate) seeds_only: bool,
     /// The index of the next node in round-robin order, modulo the number of nodes.
     next_index: usize,
+    /// Number of choices so far. It determines which requests a recovering node takes.
+    turn: u32,
+    pub(crate) latencies: Latencies,
+    pub(crate) hedge_budget: HedgeBudget,
     /// The last known leader of each shard, identified by its address or its node ID.
     leaders: BTreeMap<ShardId, Arc<str>>,
     /// Whether a node that belongs to a cluster has reported the member list.
@@ -187,9 +183,10 @@ impl RoutingTable {
 
     /// Chooses the node for the next attempt. Returns `None` if no known node is in `scope`.
     ///
-    /// Returns the leader of `shard` if it is known and not in backoff. Otherwise, prefers
-    /// nodes that are not in backoff. Among those, it picks the node that this call has tried least
-    /// often according to `attempts`, and breaks ties by proximity and then in round-robin order.
+    /// Returns the leader of `shard` if it is known and not suspended. Otherwise, prefers nodes
+    /// that are not suspended. Among those, it picks the node that this call has tried least often
+    /// according to `attempts`, and breaks ties by proximity and then in round-robin order. A
+    /// recovering node skips some of its turns, unless the request would then leave the region.
     pub(crate) fn choose_node(
         &mut self,
         shard: Option<ShardId>,
@@ -197,11 +194,11 @@ impl RoutingTable {
         attempts: &BTreeMap<Arc<str>, u32>,
         now: Instant,
     ) -> Option<Arc<str>> {
-        let in_backoff = |node: &KnownNode| node.backoff_until.is_some_and(|until| until > now);
         let leader = shard.and_then(|shard| self.cached_leader(shard));
-        if let Some(leader) = leader.filter(|leader| !in_backoff(leader)) {
+        if let Some(leader) = leader.filter(|leader| !leader.health.is_suspended()) {
             return Some(leader.address.clone());
         }
+        self.turn = self.turn.wrapping_add(1);
         let next_index = self.next_index;
         let count = self.nodes.len();
         let distance = |index: usize| (index + count - next_index % count) % count;
@@ -209,7 +206,13 @@ impl RoutingTable {
         let candidates = self.nodes.iter().enumerate();
         let candidates = candidates.filter(|(_, node)| self.is_in_scope(node, scope));
         let best = candidates.min_by_key(|(index, node)| {
-            (in_backoff(node), attempt_count(node), node.proximity, distance(*index))
+            let is_suspended = node.health.is_suspended();
+            // A strict client gives up only once it has tried every node, even a suspended one.
+            let is_last_resort = is_suspended && self.retry_policy != RetryPolicy::Strict;
+            let is_remote = node.proximity == Proximity::Remote;
+            let skips_turn = node.health.skips_turn(self.turn, now);
+            let preference = (is_suspended, is_remote, skips_turn, node.proximity);
+            (is_last_resort, attempt_count(node), preference, distance(*index))
         });
         let Some((index, node)) = best else {
             // No attempt is made, so no failure would prompt a search for the region's new nodes.
@@ -225,6 +228,42 @@ impl RoutingTable {
         Some(node.address.clone())
     }
 
+    /// Chooses a second node for a request that is overdue on the node at `address`, and pays for
+    /// the hedge unless that node is silent. Returns `None` if the request has to keep waiting.
+    pub(crate) fn choose_hedge(
+        &mut self,
+        address: &Arc<str>,
+        is_silent: bool,
+        scope: RequestScope,
+        attempts: &BTreeMap<Arc<str>, u32>,
+        now: Instant,
+    ) -> Option<Arc<str>> {
+        let mut attempts = attempts.clone();
+        attempts.insert(address.clone(), u32::MAX);
+        let other = self.choose_node(None, scope, &attempts, now)?;
+        let is_usable = other != *address && !self.health_of(&other)?.is_suspended();
+        (is_usable && (is_silent || self.hedge_budget.try_spend())).then_some(other)
+    }
+
+    /// Returns the suspended nodes whose probe is due. The caller must send those probes.
+    pub(crate) fn take_due_probes(&mut self, now: Instant) -> Vec<Arc<str>> {
+        // The only node gets every request, whether or not it is suspended.
+        if self.nodes.len() == 1 {
+            return Vec::new();
+        }
+        let take = |node: &mut KnownNode| node.health.take_probe(now).then(|| node.address.clone());
+        self.nodes.iter_mut().filter_map(take).collect()
+    }
+
+    fn health_of(&mut self, address: &str) -> Option<&mut NodeHealth> {
+        self.nodes.iter_mut().find(|node| *node.address == *address).map(|node| &mut node.health)
+    }
+
+    /// Returns whether the node at `address` is the last known leader of `shard`.
+    pub(crate) fn is_leader(&self, address: &str, shard: ShardId) -> bool {
+        self.cached_leader(shard).is_some_and(|node| *node.address == *address)
+    }
+
     fn cached_leader(&self, shard: ShardId) -> Option<&KnownNode> {
         let name = self.leaders.get(&shard)?;
         self.nodes.iter().find(|node| node.has_address_or_id(name))
@@ -238,9 +277,9 @@ impl RoutingTable {
         if has_joined {
             self.has_members = true;
         } else {
-            // The responding node reports no ring, so it has not joined a cluster yet. Put it in
-            // backoff, so that other nodes are preferred.
-            self.start_backoff(from, now);
+            // The responding node reports no ring, so it has not joined a cluster yet. Suspend it,
+            // so that other nodes are preferred.
+            self.suspend(from, now);
         }
         if let Some(node) = self.nodes.iter_mut().find(|node| *node.address == *from) {
             node.id = Some(status.node_id.as_str().into());
@@ -314,20 +353,32 @@ impl RoutingTable {
         }
     }
 
-    /// Records a successful response, which may name the shard's leader by address or ID.
+    /// Records a response, which may be an error, from a node that serves requests. `class` is
+    /// `None` if the request could not be overdue.
     pub(crate) fn on_response(
         &mut self,
         address: &str,
-        shard: Option<ShardId>,
-        leader: Option<&str>,
+        class: Option<LatencyClass>,
+        latency: Duration,
+        now: Instant,
     ) {
-        if let Some(node) = self.nodes.iter_mut().find(|node| *node.address == *address) {
-            node.failures = 0;
-            node.backoff_until = None;
+        let mut is_late = false;
+        if let Some(class) = class {
+            is_late = latency > self.latencies.overdue_threshold(class);
+            self.latencies.record(class, latency);
         }
-        if let (Some(shard), Some(leader)) = (shard, leader) {
-            self.set_leader(shard, leader);
+        if let Some(health) = self.health_of(address) {
+            health.on_response(is_late, now);
         }
+    }
+
+    /// Records that an attempt has waited for another `threshold`. Returns whether the node is
+    /// silent.
+    pub(crate) fn on_overdue(&mut self, address: &str, threshold: Duration, now: Instant) -> bool {
+        // A node that has been removed from the member list is not expected to respond.
+        let Some(health) = self.health_of(address) else { return true };
+        health.on_overdue(threshold, now);
+        health.is_silent(threshold, now)
     }
 
     /// Records a failed attempt.
@@ -338,20 +389,14 @@ impl RoutingTable {
         error: &AttemptError,
         now: Instant,
     ) {
-        // An error response still shows that the node is reachable, so clear the node's backoff.
-        // The exception is a `not_serving` error, which starts a backoff as if the node had not
-        // responded.
-        if error.source == ErrorSource::Node && error.error_code != NOT_SERVING {
-            self.on_response(address, None, None);
-        } else {
-            self.start_backoff(address, now);
+        if !error.is_from_serving_node() {
+            self.suspend(address, now);
         }
         let Some(shard) = shard else { return };
-        let was_leader = self.cached_leader(shard).is_some_and(|node| *node.address == *address);
         // If the failed attempt went to the cached leader, that node may no longer be the leader,
         // so remove it from the cache. The exception is `Outcome::Failed`, such as a failed write
         // condition, which shows that a working leader processed the request.
-        if was_leader && error.outcome != Some(Outcome::Failed) {
+        if self.is_leader(address, shard) && error.outcome != Some(Outcome::Failed) {
             self.leaders.remove(&shard);
         }
         if let Some(leader) = &error.leader {
@@ -359,20 +404,17 @@ impl RoutingTable {
         }
     }
 
-    /// Counts a failure of the node at `address`, and avoids that node for an exponentially growing
-    /// period.
-    fn start_backoff(&mut self, address: &str, now: Instant) {
+    /// Suspends a node that has failed, and may therefore have left the cluster.
+    fn suspend(&mut self, address: &str, now: Instant) {
         self.members_may_be_stale = true;
-        if let Some(node) = self.nodes.iter_mut().find(|node| *node.address == *address) {
-            let delay = BackoffPolicy::new(NODE_BACKOFF, MAX_NODE_BACKOFF).delay(node.failures);
-            node.backoff_until = Some(now + delay);
-            node.failures = node.failures.saturating_add(1);
+        if let Some(health) = self.health_of(address) {
+            health.suspend(now);
         }
     }
 
     /// Caches the leader of `shard`, given as an address or a node ID. If the leader is not a
     /// known node, tries to add it and marks the member list as possibly stale.
-    fn set_leader(&mut self, shard: ShardId, leader: &str) {
+    pub(crate) fn set_leader(&mut self, shard: ShardId, leader: &str) {
         if !self.nodes.iter().any(|node| node.has_address_or_id(leader)) {
             self.members_may_be_stale = true;
             self.add_node(leader, None);

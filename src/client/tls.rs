@@ -5,6 +5,7 @@
 //! contain that name, so they cannot be used to impersonate a node.
 
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,12 +20,13 @@ use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 use tonic::codegen::{Service, StdError};
 
+use crate::clock::random_u64;
 use crate::error::HandshakeError;
 use crate::relay::{Relay, RelayedStream};
 
@@ -130,7 +132,7 @@ impl Connector {
         let stream = match &self.relay {
             Some(relay) => Either::Right(Box::new(relay.connect().await?)),
             None => {
-                let stream = TcpStream::connect(address).await?;
+                let stream = TcpStream::connect(resolve(address).await?.as_slice()).await?;
                 stream.set_nodelay(true)?;
                 Either::Left(stream)
             }
@@ -162,6 +164,19 @@ impl Service<Uri> for Connector {
             Ok(TokioIo::new(stream))
         })
     }
+}
+
+/// Resolves `host:port` to the addresses to try, in order.
+///
+/// The list starts at a random address of the resolver's preferred IP version. Otherwise every new
+/// connection to a name with several nodes could reach the same node.
+async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
+    let mut addresses: Vec<SocketAddr> = lookup_host(address).await?.collect();
+    if let Some(preferred) = addresses.chunk_by_mut(|a, b| a.is_ipv4() == b.is_ipv4()).next() {
+        let start = random_u64() % preferred.len() as u64;
+        preferred.rotate_left(start as usize);
+    }
+    Ok(addresses)
 }
 
 /// Distinguishes a failure of TLS itself from the loss of the connection during the handshake.

@@ -20,7 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 use crate::cluster_pin::ClusterPin;
-use crate::error::{AttemptError, ClientError, Result};
+use crate::error::{AttemptError, ClientError, ErrorSource, Result};
 use crate::messages::{
     EncodedRequest, PassthroughCodec, RawResponse, RawStream, strip_field_header,
 };
@@ -46,9 +46,15 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(4);
 /// from pipelining.
 const MAX_PIPELINED_BYTES: usize = 128 << 10;
 
+/// Returns whether a request is sent on the pipeline stream of a node that supports it.
+pub(crate) fn is_pipelined(request: &EncodedRequest) -> bool {
+    request.can_pipeline() && request.field.len() <= MAX_PIPELINED_BYTES
+}
+
 /// A connection to one node.
 #[derive(Debug)]
 pub(crate) struct Connection {
+    pub(crate) address: Arc<str>,
     channel: Channel,
     /// The authentication token that is sent with every request, if the client has one.
     token: Option<BearerToken>,
@@ -109,23 +115,60 @@ impl Connection {
         let channel = endpoint.connect_timeout(timeout).connect_with_connector_lazy(connector);
         let unary_only_at_connect_count = AtomicUsize::new(0);
         let streams = Mutex::default();
-        Connection { channel, token, cluster, connect_count, unary_only_at_connect_count, streams }
+        Connection {
+            address: address.into(),
+            channel,
+            token,
+            cluster,
+            connect_count,
+            unary_only_at_connect_count,
+            streams,
+        }
     }
 
     /// Returns whether the connection was ever established. If it never was, no request can have
     /// reached the node.
-    pub(crate) fn was_established(&self) -> bool {
+    fn was_established(&self) -> bool {
         self.connect_count.load(Ordering::Acquire) > 0
     }
 
-    /// Makes one attempt to send a request, passing `timeout` to the node.
-    pub(crate) async fn send(
+    /// Sends the request once and waits up to `timeout` for the response. If `sends_timeout` is
+    /// set, the timeout is also included in the request, so that the node enforces it.
+    pub(crate) async fn send_with_timeout(
+        &self,
+        request: &EncodedRequest,
+        timeout: Duration,
+        sends_timeout: bool,
+    ) -> Result<NodeResponse, AttemptError> {
+        let response = self.send(request, sends_timeout.then_some(timeout));
+        let error = match tokio::time::timeout(timeout, response).await {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(error)) => error,
+            Err(_elapsed) => AttemptError::timed_out(),
+        };
+        // If no connection was ever established, the request cannot have been sent.
+        let (source, message) = match error.source {
+            ErrorSource::NoResponse if !self.was_established() => {
+                (ErrorSource::NoConnection, "timed out while connecting".to_owned())
+            }
+            ErrorSource::NoResponse => {
+                let message = format!("no response from {}: {}", self.address, error.message);
+                (ErrorSource::NoResponse, message)
+            }
+            source => (source, error.message),
+        };
+        Err(AttemptError { source, message, ..error })
+    }
+
+    /// Sends the request on the pipeline stream if possible, passing `timeout` to the node.
+    async fn send(
         &self,
         request: &EncodedRequest,
         timeout: Option<Duration>,
     ) -> Result<NodeResponse, AttemptError> {
-        let is_pipelined = request.can_pipeline() && request.field.len() <= MAX_PIPELINED_BYTES;
-        while is_pipelined && let Some(stream) = self.pipeline_stream() {
+        while is_pipelined(request)
+            && let Some(stream) = self.pipeline_stream()
+        {
             match stream.submit(request.field.clone(), timeout).await {
                 Some(Err(error)) if error.code == Code::Unimplemented => {
                     // The node does not support pipelining. Fall back to unary calls.
@@ -293,6 +336,11 @@ pub trait Call: Send + Sync + 'static {
     #[doc(hidden)]
     const IS_SLOW: bool = false;
 
+    /// Whether the request may wait for other requests, so that its latency says nothing about the
+    /// health of the node.
+    #[doc(hidden)]
+    const MAY_BLOCK: bool = false;
+
     /// Returns the key that determines the shard to which the request is routed. For a
     /// transaction, this is the key of the first operation.
     #[doc(hidden)]
@@ -338,6 +386,9 @@ macro_rules! part {
     };
     (slow) => {
         const IS_SLOW: bool = true;
+    };
+    (blocks) => {
+        const MAY_BLOCK: bool = true;
     };
     (streams) => {
         const IS_STREAMING: bool = true;

@@ -112,6 +112,9 @@ impl Keyspace {
 
     /// Adds `by` to an integer value. Requires a record keyspace or a strong keyspace.
     ///
+    /// Exact counts need a strong keyspace. In a record keyspace, an increment whose outcome is
+    /// unknown is never retried, and may or may not have been counted.
+    ///
     /// # Errors
     /// Fails with a [`ClientError`] if the write is rejected or cannot be confirmed in time.
     /// [`ClientError::outcome`] reports whether it may have taken effect. The write is rejected if
@@ -214,7 +217,7 @@ calls! { "coterie.v1.Kv":
     DeleteRequest => v1::DeleteResponse, Delete 3 key session;
     IncrementRequest => v1::IncrementResponse, Increment 4 key session;
     AppendRequest => v1::AppendResponse, Append 5 key session;
-    TransactRequest => v1::TransactResponse, Transact 6 operations session;
+    TransactRequest => v1::TransactResponse, Transact 6 operations session blocks;
     ExpireRequest => v1::ExpireResponse, Expire 8 key session;
 }
 

@@ -20,6 +20,7 @@ mod bulk;
 mod ca_key;
 mod catch_up;
 mod churn;
+mod client_failover;
 mod client_names;
 mod clocks;
 mod collections;

@@ -79,7 +79,7 @@ fn requests_go_to_leader_reported_by_id_or_address() {
     for leader in ["c", "10.0.0.3:1"] {
         let now = now();
         let mut routing = three_node_routing_table(now);
-        routing.on_response("10.0.0.1:1", Some(SHARD), Some(leader));
+        routing.set_leader(SHARD, leader);
         let chosen: Vec<String> =
             (0..3).map(|_| choose_address(&mut routing, Some(SHARD), now)).collect();
         assert_eq!(chosen, ["10.0.0.3:1"; 3]);
@@ -93,7 +93,7 @@ fn requests_go_to_leader_reported_by_id_or_address() {
 fn rejection_updates_or_clears_cached_leader() {
     let now = now();
     let mut routing = three_node_routing_table(now);
-    routing.on_response("10.0.0.1:1", Some(SHARD), Some("c"));
+    routing.set_leader(SHARD, "c");
     routing.on_failure("10.0.0.3:1", Some(SHARD), &no_leader_error(Some("b")), now);
     assert_eq!(choose_address(&mut routing, Some(SHARD), now), "10.0.0.2:1");
     routing.on_failure("10.0.0.2:1", Some(SHARD), &no_leader_error(None), now);
@@ -104,7 +104,7 @@ fn rejection_updates_or_clears_cached_leader() {
 fn failed_condition_keeps_cached_leader() {
     let now = now();
     let mut routing = three_node_routing_table(now);
-    routing.on_response("10.0.0.1:1", Some(SHARD), Some("c"));
+    routing.set_leader(SHARD, "c");
     let failed = AttemptError { outcome: Some(Outcome::Failed), ..no_leader_error(None) };
     routing.on_failure("10.0.0.3:1", Some(SHARD), &failed, now);
     assert_eq!(choose_address(&mut routing, Some(SHARD), now), "10.0.0.3:1");
@@ -124,25 +124,64 @@ fn reported_leader_is_added_to_known_nodes() {
 }
 
 #[test]
-fn backoff_for_unresponsive_node_grows_exponentially() {
+fn overdue_node_gets_only_probes_until_it_responds() {
     let now = now();
     let mut routing = three_node_routing_table(now);
-    routing.on_response("10.0.0.1:1", Some(SHARD), Some("c"));
-    routing.on_failure("10.0.0.3:1", Some(SHARD), &AttemptError::timed_out(), now);
-    let is_chosen = |routing: &mut RoutingTable, now| {
-        (0..3).any(|_| choose_address(routing, None, now) == "10.0.0.3:1")
+    routing.set_leader(SHARD, "c");
+    assert!(routing.on_overdue("10.0.0.3:1", Duration::from_millis(50), now));
+    let share = |routing: &mut RoutingTable, shard, now| {
+        (0..24).filter(|_| choose_address(routing, shard, now) == "10.0.0.3:1").count()
     };
-    assert!(!is_chosen(&mut routing, now));
-    assert!(is_chosen(&mut routing, now + NODE_BACKOFF));
-    routing.on_failure("10.0.0.3:1", None, &AttemptError::timed_out(), now);
-    assert!(!is_chosen(&mut routing, now + NODE_BACKOFF));
-    assert!(is_chosen(&mut routing, now + NODE_BACKOFF * 2));
-    routing.on_response("10.0.0.3:1", None, None);
-    assert!(is_chosen(&mut routing, now));
+    let later = now + Duration::from_secs(60);
+    assert_eq!(share(&mut routing, None, later), 0);
+    assert_eq!(share(&mut routing, Some(SHARD), later), 0);
+    assert_eq!(routing.take_due_probes(later), [Arc::<str>::from("10.0.0.3:1")]);
+    routing.on_response("10.0.0.3:1", None, Duration::ZERO, later);
+    assert_eq!(share(&mut routing, Some(SHARD), later), 24);
+    assert!(share(&mut routing, None, later) <= 3);
+    assert_eq!(share(&mut routing, None, later + Duration::from_secs(1)), 8);
+}
+
+/// Returns how many of 100 requests that are overdue on the first node are hedged.
+fn count_hedges(routing: &mut RoutingTable, is_silent: bool, now: Instant) -> usize {
+    let address: Arc<str> = "10.0.0.1:1".into();
+    let attempts = BTreeMap::new();
+    let hedge =
+        |_| routing.choose_hedge(&address, is_silent, RequestScope::Cluster, &attempts, now);
+    (0..100).filter_map(hedge).count()
 }
 
 #[test]
-fn node_is_chosen_even_if_all_are_in_backoff() {
+fn only_hedges_away_from_a_silent_node_exceed_the_budget() {
+    let now = now();
+    let mut routing = three_node_routing_table(now);
+    assert_eq!(count_hedges(&mut routing, true, now), 100);
+    assert_eq!(count_hedges(&mut routing, false, now), 10);
+    assert_eq!(count_hedges(&mut routing, true, now), 100);
+}
+
+#[test]
+fn hedge_needs_another_node_that_is_not_suspended() {
+    let now = now();
+    let mut routing = three_node_routing_table(now);
+    fail_nodes(&mut routing, &["10.0.0.2:1", "10.0.0.3:1"], now);
+    assert_eq!(count_hedges(&mut routing, true, now), 0);
+    fail_nodes(&mut routing, &["10.0.0.1:1"], now);
+    assert_eq!(count_hedges(&mut routing, true, now), 0);
+}
+
+#[test]
+fn strict_client_tries_a_suspended_node_before_it_repeats_another() {
+    let now = now();
+    let mut routing = RoutingTable::new(["a:1", "b:1"].map(str::to_owned), RetryPolicy::Strict);
+    fail_nodes(&mut routing, &["a:1"], now);
+    let attempts = BTreeMap::from([("b:1".into(), 1)]);
+    let chosen = routing.choose_node(None, RequestScope::Cluster, &attempts, now);
+    assert_eq!(chosen.as_deref(), Some("a:1"));
+}
+
+#[test]
+fn node_is_chosen_even_if_all_are_suspended() {
     let now = now();
     let mut routing = RoutingTable::new(["a:1".to_owned()], RetryPolicy::UntilDeadline);
     routing.on_failure("a:1", None, &AttemptError::timed_out(), now);
@@ -312,6 +351,6 @@ fn local_request_has_no_node_until_one_is_known_to_be_in_the_region() {
 fn leader_in_another_region_is_contacted_directly() {
     let now = now();
     let mut routing = two_region_routing_table(in_region("eu"), now);
-    routing.on_response(EU_A, Some(SHARD), Some(US_B));
+    routing.set_leader(SHARD, US_B);
     assert_eq!(choose_address(&mut routing, Some(SHARD), now), US_B);
 }

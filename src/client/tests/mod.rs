@@ -1,6 +1,7 @@
 //! Tests of the client against fake nodes that reject requests, lose responses, redirect to leaders
 //! and crash.
 
+mod failover;
 mod fake;
 mod pipelining;
 

@@ -1,0 +1,242 @@
+//! Decides when a request is overdue, a node is avoided, a hedge is affordable, and a connection is
+//! replaced.
+//!
+//! Gossip needs seconds to declare a node down, so the client judges nodes by its own requests.
+//! These types do no I/O and read no clock. `docs/concepts/client-failover.md` describes the rules,
+//! which the Python client follows too.
+
+use std::time::{Duration, Instant};
+
+use coterie_primitives::backoff::BackoffPolicy;
+
+/// Lower bound of the overdue threshold, so that scheduling delays do not look like a failure.
+const MIN_OVERDUE_THRESHOLD: Duration = Duration::from_millis(50);
+/// The overdue threshold before any latency has been measured.
+const INITIAL_OVERDUE_THRESHOLD: Duration = Duration::from_secs(1);
+/// The inverse of the weight that one sample has in the moving averages.
+const SMOOTHING: u32 = 16;
+/// How many deviations the overdue threshold allows for.
+const DEVIATIONS: u32 = 4;
+
+/// Number of consecutive overdue attempts that suspend a node which still sends responses.
+const MAX_OVERDUE_STREAK: u32 = 3;
+/// The delay before each probe of a suspended node.
+const PROBE_BACKOFF: BackoffPolicy =
+    BackoffPolicy::new(Duration::from_millis(100), Duration::from_secs(4));
+/// Time in which a recovering node returns to its full share of the requests.
+const RECOVERY_TIME: Duration = Duration::from_secs(1);
+/// Number of equal steps in which the share of a recovering node grows.
+const RECOVERY_STEPS: u32 = 8;
+
+/// Number of requests that earn one hedge.
+const REQUESTS_PER_HEDGE: u32 = 50;
+/// Maximum number of hedges that can be saved up.
+const MAX_SAVED_HEDGES: u32 = 10;
+
+/// Minimum number of failures before a connection is replaced.
+const MIN_FAILURES_TO_RECONNECT: u32 = 3;
+/// How long a connection must have been failing before it is replaced.
+const RECONNECT_BACKOFF: BackoffPolicy =
+    BackoffPolicy::new(Duration::from_millis(500), Duration::from_secs(4));
+/// Time without a failure after which the earlier failures of an address are forgotten.
+const FAILURE_MEMORY: Duration = Duration::from_secs(30);
+
+/// A kind of request whose latency is estimated separately.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LatencyClass {
+    QuorumRead,
+    QuorumWrite,
+    StrongRead,
+    StrongWrite,
+}
+
+/// The latency estimates of a client.
+///
+/// They cover all nodes together. With an estimate for each node, a slow node would only be
+/// compared with itself.
+#[derive(Debug, Default)]
+pub(crate) struct Latencies([LatencyEstimate; 4]);
+
+/// Moving averages of the latency and of its deviation, as for TCP's retransmission timer (RFC
+/// 6298, section 2).
+#[derive(Clone, Copy, Debug)]
+struct LatencyEstimate {
+    mean: Duration,
+    deviation: Duration,
+}
+
+impl Default for LatencyEstimate {
+    fn default() -> LatencyEstimate {
+        LatencyEstimate { mean: Duration::ZERO, deviation: INITIAL_OVERDUE_THRESHOLD / DEVIATIONS }
+    }
+}
+
+impl Latencies {
+    /// Returns the time after which an attempt is overdue.
+    pub(crate) fn overdue_threshold(&self, class: LatencyClass) -> Duration {
+        let LatencyEstimate { mean, deviation } = self.0[class as usize];
+        (mean * 2 + deviation * DEVIATIONS).max(MIN_OVERDUE_THRESHOLD)
+    }
+
+    /// Records the latency of a response.
+    pub(crate) fn record(&mut self, class: LatencyClass, latency: Duration) {
+        // Without this cap, the responses of a node that thaws would hide the next failure.
+        let sample = latency.min(self.overdue_threshold(class));
+        let smooth =
+            |average: Duration, sample: Duration| (average * (SMOOTHING - 1) + sample) / SMOOTHING;
+        let estimate = &mut self.0[class as usize];
+        estimate.deviation = smooth(estimate.deviation, sample.abs_diff(estimate.mean));
+        estimate.mean = smooth(estimate.mean, sample);
+    }
+}
+
+/// Whether the client sends requests to a node.
+#[derive(Clone, Copy, Debug, Default)]
+enum NodeState {
+    /// The node has never been suspended.
+    #[default]
+    Available,
+    /// The node gets only probes, unless no other node is left.
+    Suspended { next_probe_at: Instant },
+    /// The node's share of the requests grows, and is complete [`RECOVERY_TIME`] after `since`.
+    Resumed { since: Instant },
+}
+
+/// The client's judgment of one node.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NodeHealth {
+    state: NodeState,
+    /// Number of probes since the node last had its full share.
+    probes: u32,
+    /// Number of times that an attempt was found overdue since the last timely response.
+    overdue_streak: u32,
+    last_response_at: Option<Instant>,
+}
+
+impl NodeHealth {
+    pub(crate) fn is_suspended(&self) -> bool {
+        matches!(self.state, NodeState::Suspended { .. })
+    }
+
+    /// Returns whether a recovering node is passed over, so that it gets only part of its share.
+    /// `turn` counts the client's choices of a node.
+    pub(crate) fn skips_turn(&self, turn: u32, now: Instant) -> bool {
+        let NodeState::Resumed { since } = self.state else { return false };
+        now < since + RECOVERY_TIME / RECOVERY_STEPS * (turn % RECOVERY_STEPS)
+    }
+
+    /// Returns whether the node has sent no response for half of the overdue `threshold`.
+    ///
+    /// The whole threshold would be too long: a node that freezes may still have responded to other
+    /// requests just after the overdue one was sent.
+    pub(crate) fn is_silent(&self, threshold: Duration, now: Instant) -> bool {
+        self.last_response_at.is_none_or(|at| now >= at + threshold / 2)
+    }
+
+    /// Records a response. Unless it is late, it ends a suspension.
+    pub(crate) fn on_response(&mut self, is_late: bool, now: Instant) {
+        self.last_response_at = Some(now);
+        if is_late {
+            return;
+        }
+        self.overdue_streak = 0;
+        if self.is_suspended() {
+            self.state = NodeState::Resumed { since: now };
+        }
+    }
+
+    /// Records that an attempt has waited for another `threshold`. A single slow request does not
+    /// suspend a node that responds to others.
+    pub(crate) fn on_overdue(&mut self, threshold: Duration, now: Instant) {
+        self.overdue_streak = self.overdue_streak.saturating_add(1);
+        if self.overdue_streak >= MAX_OVERDUE_STREAK || self.is_silent(threshold, now) {
+            self.suspend(now);
+        }
+    }
+
+    /// Suspends the node. The failures of other attempts that were in flight change nothing.
+    pub(crate) fn suspend(&mut self, now: Instant) {
+        match self.state {
+            NodeState::Suspended { .. } => return,
+            // The node failed again while it was recovering, so the backoff keeps growing.
+            NodeState::Resumed { since } if now < since + RECOVERY_TIME => {}
+            NodeState::Resumed { .. } | NodeState::Available => self.probes = 0,
+        }
+        self.schedule_probe(now);
+    }
+
+    /// Returns whether a probe is due. If so, the caller must send it, and the next is scheduled.
+    pub(crate) fn take_probe(&mut self, now: Instant) -> bool {
+        let is_due =
+            matches!(self.state, NodeState::Suspended { next_probe_at } if now >= next_probe_at);
+        if is_due {
+            self.probes = self.probes.saturating_add(1);
+            self.schedule_probe(now);
+        }
+        is_due
+    }
+
+    fn schedule_probe(&mut self, now: Instant) {
+        self.state = NodeState::Suspended { next_probe_at: now + PROBE_BACKOFF.delay(self.probes) };
+    }
+}
+
+/// A token bucket that limits hedges to a small share of the requests. It starts full.
+#[derive(Debug, Default)]
+pub(crate) struct HedgeBudget {
+    /// Number of requests that are needed to fill the bucket again.
+    deficit: u32,
+}
+
+impl HedgeBudget {
+    /// Records a request that could be hedged.
+    pub(crate) fn on_request(&mut self) {
+        self.deficit = self.deficit.saturating_sub(1);
+    }
+
+    /// Pays for one hedge, or returns `false` if the budget is exhausted.
+    pub(crate) fn try_spend(&mut self) -> bool {
+        let deficit = self.deficit + REQUESTS_PER_HEDGE;
+        let is_affordable = deficit <= MAX_SAVED_HEDGES * REQUESTS_PER_HEDGE;
+        if is_affordable {
+            self.deficit = deficit;
+        }
+        is_affordable
+    }
+}
+
+/// Decides when to replace the connection to an address, which may lead to other nodes too.
+///
+/// Successes do not reset it, because a node that is cut off from its peers still serves some
+/// requests, such as status requests.
+#[derive(Debug, Default)]
+pub(crate) struct ReconnectTimer {
+    /// Number of failures on the current connection.
+    failures: u32,
+    first_failure_at: Option<Instant>,
+    last_failure_at: Option<Instant>,
+    reconnects: u32,
+}
+
+impl ReconnectTimer {
+    /// Records a failure on the current connection. Returns whether the caller must replace it.
+    pub(crate) fn on_failure(&mut self, now: Instant) -> bool {
+        if self.last_failure_at.is_some_and(|at| now >= at + FAILURE_MEMORY) {
+            *self = ReconnectTimer::default();
+        }
+        self.last_failure_at = Some(now);
+        self.failures = self.failures.saturating_add(1);
+        let first_failure_at = *self.first_failure_at.get_or_insert(now);
+        let is_due = self.failures >= MIN_FAILURES_TO_RECONNECT
+            && now >= first_failure_at + RECONNECT_BACKOFF.delay(self.reconnects);
+        if is_due {
+            self.failures = 0;
+            self.first_failure_at = None;
+            self.reconnects = self.reconnects.saturating_add(1);
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests;

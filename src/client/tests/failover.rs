@@ -1,0 +1,56 @@
+//! Tests of requests that become overdue.
+
+use std::time::Duration;
+
+use tokio::task::yield_now;
+use tokio::time::timeout;
+
+use super::client_with_timeout;
+use super::fake::{FakeCluster, ScriptedBehavior};
+use crate::Outcome;
+
+/// A call timeout that is so long that no attempt times out during a test.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3600);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+fn request_count(cluster: &FakeCluster, node: usize) -> usize {
+    cluster.contacted_nodes().into_iter().filter(|contacted| *contacted == node).count()
+}
+
+#[tokio::test]
+async fn overdue_read_is_hedged_and_its_node_is_used_again_after_a_probe() {
+    let cluster = FakeCluster::start(2);
+    cluster.script_behaviors(0, [ScriptedBehavior::Hang]);
+    let keyspace = client_with_timeout(&cluster, CALL_TIMEOUT).keyspace("default");
+    let reads = async {
+        while request_count(&cluster, 0) < 2 {
+            assert_eq!(keyspace.get("k").await, Ok(None));
+            yield_now().await;
+        }
+    };
+    timeout(TEST_TIMEOUT, reads).await.expect("no read waits for the hanging node");
+}
+
+#[tokio::test]
+async fn overdue_idempotent_write_fails_over() {
+    let cluster = FakeCluster::start(2);
+    cluster.script_behaviors(0, [ScriptedBehavior::Hang]);
+    let keyspace = client_with_timeout(&cluster, CALL_TIMEOUT).keyspace("default");
+    let writes = async {
+        while request_count(&cluster, 0) == 0 {
+            keyspace.put("k", "x").idempotent(true).await.expect("a response from node 1");
+        }
+    };
+    timeout(TEST_TIMEOUT, writes).await.expect("no write waits for the hanging node");
+}
+
+#[tokio::test]
+async fn overdue_write_is_not_repeated_unless_idempotent() {
+    let cluster = FakeCluster::start(2);
+    (0..2).for_each(|node| cluster.script_behaviors(node, [ScriptedBehavior::ExecuteAndHang]));
+    // The write is overdue after one second.
+    let keyspace = client_with_timeout(&cluster, Duration::from_secs(2)).keyspace("default");
+    let error = keyspace.put("k", "x").await.expect_err("no response");
+    assert_eq!(error.outcome(), Outcome::Unknown);
+    assert_eq!(cluster.contacted_nodes().len(), 1);
+}
