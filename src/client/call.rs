@@ -288,21 +288,14 @@ impl ClientCore {
         let mut first =
             pin!(self.send_attempt(request, &connection, timeout, sends_timeout, class));
         let Some(class) = class else { return (address, first.await) };
-        if route.may_hedge() {
-            self.routing.lock().hedge_budget.on_request();
-        }
-        let other = loop {
-            let threshold = self.routing.lock().latencies.overdue_threshold(class);
-            if let Ok(result) = tokio::time::timeout(threshold, &mut first).await {
-                return (address, result);
-            }
-            if let Some(other) = self.on_overdue(&connection, threshold, route, retry) {
-                break other;
-            }
+        let other = tokio::select! {
+            biased;
+            result = &mut first => return (address, result),
+            other = self.wait_for_hedge(&connection, class, route, retry) => other,
         };
         let timeout = retry.attempt_timeout(deadline.remaining(), sends_timeout, nodes);
         let other_connection = self.connection_to(&other);
-        let hedge =
+        let mut hedge =
             Box::pin(self.send_attempt(request, &other_connection, timeout, sends_timeout, None));
         // An error ends the wait too. Waiting for the other attempt could mean waiting for a frozen
         // node, whereas the retry loop can try a third one.
@@ -310,9 +303,14 @@ impl ClientCore {
             biased;
             result = first => {
                 retry.on_abandoned(&other);
+                if route.idempotency == Idempotency::Idempotent {
+                    // The hedge was sent last, so it could easily overwrite the caller's next write.
+                    let threshold = self.routing.lock().latencies.overdue_threshold(class);
+                    let _ignored = tokio::time::timeout(threshold, hedge).await;
+                }
                 (address, result)
             }
-            result = hedge => {
+            result = &mut hedge => {
                 retry.on_abandoned(&address);
                 (other, result)
             }
@@ -334,27 +332,57 @@ impl ClientCore {
         })
     }
 
-    /// Records that an attempt has waited for another `threshold`. Returns the node for a hedge, if
-    /// the call may send one now.
-    fn on_overdue(
+    /// Watches an attempt on `connection`, and records each threshold that it waits. Returns a
+    /// second node as soon as the attempt should be hedged, which may be never.
+    async fn wait_for_hedge(
         &self,
         connection: &Arc<Connection>,
-        threshold: Duration,
+        class: LatencyClass,
         route: &CallOptions,
         retry: &RetryState,
-    ) -> Option<Arc<str>> {
+    ) -> Arc<str> {
         let address = &connection.address;
-        let is_silent = self.routing.lock().on_overdue(address, threshold, now());
-        if is_silent {
-            self.on_connection_failure(connection);
+        // The hedges of concurrent requests do not delay this one, or some of the requests that are
+        // stuck on a frozen node would have to stay there.
+        let mut thresholds_left = {
+            let mut routing = self.routing.lock();
+            if route.may_hedge() {
+                routing.hedge_budget.on_request();
+            }
+            routing.hedge_budget.thresholds_before_hedge()
+        };
+        loop {
+            let threshold = self.routing.lock().latencies.overdue_threshold(class);
+            tokio::time::sleep(threshold).await;
+            let is_silent = self.routing.lock().on_overdue(address, class, threshold, now());
+            if is_silent {
+                self.on_connection_failure(connection);
+            }
+            // If all callers are waiting, no new attempt would start the probe that provides a node.
+            self.start_due_probes();
+            thresholds_left = thresholds_left.saturating_sub(1);
+            if let Some(other) = self.choose_hedge(address, route, retry, thresholds_left) {
+                return other;
+            }
         }
-        // If all callers are waiting, no new attempt would start the probe that provides a node.
-        self.start_due_probes();
-        if !route.may_hedge() {
+    }
+
+    /// Returns the node for a hedge, if the call may send one now. It may once `thresholds_left` is
+    /// zero, or sooner if the budget has recovered.
+    fn choose_hedge(
+        &self,
+        address: &Arc<str>,
+        route: &CallOptions,
+        retry: &RetryState,
+        thresholds_left: u32,
+    ) -> Option<Arc<str>> {
+        let mut routing = self.routing.lock();
+        let is_due = thresholds_left == 0 || routing.hedge_budget.thresholds_before_hedge() == 1;
+        if !is_due || !route.may_hedge() {
             return None;
         }
         let attempts = &retry.attempts_by_node;
-        self.routing.lock().choose_hedge(address, is_silent, route.scope, attempts, now())
+        routing.choose_hedge(address, route.idempotency, route.scope, attempts, now())
     }
 
     /// Sends the request once, and records whether and how fast the node responded.
@@ -370,9 +398,7 @@ impl ClientCore {
         let result = connection.send_with_timeout(request, timeout, sends_timeout).await;
         let error = result.as_ref().err();
         if error.is_none_or(AttemptError::is_from_serving_node) {
-            let now = now();
-            let latency = now.duration_since(sent_at);
-            self.routing.lock().on_response(&connection.address, class, latency, now);
+            self.routing.lock().on_response(&connection.address, class, sent_at, now());
         }
         if error.is_some_and(AttemptError::is_unavailable_or_timeout) {
             self.on_connection_failure(connection);
@@ -390,9 +416,10 @@ impl ClientCore {
             while probes.try_join_next().is_some() {}
             probes.spawn(async move {
                 let request = v1::StatusRequest {}.encode_with_session(None);
+                let sent_at = now();
                 let result = connection.send_with_timeout(&request, PROBE_TIMEOUT, true).await;
                 if result.as_ref().err().is_none_or(AttemptError::is_from_serving_node) {
-                    routing.lock().on_response(&address, None, Duration::ZERO, now());
+                    routing.lock().on_response(&address, None, sent_at, now());
                 }
             });
         }

@@ -41,21 +41,29 @@ const RECONNECT_BACKOFF: BackoffPolicy =
 /// Time without a failure after which the earlier failures of an address are forgotten.
 const FAILURE_MEMORY: Duration = Duration::from_secs(30);
 
-/// A kind of request whose latency is estimated separately.
+/// A kind of request whose latency is estimated separately. `StrongWrite` must stay last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LatencyClass {
+    /// A read of a quorum keyspace at a level that may be local to the region.
+    LocalRead,
+    LocalWrite,
+    /// A read of a quorum keyspace at a level that may need other regions.
     QuorumRead,
     QuorumWrite,
+    /// A read of a strong keyspace that any replica can serve.
+    StaleRead,
     StrongRead,
     StrongWrite,
 }
+
+const LATENCY_CLASSES: usize = LatencyClass::StrongWrite as usize + 1;
 
 /// The latency estimates of a client.
 ///
 /// They cover all nodes together. With an estimate for each node, a slow node would only be
 /// compared with itself.
 #[derive(Debug, Default)]
-pub(crate) struct Latencies([LatencyEstimate; 4]);
+pub(crate) struct Latencies([LatencyEstimate; LATENCY_CLASSES]);
 
 /// Moving averages of the latency and of its deviation, as for TCP's retransmission timer (RFC
 /// 6298, section 2).
@@ -108,14 +116,20 @@ pub(crate) struct NodeHealth {
     state: NodeState,
     /// Number of probes since the node last had its full share.
     probes: u32,
-    /// Number of times that an attempt was found overdue since the last timely response.
-    overdue_streak: u32,
+    /// Number of times that an attempt was found overdue since the last timely response. Each class
+    /// has its own count, because a node with a slow disk may still respond to reads in time.
+    overdue_streaks: [u32; LATENCY_CLASSES],
+    last_suspended_at: Option<Instant>,
     last_response_at: Option<Instant>,
 }
 
 impl NodeHealth {
     pub(crate) fn is_suspended(&self) -> bool {
         matches!(self.state, NodeState::Suspended { .. })
+    }
+
+    pub(crate) fn last_response_at(&self) -> Option<Instant> {
+        self.last_response_at
     }
 
     /// Returns whether a recovering node is passed over, so that it gets only part of its share.
@@ -133,23 +147,34 @@ impl NodeHealth {
         self.last_response_at.is_none_or(|at| now >= at + threshold / 2)
     }
 
-    /// Records a response. Unless it is late, it ends a suspension.
-    pub(crate) fn on_response(&mut self, is_late: bool, now: Instant) {
+    /// Records a response that arrived after its attempt was overdue.
+    pub(crate) fn on_late_response(&mut self, now: Instant) {
         self.last_response_at = Some(now);
-        if is_late {
-            return;
+    }
+
+    /// Records a response that arrived in time. It ends a suspension, unless its request was already
+    /// in flight when the node was suspended.
+    pub(crate) fn on_response(
+        &mut self,
+        class: Option<LatencyClass>,
+        sent_at: Instant,
+        now: Instant,
+    ) {
+        self.last_response_at = Some(now);
+        if let Some(class) = class {
+            self.overdue_streaks[class as usize] = 0;
         }
-        self.overdue_streak = 0;
-        if self.is_suspended() {
+        if self.is_suspended() && self.last_suspended_at.is_some_and(|at| sent_at >= at) {
             self.state = NodeState::Resumed { since: now };
         }
     }
 
     /// Records that an attempt has waited for another `threshold`. A single slow request does not
     /// suspend a node that responds to others.
-    pub(crate) fn on_overdue(&mut self, threshold: Duration, now: Instant) {
-        self.overdue_streak = self.overdue_streak.saturating_add(1);
-        if self.overdue_streak >= MAX_OVERDUE_STREAK || self.is_silent(threshold, now) {
+    pub(crate) fn on_overdue(&mut self, class: LatencyClass, threshold: Duration, now: Instant) {
+        let streak = self.overdue_streaks[class as usize].saturating_add(1);
+        self.overdue_streaks[class as usize] = streak;
+        if streak >= MAX_OVERDUE_STREAK || self.is_silent(threshold, now) {
             self.suspend(now);
         }
     }
@@ -162,6 +187,7 @@ impl NodeHealth {
             NodeState::Resumed { since } if now < since + RECOVERY_TIME => {}
             NodeState::Resumed { .. } | NodeState::Available => self.probes = 0,
         }
+        self.last_suspended_at = Some(now);
         self.schedule_probe(now);
     }
 
@@ -182,6 +208,9 @@ impl NodeHealth {
 }
 
 /// A token bucket that limits hedges to a small share of the requests. It starts full.
+///
+/// The bucket can be overdrawn, so that all requests that are stuck on a frozen node can move. The
+/// debt delays later hedges, until they are so rare that the requests pay for them.
 #[derive(Debug, Default)]
 pub(crate) struct HedgeBudget {
     /// Number of requests that are needed to fill the bucket again.
@@ -194,14 +223,15 @@ impl HedgeBudget {
         self.deficit = self.deficit.saturating_sub(1);
     }
 
-    /// Pays for one hedge, or returns `false` if the budget is exhausted.
-    pub(crate) fn try_spend(&mut self) -> bool {
-        let deficit = self.deficit + REQUESTS_PER_HEDGE;
-        let is_affordable = deficit <= MAX_SAVED_HEDGES * REQUESTS_PER_HEDGE;
-        if is_affordable {
-            self.deficit = deficit;
-        }
-        is_affordable
+    pub(crate) fn on_hedge(&mut self) {
+        self.deficit = self.deficit.saturating_add(REQUESTS_PER_HEDGE);
+    }
+
+    /// Returns how many overdue thresholds a request waits before it is hedged: one, and another for
+    /// each hedge that the budget lacks.
+    pub(crate) fn thresholds_before_hedge(&self) -> u32 {
+        let spent = self.deficit.div_ceil(REQUESTS_PER_HEDGE);
+        1 + (spent + 1).saturating_sub(MAX_SAVED_HEDGES)
     }
 }
 

@@ -11,6 +11,7 @@ use crate::error::{ClientError, Outcome, Result};
 use crate::failover::LatencyClass;
 use crate::options::{Consistency, Level, Mode};
 use crate::retry::Idempotency;
+use crate::routing::RequestScope;
 use crate::transport::Call;
 
 /// A handle to a keyspace, returned by [`Client::keyspace`](crate::Client::keyspace).
@@ -103,12 +104,17 @@ impl<C: Call> PendingCall<C> {
             _ => idempotency,
         };
         let scope = info.scope_of_request(may_be_local);
-        let latency_class = (!C::MAY_BLOCK).then_some(match (info.mode, idempotency) {
-            (Mode::Quorum, Idempotency::ReadOnly) => LatencyClass::QuorumRead,
-            (Mode::Quorum, _) => LatencyClass::QuorumWrite,
-            (Mode::Strong, Idempotency::ReadOnly) => LatencyClass::StrongRead,
+        let is_read = idempotency == Idempotency::ReadOnly;
+        let class = match (info.mode, scope) {
+            (Mode::Quorum, RequestScope::Region) if is_read => LatencyClass::LocalRead,
+            (Mode::Quorum, RequestScope::Region) => LatencyClass::LocalWrite,
+            (Mode::Quorum, RequestScope::Cluster) if is_read => LatencyClass::QuorumRead,
+            (Mode::Quorum, RequestScope::Cluster) => LatencyClass::QuorumWrite,
+            (Mode::Strong, _) if any_replica => LatencyClass::StaleRead,
+            (Mode::Strong, _) if is_read => LatencyClass::StrongRead,
             (Mode::Strong, _) => LatencyClass::StrongWrite,
-        });
+        };
+        let latency_class = (!C::MAY_BLOCK).then_some(class);
         let keyspace_exists = info.is_new;
         let route =
             CallOptions { idempotency, shard, scope, keyspace_exists, latency_class, deadline };

@@ -6,6 +6,7 @@
 //! Routing does no I/O. It learns from the results of calls: member lists, the leaders named in
 //! responses and errors, and nodes that responded late or not at all.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use coterie_proto::v1;
 
 use crate::error::{AttemptError, Outcome};
 use crate::failover::{HedgeBudget, Latencies, LatencyClass, NodeHealth};
-use crate::retry::RetryPolicy;
+use crate::retry::{Idempotency, RetryPolicy};
 
 /// Age after which the member list is refreshed.
 const MAX_MEMBERS_AGE: Duration = Duration::from_secs(30);
@@ -211,7 +212,9 @@ impl RoutingTable {
             let is_last_resort = is_suspended && self.retry_policy != RetryPolicy::Strict;
             let is_remote = node.proximity == Proximity::Remote;
             let skips_turn = node.health.skips_turn(self.turn, now);
-            let preference = (is_suspended, is_remote, skips_turn, node.proximity);
+            // Among suspended nodes, the one that responded last is the least likely to be frozen.
+            let silence = is_suspended.then_some(Reverse(node.health.last_response_at()));
+            let preference = (silence, is_remote, skips_turn, node.proximity);
             (is_last_resort, attempt_count(node), preference, distance(*index))
         });
         let Some((index, node)) = best else {
@@ -228,21 +231,29 @@ impl RoutingTable {
         Some(node.address.clone())
     }
 
-    /// Chooses a second node for a request that is overdue on the node at `address`, and pays for
-    /// the hedge unless that node is silent. Returns `None` if the request has to keep waiting.
+    /// Chooses a second node for a request that is overdue on the node at `address`, and charges the
+    /// hedge to the budget. Returns `None` if the request has to keep waiting.
     pub(crate) fn choose_hedge(
         &mut self,
         address: &Arc<str>,
-        is_silent: bool,
+        idempotency: Idempotency,
         scope: RequestScope,
         attempts: &BTreeMap<Arc<str>, u32>,
         now: Instant,
     ) -> Option<Arc<str>> {
+        // An abandoned write may be applied over a later one, so a write stays on a working node.
+        let is_working = self.health_of(address).is_some_and(|health| !health.is_suspended());
+        if is_working && idempotency != Idempotency::ReadOnly {
+            return None;
+        }
         let mut attempts = attempts.clone();
         attempts.insert(address.clone(), u32::MAX);
         let other = self.choose_node(None, scope, &attempts, now)?;
-        let is_usable = other != *address && !self.health_of(&other)?.is_suspended();
-        (is_usable && (is_silent || self.hedge_budget.try_spend())).then_some(other)
+        if other == *address || self.health_of(&other)?.is_suspended() {
+            return None;
+        }
+        self.hedge_budget.on_hedge();
+        Some(other)
     }
 
     /// Returns the suspended nodes whose probe is due. The caller must send those probes.
@@ -359,25 +370,34 @@ impl RoutingTable {
         &mut self,
         address: &str,
         class: Option<LatencyClass>,
-        latency: Duration,
+        sent_at: Instant,
         now: Instant,
     ) {
         let mut is_late = false;
         if let Some(class) = class {
+            let latency = now.duration_since(sent_at);
             is_late = latency > self.latencies.overdue_threshold(class);
             self.latencies.record(class, latency);
         }
-        if let Some(health) = self.health_of(address) {
-            health.on_response(is_late, now);
+        match self.health_of(address) {
+            Some(health) if is_late => health.on_late_response(now),
+            Some(health) => health.on_response(class, sent_at, now),
+            None => {}
         }
     }
 
     /// Records that an attempt has waited for another `threshold`. Returns whether the node is
     /// silent.
-    pub(crate) fn on_overdue(&mut self, address: &str, threshold: Duration, now: Instant) -> bool {
+    pub(crate) fn on_overdue(
+        &mut self,
+        address: &str,
+        class: LatencyClass,
+        threshold: Duration,
+        now: Instant,
+    ) -> bool {
         // A node that has been removed from the member list is not expected to respond.
         let Some(health) = self.health_of(address) else { return true };
-        health.on_overdue(threshold, now);
+        health.on_overdue(class, threshold, now);
         health.is_silent(threshold, now)
     }
 

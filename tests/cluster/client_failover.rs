@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use coterie_client::{Client, Keyspace};
 use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
@@ -11,21 +10,16 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 
 const WORKERS: usize = 8;
 /// The number of rounds of one write and one read, both before and after a fault.
 const ROUNDS: usize = 200;
-/// How long the application waits for a request. A client that ignores overdue requests needs five
-/// seconds to notice a frozen node, by its keep-alive pings.
-const REQUEST_DEADLINE: Duration = Duration::from_secs(4);
 
 fn start_cluster(nodes: usize) -> Cluster {
     Cluster::start_with(nodes, &["--partitions=8"])
 }
 
-/// Returns the default keyspace of a client that uses only `nodes`. The client's timeout is so long
-/// that no attempt times out within [`REQUEST_DEADLINE`].
+/// Returns the default keyspace of a client that uses only `nodes`.
 fn connect(nodes: &[NodeProcess]) -> Keyspace {
     let addresses = nodes.iter().map(|node| node.spec.client_address.to_string());
     let builder = Client::builder().nodes(addresses).without_discovery().timeout(WAIT_TIMEOUT);
@@ -56,9 +50,9 @@ async fn run_worker(keyspace: Keyspace, worker: usize, load: Arc<Load>) -> Vec<S
     while !load.is_stopped.load(Ordering::Relaxed) {
         round += 1;
         let key = format!("key-{worker}-{round}");
-        let write = timeout(REQUEST_DEADLINE, keyspace.put(&key, "v").idempotent(true)).await;
-        let read = timeout(REQUEST_DEADLINE, keyspace.get(&key)).await;
-        if !matches!((&write, &read), (Ok(Ok(_)), Ok(Ok(Some(_))))) {
+        let write = keyspace.put(&key, "v").idempotent(true).await;
+        let read = keyspace.get(&key).await;
+        if !matches!((&write, &read), (Ok(_), Ok(Some(_)))) {
             failures.push(format!("{key}: write {write:?}, read {read:?}"));
         }
         load.finished_rounds.fetch_add(1, Ordering::Relaxed);

@@ -2,6 +2,7 @@ use super::*;
 use crate::clock::now;
 
 const READ: LatencyClass = LatencyClass::QuorumRead;
+const WRITE: LatencyClass = LatencyClass::QuorumWrite;
 const THRESHOLD: Duration = MIN_OVERDUE_THRESHOLD;
 
 fn ms(milliseconds: u64) -> Duration {
@@ -40,8 +41,8 @@ fn outlier_does_not_raise_the_threshold() {
 fn silent_node_is_suspended_by_its_first_overdue_attempt() {
     let start = now();
     let mut health = NodeHealth::default();
-    health.on_response(false, start + ms(1));
-    health.on_overdue(THRESHOLD, start + THRESHOLD);
+    health.on_response(Some(READ), start, start + ms(1));
+    health.on_overdue(READ, THRESHOLD, start + THRESHOLD);
     assert!(health.is_suspended());
 }
 
@@ -50,17 +51,27 @@ fn responding_node_is_suspended_only_by_a_streak() {
     let now = now();
     let mut health = NodeHealth::default();
     for _ in 0..10 {
-        health.on_response(false, now);
-        health.on_overdue(THRESHOLD, now);
+        health.on_response(Some(WRITE), now, now);
+        health.on_overdue(WRITE, THRESHOLD, now);
         assert!(!health.is_suspended());
     }
     for _ in 1..MAX_OVERDUE_STREAK {
-        health.on_response(true, now);
-        health.on_overdue(THRESHOLD, now);
+        health.on_response(Some(READ), now, now);
+        health.on_overdue(WRITE, THRESHOLD, now);
     }
+    assert!(health.is_suspended(), "timely reads do not hide slow writes");
+}
+
+#[test]
+fn suspension_ends_only_with_a_timely_response_to_a_later_request() {
+    let start = now();
+    let mut health = NodeHealth::default();
+    health.suspend(start + ms(1));
+    health.on_response(Some(READ), start, start + ms(2));
+    health.on_late_response(start + ms(100));
     assert!(health.is_suspended());
-    health.on_response(true, now);
-    assert!(health.is_suspended(), "a late response does not end a suspension");
+    health.on_response(None, start + ms(101), start + ms(102));
+    assert!(!health.is_suspended());
 }
 
 #[test]
@@ -79,7 +90,7 @@ fn share_of_resumed_node_grows_in_steps() {
     let start = now();
     let mut health = NodeHealth::default();
     health.suspend(start);
-    health.on_response(false, start);
+    health.on_response(None, start, start);
     let turns = |elapsed: Duration| {
         (0..8).filter(|turn| !health.skips_turn(*turn, start + elapsed)).count()
     };
@@ -93,7 +104,7 @@ fn probe_backoff_is_reset_only_by_a_full_recovery() {
         let mut health = NodeHealth::default();
         health.suspend(start);
         assert!(health.take_probe(start + ms(100)));
-        health.on_response(false, start + ms(100));
+        health.on_response(None, start + ms(100), start + ms(100));
         let failed_at = start + ms(100) + healthy_for;
         health.suspend(failed_at);
         assert_eq!(firing_times(failed_at, 250, |now| health.take_probe(now)), [expected_delay]);
@@ -101,15 +112,32 @@ fn probe_backoff_is_reset_only_by_a_full_recovery() {
 }
 
 #[test]
-fn hedges_are_limited_to_a_burst_and_a_share_of_the_requests() {
+fn hedges_are_delayed_once_the_saved_ones_are_spent() {
     let mut budget = HedgeBudget::default();
     (0..10_000).for_each(|_| budget.on_request());
-    assert_eq!((0..100).filter(|_| budget.try_spend()).count(), 10);
-    let hedges = (0..10_000).filter(|_| {
-        budget.on_request();
-        budget.try_spend()
-    });
-    assert_eq!(hedges.count(), 200);
+    for _ in 0..MAX_SAVED_HEDGES {
+        assert_eq!(budget.thresholds_before_hedge(), 1);
+        budget.on_hedge();
+    }
+    assert_eq!(budget.thresholds_before_hedge(), 2);
+    (0..REQUESTS_PER_HEDGE).for_each(|_| budget.on_request());
+    assert_eq!(budget.thresholds_before_hedge(), 1);
+}
+
+#[test]
+fn hedges_stay_below_three_percent_however_many_requests_are_slow() {
+    for latency_in_thresholds in [1, 5, 50] {
+        let mut budget = HedgeBudget::default();
+        let mut hedges = 0;
+        for _ in 0..10_000 {
+            budget.on_request();
+            if budget.thresholds_before_hedge() <= latency_in_thresholds {
+                budget.on_hedge();
+                hedges += 1;
+            }
+        }
+        assert!((200..300).contains(&hedges), "{hedges}");
+    }
 }
 
 #[test]

@@ -128,7 +128,8 @@ fn overdue_node_gets_only_probes_until_it_responds() {
     let now = now();
     let mut routing = three_node_routing_table(now);
     routing.set_leader(SHARD, "c");
-    assert!(routing.on_overdue("10.0.0.3:1", Duration::from_millis(50), now));
+    let threshold = Duration::from_millis(50);
+    assert!(routing.on_overdue("10.0.0.3:1", LatencyClass::LocalRead, threshold, now));
     let share = |routing: &mut RoutingTable, shard, now| {
         (0..24).filter(|_| choose_address(routing, shard, now) == "10.0.0.3:1").count()
     };
@@ -136,28 +137,28 @@ fn overdue_node_gets_only_probes_until_it_responds() {
     assert_eq!(share(&mut routing, None, later), 0);
     assert_eq!(share(&mut routing, Some(SHARD), later), 0);
     assert_eq!(routing.take_due_probes(later), [Arc::<str>::from("10.0.0.3:1")]);
-    routing.on_response("10.0.0.3:1", None, Duration::ZERO, later);
+    routing.on_response("10.0.0.3:1", None, later, later);
     assert_eq!(share(&mut routing, Some(SHARD), later), 24);
     assert!(share(&mut routing, None, later) <= 3);
     assert_eq!(share(&mut routing, None, later + Duration::from_secs(1)), 8);
 }
 
-/// Returns how many of 100 requests that are overdue on the first node are hedged.
-fn count_hedges(routing: &mut RoutingTable, is_silent: bool, now: Instant) -> usize {
+/// Returns whether a request that is overdue on the first node is hedged.
+fn is_hedged(routing: &mut RoutingTable, idempotency: Idempotency, now: Instant) -> bool {
     let address: Arc<str> = "10.0.0.1:1".into();
     let attempts = BTreeMap::new();
-    let hedge =
-        |_| routing.choose_hedge(&address, is_silent, RequestScope::Cluster, &attempts, now);
-    (0..100).filter_map(hedge).count()
+    routing.choose_hedge(&address, idempotency, RequestScope::Cluster, &attempts, now).is_some()
 }
 
 #[test]
-fn only_hedges_away_from_a_silent_node_exceed_the_budget() {
+fn write_is_hedged_only_away_from_a_suspended_node() {
     let now = now();
     let mut routing = three_node_routing_table(now);
-    assert_eq!(count_hedges(&mut routing, true, now), 100);
-    assert_eq!(count_hedges(&mut routing, false, now), 10);
-    assert_eq!(count_hedges(&mut routing, true, now), 100);
+    assert!(is_hedged(&mut routing, Idempotency::ReadOnly, now));
+    assert!(!is_hedged(&mut routing, Idempotency::Idempotent, now));
+    fail_nodes(&mut routing, &["10.0.0.1:1"], now);
+    assert!((0..100).all(|_| is_hedged(&mut routing, Idempotency::Idempotent, now)));
+    assert!(routing.hedge_budget.thresholds_before_hedge() > 1, "every hedge is charged");
 }
 
 #[test]
@@ -165,9 +166,20 @@ fn hedge_needs_another_node_that_is_not_suspended() {
     let now = now();
     let mut routing = three_node_routing_table(now);
     fail_nodes(&mut routing, &["10.0.0.2:1", "10.0.0.3:1"], now);
-    assert_eq!(count_hedges(&mut routing, true, now), 0);
+    assert!(!is_hedged(&mut routing, Idempotency::ReadOnly, now));
     fail_nodes(&mut routing, &["10.0.0.1:1"], now);
-    assert_eq!(count_hedges(&mut routing, true, now), 0);
+    assert!(!is_hedged(&mut routing, Idempotency::ReadOnly, now));
+}
+
+#[test]
+fn node_that_responded_last_is_chosen_if_all_are_suspended() {
+    let start = now();
+    let later = start + Duration::from_secs(1);
+    let mut routing = three_node_routing_table(start);
+    routing.on_response("10.0.0.1:1", None, start, start);
+    routing.on_response("10.0.0.2:1", None, later, later);
+    fail_nodes(&mut routing, &["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"], later);
+    assert_eq!(choose_four(&mut routing, RequestScope::Cluster, later), ["10.0.0.2:1"; 4]);
 }
 
 #[test]

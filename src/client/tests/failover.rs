@@ -1,13 +1,16 @@
 //! Tests of requests that become overdue.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use super::client_with_timeout;
 use super::fake::{FakeCluster, ScriptedBehavior};
 use crate::Outcome;
+use crate::clock::now;
 
 /// A call timeout that is so long that no attempt times out during a test.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -42,6 +45,28 @@ async fn overdue_idempotent_write_fails_over() {
         }
     };
     timeout(TEST_TIMEOUT, writes).await.expect("no write waits for the hanging node");
+}
+
+#[tokio::test]
+async fn write_waits_for_its_hedge_until_that_is_overdue_too() {
+    let cluster = FakeCluster::start(2);
+    let resume = Arc::new(Notify::new());
+    cluster.script_behaviors(0, [ScriptedBehavior::ExecuteWhenNotified(resume.clone())]);
+    cluster.script_behaviors(1, [ScriptedBehavior::Hang]);
+    let keyspace = client_with_timeout(&cluster, CALL_TIMEOUT).keyspace("default");
+    let writing = tokio::spawn(keyspace.put("k", "x").idempotent(true).into_future());
+    let scenario = async {
+        while cluster.contacted_nodes().len() < 2 {
+            yield_now().await;
+        }
+        let resumed_at = now();
+        resume.notify_one();
+        writing.await.expect("no panic").expect("a response from node 0");
+        resumed_at.elapsed()
+    };
+    let waited = timeout(TEST_TIMEOUT, scenario).await.expect("the wait for the hedge is bounded");
+    // The threshold starts at one second, and a late response only raises it.
+    assert!(waited >= Duration::from_secs(1), "{waited:?}");
 }
 
 #[tokio::test]

@@ -19,6 +19,7 @@ use coterie_proto::{ErrorDetails, LEADER_HEADER, v1};
 use parking_lot::Mutex;
 use tokio::net::TcpSocket;
 use tokio::runtime::Runtime;
+use tokio::sync::Notify;
 use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -36,6 +37,8 @@ pub(super) enum ScriptedBehavior {
     ExecuteAndHang,
     /// Neither executes the request nor responds.
     Hang,
+    /// Executes the request and responds once the test sends a notification.
+    ExecuteWhenNotified(Arc<Notify>),
 }
 
 /// A key request (such as a get or put) that a fake node received, recorded for test assertions.
@@ -264,6 +267,10 @@ impl FakeNode {
                 std::future::pending().await
             }
             Some(ScriptedBehavior::Hang) => std::future::pending().await,
+            Some(ScriptedBehavior::ExecuteWhenNotified(notify)) => {
+                notify.notified().await;
+                execute().map(Response::new)
+            }
         }
     }
 
