@@ -145,7 +145,8 @@ async fn call_coterie(
     let keyspace = system.keyspace.name().to_owned();
     match kind {
         OpKind::Get => {
-            let request = v1::GetRequest { key, keyspace, r: system.quorum, ..Default::default() };
+            let request =
+                v1::GetRequest { key, keyspace, read_quorum: system.quorum, ..Default::default() };
             Ok(node.get(request).await?.is_some())
         }
         OpKind::Put => {
@@ -154,7 +155,7 @@ async fn call_coterie(
                 key,
                 data,
                 keyspace,
-                w: system.quorum,
+                write_quorum: system.quorum,
                 ..Default::default()
             })
             .await?;

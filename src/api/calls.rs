@@ -189,7 +189,7 @@ impl KeyCall for v1::PutRequest {
     type Response = v1::PutResponse;
 
     fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
-        let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?
+        let guarantee = codec::quorum_guarantee(self.level, self.write_quorum, self.sloppy)?
             .combine(codec::write_guarantee(self.session, self.condition)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
         if self.return_previous {
@@ -219,7 +219,7 @@ impl KeyCall for v1::GetRequest {
     type Response = v1::GetResponse;
 
     fn parse(self, origin: RequestOrigin, limits: &Limits) -> Result<ParsedCall> {
-        let guarantee = codec::quorum_guarantee(self.level, self.r, None)?
+        let guarantee = codec::quorum_guarantee(self.level, self.read_quorum, None)?
             .combine(codec::read_guarantee(self.consistency, self.max_staleness_ms)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
         let operation = match record::read_operation(self.one, self.field_names, limits)? {
@@ -262,7 +262,7 @@ impl KeyCall for v1::DeleteRequest {
     type Response = v1::DeleteResponse;
 
     fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
-        let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?
+        let guarantee = codec::quorum_guarantee(self.level, self.write_quorum, self.sloppy)?
             .combine(codec::write_guarantee(self.session, self.condition)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
         ParsedCall::new(self.key, &self.key_bytes, Operation::Delete, options)
@@ -278,7 +278,7 @@ impl KeyCall for v1::IncrementRequest {
     type Response = v1::IncrementResponse;
 
     fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
-        let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?
+        let guarantee = codec::quorum_guarantee(self.level, self.write_quorum, self.sloppy)?
             .combine(codec::write_guarantee(self.session, self.condition)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
         let bounds = codec::parse_bounds(self.min, self.max)?;
@@ -298,7 +298,7 @@ impl KeyCall for v1::UpdateRequest {
     type Response = v1::UpdateResponse;
 
     fn parse(self, origin: RequestOrigin, limits: &Limits) -> Result<ParsedCall> {
-        let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?
+        let guarantee = codec::quorum_guarantee(self.level, self.write_quorum, self.sloppy)?
             .combine(codec::write_guarantee(self.session, self.condition)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
         let ttl = codec::parse_ttl(self.ttl_ms, self.no_ttl)?;
@@ -325,7 +325,7 @@ impl KeyCall for v1::ExpireRequest {
     type Response = v1::ExpireResponse;
 
     fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
-        let guarantee = codec::quorum_guarantee(self.level, self.w, None)?
+        let guarantee = codec::quorum_guarantee(self.level, self.write_quorum, None)?
             .combine(codec::write_guarantee(self.session, self.condition)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
         let missing = || invalid("ttl_ms", "missing; set ttl_ms, or no_ttl to remove the TTL");
@@ -363,7 +363,7 @@ impl KeyCall for v1::WriteBatchRequest {
     type Response = v1::WriteBatchResponse;
 
     fn parse(self, origin: RequestOrigin, limits: &Limits) -> Result<ParsedCall> {
-        let guarantee = codec::quorum_guarantee(self.level, self.w, self.sloppy)?
+        let guarantee = codec::quorum_guarantee(self.level, self.write_quorum, self.sloppy)?
             .combine(codec::write_guarantee(self.session, None)?)?;
         let options = codec::request_options(self.keyspace, guarantee, "", origin)?;
         let writes = write_batch::parse_writes(self.writes, limits)?;

@@ -48,16 +48,18 @@ grpc_service! { Kv for KvService as (node, origin),
     inspect(message) note_keyspace(&message.keyspace);
 
     async fn batch_get(request: v1::BatchGetRequest) -> v1::BatchGetResponse {
-        let v1::BatchGetRequest { keys, keys_bytes, level, r, keyspace } = request;
+        let v1::BatchGetRequest { keys, keys_bytes, level, read_quorum, keyspace } = request;
         let items = batch::parse_get_items(&keys, &keys_bytes, node.limits())?;
-        let options = codec::request_options(keyspace, codec::quorum_guarantee(level, r, None)?, "", origin)?;
+        let guarantee = codec::quorum_guarantee(level, read_quorum, None)?;
+        let options = codec::request_options(keyspace, guarantee, "", origin)?;
         v1::BatchGetResponse { results: execute_batch::<BatchGetEncoder>(node, items, &options).await? }
     }
 
     async fn batch_put(request: v1::BatchPutRequest) -> v1::BatchPutResponse {
-        let v1::BatchPutRequest { items, level, w, sloppy, keyspace } = request;
+        let v1::BatchPutRequest { items, level, write_quorum, sloppy, keyspace } = request;
         check_item_count("items", items.len(), node.limits())?;
-        let options = codec::request_options(keyspace, codec::quorum_guarantee(level, w, sloppy)?, "", origin)?;
+        let guarantee = codec::quorum_guarantee(level, write_quorum, sloppy)?;
+        let options = codec::request_options(keyspace, guarantee, "", origin)?;
         let items = items.into_iter().map(parse_put_item).collect();
         v1::BatchPutResponse { results: execute_batch::<BatchPutEncoder>(node, items, &options).await? }
     }
@@ -141,7 +143,7 @@ fn parse_list_request(
     message: v1::ListRequest,
     origin: RequestOrigin,
 ) -> Result<(ListRequest, RequestOptions)> {
-    let guarantee = codec::quorum_guarantee(message.level, message.r, None)?
+    let guarantee = codec::quorum_guarantee(message.level, message.read_quorum, None)?
         .combine(codec::read_guarantee(message.consistency, message.max_staleness_ms)?)?;
     let options = codec::request_options(message.keyspace, guarantee, "", origin)?;
     let bounds = KeyBounds {
@@ -164,7 +166,7 @@ fn parse_delete_range_request(
     message: v1::DeleteRangeRequest,
     origin: RequestOrigin,
 ) -> Result<(DeleteRangeRequest, RequestOptions)> {
-    let guarantee = codec::quorum_guarantee(message.level, message.w, None)?;
+    let guarantee = codec::quorum_guarantee(message.level, message.write_quorum, None)?;
     let options = codec::request_options(message.keyspace, guarantee, "", origin)?;
     let bounds = KeyBounds {
         prefix: parse_delete_bound("prefix", message.prefix, message.prefix_bytes)?,

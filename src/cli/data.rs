@@ -352,7 +352,7 @@ async fn put(cluster: &ClusterEndpoints, args: PutArgs) -> Result<()> {
     }
     let WriteArgs { level, w, sloppy, context } = args.write;
     let put = keyspace.put(&key, value).only_if(condition).ttl(ttl);
-    let result = put.level(level).w(w).sloppy(sloppy).context(context).await;
+    let result = put.level(level).write_quorum(w).sloppy(sloppy).context(context).await;
     print_receipt(cluster, "written", &key, None, result.map_err(conditional_write_failure)?).await
 }
 
@@ -360,14 +360,15 @@ async fn delete(cluster: &ClusterEndpoints, args: DeleteArgs) -> Result<()> {
     let WriteArgs { level, w, sloppy, context } = args.write;
     let (keyspace, key) = args.target.resolve(cluster)?;
     let delete = keyspace.delete(&key).only_if(args.condition.into_condition());
-    let result = delete.level(level).w(w).sloppy(sloppy).context(context).await;
+    let result = delete.level(level).write_quorum(w).sloppy(sloppy).context(context).await;
     print_receipt(cluster, "deleted", &key, None, result.map_err(conditional_write_failure)?).await
 }
 
 async fn expire(cluster: &ClusterEndpoints, args: ExpireArgs) -> Result<()> {
     let (keyspace, key) = args.target.resolve(cluster)?;
     let request = keyspace.expire(&key, args.ttl);
-    let result = request.level(args.level).w(args.w).await.map_err(Failure::from_write)?;
+    let result =
+        request.level(args.level).write_quorum(args.w).await.map_err(Failure::from_write)?;
     if !result.existed {
         return Err(key_not_found_failure(&args.target.keyspace, &key));
     }
@@ -381,7 +382,7 @@ async fn update(cluster: &ClusterEndpoints, args: UpdateArgs) -> Result<()> {
     let ttl = args.expiry.ttl.unwrap_or_default();
     if let Some(change) = args.changes.to_set_change() {
         let request = keyspace.update_set(&key).insert(change.add).remove(change.remove).ttl(ttl);
-        let request = request.level(level).w(w).sloppy(sloppy).context(context);
+        let request = request.level(level).write_quorum(w).sloppy(sloppy).context(context);
         let result = request.await.map_err(Failure::from_write)?;
         let summary = format!("updated, new size {}", result.size);
         let size = Some(("size", json!(result.size)));
@@ -389,7 +390,7 @@ async fn update(cluster: &ClusterEndpoints, args: UpdateArgs) -> Result<()> {
     }
     let only_removes_fields = args.changes.only_removes_fields();
     let request = args.changes.add_to(keyspace.update(&key)).ttl(ttl);
-    let request = request.level(level).w(w).sloppy(sloppy).context(context);
+    let request = request.level(level).write_quorum(w).sloppy(sloppy).context(context);
     let result = request.await.map_err(|error| {
         let mut failure = Failure::from_write(error);
         // The key or its keyspace has no named fields, so the user may have meant an element.
@@ -405,7 +406,7 @@ async fn update(cluster: &ClusterEndpoints, args: UpdateArgs) -> Result<()> {
 async fn get(cluster: &ClusterEndpoints, args: GetArgs) -> Result<()> {
     let (keyspace, key) = args.target.resolve(cluster)?;
     let read = &args.read;
-    let get = keyspace.get(&key).level(read.level).r(read.r).context(&read.context);
+    let get = keyspace.get(&key).level(read.level).read_quorum(read.r).context(&read.context);
     let get = get.consistency(read.consistency()).fail_on_siblings(args.one).fields(&args.fields);
     match get.await.map_err(Failure::from_read)? {
         Some(found) if found.siblings.len() > 1 => print_siblings(&args, &key, &found),
@@ -437,7 +438,8 @@ pub(super) fn key_not_found_failure(keyspace: &KeyspaceArg, key: &Key) -> Failur
 async fn check_exists(cluster: &ClusterEndpoints, args: GetArgs) -> Result<()> {
     let (keyspace, key) = args.target.resolve(cluster)?;
     let read = &args.read;
-    let request = keyspace.exists(&key).level(read.level).r(read.r).context(&read.context);
+    let request =
+        keyspace.exists(&key).level(read.level).read_quorum(read.r).context(&read.context);
     if !request.consistency(read.consistency()).await.map_err(Failure::from_read)? {
         return Err(key_not_found_failure(&args.target.keyspace, &key));
     }
@@ -508,7 +510,7 @@ async fn increment(cluster: &ClusterEndpoints, args: IncrementArgs) -> Result<()
     let WriteArgs { level, w, sloppy, context } = args.write;
     let (keyspace, key) = args.target.resolve(cluster)?;
     let request = keyspace.increment(&key, args.by);
-    let request = request.level(level).w(w).sloppy(sloppy).context(context);
+    let request = request.level(level).write_quorum(w).sloppy(sloppy).context(context);
     let request = request.ttl(args.expiry.ttl.unwrap_or_default());
     let result = request.min(args.min).max(args.max).await.map_err(conditional_write_failure)?;
     let summary = format!("incremented, new value {}", result.total);

@@ -53,7 +53,7 @@ pub(crate) async fn run(cluster: &ClusterEndpoints, args: DeleteRangeArgs) -> Re
     let RangeBounds { prefix, start, end } = args.range.decode()?;
     let keyspace = cluster.client()?.keyspace(args.keyspace.name);
     let request = keyspace.delete_range().all(args.all).atomic(args.atomic).level(args.level);
-    let mut request = request.w(args.w).dry_run(args.dry_run);
+    let mut request = request.write_quorum(args.w).dry_run(args.dry_run);
     // The parser rejects empty arguments, so a bound is empty only if its flag is absent.
     if !prefix.as_bytes().is_empty() {
         request = request.prefix(prefix.as_bytes());

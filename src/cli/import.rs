@@ -82,7 +82,7 @@ pub(crate) async fn run_import(cluster: &ClusterEndpoints, args: ImportArgs) -> 
             keyspace,
             kind,
             level: args.level,
-            w: args.w,
+            write_quorum: args.w,
             accepted_size: Mutex::default(),
             incomplete_keys: Mutex::default(),
         },
@@ -173,7 +173,7 @@ struct Destination {
     kind: String,
     /// Applies to reads and writes.
     level: Option<Level>,
-    w: Option<u32>,
+    write_quorum: Option<u32>,
     /// The largest request that the nodes' limits are known to allow.
     accepted_size: Mutex<record::Size>,
     /// The keys that hold only a part of their imported value.
@@ -450,5 +450,9 @@ async fn write_row(to: &Destination, row: &Row, ttl: Ttl) -> Result<(), ClientEr
         _ => None,
     };
     let put = to.keyspace.put(key, value.clone()).ttl(ttl);
-    put.context(context.unwrap_or_default()).level(to.level).w(to.w).await.map(drop)
+    put.context(context.unwrap_or_default())
+        .level(to.level)
+        .write_quorum(to.write_quorum)
+        .await
+        .map(drop)
 }

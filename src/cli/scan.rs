@@ -105,7 +105,7 @@ async fn print_rows(
     let keyspace = cluster.client()?.keyspace(args.filter.keyspace.name);
     let RangeBounds { prefix, start, end } = args.filter.range.decode()?;
     let list = keyspace.list().reverse(args.reverse).keys_only(args.keys_only);
-    let list = list.level(args.filter.level).r(args.filter.r);
+    let list = list.level(args.filter.level).read_quorum(args.filter.r);
     let list = list.prefix(prefix.as_bytes()).start(start.as_bytes()).end(end.as_bytes());
     if args.count {
         let count = list.cursor(cursor).limit(u32::try_from(remaining).unwrap_or(0)).count().await;

@@ -49,7 +49,7 @@ pub(crate) struct WriteBatchArgs {
 pub(crate) async fn run(cluster: &ClusterEndpoints, args: WriteBatchArgs) -> Result<()> {
     let writes = parse_writes(&args.writes, args.hex_keys)?;
     let batch = cluster.client()?.keyspace(args.keyspace.name).write_batch(writes);
-    let result = batch.level(args.level).w(args.w).sloppy(args.sloppy).await;
+    let result = batch.level(args.level).write_quorum(args.w).sloppy(args.sloppy).await;
     let receipt = result.map_err(Failure::from_write)?;
     let receipt = replace_node_ids_with_names(cluster, receipt).await;
     print_result(json!(receipt), format_receipt("written", &receipt))

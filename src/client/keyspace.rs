@@ -177,10 +177,10 @@ macro_rules! call_option {
             self
         }
     };
-    (r) => {
+    (read_quorum) => {
         /// Sets the read quorum (R), overriding [`level`](Self::level). Quorum keyspaces only.
-        pub fn r(mut self, r: impl Into<Option<u32>>) -> Self {
-            self.call.request.r = r.into().unwrap_or(0);
+        pub fn read_quorum(mut self, read_quorum: impl Into<Option<u32>>) -> Self {
+            self.call.request.read_quorum = read_quorum.into().unwrap_or(0);
             self
         }
     };
@@ -211,10 +211,10 @@ macro_rules! call_option {
             self
         }
     };
-    (w) => {
+    (write_quorum) => {
         /// Sets the write quorum (W), overriding [`level`](Self::level). Quorum keyspaces only.
-        pub fn w(mut self, w: impl Into<Option<u32>>) -> Self {
-            self.call.request.w = w.into().unwrap_or(0);
+        pub fn write_quorum(mut self, write_quorum: impl Into<Option<u32>>) -> Self {
+            self.call.request.write_quorum = write_quorum.into().unwrap_or(0);
             self
         }
     };

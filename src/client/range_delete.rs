@@ -42,7 +42,7 @@ calls! { "coterie.v1.Kv":
 
 builders! {
     /// A request to delete a range of keys, returned by [`Keyspace::delete_range`].
-    DeleteRange(DeleteRangeRequest range level w) => u64;
+    DeleteRange(DeleteRangeRequest range level write_quorum) => u64;
 }
 
 /// The result of [`DeleteRange::send_batch`].

@@ -91,11 +91,11 @@ calls! { "coterie.v1.Kv":
 
 builders! {
     /// A request to read a key, returned by [`Keyspace::get`].
-    Get(GetRequest key level r read_context consistency) => Option<Value>;
+    Get(GetRequest key level read_quorum read_context consistency) => Option<Value>;
     /// A request to check whether a key has a value, returned by [`Keyspace::exists`].
-    Exists(GetRequest key level r read_context consistency) => bool;
+    Exists(GetRequest key level read_quorum read_context consistency) => bool;
     /// A request to list keys, returned by [`Keyspace::list`].
-    List(ListRequest range level r consistency) => Page;
+    List(ListRequest range level read_quorum consistency) => Page;
 }
 
 impl Exists {

@@ -48,7 +48,7 @@ builders! {
     ///
     /// The client retries an update only if the failed attempt was certainly not applied, because
     /// its increments could otherwise count twice.
-    Update(UpdateRequest key level w sloppy write_context ttl) => UpdateResult =
+    Update(UpdateRequest key level write_quorum sloppy write_context ttl) => UpdateResult =
         |response| UpdateResult {
             results: response.results,
             receipt: response.receipt.unwrap_or_default(),

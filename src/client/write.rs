@@ -220,13 +220,13 @@ calls! { "coterie.v1.Kv":
 
 builders! {
     /// A request to write a value, returned by [`Keyspace::put`].
-    Put(PutRequest key only_if level w sloppy write_context ttl idempotent) => Receipt =
+    Put(PutRequest key only_if level write_quorum sloppy write_context ttl idempotent) => Receipt =
         |response| response.receipt.unwrap_or_default();
     /// A request to delete a key, returned by [`Keyspace::delete`].
-    Delete(DeleteRequest key only_if level w sloppy write_context idempotent) => Receipt =
-        |response| response.receipt.unwrap_or_default();
+    Delete(DeleteRequest key only_if level write_quorum sloppy write_context idempotent)
+        => Receipt = |response| response.receipt.unwrap_or_default();
     /// A request to change the TTL of a key, returned by [`Keyspace::expire`].
-    Expire(ExpireRequest key only_if level w write_context idempotent)
+    Expire(ExpireRequest key only_if level write_quorum write_context idempotent)
         => ExpireResult = |response| ExpireResult {
             existed: response.existed,
             receipt: response.receipt.unwrap_or_default(),
@@ -247,13 +247,13 @@ builders! {
     /// In a quorum keyspace, the client retries an increment only if the failed attempt was
     /// certainly not applied. After an error with an unknown outcome, the increment may or may not
     /// have been counted.
-    Increment(IncrementRequest key only_if level w sloppy write_context ttl) => IncrementResult =
-        |response| IncrementResult {
+    Increment(IncrementRequest key only_if level write_quorum sloppy write_context ttl)
+        => IncrementResult = |response| IncrementResult {
             total: response.total,
             receipt: response.receipt.unwrap_or_default(),
         };
     /// A request to update a set, returned by [`Keyspace::update_set`].
-    UpdateSet(UpdateRequest key only_if level w sloppy write_context ttl idempotent)
+    UpdateSet(UpdateRequest key only_if level write_quorum sloppy write_context ttl idempotent)
         => UpdateSetResult = |response| UpdateSetResult {
             size: response.size,
             receipt: response.receipt.unwrap_or_default(),

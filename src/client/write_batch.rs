@@ -50,7 +50,7 @@ builders! {
     ///
     /// In a quorum keyspace, the client retries a batch only if the failed attempt was certainly not
     /// applied, because a retry is a new batch.
-    WriteBatch(WriteBatchRequest level w sloppy) => Receipt;
+    WriteBatch(WriteBatchRequest level write_quorum sloppy) => Receipt;
 }
 
 impl WriteBatch {

@@ -124,8 +124,8 @@ impl Placement {
     ) -> Result<u32, RequestError> {
         let Replication { factor, read_quorum, write_quorum } = self.replication_for_ring(ring);
         let (field, default) = match access {
-            AccessKind::Read => ("r", read_quorum),
-            AccessKind::Write => ("w", write_quorum),
+            AccessKind::Read => ("read_quorum", read_quorum),
+            AccessKind::Write => ("write_quorum", write_quorum),
         };
         let replicas = ring.replicas_per_partition();
         let target_replicas = self.replication.factor.min(ring.members().len() as u32);

@@ -196,7 +196,12 @@ fn malformed_http_batch_changes_nothing() {
     for (query, header, body, expected) in [
         ("?op=batch", none, &malformed, "operations: invalid operation at index 1: unknown"),
         ("?op=all", none, &valid, "op: unknown operation \"all\"; use one of batch"),
-        ("?op=batch&w=2", none, &valid, "query: unknown parameter \"w\"; a batch accepts op"),
+        (
+            "?op=batch&write_quorum=2",
+            none,
+            &valid,
+            "query: unknown parameter \"write_quorum\"; a batch accepts op",
+        ),
         ("?op=batch", tag, &valid, "if-match: only applies to single-key requests, not to a batch"),
     ] {
         let path = format!("/v1/kv/default{query}");

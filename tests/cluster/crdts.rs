@@ -45,7 +45,7 @@ fn increments_and_field_updates_through_all_nodes_are_kept() {
             scope.spawn(|| (0..20).for_each(|_| drop(increment_counter(node, "&by=3"))));
         }
     });
-    increment_counter(&cluster.nodes[4], "&by=-1&w=3");
+    increment_counter(&cluster.nodes[4], "&by=-1&write_quorum=3");
     for node in &cluster.nodes {
         let read = node.get("/v1/kv/hits/home").expect_status(200);
         assert_eq!(read.json()["value"], "300");
@@ -352,7 +352,7 @@ fn set_updates_converge_and_concurrent_add_wins_over_remove() {
 #[test]
 fn set_removal_takes_effect_through_node_that_missed_the_addition() {
     let mut cluster = start_with_keyspace("tags", "record");
-    update_set(&cluster.nodes[0], "&w=2", &json!({ "add": ["x", "y"] }));
+    update_set(&cluster.nodes[0], "&write_quorum=2", &json!({ "add": ["x", "y"] }));
     // For each node in turn: add a set element while the node is down, restart the node, and remove
     // the element with that node as the coordinator.
     for index in 0..cluster.nodes.len() {
@@ -379,14 +379,19 @@ fn remove_element_through_node_that_missed_it(
     let other = (index + 1) % cluster.nodes.len();
     let element = format!("while {index} was away");
     cluster.nodes[index].kill();
-    update_set_with_retry(&cluster.nodes[other], "&sloppy=false&w=2", &json!({ "add": [element] }));
+    update_set_with_retry(
+        &cluster.nodes[other],
+        "&sloppy=false&write_quorum=2",
+        &json!({ "add": [element] }),
+    );
     cluster.nodes[index].start();
     cluster.nodes[index].wait_ready();
-    let read = cluster.nodes[other].get("/v1/kv/tags/k?r=2").expect_status(200);
+    let read = cluster.nodes[other].get("/v1/kv/tags/k?read_quorum=2").expect_status(200);
     let context = format!("&context={}", read.header("x-coterie-context"));
     let query = if with_context { &context } else { "" };
     update_set_with_retry(&cluster.nodes[index], query, &json!({ "remove": [element] }));
-    let remaining = cluster.nodes[other].get("/v1/kv/tags/k?r=2").expect_status(200).json();
+    let remaining =
+        cluster.nodes[other].get("/v1/kv/tags/k?read_quorum=2").expect_status(200).json();
     assert_eq!(remaining["elements"], json!(["x", "y"]), "node {index}");
 }
 

@@ -45,7 +45,10 @@ fn check_unsupported_option_errors(node: &NodeProcess) {
     };
     check(
         "put k v -k orders --level all",
-        &["level, r, w and sloppy do not apply to strong keyspaces", "omit them"],
+        &[
+            "level, read_quorum, write_quorum and sloppy do not apply to strong keyspaces",
+            "omit them",
+        ],
     );
     check(
         "get k -k orders --level one",

@@ -186,10 +186,13 @@ fn quorum_size_follows_consistency_level_or_explicit_count() {
     // its explicit R or W (0 for none), and the quorum size that must result.
     let cases = [(0, 0, 2), (1, 0, 1), (2, 0, 2), (3, 0, 3), (3, 1, 1), (1, 3, 3), (0, 2, 2)];
     for (level, number, required) in cases {
-        let written = put(&grpc, v1::PutRequest { level, w: number, ..put_text_request("k", "v") })
-            .expect("written");
-        let read =
-            get(&grpc, v1::GetRequest { level, r: number, ..get_request("k") }).expect("read");
+        let written = put(
+            &grpc,
+            v1::PutRequest { level, write_quorum: number, ..put_text_request("k", "v") },
+        )
+        .expect("written");
+        let read = get(&grpc, v1::GetRequest { level, read_quorum: number, ..get_request("k") })
+            .expect("read");
         for receipt in [written, read.receipt.expect("a receipt")] {
             assert_eq!((receipt.required, receipt.replicas), (required, 3), "{receipt:?}");
             assert!(receipt.acknowledged.len() >= required as usize, "{receipt:?}");
@@ -289,7 +292,7 @@ fn client_accepts_causal_context_and_reports_conflicts() {
         assert!(one.unseen.is_empty(), "{one:?}");
         let other = put("other").context(seen).await.expect("written");
         assert_eq!(other.unseen, [one.version]);
-        let read = keyspace.get("k").r(1).context(other.version.as_str()).await;
+        let read = keyspace.get("k").read_quorum(1).context(other.version.as_str()).await;
         assert_eq!(read.expect("read").expect("a value").version, other.version);
         let never = keyspace.get("k").context("ffffffffffffffff-0000000000000001").await;
         assert_eq!(never.expect_err("no replica has that version").code(), "context_not_reached");

@@ -22,13 +22,41 @@ const ERROR_CASES: [ErrorCase; 25] = [
     ("GET", "/kv", "", 400, "invalid_argument", "key: must not be empty"),
     ("GET", "/v1/kv/%ff/k", "", 400, "invalid_argument", "not valid UTF-8"),
     ("GET", "/kv/100%", "", 400, "invalid_argument", "invalid percent-encoding"),
-    ("GET", "/kv/k?w=1", "", 400, "invalid_argument", "a read accepts r, level, timeout"),
-    ("GET", "/kv/k?r=0", "", 400, "invalid_argument", "r: invalid replica count \"0\""),
-    ("GET", "/kv/k?r=x", "", 400, "invalid_argument", "r: invalid replica count \"x\""),
+    (
+        "GET",
+        "/kv/k?write_quorum=1",
+        "",
+        400,
+        "invalid_argument",
+        "a read accepts read_quorum, level, timeout",
+    ),
+    (
+        "GET",
+        "/kv/k?read_quorum=0",
+        "",
+        400,
+        "invalid_argument",
+        "read_quorum: invalid replica count \"0\"",
+    ),
+    (
+        "GET",
+        "/kv/k?read_quorum=x",
+        "",
+        400,
+        "invalid_argument",
+        "read_quorum: invalid replica count \"x\"",
+    ),
     ("GET", "/kv/k?level=most", "", 400, "invalid_argument", "level: invalid level \"most\""),
     ("GET", "/kv/k?timeout=soon", "", 400, "invalid_argument", "500ms"),
     ("GET", "/kv/k?timeout=1000s", "", 400, "invalid_argument", "the maximum timeout"),
-    ("PUT", "/kv/k?r=1", "{\"value\":\"v\"}", 400, "invalid_argument", "a PUT accepts w"),
+    (
+        "PUT",
+        "/kv/k?read_quorum=1",
+        "{\"value\":\"v\"}",
+        400,
+        "invalid_argument",
+        "a PUT accepts write_quorum",
+    ),
     ("PUT", "/kv/k?context=1", "{\"value\":\"v\"}", 400, "invalid_argument", "context: "),
     (
         "PUT",
@@ -42,7 +70,14 @@ const ERROR_CASES: [ErrorCase; 25] = [
     ("PUT", "/kv/k", "bar", 400, "invalid_argument", "expected {\"value\":\"text\"}"),
     ("PUT", "/kv/k", "{\"valeu\":\"v\"}", 400, "invalid_argument", "valeu"),
     ("PUT", "/kv/k", "{\"value\":7}", 400, "invalid_argument", "expected {\"value\":\"text\"}"),
-    ("DELETE", "/kv/k?r=1", "", 400, "invalid_argument", "a DELETE or a transaction accepts w"),
+    (
+        "DELETE",
+        "/kv/k?read_quorum=1",
+        "",
+        400,
+        "invalid_argument",
+        "a DELETE or a transaction accepts write_quorum",
+    ),
     ("POST", "/kv/k", "x", 405, "method_not_allowed", "GET, HEAD, PUT, DELETE"),
     ("POST", "/v1/admin/status", "x", 405, "method_not_allowed", "GET, HEAD"),
     ("DELETE", "/metrics", "", 405, "method_not_allowed", "GET, HEAD"),
@@ -234,7 +269,7 @@ fn send_raw_request(node: &NodeProcess, text: &str) -> String {
 #[test]
 fn error_response_includes_outcome() {
     let cluster = Cluster::start(1);
-    let reply = cluster.nodes[0].get("/kv/k?r=0");
+    let reply = cluster.nodes[0].get("/kv/k?read_quorum=0");
     let body: Value = reply.json();
     assert_eq!(body["outcome"], "not-attempted", "{body}");
 }

@@ -153,9 +153,10 @@ fn receipt_lists_quorum_size_and_responders() {
         }
     }
     for required in 1..=3 {
-        let written = node.put(&format!("/kv/k?w={required}&level=all"), "v").expect_status(200);
+        let written =
+            node.put(&format!("/kv/k?write_quorum={required}&level=all"), "v").expect_status(200);
         check_receipt(&written.json(), required, &ids);
-        let read = node.get(&format!("/kv/k?r={required}&level=one")).expect_status(200);
+        let read = node.get(&format!("/kv/k?read_quorum={required}&level=one")).expect_status(200);
         check_receipt(&read.json(), required, &ids);
     }
 }

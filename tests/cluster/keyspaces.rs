@@ -141,7 +141,7 @@ fn altered_quorums_apply_to_next_request() {
     assert_rejected(
         alter_keyspace(&grpc, "k", [2, 3, 0]),
         Code::InvalidArgument,
-        "invalid r (3): must be between",
+        "invalid read_quorum (3): must be between",
     );
     assert_rejected(
         alter_keyspace(&grpc, "none", [2, 0, 0]),
@@ -159,10 +159,10 @@ fn invalid_keyspace_definitions_are_rejected() {
         ("Orders", "quorum", [0; 3], "invalid name (Orders)"),
         ("", "quorum", [0; 3], "invalid name (empty)"),
         ("k", "9", [0; 3], "unknown mode 9"),
-        ("k", "quorum", [2, 3, 0], "invalid r (3): must be between 1 and n (2)"),
-        ("k", "quorum", [2, 1, 3], "invalid w (3): must be between 1 and n (2)"),
+        ("k", "quorum", [2, 3, 0], "invalid read_quorum (3): must be between 1 and n (2)"),
+        ("k", "quorum", [2, 1, 3], "invalid write_quorum (3): must be between 1 and n (2)"),
         ("k", "quorum", [16, 0, 0], "invalid n (16): must be between 1 and 15"),
-        ("k", "strong", [3, 1, 0], "invalid r (1): a strong keyspace with n = 3"),
+        ("k", "strong", [3, 1, 0], "invalid read_quorum (1): a strong keyspace with n = 3"),
     ];
     for (name, mode, quorums, fragment) in invalid {
         assert_rejected(

@@ -322,7 +322,10 @@ fn check_invalid_list_requests_are_rejected(cluster: &Cluster) {
         ("cursor=abc", "cursor: malformed value"),
         (other_prefix.as_str(), "cursor: issued for a different prefix"),
         ("start=b&end=a", "start: \"b\" is above end \"a\""),
-        ("w=1", "query: unknown parameter \"w\"; a list request accepts prefix, limit"),
+        (
+            "write_quorum=1",
+            "query: unknown parameter \"write_quorum\"; a list request accepts prefix, limit",
+        ),
         ("consistency=lease", "consistency does not apply to quorum keyspace"),
     ];
     for (query, expected) in cases {

@@ -86,7 +86,6 @@ fn requests_of_generated_clients_are_accepted() {
     let node = &cluster.nodes[0];
     node.put("/kv/key?write_quorum=1", "value").expect_status(200);
     node.get("/kv/key?read_quorum=1").expect_status(200);
-    node.get("/kv/key?read_quorum=1&r=1").expect_status(400);
     let path = "/v1/kv/default/key?op=expire&ttl=1h";
     node.http_request("POST", path, &[], b"null\n").expect_status(200);
     node.http_request("POST", path, &[], b"5").expect_status(400);

@@ -36,14 +36,14 @@ fn occupy_only_request_slot<'scope>(
     // only request slot and cause this write to be rejected, so retry the write.
     let writer = scope.spawn(|| {
         loop {
-            let reply = node.put("/kv/k?w=2&timeout=8s", "v");
+            let reply = node.put("/kv/k?write_quorum=2&timeout=8s", "v");
             if reply.status != 429 {
                 return reply;
             }
         }
     });
     wait_until("the node is busy", WAIT_TIMEOUT, || {
-        let rejected = node.get("/kv/other?r=1");
+        let rejected = node.get("/kv/other?read_quorum=1");
         if rejected.status == 429 { Ok(()) } else { Err(rejected.status) }
     });
     writer
@@ -55,7 +55,7 @@ fn overload_rejection_includes_retry_delay() {
     let node = &cluster.nodes[0];
     thread::scope(|scope| {
         let writer = occupy_only_request_slot(scope, node);
-        let rejected = node.get("/kv/other?r=1").expect_status(429);
+        let rejected = node.get("/kv/other?read_quorum=1").expect_status(429);
         assert_eq!(rejected.header("retry-after"), "1");
         assert_eq!(rejected.header("retry-after-ms"), "50");
         assert_eq!(

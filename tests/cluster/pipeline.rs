@@ -103,8 +103,9 @@ fn slow_call_does_not_block_other_calls() {
     let grpc = cluster.nodes[0].grpc_clients();
     let mut calls = PipelineStream::open(&grpc);
     cluster.nodes[2].pause();
-    let write_all = v1::PutRequest { w: 3, sloppy: Some(false), ..put_text_request("slow", "v") };
-    let write_one = v1::PutRequest { w: 1, ..put_text_request("quick", "v") };
+    let write_all =
+        v1::PutRequest { write_quorum: 3, sloppy: Some(false), ..put_text_request("slow", "v") };
+    let write_one = v1::PutRequest { write_quorum: 1, ..put_text_request("quick", "v") };
     calls.send(vec![RequestKind::Put(write_all), RequestKind::Put(write_one)], 2000);
     let numbers: Vec<u64> = calls.next_results(2).iter().map(|result| result.number).collect();
     cluster.nodes[2].resume();
@@ -118,7 +119,11 @@ fn timed_out_queued_calls_are_not_attempted() {
     let mut calls = PipelineStream::open(&grpc);
     cluster.nodes[2].pause();
     let write_all = |_| {
-        RequestKind::Put(v1::PutRequest { w: 3, sloppy: Some(false), ..put_text_request("k", "v") })
+        RequestKind::Put(v1::PutRequest {
+            write_quorum: 3,
+            sloppy: Some(false),
+            ..put_text_request("k", "v")
+        })
     };
     calls.send((0..3).map(write_all).collect(), 500);
     let results = calls.next_results(3);
@@ -141,7 +146,8 @@ fn rejected_message_does_not_affect_earlier_calls() {
     let grpc = cluster.nodes[0].grpc_clients();
     let mut calls = PipelineStream::open(&grpc);
     cluster.nodes[2].pause();
-    let write_all = v1::PutRequest { w: 3, sloppy: Some(false), ..put_text_request("slow", "v") };
+    let write_all =
+        v1::PutRequest { write_quorum: 3, sloppy: Some(false), ..put_text_request("slow", "v") };
     calls.send(vec![RequestKind::Put(write_all)], 2000);
     let large = |key| RequestKind::Put(put_text_request(key, &"x".repeat(LARGE_VALUE_BYTES)));
     calls.send(["a", "b", "c"].map(large).into(), 2000);

@@ -70,7 +70,7 @@ fn check_http(eu: &NodeProcess, us: &NodeProcess) {
         (eu, "?level=local_one", json!(["local_one", "eu", 1, 2])),
         (us, "?level=each_quorum", json!(["each_quorum", null, 3, 3])),
         (us, "?level=quorum", json!(["quorum", null, 2, 3])),
-        (us, "?w=2", json!([null, null, 2, 3])),
+        (us, "?write_quorum=2", json!([null, null, 2, 3])),
     ];
     for (node, query, expected) in cases {
         let receipt = node.put(&format!("/v1/kv/carts/http{query}"), "v").expect_status(200).json();

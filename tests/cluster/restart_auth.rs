@@ -62,7 +62,7 @@ impl AdminToken {
         node: &NodeProcess,
         runtime: &Runtime,
     ) -> String {
-        self.get(cluster, node, runtime, "/kv/k?r=1")
+        self.get(cluster, node, runtime, "/kv/k?read_quorum=1")
     }
 
     /// Requests `path` from `node` with this token, and returns the raw HTTP response.

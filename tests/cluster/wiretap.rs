@@ -275,12 +275,12 @@ fn write_and_read_through_different_nodes(
             }
         }
     };
-    let put = format!("PUT /kv/{KEY}?w=3");
+    let put = format!("PUT /kv/{KEY}?write_quorum=3");
     let value = format!("{{\"value\":\"{VALUE}\"}}");
     let written = wiretap.runtime.block_on(send(0, &put, &value));
     assert!(written.starts_with("HTTP/1.1 200"), "{written}");
     wait_until("another node knows the token", WAIT_TIMEOUT, || {
-        let read = wiretap.runtime.block_on(send(1, &format!("GET /kv/{KEY}?r=3"), ""));
+        let read = wiretap.runtime.block_on(send(1, &format!("GET /kv/{KEY}?read_quorum=3"), ""));
         if read.contains(VALUE) { Ok(()) } else { Err(read) }
     });
 }

@@ -17,8 +17,8 @@ fn data_survives_the_loss_and_replacement_of_a_node() {
     cluster.nodes[2].kill();
     cluster.wait_for_member_state(0, 2, "down");
     let survivor = &cluster.nodes[0];
-    survivor.put("/kv/color?w=2", "green").expect_status(200);
-    survivor.get("/kv/color?r=3").expect_status(503);
+    survivor.put("/kv/color?write_quorum=2", "green").expect_status(200);
+    survivor.get("/kv/color?read_quorum=3").expect_status(503);
 
     let mut spec = NodeSpec::new(cluster.root.path(), "n4", &[survivor.spec.peer_address]);
     spec.arguments = SERVE_ARGUMENTS.map(str::to_owned).into();

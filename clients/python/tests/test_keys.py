@@ -4,9 +4,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from cluster import Cluster, eventually
+from cluster import Cluster, Proxy, eventually
 from coterie import Client, Condition, ConditionFailedError, CoterieError, Keyspace, Outcome, op
 from coterie._routing import shard_number
+from coterie.v1.kv_pb2 import PutRequest
 
 
 def value_of(keyspace: Keyspace, key: str | bytes) -> bytes | None:
@@ -56,6 +57,16 @@ def test_numeric_quorums_apply_to_keyspaces_and_handles(client: Client) -> None:
     assert client.keyspace("tuned", write_quorum=3).delete_range("k") == 1
     client.alter_keyspace("tuned", write_quorum=2)
     eventually(lambda: client.keyspace("tuned").put("k", "3").required == 2)
+
+
+def test_sloppy_is_sent_with_the_writes_that_support_it(proxy: Proxy, proxied: Client) -> None:
+    for sloppy in (None, False, True):
+        keyspace = proxied.keyspace(sloppy=sloppy)
+        keyspace.put("sloppy", "1")
+        request = PutRequest.FromString(proxy.kv_requests[-1])
+        assert (request.sloppy if request.HasField("sloppy") else None) is sloppy
+        assert keyspace.expire("sloppy", 3600)
+        assert keyspace.delete_range("sloppy") == 1
 
 
 def test_siblings_are_merged_with_the_context_of_a_read(client: Client) -> None:

@@ -102,9 +102,10 @@ const POST_OPERATIONS: [(&str, PostOperation); 6] = [
 ];
 const ENTRY_PARAMS: &[&str] = &["op", "timeout", "ttl"];
 const INCREMENT_PARAMS: &[&str] =
-    &["op", "by", "min", "max", "w", "level", "timeout", "sloppy", "context", "ttl"];
-const WRITE_PARAMS: &[&str] = &["op", "w", "level", "timeout", "sloppy", "context", "ttl"];
-const EXPIRE_PARAMS: &[&str] = &["op", "ttl", "w", "level", "timeout", "context"];
+    &["op", "by", "min", "max", "write_quorum", "level", "timeout", "sloppy", "context", "ttl"];
+const WRITE_PARAMS: &[&str] =
+    &["op", "write_quorum", "level", "timeout", "sloppy", "context", "ttl"];
+const EXPIRE_PARAMS: &[&str] = &["op", "ttl", "write_quorum", "level", "timeout", "context"];
 
 /// A single-key request, parsed from the path, query and headers.
 struct KeyRequest {

@@ -45,8 +45,10 @@ pub(crate) const BATCH_QUERY: AllowedParams =
     AllowedParams { name: "a batch", allowed: &["op", "level", "timeout"] };
 /// The value of the `op` parameter that selects an atomic batch.
 pub(crate) const WRITE_BATCH_OP: &str = "write-batch";
-pub(crate) const WRITE_BATCH_QUERY: AllowedParams =
-    AllowedParams { name: "an atomic batch", allowed: &["op", "w", "level", "timeout", "sloppy"] };
+pub(crate) const WRITE_BATCH_QUERY: AllowedParams = AllowedParams {
+    name: "an atomic batch",
+    allowed: &["op", "write_quorum", "level", "timeout", "sloppy"],
+};
 
 /// The expected form of a batch, appended to parse errors.
 const BATCH_USAGE: &str =

@@ -6,8 +6,8 @@
 //! paths before sending them. To prevent that, encode `..` as `%2e%2e` or use an option such as
 //! curl's `--path-as-is`.
 //!
-//! Unknown parameters are rejected. If a misspelled parameter, such as `W=3` for `w=3`, were
-//! ignored, the request would silently get a different guarantee than the caller intended.
+//! Unknown parameters are rejected. If a misspelled parameter, such as `w=3` for `write_quorum=3`,
+//! were ignored, the request would silently get a different guarantee than the caller intended.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ pub(crate) struct AllowedParams {
 pub(crate) const READ_QUERY: AllowedParams = AllowedParams {
     name: "a read",
     allowed: &[
-        "r",
+        "read_quorum",
         "level",
         "timeout",
         "context",
@@ -57,12 +57,12 @@ pub(crate) const READ_QUERY: AllowedParams = AllowedParams {
 };
 pub(crate) const PUT_QUERY: AllowedParams = AllowedParams {
     name: "a PUT",
-    allowed: &["w", "level", "timeout", "sloppy", "context", "ttl"],
+    allowed: &["write_quorum", "level", "timeout", "sloppy", "context", "ttl"],
 };
 /// The query parameters accepted by a DELETE request and by the POST of a transaction.
 pub(crate) const WRITE_QUERY: AllowedParams = AllowedParams {
     name: "a DELETE or a transaction",
-    allowed: &["w", "level", "timeout", "sloppy", "context"],
+    allowed: &["write_quorum", "level", "timeout", "sloppy", "context"],
 };
 /// The query parameters accepted by a GET request that lists the keys of a keyspace.
 pub(crate) const LIST_QUERY: AllowedParams = AllowedParams {
@@ -76,7 +76,7 @@ pub(crate) const LIST_QUERY: AllowedParams = AllowedParams {
         "end",
         "reverse",
         "count_only",
-        "r",
+        "read_quorum",
         "level",
         "timeout",
         "consistency",
@@ -104,7 +104,16 @@ pub(crate) const ELEMENTS_QUERY: AllowedParams = AllowedParams {
 pub(crate) const DELETE_RANGE_QUERY: AllowedParams = AllowedParams {
     name: "a range delete",
     allowed: &[
-        "prefix", "start", "end", "all", "dry_run", "atomic", "cursor", "w", "level", "timeout",
+        "prefix",
+        "start",
+        "end",
+        "all",
+        "dry_run",
+        "atomic",
+        "cursor",
+        "write_quorum",
+        "level",
+        "timeout",
     ],
 };
 
@@ -153,8 +162,8 @@ pub(crate) struct QueryParams {
     pub(crate) atomic: bool,
 }
 
-/// Parses the query of a data request. If the query has both a replica count (`r` or `w`) and a
-/// consistency `level`, the count takes precedence.
+/// Parses the query of a data request. If the query has both a replica count (`read_quorum` or
+/// `write_quorum`) and a consistency `level`, the count takes precedence.
 pub(crate) fn parse_query(spec: AllowedParams, uri: &Uri, limits: &Limits) -> Result<QueryParams> {
     let mut params = QueryParams { increment_by: 1, ..QueryParams::default() };
     let mut count = None;
@@ -168,7 +177,7 @@ pub(crate) fn parse_query(spec: AllowedParams, uri: &Uri, limits: &Limits) -> Re
         let QueryParams { options, listing, ttl, require_single_value, increment_by, .. } =
             &mut params;
         match name {
-            "r" | "w" => count = Some(parse_replica_count(name, &value)?),
+            "read_quorum" | "write_quorum" => count = Some(parse_replica_count(name, &value)?),
             "level" => {
                 let parsed = value.parse::<Level>();
                 level = Some(parsed.map_err(|error| RequestError::invalid_field(name, error))?);
@@ -337,18 +346,6 @@ pub(crate) fn is_quorum_check_requested(uri: &Uri) -> Result<bool> {
     }
 }
 
-/// Returns the name of a parameter in the OpenAPI document. Requests may use either name.
-///
-/// Generated clients name their variables after the parameters, and a single letter can collide
-/// with their own variables.
-pub(crate) fn long_param_name(name: &str) -> &str {
-    match name {
-        "r" => "read_quorum",
-        "w" => "write_quorum",
-        _ => name,
-    }
-}
-
 /// Calls `visit` for each query parameter. Rejects parameters that are not in `allowed`, and
 /// duplicates of any parameter except [`FIELD_PARAM`].
 fn for_each_param(
@@ -359,8 +356,7 @@ fn for_each_param(
 ) -> Result<()> {
     let mut seen: Vec<&'static str> = Vec::new();
     for (name, value) in query_pairs(uri)? {
-        let long_name = long_param_name(&name);
-        let Some(known) = allowed.iter().find(|known| long_param_name(known) == long_name) else {
+        let Some(known) = allowed.iter().find(|known| **known == name) else {
             let hint = format!("{request_name} accepts {}", allowed.join(", "));
             return Err(invalid("query", format!("unknown parameter {name:?}; {hint}")));
         };
@@ -571,8 +567,11 @@ mod tests {
             |n| move |o: &mut QueryParams| o.options.timeout = Some(Duration::from_millis(n));
         assert_eq!(parse_query_string(READ_QUERY, ""), default_params_modified_by(|_| ()));
         assert_eq!(parse_query_string(READ_QUERY, "?"), default_params_modified_by(|_| ()));
-        assert_eq!(parse_query_string(READ_QUERY, "?r=2"), params_with_replica_count(2));
-        assert_eq!(parse_query_string(WRITE_QUERY, "?w=1"), params_with_replica_count(1));
+        assert_eq!(parse_query_string(READ_QUERY, "?read_quorum=2"), params_with_replica_count(2));
+        assert_eq!(
+            parse_query_string(WRITE_QUERY, "?write_quorum=1"),
+            params_with_replica_count(1)
+        );
         assert_eq!(
             parse_query_string(READ_QUERY, "?level=ALL"),
             params_with_quorum(Some(QuorumSize::Level(Level::All)), None)
@@ -602,7 +601,7 @@ mod tests {
             default_params_modified_by(|o| o.ttl = Some(Ttl::After(Duration::from_secs(90))))
         );
         assert_eq!(
-            parse_query_string(PUT_QUERY, "?ttl=2h&w=2").map(|o| o.ttl),
+            parse_query_string(PUT_QUERY, "?ttl=2h&write_quorum=2").map(|o| o.ttl),
             Ok(Some(Ttl::After(Duration::from_secs(7200))))
         );
         assert_eq!(parse_query_string(PUT_QUERY, "?ttl=none").map(|o| o.ttl), Ok(Some(Ttl::Never)));
@@ -645,8 +644,14 @@ mod tests {
 
     #[test]
     fn replica_count_overrides_level_regardless_of_parameter_order() {
-        assert_eq!(parse_query_string(READ_QUERY, "?r=1&level=all"), params_with_replica_count(1));
-        assert_eq!(parse_query_string(WRITE_QUERY, "?level=all&w=1"), params_with_replica_count(1));
+        assert_eq!(
+            parse_query_string(READ_QUERY, "?read_quorum=1&level=all"),
+            params_with_replica_count(1)
+        );
+        assert_eq!(
+            parse_query_string(WRITE_QUERY, "?level=all&write_quorum=1"),
+            params_with_replica_count(1)
+        );
     }
 
     #[test]
@@ -655,18 +660,30 @@ mod tests {
             (
                 READ_QUERY,
                 "?q=1",
-                vec!["query: ", "\"q\"", "a read accepts r, level, timeout, context"],
+                vec!["query: ", "\"q\"", "a read accepts read_quorum, level, timeout, context"],
             ),
-            (READ_QUERY, "?w=1", vec!["query: ", "\"w\"", "a read accepts r"]),
-            (WRITE_QUERY, "?r=1", vec!["query: ", "\"r\"", "a DELETE or a transaction accepts w"]),
+            (
+                READ_QUERY,
+                "?write_quorum=1",
+                vec!["query: ", "\"write_quorum\"", "a read accepts read_quorum"],
+            ),
+            (
+                WRITE_QUERY,
+                "?read_quorum=1",
+                vec![
+                    "query: ",
+                    "\"read_quorum\"",
+                    "a DELETE or a transaction accepts write_quorum",
+                ],
+            ),
             (READ_QUERY, "?sloppy=true", vec!["query: ", "\"sloppy\""]),
-            (READ_QUERY, "?R=1", vec!["query: ", "\"R\""]),
-            (READ_QUERY, "?r=0", vec!["r: ", "\"0\"", "1 or more"]),
-            (READ_QUERY, "?r=two", vec!["r: ", "\"two\"", "1 or more"]),
-            (READ_QUERY, "?r=-1", vec!["r: ", "\"-1\""]),
-            (READ_QUERY, "?r=4294967296", vec!["r: ", "\"4294967296\""]),
-            (READ_QUERY, "?r", vec!["r: ", "\"\""]),
-            (READ_QUERY, "?r=1&r=2", vec!["r: ", "twice"]),
+            (READ_QUERY, "?r=1", vec!["query: ", "\"r\"", "a read accepts read_quorum"]),
+            (READ_QUERY, "?read_quorum=0", vec!["read_quorum: ", "\"0\"", "1 or more"]),
+            (READ_QUERY, "?read_quorum=two", vec!["read_quorum: ", "\"two\"", "1 or more"]),
+            (READ_QUERY, "?read_quorum=-1", vec!["read_quorum: ", "\"-1\""]),
+            (READ_QUERY, "?read_quorum=4294967296", vec!["read_quorum: ", "\"4294967296\""]),
+            (READ_QUERY, "?read_quorum", vec!["read_quorum: ", "\"\""]),
+            (READ_QUERY, "?read_quorum=1&read_quorum=2", vec!["read_quorum: ", "twice"]),
             (READ_QUERY, "?level=most", vec!["level: ", "\"most\"", "one, quorum, all, local_one"]),
             (WRITE_QUERY, "?sloppy=maybe", vec!["sloppy: ", "\"maybe\"", "true or false"]),
             (
@@ -685,16 +702,20 @@ mod tests {
             (
                 WRITE_QUERY,
                 "?consistency=lease",
-                vec!["query: ", "\"consistency\"", "a DELETE or a transaction accepts w"],
+                vec![
+                    "query: ",
+                    "\"consistency\"",
+                    "a DELETE or a transaction accepts write_quorum",
+                ],
             ),
             (PUT_QUERY, "?ttl=30", vec!["ttl: ", "invalid TTL \"30\"", "ms, s, m, h or d"]),
             (PUT_QUERY, "?ttl=1s&ttl=2s", vec!["ttl: ", "twice"]),
             (
                 WRITE_QUERY,
                 "?ttl=30s",
-                vec!["query: ", "\"ttl\"", "a DELETE or a transaction accepts w"],
+                vec!["query: ", "\"ttl\"", "a DELETE or a transaction accepts write_quorum"],
             ),
-            (READ_QUERY, "?ttl=30s", vec!["query: ", "\"ttl\"", "a read accepts r"]),
+            (READ_QUERY, "?ttl=30s", vec!["query: ", "\"ttl\"", "a read accepts read_quorum"]),
             (WRITE_QUERY, "?context=1", vec!["context: ", "\"1\"", "from an earlier receipt"]),
         ];
         for (spec, query, parts) in cases {
@@ -874,7 +895,7 @@ mod tests {
 
         #[test]
         fn query_parser_never_panics(
-            name in "r|level|timeout|ttl|context|limit|cursor|max_staleness",
+            name in "read_quorum|level|timeout|ttl|context|limit|cursor|max_staleness",
             value in "[0-9]{0,21}(ms|s|m|h|d)?|[!-~]{0,12}",
         ) {
             let Ok(uri) = format!("/kv/k?{name}={value}").parse::<Uri>() else { return Ok(()) };

@@ -160,8 +160,8 @@ pub(crate) fn run(args: BenchArgs, nodes: &[String], timeout: Option<Duration>) 
     let request_options = RequestOptions {
         value_bytes,
         timeout,
-        r: args.replication.r.unwrap_or(0),
-        w: args.replication.w.unwrap_or(0),
+        read_quorum: args.replication.r.unwrap_or(0),
+        write_quorum: args.replication.w.unwrap_or(0),
         ..args.request_options
     };
     let report = runtime.block_on(async {
@@ -194,8 +194,8 @@ async fn run_in_temporary_keyspace(
         name: name.clone(),
         mode: v1::Mode::Quorum.into(),
         replication_factor: replication_factor.unwrap_or(0),
-        read_quorum: request_options.r,
-        write_quorum: request_options.w,
+        read_quorum: request_options.read_quorum,
+        write_quorum: request_options.write_quorum,
         ..v1::CreateKeyspaceRequest::default()
     };
     cluster.call(request).await.map_err(|Failure { exit, message, .. }| {

@@ -48,10 +48,10 @@ pub struct RequestOptions {
     pub level: Option<Level>,
     /// Read quorum (R). 0 uses `level` or the keyspace's default.
     #[arg(skip)]
-    pub r: u32,
+    pub read_quorum: u32,
     /// Write quorum (W). 0 uses `level` or the keyspace's default.
     #[arg(skip)]
-    pub w: u32,
+    pub write_quorum: u32,
     /// The keyspace name. Empty selects the default keyspace.
     #[arg(short, long, value_name = "NAME", default_value = "", hide_default_value = true)]
     #[arg(help = "Use this quorum or strong keyspace, and keep the written data [default: a \
@@ -239,7 +239,7 @@ impl ClusterBenchClient {
             key: format_key(key),
             data: Some(v1::put_request::Data::ValueBytes(value)),
             level: level_to_proto(options.level),
-            w: options.w,
+            write_quorum: options.write_quorum,
             keyspace: options.keyspace.clone(),
             ..v1::PutRequest::default()
         };
@@ -254,7 +254,7 @@ impl ClusterBenchClient {
         let message = v1::GetRequest {
             key: format_key(key),
             level: level_to_proto(options.level),
-            r: options.r,
+            read_quorum: options.read_quorum,
             keyspace: options.keyspace.clone(),
             ..v1::GetRequest::default()
         };

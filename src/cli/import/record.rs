@@ -49,13 +49,13 @@ pub(super) async fn replace_record(
         check_request_size(to, row, Size::largest(sizes)).await?;
     }
     for (index, batch) in batches.into_iter().enumerate() {
-        let update = to.keyspace.update(key).ttl(ttl).level(to.level).w(to.w);
+        let update = to.keyspace.update(key).ttl(ttl).level(to.level).write_quorum(to.write_quorum);
         let update = batch.into_iter().fold(update, |update, change| change.add_to(update));
         match update.clone().await {
             // An update cannot add named fields to a bare value, counter or set. Delete that only
             // now that the node has found nothing else wrong.
             Err(error) if is_bare && index == 0 && error.code() == "wrong_value" => {
-                to.keyspace.delete(key).level(to.level).w(to.w).await?;
+                to.keyspace.delete(key).level(to.level).write_quorum(to.write_quorum).await?;
                 to.mark_incomplete(row);
                 update.await?
             }
@@ -114,7 +114,13 @@ pub(super) async fn add_to_set(
         check_request_size(to, row, Size::largest(batches.iter().map(Size::of_elements))).await?;
     }
     for batch in batches {
-        to.keyspace.update_set(key).insert(batch).ttl(ttl).level(to.level).w(to.w).await?;
+        to.keyspace
+            .update_set(key)
+            .insert(batch)
+            .ttl(ttl)
+            .level(to.level)
+            .write_quorum(to.write_quorum)
+            .await?;
         to.mark_incomplete(row);
     }
     Ok(())

@@ -383,9 +383,9 @@ impl Guarantee {
         match (self, other) {
             (Guarantee::Default, one) | (one, Guarantee::Default) => Ok(one),
             _ => {
-                let problem = "level, r, w and sloppy do not apply to strong keyspaces; omit \
-                               them, or for a quorum keyspace omit consistency, condition and \
-                               session instead"
+                let problem = "level, read_quorum, write_quorum and sloppy do not apply to strong \
+                               keyspaces; omit them, or for a quorum keyspace omit consistency, \
+                               condition and session instead"
                     .to_owned();
                 Err(RequestError::Invalid { field: "options", problem })
             }
@@ -427,7 +427,9 @@ impl Guarantee {
             }
             (Mode::Strong, Guarantee::Quorum { replicas, sloppy }) => match (replicas, sloppy) {
                 (Some(QuorumSize::Level(_)), _) => Some(KeyspaceFeature::QuorumOption("level")),
-                (Some(QuorumSize::Count(_)), _) => Some(KeyspaceFeature::QuorumOption("r or w")),
+                (Some(QuorumSize::Count(_)), _) => {
+                    Some(KeyspaceFeature::QuorumOption("read_quorum or write_quorum"))
+                }
                 (None, Some(true)) => Some(KeyspaceFeature::QuorumOption("sloppy")),
                 (None, None | Some(false)) => None,
             },

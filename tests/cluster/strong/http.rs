@@ -328,10 +328,10 @@ fn check_stale_and_lease_reads(cluster: &Cluster) {
 
 fn check_unsupported_options_are_rejected(cluster: &Cluster) {
     let node = &cluster.nodes[1];
-    for query in ["level=one", "r=1"] {
+    for query in ["level=one", "read_quorum=1"] {
         assert_rejected(&node.get(&format!("{}?{query}", key_path("k"))), 400, "not_available");
     }
-    for query in ["level=all", "w=1", "sloppy=true"] {
+    for query in ["level=all", "write_quorum=1", "sloppy=true"] {
         assert_rejected(
             &node.put(&format!("{}?{query}", key_path("k")), "v"),
             400,

@@ -193,10 +193,10 @@ fn parse_post_query(query: &str) -> Result<(PostOperation, uri::QueryParams)> {
 fn post_without_known_op_parameter_is_rejected() {
     let replicas = Some(QuorumSize::Count(2));
     for (query, expected) in [
-        ("?op=append&w=2", PostOperation::Append),
-        ("?op=increment&w=2", PostOperation::Increment),
-        ("?w=2&op=update", PostOperation::Update),
-        ("?op=expire&ttl=none&w=2", PostOperation::Expire),
+        ("?op=append&write_quorum=2", PostOperation::Append),
+        ("?op=increment&write_quorum=2", PostOperation::Increment),
+        ("?write_quorum=2&op=update", PostOperation::Update),
+        ("?op=expire&ttl=none&write_quorum=2", PostOperation::Expire),
     ] {
         let (post, query_params) = parse_post_query(query).expect(query);
         assert_eq!(
@@ -205,7 +205,7 @@ fn post_without_known_op_parameter_is_rejected() {
             "{query}"
         );
     }
-    for query in ["", "?w=2", "?op=prepend", "?op="] {
+    for query in ["", "?write_quorum=2", "?op=prepend", "?op="] {
         let error = parse_post_query(query).expect_err(query).to_string();
         assert!(error.starts_with("op: "), "{query}: {error}");
         let valid_names = POST_OPERATIONS.map(|(name, _)| name).join(", ");

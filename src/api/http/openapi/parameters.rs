@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::{ArrayBuilder, ObjectBuilder, RefOr, Required, Schema, Type};
 
-use crate::http::uri::{FIELD_PARAM, long_param_name};
+use crate::http::uri::FIELD_PARAM;
 
 /// Defines a type for the `params(...)` of a handler's annotation.
 ///
@@ -45,10 +45,9 @@ pub(crate) fn add_optional_parameters(
     query: &[&[&str]],
     headers: &[&str],
 ) -> Vec<Parameter> {
-    let query = query.iter().copied().flatten().map(|name| (name, ParameterIn::Query));
-    let headers = headers.iter().map(|name| (name, ParameterIn::Header));
+    let query = query.iter().copied().flatten().map(|&name| (name, ParameterIn::Query));
+    let headers = headers.iter().map(|&name| (name, ParameterIn::Header));
     for (name, location) in query.chain(headers) {
-        let name = long_param_name(name);
         if parameters.iter().all(|parameter| parameter.name != name) {
             parameters.push(parameter(name, location, Required::False));
         }
@@ -104,14 +103,10 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
             "The replicas that must respond. The local levels count only those in the region of \
              the node that receives the request. Quorum keyspaces only.",
         ),
-        "read_quorum" => (
-            positive(),
-            "The read quorum, or `r` for short. Overrides `level`. Quorum keyspaces only.",
-        ),
-        "write_quorum" => (
-            positive(),
-            "The write quorum, or `w` for short. Overrides `level`. Quorum keyspaces only.",
-        ),
+        "read_quorum" => (positive(), "The read quorum. Overrides `level`. Quorum keyspaces only."),
+        "write_quorum" => {
+            (positive(), "The write quorum. Overrides `level`. Quorum keyspaces only.")
+        }
         "sloppy" => (
             boolean(),
             "Whether fallback nodes count toward the write quorum. Quorum keyspaces only.",

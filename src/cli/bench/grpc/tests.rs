@@ -61,8 +61,8 @@ fn request_options() -> RequestOptions {
         connections: 1,
         value_bytes: 10,
         level: None,
-        r: 0,
-        w: 0,
+        read_quorum: 0,
+        write_quorum: 0,
         timeout: None,
         keyspace: String::new(),
     }

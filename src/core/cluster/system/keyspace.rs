@@ -290,8 +290,8 @@ pub fn check_replication(replication: Replication) -> Result<(), SystemRejection
     let Replication { factor, read_quorum, write_quorum } = replication;
     check_replication_factor(factor)?;
     let reason = format!("must be between 1 and n ({factor})");
-    ensure((1..=factor).contains(&read_quorum), "r", read_quorum, &reason)?;
-    ensure((1..=factor).contains(&write_quorum), "w", write_quorum, &reason)
+    ensure((1..=factor).contains(&read_quorum), "read_quorum", read_quorum, &reason)?;
+    ensure((1..=factor).contains(&write_quorum), "write_quorum", write_quorum, &reason)
 }
 
 pub(super) fn check_replication_factor(factor: u32) -> Result<(), SystemRejection> {

@@ -258,8 +258,20 @@ impl RegionOptions {
             let is_known = known.contains(region.as_str());
             ensure(is_known, "leader region", region, unknown_region_reason(region, known))?;
         }
-        check_level("read level", self.read_level, is_strong, "r", replication.read_quorum)?;
-        check_level("write level", self.write_level, is_strong, "w", replication.write_quorum)
+        check_level(
+            "read level",
+            self.read_level,
+            is_strong,
+            "read_quorum",
+            replication.read_quorum,
+        )?;
+        check_level(
+            "write level",
+            self.write_level,
+            is_strong,
+            "write_quorum",
+            replication.write_quorum,
+        )
     }
 }
 

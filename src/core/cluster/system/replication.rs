@@ -109,7 +109,9 @@ impl ReplicationOptions {
         let reason = format!(
             "a strong keyspace with n = {factor} always uses a majority of {majority}; omit it"
         );
-        for (field, requested) in [("r", self.read_quorum), ("w", self.write_quorum)] {
+        for (field, requested) in
+            [("read_quorum", self.read_quorum), ("write_quorum", self.write_quorum)]
+        {
             let requested = requested.unwrap_or(majority);
             ensure(requested == majority, field, requested, &reason)?;
         }

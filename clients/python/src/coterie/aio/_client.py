@@ -90,6 +90,7 @@ class Client:
         level: Level | None = None,
         read_quorum: int | None = None,
         write_quorum: int | None = None,
+        sloppy: bool | None = None,
         idempotent: bool = False,
         consistency: Consistency | None = None,
         max_staleness: float | None = None,
@@ -102,6 +103,8 @@ class Client:
             level: Which replicas must respond. Quorum keyspaces only.
             read_quorum: How many replicas must respond to a read (R). Overrides `level`.
             write_quorum: How many replicas must acknowledge a write (W). Overrides `level`.
+            sloppy: Whether fallback nodes count toward W. Defaults to the node's setting. Quorum
+                keyspaces only. `expire` and `delete_range` never use fallback nodes.
             idempotent: Retries `put`, `delete`, `update_set` and `expire` in a quorum keyspace even
                 after an unknown outcome. Such a retry can overwrite another client's write.
             consistency: The freshness of reads. Strong keyspaces only.
@@ -109,7 +112,14 @@ class Client:
         """
         timeout = self._options.timeout if timeout is None else timeout
         options = KeyspaceOptions(
-            timeout, level, idempotent, consistency, max_staleness, read_quorum, write_quorum
+            timeout=timeout,
+            level=level,
+            idempotent=idempotent,
+            consistency=consistency,
+            max_staleness=max_staleness,
+            read_quorum=read_quorum,
+            write_quorum=write_quorum,
+            sloppy=sloppy,
         )
         return Keyspace(self._core, name, options)
 

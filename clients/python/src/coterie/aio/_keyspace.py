@@ -69,6 +69,7 @@ class KeyspaceOptions:
     max_staleness: float | None = None
     read_quorum: int | None = None
     write_quorum: int | None = None
+    sloppy: bool | None = None
 
     def __post_init__(self) -> None:
         if not 0 < self.timeout < math.inf:
@@ -94,14 +95,18 @@ class KeyspaceOptions:
         """Returns the fields that all read requests share."""
         return {
             "level": self.level_name(),
-            "r": self.read_quorum,
+            "read_quorum": self.read_quorum,
             "consistency": enum_name("CONSISTENCY", self.consistency),
             "max_staleness_ms": to_milliseconds(self.max_staleness),
         }
 
+    def strict_write_fields(self) -> dict[str, Any]:
+        """Returns the fields that select the quorum of a write that cannot use fallback nodes."""
+        return {"level": self.level_name(), "write_quorum": self.write_quorum}
+
     def write_fields(self) -> dict[str, Any]:
         """Returns the fields that select the quorum of a write."""
-        return {"level": self.level_name(), "w": self.write_quorum}
+        return {**self.strict_write_fields(), "sloppy": self.sloppy}
 
 
 class Keyspace:
@@ -147,7 +152,7 @@ class Keyspace:
             keyspace=self.name,
             keys_bytes=map(to_bytes, keys),
             level=self._options.level_name(),
-            r=self._options.read_quorum,
+            read_quorum=self._options.read_quorum,
         )
         if not request.keys_bytes:
             return []
@@ -390,7 +395,7 @@ class Keyspace:
             key_bytes=to_bytes(key),
             condition=condition.message if condition else None,
             context=context,
-            **self._options.write_fields(),
+            **self._options.strict_write_fields(),
             **ttl_fields(ttl),
         )
         response = await self._write("Expire", request, kv_pb2.ExpireResponse, request.key_bytes)
@@ -634,7 +639,7 @@ class Keyspace:
             all=all,
             atomic=atomic,
             dry_run=dry_run,
-            **self._options.write_fields(),
+            **self._options.strict_write_fields(),
         )
         total = 0
         while True:

@@ -49,8 +49,8 @@ fn bootstrap_rejects_invalid_settings() {
             "between 1 and 32768",
         ),
         (replication(16, 2, 2), "invalid n (16): must be between 1 and 15"),
-        (replication(3, 4, 2), "invalid r (4): must be between 1 and n (3)"),
-        (replication(3, 2, 0), "invalid w (0): must be between 1 and n (3)"),
+        (replication(3, 4, 2), "invalid read_quorum (4): must be between 1 and n (3)"),
+        (replication(3, 2, 0), "invalid write_quorum (0): must be between 1 and n (3)"),
     ];
     for (settings, expected) in cases {
         let error =

@@ -88,18 +88,25 @@ fn invalid_names_and_quorums_are_rejected() {
         (quorum("default"), "keyspace \"default\" already exists (id 0)"),
         (with_quorums(Some(0), None, None), "invalid n (0): must be between 1 and 15"),
         (with_quorums(Some(16), None, None), "invalid n (16): must be between 1 and 15"),
-        (with_quorums(None, Some(0), None), "invalid r (0): must be between 1 and n (3)"),
-        (with_quorums(Some(2), Some(3), None), "invalid r (3): must be between 1 and n (2)"),
-        (with_quorums(None, None, Some(4)), "invalid w (4): must be between 1 and n (3)"),
+        (with_quorums(None, Some(0), None), "invalid read_quorum (0): must be between 1 and n (3)"),
+        (
+            with_quorums(Some(2), Some(3), None),
+            "invalid read_quorum (3): must be between 1 and n (2)",
+        ),
+        (
+            with_quorums(None, None, Some(4)),
+            "invalid write_quorum (4): must be between 1 and n (3)",
+        ),
         (create_strong_keyspace_command("k", 0), "invalid n (0)"),
         (create_strong_keyspace_command("k", u32::MAX), "invalid n (4294967295)"),
         (
             create_keyspace_command("k", Mode::Strong, replication_options(None, Some(1), None)),
-            "invalid r (1): a strong keyspace with n = 3 always uses a majority of 2; omit it",
+            "invalid read_quorum (1): a strong keyspace with n = 3 always uses a majority of 2; \
+             omit it",
         ),
         (
             create_keyspace_command("k", Mode::Strong, replication_options(None, None, Some(3))),
-            "invalid w (3): a strong keyspace",
+            "invalid write_quorum (3): a strong keyspace",
         ),
     ];
     for (command, expected) in cases {
@@ -158,7 +165,7 @@ fn quorum_keyspace_accepts_only_valid_alterations() {
     }
     let error = cluster
         .expect_rejected(alter_keyspace_command("k", replication_options(None, Some(2), None)));
-    assert!(error.contains("invalid r (2): must be between 1 and n (1)"), "{error}");
+    assert!(error.contains("invalid read_quorum (2): must be between 1 and n (1)"), "{error}");
     let error = cluster.expect_rejected(alter_keyspace_command("other", UNSPECIFIED_REPLICATION));
     assert_eq!(error, "keyspace \"other\" does not exist");
 }
@@ -193,7 +200,7 @@ fn strong_keyspace_quorums_follow_its_replication_factor() {
         "orders",
         replication_options(None, None, Some(1)),
     ));
-    assert!(error.contains("invalid w (1): a strong keyspace"), "{error}");
+    assert!(error.contains("invalid write_quorum (1): a strong keyspace"), "{error}");
     cluster
         .apply(alter_keyspace_command("orders", replication_options(Some(3), Some(2), None)))
         .unwrap();
