@@ -1,9 +1,15 @@
-"""A cluster of real `coterie serve` processes, and a proxy that injects faults."""
+"""A cluster of real `coterie serve` processes, a fault-injecting proxy and a load balancer."""
 
+import contextlib
 import os
+import select
+import signal
+import socket
+import socketserver
 import subprocess
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypeVar
@@ -57,6 +63,17 @@ class Node:
             process.kill()
             process.wait()
             self._process = None
+
+    @contextlib.contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Stops the process for the duration of the block. Its connections stay open."""
+        process = self._process
+        assert process
+        process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            process.send_signal(signal.SIGCONT)
 
     def cli(self, *arguments: str) -> str | None:
         """Runs a command against this node. Returns its output, or `None` if it failed."""
@@ -168,3 +185,38 @@ class Proxy(grpc.GenericRpcHandler):
             return forward()
 
         return grpc.unary_unary_rpc_method_handler(handle)
+
+
+class LoadBalancer(socketserver.ThreadingTCPServer):
+    """Forwards each TCP connection to the address that is in `target` when it is accepted."""
+
+    def __init__(self, target: str) -> None:
+        super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
+        self.address = f"127.0.0.1:{self.server_address[1]}"
+        self.target = target
+        # The targets of the open connections.
+        self.connections: list[str] = []
+        threading.Thread(target=self.serve_forever, args=(0.05,)).start()
+
+    def close(self) -> None:
+        """Stops accepting connections, and waits until the clients have closed theirs."""
+        self.shutdown()
+        self.server_close()
+
+    def finish_request(self, request: Any, client_address: Any) -> None:
+        target = self.target
+        host, _, port = target.rpartition(":")
+        self.connections.append(target)
+        with contextlib.suppress(OSError), socket.create_connection((host, int(port))) as node:
+            relay(request, node)
+        self.connections.remove(target)
+
+
+def relay(first: socket.socket, second: socket.socket) -> None:
+    """Copies data in both directions until either socket is closed."""
+    while True:
+        for source in select.select([first, second], [], [])[0]:
+            data = source.recv(65536)
+            if not data:
+                return
+            (second if source is first else first).sendall(data)

@@ -13,6 +13,7 @@ from grpc import StatusCode
 
 from cluster import BASE_PORT, TIMEOUT, Cluster, Node, Proxy, eventually, lose_response, reject
 from coterie import Client, CoterieError, Keyspace, Outcome, UnavailableError, op
+from coterie._health import NodeHealth
 from coterie._retry import AttemptError, Deadline, Idempotency, RetryState
 from coterie._routing import Shard
 from coterie._session import SESSION_WINDOW, Sessions
@@ -162,8 +163,8 @@ def test_write_fails_over_from_a_node_that_refuses_connections(cluster: Cluster)
         with Client(nodes, timeout=TIMEOUT, discovery=False) as client:
             client.keyspace().exists("refused")
             for _ in nodes:
-                # End the backoff, so that one of the writes is sent to the unreachable node.
-                client._core.routing.on_response(nodes[0], None, None)
+                # End the suspension, so that one of the writes is sent to the unreachable node.
+                client._core.routing._nodes[nodes[0]] = NodeHealth()
                 client.keyspace().put("refused", "1")
 
 

@@ -21,6 +21,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from grpc import StatusCode
 
 from coterie._errors import ConditionFailedError, CoterieError, Outcome, UnavailableError
+from coterie._health import RequestKind
 from coterie.v1.transaction_pb2 import ConditionFailed
 
 # The bounds of the exponential backoff between attempts, in seconds.
@@ -90,6 +91,8 @@ class AttemptError(Exception):
     session_start_ms: int | None = None
     # An encoded `google.rpc.Status`.
     details: bytes = b""
+    # Whether the timeout of the attempt elapsed, at the node or at the client.
+    is_timeout: bool = False
 
     @classmethod
     def from_status(
@@ -97,13 +100,14 @@ class AttemptError(Exception):
     ) -> "AttemptError":
         """Converts the status of a failed gRPC call to the node at `address`."""
         text = {name: value for name, value in trailers.items() if isinstance(value, str)}
+        is_timeout = status is StatusCode.DEADLINE_EXCEEDED
         if "coterie-code" not in text and "coterie-outcome" not in text:
             if status is StatusCode.UNAVAILABLE and message.startswith(CONNECT_ERRORS):
                 message = f"cannot reach {address}: {message}"
                 return cls(status, message, "unreachable", Outcome.NOT_ATTEMPTED)
             if status in AMBIGUOUS_STATUSES:
-                return cls.no_response(address, message)
-        error = cls(status, message, text.get("coterie-code", ""))
+                return cls.no_response(address, message, is_timeout)
+        error = cls(status, message, text.get("coterie-code", ""), is_timeout=is_timeout)
         error.leader = text.get("coterie-leader") or None
         if text.get("coterie-outcome") in list(Outcome):
             error.outcome = Outcome(text["coterie-outcome"])
@@ -116,10 +120,12 @@ class AttemptError(Exception):
         return error
 
     @classmethod
-    def no_response(cls, address: str, reason: str) -> "AttemptError":
+    def no_response(cls, address: str, reason: str, is_timeout: bool = False) -> "AttemptError":
         """Returns the error of an attempt that may have reached the node."""
         message = f"no response from {address}: {reason}"
-        return cls(StatusCode.UNAVAILABLE, message, "no_answer", Outcome.UNKNOWN)
+        return cls(
+            StatusCode.UNAVAILABLE, message, "no_answer", Outcome.UNKNOWN, is_timeout=is_timeout
+        )
 
     @property
     def is_from_node(self) -> bool:
@@ -145,14 +151,19 @@ class RetryState:
     """The retry state of one call.
 
     If `keyspace_is_new` is set, `unknown_keyspace` is retried, because the node may not have
-    learned of the keyspace yet.
+    learned of the keyspace yet. `kind` is `None` for admin calls and watches.
     """
 
     def __init__(
-        self, idempotency: Idempotency, deadline: Deadline, keyspace_is_new: bool = False
+        self,
+        idempotency: Idempotency,
+        deadline: Deadline,
+        keyspace_is_new: bool = False,
+        kind: RequestKind | None = None,
     ) -> None:
         self.attempts_by_node: Counter[str] = Counter()
         self.idempotency = idempotency
+        self.kind = kind
         self._deadline = deadline
         self._keyspace_is_new = keyspace_is_new
         self._session_renewals = 0

@@ -4,8 +4,8 @@ The nearest nodes are used in turn: those in the client's zone, then those in it
 others. A request at a local level never leaves the region, because the coordinator's region
 determines which replicas form its quorum.
 
-The routing table learns from member lists, from the leaders that responses name, and from nodes
-that do not respond. This module performs no I/O.
+The routing table learns from member lists, from the leaders that responses name, and from the
+result and latency of each attempt. This module performs no I/O.
 """
 
 import ipaddress
@@ -13,20 +13,22 @@ import math
 import random
 import threading
 import time
-from collections import Counter
+from collections import Counter, defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import NamedTuple
 
 import mmh3
+from grpc import StatusCode
 
 from coterie._errors import Outcome
-from coterie._retry import AttemptError
+from coterie._health import HedgeBudget, LatencyEstimate, NodeHealth, RequestKind
+from coterie._retry import AttemptError, Idempotency, RetryState
 from coterie.v1 import status_pb2
 
-# An unresponsive node is avoided for this many seconds, which doubles with each further failure.
-MIN_NODE_BACKOFF = 0.5
-MAX_NODE_BACKOFF = 32.0
+# Only this many attempts of a call can be hedged, so that a slow request eventually completes.
+MAX_HEDGES_PER_CALL = 2
 # The age in seconds at which the member list is refreshed. The minimum applies after a sign that
 # the list is out of date: a node has failed, or a response has named an unknown leader.
 MIN_MEMBERS_AGE = 2.0
@@ -35,6 +37,8 @@ MAX_MEMBERS_AGE = 30.0
 MAX_CACHED_LEADERS = 65_536
 # Like every error with the outcome `failed`, these errors show that the leader is working.
 LEADER_ERRORS = ("not_found", "transaction_conflict")
+# These errors take as long as a success, so they are samples of the latency.
+COMPLETED_ERRORS = ("not_found", "condition_failed")
 
 
 class Shard(NamedTuple):
@@ -74,20 +78,38 @@ class Proximity(IntEnum):
 
 
 @dataclass
-class NodeHealth:
-    backoff: float = 0
-    avoid_until: float = -math.inf
+class Attempt:
+    """An attempt in flight."""
+
+    address: str
+    shard: Shard | None
+    kind: RequestKind | None
+    started_at: float
+    timeout: float
+    # Infinite if the attempt cannot be overdue.
+    overdue_at: float = math.inf
+    # Whether `timeout` was shortened, so that the call can move to another node.
+    is_hedged: bool = False
 
 
 class RoutingTable:
     """The known nodes and shard leaders. Thread-safe."""
 
-    def __init__(self, seeds: list[str], discovery: bool, locality: Locality) -> None:
+    def __init__(
+        self,
+        seeds: list[str],
+        discovery: bool,
+        locality: Locality,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._clock = clock
         self._lock = threading.Lock()
         self._seeds = seeds
         self._discovery = discovery
         self._nodes = {address: NodeHealth() for address in seeds}
         self._leaders: dict[Shard, str] = {}
+        self._latencies: dict[RequestKind | None, LatencyEstimate] = defaultdict(LatencyEstimate)
+        self._budget = HedgeBudget()
         self._locality = locality
         # The configured region, or else that of the first seed that responds.
         self._region = locality.region
@@ -124,15 +146,12 @@ class RoutingTable:
 
         Returns `None` if the call must stay in the client's region, and no known node is in it.
         """
-        now = time.monotonic()
+        now = self._clock()
         with self._lock:
             leader = self._leaders.get(shard) if shard else None
-            if leader in self._nodes and self._nodes[leader].avoid_until <= now:
+            if leader in self._nodes and not self._nodes[leader].is_suspended(now):
                 return leader
-            ranks = {
-                node: (self._nodes[node].avoid_until > now, attempts[node], self._proximity(node))
-                for node in self._candidates(is_local)
-            }
+            ranks = {node: self._rank(node, attempts, now) for node in self._candidates(is_local)}
             if not ranks:
                 # No attempt is made, so no failure would prompt a search for new nodes.
                 self._max_members_age = MIN_MEMBERS_AGE
@@ -146,13 +165,19 @@ class RoutingTable:
             self._turn += 1
             return best[self._turn % len(best)]
 
+    def _rank(self, address: str, attempts: Counter[str], now: float) -> tuple[int, ...]:
+        """Returns the sort key of a node. The lowest is the best."""
+        node = self._nodes[address]
+        skips_turn = random.random() >= node.share(now)
+        return node.is_suspended(now), attempts[address], skips_turn, self._proximity(address)
+
     def needs_members(self) -> bool:
         """Returns whether the client has a region, but does not know which nodes are in it."""
         return self._locality.region is not None and not self._has_members
 
     def claim_refresh(self) -> bool:
         """Returns whether the caller should fetch the member list. Only one caller gets `True`."""
-        now = time.monotonic()
+        now = self._clock()
         with self._lock:
             if not self._discovery or now < self._refreshed_at + self._max_members_age:
                 return False
@@ -187,38 +212,112 @@ class RoutingTable:
             return Proximity.REMOTE
         return Proximity.SAME_ZONE if member.zone == self._locality.zone else Proximity.SAME_REGION
 
-    def on_response(self, address: str, shard: Shard | None, leader: str | None) -> None:
+    def begin_attempt(
+        self, address: str, retry: RetryState, shard: Shard | None = None, is_local: bool = False
+    ) -> Attempt:
+        """Chooses the timeout of an attempt. Report its end to `on_success` or `on_failure`."""
+        now = self._clock()
+        attempt = Attempt(address, shard, retry.kind, now, retry.attempt_timeout())
         with self._lock:
-            if address in self._nodes:
-                self._nodes[address] = NodeHealth()
-            if shard and leader:
+            # If the node must forward the request, a delay may be the leader's.
+            is_forwarded = shard is not None and self._leaders.get(shard) != address
+            if retry.kind is None or not retry.kind.is_small or is_forwarded:
+                return attempt
+            threshold = self._latencies[retry.kind].threshold()
+            attempt.overdue_at = now + threshold
+            self._health(address).on_request(attempt.overdue_at)
+            if self._can_hedge(address, retry, is_local, now):
+                if not retry.attempts_by_node:
+                    self._budget.earn()
+                delay = self._budget.hedge_delay(threshold)
+                attempt.is_hedged = delay < attempt.timeout
+                attempt.timeout = min(delay, attempt.timeout)
+        return attempt
+
+    def _can_hedge(self, address: str, retry: RetryState, is_local: bool, now: float) -> bool:
+        attempts = retry.attempts_by_node
+        return (
+            retry.idempotency in (Idempotency.READ_ONLY, Idempotency.IDEMPOTENT)
+            and attempts.total() < MAX_HEDGES_PER_CALL
+            and any(
+                other != address
+                and not attempts[other]
+                and not self._nodes[other].is_suspended(now)
+                for other in self._candidates(is_local)
+            )
+        )
+
+    def _health(self, address: str) -> NodeHealth:
+        # The node may have left the cluster since it was chosen.
+        return self._nodes.get(address) or NodeHealth()
+
+    def on_success(self, attempt: Attempt) -> None:
+        now = self._clock()
+        with self._lock:
+            self._record_completion(attempt, now)
+
+    def _record_completion(self, attempt: Attempt, now: float) -> None:
+        node = self._health(attempt.address)
+        node.connection.on_success(attempt.kind)
+        if attempt.overdue_at < math.inf:
+            self._latencies[attempt.kind].record(now - attempt.started_at)
+        if now < attempt.overdue_at:
+            node.on_response(now)
+        else:
+            node.on_overdue(now, has_responded=True)
+
+    def on_failure(self, attempt: Attempt, error: AttemptError) -> None:
+        now = self._clock()
+        shard = attempt.shard
+        with self._lock:
+            # Unless a working leader rejected the request, the leader may have changed.
+            leader_works = error.outcome is Outcome.FAILED or error.code in LEADER_ERRORS
+            if shard and not leader_works and self._leaders.get(shard) == attempt.address:
+                del self._leaders[shard]
+            node = self._health(attempt.address)
+            if error.is_timeout or error.status is StatusCode.UNAVAILABLE:
+                node.connection.on_failure(attempt.kind, now)
+            if error.code in COMPLETED_ERRORS:
+                self._record_completion(attempt, now)
+            elif error.is_timeout and attempt.is_hedged:
+                self._budget.charge()
+                self._latencies[attempt.kind].record(attempt.timeout)
+                node.on_overdue(now, has_responded=error.is_from_node)
+            elif error.is_from_node and error.code != "not_serving":
+                node.on_response(now)
+            else:
+                # The probes of a node that stays down are no sign that the members have changed.
+                if attempt.kind is not None or not node.is_suspended(now):
+                    self._max_members_age = MIN_MEMBERS_AGE
+                node.suspend(now)
+        if error.code != "not_serving":
+            self.on_leader(shard, error.leader)
+
+    def on_leader(self, shard: Shard | None, leader: str | None) -> None:
+        """Records the leader that a response has named, if any."""
+        if shard and leader:
+            with self._lock:
                 if len(self._leaders) >= MAX_CACHED_LEADERS:
                     self._leaders.clear()
                 self._leaders[shard] = leader
                 if leader not in self._nodes:
                     self._max_members_age = MIN_MEMBERS_AGE
 
-    def on_failure(self, address: str, shard: Shard | None, error: AttemptError) -> None:
+    def claim_probes(self) -> list[str]:
+        """Returns the suspended nodes that the caller should probe."""
+        now = self._clock()
         with self._lock:
-            # Unless a working leader rejected the request, the leader may have changed.
-            leader_works = error.outcome is Outcome.FAILED or error.code in LEADER_ERRORS
-            if shard and not leader_works and self._leaders.get(shard) == address:
-                del self._leaders[shard]
-        if error.is_from_node and error.code != "not_serving":
-            self.on_response(address, shard, error.leader)
-        else:
-            self.avoid(address)
+            # An only node receives all requests anyway.
+            if len(self._nodes) == 1:
+                return []
+            return [address for address, node in self._nodes.items() if node.claim_probe(now)]
 
-    def avoid(self, address: str) -> None:
-        """Prefers the other nodes for an exponentially growing period."""
-        now = time.monotonic()
+    def claim_reconnect(self, address: str) -> bool:
+        """Returns whether the caller should replace the connection, which keeps failing."""
         with self._lock:
-            self._max_members_age = MIN_MEMBERS_AGE
-            node = self._nodes.get(address)
-            # Concurrent calls that fail together count as one failure.
-            if node is not None and node.avoid_until <= now:
-                node.backoff = min(max(node.backoff * 2, MIN_NODE_BACKOFF), MAX_NODE_BACKOFF)
-                node.avoid_until = now + node.backoff
+            # The address of a member leads to that member, however often the client connects.
+            is_member = address in self._proximities
+            return not is_member and self._health(address).connection.claim_reconnect()
 
 
 def parse_ip(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:

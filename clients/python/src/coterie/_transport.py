@@ -32,7 +32,10 @@ CHANNEL_OPTIONS: dict[str, int | str] = {
     "grpc.http2.max_pings_without_data": 0,
     # Nodes limit the size of their responses, and operators can raise that limit.
     "grpc.max_receive_message_length": -1,
-    # Do not inherit the connections, and their backoff, from other clients in this process.
+    # A name may resolve to many nodes. Each channel starts at a random one.
+    "grpc.service_config": '{"loadBalancingConfig":[{"pick_first":{"shuffleAddressList":true}}]}',
+    # Do not inherit the connections, and their backoff, from other clients in this process or from
+    # the channel that this one replaces.
     "grpc.use_local_subchannel_pool": 1,
     # A proxy from the environment would see the token of a plaintext loopback connection.
     "grpc.enable_http_proxy": 0,

@@ -7,6 +7,7 @@ import contextlib
 import math
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent import futures
 from typing import Any, TypeVar
@@ -29,6 +30,9 @@ class Task:
     def __init__(self, function: Callable[[], None]) -> None:
         self._thread = threading.Thread(target=function, name="coterie", daemon=True)
         self._thread.start()
+
+    def is_done(self) -> bool:
+        return not self._thread.is_alive()
 
     def join(self) -> None:
         self._thread.join()
@@ -89,6 +93,9 @@ class Stream:
         self._settings.check_cluster(self._address, headers.get(CLUSTER_ID_HEADER))
         return message
 
+    def is_open(self) -> bool:
+        return not self._call.done()
+
     def cancel(self) -> None:
         self._call.cancel()
 
@@ -99,6 +106,7 @@ class Channel:
     def __init__(self, address: str, settings: TransportSettings) -> None:
         self.address = address
         self._settings = settings
+        self._streams: weakref.WeakSet[Stream] = weakref.WeakSet()
         if settings.credentials is None:
             self._channel = grpc.insecure_channel(address, settings.options)
         else:
@@ -117,7 +125,12 @@ class Channel:
     def open_stream(self, method: str, request: bytes) -> Stream:
         with attempt_errors(self.address):
             send: grpc.UnaryStreamMultiCallable[bytes, bytes] = self._channel.unary_stream(method)
-            return Stream(self.address, self._settings, send(request, metadata=self._metadata()))
+            stream = Stream(self.address, self._settings, send(request, metadata=self._metadata()))
+        self._streams.add(stream)
+        return stream
+
+    def has_open_streams(self) -> bool:
+        return any(stream.is_open() for stream in self._streams)
 
     def close(self) -> None:
         self._channel.close()

@@ -1,8 +1,10 @@
 """The retry loop of a call, and the state that all handles of a client share."""
 
 import contextlib
+import functools
 import logging
 import threading
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TypeVar
@@ -14,11 +16,13 @@ from coterie._retry import AttemptError, Deadline, Failure, Idempotency, RetrySt
 from coterie._routing import RoutingTable, Shard, shard_number
 from coterie._session import Sessions
 from coterie._transport import TransportSettings
-from coterie.aio._runtime import Channel, run_to_completion, sleep
+from coterie.aio._runtime import Channel, Task, run_to_completion, sleep
 from coterie.v1 import keyspace_pb2, status_pb2
 
 # The maximum time that a call spends on refreshing the member list, in seconds.
 REFRESH_TIMEOUT = 2.0
+# The timeout of a probe of a suspended node, in seconds.
+PROBE_TIMEOUT = 1.0
 # All nodes are expected to learn of a new keyspace within this many seconds.
 KEYSPACE_PROPAGATION_TIME = 5.0
 # The number of nodes to query before reporting that a keyspace does not exist.
@@ -54,9 +58,14 @@ class ClientCore:
         self._settings = settings
         self._sessions = Sessions()
         self._keyspaces: dict[str, KeyspaceInfo] = {}
-        # Protects `_channels` and `_is_closed`. It is never held during I/O.
+        # Protects the following attributes. It is never held during I/O.
         self._lock = threading.Lock()
         self._channels: dict[str, Channel] = {}
+        # Channels that were replaced. Each stays open until its attempts and streams have ended.
+        self._replaced_channels: list[Channel] = []
+        self._attempts_in_flight: Counter[Channel] = Counter()
+        # The latest probe of each node.
+        self._probes: dict[str, Task] = {}
         self._is_closed = False
 
     async def close(self) -> None:
@@ -65,10 +74,13 @@ class ClientCore:
     async def _close_channels(self) -> None:
         with self._lock:
             self._is_closed = True
-            channels = list(self._channels.values())
+            channels = [*self._channels.values(), *self._replaced_channels]
             self._channels.clear()
+            self._replaced_channels.clear()
         for channel in channels:
             await channel.close()
+        for probe in self._probes.values():
+            await probe.join()
 
     async def call(
         self,
@@ -104,7 +116,7 @@ class ClientCore:
                     self._sessions.abandon(session_shard, session, error.session_start_ms)
                     session = None
                 raise
-            self.routing.on_response(channel.address, shard, leader)
+            self.routing.on_leader(shard, leader)
             return response_type.FromString(response)
 
         try:
@@ -130,6 +142,7 @@ class ClientCore:
                 if self.routing.needs_members():
                     await self._refresh_members(retry.attempt_timeout() / 2)
         while True:
+            self._start_probes()
             address = self.routing.choose_node(shard, retry.attempts_by_node, is_local)
             if address is None:
                 message = (
@@ -137,23 +150,90 @@ class ClientCore:
                     "is reachable and has this region, or set region_failover"
                 )
                 raise CoterieError(message, "unreachable", retry.outcome())
-            channel = self._channel(address)
-            if channel is None:
-                raise CoterieError("the client is closed", "closed", retry.outcome())
             try:
-                return await attempt(channel, retry.attempt_timeout())
+                return await self._attempt(attempt, address, retry, shard, is_local)
             except AttemptError as error:
-                logger.debug("attempt on %s failed: %s", address, error.message)
-                self.routing.on_failure(address, shard, error)
                 delay = retry.on_failure(address, error, len(self.routing.addresses(is_local)))
             await sleep(delay)
 
-    def _channel(self, address: str) -> Channel | None:
-        """Returns the channel to a node, or `None` if the client is closed."""
+    async def _attempt(
+        self,
+        send: Callable[[Channel, float], Awaitable[T]],
+        address: str,
+        retry: RetryState,
+        shard: Shard | None = None,
+        is_local: bool = False,
+    ) -> T:
+        """Makes one attempt, and reports its result to the routing table."""
+        channel = self._acquire_channel(address)
+        if channel is None:
+            raise CoterieError("the client is closed", "closed", retry.outcome())
+        try:
+            attempt = self.routing.begin_attempt(address, retry, shard, is_local)
+            result = await send(channel, attempt.timeout)
+        except AttemptError as error:
+            logger.debug("attempt on %s failed: %s", address, error.message)
+            self.routing.on_failure(attempt, error)
+            if self.routing.claim_reconnect(address):
+                self._replace_channel(address)
+            raise
+        else:
+            self.routing.on_success(attempt)
+            return result
+        finally:
+            for unused in self._release_channel(channel):
+                await unused.close()
+
+    def _acquire_channel(self, address: str) -> Channel | None:
+        """Returns the channel to a node for one attempt, or `None` if the client is closed."""
         with self._lock:
-            if not self._is_closed and address not in self._channels:
+            if self._is_closed:
+                return None
+            if address not in self._channels:
                 self._channels[address] = Channel(address, self._settings)
-            return self._channels.get(address)
+            channel = self._channels[address]
+            self._attempts_in_flight[channel] += 1
+            return channel
+
+    def _release_channel(self, channel: Channel) -> list[Channel]:
+        """Ends an attempt, and returns the replaced channels that the caller must close."""
+        with self._lock:
+            self._attempts_in_flight[channel] -= 1
+            if not self._attempts_in_flight[channel]:
+                del self._attempts_in_flight[channel]
+            unused = [
+                replaced
+                for replaced in self._replaced_channels
+                if replaced not in self._attempts_in_flight and not replaced.has_open_streams()
+            ]
+            for replaced in unused:
+                self._replaced_channels.remove(replaced)
+            return unused
+
+    def _replace_channel(self, address: str) -> None:
+        """Makes the next attempt resolve `address` and connect again."""
+        logger.debug("reconnecting to %s after repeated failures", address)
+        with self._lock:
+            if channel := self._channels.pop(address, None):
+                self._replaced_channels.append(channel)
+
+    def _start_probes(self) -> None:
+        for address in self.routing.claim_probes():
+            with self._lock:
+                previous = self._probes.get(address)
+                if not self._is_closed and (previous is None or previous.is_done()):
+                    self._probes[address] = Task(functools.partial(self._probe, address))
+
+    async def _probe(self, address: str) -> None:
+        """Sends a status request to a suspended node. A response ends the suspension."""
+
+        async def send(channel: Channel, timeout: float) -> None:
+            request = status_pb2.StatusRequest().SerializeToString()
+            await channel.call("/coterie.v1.Admin/Status", request, timeout)
+
+        retry = RetryState(Idempotency.READ_ONLY, Deadline(PROBE_TIMEOUT))
+        with contextlib.suppress(AttemptError, CoterieError):
+            await self._attempt(send, address, retry)
 
     async def _refresh_members(self, timeout: float) -> None:
         retry = RetryState(Idempotency.READ_ONLY, Deadline(timeout))

@@ -9,6 +9,7 @@ from typing import Any, Literal, TypeVar, get_args
 from google.protobuf.message import Message
 
 from coterie._errors import BatchError, ConditionFailedError, CoterieError, Outcome
+from coterie._health import RequestKind
 from coterie._model import (
     Condition,
     Consistency,
@@ -48,6 +49,9 @@ from coterie.v1 import batch_pb2, collection_pb2, kv_pb2, receipt_pb2, watch_pb2
 
 # The largest page that a node returns.
 MAX_PAGE_ROWS = 1000
+# Only these calls on a single key can be overdue, and only up to this size of the request.
+SMALL_METHODS = {"Append", "Delete", "Expire", "Get", "Increment", "Put", "Update"}
+MAX_SMALL_REQUEST_BYTES = 128 * 1024
 # These errors suggest that the keyspace was dropped, or recreated with another mode or shard count.
 STALE_KEYSPACE_ERRORS = ("unknown_keyspace", "not_available", "session_window_exceeded")
 OUTCOMES = {
@@ -306,6 +310,9 @@ class Keyspace:
 
         A missing key counts as 0. In a strong keyspace, the call raises `ConditionFailedError` if
         the total would be below `min` or above `max`.
+
+        Exact counts need a strong keyspace. In a record keyspace, an increment is never retried
+        after an unknown outcome, so the caller cannot know whether it was counted.
         """
         request = kv_pb2.IncrementRequest(
             keyspace=self.name,
@@ -741,7 +748,13 @@ class Keyspace:
         shard = None if key is None else info.shard_of(key)
         if shard and idempotency is not Idempotency.READ_ONLY:
             idempotency = Idempotency.SESSION
-        retry = RetryState(idempotency, deadline, info.is_new())
+        kind = RequestKind(
+            is_read=idempotency is Idempotency.READ_ONLY,
+            is_strong=info.shard_count > 0,
+            level=self._options.level,
+            is_small=method in SMALL_METHODS and request.ByteSize() <= MAX_SMALL_REQUEST_BYTES,
+        )
+        retry = RetryState(idempotency, deadline, info.is_new(), kind)
         is_local = not info.shard_count and self._options.may_be_local()
         try:
             return await self._core.call(

@@ -6,6 +6,7 @@
 import asyncio
 import contextlib
 import math
+import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
@@ -45,6 +46,9 @@ class Task:
 
     def __init__(self, function: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._task = asyncio.create_task(function())
+
+    def is_done(self) -> bool:
+        return self._task.done()
 
     async def join(self) -> None:
         """Waits until the function has ended, which includes its cancellation."""
@@ -101,6 +105,9 @@ class Stream:
         self._settings.check_cluster(self._address, headers.get(CLUSTER_ID_HEADER))
         return message
 
+    def is_open(self) -> bool:
+        return not self._call.done()
+
     def cancel(self) -> None:
         self._call.cancel()
 
@@ -111,6 +118,7 @@ class Channel:
     def __init__(self, address: str, settings: TransportSettings) -> None:
         self.address = address
         self._settings = settings
+        self._streams: weakref.WeakSet[Stream] = weakref.WeakSet()
         if settings.credentials is None:
             self._channel = grpc.aio.insecure_channel(address, settings.options)
         else:
@@ -130,7 +138,12 @@ class Channel:
     def open_stream(self, method: str, request: bytes) -> Stream:
         send: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = self._channel.unary_stream(method)
         with attempt_errors(self.address):
-            return Stream(self.address, self._settings, send(request, metadata=self._metadata()))
+            stream = Stream(self.address, self._settings, send(request, metadata=self._metadata()))
+        self._streams.add(stream)
+        return stream
+
+    def has_open_streams(self) -> bool:
+        return any(stream.is_open() for stream in self._streams)
 
     async def close(self) -> None:
         await self._channel.close(None)

@@ -1,0 +1,189 @@
+"""Judges nodes by the client's own requests: which are overdue, and which nodes to avoid.
+
+`docs/concepts/client-failover.md` describes the algorithm. This module performs no I/O, reads no
+clock, and is not thread-safe. All times are in seconds.
+"""
+
+import math
+from dataclasses import dataclass
+from typing import NamedTuple
+
+# The weight of each response in the moving averages of the latency.
+LATENCY_WEIGHT = 1 / 16
+INITIAL_OVERDUE_THRESHOLD = 1.0
+MIN_OVERDUE_THRESHOLD = 0.05
+# A node that is not silent is suspended after this many overdue requests in a row.
+MAX_OVERDUE_IN_A_ROW = 3
+
+# The delay before a suspended node is probed, which doubles with each probe.
+MIN_PROBE_DELAY = 0.1
+MAX_PROBE_DELAY = 4.0
+# After a suspension, a node's share of the requests grows from `MIN_SHARE` to 1 in `RAMP_TIME`.
+MIN_SHARE = 1 / 8
+RAMP_TIME = 1.0
+
+REQUESTS_PER_HEDGE = 50
+MAX_SAVED_HEDGES = 10
+# While the budget is spent, a request is hedged only after this multiple of the threshold.
+SPENT_BUDGET_FACTOR = 10
+
+# A connection is replaced after this many failures that span at least the reconnect delay.
+MAX_CONNECTION_FAILURES = 3
+MIN_RECONNECT_DELAY = 0.5
+MAX_RECONNECT_DELAY = 4.0
+# The failures of a connection are forgotten after this long without another one.
+FAILURE_RETENTION = 30.0
+
+
+class RequestKind(NamedTuple):
+    """The properties that determine the latency of a request, and which replicas it needs."""
+
+    is_read: bool
+    is_strong: bool
+    level: str | None
+    # Whether the cost of the request is small and predictable. Only then can it be overdue.
+    is_small: bool
+
+
+class LatencyEstimate:
+    """The moving averages of the latency of one kind of request, and of its deviation."""
+
+    def __init__(self) -> None:
+        self._average = 0.0
+        self._deviation = INITIAL_OVERDUE_THRESHOLD / 4
+
+    def threshold(self) -> float:
+        """Returns the time after which a request is overdue."""
+        return max(2 * self._average + 4 * self._deviation, MIN_OVERDUE_THRESHOLD)
+
+    def record(self, latency: float) -> None:
+        # The cap keeps one stalled request from hiding the next stall.
+        error = min(latency, self.threshold()) - self._average
+        self._average += LATENCY_WEIGHT * error
+        self._deviation += LATENCY_WEIGHT * (abs(error) - self._deviation)
+
+
+class HedgeBudget:
+    """Limits hedges to a fraction of the requests that can be hedged.
+
+    A blocking gRPC call cannot be interrupted, and any other kind of call costs a thread. An
+    attempt is therefore hedged by giving it a short timeout, which must be chosen before it starts.
+    The budget is charged only if that timeout elapses. All requests that are stuck on a frozen node
+    can thus move, and later requests repay the debt.
+    """
+
+    def __init__(self) -> None:
+        # Counted in requests.
+        self._balance = MAX_SAVED_HEDGES * REQUESTS_PER_HEDGE
+
+    def earn(self) -> None:
+        self._balance = min(self._balance + 1, MAX_SAVED_HEDGES * REQUESTS_PER_HEDGE)
+
+    def charge(self) -> None:
+        self._balance -= REQUESTS_PER_HEDGE
+
+    def hedge_delay(self, threshold: float) -> float:
+        """Returns how long an attempt may take before the request moves to another node."""
+        has_hedge = self._balance >= REQUESTS_PER_HEDGE
+        return threshold if has_hedge else threshold * SPENT_BUDGET_FACTOR
+
+
+@dataclass
+class FailureStreak:
+    started_at: float
+    count: int = 0
+
+
+class ConnectionHealth:
+    """Decides when to replace the connection to an address that may lead to several nodes."""
+
+    def __init__(self) -> None:
+        # A node that is cut off from its peers still serves some kinds of requests, so a success
+        # ends only the streak of its own kind.
+        self._streaks: dict[RequestKind | None, FailureStreak] = {}
+        self._last_failure_at = -math.inf
+        self._delay = MIN_RECONNECT_DELAY
+
+    def on_success(self, kind: RequestKind | None) -> None:
+        self._streaks.pop(kind, None)
+
+    def on_failure(self, kind: RequestKind | None, now: float) -> None:
+        if now - self._last_failure_at >= FAILURE_RETENTION:
+            self._streaks.clear()
+            self._delay = MIN_RECONNECT_DELAY
+        self._last_failure_at = now
+        self._streaks.setdefault(kind, FailureStreak(now)).count += 1
+
+    def claim_reconnect(self) -> bool:
+        """Returns whether the caller should replace the connection."""
+        for streak in self._streaks.values():
+            duration = self._last_failure_at - streak.started_at
+            if streak.count >= MAX_CONNECTION_FAILURES and duration >= self._delay:
+                self._streaks.clear()
+                self._delay = min(self._delay * 2, MAX_RECONNECT_DELAY)
+                return True
+        return False
+
+
+class NodeHealth:
+    """Whether a node is suspended, when to probe it, and its share of the requests."""
+
+    def __init__(self) -> None:
+        self.connection = ConnectionHealth()
+        self._is_suspended = False
+        self._resumed_at = -math.inf
+        self._probe_delay = MIN_PROBE_DELAY
+        self._probe_at = math.inf
+        self._overdue_in_a_row = 0
+        # When the first of the requests that were sent since the last response becomes overdue.
+        self._silent_at = math.inf
+
+    def is_suspended(self, now: float) -> bool:
+        # No timer watches the requests in flight. Their delay is noticed by the next caller.
+        if self._silent_at <= now:
+            self.suspend(now)
+        return self._is_suspended
+
+    def share(self, now: float) -> float:
+        """Returns the fraction of its turns that a node gets while it is not suspended."""
+        return min(MIN_SHARE + (1 - MIN_SHARE) * (now - self._resumed_at) / RAMP_TIME, 1)
+
+    def on_request(self, overdue_at: float) -> None:
+        self._silent_at = min(self._silent_at, overdue_at)
+
+    def on_response(self, now: float) -> None:
+        """Records a response that was not overdue, which ends a suspension."""
+        self._silent_at = math.inf
+        self._overdue_in_a_row = 0
+        if self._is_suspended:
+            self._is_suspended = False
+            self._resumed_at = now
+
+    def on_overdue(self, now: float, has_responded: bool) -> None:
+        """Records a request that was overdue when it ended."""
+        self._overdue_in_a_row += 1
+        if has_responded:
+            self._silent_at = math.inf
+        if self._overdue_in_a_row >= MAX_OVERDUE_IN_A_ROW:
+            self.suspend(now)
+
+    def suspend(self, now: float) -> None:
+        self._silent_at = math.inf
+        # Concurrent calls that fail together count as one failure.
+        if self._is_suspended:
+            return
+        self._is_suspended = True
+        if now - self._resumed_at >= RAMP_TIME:
+            self._probe_delay = MIN_PROBE_DELAY
+        self._schedule_probe(now)
+
+    def claim_probe(self, now: float) -> bool:
+        """Returns whether the caller should probe the node."""
+        if not self.is_suspended(now) or now < self._probe_at:
+            return False
+        self._schedule_probe(now)
+        return True
+
+    def _schedule_probe(self, now: float) -> None:
+        self._probe_at = now + self._probe_delay
+        self._probe_delay = min(self._probe_delay * 2, MAX_PROBE_DELAY)

@@ -1,0 +1,126 @@
+"""Both clients under load while a node fails, and behind a load balancer."""
+
+import asyncio
+import contextlib
+import itertools
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+from grpc import ServicerContext, StatusCode
+
+import coterie
+from cluster import TIMEOUT, Cluster, LoadBalancer, Proxy, eventually, reject
+from coterie import aio
+
+WORKERS = 4
+UNAVAILABLE = reject(StatusCode.UNAVAILABLE, "unavailable", "not-attempted")
+
+pytestmark = pytest.mark.parametrize("is_async", [False, True], ids=["sync", "asyncio"])
+
+
+class Application:
+    """Runs the calls of either client from a coroutine."""
+
+    def __init__(self, client: coterie.Client | aio.Client) -> None:
+        self.client = client
+        self.keyspace = client.keyspace(idempotent=True)
+        self._values = itertools.count()
+
+    async def call(self, method: Callable[..., Any], *arguments: str) -> Any:
+        if isinstance(self.client, aio.Client):
+            return await method(*arguments)
+        return await asyncio.to_thread(method, *arguments)
+
+    async def write_and_read(self, rounds: int = 1) -> None:
+        for _ in range(rounds):
+            # Each key is written once, because a late attempt could overwrite a second value.
+            value = str(next(self._values))
+            key = f"failover/{id(self)}/{value}"
+            await self.call(self.keyspace.put, key, value)
+            assert (await self.call(self.keyspace.get, key)).text == value
+
+    async def run_workers(self, rounds: int) -> None:
+        await asyncio.gather(*(self.write_and_read(rounds) for _ in range(WORKERS)))
+
+    def is_suspended(self, address: str) -> bool:
+        return self.client._core.routing._nodes[address]._is_suspended
+
+
+@contextlib.asynccontextmanager
+async def connect(is_async: bool, nodes: list[str]) -> AsyncIterator[Application]:
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2 * WORKERS))
+    client_type = aio.Client if is_async else coterie.Client
+    application = Application(client_type(nodes, timeout=TIMEOUT, discovery=False))
+    try:
+        async with asyncio.timeout(TIMEOUT):
+            yield application
+    finally:
+        await application.call(application.client.close)
+
+
+@pytest.mark.usefixtures("disposable_nodes")
+@pytest.mark.parametrize("fault", ["kill", "freeze"])
+def test_failed_node_fails_no_read_or_idempotent_write(
+    cluster: Cluster, is_async: bool, fault: str
+) -> None:
+    victim = cluster.nodes[2]
+
+    async def run() -> None:
+        async with connect(is_async, cluster.addresses) as application:
+            await application.run_workers(15)
+            load = asyncio.create_task(application.run_workers(15))
+            await application.write_and_read()
+            with victim.frozen():
+                if fault == "kill":
+                    victim.kill()
+                await load
+                while not application.is_suspended(victim.address):
+                    await application.write_and_read()
+            victim.start()
+            while application.is_suspended(victim.address):
+                await application.write_and_read()
+
+    asyncio.run(run())
+
+
+def test_overdue_read_and_idempotent_write_move_to_another_node(
+    cluster: Cluster, proxy: Proxy, is_async: bool
+) -> None:
+    timeouts = []
+
+    def hang(forward: Callable[[], bytes], context: ServicerContext) -> bytes:
+        timeouts.append(context.time_remaining())
+        eventually(lambda: not context.is_active())
+        return b""
+
+    async def run() -> None:
+        async with connect(is_async, [proxy.address, cluster.addresses[1]]) as application:
+            keyspace = application.keyspace
+            for method, *arguments in (keyspace.put, "moved", "1"), (keyspace.get, "moved"):
+                proxy.faults = [hang]
+                while proxy.faults:
+                    assert await application.call(method, *arguments)
+
+    asyncio.run(run())
+    # An attempt that is not hedged gets half of the call's timeout.
+    assert max(timeouts) < TIMEOUT / 4
+
+
+def test_client_leaves_a_useless_node_behind_a_load_balancer(
+    cluster: Cluster, proxy: Proxy, is_async: bool
+) -> None:
+    healthy = cluster.addresses[1]
+
+    async def run(balancer: LoadBalancer) -> None:
+        async with connect(is_async, [balancer.address]) as application:
+            await application.write_and_read()
+            # Like a node that is cut off from its peers, the proxy keeps its connection open.
+            proxy.faults = [UNAVAILABLE] * 100_000
+            balancer.target = healthy
+            await application.run_workers(2)
+            await asyncio.to_thread(eventually, lambda: balancer.connections == [healthy])
+
+    with contextlib.closing(LoadBalancer(proxy.address)) as balancer:
+        asyncio.run(run(balancer))
