@@ -190,6 +190,8 @@ class Proxy(grpc.GenericRpcHandler):
 class LoadBalancer(socketserver.ThreadingTCPServer):
     """Forwards each TCP connection to the address that is in `target` when it is accepted."""
 
+    daemon_threads = True
+
     def __init__(self, target: str) -> None:
         super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
         self.address = f"127.0.0.1:{self.server_address[1]}"
@@ -199,7 +201,6 @@ class LoadBalancer(socketserver.ThreadingTCPServer):
         threading.Thread(target=self.serve_forever, args=(0.05,)).start()
 
     def close(self) -> None:
-        """Stops accepting connections, and waits until the clients have closed theirs."""
         self.shutdown()
         self.server_close()
 

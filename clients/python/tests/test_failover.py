@@ -95,15 +95,14 @@ def test_overdue_read_and_idempotent_write_move_to_another_node(
         eventually(lambda: not context.is_active())
         return b""
 
-    async def run() -> None:
+    async def run(method: str, *arguments: str) -> None:
         async with connect(is_async, [proxy.address, cluster.addresses[1]]) as application:
-            keyspace = application.keyspace
-            for method, *arguments in (keyspace.put, "moved", "1"), (keyspace.get, "moved"):
-                proxy.faults = [hang]
-                while proxy.faults:
-                    assert await application.call(method, *arguments)
+            proxy.faults = [hang]
+            while proxy.faults:
+                assert await application.call(getattr(application.keyspace, method), *arguments)
 
-    asyncio.run(run())
+    asyncio.run(run("put", "moved", "1"))
+    asyncio.run(run("get", "moved"))
     # An attempt that is not hedged gets half of the call's timeout.
     assert max(timeouts) < TIMEOUT / 4
 

@@ -11,7 +11,7 @@ The rules are those of the Rust client. This module performs no I/O.
 import random
 import time
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Any
 
@@ -212,7 +212,9 @@ class RetryState:
         self._was_unauthenticated |= error.code == "unauthenticated"
         self._may_be_applied |= failure in (Failure.AMBIGUOUS, Failure.SESSION_INVALID)
         if error.is_from_node:
-            self._node_error = error
+            # The copy has no traceback. That would form a reference cycle with the gRPC call, which
+            # keeps the connection of a closed asyncio channel open.
+            self._node_error = replace(error)
 
         match failure:
             case Failure.TRANSIENT:
