@@ -8,7 +8,7 @@ use std::pin::pin;
 
 use console::{Term, style, truncate_str};
 use coterie_node::config::units::{human_count, human_latency, human_millis, human_size};
-use coterie_node::overview::convergence::{format_lag, highest_lag_ms};
+use coterie_node::health::convergence::{format_lag, highest_lag_ms};
 use coterie_node::overview::join_names;
 use coterie_node::overview::load::SAMPLE_INTERVAL;
 use coterie_proto::v1::{
@@ -29,9 +29,14 @@ use crate::cli::signal::StopSignals;
 /// The column at which text is wrapped.
 const WIDTH: usize = 100;
 
+/// The indentation of the text that follows a label such as `WARNING:`.
+const INDENT: &str = "         ";
+
 /// Maximum number of health findings (detected problems) shown without `--verbose`, so that the
 /// node table fits on the first screen.
 const MAX_FINDINGS: usize = 4;
+/// Maximum number of keyspaces with unavailable keys that are described without `--verbose`.
+const MAX_KEYSPACES: usize = 3;
 /// Maximum number of lines about degraded partitions shown without `--verbose`. Partitions that are
 /// missing the same replicas share one line.
 const MAX_DEGRADED_GROUPS: usize = 3;
@@ -81,8 +86,10 @@ pub(crate) async fn run_status(cluster: &ClusterEndpoints, verbose: bool) -> Res
     if report.is_ready() && overview.is_fully_available() {
         return Ok(());
     }
-    let reason = local::unavailability_reason(&report);
-    let reason = reason.unwrap_or_else(|| "some keys are unavailable".to_owned());
+    let reason = match report.is_ready() {
+        true => "some keys are unavailable".to_owned(),
+        false => format!("{} is not serving: {}", report.name, report.serving_reason()),
+    };
     Err(Failure::new(CliExitCode::Unavailable, reason))
 }
 
@@ -152,9 +159,10 @@ fn draw_frame(frame: &str) -> Result<bool> {
 /// Returns the overview as JSON, without the free-text fields, whose wording is not stable.
 fn overview_json(overview: &Overview) -> Value {
     let mut json = json!(overview);
-    for list in ["findings", "recommendations"] {
-        for finding in json[list].as_array_mut().into_iter().flatten() {
-            remove_json_fields(finding, &["text", "remedy"]);
+    remove_json_fields(&mut json, &["headline"]);
+    for list in ["findings", "recommendations", "availability"] {
+        for entry in json[list].as_array_mut().into_iter().flatten() {
+            remove_json_fields(entry, &["text", "reason", "remedy"]);
         }
     }
     let nodes = json["nodes"].as_array_mut().into_iter().flatten();
@@ -174,7 +182,8 @@ fn remove_json_fields(object: &mut Value, names: &[&str]) {
 fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
     let limit = |max| if verbose { usize::MAX } else { max };
     let mut text = format_health(overview, limit(MAX_FINDINGS));
-    text.push_str(&format_quorum_availability(overview, limit(MAX_DEGRADED_GROUPS)));
+    text.push_str(&format_availability(overview, limit(MAX_KEYSPACES)));
+    text.push_str(&format_missing_replicas(overview, limit(MAX_DEGRADED_GROUPS)));
     text.push_str(&format_fault_tolerance(overview));
     text.push_str(&format_convergence(overview));
     let nodes = columns!(&overview.nodes, node => "NODE" name, "STATE" (format_node_state(node)),
@@ -215,7 +224,7 @@ fn format_recommendations(overview: &Overview, max_shown: usize) -> String {
 
 /// Formats one screen of `coterie top`.
 fn format_top_screen(overview: &Overview) -> String {
-    let mut text = format_health(overview, 1) + &format_quorum_availability(overview, 0);
+    let mut text = format_health(overview, 1) + &format_availability(overview, 1);
     let recent = &overview.history[overview.history.len().saturating_sub(CHART_SAMPLES)..];
     let now = load_or_default(&overview.load);
     let rates: Vec<f64> = recent.iter().map(request_rate).collect();
@@ -246,52 +255,84 @@ fn format_top_screen(overview: &Overview) -> String {
     text + &format_status_tables(overview, &nodes, &keyspaces)
 }
 
-/// Formats the health summary: one "OK" line if the cluster is healthy, or else up to
-/// `max_findings` of the detected problems.
+/// Formats the headline, followed by up to `max_findings` of the detected problems.
 fn format_health(overview: &Overview, max_findings: usize) -> String {
-    if overview.findings.is_empty() {
-        let nodes = match overview.nodes.len() {
-            1 => "the only node is up".to_owned(),
-            count => format!("all {count} nodes are up"),
-        };
-        return format!("{}: {nodes}\n", style("OK").green().bold());
-    }
-    let mut text = String::new();
+    let label = match overview.health.as_str() {
+        "ok" => style("OK:").green(),
+        "warning" => style("WARNING:").yellow(),
+        "degraded" => style("DEGRADED:").yellow(),
+        _ => style("OUTAGE: ").red(),
+    };
+    let mut text = word_wrap(&format!("{} ", label.bold()), &overview.headline);
     for (index, finding) in overview.findings.iter().take(max_findings).enumerate() {
-        let label = match (index, overview.health.as_str()) {
-            (0, "outage") => style("OUTAGE: ").red().bold(),
-            (0, _) => style("WARNING:").yellow().bold(),
-            _ => style("   also:").yellow(),
-        };
+        let label = style(if index == 0 { "problem:" } else { "   also:" }).yellow();
         text.push_str(&word_wrap(&format!("{label} "), &finding.text));
-        if max_findings > 1 && !finding.remedy.is_empty() {
-            let remedy = word_wrap(&" ".repeat("WARNING: ".len()), &finding.remedy);
-            remedy.lines().for_each(|line| text.push_str(&format!("{}\n", style(line).dim())));
+        if max_findings > 1 {
+            text.push_str(&format_remedy(&finding.remedy));
         }
     }
     match overview.findings.len().saturating_sub(max_findings) {
         0 => text,
-        more => text + &format!("         and {more} more: see `coterie status --verbose`\n"),
+        more => text + &format!("{INDENT}and {more} more: see `coterie status --verbose`\n"),
     }
 }
 
-/// Formats the number of partitions that have a quorum, and then lists the degraded partitions
-/// (those that are missing a replica or a leader). Partitions that are missing the same nodes form
-/// one group, and at most `max_degraded` groups are listed.
-fn format_quorum_availability(overview: &Overview, max_degraded: usize) -> String {
-    let Some(quorums) = &overview.quorums else { return String::new() };
-    let partitions = quorums.partitions;
-    let mut summary = quorums.summary() + ".";
-    summary[..1].make_ascii_uppercase();
-    let summary = word_wrap("", &summary).trim_end().to_owned();
-    let summary = if quorums.is_fully_available() { style(summary) } else { style(summary).red() };
-    let mut text = format!("{summary}\n");
+/// Formats a remedy, which may be empty, below the problem that it belongs to.
+fn format_remedy(remedy: &str) -> String {
+    let mut text = String::new();
+    if !remedy.is_empty() {
+        for line in word_wrap(INDENT, remedy).lines() {
+            text.push_str(&format!("{}\n", style(line).dim()));
+        }
+    }
+    text
+}
+
+/// Formats one line if all keys are available, or else describes up to `max_keyspaces` of the
+/// keyspaces that have unavailable keys.
+fn format_availability(overview: &Overview, max_keyspaces: usize) -> String {
+    if let Some(quorums) = overview.quorums.as_ref().filter(|it| it.is_fully_available()) {
+        let mut summary = quorums.summary() + ".";
+        summary[..1].make_ascii_uppercase();
+        return word_wrap("", &summary);
+    }
+    let affected = overview.availability.iter().filter(|it| !it.is_fully_available());
+    let mut text = String::new();
+    for it in affected.clone().take(max_keyspaces) {
+        let reads = format_extent(&it.reads, it.readable, it.partitions);
+        let writes = format_extent(&it.writes, it.writable, it.partitions);
+        let line =
+            word_wrap("", &format!("Keyspace {}: reads {reads}, writes {writes}", it.keyspace));
+        text.push_str(&format!("{}\n", style(line.trim_end()).red()));
+        text.push_str(&word_wrap(INDENT, &it.reason));
+        if max_keyspaces > 1 {
+            text.push_str(&format_remedy(&it.remedy));
+        }
+    }
+    match affected.count().saturating_sub(max_keyspaces) {
+        0 => text,
+        more => text + &format!("{INDENT}and {more} more: see `coterie status --verbose`\n"),
+    }
+}
+
+/// Formats the availability of reads or writes. If it is partial, adds the number of partitions.
+fn format_extent(extent: &str, available: u32, partitions: u32) -> String {
+    match extent {
+        "partial" => format!("partial ({available} of {partitions})"),
+        _ => extent.to_owned(),
+    }
+}
+
+/// Lists the partitions and shards that are missing a replica or a leader. Those that are missing
+/// the same nodes form one group, and at most `max_degraded` groups of each kind are listed.
+fn format_missing_replicas(overview: &Overview, max_degraded: usize) -> String {
+    let mut text = String::new();
     for degraded in overview.degraded.iter().take(max_degraded) {
-        text.push_str(&word_wrap("  ", &format_degraded_partitions(degraded, partitions)));
+        text.push_str(&word_wrap("  ", &format_degraded_partitions(overview, degraded)));
     }
     let omitted = overview.degraded.iter().skip(max_degraded);
     let more: usize = omitted.map(|degraded| degraded.partition_numbers.len()).sum();
-    if more > 0 && max_degraded > 0 {
+    if more > 0 {
         text.push_str(&format!("  {more} more are missing other nodes\n"));
     }
     for degraded in overview.degraded_shards.iter().take(max_degraded) {
@@ -299,7 +340,7 @@ fn format_quorum_availability(overview: &Overview, max_degraded: usize) -> Strin
     }
     let omitted = overview.degraded_shards.iter().skip(max_degraded);
     let more: u32 = omitted.map(|degraded| degraded.count).sum();
-    if more > 0 && max_degraded > 0 {
+    if more > 0 {
         text.push_str(&format!("  {more} more shards are missing other nodes\n"));
     }
     text
@@ -393,7 +434,8 @@ fn format_fault_tolerance(overview: &Overview) -> String {
     word_wrap("", &format!("The cluster survives the loss of {nodes}{zones}.{regions}"))
 }
 
-fn format_degraded_partitions(degraded: &DegradedPartitions, total_partitions: u32) -> String {
+fn format_degraded_partitions(overview: &Overview, degraded: &DegradedPartitions) -> String {
+    let total_partitions = overview.quorums.as_ref().map_or(0, |quorums| quorums.partitions);
     let DegradedPartitions { missing, partition_numbers: partitions, is_readable, is_writable } =
         degraded;
     let missing_names =
@@ -404,6 +446,9 @@ fn format_degraded_partitions(degraded: &DegradedPartitions, total_partitions: u
         (false, true) => "not readable",
         (false, false) => "unavailable",
     };
+    // A partition is listed as unavailable if it lacks a quorum in any keyspace.
+    let is_general = (*is_readable && *is_writable) || overview.availability.len() <= 1;
+    let scope = if is_general { "" } else { " in some keyspaces" };
     let listed_partitions: Vec<String> =
         partitions.iter().take(MAX_PARTITIONS).map(u32::to_string).collect();
     let suffix = match partitions.len() {
@@ -413,7 +458,7 @@ fn format_degraded_partitions(degraded: &DegradedPartitions, total_partitions: u
         }
         _ => format!(" (partitions {})", listed_partitions.join(", ")),
     };
-    format!("{} without {missing_names}: {effect}{suffix}", partitions.len())
+    format!("{} without {missing_names}: {effect}{scope}{suffix}", partitions.len())
 }
 
 /// Formats the node table, colored by node health, followed by the task and keyspace tables.

@@ -33,11 +33,12 @@
 //! |---|---|
 //! | [`config`] | Settings, their defaults and their validation |
 //! | [`telemetry`] | Prometheus metrics |
-//! | [`overview`] | Aggregation of node reports, and diagnosis of problems |
+//! | [`overview`] | Load, sizes, tasks and events, summed over the members |
 //! | [`context`] | Clock, randomness, tasks and health |
 //! | [`broadcast`] | This node's subscriptions to broadcast topics |
 //! | `peers` | Requests to other nodes |
 //! | `topology` | An immutable snapshot of the ring and the live members |
+//! | [`health`] | The diagnosis of the cluster from the members' reports |
 //! | [`replica`] | The rows that this node stores |
 //! | `machine` | The state machine, rows and queued requests of a Raft replica |
 //! | [`raft`] | Hosting of Raft groups |
@@ -60,6 +61,7 @@ pub mod context;
 pub(crate) mod dispatcher;
 pub(crate) mod driver;
 pub mod frontend;
+pub mod health;
 pub mod launch;
 pub(crate) mod machine;
 pub mod overview;

@@ -23,7 +23,6 @@ use prometheus_client::registry::Registry;
 use prometheus_client::{encoding::EncodeMetric, metrics::MetricType};
 
 pub use self::conditions::Condition;
-pub(crate) use self::conditions::ConditionClass;
 pub(crate) use self::histogram::{Histogram, LATENCY_BUCKETS_S};
 use self::process::ProcessCollector;
 pub use self::requests::OperationKind;

@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use crate::v1::{Activity, NodeReport, Overview, Quorums, RegionLoss, StopCheck, ZoneLoss};
+use crate::v1::{
+    Activity, KeyspaceAvailability, NodeReport, Overview, Quorums, RegionLoss, StopCheck, ZoneLoss,
+};
 
 impl NodeReport {
     /// Returns whether the node serves requests.
@@ -27,6 +29,13 @@ impl Overview {
     /// Returns whether any partition or shard lacks a replica or a leader.
     pub fn is_degraded(&self) -> bool {
         !self.degraded.is_empty() || !self.degraded_shards.is_empty()
+    }
+}
+
+impl KeyspaceAvailability {
+    /// Returns whether every key of the keyspace is readable and writable.
+    pub fn is_fully_available(&self) -> bool {
+        self.readable.min(self.writable) == self.partitions
     }
 }
 

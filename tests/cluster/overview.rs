@@ -33,16 +33,17 @@ fn status_tracks_paused_and_killed_nodes() {
         0,
         &["OK: all 3 nodes are up", all_available, " s are on all replicas."],
     );
+    let warning = "WARNING: all keyspaces are available\n";
     cluster.nodes[2].pause();
     // The status may describe the paused node as unresponsive or, once its connections have closed,
     // as down. Accept either by matching only the start of the warning.
-    wait_for_status(&cluster.nodes[0], 0, &["WARNING: n3 is ", all_available]);
+    wait_for_status(&cluster.nodes[0], 0, &[warning, "problem: n3 is ", all_available]);
     cluster.nodes[2].kill();
     let degraded = "256 without n3: still available";
     wait_for_status(
         &cluster.nodes[0],
         0,
-        &["WARNING: n3 is down", all_available, degraded, "Behind: n3."],
+        &[warning, "problem: n3 is down", all_available, degraded, "Behind: n3."],
     );
     // Unlike `status`, the probe relies on gossip, which may briefly suspect a busy node.
     wait_until("n1 has a quorum", WAIT_TIMEOUT, || {
@@ -51,10 +52,9 @@ fn status_tracks_paused_and_killed_nodes() {
     });
 
     cluster.nodes[1].kill();
-    let unavailable =
-        "0 of 256 partitions are readable and 0 are writable at their default levels.";
+    let unavailable = "`default` needs R = 2 and W = 2, and 1 replica is up";
     let fragments =
-        [unavailable, "OUTAGE:  n2 and n3 are down", "256 without n2 and n3: unavailable"];
+        [unavailable, "problem: n2 and n3 are down", "256 without n2 and n3: unavailable"];
     assert!(wait_for_status(&cluster.nodes[0], 4, &fragments).starts_with("OUTAGE"));
     let status = status_json(&cluster.nodes[0]);
     assert_eq!(status["findings"][0], json!({ "kind": "down", "nodes": ["n2", "n3"] }));
@@ -67,6 +67,55 @@ fn status_tracks_paused_and_killed_nodes() {
     let reason = "0 of 256 partitions are readable and 0 are writable at their default levels; missing: n2, n3";
     assert_eq!(not_ready["reason"], reason);
     assert!(cluster.nodes[0].get("/metrics").text().contains("partitions_without_quorum 256"));
+}
+
+/// Follows the README up to its keyspace with W = 3, kills a node, and does what the status advises.
+#[test]
+fn killed_node_affects_only_writes_to_the_keyspace_that_needs_all_replicas() {
+    let mut cluster = Cluster::start(3);
+    let run = |node: &NodeProcess, command: &str| {
+        run_coterie_cli(node, &Vec::from_iter(command.split(' ')))
+    };
+    let run_until_success = |node: &NodeProcess, command: &str| {
+        wait_until(command, WAIT_TIMEOUT, || match run(node, command) {
+            (0, ..) => Ok(()),
+            failed => Err(failed),
+        });
+    };
+    let created =
+        run(&cluster.nodes[0], "keyspace create settings --read-quorum 1 --write-quorum 3");
+    assert_eq!(created.0, 0, "{created:?}");
+    run_until_success(&cluster.nodes[0], "put -k settings theme dark");
+    wait_for_status(&cluster.nodes[0], 0, &["OK: all 3 nodes are up"]);
+
+    cluster.nodes[2].kill();
+    let node = &cluster.nodes[0];
+    let fragments = [
+        "DEGRADED: 1 of 2 keyspaces is fully available, and all can be read\n",
+        "problem: n3 is down",
+        "Keyspace settings: reads available, writes unavailable\n",
+        "`settings` needs W = 3, and 2 replicas are up\n",
+        "Restart or reconnect n3. Until then, requests can use `--write-quorum 2`",
+    ];
+    let status = wait_for_status(node, 4, &fragments);
+    for text in ["OUTAGE", "0 are writable", "raft recover", "cluster remove"] {
+        assert!(!status.contains(text), "{status}");
+    }
+    run_until_success(node, "put color blue");
+    run_until_success(node, "get -k settings theme");
+    assert_ne!(run(node, "put -k settings theme light").0, 0);
+    run_until_success(node, "put -k settings theme light --write-quorum 2");
+    wait_until("the ring and the hints show that n3 is behind", WAIT_TIMEOUT, || {
+        let overview = node.get("/v1/admin/overview?keyspace=default").json();
+        let partitions = overview["ring"]["partitions"].as_array().into_iter().flatten();
+        let behind = partitions.filter(|partition| partition["state"] == "behind").count();
+        let hints = overview["nodes"][2]["hint_count"].as_u64();
+        if behind == 256 && hints > Some(0) { Ok(()) } else { Err((behind, hints)) }
+    });
+
+    cluster.nodes[2].start();
+    wait_for_status(&cluster.nodes[0], 0, &["OK: all 3 nodes are up"]);
+    run_until_success(&cluster.nodes[0], "put -k settings theme dark");
 }
 
 /// A starting node waits a few seconds for its peers before it reports that it is ready. Losing the
@@ -123,7 +172,11 @@ fn status_reports_outage_when_full_disks_prevent_write_quorum() {
         let reserve = u64::MAX.to_string();
         assert_eq!(run_coterie_cli(node, &["config", "set", "disk-reserve", &reserve]).0, 0);
     }
-    let fragments = ["OUTAGE:  the disk of n2 is full", "8 without n2 and n3: not writable"];
+    let fragments = [
+        "OUTAGE:  all keys can be read, but none can be written",
+        "problem: the disk of n2 is full",
+        "8 without n2 and n3: not writable",
+    ];
     wait_for_status(&cluster.nodes[0], 4, &fragments);
 }
 

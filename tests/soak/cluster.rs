@@ -105,7 +105,8 @@ impl SoakCluster {
             let is_ignored = is_slowdown || kind == "ca_rotation" || ignored.contains(&kind);
             ensure!(is_ignored, "{} reports {kind}: {}", machine.name, finding["text"]);
         }
-        ensure!(overview["health"] != "outage", "{} reports an outage", machine.name);
+        let is_available = matches!(overview["health"].as_str(), Some("ok" | "warning"));
+        ensure!(is_available, "{} reports unavailable keys", machine.name);
         Ok(())
     }
 

@@ -42,6 +42,7 @@ pub(crate) const MODULE_ORDERS: [ModuleOrder; 2] = [
             "broadcast",
             "peers",
             "topology",
+            "health",
             "replica",
             "machine",
             "raft",

@@ -299,6 +299,8 @@ async fn handle_node_status(State(node): State<Arc<Node>>, request: Request) -> 
     params(
         ("node" = Option<String>, Query,
             description = "The ID of a member whose own load history and peers to include."),
+        ("keyspace" = Option<String>, Query,
+            description = "The name of a keyspace whose partitions and replicas to include."),
     ),
     responses(
         RequestErrors,
@@ -306,8 +308,7 @@ async fn handle_node_status(State(node): State<Arc<Node>>, request: Request) -> 
     ),
 )]
 async fn handle_cluster_overview(State(node): State<Arc<Node>>, request: Request) -> HttpResult {
-    let selected = uri::parse_single_param(request.uri(), "node")?.unwrap_or_default();
-    let request = coterie_proto::v1::OverviewRequest { include_history: true, node: selected };
+    let request = uri::parse_overview_query(request.uri())?;
     Ok(Json(node.reports.cluster_overview(&request).await).into_response())
 }
 

@@ -304,6 +304,19 @@ pub(crate) fn parse_inspect_query(uri: &Uri) -> Result<v1::InspectRequest> {
     Ok(request)
 }
 
+/// Parses the query of `/v1/admin/overview`.
+pub(crate) fn parse_overview_query(uri: &Uri) -> Result<v1::OverviewRequest> {
+    let mut request = v1::OverviewRequest { include_history: true, ..Default::default() };
+    for_each_param(uri, &["node", "keyspace"], "/v1/admin/overview", |name, value| {
+        match name {
+            "node" => request.node = value,
+            _ => request.keyspace = value,
+        }
+        Ok(())
+    })?;
+    Ok(request)
+}
+
 /// Parses the query of `/v1/admin/stop-check`.
 pub(crate) fn parse_stop_check_query(uri: &Uri) -> Result<v1::CheckStopRequest> {
     let mut request = v1::CheckStopRequest::default();

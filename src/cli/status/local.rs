@@ -89,14 +89,6 @@ fn format_serving_state_line(status: &v1::NodeReport) -> String {
     }
 }
 
-/// Returns the reason why the node or some partitions are unavailable, if any.
-pub(super) fn unavailability_reason(status: &v1::NodeReport) -> Option<String> {
-    if !status.is_ready() {
-        return Some(format!("{} is not serving: {}", status.name, status.serving_reason()));
-    }
-    status.quorums.as_ref().filter(|quorums| !quorums.is_fully_available()).map(ToString::to_string)
-}
-
 /// Formats the replication factor (N), read quorum (R) and write quorum (W) that are in effect.
 /// Also shows the configured values if they differ, which happens when the cluster has too few
 /// members.
@@ -254,16 +246,13 @@ mod tests {
                 ..v1::NodeReport::default()
             };
             let text = format_node_status(&status);
-            (
-                text.lines().next().unwrap_or_default().to_owned(),
-                unavailability_reason(&status).is_some(),
-            )
+            text.lines().next().unwrap_or_default().to_owned()
         };
         let healthy = "State     serving; all 256 partitions are readable and writable at their default levels";
-        assert_eq!(first_line(256, 256, &[]), (healthy.to_owned(), false));
-        assert_eq!(first_line(256, 256, &["n3"]), (format!("{healthy}; missing: n3"), false));
+        assert_eq!(first_line(256, 256, &[]), healthy);
+        assert_eq!(first_line(256, 256, &["n3"]), format!("{healthy}; missing: n3"));
         let degraded = "State     serving; 189 of 256 partitions are readable and 190 are writable \
                        at their default levels; missing: n4, n5";
-        assert_eq!(first_line(189, 190, &["n4", "n5"]), (degraded.to_owned(), true));
+        assert_eq!(first_line(189, 190, &["n4", "n5"]), degraded);
     }
 }

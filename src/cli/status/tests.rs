@@ -1,5 +1,5 @@
 use console::strip_ansi_codes;
-use coterie_node::overview::testing::{
+use coterie_node::health::testing::{
     aggregate_overview, healthy_cluster_overview, kill_node, report_mut,
 };
 
@@ -24,6 +24,16 @@ fn overview_with_outage() -> Overview {
     }
     overview.quorums =
         Some(v1::Quorums { partitions: 8, readable: 1, writable: 1, ..Default::default() });
+    overview.availability = vec![v1::KeyspaceAvailability {
+        keyspace: "default".to_owned(),
+        reads: "partial".to_owned(),
+        writes: "partial".to_owned(),
+        partitions: 8,
+        readable: 1,
+        writable: 1,
+        reason: "the reason".to_owned(),
+        remedy: "The remedy.".to_owned(),
+    }];
     let degraded = |missing: &[&str], partitions, served| DegradedPartitions {
         missing: missing.iter().map(|name| (*name).to_owned()).collect(),
         partition_numbers: partitions,
@@ -68,7 +78,10 @@ fn status_shows_the_convergence_and_its_exceptions() {
     report_mut(&mut overview.nodes[0]).fallback_hint_count = 2;
     let output = strip_colors(&format_cluster_status(&aggregate_overview(overview), false));
     assert!(
-        output.starts_with("WARNING: n3 may lack writes of any age in keyspace a\n"),
+        output.starts_with(
+            "WARNING: all keyspaces are available\n\
+             problem: n3 may lack writes of any age in keyspace a\n"
+        ),
         "{output}"
     );
     let expected = "have converged. Behind: n3. Up to 2 sloppy writes may exist only as hints.";
@@ -78,9 +91,12 @@ fn status_shows_the_convergence_and_its_exceptions() {
 #[test]
 fn status_during_outage_shows_cause_and_degraded_partitions() {
     let output = strip_colors(&format_cluster_status(&overview_with_outage(), false));
-    assert!(output.starts_with("OUTAGE:  n4 and n5 are down (last seen 2 min ago)\n"), "{output}");
+    assert!(output.starts_with("OUTAGE:  some keys are still available\n"), "{output}");
     for line in [
-        "1 of 8 partitions is readable and 1 is writable at their default levels.",
+        "problem: n4 and n5 are down (last seen 2 min ago)",
+        "Keyspace default: reads partial (1 of 8), writes partial (1 of 8)",
+        "         the reason",
+        "         The remedy.",
         "  7 without n4 and n5: unavailable (partitions 0, 1, 2, 3, 4, 5, …)",
         "  1 without n4: still available (partitions 7)",
     ] {
@@ -89,11 +105,22 @@ fn status_during_outage_shows_cause_and_degraded_partitions() {
 }
 
 #[test]
-fn unavailable_shards_are_an_outage_even_if_all_partitions_are_available() {
+fn unavailable_shards_degrade_a_cluster_whose_partitions_are_available() {
     let mut overview = healthy_cluster_overview(3);
     let quorums = overview.quorums.as_mut().expect("quorums");
     quorums.shards = 16;
     quorums.available_shards = 11;
+    for (keyspace, extent, available) in [("default", "available", 16), ("orders", "partial", 11)] {
+        overview.availability.push(v1::KeyspaceAvailability {
+            keyspace: keyspace.to_owned(),
+            reads: extent.to_owned(),
+            writes: extent.to_owned(),
+            partitions: 16,
+            readable: available,
+            writable: available,
+            ..Default::default()
+        });
+    }
     overview.degraded_shards = vec![DegradedShards {
         missing: vec!["n3".to_owned()],
         count: 5,
@@ -101,8 +128,9 @@ fn unavailable_shards_are_an_outage_even_if_all_partitions_are_available() {
         available: false,
     }];
     let output = strip_colors(&format_cluster_status(&aggregate_overview(overview), false));
-    assert!(output.starts_with("OUTAGE:"), "{output}");
-    assert!(output.contains("; 11 of 16 shards are available.\n"), "{output}");
+    assert!(output.starts_with("DEGRADED: 1 of 2 keyspaces is fully available\n"), "{output}");
+    assert!(output.contains("\nKeyspace orders: reads partial (11 of 16), writes"), "{output}");
+    assert!(!output.contains("Keyspace default"), "{output}");
     let line = "  5 shards without n3: unavailable (orders/0, orders/3, …)\n";
     assert!(output.contains(line), "{output}");
 }

@@ -20,8 +20,8 @@ use coterie_core::types::GroupId;
 use coterie_proto::v1::ReplicaReport;
 
 use crate::dispatcher::{ClusterComponents, Dispatcher};
+use crate::health::replicas::group_of;
 use crate::overview::join_names;
-use crate::overview::replicas::group_of;
 use crate::service::cluster::reachable_members;
 use crate::service::report::ReportService;
 

@@ -13,8 +13,9 @@ use coterie_core::types::level::majority_size;
 use coterie_core::types::{GroupId, NodeId};
 use coterie_proto::v1::{Member, NodeReport};
 
-use crate::overview::replicas::{GroupHealth, group_of};
-use crate::overview::{has_diverged_replicas, join_names, partial_loss_of};
+use crate::health::members::{has_diverged_replicas, partial_loss_of};
+use crate::health::replicas::{GroupHealth, group_of};
+use crate::overview::join_names;
 
 /// The nodes and Raft replicas that have their data, according to the members' reports.
 #[derive(Debug, Default)]

@@ -2,8 +2,8 @@
 //!
 //! A node describes itself in one message, [`NodeReport`]. [`ReportService::status`] returns this
 //! node's report without contacting other nodes. [`ReportService::cluster_overview`] requests the
-//! report of every member and aggregates the responses. `proto/coterie/v1/status.proto` documents
-//! the fields.
+//! report of every member and passes the responses to [`crate::health`].
+//! `proto/coterie/v1/status.proto` documents the fields.
 
 mod activities;
 mod collect;
@@ -11,11 +11,10 @@ mod convergence;
 mod gauges;
 mod groups;
 mod members;
-mod quorums;
 mod sampler;
 mod state;
-mod stop_check;
 mod usage;
+mod view;
 mod warnings;
 
 use std::sync::Arc;
@@ -35,13 +34,14 @@ use futures_util::FutureExt;
 
 use self::collect::ReportScope;
 pub use self::state::ReportService;
-use self::stop_check::StopQuery;
 pub(crate) use self::warnings::replication_mismatch_warning;
 use crate::config::replication::format_quorum;
 use crate::dispatcher::ClusterComponents;
+use crate::health::judge;
+use crate::health::replicas::group_of;
+use crate::health::stop_check::{StopQuery, check_stop};
 use crate::overview::events::{Severity, merge_events, new_event};
-use crate::overview::replicas::group_of;
-use crate::overview::{aggregate_reports_with_details, encode_report, finalize_report};
+use crate::overview::{encode_report, finalize_report};
 use crate::service::intact_replicas::IntactReplicas;
 use crate::service::requests::find_keyspace;
 
@@ -95,7 +95,7 @@ impl ReportService {
         let attached = self.cluster.require_cluster_components().ok();
         let mut report = self.node_report(ReportScope::Summary);
         let stuck = self.local.turns.stuck_groups(self.local.env.now());
-        report.quorums = attached.map(|it| quorums::quorum_availability(self, it, &stuck));
+        report.quorums = attached.map(|it| view::quorum_availability(self, it, &stuck));
         report.activities = activities::activity_statuses(self, attached);
         report.hot_keys = self.hot_keys();
         report.wide_tags = self.wide_tags(|_, _| true);
@@ -128,9 +128,7 @@ impl ReportService {
     pub async fn cluster_overview(&self, request: &OverviewRequest) -> Overview {
         let scope =
             if request.include_history { ReportScope::History } else { ReportScope::Summary };
-        let mut overview = collect::collect_reports(self, scope).await;
-        aggregate_reports_with_details(&mut overview, &request.node);
-        overview
+        judge(collect::collect_facts(self, scope).await, request)
     }
 
     /// Collects a report from every member, and decides whether a node can be stopped without making
@@ -155,7 +153,7 @@ impl ReportService {
             topology: &attached.topology.load(),
             state: &state,
         };
-        Ok(stop_check::check_stop(&survey, &query))
+        Ok(check_stop(&survey, &query))
     }
 
     /// Collects the recent events of every member and merges them. Waits up to one second for a
@@ -163,7 +161,7 @@ impl ReportService {
     pub async fn cluster_events(&self) -> EventsResponse {
         let mut logs = Vec::new();
         let mut missing = Vec::new();
-        for member in collect::collect_reports(self, ReportScope::Events).await.nodes {
+        for member in collect::collect_facts(self, ReportScope::Events).await.into_members() {
             match member.report {
                 Some(report) => logs.push((member.name, report.events)),
                 None => missing.push(member.name),
@@ -198,7 +196,7 @@ impl ReportService {
     /// fail its readiness check.
     pub fn partition_availability(&self) -> Option<Quorums> {
         let attached = self.cluster.require_cluster_components().ok()?;
-        Some(quorums::quorum_availability(self, attached, &[]))
+        Some(view::quorum_availability(self, attached, &[]))
     }
 
     /// Returns all metrics in the OpenMetrics text format.

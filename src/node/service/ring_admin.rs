@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use coterie_core::cluster::membership::liveness::Liveness;
 use coterie_core::cluster::system::outage_planning::{
-    MIN_OUTAGE, RegionBypass, describe_blocked_moves,
+    MIN_OUTAGE, RegionBypass, describe_blocked_moves, describe_pending_handovers,
 };
 use coterie_core::cluster::system::partition_map::MovePhase;
 use coterie_core::cluster::system::ring_change_plan::{
@@ -232,7 +232,7 @@ impl RingService {
             pending: state.partition_map().partitions_awaiting_move(state.partitions()).count()
                 as u32,
             moves: moves.collect(),
-            group_count: count_moving_groups(&state) as u32,
+            group_count: state.moving_group_count() as u32,
             members: members
                 .filter(|(_, record)| record.ring_state != RingState::Active)
                 .map(|(node, record)| MemberRingState {
@@ -327,7 +327,7 @@ fn describe_outages(attached: &ClusterComponents, state: &SystemState) -> Vec<St
         });
     }
     notes.extend(describe_blocked_moves(state));
-    notes.extend(handover_warning(state));
+    notes.extend(describe_pending_handovers(state));
     notes
 }
 
@@ -356,14 +356,6 @@ fn describe_cut_links(attached: &ClusterComponents) -> Option<String> {
     ))
 }
 
-/// Returns a warning while a region that was bypassed has not handed over its rows.
-pub(super) fn handover_warning(state: &SystemState) -> Option<String> {
-    let warning = "some partitions await the rows of a region that was bypassed; their reads may miss \
-                   acknowledged writes until all of their owners and former owners are up and have \
-                   copied the rows";
-    (!state.partition_map().outages().handovers().is_empty()).then(|| warning.to_owned())
-}
-
 /// Returns the reason why a leaving member is still in the cluster although it no longer owns any
 /// partitions.
 fn pending_leave_reason(attached: &ClusterComponents, epoch: Epoch) -> String {
@@ -381,11 +373,6 @@ fn pending_leave_reason(attached: &ClusterComponents, epoch: Epoch) -> String {
             lagging.join(", ")
         ),
     }
-}
-
-/// Counts the Raft groups whose membership change is pending or in progress.
-pub(super) fn count_moving_groups(state: &SystemState) -> usize {
-    state.groups().values().filter(|placement| placement.is_moving()).count()
 }
 
 fn system_state(attached: &ClusterComponents) -> Result<Arc<SystemState>, RequestError> {

@@ -1,33 +1,15 @@
-//! The conditions that `coterie status` can report.
+//! The names of the conditions that `coterie status` can report.
 //!
 //! A finding, a warning or a recommendation can only be created from a [`Condition`], and the gauge
 //! `coterie_condition` has a series for each of them. `tests/cluster/monitoring.rs` checks that
-//! each one also has an alert rule and a runbook.
+//! each one also has an alert rule and a runbook. The `health` module ranks them and adds remedies.
 
 use coterie_core::names;
-use coterie_proto::v1::{Finding, Warning};
+use coterie_proto::v1::Warning;
 
-/// Determines where and how the cluster overview lists a condition.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ConditionClass {
-    /// A fault that is listed first, because the remedies of other findings, such as replacing a
-    /// node, could destroy the only copy of some data.
-    DataAtRisk,
-    /// A fault that can make partitions or shards unavailable.
-    Fault,
-    /// Any other problem of particular nodes.
-    Node,
-    /// A problem of the whole cluster. It is not attributed to the nodes that report it.
-    Cluster,
-    /// A recommendation. It does not affect the cluster's health, so it does not hold up a rolling
-    /// restart that waits for `OK`.
-    Advice,
-}
-
-/// Declares [`Condition`]. Each row has the variant, its name in the API and in the metric, its
-/// class, and its remedy if that is always the same.
+/// Declares [`Condition`]. Each row has the variant, and its name in the API and in the metric.
 macro_rules! conditions {
-    ($($(#[$doc:meta])+ $variant:ident = $name:literal, $class:ident $(, $remedy:literal)?;)+) => {
+    ($($(#[$doc:meta])+ $variant:ident = $name:literal;)+) => {
         /// A kind of problem that needs an operator's attention.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Condition {
@@ -35,174 +17,134 @@ macro_rules! conditions {
         }
 
         names!(Condition: $($variant = $name),+);
-
-        // Both are indexed by the discriminant.
-        const CLASSES: &[ConditionClass] = &[$(ConditionClass::$class),+];
-        const REMEDIES: &[&str] = &[$(concat!("" $(, $remedy)?)),+];
     };
 }
 
 conditions! {
     /// Some partitions or shards are unavailable.
-    NoQuorum = "no_quorum", Cluster,
-        "A partition counts as unavailable if it lacks a quorum in any keyspace. Restore the \
-         missing replicas, or run `coterie raft recover` if a shard has permanently lost its \
-         majority.";
+    NoQuorum = "no_quorum";
     /// Shards have had no leader for some time.
-    NoLeader = "no_leader", Node;
+    NoLeader = "no_leader";
     /// The system group has had no leader for some time.
-    NoSystemLeader = "no_system_leader", Node;
+    NoSystemLeader = "no_system_leader";
     /// A shard's leader has been executing one request for some time, which blocks other requests.
-    ShardStuck = "shard_stuck", Fault;
+    ShardStuck = "shard_stuck";
     /// A keyspace has more replicas than there are nodes to store them.
-    UnderReplicated = "under_replicated", Cluster;
+    UnderReplicated = "under_replicated";
     /// A region that transfers have bypassed has not handed over its rows yet.
-    HandoverPending = "handover_pending", Cluster;
+    HandoverPending = "handover_pending";
     /// The leader region of a keyspace has no nodes.
-    LeaderRegionEmpty = "leader_region_empty", Cluster;
+    LeaderRegionEmpty = "leader_region_empty";
     /// The loss of one zone would make keys unavailable.
-    Zones = "zones", Cluster;
+    Zones = "zones";
 
     /// A member is down.
-    Down = "down", Fault;
+    Down = "down";
     /// All members of a region are down.
-    RegionDown = "region_down", Fault,
-        "Check the network between the regions, and run `coterie --node ADDRESS status` against a \
-         node in that region. Remove its nodes only if they are permanently lost, because they may \
-         have writes that no other region has.";
+    RegionDown = "region_down";
     /// A member is connected but does not respond.
-    Silent = "silent", Fault,
-        "The process may be hung, the host overloaded, or the network link newly broken.";
+    Silent = "silent";
     /// Two running members cannot reach each other.
-    LinkCut = "link_cut", Fault,
-        "Check the network, the firewall rules for their peer ports, and their `--peer-advertise`.";
+    LinkCut = "link_cut";
     /// A peer rejects this node's connections, or this node rejects the peer's.
-    ConnectionRejected = "connection_rejected", Node;
+    ConnectionRejected = "connection_rejected";
     /// A member responds much more slowly than the others.
-    Slow = "slow", Node,
-        "Check its CPU and network. Meanwhile, requests use other replicas if possible.";
+    Slow = "slow";
     /// A running member is not ready.
-    NotServing = "not_serving", Node;
+    NotServing = "not_serving";
     /// Raft replicas on a running member lag, or need or receive a snapshot.
-    CatchingUp = "catching_up", Fault,
-        "Stop no other node until `coterie node check-stop NAME --wait` succeeds for it.";
+    CatchingUp = "catching_up";
     /// The lag of a quorum keyspace is unknown or above a minute.
-    NotConverged = "not_converged", Node,
-        "Anti-entropy copies the writes by itself, once any partition transfers have finished. \
-         Meanwhile, reads from one replica may return old values.";
+    NotConverged = "not_converged";
     /// A member's wall clock differs from those of its peers.
-    Clock = "clock", Node, "Correct the clock and keep it synchronized with NTP.";
+    Clock = "clock";
     /// The time of a Raft group is in the future.
-    TimeAhead = "time_ahead", Node;
+    TimeAhead = "time_ahead";
     /// A node rejects writes to quorum keyspaces because its reap fence is in the future.
-    FenceAhead = "fence_ahead", Node;
+    FenceAhead = "fence_ahead";
     /// A node uses more memory than its limit.
-    Memory = "memory", Node;
+    Memory = "memory";
 
     /// The WAL or the storage engine has failed.
-    Failed = "failed", Fault, "Check its disk. It restarts by itself.";
+    Failed = "failed";
     /// A node rejects writes because its disk is full.
-    DiskFull = "disk_full", Fault,
-        "The node rejects writes. Free up disk space, delete keys or keyspaces, add nodes, or \
-         lower `disk-reserve`.";
+    DiskFull = "disk_full";
     /// A keyspace that does not evict keys has reached its storage quota, or is close to it.
-    Quota = "quota", Cluster;
+    Quota = "quota";
     /// A compaction waits for free disk space.
-    CompactionBlocked = "compaction_blocked", Node;
+    CompactionBlocked = "compaction_blocked";
     /// A node could not convert or compact its storage engine at startup.
-    EngineRewriteFailed = "engine_rewrite_failed", Node;
+    EngineRewriteFailed = "engine_rewrite_failed";
     /// WAL commits hang or are persistently slow.
-    DiskStalled = "disk_stalled", Fault,
-        "Check whether the disk is failing, detached or throttled. Other nodes lead the node's \
-         Raft groups if they can.";
+    DiskStalled = "disk_stalled";
     /// WAL syncs are slow.
-    DiskSlow = "disk_slow", Node,
-        "Check whether the disk is shared with other workloads, throttled or failing.";
+    DiskSlow = "disk_slow";
     /// A node found at startup that it had lost rows.
-    DataLost = "data_lost", Node;
+    DataLost = "data_lost";
     /// A node found at startup that a hint file was corrupt.
-    HintsCorrupt = "hints_corrupt", Node;
+    HintsCorrupt = "hints_corrupt";
     /// A replica of a shard failed verification and is not repaired yet.
-    ReplicaCorrupt = "replica_corrupt", DataAtRisk;
+    ReplicaCorrupt = "replica_corrupt";
     /// A replica of a Raft group was stopped by an unrecoverable error.
-    ReplicaStopped = "replica_stopped", Node;
+    ReplicaStopped = "replica_stopped";
     /// A replica has committed entries that the leader of its Raft group lacks.
-    ReplicaDiverged = "replica_diverged", DataAtRisk;
+    ReplicaDiverged = "replica_diverged";
     /// The last attempt at a scheduled backup failed.
-    BackupFailed = "backup_failed", Cluster;
+    BackupFailed = "backup_failed";
     /// A keyspace is only partially restored.
-    RestoreIncomplete = "restore_incomplete", Cluster;
+    RestoreIncomplete = "restore_incomplete";
 
     /// Members run different versions of the binary.
-    Versions = "versions", Node, "Complete the rolling upgrade.";
+    Versions = "versions";
     /// A node's settings differ from those of its peers or of the cluster.
-    SettingsMismatch = "settings_mismatch", Node;
+    SettingsMismatch = "settings_mismatch";
     /// The system group rejects a node's new region, zone or addresses.
-    RegistrationRejected = "registration_rejected", Node;
+    RegistrationRejected = "registration_rejected";
     /// One of a node's seeds belongs to another cluster.
-    ForeignSeed = "foreign_seed", Node;
+    ForeignSeed = "foreign_seed";
 
     /// A node's certificate expires soon, or has expired.
-    CertificateExpiring = "certificate_expiring", Node;
+    CertificateExpiring = "certificate_expiring";
     /// A node cannot load its changed certificate files.
-    CertificateReloadFailed = "certificate_reload_failed", Node;
+    CertificateReloadFailed = "certificate_reload_failed";
     /// No running member has the key of the built-in CA, or only one of several does.
-    CaKeyAtRisk = "ca_key_at_risk", Cluster;
+    CaKeyAtRisk = "ca_key_at_risk";
     /// Clients must switch to a new CA certificate.
-    CaRotation = "ca_rotation", Cluster;
+    CaRotation = "ca_rotation";
     /// A node cannot rotate the key that encrypts its data directory.
-    KeyRotationFailed = "key_rotation_failed", Node;
+    KeyRotationFailed = "key_rotation_failed";
     /// A node cannot write its audit log.
-    AuditLogFailed = "audit_log_failed", Node;
+    AuditLogFailed = "audit_log_failed";
     /// A node accepts plaintext connections from the network.
-    Plaintext = "plaintext", Node;
+    Plaintext = "plaintext";
     /// Authentication is disabled on a node that runs with `--secure`, or with TLS on the network.
-    AuthDisabled = "auth_disabled", Node;
+    AuthDisabled = "auth_disabled";
     /// A node's deny list is not empty.
-    DenyList = "deny_list", Node;
+    DenyList = "deny_list";
     /// A node may not know the current permissions.
-    StalePermissions = "stale_permissions", Node;
+    StalePermissions = "stale_permissions";
     /// A peer sent a message that a correctly working node never sends.
-    ProtocolViolation = "protocol_violation", Node;
+    ProtocolViolation = "protocol_violation";
 
     /// The generated token with which the cluster was started has not been revoked.
-    PermanentJoinToken = "permanent_join_token", Advice;
+    PermanentJoinToken = "permanent_join_token";
     /// The cluster has exactly two regions.
-    TwoRegions = "two_regions", Advice, "Add a node in a third region.";
+    TwoRegions = "two_regions";
     /// Anti-entropy is disabled on a node.
-    AntiEntropyDisabled = "anti_entropy_disabled", Advice,
-        "Set `anti-entropy-interval` to its default of 10m, or run `coterie repair` regularly.";
+    AntiEntropyDisabled = "anti_entropy_disabled";
     /// A node stores far more in sled than fits in its cache.
-    SledExceedsCache = "sled_exceeds_cache", Advice,
-        "Restart with `--engine lsm`, one node at a time.";
+    SledExceedsCache = "sled_exceeds_cache";
     /// A node's sled files are mostly unused space.
-    SledGarbage = "sled_garbage", Advice,
-        "Restart with `--engine lsm`, or with `--compact-engine` to keep sled, one node at a time.";
+    SledGarbage = "sled_garbage";
     /// A hash tag has very many rows.
-    WideTag = "wide_tag", Advice,
-        "Spread its keys over several tags. `status --verbose` on a replica names it.";
+    WideTag = "wide_tag";
     /// Listings read very many tombstones and expired values.
-    TombstoneScans = "tombstone_scans", Advice,
-        "If this persists, start listings after the keys that are known to be deleted.";
-}
-
-impl ConditionClass {
-    /// Returns the class of a finding. A condition that only a newer member knows counts as a
-    /// problem of that member.
-    pub(crate) fn of(finding: &Finding) -> ConditionClass {
-        Condition::named(&finding.kind).map_or(Self::Node, |condition| CLASSES[condition as usize])
-    }
+    TombstoneScans = "tombstone_scans";
 }
 
 impl Condition {
     /// Returns a warning that a node reports about itself. `text` includes the remedy.
     pub fn warning(self, text: impl Into<String>) -> Warning {
         Warning { kind: self.name().to_owned(), text: text.into() }
-    }
-
-    /// Returns a finding about the members that are named in `nodes`.
-    pub(crate) fn finding(self, nodes: Vec<String>, text: String) -> Finding {
-        let remedy = REMEDIES[self as usize].to_owned();
-        Finding { kind: self.name().to_owned(), nodes, text, remedy }
     }
 }

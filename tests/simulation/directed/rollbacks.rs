@@ -403,7 +403,7 @@ fn diverged_replica_is_the_first_finding_and_is_not_catching_up() {
         let node = fixture.node(0);
         for has_outage in [false, true] {
             let overview = node.reports.cluster_overview(&OverviewRequest::default()).await;
-            assert_eq!(overview.health == "outage", has_outage, "{:?}", overview.findings);
+            assert_eq!(overview.is_fully_available(), !has_outage, "{:?}", overview.findings);
             assert_eq!(overview.findings[0].kind, "replica_diverged", "{:?}", overview.findings);
             assert_eq!(overview.lagging, []);
             fixture.stop(2);

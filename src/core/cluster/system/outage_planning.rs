@@ -169,6 +169,14 @@ pub fn describe_blocked_moves(state: &SystemState) -> Option<String> {
         .then(|| format!("because of {}, {BLOCKED_MOVES}", list("keyspace", &keyspaces)))
 }
 
+/// Returns a warning while a region that was bypassed has not handed over its rows.
+pub fn describe_pending_handovers(state: &SystemState) -> Option<String> {
+    let warning = "some partitions await the rows of a region that was bypassed; their reads may miss \
+                   acknowledged writes until all of their owners and former owners are up and have \
+                   copied the rows";
+    (!state.partition_map().outages().handovers().is_empty()).then(|| warning.to_owned())
+}
+
 /// Returns the names of the quorum keyspaces that have a partition whose quorums change, and for
 /// which `condition` holds with its current and its target ring.
 fn quorum_keyspaces_with_move(

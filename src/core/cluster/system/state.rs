@@ -456,6 +456,11 @@ impl SystemState {
         &self.groups
     }
 
+    /// Counts the Raft groups whose membership change is pending or in progress.
+    pub fn moving_group_count(&self) -> usize {
+        self.groups.values().filter(|placement| placement.is_moving()).count()
+    }
+
     /// Returns the ID of a node's replica in a Raft group, for the given incarnation of the node.
     /// The group may be the system group.
     ///

@@ -1,27 +1,23 @@
-//! Collects the members' reports for the cluster overview.
+//! Collects the facts that [`crate::health`] judges: the members' reports, and this node's view.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::cluster::system::SystemState;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, OpaqueMessage};
-use coterie_core::plant;
-use coterie_core::types::{GroupId, Moment, NodeId};
-use coterie_proto::v1::{Convergence, LaggingNode, Member, NodeReport, Overview};
+use coterie_core::types::{GroupId, NodeId};
+use coterie_proto::v1::Member;
 use futures_util::future::join_all;
 
 use crate::dispatcher::ClusterComponents;
-use crate::overview::convergence::assess_convergence;
-use crate::overview::replicas::{GroupHealth, assess_groups};
-use crate::overview::{
-    decode_report, describe_unavailable_keyspaces, has_diverged_replicas, has_warning,
-    partial_loss_of, recommend_revoking_token,
-};
-use crate::service::report::quorums::{AvailableNodes, MAX_SHARD_EXAMPLES};
-use crate::service::report::{ReportService, convergence, members, quorums};
-use crate::telemetry::Condition;
+use crate::health::Facts;
+use crate::health::members::{accepts_writes, ids_where};
+use crate::health::replicas::{GroupHealth, assess_groups};
+use crate::health::survey::Survey;
+use crate::overview::decode_report;
+use crate::service::report::view::{local_view, locally_known_group_health};
+use crate::service::report::{ReportService, members};
 
 /// How long to wait for a member's report, in addition to two network round trips.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -61,133 +57,6 @@ impl ReportScope {
     }
 }
 
-/// The current reports of all members, and what they imply.
-pub(super) struct Survey {
-    pub(super) members: BTreeMap<NodeId, Member>,
-    pub(super) groups: BTreeMap<GroupId, GroupHealth>,
-    available: AvailableNodes,
-    /// When the reports were requested.
-    requested_at: Moment,
-}
-
-impl Survey {
-    fn new(
-        service: &ReportService,
-        attached: &ClusterComponents,
-        members: BTreeMap<NodeId, Member>,
-        groups: BTreeMap<GroupId, GroupHealth>,
-        requested_at: Moment,
-    ) -> Survey {
-        let responding = ids_where(&members, is_running_member);
-        let writers = ids_where(&members, accepts_writes);
-        let mut available = AvailableNodes::new(service, attached, responding, writers);
-        // A member that only other nodes can reach may still have clients.
-        let reached = members.values().filter(|member| !member.is_self).flat_map(connected_peers);
-        let is_unreachable = |id: &NodeId| members.get(id).is_some_and(|it| it.state == "down");
-        available.coordinators.extend(reached.filter(is_unreachable));
-        available.groups = groups.clone();
-        for (node, member) in members.iter().filter(|(_, member)| is_running_member(member)) {
-            available.apply_partial_loss(*node, member);
-        }
-        Survey { members, groups, available, requested_at }
-    }
-
-    /// Returns the nodes that can be relied on if another node stops. These are the available nodes
-    /// that are ready, have all their data, accept current timestamps, have current cluster metadata,
-    /// and are connected to all nodes but `stopping`.
-    ///
-    /// A drained node is not ready. It is probably about to be stopped itself.
-    pub(super) fn dependable_nodes(&self, stopping: Option<NodeId>) -> AvailableNodes {
-        let mut excluded = self.nodes_with_broken_links(stopping);
-        plant!(StopCheckIgnoresBrokenLinks, excluded.clear());
-        let is_ready = |member: &Member| member.report.as_ref().is_none_or(NodeReport::is_ready);
-        excluded.extend(ids_where(&self.members, |member| !is_ready(member)));
-        excluded.extend(ids_where(&self.members, |member| partial_loss_of(member).is_some()));
-        excluded.extend(ids_where(&self.members, |it| has_warning(it, Condition::FenceAhead)));
-        let system = self.groups.get(&GroupId::SYSTEM);
-        excluded.extend(system.into_iter().flat_map(|system| system.behind.keys()));
-        self.available.excluding(&excluded)
-    }
-
-    /// Returns whether `node` is the only responding member that has the CA key.
-    pub(super) fn has_only_ca_key(&self, node: NodeId) -> bool {
-        self.available.ca_key_holders.iter().eq([&node])
-    }
-
-    /// Returns both ends of each broken link between two responding members other than `ignored`.
-    pub(super) fn nodes_with_broken_links(&self, ignored: Option<NodeId>) -> BTreeSet<NodeId> {
-        let mut nodes = ids_where(&self.members, |it| is_running_member(it) && it.report.is_some());
-        nodes.retain(|node| Some(*node) != ignored);
-        let mut ends = BTreeSet::new();
-        for node in &nodes {
-            let connected: BTreeSet<NodeId> = connected_peers(&self.members[node]).collect();
-            ends.extend(nodes.difference(&connected).flat_map(|peer| [*node, *peer]));
-        }
-        ends
-    }
-
-    /// Returns the convergence of each quorum keyspace among the owners that `is_included` accepts.
-    fn convergence(
-        &self,
-        attached: &ClusterComponents,
-        is_included: impl Fn(NodeId) -> bool,
-    ) -> Vec<Convergence> {
-        let topology = attached.topology.load();
-        let mut keyspaces = convergence::keyspace_owners(&topology);
-        for keyspace in &mut keyspaces {
-            keyspace.owners.retain(|owner| is_included(*owner));
-        }
-        let move_epoch = convergence::move_epoch(&topology);
-        let elapsed = attached.ownership.env.now().since(self.requested_at);
-        assess_convergence(keyspaces, move_epoch, &self.members, elapsed)
-    }
-
-    /// Lists the members that accept writes and have replicas that are behind. A member with
-    /// diverged replicas is omitted, because those never catch up.
-    fn lagging_nodes(&self, state: &SystemState) -> Vec<LaggingNode> {
-        let can_catch_up = |it: &&Member| accepts_writes(it) && !has_diverged_replicas(it);
-        let mut nodes = BTreeMap::<&str, LaggingNode>::new();
-        for (group, health) in &self.groups {
-            for (node, lag_ms) in &health.behind {
-                let Some(member) = self.members.get(node).filter(can_catch_up) else {
-                    continue;
-                };
-                let new = || LaggingNode { node: member.name.clone(), ..LaggingNode::default() };
-                let lagging = nodes.entry(&member.name).or_insert_with(new);
-                lagging.group_count += 1;
-                lagging.lag_ms = lagging.lag_ms.max(*lag_ms);
-                if lagging.examples.len() < MAX_SHARD_EXAMPLES {
-                    lagging.examples.push(state.group_name(*group));
-                }
-            }
-        }
-        nodes.into_values().collect()
-    }
-}
-
-fn ids_where(
-    members: &BTreeMap<NodeId, Member>,
-    predicate: impl Fn(&Member) -> bool,
-) -> BTreeSet<NodeId> {
-    members.iter().filter(|(_, member)| predicate(member)).map(|(id, _)| *id).collect()
-}
-
-/// Returns whether the member is up and not disabled. A disabled node reports no members.
-fn is_running_member(member: &Member) -> bool {
-    member.state == "up" && member.report.as_ref().is_none_or(|report| !report.members.is_empty())
-}
-
-fn accepts_writes(member: &Member) -> bool {
-    let has_fault = |report: &NodeReport| report.disk_full || report.disk_stalled || report.failed;
-    is_running_member(member) && !member.report.as_ref().is_some_and(has_fault)
-}
-
-/// Returns the nodes to which the member reported a connection, including itself.
-fn connected_peers(member: &Member) -> impl Iterator<Item = NodeId> {
-    let peers = member.report.iter().flat_map(|report| &report.members);
-    peers.filter(|peer| peer.connected).filter_map(|peer| peer.node_id.parse().ok())
-}
-
 /// Collects the report of every member, and determines which nodes and replicas are available.
 pub(super) async fn survey_members(
     service: &ReportService,
@@ -217,7 +86,8 @@ pub(super) async fn survey_members(
             }
         }
         if groups.values().all(is_healthy) || env.now().since(started) >= RECHECK_WINDOW {
-            return Survey::new(service, attached, members, groups, requested_at);
+            let view = local_view(service, attached);
+            return Survey::new(view, members, groups, env.now().since(requested_at));
         }
         env.sleep_until(env.now() + RECHECK_INTERVAL).await;
     }
@@ -233,23 +103,18 @@ fn assess_replicas(members: &BTreeMap<NodeId, Member>) -> BTreeMap<GroupId, Grou
     }))
 }
 
-/// Returns an overview that contains the members, their reports and the partition availability.
-/// The reports have not been aggregated yet.
-pub(super) async fn collect_reports(service: &ReportService, scope: ReportScope) -> Overview {
+/// Requests the report of every member.
+pub(super) async fn collect_facts(service: &ReportService, scope: ReportScope) -> Facts {
     let survey = match service.cluster.require_cluster_components() {
         Ok(attached) => Some(survey_members(service, attached, scope).await),
         Err(_) => None,
     };
-    let cluster = service.cluster.attached().zip(survey.as_ref());
-    let convergence = cluster.map(|(attached, survey)| survey.convergence(attached, |_| true));
-    let overview = build_overview(service, survey, scope);
-    Overview { convergence: convergence.unwrap_or_default(), ..overview }
+    facts_with(service, survey, scope)
 }
 
-/// Like [`collect_reports`], but contacts no other node. Only this node has a report, and the
-/// states of the other members follow from gossip and from this node's connections. The
-/// convergence covers only the writes that this node may lack.
-pub(super) fn local_overview(service: &ReportService) -> Overview {
+/// Like [`collect_facts`], but contacts no other node. Only this node has a report, and the states
+/// of the other members follow from gossip and from this node's connections.
+pub(super) fn local_facts(service: &ReportService) -> Facts {
     let requested_at = service.local.env.now();
     let attached = service.cluster.require_cluster_components().ok();
     let nodes = attached.map(|attached| members::describe_members(service, attached));
@@ -266,13 +131,10 @@ pub(super) fn local_overview(service: &ReportService) -> Overview {
     }
     let survey = attached.map(|attached| {
         let groups = assume_groups_as_placed(attached);
-        Survey::new(service, attached, nodes, groups, requested_at)
+        let view = local_view(service, attached);
+        Survey::new(view, nodes, groups, service.local.env.now().since(requested_at))
     });
-    let convergence = attached.zip(survey.as_ref()).map(|(attached, survey)| {
-        survey.convergence(attached, |owner| owner == attached.ownership.local_id)
-    });
-    let overview = build_overview(service, survey, ReportScope::Summary);
-    Overview { convergence: convergence.unwrap_or_default(), ..overview }
+    Facts { is_local_only: true, ..facts_with(service, survey, ReportScope::Summary) }
 }
 
 /// Returns the health of the Raft groups without the other members' reports. Each group is assumed
@@ -285,7 +147,7 @@ fn assume_groups_as_placed(attached: &ClusterComponents) -> BTreeMap<GroupId, Gr
     let shards =
         state.groups().iter().map(|(id, placement)| (*id, placement.possible_voter_sets()));
     let system = (GroupId::SYSTEM, vec![state.members().keys().copied().collect()]);
-    let mut groups = quorums::locally_known_group_health(attached);
+    let mut groups = locally_known_group_health(attached);
     for (id, voters) in shards.chain([system]) {
         let health = groups.entry(id).or_default();
         health.voters = voters;
@@ -294,45 +156,16 @@ fn assume_groups_as_placed(attached: &ClusterComponents) -> BTreeMap<GroupId, Gr
     groups
 }
 
-/// Returns an overview of the members, with the availability that follows from their states.
-/// `survey` is `None` if this node does not belong to a cluster.
-fn build_overview(service: &ReportService, survey: Option<Survey>, scope: ReportScope) -> Overview {
-    let mut overview = Overview {
+/// Completes the facts. `survey` is `None` if this node does not belong to a cluster.
+fn facts_with(service: &ReportService, survey: Option<Survey>, scope: ReportScope) -> Facts {
+    let is_member = survey.iter().flat_map(|it| it.members.values()).any(|member| member.is_self);
+    Facts {
         cluster_id: service.cluster_id(),
         reported_by: service.config.name.clone(),
-        ..Overview::default()
-    };
-    if let Some((attached, survey)) = service.cluster.attached().zip(survey) {
-        let available = &survey.available;
-        let availability = quorums::describe_availability(attached, available);
-        let topology = attached.topology.load();
-        overview.epoch = topology.epoch.0;
-        overview.protocol_version = topology.state.version().0;
-        let state = attached.groups.gateway.durable_system_state();
-        // While the cluster is forming, no keyspace is available, regardless of its replicas.
-        let is_forming = attached.groups.gateway.formation_progress().is_some();
-        if !availability.quorums.is_fully_available() && !is_forming {
-            let state: &SystemState = state.as_deref().unwrap_or(&topology.state);
-            let names = available.unavailable_keyspaces(&topology, state);
-            let total = state.keyspaces().count();
-            overview.findings.extend(describe_unavailable_keyspaces(&names, total));
-        }
-        if let Some(state) = state.as_ref().filter(|_| !is_forming) {
-            overview.recommendations.extend(recommend_revoking_token(state.access()));
-        }
-        overview.lagging = survey.lagging_nodes(state.as_deref().unwrap_or(&topology.state));
-        let state = state.filter(|_| availability.quorums.is_fully_available());
-        overview.fault_tolerance =
-            state.map(|state| survey.dependable_nodes(None).fault_tolerance(&topology, &state));
-        overview.quorums = Some(availability.quorums);
-        overview.degraded = availability.partitions;
-        overview.degraded_shards = availability.shards;
-        overview.nodes = survey.members.into_values().collect();
+        survey,
+        non_member: (!is_member).then(|| describe_non_member(service, scope)),
+        is_local_only: false,
     }
-    if !overview.nodes.iter().any(|node| node.is_self) {
-        overview.nodes.push(describe_non_member(service, scope));
-    }
-    overview
 }
 
 /// Requests the report of `member`. Returns the member with its report, if it responded, and with

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::types::NodeId;
-use coterie_proto::v1::Overview;
+use coterie_proto::v1::{Overview, OverviewRequest};
 use prometheus_client::metrics::counter::Counter;
 
 use crate::dispatcher::ClusterComponents;
-use crate::overview::aggregate_reports;
+use crate::health::judge;
 use crate::service::report::ReportService;
-use crate::service::report::collect::local_overview;
-use crate::service::report::quorums::quorum_availability;
+use crate::service::report::collect::local_facts;
+use crate::service::report::view::quorum_availability;
 use crate::telemetry::{ByPeer, Condition, FloatGauge, IntGauge};
 
 /// Refreshes all scrape-time metrics.
@@ -57,8 +57,7 @@ pub(super) fn refresh_gauges(service: &ReportService) {
     raise_counter_to(&metrics.audit_lines_lost, lost);
     metrics.clock_error_seconds.set(local.clock.skew_ms().unsigned_abs() as f64 / 1000.0);
     metrics.fallback_hints.set(local.hint_log.fallback_hint_count());
-    let mut overview = local_overview(service);
-    aggregate_reports(&mut overview);
+    let overview = judge(local_facts(service), &OverviewRequest::default());
     refresh_condition_gauge(service, &overview);
     refresh_convergence_gauge(service, &overview);
     let version = ("version", env!("CARGO_PKG_VERSION").to_owned());

@@ -79,14 +79,14 @@ pub(super) fn leaderless_group_warnings(
         format!(
             "the system group has had no leader for {seconds} s, so members and keyspaces cannot be \
              changed unless other nodes reach a leader; restart or reconnect a majority of its \
-             voters, or run `coterie raft recover` if they are permanently lost"
+             voters"
         )
     });
     let others = (!others.is_empty()).then(|| {
         format!(
             "{} groups have had no leader for {seconds} s, so their keys in strong keyspaces are \
-             unavailable unless other nodes reach a leader; restart or reconnect their nodes, or \
-             run `coterie raft recover` if a majority is permanently lost; affected groups: {}",
+             unavailable unless other nodes reach a leader; restart or reconnect their nodes; \
+             affected groups: {}",
             others.len(),
             format_group_names(&others, state)
         )

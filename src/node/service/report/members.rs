@@ -19,12 +19,12 @@ pub(super) fn describe_members(
     attached: &ClusterComponents,
 ) -> BTreeMap<NodeId, v1::Member> {
     let topology = attached.topology.load();
-    let hints: BTreeMap<NodeId, u64> = service
+    let hints: BTreeMap<NodeId, _> = service
         .local
         .hint_log
         .stats_by_target()
         .into_iter()
-        .map(|backlog| (backlog.target, backlog.bytes))
+        .map(|backlog| (backlog.target, backlog))
         .collect();
     let set = attached.members.member_set();
     let digest = set.digest();
@@ -51,7 +51,8 @@ pub(super) fn describe_members(
                 Some(RingState::Leaving) => partitions_remaining_on(&topology, id),
                 _ => topology.ring.partitions_of(id).count() as u32,
             },
-            hint_bytes: hints.get(&id).copied().unwrap_or(0),
+            hint_bytes: hints.get(&id).map_or(0, |backlog| backlog.bytes),
+            hint_count: hints.get(&id).map_or(0, |backlog| backlog.hints),
             load_per_second: facts.as_ref().map_or(0, |facts| facts.load_per_second),
             complete: match is_self {
                 true => !service.local.health.is_rebuilding(),

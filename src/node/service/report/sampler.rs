@@ -12,9 +12,8 @@ use crate::overview::events::{ClusterView, EventDetector};
 use crate::overview::load::{CounterSample, SAMPLE_INTERVAL};
 use crate::overview::tasks::TaskSample;
 use crate::service::cluster::reachable_members;
-use crate::service::report::quorums;
 use crate::service::report::state::ReportService;
-use crate::service::ring_admin::count_moving_groups;
+use crate::service::report::view::quorum_availability;
 
 /// Takes a sample every [`SAMPLE_INTERVAL`] until the service is dropped.
 pub(super) async fn run(service: Weak<ReportService>) {
@@ -44,7 +43,7 @@ fn cluster_view(service: &ReportService) -> Option<ClusterView> {
         state: service.cluster.system_state().filter(is_member)?,
         reachable: reachable_members(attached),
         system_leader: attached.groups.gateway.known_leader_of(GroupId::SYSTEM),
-        has_quorums: quorums::quorum_availability(service, attached, &[]).is_fully_available(),
+        has_quorums: quorum_availability(service, attached, &[]).is_fully_available(),
         is_drained: attached.topology.load().drained.contains(&local_id),
         is_disk_full: health.is_disk_full(),
         has_failed: health.failure_cause().is_some(),
@@ -88,7 +87,7 @@ fn task_progress(service: &ReportService, attached: &ClusterComponents) -> Vec<T
         TaskSample { kind, node, unit, remaining, total, bytes, ..TaskSample::default() }
     };
     let moving = topology.state.partition_map().unfinished_move_count(topology.state.partitions());
-    let groups = service.cluster.system_state().map_or(0, |state| count_moving_groups(&state));
+    let groups = service.cluster.system_state().map_or(0, |state| state.moving_group_count());
     let refills = service.local.health.is_rebuilding().then(|| attached.refill.refill_progress());
     let refill = refills.map_or((0, 0), |(done, total)| ((total - done) as u64, total as u64));
     let is_drained = topology.drained.contains(&attached.ownership.local_id);

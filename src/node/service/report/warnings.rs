@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use coterie_core::cluster::membership::Member;
 use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::outage_planning::describe_pending_handovers;
 use coterie_core::cluster::system::replication::{Replication, ReplicationOptions};
 use coterie_core::cluster::system::shortage::ReplicaShortage;
 use coterie_core::cluster::system::state::RingState;
@@ -20,7 +21,6 @@ use crate::overview::join_names;
 use crate::service::cluster::stale_permissions_warning;
 use crate::service::report::activities::memory_usage;
 use crate::service::report::{ReportService, groups};
-use crate::service::ring_admin::handover_warning;
 use crate::telemetry::Condition;
 
 /// Returns a warning if the replication flags that this node was started with differ from the
@@ -106,7 +106,7 @@ pub(super) fn general_warnings(
     if let Some(attached) = attached {
         let state = &attached.topology.load().state;
         warnings.extend(warn(Condition::UnderReplicated, shortage_warnings(state)));
-        warnings.extend(warn(Condition::HandoverPending, handover_warning(state)));
+        warnings.extend(warn(Condition::HandoverPending, describe_pending_handovers(state)));
         warnings.extend(warn(Condition::DataLost, partial_loss_warning(service, attached)));
         warnings.extend(warn(Condition::CaKeyAtRisk, service.enrollment.ca_key_warning()));
         let rejection = service.local.health.registration_warning();

@@ -1,19 +1,20 @@
 //! Diagnoses cluster problems by comparing the members' status reports. Each problem that is
 //! detected is called a finding.
 //!
-//! Root causes are listed before their symptoms, because the first finding is the first line of
-//! `coterie status`. A symptom is omitted if its cause is known: a node with a slow disk is not
-//! also reported as slow.
+//! Root causes are listed before their symptoms, because `coterie status` shows only the first
+//! findings. A symptom is omitted if its cause is known: a node with a slow disk is not also
+//! reported as slow.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_proto::v1::{Finding, LaggingNode, Member, Overview, Warning};
 
 use crate::config::units::{human_latency, human_millis, human_size};
-use crate::overview::convergence::find_unconverged_nodes;
-use crate::overview::names::join_names;
-use crate::overview::{is_connected, peer_entry, reports};
-use crate::telemetry::{Condition, ConditionClass};
+use crate::health::conditions::{ConditionClass, LOST_MAJORITY_REMEDY, new_finding};
+use crate::health::convergence::find_unconverged_nodes;
+use crate::health::members::{is_connected, peer_entry};
+use crate::overview::{join_names, reports};
+use crate::telemetry::Condition;
 
 /// A disk is slow if its mean fsync latency reaches this many microseconds. For comparison, a
 /// healthy spinning disk takes 5 to 20 ms.
@@ -34,7 +35,7 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     let on_nodes = |condition: Condition| {
         nodes.iter().filter_map(move |node| {
             let text = describe_node_fault(condition, node, nodes)?;
-            Some(condition.finding(vec![node.name.clone()], text))
+            Some(new_finding(condition, vec![node.name.clone()], text))
         })
     };
     let mut findings: Vec<Finding> = on_nodes(Condition::Failed).collect();
@@ -55,6 +56,7 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     findings.extend(find_version_mismatch(nodes));
     findings.extend(find_critical_zones(overview));
     findings.extend(collect_warnings(nodes));
+    advise_on_lost_majorities(&mut findings);
     findings.sort_by_key(|finding| ConditionClass::of(finding) != ConditionClass::DataAtRisk);
     if findings.is_empty() {
         findings.extend(find_temporary_lack_of_redundancy(overview));
@@ -72,13 +74,30 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     if findings.is_empty() && !overview.is_fully_available() {
         let text = "some partitions or shards have no quorum".to_owned();
         let remedy = "Run `coterie status --verbose`.".to_owned();
-        findings.push(Finding { remedy, ..Condition::NoQuorum.finding(Vec::new(), text) });
+        findings.push(Finding { remedy, ..new_finding(Condition::NoQuorum, Vec::new(), text) });
     }
     // A fault also keeps the replicas from converging.
     if !findings.iter().any(can_cause_outage) {
         findings.extend(find_unconverged_nodes(overview));
     }
     findings
+}
+
+/// Adds a remedy to the findings about Raft groups without a leader, unless a member that is absent
+/// or cut off may explain them.
+fn advise_on_lost_majorities(findings: &mut [Finding]) {
+    let is_any_of = |finding: &Finding, conditions: &[Condition]| {
+        conditions.iter().any(|condition| finding.kind == condition.name())
+    };
+    let absences = [Condition::Down, Condition::RegionDown, Condition::Silent, Condition::LinkCut];
+    if findings.iter().any(|finding| is_any_of(finding, &absences)) {
+        return;
+    }
+    for finding in findings {
+        if is_any_of(finding, &[Condition::NoLeader, Condition::NoSystemLeader]) {
+            finding.remedy = LOST_MAJORITY_REMEDY.to_owned();
+        }
+    }
 }
 
 /// Returns whether `finding` reports a fault that can make partitions or shards unavailable.
@@ -88,7 +107,7 @@ fn can_cause_outage(finding: &Finding) -> bool {
 
 /// Returns the finding that names the keyspaces with unavailable keys, or `None` if there are none.
 /// `total` is the number of keyspaces in the cluster.
-pub(crate) fn describe_unavailable_keyspaces(names: &[String], total: usize) -> Option<Finding> {
+pub(super) fn describe_unavailable_keyspaces(names: &[String], total: usize) -> Option<Finding> {
     let mut text = match names {
         [] => return None,
         [name] => format!("keyspace {name} has unavailable keys"),
@@ -97,7 +116,7 @@ pub(crate) fn describe_unavailable_keyspaces(names: &[String], total: usize) -> 
     if names.len() < total {
         text.push_str("; the others are available at their default levels");
     }
-    Some(Condition::NoQuorum.finding(Vec::new(), text))
+    Some(new_finding(Condition::NoQuorum, Vec::new(), text))
 }
 
 /// Describes `condition` if it holds for `node`, which is one of `all` members.
@@ -152,7 +171,7 @@ fn describe_down_region(overview: &Overview, region: &str) -> Finding {
         join_names(&names),
         overview.reported_by
     );
-    Condition::RegionDown.finding(names, text)
+    new_finding(Condition::RegionDown, names, text)
 }
 
 /// Reports the members that are down, except for those in `down_regions`.
@@ -161,17 +180,16 @@ fn find_down_nodes(overview: &Overview, down_regions: &BTreeSet<&str>) -> Option
         |node: &&Member| node.state == "down" && !down_regions.contains(&*node.region);
     let down: Vec<&Member> = overview.nodes.iter().filter(is_reported).collect();
     let names: Vec<String> = down.iter().map(|node| node.name.clone()).collect();
-    let (verb, pronoun, name) = match names.as_slice() {
-        [] => return None,
-        [name] => ("is", "it", name.as_str()),
-        _ => ("are", "them", "NAME"),
+    let (verb, pronoun) = match names.len() {
+        0 => return None,
+        1 => ("is", "it"),
+        _ => ("are", "them"),
     };
     let since = down.iter().filter_map(|node| node.down_for_ms).min().filter(|ms| *ms >= 1000);
     let since =
         since.map(|ms| format!(" (last seen {} ago)", human_millis(ms))).unwrap_or_default();
     let mut text = format!("{} {verb} down{since}", join_names(&names));
-    let mut remedy = format!("Restart {pronoun}. To remove a permanently failed node, run ");
-    remedy.push_str(&format!("`coterie cluster remove {name}`."));
+    let mut remedy = format!("Restart {pronoun}. A node that returns catches up by itself.");
     // If half or more of the nodes appear to be down, they may actually be running, and the
     // reporting node may be on the minority side of a network partition. Mention both
     // possibilities.
@@ -182,7 +200,7 @@ fn find_down_nodes(overview: &Overview, down_regions: &BTreeSet<&str>) -> Option
              that is listed as down. {remedy}"
         );
     }
-    Some(Finding { remedy, ..Condition::Down.finding(names, text) })
+    Some(Finding { remedy, ..new_finding(Condition::Down, names, text) })
 }
 
 /// Finds pairs of running members that cannot reach each other. If several broken links involve the
@@ -214,7 +232,7 @@ fn find_broken_links(nodes: &[Member]) -> Vec<Finding> {
             others => format!("{name} cannot reach {}, although all are up", join_names(others)),
         };
         names.insert(0, name.clone());
-        findings.push(Condition::LinkCut.finding(names, text));
+        findings.push(new_finding(Condition::LinkCut, names, text));
     }
     findings
 }
@@ -242,7 +260,7 @@ fn check_node_not_serving(node: &Member) -> Option<Finding> {
         }
         _ => (format!("{name} is not serving: {}", report.serving_reason()), String::new()),
     };
-    Some(Finding { remedy, ..Condition::NotServing.finding(vec![name.clone()], text) })
+    Some(Finding { remedy, ..new_finding(Condition::NotServing, vec![name.clone()], text) })
 }
 
 fn describe_lagging_node(lagging: &LaggingNode) -> Finding {
@@ -254,7 +272,7 @@ fn describe_lagging_node(lagging: &LaggingNode) -> Finding {
     if *lag_ms > 0 {
         text.push_str(&format!(", and is {} behind", human_millis(*lag_ms)));
     }
-    Condition::CatchingUp.finding(vec![node.clone()], text)
+    new_finding(Condition::CatchingUp, vec![node.clone()], text)
 }
 
 /// Reports the keyspaces that normally tolerate the loss of a node, but currently do not.
@@ -266,7 +284,7 @@ fn find_temporary_lack_of_redundancy(overview: &Overview) -> Option<Finding> {
         "{} cannot tolerate the loss of a node until an election or a change of replicas finishes",
         join_names(&names)
     );
-    (!names.is_empty()).then(|| Condition::CatchingUp.finding(Vec::new(), text))
+    (!names.is_empty()).then(|| new_finding(Condition::CatchingUp, Vec::new(), text))
 }
 
 /// Reports `node` if other members list it as responding much more slowly than their other peers.
@@ -293,7 +311,7 @@ fn find_version_mismatch(nodes: &[Member]) -> Option<Finding> {
     let text = format!("members run different versions: {}", groups.collect::<Vec<_>>().join("; "));
     let differ = by_version.len() > 1;
     let names = by_version.into_values().flatten().collect();
-    differ.then(|| Condition::Versions.finding(names, text))
+    differ.then(|| new_finding(Condition::Versions, names, text))
 }
 
 /// Reports the zones whose loss would cause an outage, if the replica placement is the cause.
@@ -316,7 +334,7 @@ fn find_critical_zones(overview: &Overview) -> Option<Finding> {
         true => "Spread the nodes over at least three zones.",
         false => "Spread the nodes of each region over at least three zones.",
     };
-    Some(Finding { remedy: remedy.to_owned(), ..Condition::Zones.finding(Vec::new(), text) })
+    Some(Finding { remedy: remedy.to_owned(), ..new_finding(Condition::Zones, Vec::new(), text) })
 }
 
 /// Collects the warnings that members report. Identical warnings are merged, and a warning about

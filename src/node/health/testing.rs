@@ -2,7 +2,7 @@
 
 use coterie_proto::v1::{Member, NodeReport, Overview, Quorums, Serving};
 
-use super::aggregate_reports;
+use super::conclude;
 
 /// Returns the reports of a healthy cluster with eight partitions and members `n1`, `n2` and so on,
 /// as collected by `n1`.
@@ -45,8 +45,8 @@ pub fn kill_node(nodes: &mut [Member], index: usize) {
     }
 }
 
-/// Aggregates the reports.
+/// Compares the reports, and adds the findings and the headline.
 pub fn aggregate_overview(mut overview: Overview) -> Overview {
-    aggregate_reports(&mut overview);
+    conclude(&mut overview, "");
     overview
 }

@@ -7,23 +7,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::types::{Epoch, KeyspaceId, NodeId};
 use coterie_proto::v1::{Convergence, Finding, Member, Overview, SyncAge};
 
-use crate::overview::names::join_names;
+use crate::health::conditions::new_finding;
+use crate::overview::join_names;
 use crate::telemetry::Condition;
+use crate::topology::{Placement, Topology, WriteRings};
 
 /// The highest lag at which the cluster is healthy.
 const MAX_HEALTHY_LAG_MS: u64 = 60_000;
 
 /// The owners of a quorum keyspace, according to the ring of the node that collects the reports.
-pub(crate) struct KeyspaceOwners {
-    pub(crate) id: KeyspaceId,
-    pub(crate) name: String,
+pub(super) struct KeyspaceOwners {
+    id: KeyspaceId,
+    name: String,
     /// The current and next owners of the partitions that have more than one.
-    pub(crate) owners: BTreeSet<NodeId>,
+    pub(super) owners: BTreeSet<NodeId>,
     /// Whether former owners have rows that they have not handed over.
-    pub(crate) awaits_handover: bool,
+    awaits_handover: bool,
 }
 
 /// What a member has reported, in a form for lookups.
@@ -33,11 +36,52 @@ struct MemberAges<'m> {
     ages: BTreeMap<u32, &'m SyncAge>,
 }
 
+/// Returns the latest epoch in which a move of any partition started, switched or ended.
+pub(crate) fn move_epoch(topology: &Topology) -> Epoch {
+    let partitions = partition_ids(topology.ring.partition_count());
+    partitions.map(|partition| topology.last_move_epoch(partition)).max().unwrap_or_default()
+}
+
+/// Returns the owners of each quorum keyspace, in order of name.
+pub(super) fn keyspace_owners(topology: &Topology) -> Vec<KeyspaceOwners> {
+    let handovers = topology.state.partition_map().outages().handovers();
+    // Keyspaces with the same replication factor have the same owners.
+    let mut by_factor = BTreeMap::new();
+    let mut keyspaces = Vec::new();
+    for keyspace in topology.state.keyspaces() {
+        let Some(placement) = topology.placement(keyspace.id) else { continue };
+        let owners = by_factor.entry(keyspace.factor_by_layout());
+        keyspaces.push(KeyspaceOwners {
+            id: keyspace.id,
+            name: keyspace.name.clone(),
+            owners: owners.or_insert_with(|| owners_with_peers(placement)).clone(),
+            awaits_handover: handovers.values().any(|it| it.contains_key(&keyspace.id)),
+        });
+    }
+    keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
+    keyspaces
+}
+
+/// Returns the current and next owners that share a partition with another one.
+fn owners_with_peers(placement: &Placement) -> BTreeSet<NodeId> {
+    let mut all = BTreeSet::new();
+    for partition in partition_ids(placement.ring.partition_count()) {
+        let WriteRings { current, next } = placement.rings_for_writes(partition);
+        let rings = std::iter::once(current).chain(next);
+        let owners: BTreeSet<NodeId> =
+            rings.flat_map(|ring| ring.primaries(partition)).copied().collect();
+        if owners.len() > 1 {
+            all.extend(owners);
+        }
+    }
+    all
+}
+
 /// Returns the convergence of each of `keyspaces`.
 ///
 /// `move_epoch` is the latest epoch in which a move changed the owners. Unlike the ring epoch, it
 /// does not rise with the reap floors. `elapsed` is the time since the reports were requested.
-pub(crate) fn assess_convergence(
+pub(super) fn assess_convergence(
     keyspaces: Vec<KeyspaceOwners>,
     move_epoch: Epoch,
     members: &BTreeMap<NodeId, Member>,
@@ -113,7 +157,7 @@ pub(super) fn find_unconverged_nodes(overview: &Overview) -> Option<Finding> {
         join_names(&nodes),
         join_names(&keyspaces)
     );
-    Some(Condition::NotConverged.finding(nodes, text))
+    Some(new_finding(Condition::NotConverged, nodes, text))
 }
 
 /// Returns the highest lag of `keyspaces`, or `None` if any is unknown.
@@ -139,7 +183,7 @@ mod tests {
     use coterie_proto::v1::SyncReport;
 
     use super::*;
-    use crate::overview::testing::{
+    use crate::health::testing::{
         aggregate_overview, healthy_cluster_overview, kill_node, report_mut,
     };
 

@@ -4,22 +4,23 @@ use coterie_core::cluster::system::SystemState;
 use coterie_core::types::{GroupId, NodeId};
 use coterie_proto::v1::{KeyspaceOutage, Member, NodeReport, StopCheck};
 
-use crate::overview::{has_diverged_replicas, has_warning, join_names};
-use crate::service::report::collect::Survey;
+use crate::health::members::{has_diverged_replicas, has_warning};
+use crate::health::survey::Survey;
+use crate::overview::join_names;
 use crate::telemetry::Condition;
 use crate::topology::Topology;
 
 /// The inputs of a stop check, besides the members' reports.
-pub(super) struct StopQuery<'a> {
-    pub(super) node: NodeId,
+pub(crate) struct StopQuery<'a> {
+    pub(crate) node: NodeId,
     /// The node that runs the check.
-    pub(super) local_id: NodeId,
-    pub(super) allows_unavoidable: bool,
-    pub(super) topology: &'a Topology,
-    pub(super) state: &'a SystemState,
+    pub(crate) local_id: NodeId,
+    pub(crate) allows_unavoidable: bool,
+    pub(crate) topology: &'a Topology,
+    pub(crate) state: &'a SystemState,
 }
 
-pub(super) fn check_stop(survey: &Survey, query: &StopQuery<'_>) -> StopCheck {
+pub(crate) fn check_stop(survey: &Survey, query: &StopQuery<'_>) -> StopCheck {
     let name = query.state.node_name(query.node);
     let dependable = survey.dependable_nodes(Some(query.node));
     let outages = dependable.outages_without(query.node, query.topology, query.state);

@@ -1,9 +1,9 @@
 //! Counts the partitions and shards that have a quorum of replicas reachable from this node.
 //!
 //! A partition counts only if it is available in every quorum keyspace, so that a single number
-//! shows whether a request for any key can succeed. The shards of strong keyspaces are placed
-//! independently of the partitions, and are counted separately. Only replicas that have caught up
-//! count toward a shard's majority.
+//! shows whether a request for any key can succeed. `keyspaces.rs` counts by keyspace. The shards of
+//! strong keyspaces are placed independently of the partitions, and are counted separately. Only
+//! replicas that have caught up count toward a shard's majority.
 //!
 //! The same counts show which further failures each keyspace tolerates. The claim of `coterie
 //! status` and the stop check both come from [`AvailableNodes::find_outages`].
@@ -25,11 +25,9 @@ use coterie_proto::v1::{
     RegionLoss, ZoneLoss,
 };
 
-use crate::dispatcher::ClusterComponents;
-use crate::overview::partial_loss_of;
-use crate::overview::replicas::GroupHealth;
-use crate::service::cluster::reachable_members;
-use crate::service::report::ReportService;
+use crate::health::members::partial_loss_of;
+use crate::health::replicas::GroupHealth;
+use crate::health::view::LocalView;
 use crate::topology::{AccessKind, Placement, Topology, WriteRings};
 
 /// Maximum number of shards that one [`DegradedShards`] names.
@@ -44,61 +42,34 @@ pub(super) struct Availability {
     pub(super) shards: Vec<DegradedShards>,
 }
 
-/// Counts the partitions and shards that have a quorum among the members that this node can
-/// currently reach. The `stuck` shards count as unavailable.
-pub(super) fn quorum_availability(
-    service: &ReportService,
-    attached: &ClusterComponents,
-    stuck: &[GroupId],
+/// Counts the partitions and shards that have a quorum among the `reachable` members. Unlike the
+/// cluster overview, this needs no reports.
+pub(crate) fn count_quorums(
+    view: &LocalView,
+    reachable: &BTreeSet<NodeId>,
+    groups: BTreeMap<GroupId, GroupHealth>,
 ) -> Quorums {
-    let reachable = reachable_members(attached);
-    let mut available = AvailableNodes::new(service, attached, reachable.clone(), reachable);
-    for group in stuck {
-        available.groups.entry(*group).or_default().is_stuck = true;
-    }
-    describe_availability(attached, &available).quorums
-}
-
-/// Returns the followers that are behind in the groups that this node leads.
-pub(super) fn locally_known_group_health(
-    attached: &ClusterComponents,
-) -> BTreeMap<GroupId, GroupHealth> {
-    let mut groups = BTreeMap::<GroupId, GroupHealth>::new();
-    for replica in attached.groups.gateway.stats().behind {
-        groups.entry(replica.group).or_default().behind.insert(replica.node, replica.lag_ms);
-    }
-    groups
+    let available = AvailableNodes::new(view, reachable.clone(), reachable, groups);
+    describe_availability(view, &available).quorums
 }
 
 /// Counts the partitions and shards that have a quorum among the available nodes, and describes
 /// those that are degraded.
-pub(super) fn describe_availability(
-    attached: &ClusterComponents,
-    available: &AvailableNodes,
-) -> Availability {
-    let topology = attached.topology.load();
-    let state = attached.groups.gateway.durable_system_state();
-    let state: &SystemState = state.as_deref().unwrap_or(&topology.state);
-    let (mut quorums, degraded) = available.count_available_partitions(&topology);
+pub(super) fn describe_availability(view: &LocalView, available: &AvailableNodes) -> Availability {
+    let state = view.state();
+    let (mut quorums, degraded) = available.count_available_partitions(&view.topology);
     let degraded_shards = available.find_degraded_shards(state);
     quorums.shards = state.groups().len() as u32;
     quorums.available_shards = quorums.shards - count_unavailable_shards(&degraded_shards);
-    if attached.groups.gateway.formation_progress().is_some() {
+    if view.is_forming {
         quorums.mark_unavailable();
     }
-    let set = attached.members.member_set();
-    let name = |id| set.get(id).map_or_else(|| id.to_string(), |member| member.name.clone());
-    let names = |nodes: BTreeSet<NodeId>| {
-        let mut names: Vec<String> = nodes.into_iter().map(name).collect();
-        names.sort_unstable();
-        names
-    };
     let missing = degraded.keys().map(|degradation| &degradation.missing);
     let missing = missing.chain(degraded_shards.keys().map(|degradation| &degradation.missing));
-    quorums.missing = names(missing.flatten().copied().collect());
+    quorums.missing = view.sorted_names(&missing.flatten().copied().collect());
     let describe =
         |(PartitionDegradation { readable, writable, missing }, partitions)| DegradedPartitions {
-            missing: names(missing),
+            missing: view.sorted_names(&missing),
             partition_numbers: partitions,
             is_readable: readable,
             is_writable: writable,
@@ -106,7 +77,7 @@ pub(super) fn describe_availability(
     let describe_shards = |(degradation, groups): (ShardDegradation, Vec<GroupId>)| {
         let examples = groups.iter().take(MAX_SHARD_EXAMPLES);
         DegradedShards {
-            missing: names(degradation.missing),
+            missing: view.sorted_names(&degradation.missing),
             count: groups.len() as u32,
             examples: examples.map(|group| state.group_name(*group)).collect(),
             available: degradation.available,
@@ -121,9 +92,9 @@ pub(super) fn describe_availability(
 
 /// The unavailable replicas of a shard, and whether its group can have a leader without them.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct ShardDegradation {
-    available: bool,
-    missing: BTreeSet<NodeId>,
+pub(super) struct ShardDegradation {
+    pub(super) available: bool,
+    pub(super) missing: BTreeSet<NodeId>,
 }
 
 fn count_unavailable_shards(degraded: &BTreeMap<ShardDegradation, Vec<GroupId>>) -> u32 {
@@ -147,6 +118,22 @@ struct PartitionQuorum<'a> {
     ring: &'a Ring,
     partition: PartitionId,
     access: AccessKind,
+}
+
+/// The size of a quorum, and the number of nodes that count toward it.
+#[derive(Clone, Copy)]
+pub(super) struct QuorumTally<'a> {
+    pub(super) needed: usize,
+    pub(super) counted: usize,
+    /// The region of these nodes, if the level counts replicas by region.
+    pub(super) region: Option<&'a str>,
+}
+
+impl QuorumTally<'_> {
+    /// Returns by how many nodes the quorum is exceeded, or `None` if it is not reached.
+    fn surplus(&self) -> Option<usize> {
+        self.counted.checked_sub(self.needed)
+    }
 }
 
 /// The number of partitions and shards that a failure would make unavailable.
@@ -175,7 +162,7 @@ pub(super) struct AvailableNodes {
     /// Nodes that also reject writes to their `incomplete` partitions.
     suspect: BTreeSet<NodeId>,
     /// Nodes that accept writes.
-    writers: BTreeSet<NodeId>,
+    pub(super) writers: BTreeSet<NodeId>,
     /// Whether sloppy quorums are enabled, so that fallback nodes count toward a write quorum.
     sloppy: bool,
     /// Raft groups in which this node's replica has been without a leader for too long. Their shards
@@ -191,38 +178,31 @@ pub(super) struct AvailableNodes {
 impl AvailableNodes {
     /// Returns the available nodes, given those that respond and those that accept writes.
     pub(super) fn new(
-        service: &ReportService,
-        attached: &ClusterComponents,
+        view: &LocalView,
         responding: BTreeSet<NodeId>,
-        writers: BTreeSet<NodeId>,
+        writers: &BTreeSet<NodeId>,
+        groups: BTreeMap<GroupId, GroupHealth>,
     ) -> AvailableNodes {
-        let is_refilling = |id: NodeId| match id == attached.ownership.local_id {
-            true => service.local.health.is_rebuilding(),
-            false => {
-                let sighting = attached.members.discovered_node(id);
-                sighting.is_some_and(|sighting| !sighting.metadata.complete)
-            }
-        };
         let mut ca_key_holders = BTreeSet::new();
-        if let Some(holders) = service.enrollment.ca_key_holders() {
-            ca_key_holders = &holders & &responding;
+        if let Some(holders) = &view.ca_key_holders {
+            ca_key_holders = holders & &responding;
             // Until the holders are known, assume the worst case, which is a single copy.
-            if ca_key_holders.is_empty() && !attached.members.are_ca_keys_announced() {
-                ca_key_holders.insert(attached.ownership.local_id);
+            if ca_key_holders.is_empty() && !view.are_ca_keys_announced {
+                ca_key_holders.insert(view.local_id);
             }
         }
         AvailableNodes {
-            readers: responding.iter().copied().filter(|id| !is_refilling(*id)).collect(),
+            readers: &responding - &view.refilling,
             incomplete: BTreeSet::new(),
             suspect: BTreeSet::new(),
             ca_key_holders,
             coordinators: responding,
             // A node that has lost its data has no votes until it has registered again. After a
             // rollback, it also rejects writes.
-            writers: &writers - &attached.topology.load().reincarnated,
-            sloppy: service.config.sloppy,
-            leaderless: attached.groups.gateway.stats().leaderless_long.into_iter().collect(),
-            groups: locally_known_group_health(attached),
+            writers: writers - &view.topology.reincarnated,
+            sloppy: view.sloppy,
+            leaderless: view.leaderless.clone(),
+            groups,
         }
     }
 
@@ -247,7 +227,7 @@ impl AvailableNodes {
     }
 
     /// Returns whether `node` counts toward a quorum of `partition`.
-    fn counts(&self, node: NodeId, partition: PartitionId, access: AccessKind) -> bool {
+    pub(super) fn counts(&self, node: NodeId, partition: PartitionId, access: AccessKind) -> bool {
         let is_intact = !self.incomplete.contains(&(node, partition));
         match access {
             AccessKind::Read => self.readers.contains(&node) && is_intact,
@@ -267,30 +247,6 @@ impl AvailableNodes {
     /// Returns a copy in which `nodes` are down.
     fn after_losing(&self, nodes: &BTreeSet<NodeId>) -> AvailableNodes {
         AvailableNodes { coordinators: &self.coordinators - nodes, ..self.excluding(nodes) }
-    }
-
-    /// Returns the sorted names of the keyspaces that have an unavailable partition or shard.
-    pub(super) fn unavailable_keyspaces(
-        &self,
-        topology: &Topology,
-        state: &SystemState,
-    ) -> Vec<String> {
-        let lacks_quorum = |placement: &Placement| {
-            partition_ids(topology.ring.partition_count()).any(|partition| {
-                !self.is_readable(placement, partition) || !self.is_writable(placement, partition)
-            })
-        };
-        let placements = topology.placements().filter(|(_, placement)| lacks_quorum(placement));
-        let mut ids: BTreeSet<_> = placements.map(|(keyspace, _)| keyspace).collect();
-        for (degradation, groups) in self.find_degraded_shards(state) {
-            if !degradation.available {
-                ids.extend(groups.iter().map(|group| group.keyspace));
-            }
-        }
-        let keyspaces = ids.into_iter().filter_map(|id| state.keyspace(id));
-        let mut names: Vec<String> = keyspaces.map(|keyspace| keyspace.name.clone()).collect();
-        names.sort_unstable();
-        names
     }
 
     /// Returns which further failures leave every partition and shard available.
@@ -443,8 +399,9 @@ impl AvailableNodes {
         ring: &Ring,
         partition: PartitionId,
     ) -> Option<usize> {
-        let surplus =
-            |access| self.surplus(PartitionQuorum { placement, ring, partition, access }, false);
+        let surplus = |access| {
+            self.tally(PartitionQuorum { placement, ring, partition, access }, false).surplus()
+        };
         surplus(AccessKind::Read).min(surplus(AccessKind::Write))
     }
 
@@ -493,29 +450,42 @@ impl AvailableNodes {
         (quorums, degraded)
     }
 
-    fn is_readable(&self, placement: &Placement, partition: PartitionId) -> bool {
-        let ring = placement.ring_for_reads(partition);
-        let quorum = PartitionQuorum { placement, ring, partition, access: AccessKind::Read };
-        self.surplus(quorum, false).is_some()
+    pub(super) fn is_readable(&self, placement: &Placement, partition: PartitionId) -> bool {
+        self.find_shortfall(placement, partition, AccessKind::Read).is_none()
     }
 
-    fn is_writable(&self, placement: &Placement, partition: PartitionId) -> bool {
-        let WriteRings { current, next: pending } = placement.rings_for_writes(partition);
-        let has_quorum = |ring: &Ring| {
-            let quorum = PartitionQuorum { placement, ring, partition, access: AccessKind::Write };
-            self.surplus(quorum, self.sloppy).is_some()
-        };
+    pub(super) fn is_writable(&self, placement: &Placement, partition: PartitionId) -> bool {
+        self.find_shortfall(placement, partition, AccessKind::Write).is_none()
+    }
+
+    /// Returns the default quorum of `partition` that the available nodes do not reach, if any.
+    pub(super) fn find_shortfall<'a>(
+        &self,
+        placement: &'a Placement,
+        partition: PartitionId,
+        access: AccessKind,
+    ) -> Option<QuorumTally<'a>> {
         // While a partition moves, a write needs a quorum of both its current owners and its new
         // owners.
-        has_quorum(current) && pending.is_none_or(has_quorum)
+        let WriteRings { current, next } = placement.rings_for_writes(partition);
+        let rings = match access {
+            AccessKind::Read => [Some(placement.ring_for_reads(partition)), None],
+            AccessKind::Write => [Some(current), next],
+        };
+        let counts_fallbacks = self.sloppy && access == AccessKind::Write;
+        let tallies = rings.into_iter().flatten().map(|ring| {
+            self.tally(PartitionQuorum { placement, ring, partition, access }, counts_fallbacks)
+        });
+        tallies.filter(|tally| tally.surplus().is_none()).min_by_key(|tally| tally.counted)
     }
 
-    /// Returns by how many nodes the available replicas exceed a quorum, or `None` if they fall
-    /// short of it. The quorum is the keyspace's default.
+    /// Counts the available replicas toward the keyspace's default quorum.
     ///
-    /// If the default level counts replicas by region, each region needs its quorum. At a local
-    /// level, a region without any running node is ignored, because it coordinates no requests.
-    fn surplus(&self, quorum: PartitionQuorum<'_>, counts_fallbacks: bool) -> Option<usize> {
+    /// If the default level counts replicas by region, each region needs its quorum, and the result
+    /// describes the weakest one. At a local level, a region without any running node is ignored,
+    /// because it coordinates no requests.
+    fn tally<'a>(&self, quorum: PartitionQuorum<'a>, counts_fallbacks: bool) -> QuorumTally<'a> {
+        let no_replicas = QuorumTally { needed: 1, counted: 0, region: None };
         let PartitionQuorum { placement, ring, partition, access } = quorum;
         let is_available = |node: &NodeId| self.counts(*node, partition, access);
         let owners = ring.primaries(partition);
@@ -532,27 +502,32 @@ impl AvailableNodes {
         let level = placement.default_level(access);
         let is_by_region = |level: &Level| level.is_local() || *level == Level::EachQuorum;
         let Some(level) = level.filter(is_by_region) else {
-            let size =
-                placement.quorum_size(access, ring, level.map(kv::QuorumSize::Level)).ok()?;
-            return count_available(&|_| true).checked_sub(size.max(1) as usize);
+            let size = placement.quorum_size(access, ring, level.map(kv::QuorumSize::Level));
+            let Ok(size) = size else { return no_replicas };
+            let counted = count_available(&|_| true);
+            return QuorumTally { needed: size.max(1) as usize, counted, region: None };
         };
         let is_required = |region: &&str| {
             !level.is_local() || self.coordinators.iter().any(|it| ring.region_of(*it) == *region)
         };
-        let surplus_in = |region: &str| {
+        let tally_in = |region: &'a str| {
             let is_in_region = |node: &NodeId| ring.region_of(*node) == region;
             let replicas = owners.iter().filter(|node| is_in_region(node)).count();
-            count_available(&is_in_region)
-                .checked_sub(level.required_responses(replicas as u32) as usize)
+            QuorumTally {
+                needed: level.required_responses(replicas as u32) as usize,
+                counted: count_available(&is_in_region),
+                region: Some(region),
+            }
         };
         let regions: BTreeSet<&str> = owners.iter().map(|node| ring.region_of(*node)).collect();
+        let tallies = regions.into_iter().filter(is_required).map(tally_in);
         // `None` is the minimum, so one region without a quorum decides the result.
-        regions.into_iter().filter(is_required).map(surplus_in).min()?
+        tallies.min_by_key(|tally| tally.surplus()).unwrap_or(no_replicas)
     }
 
     /// Returns the shards that lack a replica or a leader, grouped by which replicas they are
     /// missing.
-    fn find_degraded_shards(
+    pub(super) fn find_degraded_shards(
         &self,
         state: &SystemState,
     ) -> BTreeMap<ShardDegradation, Vec<GroupId>> {
@@ -616,7 +591,9 @@ fn can_elect_leader(group: &GroupPlacement, counts: impl Fn(&NodeId) -> bool) ->
 
 /// Returns one placement for each combination of ring, R, W and default levels, with the keyspaces
 /// that share these settings and therefore have the same availability.
-fn distinct_placements(topology: &Topology) -> impl Iterator<Item = (&Placement, Vec<KeyspaceId>)> {
+pub(super) fn distinct_placements(
+    topology: &Topology,
+) -> impl Iterator<Item = (&Placement, Vec<KeyspaceId>)> {
     let mut distinct = BTreeMap::new();
     for (keyspace, placement) in topology.placements() {
         let r = placement.replication.read_quorum;
@@ -786,18 +763,6 @@ mod tests {
         };
         assert_eq!(outages(&[1, 2, 3]), ["all true"]);
         assert_eq!(outages(&[1, 2]), ["all true", "default false", "system false"]);
-    }
-
-    #[test]
-    fn only_keyspaces_without_a_quorum_are_named() {
-        let replication = Some(new_replication_options(3, 1, 3));
-        let create = create_keyspace_command("all", Mode::Quorum, replication);
-        let topology = build_test_topology(state_after_commands(vec![create]), 3);
-        let names =
-            |up: &[u64]| available_nodes(up).unavailable_keyspaces(&topology, &topology.state);
-        assert!(names(&[1, 2, 3]).is_empty());
-        assert_eq!(names(&[1, 2]), ["all"]);
-        assert_eq!(names(&[1]), ["all", "default"]);
     }
 
     #[test]

@@ -7,7 +7,8 @@ use coterie_proto::v1::{EngineReport, Finding, KeyspaceReport, Overview};
 use coterie_storage::EngineKind;
 
 use crate::config::units::human_size;
-use crate::overview::convergence::has_disabled_anti_entropy;
+use crate::health::conditions::new_finding;
+use crate::health::convergence::has_disabled_anti_entropy;
 use crate::overview::join_names;
 use crate::telemetry::Condition;
 
@@ -29,7 +30,7 @@ pub(super) fn recommend(overview: &Overview) -> Vec<Finding> {
         let text = "the cluster has two regions, so one of them has a majority of the system \
                     group's voters; while that region is down, members and keyspaces cannot be \
                     changed";
-        found.push(Condition::TwoRegions.finding(Vec::new(), text.to_owned()));
+        found.push(new_finding(Condition::TwoRegions, Vec::new(), text.to_owned()));
     }
     found.extend(overview.nodes.iter().filter_map(|node| {
         recommend_leaving_sled(&node.name, node.report.as_ref()?.engine.as_ref()?)
@@ -41,7 +42,7 @@ pub(super) fn recommend(overview: &Overview) -> Vec<Finding> {
             "anti-entropy is disabled on {}, so replicas may lack writes although the status is OK",
             join_names(&names)
         );
-        found.push(Condition::AntiEntropyDisabled.finding(names, text));
+        found.push(new_finding(Condition::AntiEntropyDisabled, names, text));
     }
     for KeyspaceReport { name, wide_tag_rows, dead_rows_per_page, .. } in &overview.keyspaces {
         if *wide_tag_rows > 0 {
@@ -49,14 +50,14 @@ pub(super) fn recommend(overview: &Overview) -> Vec<Finding> {
             let text = format!(
                 "a hash tag in keyspace {name} has {wide_tag_rows} rows, all in one partition"
             );
-            found.push(Condition::WideTag.finding(Vec::new(), text));
+            found.push(new_finding(Condition::WideTag, Vec::new(), text));
         }
         if *dead_rows_per_page > 0 {
             let text = format!(
                 "a listing of keyspace {name} read {dead_rows_per_page} tombstones and expired \
                  values for one page"
             );
-            found.push(Condition::TombstoneScans.finding(Vec::new(), text));
+            found.push(new_finding(Condition::TombstoneScans, Vec::new(), text));
         }
     }
     found
@@ -64,13 +65,16 @@ pub(super) fn recommend(overview: &Overview) -> Vec<Finding> {
 
 /// Returns a recommendation to revoke the generated join token, which is the only one that never
 /// expires.
-pub(crate) fn recommend_revoking_token(access: &AccessControl) -> Option<Finding> {
+pub(super) fn recommend_revoking_token(access: &AccessControl) -> Option<Finding> {
     let (hash, _) = access.join_tokens().find(|(_, token)| token.expires_ms.is_none())?;
     let text = "the join token that started this cluster never expires, and anyone who has it can \
                 add a node and read all data";
     let remedy =
         format!("Once all nodes have joined, run `coterie token drop {}`.", hash.short_id());
-    Some(Finding { remedy, ..Condition::PermanentJoinToken.finding(Vec::new(), text.to_owned()) })
+    Some(Finding {
+        remedy,
+        ..new_finding(Condition::PermanentJoinToken, Vec::new(), text.to_owned())
+    })
 }
 
 /// Returns a recommendation to convert the node named `node`.
@@ -84,7 +88,7 @@ fn recommend_leaving_sled(node: &str, engine: &EngineReport) -> Option<Finding> 
             "{node} stores {stored} in sled, far more than its cache of {cache}; the LSM engine is \
              faster at this size"
         );
-        return Some(Condition::SledExceedsCache.finding(vec![node.to_owned()], text));
+        return Some(new_finding(Condition::SledExceedsCache, vec![node.to_owned()], text));
     }
     let normal_file_bytes = stored_bytes.saturating_mul(MAX_FILES_TO_DATA_RATIO);
     if engine.file_bytes.saturating_sub(normal_file_bytes) > MIN_SIGNIFICANT_BYTES {
@@ -93,7 +97,7 @@ fn recommend_leaving_sled(node: &str, engine: &EngineReport) -> Option<Finding> 
             "the sled files of {node} take {files} for {stored} of rows and never shrink; the LSM \
              engine returns unused space"
         );
-        return Some(Condition::SledGarbage.finding(vec![node.to_owned()], text));
+        return Some(new_finding(Condition::SledGarbage, vec![node.to_owned()], text));
     }
     None
 }
@@ -101,7 +105,7 @@ fn recommend_leaving_sled(node: &str, engine: &EngineReport) -> Option<Finding> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::overview::testing::{aggregate_overview, healthy_cluster_overview, report_mut};
+    use crate::health::testing::{aggregate_overview, healthy_cluster_overview, report_mut};
 
     #[test]
     fn wide_tags_and_tombstone_scans_do_not_affect_health() {
