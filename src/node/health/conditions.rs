@@ -8,8 +8,8 @@ use crate::telemetry::Condition;
 
 /// The remedy for Raft groups that have no leader although all members are up and connected. Only
 /// then is it known that no restart brings the missing votes back.
-pub(super) const LOST_MAJORITY_REMEDY: &str = "Wait for the replicas to catch up and elect a leader. \
-    Run `coterie raft recover` only if a majority of them has lost its data.";
+pub(super) const LOST_MAJORITY_REMEDY: &str = "Wait for the replicas to catch up and elect a \
+    leader. Run `coterie raft recover` only if a majority of them has lost its data.";
 
 /// Determines where and how the cluster overview lists a condition.
 #[derive(Clone, Copy, PartialEq, Eq)]
