@@ -1,14 +1,21 @@
 //! Tests of the web console in headless Chromium, driven through WebDriver. Requires the Debian
 //! packages `chromium` and `chromium-driver`.
+//!
+//! If `COTERIE_TEST_SCREENSHOTS` is the absolute path of a directory, screenshots are saved there.
 
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use coterie_net::tls::public::http_client_builder;
 use coterie_test_support::harness::{
     Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, run_http_exchange, send_http_request,
     wait_for, wait_until,
 };
+use coterie_test_support::load::{Workload, WorkloadMix, new_writers};
 use coterie_test_support::ports::free_address;
+use coterie_test_support::rng::SimRng;
 use serde_json::{Value, json};
 
 use crate::enrollment::{run_with_node_certificate, start_prepared_cluster_securely};
@@ -28,7 +35,8 @@ impl Browser {
         driver.arg(format!("--port={}", address.port())).stdout(Stdio::null());
         let driver = driver.spawn().expect("chromedriver is installed");
         let mut browser = Browser { driver, session: format!("http://{address}/session") };
-        let arguments = ["--headless", "--no-sandbox", "--disable-dev-shm-usage"];
+        let arguments =
+            ["--headless", "--no-sandbox", "--disable-dev-shm-usage", "--hide-scrollbars"];
         // Accept invalid certificates, because the browser does not trust the cluster's CA.
         let capabilities = json!({
             "acceptInsecureCerts": true,
@@ -106,11 +114,33 @@ impl Browser {
         self.evaluate_javascript(&format!("location.hash = {}", json!(fragment)));
     }
 
+    /// Sends a command of the Chrome DevTools Protocol.
+    fn send_devtools_command(&self, name: &str, parameters: &Value) -> Value {
+        let command = json!({ "cmd": name, "params": parameters });
+        self.post_webdriver_command("/goog/cdp/execute", &command).expect(name)
+    }
+
     /// Makes the window as narrow as a phone's screen.
     fn emulate_phone(&self) {
         let phone = json!({ "width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": true });
-        let command = json!({ "cmd": "Emulation.setDeviceMetricsOverride", "params": phone });
-        self.post_webdriver_command("/goog/cdp/execute", &command).expect("a small screen");
+        self.send_devtools_command("Emulation.setDeviceMetricsOverride", &phone);
+    }
+
+    /// Saves the top of the page as `NAME.png`, if `COTERIE_TEST_SCREENSHOTS` is set.
+    fn save_screenshot(&self, name: &str) {
+        let Some(directory) = std::env::var_os("COTERIE_TEST_SCREENSHOTS") else { return };
+        let directory = PathBuf::from(directory);
+        let mut screen =
+            json!({ "width": 1280, "height": 740, "deviceScaleFactor": 1, "mobile": false });
+        self.send_devtools_command("Emulation.setDeviceMetricsOverride", &screen);
+        // End the picture below the ring, whose position depends on the number of findings.
+        let bottom = "document.getElementById('ring').parentNode.getBoundingClientRect().bottom";
+        screen["height"] = self.evaluate_javascript(&format!("Math.round({bottom}) + 13"));
+        self.send_devtools_command("Emulation.setDeviceMetricsOverride", &screen);
+        let image = self.send_devtools_command("Page.captureScreenshot", &json!({}));
+        let png = STANDARD.decode(image["data"].as_str().expect("an image")).expect("base64");
+        std::fs::create_dir_all(&directory).expect("a directory");
+        std::fs::write(directory.join(format!("{name}.png")), png).expect("a file");
     }
 
     /// Fails if the page needs horizontal scrolling after [`Browser::emulate_phone`].
@@ -127,6 +157,26 @@ impl Browser {
             "({field}.value = {}, {field}.form.requestSubmit())",
             json!(text)
         ));
+    }
+
+    /// Replaces the text of a field, as typing does.
+    fn type_text(&self, id: &str, text: &str) {
+        let field = format!("document.getElementById('{id}')");
+        self.evaluate_javascript(&format!(
+            "({field}.value = {}, {field}.dispatchEvent(new Event('input')))",
+            json!(text)
+        ));
+    }
+
+    /// Waits until the overview shows a number of pending hints that `is_expected`, and returns it.
+    #[track_caller]
+    fn wait_for_hints(&self, what: &str, is_expected: impl Fn(u64) -> bool) -> u64 {
+        let script =
+            "Number(document.getElementById('hint-count').textContent.replaceAll(',', ''))";
+        wait_for(what, WAIT_TIMEOUT, || {
+            let count = self.evaluate_javascript(script).as_u64().expect("a number");
+            if is_expected(count) { Ok(count) } else { Err(count) }
+        })
     }
 
     fn count_elements(&self, selector: &str) -> Value {
@@ -167,8 +217,8 @@ fn open_console_tracks_node_failures() {
     let browser = Browser::open(&cluster.nodes[0].url("/ui"));
     browser.wait_for_text("health", "Healthy: all 3 nodes are up");
     browser.wait_for_text("keyspaces", "default\tlast write wins\t–\t3\t2\t2\t1\t16 B");
-    browser.wait_for_text("ring", "tolerates the loss of any one node");
-    assert_eq!(browser.count_elements("#ring [data-node]"), 3);
+    browser.wait_for_text("availability", "tolerates the loss of any one node");
+    assert_eq!(browser.count_elements("#ring [data-track]"), 3);
     wait_for_fresh_samples(&cluster.nodes[..1]);
     assert!(browser.count_elements(".chart .value-tick").as_u64() >= Some(6));
     assert!(browser.count_elements(".chart .time-tick").as_u64() >= Some(6));
@@ -191,11 +241,15 @@ fn open_console_tracks_node_failures() {
     browser.wait_for_text("events", "n3 became unreachable");
     browser.assert_fits_phone();
     browser.click("#pages a", "Overview");
-    browser.wait_for_text("health", "Warning: n3 is down");
-    browser.wait_for_count("#ring [data-mark=\"missing a replica\"]", 1);
+    browser.wait_for_text("health", "Warning: all keyspaces are available");
+    browser.wait_for_text("health", "n3 is down");
+    browser.wait_for_text("ring-legend", "behind\n16 partitions");
     cluster.nodes[1].kill();
-    browser.wait_for_text("health", "Outage: n2 and n3 are down");
-    browser.wait_for_count("#ring [data-mark=\"no quorum\"]", 1);
+    browser.wait_for_text("health", "Outage: ");
+    browser.wait_for_text("health", "n2 and n3 are down");
+    browser.wait_for_text("ring-legend", "unavailable\n16 partitions\n32 replicas");
+    browser.wait_for_text("availability", "default\nreads unavailable\nwrites unavailable");
+    browser.assert_fits_phone();
     // Without a quorum the value cannot be read, but the surviving replica is still shown.
     browser.navigate("#/keys?key=<img src=x>");
     browser.wait_for_text("replicas", "5 B");
@@ -207,6 +261,54 @@ fn open_console_tracks_node_failures() {
     cluster.nodes.iter_mut().for_each(|node| node.start());
     browser.wait_for_text("health", "Healthy");
     browser.wait_for_count("#connection-error[hidden]", 1);
+    browser.assert_no_script_errors();
+}
+
+#[test]
+#[ignore = "requires Chromium and chromedriver"]
+fn ring_falls_behind_and_returns_to_sync_when_a_node_is_killed_under_load() {
+    const ALL_IN_SYNC: &str = "in sync\n256 partitions\n768 replicas";
+    let mut cluster = Cluster::start_with(3, &["--partitions=256"]);
+    run_cli(&cluster.nodes[0], &["keyspace", "create", "settings", "-r", "1", "-w", "3"]);
+    let browser = Browser::open(&cluster.nodes[0].url("/ui"));
+    browser.wait_for_text("ring-legend", ALL_IN_SYNC);
+    let writers = new_writers(1, &SimRng::new(0));
+    let load = Workload::start(&cluster.nodes[..2], writers, WorkloadMix::SMALL, false);
+
+    let owners = cluster.nodes[0].get("/v1/admin/ring?key=user:42").expect_status(200).json();
+    browser.type_text("ring-key", "user:42");
+    browser.wait_for_text("ring-selection", &format!("Partition {}\n", owners["partition"]));
+    assert_eq!(browser.count_elements("#ring .marker circle"), 3);
+    browser.save_screenshot("1-healthy");
+
+    cluster.nodes[2].kill();
+    browser.wait_for_text("ring-legend", "behind\n256 partitions");
+    browser.wait_for_text("ring-selection", "n3\nunavailable");
+    browser.wait_for_count("#ring [data-track=n3] .unavailable", 1);
+    browser.wait_for_text("health", "Degraded: ");
+    browser.wait_for_text("availability", "default\nreads available\nwrites available");
+    browser.wait_for_text("availability", "settings\nreads available\nwrites unavailable");
+    browser.wait_for_text("availability", "needs W = 3");
+    let mut hints = 0;
+    for _ in 0..3 {
+        hints = browser.wait_for_hints("hints pile up", |count| count > hints);
+    }
+    browser.save_screenshot("2-node-down");
+
+    browser.click("#availability a", "settings");
+    browser.wait_for_text("ring-legend", "unavailable\n256 partitions");
+    browser.save_screenshot("3-keyspace-unavailable");
+    browser.click("#availability a", "default");
+    browser.wait_for_text("ring-legend", "behind\n256 partitions");
+
+    cluster.nodes[2].start();
+    cluster.nodes[2].wait_ready();
+    load.finish();
+    browser.wait_for_hints("the hints have drained", |count| count == 0);
+    browser.wait_for_text("ring-legend", ALL_IN_SYNC);
+    browser.wait_for_count("#ring path.state:not(.in_sync)", 0);
+    browser.wait_for_text("health", "Healthy: ");
+    browser.save_screenshot("4-healed");
     browser.assert_no_script_errors();
 }
 

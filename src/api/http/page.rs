@@ -27,7 +27,8 @@ const FILES: &[(&str, &str, &str)] = embed_files! {
     "image/svg+xml" => "logo.svg";
     "text/javascript; charset=utf-8" =>
         "app.js" "api.js" "dom.js" "format.js" "chart.js" "ring.js" "value.js"
-        "overview.js" "node.js" "keys.js" "backups.js" "events.js";
+        "overview.js" "node.js" "keys.js" "backups.js" "events.js"
+        "ring-card.js" "convergence.js" "availability.js";
 };
 
 /// Serves the HTML page of the web console.

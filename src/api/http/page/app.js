@@ -1,13 +1,15 @@
 // The entry point of the web console: login, navigation and polling.
 //
-// The pages are in overview.js, node.js, keys.js (with value.js), events.js and backups.js. They use
-// api.js for requests, dom.js and format.js for output, and chart.js and ring.js for drawings.
+// The pages are in overview.js (with ring-card.js, convergence.js and availability.js), node.js,
+// keys.js (with value.js), events.js and backups.js. They use api.js for requests, dom.js and
+// format.js for output, and chart.js and ring.js for drawings.
 //
 // A page is created from the parameters in the URL fragment and the user's identity. It has:
 //   elements              its content
 //   refresh(overview)     optional: called with each new response of /v1/admin/overview
 //   navigate(parameters)  optional: handles new parameters, instead of the page being created again
 //   selectedNode          optional: the ID of the member whose details /v1/admin/overview should include
+//   selectedKeyspace      optional: the keyspace whose ring /v1/admin/overview should include
 
 import { ApiError, getJson, hasToken, setToken } from "./api.js";
 import { createBackupsPage } from "./backups.js";
@@ -53,6 +55,7 @@ function showPage() {
   const { name, parameters } = parseLocation();
   if (current?.name === name && current.page.navigate) {
     current.page.navigate(parameters);
+    if (current.page.refresh) poll();
     return;
   }
   const definition = PAGES.get(name);
@@ -70,8 +73,8 @@ function drawSidebar() {
   const health = latest && HEALTH[latest.overview.health];
   const pageLink = ([name, { title }]) => h("a", { href: pageUrl(name), "aria-current": name === current.name && "page" }, title);
   const nodeLink = ({ node_id, name, state }) =>
-    h("a", { href: pageUrl("node", { id: node_id }), title: state, "aria-current": node_id === current.page.selectedNode && "page" },
-      dot(state === "up" ? "ok" : "error", name));
+    h("a", { href: pageUrl("node", { id: node_id }), "aria-current": node_id === current.page.selectedNode && "page" },
+      dot(state === "up" ? "ok" : "error", name, state !== "up" && h("span", { class: "note" }, state)));
   setContent(byId("cluster-state"), health && badge(health.tone, health.label));
   setContent(byId("pages"), identity && [...PAGES].filter(([, page]) => !page.isUnlisted && mayOpen(page)).map(pageLink));
   setContent(byId("node-links"), latest && [h("h2", {}, "Nodes"), latest.overview.nodes.map(nodeLink)]);
@@ -134,7 +137,8 @@ async function poll() {
       return;
     }
     if (!identity.may_observe) return;
-    const overview = await getJson("/v1/admin/overview", { node: current.page.selectedNode }, { timeoutMs: OVERVIEW_TIMEOUT_MS });
+    const selection = { node: current.page.selectedNode, keyspace: current.page.selectedKeyspace };
+    const overview = await getJson("/v1/admin/overview", selection, { timeoutMs: OVERVIEW_TIMEOUT_MS });
     if (isSuperseded()) return;
     latest = { overview, receivedAt: Date.now() };
     drawSidebar();

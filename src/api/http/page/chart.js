@@ -1,10 +1,10 @@
-// Line charts of the load history.
+// Line charts of recent history.
 
 import { card, dot, h, setContent, svg } from "./dom.js";
 import { formatCount, formatLatency } from "./format.js";
 
 // The node samples its load at this interval.
-const SAMPLE_SECONDS = 2;
+export const SAMPLE_SECONDS = 2;
 const HEIGHT = 150;
 const MARGIN = { top: 8, right: 14, bottom: 22, left: 52 };
 
@@ -20,30 +20,30 @@ function formatOffset(seconds) {
   return seconds % 60 ? `−${seconds} s` : `−${seconds / 60} min`;
 }
 
-class LineChart {
+export class LineChart {
   #options;
   #history = [];
   // The horizontal position of the pointer, while it is over the chart.
   #pointerX = null;
-  #legend = h("span", { class: "legend" });
-  #plot = svg("svg", { class: "chart", height: HEIGHT, role: "img" });
+  legend = h("span", { class: "legend" });
+  plot = svg("svg", { class: "chart", height: HEIGHT, role: "img" });
 
   // `series` lists the label, color class and field of each line. The vertical axis reaches at least
   // `minPeak`. With `skipZeros`, a zero is drawn as a gap.
   constructor(options) {
     this.#options = options;
-    this.element = card([options.title, this.#legend], this.#plot);
-    this.#plot.setAttribute("aria-label", options.title);
-    this.#plot.addEventListener("pointermove", (event) => {
-      this.#pointerX = event.clientX - this.#plot.getBoundingClientRect().left;
+    this.title = options.title;
+    this.plot.setAttribute("aria-label", options.title);
+    this.plot.addEventListener("pointermove", (event) => {
+      this.#pointerX = event.clientX - this.plot.getBoundingClientRect().left;
       this.#draw();
     });
-    this.#plot.addEventListener("pointerleave", () => {
+    this.plot.addEventListener("pointerleave", () => {
       this.#pointerX = null;
       this.#draw();
     });
     // The chart is drawn at its real size instead of being scaled, which would distort its labels.
-    new ResizeObserver(() => this.#draw()).observe(this.#plot);
+    new ResizeObserver(() => this.#draw()).observe(this.plot);
   }
 
   update(history) {
@@ -54,7 +54,7 @@ class LineChart {
   #draw() {
     const { series, format, minPeak, skipZeros } = this.#options;
     const history = this.#history;
-    const right = this.#plot.clientWidth - MARGIN.right;
+    const right = this.plot.clientWidth - MARGIN.right;
     const bottom = HEIGHT - MARGIN.bottom;
     if (right <= MARGIN.left) return;
 
@@ -92,8 +92,8 @@ class LineChart {
       const position = x(secondsAgo(shown));
       cursor = svg("line", { class: "cursor", x1: position, x2: position, y1: MARGIN.top, y2: bottom });
     }
-    setContent(this.#plot, valueAxis, timeAxis, lines, cursor);
-    setContent(this.#legend, series.map(({ label, color, field }) =>
+    setContent(this.plot, valueAxis, timeAxis, lines, cursor);
+    setContent(this.legend, series.map(({ label, color, field }) =>
       dot(color, label, h("b", {}, format(history[shown]?.[field] ?? 0)))));
   }
 }
@@ -123,7 +123,7 @@ export function createLoadCharts() {
     }),
   ];
   return {
-    elements: charts.map((chart) => chart.element),
+    elements: charts.map((chart) => card([chart.title, chart.legend], chart.plot)),
     update: (history) => charts.forEach((chart) => chart.update(history)),
   };
 }

@@ -75,7 +75,7 @@ function localCards({ hot_keys, activities }) {
 export function createNodePage({ id }) {
   const summary = h("div", { id: "node", class: "stack" });
   const charts = createLoadCharts();
-  const chartRow = h("div", { class: "columns even" }, charts.elements);
+  const chartRow = h("div", { class: "columns" }, charts.elements);
   const details = h("div", { id: "node-details", class: "stack" });
   const local = h("div", { class: "stack" });
   const events = h("div", { id: "node-events" });
@@ -96,7 +96,7 @@ export function createNodePage({ id }) {
       setContent(summary,
         pageHeader([node.name, stateBadge(node, overview.findings)], `Holds ${plural(node.partitions, "partition")}`),
         findings.length > 0 && h("div", { class: `banner ${node.state === "up" ? "warning" : "error"}` },
-          findings.map((finding) => findingLines(finding))),
+          findings.map(findingLines)),
         report && h("div", { class: "tiles" }, reportTiles(report)));
       charts.update(report?.history ?? []);
       setContent(details,

@@ -2,18 +2,22 @@
 // always agree.
 
 import { getJson } from "./api.js";
+import { availabilityList } from "./availability.js";
 import { createLoadCharts } from "./chart.js";
+import { createConvergenceCard, formatLag } from "./convergence.js";
 import { badge, card, dot, h, pageHeader, pageUrl, setContent, statTile, table, withCodeSpans } from "./dom.js";
 import { eventList } from "./events.js";
 import { formatCount, formatDuration, formatKeyspaceKind, formatLatency, formatRegionReplicas, formatSize, plural } from "./format.js";
-import { drawRing, nodeColor, shardAvailability } from "./ring.js";
+import { RingCard } from "./ring-card.js";
+import { nodeColor } from "./ring.js";
 
-const MAX_DEGRADED_LINES = 6;
+const DEFAULT_KEYSPACE = "default";
 const MAX_RECENT_EVENTS = 5;
 
 export const HEALTH = {
   ok: { label: "Healthy", tone: "ok" },
   warning: { label: "Warning", tone: "warning" },
+  degraded: { label: "Degraded", tone: "warning" },
   outage: { label: "Outage", tone: "error" },
 };
 
@@ -26,37 +30,15 @@ export function stateBadge(node, findings) {
   return finding ? badge("warning", `up${ringState} (${finding.kind.replaceAll("_", " ")})`) : badge("ok", `up${ringState}`);
 }
 
-export function findingLines({ text, remedy }, label) {
-  return [
-    h("p", { class: "headline" }, label && h("b", {}, `${label}: `), withCodeSpans(text)),
-    remedy && h("p", { class: "note" }, withCodeSpans(remedy)),
-  ];
+export function findingLines({ text, remedy }) {
+  return [h("p", { class: "finding" }, withCodeSpans(text)), remedy && h("p", { class: "note" }, withCodeSpans(remedy))];
 }
 
-function degradedLine({ missing, partition_numbers: partitions, is_readable: readable, is_writable: writable }) {
-  let effect = "unavailable";
-  if (readable && writable) effect = "served by the other replicas";
-  else if (readable) effect = "not writable";
-  else if (writable) effect = "not readable";
-  return h("p", {}, `${plural(partitions.length, "partition")} without ${missing.join(", ") || "a leader"}: ${effect}.`);
-}
-
-function degradedShardsLine({ missing, count, available }) {
-  const effect = available ? "served by the other replicas" : "unavailable";
-  return h("p", {}, `${plural(count, "shard")} without ${missing.join(", ") || "a responsive leader"}: ${effect}.`);
-}
-
-function healthBanner({ health, findings, nodes, quorums, degraded, degraded_shards }) {
+function healthBanner({ health, headline, findings }) {
   const { label, tone } = HEALTH[health];
-  const allUp = { text: nodes.length === 1 ? "the only node is up" : `all ${nodes.length} nodes are up` };
-  const lines = (findings.length ? findings : [allUp]).map((finding, index) => findingLines(finding, index ? "Also" : label));
-  const availability = () => health === "outage"
-    ? `At their default levels, ${quorums.readable} of ${quorums.partitions} partitions are readable and ${quorums.writable} are writable.`
-    : `All ${quorums.partitions} partitions are readable and writable at their default levels.`;
   return h("div", { class: `banner ${tone}` },
-    lines, quorums && h("p", {}, availability()), degraded.slice(0, MAX_DEGRADED_LINES).map(degradedLine),
-    quorums?.available_shards < quorums?.shards && h("p", {}, shardAvailability(quorums)),
-    degraded_shards.slice(0, MAX_DEGRADED_LINES).map(degradedShardsLine));
+    h("p", { class: "headline" }, h("b", {}, `${label}: `), withCodeSpans(headline)),
+    findings.map(findingLines));
 }
 
 export function loadTiles(load) {
@@ -66,20 +48,7 @@ export function loadTiles(load) {
   ];
 }
 
-// Formats the highest lag of the given keyspaces, rounded up so that it remains an upper bound.
-function formatLag(convergence) {
-  const lagMs = Math.max(...convergence.map(({ lag_ms }) => lag_ms ?? Infinity));
-  if (lagMs === Infinity) return "unknown";
-  return lagMs < 120_000 ? `${Math.ceil(lagMs / 1000)} s` : `${Math.ceil(lagMs / 60_000)} min`;
-}
-
-function convergenceTile(convergence, hintCount) {
-  const behind = [...new Set(convergence.flatMap((keyspace) => keyspace.behind))];
-  const exceptions = [behind.length && `behind: ${behind.join(", ")}`, hintCount && `up to ${plural(hintCount, "write")} only in hints`];
-  return convergence.length > 0 && statTile("Convergence lag", formatLag(convergence), exceptions.filter(Boolean).join("; ") || "of quorum keyspaces");
-}
-
-function summaryTiles({ nodes, keyspaces, load, convergence, fallback_hint_count }) {
+function summaryTiles({ nodes, keyspaces, load }) {
   const sum = (field) => keyspaces.reduce((total, keyspace) => total + keyspace[field], 0);
   // Zones in different regions may have the same name.
   const zones = new Set(nodes.filter((node) => node.zone).map((node) => `${node.region}/${node.zone}`));
@@ -90,7 +59,6 @@ function summaryTiles({ nodes, keyspaces, load, convergence, fallback_hint_count
     statTile("Nodes up", `${up} of ${nodes.length}`, domains.length ? `in ${domains.join(" and ")}` : "no zones configured"),
     loadTiles(load),
     statTile("Keys", formatCount(sum("key_count")), `${formatSize(sum("data_bytes"))} in ${plural(keyspaces.length, "keyspace")}`),
-    convergenceTile(convergence, fallback_hint_count),
   ];
 }
 
@@ -143,15 +111,17 @@ export function taskCard(tasks) {
 }
 
 function recommendationCard(recommendations) {
-  return recommendations.length > 0 && card("Recommendations", recommendations.map((item) => findingLines(item)));
+  return recommendations.length > 0 && card("Recommendations", recommendations.map(findingLines));
 }
 
-export function createOverviewPage() {
+export function createOverviewPage({ keyspace }) {
   const header = h("div");
   const health = h("div", { id: "health", "aria-live": "polite" });
   const tiles = h("div", { class: "tiles" });
   const tasks = h("div", { id: "tasks" });
-  const ring = h("div", { id: "ring" });
+  const ring = new RingCard(keyspace ?? DEFAULT_KEYSPACE);
+  const convergence = createConvergenceCard();
+  const availability = h("div", { id: "availability" });
   const nodes = h("div", { id: "nodes" });
   const keyspaces = h("div", { id: "keyspaces" });
   const events = h("div", { id: "recent-events" });
@@ -159,11 +129,18 @@ export function createOverviewPage() {
   return {
     elements: [
       header, health, tiles, tasks,
-      h("div", { class: "columns" }, card("Ring", ring), h("div", { class: "stack" }, charts.elements)),
+      h("div", { class: "columns" }, ring.element, h("div", { class: "stack" }, convergence.element, card("Availability", availability))),
+      h("div", { class: "columns" }, charts.elements),
       card("Nodes", nodes),
       card("Keyspaces", keyspaces),
       card(["Recent events", h("a", { href: pageUrl("events") }, "All events")], events),
     ],
+    get selectedKeyspace() {
+      return ring.keyspace;
+    },
+    navigate(parameters) {
+      ring.selectKeyspace(parameters.keyspace ?? DEFAULT_KEYSPACE);
+    },
     async refresh(overview) {
       setContent(header, pageHeader("Overview", `Cluster ${overview.cluster_id || "not joined yet"}, reported by ${overview.reported_by}`));
       setContent(health, healthBanner(overview));
@@ -171,11 +148,12 @@ export function createOverviewPage() {
       setContent(tasks, taskCard(overview.tasks), recommendationCard(overview.recommendations));
       setContent(nodes, nodeTable(overview));
       setContent(keyspaces, keyspaceTable(overview.keyspaces, overview.convergence));
+      setContent(availability, availabilityList(overview));
+      ring.update(overview);
+      convergence.update(overview);
       charts.update(overview.history);
-      await Promise.all([
-        getJson("/v1/admin/ring").then((body) => setContent(ring, drawRing(overview, body))),
-        getJson("/v1/admin/events").then((body) => setContent(events, eventList(body.events.slice(0, MAX_RECENT_EVENTS)))),
-      ]);
+      const recent = await getJson("/v1/admin/events");
+      setContent(events, eventList(recent.events.slice(0, MAX_RECENT_EVENTS)));
     },
   };
 }

@@ -1,128 +1,173 @@
-// Draws the ring as two bands. The outer band has one arc per node, sized by the replicas that the
-// node holds. The inner band divides the partitions by their health. Token order is not shown,
-// because it is random by design and tells an operator nothing.
+// Draws the partitions of one keyspace clockwise in hash order, starting at the top.
+//
+// The outer band shows the state of each partition, and the tracks inside it show its replicas. The
+// node determines all states. Each state has its own shape, so color is never needed to read it.
 
-import { dot, h, pageUrl, svg } from "./dom.js";
-import { plural } from "./format.js";
+import { svg } from "./dom.js";
 
 // The number of `color-N` classes in the stylesheet.
 const COLOR_COUNT = 8;
-// With more nodes, the labels would overlap. Each arc still has a tooltip.
-const MAX_LABELED_NODES = 10;
-const MAX_NAME_LENGTH = 11;
-const MAX_ZONE_LENGTH = 7;
-const NODE_BAND = { radius: 94, width: 22 };
-const HEALTH_BAND = { radius: 73, width: 7 };
-const LABEL_RADIUS = 121;
+// More tracks are too thin for a label. A keyspace on more nodes gets a track per replica instead.
+const MAX_LABELED_TRACKS = 6;
+const MAX_LABEL_LENGTH = 9;
+// More partitions are too narrow to be drawn apart, so equal neighbors become one arc.
+const MAX_SEPARATE_PARTITIONS = 256;
+
+// Angles are fractions of a turn. The opening at the top holds the labels of the tracks.
+const OPENING = 0.09;
+const MAX_PARTITION_GAP = 0.003;
+const STATE_BAND = { inner: 181, outer: 195 };
+const TRACK_AREA = { inner: 92, outer: 174 };
+const MAX_TRACK_WIDTH = 24;
+const TRACK_GAP = 3;
+const MARKER_RADIUS = 211;
+
+export const VIEW_BOX = "-226 -214 452 436";
+
+// `stripes` are the parts of a band's width that a state fills, from the inside out. Unlike hatching,
+// they remain distinct in a partition that is only two pixels wide.
+export const STATES = {
+  in_sync: { label: "in sync", stripes: [[0, 1]] },
+  behind: { label: "behind", stripes: [[0, 0.55]] },
+  moving: { label: "moving", stripes: [[0, 0.18], [0.41, 0.59], [0.82, 1]] },
+  unavailable: { label: "unavailable", stripes: [[0, 0.42], [0.58, 1]] },
+};
 
 // Returns the color class of a node. Gray is reserved for nodes that are not up.
 export function nodeColor(node, nodes) {
   return node.state === "up" ? `color-${nodes.indexOf(node) % COLOR_COUNT}` : "neutral";
 }
 
-// Divides a circle among `items` by their `size`. Positions are fractions of a turn from the top.
-function layOut(items) {
-  const visible = items.filter((item) => item.size > 0);
-  const total = visible.reduce((sum, item) => sum + item.size, 0);
-  let end = 0;
-  return visible.map((item) => {
-    const start = end;
-    end += item.size / total;
-    return { ...item, start, share: item.size / total };
-  });
+export function stateSwatch(state) {
+  const stripe = ([from, to]) => svg("rect", { class: `state ${state}`, y: 1 - to, width: 1, height: to - from });
+  return svg("svg", { class: "swatch ok", viewBox: "0 0 1 1", "aria-hidden": "true" }, STATES[state].stripes.map(stripe));
 }
 
-// Draws an arc as one dash of a circle's outline, which also works for a full circle.
-function arc({ radius, width }, { start, share }, attributes) {
-  const gap = share < 1 ? Math.min(0.006, share / 4) : 0;
-  return svg("circle", {
-    r: radius,
-    "stroke-width": width,
-    pathLength: 1,
-    "stroke-dasharray": `${share - gap} 2`,
-    transform: `rotate(${360 * (start + gap / 2) - 90})`,
-    ...attributes,
-  });
+// Names usually differ at their end.
+export const shorten = (text, length) => (text.length > length ? `…${text.slice(1 - length)}` : text);
+
+function pointAt(radius, angle) {
+  const round = (value) => Number(value.toFixed(1));
+  return { x: round(radius * Math.sin(2 * Math.PI * angle)), y: round(-radius * Math.cos(2 * Math.PI * angle)) };
 }
 
-function nodeLabel({ node, start, share }) {
-  const angle = 2 * Math.PI * (start + share / 2);
-  const x = LABEL_RADIUS * Math.sin(angle);
-  // Shift the two lines of text away from the band: up at the top, and down at the bottom.
-  const y = -(LABEL_RADIUS + 7) * Math.cos(angle) - 3;
-  const anchor = Math.abs(x) < 20 ? "middle" : x > 0 ? "start" : "end";
-  // Names and zones usually differ at their end.
-  const shorten = (text, length) => (text.length > length ? `…${text.slice(1 - length)}` : text);
-  const percent = `${Math.round(100 * share)}%`;
-  const domain = [node.region, node.zone].filter(Boolean).join("/");
-  const detail = node.state !== "up" ? node.state : domain ? `${percent} · ${shorten(domain, MAX_ZONE_LENGTH)}` : percent;
-  return svg("g", { "text-anchor": anchor },
-    svg("text", { x, y, class: "name" }, shorten(node.name, MAX_NAME_LENGTH)),
-    svg("text", { x, y: y + 15, class: node.state === "up" ? "detail" : "detail down" }, detail));
+// Returns the outline of the part of a band between two angles.
+function sector({ inner, outer }, start, end) {
+  const corner = (radius, angle) => Object.values(pointAt(radius, angle)).join(" ");
+  const largeArc = Number(end - start > 0.5);
+  return `M${corner(outer, start)}A${outer} ${outer} 0 ${largeArc} 1 ${corner(outer, end)}` +
+    `L${corner(inner, end)}A${inner} ${inner} 0 ${largeArc} 0 ${corner(inner, start)}z`;
 }
 
-// Counts the partitions in each state of health. Each partition is counted once.
-function partitionHealth({ degraded, quorums }, total) {
-  const count = (groups) => groups.reduce((sum, group) => sum + group.partition_numbers.length, 0);
-  // A cluster whose nodes are all drained has no degraded partitions, but serves none of them.
-  const served = quorums ? Math.min(quorums.readable, quorums.writable) : 0;
-  const unavailable = Math.max(total - served, count(degraded.filter((group) => !(group.is_readable && group.is_writable))));
-  const incomplete = Math.max(0, count(degraded) - unavailable);
-  return [
-    { label: "fully replicated", tone: "ok", size: total - unavailable - incomplete },
-    { label: "missing a replica", tone: "warning", size: incomplete },
-    { label: "no quorum", tone: "error", size: unavailable },
-  ];
+// Returns the tracks from the outside in. `replicaOf` selects a track's replica of a partition.
+function chooseTracks(partitions, nodes) {
+  const holders = new Set(partitions.flatMap(({ replicas }) => replicas.map(({ node }) => node)));
+  if (holders.size <= MAX_LABELED_TRACKS) {
+    return [...holders].sort((a, b) => a - b).map((index) => ({
+      label: nodes[index].name,
+      color: nodeColor(nodes[index], nodes),
+      replicaOf: ({ replicas }) => replicas.find(({ node }) => node === index),
+    }));
+  }
+  const count = partitions.reduce((most, { replicas }) => Math.max(most, replicas.length), 0);
+  return Array.from({ length: count }, (_, position) => ({
+    label: `replica ${position + 1}`,
+    color: "color-0",
+    replicaOf: ({ replicas }) => replicas[position],
+  }));
 }
 
-// Describes the further failures after which every partition still has a quorum.
-function faultTolerance({ fault_tolerance: tolerance }) {
-  if (!tolerance) return null;
-  if (!tolerance.node_count) return `Losing one more node can interrupt ${tolerance.outages.map((outage) => outage.keyspace).join(", ")}.`;
-  const nodes = tolerance.node_count === 1 ? "one node" : `${tolerance.node_count} nodes`;
-  const critical = tolerance.zones
-    .filter((loss) => loss.unavailable_partitions || loss.unavailable_shards).map((loss) => loss.zone);
-  const zones = critical.length ? `, but not of zone ${critical.join(" or ")}`
-    : tolerance.zones.length ? ", or of any one zone" : "";
-  const criticalRegions = tolerance.regions
-    .filter((loss) => loss.unavailable_partitions || loss.unavailable_shards).map((loss) => loss.region);
-  const regions = criticalRegions.length ? ` Losing region ${criticalRegions.join(" or ")} makes keys unavailable.`
-    : tolerance.regions.length ? " It tolerates the loss of any one region." : "";
-  return `The cluster tolerates the loss of any ${nodes}${zones}.${regions}`;
-}
+// The geometry of one response's ring. The replicas refer to `nodes` by index.
+export class RingDrawing {
+  #partitions;
+  #tracks;
 
-export function shardAvailability({ shards, available_shards }) {
-  return `Strong keyspaces: ${available_shards} of ${plural(shards, "shard")} available.`;
-}
+  constructor(partitions, nodes) {
+    const tracks = chooseTracks(partitions, nodes);
+    const width = Math.min(MAX_TRACK_WIDTH, (TRACK_AREA.outer - TRACK_AREA.inner) / tracks.length);
+    const gap = Math.min(TRACK_GAP, width / 5);
+    this.#partitions = partitions;
+    this.#tracks = tracks.map((track, index) => {
+      const outer = TRACK_AREA.outer - index * width;
+      return { ...track, outer, inner: outer - width + gap, middle: outer - (width - gap) / 2 };
+    });
+  }
 
-export function drawRing(overview, { assignments: partitions, ring }) {
-  if (!partitions.length) return h("p", { class: "placeholder" }, "This node has not joined a cluster.");
-  const byZone = overview.nodes.toSorted((a, b) => (a.region ?? "").localeCompare(b.region ?? "") || a.zone.localeCompare(b.zone));
-  const nodeArcs = layOut(byZone.map((node) => ({ node, size: node.partitions })));
-  const health = partitionHealth(overview, partitions.length);
-  const available = partitions.length - health.at(-1).size;
+  // Returns the angle at which a partition starts.
+  #angleOf(number) {
+    return OPENING / 2 + ((1 - OPENING) * number) / this.#partitions.length;
+  }
 
-  const nodeLink = (item) => {
-    const { node } = item;
-    const leaders = node.report?.raft?.led ?? 0;
-    const tooltip = `${node.name}: ${plural(node.partitions, "partition")}, leads ${plural(leaders, "Raft group")}`;
-    return svg("a", { href: pageUrl("node", { id: node.node_id }), "data-node": node.name },
-      svg("title", {}, tooltip),
-      arc(NODE_BAND, item, { class: nodeColor(node, overview.nodes) }),
-      nodeArcs.length <= MAX_LABELED_NODES && nodeLabel(item));
-  };
-  const drawing = svg("svg", { viewBox: "-180 -142 360 290", "aria-label": "Each node's share of the replicas" },
-    nodeArcs.map(nodeLink),
-    layOut(health).map((item) => arc(HEALTH_BAND, item, { class: item.tone, "data-mark": item.label })),
-    svg("text", { class: "total", y: 4 }, available),
-    svg("text", { class: "caption", y: 22 }, `of ${partitions.length} partitions`),
-    svg("text", { class: "caption", y: 36 }, "available"));
-  return [
-    drawing,
-    h("p", { class: "legend" },
-      health.map(({ tone, label, size }) => dot(tone, label, h("b", {}, size))),
-      ring.moving > 0 && dot("neutral", "moving", h("b", {}, ring.moving))),
-    overview.quorums?.shards > 0 && h("p", { class: "note" }, shardAvailability(overview.quorums)),
-    h("p", { class: "note" }, faultTolerance(overview)),
-  ];
+  // Returns the number of the partition at a point of the view box, or null if there is none.
+  partitionAt({ x, y }) {
+    const radius = Math.hypot(x, y);
+    const angle = (Math.atan2(x, -y) / (2 * Math.PI) + 1) % 1;
+    const number = Math.floor(((angle - OPENING / 2) / (1 - OPENING)) * this.#partitions.length);
+    return radius >= TRACK_AREA.inner && radius <= STATE_BAND.outer && this.#partitions[number] ? number : null;
+  }
+
+  // Returns the outline of the partitions that are in `state`, given the `states` of all. One path for
+  // all of them keeps the document small, even with 32,768 partitions.
+  #outline(band, states, state) {
+    const radius = (fraction) => Number((band.inner + fraction * (band.outer - band.inner)).toFixed(1));
+    const stripes = STATES[state].stripes.map(([from, to]) => ({ inner: radius(from), outer: radius(to) }));
+    const isSeparate = states.length <= MAX_SEPARATE_PARTITIONS;
+    const inset = isSeparate ? Math.min(MAX_PARTITION_GAP, 0.13 / states.length) / 2 : 0;
+    let outline = "";
+    let first = 0;
+    states.forEach((current, number) => {
+      if (!isSeparate && states[number + 1] === current) return;
+      if (current === state) {
+        for (const stripe of stripes) outline += sector(stripe, this.#angleOf(first) + inset, this.#angleOf(number + 1) - inset);
+      }
+      first = number + 1;
+    });
+    return outline;
+  }
+
+  // Draws a band. `states` has an entry for each partition, which is undefined where the band is empty.
+  #drawBand(band, states) {
+    const present = Object.keys(STATES).filter((state) => states.includes(state));
+    return [
+      svg("path", { class: "track", d: sector(band, this.#angleOf(0), this.#angleOf(states.length)) }),
+      present.map((state) => svg("path", { class: `state ${state}`, d: this.#outline(band, states, state) })),
+    ];
+  }
+
+  #drawTrack(track) {
+    return svg("g", { class: track.color, "data-track": track.label },
+      this.#drawBand(track, this.#partitions.map((partition) => track.replicaOf(partition)?.state)),
+      this.#tracks.length <= MAX_LABELED_TRACKS &&
+        svg("text", { class: "track-label", y: -track.middle + 2 }, shorten(track.label, MAX_LABEL_LENGTH)));
+  }
+
+  // `unit` is "partition" or "shard".
+  draw(unit) {
+    return [
+      svg("g", { id: "partitions", class: "ok" },
+        this.#drawBand(STATE_BAND, this.#partitions.map(({ state }) => state)),
+        svg("text", { y: -(STATE_BAND.inner + STATE_BAND.outer) / 2 + 2 }, `${unit}s →`)),
+      this.#tracks.map((track) => this.#drawTrack(track)),
+    ];
+  }
+
+  // Draws a needle through a partition, with a dot on each of its replicas.
+  drawMarker(number) {
+    const angle = this.#angleOf(number + 0.5);
+    const from = pointAt(this.#tracks.at(-1)?.inner ?? STATE_BAND.inner, angle);
+    const tip = pointAt(MARKER_RADIUS, angle);
+    const needle = `M${from.x} ${from.y}L${tip.x} ${tip.y}`;
+    const tagWidth = 12 + 7 * String(number).length;
+    const replicaDot = (track) => {
+      const { x, y } = pointAt(track.middle, angle);
+      return svg("circle", { cx: x, cy: y, r: 4.5 });
+    };
+    return [
+      svg("path", { class: "halo", d: needle }),
+      svg("path", { d: needle }),
+      this.#tracks.filter((track) => track.replicaOf(this.#partitions[number])).map(replicaDot),
+      svg("rect", { x: tip.x - tagWidth / 2, y: tip.y - 9, width: tagWidth, height: 18, rx: 9 }),
+      svg("text", tip, number),
+    ];
+  }
 }
