@@ -269,7 +269,8 @@ fn open_console_tracks_node_failures() {
 fn ring_falls_behind_and_returns_to_sync_when_a_node_is_killed_under_load() {
     const ALL_IN_SYNC: &str = "in sync\n256 partitions\n768 replicas";
     let mut cluster = Cluster::start_with(3, &["--partitions=256"]);
-    run_cli(&cluster.nodes[0], &["keyspace", "create", "settings", "-r", "1", "-w", "3"]);
+    let create = ["keyspace", "create", "settings", "--read-quorum=1", "--write-quorum=3"];
+    run_cli(&cluster.nodes[0], &create);
     let browser = Browser::open(&cluster.nodes[0].url("/ui"));
     browser.wait_for_text("ring-legend", ALL_IN_SYNC);
     let writers = new_writers(1, &SimRng::new(0));

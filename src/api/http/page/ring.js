@@ -15,6 +15,7 @@ const MAX_SEPARATE_PARTITIONS = 256;
 
 // Angles are fractions of a turn. The opening at the top holds the labels of the tracks.
 const OPENING = 0.09;
+const PARTITION_GAP_SHARE = 0.13;
 const MAX_PARTITION_GAP = 0.003;
 const STATE_BAND = { inner: 181, outer: 195 };
 const TRACK_AREA = { inner: 92, outer: 174 };
@@ -112,7 +113,7 @@ export class RingDrawing {
     const radius = (fraction) => Number((band.inner + fraction * (band.outer - band.inner)).toFixed(1));
     const stripes = STATES[state].stripes.map(([from, to]) => ({ inner: radius(from), outer: radius(to) }));
     const isSeparate = states.length <= MAX_SEPARATE_PARTITIONS;
-    const inset = isSeparate ? Math.min(MAX_PARTITION_GAP, 0.13 / states.length) / 2 : 0;
+    const inset = isSeparate ? Math.min(MAX_PARTITION_GAP, PARTITION_GAP_SHARE / states.length) / 2 : 0;
     let outline = "";
     let first = 0;
     states.forEach((current, number) => {
@@ -128,9 +129,10 @@ export class RingDrawing {
   // Draws a band. `states` has an entry for each partition, which is undefined where the band is empty.
   #drawBand(band, states) {
     const present = Object.keys(STATES).filter((state) => states.includes(state));
+    const density = states.length > MAX_SEPARATE_PARTITIONS ? " dense" : "";
     return [
       svg("path", { class: "track", d: sector(band, this.#angleOf(0), this.#angleOf(states.length)) }),
-      present.map((state) => svg("path", { class: `state ${state}`, d: this.#outline(band, states, state) })),
+      present.map((state) => svg("path", { class: `state ${state}${density}`, d: this.#outline(band, states, state) })),
     ];
   }
 
