@@ -112,6 +112,8 @@ metrics! {
         "Approximate number of tombstones and expired values on this node";
     keyspace_convergence_lag_seconds: Family<Label<String>, FloatGauge>,
         "This node has every write that another owner had stored this long ago; infinite if unknown";
+    keyspace_unavailable_partitions: Family<[(&'static str, String); 2], IntGauge>,
+        "Partitions or shards that this node cannot read or write at the keyspace's default level";
     keyspace_missing_replicas: Family<Label<String>, IntGauge>,
         "Copies that each key lacks because the ring or a region has fewer nodes than replicas";
     transfer_rows: Counter, "Rows received in partition transfers";

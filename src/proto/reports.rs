@@ -66,10 +66,17 @@ impl Quorums {
         self.available_shards = 0;
     }
 
-    /// Describes how many partitions and shards are available. The `Display` implementation also
-    /// names the missing replicas.
+    /// Names the keyspaces that have unavailable keys, or else counts the available partitions and
+    /// shards. The `Display` implementation also names the missing replicas.
     pub fn summary(&self) -> String {
         let Quorums { partitions, readable, writable, shards, available_shards, .. } = *self;
+        if !self.unavailable_keyspaces.is_empty() {
+            let names = self.unavailable_keyspaces.join(", ");
+            let noun = if self.unavailable_keyspaces.len() == 1 { "keyspace" } else { "keyspaces" };
+            let can_read_all = readable == partitions && available_shards == shards;
+            let requests = if can_read_all { "writes" } else { "requests" };
+            return format!("{requests} to {noun} {names} can fail at the default level");
+        }
         let verb = |count| if count == 1 { "is" } else { "are" };
         let text = if readable.min(writable) == partitions {
             format!("all {partitions} partitions are readable and writable at their default levels")

@@ -64,7 +64,7 @@ fn status_tracks_paused_and_killed_nodes() {
     // replica. It must therefore report ready, unless the check asks for a quorum.
     cluster.nodes[0].get("/readyz").expect_status(200);
     let not_ready = cluster.nodes[0].get("/readyz?quorum=true").expect_status(503).json();
-    let reason = "0 of 256 partitions are readable and 0 are writable at their default levels; missing: n2, n3";
+    let reason = "requests to keyspace default can fail at the default level; missing: n2, n3";
     assert_eq!(not_ready["reason"], reason);
     assert!(cluster.nodes[0].get("/metrics").text().contains("partitions_without_quorum 256"));
 }
@@ -98,9 +98,26 @@ fn killed_node_affects_only_writes_to_the_keyspace_that_needs_all_replicas() {
         "Restart or reconnect n3. Until then, requests can use `--write-quorum 2`",
     ];
     let status = wait_for_status(node, 4, &fragments);
+    let verbose = wait_for("the local view names the keyspace", WAIT_TIMEOUT, || {
+        let (_, out, _) = run(node, "status --verbose");
+        let state = "serving; writes to keyspace settings can fail at the default level";
+        if out.contains(state) { Ok(out) } else { Err(out) }
+    });
     for text in ["OUTAGE", "0 are writable", "raft recover", "cluster remove"] {
         assert!(!status.contains(text), "{status}");
     }
+    for text in ["0 are writable", "raft recover", "cluster remove"] {
+        assert!(!verbose.contains(text), "{verbose}");
+    }
+    wait_until("the metric names the keyspace", WAIT_TIMEOUT, || {
+        let metrics = node.get("/metrics").text();
+        let series = [
+            r#"unavailable_partitions{keyspace="default",access="write"} 0"#,
+            r#"unavailable_partitions{keyspace="settings",access="read"} 0"#,
+            r#"unavailable_partitions{keyspace="settings",access="write"} 256"#,
+        ];
+        if series.iter().all(|line| metrics.contains(line)) { Ok(()) } else { Err(metrics) }
+    });
     run_until_success(node, "put color blue");
     run_until_success(node, "get -k settings theme");
     assert_ne!(run(node, "put -k settings theme light").0, 0);

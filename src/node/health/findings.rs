@@ -83,14 +83,22 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     findings
 }
 
-/// Adds a remedy to the findings about Raft groups without a leader, unless a member that is absent
-/// or cut off may explain them.
+/// Adds a remedy to the findings about Raft groups without a leader, unless a member that is
+/// absent, cut off or unable to write may explain them.
 fn advise_on_lost_majorities(findings: &mut [Finding]) {
     let is_any_of = |finding: &Finding, conditions: &[Condition]| {
         conditions.iter().any(|condition| finding.kind == condition.name())
     };
-    let absences = [Condition::Down, Condition::RegionDown, Condition::Silent, Condition::LinkCut];
-    if findings.iter().any(|finding| is_any_of(finding, &absences)) {
+    let causes = [
+        Condition::Down,
+        Condition::RegionDown,
+        Condition::Silent,
+        Condition::LinkCut,
+        Condition::Failed,
+        Condition::DiskFull,
+        Condition::DiskStalled,
+    ];
+    if findings.iter().any(|finding| is_any_of(finding, &causes)) {
         return;
     }
     for finding in findings {

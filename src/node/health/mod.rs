@@ -64,6 +64,10 @@ pub(crate) fn judge(facts: Facts, request: &OverviewRequest) -> Overview {
     let local_id = survey.view.local_id;
     overview.convergence = survey.convergence(|owner| !facts.is_local_only || owner == local_id);
     assess_placement(&survey, &mut overview);
+    // Without its report, a member with a disk fault would be taken for one that is catching up.
+    if facts.is_local_only && !survey.view.disk_faults().is_empty() {
+        overview.fault_tolerance = None;
+    }
     overview.nodes.extend(survey.members.into_values());
     conclude(&mut overview, &request.node);
     overview.ring = ring::describe(&survey.view, &survey.available, &overview, &request.keyspace);
@@ -81,10 +85,9 @@ fn assess_placement(survey: &Survey, overview: &mut Overview) {
         let remedy = "Start the remaining nodes.";
         keyspaces::mark_unavailable(&mut overview.availability, "the cluster is forming", remedy);
     } else {
-        let affected = overview.availability.iter().filter(|it| !it.is_fully_available());
-        let names: Vec<String> = affected.map(|it| it.keyspace.clone()).collect();
+        let names = &availability.quorums.unavailable_keyspaces;
         let total = overview.availability.len();
-        overview.findings.extend(findings::describe_unavailable_keyspaces(&names, total));
+        overview.findings.extend(findings::describe_unavailable_keyspaces(names, total));
         if let Some(state) = &view.durable_state {
             overview
                 .recommendations
@@ -110,6 +113,8 @@ fn conclude(overview: &mut Overview, selected_id: &str) {
     {
         // The replicas may still exist, but no node accepts client requests.
         quorums.mark_unavailable();
+        quorums.unavailable_keyspaces =
+            overview.availability.iter().map(|it| it.keyspace.clone()).collect();
         overview.fault_tolerance = None;
         let reason = "every node that is up is drained";
         let remedy = "Run `coterie node resume NAME`.";

@@ -64,6 +64,10 @@ pub(super) fn describe_availability(view: &LocalView, available: &AvailableNodes
     if view.is_forming {
         quorums.mark_unavailable();
     }
+    if !quorums.is_fully_available() {
+        quorums.unavailable_keyspaces =
+            name_unavailable_keyspaces(view, available, &degraded_shards);
+    }
     let missing = degraded.keys().map(|degradation| &degradation.missing);
     let missing = missing.chain(degraded_shards.keys().map(|degradation| &degradation.missing));
     quorums.missing = view.sorted_names(&missing.flatten().copied().collect());
@@ -88,6 +92,31 @@ pub(super) fn describe_availability(view: &LocalView, available: &AvailableNodes
         partitions: degraded.into_iter().map(describe).collect(),
         shards: degraded_shards.into_iter().map(describe_shards).collect(),
     }
+}
+
+/// Returns the names of the keyspaces that have unavailable keys, in alphabetical order.
+fn name_unavailable_keyspaces(
+    view: &LocalView,
+    available: &AvailableNodes,
+    degraded_shards: &BTreeMap<ShardDegradation, Vec<GroupId>>,
+) -> Vec<String> {
+    let mut ids = BTreeSet::<KeyspaceId>::new();
+    for (placement, keyspaces) in distinct_placements(&view.topology) {
+        let has_quorums = |partition: PartitionId| {
+            available.is_readable(placement, partition)
+                && available.is_writable(placement, partition)
+        };
+        if !partition_ids(view.topology.ring.partition_count()).all(has_quorums) {
+            ids.extend(keyspaces);
+        }
+    }
+    for (_, groups) in degraded_shards.iter().filter(|(degradation, _)| !degradation.available) {
+        ids.extend(groups.iter().map(|group| group.keyspace));
+    }
+    let affected = view.state().keyspaces().filter(|it| view.is_forming || ids.contains(&it.id));
+    let mut names: Vec<String> = affected.map(|it| it.name.clone()).collect();
+    names.sort_unstable();
+    names
 }
 
 /// The unavailable replicas of a shard, and whether its group can have a leader without them.

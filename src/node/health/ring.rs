@@ -12,6 +12,10 @@ use crate::health::quorums::{AvailableNodes, ShardDegradation};
 use crate::health::view::LocalView;
 use crate::topology::{AccessKind, Placement, WriteRings};
 
+/// The most hints that a member may have pending and still be in sync. That many can be in flight
+/// at once, and a loaded cluster stores a few whenever a write to one replica times out.
+const MAX_HEALTHY_HINTS: u64 = 256;
+
 /// The state of a replica or a partition.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SyncState {
@@ -76,11 +80,12 @@ pub(super) fn describe(
 /// Returns the members that may lack writes to the quorum keyspace `name`.
 ///
 /// Neither convergence nor hints are tracked by partition, so all replicas on such a member count as
-/// behind. Hints reveal a short interruption, which keeps the lag within its limit.
+/// behind. A backlog of hints reveals an interruption that is too short to exceed the lag's limit.
 fn stale_nodes(overview: &Overview, name: &str) -> BTreeSet<NodeId> {
     let convergence = overview.convergence.iter().find(|it| it.keyspace == name);
     let stale = overview.nodes.iter().filter(|member| {
-        member.hint_count > 0 || convergence.is_some_and(|it| it.behind.contains(&member.name))
+        member.hint_count > MAX_HEALTHY_HINTS
+            || convergence.is_some_and(|it| it.behind.contains(&member.name))
     });
     stale.filter_map(|member| member.node_id.parse().ok()).collect()
 }

@@ -36,7 +36,11 @@ impl Survey {
         elapsed: Duration,
     ) -> Survey {
         let responding = ids_where(&members, is_running_member);
-        let writers = ids_where(&members, accepts_writes);
+        let mut writers = ids_where(&members, accepts_writes);
+        // Gossip reveals the disk faults of the members that have not reported.
+        let unreported = ids_where(&members, |member| member.report.is_none());
+        let faulty = &view.disk_faults() & &unreported;
+        writers.retain(|node| !faulty.contains(node));
         let mut available = AvailableNodes::new(&view, responding, &writers, groups.clone());
         // A member that only other nodes can reach may still have clients.
         let reached = members.values().filter(|member| !member.is_self).flat_map(connected_peers);

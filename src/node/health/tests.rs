@@ -377,6 +377,8 @@ fn each_keyspace_has_its_own_availability_reason_and_remedy() {
         assert_eq!(summary, (health, headline), "{:?}", overview.findings);
         assert_eq!(overview.availability.len(), 3);
         let affected = overview.availability.iter().filter(|it| !it.is_fully_available());
+        let names: Vec<String> = affected.clone().map(|it| it.keyspace.clone()).collect();
+        assert_eq!(overview.quorums.as_ref().expect("quorums").unavailable_keyspaces, names);
         let affected = affected.map(|it| {
             let extent = format!("reads {}, writes {}", it.reads, it.writes);
             [extent, it.reason.clone(), it.remedy.clone()]
@@ -384,6 +386,15 @@ fn each_keyspace_has_its_own_availability_reason_and_remedy() {
         let expected = keyspaces.iter().map(|texts| texts.map(str::to_owned));
         assert_eq!(Vec::from_iter(affected), Vec::from_iter(expected));
     }
+}
+
+#[test]
+fn full_disk_of_a_member_without_a_report_is_known_from_gossip() {
+    let mut topology = topology_of(&cluster_with_three_keyspaces());
+    topology.full.insert(NodeId(3));
+    let facts = facts_after(topology, |nodes| remove_report(nodes, 2, "up"));
+    let overview = judge(Facts { is_local_only: true, ..facts }, &OverviewRequest::default());
+    assert_eq!(overview.quorums.expect("quorums").unavailable_keyspaces, ["settings"]);
 }
 
 #[test]
@@ -402,12 +413,13 @@ fn keyspace_that_has_lost_some_partitions_is_partially_available() {
 
 #[test]
 fn recovery_is_suggested_only_if_no_member_is_absent() {
-    let cases: [(Fault, bool); 5] = [
+    let cases: [(Fault, bool); 6] = [
         (|_| {}, true),
         (|nodes| kill_node(nodes, 2), false),
         (|nodes| (1..3).for_each(|index| kill_node(nodes, index)), false),
         (|nodes| remove_report(nodes, 1, "silent"), false),
         (|nodes| disconnect_nodes(nodes, 1, 2), false),
+        (|nodes| report_mut(&mut nodes[1]).disk_stalled = true, false),
     ];
     let topology = topology_of(&cluster_with_three_keyspaces());
     for (index, (fault, is_suggested)) in cases.into_iter().enumerate() {
@@ -446,15 +458,16 @@ fn ring_states(facts: Facts, keyspace: &str) -> BTreeSet<String> {
 
 #[test]
 fn ring_shows_the_state_of_each_replica() {
-    let cases: [(Fault, &str, &str); 7] = [
+    let cases: [(Fault, &str, &str); 8] = [
         (|_| {}, "default", "in_sync"),
         (|_| {}, "orders", "in_sync"),
         (|nodes| kill_node(nodes, 2), "default", "behind, n3 unavailable"),
         (|nodes| kill_node(nodes, 2), "orders", "behind, n3 unavailable"),
         (|nodes| kill_node(nodes, 2), "settings", "unavailable, n3 unavailable"),
         (|nodes| report_mut(&mut nodes[1]).sync = None, "default", "behind, n2 behind"),
+        (|nodes| report_mut(&mut nodes[0]).members[2].hint_count = 1, "default", "in_sync"),
         (
-            |nodes| report_mut(&mut nodes[0]).members[2].hint_count = 1,
+            |nodes| report_mut(&mut nodes[0]).members[2].hint_count = 1000,
             "default",
             "behind, n3 behind",
         ),

@@ -36,6 +36,11 @@ impl LocalView {
         self.durable_state.as_deref().unwrap_or(&self.topology.state)
     }
 
+    /// Returns the members whose disk is full or stalled, according to gossip.
+    pub(super) fn disk_faults(&self) -> BTreeSet<NodeId> {
+        &self.topology.full | &self.topology.stalled
+    }
+
     /// Returns the names of `nodes` in alphabetical order. A node that is not a member has its ID.
     pub(super) fn sorted_names(&self, nodes: &BTreeSet<NodeId>) -> Vec<String> {
         let name = |id: &NodeId| self.names.get(id).cloned().unwrap_or_else(|| id.to_string());

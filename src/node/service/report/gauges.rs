@@ -60,6 +60,7 @@ pub(super) fn refresh_gauges(service: &ReportService) {
     let overview = judge(local_facts(service), &OverviewRequest::default());
     refresh_condition_gauge(service, &overview);
     refresh_convergence_gauge(service, &overview);
+    refresh_availability_gauge(service, &overview);
     let version = ("version", env!("CARGO_PKG_VERSION").to_owned());
     let build = [version, ("protocol", ProtocolVersion::NEWEST.to_string())];
     metrics.build_info.get_or_create(&build).set(1);
@@ -103,6 +104,18 @@ fn refresh_convergence_gauge(service: &ReportService, overview: &Overview) {
     for convergence in &overview.convergence {
         let seconds = convergence.lag_ms.map_or(f64::INFINITY, |ms| ms as f64 / 1000.0);
         gauge.get_or_create(&[("keyspace", convergence.keyspace.clone())]).set(seconds);
+    }
+}
+
+/// Exports the availability of each keyspace for the requests that this node coordinates.
+fn refresh_availability_gauge(service: &ReportService, overview: &Overview) {
+    let gauge = &service.local.metrics.keyspace_unavailable_partitions;
+    gauge.clear();
+    for keyspace in &overview.availability {
+        for (access, available) in [("read", keyspace.readable), ("write", keyspace.writable)] {
+            let labels = [("keyspace", keyspace.keyspace.clone()), ("access", access.to_owned())];
+            gauge.get_or_create(&labels).set(u64::from(keyspace.partitions - available));
+        }
     }
 }
 
