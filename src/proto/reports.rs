@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use crate::v1::{Activity, NodeReport, Overview, Quorums, RegionLoss, StopCheck, ZoneLoss};
+use crate::v1::{
+    Activity, KeyspaceAvailability, NodeReport, Overview, Quorums, RegionLoss, StopCheck, ZoneLoss,
+};
 
 impl NodeReport {
     /// Returns whether the node serves requests.
@@ -27,6 +29,13 @@ impl Overview {
     /// Returns whether any partition or shard lacks a replica or a leader.
     pub fn is_degraded(&self) -> bool {
         !self.degraded.is_empty() || !self.degraded_shards.is_empty()
+    }
+}
+
+impl KeyspaceAvailability {
+    /// Returns whether every key of the keyspace is readable and writable.
+    pub fn is_fully_available(&self) -> bool {
+        self.readable.min(self.writable) == self.partitions
     }
 }
 
@@ -57,10 +66,17 @@ impl Quorums {
         self.available_shards = 0;
     }
 
-    /// Describes how many partitions and shards are available. The `Display` implementation also
-    /// names the missing replicas.
+    /// Names the keyspaces that have unavailable keys, or else counts the available partitions and
+    /// shards. The `Display` implementation also names the missing replicas.
     pub fn summary(&self) -> String {
         let Quorums { partitions, readable, writable, shards, available_shards, .. } = *self;
+        if !self.unavailable_keyspaces.is_empty() {
+            let names = self.unavailable_keyspaces.join(", ");
+            let noun = if self.unavailable_keyspaces.len() == 1 { "keyspace" } else { "keyspaces" };
+            let can_read_all = readable == partitions && available_shards == shards;
+            let requests = if can_read_all { "writes" } else { "requests" };
+            return format!("{requests} to {noun} {names} can fail at the default level");
+        }
         let verb = |count| if count == 1 { "is" } else { "are" };
         let text = if readable.min(writable) == partitions {
             format!("all {partitions} partitions are readable and writable at their default levels")
