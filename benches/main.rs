@@ -24,6 +24,8 @@ enum Benchmark {
     Compare(compare::Args),
     /// Count the work that the nodes do per operation.
     Counters(counters::Args),
+    /// Measure latency while a server is killed, frozen or slow on disk, compared with etcd.
+    Faults(compare::faults::Args),
     /// Run one process of the minimal replicated write that `compare` measures.
     #[command(hide = true)]
     MinimalReplica(compare::minimal::Args),
@@ -46,6 +48,7 @@ async fn main() -> Result<()> {
         match benchmark {
             Benchmark::Compare(args) => compare::run(args).await,
             Benchmark::Counters(args) => counters::run(args).await,
+            Benchmark::Faults(args) => compare::faults::run(args).await,
             Benchmark::MinimalReplica(args) => compare::minimal::run(&args),
             Benchmark::Redis(args) => redis::run(args).await,
             Benchmark::Regions(args) => regions::run(args).await,

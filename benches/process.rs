@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use coterie_net::tls::public::http_client_builder;
+use rustix::process::{Pid, Signal, kill_process};
 
 /// One clock tick in the CPU times of `/proc`. `USER_HZ` is 100 on all supported architectures.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
@@ -38,6 +39,10 @@ impl ServerProcess {
     /// Returns the exit status, or `None` if the process is running.
     pub(crate) fn exit_status(&mut self) -> Result<Option<ExitStatus>> {
         Ok(self.0.try_wait()?)
+    }
+
+    pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
+        Ok(kill_process(Pid::from_child(&self.0), signal)?)
     }
 
     /// Kills the process and waits until it has exited.

@@ -13,13 +13,13 @@ use crate::compare::svg::{
 /// A chart is a grid of panels, with two in each row.
 const PANEL_WIDTH: f64 = (WIDTH - 2.0 * MARGIN) / 2.0;
 /// The height of the title and the subtitle.
-const HEADER_HEIGHT: f64 = 72.0;
+pub(super) const HEADER_HEIGHT: f64 = 72.0;
 const ROW_HEIGHT: f64 = 22.0;
 const LINE_PANEL_HEIGHT: f64 = 250.0;
 /// The horizontal range and the height of a plot over time.
-const TIME_LEFT: f64 = MARGIN + 58.0;
-const TIME_RIGHT: f64 = WIDTH - 2.0 * MARGIN;
-const TIME_PLOT_HEIGHT: f64 = 160.0;
+pub(super) const TIME_LEFT: f64 = MARGIN + 58.0;
+pub(super) const TIME_RIGHT: f64 = WIDTH - 2.0 * MARGIN;
+pub(super) const TIME_PLOT_HEIGHT: f64 = 160.0;
 
 /// Returns the SVG document of a part that has results.
 pub(super) fn draw(results: &Results, part: Part) -> String {
@@ -223,7 +223,7 @@ fn plot_over_time(
     }
 }
 
-fn time_to_x(seconds: f64, duration: f64) -> f64 {
+pub(super) fn time_to_x(seconds: f64, duration: f64) -> f64 {
     TIME_LEFT + seconds / duration * (TIME_RIGHT - TIME_LEFT)
 }
 

@@ -4,11 +4,13 @@ use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use coterie_proto::v1;
 use coterie_proto::v1::admin_client::AdminClient;
+use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
@@ -34,6 +36,7 @@ pub(crate) struct BenchCluster {
 struct Server {
     address: SocketAddr,
     log: PathBuf,
+    command: Command,
     process: ServerProcess,
 }
 
@@ -51,6 +54,16 @@ impl BenchCluster {
         binary: &Path,
         flags: &[&str],
     ) -> Result<BenchCluster> {
+        BenchCluster::start_with_launcher(product, binary, flags, &[]).await
+    }
+
+    /// Like [`Self::start`], but prefixes the command line of the first server with `launcher`.
+    pub(super) async fn start_with_launcher(
+        product: Product,
+        binary: &Path,
+        flags: &[&str],
+        launcher: &[&Path],
+    ) -> Result<BenchCluster> {
         let directory = tempfile::Builder::new().prefix("coterie-bench-").tempdir()?;
         let addresses = || (0..NODES).map(|_| free_address()).collect::<Result<Vec<_>>>();
         let layout = Layout { clients: addresses()?, peers: addresses()? };
@@ -60,7 +73,10 @@ impl BenchCluster {
             fs::create_dir(&data)?;
             let log = data.with_extension("log");
             let output = File::create(&log)?;
-            let mut command = server_command(binary);
+            let mut words = if index == 0 { launcher.to_vec() } else { Vec::new() };
+            words.push(binary);
+            let mut command = server_command(words[0]);
+            command.args(&words[1..]);
             command.args(match product {
                 Product::Coterie | Product::Baseline => layout.coterie_arguments(index, &data),
                 Product::Regions => layout.regions_arguments(index, &data),
@@ -69,7 +85,8 @@ impl BenchCluster {
                 Product::Minimal => layout.minimal_arguments(index, &data),
             });
             command.args(flags).stdout(output.try_clone()?).stderr(output);
-            servers.push(Server { address, log, process: ServerProcess::spawn(&mut command)? });
+            let process = ServerProcess::spawn(&mut command)?;
+            servers.push(Server { address, log, command, process });
         }
         let mut cluster = BenchCluster { servers, _directory: directory };
         let ready = match product {
@@ -95,8 +112,8 @@ impl BenchCluster {
         let mut addresses = self.addresses();
         if system.product.is_coterie() && system.keyspace == KeyspaceKind::Database {
             let node = addresses[0];
-            let find_leader = async || find_database_leader(node).await;
-            let leader = wait_until("the database has a leader", find_leader).await?;
+            let find = async || find_leader(node, KeyspaceKind::Database, "ready").await;
+            let leader = wait_until("the database has a leader", find).await?;
             addresses.sort_by_key(|address| *address != leader);
         }
         // The followers of these products accept no writes, or would add a simulated round trip.
@@ -122,6 +139,18 @@ impl BenchCluster {
             Ok(())
         })
         .await
+    }
+
+    pub(super) fn signal_first_server(&self, signal: Signal) -> Result<()> {
+        self.servers[0].process.signal(signal)
+    }
+
+    /// Starts the first server again with the same data, and does not wait until it is ready.
+    pub(super) fn restart_first_server(&mut self) -> Result<()> {
+        let server = &mut self.servers[0];
+        server.process.kill();
+        server.process = ServerProcess::spawn(&mut server.command)?;
+        Ok(())
     }
 
     /// Fails if a server has exited. The other two might still serve requests, at a lower cost.
@@ -296,11 +325,15 @@ async fn create_keyspaces(nodes: &[SocketAddr]) -> Result<()> {
     .await
 }
 
-/// Returns the client address of the node that leads Redis database 0.
-async fn find_database_leader(node: SocketAddr) -> Result<SocketAddr> {
+/// Returns the client address of the node that leads the shard of `key`.
+pub(super) async fn find_leader(
+    node: SocketAddr,
+    keyspace: KeyspaceKind,
+    key: &str,
+) -> Result<SocketAddr> {
     let request = v1::OwnersRequest {
-        key: "ready".to_owned(),
-        keyspace: KeyspaceKind::Database.name().to_owned(),
+        key: key.to_owned(),
+        keyspace: keyspace.name().to_owned(),
         ..Default::default()
     };
     let owners = connect_admin(node).await?.owners(request).await?.into_inner().owners;

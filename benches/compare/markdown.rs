@@ -1,5 +1,8 @@
 //! Renders the results as the book's results page and the README's section.
 
+use std::fs;
+use std::path::Path;
+
 use anyhow::{Context, Result};
 
 use crate::compare::plan::{
@@ -9,8 +12,6 @@ use crate::compare::plan::{
 use crate::compare::results::{MIN_COMPLETED_SHARE, Metric, Results, Series, Spread};
 use crate::compare::sustained::{CONNECTIONS, SustainedRun};
 
-const README_START: &str = "<!-- Start of the output of `cargo xtask compare`. Do not edit. -->";
-const README_END: &str = "<!-- End of the output of `cargo xtask compare`. -->";
 const MAX_LINE_COLUMNS: usize = 100;
 
 /// Returns `docs/performance/results.md`.
@@ -50,20 +51,21 @@ pub(super) fn results_page(results: &Results) -> String {
     page.finish()
 }
 
-/// Replaces the generated section of `readme`, or returns only that section if there is no README.
-pub(super) fn update_readme(readme: Option<&str>, results: &Results) -> Result<String> {
-    let (before, after) = match readme {
-        Some(readme) => readme
-            .split_once(README_START)
-            .and_then(|(before, rest)| Some((before, rest.split_once(README_END)?.1)))
-            .with_context(|| format!("README.md must contain {README_START} and {README_END}"))?,
-        None => ("", "\n"),
-    };
-    Ok(format!("{before}{README_START}\n\n{}\n{README_END}{after}", readme_section(results)))
+/// Replaces the section of a page that `cargo xtask COMMAND` generates. If the page does not exist,
+/// writes only that section.
+pub(super) fn write_section(path: &Path, command: &str, section: &str) -> Result<()> {
+    let start = format!("<!-- Start of the output of `cargo xtask {command}`. Do not edit. -->");
+    let end = format!("<!-- End of the output of `cargo xtask {command}`. -->");
+    let page = if path.exists() { fs::read_to_string(path)? } else { format!("{start}{end}\n") };
+    let (before, after) = page
+        .split_once(start.as_str())
+        .and_then(|(before, rest)| Some((before, rest.split_once(end.as_str())?.1)))
+        .with_context(|| format!("{} must contain {start} and {end}", path.display()))?;
+    Ok(fs::write(path, format!("{before}{start}\n\n{section}\n{end}{after}"))?)
 }
 
 /// Returns the summary for the README.
-fn readme_section(results: &Results) -> String {
+pub(super) fn readme_section(results: &Results) -> String {
     let mut page = Page::default();
     page.paragraph(&format!(
         "{} Each system has three servers with default settings, except that Valkey is set to sync \
@@ -310,15 +312,15 @@ pub(super) fn format_spread(spread: Spread, unit: &str) -> String {
 
 /// A Markdown document, as a list of blocks.
 #[derive(Default)]
-struct Page(Vec<String>);
+pub(super) struct Page(Vec<String>);
 
 impl Page {
-    fn block(&mut self, text: &str) {
+    pub(super) fn block(&mut self, text: &str) {
         self.0.push(text.to_owned());
     }
 
     /// Adds a paragraph, wrapped at [`MAX_LINE_COLUMNS`].
-    fn paragraph(&mut self, text: &str) {
+    pub(super) fn paragraph(&mut self, text: &str) {
         let mut lines: Vec<String> = Vec::new();
         for word in text.split_whitespace() {
             match lines.last_mut() {
@@ -332,7 +334,12 @@ impl Page {
     }
 
     /// Adds a table unless it has no rows. The columns after `text_columns` are right-aligned.
-    fn table(&mut self, header: &[impl AsRef<str>], text_columns: usize, rows: Vec<Vec<String>>) {
+    pub(super) fn table(
+        &mut self,
+        header: &[impl AsRef<str>],
+        text_columns: usize,
+        rows: Vec<Vec<String>>,
+    ) {
         if rows.is_empty() {
             return;
         }
@@ -343,7 +350,7 @@ impl Page {
         self.0.push(lines.join("\n"));
     }
 
-    fn finish(self) -> String {
+    pub(super) fn finish(self) -> String {
         self.0.join("\n\n") + "\n"
     }
 }

@@ -9,6 +9,7 @@
 mod chart;
 pub(crate) mod cluster;
 mod etcd;
+pub(crate) mod faults;
 pub(crate) mod kv;
 mod markdown;
 pub(crate) mod minimal;
@@ -288,7 +289,5 @@ fn publish(results: &Results, root: &Path) -> Result<()> {
     for part in results.parts() {
         fs::write(images.join(part.chart_file()), chart::draw(results, part))?;
     }
-    let path = root.join("README.md");
-    let readme = if path.exists() { Some(fs::read_to_string(&path)?) } else { None };
-    Ok(fs::write(path, markdown::update_readme(readme.as_deref(), results)?)?)
+    markdown::write_section(&root.join("README.md"), "compare", &markdown::readme_section(results))
 }

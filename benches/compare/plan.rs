@@ -162,7 +162,7 @@ pub(super) const STRONG: System =
     System::new(Product::Coterie, KeyspaceKind::Strong, ClientKind::Grpc);
 pub(super) const QUORUM: System = System { keyspace: KeyspaceKind::Quorum, ..STRONG };
 const BATCHING: System = System { client: ClientKind::Batching, ..STRONG };
-const ETCD: System = System { product: Product::Etcd, ..STRONG };
+pub(super) const ETCD: System = System { product: Product::Etcd, ..STRONG };
 pub(super) const DATABASE: System =
     System::new(Product::Coterie, KeyspaceKind::Database, ClientKind::Resp);
 const QUORUM_RESP: System = System { keyspace: KeyspaceKind::Quorum, ..DATABASE };

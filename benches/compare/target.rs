@@ -186,6 +186,6 @@ fn encode_pipeline(kind: OpKind, block: u64, depth: u64) -> Vec<u8> {
 }
 
 /// Formats a key number as a 16-byte key, such as `key-000000000042`.
-fn format_key(number: u64) -> String {
+pub(super) fn format_key(number: u64) -> String {
     format!("key-{number:012}")
 }

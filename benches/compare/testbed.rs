@@ -145,7 +145,7 @@ impl Testbed {
 }
 
 /// Writes every key.
-async fn preload(cluster: &BenchCluster, system: System) -> Result<()> {
+pub(super) async fn preload(cluster: &BenchCluster, system: System) -> Result<()> {
     let target = Target::new(system, cluster.entry_points(system).await?, 1)?;
     let plan = BenchPlan {
         read_ratio: 0.0,

@@ -85,7 +85,7 @@ impl Nodes {
 }
 
 /// Sums the time series of one counter in the Prometheus text format.
-fn sum_series(text: &str, name: &str) -> Option<u64> {
+pub(crate) fn sum_series(text: &str, name: &str) -> Option<u64> {
     let value = |line: &str| -> Option<u64> {
         let rest = line.strip_prefix(name).filter(|rest| rest.starts_with([' ', '{']))?;
         rest.rsplit_once(' ')?.1.parse().ok()

@@ -8,8 +8,8 @@ use anyhow::{Result, ensure};
 use crate::commands::{command, program};
 
 /// The subcommands of `coterie-bench`.
-const BENCHMARKS: [&str; 7] =
-    ["compare", "counters", "redis", "regions", "size", "transactions", "versus"];
+const BENCHMARKS: [&str; 8] =
+    ["compare", "counters", "faults", "redis", "regions", "size", "transactions", "versus"];
 
 /// Builds the server and the benchmarks without test features, and returns their directory.
 pub(crate) fn build_release() -> Result<PathBuf> {

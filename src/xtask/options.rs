@@ -13,6 +13,7 @@ const AFTER_HELP: &str = "\
 Benchmarks, which have their own options (see `cargo xtask compare --help`):
   compare       Compare Coterie with etcd and Valkey, and write the tables and charts
   counters      Count the work that the nodes do per operation
+  faults        Measure latency while a server is killed, frozen or slow on disk
   redis         Measure a Redis database: a rate limiter and large collections
   regions       Measure the latency of local quorums and strong writes with distant regions
   size          Restart, repair, grow, back up and restore a cluster with gigabytes per node

@@ -52,6 +52,7 @@ pub(crate) const SLEEP_ALLOWLIST: &[(&str, &str)] = &[
     ("tests/crash/full_disk.rs", "paces changes of TTLs, so that they span several flushes"),
     ("src/node/frontend/batch/tests.rs", "simulates the work of an item in virtual time"),
     ("benches/compare/cluster.rs", "samples the CPU time of real processes at an interval"),
+    ("benches/compare/faults/", "paces the load and the faults in real time"),
     ("benches/counters/mod.rs", "backs off until stalled nodes have recovered"),
     ("benches/process.rs", "polls real processes until a deadline"),
     ("src/cli/bench/driver.rs", "simulates server latency"),
