@@ -1,16 +1,19 @@
 //! `cargo xtask chaos` runs the test in `tests/containers/chaos.rs` with the user's quorums.
 
 use std::env;
+use std::path::{self, PathBuf};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, value_parser};
 
-use crate::commands::{CARGO_TEST, OPT_LEVEL_VARIABLE, command};
+use crate::commands::{CARGO_TEST, OPT_LEVEL_VARIABLE, build_test_binary, command, program};
 
 /// The number of nodes in `docker/compose.yml`.
 const NODES: u64 = 5;
 const DEFAULT_REPLICAS: u64 = 3;
 const MAX_EVENTS: u64 = 10_000;
+/// Reuses the crates that `cargo run` has compiled; see `tests/containers/Cargo.toml`.
+const CARGO_TEST_AFTER_RUN: &str = "cargo test --locked --package coterie-container-tests";
 const TEST: &str = "--test containers chaos:: -- --ignored --nocapture --quiet";
 
 #[derive(Args, Default)]
@@ -30,6 +33,12 @@ pub(crate) struct ChaosOptions {
     /// Choose the faults with this seed (default: random).
     #[arg(long, value_parser = value_parser!(u64).range(1..))]
     seed: Option<u64>,
+    /// Put this coterie binary into the containers (default: the one that `cargo run` builds).
+    #[arg(long, value_name = "PATH", value_parser = |file: &str| path::absolute(file))]
+    binary: Option<PathBuf>,
+    /// Run this local image instead of building one.
+    #[arg(long, value_name = "NAME", conflicts_with = "binary")]
+    image: Option<String>,
 }
 
 /// Runs the test. Checks the options and Docker first, because the build can take minutes.
@@ -41,10 +50,13 @@ pub(crate) fn run(options: &ChaosOptions) -> Result<()> {
         has_compose && succeeds("docker version"),
         "the chaos test needs Docker and Compose; install both, and check that `docker ps` works"
     );
-    // Reuse the build of the checks when one of them calls this, and that of `cargo test` otherwise.
+    // Reuse the build of the checks when one of them calls this, and that of `cargo run` otherwise.
     let is_check = env::var_os(OPT_LEVEL_VARIABLE).is_some();
-    let cargo = if is_check { CARGO_TEST } else { "cargo test --locked" };
+    prepare_server(options, is_check)?;
+    let cargo = if is_check { CARGO_TEST } else { CARGO_TEST_AFTER_RUN };
     let test = command(&format!("{cargo} {TEST}"))
+        .optional_env("COTERIE_TEST_BINARY", options.binary.as_ref().map(|path| path.display()))
+        .optional_env("COTERIE_TEST_IMAGE", options.image.as_ref())
         .optional_env("COTERIE_REPLICATION_FACTOR", options.replication_factor)
         .optional_env("COTERIE_READ_QUORUM", options.read_quorum)
         .optional_env("COTERIE_WRITE_QUORUM", options.write_quorum)
@@ -59,6 +71,21 @@ pub(crate) fn run(options: &ChaosOptions) -> Result<()> {
             println!("{line}");
         }
     })
+}
+
+/// Checks that the selected binary or image exists. Without either, builds the binary.
+fn prepare_server(options: &ChaosOptions, is_check: bool) -> Result<()> {
+    if let Some(binary) = &options.binary {
+        ensure!(binary.is_file(), "{} is not a file", binary.display());
+        Ok(())
+    } else if let Some(image) = &options.image {
+        let inspected = program("docker").args(["image", "inspect", image.as_str()]).read_stdout();
+        inspected.map(drop).with_context(|| format!("there is no image {image}; build or pull it"))
+    } else if is_check {
+        build_test_binary()
+    } else {
+        command("cargo build --locked --bin coterie").run()
+    }
 }
 
 fn check_quorums(options: &ChaosOptions) -> Result<()> {

@@ -56,6 +56,12 @@ pub(crate) fn cargo_test(arguments: &str) -> ExternalCommand {
     command(&format!("{CARGO_TEST} {arguments}"))
 }
 
+/// Builds the `coterie` binary as part of the shared build. `cargo build` would compile it again
+/// with different features.
+pub(crate) fn build_test_binary() -> Result<()> {
+    cargo_test("--test cluster --no-run").run()
+}
+
 /// Runs a script in `.ci`. `line` is the file name and the arguments.
 pub(crate) fn run_script(line: &str) -> Result<()> {
     command(&format!("bash .ci/{line}")).run()

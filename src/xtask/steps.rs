@@ -8,7 +8,9 @@ use std::env;
 
 use anyhow::{Result, bail, ensure};
 
-use crate::commands::{CARGO_TEST, ExternalCommand, cargo_test, command, require, run_script};
+use crate::commands::{
+    CARGO_TEST, ExternalCommand, build_test_binary, cargo_test, command, require, run_script,
+};
 use crate::soak;
 
 /// Several times the duration of a typical step on two cores.
@@ -365,10 +367,9 @@ fn build_tests() -> Result<()> {
     cargo_test("--no-run --lib --test *").run()
 }
 
-/// Runs a script that needs the `coterie` binary. The binary comes from the test build, because
-/// `cargo build` would compile it again with different features.
+/// Runs a script that needs the `coterie` binary.
 fn run_script_with_binary(script: &str) -> Result<()> {
-    cargo_test("--test cluster --no-run").run()?;
+    build_test_binary()?;
     run_script(script)
 }
 
@@ -431,6 +432,7 @@ fn prepare_redis_comparison() -> Result<ExternalCommand> {
 
 fn prepare_container_tests(filters: &str) -> Result<ExternalCommand> {
     require("docker compose")?;
+    build_test_binary()?;
     Ok(cargo_test(&format!("--test containers -- --include-ignored --nocapture {filters}")))
 }
 

@@ -12,7 +12,7 @@
 //! unnecessary.
 
 use std::str::FromStr;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use coterie_proto::v1::Level;
 use coterie_test_support::harness::{WAIT_TIMEOUT, wait_until};
@@ -50,10 +50,11 @@ fn acknowledged_writes_survive_random_faults() {
     let seed = number_from_env("COTERIE_CHAOS_SEED").unwrap_or_else(random_seed);
     let events = number_from_env("COTERIE_CHAOS_EVENTS").unwrap_or(DEFAULT_FAULT_EVENTS);
     let quorums = quorums_from_env();
-    eprintln!("Building an image and starting {NODES} containers with {quorums}");
+    eprintln!("Starting {NODES} containers with {quorums}");
     eprintln!("To repeat these faults, add: --seed {seed} --events {events}");
     let mut rng = SimRng::new(seed);
     let mut compose = ComposeProject::start(quorums);
+    print_console_addresses(&compose);
     let mut clients = start_redis_clients(&compose, &rng);
     let mut workers = WriterPool::new(&compose, &rng);
     workers.start();
@@ -72,7 +73,15 @@ fn acknowledged_writes_survive_random_faults() {
             wait_until_certificates_are_renewed(&compose, &short_lived);
         }
         let description = format!("[{number}/{events}] {}", describe_event(&event));
-        reports.push(run_fault_event(&mut compose, &workers, &clients, &event, &description));
+        let is_last = number == events;
+        reports.push(run_fault_event(
+            &mut compose,
+            &workers,
+            &clients,
+            &event,
+            &description,
+            is_last,
+        ));
     }
     clients.stop();
     workers.stop();
@@ -92,6 +101,7 @@ fn acknowledged_writes_survive_random_faults() {
         acknowledged_writes: workers.acknowledged_count(),
         lost_writes: lost.len(),
         stale_reads: workers.stale_read_count(),
+        latencies: workers.sorted_latencies(),
         events: reports,
     };
     eprintln!("\n{verdict}");
@@ -106,6 +116,14 @@ fn quorums_from_env() -> Quorums {
     Quorums { replicas, read: quorum("COTERIE_READ_QUORUM"), write: quorum("COTERIE_WRITE_QUORUM") }
 }
 
+/// Prints the addresses of the TLS tunnels, through which a browser needs no certificate or token.
+fn print_console_addresses(compose: &ComposeProject) {
+    eprintln!("Watch the cluster in the web console of any node that is up:");
+    for node in &compose.cluster.nodes {
+        eprintln!("  {}  {}", node.spec.name, node.url("/ui"));
+    }
+}
+
 fn start_redis_clients(compose: &ComposeProject, rng: &SimRng) -> RedisClients {
     let create = ["keyspace", "create", "firm", "--mode", "strong", "--replication-factor", "3"];
     let created = compose.exec_coterie(0, &create);
@@ -115,13 +133,14 @@ fn start_redis_clients(compose: &ComposeProject, rng: &SimRng) -> RedisClients {
 }
 
 /// Injects the faults of one event, checks the cluster's behavior, heals the faults, and waits for
-/// full recovery.
+/// full recovery. Waiting for convergence takes seconds, so only the last event measures it.
 fn run_fault_event(
     compose: &mut ComposeProject,
     workers: &WriterPool,
     clients: &RedisClients,
     event: &FaultEvent,
     description: &str,
+    is_last: bool,
 ) -> EventReport {
     let victims: Vec<usize> = event.iter().map(|(node, _)| *node).collect();
     let keeps_quorums = compose.quorums.survive_loss_of(&victims);
@@ -158,16 +177,22 @@ fn run_fault_event(
         workers.reconnect_to(node);
         workers.set_expectation(node, NodeExpectation::Recovering);
     }
+    let healed = Instant::now();
     compose.cluster.wait_until_formed();
     victims.iter().for_each(|&node| workers.reconnect_to(node));
     wait_for_connectivity(compose, &victims);
     set_node_expectations(workers, &[], NodeExpectation::Healthy);
+    let time_to_converge = is_last.then(|| {
+        compose.wait_until_converged(healed);
+        healed.elapsed()
+    });
     workers.wait_for_acknowledged_writes(WRITES_PER_PHASE, &format!("after {description}"));
     clients.wait_for_progress(0..TAGS, &format!("after {description}"));
     compose.wait_until_hints_are_delivered();
     workers.assert_no_violations(description);
     let hints_after: u64 = (0..NODES).map(|node| compose.delivered_hints(node)).sum();
-    let report = EventReport::new(&workers.take_failures(), hints_after - hints_before);
+    let report =
+        EventReport::new(&workers.take_failures(), hints_after - hints_before, time_to_converge);
     eprintln!("      recovered: {report}");
     report
 }

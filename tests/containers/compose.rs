@@ -4,10 +4,11 @@ use std::fs;
 use std::net::SocketAddr;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coterie_core::cluster::access::join_token::GeneratedToken;
 use coterie_core::cluster::compatibility::ProtocolVersion;
+use coterie_proto::v1::OverviewRequest;
 use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -24,13 +25,13 @@ pub(crate) const INITIAL_NODES: usize = 3;
 /// The number of nodes at the end of the cluster growth test.
 const MAX_NODES: usize = 6;
 /// The path of the Docker Compose file that is shipped to users.
-const COMPOSE_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docker/compose.yml");
+const COMPOSE_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docker/compose.yml");
 /// An override file that adds a sixth node.
-const SIXTH_NODE_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/containers/sixth.yml");
+const SIXTH_NODE_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/sixth.yml");
 /// An override file that sets the image and the maximum protocol version per node.
-const UPGRADE_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/containers/upgrade.yml");
+const UPGRADE_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/upgrade.yml");
 /// An override file that mounts one volume at [`BACKUP_PATH`] in every node.
-const BACKUPS_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/containers/backups.yml");
+const BACKUPS_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/backups.yml");
 /// The directory that all containers share, if the project was started with a backup volume.
 pub(crate) const BACKUP_PATH: &str = "/backups";
 /// The file in a node's container with its private key, its certificate and the CA certificate.
@@ -324,6 +325,19 @@ impl ComposeProject {
     /// Waits until all hints are delivered.
     pub(crate) fn wait_until_hints_are_delivered(&self) {
         wait_until("all hints are delivered", WAIT_TIMEOUT * 2, || self.check_no_hints());
+    }
+
+    /// Waits until the cluster reports that every write from before `time` is on all its replicas.
+    pub(crate) fn wait_until_converged(&self, time: Instant) {
+        let clients = self.cluster.nodes[0].grpc_clients();
+        wait_until("the replicas have converged", WAIT_TIMEOUT * 2, || {
+            let elapsed_ms = time.elapsed().as_millis();
+            let overview = clients.block_on(clients.admin().overview(OverviewRequest::default()));
+            let keyspaces = overview.map_err(|status| status.to_string())?.into_inner().convergence;
+            let is_too_high = |lag_ms: u64| u128::from(lag_ms) > elapsed_ms;
+            let behind = keyspaces.iter().find(|keyspace| keyspace.lag_ms.is_none_or(is_too_high));
+            behind.map_or(Ok(()), |keyspace| Err(format!("{keyspace:?}")))
+        });
     }
 
     fn check_no_hints(&self) -> Result<(), String> {

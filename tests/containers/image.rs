@@ -1,10 +1,13 @@
 //! Builds a container image from the binary under test and its shared libraries, without pulling
 //! anything.
 
+use std::env;
 use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+
+use coterie_test_support::binary::coterie_binary;
 
 use crate::cleanup::Cleanup;
 use crate::docker::assert_success_and_get_stdout;
@@ -19,16 +22,20 @@ const NAME_SERVICES: [&str; 2] = ["libnss_files.so.2", "libnss_dns.so.2"];
 const DOCKERFILE: &str = include_str!("../../docker/Dockerfile");
 
 /// A container image. It is removed on drop, together with the Compose project of the same name and
-/// the directory in which it was built.
+/// the directory in which it was built. An image that the user has selected is kept.
 pub(crate) struct ContainerImage {
     pub(crate) tag: String,
     _cleanup: Cleanup,
 }
 
 impl ContainerImage {
-    /// Builds an image with the binary under test, in the temporary `directory`.
+    /// Builds an image with the binary under test, in the temporary `directory`, unless
+    /// `COTERIE_TEST_IMAGE` selects an existing one.
     pub(crate) fn build(tag: &str, directory: &Path) -> Self {
-        ContainerImage::build_with_binary(Path::new(env!("CARGO_BIN_EXE_coterie")), tag, directory)
+        match env::var("COTERIE_TEST_IMAGE") {
+            Ok(image) => ContainerImage { tag: image, _cleanup: Cleanup::schedule(tag, directory) },
+            Err(_) => ContainerImage::build_with_binary(coterie_binary(), tag, directory),
+        }
     }
 
     /// Builds an image with the given binary.

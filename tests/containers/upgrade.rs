@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_proto::v1::Level;
+use coterie_test_support::binary::coterie_binary;
 use coterie_test_support::harness::{WAIT_TIMEOUT, wait_until};
 use coterie_test_support::rng::SimRng;
 
@@ -22,7 +23,7 @@ const PREVIOUS_BINARY_VAR: &str = "COTERIE_PREVIOUS_BINARY";
 #[ignore = "needs Docker; run by cargo xtask extended"]
 fn rolling_upgrade_and_downgrade_lose_no_writes() {
     let binary = std::env::var_os(PREVIOUS_BINARY_VAR).map(PathBuf::from);
-    let binary = binary.unwrap_or_else(|| env!("CARGO_BIN_EXE_coterie").into());
+    let binary = binary.unwrap_or_else(|| coterie_binary().to_owned());
     eprintln!("previous binary: {}", binary.display());
     let tag = format!("coterie-test-{}-earlier", std::process::id());
     let directory = tempfile::tempdir().expect("a temporary directory");

@@ -84,6 +84,8 @@ struct SharedState {
     stale_reads: AtomicU64,
     /// The start and end of each request that failed on a node without a fault.
     failures: Mutex<Vec<Range<Instant>>>,
+    /// The latency of each request that succeeded on a node without a fault.
+    latencies: Mutex<Vec<Duration>>,
     violations: Mutex<Vec<String>>,
 }
 
@@ -114,6 +116,7 @@ impl WriterPool {
             allows_stale_reads: !compose.quorums.overlap(),
             stale_reads: AtomicU64::new(0),
             failures: Mutex::new(Vec::new()),
+            latencies: Mutex::new(Vec::new()),
             violations: Mutex::new(Vec::new()),
         });
         drop(guard);
@@ -168,6 +171,14 @@ impl WriterPool {
     /// Returns the start and end of each request that has failed since the last call.
     pub(crate) fn take_failures(&self) -> Vec<Range<Instant>> {
         std::mem::take(&mut self.shared.failures.lock())
+    }
+
+    /// Returns the latencies of the requests that succeeded on nodes without a fault, in ascending
+    /// order.
+    pub(crate) fn sorted_latencies(&self) -> Vec<Duration> {
+        let mut latencies = self.shared.latencies.lock().clone();
+        latencies.sort_unstable();
+        latencies
     }
 
     /// Waits until `writes` more writes have been acknowledged.
@@ -287,7 +298,10 @@ impl Writer {
         loop {
             let before = self.expectation(node);
             match with_timeout(load::read_key(self.client(node), &key, LEVEL)).await {
-                Ok(value) => return self.check_read(node, &key, value.as_deref()),
+                Ok(value) => {
+                    self.record_latency(node, before, started);
+                    return self.check_read(node, &key, value.as_deref());
+                }
                 Err(status) if self.is_transient_error(node, &status, started) => {
                     node = self.back_off_and_choose_node(node).await;
                 }
@@ -363,6 +377,7 @@ impl Writer {
             let call = load::send_write(self.client(node), key, attempt, LEVEL, context);
             match with_timeout(call).await {
                 Ok(version) => {
+                    self.record_latency(node, before, started);
                     self.context = version;
                     self.shared.acknowledged.fetch_add(1, Ordering::SeqCst);
                     return AttemptOutcome::Acknowledged;
@@ -380,6 +395,14 @@ impl Writer {
 
     fn client(&self, node: usize) -> KvClient<Channel> {
         self.shared.connections[node].client.lock().clone()
+    }
+
+    /// Records the latency of a successful request, unless the node had a fault when the request
+    /// started (`before`) or has one now.
+    fn record_latency(&self, node: usize, before: NodeExpectation, started: Instant) {
+        if !before.allows_any_error() && !self.expectation(node).allows_any_error() {
+            self.shared.latencies.lock().push(started.elapsed());
+        }
     }
 
     /// Records a failed request as a test violation, unless errors were acceptable from the node
