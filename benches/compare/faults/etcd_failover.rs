@@ -18,7 +18,8 @@ use crate::compare::cluster::grpc_channel;
 use crate::compare::etcd::EtcdClient;
 use crate::compare::target::random_value;
 
-const OVERDUE_AFTER: Duration = Duration::from_millis(25);
+/// The lowest threshold that Coterie's client uses.
+const OVERDUE_AFTER: Duration = Duration::from_millis(50);
 /// The longest time between two hedges of a request. The time doubles with each hedge.
 const MAX_HEDGE_DELAY: Duration = Duration::from_millis(200);
 /// How often a member that is being avoided still receives a request.
