@@ -7,6 +7,8 @@
 //! Compose publishes on loopback. `COTERIE_CHAOS_SEED` reproduces the faults of a run, and
 //! `COTERIE_CHAOS_EVENTS` sets the number of fault events. Each test removes its Docker resources
 //! afterward. Their Compose project names start with `coterie-test-`.
+//!
+//! Run them through `cargo xtask`, because Cargo does not build the binary for this package.
 #![allow(clippy::print_stderr, reason = "tests print their diagnostics")]
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "these tests run real containers in real time")]

@@ -2,7 +2,8 @@
 //!
 //! It sends requests to the members in turn, and avoids a member from the moment that a request to
 //! it fails or is overdue. An overdue read or write is also sent to another member, but only to one
-//! that responds in time. Hedging therefore adds no load to a cluster that is slow as a whole.
+//! that responds in time. Hedging therefore adds no load to a cluster that is slow as a whole. Probes
+//! run in the background, so that no measured request waits for one.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,7 +23,7 @@ use crate::compare::target::random_value;
 const OVERDUE_AFTER: Duration = Duration::from_millis(50);
 /// The longest time between two hedges of a request. The time doubles with each hedge.
 const MAX_HEDGE_DELAY: Duration = Duration::from_millis(200);
-/// How often a member that is being avoided still receives a request.
+/// How often a member that is being avoided is probed. This is also the timeout of a probe.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// The backoff after each failed attempt of a request except the first.
 const RETRY_BACKOFF: Duration = Duration::from_millis(10);
@@ -44,8 +45,9 @@ impl FailoverClient {
 
     /// Sends attempts until one succeeds. Returns `false` if it read a key that does not exist.
     pub(super) async fn execute(&self, kind: OpKind, key: String) -> bool {
+        self.start_due_probe(&key);
         let mut attempts = JoinSet::new();
-        let mut member = self.routing().choose(Instant::now());
+        let mut member = self.routing().choose();
         let mut hedge_delay = OVERDUE_AFTER;
         let mut has_failed = false;
         loop {
@@ -58,7 +60,7 @@ impl FailoverClient {
                             tokio::time::sleep(RETRY_BACKOFF).await;
                         }
                         has_failed = true;
-                        break self.routing().choose(Instant::now());
+                        break self.routing().choose();
                     }
                     Err(_) => {
                         let Some(other) = self.routing().choose_hedge(member) else { continue };
@@ -68,6 +70,13 @@ impl FailoverClient {
                 }
             };
         }
+    }
+
+    /// Reads `key` in the background from a member that is due for a probe, if there is one.
+    fn start_due_probe(&self, key: &str) {
+        let Some(member) = self.routing().take_due_probe(Instant::now()) else { return };
+        let probe = self.clone().attempt(member, OpKind::Get, key.to_owned());
+        tokio::spawn(timeout(PROBE_INTERVAL, probe));
     }
 
     /// Sends one attempt, and records whether the member responded successfully and in time.
@@ -95,22 +104,25 @@ impl FailoverClient {
 
 /// Chooses the member for each attempt.
 struct Routing {
-    /// For each member that is being avoided, when it may receive its next request.
+    /// For each member that is being avoided, when its next probe is due.
     next_probes: Vec<Option<Instant>>,
     /// The member that was chosen last.
     previous: usize,
 }
 
 impl Routing {
-    /// Chooses a member that is responsive or due for a probe, or else any member.
-    fn choose(&mut self, now: Instant) -> usize {
-        let usable = self.find(|member| self.next_probes[member].is_none_or(|probe| probe <= now));
-        let member = usable.unwrap_or((self.previous + 1) % self.next_probes.len());
-        if let Some(probe) = &mut self.next_probes[member] {
-            *probe = now + PROBE_INTERVAL;
-        }
-        self.previous = member;
-        member
+    /// Chooses a responsive member, or any member if there is none.
+    fn choose(&mut self) -> usize {
+        let responsive = self.find(|member| self.next_probes[member].is_none());
+        self.previous = responsive.unwrap_or((self.previous + 1) % self.next_probes.len());
+        self.previous
+    }
+
+    /// Returns a member that is due for a probe, and schedules its next probe.
+    fn take_due_probe(&mut self, now: Instant) -> Option<usize> {
+        let member = self.find(|member| self.next_probes[member].is_some_and(|due| due <= now))?;
+        self.next_probes[member] = Some(now + PROBE_INTERVAL);
+        Some(member)
     }
 
     /// Chooses a responsive member other than `overdue`.
@@ -139,9 +151,11 @@ mod tests {
         let now = Instant::now();
         let mut routing = Routing { next_probes: vec![None; 3], previous: 0 };
         routing.record(0, false, now);
-        assert_eq!([now; 4].map(|now| routing.choose(now)), [1, 2, 1, 2]);
+        assert_eq!(routing.take_due_probe(now), None);
         let later = now + PROBE_INTERVAL;
-        assert_eq!([later; 4].map(|now| routing.choose(now)), [0, 1, 2, 1]);
+        assert_eq!(routing.take_due_probe(later), Some(0));
+        assert_eq!(routing.take_due_probe(later), None);
+        assert_eq!([routing.choose(), routing.choose(), routing.choose()], [1, 2, 1]);
         assert_eq!(routing.choose_hedge(1), Some(2));
         routing.record(2, false, later);
         assert_eq!(routing.choose_hedge(1), None);

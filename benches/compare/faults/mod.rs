@@ -159,6 +159,12 @@ impl Subject<'_> {
         let (samples, injected) = tokio::join!(load, inject);
         injected?;
         cluster.check_running()?;
+        if fault == Fault::Kill {
+            // Otherwise, the figures of the recovery would be those of the two other servers. The
+            // counters of a restarted server start at zero.
+            let counts = RequestCounts::read(self.system.product, &servers[..1]).await?;
+            ensure!(counts.received > 0, "the victim did not return in time; raise --duration");
+        }
         samples
     }
 

@@ -279,10 +279,12 @@ fn format_pair(figure: impl Fn(OpKind) -> String) -> String {
     format!("{} / {}", figure(OpKind::Get), figure(OpKind::Put))
 }
 
-/// Returns a percentile of the latency. A failed request counts with the time until its error.
+/// Returns a nearest-rank percentile of the latency. A failed request counts with the time until its
+/// error.
 fn percentile_ms(mut samples: Vec<&Sample>, per_mille: usize) -> Option<f64> {
     samples.sort_unstable_by_key(|sample| sample.end - sample.start);
-    let sample = samples.get(samples.len() * per_mille / 1000)?;
+    let rank = (samples.len() * per_mille).div_ceil(1000);
+    let sample = samples.get(rank.checked_sub(1)?)?;
     Some((sample.end - sample.start).as_secs_f64() * 1e3)
 }
 
