@@ -3,6 +3,7 @@
 //! Two sets of rows with the same keys and versions have the same digest on every node.
 
 use coterie_primitives::placement::murmur3;
+use smallvec::SmallVec;
 
 use crate::types::{Key, RowVersion};
 
@@ -15,7 +16,7 @@ impl Digest {
     /// time removes it.
     pub fn toggle_row(&mut self, key: &Key, row: RowVersion) {
         let version = row.version;
-        let mut bytes = Vec::with_capacity(key.as_bytes().len() + 16);
+        let mut bytes = SmallVec::<[u8; 128]>::with_capacity(key.as_bytes().len() + 16);
         bytes.extend_from_slice(&version.timestamp.0.to_be_bytes());
         bytes.extend_from_slice(&version.incarnation.0.to_be_bytes());
         bytes.extend_from_slice(key.as_bytes());

@@ -29,8 +29,12 @@ use crate::topology::{Topology, TopologyCell};
 /// The maximum number of entries in one row of a log. A larger commit adds several rows.
 const MAX_ROW_ENTRIES: usize = 256;
 
-/// The size of the log rows that are read for one page.
-const READ_PAGE_BYTES: usize = 64 << 10;
+/// The size of the log rows that a change feed reads at a time.
+const FEED_PAGE_BYTES: usize = 64 << 10;
+
+/// The size of the log rows in a [`LogPage`]. A peer reads one page per round trip, and must keep up
+/// with the writes of a saturated node.
+const ENTRIES_PAGE_BYTES: usize = 256 << 10;
 
 /// The size of the rows that are deleted at a time. Memtable flushes wait in the meantime.
 const TRIM_PAGE_BYTES: usize = 64 << 10;
@@ -280,10 +284,20 @@ impl ChangeLog {
         keyspace: KeyspaceId,
         after: LogPosition,
     ) -> Result<Vec<LogRow>, StoreError> {
+        self.read_rows(store, keyspace, after, FEED_PAGE_BYTES)
+    }
+
+    fn read_rows(
+        &self,
+        store: &Store,
+        keyspace: KeyspaceId,
+        after: LogPosition,
+        max_bytes: usize,
+    ) -> Result<Vec<LogRow>, StoreError> {
         if after >= self.end {
             return Ok(Vec::new());
         }
-        let page = match store.scan(log_location(keyspace), Some(&after.key()), READ_PAGE_BYTES) {
+        let page = match store.scan(log_location(keyspace), Some(&after.key()), max_bytes) {
             Err(error) if error.is_corruption() => return Ok(Vec::new()),
             scanned => scanned?,
         };
@@ -298,7 +312,7 @@ impl ChangeLog {
         keyspace: KeyspaceId,
         after: LogPosition,
     ) -> Result<LogPage, StoreError> {
-        let rows = self.rows_after(store, keyspace, after)?;
+        let rows = self.read_rows(store, keyspace, after, ENTRIES_PAGE_BYTES)?;
         if rows.is_empty() {
             return Ok(LogPage {
                 entries: Vec::new(),

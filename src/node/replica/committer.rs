@@ -730,7 +730,7 @@ impl Committer {
     async fn apply_to_store(self: &Arc<Self>, last_lsn: Lsn, batch: &mut Vec<QueueEntry>) {
         let superseded = self.publish_batch(last_lsn, batch);
         self.record_changed_rows(batch);
-        self.remember_crdt_rows(batch);
+        self.remember_quorum_rows(batch);
         if self.store.active_memtable_bytes() >= self.write_limits().max_memtable_bytes {
             self.memtable_full.notify_one();
         }
@@ -761,12 +761,11 @@ impl Committer {
         }
     }
 
-    fn remember_crdt_rows(&self, batch: &[QueueEntry]) {
-        let mut recent = self.recent_rows.lock();
-        let rows = stored_quorum_rows(batch).filter(|row| row.keyspace.merge_strategy().is_crdt());
-        for Row { keyspace, key, record } in rows {
-            recent.insert((*keyspace, key, record.row_version()), self.store.loss_count());
-        }
+    fn remember_quorum_rows(&self, batch: &[QueueEntry]) {
+        let rows = stored_quorum_rows(batch);
+        let rows = rows.map(|row| (row.keyspace, &row.key, row.record.row_version()));
+        let max_memtable_bytes = self.write_limits().max_memtable_bytes;
+        self.recent_rows.lock().extend(rows, self.store.loss_count(), max_memtable_bytes);
     }
 
     /// Adds the records of a durable batch to the store. Returns the result of

@@ -288,8 +288,7 @@ fn missing_entries(
         }
         // A row at or below the floor may have been reaped and restored since this node stored it.
         let row = (keyspace, key, entry.row_version());
-        if merge.is_crdt()
-            && !floor.is_at_or_above_record(entry)
+        if !floor.is_at_or_above_record(entry)
             && local.committer.recent_rows.lock().contains(row, local.store.loss_count())
         {
             continue;

@@ -1,14 +1,24 @@
-//! Remembers the versions of the records and siblings that this node has recently stored.
+//! Remembers the versions of the quorum rows that this node has recently stored.
 //!
-//! The version of such a row does not show which writes it contains. Under continuous updates, a
-//! peer's journal entry nearly always differs from the current local row, and anti-entropy would
-//! fetch the whole row in every round. Usually this node has stored that very version just before.
+//! Nearly every entry of a peer's journal names a row that this node has just stored too. Without
+//! this table, anti-entropy would look up each written key once for every other owner, and in the
+//! engine as soon as the memtable has been flushed. For a record or for siblings, a lookup would not
+//! even be conclusive: under continuous updates, the entry nearly always differs from the current
+//! local row, and the whole row would be fetched in every round.
 
 use coterie_core::types::digest::Digest;
 use coterie_core::types::{Key, KeyspaceId, RowVersion};
 
-/// The number of versions that are remembered. They take 512 KiB.
-const SLOTS: usize = 64 << 10;
+/// The table has a slot of 8 bytes for each such part of the memtable's size limit. That is about
+/// one slot for each small row that a memtable can hold.
+const MEMTABLE_BYTES_PER_SLOT: usize = 128;
+
+/// The bounds on the number of slots, which take between 512 KiB and 8 MiB.
+const MIN_SLOTS: usize = 64 << 10;
+const MAX_SLOTS: usize = 1 << 20;
+
+/// Identifies a version of a row.
+type RowId<'k> = (KeyspaceId, &'k Key, RowVersion);
 
 /// The hashes of recently stored rows. A newer hash replaces an older one in the same slot.
 #[derive(Default)]
@@ -20,20 +30,30 @@ pub(crate) struct RecentRows {
 }
 
 impl RecentRows {
-    /// Adds a row that is visible. `loss_count` is the store's count of corrupt rows.
-    pub(super) fn insert(&mut self, row: (KeyspaceId, &Key, RowVersion), loss_count: u64) {
+    /// Adds rows that are visible. `loss_count` is the store's count of corrupt rows.
+    pub(super) fn extend<'k>(
+        &mut self,
+        rows: impl Iterator<Item = RowId<'k>>,
+        loss_count: u64,
+        max_memtable_bytes: usize,
+    ) {
         if std::mem::replace(&mut self.loss_count, loss_count) != loss_count {
             self.clear();
         }
-        self.slots.resize(SLOTS, 0);
-        let hash = hash_row(row);
-        self.slots[hash as usize % SLOTS] = hash;
+        let slot_count = (max_memtable_bytes / MEMTABLE_BYTES_PER_SLOT).clamp(MIN_SLOTS, MAX_SLOTS);
+        for hash in rows.map(hash_row) {
+            if self.slots.len() != slot_count {
+                self.slots = vec![0; slot_count];
+            }
+            self.slots[hash as usize % slot_count] = hash;
+        }
     }
 
     /// Returns whether the row was stored, and no row has been lost or dropped since.
-    pub(crate) fn contains(&self, row: (KeyspaceId, &Key, RowVersion), loss_count: u64) -> bool {
+    pub(crate) fn contains(&self, row: RowId<'_>, loss_count: u64) -> bool {
         let hash = hash_row(row);
-        self.loss_count == loss_count && self.slots.get(hash as usize % SLOTS) == Some(&hash)
+        let slot = (hash as usize).checked_rem(self.slots.len());
+        self.loss_count == loss_count && slot.is_some_and(|slot| self.slots[slot] == hash)
     }
 
     /// Forgets all rows, because some have been dropped.
@@ -42,7 +62,7 @@ impl RecentRows {
     }
 }
 
-fn hash_row((keyspace, key, version): (KeyspaceId, &Key, RowVersion)) -> u64 {
+fn hash_row((keyspace, key, version): RowId<'_>) -> u64 {
     let mut digest = Digest::default();
     digest.toggle_row(key, version);
     digest.value() ^ u64::from(keyspace.0)
@@ -60,7 +80,7 @@ mod tests {
         let row = (KeyspaceId(1), &key, RowVersion::from(Version::NONE));
         let mut recent = RecentRows::default();
         assert!(!recent.contains(row, 0));
-        recent.insert(row, 0);
+        recent.extend([row].into_iter(), 0, 1 << 20);
         assert!(recent.contains(row, 0));
         assert!(!recent.contains((KeyspaceId(2), row.1, row.2), 0));
         assert!(!recent.contains(row, 1));
