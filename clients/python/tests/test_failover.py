@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import threading
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -13,8 +14,11 @@ from grpc import ServicerContext, StatusCode
 import coterie
 from cluster import TIMEOUT, Cluster, LoadBalancer, Proxy, eventually, reject
 from coterie import aio
+from coterie._transport import CHANNEL_OPTIONS
 
 WORKERS = 4
+# So long that a test fails before an attempt times out, unless the client moves the request.
+CALL_TIMEOUT = 4 * TIMEOUT
 UNAVAILABLE = reject(StatusCode.UNAVAILABLE, "unavailable", "not-attempted")
 
 pytestmark = pytest.mark.parametrize("is_async", [False, True], ids=["sync", "asyncio"])
@@ -52,7 +56,7 @@ class Application:
 async def connect(is_async: bool, nodes: list[str]) -> AsyncIterator[Application]:
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2 * WORKERS))
     client_type = aio.Client if is_async else coterie.Client
-    application = Application(client_type(nodes, timeout=TIMEOUT, discovery=False))
+    application = Application(client_type(nodes, timeout=CALL_TIMEOUT, discovery=False))
     try:
         async with asyncio.timeout(TIMEOUT):
             yield application
@@ -63,8 +67,10 @@ async def connect(is_async: bool, nodes: list[str]) -> AsyncIterator[Application
 @pytest.mark.usefixtures("disposable_nodes")
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 def test_failed_node_fails_no_read_or_idempotent_write(
-    cluster: Cluster, is_async: bool, fault: str
+    cluster: Cluster, is_async: bool, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # Otherwise, gRPC's keepalive would end the attempts on a frozen node after a few seconds.
+    monkeypatch.delitem(CHANNEL_OPTIONS, "grpc.keepalive_time_ms")
     victim = cluster.nodes[2]
 
     async def run() -> None:
@@ -88,11 +94,10 @@ def test_failed_node_fails_no_read_or_idempotent_write(
 def test_overdue_read_and_idempotent_write_move_to_another_node(
     cluster: Cluster, proxy: Proxy, is_async: bool
 ) -> None:
-    timeouts = []
-
     def hang(forward: Callable[[], bytes], context: ServicerContext) -> bytes:
-        timeouts.append(context.time_remaining())
-        eventually(lambda: not context.is_active())
+        ended = threading.Event()
+        if context.add_callback(ended.set):
+            ended.wait()
         return b""
 
     async def run(method: str, *arguments: str) -> None:
@@ -103,8 +108,6 @@ def test_overdue_read_and_idempotent_write_move_to_another_node(
 
     asyncio.run(run("put", "moved", "1"))
     asyncio.run(run("get", "moved"))
-    # An attempt that is not hedged gets half of the call's timeout.
-    assert max(timeouts) < TIMEOUT / 4
 
 
 def test_client_leaves_a_useless_node_behind_a_load_balancer(

@@ -16,13 +16,21 @@ from coterie._health import (
     RequestKind,
 )
 from coterie._retry import AttemptError, Deadline, Idempotency, RetryState
-from coterie._routing import Attempt, Locality, RoutingTable, Shard
+from coterie._routing import (
+    MAX_HEDGES_PER_CALL,
+    MAX_SILENCE,
+    Attempt,
+    Locality,
+    RoutingTable,
+    Shard,
+)
 from coterie.v1 import status_pb2
 
 NODES = ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"]
 SICK = NODES[0]
 SMALL = RequestKind(is_read=True, is_strong=False, level=None, is_small=True)
 LARGE = SMALL._replace(is_small=False)
+WRITE = SMALL._replace(is_read=False)
 LATENCY = 0.002
 TIMED_OUT = AttemptError.from_status(SICK, StatusCode.DEADLINE_EXCEEDED, "", {})
 UNAVAILABLE = AttemptError.from_status(
@@ -39,6 +47,7 @@ class Simulation:
         self.routing = RoutingTable(nodes, False, Locality(), lambda: self.now)
         for _ in range(200):
             self.finish(self.begin(), LATENCY)
+            self.finish(self.begin(kind=WRITE), LATENCY)
 
     def choose(self) -> str:
         address = self.routing.choose_node(None, Counter())
@@ -99,7 +108,7 @@ def test_silent_node_is_avoided_while_its_request_is_still_in_flight() -> None:
     simulation = Simulation()
     attempt = simulation.begin(SICK, Idempotency.NON_IDEMPOTENT)
     assert simulation.share_of(SICK) == pytest.approx(1 / 3)
-    simulation.now = attempt.overdue_at
+    simulation.now = attempt.started_at + attempt.threshold
     assert simulation.share_of(SICK) == 0
 
 
@@ -114,9 +123,58 @@ def test_responsive_node_is_avoided_only_after_several_overdue_requests() -> Non
 @pytest.mark.parametrize("idempotency", Idempotency)
 def test_only_reads_and_idempotent_writes_are_hedged(idempotency: Idempotency) -> None:
     attempt = Simulation().begin(SICK, idempotency)
-    is_safe = idempotency in (Idempotency.READ_ONLY, Idempotency.IDEMPOTENT)
-    assert attempt.is_hedged == is_safe
-    assert (attempt.timeout == MIN_OVERDUE_THRESHOLD) == is_safe
+    assert attempt.is_hedged == (idempotency is Idempotency.READ_ONLY)
+    assert attempt.is_hedged == (attempt.timeout == MIN_OVERDUE_THRESHOLD)
+    assert attempt.is_watched == (idempotency is Idempotency.IDEMPOTENT)
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_overdue_write_moves_only_from_a_silent_node(is_silent: bool) -> None:
+    simulation = Simulation()
+    attempt = simulation.begin(SICK, Idempotency.IDEMPOTENT, WRITE)
+    for _ in range(10):
+        if not is_silent:
+            simulation.finish(simulation.begin(SICK, Idempotency.IDEMPOTENT, WRITE), LATENCY)
+        simulation.now += attempt.threshold * (1 if is_silent else 0.9)
+        assert simulation.routing.should_move(attempt) == is_silent
+
+
+def test_timely_reads_do_not_hide_overdue_writes() -> None:
+    simulation = Simulation()
+    for _ in range(MAX_OVERDUE_IN_A_ROW):
+        simulation.finish(simulation.begin(SICK), LATENCY)
+        simulation.finish(simulation.begin(SICK, Idempotency.NON_IDEMPOTENT, WRITE), 0.3)
+    assert simulation.share_of(SICK) == 0
+
+
+def test_only_a_request_sent_after_a_suspension_ends_it() -> None:
+    simulation = Simulation()
+    earlier = simulation.begin(SICK, kind=LARGE)
+    simulation.finish(simulation.begin(SICK), 60)
+    assert simulation.share_of(SICK) == 0
+    simulation.finish(earlier, 1)
+    assert simulation.share_of(SICK) == 0
+    simulation.finish(simulation.begin(SICK, kind=LARGE), LATENCY)
+    assert simulation.share_of(SICK) > 0
+
+
+def test_frozen_node_is_avoided_even_if_all_nodes_are_suspended() -> None:
+    simulation = Simulation()
+    for address in NODES:
+        simulation.finish(simulation.begin(address), LATENCY)
+        simulation.finish(simulation.begin(address), 60)
+    assert simulation.share_of(SICK) == 0
+
+
+def test_call_without_hedges_left_still_leaves_a_frozen_node() -> None:
+    simulation = Simulation()
+    retry = RetryState(Idempotency.READ_ONLY, Deadline(60), kind=SMALL)
+    retry.attempts_by_node.update(NODES[-MAX_HEDGES_PER_CALL:])
+    attempt = simulation.routing.begin_attempt(SICK, retry)
+    assert attempt.is_watched
+    for should_move in False, True:
+        simulation.now += 0.6 * MAX_SILENCE
+        assert simulation.routing.should_move(attempt) == should_move
 
 
 def test_large_and_forwarded_requests_are_never_overdue() -> None:
@@ -142,8 +200,7 @@ def test_all_reads_on_a_frozen_node_move_even_if_the_budget_is_spent() -> None:
         simulation.finish(attempt, 60)
     attempt = simulation.begin()
     assert attempt.is_hedged
-    threshold = attempt.overdue_at - attempt.started_at
-    assert attempt.timeout == pytest.approx(SPENT_BUDGET_FACTOR * threshold)
+    assert attempt.timeout == pytest.approx(SPENT_BUDGET_FACTOR * attempt.threshold)
 
 
 def test_hedges_stay_within_three_percent_if_the_latency_has_a_long_tail() -> None:
@@ -185,6 +242,15 @@ def test_failing_connection_is_replaced_with_backoff() -> None:
         assert simulation.fail_until_reconnect() == pytest.approx(delay, abs=0.02)
     simulation.now += FAILURE_RETENTION + 1
     assert simulation.fail_until_reconnect() == pytest.approx(0.5, abs=0.02)
+
+
+def test_one_timeout_on_a_silent_node_replaces_the_connection_once() -> None:
+    simulation = Simulation([SICK])
+    first, second = simulation.begin(), simulation.begin()
+    simulation.finish(first, 60)
+    assert simulation.routing.claim_reconnect(SICK)
+    simulation.finish(second, 60)
+    assert not simulation.routing.claim_reconnect(SICK)
 
 
 def test_connection_is_kept_if_its_requests_also_succeed() -> None:

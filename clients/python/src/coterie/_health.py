@@ -5,6 +5,7 @@ clock, and is not thread-safe. All times are in seconds.
 """
 
 import math
+from collections import Counter
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -12,7 +13,7 @@ from typing import NamedTuple
 LATENCY_WEIGHT = 1 / 16
 INITIAL_OVERDUE_THRESHOLD = 1.0
 MIN_OVERDUE_THRESHOLD = 0.05
-# A node that is not silent is suspended after this many overdue requests in a row.
+# A node that is not silent is suspended after this many overdue requests of one kind in a row.
 MAX_OVERDUE_IN_A_ROW = 3
 
 # The delay before a suspended node is probed, which doubles with each probe.
@@ -66,10 +67,9 @@ class LatencyEstimate:
 class HedgeBudget:
     """Limits hedges to a fraction of the requests that can be hedged.
 
-    A blocking gRPC call cannot be interrupted, and any other kind of call costs a thread. An
-    attempt is therefore hedged by giving it a short timeout, which must be chosen before it starts.
-    The budget is charged only if that timeout elapses. All requests that are stuck on a frozen node
-    can thus move, and later requests repay the debt.
+    The delay of a hedge is chosen before the attempt starts, and the budget is charged only if the
+    request moves. All requests that are stuck on a frozen node can thus move, and later requests
+    repay the debt.
     """
 
     def __init__(self) -> None:
@@ -102,24 +102,34 @@ class ConnectionHealth:
         # ends only the streak of its own kind.
         self._streaks: dict[RequestKind | None, FailureStreak] = {}
         self._last_failure_at = -math.inf
+        self._replaced_at = -math.inf
         self._delay = MIN_RECONNECT_DELAY
 
     def on_success(self, kind: RequestKind | None) -> None:
         self._streaks.pop(kind, None)
 
-    def on_failure(self, kind: RequestKind | None, now: float) -> None:
+    def on_failure(
+        self, kind: RequestKind | None, sent_at: float, now: float, is_silent: bool
+    ) -> None:
+        """Records a failure. `is_silent` means a timeout during which the node sent no response."""
+        # A failure on a connection that has been replaced says nothing about its successor.
+        if sent_at < self._replaced_at:
+            return
         if now - self._last_failure_at >= FAILURE_RETENTION:
             self._streaks.clear()
             self._delay = MIN_RECONNECT_DELAY
         self._last_failure_at = now
-        self._streaks.setdefault(kind, FailureStreak(now)).count += 1
+        # A call has no time to wait for several timeouts on a frozen node, so one is enough.
+        streak = self._streaks.setdefault(kind, FailureStreak(sent_at if is_silent else now))
+        streak.count += MAX_CONNECTION_FAILURES if is_silent else 1
 
-    def claim_reconnect(self) -> bool:
+    def claim_reconnect(self, now: float) -> bool:
         """Returns whether the caller should replace the connection."""
         for streak in self._streaks.values():
             duration = self._last_failure_at - streak.started_at
             if streak.count >= MAX_CONNECTION_FAILURES and duration >= self._delay:
                 self._streaks.clear()
+                self._replaced_at = now
                 self._delay = min(self._delay * 2, MAX_RECONNECT_DELAY)
                 return True
         return False
@@ -130,11 +140,14 @@ class NodeHealth:
 
     def __init__(self) -> None:
         self.connection = ConnectionHealth()
+        self.last_response_at = -math.inf
         self._is_suspended = False
+        self._suspended_at = -math.inf
         self._resumed_at = -math.inf
         self._probe_delay = MIN_PROBE_DELAY
         self._probe_at = math.inf
-        self._overdue_in_a_row = 0
+        # Counted for each kind, because a node with a slow disk may still respond to reads in time.
+        self._overdue_in_a_row: Counter[RequestKind | None] = Counter()
         # When the first of the requests that were sent since the last response becomes overdue.
         self._silent_at = math.inf
 
@@ -151,20 +164,22 @@ class NodeHealth:
     def on_request(self, overdue_at: float) -> None:
         self._silent_at = min(self._silent_at, overdue_at)
 
-    def on_response(self, now: float) -> None:
-        """Records a response that was not overdue, which ends a suspension."""
+    def on_late_response(self, now: float) -> None:
+        self.last_response_at = now
         self._silent_at = math.inf
-        self._overdue_in_a_row = 0
-        if self._is_suspended:
+
+    def on_response(self, kind: RequestKind | None, sent_at: float, now: float) -> None:
+        """Records a timely response. It ends a suspension that began before its request."""
+        self.last_response_at = now
+        self._silent_at = math.inf
+        del self._overdue_in_a_row[kind]
+        if self._is_suspended and sent_at >= self._suspended_at:
             self._is_suspended = False
             self._resumed_at = now
 
-    def on_overdue(self, now: float, has_responded: bool) -> None:
-        """Records a request that was overdue when it ended."""
-        self._overdue_in_a_row += 1
-        if has_responded:
-            self._silent_at = math.inf
-        if self._overdue_in_a_row >= MAX_OVERDUE_IN_A_ROW:
+    def on_overdue(self, kind: RequestKind | None, now: float) -> None:
+        self._overdue_in_a_row[kind] += 1
+        if self._overdue_in_a_row[kind] >= MAX_OVERDUE_IN_A_ROW:
             self.suspend(now)
 
     def suspend(self, now: float) -> None:
@@ -173,6 +188,7 @@ class NodeHealth:
         if self._is_suspended:
             return
         self._is_suspended = True
+        self._suspended_at = now
         if now - self._resumed_at >= RAMP_TIME:
             self._probe_delay = MIN_PROBE_DELAY
         self._schedule_probe(now)

@@ -11,6 +11,7 @@ The rules are those of the Rust client. This module performs no I/O.
 import random
 import time
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Any
@@ -62,6 +63,14 @@ class Deadline:
     def remaining(self) -> float:
         """Returns the seconds until the deadline, or 0 if it has passed."""
         return max(0.0, self._at - time.monotonic())
+
+
+@dataclass(frozen=True)
+class Watchdog:
+    """Decides every `interval` seconds whether to cancel an attempt that is still in flight."""
+
+    interval: float
+    should_cancel: Callable[[], bool]
 
 
 class Idempotency(Enum):

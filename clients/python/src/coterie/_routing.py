@@ -29,6 +29,8 @@ from coterie.v1 import status_pb2
 
 # Only this many attempts of a call can be hedged, so that a slow request eventually completes.
 MAX_HEDGES_PER_CALL = 2
+# A later attempt moves only if its node has not even responded to a probe for this many seconds.
+MAX_SILENCE = 1.0
 # The age in seconds at which the member list is refreshed. The minimum applies after a sign that
 # the list is out of date: a node has failed, or a response has named an unknown leader.
 MIN_MEMBERS_AGE = 2.0
@@ -79,17 +81,31 @@ class Proximity(IntEnum):
 
 @dataclass
 class Attempt:
-    """An attempt in flight."""
+    """An attempt in flight.
+
+    A blocking gRPC call cannot be interrupted, and any other kind of call costs a thread. A read is
+    therefore normally hedged by giving it a short timeout. A write must not move merely because it
+    is overdue, because the abandoned attempt could overwrite a later write. It is watched instead,
+    and so is a read that has no node to move to when it starts.
+    """
 
     address: str
     shard: Shard | None
     kind: RequestKind | None
+    is_local: bool
     started_at: float
     timeout: float
-    # Infinite if the attempt cannot be overdue.
-    overdue_at: float = math.inf
+    # The time after which the attempt is overdue. Infinite if it cannot be overdue.
+    threshold: float = math.inf
     # Whether `timeout` was shortened, so that the call can move to another node.
     is_hedged: bool = False
+    # Whether the caller must call `should_move` each time that `threshold` elapses.
+    is_watched: bool = False
+    # From this time on, a watched attempt leaves a suspended node.
+    may_move_at: float = math.inf
+    # Whether `should_move` has counted the attempt as overdue.
+    was_overdue: bool = False
+    has_moved: bool = False
 
 
 class RoutingTable:
@@ -165,11 +181,14 @@ class RoutingTable:
             self._turn += 1
             return best[self._turn % len(best)]
 
-    def _rank(self, address: str, attempts: Counter[str], now: float) -> tuple[int, ...]:
+    def _rank(self, address: str, attempts: Counter[str], now: float) -> tuple[float, ...]:
         """Returns the sort key of a node. The lowest is the best."""
         node = self._nodes[address]
         skips_turn = random.random() >= node.share(now)
-        return node.is_suspended(now), attempts[address], skips_turn, self._proximity(address)
+        is_suspended = node.is_suspended(now)
+        # If all nodes are suspended, the one that responded last is the least likely to be frozen.
+        silence = now - node.last_response_at if is_suspended else 0
+        return is_suspended, attempts[address], silence, skips_turn, self._proximity(address)
 
     def needs_members(self) -> bool:
         """Returns whether the client has a region, but does not know which nodes are in it."""
@@ -217,35 +236,56 @@ class RoutingTable:
     ) -> Attempt:
         """Chooses the timeout of an attempt. Report its end to `on_success` or `on_failure`."""
         now = self._clock()
-        attempt = Attempt(address, shard, retry.kind, now, retry.attempt_timeout())
+        attempt = Attempt(address, shard, retry.kind, is_local, now, retry.attempt_timeout())
         with self._lock:
             # If the node must forward the request, a delay may be the leader's.
             is_forwarded = shard is not None and self._leaders.get(shard) != address
             if retry.kind is None or not retry.kind.is_small or is_forwarded:
                 return attempt
-            threshold = self._latencies[retry.kind].threshold()
-            attempt.overdue_at = now + threshold
-            self._health(address).on_request(attempt.overdue_at)
-            if self._can_hedge(address, retry, is_local, now):
-                if not retry.attempts_by_node:
-                    self._budget.earn()
-                delay = self._budget.hedge_delay(threshold)
-                attempt.is_hedged = delay < attempt.timeout
-                attempt.timeout = min(delay, attempt.timeout)
+            attempt.threshold = self._latencies[retry.kind].threshold()
+            self._health(address).on_request(now + attempt.threshold)
+            is_safe = retry.idempotency in (Idempotency.READ_ONLY, Idempotency.IDEMPOTENT)
+            if is_safe and len(self._candidates(is_local)) > 1:
+                self._plan_hedge(attempt, retry)
         return attempt
 
-    def _can_hedge(self, address: str, retry: RetryState, is_local: bool, now: float) -> bool:
+    def _plan_hedge(self, attempt: Attempt, retry: RetryState) -> None:
         attempts = retry.attempts_by_node
-        return (
-            retry.idempotency in (Idempotency.READ_ONLY, Idempotency.IDEMPOTENT)
-            and attempts.total() < MAX_HEDGES_PER_CALL
-            and any(
-                other != address
-                and not attempts[other]
-                and not self._nodes[other].is_suspended(now)
-                for other in self._candidates(is_local)
-            )
-        )
+        if not attempts:
+            self._budget.earn()
+        if attempts.total() < MAX_HEDGES_PER_CALL:
+            delay = self._budget.hedge_delay(attempt.threshold)
+            attempt.may_move_at = attempt.started_at + delay
+            others = self._alternatives(attempt, attempt.started_at)
+            has_untried_node = any(other not in attempts for other in others)
+            if retry.idempotency is Idempotency.READ_ONLY and has_untried_node:
+                attempt.is_hedged = delay < attempt.timeout
+                attempt.timeout = min(delay, attempt.timeout)
+                return
+        attempt.is_watched = True
+
+    def _alternatives(self, attempt: Attempt, now: float) -> list[str]:
+        """Returns the nodes to which the call of `attempt` could move."""
+        return [
+            other
+            for other in self._candidates(attempt.is_local)
+            if other != attempt.address and not self._nodes[other].is_suspended(now)
+        ]
+
+    def should_move(self, attempt: Attempt) -> bool:
+        """Records that an attempt has waited another threshold. Returns whether to cancel it."""
+        now = self._clock()
+        with self._lock:
+            node = self._health(attempt.address)
+            attempt.was_overdue = True
+            node.on_overdue(attempt.kind, now)
+            # The node may have frozen just after it responded to another request.
+            node.on_request(now + attempt.threshold)
+            silence = now - max(node.last_response_at, attempt.started_at)
+            is_due = now >= attempt.may_move_at or silence >= MAX_SILENCE
+            can_move = is_due and node.is_suspended(now)
+            attempt.has_moved = can_move and bool(self._alternatives(attempt, now))
+            return attempt.has_moved
 
     def _health(self, address: str) -> NodeHealth:
         # The node may have left the cluster since it was chosen.
@@ -259,12 +299,18 @@ class RoutingTable:
     def _record_completion(self, attempt: Attempt, now: float) -> None:
         node = self._health(attempt.address)
         node.connection.on_success(attempt.kind)
-        if attempt.overdue_at < math.inf:
+        if attempt.threshold < math.inf:
             self._latencies[attempt.kind].record(now - attempt.started_at)
-        if now < attempt.overdue_at:
-            node.on_response(now)
+        self._record_response(attempt, now)
+
+    def _record_response(self, attempt: Attempt, now: float) -> None:
+        node = self._health(attempt.address)
+        if now < attempt.started_at + attempt.threshold:
+            node.on_response(attempt.kind, attempt.started_at, now)
         else:
-            node.on_overdue(now, has_responded=True)
+            node.on_late_response(now)
+            if not attempt.was_overdue:
+                node.on_overdue(attempt.kind, now)
 
     def on_failure(self, attempt: Attempt, error: AttemptError) -> None:
         now = self._clock()
@@ -275,16 +321,22 @@ class RoutingTable:
             if shard and not leader_works and self._leaders.get(shard) == attempt.address:
                 del self._leaders[shard]
             node = self._health(attempt.address)
+            is_hedge = attempt.has_moved or (error.is_timeout and attempt.is_hedged)
             if error.is_timeout or error.status is StatusCode.UNAVAILABLE:
-                node.connection.on_failure(attempt.kind, now)
+                has_responded = error.is_from_node or node.last_response_at > attempt.started_at
+                is_silent = error.is_timeout and not is_hedge and not has_responded
+                node.connection.on_failure(attempt.kind, attempt.started_at, now, is_silent)
             if error.code in COMPLETED_ERRORS:
                 self._record_completion(attempt, now)
-            elif error.is_timeout and attempt.is_hedged:
+            elif is_hedge:
                 self._budget.charge()
-                self._latencies[attempt.kind].record(attempt.timeout)
-                node.on_overdue(now, has_responded=error.is_from_node)
+                self._latencies[attempt.kind].record(now - attempt.started_at)
+                if error.is_from_node:
+                    node.on_late_response(now)
+                if not attempt.was_overdue:
+                    node.on_overdue(attempt.kind, now)
             elif error.is_from_node and error.code != "not_serving":
-                node.on_response(now)
+                self._record_response(attempt, now)
             else:
                 # The probes of a node that stays down are no sign that the members have changed.
                 if attempt.kind is not None or not node.is_suspended(now):
@@ -314,10 +366,11 @@ class RoutingTable:
 
     def claim_reconnect(self, address: str) -> bool:
         """Returns whether the caller should replace the connection, which keeps failing."""
+        now = self._clock()
         with self._lock:
             # The address of a member leads to that member, however often the client connects.
             is_member = address in self._proximities
-            return not is_member and self._health(address).connection.claim_reconnect()
+            return not is_member and self._health(address).connection.claim_reconnect(now)
 
 
 def parse_ip(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:

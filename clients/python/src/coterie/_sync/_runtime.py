@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import grpc
 
-from coterie._retry import AttemptError
+from coterie._retry import AttemptError, Watchdog
 from coterie._transport import CLUSTER_ID_HEADER, Metadata, TransportSettings
 
 T = TypeVar("T")
@@ -112,15 +112,34 @@ class Channel:
         else:
             self._channel = grpc.secure_channel(address, settings.credentials, settings.options)
 
-    def call(self, method: str, request: bytes, timeout: float) -> tuple[bytes, str | None]:
+    def call(
+        self, method: str, request: bytes, timeout: float, watchdog: Watchdog | None = None
+    ) -> tuple[bytes, str | None]:
         """Returns the response, and the address of the shard's leader if the node reported it."""
         with attempt_errors(self.address):
             send: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(method)
-            response, call = send.with_call(request, timeout=timeout, metadata=self._metadata())
+            metadata = self._metadata()
+            call: Any
+            if watchdog:
+                call = send.future(request, timeout=timeout, metadata=metadata)
+                response = self._watch(call, watchdog)
+            else:
+                response, call = send.with_call(request, timeout=timeout, metadata=metadata)
         headers = dict(call.initial_metadata())
         self._settings.check_cluster(self.address, headers.get(CLUSTER_ID_HEADER))
         leader = headers.get("coterie-leader")
         return response, leader if isinstance(leader, str) else None
+
+    def _watch(self, call: "grpc.Future[bytes]", watchdog: Watchdog) -> bytes:
+        """Returns the response of `call`, or cancels it and raises `AttemptError`."""
+        try:
+            while True:
+                with contextlib.suppress(grpc.FutureTimeoutError):
+                    return call.result(watchdog.interval)
+                if watchdog.should_cancel() and not call.done():
+                    raise AttemptError.no_response(self.address, "the request is overdue")
+        finally:
+            call.cancel()
 
     def open_stream(self, method: str, request: bytes) -> Stream:
         with attempt_errors(self.address):

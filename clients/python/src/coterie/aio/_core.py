@@ -12,8 +12,8 @@ from typing import TypeVar
 from google.protobuf.message import Message
 
 from coterie._errors import CoterieError, Outcome
-from coterie._retry import AttemptError, Deadline, Failure, Idempotency, RetryState
-from coterie._routing import RoutingTable, Shard, shard_number
+from coterie._retry import AttemptError, Deadline, Failure, Idempotency, RetryState, Watchdog
+from coterie._routing import Attempt, RoutingTable, Shard, shard_number
 from coterie._session import Sessions
 from coterie._transport import TransportSettings
 from coterie.aio._runtime import Channel, Task, run_to_completion, sleep
@@ -99,14 +99,16 @@ class ClientCore:
         session_shard = shard if retry.idempotency is Idempotency.SESSION else None
         session = self._sessions.begin(session_shard) if session_shard else None
 
-        async def attempt(channel: Channel, timeout: float) -> Response:
+        async def send(channel: Channel, attempt: Attempt) -> Response:
             nonlocal session
             if session_shard:
                 session = session or self._sessions.begin(session_shard)
                 getattr(request, "session").CopyFrom(session)  # noqa: B009
             path = f"/coterie.v1.{method}"
             try:
-                response, leader = await channel.call(path, request.SerializeToString(), timeout)
+                response, leader = await channel.call(
+                    path, request.SerializeToString(), attempt.timeout, self._watchdog(attempt)
+                )
             except AttemptError as error:
                 failure = retry.classify(error)
                 is_rejected = failure in (Failure.SESSION_EXPIRED, Failure.SESSION_INVALID)
@@ -120,19 +122,27 @@ class ClientCore:
             return response_type.FromString(response)
 
         try:
-            return await self.with_retries(attempt, retry, shard, is_local)
+            return await self.with_retries(send, retry, shard, is_local)
         finally:
             if session_shard and session:
                 self._sessions.finish(session_shard, session)
 
+    def _watchdog(self, attempt: Attempt) -> Watchdog | None:
+        def should_cancel() -> bool:
+            # If all callers are waiting, no new attempt would start the probe that provides a node.
+            self._start_probes()
+            return self.routing.should_move(attempt)
+
+        return Watchdog(attempt.threshold, should_cancel) if attempt.is_watched else None
+
     async def with_retries(
         self,
-        attempt: Callable[[Channel, float], Awaitable[T]],
+        send: Callable[[Channel, Attempt], Awaitable[T]],
         retry: RetryState,
         shard: Shard | None = None,
         is_local: bool = False,
     ) -> T:
-        """Calls `attempt` with a node and a timeout until it succeeds or `retry` gives up."""
+        """Calls `send` for each attempt, until it succeeds or `retry` gives up."""
         if self.routing.claim_refresh():
             await self._refresh_members(min(REFRESH_TIMEOUT, retry.attempt_timeout() / 2))
         # A local call cannot be routed without the members, so it does not rely on another call to
@@ -151,14 +161,14 @@ class ClientCore:
                 )
                 raise CoterieError(message, "unreachable", retry.outcome())
             try:
-                return await self._attempt(attempt, address, retry, shard, is_local)
+                return await self._attempt(send, address, retry, shard, is_local)
             except AttemptError as error:
                 delay = retry.on_failure(address, error, len(self.routing.addresses(is_local)))
             await sleep(delay)
 
     async def _attempt(
         self,
-        send: Callable[[Channel, float], Awaitable[T]],
+        send: Callable[[Channel, Attempt], Awaitable[T]],
         address: str,
         retry: RetryState,
         shard: Shard | None = None,
@@ -170,7 +180,7 @@ class ClientCore:
             raise CoterieError("the client is closed", "closed", retry.outcome())
         try:
             attempt = self.routing.begin_attempt(address, retry, shard, is_local)
-            result = await send(channel, attempt.timeout)
+            result = await send(channel, attempt)
         except AttemptError as error:
             logger.debug("attempt on %s failed: %s", address, error.message)
             self.routing.on_failure(attempt, error)
@@ -227,9 +237,9 @@ class ClientCore:
     async def _probe(self, address: str) -> None:
         """Sends a status request to a suspended node. A response ends the suspension."""
 
-        async def send(channel: Channel, timeout: float) -> None:
+        async def send(channel: Channel, attempt: Attempt) -> None:
             request = status_pb2.StatusRequest().SerializeToString()
-            await channel.call("/coterie.v1.Admin/Status", request, timeout)
+            await channel.call("/coterie.v1.Admin/Status", request, attempt.timeout)
 
         retry = RetryState(Idempotency.READ_ONLY, Deadline(PROBE_TIMEOUT))
         with contextlib.suppress(AttemptError, CoterieError):

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import grpc
 
-from coterie._retry import AttemptError
+from coterie._retry import AttemptError, Watchdog
 from coterie._transport import CLUSTER_ID_HEADER, Metadata, TransportSettings
 
 T = TypeVar("T")
@@ -124,16 +124,36 @@ class Channel:
         else:
             self._channel = grpc.aio.secure_channel(address, settings.credentials, settings.options)
 
-    async def call(self, method: str, request: bytes, timeout: float) -> tuple[bytes, str | None]:
+    async def call(
+        self, method: str, request: bytes, timeout: float, watchdog: Watchdog | None = None
+    ) -> tuple[bytes, str | None]:
         """Returns the response, and the address of the shard's leader if the node reported it."""
         send: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(method)
         with attempt_errors(self.address):
             call = send(request, timeout=timeout, metadata=self._metadata())
+            if watchdog:
+                await self._watch(call, watchdog)
             response = await call
             headers = await call.initial_metadata()
         self._settings.check_cluster(self.address, headers.get(CLUSTER_ID_HEADER))
         leader = headers.get("coterie-leader")
         return response, leader if isinstance(leader, str) else None
+
+    async def _watch(
+        self, call: "grpc.aio.UnaryUnaryCall[bytes, bytes]", watchdog: Watchdog
+    ) -> None:
+        """Waits until `call` has ended, or cancels it and raises `AttemptError`."""
+        ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        call.add_done_callback(lambda _: ended.set_result(None))
+        try:
+            while True:
+                await asyncio.wait([ended], timeout=watchdog.interval)
+                if call.done():
+                    return
+                if watchdog.should_cancel():
+                    raise AttemptError.no_response(self.address, "the request is overdue")
+        finally:
+            call.cancel()
 
     def open_stream(self, method: str, request: bytes) -> Stream:
         send: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = self._channel.unary_stream(method)

@@ -6,6 +6,7 @@ from typing import Self
 from coterie._errors import CoterieError, Outcome, UnavailableError, WatchLostError
 from coterie._model import ChangeBatch, batch_from_response
 from coterie._retry import AttemptError, Deadline, Idempotency, RetryState
+from coterie._routing import Attempt
 from coterie.aio._core import ClientCore, logger
 from coterie.aio._runtime import Channel, Stream, sleep
 from coterie.v1.watch_pb2 import WatchRequest, WatchResponse
@@ -91,10 +92,10 @@ class Watch:
         # The name of the field is a Python keyword.
         setattr(self._request, "from", self.token)
 
-        async def attempt(channel: Channel, timeout: float) -> bytes:
+        async def send(channel: Channel, attempt: Attempt) -> bytes:
             stream = channel.open_stream("/coterie.v1.Kv/Watch", self._request.SerializeToString())
             try:
-                message = await stream.read(timeout)
+                message = await stream.read(attempt.timeout)
             except BaseException:
                 stream.cancel()
                 raise
@@ -105,7 +106,7 @@ class Watch:
 
         info = await self._core.lookup_keyspace(self._request.keyspace, deadline)
         retry = RetryState(Idempotency.READ_ONLY, deadline, info.is_new())
-        return await self._core.with_retries(attempt, retry)
+        return await self._core.with_retries(send, retry)
 
     def _accept(self, message: bytes) -> ChangeBatch:
         response = WatchResponse.FromString(message)
