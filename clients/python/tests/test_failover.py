@@ -69,8 +69,9 @@ async def connect(is_async: bool, nodes: list[str]) -> AsyncIterator[Application
 def test_failed_node_fails_no_read_or_idempotent_write(
     cluster: Cluster, is_async: bool, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Otherwise, gRPC's keepalive would end the attempts on a frozen node after a few seconds.
-    monkeypatch.delitem(CHANNEL_OPTIONS, "grpc.keepalive_time_ms")
+    # Otherwise, gRPC's pings would end the attempts on a frozen node after a few seconds.
+    for option in "grpc.keepalive_timeout_ms", "grpc.http2.ping_timeout_ms":
+        monkeypatch.setitem(CHANNEL_OPTIONS, option, CALL_TIMEOUT * 1000)
     victim = cluster.nodes[2]
 
     async def run() -> None:
