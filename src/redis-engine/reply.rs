@@ -219,18 +219,30 @@ impl RespValue {
     }
 }
 
-/// Formats a number with the fewest digits that parse back to it. Very large and very small numbers
-/// use an exponent, as `%g` does in C.
+/// Formats a number with the fewest digits that parse back to it, in the notation that Valkey
+/// chooses. Integers up to 2^62 are exact and have no exponent, so commands accept them as integers.
 pub fn format_double(number: f64) -> String {
+    const MAX_EXACT_INTEGER: f64 = (1_u64 << 62) as f64;
     if number.is_nan() {
         return "nan".to_owned();
     }
-    if number == 0.0 || number.is_infinite() || (1e-4..1e17).contains(&number.abs()) {
+    if number == 0.0 || number.is_infinite() {
         return number.to_string();
     }
-    let text = format!("{number:e}");
-    let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
-    format!("{digits}e{:+03}", exponent.parse::<i32>().unwrap_or_default())
+    if number.fract() == 0.0 && number.abs() <= MAX_EXACT_INTEGER {
+        return (number as i64).to_string();
+    }
+    let scientific = format!("{number:e}");
+    let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
+    let exponent: i32 = exponent.parse().unwrap_or_default();
+    let digit_count = mantissa.bytes().filter(u8::is_ascii_digit).count() as i32;
+    let last_digit_exponent = exponent + 1 - digit_count;
+    // There is no exponent for up to six decimal places or seven trailing zeros, or close to 1.
+    if (-6..=7).contains(&last_digit_exponent) || exponent.abs() <= 3 {
+        number.to_string()
+    } else {
+        format!("{mantissa}e{exponent:+}")
+    }
 }
 
 fn write_bulk(bytes: &[u8], out: &mut Vec<u8>) {

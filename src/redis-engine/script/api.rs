@@ -8,10 +8,10 @@ use coterie_core::collection::store::transaction::{Savepoint, TransactionError};
 use crate::arguments::to_key;
 use crate::batch::CommandArguments;
 use crate::command::{Argument, CommandError, CommandResult, Context, Effect, KeySpec};
-use crate::reply::RespValue;
+use crate::reply::{RespValue, format_double};
 use crate::script::budget::{self, Buffer, Reservation};
 use crate::script::convert::{ReplyToLua, tagged};
-use crate::script::native::{Call, ScriptError, as_number, define, error_text, format_number};
+use crate::script::native::{Call, ScriptError, as_number, define, error_text};
 use crate::script::source::sha1_hex;
 
 /// The maximum size of a message in the server log.
@@ -275,7 +275,8 @@ fn to_arguments(values: MultiValue) -> CommandResult<CommandArguments> {
         if let Value::String(text) = value {
             arguments.push(Argument::new(&text.as_bytes()));
         } else if let Some(number) = as_number(&value) {
-            arguments.push(Argument::new(format_number(number, 17).as_bytes()));
+            // Adding zero removes the sign of -0, which is not a valid integer argument.
+            arguments.push(Argument::new(format_double(number + 0.0).as_bytes()));
         } else {
             let problem = "Lua redis lib command arguments must be strings or integers";
             return Err(CommandError::invalid(problem));

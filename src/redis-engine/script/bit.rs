@@ -39,9 +39,12 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
     Ok(library)
 }
 
-/// Returns an argument, rounded to an integer and reduced modulo 2^32.
+/// Returns an argument, rounded to an integer and reduced modulo 2^32. As in Lua BitOp, that holds
+/// only up to 2^51, and a larger number yields other bits of its mantissa.
 fn bits(call: &Call<'_>, position: usize) -> Result<i32> {
-    Ok(call.number(position)?.round_ties_even() as i64 as i32)
+    // In a sum of this magnitude, the last bit of the mantissa has the value 1.
+    const BIAS: f64 = (3_u64 << 51) as f64;
+    Ok((call.number(position)? + BIAS).to_bits() as i32)
 }
 
 /// Formats the low digits of a number. A negative digit count selects upper case.

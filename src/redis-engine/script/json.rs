@@ -11,6 +11,9 @@ use crate::script::native::{Call, as_number, define, format_number, type_name};
 /// The maximum nesting of arrays and objects, which bounds the recursion in both directions.
 const MAX_JSON_DEPTH: i64 = 200;
 
+/// A table with a larger index, such as a time in milliseconds, is encoded as an object.
+const MAX_ARRAY_INDEX: i64 = i32::MAX as i64;
+
 /// The options that a script can change. They last until the script ends.
 #[derive(Clone, Copy)]
 pub(super) struct JsonOptions {
@@ -229,7 +232,7 @@ impl Encoder<'_> {
         let mut length = 0;
         for entry in table.pairs::<Value, Value>() {
             self.output.meter.charge(VALUE_UNITS)?;
-            let (Value::Integer(index @ 1..), _) = entry? else { return Ok(None) };
+            let (Value::Integer(index @ 1..=MAX_ARRAY_INDEX), _) = entry? else { return Ok(None) };
             count += 1;
             length = length.max(index);
         }

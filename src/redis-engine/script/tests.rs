@@ -118,14 +118,55 @@ fn lua_values_become_replies() {
     }
 }
 
+/// The expected texts are the replies of Valkey 9.1.
+#[test]
+fn arguments_and_scores_are_formatted_as_in_valkey() {
+    for (number, expected) in [
+        ("19.99", "19.99"),
+        ("1 / 3", "0.3333333333333333"),
+        ("-1e-5", "-0.00001"),
+        ("1e-6", "0.000001"),
+        ("1.5e-6", "1.5e-6"),
+        ("0.00012345678901234567", "1.2345678901234567e-4"),
+        ("1234.5678901234567", "1234.5678901234567"),
+        ("12345.678901234567", "1.2345678901234567e+4"),
+        ("1700000000.123456", "1700000000.123456"),
+        ("1e17", "100000000000000000"),
+        ("-2 ^ 62", "-4611686018427387904"),
+        ("2 ^ 62 + 1024", "4611686018427389000"),
+        ("5e18", "5e+18"),
+        ("1.2345678901234567e23", "123456789012345670000000"),
+        ("1.2345678901234567e24", "1.2345678901234568e+24"),
+        ("5e-324", "5e-324"),
+        ("-1 / 0", "-inf"),
+        ("tonumber('-0')", "0"),
+    ] {
+        let argument = format!("return redis.call('echo', {number})");
+        let score =
+            format!("redis.call('zadd', 'z', {number}, 'm') return redis.call('zscore', 'z', 'm')");
+        check_like_redis(&[(argument.as_str(), expected), (score.as_str(), expected)]);
+    }
+}
+
+/// The expected texts are the replies of Valkey 9.1.
+#[test]
+fn numbers_are_converted_as_in_valkey() {
+    check_like_redis(&[
+        ("return redis.call('incrby', 'integer', 1e17)", "100000000000000000"),
+        ("return redis.call('incrbyfloat', 'float', 19.99)", "19.99"),
+        ("return {double = tonumber('-0')}", "-0"),
+        ("return {double = 1e-7}", "1e-7"),
+        ("return bit.tobit(1e17)", "-2049400832"),
+        ("return bit.tobit(1 / 0)", "0"),
+        ("return cjson.encode({[2 ^ 31] = 1})", r#"{"2147483648":1}"#),
+    ]);
+}
+
 #[test]
 fn replies_become_lua_values() {
     check_like_redis(&[
         ("return redis.call('set', 'a', 0.1).ok", "OK"),
-        ("return redis.call('get', 'a')", "0.10000000000000001"),
-        ("return redis.call('echo', 1e15)", "1000000000000000"),
-        ("return redis.call('echo', 1e17)", "1e+17"),
-        ("return redis.call('echo', -1e-5)", "-1.0000000000000001e-05"),
+        ("return redis.call('get', 'a')", "0.1"),
         ("return tostring(redis.call('get', 'none'))", "false"),
         ("return type(redis.call('hset', 'h', 'f', 'v'))", "number"),
         ("return redis.call('hgetall', 'h')[2]", "v"),
@@ -339,7 +380,7 @@ fn time_limit_aborts_the_script() {
             &format!("{sparse} while true do table.foreachi(t, math.randomseed) end"),
             &format!("{dag} cjson.encode(t)"),
             &format!("{dag} cmsgpack.pack(t)"),
-            "cjson.encode_sparse_array(false, 0) cjson.encode({[2 ^ 50] = 1})",
+            "cjson.encode_sparse_array(false, 0) cjson.encode({[2 ^ 30] = 1})",
             "cjson.decode('[' .. ('0,'):rep(1e5))",
         ],
     );
