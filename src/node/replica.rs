@@ -6,6 +6,7 @@ pub(crate) mod bulk;
 pub(crate) mod change_log;
 mod changed_rows;
 pub(crate) mod committer;
+pub(crate) mod dropped_hints;
 pub mod encryption;
 pub(crate) mod fence;
 mod file_checks;
@@ -60,6 +61,7 @@ use crate::replica::admission::AdmissionControl;
 use crate::replica::bulk::BulkPath;
 use crate::replica::change_log::ChangeLog;
 use crate::replica::committer::{ClientCrdtUpdate, Committer, ReapedRows, ReplyTo, RowSubmission};
+use crate::replica::dropped_hints::DroppedHints;
 use crate::replica::spare_space::SpacePressure;
 use crate::telemetry::Metrics;
 
@@ -94,6 +96,7 @@ pub struct LocalNode {
     /// Whether lost files were detected and have not been written back yet.
     has_unsaved_files: AtomicBool,
     pub(crate) hint_log: Arc<HintLog>,
+    pub(crate) dropped_hints: DroppedHints,
     pub(crate) space_pressure: Mutex<SpacePressure>,
     pub(crate) meters: Arc<KeyspaceRateLimiters>,
     /// The storage quotas of the keyspaces, and their usage.

@@ -76,3 +76,39 @@ fn events_of_all_nodes_are_merged_and_outlive_a_restart() {
     let newest: Value = serde_json::from_str(&newest).expect("JSON");
     assert_eq!(newest["events"].as_array().map(Vec::len), Some(1));
 }
+
+#[test]
+fn expired_hints_of_sloppy_writes_are_logged_and_reported_as_an_error() {
+    let mut cluster = Cluster::start_with(2, &["--partitions=16"]);
+    let create = ["keyspace", "create", "single", "-n", "1", "-r", "1", "-w", "1"];
+    assert_eq!(run_coterie_cli(&cluster.nodes[0], &create).0, 0);
+    cluster.nodes[1].kill();
+    cluster.wait_for_member_state(0, 1, "down");
+    let mut number = 0;
+    wait_until("n1 acknowledges a write as the fallback of n2", WAIT_TIMEOUT, || {
+        number += 1;
+        let reply = cluster.nodes[0].put(&format!("/v1/kv/single/k{number}?sloppy=true"), "v");
+        let metrics = cluster.nodes[0].get("/metrics").text();
+        if metrics.contains("\ncoterie_fallback_hints 0\n") { Err(reply.text()) } else { Ok(()) }
+    });
+
+    cluster.nodes[0].kill();
+    cluster.nodes[0].spec.arguments.push("--hint-window=1ms".to_owned());
+    for node in &mut cluster.nodes {
+        node.start();
+    }
+    cluster.wait_until_formed();
+    let node = &cluster.nodes[0];
+    let text = wait_for("the dropped hints are reported", WAIT_TIMEOUT, || {
+        let response = node.get("/v1/admin/events").expect_status(200).json();
+        let is_match = |event: &&Value| event["kind"] == "hints" && event["severity"] == "error";
+        let event = response["events"].as_array().expect("a list").iter().find(is_match);
+        let text = event.and_then(|event| event["text"].as_str()).map(str::to_owned);
+        text.ok_or_else(|| response.to_string())
+    });
+    assert!(text.contains("for n2") && text.contains("only copies"), "{text}");
+    wait_until("the event is in the server log", WAIT_TIMEOUT, || {
+        let log = node.read_log();
+        if log.contains(&text) { Ok(()) } else { Err(log) }
+    });
+}

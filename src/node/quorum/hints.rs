@@ -29,6 +29,7 @@ use crate::context::env::run_blocking;
 use crate::context::tasks::StopSignal;
 use crate::peers::pending::{OP_ID_COUNT, RequestKind, first_op_id};
 use crate::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
+use crate::replica::dropped_hints::HintDropReason;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::replica::spare_space::SpacePressure;
 use crate::topology::Topology;
@@ -211,16 +212,21 @@ impl HintedHandoff {
             }
         }
         let (kind, id) = split_request_number(number);
-        let Some(state) = queues.get_mut(&HintQueueId { target: from, kind }) else { return };
+        let queue = HintQueueId { target: from, kind };
+        let Some(state) = queues.get_mut(&queue) else { return };
         match outcome {
             Ok(()) => {
                 state.finish_hint(id, now);
                 self.ownership.replica.metrics.hints_delivered.inc();
             }
+            Err(ReplicaRejection::KeyspaceDropped) => {
+                state.finish_hint(id, now);
+                self.ownership.replica.metrics.hints_expired.inc();
+            }
             // Leave the row to anti-entropy.
             Err(rejection) if is_permanent(rejection) => {
                 state.finish_hint(id, now);
-                self.ownership.replica.metrics.hints_expired.inc();
+                self.ownership.replica.dropped_hints.add(queue, HintDropReason::Rejected, 1);
             }
             Err(_) => state.delivery.on_send_failed(id, now),
         }
@@ -443,7 +449,8 @@ impl HintedHandoff {
                         state.forwarded = state.forwarded.split_off(&(up_to + 1));
                         let later = state.fetched.split_off(&(up_to + 1));
                         let expired = std::mem::replace(&mut state.fetched, later).len();
-                        self.ownership.replica.metrics.hints_expired.inc_by(expired as u64);
+                        let dropped = &self.ownership.replica.dropped_hints;
+                        dropped.add(*queue, HintDropReason::Expired, expired as u64);
                         work.push((*queue, HintDiskOperation::Acknowledge { up_to }));
                     }
                 }

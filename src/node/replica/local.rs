@@ -33,6 +33,7 @@ use crate::replica::LocalNode;
 use crate::replica::admission::AdmissionControl;
 use crate::replica::bulk::BulkPath;
 use crate::replica::committer::{Committer, DotGenerator, Logs};
+use crate::replica::dropped_hints::DroppedHints;
 pub use crate::replica::replay::NodeResources;
 use crate::replica::replay::RowReplay;
 use crate::replica::{rollback, salvage};
@@ -108,6 +109,7 @@ impl LocalNode {
             admission,
             has_unsaved_files: false.into(),
             hint_log,
+            dropped_hints: DroppedHints::new(metrics.hints_expired.clone()),
             space_pressure: Mutex::default(),
             meters: Arc::default(),
             quotas: Arc::default(),

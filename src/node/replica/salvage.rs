@@ -85,7 +85,7 @@ fn delete_spare_files(files: &Arc<dyn Files>) -> Result<bool, Box<dyn Error>> {
     archived.iter().try_for_each(|name| files.remove(&format!("{ARCHIVE_DIR}/{name}")))?;
     let (hint_log, _) = HintLog::open(Arc::clone(files), u64::MAX)?;
     let hints = hint_log.release_space(u64::MAX, 0)?;
-    Ok(hints > 0 || !archived.is_empty())
+    Ok(!hints.is_empty() || !archived.is_empty())
 }
 
 /// Durably records that rows in the partitions `lost` may be missing or outdated.

@@ -14,6 +14,7 @@ use coterie_storage::quarantine;
 
 use crate::context::env::run_blocking;
 use crate::replica::LocalNode;
+use crate::replica::dropped_hints::HintDropReason;
 use crate::replica::flusher::CHECK_INTERVAL;
 use crate::replica::group_rows::RowsMarker;
 use crate::topology::TopologyCell;
@@ -124,7 +125,11 @@ impl LocalNode {
         let expired_before_ms = self.clock.confirmed_reached_ms().saturating_sub(window_ms);
         let log = Arc::clone(&self.hint_log);
         match run_blocking(&*self.env, move || log.release_space(bytes, expired_before_ms)).await {
-            Ok(hints) => _ = self.metrics.hints_expired.inc_by(hints),
+            Ok(dropped) => {
+                for (queue, count) in dropped {
+                    self.dropped_hints.add(queue, HintDropReason::ShortOfSpace, count);
+                }
+            }
             Err(error) => tracing::warn!(%error, "cannot delete hints; check the disk"),
         }
     }

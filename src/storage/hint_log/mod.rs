@@ -153,24 +153,29 @@ impl HintLog {
     }
 
     /// Deletes the oldest segments until `bytes` have been freed, and returns the number of hints in
-    /// them. Fallback hints are deleted only if they were created before `expired_before_ms`.
+    /// them, by queue. Fallback hints are deleted only if they were created before
+    /// `expired_before_ms`.
     ///
     /// # Errors
     /// Returns `HintLogError::Io` if a file could not be deleted.
-    pub fn release_space(&self, bytes: u64, expired_before_ms: u64) -> Result<u64, HintLogError> {
+    pub fn release_space(
+        &self,
+        bytes: u64,
+        expired_before_ms: u64,
+    ) -> Result<BTreeMap<HintQueueId, u64>, HintLogError> {
         let is_expendable = |segment: &HintSegment| {
             segment.id.queue().kind == HintKind::Spare || segment.newest_ms < expired_before_ms
         };
         let queues = self.target_queues();
         let mut freed_bytes = 0;
-        let mut hints = 0;
+        let mut hints = BTreeMap::<HintQueueId, u64>::new();
         while freed_bytes < bytes {
             let segments = queues.iter().filter_map(|queue| queue.oldest_segment());
             let oldest = segments.filter(is_expendable).min_by_key(|segment| segment.newest_ms);
             let Some(segment) = oldest else { break };
             self.acknowledge(segment.id.queue(), segment.last)?;
             freed_bytes += segment.bytes;
-            hints += segment.last + 1 - segment.first;
+            *hints.entry(segment.id.queue()).or_default() += segment.last + 1 - segment.first;
         }
         Ok(hints)
     }

@@ -25,10 +25,20 @@ pub(super) async fn run(service: Weak<ReportService>) {
             for event in detector.observe(&view) {
                 service.events.record(time_ms, event);
             }
+            report_dropped_hints(&service, &view, time_ms);
         }
         let sleep = service.local.env.sleep_until(service.local.env.now() + SAMPLE_INTERVAL);
         drop(service);
         sleep.await;
+    }
+}
+
+/// Writes the reports of dropped hints that are due to the server log and the event history.
+fn report_dropped_hints(service: &ReportService, view: &ClusterView, time_ms: u64) {
+    for report in service.local.dropped_hints.take_due_reports(service.local.env.now()) {
+        let event = report.to_event(&view.local_name, &view.state.node_name(report.queue.target));
+        tracing::warn!("{}", event.text);
+        service.events.record(time_ms, event);
     }
 }
 

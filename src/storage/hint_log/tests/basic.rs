@@ -209,14 +209,14 @@ fn space_is_released_from_the_oldest_spare_or_expired_hints() {
     let (log, report) = open_hint_log(&files);
     assert_eq!(report, HintRecoveryReport::default());
 
-    let dropped = log.release_space(1, 0).unwrap();
+    let dropped = log.release_space(1, 0).unwrap()[&spare];
     assert!((1..30).contains(&dropped), "{dropped}");
     assert_eq!(read_row_numbers(&log, spare), range_to_vec(30 + dropped..60));
-    assert_eq!(log.release_space(u64::MAX, 0).unwrap(), 30 - dropped);
+    assert_eq!(log.release_space(u64::MAX, 0).unwrap()[&spare], 30 - dropped);
     assert_eq!(read_row_numbers(&log, A), range_to_vec(1..30));
     assert_eq!(log.fallback_hint_count(), 29);
 
-    let expired = log.release_space(u64::MAX, 1020).unwrap();
+    let expired = log.release_space(u64::MAX, 1020).unwrap()[&A];
     assert!((1..20).contains(&expired), "{expired}");
     assert_eq!(read_row_numbers(&log, A), range_to_vec(1 + expired..30));
 }
