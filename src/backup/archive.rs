@@ -105,6 +105,16 @@ pub enum ArchiveError {
     },
 }
 
+impl ArchiveError {
+    /// Returns whether a storage service was unreachable or failed a request, as opposed to reporting
+    /// a missing object or permission. The store has already retried the request if that could help,
+    /// so further attempts would only multiply the time until the failure is reported.
+    pub fn is_service_failure(&self) -> bool {
+        let ArchiveError::Operation { cause, .. } = self else { return false };
+        cause.downcast_ref::<ServiceError>().is_some_and(ServiceError::is_service_failure)
+    }
+}
+
 /// A store of named objects. All methods block on the disk or the network, and must not be called
 /// from asynchronous code.
 ///

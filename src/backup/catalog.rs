@@ -113,6 +113,13 @@ pub enum RepositoryError {
     },
 }
 
+impl RepositoryError {
+    /// Returns whether the storage service has failed, which implies nothing about any backup.
+    fn is_service_failure(&self) -> bool {
+        matches!(self, RepositoryError::Archive(error) if error.is_service_failure())
+    }
+}
+
 /// A backup destination together with the encryption keys for its files.
 #[derive(Clone)]
 pub struct BackupRepository {
@@ -142,8 +149,11 @@ impl BackupRepository {
                     error_message: error.to_string(),
                     ..Backup::default()
                 };
-                let backup = self.read_summary(name, &file);
-                backups.insert(name.to_owned(), backup.unwrap_or_else(unreadable));
+                let backup = match self.read_summary(name, &file) {
+                    Err(error) if error.is_service_failure() => return Err(error),
+                    backup => backup.unwrap_or_else(unreadable),
+                };
+                backups.insert(name.to_owned(), backup);
             }
         }
         Ok(backups)
@@ -162,8 +172,10 @@ impl BackupRepository {
         let mut loaded = LoadedLineage::default();
         for backup in complete {
             let result = self.load_lineage(&backups, &backup.name, &mut loaded);
-            if let Err(error) = result.and_then(|()| loaded.check_files()) {
-                backup.error_message = format!("cannot be restored: {error}");
+            match result.and_then(|()| loaded.check_files()) {
+                Ok(()) => {}
+                Err(error) if error.is_service_failure() => return Err(error),
+                Err(error) => backup.error_message = format!("cannot be restored: {error}"),
             }
         }
         Ok(checked)

@@ -11,6 +11,7 @@ mod admission;
 mod amplification;
 mod attacks;
 mod audit;
+mod backup_bucket;
 mod backup_destinations;
 mod backups;
 mod batches;

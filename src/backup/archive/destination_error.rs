@@ -88,6 +88,11 @@ pub enum DestinationError {
 pub struct ServiceError(Box<object_store::Error>);
 
 impl ServiceError {
+    /// Returns whether the error is not known to concern only one object or the credentials.
+    pub(super) fn is_service_failure(&self) -> bool {
+        matches!(*self.0, object_store::Error::Generic { .. })
+    }
+
     /// Returns the message of the innermost error.
     pub(super) fn root_cause(&self) -> String {
         let mut error: &dyn Error = &*self.0;

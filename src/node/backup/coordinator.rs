@@ -405,7 +405,8 @@ impl BackupCoordinator<'_> {
     }
 
     /// Runs a backup task on one of the candidate nodes. If the task fails on that node, the next
-    /// candidate runs it from scratch. Returns the last error if all attempts fail.
+    /// candidate runs it from scratch. Returns the last error if all attempts fail, or at once if the
+    /// storage service has failed.
     pub(crate) async fn run_task_on_any_candidate<T: DeserializeOwned>(
         &self,
         candidates: &CandidateNodes,
@@ -425,6 +426,7 @@ impl BackupCoordinator<'_> {
                 self.in_flight.lock().entry(node).and_modify(|parts| *parts -= 1);
                 match result {
                     Ok(result) => return Ok(result),
+                    Err(error) if error.is_service_failure() => return Err(error),
                     Err(error) if error.is_no_response() && self.must_not_overlap(task) => {
                         return Err(error);
                     }
@@ -545,7 +547,7 @@ impl BackupCoordinator<'_> {
             true => Ok(Bytes::from(self.worker.run_encoded_task(payload.as_bytes()).await)),
             false => self.send_task(node, Bytes::from(payload)).await,
         };
-        // A member reports a failure as the text of its error.
+        // A member reports a failure as a `TaskFailure`.
         let read = |response: Bytes| {
             serde_json::from_slice::<Result<T, _>>(&response)?.map_err(TaskError::Failed)
         };
@@ -593,6 +595,24 @@ impl BackupCoordinator<'_> {
         self.check_encryption_keys_match().await?;
         let started =
             self.start_or_resume_backup(state, files, started, request.incremental).await?;
+        self.complete_backup(state, files, started).await.map_err(|error| {
+            if !error.is_resumable() {
+                return error;
+            }
+            let mut arguments = format!("{} --name {name}", self.destination);
+            arguments.extend(request.keyspaces.iter().map(|keyspace| format!(" -k {keyspace}")));
+            BackupError::BackupIncomplete { name, arguments, cause: Box::new(error) }
+        })
+    }
+
+    /// Writes the remaining files of a backup whose initial manifest `started` has been stored.
+    async fn complete_backup(
+        &self,
+        state: &SystemState,
+        files: &FileLocations,
+        started: Manifest,
+    ) -> Result<(), BackupError> {
+        let name = started.summary.name.clone();
         self.note_incomplete_keyspaces(&started.keyspaces);
         let mut parts = self.write_parts(state, files, &started).await?;
         for BackupKeyspace { keyspace, .. } in &started.keyspaces {
@@ -714,6 +734,7 @@ impl BackupCoordinator<'_> {
             .and_then(|(lineage, files)| check_lineage_files(&lineage, &files).map(|()| lineage));
         let error = match loaded {
             Ok(lineage) => return Ok(lineage.into_iter().next()),
+            Err(error) if error.is_service_failure() => return Err(error),
             Err(error) => error,
         };
         tracing::warn!(base = name, %error, "base backup cannot be restored; taking a full backup");
@@ -736,9 +757,11 @@ impl BackupCoordinator<'_> {
             check_base(backup, &lineage[0])?;
             Ok((lineage, files))
         });
-        checked.map_err(|error| BackupError::BaseUnusable {
-            base: base.clone(),
-            cause: Box::new(error),
+        checked.map_err(|error| {
+            if error.is_service_failure() {
+                return error;
+            }
+            BackupError::BaseUnusable { base: base.clone(), cause: Box::new(error) }
         })
     }
 
@@ -868,7 +891,9 @@ impl BackupCoordinator<'_> {
         self.store_document(file.clone(), &started).await?;
         // Detect a destination that is not shared before any rows are written to the wrong disk.
         if let Err(error) = self.list_shared_files(name, |listed| listed == file).await {
-            self.run_local_file_job(BackupFileJob::Remove { names: vec![file] }).await?;
+            if !error.is_service_failure() {
+                self.run_local_file_job(BackupFileJob::Remove { names: vec![file] }).await?;
+            }
             return Err(error);
         }
         Ok(started)
@@ -947,7 +972,10 @@ impl BackupCoordinator<'_> {
             object_name(&part_request.backup, &part_metadata_file_name(&keyspace, partition));
         // If an interrupted attempt already backed up this partition, reuse its files, provided
         // that all of them are still available and that they belong to the current history.
-        let existing = self.read_document::<BackupPart>(files, file).await.ok();
+        let existing = match self.read_document::<BackupPart>(files, file).await {
+            Err(error) if error.is_service_failure() => return Err(error),
+            existing => existing.ok(),
+        };
         let base_end = part_request.base.as_ref().map(|base| base.through);
         let existing = existing.filter(|part| {
             let is_available = (&part.keyspace, part.partition) == (&keyspace, partition)

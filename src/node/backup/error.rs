@@ -6,6 +6,37 @@ use coterie_backup::encryption::BackupKeyError;
 use coterie_backup::manifest::MAX_DOCUMENT_BYTES;
 use coterie_core::kv::RequestError;
 use coterie_core::types::Key;
+use serde::{Deserialize, Serialize};
+
+/// A [`BackupJobError`] as it is sent to the coordinating node: its class and its message.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum TaskFailure {
+    /// See [`ArchiveError::is_service_failure`].
+    #[error("{0}")]
+    Service(String),
+    /// Any other error of the destination, such as a full file system.
+    #[error("{0}")]
+    Destination(String),
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<BackupJobError> for TaskFailure {
+    fn from(error: BackupJobError) -> TaskFailure {
+        let message = error.to_string();
+        let (BackupJobError::Archive(cause)
+        | BackupJobError::Repository(RepositoryError::Archive(cause))) = error
+        else {
+            return TaskFailure::Other(message);
+        };
+        if cause.is_service_failure() {
+            TaskFailure::Service(message)
+        } else {
+            TaskFailure::Destination(message)
+        }
+    }
+}
 
 /// Why a backup or restore task failed on this node.
 #[derive(Debug, thiserror::Error)]

@@ -31,6 +31,7 @@ use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 pub(crate) use self::error::BackupJobError;
+use self::error::TaskFailure;
 use self::journal::{JournalRange, JournalReader};
 use self::parts::{OpenCopy, PartitionBackupRequest};
 use crate::config::Config;
@@ -174,7 +175,7 @@ impl BackupWorker {
             match result {
                 // Embed the result without decoding it, because it may be a large file.
                 Ok(json) => [br#"{"Ok":"#, &json[..], b"}"].concat(),
-                Err(error) => to_json(Err::<(), _>(error.to_string())),
+                Err(error) => to_json(Err::<(), _>(TaskFailure::from(error))),
             }
         })
     }

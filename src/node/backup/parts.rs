@@ -58,6 +58,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::backup::error::TaskFailure;
 use crate::backup::journal::{ChangedKeys, JournalRange};
 use crate::backup::{BackupFileJob, BackupJob, BackupJobError, BackupWorker};
 use crate::config::Limits;
@@ -432,7 +433,7 @@ impl BackupWorker {
             self.calls.send(node, TrafficClass::Transfer, message).map_err(|_| unavailable)?;
         let reply = self.calls.wait_for_reply(call, JOURNAL_TIMEOUT).await;
         let Ok(Message::BackupTaskReply(reply)) = reply else { return Err(unavailable) };
-        match serde_json::from_slice::<Result<ChangedKeys, String>>(&reply.body) {
+        match serde_json::from_slice::<Result<ChangedKeys, TaskFailure>>(&reply.body) {
             Ok(Ok(keys)) => keys,
             _ => Err(unavailable),
         }

@@ -174,6 +174,22 @@ fn only_transient_errors_are_retried() {
 }
 
 #[test]
+fn dead_server_is_a_service_failure_but_a_denied_request_is_not() {
+    let cases: [(&[ServerBehavior<'_>], bool); 3] = [
+        (&[ServerBehavior::Close; 6], true),
+        (&[ServerBehavior::Respond("503 Slow Down", ""); 6], true),
+        (&[ServerBehavior::Respond("403 Forbidden", "")], false),
+    ];
+    for (behaviors, expected) in cases {
+        let environment = fake_environment(&CREDENTIAL_VARIABLES);
+        let (outcome, _) =
+            with_fake_server(behaviors, "backups", environment, |store| store.put("a", b"rows"));
+        let error = outcome.expect_err("the request fails");
+        assert_eq!(error.is_service_failure(), expected, "{error}");
+    }
+}
+
+#[test]
 fn only_objects_may_be_large() {
     let padding = " ".repeat(9 << 20);
     let listing = format!("<ListBucketResult>{padding}</ListBucketResult>");

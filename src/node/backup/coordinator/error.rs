@@ -5,6 +5,7 @@ use coterie_core::kv::RequestError;
 use coterie_core::types::{MAX_ROW_BYTES, PartitionId};
 
 use crate::backup::BackupJobError;
+use crate::backup::error::TaskFailure;
 
 /// Why a backup, restore, verification or deletion did not complete.
 #[derive(Debug, thiserror::Error)]
@@ -70,6 +71,11 @@ pub(crate) enum BackupError {
          begun.json of a backup with this name; if it is a backup, remove it manually"
     )]
     NotABackup { destination: String, name: String },
+    #[error(
+        "backup {name:?} is incomplete: {cause}; fix the cause and resume the backup with \
+         `coterie backup create {arguments}`"
+    )]
+    BackupIncomplete { name: String, arguments: String, cause: Box<BackupError> },
     #[error("nothing was restored: {0}")]
     RestoreNotStarted(Box<BackupError>),
     #[error("nothing was restored: backup {backup} lacks these keyspaces: {omitted}; {remedy}")]
@@ -117,14 +123,36 @@ impl BackupError {
     pub(crate) fn is_no_response(&self) -> bool {
         matches!(self, BackupError::Task { cause: TaskError::NoResponse, .. })
     }
+
+    /// Returns whether a task failed because the storage service did, in spite of retries.
+    pub(crate) fn is_service_failure(&self) -> bool {
+        matches!(self, BackupError::Task { cause: TaskError::Failed(TaskFailure::Service(_)), .. })
+    }
+
+    /// Returns whether the destination or a member has failed, so that the backup can be resumed
+    /// once they work again. Other errors name their own remedy.
+    pub(crate) fn is_resumable(&self) -> bool {
+        match self {
+            BackupError::Partition { cause, .. } | BackupError::Shard { cause, .. } => {
+                cause.is_resumable()
+            }
+            BackupError::Task { cause, .. } => matches!(
+                cause,
+                TaskError::Failed(TaskFailure::Service(_) | TaskFailure::Destination(_))
+                    | TaskError::NotSent
+                    | TaskError::NoResponse
+            ),
+            _ => matches!(self, BackupError::NoReachableNode),
+        }
+    }
 }
 
 /// Why a member did not complete a task.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TaskError {
-    /// The member ran the task and responded with this error message.
-    #[error("{0}")]
-    Failed(String),
+    /// The member ran the task and responded with this error.
+    #[error(transparent)]
+    Failed(TaskFailure),
     #[error(transparent)]
     UndecodableResponse(#[from] serde_json::Error),
     #[error(
