@@ -108,12 +108,14 @@ metrics! {
     reads_offloaded: Counter, "Row reads offloaded to the blocking pool";
     keyspace_keys: Family<Label<String>, IntGauge>, "Approximate number of live keys on this node";
     keyspace_bytes: Family<Label<String>, IntGauge>, "Approximate bytes of live keys and values";
+    keyspace_share_ratio: Family<Label<String>, FloatGauge>,
+        "Fraction of the keyspace's partitions or shards that this node stores";
     keyspace_tombstones: Family<Label<String>, IntGauge>,
         "Approximate number of tombstones and expired values on this node";
     keyspace_convergence_lag_seconds: Family<Label<String>, FloatGauge>,
         "This node has every write that another owner had stored this long ago; infinite if unknown";
     keyspace_missing_replicas: Family<Label<String>, IntGauge>,
-        "Copies that each key lacks because the ring or a region has fewer nodes than replicas";
+        "Most copies that any key lacks, because nodes are down or there are fewer nodes than replicas";
     transfer_rows: Counter, "Rows received in partition transfers";
     transfer_bytes: Counter, "Bytes received in partition transfers";
     partitions_dropped: Counter, "Partitions deleted locally after moving to other nodes";
@@ -360,7 +362,7 @@ pub fn to_prometheus_text(open_metrics: &str) -> String {
 mod tests {
     use std::time::Duration;
 
-    use coterie_core::kv::RequestError;
+    use coterie_core::kv::{ErrorKind, RequestError};
 
     use super::*;
 
@@ -379,12 +381,27 @@ mod tests {
             "# TYPE coterie_requests_total counter",
             r#"coterie_requests_total{keyspace="a",operation="put",result="ok"} 1"#,
             r#"coterie_requests_total{keyspace="a",operation="put",result="not_serving"} 1"#,
+            r#"coterie_request_errors_total{keyspace="a",code="not_serving"} 1"#,
             r#"coterie_request_latency_seconds_sum{keyspace="a",operation="put"} 2.002"#,
             r#"coterie_wal_sync_seconds_bucket{le="0.001"} 0"#,
             r#"coterie_wal_sync_seconds_bucket{le="0.002"} 1"#,
             r#"coterie_wal_sync_seconds_bucket{le="+Inf"} 1"#,
         ] {
             assert!(text.lines().any(|actual| actual == line), "{line} is missing from:\n{text}");
+        }
+    }
+
+    #[test]
+    fn every_error_counter_exists_before_the_first_request() {
+        let metrics = Metrics::default();
+        metrics.requests.assign_keyspace_labels(["a"].into_iter());
+        let text = metrics.encode_open_metrics();
+        for keyspace in ["default", "a", "other"] {
+            for kind in ErrorKind::ALL {
+                let labels = format!(r#"keyspace="{keyspace}",code="{}""#, kind.code);
+                let line = format!("coterie_request_errors_total{{{labels}}} 0");
+                assert_eq!(text.lines().filter(|actual| *actual == line).count(), 1, "{line}");
+            }
         }
     }
 

@@ -175,3 +175,46 @@ fn metric_label_is_removed_when_keyspace_is_dropped() {
         if is_other && !text.contains(r#""carts""#) { Ok(()) } else { Err(text) }
     });
 }
+
+/// Returns the value of a metric for one keyspace, or NaN if the node does not export it.
+fn keyspace_metric(node: &NodeProcess, name: &str, keyspace: &str) -> f64 {
+    let series = format!("coterie_keyspace_{name}{{keyspace=\"{keyspace}\"}} ");
+    let text = node.get("/metrics").text();
+    text.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok()).unwrap_or(f64::NAN)
+}
+
+#[test]
+fn shares_add_up_to_the_replicas_and_dead_nodes_count_as_missing_replicas() {
+    let mut cluster = Cluster::start_with(3, &["--partitions=2"]);
+    let create = ["keyspace", "create", "locks", "--mode", "strong", "--shards", "1"];
+    assert_eq!(run_coterie_cli(&cluster.nodes[0], &create).0, 0);
+    let wait_for_sum = |nodes: &[NodeProcess], name: &str, expected: f64| {
+        for keyspace in ["default", "locks"] {
+            wait_until(&format!("{name} of {keyspace} is {expected}"), WAIT_TIMEOUT, || {
+                let sum: f64 = nodes.iter().map(|node| keyspace_metric(node, name, keyspace)).sum();
+                if sum == expected { Ok(()) } else { Err(sum) }
+            });
+        }
+    };
+    wait_for_sum(&cluster.nodes, "share_ratio", 3.0);
+    wait_for_sum(&cluster.nodes, "missing_replicas", 0.0);
+    cluster.nodes[1].kill();
+    cluster.nodes[2].kill();
+    wait_for_sum(&cluster.nodes[..1], "missing_replicas", 2.0);
+}
+
+#[test]
+fn dashboard_hides_idle_request_series_and_counts_each_key_once() {
+    let queries_of = |metric: &'static str| {
+        let is_match = move |line: &&str| line.contains(r#""expr""#) && line.contains(metric);
+        let queries: Vec<&str> = DASHBOARD.lines().filter(is_match).collect();
+        assert!(!queries.is_empty(), "no query uses {metric}");
+        queries
+    };
+    for metric in ["requests_total{", "request_errors_total{", "request_latency_seconds_bucket{"] {
+        assert!(queries_of(metric).iter().all(|query| query.contains(") > 0")), "{metric}");
+    }
+    for metric in ["keyspace_keys{", "keyspace_bytes{"] {
+        assert!(queries_of(metric).iter().all(|query| query.contains("share_ratio")), "{metric}");
+    }
+}

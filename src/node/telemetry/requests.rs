@@ -26,8 +26,8 @@ use crate::telemetry::histogram::{Histogram, LATENCY_BUCKETS_S};
 /// Maximum number of keyspaces that get their own value of the `keyspace` metric label, in addition
 /// to the default keyspace.
 ///
-/// Each kind of operation that is used in a keyspace adds 16 time series, so this maximum limits a
-/// node to about 5,000 time series for requests.
+/// Each keyspace has one time series per error code, and each kind of operation that is used in it
+/// adds 16, so this maximum limits a node to about 6,000 time series for requests.
 const MAX_KEYSPACE_LABELS: usize = 32;
 
 /// The `keyspace` label value for keyspaces that have no label of their own, and for unknown
@@ -254,6 +254,17 @@ pub(crate) fn is_server_error(kind: &ErrorKind) -> bool {
     kind.http >= 500 || kind.code == OVERLOADED
 }
 
+/// Returns the failures of all operations in a keyspace for every error code, including those that
+/// have not occurred. Prometheus cannot compute the increase with which a series first appears, and
+/// a series for every code of every operation would be too many.
+fn errors_by_code(operations: &KeyspaceCounts) -> BTreeMap<&'static str, u64> {
+    let mut errors: BTreeMap<_, _> = ErrorKind::ALL.iter().map(|kind| (kind.code, 0)).collect();
+    for (kind, count) in operations.iter().flat_map(OperationCounts::error_counts) {
+        *errors.entry(kind.code).or_default() += count;
+    }
+    errors
+}
+
 /// Exports the request counters to Prometheus.
 #[derive(Debug)]
 pub(super) struct RequestCollector(pub(super) Arc<RequestMetrics>);
@@ -277,6 +288,15 @@ impl Collector for RequestCollector {
             let failures = counts.error_counts().map(|(kind, count)| (kind.code, count));
             for (result, count) in failures.chain([("ok", counts.succeeded.load(Relaxed))]) {
                 let labels = [*keyspace, *operation, ("result", result)];
+                ConstCounter::new(count).encode(family.encode_family(&labels)?)?;
+            }
+        }
+        let name = "request_errors";
+        let help = "Failed client requests of all operations. Every error code starts at 0.";
+        let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+        for (keyspace, operations) in self.0.counts_by_label(&labeled) {
+            for (code, count) in errors_by_code(operations) {
+                let labels = [("keyspace", keyspace), ("code", code)];
                 ConstCounter::new(count).encode(family.encode_family(&labels)?)?;
             }
         }

@@ -5,6 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coterie_core::cluster::compatibility::ProtocolVersion;
+use coterie_core::cluster::system::keyspace::Keyspace;
+use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::types::NodeId;
 use coterie_proto::v1::{Overview, OverviewRequest};
 use prometheus_client::metrics::counter::Counter;
@@ -15,6 +17,7 @@ use crate::service::report::ReportService;
 use crate::service::report::collect::local_facts;
 use crate::service::report::view::quorum_availability;
 use crate::telemetry::{ByPeer, Condition, FloatGauge, IntGauge};
+use crate::topology::Topology;
 
 /// Refreshes all scrape-time metrics.
 pub(super) fn refresh_gauges(service: &ReportService) {
@@ -120,12 +123,17 @@ fn refresh_keyspace_size_gauges(service: &ReportService) {
         wide_tag_rows.get_or_create(&labels).set(keyspace.wide_tag_rows);
     }
     let tombstones = &service.local.metrics.keyspace_tombstones;
+    let shares = &service.local.metrics.keyspace_share_ratio;
     tombstones.clear();
+    shares.clear();
     let sizes = service.sizes.sizes_by_keyspace();
-    let state = service.cluster.system_state();
-    for keyspace in state.iter().flat_map(|state| state.keyspaces()) {
-        let count = sizes.get(&keyspace.id).map_or(0, |(_, size)| size.tombstones);
-        tombstones.get_or_create(&[("keyspace", keyspace.name.clone())]).set(count);
+    let Some(state) = service.cluster.system_state() else { return };
+    for keyspace in state.keyspaces() {
+        let labels = [("keyspace", keyspace.name.clone())];
+        let (partitions, size) = sizes.get(&keyspace.id).copied().unwrap_or_default();
+        tombstones.get_or_create(&labels).set(size.tombstones);
+        let total = state.partitioning_of(keyspace).partition_count();
+        shares.get_or_create(&labels).set(f64::from(partitions) / f64::from(total));
     }
 }
 
@@ -169,15 +177,7 @@ fn refresh_cluster_gauges(service: &ReportService, attached: &ClusterComponents)
     metrics.requests_awaiting_replicas.set(active.saturating_sub(waiting) as u64);
     metrics.members.set(topology.members.len() as u64);
     metrics.members_up.set(topology.up.len() as u64);
-    let missing_replicas = &metrics.keyspace_missing_replicas;
-    missing_replicas.clear();
-    for keyspace in topology.state.keyspaces() {
-        missing_replicas.get_or_create(&[("keyspace", keyspace.name.clone())]).set(0);
-    }
-    for shortage in topology.state.replica_shortages() {
-        let count = u64::from(shortage.missing_replicas());
-        missing_replicas.get_or_create(&[("keyspace", shortage.keyspace)]).inc_by(count);
-    }
+    refresh_missing_replicas_gauge(service, &topology);
     metrics.ring_epoch.set(topology.epoch.0);
     metrics.drained.set(u64::from(topology.drained.contains(&attached.ownership.local_id)));
     let quorums = quorum_availability(service, attached, &[]);
@@ -202,6 +202,38 @@ fn refresh_cluster_gauges(service: &ReportService, attached: &ClusterComponents)
     refresh_backup_gauges(service);
     refresh_hint_gauges(service, attached);
     refresh_peer_gauges(service, attached);
+}
+
+fn refresh_missing_replicas_gauge(service: &ReportService, topology: &Topology) {
+    let gauge = &service.local.metrics.keyspace_missing_replicas;
+    gauge.clear();
+    for shortage in topology.state.replica_shortages() {
+        let count = u64::from(shortage.missing_replicas());
+        gauge.get_or_create(&[("keyspace", shortage.keyspace)]).inc_by(count);
+    }
+    for keyspace in topology.state.keyspaces() {
+        let replicas = u64::from(keyspace.replication.factor);
+        let missing = replicas.saturating_sub(fewest_live_replicas(topology, keyspace) as u64);
+        // The shortage is larger while a node that is leaving still has its replicas.
+        let series = gauge.get_or_create(&[("keyspace", keyspace.name.clone())]);
+        series.set(missing.max(series.get()));
+    }
+}
+
+/// Returns the lowest number of live replicas among the partitions or shards of a keyspace.
+fn fewest_live_replicas(topology: &Topology, keyspace: &Keyspace) -> usize {
+    let is_live = |node: &&NodeId| topology.is_up_with_its_data(**node);
+    let fewest = match topology.placement(keyspace.id) {
+        Some(placement) => partition_ids(topology.ring.partition_count())
+            .map(|partition| placement.current_owners(partition).iter().filter(is_live).count())
+            .min(),
+        None => keyspace
+            .groups()
+            .filter_map(|group| topology.state.groups().get(&group))
+            .map(|group| group.replicas.values().filter(is_live).count())
+            .min(),
+    };
+    fewest.unwrap_or(0)
 }
 
 fn refresh_listing_counters(service: &ReportService, attached: &ClusterComponents) {
