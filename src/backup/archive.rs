@@ -108,7 +108,7 @@ pub enum ArchiveError {
 impl ArchiveError {
     /// Returns whether a storage service was unreachable or failed a request, as opposed to reporting
     /// a missing object or permission. The store has already retried the request if that could help,
-    /// so further attempts would only multiply the time until the failure is reported.
+    /// so each further attempt delays the report of an outage by as long again.
     pub fn is_service_failure(&self) -> bool {
         let ArchiveError::Operation { cause, .. } = self else { return false };
         cause.downcast_ref::<ServiceError>().is_some_and(ServiceError::is_service_failure)

@@ -113,13 +113,6 @@ pub enum RepositoryError {
     },
 }
 
-impl RepositoryError {
-    /// Returns whether the storage service has failed, which implies nothing about any backup.
-    fn is_service_failure(&self) -> bool {
-        matches!(self, RepositoryError::Archive(error) if error.is_service_failure())
-    }
-}
-
 /// A backup destination together with the encryption keys for its files.
 #[derive(Clone)]
 pub struct BackupRepository {
@@ -149,11 +142,11 @@ impl BackupRepository {
                     error_message: error.to_string(),
                     ..Backup::default()
                 };
-                let backup = match self.read_summary(name, &file) {
-                    Err(error) if error.is_service_failure() => return Err(error),
-                    backup => backup.unwrap_or_else(unreadable),
-                };
-                backups.insert(name.to_owned(), backup);
+                let backup = self.read_summary(name, &file);
+                if let Err(error) = &backup {
+                    self.check_service_after(error, name)?;
+                }
+                backups.insert(name.to_owned(), backup.unwrap_or_else(unreadable));
             }
         }
         Ok(backups)
@@ -172,13 +165,27 @@ impl BackupRepository {
         let mut loaded = LoadedLineage::default();
         for backup in complete {
             let result = self.load_lineage(&backups, &backup.name, &mut loaded);
-            match result.and_then(|()| loaded.check_files()) {
-                Ok(()) => {}
-                Err(error) if error.is_service_failure() => return Err(error),
-                Err(error) => backup.error_message = format!("cannot be restored: {error}"),
+            if let Err(error) = result.and_then(|()| loaded.check_files()) {
+                self.check_service_after(&error, &backup.name)?;
+                backup.error_message = format!("cannot be restored: {error}");
             }
         }
         Ok(checked)
+    }
+
+    /// Fails if the whole storage service, rather than a file of `backup`, has caused `error`.
+    ///
+    /// A listing must not wait for a dead service once for each backup. But a service can also fail
+    /// every request for one corrupt object, which must not make the other backups unusable.
+    fn check_service_after(
+        &self,
+        error: &RepositoryError,
+        backup: &str,
+    ) -> Result<(), ArchiveError> {
+        if matches!(error, RepositoryError::Archive(cause) if cause.is_service_failure()) {
+            self.store.list_matching(&object_name(backup, ""), is_summary_file)?;
+        }
+        Ok(())
     }
 
     /// Replaces `loaded` with the backup `name` and its bases, and reuses what it already has.

@@ -13,6 +13,12 @@ use crate::backups::{run_expecting_failure, run_expecting_success};
 
 const OK: &str = "200 OK";
 
+/// The S3 client does not retry this status, so the test need not wait for its backoff.
+const FAILED: &str = "400 Bad Request";
+
+/// An object that the server can list but not read.
+const UNREADABLE_OBJECT: &str = "unreadable/begun.json";
+
 /// The state of a minimal S3 server with one bucket, named `bucket`.
 #[derive(Default)]
 struct FakeBucket {
@@ -26,13 +32,15 @@ impl FakeBucket {
     /// Returns the status and the body of the response to a request.
     fn respond(&mut self, method: &str, path: &str, body: Vec<u8>) -> (&'static str, Vec<u8>) {
         let Some(name) = path.strip_prefix("/bucket/") else { return (OK, self.listing()) };
+        if name == UNREADABLE_OBJECT {
+            return (FAILED, Vec::new());
+        }
         if method == "GET" {
             return (OK, self.objects.get(name).cloned().unwrap_or_default());
         }
         if self.is_failing && !name.ends_with("/begun.json") {
             self.failed_uploads += 1;
-            // The S3 client does not retry this status, so the test need not wait for its backoff.
-            return ("400 Bad Request", Vec::new());
+            return (FAILED, Vec::new());
         }
         self.objects.insert(name.to_owned(), body);
         (OK, Vec::new())
@@ -93,7 +101,7 @@ fn failure_of_the_service_ends_a_backup_which_can_be_resumed_as_the_error_says()
         ("AWS_ACCESS_KEY_ID", "id"),
         ("AWS_SECRET_ACCESS_KEY", "secret"),
     ];
-    let mut cluster = Cluster::prepare(1, &["--partitions=2"]);
+    let mut cluster = Cluster::prepare(1, &["--partitions=1"]);
     let environment = environment.map(|(name, value)| (name.to_owned(), value.to_owned()));
     cluster.nodes[0].spec.environment.extend(environment);
     cluster.nodes[0].start();
@@ -103,10 +111,12 @@ fn failure_of_the_service_ends_a_backup_which_can_be_resumed_as_the_error_says()
 
     let create = "backup create s3://bucket --name a -k default";
     run_expecting_failure(node, create, &format!("resume the backup with `coterie {create}`"));
-    let failed_uploads = bucket.lock().failed_uploads;
-    assert!(failed_uploads <= 2, "{failed_uploads} attempts for two partitions");
+    assert_eq!(bucket.lock().failed_uploads, 2, "the partition is attempted twice");
 
     bucket.lock().is_failing = false;
     run_expecting_success(node, create);
-    run_expecting_success(node, "backup verify s3://bucket");
+
+    // A failure for one object does not make the other backups unusable.
+    bucket.lock().objects.insert(UNREADABLE_OBJECT.to_owned(), b"{}".to_vec());
+    run_expecting_success(node, "backup verify s3://bucket --name a");
 }

@@ -55,6 +55,11 @@ use crate::topology::members::MembershipTracker;
 /// How many times each eligible node is tried for a task that backs up or restores one partition.
 const MAX_ATTEMPTS_PER_NODE: usize = 3;
 
+/// How many attempts of one task may fail because of the storage service. Each takes as long as all
+/// retries of a request. The second attempt covers an error that the store does not retry, and a
+/// member that has lost its own route to the service.
+const MAX_SERVICE_FAILURES: usize = 2;
+
 /// Delay before a backup task is retried after it has failed on every eligible node. The delay
 /// gives a Raft group that has lost its leader time to elect a new one.
 const RETRY_BACKOFF: Duration = Duration::from_secs(2);
@@ -407,8 +412,8 @@ impl BackupCoordinator<'_> {
     }
 
     /// Runs a backup task on one of the candidate nodes. If the task fails on that node, the next
-    /// candidate runs it from scratch. Returns the last error if all attempts fail, or at once if the
-    /// storage service has failed.
+    /// candidate runs it from scratch. Returns the last error if all attempts fail, or if the
+    /// storage service has failed [`MAX_SERVICE_FAILURES`] of them.
     pub(crate) async fn run_task_on_any_candidate<T: DeserializeOwned>(
         &self,
         candidates: &CandidateNodes,
@@ -416,6 +421,7 @@ impl BackupCoordinator<'_> {
     ) -> Result<T, BackupError> {
         let env = &self.worker.ownership.replica.env;
         let mut last_error = BackupError::NoReachableNode;
+        let mut service_failures = 0;
         let rounds = if matches!(task, BackupJob::Files(_)) { 1 } else { MAX_ATTEMPTS_PER_NODE };
         for round in 0..rounds {
             if round > 0 {
@@ -428,7 +434,13 @@ impl BackupCoordinator<'_> {
                 self.in_flight.lock().entry(node).and_modify(|parts| *parts -= 1);
                 match result {
                     Ok(result) => return Ok(result),
-                    Err(error) if error.is_service_failure() => return Err(error),
+                    Err(error) if error.is_service_failure() => {
+                        service_failures += 1;
+                        if service_failures == MAX_SERVICE_FAILURES {
+                            return Err(error);
+                        }
+                        last_error = error;
+                    }
                     Err(error) if error.is_no_response() && self.must_not_overlap(task) => {
                         return Err(error);
                     }
