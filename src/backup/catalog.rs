@@ -143,6 +143,9 @@ impl BackupRepository {
                     ..Backup::default()
                 };
                 let backup = self.read_summary(name, &file);
+                if let Err(error) = &backup {
+                    self.check_service_after(error, name)?;
+                }
                 backups.insert(name.to_owned(), backup.unwrap_or_else(unreadable));
             }
         }
@@ -163,10 +166,26 @@ impl BackupRepository {
         for backup in complete {
             let result = self.load_lineage(&backups, &backup.name, &mut loaded);
             if let Err(error) = result.and_then(|()| loaded.check_files()) {
+                self.check_service_after(&error, &backup.name)?;
                 backup.error_message = format!("cannot be restored: {error}");
             }
         }
         Ok(checked)
+    }
+
+    /// Fails if the whole storage service, rather than a file of `backup`, has caused `error`.
+    ///
+    /// A listing must not wait for a dead service once for each backup. But a service can also fail
+    /// every request for one corrupt object, which must not make the other backups unusable.
+    fn check_service_after(
+        &self,
+        error: &RepositoryError,
+        backup: &str,
+    ) -> Result<(), ArchiveError> {
+        if matches!(error, RepositoryError::Archive(cause) if cause.is_service_failure()) {
+            self.store.list_matching(&object_name(backup, ""), is_summary_file)?;
+        }
+        Ok(())
     }
 
     /// Replaces `loaded` with the backup `name` and its bases, and reuses what it already has.
