@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
-# kubernetes.sh [BINARY]: tests the Helm chart on a real Kubernetes. Needs root. The logs of the last
-# run stay in target/kubernetes/logs.
+# kubernetes.sh [BINARY [STEP...]]: tests the Helm chart on a real Kubernetes. Needs root. The steps are
+# listed in tests/kubernetes/scenario.py. The logs of the last run stay in target/kubernetes/logs.
 binary=${1:+$(realpath "$1")}
 source "$(dirname "$0")/lib.sh"
 
-require root iproute nftables kubernetes
+require root iproute nftables kubernetes venv
+use_venv "$dir/env"
+pip install -q --no-compile ./clients/python
 tools=$PWD/target/kubernetes/tools
 logs=$PWD/target/kubernetes/logs
 rm -rf "$logs"
@@ -32,5 +34,5 @@ fi
 # In the background, so that a signal runs the trap immediately.
 unshare --net --mount --pid --uts --ipc --mount-proc --kill-child \
     python3 -B -u tests/kubernetes/scenario.py --binary "${binary:-$(realpath "$coterie")}" \
-    --tools "$tools" --directory "$dir" --logs "$logs" --cgroup "/$cgroup" &
+    --tools "$tools" --directory "$dir" --logs "$logs" --cgroup "/$cgroup" "${@:2}" &
 wait $!

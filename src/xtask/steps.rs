@@ -276,7 +276,8 @@ pub(crate) const STEPS: &[Step] = &[
     }),
     Step::new("extended", "kubernetes", "Operate the Helm chart on Kubernetes under load", || {
         run_script_with_binary("kubernetes.sh")
-    }),
+    })
+    .timeout_minutes(60),
     Step::new("extended", "macos-check", "Type-check the server and all tests for macOS", || {
         run_script("cross.sh macos")
     }),
@@ -308,7 +309,8 @@ pub(crate) const STEPS: &[Step] = &[
     }),
     Step::new("dist", "install-chart", "Install the packaged chart on Kubernetes", || {
         run_script("dist.sh install-chart")
-    }),
+    })
+    .timeout_minutes(60),
     Step::new("publish", "draft", "Attach target/packages to a draft release on GitHub", || {
         run_script("dist.sh draft")
     }),

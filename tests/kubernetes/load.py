@@ -10,6 +10,7 @@ KEYSPACES = ("default", "orders")
 # A slow machine must not cause failures. The test reports the highest latency instead.
 REQUEST_TIMEOUT_SECONDS = 10
 PAUSE_SECONDS = 0.1
+MAX_PRINTED_FAILURES = 10
 
 
 class Client(http.client.HTTPConnection):
@@ -47,28 +48,34 @@ class Load:
     One client of each keyspace keeps its connection open. The other one connects for each request.
     """
 
-    def __init__(self, connect):
+    def __init__(self, connect, prefix):
+        self.connect = connect
+        self.prefix = prefix
         # The paths of the acknowledged writes. The value of each key is its path.
         self.written = []
         self.latencies = []
         self.failures = []
         self.stopping = threading.Event()
         self.threads = [
-            threading.Thread(target=self.work, args=(connect(), keyspace, keep_alive), daemon=True)
+            threading.Thread(target=self.work, args=(keyspace, keep_alive), daemon=True)
             for keyspace in KEYSPACES
             for keep_alive in (True, False)
         ]
         for thread in self.threads:
             thread.start()
 
-    def work(self, client, keyspace, keep_alive):
+    def work(self, keyspace, keep_alive):
+        client = self.connect()
         for number in itertools.count():
             if self.stopping.is_set():
                 return
-            path = f"/v1/kv/{keyspace}/{'pooled' if keep_alive else 'single'}-{number}"
+            path = f"/v1/kv/{keyspace}/{self.prefix}-{'pooled' if keep_alive else 'single'}-{number}"
             if self.send(client, "PUT", path, keep_alive):
                 self.written.append(path)
                 self.send(client, "GET", path, keep_alive)
+            else:
+                # The Service has a new address after a reinstallation.
+                client = self.connect()
 
     def send(self, client, method, path, keep_alive):
         """Sends one request, records its outcome, and returns whether it succeeded."""
@@ -82,18 +89,17 @@ class Load:
         succeeded = status == 200 and (method == "PUT" or body == path)
         if not succeeded:
             self.failures.append(f"{time.strftime('%T')} {method} {path}: {status} {body}")
-            print(self.failures[-1])
+            if len(self.failures) <= MAX_PRINTED_FAILURES:
+                print(self.failures[-1])
         if not (succeeded and keep_alive):
             client.close()
         return succeeded
 
-    def report(self):
-        """Describes the requests since the previous report."""
-        assert all(thread.is_alive() for thread in self.threads), "a client has crashed"
-        latencies, self.latencies = self.latencies, []
-        return f"{len(latencies)} requests, the slowest in {max(latencies):.2f} s"
-
     def stop(self):
+        """Stops the clients, and returns a summary of their requests."""
+        assert all(thread.is_alive() for thread in self.threads), "a client has crashed"
         self.stopping.set()
         for thread in self.threads:
             thread.join()
+        counts = f"{len(self.latencies)} requests, {len(self.failures)} failed"
+        return f"{counts}, the slowest in {max(self.latencies):.2f} s"

@@ -203,6 +203,25 @@ def kill_containers(name):
         run(f"{ctr} tasks kill --signal SIGKILL {container}")
 
 
+@contextlib.contextmanager
+def cut_off(address):
+    """Drops all packets between one pod and the others. The machine can still reach all pods."""
+    rules = f"""
+        table ip cut {{
+            chain between_pods {{
+                type filter hook forward priority 0;
+                ip saddr {address} ip daddr {POD_NETWORK} drop
+                ip saddr {POD_NETWORK} ip daddr {address} drop
+            }}
+        }}
+    """
+    run(f"nft --file {write('cut.nft', rules)}")
+    try:
+        yield
+    finally:
+        run("nft delete table ip cut")
+
+
 def create_volume(name, access_mode):
     """Creates an empty PersistentVolume that is owned by root, like a new disk."""
     path = STATE / "volumes" / name

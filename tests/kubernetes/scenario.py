@@ -1,10 +1,11 @@
 """Follows docs/how-to/deploy-kubernetes.md on a real Kubernetes. Run it with .ci/kubernetes.sh.
 
-Planned operations run under load, and no request may fail. Outages follow without load. In the end,
-every acknowledged write must still be readable.
+No request may fail during planned operations, or during a bad rollout. After an outage, every
+acknowledged write must still be readable, unless all its replicas were lost.
 """
 
 import argparse
+import enum
 import json
 import os
 import secrets
@@ -16,6 +17,7 @@ import machine
 from commands import create, run, wait_until
 from images import import_image
 from load import KEYSPACES, Client, Load
+from python_clients import connect_clients, measure_slowest_recovery
 
 CHART = os.environ.get("COTERIE_CHART", "docker/helm/coterie")
 VALUES = {
@@ -30,6 +32,11 @@ VALUES = {
 # Large values that are written and later deleted, so that compaction has space to reclaim.
 BULK_PATHS = [f"/v1/kv/default/bulk-{number}" for number in range(400)]
 BULK_VALUE_BYTES = 100_000
+CA_FILE = machine.STATE / "secrets/ca.crt"
+# Longer than a pod needs to become ready, plus the chart's minReadySeconds.
+OBSERVATION_SECONDS = 40
+# Half of the chart's maxStopWaitSeconds, so that a pod which waits for all of it is noticed.
+MAX_STOP_SECONDS = 150
 
 
 def coterie(arguments, pod="coterie-1"):
@@ -43,6 +50,50 @@ def node_pods():
 
 def pod_addresses():
     return {name: pod["status"].get("podIP") for name, pod in node_pods().items()}
+
+
+def service_address():
+    return run("kubectl get service coterie --output jsonpath={.spec.clusterIP}")
+
+
+def pod_ids():
+    return {name: pod["metadata"]["uid"] for name, pod in node_pods().items()}
+
+
+def ready_pods():
+    def is_ready(pod):
+        conditions = pod["status"].get("conditions", [])
+        is_passing = any(it["type"] == "Ready" and it["status"] == "True" for it in conditions)
+        return is_passing and "deletionTimestamp" not in pod["metadata"]
+
+    return {name for name, pod in node_pods().items() if is_ready(pod)}
+
+
+def assert_never_ready(pods):
+    """Observes the pods for longer than they would need to become ready."""
+    deadline = time.monotonic() + OBSERVATION_SECONDS
+    while time.monotonic() < deadline:
+        ready = ready_pods().intersection(pods)
+        assert not ready, f"{ready} became ready"
+        time.sleep(1)
+
+
+def assert_prompt_stop(ids):
+    """Waits until the pods with these IDs are gone, and checks that their stop checks ended early."""
+    started = time.monotonic()
+    wait_until("the pods have stopped", lambda: set(pod_ids().values()).isdisjoint(ids))
+    seconds = time.monotonic() - started
+    report(f"stopping took {seconds:.0f} s")
+    assert seconds < MAX_STOP_SECONDS
+
+
+def has_new_claim(pod):
+    """Returns whether a deleted claim was recreated. If it is missing, recreates the pod."""
+    claim = run(f"kubectl get persistentvolumeclaim data-{pod} --ignore-not-found --output json")
+    if not claim:
+        run(f"kubectl delete pod {pod} --ignore-not-found --wait=false")
+        return False
+    return "deletionTimestamp" not in json.loads(claim)["metadata"]
 
 
 def wait_for_log(pod, text):
@@ -72,7 +123,7 @@ class Release:
     """The installed chart, and the steps that the test applies to it."""
 
     def __init__(self):
-        for number in range(6):
+        for number in range(11):
             machine.create_volume(f"disk-{number}", "ReadWriteOnce")
         run("kubectl create priorityclass databases --value 1000")
         secret = run(f"docker/helm/secret.sh {machine.NAMESPACE} {machine.STATE}/secrets")
@@ -81,7 +132,9 @@ class Release:
         wait_until_healthy()
         assert "zone-coterie-2" in coterie("cluster members")
 
-        self.service = run("kubectl get service coterie --output jsonpath={.spec.clusterIP}")
+        self.service = service_address()
+        # The paths of the acknowledged writes that must be readable.
+        self.written = []
         self.token = None
         self.connect().expect(401, "GET", "/kv/key")
         coterie("keyspace create orders --mode strong")
@@ -93,11 +146,13 @@ class Release:
             client.expect(200, "PUT", path, secrets.token_bytes(BULK_VALUE_BYTES))
 
     def connect(self, address=None):
-        return Client(address or self.service, machine.STATE / "secrets/ca.crt", self.token)
+        return Client(address or self.service, CA_FILE, self.token)
+
+    def status(self, pod):
+        return json.loads(self.connect(pod_addresses()[pod]).expect(200, "GET", "/v1/admin/status"))
 
     def engines(self):
-        clients = map(self.connect, pod_addresses().values())
-        return [json.loads(client.expect(200, "GET", "/v1/admin/status"))["engine"] for client in clients]
+        return [self.status(pod)["engine"] for pod in node_pods()]
 
     def upgrade_the_image(self):
         before = pod_addresses()
@@ -119,6 +174,22 @@ class Release:
         helm_upgrade("settings.engine=lsm")
         assert [engine["name"] for engine in self.engines()] == ["lsm"] * 3
 
+    def roll_out_another_ca(self):
+        """The rollout halts at the first pod, and continues once the mistake is reverted."""
+        script = f"docker/helm/secret.sh {machine.NAMESPACE} {machine.STATE}/other-secrets"
+        run("kubectl create -f -", run(f"env NAME=other {script}"))
+        before = pod_ids()
+        run(f"helm upgrade coterie {CHART} --reuse-values --set tls.secretName=other-tls")
+        wait_for_log("coterie-2", "has reached no other member")
+        assert_never_ready(["coterie-2"])
+        assert ready_pods() == {"coterie-0", "coterie-1"}
+        misconfigured = pod_ids()["coterie-2"]
+        run(f"helm upgrade coterie {CHART} --reuse-values --set tls.secretName=coterie-tls")
+        assert_prompt_stop([misconfigured])
+        wait_until_healthy()
+        del before["coterie-2"]
+        assert before.items() < pod_ids().items(), "the rollout must not reach another pod"
+
     def enable_backups(self):
         machine.create_volume("shared", "ReadWriteMany")
         claim = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}}
@@ -132,12 +203,37 @@ class Release:
         assert before.items() < pod_addresses().items(), "scaling must not restart a pod"
         assert "coterie-4" in coterie("cluster members")
 
+    def reinstall(self):
+        """With five pods, the first ones to stop make the stop of the others unsafe."""
+        if len(node_pods()) < 5:
+            self.scale_out()
+        values = run("helm get values coterie --output json")
+        before = pod_ids()
+        run("helm uninstall coterie")
+        # The only hook sets the backup schedule, which the cluster already has.
+        run(f"helm install coterie {CHART} --no-hooks --values -", values)
+        self.service = service_address()
+        assert_prompt_stop(before.values())
+        wait_until_healthy()
+
     def scale_in(self):
+        if len(node_pods()) < 5:
+            self.scale_out()
         for number in (4, 3):
             coterie(f"cluster leave coterie-{number} --wait")
             helm_upgrade(f"replicas={number}")
             run(f"kubectl delete persistentvolumeclaim data-coterie-{number}")
         assert len(node_pods()) == 3
+
+    def cut_off_a_pod(self):
+        """A running pod stays ready without a quorum, so its clients must leave it by themselves."""
+        with (
+            connect_clients(self.service, CA_FILE, self.token) as clients,
+            machine.cut_off(pod_addresses()["coterie-0"]),
+        ):
+            seconds = measure_slowest_recovery(clients)
+        report(f"the Python clients recovered within {seconds:.1f} s")
+        wait_until_healthy()
 
     def restart_all_pods(self):
         """Afterward, every address that a node has stored is stale."""
@@ -162,6 +258,30 @@ class Release:
         wait_until("the lost member is removed", lambda: coterie(remove))
         wait_until_healthy()
         assert "bootstrapping a new cluster" not in run("kubectl logs coterie-0")
+
+    def lose_the_seeds(self):
+        """The first three of five pods lose their volumes, and must not form a second cluster."""
+        run("kubectl scale statefulset coterie --replicas 5")
+        wait_until_healthy()
+        seeds = [f"coterie-{number}" for number in range(3)]
+        cluster_id = self.status("coterie-3")["cluster_id"]
+        lost_members = [self.status(pod)["node_id"] for pod in seeds]
+        claims = [f"data-{pod}" for pod in seeds]
+        run(f"kubectl delete persistentvolumeclaim {' '.join(claims)} --wait=false")
+        run(f"kubectl delete pod {' '.join(seeds)} --grace-period 1")
+        for pod in seeds:
+            wait_until(f"{pod} has a new claim", lambda: has_new_claim(pod))
+        for pod in seeds:
+            wait_for_log(pod, "coterie raft recover")
+        assert_never_ready(seeds)
+
+        removals = [f"cluster remove {member} --force" for member in lost_members]
+        for command in ("raft recover --yes", *removals, "raft recover --yes"):
+            wait_until(f"{command} succeeds", lambda: coterie(command, "coterie-3") is not None)
+        wait_until_healthy()
+        for pod in seeds:
+            assert "bootstrapping a new cluster" not in run(f"kubectl logs {pod}")
+            assert self.status(pod)["cluster_id"] == cluster_id
 
     def verify(self, written):
         """Checks that each pod can reach all replicas, and that no acknowledged write is lost."""
@@ -188,27 +308,55 @@ def report(text):
     print(time.strftime("%T"), text)
 
 
-def run_scenario():
+class Impact(enum.Enum):
+    """What clients may notice during a step."""
+
+    NONE = "no request fails"
+    OUTAGE = "requests fail, but no write is lost"
+    IDLE_OUTAGE = "an outage without load"
+    DATA_LOSS = "requests fail, and some keys lose all replicas"
+
+
+# The steps run in this order, because Helm cannot change the replicas once `kubectl scale` has. The
+# two idle outages need three pods, so select scale_in with them if an earlier step scales out.
+STEPS = {
+    "upgrade_the_image": Impact.NONE,
+    "compact_the_engine": Impact.NONE,
+    "change_the_engine": Impact.NONE,
+    "roll_out_another_ca": Impact.NONE,
+    "cut_off_a_pod": Impact.OUTAGE,
+    "enable_backups": Impact.NONE,
+    "scale_out": Impact.NONE,
+    "reinstall": Impact.OUTAGE,
+    "scale_in": Impact.NONE,
+    "restart_all_pods": Impact.IDLE_OUTAGE,
+    "lose_a_volume": Impact.IDLE_OUTAGE,
+    "lose_the_seeds": Impact.DATA_LOSS,
+}
+
+
+def run_step(release, name, impact):
+    load = None if impact is Impact.IDLE_OUTAGE else Load(release.connect, name)
+    getattr(release, name)()
+    if load:
+        report(f"{name}: {load.stop()}")
+        release.written += load.written
+    if impact is Impact.NONE:
+        assert not load.failures, f"{len(load.failures)} requests failed"
+        check_node_logs()
+    elif impact is Impact.DATA_LOSS:
+        release.verify([])
+    else:
+        release.verify(release.written)
+        report(f"{name}: all {len(release.written)} writes are readable")
+
+
+def run_scenario(selected):
     release = Release()
     report("installed the chart")
-    load = Load(release.connect)
-    for step in (
-        release.upgrade_the_image,
-        release.compact_the_engine,
-        release.change_the_engine,
-        release.enable_backups,
-        release.scale_out,
-        release.scale_in,
-    ):
-        step()
-        report(f"{step.__name__}: {load.report()}")
-    load.stop()
-    assert not load.failures, f"{len(load.failures)} requests failed"
-    check_node_logs()
-    for step in (release.restart_all_pods, release.lose_a_volume):
-        step()
-        release.verify(load.written)
-        report(f"{step.__name__}: all {len(load.written)} writes are readable")
+    for name, impact in STEPS.items():
+        if name in selected:
+            run_step(release, name, impact)
 
 
 def main():
@@ -216,12 +364,15 @@ def main():
     for name in ("binary", "tools", "directory", "logs"):
         parser.add_argument(f"--{name}", type=Path, required=True)
     parser.add_argument("--cgroup", required=True)
+    parser.add_argument("steps", nargs="*", help="the steps to run (default: all)")
     options = parser.parse_args()
+    if unknown := set(options.steps) - STEPS.keys():
+        parser.error(f"unknown steps {sorted(unknown)}; choose from {', '.join(STEPS)}")
     machine.start(options)
     import_image(["localhost/coterie:old", "localhost/coterie:new"], options.binary, ["coterie"])
     report("Kubernetes is ready")
     try:
-        run_scenario()
+        run_scenario(options.steps or STEPS)
     except Exception:
         for command in ("events --types Warning", "get pods", "exec coterie-1 -- coterie status"):
             subprocess.run(["kubectl", *command.split()], timeout=60)
