@@ -269,6 +269,9 @@ grpc_service! {
         if request.resume {
             node.draining.resume();
             v1::DrainNodeResponse::default()
+        } else if request.announce_stop {
+            node.draining.announce_stop();
+            v1::DrainNodeResponse::default()
         } else {
             if !request.force {
                 node.draining.require_safe_stop(request.allow_unavoidable).await?;

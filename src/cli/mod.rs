@@ -273,7 +273,14 @@ enum RaftCommand {
 enum NodeCommand {
     /// Check that a node can be stopped without making any keyspace unavailable. Exits with 4 if it
     /// cannot.
-    CheckStop(stopping::StopArgs),
+    CheckStop {
+        #[command(flatten)]
+        stop: stopping::StopArgs,
+        /// Announce that the contacted node will be stopped whatever the result, as in a Kubernetes
+        /// preStop hook. The check succeeds once all running nodes have announced a stop.
+        #[arg(long, conflicts_with = "node")]
+        announce: bool,
+    },
     /// Move Raft leadership and clients off a node until it is resumed or restarted. Fails if the
     /// node cannot be stopped safely.
     Drain {
@@ -283,7 +290,7 @@ enum NodeCommand {
         #[arg(long, conflicts_with = "wait")]
         force: bool,
     },
-    /// Return a drained node to service.
+    /// Return a drained node to service, or let a node that has reached no other member become ready.
     Resume {
         /// The node name or ID [default: the contacted node].
         node: Option<String>,
@@ -501,7 +508,9 @@ fn run_client_command(client: &ClientArgs, command: Command) -> Result<()> {
             Command::Config(args) => settings::run(&cluster, args).await,
             Command::Repair(args) => repair::run(&cluster, args).await,
             Command::Node(command) => match command {
-                NodeCommand::CheckStop(args) => stopping::check_stop(&cluster, &args).await,
+                NodeCommand::CheckStop { stop, announce } => {
+                    stopping::check_stop(&cluster, &stop, announce).await
+                }
                 NodeCommand::Drain { stop, force } => stopping::drain(&cluster, &stop, force).await,
                 NodeCommand::Resume { node } => stopping::resume(&cluster, node).await,
                 NodeCommand::Deny(args) => access::update_deny_list(&cluster, args, false).await,

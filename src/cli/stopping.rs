@@ -42,13 +42,17 @@ impl StopArgs {
 }
 
 /// Checks whether a node can be stopped safely, and fails with [`CliExitCode::Unavailable`] if not.
-pub(crate) async fn check_stop(cluster: &ClusterEndpoints, args: &StopArgs) -> Result<()> {
+pub(crate) async fn check_stop(
+    cluster: &ClusterEndpoints,
+    args: &StopArgs,
+    announce: bool,
+) -> Result<()> {
     // Without a name, failing over to the next listed node would check the wrong node.
     let cluster = match args.node {
         Some(_) => cluster.clone(),
         None => cluster.with_only_node(cluster.first_node()),
     };
-    let check = run_check(&cluster, args, Instant::now()).await?;
+    let check = run_check(&cluster, args, Instant::now(), announce).await?;
     if check.safe || output::is_json() {
         print_result(json!(check), check.to_string())?;
     }
@@ -64,11 +68,11 @@ pub(crate) async fn check_stop(cluster: &ClusterEndpoints, args: &StopArgs) -> R
 pub(crate) async fn drain(cluster: &ClusterEndpoints, args: &StopArgs, force: bool) -> Result<()> {
     let (member, address) = select_node(cluster, args.node.as_deref()).await?;
     let allow_unavoidable = args.allow_unavoidable;
-    let request = v1::DrainNodeRequest { resume: false, allow_unavoidable, force };
+    let request = v1::DrainNodeRequest { allow_unavoidable, force, ..Default::default() };
     let started = Instant::now();
     let drained = loop {
         if args.wait {
-            require_safe(&run_check(&member, args, started).await?)?;
+            require_safe(&run_check(&member, args, started, false).await?)?;
         }
         match member.call(request).await {
             // The node repeats the check, and the cluster may have changed in the meantime.
@@ -98,6 +102,7 @@ async fn run_check(
     cluster: &ClusterEndpoints,
     args: &StopArgs,
     started: Instant,
+    mut announce: bool,
 ) -> Result<v1::StopCheck> {
     let request = v1::CheckStopRequest {
         node: args.node.clone().unwrap_or_default(),
@@ -105,6 +110,16 @@ async fn run_check(
     };
     let mut last_reason = String::new();
     loop {
+        // A failure must not end the command, because the node would be stopped without a check.
+        if announce {
+            let announcement = v1::DrainNodeRequest { announce_stop: true, ..Default::default() };
+            if let Err(failure) = cluster.call(announcement).await {
+                let warning = format!("cannot announce the stop: {}\n", failure.message);
+                output::write_best_effort(stderr(), warning.as_bytes());
+            } else {
+                announce = false;
+            }
+        }
         let reason = match cluster.call(request.clone()).await {
             Ok(check) if check.retry && args.may_wait(started) => check.reason,
             Err(failure) if is_transient(&failure) && args.may_wait(started) => failure.message,

@@ -72,6 +72,12 @@ pub struct ClusterComponents {
     pub(crate) is_joining: AtomicBool,
     /// What the node is waiting for after its start, or `None` once it has caught up.
     pub(crate) startup_wait: Mutex<Option<String>>,
+    /// The most recent failure to query a seed or member while some member was disconnected.
+    pub(crate) contact_error: Arc<Mutex<Option<String>>>,
+    /// Whether an operator has allowed the node to become ready without reaching another member.
+    pub(crate) may_serve_alone: AtomicBool,
+    /// Whether the node's supervisor has announced that it is about to stop the node.
+    pub(crate) is_stop_announced: AtomicBool,
     /// Whether the node has caught up with all changes to user permissions that were committed
     /// before the node started. Until it has, its copy of the permissions may be stale.
     pub(crate) permissions_current: AtomicBool,

@@ -260,12 +260,9 @@ fn create_write_drop_cycles_leave_no_groups_or_rows() {
             let mut stored = engine.keyspaces();
             drop(engine);
             stored.retain(|keyspace| ids.contains(&keyspace.0));
-            if stored.is_empty() {
-                return Ok(());
-            }
             node.start();
             node.wait_ready();
-            Err(stored)
+            if stored.is_empty() { Ok(()) } else { Err(stored) }
         });
     }
 }

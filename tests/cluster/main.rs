@@ -75,6 +75,7 @@ mod repair_cost;
 mod restart_auth;
 mod restores;
 mod rolling_restart;
+mod rollout;
 mod settings;
 mod siblings;
 mod strong;

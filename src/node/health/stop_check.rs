@@ -24,6 +24,10 @@ pub(crate) fn check_stop(survey: &Survey, query: &StopQuery<'_>) -> StopCheck {
     let name = query.state.node_name(query.node);
     let dependable = survey.dependable_nodes(Some(query.node));
     let outages = dependable.outages_without(query.node, query.topology, query.state);
+    if is_shutting_down(survey, query.node) {
+        let reason = "only because all nodes that it can reach are being stopped".to_owned();
+        return StopCheck { node: name, safe: true, retry: false, reason, outages };
+    }
     let names_where = |unavoidable: bool| -> Vec<String> {
         let matching = outages.iter().filter(|outage| outage.unavoidable == unavoidable);
         matching.map(|KeyspaceOutage { keyspace, .. }| keyspace.clone()).collect()
@@ -47,6 +51,22 @@ pub(crate) fn check_stop(survey: &Survey, query: &StopQuery<'_>) -> StopCheck {
     }
     let safe = !retry && (unavoidable.is_empty() || query.allows_unavoidable);
     StopCheck { node: name, safe, retry, reason: problems.join("; "), outages }
+}
+
+/// Returns whether `node` and all connected members have announced a stop. Waiting cannot help then,
+/// because each of them would wait for the others.
+///
+/// A rollout or a drain stops one node at a time. One announcement is therefore not enough, unless
+/// the node is not ready: a ready node may be the last one that serves clients.
+fn is_shutting_down(survey: &Survey, node: NodeId) -> bool {
+    let has_announced =
+        |member: &Member| member.report.as_ref().is_some_and(|report| report.stop_announced);
+    let Some(member) = survey.members.get(&node).filter(|member| has_announced(member)) else {
+        return false;
+    };
+    let is_ready = member.report.as_ref().is_some_and(NodeReport::is_ready);
+    let connected: Vec<&Member> = survey.members.values().filter(|it| it.connected).collect();
+    connected.iter().all(|member| has_announced(member)) && (connected.len() > 1 || !is_ready)
 }
 
 /// Returns why this node cannot judge the effect of the stop, if it cannot.

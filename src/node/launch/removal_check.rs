@@ -34,7 +34,7 @@ use coterie_core::cluster::membership::MemberSet;
 use coterie_core::cluster::membership::rotation::{MAX_MEMBERS_PER_ROUND, members_in_round};
 use coterie_core::types::{ClusterId, NodeId};
 use coterie_net::gossip::GossipSealer;
-use coterie_net::peer::introduce::{ClusterInfo, fetch_cluster_info};
+use coterie_net::peer::introduce::{ClusterInfo, SeedError, fetch_cluster_info};
 use coterie_net::tls::NodeTls;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -124,6 +124,7 @@ impl RemovalCheck {
                 let attached = node.dispatcher.attached.get()?;
                 let (addresses, is_alone) = self.addresses_to_check(attached, round);
                 let key_source = self.next_gossip_key_source(attached, round);
+                let contact_error = Arc::clone(&attached.contact_error);
                 // Release the strong reference to the node, so that the network calls below do not
                 // keep it alive during shutdown.
                 drop(node);
@@ -131,9 +132,11 @@ impl RemovalCheck {
                 if let Some(problem) = self.check_addresses(addresses, is_alone).await {
                     return Some(problem);
                 }
-                if let Some(key_source) = key_source {
-                    // If the request fails, the next iteration fetches the keys from another node.
-                    let _unreachable = self.fetch_gossip_keys(&key_source).await;
+                // If the request fails, the next iteration fetches the keys from another node.
+                if let Some(key_source) = key_source
+                    && let Err(error) = self.fetch_gossip_keys(&key_source).await
+                {
+                    *contact_error.lock() = Some(error.to_string());
                 }
             }
         };
@@ -258,12 +261,13 @@ impl RemovalCheck {
 
     /// Requests cluster information from the seed or member at `address`. If the response is from
     /// this node's cluster, adopts the gossip keys in it.
-    async fn fetch_gossip_keys(&self, address: &str) -> Option<ClusterInfo> {
-        let response = self.request_cluster_info(address).await?;
+    async fn fetch_gossip_keys(&self, address: &str) -> Result<ClusterInfo, SeedError> {
+        let response =
+            fetch_cluster_info(&self.tls, address, Some(self.address), REQUEST_TIMEOUT).await?;
         let keys =
             response.gossip_keys.as_ref().filter(|_| response.cluster.cluster_id == self.cluster);
         keys.into_iter().for_each(|keys| self.sealer.update_keys(keys));
-        Some(response)
+        Ok(response)
     }
 
     /// Requests cluster information from each address in `next`, and returns the first membership
@@ -312,7 +316,7 @@ impl RemovalCheck {
     async fn foreign_seed_warning(&self) -> Option<String> {
         let response = join_all(self.seeds.iter().map(|seed| self.fetch_gossip_keys(seed))).await;
         let mut foreign = (self.seeds.iter().zip(response))
-            .filter_map(|(seed, response)| Some((seed, response?.cluster.cluster_id)))
+            .filter_map(|(seed, response)| Some((seed, response.ok()?.cluster.cluster_id)))
             .filter(|(_, cluster)| *cluster != self.cluster);
         let (seed, seed_cluster) = foreign.next()?;
         Some(format!(

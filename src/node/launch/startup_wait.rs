@@ -3,16 +3,20 @@
 //! A supervisor that restarts the next node as soon as this one is ready would otherwise leave
 //! groups without a usable majority.
 //!
-//! The node waits without a limit only for a leader that it knows. It waits [`CONTACT_TIMEOUT`] for
-//! unknown leaders and missing quorums, and never for another node's readiness, so a cold start and
-//! a cut-off region cannot deadlock. The wait applies only at startup: a node that falls behind
-//! later stays ready, because it can still forward requests to the leaders.
+//! The node first waits until it has reached any other member. Until then, it cannot distinguish an
+//! outage from a mistake in its own configuration, which a rollout would spread to all nodes.
+//!
+//! After that, it waits without a limit only for a leader that it knows. It waits
+//! [`CONTACT_TIMEOUT`] for unknown leaders and missing quorums, and never for another node's
+//! readiness, so a cold start and a cut-off region cannot deadlock. The wait applies only at startup:
+//! a node that falls behind later stays ready, because it can still forward requests to the leaders.
 //!
 //! The same applies to the repair of salvaged partitions and shards. It may depend on a node that
 //! never returns, and must not take the intact ones out of service until then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coterie_core::plant;
@@ -28,6 +32,9 @@ use crate::service::report::ReportService;
 /// How long a starting node waits to learn about leaders and to connect to quorums. It then becomes
 /// ready without them, because it can still serve some keys and levels.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often a node that has reached no other member repeats its warning.
+const ISOLATION_LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -64,6 +71,7 @@ impl CaughtUpReplicas {
 pub(super) async fn wait_until_caught_up(dispatcher: Arc<Dispatcher>, reports: Arc<ReportService>) {
     let Some(attached) = dispatcher.attached.get() else { return };
     let env = &attached.ownership.env;
+    wait_for_first_contact(attached).await;
     let mut deadline = env.now() + CONTACT_TIMEOUT;
     let mut caught_up = CaughtUpReplicas::default();
     loop {
@@ -87,6 +95,41 @@ pub(super) async fn wait_until_caught_up(dispatcher: Arc<Dispatcher>, reports: A
         env.sleep_until(env.now() + POLL_INTERVAL).await;
     }
     *attached.startup_wait.lock() = None;
+}
+
+/// Waits until the node reaches another member, is the only member, or is resumed by an operator.
+async fn wait_for_first_contact(attached: &ClusterComponents) {
+    let env = &attached.ownership.env;
+    let overdue_at = env.now() + CONTACT_TIMEOUT;
+    let mut next_warning_at = overdue_at;
+    while is_isolated(attached) && !attached.may_serve_alone.load(Ordering::Relaxed) {
+        if env.now() >= overdue_at {
+            let reason = describe_isolation(attached);
+            if env.now() >= next_warning_at {
+                tracing::warn!("not ready: {reason}");
+                next_warning_at = env.now() + ISOLATION_LOG_INTERVAL;
+            }
+            *attached.startup_wait.lock() = Some(reason);
+        }
+        env.sleep_until(env.now() + POLL_INTERVAL).await;
+    }
+}
+
+/// Returns whether the cluster has other members, and none of them is up and connected.
+fn is_isolated(attached: &ClusterComponents) -> bool {
+    let local_id = attached.ownership.local_id;
+    !attached.members.other_members().is_empty()
+        && reachable_members(attached).iter().all(|node| *node == local_id)
+}
+
+fn describe_isolation(attached: &ClusterComponents) -> String {
+    let error = attached.contact_error.lock().clone();
+    let error = error.map(|error| format!(" (last error: {error})")).unwrap_or_default();
+    format!(
+        "this node has reached no other member since it started{error}; if they are running, check \
+         this node's certificates, addresses and firewall (TCP and UDP); otherwise start them, or \
+         run `coterie node resume` to use this node alone"
+    )
 }
 
 /// Returns the condition that the node is still waiting for, and updates `caught_up`.

@@ -130,9 +130,19 @@ impl DrainService {
         DrainNodeResponse { leaders_left: leaders_left as u32, requests_left: requests_left as u32 }
     }
 
-    /// Ends a drain: the node accepts clients and leadership again.
+    /// Records that this node is about to be stopped, so that stop checks can recognize a shutdown
+    /// of the whole cluster. The node keeps serving.
+    pub fn announce_stop(&self) {
+        let Some(attached) = self.cluster.attached() else { return };
+        attached.is_stop_announced.store(true, Ordering::Relaxed);
+    }
+
+    /// Puts the node in service. Ends a drain, withdraws an announced stop, and ends a starting
+    /// node's wait for contact with another member.
     pub fn resume(&self) {
         let Some(attached) = self.cluster.attached() else { return };
+        attached.is_stop_announced.store(false, Ordering::Relaxed);
+        attached.may_serve_alone.store(true, Ordering::Relaxed);
         attached.members.update_status(|status| status.drained = false);
         self.apply_drain_state(attached);
     }

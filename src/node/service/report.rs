@@ -18,6 +18,7 @@ mod view;
 mod warnings;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coterie_core::cluster::access::{Caller, RequiredAccess};
@@ -245,6 +246,7 @@ impl ReportService {
             name: self.config.name.clone(),
             incarnation: local.identity.incarnation().to_string(),
             serving: Some(self.cluster.readiness()),
+            stop_announced: attached.is_some_and(|it| it.is_stop_announced.load(Ordering::Relaxed)),
             members: members.unwrap_or_default().into_values().collect(),
             ring: Some(attached.map(members::ring_summary).unwrap_or_default()),
             replication: Some(members::replication_status(self, attached)),

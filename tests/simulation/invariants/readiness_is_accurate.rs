@@ -1,5 +1,6 @@
 //! A starting node is ready once it has caught up with the leaders that it can reach: not earlier,
-//! and not only when an unreachable majority returns.
+//! and not only when an unreachable majority returns. A node that reaches no other member is not
+//! ready until the operator resumes it.
 //!
 //! The operator checks this when it restarts a node after the other faults have stopped.
 
@@ -21,6 +22,9 @@ pub(crate) const MAX_LAG: Duration = Duration::from_secs(2);
 /// The time within which a node must be ready. It waits five seconds for unreachable nodes.
 const MAX_UNREADY_TIME: Duration = Duration::from_secs(20);
 
+/// Longer than a starting node waits for leaders that it cannot reach.
+const ISOLATION_TIME: Duration = Duration::from_secs(7);
+
 /// Short, because a node that is ready too early soon catches up.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -33,6 +37,25 @@ pub(crate) async fn commit_indexes(cluster: &SimCluster) -> BTreeMap<GroupId, Lo
         indexes.extend(leaders.map(|leader| (leader.group, leader.commit)));
     }
     indexes
+}
+
+/// Checks that a node that has just started does not become ready by itself if it is cut off from all
+/// other members, and resumes such a node.
+pub(crate) async fn check_isolated_start(
+    cluster: &SimCluster,
+    machine: usize,
+) -> Option<Violation> {
+    cluster.scheduler.sleep(ISOLATION_TIME).await;
+    let node = cluster.session(machine)?.node;
+    let mut others = node.reports.status().members;
+    others.retain(|member| !member.is_self);
+    if others.is_empty() || others.iter().any(|member| member.connected) {
+        return None;
+    }
+    let is_ready = node.cluster.readiness().ready;
+    node.draining.resume();
+    let detail = format!("n{machine} is ready, but has reached no other member");
+    is_ready.then_some(Violation { invariant: NAME, detail })
 }
 
 /// Checks that a node that has just started becomes ready, and that its replicas then have the

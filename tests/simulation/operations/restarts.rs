@@ -9,7 +9,9 @@ use super::Operator;
 use crate::invariants::permitted_stop_keeps_keyspaces_writable::{
     check_after_stop, check_stop, keyspace_names, probe_despite_fault,
 };
-use crate::invariants::readiness_is_accurate::{MAX_LAG, check_start, commit_indexes};
+use crate::invariants::readiness_is_accurate::{
+    MAX_LAG, check_isolated_start, check_start, commit_indexes,
+};
 use crate::run::HEAL_TIMEOUT;
 
 /// The longest time that it takes to stop a node and to check the keyspaces.
@@ -117,6 +119,9 @@ impl Operator {
         // A long round trip slows the catch-up, as a large amount of data would.
         self.delay_messages_to(machine, Duration::from_millis(self.pick(&[0, 250])));
         self.start(machine).await;
+        if !cut_off.is_empty() {
+            self.report(check_isolated_start(&self.cluster, machine).await);
+        }
         self.report(check_start(&self.cluster, machine, &committed).await);
         self.delay_messages_to(machine, Duration::ZERO);
         self.cluster.network.set_partitioned(&cut_off, false);

@@ -99,7 +99,7 @@ spec:
             timeoutSeconds: 2
             failureThreshold: 2
           # Readiness does not show that the other nodes can do without this one. Kubernetes stops
-          # the pod even if the hook fails.
+          # the pod even if the hook fails. With --announce, the wait ends if all pods are terminating.
           lifecycle:
             preStop:
               exec:
@@ -108,6 +108,7 @@ spec:
                   - node
                   - check-stop
                   - --allow-unavoidable
+                  - --announce
                   - --wait
                   - --max-wait={{ int .Values.maxStopWaitSeconds }}s
           resources: {{ toJson .Values.resources }}
