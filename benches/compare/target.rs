@@ -145,7 +145,8 @@ async fn call_coterie(
     let keyspace = system.keyspace.name().to_owned();
     match kind {
         OpKind::Get => {
-            let request = v1::GetRequest { key, keyspace, r: system.quorum, ..Default::default() };
+            let request =
+                v1::GetRequest { key, keyspace, read_quorum: system.quorum, ..Default::default() };
             Ok(node.get(request).await?.is_some())
         }
         OpKind::Put => {
@@ -154,7 +155,7 @@ async fn call_coterie(
                 key,
                 data,
                 keyspace,
-                w: system.quorum,
+                write_quorum: system.quorum,
                 ..Default::default()
             })
             .await?;
@@ -186,6 +187,6 @@ fn encode_pipeline(kind: OpKind, block: u64, depth: u64) -> Vec<u8> {
 }
 
 /// Formats a key number as a 16-byte key, such as `key-000000000042`.
-fn format_key(number: u64) -> String {
+pub(super) fn format_key(number: u64) -> String {
     format!("key-{number:012}")
 }

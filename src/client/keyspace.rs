@@ -8,8 +8,10 @@ use coterie_proto::v1;
 
 use crate::call::{CallOptions, ClientCore, KeyspaceInfo};
 use crate::error::{ClientError, Outcome, Result};
+use crate::failover::LatencyClass;
 use crate::options::{Consistency, Level, Mode};
 use crate::retry::Idempotency;
+use crate::routing::RequestScope;
 use crate::transport::Call;
 
 /// A handle to a keyspace, returned by [`Client::keyspace`](crate::Client::keyspace).
@@ -102,8 +104,20 @@ impl<C: Call> PendingCall<C> {
             _ => idempotency,
         };
         let scope = info.scope_of_request(may_be_local);
+        let is_read = idempotency == Idempotency::ReadOnly;
+        let class = match (info.mode, scope) {
+            (Mode::Quorum, RequestScope::Region) if is_read => LatencyClass::LocalRead,
+            (Mode::Quorum, RequestScope::Region) => LatencyClass::LocalWrite,
+            (Mode::Quorum, RequestScope::Cluster) if is_read => LatencyClass::QuorumRead,
+            (Mode::Quorum, RequestScope::Cluster) => LatencyClass::QuorumWrite,
+            (Mode::Strong, _) if any_replica => LatencyClass::StaleRead,
+            (Mode::Strong, _) if is_read => LatencyClass::StrongRead,
+            (Mode::Strong, _) => LatencyClass::StrongWrite,
+        };
+        let latency_class = (!C::MAY_BLOCK).then_some(class);
+        let keyspace_exists = info.is_new;
         let route =
-            CallOptions { idempotency, shard, scope, keyspace_exists: info.is_new, deadline };
+            CallOptions { idempotency, shard, scope, keyspace_exists, latency_class, deadline };
         let result = core.call(request, route).await;
         // These error codes suggest that the keyspace was dropped, or recreated with another mode.
         // Evict it from the cache, so that the next call looks it up again.
@@ -177,10 +191,10 @@ macro_rules! call_option {
             self
         }
     };
-    (r) => {
+    (read_quorum) => {
         /// Sets the read quorum (R), overriding [`level`](Self::level). Quorum keyspaces only.
-        pub fn r(mut self, r: impl Into<Option<u32>>) -> Self {
-            self.call.request.r = r.into().unwrap_or(0);
+        pub fn read_quorum(mut self, read_quorum: impl Into<Option<u32>>) -> Self {
+            self.call.request.read_quorum = read_quorum.into().unwrap_or(0);
             self
         }
     };
@@ -211,10 +225,10 @@ macro_rules! call_option {
             self
         }
     };
-    (w) => {
+    (write_quorum) => {
         /// Sets the write quorum (W), overriding [`level`](Self::level). Quorum keyspaces only.
-        pub fn w(mut self, w: impl Into<Option<u32>>) -> Self {
-            self.call.request.w = w.into().unwrap_or(0);
+        pub fn write_quorum(mut self, write_quorum: impl Into<Option<u32>>) -> Self {
+            self.call.request.write_quorum = write_quorum.into().unwrap_or(0);
             self
         }
     };
@@ -262,11 +276,14 @@ macro_rules! call_option {
         }
     };
     (idempotent) => {
-        /// Allows retrying the write when the outcome of an attempt is unknown. Quorum keyspaces
-        /// only.
+        /// Allows sending the write again when an attempt is overdue or its outcome is unknown.
+        /// Quorum keyspaces only.
         ///
-        /// A retry gets a new timestamp. If another client writes the key between the two attempts,
-        /// the retry may therefore overwrite the other client's value, or undo its change to a set.
+        /// Each attempt gets its own timestamp, and an abandoned attempt cannot be canceled. A node
+        /// that was slow or frozen may apply it after this call has returned. It can then overwrite
+        /// a later write of the key or undo a later change to a set, **even one by this client**.
+        /// In a keyspace with siblings, the value may be stored twice. Use this option where that
+        /// is harmless, such as for keys that are written only once.
         ///
         /// Strong keyspaces do not need this option: their writes are always retried, and are
         /// applied at most once.

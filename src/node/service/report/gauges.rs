@@ -60,6 +60,7 @@ pub(super) fn refresh_gauges(service: &ReportService) {
     let overview = judge(local_facts(service), &OverviewRequest::default());
     refresh_condition_gauge(service, &overview);
     refresh_convergence_gauge(service, &overview);
+    refresh_availability_gauge(service, &overview);
     let version = ("version", env!("CARGO_PKG_VERSION").to_owned());
     let build = [version, ("protocol", ProtocolVersion::NEWEST.to_string())];
     metrics.build_info.get_or_create(&build).set(1);
@@ -103,6 +104,18 @@ fn refresh_convergence_gauge(service: &ReportService, overview: &Overview) {
     for convergence in &overview.convergence {
         let seconds = convergence.lag_ms.map_or(f64::INFINITY, |ms| ms as f64 / 1000.0);
         gauge.get_or_create(&[("keyspace", convergence.keyspace.clone())]).set(seconds);
+    }
+}
+
+/// Exports the availability of each keyspace for the requests that this node coordinates.
+fn refresh_availability_gauge(service: &ReportService, overview: &Overview) {
+    let gauge = &service.local.metrics.keyspace_unavailable_partitions;
+    gauge.clear();
+    for keyspace in &overview.availability {
+        for (access, available) in [("read", keyspace.readable), ("write", keyspace.writable)] {
+            let labels = [("keyspace", keyspace.keyspace.clone()), ("access", access.to_owned())];
+            gauge.get_or_create(&labels).set(u64::from(keyspace.partitions - available));
+        }
     }
 }
 
@@ -254,7 +267,7 @@ fn refresh_peer_gauges(service: &ReportService, attached: &ClusterComponents) {
         let set_seconds = |family: &ByPeer<FloatGauge>, time: Duration| {
             family.get_or_create(&peer).set(time.as_secs_f64())
         };
-        let latency = attached.coordinator.latencies.summary(id, now);
+        let latency = attached.coordinator.latency_summary(id, now);
         set(&metrics.peer_slow, latency.slow.into());
         set_seconds(&metrics.peer_baseline_round_trip_seconds, latency.baseline);
         set_seconds(&metrics.peer_read_latency_seconds, latency.read.unwrap_or_default());

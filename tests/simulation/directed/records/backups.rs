@@ -1,16 +1,19 @@
 //! Incremental backups across the reaping of tombstones, with every merge strategy.
 
+use std::collections::BTreeSet;
+
 use coterie_core::kv::Operation;
 use coterie_core::types::level::Level;
 use coterie_core::types::{Key, MergeStrategy};
 use coterie_core::version::fields::FieldAction;
 use coterie_proto::v1::BackupRequest;
 
-use super::{Fixture, KEYSPACE, SPEC, TIMEOUT, options, put, seconds, update_field};
-use crate::backups::BackupDestination;
+use super::{Fixture, KEYSPACE, REMOTE, SPEC, TIMEOUT, options, put, seconds, update_field};
+use crate::backups::{BackupDestination, run_backup_request};
 use crate::cluster::{BACKUP_TOMBSTONE_RETENTION, ClusterSpec, RepairMode};
 use crate::convergence::read_local_record;
 use crate::directed::retry;
+use crate::keyspaces::create_keyspace_with_merge_strategy;
 use crate::requests::{NodeClient, RequestOptions};
 use crate::run::{run_in_virtual_time, wait_until};
 
@@ -125,6 +128,135 @@ fn backup_is_incremental_without_one_owner_but_not_after_the_retention() {
                 "{part}"
             );
         }
+        fixture.cluster.shut_down();
+    });
+}
+
+/// With R = 1, only a read of all owners is certain to find the row that the delete must replace.
+#[test]
+fn restored_empty_record_replaces_a_predecessor_that_only_one_owner_has() {
+    run_in_virtual_time(async {
+        let merge = MergeStrategy::Record;
+        let spec = ClusterSpec { repair_mode: RepairMode::DroppedHints, ..SPEC };
+        let fixture = Fixture::start(spec, merge).await;
+        let cluster = &fixture.cluster;
+        create_keyspace_with_merge_strategy(cluster, "copy", merge, TIMEOUT).await;
+        let copy = |level| RequestOptions { keyspace: Some("copy".into()), ..options(level) };
+        let destination = BackupDestination::new();
+        back_up(&fixture, &destination, "base").await;
+
+        fixture.cut_off_remote_node();
+        fixture.sleep(10).await;
+        let remote = fixture.node(REMOTE);
+        for key in KEYS {
+            let update = update_field("old", FieldAction::Increment(1), None);
+            let reply = remote.request(Key::from(key), update, copy(Level::One)).await;
+            reply.expect("the node is an owner");
+        }
+        fixture.sleep(30).await;
+        cluster.network.set_partitioned(&BTreeSet::from([REMOTE]), false);
+        assert!(wait_until(cluster, TIMEOUT, || cluster.is_settled()).await);
+        for key in KEYS {
+            write(&fixture, merge, key, "new").await;
+            fixture.send(0, Level::All, key, Operation::Delete).await;
+        }
+        back_up(&fixture, &destination, "next").await;
+        // An empty row counts as deleted once the clocks have passed its timestamp.
+        fixture.sleep(5).await;
+
+        let node = fixture.node(0);
+        for key in KEYS {
+            assert_eq!(read_local_record(&node, Some("copy"), &Key::from(key)), Ok(None), "{key}");
+        }
+        let restore = destination.request("restore", "next", KEYSPACE);
+        let into = Some("copy".to_owned());
+        fixture.run_backup(BackupRequest { into, overwrite: true, ..restore }).await;
+        for key in KEYS {
+            let read = retry(cluster, || node.get(Key::from(key), copy(Level::All))).await;
+            assert_eq!(read.expect("all nodes are up").value, None, "{key}");
+        }
+        cluster.shut_down();
+    });
+}
+
+#[test]
+fn records_above_the_floor_are_copied_in_full_without_an_owner_of_the_base() {
+    let cases = [
+        (MergeStrategy::Record, true, Some("unreplicated_updates")),
+        (MergeStrategy::Record, false, None),
+        (MergeStrategy::Siblings, true, None),
+    ];
+    for (merge, is_above_floor, reason) in cases {
+        println!("{merge:?}, above the floor: {is_above_floor}");
+        run_in_virtual_time(async move {
+            let spec = ClusterSpec { repair_mode: RepairMode::Reaping, ..SPEC };
+            let fixture = Fixture::start(spec, merge).await;
+            let destination = BackupDestination::new();
+            write(&fixture, merge, "{k}kept", "old").await;
+            write(&fixture, merge, "{k}deleted", "old").await;
+            remove_and_reap(&fixture, &["{k}deleted"]).await;
+            if is_above_floor {
+                write(&fixture, merge, "{k}kept", "new").await;
+            }
+            back_up(&fixture, &destination, "base").await;
+
+            // The floor stops rising. A part without changes is incremental in every case.
+            fixture.cut_off_remote_node();
+            fixture.sleep(10).await;
+            let parts = back_up(&fixture, &destination, "unchanged").await;
+            assert!(parts.iter().all(|part| part["since"].is_u64()), "{parts:?}");
+
+            fixture.send(0, Level::One, "{k}other", put("v", None)).await;
+            let parts = back_up(&fixture, &destination, "changed").await;
+            let full = parts.iter().filter(|part| part["since"].is_null());
+            let reasons = Vec::from_iter(full.map(|part| part["full_copy_reason"].as_str()));
+            assert_eq!(reasons, Vec::from_iter(reason.map(Some)));
+            fixture.cluster.shut_down();
+        });
+    }
+}
+
+/// Backs up a delete and cuts off an owner. Returns the request that restores the delete.
+async fn prepare_restore_without_an_owner(
+    fixture: &Fixture,
+    destination: &BackupDestination,
+) -> BackupRequest {
+    back_up(fixture, destination, "base").await;
+    fixture.send(0, Level::All, "deleted", Operation::Delete).await;
+    back_up(fixture, destination, "next").await;
+    fixture.cut_off_remote_node();
+    BackupRequest { overwrite: true, ..destination.request("restore", "next", KEYSPACE) }
+}
+
+#[test]
+fn restore_of_a_delete_waits_for_an_owner_that_is_down_briefly() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(SPEC, MergeStrategy::Lww).await;
+        let destination = BackupDestination::new();
+        let restore = prepare_restore_without_an_owner(&fixture, &destination).await;
+        fixture.sleep(15).await;
+        let reconnect = async {
+            fixture.sleep(20).await;
+            fixture.cluster.network.set_partitioned(&BTreeSet::from([REMOTE]), false);
+        };
+        tokio::join!(fixture.run_backup(restore), reconnect);
+        fixture.cluster.shut_down();
+    });
+}
+
+#[test]
+fn restore_of_a_delete_fails_promptly_if_an_owner_has_been_down_for_long() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(SPEC, MergeStrategy::Lww).await;
+        let destination = BackupDestination::new();
+        let restore = prepare_restore_without_an_owner(&fixture, &destination).await;
+        fixture.sleep(120).await;
+        let result = tokio::select! { biased;
+            result = run_backup_request(&fixture.cluster, 0, &restore) => result,
+            () = fixture.sleep(60) => panic!("it still retries"),
+        };
+        let error = result.expect("the node is running").expect_err("an owner is down").to_string();
+        assert!(error.contains("these nodes are down"), "{error}");
         fixture.cluster.shut_down();
     });
 }
