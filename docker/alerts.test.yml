@@ -106,6 +106,7 @@ tests:
       - { series: 'coterie_condition{job="coterie",condition="backup_failed"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="restore_incomplete"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="foreign_seed"}', values: 1x70 }
+      - { series: 'coterie_condition{job="coterie",condition="second_cluster"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="certificate_expiring"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="certificate_reload_failed"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="ca_rotation"}', values: 1x70 }
@@ -148,6 +149,7 @@ tests:
           - { labels: '{alertname="CoterieBackupFailing"}', value: 1 }
           - { labels: '{alertname="CoterieRestoreIncomplete"}', value: 1 }
           - { labels: '{alertname="CoterieMisconfigured"}', value: 1 }
+          - { labels: '{alertname="CoterieSecondCluster"}', value: 1 }
           - { labels: '{alertname="CoterieCertificateExpiring"}', value: 1 }
           - { labels: '{alertname="CoterieCertificateReloadFailed"}', value: 1 }
           - { labels: '{alertname="CoterieCaRotation"}', value: 1 }

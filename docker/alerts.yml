@@ -218,6 +218,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} may have the only copy of acknowledged writes."
           runbook_url: docs/how-to/runbooks.md#replicas-have-diverged
+      - alert: CoterieSecondCluster
+        expr: max by (job) (coterie_condition{condition="second_cluster"}) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Two clusters have the same seeds, and clients may be writing to both."
+          runbook_url: docs/how-to/runbooks.md#two-clusters-have-the-same-seeds
       - alert: CoterieMemoryAboveLimit
         expr: coterie_condition{condition="memory"} == 1
         for: 5m

@@ -12,6 +12,10 @@ pub enum PlantedBug {
     BootstrapIgnoresMissingSeeds,
     /// Bug: a new node withdraws its vote from a candidate that may already have won.
     BootstrapVoteNotBinding,
+    /// Bug: empty seeds bootstrap a cluster although a member of their old one has contacted them.
+    BootstrapIgnoresSurvivor,
+    /// Bug: empty seeds bootstrap a cluster before a member of their old one can contact them.
+    BootstrapBeforeClaimsArrive,
     /// Bug: the new owners of a partition serve reads before they have its rows.
     ReadsFlippedBeforeSync,
     /// Bug: after the replication factor is raised, the added owners serve reads before they have

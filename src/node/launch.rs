@@ -12,16 +12,18 @@ mod gossip_keys;
 pub mod key_sealing;
 mod open_files;
 mod removal_check;
+mod second_cluster;
 mod seeds;
 mod startup_wait;
 mod token_discovery;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use coterie_backup::encryption::BackupKeys;
 use coterie_core::cluster::access::join_token::GeneratedToken;
+use coterie_core::cluster::bootstrap::SeedClaim;
 use coterie_core::cluster::compatibility::{AdvertisedVersions, ProtocolVersion};
 use coterie_core::cluster::membership::MemberSet;
 use coterie_core::cluster::system::settings::ClusterSettings;
@@ -55,8 +57,9 @@ use crate::launch::address_check::{AddressError, RECHECK_INTERVAL};
 use crate::launch::assembly::{ClusterAttachment, attach_to_cluster};
 use crate::launch::open_files::OpenFileBudget;
 use crate::launch::removal_check::{RecentCallers, RemovalCheck};
+use crate::launch::second_cluster::SecondClusterCheck;
 use crate::launch::seeds::{
-    ClusterSeed, PollOutcome, SEED_RETRY_INTERVAL, SEED_TIMEOUT, SeedPoller, WaitLog,
+    ClaimInbox, ClusterSeed, PollOutcome, SEED_RETRY_INTERVAL, SEED_TIMEOUT, SeedPoller, WaitLog,
 };
 use crate::launch::token_discovery::UnopenedNode;
 use crate::raft::open::{find_group_with_newer_command, load_system_state};
@@ -110,7 +113,9 @@ pub async fn launch_node(mut config: Config) -> Result<Arc<Node>, StartError> {
         node.local.health.add_operator_notice(Condition::Plaintext, warning);
     }
     let recent_callers = Arc::<RecentCallers>::default();
+    let claims = Arc::<ClaimInbox>::default();
     let introducer = NodeIntroducer {
+        claims: Arc::clone(&claims),
         node: Arc::downgrade(&node),
         recent_callers: Arc::clone(&recent_callers),
         token: node.config.enrollment.generated_token(),
@@ -133,6 +138,7 @@ pub async fn launch_node(mut config: Config) -> Result<Arc<Node>, StartError> {
         Arc::clone(&node),
         server,
         recent_callers,
+        claims,
         file_budget,
     ));
     Ok(node)
@@ -282,9 +288,10 @@ async fn enter_cluster(
     node: Arc<Node>,
     server: Arc<PeerServer>,
     recent_callers: Arc<RecentCallers>,
+    claims: Arc<ClaimInbox>,
     file_budget: OpenFileBudget,
 ) {
-    let (cluster, members, start_mode) = find_cluster(&node).await;
+    let (cluster, members, start_mode) = find_cluster(&node, &claims).await;
     let sealer = gossip_keys::new_gossip_sealer(&node, cluster.cluster_id);
     let check = RemovalCheck {
         node: node.local.identity.node_id(),
@@ -325,6 +332,8 @@ async fn enter_cluster(
         tracing::warn!("{warning}");
     }
     node.tasks.spawn(check.run(Arc::downgrade(&node), node.tasks.stop_signal()));
+    let second_cluster_check = SecondClusterCheck::new(&node, cluster.cluster_id, claims);
+    node.tasks.spawn_until_stop(second_cluster_check.run());
     node.tasks.spawn_until_stop(enrollment::run_certificate_renewal(Arc::downgrade(&node)));
     let scheduler = Arc::downgrade(&node.backup_schedules);
     node.tasks.spawn_until_stop(schedules::run_scheduler(scheduler));
@@ -335,13 +344,13 @@ async fn enter_cluster(
 }
 
 /// Determines the node's cluster: from its identity file, from a seed, or by creating a new one.
-async fn find_cluster(node: &Node) -> (ClusterSettings, MemberSet, StartMode) {
+async fn find_cluster(node: &Node, claims: &ClaimInbox) -> (ClusterSettings, MemberSet, StartMode) {
     if let Some(cluster) = node.local.identity.get().cluster {
         return (cluster, MemberSet::default(), StartMode::Resuming);
     }
     if !node.config.seeds.is_empty()
         && !was_elected_with_token(node)
-        && let Some(ClusterInfo { cluster, members, .. }) = poll_seeds(node).await
+        && let Some(ClusterInfo { cluster, members, .. }) = poll_seeds(node, claims).await
     {
         return (cluster, members, StartMode::Joining);
     }
@@ -366,13 +375,16 @@ fn was_elected_with_token(node: &Node) -> bool {
 
 /// Polls the seed nodes until one responds with its cluster's settings and members. Returns `None`
 /// if this node should bootstrap a new cluster instead.
-async fn poll_seeds(node: &Node) -> Option<ClusterInfo> {
+async fn poll_seeds(node: &Node, claims: &ClaimInbox) -> Option<ClusterInfo> {
     let poller = SeedPoller {
         config: &node.config,
         env: &*node.local.env,
         identity: &node.local.identity,
         tls: &node.tls,
         token: None,
+        claims,
+        listening_since: node.local.env.now(),
+        survivor: OnceLock::new(),
     };
     let mut log = WaitLog::default();
     let mut report = |reason: String| {
@@ -438,7 +450,9 @@ fn find_conflicting_member(node: &Node, members: &MemberSet) -> Option<String> {
     Some(format!(
         "data directory is empty, but the cluster already has member {} ({id}) {matched_by}; restore \
          that member's data directory, or, if it is lost, run `coterie cluster remove {id}` on \
-         another node, with --allow-fewer-replicas if it reports too few nodes; {next_step}",
+         another node, with --allow-fewer-replicas if it reports too few nodes; {next_step}; if most \
+         members are lost, run `coterie raft recover` first, and remove them with --force (see \
+         docs/how-to/recover-a-lost-majority.md)",
         member.name
     ))
 }
@@ -533,6 +547,7 @@ async fn start_gossip(
 /// node certificate.
 struct NodeIntroducer {
     node: Weak<Node>,
+    claims: Arc<ClaimInbox>,
     recent_callers: Arc<RecentCallers>,
     token: Option<GeneratedToken>,
     /// The fingerprint at startup. It is used only with `token`, which a CA rotation revokes.
@@ -585,6 +600,15 @@ impl ClusterInfoProvider for NodeIntroducer {
 
     fn node_id(&self) -> Option<NodeId> {
         Some(self.node.upgrade()?.local.identity.node_id())
+    }
+
+    fn on_claim(&self, claim: SeedClaim, is_authenticated: bool) -> Option<ClusterId> {
+        let node = self.node.upgrade()?;
+        let cluster = node.local.identity.cluster_id();
+        if cluster != Some(claim.sender.cluster) && (is_authenticated || !node.tls.is_required()) {
+            self.claims.push(claim);
+        }
+        cluster
     }
 
     fn generated_token(&self) -> Option<&GeneratedToken> {

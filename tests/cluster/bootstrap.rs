@@ -2,9 +2,16 @@
 
 use std::net::SocketAddr;
 
-use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_for, wait_until};
+use coterie_core::cluster::bootstrap::{SeedClaim, Survivor};
+use coterie_core::types::ClusterId;
+use coterie_net::peer::probe::send_claim;
+use coterie_net::tls::Connector;
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
+};
 use coterie_test_support::ports::free_address;
 use serde_json::Value;
+use tokio::runtime::Runtime;
 
 use crate::enrollment::{
     create_join_token, generated_token_flag, run_with_node_certificate,
@@ -130,6 +137,132 @@ fn wiped_bootstrap_node_of_a_secure_cluster_explains_how_to_rejoin() {
     wait_until_formed_securely(&cluster);
     assert_eq!(run(&cluster.nodes[2], &["get", "k", "--level", "all"]), "v");
     sole_bootstrap_node(&cluster);
+}
+
+/// Runs a command until it succeeds, and returns its output.
+#[track_caller]
+fn retry_command(run: impl Fn() -> (i32, String, String)) -> String {
+    wait_for("the command succeeds", WAIT_TIMEOUT, || match run() {
+        (0, out, _) => Ok(out),
+        failed => Err(failed),
+    })
+}
+
+/// Recovers the survivors, and removes the three seeds. `run` runs a command on a survivor.
+fn recover_without_seeds(run: impl Fn(&[&str]) -> (i32, String, String)) {
+    for name in ["n1", "n2", "n3"] {
+        wait_until("a lost seed is removed", 2 * WAIT_TIMEOUT, || {
+            // The recovery has no effect until the survivors have noticed the loss.
+            let recovery = run(&["raft", "recover", "--yes"]);
+            let removal = run(&["cluster", "remove", name, "--force"]);
+            // An attempt that timed out may still have taken effect.
+            let (code, members, _) = run(&["cluster", "members"]);
+            let is_listed = members.lines().any(|line| line.starts_with(name));
+            if code == 0 && !is_listed { Ok(()) } else { Err((recovery, removal)) }
+        });
+    }
+}
+
+/// Wipes and restarts the three seeds, and checks that they wait with the recovery steps.
+fn lose_seeds(cluster: &mut Cluster) {
+    cluster.nodes[..3].iter_mut().for_each(wipe_node);
+    // The election cannot start before the last seed does, so the result does not depend on timing.
+    for node in &mut cluster.nodes[..3] {
+        node.start();
+        wait_for_log(node, "to which this node's seeds belonged");
+        let log = node.read_log();
+        for step in ["coterie raft recover", "coterie cluster remove NAME --force", "with --seeds"]
+        {
+            assert!(log.contains(step), "{log}");
+        }
+    }
+}
+
+#[test]
+fn wiped_seeds_wait_for_the_recovery_of_a_survivor() {
+    let mut cluster = prepare_peers(4);
+    cluster.nodes.iter_mut().for_each(NodeProcess::start);
+    cluster.wait_until_formed();
+    let paths: Vec<String> = (0..16).map(|number| format!("/kv/k{number}?level=all")).collect();
+    for path in &paths {
+        cluster.nodes[3].put(path, "v").expect_status(200);
+    }
+    lose_seeds(&mut cluster);
+    let address = cluster.nodes[3].spec.peer_address;
+    for node in &cluster.nodes[..3] {
+        wait_until_not_serving(node, &[&format!("--seeds {address}")]);
+    }
+
+    recover_without_seeds(|command| run_coterie_cli(&cluster.nodes[3], command));
+    for node in &mut cluster.nodes[..3] {
+        node.kill();
+        node.spec.seeds = vec![address];
+        node.start();
+    }
+    cluster.wait_until_formed();
+    sole_bootstrap_node(&cluster);
+    // The survivor had no replica of some partitions.
+    wait_until("the survivor's keys are kept", WAIT_TIMEOUT, || {
+        let statuses: Vec<u16> = paths.iter().map(|it| cluster.nodes[0].get(it).status).collect();
+        if statuses.contains(&200) { Ok(()) } else { Err(statuses) }
+    });
+}
+
+#[test]
+fn wiped_seeds_of_a_secure_cluster_wait_for_the_recovery_of_the_survivors() {
+    let mut cluster = start_prepared_cluster_securely(prepare_peers(5));
+    for node in &cluster.nodes {
+        let ca_key = node.spec.data_dir.join("keys/ca.key");
+        wait_for("each voter has the CA key", WAIT_TIMEOUT, || ca_key.metadata());
+    }
+    lose_seeds(&mut cluster);
+
+    let survivor = &cluster.nodes[3];
+    let address = survivor.spec.peer_address;
+    let run = |command: &[&str]| run_with_node_certificate(survivor, survivor, command);
+    recover_without_seeds(run);
+    let token = retry_command(|| run(&["token", "create", "--join", "--nodes", "3"]));
+    for node in &mut cluster.nodes[..3] {
+        node.kill();
+        node.spec.seeds = vec![address];
+        node.spec.arguments.pop();
+        node.spec.arguments.push(format!("--join-token={}", token.trim()));
+        node.start();
+    }
+    wait_until_formed_securely(&cluster);
+    sole_bootstrap_node(&cluster);
+}
+
+#[test]
+fn late_survivor_is_reported_by_both_clusters_but_a_forged_claim_is_not() {
+    let mut cluster = start_prepared_cluster_securely(prepare_peers(4));
+    let mut survivor = cluster.nodes.pop().expect("four nodes");
+    survivor.kill();
+    cluster.nodes.iter_mut().for_each(wipe_node);
+    cluster.nodes.iter_mut().for_each(NodeProcess::start);
+    wait_until_formed_securely(&cluster);
+
+    // Of several accepted claims, the one with the lowest address would be reported.
+    let seed = &cluster.nodes[0];
+    let forger = Survivor { cluster: ClusterId(0xbad), address: ([1, 1, 1, 1], 1).into() };
+    let forged = SeedClaim { sender: forger, addresses: seed.spec.seeds.iter().copied().collect() };
+    let call =
+        send_claim(seed.spec.peer_address, Connector::default(), &forged, None, WAIT_TIMEOUT);
+    Runtime::new().expect("a runtime").block_on(call).expect("a response");
+
+    survivor.start();
+    for node in [seed, &survivor] {
+        wait_for_log(node, "two clusters have the same seeds");
+    }
+    for command in ["status", "events"] {
+        wait_until(command, WAIT_TIMEOUT, || {
+            let (_, out, error) =
+                run_with_node_certificate(seed, seed, &[command, "--output=json"]);
+            if out.contains("second_cluster") { Ok(()) } else { Err((out, error)) }
+        });
+    }
+    assert!(!seed.read_log().contains(&forger.cluster.to_string()));
+    retry_command(|| run_with_node_certificate(seed, seed, &["put", "k", "v"]));
 }
 
 #[test]

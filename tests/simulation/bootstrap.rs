@@ -7,10 +7,22 @@
 //!   disk.
 //! * Once the faults end, every node joins it. If the candidate lost its disk during the election,
 //!   the nodes that voted for it report that instead.
+//!
+//! A second scenario then wipes all seeds, in virtual time:
+//!
+//! * The seeds bootstrap nothing once a surviving member could reach them, and all name it.
+//! * A member of an unrelated cluster, which knows only some of the addresses, does not stop them.
 
-use coterie_core::cluster::bootstrap::{Ballot, ElectionStep, ElectionWait, SeedBallot, next_step};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use coterie_core::cluster::bootstrap::{
+    Ballot, CLAIM_INTERVAL, CLAIM_WAIT, ElectionStep, ElectionWait, SeedBallot, SeedClaim,
+    Survivor, SurvivorSearch, next_step,
+};
 use coterie_core::planted::PlantedBug;
-use coterie_core::types::NodeId;
+use coterie_core::types::{ClusterId, NodeId};
 use coterie_test_support::rng::SimRng;
 
 use crate::number_from_env_var;
@@ -19,6 +31,13 @@ const RUNS: u64 = 2000;
 const FAULTY_STEPS: usize = 400;
 /// The number of steps that each machine takes after the faults have ended.
 const HEALTHY_ROUNDS: usize = 60;
+/// The virtual time of one round of steps after the seeds have been wiped.
+const ROUND: Duration = Duration::from_millis(25);
+/// The longest time that a claim takes to arrive, in rounds.
+const MAX_CLAIM_DELAY: u64 = 20;
+/// The latest round in which a wiped seed starts.
+const MAX_START_ROUND: u64 = 60;
+const ROUNDS_AFTER_WIPE: u64 = 200;
 
 struct Machine {
     /// Stored on disk.
@@ -30,6 +49,7 @@ struct Machine {
     /// Lost in a restart.
     poll: Option<Poll>,
     last_wait: Option<ElectionWait>,
+    search: SurvivorSearch,
 }
 
 #[derive(Default)]
@@ -42,7 +62,8 @@ struct Poll {
 impl Machine {
     fn with_empty_disk(rng: &mut SimRng) -> Machine {
         let ballot = Ballot { node: NodeId(rng.next()), vote: None };
-        Machine { ballot, is_member: false, side: false, poll: None, last_wait: None }
+        let search = SurvivorSearch::NoneFor(CLAIM_WAIT);
+        Machine { ballot, is_member: false, side: false, poll: None, last_wait: None, search }
     }
 }
 
@@ -83,6 +104,42 @@ impl FirstStart {
             run.step(step % machine_count);
         }
         run
+    }
+
+    /// Wipes all seeds, and starts them at random times. A member of another cluster meanwhile claims
+    /// the addresses of the first `claimed` seeds. Returns the number of clusters that they create.
+    fn wipe_seeds(&mut self, claimed: usize) -> usize {
+        let sender = Survivor { cluster: ClusterId(1), address: address_of(self.seed_count) };
+        let claim = SeedClaim { sender, addresses: (0..claimed).map(address_of).collect() };
+        let interval = (CLAIM_INTERVAL.as_millis() / ROUND.as_millis()) as u64;
+        let latest_start = self.rng.pick(&[0, MAX_START_ROUND]);
+        let mut starts = Vec::new();
+        let mut arrivals = Vec::new();
+        self.machines.clear();
+        for _ in 0..self.seed_count {
+            let start = self.rng.between(0, latest_start);
+            starts.push(start);
+            arrivals.push(start + self.rng.between(0, interval + MAX_CLAIM_DELAY));
+            // A machine that has not started is unreachable.
+            self.machines.push(Machine { side: true, ..Machine::with_empty_disk(&mut self.rng) });
+        }
+        self.clusters_created = 0;
+        for round in 0..ROUNDS_AFTER_WIPE {
+            for index in (0..self.seed_count).filter(|index| starts[*index] <= round) {
+                let others: BTreeSet<SocketAddr> =
+                    (0..self.seed_count).filter(|seed| *seed != index).map(address_of).collect();
+                let has_claim = index < claimed && arrivals[index] <= round;
+                let machine = &mut self.machines[index];
+                machine.side = false;
+                machine.search = if has_claim && claim.covers(&others) {
+                    SurvivorSearch::Found(sender)
+                } else {
+                    SurvivorSearch::NoneFor(ROUND * (round - starts[index]) as u32)
+                };
+                self.step(index);
+            }
+        }
+        self.clusters_created
     }
 
     fn inject_fault(&mut self, index: usize) {
@@ -126,7 +183,7 @@ impl FirstStart {
             machine.is_member = true;
             return;
         }
-        match next_step(machine.ballot, &poll.responses, self.expected_nodes) {
+        match next_step(machine.ballot, &poll.responses, self.expected_nodes, machine.search) {
             Ok(ElectionStep::Vote(candidate)) => machine.ballot.vote = Some(candidate),
             Ok(ElectionStep::Bootstrap) => {
                 machine.is_member = true;
@@ -140,6 +197,15 @@ impl FirstStart {
         matches!(&machine.last_wait,
             Some(ElectionWait::CandidateMissing(node)) if self.wiped_nodes.contains(node))
     }
+}
+
+fn address_of(machine: usize) -> SocketAddr {
+    SocketAddr::from(([10, 0, 0, machine as u8], 7401))
+}
+
+/// Returns whether the seeds bootstrap a cluster after they are wiped, although a member survives.
+fn bootstraps_beside_survivor(run: &mut FirstStart) -> bool {
+    run.wipe_seeds(run.seed_count) > 0
 }
 
 #[test]
@@ -158,6 +224,36 @@ fn first_start_forms_exactly_one_cluster() {
         }
     }
     assert!(formed > RUNS / 2, "only {formed} of {RUNS} runs formed a cluster");
+}
+
+#[test]
+fn first_start_is_not_repeated_beside_a_survivor() {
+    let base = number_from_env_var("COTERIE_SIM_BASE").unwrap_or(0);
+    for seed in (0..RUNS).map(|offset| base.wrapping_add(offset)) {
+        let mut run = FirstStart::run(seed);
+        let replay = format!("replay with COTERIE_SIM_BASE={seed}");
+        assert!(!bootstraps_beside_survivor(&mut run), "a second cluster was created; {replay}");
+        for machine in &run.machines {
+            let wait = &machine.last_wait;
+            assert!(matches!(wait, Some(ElectionWait::SurvivorFound(_))), "{wait:?}; {replay}");
+        }
+        let reused_addresses = run.rng.random_index(run.seed_count);
+        assert_eq!(
+            run.wipe_seeds(reused_addresses),
+            1,
+            "an unrelated cluster interfered; {replay}"
+        );
+    }
+}
+
+#[test]
+fn planted_survivor_bugs_form_a_second_cluster() {
+    for bug in [PlantedBug::BootstrapIgnoresSurvivor, PlantedBug::BootstrapBeforeClaimsArrive] {
+        PlantedBug::set(Some(bug));
+        let seed = (0..RUNS).find(|seed| bootstraps_beside_survivor(&mut FirstStart::run(*seed)));
+        PlantedBug::set(None);
+        println!("{bug:?} was caught by seed {}", seed.expect("a run with a second cluster"));
+    }
 }
 
 #[test]

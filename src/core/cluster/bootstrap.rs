@@ -9,13 +9,60 @@
 //! Two nodes that share a seed therefore cannot both win, unless that seed loses its disk.
 //!
 //! A majority would not be enough: an unreachable seed may hold the data of an existing cluster.
+//!
+//! If all seeds lose their disks, only the other members know that the cluster exists. These
+//! *survivors* send a [`SeedClaim`] to the seeds every [`CLAIM_INTERVAL`]. A node that has received
+//! one leaves the election, and no node bootstraps before it has listened for [`CLAIM_WAIT`].
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::plant;
-use crate::types::NodeId;
+use crate::types::{ClusterId, NodeId};
+
+/// How often a member sends its [`SeedClaim`] while it is connected to none of its seeds.
+pub const CLAIM_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long a node listens for claims before it may bootstrap. The election runs meanwhile.
+pub const CLAIM_WAIT: Duration = Duration::from_secs(1);
+
+/// A member of an existing cluster whose seeds have lost their data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survivor {
+    /// The member's cluster.
+    pub cluster: ClusterId,
+    /// The member's peer address.
+    pub address: SocketAddr,
+}
+
+/// A member's statement that its cluster expects its own nodes at certain addresses.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SeedClaim {
+    /// The member that sent the claim.
+    pub sender: Survivor,
+    /// The peer addresses of the sender's seeds, and of the members that it is not connected to.
+    pub addresses: BTreeSet<SocketAddr>,
+}
+
+impl SeedClaim {
+    /// Returns whether the claim includes all `seeds`, which are the receiver's seeds other than
+    /// itself. A partial match means only that an unrelated cluster has reused some addresses.
+    pub fn covers(&self, seeds: &BTreeSet<SocketAddr>) -> bool {
+        !seeds.is_empty() && seeds.is_subset(&self.addresses)
+    }
+}
+
+/// What a new node knows about survivors.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SurvivorSearch {
+    /// The node has listened for this long without receiving a claim that covers its seeds.
+    NoneFor(Duration),
+    /// The node has received such a claim since it started.
+    Found(Survivor),
+}
 
 /// The election state of a node that belongs to no cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,6 +121,21 @@ pub enum ElectionWait {
          and empty their data directories"
     )]
     CandidateMissing(NodeId),
+    /// The local node has won the election, but a survivor's claim may still arrive.
+    #[error("checking whether the seeds belong to an existing cluster")]
+    ClaimsPending,
+    /// The seeds belonged to a cluster that still has a running member.
+    #[error(
+        "data directory is empty, but the node at {address} is a member of cluster {cluster}, to \
+         which this node's seeds belonged; restore their data directories, or, if they are lost, \
+         run `coterie raft recover` on that node, then `coterie cluster remove NAME --force` for \
+         each lost member, and restart this node with --seeds {address}, and with a new join \
+         token if it has one (see docs/how-to/recover-a-lost-majority.md); to create a new cluster \
+         instead, stop the members of the old one, and restart the seeds",
+        address = .0.address,
+        cluster = .0.cluster
+    )]
+    SurvivorFound(Survivor),
 }
 
 /// Returns the next step of the node with the ballot `local`, given one response from each of its
@@ -84,21 +146,32 @@ pub enum ElectionWait {
 ///
 /// # Examples
 /// ```
-/// use coterie_core::cluster::bootstrap::{Ballot, ElectionStep, SeedBallot, next_step};
+/// use coterie_core::cluster::bootstrap::{
+///     Ballot, CLAIM_WAIT, ElectionStep, SeedBallot, SurvivorSearch, next_step,
+/// };
 /// use coterie_core::types::NodeId;
 ///
 /// let ballot = |node, vote| Ballot { node: NodeId(node), vote };
 /// let vote = Some(NodeId(1));
 /// let seeds = [SeedBallot { seed: "b:7401".into(), ballot: Ok(ballot(2, vote)) }];
-/// assert_eq!(next_step(ballot(1, None), &seeds, 2), Ok(ElectionStep::Vote(NodeId(1))));
-/// assert_eq!(next_step(ballot(1, vote), &seeds, 2), Ok(ElectionStep::Bootstrap));
-/// assert!(next_step(ballot(1, vote), &seeds, 3).is_err());
+/// let search = SurvivorSearch::NoneFor(CLAIM_WAIT);
+/// assert_eq!(next_step(ballot(1, None), &seeds, 2, search), Ok(ElectionStep::Vote(NodeId(1))));
+/// assert_eq!(next_step(ballot(1, vote), &seeds, 2, search), Ok(ElectionStep::Bootstrap));
+/// assert!(next_step(ballot(1, vote), &seeds, 3, search).is_err());
 /// ```
 pub fn next_step(
     local: Ballot,
     seeds: &[SeedBallot],
     required: usize,
+    search: SurvivorSearch,
 ) -> Result<ElectionStep, ElectionWait> {
+    plant!(BootstrapIgnoresSurvivor, let search = SurvivorSearch::NoneFor(CLAIM_WAIT));
+    let listened = match search {
+        SurvivorSearch::Found(survivor) => return Err(ElectionWait::SurvivorFound(survivor)),
+        SurvivorSearch::NoneFor(listened) => listened,
+    };
+    plant!(BootstrapBeforeClaimsArrive, let listened = CLAIM_WAIT);
+
     let missing: Vec<String> = seeds.iter().filter_map(|seed| seed.ballot.clone().err()).collect();
     plant!(BootstrapIgnoresMissingSeeds, let missing = Vec::new());
     if !missing.is_empty() {
@@ -129,9 +202,11 @@ pub fn next_step(
     }
     let undecided = responses().filter(|(_, ballot)| ballot.vote != Some(local.node));
     let undecided: Vec<String> = undecided.map(|(seed, _)| seed.clone()).collect();
-    if lowest == local.node && undecided.is_empty() {
-        Ok(ElectionStep::Bootstrap)
-    } else {
+    if lowest != local.node || !undecided.is_empty() {
         Err(ElectionWait::MissingVotes(undecided))
+    } else if listened < CLAIM_WAIT {
+        Err(ElectionWait::ClaimsPending)
+    } else {
+        Ok(ElectionStep::Bootstrap)
     }
 }

@@ -1,16 +1,17 @@
 //! The `Probe` RPC, with which a new node finds out whether a seed is new too, and a member checks
-//! the address that another node advertises.
+//! the address that another node advertises. It also carries a member's [`SeedClaim`].
 //!
 //! The nodes of a secure cluster elect their bootstrap node before the CA exists, so this RPC is also
-//! served in plaintext. It changes no state and returns no secrets. The generated join token
-//! authenticates the response, with an HMAC-SHA256 over the caller's nonce and the status.
+//! served in plaintext. It changes no durable state and returns no secrets. The generated join token
+//! authenticates the status and the claim, each with an HMAC-SHA256 that includes the caller's nonce.
+//! Neither can be decoded as the other, so their tags are not interchangeable.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use coterie_core::cluster::access::join_token::GeneratedToken;
-use coterie_core::cluster::bootstrap::Ballot;
-use coterie_core::types::{NodeId, Sha256};
+use coterie_core::cluster::bootstrap::{Ballot, SeedClaim};
+use coterie_core::types::{ClusterId, NodeId, Sha256};
 use ring::hmac::{self, HMAC_SHA256, Key};
 use ring::rand::{SystemRandom, generate};
 use serde::{Deserialize, Serialize};
@@ -59,7 +60,8 @@ pub async fn probe_seed(
         let nonce = generate(&SystemRandom::new()).map_err(|_| "cannot generate a nonce")?;
         let nonce: [u8; NONCE_BYTES] = nonce.expose();
         let mut client = PeerClient::new(connect(seed, connector).await?);
-        let reply = client.probe(ProbeRequest { nonce: nonce.to_vec().into() }).await?.into_inner();
+        let request = ProbeRequest { nonce: nonce.to_vec().into(), ..ProbeRequest::default() };
+        let reply = client.probe(request).await?.into_inner();
         if token.is_some_and(|token| !is_authentic(&reply, &nonce, token)) {
             return Ok(None);
         }
@@ -67,6 +69,44 @@ pub async fn probe_seed(
     };
     let seed = seed.to_string();
     with_seed_timeout(&seed, timeout, call).await?.ok_or(SeedError::WrongToken { seed })
+}
+
+/// Sends `claim` to the node at `address`, and returns that node's cluster if it has one.
+///
+/// # Errors
+/// Fails if the node does not respond within `timeout`.
+pub async fn send_claim(
+    address: SocketAddr,
+    connector: Connector,
+    claim: &SeedClaim,
+    token: Option<&GeneratedToken>,
+    timeout: Duration,
+) -> Result<Option<ClusterId>, SeedError> {
+    let call = async {
+        let mut client = PeerClient::new(connect(address, connector).await?);
+        let reply = client.probe(encode_claim(claim, token)).await?.into_inner();
+        Ok::<_, BoxError>(reply.cluster_id.map(ClusterId))
+    };
+    with_seed_timeout(&address.to_string(), timeout, call).await
+}
+
+/// Returns a request whose caller does not verify the response.
+fn request_without_nonce() -> ProbeRequest {
+    ProbeRequest { nonce: vec![0; NONCE_BYTES].into(), ..ProbeRequest::default() }
+}
+
+fn encode_claim(claim: &SeedClaim, token: Option<&GeneratedToken>) -> ProbeRequest {
+    let request = request_without_nonce();
+    let claim = serde_json::to_vec(claim).expect("invariant: a claim is serializable");
+    let tag = sign(&request.nonce, &claim, token);
+    ProbeRequest { claim: claim.into(), claim_tag: tag.into(), ..request }
+}
+
+/// Returns whether the sender of the claim in `request` has `token`. The nonce must have been
+/// checked by [`encode_reply`].
+pub(super) fn is_claim_authentic(request: &ProbeRequest, token: &GeneratedToken) -> bool {
+    let message = [&request.nonce[..], &request.claim[..]].concat();
+    hmac::verify(&hmac_key(token), &message, &request.claim_tag).is_ok()
 }
 
 /// Checks that the node in `request` responds at the address that it advertises.
@@ -77,7 +117,7 @@ pub(super) async fn dial_back(request: &DialBack) -> Result<(), BoxError> {
     let address: SocketAddr = request.address.parse()?;
     let call = async {
         let mut client = PeerClient::new(connect(address, Connector::default()).await?);
-        let reply = client.probe(ProbeRequest { nonce: vec![0; NONCE_BYTES].into() }).await;
+        let reply = client.probe(request_without_nonce()).await;
         Ok::<_, BoxError>(reply.ok().and_then(|reply| reply.into_inner().node_id))
     };
     match tokio::time::timeout(DIAL_BACK_TIMEOUT, call).await.map_err(|_| "no response")?? {
@@ -98,9 +138,14 @@ pub(crate) fn encode_reply(
         return Err(Status::invalid_argument(message));
     }
     let status = serde_json::to_vec(&status).expect("invariant: a seed status is serializable");
-    let tag = token.map(|token| hmac::sign(&hmac_key(token), &[nonce, &status].concat()));
-    let tag = tag.map(|tag| tag.as_ref().to_vec()).unwrap_or_default();
-    Ok(ProbeReply { status: status.into(), tag: tag.into(), node_id: None })
+    let tag = sign(nonce, &status, token);
+    Ok(ProbeReply { status: status.into(), tag: tag.into(), node_id: None, cluster_id: None })
+}
+
+/// Returns the tag of `payload`, which is empty without a token.
+fn sign(nonce: &[u8], payload: &[u8], token: Option<&GeneratedToken>) -> Vec<u8> {
+    let tag = token.map(|token| hmac::sign(&hmac_key(token), &[nonce, payload].concat()));
+    tag.map(|tag| tag.as_ref().to_vec()).unwrap_or_default()
 }
 
 fn is_authentic(reply: &ProbeReply, nonce: &[u8], token: &GeneratedToken) -> bool {
@@ -113,7 +158,21 @@ fn hmac_key(token: &GeneratedToken) -> Key {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::cluster::bootstrap::Survivor;
+
     use super::*;
+
+    #[test]
+    fn only_a_holder_of_the_token_can_sign_a_claim() {
+        let token = GeneratedToken { secret: [1; 32] };
+        let other_token = GeneratedToken { secret: [2; 32] };
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let sender = Survivor { cluster: ClusterId(7), address };
+        let claim = SeedClaim { sender, addresses: [address].into() };
+        assert!(is_claim_authentic(&encode_claim(&claim, Some(&token)), &token));
+        assert!(!is_claim_authentic(&encode_claim(&claim, Some(&other_token)), &token));
+        assert!(!is_claim_authentic(&encode_claim(&claim, None), &token));
+    }
 
     #[test]
     fn forged_modified_and_replayed_replies_are_rejected() {

@@ -10,9 +10,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coterie_core::cluster::access::join_token::GeneratedToken;
+use coterie_core::cluster::bootstrap::SeedClaim;
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::kv::RequestError;
-use coterie_core::types::NodeId;
+use coterie_core::types::{ClusterId, NodeId};
 use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::{HeaderMap, StatusCode, Version, header};
@@ -71,6 +72,12 @@ pub trait ClusterInfoProvider: Send + Sync {
 
     /// Returns the ID with which this node responds to probes.
     fn node_id(&self) -> Option<NodeId> {
+        None
+    }
+
+    /// Receives another node's claim, and returns this node's cluster if it has one.
+    /// `_is_authenticated` is true if the sender has a trusted certificate or the generated token.
+    fn on_claim(&self, _claim: SeedClaim, _is_authenticated: bool) -> Option<ClusterId> {
         None
     }
 
@@ -313,7 +320,15 @@ impl Peer for PeerServer {
         let token = self.info_provider.generated_token();
         let reply = probe::encode_reply(status, &request.get_ref().nonce, token)?;
         let node_id = self.info_provider.node_id().map(|node| node.0);
-        Ok(Response::new(ProbeReply { node_id, ..reply }))
+        let claim = serde_json::from_slice::<SeedClaim>(&request.get_ref().claim).ok();
+        let cluster = claim.and_then(|claim| {
+            let (_, certificate) = remote_identity_of_request(&request);
+            let is_signed =
+                token.is_some_and(|it| probe::is_claim_authentic(request.get_ref(), it));
+            self.info_provider.on_claim(claim, is_signed || certificate.key_hash.is_some())
+        });
+        let cluster_id = cluster.map(|cluster| cluster.0);
+        Ok(Response::new(ProbeReply { node_id, cluster_id, ..reply }))
     }
 
     async fn introduce(

@@ -45,6 +45,8 @@ pub(crate) struct NodeHealth {
     notices: Mutex<Vec<Warning>>,
     /// Why the system group rejects this node's registration, if it does.
     registration_rejection: Mutex<Option<String>>,
+    /// The description of another cluster that has the same seeds, while there is one.
+    second_cluster: Mutex<Option<String>>,
     /// The peers that violated the protocol, and the total number of violations.
     violations: Mutex<(BTreeSet<NodeId>, u64)>,
 }
@@ -222,6 +224,18 @@ impl NodeHealth {
     pub(crate) fn add_operator_notice(&self, condition: Condition, text: String) {
         tracing::warn!(notice = %text);
         self.notices.lock().push(condition.warning(text));
+    }
+
+    /// Records or clears the description of a second cluster. Returns whether one has appeared or
+    /// disappeared.
+    pub(crate) fn set_second_cluster(&self, description: Option<String>) -> bool {
+        let exists = description.is_some();
+        std::mem::replace(&mut *self.second_cluster.lock(), description).is_some() != exists
+    }
+
+    /// Returns a warning while another cluster has the same seeds as this one.
+    pub(crate) fn second_cluster_warning(&self) -> Option<String> {
+        self.second_cluster.lock().clone()
     }
 
     /// Records why the system group rejected this node's registration. Returns whether the reason

@@ -34,7 +34,9 @@ impl ConditionClass {
     pub(super) fn of(finding: &Finding) -> ConditionClass {
         let Some(condition) = Condition::named(&finding.kind) else { return ConditionClass::Node };
         match condition {
-            Condition::ReplicaCorrupt | Condition::ReplicaDiverged => ConditionClass::DataAtRisk,
+            Condition::ReplicaCorrupt | Condition::ReplicaDiverged | Condition::SecondCluster => {
+                ConditionClass::DataAtRisk
+            }
             Condition::ShardStuck
             | Condition::Down
             | Condition::RegionDown

@@ -1,20 +1,23 @@
 //! Discovery of the cluster through the seeds. Drives the
 //! [election of the bootstrap node](coterie_core::cluster::bootstrap).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coterie_core::cluster::access::join_token::GeneratedToken;
-use coterie_core::cluster::bootstrap::{ElectionStep, SeedBallot, next_step};
-use coterie_core::types::Sha256;
+use coterie_core::cluster::bootstrap::{
+    ElectionStep, SeedBallot, SeedClaim, Survivor, SurvivorSearch, next_step,
+};
+use coterie_core::types::{Moment, Sha256};
 use coterie_net::peer::introduce::{SeedError, with_seed_timeout};
 use coterie_net::peer::probe::{SeedStatus, probe_seed};
 use coterie_net::tls::NodeTls;
 use coterie_storage::identity::NodeIdentity;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::net::{UdpSocket, lookup_host};
 
 use crate::config::Config;
@@ -31,10 +34,84 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(6);
 pub(super) const SEED_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A node with seeds never bootstraps alone, even if their names resolve only to the node itself.
-const MIN_VOTERS: usize = 2;
+pub(super) const MIN_VOTERS: usize = 2;
 
 /// Maximum number of reasons that a [`WaitLog`] remembers.
 const MAX_LOGGED_REASONS: usize = 64;
+
+/// Maximum number of senders whose claims wait in a [`ClaimInbox`].
+const MAX_PENDING_CLAIMS: usize = 16;
+
+/// The claims that this node has received and not yet compared with its seeds.
+#[derive(Default)]
+pub(super) struct ClaimInbox {
+    claims: Mutex<BTreeMap<SocketAddr, SeedClaim>>,
+}
+
+impl ClaimInbox {
+    pub(super) fn push(&self, claim: SeedClaim) {
+        let mut claims = self.claims.lock();
+        if claims.len() < MAX_PENDING_CLAIMS {
+            claims.insert(claim.sender.address, claim);
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.claims.lock().is_empty()
+    }
+
+    /// Empties the inbox, and returns the senders of the claims that cover `seeds`.
+    pub(super) fn take_survivors(&self, seeds: &BTreeSet<SocketAddr>) -> Vec<Survivor> {
+        let claims = std::mem::take(&mut *self.claims.lock());
+        claims.into_values().filter(|claim| claim.covers(seeds)).map(|claim| claim.sender).collect()
+    }
+}
+
+/// The current addresses of a node's seeds.
+#[derive(Default)]
+pub(super) struct ResolvedSeeds {
+    /// The addresses of all seeds, except for the node's own.
+    pub(super) others: BTreeSet<SocketAddr>,
+    /// Whether the node is one of its own seeds.
+    pub(super) includes_local: bool,
+    /// The seeds that could not be resolved.
+    pub(super) failures: Vec<SeedBallot>,
+    /// The number of different nodes that the seeds must lead to.
+    min_nodes: usize,
+}
+
+impl ResolvedSeeds {
+    pub(super) async fn resolve(config: &Config) -> ResolvedSeeds {
+        let lookups = join_all(config.seeds.iter().map(|seed| resolve_seed(seed, config))).await;
+        let mut by_seed: Vec<BTreeSet<SocketAddr>> = Vec::new();
+        let mut failures = Vec::new();
+        for (seed, lookup) in config.seeds.iter().cloned().zip(lookups) {
+            match lookup {
+                Ok(addresses) => by_seed.push(addresses.into_iter().collect()),
+                Err(error) => failures.push(SeedBallot { seed, ballot: Err(error.to_string()) }),
+            }
+        }
+        let all = || by_seed.iter().flatten().copied();
+        ResolvedSeeds {
+            others: all().filter(|address| !is_local(*address, config)).collect(),
+            includes_local: all().any(|address| is_local(address, config)),
+            failures,
+            min_nodes: count_required_nodes(&by_seed),
+        }
+    }
+}
+
+/// Returns how many different nodes must be among seeds with these addresses.
+///
+/// Each seed counts, because stale DNS records can lead two seeds to one node, and hide a node that
+/// has data. The exception is a name for a whole group that includes another seed, such as a headless
+/// Service in Kubernetes.
+fn count_required_nodes(by_seed: &[BTreeSet<SocketAddr>]) -> usize {
+    let is_group = |seed: &BTreeSet<SocketAddr>| {
+        by_seed.iter().any(|other| other.len() < seed.len() && other.is_subset(seed))
+    };
+    by_seed.iter().filter(|seed| !is_group(seed)).count()
+}
 
 /// Logs each distinct reason why the node cannot join its cluster once.
 #[derive(Default)]
@@ -76,23 +153,21 @@ pub(super) struct SeedPoller<'a> {
     pub(super) tls: &'a NodeTls,
     /// Authenticates the seeds while this node has no certificate.
     pub(super) token: Option<&'a GeneratedToken>,
+    pub(super) claims: &'a ClaimInbox,
+    /// When the peer port started to receive claims.
+    pub(super) listening_since: Moment,
+    /// The first survivor that claimed the seeds. It is remembered until the node restarts, so that
+    /// the seeds do not bootstrap a cluster while that survivor restarts or is being recovered.
+    pub(super) survivor: OnceLock<Survivor>,
 }
 
 impl SeedPoller<'_> {
     /// Probes every address of every seed, and takes the next step in the election if none of them
     /// belongs to a cluster.
     pub(super) async fn poll(&self) -> PollOutcome {
-        let seeds = &self.config.seeds;
-        let mut addresses = BTreeSet::new();
-        let mut ballots = Vec::new();
-        let lookups = join_all(seeds.iter().map(|seed| resolve_seed(seed, self.config))).await;
-        for (seed, lookup) in seeds.iter().cloned().zip(lookups) {
-            match lookup {
-                Ok(resolved) => addresses.extend(resolved),
-                Err(error) => ballots.push(SeedBallot { seed, ballot: Err(error.to_string()) }),
-            }
-        }
-        addresses.retain(|address| !self.is_local(*address));
+        let resolved = ResolvedSeeds::resolve(self.config).await;
+        let addresses = &resolved.others;
+        let mut ballots = resolved.failures.clone();
         let probe = |&seed| probe_seed(seed, self.tls.peer_connector(), self.token, SEED_TIMEOUT);
         let probes: Vec<_> = addresses.iter().map(probe).collect();
         let mut found = Vec::new();
@@ -109,13 +184,17 @@ impl SeedPoller<'_> {
             }
         }
         if found.is_empty() {
-            self.advance_election(ballots).await
+            self.advance_election(ballots, &resolved).await
         } else {
             PollOutcome::Found(found)
         }
     }
 
-    async fn advance_election(&self, seeds: Vec<SeedBallot>) -> PollOutcome {
+    async fn advance_election(
+        &self,
+        seeds: Vec<SeedBallot>,
+        resolved: &ResolvedSeeds,
+    ) -> PollOutcome {
         let Some(local) = self.identity.get().ballot() else {
             let errors = seeds.into_iter().filter_map(|seed| seed.ballot.err());
             let errors: String = errors.map(|error| format!("; {error}")).collect();
@@ -126,10 +205,9 @@ impl SeedPoller<'_> {
                 self.config.seeds.join(", ")
             ));
         };
-        // Stale DNS records can lead two seeds to one node, and hide a node that has data.
         let expected = self.config.expected_nodes as usize;
-        let required = expected.max(self.config.seeds.len()).max(MIN_VOTERS);
-        match next_step(local, &seeds, required) {
+        let required = expected.max(resolved.min_nodes).max(MIN_VOTERS);
+        match next_step(local, &seeds, required, self.search_for_survivor(resolved)) {
             Ok(ElectionStep::Bootstrap) => PollOutcome::Elected,
             Ok(ElectionStep::Vote(candidate)) => {
                 let store = Arc::clone(self.identity);
@@ -143,13 +221,26 @@ impl SeedPoller<'_> {
         }
     }
 
-    /// Returns whether `address` is known to refer to this node. Many systems resolve their own
-    /// host name to a loopback address, on which the node may not listen.
-    fn is_local(&self, address: SocketAddr) -> bool {
-        let local = self.config.peer_address();
-        let is_own_host = address.ip().is_loopback() && !local.ip().is_loopback();
-        address == local || (is_own_host && address.port() == local.port())
+    fn search_for_survivor(&self, seeds: &ResolvedSeeds) -> SurvivorSearch {
+        // An unrelated cluster's claim could cover an incomplete list.
+        if seeds.failures.is_empty()
+            && let Some(survivor) = self.claims.take_survivors(&seeds.others).first()
+        {
+            self.survivor.get_or_init(|| *survivor);
+        }
+        match self.survivor.get() {
+            Some(survivor) => SurvivorSearch::Found(*survivor),
+            None => SurvivorSearch::NoneFor(self.env.now().since(self.listening_since)),
+        }
     }
+}
+
+/// Returns whether `address` is known to refer to this node. Many systems resolve their own host
+/// name to a loopback address, on which the node may not listen.
+fn is_local(address: SocketAddr, config: &Config) -> bool {
+    let local = config.peer_address();
+    let is_own_host = address.ip().is_loopback() && !local.ip().is_loopback();
+    address == local || (is_own_host && address.port() == local.port())
 }
 
 /// Returns the addresses of a seed. If it has both IPv4 and IPv6 addresses, as `localhost` does,
@@ -221,4 +312,22 @@ async fn source_address(seed: &str, config: &Config) -> io::Result<IpAddr> {
     let socket = UdpSocket::bind((config.peer_listen.ip(), 0)).await?;
     socket.connect(seed).await?;
     Ok(socket.local_addr()?.ip().to_canonical())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_for_a_group_of_seeds_requires_no_further_node() {
+        let count = |seeds: &[&[u16]]| {
+            let address = |port: &u16| SocketAddr::from(([127, 0, 0, 1], *port));
+            let by_seed: Vec<BTreeSet<SocketAddr>> =
+                seeds.iter().map(|ports| ports.iter().map(address).collect()).collect();
+            count_required_nodes(&by_seed)
+        };
+        assert_eq!(count(&[&[1], &[2], &[3], &[1, 2, 3]]), 3);
+        assert_eq!(count(&[&[1], &[2], &[2]]), 3);
+        assert_eq!(count(&[&[1, 2], &[3, 4]]), 2);
+    }
 }

@@ -6,9 +6,11 @@
 
 use std::future::pending;
 use std::net::{SocketAddr, TcpListener};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use coterie_core::cluster::access::join_token::{GeneratedToken, JoinToken};
+use coterie_core::cluster::bootstrap::SeedClaim;
+use coterie_core::types::ClusterId;
 use coterie_net::peer::introduce::ClusterInfo;
 use coterie_net::peer::probe::SeedStatus;
 use coterie_net::peer::server::{ClusterInfoProvider, PeerServer, serve};
@@ -18,7 +20,7 @@ use coterie_storage::files::Files;
 use crate::config::Config;
 use crate::context::env::Env;
 use crate::context::identity::IdentityStore;
-use crate::launch::seeds::{PollOutcome, SEED_RETRY_INTERVAL, SeedPoller, WaitLog};
+use crate::launch::seeds::{ClaimInbox, PollOutcome, SEED_RETRY_INTERVAL, SeedPoller, WaitLog};
 use crate::replica::local::load_or_create_identity;
 
 /// The resources of a node that has locked its data directory, but has not been opened yet.
@@ -50,9 +52,23 @@ impl UnopenedNode<'_> {
         }
         let listener = tokio::net::TcpListener::from_std(self.peer_listener.try_clone()?)?;
         let tls = NodeTls::open(TlsOptions::default())?;
-        let responder = ProbeResponder { identity: Arc::clone(identity), token: token.clone() };
+        let claims = Arc::<ClaimInbox>::default();
+        let responder = ProbeResponder {
+            identity: Arc::clone(identity),
+            token: token.clone(),
+            claims: Arc::clone(&claims),
+        };
         let server = PeerServer::new(Arc::new(responder));
-        let poller = SeedPoller { config, env: self.env, identity, tls: &tls, token: Some(&token) };
+        let poller = SeedPoller {
+            config,
+            env: self.env,
+            identity,
+            tls: &tls,
+            token: Some(&token),
+            claims: &claims,
+            listening_since: self.env.now(),
+            survivor: OnceLock::new(),
+        };
         tokio::select! { biased;
             found = poll_until_decided(&poller, &token) => Ok(found),
             () = serve(listener, server, Arc::clone(&tls), pending()) => {
@@ -84,6 +100,7 @@ async fn poll_until_decided(poller: &SeedPoller<'_>, token: &GeneratedToken) -> 
 struct ProbeResponder {
     identity: Arc<IdentityStore>,
     token: GeneratedToken,
+    claims: Arc<ClaimInbox>,
 }
 
 impl ClusterInfoProvider for ProbeResponder {
@@ -93,6 +110,13 @@ impl ClusterInfoProvider for ProbeResponder {
 
     fn seed_status(&self) -> Option<SeedStatus> {
         self.identity.get().ballot().map(SeedStatus::New)
+    }
+
+    fn on_claim(&self, claim: SeedClaim, _is_authenticated: bool) -> Option<ClusterId> {
+        // A survivor may have joined with another token, and this node cannot verify its certificate.
+        // A forged claim can only keep a new cluster from starting.
+        self.claims.push(claim);
+        None
     }
 
     fn generated_token(&self) -> Option<&GeneratedToken> {

@@ -102,6 +102,8 @@ conditions! {
     RegistrationRejected = "registration_rejected";
     /// One of a node's seeds belongs to another cluster.
     ForeignSeed = "foreign_seed";
+    /// The seeds have bootstrapped a new cluster, and members of their old one are running.
+    SecondCluster = "second_cluster";
 
     /// A node's certificate expires soon, or has expired.
     CertificateExpiring = "certificate_expiring";

@@ -95,7 +95,8 @@ listen: 0.0.0.0:7400
 peer-listen: 0.0.0.0:7401
 advertise: $(POD_IP):7400
 peer-advertise: $(POD_IP):7401
-seeds: {{ range until $seeds }}{{ if . }},{{ end }}{{ $name }}-{{ . }}.{{ $name }}-peers:7401{{ end }}
+# The headless Service lists all pods, so empty seeds find the members that still have data.
+seeds: {{ range until $seeds }}{{ $name }}-{{ . }}.{{ $name }}-peers:7401,{{ end }}{{ $name }}-peers:7401
 expected-nodes: 3
 drain-delay: 15s
 {{- with .Values.region }}

@@ -85,6 +85,7 @@ pub(super) fn general_warnings(
     attached: Option<&ClusterComponents>,
 ) -> Vec<Warning> {
     let mut warnings = service.local.health.operator_notices();
+    warnings.extend(warn(Condition::SecondCluster, service.local.health.second_cluster_warning()));
     warnings.extend(warn(Condition::SettingsMismatch, replication_mismatch_warning(service)));
     warnings.extend(security_warnings(service));
     warnings.extend(service.backup_schedules.backup_warnings());
