@@ -8,6 +8,7 @@ use coterie_test_support::harness::{
 };
 use serde_json::Value;
 
+use crate::bootstrap::wait_for_log;
 use crate::tls::{TlsFiles, create_certificates};
 
 const ISOLATED: &str = "has reached no other member since it started";
@@ -73,9 +74,11 @@ fn rollout_of_another_ca_halts_unless_both_cas_are_trusted_first() {
     write_to_all(&cluster.nodes[1]);
 
     restart_with_tls(&mut cluster.nodes[1], &new.ca, &new);
-    let reason = wait_until_isolated(&cluster.nodes[1], &flags);
-    assert!(reason.contains("last error"), "{reason}");
-    assert!(cluster.nodes[1].read_log().contains(ISOLATED));
+    wait_until("the node reports the cause", WAIT_TIMEOUT, || {
+        let reason = wait_until_isolated(&cluster.nodes[1], &flags);
+        if reason.contains("last error") { Ok(()) } else { Err(reason) }
+    });
+    wait_for_log(&cluster.nodes[1], ISOLATED);
     // The running node has lost its quorum, but stays ready.
     assert_eq!(fetch_serving(&cluster.nodes[0], &flags).expect("a status")["ready"], true);
 

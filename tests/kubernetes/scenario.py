@@ -180,14 +180,16 @@ class Release:
         run("kubectl create -f -", run(f"env NAME=other {script}"))
         before = pod_ids()
         run(f"helm upgrade coterie {CHART} --reuse-values --set tls.secretName=other-tls")
+        # The old pod may have logged the same warning when it started.
+        old = before.pop("coterie-2")
+        wait_until("coterie-2 is replaced", lambda: pod_ids().get("coterie-2", old) != old)
         wait_for_log("coterie-2", "has reached no other member")
         assert_never_ready(["coterie-2"])
         assert ready_pods() == {"coterie-0", "coterie-1"}
         misconfigured = pod_ids()["coterie-2"]
-        run(f"helm upgrade coterie {CHART} --reuse-values --set tls.secretName=coterie-tls")
+        run("helm rollback coterie")
         assert_prompt_stop([misconfigured])
         wait_until_healthy()
-        del before["coterie-2"]
         assert before.items() < pod_ids().items(), "the rollout must not reach another pod"
 
     def enable_backups(self):
@@ -275,9 +277,21 @@ class Release:
             wait_for_log(pod, "coterie raft recover")
         assert_never_ready(seeds)
 
-        removals = [f"cluster remove {member} --force" for member in lost_members]
-        for command in ("raft recover --yes", *removals, "raft recover --yes"):
-            wait_until(f"{command} succeeds", lambda: coterie(command, "coterie-3") is not None)
+        def recover():
+            return coterie("raft recover --yes", "coterie-3") is not None
+
+        def remove(member):
+            # An attempt that timed out may still have taken effect.
+            listed = json.loads(coterie("cluster members --output json", "coterie-3"))["members"]
+            if any(it["node_id"] == member for it in listed):
+                coterie(f"cluster remove {member} --force", "coterie-3")
+            return True
+
+        wait_until("the groups are recovered", recover)
+        for member in lost_members:
+            wait_until(f"{member} is removed", lambda: remove(member))
+        # Shards without a surviving replica can be recreated only after the removals.
+        wait_until("the remaining shards are recreated", recover)
         wait_until_healthy()
         for pod in seeds:
             assert "bootstrapping a new cluster" not in run(f"kubectl logs {pod}")
@@ -347,6 +361,8 @@ def run_step(release, name, impact):
     elif impact is Impact.DATA_LOSS:
         release.verify([])
     else:
+        # A read may miss a sloppy write until its hints are delivered.
+        wait_until("the hints are delivered", lambda: "PENDING HINTS" not in coterie("status"))
         release.verify(release.written)
         report(f"{name}: all {len(release.written)} writes are readable")
 

@@ -4,7 +4,7 @@ use coterie_core::cluster::system::SystemState;
 use coterie_core::types::{GroupId, NodeId};
 use coterie_proto::v1::{KeyspaceOutage, Member, NodeReport, StopCheck};
 
-use crate::health::members::{has_diverged_replicas, has_warning};
+use crate::health::members::{connected_peers, has_diverged_replicas, has_warning, ids_where};
 use crate::health::survey::Survey;
 use crate::overview::join_names;
 use crate::telemetry::Condition;
@@ -53,7 +53,7 @@ pub(crate) fn check_stop(survey: &Survey, query: &StopQuery<'_>) -> StopCheck {
     StopCheck { node: name, safe, retry, reason: problems.join("; "), outages }
 }
 
-/// Returns whether `node` and all connected members have announced a stop. Waiting cannot help then,
+/// Returns whether `node` and all running members have announced a stop. Waiting cannot help then,
 /// because each of them would wait for the others.
 ///
 /// A rollout or a drain stops one node at a time. One announcement is therefore not enough, unless
@@ -65,8 +65,12 @@ fn is_shutting_down(survey: &Survey, node: NodeId) -> bool {
         return false;
     };
     let is_ready = member.report.as_ref().is_some_and(NodeReport::is_ready);
-    let connected: Vec<&Member> = survey.members.values().filter(|it| it.connected).collect();
-    connected.iter().all(|member| has_announced(member)) && (connected.len() > 1 || !is_ready)
+    let mut running = ids_where(&survey.members, |member| member.connected);
+    // A member that only other nodes can reach has sent no report, and may not be stopping.
+    running.extend(survey.members.values().flat_map(connected_peers));
+    let are_all_stopping =
+        running.iter().all(|id| survey.members.get(id).is_some_and(has_announced));
+    are_all_stopping && (running.len() > 1 || !is_ready)
 }
 
 /// Returns why this node cannot judge the effect of the stop, if it cannot.

@@ -118,7 +118,8 @@ async fn wait_for_first_contact(attached: &ClusterComponents) {
 /// Returns whether the cluster has other members, and none of them is up and connected.
 fn is_isolated(attached: &ClusterComponents) -> bool {
     let local_id = attached.ownership.local_id;
-    !attached.members.other_members().is_empty()
+    // `other_members` would omit a member whose previous address this node now has.
+    attached.members.member_set().iter().any(|(node, _)| node != local_id)
         && reachable_members(attached).iter().all(|node| *node == local_id)
 }
 
