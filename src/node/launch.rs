@@ -331,9 +331,8 @@ async fn enter_cluster(
     if let Some(warning) = replication_mismatch_warning(&node.reports) {
         tracing::warn!("{warning}");
     }
+    node.tasks.spawn_until_stop(SecondClusterCheck::new(&node, check.cluster, claims).run());
     node.tasks.spawn(check.run(Arc::downgrade(&node), node.tasks.stop_signal()));
-    let second_cluster_check = SecondClusterCheck::new(&node, cluster.cluster_id, claims);
-    node.tasks.spawn_until_stop(second_cluster_check.run());
     node.tasks.spawn_until_stop(enrollment::run_certificate_renewal(Arc::downgrade(&node)));
     let scheduler = Arc::downgrade(&node.backup_schedules);
     node.tasks.spawn_until_stop(schedules::run_scheduler(scheduler));

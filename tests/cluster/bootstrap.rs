@@ -157,7 +157,7 @@ fn recover_without_seeds(run: impl Fn(&[&str]) -> (i32, String, String)) {
             let removal = run(&["cluster", "remove", name, "--force"]);
             // An attempt that timed out may still have taken effect.
             let (code, members, _) = run(&["cluster", "members"]);
-            let is_listed = members.lines().any(|line| line.starts_with(name));
+            let is_listed = members.split_whitespace().any(|word| word == name);
             if code == 0 && !is_listed { Ok(()) } else { Err((recovery, removal)) }
         });
     }

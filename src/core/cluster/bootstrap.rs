@@ -127,7 +127,8 @@ pub enum ElectionWait {
     /// The seeds belonged to a cluster that still has a running member.
     #[error(
         "data directory is empty, but the node at {address} is a member of cluster {cluster}, to \
-         which this node's seeds belonged; restore their data directories, or, if they are lost, \
+         which this node's seeds belonged; start every member that still has its data, and \
+         restore the other data directories if you can; only if most members are permanently lost, \
          run `coterie raft recover` on that node, then `coterie cluster remove NAME --force` for \
          each lost member, and restart this node with --seeds {address}, and with a new join \
          token if it has one (see docs/how-to/recover-a-lost-majority.md); to create a new cluster \

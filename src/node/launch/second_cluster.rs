@@ -84,6 +84,8 @@ impl SecondClusterCheck {
     async fn send_urgent_claims(&self) {
         let mut ticks = tokio::time::interval(CLAIM_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // Skip the immediate first tick: a node that has just started is connected to nobody yet.
+        ticks.reset();
         let mut in_flight = FuturesUnordered::new();
         loop {
             tokio::select! { biased;
