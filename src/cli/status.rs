@@ -299,8 +299,8 @@ fn format_availability(overview: &Overview, max_keyspaces: usize) -> String {
     let affected = overview.availability.iter().filter(|it| !it.is_fully_available());
     let mut text = String::new();
     for it in affected.clone().take(max_keyspaces) {
-        let reads = format_extent(&it.reads, it.readable, it.partitions);
-        let writes = format_extent(&it.writes, it.writable, it.partitions);
+        let reads = format_extent(&it.read_state, it.readable, it.partitions);
+        let writes = format_extent(&it.write_state, it.writable, it.partitions);
         let line =
             word_wrap("", &format!("Keyspace {}: reads {reads}, writes {writes}", it.keyspace));
         text.push_str(&format!("{}\n", style(line.trim_end()).red()));

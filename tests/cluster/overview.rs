@@ -124,7 +124,7 @@ fn killed_node_affects_only_writes_to_the_keyspace_that_needs_all_replicas() {
     run_until_success(node, "put -k settings theme light --write-quorum 2");
     wait_until("the ring and the hints show that n3 is behind", WAIT_TIMEOUT, || {
         let overview = node.get("/v1/admin/overview?keyspace=default").json();
-        let partitions = overview["ring"]["partitions"].as_array().into_iter().flatten();
+        let partitions = overview["ring"]["partition_health"].as_array().into_iter().flatten();
         let behind = partitions.filter(|partition| partition["state"] == "behind").count();
         let hints = overview["nodes"][2]["hint_count"].as_u64();
         if behind == 256 && hints > Some(0) { Ok(()) } else { Err((behind, hints)) }

@@ -26,8 +26,8 @@ fn overview_with_outage() -> Overview {
         Some(v1::Quorums { partitions: 8, readable: 1, writable: 1, ..Default::default() });
     overview.availability = vec![v1::KeyspaceAvailability {
         keyspace: "default".to_owned(),
-        reads: "partial".to_owned(),
-        writes: "partial".to_owned(),
+        read_state: "partial".to_owned(),
+        write_state: "partial".to_owned(),
         partitions: 8,
         readable: 1,
         writable: 1,
@@ -113,8 +113,8 @@ fn unavailable_shards_degrade_a_cluster_whose_partitions_are_available() {
     for (keyspace, extent, available) in [("default", "available", 16), ("orders", "partial", 11)] {
         overview.availability.push(v1::KeyspaceAvailability {
             keyspace: keyspace.to_owned(),
-            reads: extent.to_owned(),
-            writes: extent.to_owned(),
+            read_state: extent.to_owned(),
+            write_state: extent.to_owned(),
             partitions: 16,
             readable: available,
             writable: available,

@@ -76,8 +76,8 @@ fn from_counts(name: &str, partitions: u32, readable: u32, writable: u32) -> Key
     };
     KeyspaceAvailability {
         keyspace: name.to_owned(),
-        reads: extent(readable).to_owned(),
-        writes: extent(writable).to_owned(),
+        read_state: extent(readable).to_owned(),
+        write_state: extent(writable).to_owned(),
         partitions,
         readable,
         writable,

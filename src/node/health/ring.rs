@@ -74,7 +74,7 @@ pub(super) fn describe(
         }
     }
     let partitions = partitions.iter().map(|it| describe_partition(it, available, &indexes));
-    Some(KeyspaceRing { keyspace: name.to_owned(), partitions: partitions.collect() })
+    Some(KeyspaceRing { keyspace: name.to_owned(), partition_health: partitions.collect() })
 }
 
 /// Returns the members that may lack writes to the quorum keyspace `name`.
@@ -167,7 +167,10 @@ fn describe_partition(
         SyncState::InSync
     };
     let replicas = partition.current.iter().chain(&partition.incoming).filter_map(|node| {
-        Some(ReplicaHealth { node: *indexes.get(node)?, state: state_of(node).name().to_owned() })
+        Some(ReplicaHealth {
+            node_index: *indexes.get(node)?,
+            state: state_of(node).name().to_owned(),
+        })
     });
-    PartitionHealth { state: state.name().to_owned(), replicas: replicas.collect() }
+    PartitionHealth { state: state.name().to_owned(), owners: replicas.collect() }
 }

@@ -380,7 +380,7 @@ fn each_keyspace_has_its_own_availability_reason_and_remedy() {
         let names: Vec<String> = affected.clone().map(|it| it.keyspace.clone()).collect();
         assert_eq!(overview.quorums.as_ref().expect("quorums").unavailable_keyspaces, names);
         let affected = affected.map(|it| {
-            let extent = format!("reads {}, writes {}", it.reads, it.writes);
+            let extent = format!("reads {}, writes {}", it.read_state, it.write_state);
             [extent, it.reason.clone(), it.remedy.clone()]
         });
         let expected = keyspaces.iter().map(|texts| texts.map(str::to_owned));
@@ -406,7 +406,7 @@ fn keyspace_that_has_lost_some_partitions_is_partially_available() {
     let overview = judge(facts, &OverviewRequest::default());
     assert_eq!(overview.headline, "1 of 2 keyspaces is fully available");
     let single = &overview.availability[1];
-    assert_eq!((&*single.reads, &*single.writes), ("partial", "partial"));
+    assert_eq!((&*single.read_state, &*single.write_state), ("partial", "partial"));
     assert_eq!(single.reason, "`single` needs R = 1 and W = 1, and no replica is up for some keys");
     assert_eq!(single.remedy, "Restart or reconnect n3.");
 }
@@ -444,11 +444,11 @@ fn ring_states(facts: Facts, keyspace: &str) -> BTreeSet<String> {
     let request = OverviewRequest { keyspace: keyspace.to_owned(), ..OverviewRequest::default() };
     let overview = judge(facts, &request);
     let mut states = BTreeSet::new();
-    for partition in overview.ring.iter().flat_map(|ring| &ring.partitions) {
-        assert!(partition.replicas.len() >= 3, "{partition:?}");
+    for partition in overview.ring.iter().flat_map(|ring| &ring.partition_health) {
+        assert!(partition.owners.len() >= 3, "{partition:?}");
         let mut text = partition.state.clone();
-        for replica in partition.replicas.iter().filter(|replica| replica.state != "in_sync") {
-            let name = &overview.nodes[replica.node as usize].name;
+        for replica in partition.owners.iter().filter(|replica| replica.state != "in_sync") {
+            let name = &overview.nodes[replica.node_index as usize].name;
             text.push_str(&format!(", {name} {}", replica.state));
         }
         states.insert(text);

@@ -197,8 +197,7 @@ impl Fixture {
         let period = self.run_load(coordinators, FAULT_TIME).await;
         self.set_fault(fault, false);
 
-        // Each coordinator's first or second write is the first one that the victim delays.
-        let overdue_at = began + 2 * TICK + PREPARATION_TIME + WorkKind::Write.min_overdue_time();
+        let overdue_at = first_overdue_by(began);
         let later = period.requests.iter().filter(|served| served.started >= overdue_at);
         let mut delayed =
             Vec::from_iter(later.filter(|it| it.latency >= MAX_LATENCY || it.error.is_some()));
@@ -224,6 +223,12 @@ impl Fixture {
         }
         violations
     }
+}
+
+/// Returns when each coordinator has an overdue request, if the victim's fault `began` with the load.
+/// Its first or second write is the first one that the victim delays.
+fn first_overdue_by(began: Moment) -> Moment {
+    began + 2 * TICK + PREPARATION_TIME + WorkKind::Write.min_overdue_time()
 }
 
 /// Returns the number of probes that the other coordinators may send to an unresponsive victim.
@@ -261,10 +266,14 @@ fn uncontended_puts_fetch_no_version_while_a_replica_is_late() {
     const COORDINATOR: usize = 1;
     run_in_virtual_time(async {
         let fixture = Fixture::start(MergeStrategy::Lww, put()).await;
+        let overdue_at = first_overdue_by(fixture.cluster.scheduler.now());
         fixture.set_fault(Fault::SlowDisk, true);
         let period = fixture.run_load(&[COORDINATOR], Duration::from_secs(1)).await;
         for served in &period.requests {
-            assert!(served.error.is_none() && served.latency < MAX_LATENCY, "{served:?}");
+            // An early read may choose the victim, and then waits until it is repaired.
+            let may_wait = served.is_read && served.started < overdue_at;
+            assert!(served.error.is_none(), "{served:?}");
+            assert!(may_wait || served.latency < MAX_LATENCY, "{served:?}");
         }
         let node = fixture.cluster.session(COORDINATOR).expect("the node is running").node;
         assert_eq!(node.local.metrics.write_version_fetches.get(), 0);

@@ -4,12 +4,12 @@ import { badge, h, pageUrl, withCodeSpans } from "./dom.js";
 
 const TONES = { available: "ok", partial: "warning", unavailable: "error" };
 
-function keyspaceItem({ keyspace, reads, writes, partitions, readable, writable, reason, remedy }) {
+function keyspaceItem({ keyspace, read_state, write_state, partitions, readable, writable, reason, remedy }) {
   const verdict = (operation, state, partial) => badge(TONES[state], state === "partial" ? partial : `${operation} ${state}`);
   return h("li", {},
     h("a", { href: pageUrl("overview", { keyspace }), title: "Show its ring" }, keyspace),
-    verdict("reads", reads, `${readable} of ${partitions} readable`),
-    verdict("writes", writes, `${writable} of ${partitions} writable`),
+    verdict("reads", read_state, `${readable} of ${partitions} readable`),
+    verdict("writes", write_state, `${writable} of ${partitions} writable`),
     reason !== "" && h("p", {}, withCodeSpans(reason)),
     remedy !== "" && h("p", { class: "note" }, withCodeSpans(remedy)));
 }

@@ -23,7 +23,7 @@ function centerText(name, count, unit, keyspace) {
 }
 
 function legend(partitions, unit) {
-  const replicas = partitions.flatMap((partition) => partition.replicas);
+  const replicas = partitions.flatMap((partition) => partition.owners);
   return Object.entries(STATES).map(([state, { label }]) => {
     const count = (items) => items.filter((item) => item.state === state).length;
     return h("div", { class: count(partitions) + count(replicas) ? null : "absent" },
@@ -35,9 +35,9 @@ function legend(partitions, unit) {
 
 // Names the nodes whose replicas are not in sync, which a track per replica does not show.
 function exceptions(partitions, nodes) {
-  const replicas = partitions.flatMap((partition) => partition.replicas);
+  const replicas = partitions.flatMap((partition) => partition.owners);
   return ["unavailable", "behind", "moving"].map((state) => {
-    const indexes = [...new Set(replicas.filter((replica) => replica.state === state).map(({ node }) => node))].sort((a, b) => a - b);
+    const indexes = [...new Set(replicas.filter((replica) => replica.state === state).map(({ node_index }) => node_index))].sort((a, b) => a - b);
     const links = indexes.slice(0, MAX_LISTED_NODES).map((index, position) => [position > 0 && ", ", nodeLink(nodes[index])]);
     const rest = indexes.length > MAX_LISTED_NODES && ` and ${indexes.length - MAX_LISTED_NODES} more`;
     return indexes.length > 0 && h("span", {}, `Replicas ${state === "moving" ? "moving to" : `${state} on`} `, links, rest, ". ");
@@ -103,10 +103,10 @@ export class RingCard {
 
     const keyspace = keyspaces.find(({ name }) => name === ring.keyspace);
     const unit = keyspace?.kind === "strong" ? "shard" : "partition";
-    const drawing = new RingDrawing(ring.partitions, nodes);
-    this.#shown = { ...ring, nodes, unit, drawing };
-    setContent(this.#bands, drawing.draw(unit), centerText(ring.keyspace, ring.partitions.length, unit, keyspace));
-    setContent(this.#legend, legend(ring.partitions, unit));
+    const drawing = new RingDrawing(ring.partition_health, nodes);
+    this.#shown = { keyspace: ring.keyspace, partitions: ring.partition_health, nodes, unit, drawing };
+    setContent(this.#bands, drawing.draw(unit), centerText(ring.keyspace, ring.partition_health.length, unit, keyspace));
+    setContent(this.#legend, legend(ring.partition_health, unit));
     this.#drawSelection();
   }
 
@@ -145,7 +145,7 @@ export class RingCard {
       setContent(this.#selection, h("p", { class: "note" }, lookup?.error?.message ?? exceptions(partitions, nodes)));
       return;
     }
-    const replica = ({ node, state }) => h("span", { class: "replica" }, stateSwatch(state), nodeLink(nodes[node]), ` ${STATES[state].label}`);
-    setContent(this.#selection, h("b", {}, `${unit} ${number}`), partition.replicas.map(replica));
+    const replica = ({ node_index, state }) => h("span", { class: "replica" }, stateSwatch(state), nodeLink(nodes[node_index]), ` ${STATES[state].label}`);
+    setContent(this.#selection, h("b", {}, `${unit} ${number}`), partition.owners.map(replica));
   }
 }

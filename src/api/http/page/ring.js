@@ -62,19 +62,19 @@ function sector({ inner, outer }, start, end) {
 
 // Returns the tracks from the outside in. `replicaOf` selects a track's replica of a partition.
 function chooseTracks(partitions, nodes) {
-  const holders = new Set(partitions.flatMap(({ replicas }) => replicas.map(({ node }) => node)));
+  const holders = new Set(partitions.flatMap(({ owners }) => owners.map(({ node_index }) => node_index)));
   if (holders.size <= MAX_LABELED_TRACKS) {
     return [...holders].sort((a, b) => a - b).map((index) => ({
       label: nodes[index].name,
       color: nodeColor(nodes[index], nodes),
-      replicaOf: ({ replicas }) => replicas.find(({ node }) => node === index),
+      replicaOf: ({ owners }) => owners.find(({ node_index }) => node_index === index),
     }));
   }
-  const count = partitions.reduce((most, { replicas }) => Math.max(most, replicas.length), 0);
+  const count = partitions.reduce((most, { owners }) => Math.max(most, owners.length), 0);
   return Array.from({ length: count }, (_, position) => ({
     label: `replica ${position + 1}`,
     color: "color-0",
-    replicaOf: ({ replicas }) => replicas[position],
+    replicaOf: ({ owners }) => owners[position],
   }));
 }
 
