@@ -42,6 +42,10 @@ const TRIM_PAGE_BYTES: usize = 64 << 10;
 /// The maximum number of pages that one call of [`ChangeLogs::trim`] deletes from each log.
 const MAX_TRIM_PAGES: usize = 1024;
 
+/// How long healthy peers have to read a row. A burst of writes on a node with little data would
+/// otherwise fill the journal between two rounds, and cause a full comparison.
+const RECENT_AGE_MS: u64 = 30_000;
+
 /// The change logs of a node.
 #[derive(Default)]
 pub(crate) struct ChangeLogs {
@@ -86,8 +90,20 @@ struct TrimState {
 pub(crate) struct TrimLimits {
     /// The size that each log keeps for anti-entropy and backups.
     pub(crate) journal_bytes: u64,
+    /// The size up to which each log also keeps the rows that are at most [`RECENT_AGE_MS`] old.
+    pub(crate) recent_bytes: u64,
+    /// The current Unix time on the clock that dates the rows, in milliseconds.
+    pub(crate) wall_ms: u64,
     /// A limit on the size that each log keeps for its change feed, in addition to its retention.
     pub(crate) feed_bytes: u64,
+}
+
+impl TrimLimits {
+    /// Returns whether the journal keeps a row of `time_ms`, which has `bytes` with all later rows.
+    fn keeps(&self, time_ms: u64, bytes: u64) -> bool {
+        let is_recent = self.wall_ms.abs_diff(time_ms) <= RECENT_AGE_MS;
+        bytes <= self.journal_bytes || (is_recent && bytes <= self.recent_bytes)
+    }
 }
 
 /// The size of a log after it was trimmed.
@@ -255,7 +271,7 @@ impl ChangeLogs {
             };
             let is_retained = |row: &LogRow| {
                 let bytes = log.bytes_from(row);
-                bytes <= limits.journal_bytes
+                limits.keeps(row.time_ms, bytes)
                     || keyspace.feed.retention.is_some_and(|feed| {
                         now_ms.saturating_sub(row.time_ms) <= feed.max_age_ms
                             && bytes <= feed.max_bytes.min(limits.feed_bytes)
@@ -323,7 +339,8 @@ impl ChangeLog {
         let mut page = LogPage { entries: Vec::new(), position: after, has_gap: false };
         for row in rows {
             page.has_gap |= !row.continues_from(page.position);
-            page.entries.extend(row.entries_after(page.position).map(|(_, entry)| entry.clone()));
+            let already_read = row.entries.len() - row.entries_after(page.position).count();
+            page.entries.extend(row.entries.into_iter().skip(already_read));
             page.position = row.last;
         }
         Ok(page)
@@ -514,4 +531,21 @@ fn may_have_rows(store: &Store, keyspace: KeyspaceId, partition: PartitionId) ->
 
 fn to_wal_record(row: Row) -> WalRecord {
     WalRecord::Rows(vec![(log_location(row.keyspace).1, row)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recent_rows_are_kept_beyond_the_budget_of_the_journal() {
+        let now = 10 * RECENT_AGE_MS;
+        let limits =
+            TrimLimits { journal_bytes: 10, recent_bytes: 100, wall_ms: now, feed_bytes: 0 };
+        assert!(limits.keeps(0, 10));
+        assert!(limits.keeps(now - RECENT_AGE_MS, 100));
+        assert!(!limits.keeps(now - RECENT_AGE_MS - 1, 11));
+        assert!(!limits.keeps(now, 101));
+        assert!(!limits.keeps(2 * now, 11), "a wrong clock must not hold rows back");
+    }
 }

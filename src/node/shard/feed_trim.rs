@@ -104,9 +104,15 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>, max_jo
         }
         let budget = journal_budget(&local).min(max_journal_bytes);
         // A log that grows is cut to the whole budget at first, and to its share in the next pass.
-        let share = common_limit(&mut log_sizes, budget).min(budget);
-        let journal_bytes = if can_delete_rows { share } else { u64::MAX };
-        match trim_journal(&local, TrimLimits { journal_bytes, feed_bytes: max_bytes }).await {
+        let mut share_of = |budget: u64| common_limit(&mut log_sizes, budget).min(budget);
+        let has_space = *local.space_pressure.lock() == SpacePressure::None;
+        let limits = TrimLimits {
+            journal_bytes: if can_delete_rows { share_of(budget) } else { u64::MAX },
+            recent_bytes: if has_space { share_of(max_journal_bytes) } else { 0 },
+            wall_ms: env.wall_ms(),
+            feed_bytes: max_bytes,
+        };
+        match trim_journal(&local, limits).await {
             Ok(logs) => {
                 log_sizes = logs.iter().map(|log| log.bytes).collect();
                 local.metrics.journal_bytes.set(log_sizes.iter().sum());
