@@ -27,7 +27,7 @@ mod hot_rows;
 mod queue;
 mod ranking;
 mod reaped;
-mod recent_rows;
+pub(crate) mod recent_rows;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,6 +47,7 @@ use coterie_storage::store::{Store, SupersededRow};
 use coterie_storage::wal::{SegmentPreparer, Wal, WalError, WalRecord, WalStats};
 use futures_util::future::{join, join_all};
 use parking_lot::{Mutex, MutexGuard};
+use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 use crate::context::env::{Env, run_blocking};
@@ -67,7 +68,7 @@ use crate::replica::committer::queue::{
 };
 use crate::replica::committer::ranking::RecentVersions;
 pub(crate) use crate::replica::committer::reaped::ReapedRows;
-use crate::replica::committer::recent_rows::RecentRows;
+use crate::replica::committer::recent_rows::{RecentRows, RowHash};
 use crate::replica::write_limits::{MAX_BACKLOG_MEMTABLES, WriteLimits};
 use crate::telemetry::Metrics;
 
@@ -763,9 +764,10 @@ impl Committer {
 
     fn remember_quorum_rows(&self, batch: &[QueueEntry]) {
         let rows = stored_quorum_rows(batch);
-        let rows = rows.map(|row| (row.keyspace, &row.key, row.record.row_version()));
+        let rows = rows.map(|row| RowHash::new(row.keyspace, &row.key, &row.record));
+        let rows = SmallVec::<[RowHash; 16]>::from_iter(rows);
         let max_memtable_bytes = self.write_limits().max_memtable_bytes;
-        self.recent_rows.lock().extend(rows, self.store.loss_count(), max_memtable_bytes);
+        self.recent_rows.lock().extend(&rows, self.store.loss_count(), max_memtable_bytes);
     }
 
     /// Adds the records of a durable batch to the store. Returns the result of

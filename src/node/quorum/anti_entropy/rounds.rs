@@ -21,6 +21,7 @@ use super::rows::CopyDirection;
 use super::{AntiEntropy, PeerSignals};
 use crate::context::env::run_blocking;
 use crate::replica::LocalNode;
+use crate::replica::committer::recent_rows::RowHash;
 use crate::topology::Topology;
 
 /// The longest pause between two rounds with a peer. It bounds the lag of an idle cluster.
@@ -280,17 +281,12 @@ fn missing_entries(
 ) -> Result<Vec<(Key, RowData)>, StoreError> {
     let merge = keyspace.merge_strategy();
     let mut missing = Vec::new();
-    for (key, entry) in entries_to_check(merge, entries) {
+    let mut entries = entries_to_check(merge, entries);
+    remove_recently_stored(local, topology, keyspace, &mut entries);
+    for (key, entry) in entries {
         let partition = topology.ring.partition_of(key);
         let floor = topology.reap_floor(partition);
         if floor.can_purge_record(entry) {
-            continue;
-        }
-        // A row at or below the floor may have been reaped and restored since this node stored it.
-        let row = (keyspace, key, entry.row_version());
-        if !floor.is_at_or_above_record(entry)
-            && local.committer.recent_rows.lock().contains(row, local.store.loss_count())
-        {
             continue;
         }
         let own = match local.store.read((keyspace, partition), key) {
@@ -304,4 +300,23 @@ fn missing_entries(
     // A second check must see the entries in the order of the log.
     missing.reverse();
     Ok(missing)
+}
+
+/// Removes the entries whose rows this node has recently stored, and therefore still has.
+fn remove_recently_stored(
+    local: &LocalNode,
+    topology: &Topology,
+    keyspace: KeyspaceId,
+    entries: &mut Vec<&(Key, RowData)>,
+) {
+    // A row at or below a floor may have been reaped and restored since this node stored it.
+    let floors = topology.state.reap_state().floors();
+    let highest_floor = floors.map(|(_, floor)| floor.at).max().unwrap_or_default();
+    let hash = |(key, entry): &&(Key, RowData)| {
+        (entry.version.timestamp > highest_floor).then(|| RowHash::new(keyspace, key, entry))
+    };
+    let mut hashes = Vec::from_iter(entries.iter().map(hash)).into_iter();
+    let recent = local.committer.recent_rows.lock();
+    let loss_count = local.store.loss_count();
+    entries.retain(|_| !hashes.next().flatten().is_some_and(|it| recent.contains(it, loss_count)));
 }

@@ -6,8 +6,8 @@
 //! even be conclusive: under continuous updates, the entry nearly always differs from the current
 //! local row, and the whole row would be fetched in every round.
 
-use coterie_core::types::digest::Digest;
-use coterie_core::types::{Key, KeyspaceId, RowVersion};
+use coterie_core::types::{Key, KeyspaceId, RowData};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The table has a slot of 8 bytes for each such part of the memtable's size limit. That is about
 /// one slot for each small row that a memtable can hold.
@@ -18,7 +18,25 @@ const MIN_SLOTS: usize = 64 << 10;
 const MAX_SLOTS: usize = 1 << 20;
 
 /// Identifies a version of a row.
-type RowId<'k> = (KeyspaceId, &'k Key, RowVersion);
+///
+/// Callers hash all rows of a batch first. The table is then locked only briefly, and the cache
+/// misses of its slots overlap.
+#[derive(Clone, Copy)]
+pub(crate) struct RowHash(u64);
+
+impl RowHash {
+    pub(crate) fn new(keyspace: KeyspaceId, key: &Key, record: &RowData) -> Self {
+        let words = [
+            u64::from(keyspace.0),
+            record.version.timestamp.0,
+            record.version.incarnation.0,
+            record.expiry_version.0,
+            record.expires_at.map_or(u64::MAX, |expiry| expiry.0),
+        ];
+        let seed = xxh3_64(words.map(u64::to_le_bytes).as_flattened());
+        RowHash(xxh3_64_with_seed(key.as_bytes(), seed))
+    }
+}
 
 /// The hashes of recently stored rows. A newer hash replaces an older one in the same slot.
 #[derive(Default)]
@@ -31,17 +49,12 @@ pub(crate) struct RecentRows {
 
 impl RecentRows {
     /// Adds rows that are visible. `loss_count` is the store's count of corrupt rows.
-    pub(super) fn extend<'k>(
-        &mut self,
-        rows: impl Iterator<Item = RowId<'k>>,
-        loss_count: u64,
-        max_memtable_bytes: usize,
-    ) {
+    pub(super) fn extend(&mut self, rows: &[RowHash], loss_count: u64, max_memtable_bytes: usize) {
         if std::mem::replace(&mut self.loss_count, loss_count) != loss_count {
             self.clear();
         }
         let slot_count = (max_memtable_bytes / MEMTABLE_BYTES_PER_SLOT).clamp(MIN_SLOTS, MAX_SLOTS);
-        for hash in rows.map(hash_row) {
+        for &RowHash(hash) in rows {
             if self.slots.len() != slot_count {
                 self.slots = vec![0; slot_count];
             }
@@ -50,8 +63,7 @@ impl RecentRows {
     }
 
     /// Returns whether the row was stored, and no row has been lost or dropped since.
-    pub(crate) fn contains(&self, row: RowId<'_>, loss_count: u64) -> bool {
-        let hash = hash_row(row);
+    pub(crate) fn contains(&self, RowHash(hash): RowHash, loss_count: u64) -> bool {
         let slot = (hash as usize).checked_rem(self.slots.len());
         self.loss_count == loss_count && slot.is_some_and(|slot| self.slots[slot] == hash)
     }
@@ -60,12 +72,6 @@ impl RecentRows {
     pub(super) fn clear(&mut self) {
         self.slots.clear();
     }
-}
-
-fn hash_row((keyspace, key, version): RowId<'_>) -> u64 {
-    let mut digest = Digest::default();
-    digest.toggle_row(key, version);
-    digest.value() ^ u64::from(keyspace.0)
 }
 
 #[cfg(test)]
@@ -77,12 +83,13 @@ mod tests {
     #[test]
     fn row_is_forgotten_after_a_loss_or_a_drop() {
         let key = Key::from("k");
-        let row = (KeyspaceId(1), &key, RowVersion::from(Version::NONE));
+        let record = RowData::new(Version::NONE, None);
+        let row = RowHash::new(KeyspaceId(1), &key, &record);
         let mut recent = RecentRows::default();
         assert!(!recent.contains(row, 0));
-        recent.extend([row].into_iter(), 0, 1 << 20);
+        recent.extend(&[row], 0, 1 << 20);
         assert!(recent.contains(row, 0));
-        assert!(!recent.contains((KeyspaceId(2), row.1, row.2), 0));
+        assert!(!recent.contains(RowHash::new(KeyspaceId(2), &key, &record), 0));
         assert!(!recent.contains(row, 1));
         recent.clear();
         assert!(!recent.contains(row, 0));
