@@ -5,7 +5,13 @@ source "$(dirname "$0")/lib.sh"
 
 if ! command -v promtool >/dev/null; then
     [ "$(id -u)" = 0 ] || skip "needs promtool"
-    (cd "$dir" && apt-get update -qq && apt-get download -qq prometheus && dpkg -x ./*.deb .)
+    (
+        cd "$dir"
+        apt-get update -qq
+        # Debian 13 has a separate package. In Debian 12, promtool is part of the server's package.
+        apt-get download -qq promtool 2>/dev/null || apt-get download -qq prometheus
+        dpkg -x ./*.deb .
+    )
     PATH="$dir/usr/bin:$PATH"
 fi
 promtool check rules docker/alerts.yml

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # dist.sh NAME: builds one kind of release file in target/packages, and tries it. Binaries are built
 # for this machine's architecture. `packages` comes first, because the others use its files.
+# `macos` stands alone, and runs on a Mac, which has Bash 3.2 and no GNU tools.
 source "$(dirname "$0")/lib.sh"
 
 # Cargo.toml refers to the staging directory, so it does not follow CARGO_TARGET_DIR.
@@ -40,7 +41,7 @@ print_license_notices() {
 max-depth = 2
 ignore-build-dependencies = true
 ignore-dev-dependencies = true
-$(sed -n '/^allow = /,/^]/{s/^allow/accepted/;p}' deny.toml)
+$(sed -n '/^allow = /,/^]/{s/^allow/accepted/;p;}' deny.toml)
 EOF
     cargo fetch --locked
     cargo about generate --frozen --fail --target "$target" --config "$dir/about.toml" .ci/notices.hbs
@@ -119,6 +120,24 @@ EOF
     [ "$("$coterie" --node "127.0.0.1:$port" get color)" = green ]
 }
 
+build_and_start_macos_tarball() {
+    local target=aarch64-apple-darwin
+    local name=coterie-$version-aarch64-macos
+    local stage=$dir/$name
+    stage_output share/doc/coterie/THIRD-PARTY-NOTICES print_license_notices
+    cp CHANGELOG.md LICENSE "$stage/share/doc/coterie/"
+    cargo build --locked --profile dist --target "$target" --package coterie-server
+    mkdir "$stage/bin"
+    cp "${CARGO_TARGET_DIR:-target}/$target/dist/coterie" "$stage/bin/"
+    # Without this variable, tar on macOS adds a file for the extended attributes of each file.
+    COPYFILE_DISABLE=1 tar -czf "$packages/$name.tar.gz" -C "$dir" "$name"
+
+    coterie=$stage/bin/coterie
+    start_cluster
+    eventually "$coterie" --node "127.0.0.1:$port" put color green
+    [ "$("$coterie" --node "127.0.0.1:$port" get color)" = green ]
+}
+
 write_checksums() { (cd "$packages" && sha256sum -- coterie* | tee SHA256SUMS); }
 
 create_draft_release() {
@@ -126,9 +145,29 @@ create_draft_release() {
     [[ $version != *-* ]] || options+=(--prerelease)
     write_checksums
     # Naming every file makes the command fail if a step was skipped.
-    gh release create "v$version" "${options[@]}" "$packages"/{SHA256SUMS,*.whl} \
-        "$packages/coterie-$version"{.tgz,-book.tar.gz} \
-        "$packages/coterie-$version"-{x86_64,aarch64}{.deb,-linux.tar.gz,-image.tar.gz}
+    local files=("$packages"/{SHA256SUMS,*.whl} "$packages/coterie-$version"{.tgz,-book.tar.gz}
+        "$packages/coterie-$version"-{x86_64,aarch64}{.deb,-linux.tar.gz,-image.tar.gz})
+    local macos=$packages/coterie-$version-aarch64-macos.tar.gz
+    if [ -f "$macos" ]; then
+        files+=("$macos")
+    else
+        echo "warning: the draft has no Mac binary, because $macos is missing" >&2
+    fi
+    gh release create "v$version" "${options[@]}" "${files[@]}"
+}
+
+# Pushes the image of each architecture, and then one tag that refers to both.
+push_image() {
+    local image=${COTERIE_IMAGE_REPOSITORY:?must be REGISTRY/NAME}:$version
+    local architecture
+    # Both archives have the same tag. Load both before pushing, in case one is missing.
+    for architecture in x86_64 aarch64; do
+        docker load --input "$packages/coterie-$version-$architecture-image.tar.gz"
+        docker tag "coterie:$version" "$image-$architecture"
+    done
+    docker push "$image-x86_64"
+    docker push "$image-aarch64"
+    docker buildx imagetools create --tag "$image" "$image"-{x86_64,aarch64}
 }
 
 check_versions
@@ -155,7 +194,9 @@ book)
     mdbook build docs --dest-dir "$dir/coterie-$version-book"
     tar --create --gzip --file "$packages/coterie-$version-book.tar.gz" -C "$dir" "coterie-$version-book"
     ;;
+macos) build_and_start_macos_tarball ;;
 checksums) write_checksums ;;
 draft) create_draft_release ;;
+push-image) push_image ;;
 *) fail "unknown release file: $1" ;;
 esac

@@ -24,10 +24,24 @@ jobs:
       # As root, so that no step is skipped: some install packages or mount file systems.
       - run: sudo --preserve-env env "PATH=$PATH" bash .ci/run --keep-going
 
+  minimum-rust:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+        with:
+          # The `rust-version` in Cargo.toml.
+          rust: "1.90.0"
+      - run: cargo test --locked
+
   macos:
+    # A release requires that this workflow passes, and must not depend on macOS.
+    if: github.ref_type != 'tag'
     runs-on: macos-latest
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
       # The README's two commands, with the open file limit of a Mac's terminal.
       - run: ulimit -Sn 256 && COTERIE_CI_WITHOUT_DOCKER=1 bash .ci/quick-start.sh

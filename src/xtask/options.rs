@@ -28,6 +28,7 @@ Environment:
   COTERIE_FUZZ_SECONDS       Duration of each fuzz target [default: 15]
   COTERIE_DIST_BINARY        Package this binary instead of building one
   COTERIE_BASE_IMAGE         Build the image on this base [default: see docker/Dockerfile]
+  COTERIE_IMAGE_REPOSITORY   Push the image to this REGISTRY/NAME
   COTERIE_MAINTAINER         Maintainer of the Debian package [default: the commit's author]
   COTERIE_CI_WITHOUT_DOCKER  Set to 1 to skip the container tests
 
@@ -56,7 +57,7 @@ pub(crate) enum Task {
     Soak(SoakOptions),
     /// Build all release files in target/packages, and install and start them.
     Dist(StepOptions),
-    /// Attach the files in target/packages to a draft release on GitHub.
+    /// Attach the files in target/packages to a draft release on GitHub, and push the image.
     Publish(StepOptions),
     /// Run one step in this process. The runner starts its child processes with this command.
     #[command(hide = true)]

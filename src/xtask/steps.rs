@@ -316,6 +316,9 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("publish", "draft", "Attach target/packages to a draft release on GitHub", || {
         run_script("dist.sh draft")
     }),
+    Step::new("publish", "push-image", "Push the images in target/packages to a registry", || {
+        run_script("dist.sh push-image")
+    }),
 ];
 
 /// The groups that `cargo xtask ci` leaves out. Each runs only through the command of its name.

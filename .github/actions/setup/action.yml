@@ -1,9 +1,20 @@
 name: Set up
-description: Installs micromamba, with which `cargo xtask` installs its tools, and restores the build cache.
+description: Installs Rust and micromamba, with which `cargo xtask` installs its tools, and restores the build cache.
+inputs:
+  rust:
+    description: The Rust version. It is pinned, because the lints of a newer Clippy would fail the checks.
+    default: "1.95.0"
 runs:
   using: composite
   steps:
-    - uses: mamba-org/setup-micromamba@v2
+    - shell: bash
+      run: |
+        rustup toolchain install "$VERSION" --profile minimal --component clippy,rustfmt --no-self-update
+        rustup default "$VERSION"
+      env:
+        VERSION: ${{ inputs.rust }}
+    - if: runner.os == 'Linux'
+      uses: mamba-org/setup-micromamba@v2
       with:
         micromamba-binary-path: /usr/local/bin/micromamba
     - uses: Swatinem/rust-cache@v2
