@@ -104,6 +104,8 @@ pub enum PlantedBug {
     CursorSurvivesSalvage,
     /// Bug: a cursor still covers a partition in which a corrupt row was found.
     CursorSurvivesCorruption,
+    /// Bug: a node skips a restored row because it had stored that version before it was reaped.
+    ReapedRowsRemembered,
     /// Bug: a cursor covers a partition without a full comparison.
     CoveredWithoutComparison,
     /// Bug: a node's rounds count toward floors together with those from before it lost rows.

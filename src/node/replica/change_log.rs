@@ -34,7 +34,7 @@ const FEED_PAGE_BYTES: usize = 64 << 10;
 
 /// The size of the log rows in a [`LogPage`]. A peer reads one page per round trip, and must keep up
 /// with the writes of a saturated node.
-const ENTRIES_PAGE_BYTES: usize = 256 << 10;
+const ENTRIES_PAGE_BYTES: usize = 128 << 10;
 
 /// The size of the rows that are deleted at a time. Memtable flushes wait in the meantime.
 const TRIM_PAGE_BYTES: usize = 64 << 10;

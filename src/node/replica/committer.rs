@@ -189,7 +189,7 @@ impl Committer {
             dot_generator,
             hot_rows: HotRows::new(options.max_memtable_bytes),
             recent_versions: Mutex::default(),
-            recent_rows: Mutex::default(),
+            recent_rows: Mutex::new(RecentRows::new(options.max_memtable_bytes)),
             health,
             metrics: Arc::new(Metrics::default()),
             changed_rows: Mutex::default(),
@@ -766,8 +766,7 @@ impl Committer {
         let rows = stored_quorum_rows(batch);
         let rows = rows.map(|row| RowHash::new(row.keyspace, &row.key, &row.record));
         let rows = SmallVec::<[RowHash; 16]>::from_iter(rows);
-        let max_memtable_bytes = self.write_limits().max_memtable_bytes;
-        self.recent_rows.lock().extend(&rows, self.store.loss_count(), max_memtable_bytes);
+        self.recent_rows.lock().extend(&rows, self.store.loss_count());
     }
 
     /// Adds the records of a durable batch to the store. Returns the result of

@@ -312,6 +312,7 @@ fn remove_recently_stored(
     // A row at or below a floor may have been reaped and restored since this node stored it.
     let floors = topology.state.reap_state().floors();
     let highest_floor = floors.map(|(_, floor)| floor.at).max().unwrap_or_default();
+    plant!(ReapedRowsRemembered, let highest_floor = highest_floor.min(Timestamp::default()));
     let hash = |(key, entry): &&(Key, RowData)| {
         (entry.version.timestamp > highest_floor).then(|| RowHash::new(keyspace, key, entry))
     };

@@ -39,33 +39,35 @@ impl RowHash {
 }
 
 /// The hashes of recently stored rows. A newer hash replaces an older one in the same slot.
-#[derive(Default)]
 pub(crate) struct RecentRows {
     /// Empty until the first row is added.
     slots: Vec<u64>,
+    slot_count: usize,
     /// The store's count of corrupt rows when the slots were last cleared.
     loss_count: u64,
 }
 
 impl RecentRows {
+    pub(super) fn new(max_memtable_bytes: usize) -> Self {
+        let slot_count = (max_memtable_bytes / MEMTABLE_BYTES_PER_SLOT).clamp(MIN_SLOTS, MAX_SLOTS);
+        RecentRows { slots: Vec::new(), slot_count, loss_count: 0 }
+    }
+
     /// Adds rows that are visible. `loss_count` is the store's count of corrupt rows.
-    pub(super) fn extend(&mut self, rows: &[RowHash], loss_count: u64, max_memtable_bytes: usize) {
+    pub(super) fn extend(&mut self, rows: &[RowHash], loss_count: u64) {
         if std::mem::replace(&mut self.loss_count, loss_count) != loss_count {
             self.clear();
         }
-        let slot_count = (max_memtable_bytes / MEMTABLE_BYTES_PER_SLOT).clamp(MIN_SLOTS, MAX_SLOTS);
         for &RowHash(hash) in rows {
-            if self.slots.len() != slot_count {
-                self.slots = vec![0; slot_count];
-            }
-            self.slots[hash as usize % slot_count] = hash;
+            self.slots.resize(self.slot_count, 0);
+            self.slots[hash as usize % self.slot_count] = hash;
         }
     }
 
     /// Returns whether the row was stored, and no row has been lost or dropped since.
     pub(crate) fn contains(&self, RowHash(hash): RowHash, loss_count: u64) -> bool {
-        let slot = (hash as usize).checked_rem(self.slots.len());
-        self.loss_count == loss_count && slot.is_some_and(|slot| self.slots[slot] == hash)
+        let slot = self.slots.get(hash as usize % self.slot_count);
+        self.loss_count == loss_count && slot == Some(&hash)
     }
 
     /// Forgets all rows, because some have been dropped.
@@ -85,9 +87,9 @@ mod tests {
         let key = Key::from("k");
         let record = RowData::new(Version::NONE, None);
         let row = RowHash::new(KeyspaceId(1), &key, &record);
-        let mut recent = RecentRows::default();
+        let mut recent = RecentRows::new(1 << 20);
         assert!(!recent.contains(row, 0));
-        recent.extend(&[row], 0, 1 << 20);
+        recent.extend(&[row], 0);
         assert!(recent.contains(row, 0));
         assert!(!recent.contains(RowHash::new(KeyspaceId(2), &key, &record), 0));
         assert!(!recent.contains(row, 1));
