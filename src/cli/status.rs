@@ -458,7 +458,8 @@ fn format_degraded_partitions(overview: &Overview, degraded: &DegradedPartitions
         }
         _ => format!(" (partitions {})", listed_partitions.join(", ")),
     };
-    format!("{} without {missing_names}: {effect}{scope}{suffix}", partitions.len())
+    let count = output::format_count(partitions.len(), "partition");
+    format!("{count} without {missing_names}: {effect}{scope}{suffix}")
 }
 
 /// Formats the node table, colored by node health, followed by the task and keyspace tables.

@@ -210,10 +210,9 @@ fn corrupt_backups_and_partial_restores_are_reported() {
     fs::remove_file(&chunk).expect("removed");
     let restore = format!("restore {path} --into other");
     run_expecting_failure(node, &restore, "run the same command again to resume");
-    assert!(
-        run_expecting_success(node, "status --verbose")
-            .contains("keyspace other is only partially restored")
-    );
+    let status = run_expecting_success(node, "status --verbose");
+    assert!(status.contains("keyspace other is only partially restored"), "{status}");
+    assert!(!status.contains("all keyspaces are available"), "{status}");
     fs::write(&chunk, &chunk_bytes).expect("written");
     run_expecting_success(node, &restore);
     assert!(!run_expecting_success(node, "status --verbose").contains("partially restored"));

@@ -39,7 +39,7 @@ fn status_tracks_paused_and_killed_nodes() {
     // as down. Accept either by matching only the start of the warning.
     wait_for_status(&cluster.nodes[0], 0, &[warning, "problem: n3 is ", all_available]);
     cluster.nodes[2].kill();
-    let degraded = "256 without n3: still available";
+    let degraded = "256 partitions without n3: still available";
     wait_for_status(
         &cluster.nodes[0],
         0,
@@ -53,8 +53,11 @@ fn status_tracks_paused_and_killed_nodes() {
 
     cluster.nodes[1].kill();
     let unavailable = "`default` needs R = 2 and W = 2, and 1 replica is up";
-    let fragments =
-        [unavailable, "problem: n2 and n3 are down", "256 without n2 and n3: unavailable"];
+    let fragments = [
+        unavailable,
+        "problem: n2 and n3 are down",
+        "256 partitions without n2 and n3: unavailable",
+    ];
     assert!(wait_for_status(&cluster.nodes[0], 4, &fragments).starts_with("OUTAGE"));
     let status = status_json(&cluster.nodes[0]);
     assert_eq!(status["findings"][0], json!({ "kind": "down", "nodes": ["n2", "n3"] }));
@@ -135,6 +138,51 @@ fn killed_node_affects_only_writes_to_the_keyspace_that_needs_all_replicas() {
     run_until_success(&cluster.nodes[0], "put -k settings theme dark");
 }
 
+#[test]
+fn remedy_accounts_for_the_read_that_precedes_a_write() {
+    let mut cluster = Cluster::start_with(3, &["--partitions=8"]);
+    let run = |node: &NodeProcess, command: &str| {
+        run_coterie_cli(node, &Vec::from_iter(command.split(' ')))
+    };
+    let run_until_success = |node: &NodeProcess, command: &str| {
+        wait_until(command, WAIT_TIMEOUT, || match run(node, command) {
+            (0, ..) => Ok(()),
+            failed => Err(failed),
+        });
+    };
+    let wait_for_text = |node: &NodeProcess, text: &str| {
+        wait_until(text, WAIT_TIMEOUT, || {
+            let (_, status, _) = run(node, "status");
+            let unwrapped = Vec::from_iter(status.split_whitespace()).join(" ");
+            if unwrapped.contains(text) { Ok(()) } else { Err(status) }
+        });
+    };
+    for command in [
+        "keyspace create users --merge record --read-quorum 3 --write-quorum 2",
+        "keyspace create carts --merge siblings",
+    ] {
+        let created = run(&cluster.nodes[0], command);
+        assert_eq!(created.0, 0, "{created:?}");
+    }
+    run_until_success(&cluster.nodes[0], "update -k users ada --set a=b --write-quorum 3");
+    run_until_success(&cluster.nodes[0], "put -k carts ada tea --write-quorum 3");
+
+    cluster.nodes[2].kill();
+    wait_for_text(&cluster.nodes[0], "Keyspace users: reads unavailable, writes unavailable");
+    assert_ne!(run(&cluster.nodes[0], "update -k users ada --set a=c").0, 0);
+
+    cluster.nodes[1].kill();
+    let node = &cluster.nodes[0];
+    wait_for_text(node, "can use `--read-quorum 1`, but reads may be stale. Most writes to");
+    run_until_success(node, "get -k users ada --read-quorum 1");
+    assert_ne!(run(node, "update -k users ada --set a=c --write-quorum 1").0, 0);
+
+    wait_for_text(node, "`--write-quorum 1`, but reads may be stale. TTL changes, and deletes");
+    run_until_success(node, "get -k carts ada --read-quorum 1");
+    run_until_success(node, "put -k carts bob tea --write-quorum 1");
+    assert_ne!(run(node, "delete -k carts ada --write-quorum 1").0, 0);
+}
+
 /// A starting node waits a few seconds for its peers before it reports that it is ready. Losing the
 /// peers within those seconds must not make it wait again.
 #[test]
@@ -192,7 +240,7 @@ fn status_reports_outage_when_full_disks_prevent_write_quorum() {
     let fragments = [
         "OUTAGE:  all keys can be read, but none can be written",
         "problem: the disk of n2 is full",
-        "8 without n2 and n3: not writable",
+        "8 partitions without n2 and n3: not writable",
     ];
     wait_for_status(&cluster.nodes[0], 4, &fragments);
 }

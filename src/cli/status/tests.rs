@@ -97,8 +97,8 @@ fn status_during_outage_shows_cause_and_degraded_partitions() {
         "Keyspace default: reads partial (1 of 8), writes partial (1 of 8)",
         "         the reason",
         "         The remedy.",
-        "  7 without n4 and n5: unavailable (partitions 0, 1, 2, 3, 4, 5, …)",
-        "  1 without n4: still available (partitions 7)",
+        "  7 partitions without n4 and n5: unavailable (partitions 0, 1, 2, 3, 4, 5, …)",
+        "  1 partition without n4: still available (partitions 7)",
     ] {
         assert!(output.lines().any(|actual| actual == line), "{line:?} is not in\n{output}");
     }

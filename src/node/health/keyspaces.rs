@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::cluster::system::partition_map::partition_ids;
-use coterie_core::types::{KeyspaceId, NodeId};
+use coterie_core::types::level::Level;
+use coterie_core::types::{KeyspaceId, MergeStrategy, NodeId};
 use coterie_proto::v1::KeyspaceAvailability;
 
 use crate::health::conditions::LOST_MAJORITY_REMEDY;
@@ -20,6 +21,8 @@ struct Shortfall<'a> {
     partitions: u32,
     /// The quorum of the partition that has the fewest replicas left.
     worst: QuorumTally<'a>,
+    /// Whether every partition of the keyspace has as few replicas left as the worst one.
+    is_uniform: bool,
     /// The owners of these partitions that do not count.
     missing: BTreeSet<NodeId>,
 }
@@ -44,7 +47,7 @@ pub(super) fn assess(survey: &Survey) -> Vec<KeyspaceAvailability> {
             .filter_map(|access| find_shortfall(survey, placement, access))
             .collect();
         for keyspace in ids.into_iter().filter_map(|id| state.keyspace(id)) {
-            assessed.push(assess_quorum_keyspace(survey, &keyspace.name, &shortfalls));
+            assessed.push(assess_quorum_keyspace(survey, keyspace, placement, &shortfalls));
         }
     }
     let mut unavailable = find_unavailable_shards(survey);
@@ -102,21 +105,32 @@ fn find_shortfall<'a>(
         missing.extend(owners.copied().filter(|node| !available.counts(*node, partition, access)));
     }
     let worst = tallies.iter().copied().min_by_key(|tally| tally.counted)?;
-    Some(Shortfall { access, partitions: tallies.len() as u32, worst, missing })
+    let partitions = tallies.len() as u32;
+    let is_uniform = partitions == survey.view.topology.ring.partition_count()
+        && tallies.iter().all(|tally| tally.counted == worst.counted);
+    Some(Shortfall { access, partitions, worst, is_uniform, missing })
 }
 
 fn assess_quorum_keyspace(
     survey: &Survey,
-    name: &str,
+    keyspace: &Keyspace,
+    placement: &Placement,
     shortfalls: &[Shortfall<'_>],
 ) -> KeyspaceAvailability {
+    let name = &keyspace.name;
+    let merge = keyspace.id.merge_strategy();
     let partitions = survey.view.topology.ring.partition_count();
     let count_available = |access: AccessKind| {
         let shortfall = shortfalls.iter().find(|shortfall| shortfall.access == access);
         partitions - shortfall.map_or(0, |shortfall| shortfall.partitions)
     };
     let readable = count_available(AccessKind::Read);
-    let writable = count_available(AccessKind::Write);
+    let mut writable = count_available(AccessKind::Write);
+    // A write to a record first reads the key. At a local level, that read stays in the region.
+    let writes_locally = placement.default_level(AccessKind::Write).is_some_and(Level::is_local);
+    if merge == MergeStrategy::Record && !writes_locally {
+        writable = writable.min(readable);
+    }
     let counts = from_counts(name, partitions, readable, writable);
     let reason = match shortfalls {
         [] => return counts,
@@ -136,7 +150,7 @@ fn assess_quorum_keyspace(
     let missing: BTreeSet<NodeId> =
         shortfalls.iter().flat_map(|it| it.missing.iter().copied()).collect();
     let mut advice = advise_on_nodes(survey, &missing);
-    advice.extend(advise_smaller_quorums(shortfalls));
+    advice.extend(advise_smaller_quorums(shortfalls, merge));
     KeyspaceAvailability { reason, remedy: advice.join(" "), ..counts }
 }
 
@@ -161,14 +175,17 @@ fn describe_replicas(survey: &Survey, shortfall: &Shortfall<'_>) -> String {
     if let Some(region) = shortfall.worst.region {
         text.push_str(&format!(" in region {region}"));
     }
-    if shortfall.partitions < survey.view.topology.ring.partition_count() {
-        text.push_str(" for some keys");
+    if !shortfall.is_uniform {
+        text.push_str(" for the worst partition");
     }
     text
 }
 
 /// Returns the quorums with which requests for all keys still succeed, if there are any.
-fn advise_smaller_quorums(shortfalls: &[Shortfall<'_>]) -> Option<String> {
+///
+/// A write cannot lower the quorum of the read that precedes it in a record or siblings keyspace.
+fn advise_smaller_quorums(shortfalls: &[Shortfall<'_>], merge: MergeStrategy) -> Option<String> {
+    let lacks_read_quorum = shortfalls.iter().any(|it| it.access == AccessKind::Read);
     let mut flags = Vec::new();
     for Shortfall { access, worst, .. } in shortfalls {
         // A number cannot express a quorum in each region.
@@ -177,10 +194,21 @@ fn advise_smaller_quorums(shortfalls: &[Shortfall<'_>]) -> Option<String> {
         }
         flags.push(match access {
             AccessKind::Read => format!("`--read-quorum {}`", worst.counted),
+            AccessKind::Write if lacks_read_quorum && merge == MergeStrategy::Record => continue,
             AccessKind::Write => format!("`--write-quorum {}`", worst.counted),
         });
     }
-    Some(format!("Until then, requests can use {}, but reads may be stale.", join_names(&flags)))
+    let limit = match merge {
+        MergeStrategy::Record if lacks_read_quorum => {
+            " Most writes to records read the key first, so they need R replicas at any W."
+        }
+        MergeStrategy::Siblings if lacks_read_quorum => {
+            " TTL changes, and deletes without a context, still need R replicas."
+        }
+        _ => "",
+    };
+    let flags = join_names(&flags);
+    Some(format!("Until then, requests can use {flags}, but reads may be stale.{limit}"))
 }
 
 fn find_unavailable_shards(survey: &Survey) -> BTreeMap<KeyspaceId, UnavailableShards> {

@@ -407,7 +407,10 @@ fn keyspace_that_has_lost_some_partitions_is_partially_available() {
     assert_eq!(overview.headline, "1 of 2 keyspaces is fully available");
     let single = &overview.availability[1];
     assert_eq!((&*single.read_state, &*single.write_state), ("partial", "partial"));
-    assert_eq!(single.reason, "`single` needs R = 1 and W = 1, and no replica is up for some keys");
+    assert_eq!(
+        single.reason,
+        "`single` needs R = 1 and W = 1, and no replica is up for the worst partition"
+    );
     assert_eq!(single.remedy, "Restart or reconnect n3.");
 }
 
