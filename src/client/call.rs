@@ -70,6 +70,12 @@ impl CallOptions {
         }
     }
 
+    /// Returns the options for fetching the members or the keyspaces before another call.
+    fn for_lookup(deadline: Deadline) -> CallOptions {
+        let route = CallOptions::for_any_node(Idempotency::ReadOnly, deadline);
+        CallOptions { latency_class: Some(LatencyClass::List), ..route }
+    }
+
     /// Returns whether two attempts of the call may be in flight at once.
     ///
     /// A write in a session is not hedged. Both attempts would wait for the same leader, and the
@@ -325,9 +331,9 @@ impl ClientCore {
         address: &str,
         route: &CallOptions,
     ) -> Option<LatencyClass> {
-        route.latency_class.filter(|_| {
+        route.latency_class.filter(|class| {
             self.retry_policy == RetryPolicy::UntilDeadline
-                && is_pipelined(request)
+                && (*class == LatencyClass::List || is_pipelined(request))
                 && route.shard.is_none_or(|shard| self.routing.lock().is_leader(address, shard))
         })
     }
@@ -495,7 +501,7 @@ impl ClientCore {
     }
 
     async fn fetch_members(&self, deadline: Deadline) -> Result<()> {
-        let route = CallOptions::for_any_node(Idempotency::ReadOnly, deadline);
+        let route = CallOptions::for_lookup(deadline);
         let result = self.send_with_retries(&mut v1::StatusRequest {}, route).await;
         let (reply, address) = result.map_err(mark_not_attempted)?;
         let status = v1::StatusRequest::decode_response(reply)
@@ -576,7 +582,7 @@ impl ClientCore {
     async fn fetch_keyspace(&self, name: &str, deadline: Deadline) -> Result<KeyspaceInfo> {
         let lookups = self.routing.lock().node_count().min(MAX_KEYSPACE_LOOKUPS);
         for _ in 0..lookups {
-            let route = CallOptions::for_any_node(Idempotency::ReadOnly, deadline);
+            let route = CallOptions::for_lookup(deadline);
             let response = self.call(v1::ListKeyspacesRequest {}, route).await;
             let response = response.map_err(mark_not_attempted)?;
             response.keyspaces.iter().for_each(|keyspace| self.keyspace_cache.insert(keyspace));

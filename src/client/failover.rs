@@ -44,6 +44,9 @@ const FAILURE_MEMORY: Duration = Duration::from_secs(30);
 /// A kind of request whose latency is estimated separately. `StrongWrite` must stay last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LatencyClass {
+    /// A list of members, keyspaces or keys. Its cost varies too much for an estimate, so it keeps
+    /// the initial threshold.
+    List,
     /// A read of a quorum keyspace at a level that may be local to the region.
     LocalRead,
     LocalWrite,
@@ -88,6 +91,9 @@ impl Latencies {
 
     /// Records the latency of a response.
     pub(crate) fn record(&mut self, class: LatencyClass, latency: Duration) {
+        if class == LatencyClass::List {
+            return;
+        }
         // Without this cap, the responses of a node that thaws would hide the next failure.
         let sample = latency.min(self.overdue_threshold(class));
         let smooth =

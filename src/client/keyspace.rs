@@ -81,7 +81,11 @@ impl<C: Call> PendingCall<C> {
         let info = core.lookup_keyspace(name, deadline).await?;
         let route = CallOptions::for_any_node(self.idempotency, deadline);
         let scope = info.scope_of_request(self.may_be_local);
-        core.call(self.request, CallOptions { scope, keyspace_exists: info.is_new, ..route }).await
+        let is_list = self.idempotency == Idempotency::ReadOnly && !C::IS_STREAMING;
+        // In a strong keyspace, a delay may be that of any shard's leader.
+        let latency_class = (is_list && info.mode == Mode::Quorum).then_some(LatencyClass::List);
+        let route = CallOptions { scope, keyspace_exists: info.is_new, latency_class, ..route };
+        core.call(self.request, route).await
     }
 
     /// Sends a single-key request or a transaction.

@@ -13,7 +13,7 @@ from grpc import ServicerContext, StatusCode
 
 import coterie
 from cluster import TIMEOUT, Cluster, LoadBalancer, Proxy, eventually, reject
-from coterie import aio
+from coterie import aio, op
 from coterie._transport import CHANNEL_OPTIONS
 
 WORKERS = 4
@@ -32,7 +32,7 @@ class Application:
         self.keyspace = client.keyspace(idempotent=True)
         self._values = itertools.count()
 
-    async def call(self, method: Callable[..., Any], *arguments: str) -> Any:
+    async def call(self, method: Callable[..., Any], *arguments: object) -> Any:
         if isinstance(self.client, aio.Client):
             return await method(*arguments)
         return await asyncio.to_thread(method, *arguments)
@@ -64,14 +64,18 @@ async def connect(is_async: bool, nodes: list[str]) -> AsyncIterator[Application
         await application.call(application.client.close)
 
 
-@pytest.mark.usefixtures("disposable_nodes")
-@pytest.mark.parametrize("fault", ["kill", "freeze"])
-def test_failed_node_fails_no_read_or_idempotent_write(
-    cluster: Cluster, is_async: bool, fault: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # Otherwise, gRPC's pings would end the attempts on a frozen node after a few seconds.
+@pytest.fixture
+def patient_pings(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keeps gRPC's pings from ending the attempts on a frozen node after a few seconds."""
     for option in "grpc.keepalive_timeout_ms", "grpc.http2.ping_timeout_ms":
         monkeypatch.setitem(CHANNEL_OPTIONS, option, CALL_TIMEOUT * 1000)
+
+
+@pytest.mark.usefixtures("disposable_nodes", "patient_pings")
+@pytest.mark.parametrize("fault", ["kill", "freeze"])
+def test_failed_node_fails_no_read_or_idempotent_write(
+    cluster: Cluster, is_async: bool, fault: str
+) -> None:
     victim = cluster.nodes[2]
 
     async def run() -> None:
@@ -88,6 +92,46 @@ def test_failed_node_fails_no_read_or_idempotent_write(
             victim.start()
             while application.is_suspended(victim.address):
                 await application.write_and_read()
+
+    asyncio.run(run())
+
+
+@pytest.mark.usefixtures("patient_pings")
+@pytest.mark.parametrize(
+    ("method", "argument"),
+    [
+        pytest.param("count", "frozen/", id="count"),
+        pytest.param("get_many", ["frozen/a"], id="get_many"),
+        pytest.param("put_many", {"frozen/a": "1"}, id="put_many"),
+        pytest.param("write_batch", [op.put("frozen/a", "1")], id="write_batch"),
+    ],
+)
+def test_lists_and_batches_leave_a_frozen_node(
+    cluster: Cluster, is_async: bool, method: str, argument: object
+) -> None:
+    victim = cluster.nodes[2]
+
+    async def run() -> None:
+        async with connect(is_async, cluster.addresses) as application:
+            await application.write_and_read(15)
+            with victim.frozen():
+                while not application.is_suspended(victim.address):
+                    await application.call(getattr(application.keyspace, method), argument)
+
+    asyncio.run(run())
+
+
+@pytest.mark.usefixtures("patient_pings")
+def test_keyspace_lookup_leaves_a_frozen_node(cluster: Cluster, is_async: bool) -> None:
+    victim = cluster.nodes[2]
+
+    async def run() -> None:
+        async with connect(is_async, cluster.addresses) as application:
+            await application.write_and_read(15)
+            with victim.frozen():
+                while not application.is_suspended(victim.address):
+                    with pytest.raises(coterie.CoterieError, match="does not exist"):
+                        await application.call(application.client.keyspace("absent").get, "key")
 
     asyncio.run(run())
 

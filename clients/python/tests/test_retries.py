@@ -81,6 +81,33 @@ def test_increment_in_a_record_keyspace_is_never_retried_after_an_unknown_outcom
     assert len(proxy.kv_requests) == 2
 
 
+def test_idempotent_batches_and_updates_are_retried_unless_they_increment(
+    proxy: Proxy, proxied: Client
+) -> None:
+    proxied.create_keyspace("counters", merge="record", exist_ok=True)
+    records = proxied.keyspace("counters", idempotent=True)
+    proxy.faults = [lose_response]
+    records.update("{again}a", set={"name": "Ada"})
+    proxy.faults = [lose_response]
+    records.write_batch([op.update("{again}b", set={"name": "Ada"}), op.delete("{again}c")])
+
+    for increment in op.increment("{again}d"), op.update("{again}e", increment={"views": 1}):
+        proxy.faults = [lose_response]
+        with pytest.raises(UnavailableError):
+            records.write_batch([op.delete("{again}c"), increment])
+
+
+def test_put_many_is_retried_only_if_idempotent_in_a_quorum_keyspace(
+    proxy: Proxy, proxied: Client
+) -> None:
+    proxy.faults = [lose_response]
+    proxied.keyspace(idempotent=True).put_many({"again": "1"})
+    for keyspace in proxied.keyspace(), proxied.keyspace("strong", idempotent=True):
+        proxy.faults = [lose_response]
+        with pytest.raises(UnavailableError):
+            keyspace.put_many({"again": "1"})
+
+
 def test_expired_session_is_replaced_if_the_write_was_not_applied(
     proxy: Proxy, proxied: Client
 ) -> None:

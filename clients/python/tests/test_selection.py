@@ -185,6 +185,23 @@ def test_large_and_forwarded_requests_are_never_overdue() -> None:
     assert simulation.share_of(SICK) > 0
 
 
+@pytest.mark.parametrize("is_frozen", [False, True])
+@pytest.mark.parametrize(("kind", "shard"), [(LARGE, None), (None, None), (SMALL, Shard(1, 0))])
+def test_read_of_unknown_cost_moves_only_if_its_node_ignores_a_probe(
+    kind: RequestKind | None, shard: Shard | None, is_frozen: bool
+) -> None:
+    simulation = Simulation()
+    attempt = simulation.begin(SICK, kind=kind, shard=shard)
+    assert attempt.is_watched
+    for _ in range(5):
+        simulation.now += attempt.watch_interval
+        simulation.routing.should_move(attempt)
+        if SICK in simulation.routing.claim_probes() and not is_frozen:
+            simulation.finish(simulation.begin(SICK, kind=None), LATENCY)
+    assert attempt.has_moved == is_frozen
+    assert (simulation.share_of(SICK) == 0) == is_frozen
+
+
 def test_request_is_not_hedged_without_another_usable_node() -> None:
     assert not Simulation([SICK]).begin().is_hedged
     simulation = Simulation(NODES[:2])

@@ -156,3 +156,10 @@ fn rare_failures_do_not_replace_a_connection() {
     let mut timer = ReconnectTimer::default();
     assert!((0..10).all(|count| !timer.on_failure(start + FAILURE_MEMORY * count)));
 }
+
+#[test]
+fn fast_lists_do_not_lower_the_threshold_of_lists() {
+    let mut latencies = Latencies::default();
+    latencies.record(LatencyClass::List, Duration::from_millis(1));
+    assert_eq!(latencies.overdue_threshold(LatencyClass::List), INITIAL_OVERDUE_THRESHOLD);
+}

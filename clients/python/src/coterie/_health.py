@@ -146,6 +146,7 @@ class NodeHealth:
         self._resumed_at = -math.inf
         self._probe_delay = MIN_PROBE_DELAY
         self._probe_at = math.inf
+        self._is_probe_requested = False
         # Counted for each kind, because a node with a slow disk may still respond to reads in time.
         self._overdue_in_a_row: Counter[RequestKind | None] = Counter()
         # When the first of the requests that were sent since the last response becomes overdue.
@@ -163,6 +164,12 @@ class NodeHealth:
 
     def on_request(self, overdue_at: float) -> None:
         self._silent_at = min(self._silent_at, overdue_at)
+
+    def request_probe(self, overdue_at: float) -> None:
+        """Asks for one probe. The node is suspended unless it responds before `overdue_at`."""
+        if not self._is_suspended and self._silent_at == math.inf:
+            self._is_probe_requested = True
+            self._silent_at = overdue_at
 
     def on_late_response(self, now: float) -> None:
         self.last_response_at = now
@@ -195,6 +202,9 @@ class NodeHealth:
 
     def claim_probe(self, now: float) -> bool:
         """Returns whether the caller should probe the node."""
+        if self._is_probe_requested:
+            self._is_probe_requested = False
+            return True
         if not self.is_suspended(now) or now < self._probe_at:
             return False
         self._schedule_probe(now)

@@ -23,7 +23,13 @@ import mmh3
 from grpc import StatusCode
 
 from coterie._errors import Outcome
-from coterie._health import HedgeBudget, LatencyEstimate, NodeHealth, RequestKind
+from coterie._health import (
+    INITIAL_OVERDUE_THRESHOLD,
+    HedgeBudget,
+    LatencyEstimate,
+    NodeHealth,
+    RequestKind,
+)
 from coterie._retry import AttemptError, Idempotency, RetryState
 from coterie.v1 import status_pb2
 
@@ -31,6 +37,10 @@ from coterie.v1 import status_pb2
 MAX_HEDGES_PER_CALL = 2
 # A later attempt moves only if its node has not even responded to a probe for this many seconds.
 MAX_SILENCE = 1.0
+# While a request that cannot be overdue waits, its node is probed after this many silent seconds.
+SILENCE_BEFORE_PROBE = 0.1
+# The node has at least this many seconds to respond, because that request may keep it busy.
+MIN_PROBE_PATIENCE = 0.25
 # The age in seconds at which the member list is refreshed. The minimum applies after a sign that
 # the list is out of date: a node has failed, or a response has named an unknown leader.
 MIN_MEMBERS_AGE = 2.0
@@ -87,6 +97,9 @@ class Attempt:
     therefore normally hedged by giving it a short timeout. A write must not move merely because it
     is overdue, because the abandoned attempt could overwrite a later write. It is watched instead,
     and so is a read that has no node to move to when it starts.
+
+    The duration of a lookup, a list, a batch or a forwarded read says nothing about the node. Such
+    an attempt is watched too, and moves only if its node does not respond to a probe either.
     """
 
     address: str
@@ -99,13 +112,21 @@ class Attempt:
     threshold: float = math.inf
     # Whether `timeout` was shortened, so that the call can move to another node.
     is_hedged: bool = False
-    # Whether the caller must call `should_move` each time that `threshold` elapses.
+    # Whether the caller must call `should_move` each time that `watch_interval` elapses.
     is_watched: bool = False
     # From this time on, a watched attempt leaves a suspended node.
     may_move_at: float = math.inf
     # Whether `should_move` has counted the attempt as overdue.
     was_overdue: bool = False
     has_moved: bool = False
+
+    @property
+    def can_be_overdue(self) -> bool:
+        return self.threshold < math.inf
+
+    @property
+    def watch_interval(self) -> float:
+        return self.threshold if self.can_be_overdue else SILENCE_BEFORE_PROBE
 
 
 class RoutingTable:
@@ -238,14 +259,16 @@ class RoutingTable:
         now = self._clock()
         attempt = Attempt(address, shard, retry.kind, is_local, now, retry.attempt_timeout())
         with self._lock:
+            has_other_node = len(self._candidates(is_local)) > 1
             # If the node must forward the request, a delay may be the leader's.
             is_forwarded = shard is not None and self._leaders.get(shard) != address
             if retry.kind is None or not retry.kind.is_small or is_forwarded:
+                attempt.is_watched = may_leave_silent_node(retry) and has_other_node
                 return attempt
             attempt.threshold = self._latencies[retry.kind].threshold()
             self._health(address).on_request(now + attempt.threshold)
             is_safe = retry.idempotency in (Idempotency.READ_ONLY, Idempotency.IDEMPOTENT)
-            if is_safe and len(self._candidates(is_local)) > 1:
+            if is_safe and has_other_node:
                 self._plan_hedge(attempt, retry)
         return attempt
 
@@ -273,19 +296,30 @@ class RoutingTable:
         ]
 
     def should_move(self, attempt: Attempt) -> bool:
-        """Records that an attempt has waited another threshold. Returns whether to cancel it."""
+        """Records that an attempt has waited another interval. Returns whether to cancel it."""
         now = self._clock()
         with self._lock:
             node = self._health(attempt.address)
-            attempt.was_overdue = True
-            node.on_overdue(attempt.kind, now)
-            # The node may have frozen just after it responded to another request.
-            node.on_request(now + attempt.threshold)
-            silence = now - max(node.last_response_at, attempt.started_at)
-            is_due = now >= attempt.may_move_at or silence >= MAX_SILENCE
+            if attempt.can_be_overdue:
+                attempt.was_overdue = True
+                node.on_overdue(attempt.kind, now)
+                # The node may have frozen just after it responded to another request.
+                node.on_request(now + attempt.threshold)
+                silence = now - max(node.last_response_at, attempt.started_at)
+                is_due = now >= attempt.may_move_at or silence >= MAX_SILENCE
+            else:
+                patience = self._probe_patience()
+                if now - node.last_response_at >= SILENCE_BEFORE_PROBE:
+                    node.request_probe(now + patience)
+                is_due = now - max(node.last_response_at, attempt.started_at) >= patience
             can_move = is_due and node.is_suspended(now)
             attempt.has_moved = can_move and bool(self._alternatives(attempt, now))
             return attempt.has_moved
+
+    def _probe_patience(self) -> float:
+        """Returns the time in which a working node responds to a probe."""
+        thresholds = [estimate.threshold() for estimate in self._latencies.values()]
+        return max(min(thresholds, default=INITIAL_OVERDUE_THRESHOLD), MIN_PROBE_PATIENCE)
 
     def _health(self, address: str) -> NodeHealth:
         # The node may have left the cluster since it was chosen.
@@ -299,7 +333,7 @@ class RoutingTable:
     def _record_completion(self, attempt: Attempt, now: float) -> None:
         node = self._health(attempt.address)
         node.connection.on_success(attempt.kind)
-        if attempt.threshold < math.inf:
+        if attempt.can_be_overdue:
             self._latencies[attempt.kind].record(now - attempt.started_at)
         self._record_response(attempt, now)
 
@@ -321,7 +355,8 @@ class RoutingTable:
             if shard and not leader_works and self._leaders.get(shard) == attempt.address:
                 del self._leaders[shard]
             node = self._health(attempt.address)
-            is_hedge = attempt.has_moved or (error.is_timeout and attempt.is_hedged)
+            has_moved_overdue = attempt.has_moved and attempt.can_be_overdue
+            is_hedge = has_moved_overdue or (error.is_timeout and attempt.is_hedged)
             if error.is_timeout or error.status is StatusCode.UNAVAILABLE:
                 has_responded = error.is_from_node or node.last_response_at > attempt.started_at
                 is_silent = error.is_timeout and not is_hedge and not has_responded
@@ -356,7 +391,7 @@ class RoutingTable:
                     self._max_members_age = MIN_MEMBERS_AGE
 
     def claim_probes(self) -> list[str]:
-        """Returns the suspended nodes that the caller should probe."""
+        """Returns the silent or suspended nodes that the caller should probe."""
         now = self._clock()
         with self._lock:
             # An only node receives all requests anyway.
@@ -371,6 +406,17 @@ class RoutingTable:
             # The address of a member leads to that member, however often the client connects.
             is_member = address in self._proximities
             return not is_member and self._health(address).connection.claim_reconnect(now)
+
+
+def may_leave_silent_node(retry: RetryState) -> bool:
+    """Returns whether the next attempt of a call that cannot be overdue may be abandoned early."""
+    # On a slow link, a large message can delay every probe, and must still arrive eventually.
+    if retry.attempts_by_node.total() >= MAX_HEDGES_PER_CALL:
+        return False
+    if retry.idempotency is Idempotency.IDEMPOTENT:
+        # Only the user of a quorum keyspace has accepted late attempts.
+        return retry.kind is not None and not retry.kind.is_strong
+    return retry.idempotency is Idempotency.READ_ONLY
 
 
 def parse_ip(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:

@@ -105,7 +105,7 @@ class Client:
             write_quorum: How many replicas must acknowledge a write (W). Overrides `level`.
             sloppy: Whether fallback nodes count toward W. Defaults to the node's setting. Quorum
                 keyspaces only. `expire` and `delete_range` never use fallback nodes.
-            idempotent: Retries `put`, `delete`, `update_set` and `expire` in a quorum keyspace even
+            idempotent: Retries writes to a quorum keyspace, except those with an increment, even
                 after an unknown outcome, and moves them away from a node that stops responding. A
                 retry can overwrite another client's write. A frozen node can also apply the
                 abandoned attempt when it resumes, and so overwrite this client's later write.

@@ -129,11 +129,12 @@ class ClientCore:
 
     def _watchdog(self, attempt: Attempt) -> Watchdog | None:
         def should_cancel() -> bool:
-            # If all callers are waiting, no new attempt would start the probe that provides a node.
+            should_move = self.routing.should_move(attempt)
+            # If all callers are waiting, no new attempt would start the probes that are due.
             self._start_probes()
-            return self.routing.should_move(attempt)
+            return should_move
 
-        return Watchdog(attempt.threshold, should_cancel) if attempt.is_watched else None
+        return Watchdog(attempt.watch_interval, should_cancel) if attempt.is_watched else None
 
     async def with_retries(
         self,
@@ -235,7 +236,7 @@ class ClientCore:
                     self._probes[address] = Task(functools.partial(self._probe, address))
 
     async def _probe(self, address: str) -> None:
-        """Sends a status request to a suspended node. A response ends the suspension."""
+        """Sends a status request to a silent or suspended node. A response ends a suspension."""
 
         async def send(channel: Channel, attempt: Attempt) -> None:
             request = status_pb2.StatusRequest().SerializeToString()

@@ -235,7 +235,8 @@ class Keyspace:
         """Writes up to 1,000 keys in one request, and returns their receipts in the same order.
 
         Unlike in `write_batch`, the keys need no hash tag, and each write can fail on its own. The
-        request is never retried after an unknown outcome.
+        request is retried after an unknown outcome only on an `idempotent` handle to a quorum
+        keyspace.
 
         Raises:
             BatchError: Some of the writes failed.
@@ -248,9 +249,7 @@ class Keyspace:
                 key_bytes=to_bytes(key), value_bytes=to_bytes(value), **ttl_fields(ttl)
             )
         keys = list(values)
-        response = await self._call(
-            "BatchPut", request, batch_pb2.BatchPutResponse, Idempotency.NON_IDEMPOTENT, None
-        )
+        response = await self._write("BatchPut", request, batch_pb2.BatchPutResponse)
         errors: dict[Key, CoterieError] = {
             key: CoterieError(
                 result.error.message,
@@ -324,13 +323,8 @@ class Keyspace:
             **self._options.write_fields(),
             **ttl_fields(ttl),
         )
-        # Without a session, a retry could count twice even on an `idempotent` handle.
-        response = await self._call(
-            "Increment",
-            request,
-            kv_pb2.IncrementResponse,
-            Idempotency.NON_IDEMPOTENT,
-            request.key_bytes,
+        response = await self._write(
+            "Increment", request, kv_pb2.IncrementResponse, request.key_bytes, increments=True
         )
         return response.total
 
@@ -374,7 +368,7 @@ class Keyspace:
 
         The changes are applied in this order: `remove` removes whole fields, `remove_elements`
         removes from sets, `set` replaces fields with values, `increment` adds to counters, and
-        `add` adds to sets. An update is never retried after an unknown outcome.
+        `add` adds to sets. An update with `increment` is never retried after an unknown outcome.
         """
         operations = field_operations(
             set or {}, increment or {}, add or {}, remove_elements or {}, remove
@@ -388,8 +382,8 @@ class Keyspace:
             **ttl_fields(ttl),
         )
         # Strong keyspaces have no fields, so the call needs no key to select a shard.
-        response = await self._call(
-            "Update", request, kv_pb2.UpdateResponse, Idempotency.NON_IDEMPOTENT, None
+        response = await self._write(
+            "Update", request, kv_pb2.UpdateResponse, increments=bool(increment)
         )
         return update_result(request, response)
 
@@ -452,7 +446,7 @@ class Keyspace:
 
         All keys must have the same hash tag, and a key may appear only once. `level` overrides the
         quorum of this handle. In a quorum keyspace, a reader can see a part of the batch until all
-        replicas have it, and the batch is never retried after an unknown outcome.
+        replicas have it, and a batch with an increment is never retried after an unknown outcome.
         """
         writes = [each.to_batch_message() for each in operations]
         if not writes:
@@ -463,12 +457,12 @@ class Keyspace:
         request = write_batch_pb2.WriteBatchRequest(
             keyspace=self.name, writes=writes, **options.write_fields()
         )
-        response = await Keyspace(self._core, self.name, options)._call(
+        response = await Keyspace(self._core, self.name, options)._write(
             "WriteBatch",
             request,
             write_batch_pb2.WriteBatchResponse,
-            Idempotency.NON_IDEMPOTENT,
             writes[0].key_bytes,
+            increments=any(map(has_increment, writes)),
         )
         return receipt_from_message(response.receipt)
 
@@ -728,9 +722,15 @@ class Keyspace:
         return await self._call(method, request, response_type, Idempotency.READ_ONLY, key)
 
     async def _write(
-        self, method: str, request: Message, response_type: type[Response], key: bytes | None = None
+        self,
+        method: str,
+        request: Message,
+        response_type: type[Response],
+        key: bytes | None = None,
+        increments: bool = False,
     ) -> Response:
-        is_idempotent = self._options.idempotent
+        # Without a session, a retry could count twice even on an `idempotent` handle.
+        is_idempotent = self._options.idempotent and not increments
         idempotency = Idempotency.IDEMPOTENT if is_idempotent else Idempotency.NON_IDEMPOTENT
         return await self._call(method, request, response_type, idempotency, key)
 
@@ -748,6 +748,9 @@ class Keyspace:
         shard = None if key is None else info.shard_of(key)
         if shard and idempotency is not Idempotency.READ_ONLY:
             idempotency = Idempotency.SESSION
+        elif info.shard_count and method == "BatchPut":
+            # It has no session, and a strong keyspace applies a write at most once.
+            idempotency = Idempotency.NON_IDEMPOTENT
         kind = RequestKind(
             is_read=idempotency is Idempotency.READ_ONLY,
             is_strong=info.shard_count > 0,
@@ -764,3 +767,8 @@ class Keyspace:
             if error.code in STALE_KEYSPACE_ERRORS:
                 self._core.evict_keyspace(self.name)
             raise
+
+
+def has_increment(write: write_batch_pb2.BatchWrite) -> bool:
+    changes = write.update.operations
+    return write.HasField("increment") or any(each.HasField("increment") for each in changes)
