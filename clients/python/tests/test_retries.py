@@ -12,7 +12,7 @@ import pytest
 from grpc import StatusCode
 
 from cluster import BASE_PORT, TIMEOUT, Cluster, Node, Proxy, eventually, lose_response, reject
-from coterie import Client, CoterieError, Keyspace, Outcome, UnavailableError, op
+from coterie import BatchError, Client, CoterieError, Keyspace, Outcome, UnavailableError, op
 from coterie._health import NodeHealth
 from coterie._retry import AttemptError, Deadline, Idempotency, RetryState
 from coterie._routing import Shard
@@ -106,6 +106,16 @@ def test_put_many_is_retried_only_if_idempotent_in_a_quorum_keyspace(
         proxy.faults = [lose_response]
         with pytest.raises(UnavailableError):
             keyspace.put_many({"again": "1"})
+
+
+def test_key_that_fails_in_a_repeated_put_many_has_an_unknown_outcome(
+    proxy: Proxy, proxied: Client
+) -> None:
+    for is_repeated in False, True:
+        proxy.faults = [lose_response] if is_repeated else []
+        with pytest.raises(BatchError) as raised:
+            proxied.keyspace(idempotent=True).put_many({"again": "1", "": "2"})
+        assert (raised.value.errors[""].outcome is Outcome.UNKNOWN) == is_repeated
 
 
 def test_expired_session_is_replaced_if_the_write_was_not_applied(

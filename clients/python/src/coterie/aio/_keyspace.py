@@ -760,13 +760,24 @@ class Keyspace:
         retry = RetryState(idempotency, deadline, info.is_new(), kind)
         is_local = not info.shard_count and self._options.may_be_local()
         try:
-            return await self._core.call(
+            response = await self._core.call(
                 f"Kv/{method}", request, response_type, retry, shard, is_local
             )
         except CoterieError as error:
             if error.code in STALE_KEYSPACE_ERRORS:
                 self._core.evict_keyspace(self.name)
             raise
+        if retry.outcome() is Outcome.UNKNOWN:
+            forget_outcomes_of_keys(response)
+        return response
+
+
+def forget_outcomes_of_keys(response: Message) -> None:
+    """Makes each failed key's outcome unknown, because an earlier attempt may have written it."""
+    if isinstance(response, batch_pb2.BatchPutResponse):
+        for result in response.results:
+            if result.HasField("error"):
+                result.error.ClearField("outcome")
 
 
 def has_increment(write: write_batch_pb2.BatchWrite) -> bool:
