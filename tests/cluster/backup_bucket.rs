@@ -79,6 +79,10 @@ fn serve_request(bucket: &Mutex<FakeBucket>, mut stream: &TcpStream) -> io::Resu
 }
 
 /// Serves the bucket until the test process exits.
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the thread blocks in `accept`, so it cannot be joined"
+)]
 fn start_server(bucket: Arc<Mutex<FakeBucket>>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("an address");
