@@ -12,6 +12,10 @@ pub enum PlantedBug {
     BootstrapIgnoresMissingSeeds,
     /// Bug: a new node withdraws its vote from a candidate that may already have won.
     BootstrapVoteNotBinding,
+    /// Bug: empty seeds bootstrap a cluster although a member of their old one has contacted them.
+    BootstrapIgnoresSurvivor,
+    /// Bug: empty seeds bootstrap a cluster before a member of their old one can contact them.
+    BootstrapBeforeClaimsArrive,
     /// Bug: the new owners of a partition serve reads before they have its rows.
     ReadsFlippedBeforeSync,
     /// Bug: after the replication factor is raised, the added owners serve reads before they have
@@ -100,6 +104,8 @@ pub enum PlantedBug {
     CursorSurvivesSalvage,
     /// Bug: a cursor still covers a partition in which a corrupt row was found.
     CursorSurvivesCorruption,
+    /// Bug: a node skips a restored row because it had stored that version before it was reaped.
+    ReapedRowsRemembered,
     /// Bug: a cursor covers a partition without a full comparison.
     CoveredWithoutComparison,
     /// Bug: a node's rounds count toward floors together with those from before it lost rows.
@@ -199,6 +205,8 @@ pub enum PlantedBug {
     BatchSkipsVersionFetch,
     /// Bug: during a move, an owner that gives up the partition may be the first to store a batch.
     DepartingOwnerStoresBatchFirst,
+    /// Bug: a coordinator keeps choosing a replica whose requests are overdue.
+    OverdueReplicaChosen,
     /// Bug: an owner that has reaped a row updates it again as the same writer.
     WriterReusedAfterReap,
     /// Bug: the TTL of a record also applies to the entries of its expired predecessor.

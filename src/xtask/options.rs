@@ -13,6 +13,7 @@ const AFTER_HELP: &str = "\
 Benchmarks, which have their own options (see `cargo xtask compare --help`):
   compare       Compare Coterie with etcd and Valkey, and write the tables and charts
   counters      Count the work that the nodes do per operation
+  faults        Measure latency while a server is killed, frozen or slow on disk
   redis         Measure a Redis database: a rate limiter and large collections
   regions       Measure the latency of local quorums and strong writes with distant regions
   size          Restart, repair, grow, back up and restore a cluster with gigabytes per node
@@ -27,6 +28,7 @@ Environment:
   COTERIE_FUZZ_SECONDS       Duration of each fuzz target [default: 15]
   COTERIE_DIST_BINARY        Package this binary instead of building one
   COTERIE_BASE_IMAGE         Build the image on this base [default: see docker/Dockerfile]
+  COTERIE_IMAGE_REPOSITORY   Push the image to this REGISTRY/NAME
   COTERIE_MAINTAINER         Maintainer of the Debian package [default: the commit's author]
   COTERIE_CI_WITHOUT_DOCKER  Set to 1 to skip the container tests
 
@@ -55,7 +57,7 @@ pub(crate) enum Task {
     Soak(SoakOptions),
     /// Build all release files in target/packages, and install and start them.
     Dist(StepOptions),
-    /// Attach the files in target/packages to a draft release on GitHub.
+    /// Attach the files in target/packages to a draft release on GitHub, and push the image.
     Publish(StepOptions),
     /// Run one step in this process. The runner starts its child processes with this command.
     #[command(hide = true)]

@@ -8,7 +8,9 @@ use std::env;
 
 use anyhow::{Result, bail, ensure};
 
-use crate::commands::{CARGO_TEST, ExternalCommand, cargo_test, command, require, run_script};
+use crate::commands::{
+    CARGO_TEST, ExternalCommand, build_test_binary, cargo_test, command, require, run_script,
+};
 use crate::soak;
 
 /// Several times the duration of a typical step on two cores.
@@ -276,7 +278,8 @@ pub(crate) const STEPS: &[Step] = &[
     }),
     Step::new("extended", "kubernetes", "Operate the Helm chart on Kubernetes under load", || {
         run_script_with_binary("kubernetes.sh")
-    }),
+    })
+    .timeout_minutes(60),
     Step::new("extended", "macos-check", "Type-check the server and all tests for macOS", || {
         run_script("cross.sh macos")
     }),
@@ -308,9 +311,13 @@ pub(crate) const STEPS: &[Step] = &[
     }),
     Step::new("dist", "install-chart", "Install the packaged chart on Kubernetes", || {
         run_script("dist.sh install-chart")
-    }),
+    })
+    .timeout_minutes(60),
     Step::new("publish", "draft", "Attach target/packages to a draft release on GitHub", || {
         run_script("dist.sh draft")
+    }),
+    Step::new("publish", "push-image", "Push the images in target/packages to a registry", || {
+        run_script("dist.sh push-image")
     }),
 ];
 
@@ -365,10 +372,9 @@ fn build_tests() -> Result<()> {
     cargo_test("--no-run --lib --test *").run()
 }
 
-/// Runs a script that needs the `coterie` binary. The binary comes from the test build, because
-/// `cargo build` would compile it again with different features.
+/// Runs a script that needs the `coterie` binary.
 fn run_script_with_binary(script: &str) -> Result<()> {
-    cargo_test("--test cluster --no-run").run()?;
+    build_test_binary()?;
     run_script(script)
 }
 
@@ -431,6 +437,7 @@ fn prepare_redis_comparison() -> Result<ExternalCommand> {
 
 fn prepare_container_tests(filters: &str) -> Result<ExternalCommand> {
     require("docker compose")?;
+    build_test_binary()?;
     Ok(cargo_test(&format!("--test containers -- --include-ignored --nocapture {filters}")))
 }
 

@@ -12,7 +12,8 @@ import pytest
 from grpc import StatusCode
 
 from cluster import BASE_PORT, TIMEOUT, Cluster, Node, Proxy, eventually, lose_response, reject
-from coterie import Client, CoterieError, Keyspace, Outcome, UnavailableError, op
+from coterie import BatchError, Client, CoterieError, Keyspace, Outcome, UnavailableError, op
+from coterie._health import NodeHealth
 from coterie._retry import AttemptError, Deadline, Idempotency, RetryState
 from coterie._routing import Shard
 from coterie._session import SESSION_WINDOW, Sessions
@@ -78,6 +79,43 @@ def test_increment_in_a_record_keyspace_is_never_retried_after_an_unknown_outcom
         proxied.keyspace("counters", idempotent=True).update("page", increment={"views": 1})
     assert raised.value.outcome is Outcome.UNKNOWN
     assert len(proxy.kv_requests) == 2
+
+
+def test_idempotent_batches_and_updates_are_retried_unless_they_increment(
+    proxy: Proxy, proxied: Client
+) -> None:
+    proxied.create_keyspace("counters", merge="record", exist_ok=True)
+    records = proxied.keyspace("counters", idempotent=True)
+    proxy.faults = [lose_response]
+    records.update("{again}a", set={"name": "Ada"})
+    proxy.faults = [lose_response]
+    records.write_batch([op.update("{again}b", set={"name": "Ada"}), op.delete("{again}c")])
+
+    for increment in op.increment("{again}d"), op.update("{again}e", increment={"views": 1}):
+        proxy.faults = [lose_response]
+        with pytest.raises(UnavailableError):
+            records.write_batch([op.delete("{again}c"), increment])
+
+
+def test_put_many_is_retried_only_if_idempotent_in_a_quorum_keyspace(
+    proxy: Proxy, proxied: Client
+) -> None:
+    proxy.faults = [lose_response]
+    proxied.keyspace(idempotent=True).put_many({"again": "1"})
+    for keyspace in proxied.keyspace(), proxied.keyspace("strong", idempotent=True):
+        proxy.faults = [lose_response]
+        with pytest.raises(UnavailableError):
+            keyspace.put_many({"again": "1"})
+
+
+def test_key_that_fails_in_a_repeated_put_many_has_an_unknown_outcome(
+    proxy: Proxy, proxied: Client
+) -> None:
+    for is_repeated in False, True:
+        proxy.faults = [lose_response] if is_repeated else []
+        with pytest.raises(BatchError) as raised:
+            proxied.keyspace(idempotent=True).put_many({"again": "1", "": "2"})
+        assert (raised.value.errors[""].outcome is Outcome.UNKNOWN) == is_repeated
 
 
 def test_expired_session_is_replaced_if_the_write_was_not_applied(
@@ -162,8 +200,8 @@ def test_write_fails_over_from_a_node_that_refuses_connections(cluster: Cluster)
         with Client(nodes, timeout=TIMEOUT, discovery=False) as client:
             client.keyspace().exists("refused")
             for _ in nodes:
-                # End the backoff, so that one of the writes is sent to the unreachable node.
-                client._core.routing.on_response(nodes[0], None, None)
+                # End the suspension, so that one of the writes is sent to the unreachable node.
+                client._core.routing._nodes[nodes[0]] = NodeHealth()
                 client.keyspace().put("refused", "1")
 
 

@@ -31,6 +31,7 @@ use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 pub(crate) use self::error::BackupJobError;
+use self::error::TaskFailure;
 use self::journal::{JournalRange, JournalReader};
 use self::parts::{OpenCopy, PartitionBackupRequest};
 use crate::config::Config;
@@ -44,6 +45,7 @@ use crate::replica::write_pacer::WritePacer;
 use crate::shard::procedure_client::ProcedureClient;
 use crate::shard::verifier::ReplicaVerifier;
 use crate::system::GroupHandles;
+use crate::topology::members::MembershipTracker;
 
 /// Maximum number of backup parts that a node processes concurrently, across all backups. A part is
 /// the backup of one partition of one keyspace. The limit bounds memory use: processing a part
@@ -74,6 +76,7 @@ pub(crate) struct BackupWorker {
     /// The copies of shards that are kept open for a [`BackupJob::Extend`], by backup and shard.
     pub(crate) open_copies: Arc<Mutex<BTreeMap<(String, GroupId), OpenCopy>>>,
     pub(crate) calls: Arc<PeerCalls>,
+    pub(crate) members: Arc<MembershipTracker>,
     pub(crate) journal: JournalReader,
 }
 
@@ -174,7 +177,7 @@ impl BackupWorker {
             match result {
                 // Embed the result without decoding it, because it may be a large file.
                 Ok(json) => [br#"{"Ok":"#, &json[..], b"}"].concat(),
-                Err(error) => to_json(Err::<(), _>(error.to_string())),
+                Err(error) => to_json(Err::<(), _>(TaskFailure::from(error))),
             }
         })
     }

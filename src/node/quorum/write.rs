@@ -5,7 +5,7 @@ mod fan_out;
 mod full_rows;
 
 use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use coterie_core::message::{
 use coterie_core::plant;
 use coterie_core::quorum::fan_out::{FanOut, Route, resend_delay};
 use coterie_core::quorum::owners::{OwnerRole, ReplicaSet};
+use coterie_core::quorum::selection::{CONTENDED_PUTS, Timeliness, WorkKind};
 use coterie_core::quorum::timeout_error;
 use coterie_core::quorum::write::{
     Fallback, WriteEffect, WriteError, WriteParams, WriteQuorum, WriteSuccess,
@@ -28,7 +29,7 @@ use coterie_core::types::{
     Version, WriteRows,
 };
 use coterie_core::version::dvv::Context;
-use coterie_core::version::merging::row_to_restore;
+use coterie_core::version::merging::{BaseBounds, row_to_restore};
 use coterie_net::transport::SendError;
 use tokio::sync::oneshot;
 
@@ -246,15 +247,48 @@ impl Coordinator {
 
     /// Returns whether so many replicas are expected to miss a write that the others may be unable
     /// to decide its outcome.
+    ///
+    /// A replica that is merely late counts only while puts are contended. Under saturation, some
+    /// replica is always late, and an uncontended put does not need its reply.
     fn needs_version_fetch(&self, topology: &Topology, setup: &WriteParams) -> bool {
+        let mut late: ReplicaList<NodeId> = ReplicaList::new();
+        // A write that needs all of its replicas waits for a late one in any case.
+        if self.take_contended_put()
+            && setup.quorums.iter().any(|quorum| quorum.required < quorum.members.len())
+        {
+            let now = self.ownership.env.now();
+            let mut selector = self.selector.lock();
+            let nodes = setup.primaries.iter().map(|primary| primary.node);
+            let is_late =
+                |node: &NodeId| selector.write_timeliness(*node, now) != Timeliness::OnTime;
+            late.extend(nodes.filter(is_late));
+        }
         let mut missed_writes = self.missed_writes.lock();
         if !missed_writes.is_empty() {
             let now = self.ownership.env.now();
             missed_writes.retain(|_, missed_at| now.since(*missed_at) < MISSED_WRITE_RETENTION);
         }
         setup.needs_version_fetch(|node| {
-            !topology.stalled.contains(&node) && !missed_writes.contains_key(&node)
+            !topology.stalled.contains(&node)
+                && !missed_writes.contains_key(&node)
+                && !late.contains(&node)
         })
+    }
+
+    /// Counts a put, and returns whether it is expected to meet a concurrent write of its key.
+    fn take_contended_put(&self) -> bool {
+        let left = self.contended_puts.load(Ordering::Relaxed);
+        if left == 0 {
+            return false;
+        }
+        // After a race, this put is not counted, which only prolongs the expectation.
+        let _may_fail = self.contended_puts.compare_exchange(
+            left,
+            left - 1,
+            Ordering::Relaxed,
+            Ordering::Relaxed,
+        );
+        true
     }
 
     /// Raises `version` above the newest version of the key on a quorum of replicas. Returns false,
@@ -290,11 +324,11 @@ impl Coordinator {
     /// The row keeps its original version, so it does not replace newer data. After an error, some
     /// replicas may have the row. In a record or siblings keyspace, the key is first read with
     /// `read_options`, because the row must not merge with another key of the same name.
-    /// [`row_to_restore`] explains `unreaped`.
+    /// [`row_to_restore`] explains `bases`.
     pub(crate) async fn restore_row(
         &self,
         row: Row,
-        unreaped: Option<&RangeInclusive<Timestamp>>,
+        bases: Option<BaseBounds>,
         options: &RequestOptions,
         read_options: &RequestOptions,
         is_awaited: impl Fn(NodeId) -> bool,
@@ -305,8 +339,7 @@ impl Coordinator {
         if row.keyspace.merge_strategy().is_crdt() {
             let read_request = KeyRequest { options: read_options, ..key_request };
             let (current, _) = Box::pin(self.read_clock(&read_request, None)).await?;
-            let Some(restored) = row_to_restore(record, &current.unwrap_or_default(), unreaped)
-            else {
+            let Some(restored) = row_to_restore(record, &current.unwrap_or_default(), bases) else {
                 return Ok(BTreeSet::new());
             };
             record = restored;
@@ -470,6 +503,7 @@ impl Coordinator {
         now: Moment,
     ) {
         if outcome == Err(ReplicaRejection::ContextNotReached) {
+            self.selector.lock().stop_waiting(WorkKind::Write, from);
             self.update_write(op_id, now, |operation, actions| {
                 operation.send_full_row(from, None, now, actions);
             });
@@ -489,11 +523,17 @@ impl Coordinator {
         if matches!(outcome, Err(_) | Ok(WriteAck { rank: VersionRank::Unknown, .. })) {
             self.record_missed_write(from);
         }
-        let started =
-            self.update_write(op_id, now, |operation, _| operation.on_response(from, outcome, now));
-        if let (Some(started), Ok(_)) = (started, outcome) {
-            self.latencies.writes.lock().on_response(from, now.since(started), now);
-        }
+        let is_superseded =
+            matches!(outcome, Ok(WriteAck { rank: VersionRank::SupersededBy(_), .. }));
+        let started = self.update_write(op_id, now, |operation, _| {
+            // After the response, a newer version only shows that the replica lags.
+            if is_superseded && operation.client.is_some() {
+                self.contended_puts.store(CONTENDED_PUTS, Ordering::Relaxed);
+            }
+            operation.on_response(from, outcome, now);
+        });
+        let latency = started.filter(|_| outcome.is_ok()).map(|started| now.since(started));
+        self.selector.lock().on_response(WorkKind::Write, from, latency, now);
     }
 
     /// Applies an event that happened at `now` to a write, and executes the resulting effects.
@@ -514,7 +554,7 @@ impl Coordinator {
         now: Moment,
         event: impl FnOnce(&mut WriteOperation, &mut WriteActions),
     ) -> Option<Moment> {
-        let mut actions = ReplicaList::new();
+        let mut actions = WriteActions::new();
         let (awaits_replicas, started) = self.writes.with_operation(op_id, |operation| {
             // The ID is assigned only when the operation is registered.
             operation.write.request = operation.kind.request_id(op_id);
@@ -525,6 +565,7 @@ impl Coordinator {
             let awaits_replicas = was_waiting && operation.client.is_none() && !done;
             ((awaits_replicas, operation.started), done)
         })?;
+        self.record_write_requests(&actions, now);
         // Execute the effects after releasing the lock, because an effect may call
         // `apply_write_event` for this same write, which would deadlock.
         for action in actions.drain(..) {
@@ -536,6 +577,19 @@ impl Coordinator {
         Some(started)
     }
 
+    /// Reports the requests among `actions` to the selector, whose lock is acquired at most once.
+    fn record_write_requests(&self, actions: &[WriteAction], now: Moment) {
+        if actions.is_empty() {
+            return;
+        }
+        let mut selector = self.selector.lock();
+        for action in actions {
+            if let WriteAction::Send { to, .. } | WriteAction::FanOut { to, .. } = action {
+                selector.on_request(WorkKind::Write, *to, now);
+            }
+        }
+    }
+
     fn execute_write_action(&self, op_id: u64, action: WriteAction, now: Moment) {
         match action {
             WriteAction::Send { to, write, partition } if to == self.ownership.local_id => {
@@ -545,6 +599,7 @@ impl Coordinator {
                 if let Err(rejection) = self.write_local(write, partition) {
                     tracer.inspect(|tracer| tracer.on_local_write_done(request, Some(rejection)));
                     self.record_missed_write(to);
+                    self.selector.lock().stop_waiting(WorkKind::Write, to);
                     self.apply_write_event(op_id, now, |core| {
                         core.on_rejection(to, rejection, now)
                     });
@@ -566,7 +621,7 @@ impl Coordinator {
                     // The target is connected but has not acknowledged the write, so record the
                     // wait as a latency sample.
                     self.record_missed_write(target);
-                    self.latencies.writes.lock().on_no_response(target, waited, now);
+                    self.selector.lock().on_no_response(WorkKind::Write, target, waited, now);
                 }
                 // A hint for the local node could never be delivered, because a node has no
                 // connection to itself. Read repair fixes the local replica instead.
@@ -581,6 +636,10 @@ impl Coordinator {
     /// Handles a write that was definitely not sent to `to`.
     fn on_write_send_error(&self, op_id: u64, to: NodeId, error: SendError, now: Moment) {
         self.record_missed_write(to);
+        // A full send queue does not end the wait, because it holds earlier requests.
+        if matches!(error, SendError::NotConnected { .. }) {
+            self.selector.lock().stop_waiting(WorkKind::Write, to);
+        }
         self.update_write(op_id, now, |operation, _| match error {
             SendError::NotConnected { .. } => {
                 operation.fan_out.iter_mut().for_each(|fan_out| fan_out.on_send_failed(to));

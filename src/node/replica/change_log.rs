@@ -29,14 +29,22 @@ use crate::topology::{Topology, TopologyCell};
 /// The maximum number of entries in one row of a log. A larger commit adds several rows.
 const MAX_ROW_ENTRIES: usize = 256;
 
-/// The size of the log rows that are read for one page.
-const READ_PAGE_BYTES: usize = 64 << 10;
+/// The size of the log rows that a change feed reads at a time.
+const FEED_PAGE_BYTES: usize = 64 << 10;
+
+/// The size of the log rows in a [`LogPage`]. A peer reads one page per round trip, and must keep up
+/// with the writes of a saturated node.
+const ENTRIES_PAGE_BYTES: usize = 128 << 10;
 
 /// The size of the rows that are deleted at a time. Memtable flushes wait in the meantime.
 const TRIM_PAGE_BYTES: usize = 64 << 10;
 
 /// The maximum number of pages that one call of [`ChangeLogs::trim`] deletes from each log.
 const MAX_TRIM_PAGES: usize = 1024;
+
+/// How long healthy peers have to read a row. A burst of writes on a node with little data would
+/// otherwise fill the journal between two rounds, and cause a full comparison.
+const RECENT_AGE_MS: u64 = 30_000;
 
 /// The change logs of a node.
 #[derive(Default)]
@@ -82,8 +90,20 @@ struct TrimState {
 pub(crate) struct TrimLimits {
     /// The size that each log keeps for anti-entropy and backups.
     pub(crate) journal_bytes: u64,
+    /// The size up to which each log also keeps the rows that are at most [`RECENT_AGE_MS`] old.
+    pub(crate) recent_bytes: u64,
+    /// The current Unix time on the clock that dates the rows, in milliseconds.
+    pub(crate) wall_ms: u64,
     /// A limit on the size that each log keeps for its change feed, in addition to its retention.
     pub(crate) feed_bytes: u64,
+}
+
+impl TrimLimits {
+    /// Returns whether the journal keeps a row of `time_ms`, which has `bytes` with all later rows.
+    fn keeps(&self, time_ms: u64, bytes: u64) -> bool {
+        let is_recent = self.wall_ms.abs_diff(time_ms) <= RECENT_AGE_MS;
+        bytes <= self.journal_bytes || (is_recent && bytes <= self.recent_bytes)
+    }
 }
 
 /// The size of a log after it was trimmed.
@@ -251,7 +271,7 @@ impl ChangeLogs {
             };
             let is_retained = |row: &LogRow| {
                 let bytes = log.bytes_from(row);
-                bytes <= limits.journal_bytes
+                limits.keeps(row.time_ms, bytes)
                     || keyspace.feed.retention.is_some_and(|feed| {
                         now_ms.saturating_sub(row.time_ms) <= feed.max_age_ms
                             && bytes <= feed.max_bytes.min(limits.feed_bytes)
@@ -280,10 +300,20 @@ impl ChangeLog {
         keyspace: KeyspaceId,
         after: LogPosition,
     ) -> Result<Vec<LogRow>, StoreError> {
+        self.read_rows(store, keyspace, after, FEED_PAGE_BYTES)
+    }
+
+    fn read_rows(
+        &self,
+        store: &Store,
+        keyspace: KeyspaceId,
+        after: LogPosition,
+        max_bytes: usize,
+    ) -> Result<Vec<LogRow>, StoreError> {
         if after >= self.end {
             return Ok(Vec::new());
         }
-        let page = match store.scan(log_location(keyspace), Some(&after.key()), READ_PAGE_BYTES) {
+        let page = match store.scan(log_location(keyspace), Some(&after.key()), max_bytes) {
             Err(error) if error.is_corruption() => return Ok(Vec::new()),
             scanned => scanned?,
         };
@@ -298,7 +328,7 @@ impl ChangeLog {
         keyspace: KeyspaceId,
         after: LogPosition,
     ) -> Result<LogPage, StoreError> {
-        let rows = self.rows_after(store, keyspace, after)?;
+        let rows = self.read_rows(store, keyspace, after, ENTRIES_PAGE_BYTES)?;
         if rows.is_empty() {
             return Ok(LogPage {
                 entries: Vec::new(),
@@ -309,7 +339,8 @@ impl ChangeLog {
         let mut page = LogPage { entries: Vec::new(), position: after, has_gap: false };
         for row in rows {
             page.has_gap |= !row.continues_from(page.position);
-            page.entries.extend(row.entries_after(page.position).map(|(_, entry)| entry.clone()));
+            let already_read = row.entries.len() - row.entries_after(page.position).count();
+            page.entries.extend(row.entries.into_iter().skip(already_read));
             page.position = row.last;
         }
         Ok(page)
@@ -500,4 +531,21 @@ fn may_have_rows(store: &Store, keyspace: KeyspaceId, partition: PartitionId) ->
 
 fn to_wal_record(row: Row) -> WalRecord {
     WalRecord::Rows(vec![(log_location(row.keyspace).1, row)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recent_rows_are_kept_beyond_the_budget_of_the_journal() {
+        let now = 10 * RECENT_AGE_MS;
+        let limits =
+            TrimLimits { journal_bytes: 10, recent_bytes: 100, wall_ms: now, feed_bytes: 0 };
+        assert!(limits.keeps(0, 10));
+        assert!(limits.keeps(now - RECENT_AGE_MS, 100));
+        assert!(!limits.keeps(now - RECENT_AGE_MS - 1, 11));
+        assert!(!limits.keeps(now, 101));
+        assert!(!limits.keeps(2 * now, 11), "a wrong clock must not hold rows back");
+    }
 }

@@ -27,7 +27,7 @@ mod hot_rows;
 mod queue;
 mod ranking;
 mod reaped;
-mod recent_rows;
+pub(crate) mod recent_rows;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,6 +47,7 @@ use coterie_storage::store::{Store, SupersededRow};
 use coterie_storage::wal::{SegmentPreparer, Wal, WalError, WalRecord, WalStats};
 use futures_util::future::{join, join_all};
 use parking_lot::{Mutex, MutexGuard};
+use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 use crate::context::env::{Env, run_blocking};
@@ -67,7 +68,7 @@ use crate::replica::committer::queue::{
 };
 use crate::replica::committer::ranking::RecentVersions;
 pub(crate) use crate::replica::committer::reaped::ReapedRows;
-use crate::replica::committer::recent_rows::RecentRows;
+use crate::replica::committer::recent_rows::{RecentRows, RowHash};
 use crate::replica::write_limits::{MAX_BACKLOG_MEMTABLES, WriteLimits};
 use crate::telemetry::Metrics;
 
@@ -188,7 +189,7 @@ impl Committer {
             dot_generator,
             hot_rows: HotRows::new(options.max_memtable_bytes),
             recent_versions: Mutex::default(),
-            recent_rows: Mutex::default(),
+            recent_rows: Mutex::new(RecentRows::new(options.max_memtable_bytes)),
             health,
             metrics: Arc::new(Metrics::default()),
             changed_rows: Mutex::default(),
@@ -730,7 +731,7 @@ impl Committer {
     async fn apply_to_store(self: &Arc<Self>, last_lsn: Lsn, batch: &mut Vec<QueueEntry>) {
         let superseded = self.publish_batch(last_lsn, batch);
         self.record_changed_rows(batch);
-        self.remember_crdt_rows(batch);
+        self.remember_quorum_rows(batch);
         if self.store.active_memtable_bytes() >= self.write_limits().max_memtable_bytes {
             self.memtable_full.notify_one();
         }
@@ -761,12 +762,11 @@ impl Committer {
         }
     }
 
-    fn remember_crdt_rows(&self, batch: &[QueueEntry]) {
-        let mut recent = self.recent_rows.lock();
-        let rows = stored_quorum_rows(batch).filter(|row| row.keyspace.merge_strategy().is_crdt());
-        for Row { keyspace, key, record } in rows {
-            recent.insert((*keyspace, key, record.row_version()), self.store.loss_count());
-        }
+    fn remember_quorum_rows(&self, batch: &[QueueEntry]) {
+        let rows = stored_quorum_rows(batch);
+        let rows = rows.map(|row| RowHash::new(row.keyspace, &row.key, &row.record));
+        let rows = SmallVec::<[RowHash; 16]>::from_iter(rows);
+        self.recent_rows.lock().extend(&rows, self.store.loss_count());
     }
 
     /// Adds the records of a durable batch to the store. Returns the result of

@@ -1,51 +1,79 @@
-//! Remembers the versions of the records and siblings that this node has recently stored.
+//! Remembers the versions of the quorum rows that this node has recently stored.
 //!
-//! The version of such a row does not show which writes it contains. Under continuous updates, a
-//! peer's journal entry nearly always differs from the current local row, and anti-entropy would
-//! fetch the whole row in every round. Usually this node has stored that very version just before.
+//! Nearly every entry of a peer's journal names a row that this node has just stored too. Without
+//! this table, anti-entropy would look up each written key once for every other owner, and in the
+//! engine as soon as the memtable has been flushed. For a record or for siblings, a lookup would not
+//! even be conclusive: under continuous updates, the entry nearly always differs from the current
+//! local row, and the whole row would be fetched in every round.
 
-use coterie_core::types::digest::Digest;
-use coterie_core::types::{Key, KeyspaceId, RowVersion};
+use coterie_core::types::{Key, KeyspaceId, RowData};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// The number of versions that are remembered. They take 512 KiB.
-const SLOTS: usize = 64 << 10;
+/// The table has a slot of 8 bytes for each such part of the memtable's size limit. That is about
+/// one slot for each small row that a memtable can hold.
+const MEMTABLE_BYTES_PER_SLOT: usize = 128;
+
+/// The bounds on the number of slots, which take between 512 KiB and 8 MiB.
+const MIN_SLOTS: usize = 64 << 10;
+const MAX_SLOTS: usize = 1 << 20;
+
+/// Identifies a version of a row.
+///
+/// Callers hash all rows of a batch first. The table is then locked only briefly, and the cache
+/// misses of its slots overlap.
+#[derive(Clone, Copy)]
+pub(crate) struct RowHash(u64);
+
+impl RowHash {
+    pub(crate) fn new(keyspace: KeyspaceId, key: &Key, record: &RowData) -> Self {
+        let words = [
+            u64::from(keyspace.0),
+            record.version.timestamp.0,
+            record.version.incarnation.0,
+            record.expiry_version.0,
+            record.expires_at.map_or(u64::MAX, |expiry| expiry.0),
+        ];
+        let seed = xxh3_64(words.map(u64::to_le_bytes).as_flattened());
+        RowHash(xxh3_64_with_seed(key.as_bytes(), seed))
+    }
+}
 
 /// The hashes of recently stored rows. A newer hash replaces an older one in the same slot.
-#[derive(Default)]
 pub(crate) struct RecentRows {
     /// Empty until the first row is added.
     slots: Vec<u64>,
+    slot_count: usize,
     /// The store's count of corrupt rows when the slots were last cleared.
     loss_count: u64,
 }
 
 impl RecentRows {
-    /// Adds a row that is visible. `loss_count` is the store's count of corrupt rows.
-    pub(super) fn insert(&mut self, row: (KeyspaceId, &Key, RowVersion), loss_count: u64) {
+    pub(super) fn new(max_memtable_bytes: usize) -> Self {
+        let slot_count = (max_memtable_bytes / MEMTABLE_BYTES_PER_SLOT).clamp(MIN_SLOTS, MAX_SLOTS);
+        RecentRows { slots: Vec::new(), slot_count, loss_count: 0 }
+    }
+
+    /// Adds rows that are visible. `loss_count` is the store's count of corrupt rows.
+    pub(super) fn extend(&mut self, rows: &[RowHash], loss_count: u64) {
         if std::mem::replace(&mut self.loss_count, loss_count) != loss_count {
             self.clear();
         }
-        self.slots.resize(SLOTS, 0);
-        let hash = hash_row(row);
-        self.slots[hash as usize % SLOTS] = hash;
+        for &RowHash(hash) in rows {
+            self.slots.resize(self.slot_count, 0);
+            self.slots[hash as usize % self.slot_count] = hash;
+        }
     }
 
     /// Returns whether the row was stored, and no row has been lost or dropped since.
-    pub(crate) fn contains(&self, row: (KeyspaceId, &Key, RowVersion), loss_count: u64) -> bool {
-        let hash = hash_row(row);
-        self.loss_count == loss_count && self.slots.get(hash as usize % SLOTS) == Some(&hash)
+    pub(crate) fn contains(&self, RowHash(hash): RowHash, loss_count: u64) -> bool {
+        let slot = self.slots.get(hash as usize % self.slot_count);
+        self.loss_count == loss_count && slot == Some(&hash)
     }
 
     /// Forgets all rows, because some have been dropped.
     pub(super) fn clear(&mut self) {
         self.slots.clear();
     }
-}
-
-fn hash_row((keyspace, key, version): (KeyspaceId, &Key, RowVersion)) -> u64 {
-    let mut digest = Digest::default();
-    digest.toggle_row(key, version);
-    digest.value() ^ u64::from(keyspace.0)
 }
 
 #[cfg(test)]
@@ -57,12 +85,13 @@ mod tests {
     #[test]
     fn row_is_forgotten_after_a_loss_or_a_drop() {
         let key = Key::from("k");
-        let row = (KeyspaceId(1), &key, RowVersion::from(Version::NONE));
-        let mut recent = RecentRows::default();
+        let record = RowData::new(Version::NONE, None);
+        let row = RowHash::new(KeyspaceId(1), &key, &record);
+        let mut recent = RecentRows::new(1 << 20);
         assert!(!recent.contains(row, 0));
-        recent.insert(row, 0);
+        recent.extend(&[row], 0);
         assert!(recent.contains(row, 0));
-        assert!(!recent.contains((KeyspaceId(2), row.1, row.2), 0));
+        assert!(!recent.contains(RowHash::new(KeyspaceId(2), &key, &record), 0));
         assert!(!recent.contains(row, 1));
         recent.clear();
         assert!(!recent.contains(row, 0));

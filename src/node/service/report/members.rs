@@ -19,12 +19,12 @@ pub(super) fn describe_members(
     attached: &ClusterComponents,
 ) -> BTreeMap<NodeId, v1::Member> {
     let topology = attached.topology.load();
-    let hints: BTreeMap<NodeId, u64> = service
+    let hints: BTreeMap<NodeId, _> = service
         .local
         .hint_log
         .stats_by_target()
         .into_iter()
-        .map(|backlog| (backlog.target, backlog.bytes))
+        .map(|backlog| (backlog.target, backlog))
         .collect();
     let set = attached.members.member_set();
     let digest = set.digest();
@@ -34,7 +34,7 @@ pub(super) fn describe_members(
         let ring_state = record.map(|record| record.ring_state);
         let is_self = id == service.local.identity.node_id();
         let facts = attached.members.discovered_node(id).map(|sighting| sighting.metadata);
-        let latency = attached.coordinator.latencies.summary(id, service.local.env.now());
+        let latency = attached.coordinator.latency_summary(id, service.local.env.now());
         let is_drained = ring_state != Some(RingState::Leaving) && topology.drained.contains(&id);
         let description = v1::Member {
             node_id: id.to_string(),
@@ -51,7 +51,8 @@ pub(super) fn describe_members(
                 Some(RingState::Leaving) => partitions_remaining_on(&topology, id),
                 _ => topology.ring.partitions_of(id).count() as u32,
             },
-            hint_bytes: hints.get(&id).copied().unwrap_or(0),
+            hint_bytes: hints.get(&id).map_or(0, |backlog| backlog.bytes),
+            hint_count: hints.get(&id).map_or(0, |backlog| backlog.hints),
             load_per_second: facts.as_ref().map_or(0, |facts| facts.load_per_second),
             complete: match is_self {
                 true => !service.local.health.is_rebuilding(),

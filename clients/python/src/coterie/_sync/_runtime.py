@@ -7,13 +7,14 @@ import contextlib
 import math
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent import futures
 from typing import Any, TypeVar
 
 import grpc
 
-from coterie._retry import AttemptError
+from coterie._retry import AttemptError, Watchdog
 from coterie._transport import CLUSTER_ID_HEADER, Metadata, TransportSettings
 
 T = TypeVar("T")
@@ -29,6 +30,9 @@ class Task:
     def __init__(self, function: Callable[[], None]) -> None:
         self._thread = threading.Thread(target=function, name="coterie", daemon=True)
         self._thread.start()
+
+    def is_done(self) -> bool:
+        return not self._thread.is_alive()
 
     def join(self) -> None:
         self._thread.join()
@@ -89,6 +93,9 @@ class Stream:
         self._settings.check_cluster(self._address, headers.get(CLUSTER_ID_HEADER))
         return message
 
+    def is_open(self) -> bool:
+        return not self._call.done()
+
     def cancel(self) -> None:
         self._call.cancel()
 
@@ -99,25 +106,50 @@ class Channel:
     def __init__(self, address: str, settings: TransportSettings) -> None:
         self.address = address
         self._settings = settings
+        self._streams: weakref.WeakSet[Stream] = weakref.WeakSet()
         if settings.credentials is None:
             self._channel = grpc.insecure_channel(address, settings.options)
         else:
             self._channel = grpc.secure_channel(address, settings.credentials, settings.options)
 
-    def call(self, method: str, request: bytes, timeout: float) -> tuple[bytes, str | None]:
+    def call(
+        self, method: str, request: bytes, timeout: float, watchdog: Watchdog | None = None
+    ) -> tuple[bytes, str | None]:
         """Returns the response, and the address of the shard's leader if the node reported it."""
         with attempt_errors(self.address):
             send: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(method)
-            response, call = send.with_call(request, timeout=timeout, metadata=self._metadata())
+            metadata = self._metadata()
+            call: Any
+            if watchdog:
+                call = send.future(request, timeout=timeout, metadata=metadata)
+                response = self._watch(call, watchdog)
+            else:
+                response, call = send.with_call(request, timeout=timeout, metadata=metadata)
         headers = dict(call.initial_metadata())
         self._settings.check_cluster(self.address, headers.get(CLUSTER_ID_HEADER))
         leader = headers.get("coterie-leader")
         return response, leader if isinstance(leader, str) else None
 
+    def _watch(self, call: "grpc.Future[bytes]", watchdog: Watchdog) -> bytes:
+        """Returns the response of `call`, or cancels it and raises `AttemptError`."""
+        try:
+            while True:
+                with contextlib.suppress(grpc.FutureTimeoutError):
+                    return call.result(watchdog.interval)
+                if watchdog.should_cancel() and not call.done():
+                    raise AttemptError.no_response(self.address, "the request is overdue")
+        finally:
+            call.cancel()
+
     def open_stream(self, method: str, request: bytes) -> Stream:
         with attempt_errors(self.address):
             send: grpc.UnaryStreamMultiCallable[bytes, bytes] = self._channel.unary_stream(method)
-            return Stream(self.address, self._settings, send(request, metadata=self._metadata()))
+            stream = Stream(self.address, self._settings, send(request, metadata=self._metadata()))
+        self._streams.add(stream)
+        return stream
+
+    def has_open_streams(self) -> bool:
+        return any(stream.is_open() for stream in self._streams)
 
     def close(self) -> None:
         self._channel.close()

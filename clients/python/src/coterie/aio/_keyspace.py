@@ -9,6 +9,7 @@ from typing import Any, Literal, TypeVar, get_args
 from google.protobuf.message import Message
 
 from coterie._errors import BatchError, ConditionFailedError, CoterieError, Outcome
+from coterie._health import RequestKind
 from coterie._model import (
     Condition,
     Consistency,
@@ -48,6 +49,9 @@ from coterie.v1 import batch_pb2, collection_pb2, kv_pb2, receipt_pb2, watch_pb2
 
 # The largest page that a node returns.
 MAX_PAGE_ROWS = 1000
+# Only these calls on a single key can be overdue, and only up to this size of the request.
+SMALL_METHODS = {"Append", "Delete", "Expire", "Get", "Increment", "Put", "Update"}
+MAX_SMALL_REQUEST_BYTES = 128 * 1024
 # These errors suggest that the keyspace was dropped, or recreated with another mode or shard count.
 STALE_KEYSPACE_ERRORS = ("unknown_keyspace", "not_available", "session_window_exceeded")
 OUTCOMES = {
@@ -69,6 +73,7 @@ class KeyspaceOptions:
     max_staleness: float | None = None
     read_quorum: int | None = None
     write_quorum: int | None = None
+    sloppy: bool | None = None
 
     def __post_init__(self) -> None:
         if not 0 < self.timeout < math.inf:
@@ -94,14 +99,18 @@ class KeyspaceOptions:
         """Returns the fields that all read requests share."""
         return {
             "level": self.level_name(),
-            "r": self.read_quorum,
+            "read_quorum": self.read_quorum,
             "consistency": enum_name("CONSISTENCY", self.consistency),
             "max_staleness_ms": to_milliseconds(self.max_staleness),
         }
 
+    def strict_write_fields(self) -> dict[str, Any]:
+        """Returns the fields that select the quorum of a write that cannot use fallback nodes."""
+        return {"level": self.level_name(), "write_quorum": self.write_quorum}
+
     def write_fields(self) -> dict[str, Any]:
         """Returns the fields that select the quorum of a write."""
-        return {"level": self.level_name(), "w": self.write_quorum}
+        return {**self.strict_write_fields(), "sloppy": self.sloppy}
 
 
 class Keyspace:
@@ -147,7 +156,7 @@ class Keyspace:
             keyspace=self.name,
             keys_bytes=map(to_bytes, keys),
             level=self._options.level_name(),
-            r=self._options.read_quorum,
+            read_quorum=self._options.read_quorum,
         )
         if not request.keys_bytes:
             return []
@@ -226,7 +235,8 @@ class Keyspace:
         """Writes up to 1,000 keys in one request, and returns their receipts in the same order.
 
         Unlike in `write_batch`, the keys need no hash tag, and each write can fail on its own. The
-        request is never retried after an unknown outcome.
+        request is retried after an unknown outcome only on an `idempotent` handle to a quorum
+        keyspace.
 
         Raises:
             BatchError: Some of the writes failed.
@@ -239,9 +249,7 @@ class Keyspace:
                 key_bytes=to_bytes(key), value_bytes=to_bytes(value), **ttl_fields(ttl)
             )
         keys = list(values)
-        response = await self._call(
-            "BatchPut", request, batch_pb2.BatchPutResponse, Idempotency.NON_IDEMPOTENT, None
-        )
+        response = await self._write("BatchPut", request, batch_pb2.BatchPutResponse)
         errors: dict[Key, CoterieError] = {
             key: CoterieError(
                 result.error.message,
@@ -301,6 +309,9 @@ class Keyspace:
 
         A missing key counts as 0. In a strong keyspace, the call raises `ConditionFailedError` if
         the total would be below `min` or above `max`.
+
+        Exact counts need a strong keyspace. In a record keyspace, an increment is never retried
+        after an unknown outcome, so the caller cannot know whether it was counted.
         """
         request = kv_pb2.IncrementRequest(
             keyspace=self.name,
@@ -312,13 +323,8 @@ class Keyspace:
             **self._options.write_fields(),
             **ttl_fields(ttl),
         )
-        # Without a session, a retry could count twice even on an `idempotent` handle.
-        response = await self._call(
-            "Increment",
-            request,
-            kv_pb2.IncrementResponse,
-            Idempotency.NON_IDEMPOTENT,
-            request.key_bytes,
+        response = await self._write(
+            "Increment", request, kv_pb2.IncrementResponse, request.key_bytes, increments=True
         )
         return response.total
 
@@ -362,7 +368,7 @@ class Keyspace:
 
         The changes are applied in this order: `remove` removes whole fields, `remove_elements`
         removes from sets, `set` replaces fields with values, `increment` adds to counters, and
-        `add` adds to sets. An update is never retried after an unknown outcome.
+        `add` adds to sets. An update with `increment` is never retried after an unknown outcome.
         """
         operations = field_operations(
             set or {}, increment or {}, add or {}, remove_elements or {}, remove
@@ -376,8 +382,8 @@ class Keyspace:
             **ttl_fields(ttl),
         )
         # Strong keyspaces have no fields, so the call needs no key to select a shard.
-        response = await self._call(
-            "Update", request, kv_pb2.UpdateResponse, Idempotency.NON_IDEMPOTENT, None
+        response = await self._write(
+            "Update", request, kv_pb2.UpdateResponse, increments=bool(increment)
         )
         return update_result(request, response)
 
@@ -390,7 +396,7 @@ class Keyspace:
             key_bytes=to_bytes(key),
             condition=condition.message if condition else None,
             context=context,
-            **self._options.write_fields(),
+            **self._options.strict_write_fields(),
             **ttl_fields(ttl),
         )
         response = await self._write("Expire", request, kv_pb2.ExpireResponse, request.key_bytes)
@@ -440,7 +446,7 @@ class Keyspace:
 
         All keys must have the same hash tag, and a key may appear only once. `level` overrides the
         quorum of this handle. In a quorum keyspace, a reader can see a part of the batch until all
-        replicas have it, and the batch is never retried after an unknown outcome.
+        replicas have it, and a batch with an increment is never retried after an unknown outcome.
         """
         writes = [each.to_batch_message() for each in operations]
         if not writes:
@@ -451,12 +457,12 @@ class Keyspace:
         request = write_batch_pb2.WriteBatchRequest(
             keyspace=self.name, writes=writes, **options.write_fields()
         )
-        response = await Keyspace(self._core, self.name, options)._call(
+        response = await Keyspace(self._core, self.name, options)._write(
             "WriteBatch",
             request,
             write_batch_pb2.WriteBatchResponse,
-            Idempotency.NON_IDEMPOTENT,
             writes[0].key_bytes,
+            increments=any(map(has_increment, writes)),
         )
         return receipt_from_message(response.receipt)
 
@@ -634,7 +640,7 @@ class Keyspace:
             all=all,
             atomic=atomic,
             dry_run=dry_run,
-            **self._options.write_fields(),
+            **self._options.strict_write_fields(),
         )
         total = 0
         while True:
@@ -716,9 +722,15 @@ class Keyspace:
         return await self._call(method, request, response_type, Idempotency.READ_ONLY, key)
 
     async def _write(
-        self, method: str, request: Message, response_type: type[Response], key: bytes | None = None
+        self,
+        method: str,
+        request: Message,
+        response_type: type[Response],
+        key: bytes | None = None,
+        increments: bool = False,
     ) -> Response:
-        is_idempotent = self._options.idempotent
+        # Without a session, a retry could count twice even on an `idempotent` handle.
+        is_idempotent = self._options.idempotent and not increments
         idempotency = Idempotency.IDEMPOTENT if is_idempotent else Idempotency.NON_IDEMPOTENT
         return await self._call(method, request, response_type, idempotency, key)
 
@@ -736,13 +748,38 @@ class Keyspace:
         shard = None if key is None else info.shard_of(key)
         if shard and idempotency is not Idempotency.READ_ONLY:
             idempotency = Idempotency.SESSION
-        retry = RetryState(idempotency, deadline, info.is_new())
+        elif info.shard_count and method == "BatchPut":
+            # It has no session, and a strong keyspace applies a write at most once.
+            idempotency = Idempotency.NON_IDEMPOTENT
+        kind = RequestKind(
+            is_read=idempotency is Idempotency.READ_ONLY,
+            is_strong=info.shard_count > 0,
+            level=self._options.level,
+            is_small=method in SMALL_METHODS and request.ByteSize() <= MAX_SMALL_REQUEST_BYTES,
+        )
+        retry = RetryState(idempotency, deadline, info.is_new(), kind)
         is_local = not info.shard_count and self._options.may_be_local()
         try:
-            return await self._core.call(
+            response = await self._core.call(
                 f"Kv/{method}", request, response_type, retry, shard, is_local
             )
         except CoterieError as error:
             if error.code in STALE_KEYSPACE_ERRORS:
                 self._core.evict_keyspace(self.name)
             raise
+        if retry.outcome() is Outcome.UNKNOWN:
+            forget_outcomes_of_keys(response)
+        return response
+
+
+def forget_outcomes_of_keys(response: Message) -> None:
+    """Makes each failed key's outcome unknown, because an earlier attempt may have written it."""
+    if isinstance(response, batch_pb2.BatchPutResponse):
+        for result in response.results:
+            if result.HasField("error"):
+                result.error.ClearField("outcome")
+
+
+def has_increment(write: write_batch_pb2.BatchWrite) -> bool:
+    changes = write.update.operations
+    return write.HasField("increment") or any(each.HasField("increment") for each in changes)

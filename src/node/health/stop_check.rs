@@ -4,25 +4,30 @@ use coterie_core::cluster::system::SystemState;
 use coterie_core::types::{GroupId, NodeId};
 use coterie_proto::v1::{KeyspaceOutage, Member, NodeReport, StopCheck};
 
-use crate::overview::{has_diverged_replicas, has_warning, join_names};
-use crate::service::report::collect::Survey;
+use crate::health::members::{connected_peers, has_diverged_replicas, has_warning, ids_where};
+use crate::health::survey::Survey;
+use crate::overview::join_names;
 use crate::telemetry::Condition;
 use crate::topology::Topology;
 
 /// The inputs of a stop check, besides the members' reports.
-pub(super) struct StopQuery<'a> {
-    pub(super) node: NodeId,
+pub(crate) struct StopQuery<'a> {
+    pub(crate) node: NodeId,
     /// The node that runs the check.
-    pub(super) local_id: NodeId,
-    pub(super) allows_unavoidable: bool,
-    pub(super) topology: &'a Topology,
-    pub(super) state: &'a SystemState,
+    pub(crate) local_id: NodeId,
+    pub(crate) allows_unavoidable: bool,
+    pub(crate) topology: &'a Topology,
+    pub(crate) state: &'a SystemState,
 }
 
-pub(super) fn check_stop(survey: &Survey, query: &StopQuery<'_>) -> StopCheck {
+pub(crate) fn check_stop(survey: &Survey, query: &StopQuery<'_>) -> StopCheck {
     let name = query.state.node_name(query.node);
     let dependable = survey.dependable_nodes(Some(query.node));
     let outages = dependable.outages_without(query.node, query.topology, query.state);
+    if is_shutting_down(survey, query.node) {
+        let reason = "only because all nodes that it can reach are being stopped".to_owned();
+        return StopCheck { node: name, safe: true, retry: false, reason, outages };
+    }
     let names_where = |unavoidable: bool| -> Vec<String> {
         let matching = outages.iter().filter(|outage| outage.unavoidable == unavoidable);
         matching.map(|KeyspaceOutage { keyspace, .. }| keyspace.clone()).collect()
@@ -46,6 +51,26 @@ pub(super) fn check_stop(survey: &Survey, query: &StopQuery<'_>) -> StopCheck {
     }
     let safe = !retry && (unavoidable.is_empty() || query.allows_unavoidable);
     StopCheck { node: name, safe, retry, reason: problems.join("; "), outages }
+}
+
+/// Returns whether `node` and all running members have announced a stop. Waiting cannot help then,
+/// because each of them would wait for the others.
+///
+/// A rollout or a drain stops one node at a time. One announcement is therefore not enough, unless
+/// the node is not ready: a ready node may be the last one that serves clients.
+fn is_shutting_down(survey: &Survey, node: NodeId) -> bool {
+    let has_announced =
+        |member: &Member| member.report.as_ref().is_some_and(|report| report.stop_announced);
+    let Some(member) = survey.members.get(&node).filter(|member| has_announced(member)) else {
+        return false;
+    };
+    let is_ready = member.report.as_ref().is_some_and(NodeReport::is_ready);
+    let mut running = ids_where(&survey.members, |member| member.connected);
+    // A member that only other nodes can reach has sent no report, and may not be stopping.
+    running.extend(survey.members.values().flat_map(connected_peers));
+    let are_all_stopping =
+        running.iter().all(|id| survey.members.get(id).is_some_and(has_announced));
+    are_all_stopping && (running.len() > 1 || !is_ready)
 }
 
 /// Returns why this node cannot judge the effect of the stop, if it cannot.
