@@ -332,8 +332,10 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [
     ("coterie-bench", &["coterie-test-support"]),
 ];
 
-/// The features that compile planted bugs, test hooks or a clock that can be paused.
-const TEST_FEATURES: [&str; 2] = ["testing", "test-util"];
+/// The features for tests, each with the packages whose builds must not enable it. No build outside
+/// the tests has planted bugs or test hooks, and no released binary has a clock that can be paused.
+const TEST_FEATURES: [(&str, &str); 2] =
+    [("testing", "--workspace"), ("test-util", "-p coterie-server -p coterie-bench")];
 
 /// The ignored cluster tests that `cluster-other` leaves to other steps.
 const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 10] = [
@@ -399,14 +401,17 @@ fn check_dependencies() -> Result<()> {
     Ok(())
 }
 
-/// Checks that only dev-dependencies enable [`TEST_FEATURES`]. `cargo build` and `cargo install`
-/// ignore dev-dependencies, and enable a subset of the features of the whole workspace.
+/// Checks [`TEST_FEATURES`]. `cargo build` and `cargo install` ignore dev-dependencies, and enable a
+/// subset of the features that the selected packages enable together.
 fn check_features() -> Result<()> {
-    let tree = "cargo tree --locked --workspace -e normal --prefix none --format {f};{p}";
-    for line in command(tree).read_stdout()?.lines() {
-        let Some((features, package)) = line.split_once(';') else { continue };
-        if let Some(feature) = features.split(',').find(|name| TEST_FEATURES.contains(name)) {
-            bail!("only [dev-dependencies] may enable the feature `{feature}` of {package}");
+    for (feature, packages) in TEST_FEATURES {
+        let tree = format!("cargo tree --locked {packages} -e normal --prefix none");
+        for line in command(&format!("{tree} --format {{f}};{{p}}")).read_stdout()?.lines() {
+            let Some((features, package)) = line.split_once(';') else { continue };
+            ensure!(
+                !features.split(',').any(|name| name == feature),
+                "`cargo build {packages}` must not enable the feature `{feature}` of {package}"
+            );
         }
     }
     Ok(())
