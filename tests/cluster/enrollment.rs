@@ -17,7 +17,8 @@ use coterie_test_support::binary::coterie_command;
 use coterie_test_support::certificates;
 use coterie_test_support::certificates::{DAY, soon_expiring_certificate_pem, unix_time};
 use coterie_test_support::harness::{
-    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, run_to_completion, wait_for, wait_until,
+    Cluster, NodeProcess, WAIT_TIMEOUT, expected_system_voters, run_coterie_cli, run_to_completion,
+    wait_for, wait_until,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -66,7 +67,7 @@ pub(crate) fn start_prepared_cluster_securely(mut cluster: Cluster) -> Cluster {
     cluster
 }
 
-/// Waits until all nodes of a secure cluster are ready members.
+/// Like [`Cluster::wait_until_formed`], for a secure cluster.
 pub(crate) fn wait_until_formed_securely(cluster: &Cluster) {
     let count = cluster.nodes.len();
     for node in &cluster.nodes {
@@ -78,6 +79,26 @@ pub(crate) fn wait_until_formed_securely(cluster: &Cluster) {
             if up == count && is_ready { Ok(()) } else { Err(status.to_string()) }
         });
     }
+    if count >= 3 {
+        wait_until("the system group has all its voters", WAIT_TIMEOUT, || {
+            check_system_voters(&cluster.nodes[0], count)
+        });
+    }
+}
+
+/// Returns an error unless the system group has all its voters, and all `count` members have
+/// committed its whole log, so that no membership change is in progress.
+fn check_system_voters(node: &NodeProcess, count: usize) -> Result<(), String> {
+    let expected = expected_system_voters(&fetch_status(node)?);
+    let command = ["raft", "status", "system", "--output", "json"];
+    let (_, out, error) = run_with_node_certificate(node, node, &command);
+    let status: Value = serde_json::from_str(&out).map_err(|_| error)?;
+    let system = &status["groups"][0];
+    let items = |list: &str| system[list].as_array().into_iter().flatten();
+    let voters = items("replicas").filter(|replica| replica["voter"] == true).count();
+    let last_index = items("views").filter_map(|view| view["last_index"].as_u64()).max();
+    let current = items("views").filter(|view| view["commit"].as_u64() == last_index).count();
+    if voters >= expected && current == count { Ok(()) } else { Err(out) }
 }
 
 /// Creates a join token that admits at most the number of nodes given in `nodes`.

@@ -14,6 +14,8 @@ use std::sync::{LazyLock, mpsc};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coterie_core::cluster::system::voters::MAX_VOTERS;
+use coterie_proto::v1::GroupsRequest;
 use coterie_proto::v1::admin_client::AdminClient;
 use coterie_proto::v1::kv_client::KvClient;
 use http::{HeaderMap, Request};
@@ -278,6 +280,24 @@ impl NodeProcess {
         Ok(states)
     }
 
+    /// Returns an error unless this node knows that the system group has all its voters, and that
+    /// the change which added them is complete.
+    fn check_system_voters(&self) -> anyhow::Result<()> {
+        let expected = expected_system_voters(&self.status().map_err(anyhow::Error::msg)?);
+        let endpoint = Endpoint::from_shared(self.url(""))?;
+        let groups = run_http_exchange(HTTP_TIMEOUT, async move {
+            let mut admin = AdminClient::new(endpoint.connect().await?);
+            let request = GroupsRequest { group: Some("system".to_owned()) };
+            Ok(admin.groups(request).await?.into_inner().groups)
+        })?;
+        let is_complete = groups.first().is_some_and(|system| {
+            let voters = system.members.iter().filter(|replica| replica.voter).count();
+            system.membership_committed && voters >= expected
+        });
+        anyhow::ensure!(is_complete, "{} expects {expected} voters in {groups:?}", self.spec.name);
+        Ok(())
+    }
+
     /// Returns the node's ID.
     pub fn node_id(&self) -> String {
         let status = self.status().expect("a status");
@@ -310,6 +330,18 @@ impl Drop for NodeProcess {
         } else if let Some(line) = log.lines().find(|line| line.contains(SLOW_POLL_MESSAGE)) {
             panic!("{} must yield, or move this work to another thread: {line}", self.spec.name);
         }
+    }
+}
+
+/// Returns how many voters the system group will at least have, given the status of a member.
+pub fn expected_system_voters(status: &Value) -> usize {
+    let members = status["members"].as_array().cloned().unwrap_or_default();
+    let has_region = |member: &Value| member["region"].as_str().is_some_and(|it| !it.is_empty());
+    match members.len() {
+        ..3 => 1,
+        // With regions, the group may stay smaller, so that no region has a majority.
+        MAX_VOTERS.. if !members.iter().any(has_region) => MAX_VOTERS,
+        _ => 3,
     }
 }
 
@@ -353,15 +385,23 @@ impl Cluster {
         cluster
     }
 
-    /// Waits until all nodes are ready, see each other as up and connected, and have no partitions
-    /// to transfer.
+    /// Waits until all nodes are ready, [`Cluster::check_formed`] succeeds, and every node knows
+    /// that the system group has all its voters.
+    ///
+    /// A node is ready as soon as it is a learner. Until the learners are promoted, the cluster
+    /// cannot lose its bootstrap node, and `coterie status` prints a warning.
     pub fn wait_until_formed(&mut self) {
         self.nodes.iter_mut().for_each(NodeProcess::wait_ready);
         wait_until("all nodes see each other", WAIT_TIMEOUT, || self.check_formed());
+        if self.nodes.len() >= 3 {
+            wait_until("the system group has all its voters", WAIT_TIMEOUT, || {
+                self.nodes.iter().try_for_each(NodeProcess::check_system_voters)
+            });
+        }
     }
 
-    /// Returns an error unless the cluster has formed, as defined by
-    /// [`Cluster::wait_until_formed`].
+    /// Returns an error unless all nodes see each other as up and connected, and have no partitions
+    /// to transfer.
     pub fn check_formed(&self) -> Result<(), String> {
         for node in &self.nodes {
             for other in &self.nodes {

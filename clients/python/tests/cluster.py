@@ -92,11 +92,14 @@ class Cluster:
         self.addresses = [node.address for node in self.nodes]
 
     def start(self) -> None:
-        """Starts the nodes that are not running, and waits until every node can reach all."""
+        """Starts the nodes that are not running, and waits until the cluster can lose any one."""
         for node in self.nodes:
             node.start()
         for node in self.nodes:
             eventually(lambda: node.cli("put", "ready", "yes", "--level=all", "--sloppy=false"))  # noqa: B023
+        # Writes succeed before the Raft groups have all their voters, and before these catch up.
+        for node in self.nodes:
+            eventually(lambda: node.cli("node", "check-stop", "--allow-unavoidable"))  # noqa: B023
 
     def kill(self) -> None:
         for node in self.nodes:
