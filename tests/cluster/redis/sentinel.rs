@@ -50,7 +50,8 @@ fn sentinel_names_the_leader_and_moves_clients_from_drained_and_isolated_nodes()
     assert_eq!(subscriber.pipeline("SUBSCRIBE +switch-master"), "[subscribe +switch-master 1]");
     assert_eq!(subscriber.pipeline("PING"), "[pong ]");
 
-    let (code, _, error) = run_coterie_cli(&cluster.nodes[leader], &["node", "drain"]);
+    // The third replica of the new database may still be catching up.
+    let (code, _, error) = run_coterie_cli(&cluster.nodes[leader], &["node", "drain", "--wait"]);
     assert_eq!(code, 0, "{error}");
     let old = address(&cluster.nodes[leader]);
     let expected = others.map(|new| {
