@@ -174,8 +174,8 @@ impl Browser {
         let script =
             "Number(document.getElementById('hint-count').textContent.replaceAll(',', ''))";
         wait_for(what, WAIT_TIMEOUT, || {
-            let count = self.evaluate_javascript(script).as_u64().expect("a number");
-            if is_expected(count) { Ok(count) } else { Err(count) }
+            let shown = self.evaluate_javascript(script);
+            shown.as_u64().filter(|count| is_expected(*count)).ok_or(shown)
         })
     }
 
