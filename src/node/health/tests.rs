@@ -389,6 +389,15 @@ fn each_keyspace_has_its_own_availability_reason_and_remedy() {
 }
 
 #[test]
+fn three_nodes_are_not_healthy_while_the_system_group_has_one_voter() {
+    let mut facts = facts_after(topology_of(&cluster_with_three_keyspaces()), |_| {});
+    let groups = &mut facts.survey.as_mut().unwrap().available.groups;
+    groups.get_mut(&GroupId::SYSTEM).unwrap().voters = vec![vec![NodeId(1)]];
+    let overview = judge(facts, &OverviewRequest::default());
+    assert_eq!((&*overview.health, &*overview.findings[0].kind), ("warning", "catching_up"));
+}
+
+#[test]
 fn full_disk_of_a_member_without_a_report_is_known_from_gossip() {
     let mut topology = topology_of(&cluster_with_three_keyspaces());
     topology.full.insert(NodeId(3));
