@@ -316,7 +316,7 @@ impl LocalCluster<'_> {
         Ok(())
     }
 
-    /// Waits until every node is ready and reports all other nodes as up. Fails if a node exits.
+    /// Waits until [`NodeProcess::is_ready`] holds for every node. Fails if a node exits.
     async fn wait_until_ready(&mut self) -> Result<()> {
         let count = self.nodes.len();
         for index in 0..count {

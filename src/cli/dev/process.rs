@@ -12,6 +12,7 @@ use tokio::process::{Child, Command};
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::dev::layout::NodeLayout;
 use crate::cli::failure::{ActionContext, Failure, Result};
+use crate::cli::groups::view::SYSTEM_GROUP;
 use crate::cli::signal;
 
 /// How long to wait for a node to stop before killing it. This is longer than the node's own
@@ -20,6 +21,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(35);
 /// Environment variables that nodes must not inherit, because each node needs its own value.
 pub(super) const PER_NODE_ENV_VARS: [&str; 4] =
     ["COTERIE_NAME", "COTERIE_SEEDS", "COTERIE_ADVERTISE", "COTERIE_PEER_ADVERTISE"];
+/// The lowest number of voters with which a Raft group survives the loss of one.
+const MIN_REDUNDANT_VOTERS: usize = 3;
 /// Number of log lines to show when a node exits unexpectedly.
 const LOG_TAIL_LINES: usize = 10;
 /// Number of bytes to read from the end of a node's log to find its last [`LOG_TAIL_LINES`] lines.
@@ -66,15 +69,17 @@ impl NodeProcess {
         self.child.id()
     }
 
-    /// Returns whether the node is ready to serve and reports at least `count` members as up.
+    /// Returns whether the node is ready to serve and reports at least `count` members as up. If
+    /// `count` allows it, the system group must also survive the loss of a voter.
     pub(super) async fn is_ready(&self, count: usize) -> bool {
         let Ok(node) = ClusterEndpoints::new(&[self.layout.client.to_string()], None) else {
             return false;
         };
-        node.call(v1::StatusRequest {}).await.is_ok_and(|status| {
+        let is_serving = node.call(v1::StatusRequest {}).await.is_ok_and(|status| {
             let up = status.members.iter().filter(|member| member.state == "up").count();
             status.serving.is_some_and(|serving| serving.ready) && up >= count
-        })
+        });
+        is_serving && (count < MIN_REDUNDANT_VOTERS || has_redundant_system_group(&node).await)
     }
 
     /// Returns a failure with the exit status and the last log lines, or `None` if the node is
@@ -150,6 +155,16 @@ fn read_log(layout: &NodeLayout, position: u64, max_bytes: u64) -> String {
         Ok(bytes)
     };
     String::from_utf8_lossy(&read().unwrap_or_default()).into_owned()
+}
+
+/// Returns whether `node` knows that the system group survives the loss of a voter.
+async fn has_redundant_system_group(node: &ClusterEndpoints) -> bool {
+    let request = v1::GroupsRequest { group: Some(SYSTEM_GROUP.to_owned()) };
+    let Ok(response) = node.call(request).await else { return false };
+    response.groups.first().is_some_and(|system| {
+        let voters = system.members.iter().filter(|replica| replica.voter).count();
+        system.membership_committed && voters >= MIN_REDUNDANT_VOTERS
+    })
 }
 
 #[cfg(test)]
