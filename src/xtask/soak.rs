@@ -9,7 +9,7 @@ use crate::commands::{ExternalCommand, cargo_test, command, require};
 
 #[derive(clap::Args)]
 pub(crate) struct SoakOptions {
-    /// Run for this long, such as 0.5 (default: 1).
+    /// Run for this long, such as 0.5 (default: 1). 0 runs each action once.
     #[arg(long)]
     hours: Option<f64>,
     /// Choose the actions with this seed (default: the current time).
@@ -18,6 +18,10 @@ pub(crate) struct SoakOptions {
     /// Repeat only these actions, in this order, separated by commas.
     #[arg(long, value_name = "NAMES")]
     actions: Option<String>,
+    /// Load this many keys first, from 500 to 1000000 (default: the maximum in a run of an hour or
+    /// more, and otherwise 200000 per hour).
+    #[arg(long, value_name = "N")]
+    keys: Option<usize>,
 }
 
 /// The actions of the short run. They are fixed, so that a failure points to the change under test.
@@ -35,6 +39,7 @@ pub(crate) fn run(options: &SoakOptions) -> Result<()> {
         .optional_env("COTERIE_SOAK_HOURS", options.hours)
         .optional_env("COTERIE_SOAK_SEED", options.seed)
         .optional_env("COTERIE_SOAK_ACTIONS", options.actions.as_deref())
+        .optional_env("COTERIE_SOAK_KEYS", options.keys)
         .run_tests()
 }
 

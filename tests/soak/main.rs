@@ -30,7 +30,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use coterie_test_support::certificates::unix_time;
 
-use crate::run::Plan;
+use crate::run::{MAX_COLD_KEYS, MIN_COLD_KEYS, Plan};
 
 #[test]
 #[ignore = "needs root; run by cargo xtask soak"]
@@ -44,13 +44,21 @@ fn cluster_keeps_its_guarantees() -> Result<()> {
         Err(_) => unix_time().as_secs(),
     };
     let actions = env::var("COTERIE_SOAK_ACTIONS").ok();
+    let keys = env::var("COTERIE_SOAK_KEYS").ok().as_deref().map(parse_keys).transpose()?;
+    let size = keys.map(|keys| format!(" --keys {keys}")).unwrap_or_default();
     let selection = actions.as_ref().map(|names| format!(" --actions {names}")).unwrap_or_default();
-    let title = format!("cargo xtask soak --hours {hours} --seed {seed}{selection}");
-    let plan = Plan { title, duration, seed, actions, planted_bug: None };
+    let title = format!("cargo xtask soak --hours {hours} --seed {seed}{size}{selection}");
+    let plan = Plan { title, duration, seed, keys, actions, planted_bug: None };
     if let Some(first) = run::run(&plan)?.first() {
         bail!("{}: {}\nto repeat these actions: {}", first.check, first.message, plan.title);
     }
     Ok(())
+}
+
+fn parse_keys(text: &str) -> Result<usize> {
+    let keys =
+        text.parse().ok().filter(|keys: &usize| (MIN_COLD_KEYS..=MAX_COLD_KEYS).contains(keys));
+    keys.with_context(|| format!("--keys {text} is not from {MIN_COLD_KEYS} to {MAX_COLD_KEYS}"))
 }
 
 #[test]
@@ -61,6 +69,7 @@ fn planted_bugs_are_caught() -> Result<()> {
             title: format!("planted bug {bug}"),
             duration: Duration::from_secs(300),
             seed: 1,
+            keys: None,
             // Watches read the change feed from disk only after a restart.
             actions: Some("upgrade".to_owned()),
             planted_bug: Some(bug),

@@ -16,26 +16,33 @@ use crate::monitor::MONITORS;
 use crate::operator::Operator;
 use crate::report;
 use crate::schedule::Schedule;
-use crate::timeline::{Timeline, Violation};
+use crate::timeline::{OPEN_END, Timeline, Violation};
 use crate::workloads::KEYSPACES;
 
 /// A shorter steady phase would end before the retention periods of the nodes have passed.
 const MIN_STEADY_PHASE: Duration = Duration::from_secs(10 * 60);
 /// The pause between two actions. It is long enough that neither explains an error in its middle.
 const PAUSE: Duration = Duration::from_secs(25);
-/// The pause between actions that were selected by name, to reproduce a failure or in CI.
-const SHORT_PAUSE: Duration = Duration::from_secs(5);
+/// The pause between actions that were selected by name, to reproduce a failure or in CI. It is
+/// just long enough to judge the errors of an action.
+const SHORT_PAUSE: Duration = EXPLANATION_MARGIN;
 /// The pause in the steady phase. Most of that phase is free of faults, and so are its medians.
 const STEADY_PAUSE: Duration = Duration::from_secs(45);
 
+/// A run of at least this length performs every action, and loads [`MAX_COLD_KEYS`] by default.
+const FULL_RUN: Duration = Duration::from_secs(3600);
+
 const COLD_KEYS_PER_HOUR: usize = 200_000;
-const MIN_COLD_KEYS: usize = 500;
-const FULL_RUN_COLD_KEYS: usize = 1_000_000;
+pub(crate) const MIN_COLD_KEYS: usize = 500;
+/// The timeouts of a large run are chosen for this size.
+pub(crate) const MAX_COLD_KEYS: usize = 1_000_000;
 
 pub(crate) struct Plan {
     pub(crate) title: String,
     pub(crate) duration: Duration,
     pub(crate) seed: u64,
+    /// The number of cold keys. The default depends on the duration.
+    pub(crate) keys: Option<usize>,
     /// The names of the actions to run in order, separated by commas. The default is all of them.
     pub(crate) actions: Option<String>,
     pub(crate) planted_bug: Option<&'static str>,
@@ -44,19 +51,26 @@ pub(crate) struct Plan {
 impl Plan {
     /// Returns how many keys to load before the first action.
     fn cold_keys(&self) -> usize {
-        match self.duration.as_secs() as usize {
-            3600.. => FULL_RUN_COLD_KEYS,
-            seconds => MIN_COLD_KEYS.max(seconds * COLD_KEYS_PER_HOUR / 3600),
+        match self.keys {
+            Some(keys) => keys,
+            None if self.duration >= FULL_RUN => MAX_COLD_KEYS,
+            None => MIN_COLD_KEYS.max(self.duration.as_secs() as usize * COLD_KEYS_PER_HOUR / 3600),
         }
+    }
+
+    /// Returns whether each action must run at least once, however slow the host is.
+    fn needs_full_round(&self) -> bool {
+        self.actions.is_some() || self.duration.is_zero() || self.duration >= FULL_RUN
     }
 }
 
 /// Runs the test, and returns the violations. All files stay until the next run with the same seed.
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Violation>> {
-    let actions = match &plan.actions {
+    let actions: Vec<Action> = match &plan.actions {
         Some(names) => names.split(',').map(find_action).collect::<Result<_>>()?,
         None => ACTIONS.to_vec(),
     };
+    let mut remaining: Vec<&str> = actions.iter().map(|action| action.name).collect();
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("soak/{}", plan.seed));
     let _ = fs::remove_dir_all(&dir);
     fs::create_dir_all(dir.join("backups"))?;
@@ -100,6 +114,10 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Violation>> {
     for Violation { at, check, message } in &records.violations {
         println!("{:>6} s  VIOLATION of {check}: {message}", at.as_secs());
     }
+    remaining.retain(|name| !records.passed.contains(name));
+    if !remaining.is_empty() {
+        println!("not passed: --actions {}", remaining.join(","));
+    }
     Ok(records.violations)
 }
 
@@ -141,6 +159,9 @@ fn operate(operator: &mut Operator, plan: &Plan, actions: Vec<Action>) -> Result
     let rng = SimRng::new(plan.seed).fork("schedule");
     let pause = if plan.actions.is_none() { PAUSE } else { SHORT_PAUSE };
     let mut schedule = Schedule { actions, is_shuffled: plan.actions.is_none(), pause, rng };
+    if plan.needs_full_round() {
+        schedule.run_round(operator, OPEN_END)?;
+    }
     schedule.run_until(operator, end - steady_phase)?;
     if has_steady_phase {
         // Fill the caches, so that the first full scan does not look like a leak.
@@ -177,4 +198,21 @@ fn save_diagnostics(operator: &Operator) -> Result<()> {
         fs::write(cluster.dir.join(format!("{}.status", machine.name)), text + &metrics)?;
     }
     Ok(())
+}
+
+#[test]
+fn size_and_coverage_follow_the_options() {
+    let plan = |seconds, keys| Plan {
+        title: String::new(),
+        duration: Duration::from_secs(seconds),
+        seed: 1,
+        keys,
+        actions: None,
+        planted_bug: None,
+    };
+    assert_eq!(plan(0, None).cold_keys(), MIN_COLD_KEYS);
+    assert_eq!(plan(0, Some(MAX_COLD_KEYS)).cold_keys(), MAX_COLD_KEYS);
+    assert_eq!(plan(3600, None).cold_keys(), MAX_COLD_KEYS);
+    assert!(plan(0, None).needs_full_round() && plan(3600, None).needs_full_round());
+    assert!(!plan(1800, None).needs_full_round());
 }

@@ -28,22 +28,23 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// Runs all actions in rounds, and starts none after the time `end`. Actions in a fixed order
-    /// all run at least once, however slow the host is.
+    /// Runs all actions in rounds, and starts none after the time `end`.
     pub(crate) fn run_until(&mut self, operator: &mut Operator, end: Duration) -> Result<()> {
-        let mut may_end = self.is_shuffled;
-        loop {
-            let mut round = self.actions.clone();
-            while !round.is_empty() {
-                if may_end && operator.cluster.timeline.now() >= end {
-                    return Ok(());
-                }
-                let index = if self.is_shuffled { self.rng.random_index(round.len()) } else { 0 };
-                let action = round.remove(index);
-                self.run_step(operator, action).context(action.name)?;
-            }
-            may_end = true;
+        while operator.cluster.timeline.now() < end {
+            self.run_round(operator, end)?;
         }
+        Ok(())
+    }
+
+    /// Runs each action once, but starts none after the time `end`.
+    pub(crate) fn run_round(&mut self, operator: &mut Operator, end: Duration) -> Result<()> {
+        let mut round = self.actions.clone();
+        while !round.is_empty() && operator.cluster.timeline.now() < end {
+            let index = if self.is_shuffled { self.rng.random_index(round.len()) } else { 0 };
+            let action = round.remove(index);
+            self.run_step(operator, action).context(action.name)?;
+        }
+        Ok(())
     }
 
     /// Runs an action, and waits until the cluster and all workloads have recovered from it.
@@ -77,7 +78,15 @@ impl Schedule {
         timeline.sleep(self.pause)?;
         operator.wait_for("all workloads make progress", || {
             checks::workloads_progress(&timeline.records(), recovered)
-        })
+        })?;
+        // The monitor may not have judged the last errors yet.
+        let now = timeline.now();
+        checks::errors_are_explained(&timeline.records(), 0, now)?;
+        timeline.check_running()?;
+        println!("{:>6} s  PASSED {}", now.as_secs(), action.name);
+        timeline.log(format_args!("PASSED {}", action.name));
+        timeline.records().passed.insert(action.name);
+        Ok(())
     }
 
     fn pick_overlap(&mut self, action: Action) -> Option<Action> {

@@ -110,6 +110,8 @@ pub(crate) struct Records {
     /// The times at which the host was short of CPU, or the status reported a slow node.
     pub(crate) slowdowns: Vec<Duration>,
     pub(crate) actions: Vec<ActionRecord>,
+    /// The actions from which the cluster has recovered. An overlapping fault does not count.
+    pub(crate) passed: BTreeSet<&'static str>,
     pub(crate) health: Vec<HealthSample>,
     pub(crate) resources: Vec<ResourceSample>,
     pub(crate) rollbacks: Vec<Rollback>,
