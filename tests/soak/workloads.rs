@@ -55,7 +55,7 @@ pub(crate) const KEYSPACES: &[(&str, &[&str])] = &[
 ];
 
 /// How long the models keep past states. No backup or disk image may be older when it is restored.
-const RETENTION: Duration = Duration::from_secs(2 * 3600);
+pub(crate) const RETENTION: Duration = Duration::from_secs(2 * 3600);
 /// How long a write with an unknown outcome may stay invisible. No node may be away for longer.
 const MAX_WRITE_DELAY: Duration = Duration::from_secs(600);
 /// How long a workload may wait for progress while the cluster is healthy.

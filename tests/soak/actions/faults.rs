@@ -109,7 +109,11 @@ pub(super) fn stalled_disk(incident: &mut Incident) -> Result<()> {
 
 /// Fails the syncs of the WAL. The node must restart itself.
 pub(super) fn failed_disk(incident: &mut Incident) -> Result<()> {
-    // A node that is still starting would exit, as it should.
+    if incident.is_alone {
+        incident.cluster.wait_ready(incident.victim)?;
+        return incident.break_disk("eio", "sync wal/");
+    }
+    // A procedure may just have started the node, which would then exit, as it should.
     if incident.cluster.request(incident.victim, "GET", "/readyz").is_ok() {
         incident.break_disk("eio", "sync wal/")?;
     }

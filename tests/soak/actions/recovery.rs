@@ -11,6 +11,7 @@ use crate::cluster::elements;
 use crate::machine::Machine;
 use crate::operator::Operator;
 use crate::timeline::Rollback;
+use crate::workloads::RETENTION;
 
 /// The minimum age of an image when it is restored, so that the node forgets some writes.
 const MIN_IMAGE_AGE: Duration = Duration::from_secs(5);
@@ -25,7 +26,8 @@ pub(super) fn take_images(operator: &mut Operator) -> Result<()> {
 /// Takes images unless there are usable ones, and returns the time of the earliest.
 fn usable_images(operator: &mut Operator) -> Result<Duration> {
     loop {
-        if let Some(taken) = operator.images_taken {
+        let now = operator.cluster.timeline.now();
+        if let Some(taken) = operator.images_taken.filter(|&taken| now < taken + RETENTION / 2) {
             return Ok(taken);
         }
         take_images(operator)?;
