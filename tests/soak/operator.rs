@@ -207,12 +207,28 @@ impl<'a> Operator<'a> {
         })
     }
 
+    /// Waits until `check` succeeds. Its argument lists the findings that it must ignore.
+    ///
+    /// Convergence may require a comparison of all rows, so a large run allows the time of a repair
+    /// for it, after all other findings have cleared.
+    pub(crate) fn wait_for_ok(
+        &self,
+        what: &str,
+        check: impl Fn(&[&str]) -> Result<()>,
+    ) -> Result<()> {
+        if !self.is_large_run {
+            return self.wait_for(what, || check(&[]));
+        }
+        self.wait_for(what, || check(&["not_converged"]))?;
+        self.cluster.timeline.wait_for(what, LARGE_RUN_COMMAND_TIMEOUT, || check(&[]))
+    }
+
     /// Waits until every member is ready, reports OK and has finished its transfers.
     pub(crate) fn wait_until_healthy(&self) -> Result<()> {
-        self.wait_for("the cluster is healthy", || {
+        self.wait_for_ok("the cluster is healthy", |ignored| {
             for member in &self.members {
                 self.cluster.request(member, "GET", "/readyz")?;
-                self.cluster.check_ok(member, &[])?;
+                self.cluster.check_ok(member, ignored)?;
                 let status = self.cluster.get_json(member, "/v1/admin/status")?;
                 ensure!(status["ring"]["moving"] == 0, "partitions are moving");
             }

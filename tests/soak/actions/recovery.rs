@@ -96,8 +96,9 @@ pub(super) fn corrupt_disk(operator: &mut Operator) -> Result<()> {
 }
 
 fn wait_for_refill(operator: &mut Operator, machine: &Machine) -> Result<()> {
-    operator
-        .wait_for("the node has refilled", || operator.cluster.check_ok(machine, &["data_lost"]))?;
+    operator.wait_for_ok("the node has refilled", |ignored| {
+        operator.cluster.check_ok(machine, &[ignored, &["data_lost"]].concat())
+    })?;
     // Only a restart clears the warning.
     operator.restart(machine)
 }
