@@ -13,9 +13,10 @@ use crate::machine::Machine;
 const DURATIONS_IN_SECONDS: [u64; 4] = [2, 6, 12, 30];
 /// The time after which the status must report any fault.
 const DETECTION_TIME: Duration = Duration::from_secs(30);
-/// Free space between half and all of the default `--disk-reserve`, and below half of it. It must
-/// stay below the reserve even after the node has trimmed its Raft logs.
+/// Free space between half and all of the default `--disk-reserve`, and below half of it.
 const FREE_BYTES: [u64; 2] = [144 << 20, 96 << 20];
+/// How often a fault that follows the node's state is adjusted.
+const ADJUSTMENT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Injects a fault, waits, and heals it.
 pub(crate) type Fault = fn(&mut Incident) -> Result<()>;
@@ -49,8 +50,17 @@ pub(crate) fn inject(
 impl Incident<'_> {
     /// Lets the fault last. If it lasts long enough, no other node may still report OK.
     fn wait(&mut self) -> Result<()> {
+        self.wait_and_adjust(|| Ok(()))
+    }
+
+    /// Like [`Self::wait`], but calls `adjust` at the start and then regularly.
+    fn wait_and_adjust(&mut self, mut adjust: impl FnMut() -> Result<()>) -> Result<()> {
         let duration = Duration::from_secs(self.rng.pick(&DURATIONS_IN_SECONDS));
-        self.cluster.timeline.sleep(duration)?;
+        let end = self.cluster.timeline.now() + duration;
+        while self.cluster.timeline.now() < end {
+            adjust()?;
+            self.cluster.timeline.sleep(ADJUSTMENT_INTERVAL)?;
+        }
         if self.is_alone && duration >= DETECTION_TIME {
             for node in self.cluster.running().iter().filter(|node| node.name != self.victim.name) {
                 let is_reported = self.cluster.check_ok(node, &[]).is_err();
@@ -98,9 +108,27 @@ pub(super) fn cut_link(incident: &mut Incident) -> Result<()> {
     Ok(())
 }
 
+/// Fills the disk, like another process that also takes all the space that the node gives up.
 pub(super) fn full_disk(incident: &mut Incident) -> Result<()> {
-    let size = incident.victim.disk_bytes()? + incident.rng.pick(&FREE_BYTES);
-    incident.break_disk("size", &size.to_string())
+    let victim = incident.victim;
+    let nominal = incident.rng.pick(&FREE_BYTES);
+    // Reusable space in sled's file replaces up to three quarters of the reserve.
+    let free = nominal.saturating_sub(reusable_bytes(incident).unwrap_or(0)).max(nominal / 3);
+    let mut size = u64::MAX;
+    incident.wait_and_adjust(|| {
+        size = size.min(victim.disk_bytes()? + free);
+        victim.disk.inject_fault("size", &size.to_string());
+        Ok(())
+    })?;
+    victim.disk.clear_fault("size");
+    Ok(())
+}
+
+/// Returns the reusable space in the victim's engine, or `None` if the node does not respond.
+fn reusable_bytes(incident: &Incident) -> Option<u64> {
+    let metrics = incident.cluster.request(incident.victim, "GET", "/metrics").ok()?;
+    let value = metrics.lines().find_map(|it| it.strip_prefix("coterie_engine_reusable_bytes "))?;
+    value.parse::<f64>().ok().map(|bytes| bytes as u64)
 }
 
 pub(super) fn stalled_disk(incident: &mut Incident) -> Result<()> {
