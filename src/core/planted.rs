@@ -544,6 +544,10 @@ pub fn planted(bug: PlantedBug) -> bool {
 /// * `plant!(Bug, action)` evaluates an expression, such as an early `return`.
 /// * `plant!(Bug if condition, ...)` does either only if the condition also holds.
 ///
+/// A statement has at most two lines. A longer bug is a function in a `planted` module at the end
+/// of its file, under `#[cfg(any(test, feature = "testing"))]`. In other crates, the statement that
+/// calls it needs that attribute too, because Cargo may enable the feature for this crate alone.
+///
 /// # Examples
 /// ```
 /// use coterie_core::plant;

@@ -455,9 +455,15 @@ fn merge_pages(
 /// Returns the key up to which all pages are complete.
 fn last_key_covered_by_all_pages(pages: &[ListPage], direction: Direction) -> Option<Key> {
     let ends = pages.iter().map(|page| page.reached.clone());
-    plant!(ListedBeyondComplete, {
-        let ends: Option<Vec<Key>> = ends.collect();
-        return ends.and_then(|ends| ends.into_iter().max_by(|a, b| direction.compare(a, b)));
-    });
+    plant!(ListedBeyondComplete, return planted::furthest_end(ends.collect(), direction));
     direction.first_of(ends.flatten())
+}
+
+#[cfg(any(test, feature = "testing"))]
+mod planted {
+    use super::*;
+
+    pub(super) fn furthest_end(ends: Option<Vec<Key>>, direction: Direction) -> Option<Key> {
+        ends?.into_iter().max_by(|a, b| direction.compare(a, b))
+    }
 }

@@ -263,14 +263,7 @@ impl WriteQuorum {
     /// If too few nodes are reachable, the only effect is a `QuorumUnavailable` response.
     pub fn new(setup: WriteParams, now: Moment) -> Self {
         debug_assert!(setup.quorums.first().is_some_and(OwnerQuorum::is_authoritative));
-        plant!(MoveQuorumsCombined, let setup = {
-            let members = ReplicaSet::members_of(&setup.quorums);
-            let mut quorums = setup.quorums.clone();
-            if quorums.iter().any(|quorum| !quorum.is_authoritative()) {
-                quorums = OwnerQuorums::from_elem(OwnerQuorum { members, ..quorums[0] }, 1);
-            }
-            WriteParams { quorums, ..setup }
-        });
+        plant!(MoveQuorumsCombined, let setup = planted::combine_quorums(setup));
         let unavailable = setup
             .quorums
             .iter()
@@ -454,10 +447,8 @@ impl WriteQuorum {
     /// For an asynchronous replica, and once the write's result is decided, a local hint is always
     /// used, because a fallback cannot count toward a quorum and a local hint is cheaper.
     fn assign_substitute(&mut self, index: usize) {
-        plant!(RemoteRegionNotHinted if !self.synchronous.contains(index), {
-            self.slots[index].substitute = MissedWriteDestination::Forbidden;
-            return;
-        });
+        plant!(RemoteRegionNotHinted if !self.synchronous.contains(index),
+            return planted::forbid_substitute(self, index));
         let use_fallback = self.setup.sloppy && !self.decided && self.synchronous.contains(index);
         let fallbacks = &mut self.setup.fallbacks;
         let eligible = fallbacks.iter().position(|node| node.substitutes_for.contains(index));
@@ -661,5 +652,23 @@ pub fn rejection_prevents_hint(rejection: ReplicaRejection, is_synchronous: bool
         ReplicaRejection::ClockOffset | ReplicaRejection::KeyspaceDropped => true,
         ReplicaRejection::Overloaded | ReplicaRejection::Expired => is_synchronous,
         _ => false,
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
+mod planted {
+    use super::*;
+
+    pub(super) fn combine_quorums(setup: WriteParams) -> WriteParams {
+        let members = ReplicaSet::members_of(&setup.quorums);
+        let mut quorums = setup.quorums.clone();
+        if quorums.iter().any(|quorum| !quorum.is_authoritative()) {
+            quorums = OwnerQuorums::from_elem(OwnerQuorum { members, ..quorums[0] }, 1);
+        }
+        WriteParams { quorums, ..setup }
+    }
+
+    pub(super) fn forbid_substitute(write: &mut WriteQuorum, index: usize) {
+        write.slots[index].substitute = MissedWriteDestination::Forbidden;
     }
 }

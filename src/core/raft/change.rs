@@ -280,14 +280,11 @@ impl Raft {
         if to != self.id {
             let deadline = self.now + self.options.election_ticks;
             leader_state.transfer = Some(LeaderTransfer { to, manual, deadline });
-            plant!(LeaseAfterTransfer, {
-                self.maybe_send_timeout_now(None);
-                return Ok(());
-            });
             // Disable lease reads. A lease is safe only because voters do not vote for another
             // candidate while it lasts. Voters make an exception for the target of a transfer, so
             // the target could be elected before the lease expires.
             leader_state.lease_revoked = true;
+            plant!(LeaseAfterTransfer, leader_state.lease_revoked = false);
             self.maybe_send_timeout_now(None);
         }
         Ok(())

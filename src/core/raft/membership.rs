@@ -103,10 +103,8 @@ impl Membership {
         value_of: impl Fn(ReplicaId) -> T,
     ) -> T {
         let incoming = highest_value_reached_by_majority(&self.voters, &value_of);
-        plant!(LearnerCounts, let incoming = {
-            let replicas = &self.voters | &self.learners;
-            highest_value_reached_by_majority(&replicas, &value_of)
-        });
+        plant!(LearnerCounts, let incoming =
+            highest_value_reached_by_majority(&(&self.voters | &self.learners), &value_of));
         plant!(SingleQuorumInJoint, return incoming);
         // Joint consensus needs a majority of both the new and the outgoing voters, so take the
         // lower of the two values.

@@ -346,11 +346,8 @@ impl StateMachine {
         // the revision, so its version must increase with every entry.
         let mut revision = self.applied.revision.next(Timestamp(0));
         let mut outcome = ApplyOutcome::default();
-        plant!(TimeJumpsOnElection if matches!(entry.payload, Payload::Empty), {
-            const LEAP_MS: u64 = 10_000;
-            revision = revision.next(Timestamp::from_wall_ms(revision.wall_ms() + LEAP_MS));
-            self.applied.time_ms += LEAP_MS;
-        });
+        plant!(TimeJumpsOnElection if matches!(entry.payload, Payload::Empty),
+            revision = planted::jump_ahead(&mut self.applied, revision));
         match &entry.payload {
             Payload::Empty => {}
             Payload::Membership(membership) => {
@@ -1012,4 +1009,16 @@ fn condition_holds(
             before.value.as_ref() == Some(value)
         }
     })
+}
+
+#[cfg(any(test, feature = "testing"))]
+mod planted {
+    use super::*;
+
+    /// Advances the group's time, and returns `revision` advanced by the same amount.
+    pub(super) fn jump_ahead(applied: &mut AppliedState, revision: Revision) -> Revision {
+        const LEAP_MS: u64 = 10_000;
+        applied.time_ms += LEAP_MS;
+        revision.next(Timestamp::from_wall_ms(revision.wall_ms() + LEAP_MS))
+    }
 }

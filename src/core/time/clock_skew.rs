@@ -302,10 +302,7 @@ impl PeerClocks {
         wall_ms: u64,
         now: Moment,
     ) -> Option<ConfirmedTime> {
-        plant!(
-            OwnClockTrusted,
-            return Some(ConfirmedTime { reached_ms: wall_ms, ttl_start_ms: wall_ms })
-        );
+        plant!(OwnClockTrusted, return Some(planted::trust_clock(wall_ms)));
         let local = offset_from_monotonic_ms(wall_ms, now);
         let known = other_members.iter().filter_map(|member| self.peers.get(member));
         let estimates = known.filter_map(|peer| peer.estimates_near(local));
@@ -337,6 +334,15 @@ impl PeerClocks {
 fn offset_from_monotonic_ms(wall_ms: u64, now: Moment) -> i64 {
     let monotonic_ms = now.0 / 1000;
     i64::try_from(wall_ms).unwrap_or(i64::MAX).saturating_sub_unsigned(monotonic_ms)
+}
+
+#[cfg(any(test, feature = "testing"))]
+mod planted {
+    use super::*;
+
+    pub(super) fn trust_clock(wall_ms: u64) -> ConfirmedTime {
+        ConfirmedTime { reached_ms: wall_ms, ttl_start_ms: wall_ms }
+    }
 }
 
 #[cfg(test)]

@@ -305,10 +305,8 @@ impl CrdtRow {
         }
         let clamp_dot = |dot: Dot| {
             let writer = dot.writer;
-            plant!(
-                WriterBackdated if writer.first.wall_ms() > latest_ms,
-                let writer = Writer { first: Timestamp::from_wall_ms(latest_ms), ..writer }
-            );
+            plant!(WriterBackdated if writer.first.wall_ms() > latest_ms,
+                let writer = Writer { first: Timestamp::from_wall_ms(latest_ms), ..writer });
             Dot { timestamp: clamped[&dot.timestamp], writer }
         };
         let clamp_entry = |mut entry: Entry| {

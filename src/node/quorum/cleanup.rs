@@ -145,9 +145,21 @@ pub(super) fn must_keep_rows(
 }
 
 fn owns_partition(placement: &Placement, local_id: NodeId, partition: PartitionId) -> bool {
-    plant!(DroppedWhileMoving, {
-        let current = placement.rings_for_writes(partition).current;
-        return current.primaries(partition).contains(&local_id);
-    });
+    #[cfg(any(test, feature = "testing"))]
+    plant!(DroppedWhileMoving, return planted::is_current_owner(placement, local_id, partition));
     placement.is_partition_owner(local_id, partition)
+}
+
+#[cfg(any(test, feature = "testing"))]
+mod planted {
+    use super::*;
+
+    pub(super) fn is_current_owner(
+        placement: &Placement,
+        node: NodeId,
+        partition: PartitionId,
+    ) -> bool {
+        let current = placement.rings_for_writes(partition).current;
+        current.primaries(partition).contains(&node)
+    }
 }

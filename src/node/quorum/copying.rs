@@ -256,7 +256,9 @@ impl PartitionCopier {
             // A throttled source returns less than requested. The next page must end at the same row.
             scan.max_page_bytes = page.cost_bytes().min(scan.max_page_bytes.into()) as u32;
         }
-        plant!(AbsenceProvesDeletion if reply.complete, delete_absent_rows(self, scan, &mut page));
+        #[cfg(any(test, feature = "testing"))]
+        plant!(AbsenceProvesDeletion if reply.complete,
+            planted::delete_absent_rows(self, scan, &mut page));
         self.store_page((scan.keyspace, scan.partition), page, scan.epoch, floor).await?;
         scan.compare = digest.or(scan.compare.take());
         Ok(last)
@@ -631,21 +633,26 @@ impl CopySources {
     }
 }
 
-/// A planted bug: if `page` is a whole partition, adds tombstones for the old local rows that it lacks.
-#[allow(dead_code, reason = "the features of another crate decide whether `plant!` calls it")]
-fn delete_absent_rows(copier: &PartitionCopier, scan: &Scan, page: &mut ScanPage) {
+#[cfg(any(test, feature = "testing"))]
+mod planted {
     use coterie_core::types::Version;
-    if scan.after.is_some() || !page.done {
-        return;
-    }
-    let floor = copier.ownership.topology.load().reap_floor(scan.partition);
-    let local =
-        copier.ownership.replica.store.scan((scan.keyspace, scan.partition), None, usize::MAX);
-    for (key, record) in local.unwrap_or_default().rows {
-        let is_listed = page.rows.iter().any(|(listed, _)| *listed == key);
-        if !is_listed && floor.is_at_or_above_record(&record) {
-            let version = Version { timestamp: Timestamp(floor.at.0 + 1), ..record.version };
-            page.rows.push((key, RowData::new(version, None)));
+
+    use super::*;
+
+    /// If `page` is a whole partition, adds tombstones for the old local rows that it lacks.
+    pub(super) fn delete_absent_rows(copier: &PartitionCopier, scan: &Scan, page: &mut ScanPage) {
+        if scan.after.is_some() || !page.done {
+            return;
+        }
+        let floor = copier.ownership.topology.load().reap_floor(scan.partition);
+        let local =
+            copier.ownership.replica.store.scan((scan.keyspace, scan.partition), None, usize::MAX);
+        for (key, record) in local.unwrap_or_default().rows {
+            let is_listed = page.rows.iter().any(|(listed, _)| *listed == key);
+            if !is_listed && floor.is_at_or_above_record(&record) {
+                let version = Version { timestamp: Timestamp(floor.at.0 + 1), ..record.version };
+                page.rows.push((key, RowData::new(version, None)));
+            }
         }
     }
 }

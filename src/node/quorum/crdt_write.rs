@@ -26,7 +26,6 @@ use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     CrdtUpdate, CrdtUpdateReply, Message, ReplicaRejection, RequestId, UpdatedRow,
 };
-use coterie_core::plant;
 use coterie_core::quorum::selection::WorkKind;
 use coterie_core::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
 use coterie_core::quorum::{PrimaryReplica, timeout_error};
@@ -446,12 +445,8 @@ impl Coordinator {
     ) -> Result<Vec<UpdatedRow>, ReplicaRejection> {
         let merge = update.keyspace.merge_strategy();
         let count = update.updates.len();
-        plant!(ContextLostInForwarding, let update = CrdtUpdate {
-            updates: (update.updates.iter().cloned())
-                .map(|(key, update)| (key, RowUpdate { context: None, ..update }))
-                .collect(),
-            ..update
-        });
+        #[cfg(any(test, feature = "testing"))]
+        coterie_core::plant!(ContextLostInForwarding, let update = planted::drop_contexts(update));
         let call = self.calls.send(owner, TrafficClass::Client, |request| {
             Message::CrdtUpdate(CrdtUpdate { request, ..update })
         })?;
@@ -477,6 +472,18 @@ fn order_avoided_nodes_last(
 ) -> Vec<NodeId> {
     primaries.sort_by_key(|primary| avoided.contains(&primary.node));
     primaries.into_iter().map(|primary| primary.node).collect()
+}
+
+#[cfg(any(test, feature = "testing"))]
+mod planted {
+    use super::*;
+
+    pub(super) fn drop_contexts(update: CrdtUpdate) -> CrdtUpdate {
+        let updates = (update.updates.iter().cloned())
+            .map(|(key, update)| (key, RowUpdate { context: None, ..update }))
+            .collect();
+        CrdtUpdate { updates, ..update }
+    }
 }
 
 #[cfg(test)]

@@ -582,10 +582,8 @@ impl HintedHandoff {
         rows: &WriteRows,
         owners: Vec<NodeId>,
     ) -> Result<(), HintLogError> {
-        plant!(HintForPreviousOwnerDropped, {
-            self.finish_redirected_hint(queue, id);
-            return Ok(());
-        });
+        #[cfg(any(test, feature = "testing"))]
+        plant!(HintForPreviousOwnerDropped, return planted::drop_hint(self, queue, id));
         for owner in owners {
             if owner != self.ownership.local_id {
                 self.append_hint(HintQueueId { target: owner, ..queue }, rows.clone());
@@ -671,4 +669,18 @@ fn is_permanent(rejection: ReplicaRejection) -> bool {
             | ReplicaRejection::ContextNotReached
             | ReplicaRejection::BatchTooLarge
     )
+}
+
+#[cfg(any(test, feature = "testing"))]
+mod planted {
+    use super::*;
+
+    pub(super) fn drop_hint(
+        hints: &HintedHandoff,
+        queue: HintQueueId,
+        id: u64,
+    ) -> Result<(), HintLogError> {
+        hints.finish_redirected_hint(queue, id);
+        Ok(())
+    }
 }

@@ -109,23 +109,13 @@ impl<'t> QuorumRule<'t> {
             }
         }
         plant!(LocalOneCountsRemoteReplica if level == Level::LocalOne, quorums[0].members = owners);
-        plant!(
-            LocalQuorumCountsRemoteAcks
-                if level == Level::LocalQuorum && self.access == AccessKind::Write,
-            quorums[0].members = owners
-        );
-        plant!(
-            LocalQuorumReadsRemoteReplica
-                if level == Level::LocalQuorum && self.access == AccessKind::Read,
-            quorums[0].members = owners
-        );
-        plant!(EachQuorumSkipsRemoteRegion if level == Level::EachQuorum, {
-            let region = self.local_region();
-            let local = OwnerQuorum::for_level(Level::LocalQuorum, owners, role, region, region_at);
-            if !local.is_empty() {
-                quorums = local;
-            }
-        });
+        plant!(LocalQuorumCountsRemoteAcks if level == Level::LocalQuorum
+            && self.access == AccessKind::Write, quorums[0].members = owners);
+        plant!(LocalQuorumReadsRemoteReplica if level == Level::LocalQuorum
+            && self.access == AccessKind::Read, quorums[0].members = owners);
+        #[cfg(any(test, feature = "testing"))]
+        plant!(EachQuorumSkipsRemoteRegion if level == Level::EachQuorum,
+            quorums = planted::local_quorums(self, owners, role, region_at).unwrap_or(quorums));
         Ok(quorums)
     }
 
@@ -239,6 +229,23 @@ pub(crate) fn regions_below_level<'t>(
         !region.is_empty() && reachable < level.required_responses(in_region().count() as u32)
     });
     regions.into_iter().map(str::to_owned).collect()
+}
+
+#[cfg(any(test, feature = "testing"))]
+mod planted {
+    use super::*;
+
+    /// Returns the quorum of the coordinator's region, or `None` if that region has no owner.
+    pub(super) fn local_quorums<'r>(
+        rule: &QuorumRule<'_>,
+        owners: ReplicaSet,
+        role: OwnerRole,
+        region_at: impl Fn(usize) -> &'r str,
+    ) -> Option<OwnerQuorums> {
+        let region = rule.local_region();
+        let local = OwnerQuorum::for_level(Level::LocalQuorum, owners, role, region, region_at);
+        (!local.is_empty()).then_some(local)
+    }
 }
 
 #[cfg(test)]

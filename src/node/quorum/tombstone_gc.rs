@@ -247,14 +247,8 @@ impl TombstoneGc {
         plant!(OutdatedRowsKept, let is_rolled_back = false);
         plant!(RefillHidesRollback if !self.ownership.replica.has_all_data(), let is_rolled_back = false);
         if is_rolled_back {
-            plant!(RollbackErasesRows, {
-                use coterie_storage::wal::WalRecord::DropPartition;
-                let partitions = topology.keyspace_partitions();
-                let drops = Vec::from_iter(partitions.map(|(key, _)| DropPartition(key.0, key.1)));
-                let discard = crate::replica::committer::ReplyTo::Discard;
-                _ = self.ownership.replica.committer.submit_raft_records(drops, discard);
-                _ = self.ownership.replica.wait_for_queued_commits().await;
-            });
+            #[cfg(any(test, feature = "testing"))]
+            plant!(RollbackErasesRows, planted::drop_all_partitions(self, topology).await);
             let evidence = "it predates a removal of tombstones that this node agreed to";
             self.ownership.replica.on_rollback_detected(&self.ownership.tasks, evidence.to_owned());
         } else if fence.unreported_loss_count().is_none()
@@ -354,4 +348,19 @@ fn describe_unreachable(topology: &Topology, nodes: &BTreeSet<NodeId>) -> String
     let names = Vec::from_iter(nodes.iter().map(describe).collect::<BTreeSet<String>>());
     let verb = if names.len() == 1 { "is" } else { "are" };
     format!("{} {verb} unreachable", join_names(&names))
+}
+
+#[cfg(any(test, feature = "testing"))]
+mod planted {
+    use coterie_storage::wal::WalRecord::DropPartition;
+
+    use super::*;
+    use crate::replica::committer::ReplyTo;
+
+    pub(super) async fn drop_all_partitions(gc: &TombstoneGc, topology: &Topology) {
+        let partitions = topology.keyspace_partitions();
+        let drops = Vec::from_iter(partitions.map(|(key, _)| DropPartition(key.0, key.1)));
+        _ = gc.ownership.replica.committer.submit_raft_records(drops, ReplyTo::Discard);
+        _ = gc.ownership.replica.wait_for_queued_commits().await;
+    }
 }

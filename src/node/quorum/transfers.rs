@@ -196,10 +196,8 @@ impl KeyspaceCopy<'_> {
         // An owner may be skipped only if a handover will copy its rows later.
         let is_bypassed = |node: &NodeId| {
             let region = current.region_of(*node);
-            plant!(
-                UnreachableRegionBypassedUnforced if outages.unreachable_regions().contains(region),
-                return true
-            );
+            plant!(UnreachableRegionBypassedUnforced
+                if outages.unreachable_regions().contains(region), return true);
             outages.is_bypassed(region)
                 && outages.former_owners(keyspace, partition).is_some_and(|former_owners| {
                     former_owners.contains(node) || next.primaries(partition).contains(node)

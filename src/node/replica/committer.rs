@@ -712,12 +712,8 @@ impl Committer {
         change_logs: &mut StagedLogs,
     ) {
         let logged = batch.as_slice();
-        plant!(
-            RepairsNotLogged if logged.iter().filter_map(QueueEntry::as_row).all(|queued| {
-                queued.update.is_none() && !queued.reply_to.is_client_write()
-            }),
-            let logged = &logged[..0]
-        );
+        #[cfg(any(test, feature = "testing"))]
+        plant!(RepairsNotLogged if planted::has_only_repairs(logged), let logged = &logged[..0]);
         let rows = stored_quorum_rows(logged);
         let records =
             self.change_logs.prepare_commit(change_logs, &self.store, rows, || self.env.wall_ms());
@@ -871,6 +867,16 @@ fn rows_to_publish(batch: &[QueueEntry]) -> impl Iterator<Item = (PartitionId, &
     });
     let queued = queued.map(|queued| (queued.partition, &queued.row));
     queued.chain(applied.map(|(partition, row)| (*partition, row)))
+}
+
+#[cfg(any(test, feature = "testing"))]
+mod planted {
+    use super::*;
+
+    pub(super) fn has_only_repairs(batch: &[QueueEntry]) -> bool {
+        let mut rows = batch.iter().filter_map(QueueEntry::as_row);
+        rows.all(|queued| queued.update.is_none() && !queued.reply_to.is_client_write())
+    }
 }
 
 #[cfg(test)]

@@ -15,7 +15,6 @@ use coterie_core::kv::idempotency::IdempotencyKey;
 use coterie_core::kv::{CausalToken, Operation, Outcome, Request, RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorScope;
 use coterie_core::listing::{Direction, KeyRange, ListRange, MAX_LIST_PAGE_BYTES, Page};
-use coterie_core::plant;
 use coterie_core::shard::range_delete::{MAX_BATCH_BYTES, MAX_BATCH_KEYS};
 use coterie_core::types::{Key, share_hash_tag};
 use futures_util::future::join_all;
@@ -191,10 +190,9 @@ impl RangeDeleteService {
         keys: KeyRange,
         atomic: bool,
     ) -> Result<DeleteProgress, RequestError> {
-        plant!(RangeDeleteEndsAtListedKey, let keys = {
-            let page = self.list_batch(context, &keys).await?;
-            page.rows.last().map_or(keys.clone(), |(last, _)| keys.through(last, Direction::Forward))
-        });
+        #[cfg(any(test, feature = "testing"))]
+        coterie_core::plant!(RangeDeleteEndsAtListedKey, let keys =
+            planted::end_at_listed_key(&keys, &self.list_batch(context, &keys).await?));
         let strong = context.admitted.strong_coordinator(keyspace);
         let shard = context.partitions[0];
         let (deleted, reached) =
@@ -360,4 +358,13 @@ async fn delete_once(
         }
     }
     Ok(progress)
+}
+
+#[cfg(any(test, feature = "testing"))]
+mod planted {
+    use super::*;
+
+    pub(super) fn end_at_listed_key(keys: &KeyRange, page: &Page<ListedRow>) -> KeyRange {
+        page.rows.last().map_or(keys.clone(), |(last, _)| keys.through(last, Direction::Forward))
+    }
 }

@@ -361,17 +361,12 @@ impl StrongKeyspaceCoordinator<'_> {
             read = Box::pin(self.read_members(group, key, read, consistency, deadline)).await?;
         }
         let RecordRead { mut record, mut revision, .. } = read;
+        plant!(ExpiryByReaderClock if !matches!(consistency, Consistency::Stale { .. }),
+            record = record.filter(|record| !self.is_expired_locally(record)));
         // The value has expired by the confirmed time, but perhaps not by the Raft group's
         // time. A stale read can simply report it as absent. Any other read must first commit the
         // expiry through the group, and then read again.
         let is_expired = record.as_ref().is_some_and(|record| self.is_expired_locally(record));
-        plant!(
-            ExpiryByReaderClock if is_expired && !matches!(consistency, Consistency::Stale { .. }),
-            let is_expired = {
-                record = None;
-                false
-            }
-        );
         if is_expired {
             record = match consistency {
                 Consistency::Stale { .. } => {

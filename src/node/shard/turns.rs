@@ -330,12 +330,10 @@ impl GroupReplica {
             match self.raft.propose(entry) {
                 Ok(position) => {
                     last_entry = Some(position);
+                    #[cfg(any(test, feature = "testing"))]
+                    plant!(CallRepliedBeforeCommit, let requester =
+                        planted::respond_early(requester, &response, responses));
                     let Some(requester) = requester else { continue };
-                    plant!(CallRepliedBeforeCommit, {
-                        let response = coterie_core::message::GroupResponse::Called(response);
-                        responses.push((requester, Ok(response)));
-                        continue;
-                    });
                     self.pending.add_call(position, requester, response);
                 }
                 // The later calls have seen this call's writes, so they fail with it.
@@ -368,11 +366,8 @@ impl GroupReplica {
         unlogged: Vec<(Requester, CallResponse)>,
         responses: &mut Responses,
     ) {
-        plant!(CallReadUnconfirmed, {
-            use coterie_core::message::GroupResponse;
-            let called = |(to, response)| (to, Ok(GroupResponse::Called(response)));
-            return responses.extend(unlogged.into_iter().map(called));
-        });
+        #[cfg(any(test, feature = "testing"))]
+        plant!(CallReadUnconfirmed, return planted::respond_to_all(unlogged, responses));
         let token = self.pending.next_read_token();
         let base = self.raft.log().last_position();
         plant!(CallReadUncommitted, let base = self.machine.applied_state().position);
@@ -432,5 +427,28 @@ fn to_response(reply: CommandReply) -> CallResponse {
             CallResponse::SessionRejected(error)
         }
         _ => CallResponse::ReplyDiscarded,
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
+mod planted {
+    use coterie_core::message::GroupResponse;
+
+    use super::*;
+
+    /// Responds immediately, and returns `None` so that nobody waits for the commit.
+    pub(super) fn respond_early(
+        requester: Option<Requester>,
+        response: &CallResponse,
+        responses: &mut Responses,
+    ) -> Option<Requester> {
+        respond_to_all(vec![(requester?, response.clone())], responses);
+        None
+    }
+
+    pub(super) fn respond_to_all(calls: Vec<(Requester, CallResponse)>, responses: &mut Responses) {
+        for (requester, response) in calls {
+            responses.push((requester, Ok(GroupResponse::Called(response))));
+        }
     }
 }

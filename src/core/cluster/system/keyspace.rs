@@ -182,9 +182,8 @@ impl Keyspace {
     /// for a quorum keyspace.
     pub fn group_for_key(&self, key: &Key) -> Option<GroupId> {
         let shards = self.shard_partitioning()?;
-        plant!(RoutedByWrongShardCount, let shards = {
-            Partitioning::new(self.shards?.div_ceil(2)).ok()?
-        });
+        plant!(RoutedByWrongShardCount, let shards =
+            Partitioning::new(self.shards?.div_ceil(2)).ok()?);
         Some(GroupId::new(self.id, shards.partition_for_key(key)))
     }
 

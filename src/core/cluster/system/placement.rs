@@ -153,11 +153,7 @@ impl GroupPlacement {
         let voters = self.guaranteed_voters();
         let target = self.target_nodes();
         self.former_nodes.extend(&current);
-        plant!(ReusedReplicaId, let current = {
-            let removed = self.replicas.values_mut().rev().filter(|node| !nodes.contains(&**node));
-            removed.zip(nodes.difference(&current)).for_each(|(old, new)| *old = *new);
-            self.nodes()
-        });
+        plant!(ReusedReplicaId, let current = planted::reuse_replica_ids(self, nodes));
         self.replicas.retain(|_, node| nodes.contains(node));
         for node in nodes.difference(&current) {
             self.replicas.insert(allocate_replica_id(next), *node);
@@ -200,5 +196,21 @@ impl GroupPlacement {
             self.replicas.insert(allocate_replica_id(next), node);
             self.generation = index.0;
         }
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
+mod planted {
+    use super::*;
+
+    /// Gives the replica IDs of the removed nodes to the added ones. Returns the resulting nodes.
+    pub(super) fn reuse_replica_ids(
+        placement: &mut GroupPlacement,
+        nodes: &BTreeSet<NodeId>,
+    ) -> BTreeSet<NodeId> {
+        let current = placement.nodes();
+        let removed = placement.replicas.values_mut().rev().filter(|node| !nodes.contains(&**node));
+        removed.zip(nodes.difference(&current)).for_each(|(old, new)| *old = *new);
+        placement.nodes()
     }
 }

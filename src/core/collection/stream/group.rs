@@ -370,10 +370,8 @@ impl Group {
                 self.owned_mut(owner).remove(transaction, key)?;
             }
             self.owned_mut(entry.consumer).insert(transaction, key, [])?;
-            plant!(
-                ClaimAcknowledgesEntry if previous_owner.is_some(),
-                self.acknowledge(transaction, entry.id)?
-            );
+            plant!(ClaimAcknowledgesEntry if previous_owner.is_some(),
+                self.acknowledge(transaction, entry.id)?);
         }
         Ok(())
     }

@@ -231,9 +231,8 @@ impl AntiEntropy {
     ) -> Result<ComparedRange, AntiEntropyError> {
         let ReplicaPair { keyspace, partition, peer } = pair;
         let location = (keyspace, partition);
-        plant!(CoveredWithoutComparison if purpose == Purpose::Cover, {
-            return Ok(ComparedRange { reached: None, failure: None });
-        });
+        plant!(CoveredWithoutComparison if purpose == Purpose::Cover,
+            return Ok(ComparedRange { reached: None, failure: None }));
         self.check_can_sync_with(peer)?;
         let is_paced = !self.runs.lock().awaits(pair);
         if is_paced {

@@ -6,7 +6,6 @@ use std::time::Duration;
 use coterie_core::codec::Reader;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, OpaqueMessage, ReplicaRejection, RequestId};
-use coterie_core::plant;
 use coterie_core::quorum::anti_entropy::{
     MESSAGE_FORMAT, SyncQuery, SyncReply, SyncRequest, range_digest,
 };
@@ -52,11 +51,8 @@ impl AntiEntropy {
         let topology = self.wait_for_epoch(epoch).await?;
         Ok(Some(match query {
             SyncQuery::Ends { since } => {
-                plant!(EndsReadBeforeFence, {
-                    let ends = replica.committer.change_logs.ends(since);
-                    let ends = ends.ok_or(ReplicaRejection::NotServing)?;
-                    return Ok(Some(SyncReply::Ends { fence: self.confirm_fence().await, ends }));
-                });
+                #[cfg(any(test, feature = "testing"))]
+                coterie_core::plant!(EndsReadBeforeFence, return planted::ends(self, since).await);
                 // The order matters: the ends must include every write up to the fence.
                 let fence = self.confirm_fence().await;
                 SyncReply::Ends { fence, ends: replica.journal_ends(since).await? }
@@ -137,4 +133,16 @@ pub(crate) fn rejection_reply(request: RequestId, rejection: ReplicaRejection) -
 
 fn reply_message(request: RequestId, result: &SyncResult) -> Message {
     Message::AntiEntropyReply(OpaqueMessage { request, body: MESSAGE_FORMAT.encode(result) })
+}
+
+#[cfg(any(test, feature = "testing"))]
+mod planted {
+    use super::*;
+
+    /// Reads the ends of the journal before it confirms the fence.
+    pub(super) async fn ends(anti_entropy: &AntiEntropy, since: Option<LogPosition>) -> SyncResult {
+        let ends = anti_entropy.ownership.replica.committer.change_logs.ends(since);
+        let ends = ends.ok_or(ReplicaRejection::NotServing)?;
+        Ok(Some(SyncReply::Ends { fence: anti_entropy.confirm_fence().await, ends }))
+    }
 }

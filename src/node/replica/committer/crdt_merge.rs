@@ -244,11 +244,9 @@ impl<'s> BatchMerger<'s> {
             if let Err(ReplicaRejection::WrongType { update_index, .. }) = &mut merged {
                 *update_index = u16::try_from(records.len()).unwrap_or(u16::MAX);
             }
-            plant!(BatchPartlyRejected if merged.is_err() && !records.is_empty(), {
-                let rejection = merged.as_ref().err().copied();
-                queued.status = rejection.map_or(RowStatus::Skipped, RowStatus::Rejected);
-                break;
-            });
+            #[cfg(any(test, feature = "testing"))]
+            plant!(BatchPartlyRejected
+                if !records.is_empty() && planted::reject(queued, &merged), break);
             records.push(merged?);
         }
         if records.iter().map(RowData::value_len).sum::<usize>() > max_bytes {
@@ -484,3 +482,18 @@ fn to_rejection(error: UpdateError) -> ReplicaRejection {
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(any(test, feature = "testing"))]
+mod planted {
+    use super::*;
+
+    /// Rejects only `queued` if its merge has failed, and returns whether it has.
+    pub(super) fn reject(
+        queued: &mut QueuedRow,
+        merged: &Result<RowData, ReplicaRejection>,
+    ) -> bool {
+        let Err(rejection) = merged else { return false };
+        queued.status = RowStatus::Rejected(*rejection);
+        true
+    }
+}
