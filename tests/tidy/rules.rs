@@ -15,7 +15,7 @@ pub(crate) struct RuleViolation {
 pub(crate) type Rule = fn(&SourceFile) -> Vec<RuleViolation>;
 
 /// All rules, by name.
-pub(crate) const RULES: [(&str, Rule); 10] = [
+pub(crate) const RULES: [(&str, Rule); 11] = [
     ("pure crates", check_pure_crates),
     ("upward paths", check_chained_super_paths),
     ("module names", check_module_names),
@@ -26,6 +26,7 @@ pub(crate) const RULES: [(&str, Rule); 10] = [
     ("unwrapping", check_unwrap_in_production_code),
     ("ignored tests", check_ignored_tests),
     ("admission", check_admission_is_not_bypassed),
+    ("planted bugs", check_planted_bugs_are_short),
 ];
 
 const VAGUE_MODULES: [&str; 9] =
@@ -147,6 +148,19 @@ fn check_admission_is_not_bypassed(source: &SourceFile) -> Vec<RuleViolation> {
         .collect()
 }
 
+/// Flags a `plant!` statement that does not end on its first or second line.
+fn check_planted_bugs_are_short(source: &SourceFile) -> Vec<RuleViolation> {
+    let lines: Vec<&str> = source.code.lines().collect();
+    let is_closed = |code: &str| code.matches('(').count() == code.matches(')').count();
+    let remedy = "move the bug to a function in the file's test-only `planted` module";
+    source
+        .production_code()
+        .filter(|(_, line)| line.contains("plant!(") && !is_closed(line))
+        .filter(|(line_index, line)| !is_closed(&format!("{line}{}", lines[line_index + 1])))
+        .map(|(line_index, _)| source.violation_at(line_index, remedy))
+        .collect()
+}
+
 fn check_unfinished_code(source: &SourceFile) -> Vec<RuleViolation> {
     let calls = ["todo!", "unimplemented!", "dbg!"];
     let unfinished = |line: &str| calls.iter().any(|call| line.contains(call));
@@ -238,6 +252,7 @@ mod tests {
         ("unwrapping", "src/node/a.rs", "x.unwrap()", "x.unwrap_or(1)"),
         ("unwrapping", "src/node/a.rs", "x.expect(\"a\")", "x.expect(\"invariant: a\")"),
         ("ignored tests", "tests/a.rs", "#[ignore]", "#[ignore = \"needs root\"]"),
+        ("planted bugs", "src/node/a.rs", "plant!(A, {\nf();\n});", "plant!(A if b,\nf());"),
         (
             "admission",
             "src/node/service/a.rs",
