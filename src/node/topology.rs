@@ -444,9 +444,9 @@ impl Topology {
         epoch: Epoch,
     ) -> Result<(), RejectReason> {
         let (keyspace, partition) = partition_key;
-        // Reject a request that was routed with a ring older than the partition's fence (the oldest
-        // ring epoch that it still accepts). With such a ring, the coordinator may have skipped new
-        // owners of the partition, which the quorum must now include.
+        // Reject a request that was routed with a ring older than the partition's epoch fence. With
+        // such a ring, the coordinator may have skipped new owners of the partition, which the
+        // quorum must now include.
         let is_stale = epoch < self.oldest_accepted_epoch(partition, access);
         plant!(WriteFenceIgnored if matches!(access, AccessKind::Write), let is_stale = false);
         plant!(ReadFenceIgnored if matches!(access, AccessKind::Read), let is_stale = false);
@@ -471,8 +471,7 @@ impl Topology {
         epoch >= self.oldest_accepted_epoch(partition, AccessKind::Write)
     }
 
-    /// Returns the reap floor of `partition`. Tombstones below this timestamp may be purged,
-    /// because all owners of the partition are known to have the same rows up to that time.
+    /// Returns the [reap floor](coterie_core::cluster::reaping) of `partition`.
     pub(crate) fn reap_floor(&self, partition: PartitionId) -> ReapFloor {
         self.state.reap_state().partition_reap_floor(partition)
     }
@@ -504,8 +503,8 @@ impl Topology {
         }
     }
 
-    /// Returns the oldest ring epoch that `partition` still accepts for reads or writes (its epoch
-    /// fence). A request that was routed with an older ring is rejected.
+    /// Returns the [epoch fence](coterie_core::cluster::system::partition_map#fencing) of
+    /// `partition` for reads or writes.
     fn oldest_accepted_epoch(&self, partition: PartitionId, access: AccessKind) -> Epoch {
         let located = self.default_placement().partition_location(partition);
         match access {

@@ -81,8 +81,7 @@ pub enum SupersededRow {
 }
 
 impl Memtable {
-    /// Creates an empty memtable. `floor` must be an upper bound on the timestamps in all older
-    /// memtables and in the engine.
+    /// Creates an empty memtable. `floor` must satisfy the [module's invariant](self).
     pub(crate) fn new(floor: Timestamp) -> Self {
         let stripes = (0..STRIPES).map(|_| RwLock::default()).collect();
         let (totals, dropped, cleared) = Default::default();
@@ -90,8 +89,7 @@ impl Memtable {
     }
 
     /// Returns whether `record` is certain to supersede any record for its key in older memtables
-    /// and the engine. That is the case if its timestamp is above `floor`, the upper bound on the
-    /// timestamps stored there.
+    /// and the engine. That is the case if its timestamp is above the [floor](self).
     ///
     /// A timestamp equal to `floor` is not enough. Versions with equal timestamps are ordered by
     /// incarnation, so the record that was stored earlier could still win. Expiry versions

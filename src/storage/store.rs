@@ -10,10 +10,10 @@
 //!   to finish. Each memtable, together with the older layers, therefore covers the WAL up to the
 //!   memtable's highest LSN. The engine receives that LSN only with the last batch of the flush.
 //!   After a crash before then, the whole memtable is replayed from the WAL.
-//! * *Floor.* A memtable's floor is an upper bound on the timestamps of all rows in older layers. A
-//!   row whose timestamp is above the floor is known to be the newest without an engine lookup, in
-//!   both reads and flushes, so almost no write needs a read. A flush stores the new bound in the
-//!   engine before it writes the rows, so that the bound also holds after a restart. See `flush`.
+//! * *Floor.* A row whose timestamp is above its memtable's floor (see `memtable`) is known to be
+//!   the newest without an engine lookup, in both reads and flushes, so almost no write needs a
+//!   read. A flush stores the new floor in the engine before it writes the rows, so that it also
+//!   holds after a restart. See `flush`.
 //!
 //! A dropped keyspace disappears for readers immediately and accepts no further rows. The active
 //! memtable records the drop, and the engine drops the keyspace when that memtable is flushed,
@@ -24,9 +24,9 @@
 //! the partition's rows in the older layers are deleted. The flush of that memtable starts by
 //! dropping the partition in the engine. No flush waits for the space to be freed. See `reclaim`.
 //!
-//! A reap floor, which is unrelated to a memtable's floor, is the timestamp up to which a
-//! partition's tombstones and expired values may be removed. Such rows read as absent as soon as
-//! the store receives the reap floor. Their space is reclaimed later. See `reap` and `due_index`.
+//! A [reap floor](coterie_core::cluster::reaping) is unrelated to a memtable's floor. The rows that
+//! it can purge read as absent as soon as the store receives it. Their space is reclaimed later.
+//! See `reap` and `due_index`.
 //!
 //! Invariants:
 //!
@@ -121,8 +121,7 @@ pub struct Store {
     corrupt_rows: AtomicU64,
     losses: Losses,
     runs: RunCache,
-    /// The reap floor of each partition, up to which its tombstones and expired values may be
-    /// removed.
+    /// The [reap floor](coterie_core::cluster::reaping) of each partition.
     floors: RwLock<BTreeMap<KeyspacePartition, ReapFloor>>,
 }
 
@@ -363,9 +362,7 @@ impl Store {
         if tables.frozen.is_some() || totals.highest_lsn.is_none() {
             return false;
         }
-        // Each memtable stores an upper bound (`floor`) on the timestamps of all rows in the engine
-        // and in older memtables. For the new memtable, that bound must also cover the memtable
-        // that is being frozen.
+        // The new memtable's floor must also cover the memtable that is being frozen.
         let floor = tables.active.floor.max(totals.max_timestamp);
         tables.frozen = Some(std::mem::replace(&mut tables.active, Arc::new(Memtable::new(floor))));
         true

@@ -45,12 +45,11 @@ use serde::{Deserialize, Serialize};
 use crate::plant;
 use crate::types::{Epoch, KeyspaceId, NodeId, PartitionId, ReplicaPair, RowData, Timestamp};
 
-/// The reap fence (the timestamp at or below which a node rejects new writes) advances in this many
-/// steps per `--reap-after` period. It moves in steps because each new value has to be persisted.
+/// The [reap fence](self) advances in this many steps per `--reap-after` period. It moves in steps
+/// because each new value has to be persisted.
 pub const FENCE_STEPS: u32 = 16;
 
-/// A partition's reap floor: the timestamp up to which tombstones may be purged. All owners of the
-/// partition are known to have the same rows up to that timestamp.
+/// A partition's [reap floor](self).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReapFloor {
     /// The highest timestamp at which tombstones may be reaped. Zero if nothing may be reaped yet.
@@ -106,8 +105,7 @@ pub struct UnverifiedSender {
     pub epoch: Epoch,
 }
 
-/// Returns the node's reap fence for the wall-clock time `wall_ms`: the timestamp at or below which
-/// the node accepts no new writes.
+/// Returns the node's [reap fence](self) for the wall-clock time `wall_ms`.
 ///
 /// The fence is `wall_ms` minus `reap_after`, rounded down to a multiple of one sixteenth of
 /// `reap_after`. If reaping is disabled, the fence is zero, which is below the timestamp of every
@@ -193,9 +191,8 @@ pub fn partition_sync_marks(
     result
 }
 
-/// The cluster-wide state of tombstone reaping. For each partition, it holds the timestamp up to
-/// which tombstones may be purged (the reap floor), and how far each owner has reported being in
-/// sync with the others.
+/// The cluster-wide state of tombstone reaping. For each partition, it holds the [`ReapFloor`], and
+/// how far each owner has reported being in sync with the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReapState {
     partitions: BTreeMap<PartitionId, PartitionReapState>,
@@ -208,8 +205,8 @@ pub struct ReapState {
     creation_epochs: BTreeMap<KeyspaceId, Epoch>,
 }
 
-/// The state of tombstone reaping for one partition: the timestamp up to which tombstones may be
-/// purged (the reap floor), and how far each owner has reported being in sync with the others.
+/// The state of tombstone reaping for one partition: its [`ReapFloor`], and how far each owner has
+/// reported being in sync with the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct PartitionReapState {
     floor: ReapFloor,
@@ -221,8 +218,7 @@ struct PartitionReapState {
 }
 
 impl ReapState {
-    /// Returns each partition's reap floor, the timestamp up to which its tombstones may be purged.
-    /// Partitions whose floor is still zero are omitted.
+    /// Returns each partition's reap floor. Partitions whose floor is still zero are omitted.
     pub fn floors(&self) -> impl Iterator<Item = (PartitionId, ReapFloor)> + '_ {
         let floors = self.partitions.iter().map(|(partition, entry)| (*partition, entry.floor));
         floors.filter(|(_, floor)| floor.at > Timestamp::default())
@@ -256,10 +252,9 @@ impl ReapState {
     /// Records the timestamp up to which the owner `node` is in sync with the partition's other
     /// owners.
     ///
-    /// The partition's reap floor is the timestamp up to which tombstones may be purged. Once all
-    /// owners have reported a timestamp above the floor, the floor rises to the lowest reported
-    /// timestamp. The new floor takes effect in ring epoch `next_epoch`. Returns whether the floor
-    /// rose.
+    /// Once all owners have reported a timestamp above the partition's reap floor, the floor rises
+    /// to the lowest reported timestamp. The new floor takes effect in ring epoch `next_epoch`.
+    /// Returns whether the floor rose.
     pub(crate) fn record_sync_mark(
         &mut self,
         partition: PartitionId,

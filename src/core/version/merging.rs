@@ -27,8 +27,8 @@ pub struct MergedRow {
 /// What the restore of an incremental backup knows about the rows that its bases have written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BaseBounds {
-    /// The reap floor under which the incremental row was read. Every owner had all updates up to
-    /// it, so those that the row lacks were reaped.
+    /// The [reap floor](crate::cluster::reaping) under which the incremental row was read. The
+    /// updates up to it that the row lacks were reaped.
     pub reap_floor: Timestamp,
     /// No restored row of the bases is dated after this Unix millisecond.
     pub latest_ms: u64,

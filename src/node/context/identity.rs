@@ -83,12 +83,8 @@ impl IdentityStore {
         Arc::clone(&self.denied.read())
     }
 
-    /// Raises the reap fence to `fence` and persists it. Does nothing if the current fence is at
-    /// least as high.
-    ///
-    /// The reap fence is a timestamp: this node promises to reject new writes and hints with
-    /// timestamps at or below it. Tombstones up to the fence can then be purged (reaped), because
-    /// no older write can arrive to resurrect a deleted key.
+    /// Raises the [reap fence](coterie_core::cluster::reaping) to `fence` and persists it. Does
+    /// nothing if the current fence is at least as high.
     pub(crate) fn raise_reap_fence(&self, fence: Timestamp) -> Result<(), IdentityError> {
         self.update(|identity| identity.reap_fence = identity.reap_fence.max(fence))
     }

@@ -1,11 +1,9 @@
 //! Tombstone garbage collection (reaping) for quorum keyspaces.
 //!
-//! A partition's reap floor is the timestamp up to which all its owners are known to have the same
-//! rows, so tombstones at or below it can be deleted. [`coterie_core::cluster::reaping`] defines
-//! the protocol that raises the floor. This task runs one node's part of that protocol:
+//! [`coterie_core::cluster::reaping`] defines reap floors, reap fences and the protocol that raises
+//! them. This task runs one node's part of that protocol:
 //!
-//! 1. The node raises its reap fence ([`crate::replica::fence`]), the timestamp at or below
-//!    which it rejects new writes.
+//! 1. The node raises its reap fence ([`crate::replica::fence`]).
 //! 2. [`AntiEntropy`] confirms that the owners have the same rows up to their fences.
 //! 3. The node reports the confirmed timestamp to the system group (the Raft group that stores
 //!    cluster metadata), which commits a new floor.
@@ -57,8 +55,7 @@ const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The state that the GC task keeps between iterations.
 #[derive(Default)]
 pub(crate) struct GcState {
-    /// The current reap floor of each owned partition. Tombstones at or below this timestamp can be
-    /// deleted.
+    /// The current reap floor of each owned partition.
     floors: BTreeMap<KeyspacePartition, ReapFloor>,
     /// Whether hidden rows may still be in storage.
     is_sweeping: bool,

@@ -1,4 +1,4 @@
-//! The reap fence: a persisted timestamp at or below which this node accepts no new writes.
+//! Persists and enforces this node's [reap fence](coterie_core::cluster::reaping).
 //!
 //! Tombstones up to that timestamp can then be reaped (purged), without the risk that an older
 //! write arrives later and resurrects a deleted key.
@@ -16,14 +16,12 @@ use parking_lot::Mutex;
 use crate::context::env::run_blocking;
 use crate::replica::LocalNode;
 
-/// This node's reap fence, which is a timestamp. The node accepts no new writes at or below the
-/// fence, so older tombstones can be removed safely. See [`coterie_core::cluster::reaping`].
+/// This node's [reap fence](coterie_core::cluster::reaping).
 pub(crate) struct ReapFence {
     replica: Arc<LocalNode>,
     /// The age at which tombstones may be reaped. Zero disables reaping.
     pub(crate) reap_after: Duration,
-    /// The fence timestamp that this node enforces. New writes with this or an earlier timestamp
-    /// are rejected.
+    /// The fence timestamp that this node enforces.
     enforced: AtomicU64,
     /// The highest fence timestamp that is safe to report to other nodes. A timestamp is safe once
     /// it has been persisted, and every write that was accepted before the fence reached that
@@ -86,9 +84,8 @@ impl ReapFence {
         *self.discarded_at_loss_count.lock() = Some(loss_count);
     }
 
-    /// Raises the reap fence to the current time minus `reap_after`, so that this node accepts no
-    /// new writes at or below that timestamp. Waits until all previously accepted writes are
-    /// visible, and then returns the new fence timestamp.
+    /// Raises the reap fence to the current time minus `reap_after`. Waits until all previously
+    /// accepted writes are visible, and then returns the new fence timestamp.
     ///
     /// Returns [`ReplicaRejection::NotServing`] until the node has verified that its data directory
     /// was not rolled back to an earlier state, and while it has an unreported loss.

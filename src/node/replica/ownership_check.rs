@@ -222,9 +222,7 @@ impl OwnershipCheckedReplica {
         {
             return Err(RejectReason::Rejected(ReplicaRejection::NotServing));
         }
-        // This node accepts no new writes with a timestamp at or below its reap fence, because
-        // tombstones up to that timestamp may be purged. Advance the clock past the fence, so that
-        // the update gets a later timestamp.
+        // Advance the clock past the reap fence, so that the update gets a timestamp above it.
         let fence = self.fence.fence_timestamp();
         self.replica.clock.observe_remote_timestamp(fence);
         let rows = WriteRows::from_rows(updates.iter().map(|(key, _)| Row {
@@ -263,14 +261,13 @@ impl OwnershipCheckedReplica {
     /// Rejects a write that could resurrect a deleted key whose tombstone was already purged
     /// (reaped).
     ///
-    /// `floor` holds the timestamp up to which the partition's tombstones may be purged. Two kinds
-    /// of writes are rejected:
+    /// `floor` is the partition's [reap floor](coterie_core::cluster::reaping). Two kinds of writes
+    /// are rejected:
     ///
     /// * An old row whose sender did not know about `floor` yet, as shown by the sender's ring
     ///   `epoch`.
-    /// * A new client write with a timestamp at or below this node's reap fence, the timestamp up
-    ///   to which the node has promised to accept no new writes. For a change of a TTL, this is
-    ///   the expiry version, because the value may be arbitrarily old.
+    /// * A new client write with a timestamp at or below this node's reap fence. For a change of a
+    ///   TTL, this is the expiry version, because the value may be arbitrarily old.
     pub(crate) fn check_cannot_resurrect_key(
         &self,
         floor: ReapFloor,

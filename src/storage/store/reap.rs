@@ -1,10 +1,10 @@
 //! Reaping: hides obsolete tombstones and expired values, and reclaims their space.
 //!
-//! A partition's reap floor is the timestamp up to which such rows may be removed. The rows are
-//! hidden immediately, by comparing them with the floor at read time. It therefore does not matter
-//! when their space is reclaimed or whether a crash brings them back, and reclaiming needs no WAL
-//! record. Only a restore can bring back an older row of such a key. [`Store::drop_key`], which has a
-//! WAL record, then removes the hidden rows first.
+//! Such rows may be removed up to their partition's [reap floor](coterie_core::cluster::reaping).
+//! They are hidden immediately, by comparing them with the floor at read time. It therefore does
+//! not matter when their space is reclaimed or whether a crash brings them back, and reclaiming
+//! needs no WAL record. Only a restore can bring back an older row of such a key.
+//! [`Store::drop_key`], which has a WAL record, then removes the hidden rows first.
 //!
 //! An old row can arrive after a newer row for the same key was flushed to the engine. The old row
 //! stays in a memtable until the next flush. The newer row must not be reclaimed before then, or
@@ -44,8 +44,8 @@ pub struct ReapProgress {
 }
 
 impl Store {
-    /// Replaces the reap floors: for each partition, the timestamp up to which tombstones and
-    /// expired values may be purged. Nothing is purged from partitions that are not in `floors`.
+    /// Replaces the [reap floors](coterie_core::cluster::reaping). Nothing is purged from
+    /// partitions that are not in `floors`.
     pub fn set_reap_floors(&self, floors: BTreeMap<KeyspacePartition, ReapFloor>) {
         *self.floors.write() = floors;
     }
@@ -83,9 +83,8 @@ impl Store {
     }
 
     /// Scans the next `max_rows` engine rows of a partition. Deletes a tombstone or expired value
-    /// if it is at or below the partition's reap floor (the timestamp up to which such rows may be
-    /// purged). Keys that also have a row in a memtable are skipped. Unlike
-    /// [`Store::reap_due`], this needs no index.
+    /// if it is at or below the partition's [reap floor](coterie_core::cluster::reaping). Keys that
+    /// also have a row in a memtable are skipped. Unlike [`Store::reap_due`], this needs no index.
     ///
     /// If the node accepted a row before learning the current reap floor, that row must be inserted
     /// with [`Store::publish_rows`] before this call. Otherwise this call could delete the

@@ -18,9 +18,9 @@
 //! * A removed node never rejoins.
 //! * A replica ID is never used after its Raft state is lost. A node that loses its data returns
 //!   with a new incarnation, and gets a new replica ID in every group.
-//! * The ring epoch increases exactly when a command changes the ring or raises a reap floor (the
-//!   timestamp below which a partition's tombstones may be purged). The epoch also jumps ahead
-//!   after a forced recovery of the system group.
+//! * The ring epoch increases exactly when a command changes the ring or raises a
+//!   [reap floor](crate::cluster::reaping). The epoch also jumps ahead after a forced recovery of
+//!   the system group.
 //! * A Raft group exists for each shard of each live strong keyspace, and for nothing else.
 //!
 //! # Caveats

@@ -77,8 +77,8 @@ fn arbitrary_place_group_command() -> impl Strategy<Value = SystemCommand> {
 }
 
 /// Generates anti-entropy sync reports. They use few distinct partitions and timestamps, so that it
-/// is common for all owners of a partition to report it. A partition's reap floor (the timestamp
-/// below which tombstones may be purged) rises only once all of its owners have reported.
+/// is common for all owners of a partition to report it. A partition's reap floor rises only once
+/// all of its owners have reported.
 fn arbitrary_sync_report() -> impl Strategy<Value = SystemCommand> {
     let mark = (1_u64..=9, 0_u64..=30);
     let mark = mark.prop_map(|(at, epoch)| SyncMark { at: Timestamp(at), epoch: Epoch(epoch) });

@@ -32,8 +32,7 @@ impl AntiEntropyError {
     /// a retry may succeed without intervention.
     ///
     /// Such failures are common even when membership is stable, because the ring epoch also
-    /// advances whenever tombstone GC raises a reap floor (the timestamp up to which tombstones may
-    /// be purged).
+    /// advances whenever tombstone GC raises a [reap floor](coterie_core::cluster::reaping).
     pub(super) fn is_transient(self) -> bool {
         let transient = [
             ReplicaRejection::StaleRing,

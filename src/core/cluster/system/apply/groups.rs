@@ -1,5 +1,5 @@
 //! Applies the commands that assign Raft groups to nodes, force the recovery of groups, and advance
-//! the reap floor. The reap floor is the timestamp up to which tombstones may be purged.
+//! the [reap floor](crate::cluster::reaping).
 //!
 //! Forced recovery is for any group that has permanently lost its majority, including the system
 //! group itself. See `raft::recovery`.
@@ -187,9 +187,9 @@ impl SystemState {
     }
 
     /// Records a node's sync report. For each partition, the report gives the timestamp up to which
-    /// the node is in sync with the other owners. The partition's reap floor (the timestamp up to
-    /// which tombstones may be purged) is raised once all owners have reported a timestamp above
-    /// it.
+    /// the node is in sync with the other owners. The partition's
+    /// [reap floor](crate::cluster::reaping) is raised once all owners have reported a timestamp
+    /// above it.
     ///
     /// The report is ignored if `incarnation` is not the node's current incarnation, because the
     /// node has then lost its data since it sent the report. Partitions that are moving or waiting

@@ -83,8 +83,8 @@ pub struct ActiveMove {
     pub phase: MovePhase,
 }
 
-/// The placement of one partition: its current ring layout, the oldest ring epoch that its replicas
-/// accept in requests (`fence`), and its move in progress, if any.
+/// The placement of one partition: its current ring layout, its [fence](self#fencing), and its move
+/// in progress, if any.
 ///
 /// Stored only for partitions that are moving or differ from the map's defaults.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,8 +113,8 @@ pub struct PartitionMap {
     pub(super) outages: RegionOutages,
 }
 
-/// The routing information of one partition. Its ring layouts determine the owners.
-/// Its fences are the oldest ring epochs that the replicas accept in requests.
+/// The routing information of one partition. Its ring layouts determine the owners, and its
+/// [fences](self#fencing) determine which requests they accept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PartitionLocation {
     /// The ring layout that determines the partition's current owners.
@@ -501,8 +501,8 @@ impl PartitionMap {
                 matches!(moving.phase, MovePhase::Copying { .. }) && condition(from, moving.to)
             });
             if let Some(moving) = aborted {
-                // The aborted move raised the minimum epoch that requests must carry (the fence).
-                // Keep the raised value, because it must never decrease.
+                // The aborted move raised the fence. Keep the raised value, because it must never
+                // decrease.
                 placement.fence = moving.since;
             }
         }
@@ -584,8 +584,8 @@ impl PartitionMap {
     /// Drops unused layouts and per-partition entries. Must be called after every change.
     pub(super) fn prune_unused_entries(&mut self, partitions: u32) {
         // Once every partition has reached the target layout, make that layout the default and drop
-        // the per-partition entries. A partition's fence (its oldest accepted ring epoch) must
-        // never decrease, so the default fence becomes the highest fence among those entries.
+        // the per-partition entries. A partition's fence must never decrease, so the default fence
+        // becomes the highest fence among those entries.
         let arrived = |placement: &PartitionPlacement| {
             placement.moving.is_none() && placement.layout == self.target
         };
