@@ -1,11 +1,9 @@
 //! Tombstone garbage collection (reaping) for quorum keyspaces.
 //!
-//! A partition's reap floor is the timestamp up to which all its owners are known to have the same
-//! rows, so tombstones at or below it can be deleted. [`coterie_core::cluster::reaping`] defines
-//! the protocol that raises the floor. This task runs one node's part of that protocol:
+//! [`coterie_core::cluster::reaping`] defines reap floors, reap fences and the protocol that raises
+//! them. This task runs one node's part of that protocol:
 //!
-//! 1. The node raises its reap fence ([`crate::replica::fence`]), the timestamp at or below
-//!    which it rejects new writes.
+//! 1. The node raises its reap fence ([`crate::replica::fence`]).
 //! 2. [`AntiEntropy`] confirms that the owners have the same rows up to their fences.
 //! 3. The node reports the confirmed timestamp to the system group (the Raft group that stores
 //!    cluster metadata), which commits a new floor.
@@ -57,8 +55,7 @@ const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The state that the GC task keeps between iterations.
 #[derive(Default)]
 pub(crate) struct GcState {
-    /// The current reap floor of each owned partition. Tombstones at or below this timestamp can be
-    /// deleted.
+    /// The current reap floor of each owned partition.
     floors: BTreeMap<KeyspacePartition, ReapFloor>,
     /// Whether hidden rows may still be in storage.
     is_sweeping: bool,
@@ -247,14 +244,8 @@ impl TombstoneGc {
         plant!(OutdatedRowsKept, let is_rolled_back = false);
         plant!(RefillHidesRollback if !self.ownership.replica.has_all_data(), let is_rolled_back = false);
         if is_rolled_back {
-            plant!(RollbackErasesRows, {
-                use coterie_storage::wal::WalRecord::DropPartition;
-                let partitions = topology.keyspace_partitions();
-                let drops = Vec::from_iter(partitions.map(|(key, _)| DropPartition(key.0, key.1)));
-                let discard = crate::replica::committer::ReplyTo::Discard;
-                _ = self.ownership.replica.committer.submit_raft_records(drops, discard);
-                _ = self.ownership.replica.wait_for_queued_commits().await;
-            });
+            #[cfg(any(test, feature = "testing"))]
+            plant!(RollbackErasesRows, planted::drop_all_partitions(self, topology).await);
             let evidence = "it predates a removal of tombstones that this node agreed to";
             self.ownership.replica.on_rollback_detected(&self.ownership.tasks, evidence.to_owned());
         } else if fence.unreported_loss_count().is_none()
@@ -354,4 +345,19 @@ fn describe_unreachable(topology: &Topology, nodes: &BTreeSet<NodeId>) -> String
     let names = Vec::from_iter(nodes.iter().map(describe).collect::<BTreeSet<String>>());
     let verb = if names.len() == 1 { "is" } else { "are" };
     format!("{} {verb} unreachable", join_names(&names))
+}
+
+#[cfg(any(test, feature = "testing"))]
+mod planted {
+    use coterie_storage::wal::WalRecord::DropPartition;
+
+    use super::*;
+    use crate::replica::committer::ReplyTo;
+
+    pub(super) async fn drop_all_partitions(gc: &TombstoneGc, topology: &Topology) {
+        let partitions = topology.keyspace_partitions();
+        let drops = Vec::from_iter(partitions.map(|(key, _)| DropPartition(key.0, key.1)));
+        _ = gc.ownership.replica.committer.submit_raft_records(drops, ReplyTo::Discard);
+        _ = gc.ownership.replica.wait_for_queued_commits().await;
+    }
 }
