@@ -59,6 +59,8 @@ pub(super) struct PartitionScan {
     /// The last key that was counted.
     pub(super) after: Option<Key>,
     pub(super) count: PartitionCount,
+    /// The size of the partition's changes between the starts of the previous scan and this one.
+    pub(super) changed_bytes: u64,
     tags: TagSketch,
     started_at_ms: u64,
     /// A histogram of the live values by their TTL at the start of the scan.
@@ -77,6 +79,7 @@ impl PartitionScan {
             location,
             after: None,
             count: PartitionCount::default(),
+            changed_bytes: 0,
             tags: TagSketch::default(),
             started_at_ms: now_ms,
             expiring: BTreeMap::new(),

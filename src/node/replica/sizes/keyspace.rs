@@ -1,8 +1,7 @@
 //! The size estimates of one keyspace, and the rules for when they are counted again and saved.
 //!
-//! A *round* scans the partitions whose counts were outdated when it started. Keys are evenly
-//! distributed, so each partition that the round has not reached yet is assumed to have grown as
-//! much as the average partition that it has counted.
+//! A *round* scans the partitions whose counts were outdated when it started. That can take hours,
+//! so the growth that it has found so far is extrapolated to the changes that no scan has seen.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,6 +28,10 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 /// The estimates are saved at once if one in this many bytes has changed since the last save.
 const SAVE_DIVISOR: u64 = 64;
 
+/// Changes explain a growth of less than this many times their size. The margin is for the rows
+/// that were written while a scan was in progress.
+const MAX_GROWTH_FACTOR: f64 = 2.0;
+
 const FORMAT: Format = Format { name: "the size estimates of a keyspace", version: 1 };
 
 /// The part of the estimates that survives a restart.
@@ -53,6 +56,13 @@ codec_structs! {
     PartitionEstimate { count, changed_bytes }
 }
 
+/// The estimate that a scan has replaced.
+#[derive(Clone, Copy)]
+struct PreviousEstimate {
+    size: DataSize,
+    changed_bytes: u64,
+}
+
 /// Whether a keyspace has a storage quota, and has reached it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum QuotaState {
@@ -71,8 +81,11 @@ pub(super) struct KeyspaceEstimates {
     /// recur without a pause, so such a round is not accelerated.
     pub(super) is_expiry_round: bool,
     state: SavedEstimates,
-    /// The previous sizes of the partitions that the current round has counted.
-    previous: BTreeMap<PartitionId, DataSize>,
+    /// The previous estimates of the partitions that the current round has counted.
+    previous: BTreeMap<PartitionId, PreviousEstimate>,
+    /// Whether `previous` still describes the preceding round, because the current one has followed
+    /// it without a pause and has not counted a partition yet.
+    is_previous_inherited: bool,
     scan: Option<PartitionScan>,
     /// The partitions that were scanned during the current burst of writes. They are scanned once
     /// more when it ends, so that the figures are exact after a bulk load.
@@ -177,7 +190,6 @@ impl KeyspaceEstimates {
         if self.is_counting() {
             return;
         }
-        self.previous.clear();
         self.is_expiry_round = quota == QuotaState::Full && !self.has_changes();
         // Clients of a full keyspace wait for any delete or expiry to take effect.
         let must_be_exact = quota == QuotaState::Full || self.state.is_small();
@@ -194,6 +206,10 @@ impl KeyspaceEstimates {
             if *changed_bytes > max_changed_bytes || deadline.is_some_and(|at_ms| at_ms <= now_ms) {
                 self.state.pending.insert(*partition);
             }
+        }
+        self.is_previous_inherited = self.is_counting() && !must_be_exact;
+        if !self.is_previous_inherited {
+            self.previous.clear();
         }
         match is_quiet {
             true => self.scanned_in_burst.clear(),
@@ -237,8 +253,10 @@ impl KeyspaceEstimates {
             return self.scan.clone();
         }
         let partition = *self.state.pending.first()?;
-        self.state.partitions.entry(partition).or_default().changed_bytes = 0;
-        Some(PartitionScan::new((id, partition), now_ms))
+        let estimate = self.state.partitions.entry(partition).or_default();
+        let mut scan = PartitionScan::new((id, partition), now_ms);
+        scan.changed_bytes = std::mem::take(&mut estimate.changed_bytes);
+        Some(scan)
     }
 
     pub(super) fn pause_scan(&mut self, scan: PartitionScan) {
@@ -247,8 +265,13 @@ impl KeyspaceEstimates {
 
     pub(super) fn finish_scan(&mut self, scan: PartitionScan) {
         let partition = scan.location.1;
+        if std::mem::take(&mut self.is_previous_inherited) {
+            self.previous.clear();
+        }
         let estimate = self.state.partitions.entry(partition).or_default();
-        self.previous.insert(partition, estimate.count.size);
+        let previous =
+            PreviousEstimate { size: estimate.count.size, changed_bytes: scan.changed_bytes };
+        self.previous.insert(partition, previous);
         estimate.count = scan.finish();
         self.state.pending.remove(&partition);
         self.scan = None;
@@ -275,30 +298,71 @@ impl KeyspaceEstimates {
         partial.filter(|size| size.usage() > counted.usage()).unwrap_or(counted)
     }
 
+    /// Returns the size of a partition's changes that [`Self::known_size`] does not reflect.
+    fn uncounted_bytes(&self, partition: PartitionId, estimate: &PartitionEstimate) -> u64 {
+        let scan = self.scan.as_ref().filter(|scan| scan.location.1 == partition);
+        let found_bytes =
+            self.known_size(partition, estimate).usage() - estimate.count.size.usage();
+        let remaining_bytes = scan.map_or(0, |scan| scan.changed_bytes.saturating_sub(found_bytes));
+        estimate.changed_bytes.saturating_add(remaining_bytes)
+    }
+
+    /// Returns the growth that the round has found in `partitions`.
+    fn found_growth(&self, partitions: &[PartitionId], metric: fn(DataSize) -> u64) -> f64 {
+        let growth = |partition: &PartitionId| {
+            let before = metric(self.previous.get(partition)?.size);
+            let after = metric(self.state.partitions.get(partition)?.count.size);
+            Some(after as f64 - before as f64)
+        };
+        partitions.iter().filter_map(growth).sum()
+    }
+
+    /// Returns the growth of `partitions` that no scan has seen, as a multiple of the found growth.
+    ///
+    /// If changes explain the found growth, each partition is assumed to have grown in proportion to
+    /// its own changes. That includes those that the round counted early in a bulk load. Otherwise,
+    /// values have expired or were never counted, and the pending partitions get the average growth.
+    fn extrapolation_factor(&self, partitions: &[PartitionId]) -> f64 {
+        let counted = partitions.iter().filter_map(|partition| self.previous.get(partition));
+        let changes: Vec<u64> = counted.map(|previous| previous.changed_bytes).collect();
+        let changed_bytes: f64 = changes.iter().map(|bytes| *bytes as f64).sum();
+        let growth = self.found_growth(partitions, DataSize::usage);
+        // A strong keyspace keeps `previous` until its next round, however long ago it was counted.
+        let is_recent = self.is_counting() || !self.is_strong;
+        if is_recent && growth.abs() < MAX_GROWTH_FACTOR * changed_bytes {
+            // Without a limit, the overwrites of one hot key could pass for any amount of new data.
+            let max_bytes = changes.iter().copied().max().unwrap_or(0);
+            let uncounted = |partition: &PartitionId| {
+                let estimate = self.state.partitions.get(partition)?;
+                Some(self.uncounted_bytes(*partition, estimate).min(max_bytes) as f64)
+            };
+            return partitions.iter().filter_map(uncounted).sum::<f64>() / changed_bytes;
+        }
+        if self.is_previous_inherited {
+            return 0.0;
+        }
+        let pending = partitions.iter().filter(|it| self.state.pending.contains(*it)).count();
+        pending as f64 / changes.len().max(1) as f64
+    }
+
     /// Returns the number of partitions or shards, and their estimated total size.
     pub(super) fn total_size(&self, id: KeyspaceId) -> (u32, DataSize) {
         let mut partitions = 0;
         let mut total = DataSize::default();
         // Elements are extrapolated separately, because they grow independently of the keys.
         for are_elements in [false, true] {
-            let is_selected =
-                |partition: &PartitionId| holds_elements((id, *partition)) == are_elements;
-            let selected = || self.state.partitions.iter().filter(|(it, _)| is_selected(it));
-            let pending = self.state.pending.iter().copied().filter(is_selected).count();
+            let mut selected: Vec<PartitionId> = self.state.partitions.keys().copied().collect();
+            selected.retain(|partition| holds_elements((id, *partition)) == are_elements);
+            let factor = self.extrapolation_factor(&selected);
             let extrapolate = |metric: fn(DataSize) -> u64| {
-                let mut known = 0;
-                let mut growths = Vec::new();
-                for (partition, estimate) in selected() {
-                    let size = metric(self.known_size(*partition, estimate));
-                    known += size;
-                    let previous = self.previous.get(partition);
-                    growths.extend(previous.map(|it| size as f64 - metric(*it) as f64));
-                }
-                let mean_growth = growths.iter().sum::<f64>() / growths.len().max(1) as f64;
-                (known as f64 + mean_growth * pending as f64).round().max(0.0) as u64
+                let size =
+                    |it: &PartitionId| metric(self.known_size(*it, &self.state.partitions[it]));
+                let known: u64 = selected.iter().map(size).sum();
+                let growth = factor * self.found_growth(&selected, metric);
+                (known as f64 + growth).round().max(0.0) as u64
             };
             if !are_elements {
-                partitions = selected().count() as u32;
+                partitions = selected.len() as u32;
                 total.keys = extrapolate(|size| size.keys);
             }
             total.bytes += extrapolate(|size| size.bytes);
@@ -477,5 +541,45 @@ mod tests {
         assert_eq!(keys(&estimates), 0, "the estimate is never negative");
         estimates.set_partitions(&[PartitionId(0)].into());
         assert!(!estimates.is_counting(), "the last uncounted partition has moved away");
+    }
+
+    fn write(estimates: &mut KeyspaceEstimates, partition: u16, rows: u64) {
+        let changes = PartitionChanges { rows, bytes: rows * ROW_BYTES, is_dropped: false };
+        estimates.record_changes(PartitionId(partition), changes, at(20));
+    }
+
+    #[test]
+    fn load_is_extrapolated_to_partitions_that_were_counted_before_it_ended() {
+        let keys = |estimates: &KeyspaceEstimates| estimates.total_size(ID).1.keys;
+        let mut estimates = counted(0);
+        (0..2).for_each(|partition| write(&mut estimates, partition, 10_000));
+        assert_eq!(plan(&mut estimates, QuotaState::Unlimited, 20), 2);
+        count_next(&mut estimates, 10_000);
+        (0..2).for_each(|partition| write(&mut estimates, partition, 90_000));
+        count_next(&mut estimates, 100_000);
+        assert_eq!(keys(&estimates), 200_000, "the round has ended");
+        assert_eq!(plan(&mut estimates, QuotaState::Unlimited, 30), 1);
+        assert_eq!(keys(&estimates), 200_000, "the next round has started");
+        let mut scan = estimates.next_scan(ID, 0).unwrap();
+        scan.count.size =
+            DataSize { keys: 40_000, bytes: 40_000 * (ROW_BYTES - 64), tombstones: 0 };
+        estimates.pause_scan(scan);
+        assert_eq!(keys(&estimates), 200_000, "a scan is in progress");
+        count_next(&mut estimates, 100_000);
+        assert_eq!(plan(&mut estimates, QuotaState::Unlimited, 40), 0);
+        write(&mut estimates, 0, 1_000);
+        assert_eq!(keys(&estimates), 200_000, "later writes may be overwrites");
+    }
+
+    #[test]
+    fn overwrites_add_at_most_the_growth_that_was_found() {
+        for (found_keys, expected) in [(0, 160_000), (20_000, 200_000)] {
+            let mut estimates = counted(80_000);
+            write(&mut estimates, 0, 20_000);
+            write(&mut estimates, 1, 5_000_000);
+            assert_eq!(plan(&mut estimates, QuotaState::Unlimited, 20), 2);
+            count_next(&mut estimates, 80_000 + found_keys);
+            assert_eq!(estimates.total_size(ID).1.keys, expected);
+        }
     }
 }
