@@ -121,7 +121,12 @@ impl EngineDir {
     pub fn detect_engine_kind(&self) -> Option<EngineKind> {
         let is_sled = ["db", "conf"].iter().any(|name| self.path.join(name).exists());
         let lsm = LsmEngine::exists_in(&self.path).then_some(EngineKind::Lsm);
-        lsm.or(is_sled.then_some(EngineKind::Sled))
+        lsm.or(is_sled.then_some(EngineKind::Sled)).or_else(|| {
+            // The marker identifies an engine that has lost all of its trees. If it is unreadable,
+            // opening either engine reports that.
+            let checkpoint = Checkpoint::load(&self.path).ok().flatten()?;
+            (!checkpoint.trees.is_empty()).then_some(EngineKind::Lsm)
+        })
     }
 
     /// Opens the existing engine, whatever its kind, or creates the configured one.

@@ -131,6 +131,22 @@ fn crash_during_rewrite_leaves_old_or_new_engine() {
 }
 
 #[test]
+fn engine_that_has_lost_all_trees_is_salvaged_as_lsm() {
+    let dir = dir_with_sample_rows(Lsm);
+    let engine_dir = engine_dir(&dir, None);
+    for tree in lsm::tree_subdirs(&engine_dir.path) {
+        fs::remove_dir_all(tree).unwrap();
+    }
+    assert!(matches!(engine_dir.open(), Err(EngineError::Corrupt { .. })));
+    for part in engine_dir.find_corrupt_parts().unwrap() {
+        let salvaged = engine_dir.salvage(&part).unwrap();
+        assert!(salvaged.lost.has_user_data());
+        salvaged.install().unwrap();
+    }
+    assert_eq!(engine_dir.open().unwrap().stats().kind, Some(Lsm));
+}
+
+#[test]
 fn corrupt_engine_is_not_converted() {
     let dir = dir_with_sample_rows(Lsm);
     let table =
