@@ -12,7 +12,7 @@ mod read_counter;
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -196,6 +196,12 @@ pub trait Engine: Send + Sync {
 
     /// Sets the pace of background compaction, which is unthrottled until the first call.
     fn set_compaction_pace(&self, _pace: CompactionPace) {}
+
+    /// Returns the free disk space in the engine's directory `dir`. Waits for a background compaction
+    /// that is in progress, because it takes additional space only until it ends.
+    fn free_bytes_between_compactions(&self, dir: &Path) -> io::Result<u64> {
+        crate::disk::free_bytes(dir)
+    }
 
     /// Returns the WAL position (LSN) up to which changes have been applied: the highest `last_lsn`
     /// passed to [`Engine::apply`]. After a crash the position may be lower than before the crash,

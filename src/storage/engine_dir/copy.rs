@@ -2,6 +2,7 @@
 //!
 //! Rows are copied as stored, so encrypted rows are never decrypted.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -140,7 +141,14 @@ impl<'a> EngineCopy<'a> {
 
     fn check_free_space(&self) -> Result<(), EngineError> {
         let during = "copying rows";
-        if free_bytes(self.path).with_operation_context(during)? < self.min_free_bytes {
+        let is_low = |free: io::Result<u64>| {
+            free.with_operation_context(during).map(|bytes| bytes < self.min_free_bytes)
+        };
+        // The plan does not include the space that the copy's own compactions take temporarily. If
+        // space is low, the copy therefore waits for them before it gives up.
+        if is_low(free_bytes(self.path))?
+            && is_low(self.engine.free_bytes_between_compactions(self.path))?
+        {
             let detail = "the disk ran low on space; add or free disk space".to_owned();
             return Err(EngineError::Failed { during, detail });
         }

@@ -108,6 +108,8 @@ pub(super) struct Compactor {
     guard: Arc<EngineGuard>,
     pub(super) free_space: FreeSpace,
     pace: Mutex<Option<CompactionPace>>,
+    /// Held during each step of the compaction thread, before any other lock.
+    step: Mutex<()>,
     schedule: Mutex<Schedule>,
     changed: Condvar,
     is_closing: AtomicBool,
@@ -165,6 +167,7 @@ impl Compactor {
             guard,
             free_space: Box::new(move || free_bytes(&dir)),
             pace: Mutex::default(),
+            step: Mutex::default(),
             schedule: Mutex::new(schedule),
             changed: Condvar::new(),
             is_closing: AtomicBool::new(false),
@@ -189,6 +192,12 @@ impl Compactor {
     pub(super) fn close(&self) {
         self.is_closing.store(true, Ordering::Relaxed);
         self.notify();
+    }
+
+    /// Returns the free disk space at a time when the compaction thread has no unfinished output.
+    pub(super) fn free_bytes_between_steps(&self) -> io::Result<u64> {
+        let _no_step = self.step.lock();
+        (self.free_space)()
     }
 
     /// Returns the statistics about compaction and disk space.
@@ -259,6 +268,7 @@ impl Compactor {
 
     /// Does the most important work for which there is space. Returns `false` if there is none.
     pub(super) fn compact_next_tree(self: &Arc<Self>) -> Result<bool, EngineError> {
+        let _step = self.step.lock();
         // An unconverted engine leaves the disk to its conversion until the node has started.
         if self.trees.len() == 1 && self.pace.lock().is_none() {
             return Ok(false);

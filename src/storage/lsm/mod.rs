@@ -355,6 +355,10 @@ impl Engine for LsmEngine {
         self.compactor.set_pace(pace);
     }
 
+    fn free_bytes_between_compactions(&self, _dir: &Path) -> io::Result<u64> {
+        self.compactor.free_bytes_between_steps()
+    }
+
     fn applied_lsn(&self) -> Lsn {
         Lsn(self.applied.load(Ordering::Acquire))
     }

@@ -473,6 +473,23 @@ fn compaction_waits_for_disk_space_and_survives_a_full_disk() {
 }
 
 #[test]
+fn free_space_between_compactions_excludes_unfinished_output() {
+    let mut harness = LsmHarness::manual();
+    (0..2).for_each(|_| harness.write_and_checkpoint(MAIN_PARTITION, 500, Some(10_000)));
+    let before = harness.bytes_on_disk();
+    harness.set_capacity(2 * before);
+    let free = || harness.lsm().free_bytes_between_compactions(&harness.path()).unwrap();
+    let initial = free();
+    std::thread::scope(|scope| {
+        let compaction = scope.spawn(|| harness.compact());
+        while !compaction.is_finished() {
+            assert!(free() >= initial);
+        }
+    });
+    assert!(free() > initial, "nothing was compacted");
+}
+
+#[test]
 fn abandoned_merge_does_not_block_smaller_ones() {
     let mut harness = LsmHarness::manual();
     harness.write_and_checkpoint(MAIN_PARTITION, 1000, Some(10_000));
