@@ -220,7 +220,11 @@ impl KeyspaceEstimates {
     /// Starts a round over all partitions.
     pub(super) fn start_full_round(&mut self) {
         self.previous.clear();
-        self.scan = None;
+        // The interrupted scan starts again, so its changes are still uncounted.
+        if let Some(scan) = self.scan.take() {
+            let estimate = self.state.partitions.entry(scan.location.1).or_default();
+            estimate.changed_bytes = estimate.changed_bytes.saturating_add(scan.changed_bytes);
+        }
         self.state.pending = self.state.partitions.keys().copied().collect();
     }
 
@@ -569,6 +573,19 @@ mod tests {
         assert_eq!(plan(&mut estimates, QuotaState::Unlimited, 40), 0);
         write(&mut estimates, 0, 1_000);
         assert_eq!(keys(&estimates), 200_000, "later writes may be overwrites");
+    }
+
+    #[test]
+    fn full_round_keeps_the_changes_of_an_interrupted_scan() {
+        let mut estimates = counted(0);
+        write(&mut estimates, 0, 10_000);
+        write(&mut estimates, 1, 5_000);
+        assert_eq!(plan(&mut estimates, QuotaState::Unlimited, 20), 2);
+        let scan = estimates.next_scan(ID, 0).unwrap();
+        estimates.pause_scan(scan);
+        estimates.start_full_round();
+        count_next(&mut estimates, 10_000);
+        assert_eq!(estimates.total_size(ID).1.keys, 15_000);
     }
 
     #[test]
