@@ -32,6 +32,7 @@ use coterie_net::bodies::MessageConsumedSignal;
 use coterie_net::budget::{ByteBudget, ByteReservation};
 use coterie_net::connections::ConnectionState;
 use coterie_net::cpu_time::check_polls;
+use coterie_node::context::ordered_watch;
 use coterie_node::frontend::admission::memory_budget_exhausted_error;
 use coterie_node::frontend::callers::{log_denied_request, memory_share};
 use coterie_node::frontend::executor::Executor;
@@ -46,7 +47,7 @@ use futures_util::stream;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use prost::Message;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::task::coop::consume_budget;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::MissedTickBehavior;
@@ -406,7 +407,7 @@ async fn next_message(calls: &mut Option<MessageReader>) -> Result<Option<Checke
 
 /// Waits until the node signals that its clients should reconnect to other nodes, as it does when
 /// it shuts down.
-async fn wait_for_shutdown(ending: &mut watch::Receiver<bool>) {
+async fn wait_for_shutdown(ending: &mut ordered_watch::Receiver<bool>) {
     let _ignore_closed = ending.wait_for(|ending| *ending).await;
 }
 

@@ -37,9 +37,9 @@ use coterie_core::types::{
 };
 use coterie_net::transport::Transport;
 use parking_lot::RwLock;
-use tokio::sync::{Notify, watch};
 
 use crate::context::env::Env;
+use crate::context::ordered_watch;
 
 /// The replica placement and quorum sizes of a keyspace.
 #[derive(Clone, Debug)]
@@ -601,8 +601,7 @@ impl Topology {
 
 /// Holds the current topology and notifies waiters when it is replaced.
 pub struct TopologyCell {
-    current: watch::Sender<Arc<Topology>>,
-    changed: Notify,
+    current: ordered_watch::Sender<Arc<Topology>>,
     /// Kept outside the topology, because round-trip times change far more often.
     distances: RwLock<Arc<Distances>>,
 }
@@ -610,8 +609,7 @@ pub struct TopologyCell {
 impl TopologyCell {
     pub(crate) fn new(first: Topology) -> Self {
         TopologyCell {
-            current: watch::Sender::new(Arc::new(first)),
-            changed: Notify::new(),
+            current: ordered_watch::Sender::new(Arc::new(first)),
             distances: RwLock::default(),
         }
     }
@@ -632,8 +630,7 @@ impl TopologyCell {
 
     /// Replaces the current topology and wakes all waiters.
     pub(crate) fn store(&self, next: Topology) {
-        self.current.send_replace(Arc::new(next));
-        self.changed.notify_waiters();
+        self.current.send(Arc::new(next));
     }
 
     /// Runs `f` on the current topology, blocking topology changes until it returns.
@@ -654,22 +651,16 @@ impl TopologyCell {
         }
     }
 
-    /// Waits until the topology satisfies `condition`. Uses `Notify` instead of the watch channel,
-    /// because only `Notify` wakes its waiters in FIFO order.
+    /// Waits until the topology satisfies `condition`, which runs without blocking changes.
     pub(crate) async fn wait_until(&self, condition: impl Fn(&Topology) -> bool) {
-        loop {
-            // Register for notifications before checking the condition, so that a topology change
-            // right after the check is not missed.
-            let notified = self.changed.notified();
-            if condition(&self.load()) {
-                return;
-            }
-            notified.await;
+        let mut topologies = self.subscribe();
+        while !condition(&self.load()) {
+            topologies.changed().await.expect("invariant: the cell owns the sender");
         }
     }
 
     /// Subscribes to topology changes.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<Topology>> {
+    pub(crate) fn subscribe(&self) -> ordered_watch::Receiver<Arc<Topology>> {
         self.current.subscribe()
     }
 }

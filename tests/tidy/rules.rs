@@ -15,7 +15,7 @@ pub(crate) struct RuleViolation {
 pub(crate) type Rule = fn(&SourceFile) -> Vec<RuleViolation>;
 
 /// All rules, by name.
-pub(crate) const RULES: [(&str, Rule); 10] = [
+pub(crate) const RULES: [(&str, Rule); 11] = [
     ("pure crates", check_pure_crates),
     ("upward paths", check_chained_super_paths),
     ("module names", check_module_names),
@@ -26,6 +26,7 @@ pub(crate) const RULES: [(&str, Rule); 10] = [
     ("unwrapping", check_unwrap_in_production_code),
     ("ignored tests", check_ignored_tests),
     ("admission", check_admission_is_not_bypassed),
+    ("wake order", check_wake_order),
 ];
 
 const VAGUE_MODULES: [&str; 9] =
@@ -147,6 +148,18 @@ fn check_admission_is_not_bypassed(source: &SourceFile) -> Vec<RuleViolation> {
         .collect()
 }
 
+/// Flags Tokio's watch channel in the node, which simulations must be able to replay.
+fn check_wake_order(source: &SourceFile) -> Vec<RuleViolation> {
+    if !source.path.starts_with("src/node/") {
+        return Vec::new();
+    }
+    let imports_watch = |line: &str| {
+        line.contains("tokio::sync::") && identifiers_in_line(line).any(|word| word == "watch")
+    };
+    let remedy = "use `context::ordered_watch`: Tokio's channel wakes receivers in a random order";
+    flag_matching_lines(source, imports_watch, remedy)
+}
+
 fn check_unfinished_code(source: &SourceFile) -> Vec<RuleViolation> {
     let calls = ["todo!", "unimplemented!", "dbg!"];
     let unfinished = |line: &str| calls.iter().any(|call| line.contains(call));
@@ -237,6 +250,7 @@ mod tests {
         ("unfinished code", "src/node/a.rs", "fn f() { todo!() }", "// not `todo!`"),
         ("unwrapping", "src/node/a.rs", "x.unwrap()", "x.unwrap_or(1)"),
         ("unwrapping", "src/node/a.rs", "x.expect(\"a\")", "x.expect(\"invariant: a\")"),
+        ("wake order", "src/node/a.rs", "use tokio::sync::{Notify, watch};", "use a::watch;"),
         ("ignored tests", "tests/a.rs", "#[ignore]", "#[ignore = \"needs root\"]"),
         (
             "admission",

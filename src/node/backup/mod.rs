@@ -251,7 +251,7 @@ impl BackupWorker {
         });
         let env = &self.ownership.env;
         tokio::select! { biased;
-            marked = marked => marked.map(drop).map_err(|_| BackupJobError::NoSystemState),
+            marked = marked => marked.map_err(|_| BackupJobError::NoSystemState),
             () = env.sleep_until(env.now() + RESTORE_MARK_TIMEOUT) => {
                 Err(BackupJobError::NoSystemState)
             }

@@ -12,6 +12,7 @@ pub mod identity;
 pub(crate) mod memory;
 pub(crate) mod meters;
 pub mod observer;
+pub mod ordered_watch;
 pub(crate) mod pacing;
 pub mod quotas;
 pub mod slots;

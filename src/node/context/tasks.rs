@@ -3,18 +3,19 @@
 use coterie_net::cpu_time::check_polls;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
+
+use crate::context::ordered_watch;
 
 /// The set of tasks that belong to a node.
 pub(crate) struct NodeTasks {
     running: Mutex<JoinSet<()>>,
-    stop: watch::Sender<bool>,
+    stop: ordered_watch::Sender<bool>,
 }
 
 impl NodeTasks {
     pub(crate) fn new() -> Self {
-        NodeTasks { running: Mutex::new(JoinSet::new()), stop: watch::Sender::new(false) }
+        NodeTasks { running: Mutex::new(JoinSet::new()), stop: ordered_watch::Sender::new(false) }
     }
 
     /// Spawns a task, and cleans up the tasks that have finished.
@@ -43,21 +44,21 @@ impl NodeTasks {
 
     /// Signals all tasks to stop and waits for them to finish.
     pub(crate) async fn stop(&self) {
-        self.stop.send_replace(true);
+        self.stop.send(true);
         let mut running = std::mem::take(&mut *self.running.lock());
         while running.join_next().await.is_some() {}
     }
 
     /// Aborts all tasks without letting them clean up, as in a crash.
     pub(crate) fn abort(&self) {
-        self.stop.send_replace(true);
+        self.stop.send(true);
         self.running.lock().abort_all();
     }
 }
 
 /// A task's handle to the shutdown signal.
 #[derive(Clone)]
-pub(crate) struct StopSignal(watch::Receiver<bool>);
+pub(crate) struct StopSignal(ordered_watch::Receiver<bool>);
 
 impl StopSignal {
     /// Waits until shutdown is requested or the [`NodeTasks`] is dropped.

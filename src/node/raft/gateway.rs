@@ -16,8 +16,9 @@ use coterie_core::shard::cross_shard::PendingTransaction;
 use coterie_core::types::{GroupId, NodeId};
 use coterie_proto::v1::ReplicaReport;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{Notify, oneshot};
 
+use crate::context::ordered_watch;
 use crate::machine::pending::{GroupResult, Requester};
 use crate::machine::verification::ReplicaSummary;
 use crate::raft::events::{ChangedRows, CopiedPage, DriverEvent, KeyspaceCopyHandle};
@@ -63,7 +64,7 @@ pub(crate) const OUTDATED_PERMISSIONS_REASON: &str = "this node cannot store the
 pub(crate) struct RaftGateway {
     /// The inbox of each driver, by driver index.
     inboxes: Vec<DriverInbox>,
-    system: watch::Sender<Option<Arc<SystemState>>>,
+    system: ordered_watch::Sender<Option<Arc<SystemState>>>,
     /// Whether authentication is enabled. It is `true` until the system state is known. The flag is
     /// cached here so that requests need not load the system state when authentication is disabled.
     auth_enabled: AtomicBool,
@@ -126,7 +127,7 @@ impl RaftGateway {
         self.auth_enabled.store(state.access().is_enforced(), Ordering::Relaxed);
         self.has_formed.store(state.formation_progress().is_none(), Ordering::Relaxed);
         self.leaders.write().retain(|group, _| !is_group_dropped(*group, &state));
-        self.system.send_replace(Some(state));
+        self.system.send(Some(state));
         for inbox in self.inboxes.iter().skip(1) {
             let _gone = inbox.try_push(DriverEvent::SystemStateChanged);
         }
@@ -209,14 +210,16 @@ impl RaftGateway {
     }
 
     /// Subscribes to changes of the system state.
-    pub(crate) fn subscribe_to_system_state(&self) -> watch::Receiver<Option<Arc<SystemState>>> {
+    pub(crate) fn subscribe_to_system_state(
+        &self,
+    ) -> ordered_watch::Receiver<Option<Arc<SystemState>>> {
         self.system.subscribe()
     }
 
     /// Wakes all subscribers to the system state without changing that state. Call this after a
     /// change to this node's deny list, so that the subscribers recheck permissions.
     pub(crate) fn notify_system_state_subscribers(&self) {
-        self.system.send_modify(|_| {});
+        self.system.mark_changed();
     }
 
     /// Returns the last known leader of a group.

@@ -220,9 +220,6 @@ impl ClusterService {
         let mut states = attached.groups.gateway.subscribe_to_system_state();
         let found = async {
             loop {
-                // Mark both channels as seen before checking, so that no later change is missed.
-                topologies.borrow_and_update();
-                states.borrow_and_update();
                 // The topology (ring and keyspace placement) is derived from the cluster metadata
                 // and can lag behind it, so check both. Some metadata changes, such as new rate
                 // limits, do not change the topology, so the loop wakes up when either the metadata

@@ -32,7 +32,6 @@ use coterie_core::shard::watch::{KeySelection, WatchEntry, WatchTarget};
 use coterie_core::types::{Key, KeyspaceId, LogIndex, PartitionId};
 use coterie_net::budget::ByteBudget;
 use coterie_net::connections::ConnectionState;
-use tokio::sync::watch;
 
 use self::hub::Hubs;
 use self::memory::WatchMemory;
@@ -42,6 +41,7 @@ use self::quorum::{QuorumWatch, QuorumWatchSetup};
 use self::shard_reader::ShardReader;
 pub use self::shard_reader::SnapshotRow;
 use self::strong::{StrongWatch, StrongWatchSetup};
+use crate::context::ordered_watch;
 use crate::context::slots::{Slot, Slots};
 use crate::context::tasks::NodeTasks;
 use crate::dispatcher::ClusterComponents;
@@ -177,7 +177,7 @@ pub struct WatchService {
     local: Arc<LocalNode>,
     requests: Arc<RequestService>,
     open: Slots,
-    closing: watch::Sender<bool>,
+    closing: ordered_watch::Sender<bool>,
     memory: Arc<WatchMemory>,
     strong_hubs: Hubs<ShardPage>,
     quorum_hubs: Hubs<NodePage>,
@@ -190,7 +190,7 @@ impl WatchService {
             local: Arc::clone(&requests.local),
             requests: Arc::clone(requests),
             open: Slots::default(),
-            closing: watch::Sender::new(false),
+            closing: ordered_watch::Sender::new(false),
             // A poller of fewer keys would leave its head behind, and the history of a busy shard
             // might no longer reach back to it when another key is watched.
             strong_hubs: Hubs::new(&memory, Some(KeySelection::Prefix(Bytes::new()))),
@@ -207,12 +207,12 @@ impl WatchService {
     /// Sets whether this node is closed to watches. Closing it ends all open watches, and any watch
     /// that is opened while it is closed ends immediately.
     pub fn set_closed(&self, closed: bool) {
-        self.closing.send_replace(closed);
+        self.closing.send(closed);
     }
 
     /// Returns a receiver whose value becomes `true` when this node is drained. Watch clients must
     /// then reconnect to another node.
-    pub fn subscribe_closing(&self) -> watch::Receiver<bool> {
+    pub fn subscribe_closing(&self) -> ordered_watch::Receiver<bool> {
         self.closing.subscribe()
     }
 

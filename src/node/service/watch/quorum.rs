@@ -25,7 +25,6 @@ use coterie_core::types::{
 };
 use coterie_net::budget::ByteReservation;
 use futures_util::future::{FutureExt, join_all};
-use tokio::sync::watch;
 
 use super::hub::{HubTask, NextStep, Subscription};
 use super::memory::{Cached, PendingRead, ReadClass, wait_for_read};
@@ -35,6 +34,7 @@ use super::pollers::{
 };
 use super::send_gate::SendGate;
 use super::{PROGRESS_INTERVAL, StepResult, WatchContext, WatchEnd, WatchLoss, WatchUpdate};
+use crate::context::ordered_watch;
 use crate::quorum::feed::{FeedResult, FeedService, MAX_PAGE_BYTES};
 use crate::service::requests::AdmittedStream;
 use crate::topology::{Topology, WriteRings};
@@ -81,7 +81,7 @@ pub(super) struct QuorumWatchSetup {
     pub(super) origin: FeedOrigin,
     pub(super) stream: AdmittedStream,
     pub(super) options: RequestOptions,
-    pub(super) closing: watch::Receiver<bool>,
+    pub(super) closing: ordered_watch::Receiver<bool>,
 }
 
 /// An open watch on a quorum keyspace.

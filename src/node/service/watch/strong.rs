@@ -20,7 +20,6 @@ use coterie_core::shard::watch::token::{self, ResumePoint, SnapshotProgress, Wat
 use coterie_core::shard::watch::{WatchEntry, WatchPoll};
 use coterie_core::types::{GroupId, Key, LogIndex, Moment, NodeId, PartitionId};
 use futures_util::future::FutureExt;
-use tokio::sync::watch;
 
 use super::hub::{HubTask, NextStep, Subscription};
 use super::memory::{Cached, Page, PendingRead, ReadClass, wait_for_read};
@@ -33,6 +32,7 @@ use super::{
     LogEntryChanges, LostWatchPosition, PROGRESS_INTERVAL, StepResult, WatchContext, WatchEnd,
     WatchLoss, WatchUpdate,
 };
+use crate::context::ordered_watch;
 use crate::replica::LocalNode;
 
 /// The state that a watch receives from the request that opened it.
@@ -41,9 +41,9 @@ pub(super) struct StrongWatchSetup {
     pub(super) context: Arc<WatchContext>,
     pub(super) reader: Arc<ShardReader>,
     pub(super) local: Arc<LocalNode>,
-    pub(super) closing: watch::Receiver<bool>,
+    pub(super) closing: ordered_watch::Receiver<bool>,
     /// Notified when the system state changes, which may revoke the caller's permission.
-    pub(super) system_changes: watch::Receiver<Option<Arc<SystemState>>>,
+    pub(super) system_changes: ordered_watch::Receiver<Option<Arc<SystemState>>>,
 }
 
 /// An open watch on a strong keyspace.
