@@ -408,7 +408,7 @@ fn format_fault_tolerance(overview: &Overview) -> String {
         1 => format!("any one{more} node"),
         count => format!("any {count}{more} nodes"),
     };
-    let critical = tolerance.zones.iter().filter(|loss| loss.causes_outage());
+    let critical = tolerance.zones.iter().filter(|loss| loss.causes_outage() || loss.loses_ca_key);
     let critical: Vec<String> = critical
         .map(|loss| {
             let count = loss.unavailable_partitions;
@@ -416,7 +416,9 @@ fn format_fault_tolerance(overview: &Overview) -> String {
                 0 => String::new(),
                 count => format!(", {count} of {} shards", quorums.shards),
             };
-            format!("zone {} ({count} of {} partitions{shards})", loss.zone, quorums.partitions)
+            let ca_key = if loss.loses_ca_key { ", the CA key" } else { "" };
+            let total = quorums.partitions;
+            format!("zone {} ({count} of {total} partitions{shards}{ca_key})", loss.zone)
         })
         .collect();
     let zones = match critical.as_slice() {
@@ -426,12 +428,16 @@ fn format_fault_tolerance(overview: &Overview) -> String {
     };
     let critical = tolerance.regions.iter().filter(|loss| loss.causes_outage());
     let critical: Vec<&str> = critical.map(|loss| loss.region.as_str()).collect();
+    let ca_key = match tolerance.regions.iter().find(|loss| loss.loses_ca_key) {
+        Some(loss) => format!(" Only region {} has the CA key.", loss.region),
+        None => String::new(),
+    };
     let regions = match critical.as_slice() {
-        _ if tolerance.regions.is_empty() => String::new(),
+        [] if tolerance.regions.is_empty() || !ca_key.is_empty() => String::new(),
         [] => " It survives the loss of any one region.".to_owned(),
         critical => format!(" Losing region {} makes keys unavailable.", critical.join(" or ")),
     };
-    word_wrap("", &format!("The cluster survives the loss of {nodes}{zones}.{regions}"))
+    word_wrap("", &format!("The cluster survives the loss of {nodes}{zones}.{regions}{ca_key}"))
 }
 
 fn format_degraded_partitions(overview: &Overview, degraded: &DegradedPartitions) -> String {

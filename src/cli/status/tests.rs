@@ -198,3 +198,20 @@ fn top_screen_is_truncated_to_terminal_and_sparkline_is_scaled() {
     assert_eq!(strip_colors(&sparkline(&[0.0, 50.0, 100.0])), "▁▅█");
     assert_eq!(strip_colors(&sparkline(&[0.0, 0.0])), "▁▁");
 }
+
+#[test]
+fn zone_or_region_with_the_only_ca_keys_is_not_said_to_be_expendable() {
+    let zone = v1::ZoneLoss { zone: "eu/a".to_owned(), loses_ca_key: true, ..Default::default() };
+    let region =
+        v1::RegionLoss { region: "eu".to_owned(), loses_ca_key: true, ..Default::default() };
+    let mut overview = healthy_cluster_overview(3);
+    overview.fault_tolerance = Some(v1::FaultTolerance {
+        node_count: 1,
+        zones: vec![zone],
+        regions: vec![region],
+        outages: Vec::new(),
+    });
+    let text = Vec::from_iter(format_fault_tolerance(&overview).split_whitespace()).join(" ");
+    assert!(text.contains("but not of zone eu/a"), "{text}");
+    assert!(text.ends_with("the CA key). Only region eu has the CA key."), "{text}");
+}

@@ -309,6 +309,7 @@ impl AvailableNodes {
                 zone: if region.is_empty() { zone.to_owned() } else { format!("{region}/{zone}") },
                 unavailable_partitions: loss.partitions,
                 unavailable_shards: loss.shards,
+                loses_ca_key: self.is_ca_key_only_on(&lost),
             }
         });
         let regions = regions.into_iter().map(|(region, lost)| {
@@ -317,6 +318,7 @@ impl AvailableNodes {
                 region: region.to_owned(),
                 unavailable_partitions: loss.partitions,
                 unavailable_shards: loss.shards,
+                loses_ca_key: self.is_ca_key_only_on(&lost),
             }
         });
         let surpluses = self.surpluses_without(&BTreeSet::new(), topology, state);
@@ -327,6 +329,11 @@ impl AvailableNodes {
             regions: regions.collect(),
             outages: Self::find_outages(&surpluses, 1, state),
         }
+    }
+
+    /// Returns whether some of `nodes` have the CA key, and no other responding node does.
+    fn is_ca_key_only_on(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        !self.ca_key_holders.is_empty() && self.ca_key_holders.is_subset(nodes)
     }
 
     /// Returns the keyspaces that would have unavailable keys without `node`.
@@ -826,6 +833,24 @@ mod tests {
                 Vec::from_iter(regions.iter().map(|it| (&*it.region, it.causes_outage())));
             assert_eq!(regions, [("eu", causes_outage), ("us", causes_outage)]);
         }
+    }
+
+    #[test]
+    fn zone_or_region_with_every_copy_of_the_ca_key_is_reported() {
+        let topology = two_region_topology(Level::LocalQuorum);
+        let critical = |holders: &[u64]| -> Vec<String> {
+            let ca_key_holders = fixtures::node_id_set(holders.iter().copied());
+            let all = AvailableNodes { ca_key_holders, ..available_nodes(&[1, 2, 3, 4, 5, 6]) };
+            let FaultTolerance { zones, regions, .. } =
+                all.fault_tolerance(&topology, &topology.state);
+            let zones = zones.into_iter().filter(|it| it.loses_ca_key).map(|it| it.zone);
+            let regions = regions.into_iter().filter(|it| it.loses_ca_key).map(|it| it.region);
+            zones.chain(regions).collect()
+        };
+        assert_eq!(critical(&[1]), ["eu/a", "eu"]);
+        assert_eq!(critical(&[1, 2]), ["eu"]);
+        assert!(critical(&[1, 4]).is_empty());
+        assert!(critical(&[]).is_empty());
     }
 
     #[test]

@@ -20,14 +20,16 @@ function faultTolerance({ fault_tolerance: tolerance }) {
   if (!tolerance.node_count) return `Losing one more node can interrupt ${tolerance.outages.map((outage) => outage.keyspace).join(", ")}.`;
   const nodes = tolerance.node_count === 1 ? "one node" : `${tolerance.node_count} nodes`;
   const critical = tolerance.zones
-    .filter((loss) => loss.unavailable_partitions || loss.unavailable_shards).map((loss) => loss.zone);
+    .filter((loss) => loss.unavailable_partitions || loss.unavailable_shards || loss.loses_ca_key).map((loss) => loss.zone);
   const zones = critical.length ? `, but not of zone ${critical.join(" or ")}`
     : tolerance.zones.length ? ", or of any one zone" : "";
   const criticalRegions = tolerance.regions
     .filter((loss) => loss.unavailable_partitions || loss.unavailable_shards).map((loss) => loss.region);
+  const withCaKey = tolerance.regions.find((loss) => loss.loses_ca_key);
+  const caKey = withCaKey ? ` Only region ${withCaKey.region} has the CA key.` : "";
   const regions = criticalRegions.length ? ` Losing region ${criticalRegions.join(" or ")} makes keys unavailable.`
-    : tolerance.regions.length ? " It tolerates the loss of any one region." : "";
-  return `The cluster tolerates the loss of any ${nodes}${zones}.${regions}`;
+    : tolerance.regions.length && !withCaKey ? " It tolerates the loss of any one region." : "";
+  return `The cluster tolerates the loss of any ${nodes}${zones}.${regions}${caKey}`;
 }
 
 export function availabilityList(overview) {
