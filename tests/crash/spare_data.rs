@@ -80,6 +80,7 @@ fn corrupt_files_are_deleted_once_they_are_replaced() {
     cluster.nodes[0].wait_ready();
     assert!(cluster.nodes[0].read_log().contains("wal.quarantined"));
     wait_until_deleted(&disk.data.join("wal.quarantined"));
+    wait_for_status(&cluster.nodes[0], "wal.quarantined", false);
     set_free_space(&disk, RESERVE_BYTES + 16 * MIB);
     wait_for_cleanup(&disk);
     assert!(of_unknown_origin.exists());

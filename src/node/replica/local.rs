@@ -204,11 +204,10 @@ fn recover(
     if let Err(error @ WalError::Corrupt { .. }) = &replayed {
         drop(replay);
         salvage::salvage_wal(config, resources, identity, &error.to_string())?;
-        let path = config.data_dir.join(QUARANTINE_DIR);
-        let path = path.display();
+        salvage::log_quarantine(&config.data_dir.join(QUARANTINE_DIR));
         loss = Some(format!(
-            "{error}; its intact records were kept, and its files moved to {path}; a shard \
-             without another intact replica may have lost its latest writes"
+            "{error}; its intact records were kept; a shard without another intact replica may \
+             have lost its latest writes"
         ));
         replay = RowReplay::new(resources, identity)?;
         replayed = replay_wal(config, resources, identity, &mut replay, &archive);

@@ -12,6 +12,7 @@
 
 use std::collections::BTreeSet;
 use std::error::Error;
+use std::path::Path;
 use std::sync::Arc;
 
 use coterie_core::plant;
@@ -53,7 +54,7 @@ pub(crate) fn open_or_salvage_engine(
     };
     tracing::error!("{cause}; copying its intact rows");
     let failed = |error: &dyn Error| StartError::new("cannot salvage the storage engine", error);
-    let mut quarantines = Vec::new();
+    let mut has_lost_rows = false;
     for part in dir.find_corrupt_parts().map_err(|error| failed(&error))? {
         let salvaged = match dir.salvage(&part) {
             // The usual cause is a lack of space for the copy.
@@ -66,17 +67,19 @@ pub(crate) fn open_or_salvage_engine(
         if let Some(mut identity) = NodeIdentity::load(&**files).map_err(|error| failed(&error))? {
             record_loss(config, &**files, &mut identity, &salvaged.lost, &cause)?;
         }
-        let quarantine = salvaged.install().map_err(|error| failed(&error))?;
-        quarantines.extend(quarantine.map(|path| path.display().to_string()));
+        if let Some(quarantine) = salvaged.install().map_err(|error| failed(&error))? {
+            log_quarantine(&quarantine);
+            has_lost_rows = true;
+        }
     }
-    cause += &match quarantines.is_empty() {
-        true => "; all keys were intact".to_owned(),
-        false => format!(
-            "; its intact rows were kept, and its corrupt files moved to {}",
-            quarantines.join(", ")
-        ),
-    };
+    cause += if has_lost_rows { "; its intact rows were kept" } else { "; all keys were intact" };
     Ok((dir.open().map_err(open_error)?, Some(cause)))
+}
+
+/// Logs where corrupt files were moved. The notice in the node's status must not name the directory,
+/// because the notice remains after the directory is deleted.
+pub(super) fn log_quarantine(dir: &Path) {
+    tracing::warn!("moved the corrupt files to {}", dir.display());
 }
 
 /// Deletes the Raft log archive and the spare hints. Returns whether there were any.
