@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::placement::GroupPlacement;
-use coterie_core::cluster::system::ring_change_plan::{DataLossRisk, PartialLosses};
+use coterie_core::cluster::system::ring_change_plan::{DataLossRisk, RowLosses};
 use coterie_core::types::level::majority_size;
 use coterie_core::types::{GroupId, NodeId};
 use coterie_proto::v1::{Member, NodeReport};
@@ -22,7 +22,7 @@ use crate::overview::join_names;
 pub(crate) struct IntactReplicas {
     /// The nodes that have not lost any rows, except in `losses`.
     pub(super) nodes: BTreeSet<NodeId>,
-    pub(super) losses: PartialLosses,
+    pub(super) losses: RowLosses,
     /// For each Raft group, those of `nodes` that run a replica which is not known to be behind.
     holders: BTreeMap<GroupId, BTreeSet<NodeId>>,
     groups: BTreeMap<GroupId, GroupHealth>,
@@ -34,12 +34,15 @@ impl IntactReplicas {
         groups: BTreeMap<GroupId, GroupHealth>,
     ) -> IntactReplicas {
         let mut intact = IntactReplicas { groups, ..IntactReplicas::default() };
+        let unbounded = members.iter().filter(|(_, member)| has_unbounded_loss(member));
+        intact.losses.unbounded = unbounded.map(|(node, _)| *node).collect();
         for (node, member) in members.iter().filter(|(_, it)| !has_diverged_replicas(it)) {
             let Some(report) = member.report.as_ref().filter(|it| has_its_data(it)) else {
                 continue;
             };
             intact.nodes.insert(*node);
-            intact.losses.extend(partial_loss_of(member).map(|incomplete| (*node, incomplete)));
+            let partial = partial_loss_of(member).map(|incomplete| (*node, incomplete));
+            intact.losses.partial.extend(partial);
             for group in report.replica_reports.iter().map(group_of) {
                 if intact.groups.get(&group).is_some_and(|it| !it.behind.contains_key(node)) {
                     intact.holders.entry(group).or_default().insert(*node);
@@ -68,7 +71,7 @@ impl IntactReplicas {
                 risk.leaderless = risk.leaderless.max(leaderless);
             } else if leaderless > 0 {
                 let keyspace = keyspace.name.clone();
-                risks.push(DataLossRisk { keyspace, degraded: 0, lost: 0, leaderless });
+                risks.push(DataLossRisk { keyspace, leaderless, ..DataLossRisk::default() });
             }
         }
     }
@@ -103,7 +106,8 @@ impl IntactReplicas {
         up: &BTreeSet<NodeId>,
     ) -> Option<String> {
         let lost = Vec::from_iter(up.difference(&self.nodes).map(|node| state.node_name(*node)));
-        let salvaged = Vec::from_iter(self.losses.keys().map(|node| state.node_name(*node)));
+        let salvaged =
+            Vec::from_iter(self.losses.partial.keys().map(|node| state.node_name(*node)));
         let mut uncounted = Vec::new();
         if !lost.is_empty() {
             uncounted.push(format!("the replicas on {}", join_names(&lost)));
@@ -127,4 +131,12 @@ impl IntactReplicas {
 fn has_its_data(report: &NodeReport) -> bool {
     let own = report.members.iter().find(|member| member.is_self);
     !report.failed && own.is_some_and(|own| own.complete || report.partial_loss.is_some())
+}
+
+/// Returns whether a member is being refilled after a loss that may affect any partition.
+fn has_unbounded_loss(member: &Member) -> bool {
+    member.report.as_ref().is_some_and(|report| {
+        let is_refilling = report.members.iter().any(|it| it.is_self && !it.complete);
+        is_refilling && !report.failed && report.partial_loss.is_none()
+    })
 }

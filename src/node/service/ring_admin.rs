@@ -513,7 +513,7 @@ fn describe_removal_risks(
 }
 
 fn describe_data_loss_risk(risk: &DataLossRisk) -> String {
-    let DataLossRisk { keyspace, degraded, lost, leaderless } = risk;
+    let DataLossRisk { keyspace, degraded, incomplete, lost, leaderless } = risk;
     if *leaderless > 0 {
         let shards = if *leaderless == 1 { "shard" } else { "shards" };
         return format!(
@@ -522,9 +522,13 @@ fn describe_data_loss_risk(risk: &DataLossRisk) -> String {
         );
     }
     let partitions = if *lost == 1 { "partition" } else { "partitions" };
+    let incomplete = match *incomplete {
+        0 => String::new(),
+        count => format!("{count} would keep only replicas that may lack any of their rows, "),
+    };
     format!(
-        "keyspace {keyspace}: {lost} {partitions} would lose all replicas, and {degraded} would \
-         keep too few to guarantee a copy of every acknowledged write"
+        "keyspace {keyspace}: {lost} {partitions} would lose all replicas, {incomplete}and \
+         {degraded} would keep too few to guarantee a copy of every acknowledged write"
     )
 }
 

@@ -31,13 +31,15 @@ pub struct RingChangePlan {
 }
 
 /// The possible data loss in one keyspace.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DataLossRisk {
     /// The name of the keyspace that the ring change puts at risk.
     pub keyspace: String,
     /// The number of partitions that still have owners, but so few that an acknowledged write may
     /// be on none of them.
     pub degraded: usize,
+    /// The number of partitions whose remaining owners may all lack any of their rows.
+    pub incomplete: usize,
     /// The number of partitions with no remaining owner.
     pub lost: usize,
     /// The number of shards of a strong keyspace that lose their majority. They are unavailable
@@ -45,8 +47,15 @@ pub struct DataLossRisk {
     pub leaderless: usize,
 }
 
-/// For each node that has lost part of its data, the partitions in which it may lack rows.
-pub type PartialLosses = BTreeMap<NodeId, BTreeSet<KeyspacePartition>>;
+/// The rows that running nodes may lack.
+#[derive(Debug, Default)]
+pub struct RowLosses {
+    /// For each available node that has lost part of its data, the partitions that may lack rows.
+    pub partial: BTreeMap<NodeId, BTreeSet<KeyspacePartition>>,
+    /// The nodes that are not available because any partition may lack rows, for example after
+    /// corruption of the WAL. They keep the rows that they have.
+    pub unbounded: BTreeSet<NodeId>,
+}
 
 /// Computes the effect of applying the commands now, assuming that only the nodes in `available`
 /// can transfer their data.
@@ -58,10 +67,10 @@ pub fn plan_ring_change(
     commands: &[SystemCommand],
     available: &BTreeSet<NodeId>,
 ) -> Result<RingChangePlan, SystemRejection> {
-    plan_ring_change_with_losses(state, commands, available, &PartialLosses::new())
+    plan_ring_change_with_losses(state, commands, available, &RowLosses::default())
 }
 
-/// Like [`plan_ring_change`], if some of the `available` nodes have `losses`.
+/// Like [`plan_ring_change`], if some running nodes have `losses`.
 ///
 /// # Errors
 /// Same as [`plan_ring_change`].
@@ -69,7 +78,7 @@ pub fn plan_ring_change_with_losses(
     state: &SystemState,
     commands: &[SystemCommand],
     available: &BTreeSet<NodeId>,
-    losses: &PartialLosses,
+    losses: &RowLosses,
 ) -> Result<RingChangePlan, SystemRejection> {
     let next = state.preview(commands)?;
     let rings = state.build_rings();
@@ -93,8 +102,12 @@ pub fn plan_ring_change_with_losses(
     // node that leaves gracefully, because it remains a member until its data has moved.
     let stays_member = |node: &&NodeId| next.members().contains_key(node);
     let remaining: BTreeSet<NodeId> = available.iter().filter(stays_member).copied().collect();
+    let losses = RowLosses {
+        partial: losses.partial.clone(),
+        unbounded: losses.unbounded.iter().filter(stays_member).copied().collect(),
+    };
     let risk = |keyspace: &Keyspace| match keyspace.mode {
-        Mode::Quorum => quorum_keyspace_risk(state, &rings, keyspace, &remaining, losses),
+        Mode::Quorum => quorum_keyspace_risk(state, &rings, keyspace, &remaining, &losses),
         Mode::Strong => strong_keyspace_risk(state, keyspace, &remaining),
     };
     let at_risk = state.keyspaces().filter_map(risk).collect();
@@ -136,17 +149,18 @@ fn quorum_keyspace_risk(
     rings: &RingsByFactor,
     keyspace: &Keyspace,
     remaining: &BTreeSet<NodeId>,
-    losses: &PartialLosses,
+    losses: &RowLosses,
 ) -> Option<DataLossRisk> {
     let replication = keyspace.replication_by_layout();
     let factors = keyspace.factor_by_layout();
     let level = keyspace.regions.write_level;
     let mut degraded = 0;
+    let mut incomplete = 0;
     let mut lost = 0;
     for partition in partition_ids(state.partitions()) {
         let is_intact = |node: &NodeId| {
             let has_loss =
-                losses.get(node).is_some_and(|it| it.contains(&(keyspace.id, partition)));
+                losses.partial.get(node).is_some_and(|it| it.contains(&(keyspace.id, partition)));
             remaining.contains(node) && !has_loss
         };
         // A write was acknowledged by W of the N owners, so it is certain to survive only if at
@@ -176,14 +190,17 @@ fn quorum_keyspace_risk(
         plant!(HandoverIgnoresOwners, let owners_remain = true);
         let can_hand_over =
             former_owners.is_none_or(|nodes| owners_remain && nodes.iter().all(is_intact));
-        if default.owners.is_disjoint(remaining) {
+        if !default.owners.is_disjoint(remaining) {
+            degraded += usize::from(!writes_survive || !can_hand_over);
+        } else if default.owners.is_disjoint(&losses.unbounded) {
             lost += 1;
-        } else if !writes_survive || !can_hand_over {
-            degraded += 1;
+        } else {
+            incomplete += 1;
         }
     }
     let keyspace = keyspace.name.clone();
-    (degraded + lost > 0).then_some(DataLossRisk { keyspace, degraded, lost, leaderless: 0 })
+    let risk = DataLossRisk { keyspace, degraded, incomplete, lost, leaderless: 0 };
+    (degraded + incomplete + lost > 0).then_some(risk)
 }
 
 /// Counts the keyspace's shards that lose their majority if only the given nodes remain.
@@ -203,7 +220,7 @@ fn strong_keyspace_risk(
     let placements = keyspace.groups().filter_map(|group| state.groups().get(&group));
     let leaderless = placements.filter(|placement| !survives(placement)).count();
     let keyspace = keyspace.name.clone();
-    (leaderless > 0).then_some(DataLossRisk { keyspace, degraded: 0, lost: 0, leaderless })
+    (leaderless > 0).then_some(DataLossRisk { keyspace, leaderless, ..DataLossRisk::default() })
 }
 
 /// Returns how many partitions each node gains and loses.
@@ -272,6 +289,22 @@ mod tests {
             plan_ring_change(&cluster.state, &[leave_ring_command(4)], &nodes_up_to(4)).unwrap(),
             RingChangePlan::default()
         );
+    }
+
+    #[test]
+    fn partition_is_not_lost_while_an_owner_with_incomplete_rows_remains() {
+        let mut cluster = ClusterFixture::with_nodes(3);
+        cluster.complete_all_moves();
+        let count_incomplete_and_lost = |unbounded: BTreeSet<NodeId>| {
+            let losses = RowLosses { unbounded, ..RowLosses::default() };
+            let commands = [remove_node_command(3)];
+            let plan =
+                plan_ring_change_with_losses(&cluster.state, &commands, &BTreeSet::new(), &losses);
+            let risk = plan.unwrap().at_risk.remove(0);
+            (risk.incomplete, risk.lost)
+        };
+        assert_eq!(count_incomplete_and_lost(nodes_up_to(2)), (8, 0));
+        assert_eq!(count_incomplete_and_lost(BTreeSet::from([NodeId(3)])), (0, 8));
     }
 
     fn set_write_quorum_command(factor: Option<u32>, quorum: u32) -> SystemCommand {
