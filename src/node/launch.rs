@@ -37,6 +37,7 @@ use coterie_net::peer::link::PeerInfo;
 use coterie_net::peer::probe::SeedStatus;
 use coterie_net::peer::server::{ClusterInfoProvider, PeerServer, serve};
 use coterie_net::tls::ca::{CertificateRequest, IssuedCertificate};
+use coterie_net::tls::pinned::certificate_fingerprint;
 use coterie_storage::EngineKind;
 use coterie_storage::data_keys;
 use coterie_storage::disk::DiskFiles;
@@ -119,7 +120,7 @@ pub async fn launch_node(mut config: Config) -> Result<Arc<Node>, StartError> {
         node: Arc::downgrade(&node),
         recent_callers: Arc::clone(&recent_callers),
         token: node.config.enrollment.generated_token(),
-        ca_fingerprint: node.config.key_dir().ca_fingerprint().ok(),
+        initial_ca_fingerprint: node.config.key_dir().ca_fingerprint().ok(),
     };
     let server = PeerServer::new(Arc::new(introducer));
     let mut stop = node.tasks.stop_signal();
@@ -549,8 +550,19 @@ struct NodeIntroducer {
     claims: Arc<ClaimInbox>,
     recent_callers: Arc<RecentCallers>,
     token: Option<GeneratedToken>,
-    /// The fingerprint at startup. It is used only with `token`, which a CA rotation revokes.
-    ca_fingerprint: Option<Sha256>,
+    /// The fingerprint at startup, which applies until the system state is known.
+    initial_ca_fingerprint: Option<Sha256>,
+}
+
+impl NodeIntroducer {
+    /// Returns the fingerprint of a CA that every member presents, even during a rotation. A node
+    /// whose token the rotation has revoked needs it to receive that rejection.
+    fn ca_fingerprint(&self) -> Option<Sha256> {
+        let state = self.node.upgrade()?.cluster.system_state();
+        state
+            .and_then(|it| certificate_fingerprint(it.access().ca_state().oldest_trusted_cert()))
+            .or(self.initial_ca_fingerprint)
+    }
 }
 
 impl ClusterInfoProvider for NodeIntroducer {
@@ -591,7 +603,7 @@ impl ClusterInfoProvider for NodeIntroducer {
         Some(match self.node.upgrade()?.local.identity.get().ballot() {
             Some(ballot) => SeedStatus::New(ballot),
             None => SeedStatus::InCluster {
-                ca_fingerprint: self.ca_fingerprint,
+                ca_fingerprint: self.ca_fingerprint(),
                 client_address: self.client_address()?,
             },
         })

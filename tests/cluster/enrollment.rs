@@ -12,6 +12,9 @@ use std::time::{Duration, SystemTime};
 use coterie_client::Client;
 use coterie_core::cluster::access::join_token::JoinToken;
 use coterie_core::types::Sha256;
+use coterie_net::peer::probe::{SeedStatus, probe_seed};
+use coterie_net::tls::Connector;
+use coterie_net::tls::pinned::certificate_fingerprint;
 use coterie_proto::v1;
 use coterie_test_support::binary::coterie_command;
 use coterie_test_support::certificates;
@@ -553,6 +556,17 @@ fn ca_changes_only_on_request_and_cli_fetches_new_ca() {
             if is_done { Ok(()) } else { Err(activities) }
         },
     );
+
+    // Members will stop presenting the previous CA, so a new node must not be told to pin it.
+    let current = certificate_fingerprint(&read_key_file(first, "ca.pem"));
+    let runtime = Runtime::new().expect("a runtime");
+    wait_until("a probe returns the new CA", WAIT_TIMEOUT, || {
+        let probe = probe_seed(first.spec.peer_address, Connector::default(), None, WAIT_TIMEOUT);
+        match runtime.block_on(probe) {
+            Ok(SeedStatus::InCluster { ca_fingerprint, .. }) if ca_fingerprint == current => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
 
     // The CLI caches the cluster's CA certificate in a file, and fetches it again only when that
     // file is old. Check that the CLI still has the previous CA certificate, and then make the file

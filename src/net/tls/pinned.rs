@@ -81,6 +81,11 @@ pub(super) fn ca_certificates_in(chain: &[CertificateDer<'_>]) -> String {
     ca_indexes.take(if is_builtin { 1 } else { usize::MAX }).map(text).collect()
 }
 
+/// Returns the SHA-256 fingerprint of a PEM-encoded certificate, or `None` if it is malformed.
+pub fn certificate_fingerprint(certificate: &str) -> Option<Sha256> {
+    pem::parse(certificate).ok().map(|parsed| Sha256::digest(parsed.contents()))
+}
+
 /// Builds a client configuration that trusts only the CA certificate with this SHA-256 fingerprint.
 pub fn pinned_client_config(fingerprint: Sha256) -> Result<Arc<ClientConfig>, Error> {
     let mut config = ClientConfig::clone(&*client_config(&Arc::new(RootCertStore::empty()), None)?);
