@@ -505,6 +505,11 @@ impl Connector {
         Connector { expected: Some(node), ..self }
     }
 
+    /// Returns whether the connector never uses TLS.
+    pub(crate) fn is_plaintext(&self) -> bool {
+        self.tls.is_none()
+    }
+
     async fn connect(&self, to: &str) -> io::Result<MaybeTlsStream> {
         let open = async || {
             let stream = TcpStream::connect(to).await?;

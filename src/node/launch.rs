@@ -609,6 +609,10 @@ impl ClusterInfoProvider for NodeIntroducer {
         })
     }
 
+    fn requires_tls(&self) -> bool {
+        self.node.upgrade().is_some_and(|node| node.tls.is_required())
+    }
+
     fn node_id(&self) -> Option<NodeId> {
         Some(self.node.upgrade()?.local.identity.node_id())
     }

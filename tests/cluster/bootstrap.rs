@@ -290,6 +290,17 @@ fn wrong_or_revoked_token_admits_no_node() {
 }
 
 #[test]
+fn secure_and_plaintext_peers_both_log_the_mismatch() {
+    let mut cluster = prepare_peers(3);
+    cluster.nodes[0].spec.arguments.push(generated_token_flag());
+    for node in &mut cluster.nodes[..2] {
+        node.start();
+    }
+    wait_for_log(&cluster.nodes[0], "was not started with this node's join token");
+    wait_for_log(&cluster.nodes[1], "requires TLS, but this node runs in plaintext");
+}
+
+#[test]
 fn ca_is_not_derived_from_the_token() {
     let mut cluster = Cluster::prepare(2, &["--secure", "--partitions=8", &generated_token_flag()]);
     for node in &mut cluster.nodes {

@@ -87,6 +87,15 @@ pub enum SeedError {
         /// The seed's address.
         seed: String,
     },
+    /// The seed is new and requires TLS, but this node runs in plaintext.
+    #[error(
+        "seed {seed} requires TLS, but this node runs in plaintext; start all nodes with the same \
+         join token or with certificates, or all of them with --insecure"
+    )]
+    RequiresTls {
+        /// The seed's address.
+        seed: String,
+    },
     /// The seed's response is malformed.
     #[error("seed {seed} sent invalid cluster information: {cause}")]
     InvalidResponse {

@@ -49,13 +49,15 @@ pub enum SeedStatus {
 /// Requests the status of the node with the peer address `seed`.
 ///
 /// # Errors
-/// Fails if the seed does not respond within `timeout`, or does not prove that it has `token`.
+/// Fails if the seed does not respond within `timeout`, or does not prove that it has `token`. Also
+/// fails if a new seed requires TLS, and the caller has neither a certificate nor a token.
 pub async fn probe_seed(
     seed: SocketAddr,
     connector: Connector,
     token: Option<&GeneratedToken>,
     timeout: Duration,
 ) -> Result<SeedStatus, SeedError> {
+    let is_insecure = token.is_none() && connector.is_plaintext();
     let call = async {
         let nonce = generate(&SystemRandom::new()).map_err(|_| "cannot generate a nonce")?;
         let nonce: [u8; NONCE_BYTES] = nonce.expose();
@@ -65,10 +67,16 @@ pub async fn probe_seed(
         if token.is_some_and(|token| !is_authentic(&reply, &nonce, token)) {
             return Ok(None);
         }
-        Ok::<_, BoxError>(Some(serde_json::from_slice(&reply.status)?))
+        let status: SeedStatus = serde_json::from_slice(&reply.status)?;
+        Ok::<_, BoxError>(Some((status, reply.requires_tls)))
     };
     let seed = seed.to_string();
-    with_seed_timeout(&seed, timeout, call).await?.ok_or(SeedError::WrongToken { seed })
+    let response = with_seed_timeout(&seed, timeout, call).await?;
+    match response {
+        None => Err(SeedError::WrongToken { seed }),
+        Some((SeedStatus::New(_), true)) if is_insecure => Err(SeedError::RequiresTls { seed }),
+        Some((status, _)) => Ok(status),
+    }
 }
 
 /// Sends `claim` to the node at `address`, and returns that node's cluster if it has one.
@@ -139,7 +147,7 @@ pub(crate) fn encode_reply(
     }
     let status = serde_json::to_vec(&status).expect("invariant: a seed status is serializable");
     let tag = sign(nonce, &status, token);
-    Ok(ProbeReply { status: status.into(), tag: tag.into(), node_id: None, cluster_id: None })
+    Ok(ProbeReply { status: status.into(), tag: tag.into(), ..ProbeReply::default() })
 }
 
 /// Returns the tag of `payload`, which is empty without a token.

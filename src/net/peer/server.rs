@@ -70,6 +70,11 @@ pub trait ClusterInfoProvider: Send + Sync {
         None
     }
 
+    /// Returns whether this node forms a cluster only with nodes that use TLS.
+    fn requires_tls(&self) -> bool {
+        false
+    }
+
     /// Returns the ID with which this node responds to probes.
     fn node_id(&self) -> Option<NodeId> {
         None
@@ -328,7 +333,8 @@ impl Peer for PeerServer {
             self.info_provider.on_claim(claim, is_signed || certificate.key_hash.is_some())
         });
         let cluster_id = cluster.map(|cluster| cluster.0);
-        Ok(Response::new(ProbeReply { node_id, cluster_id, ..reply }))
+        let requires_tls = self.info_provider.requires_tls();
+        Ok(Response::new(ProbeReply { node_id, cluster_id, requires_tls, ..reply }))
     }
 
     async fn introduce(

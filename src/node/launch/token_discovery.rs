@@ -112,6 +112,10 @@ impl ClusterInfoProvider for ProbeResponder {
         self.identity.get().ballot().map(SeedStatus::New)
     }
 
+    fn requires_tls(&self) -> bool {
+        true
+    }
+
     fn on_claim(&self, claim: SeedClaim, _is_authenticated: bool) -> Option<ClusterId> {
         // A survivor may have joined with another token, and this node cannot verify its certificate.
         // A forged claim can only keep a new cluster from starting.
