@@ -17,12 +17,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coterie_primitives::error_code::NOT_AVAILABLE;
 use coterie_proto::v1::Receipt;
 use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
 
 use crate::clock::{Deadline, now};
-use crate::error::{ClientError, Result};
+use crate::error::{ClientError, Outcome, Result, StatusCode};
 use crate::keyspace::Keyspace;
 use crate::lock::{LockGuard, RENEWALS_PER_TTL, revision_and_granted_ttl, run_to_completion};
 use crate::options::Mode;
@@ -41,7 +42,7 @@ impl Keyspace {
     /// for the name and `web:{7}:address` for a key.
     ///
     /// # Errors
-    /// Returns [`ClientError::Invalid`] if the keyspace is not a strong keyspace, or any other
+    /// Returns the code `not_available` if the keyspace is not a strong keyspace, or any other
     /// [`ClientError`] if it cannot be looked up.
     ///
     /// # Examples
@@ -61,9 +62,14 @@ impl Keyspace {
     pub async fn lease(&self, name: impl Into<String>, ttl: Duration) -> Result<Lease> {
         let name: String = name.into();
         if self.info().await?.mode != Mode::Strong {
-            let problem =
+            let message =
                 format!("a lease requires a strong keyspace; {:?} is not one", self.name());
-            return Err(ClientError::invalid_argument("keyspace", problem));
+            return Err(ClientError::Rejected {
+                status: StatusCode::FailedPrecondition,
+                code: NOT_AVAILABLE.to_owned(),
+                message,
+                outcome: Outcome::NotAttempted,
+            });
         }
         let valid_until = watch::Sender::new(Deadline::after(ttl).at);
         let state = LeaseState {

@@ -69,8 +69,8 @@ impl DeleteRange {
         self
     }
 
-    /// Deletes either the whole range or nothing. The request then fails with `invalid_argument`
-    /// unless the range is in one shard of a strong keyspace and fits in one batch.
+    /// Deletes either the whole range or nothing. Strong keyspaces only. The request then fails
+    /// with `invalid_argument` unless the range is in one shard and fits in one batch.
     pub fn atomic(mut self, atomic: bool) -> Self {
         self.call.request.atomic = atomic;
         self

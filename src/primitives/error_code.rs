@@ -2,7 +2,7 @@
 
 /// The condition of a write did not hold.
 pub const CONDITION_FAILED: &str = "condition_failed";
-/// A field is malformed or does not apply to the keyspace.
+/// A field is malformed or out of range.
 pub const INVALID_ARGUMENT: &str = "invalid_argument";
 /// The keyspace does not support the operation.
 pub const NOT_AVAILABLE: &str = "not_available";

@@ -262,7 +262,9 @@ fn check_range_deletes(cluster: &Cluster, keyspace: &str, expected: &BTreeSet<St
         let count = run_expecting_success(node, &format!("scan -k {keyspace} -p user: --count"));
         count.trim().parse::<usize>().expect("a number")
     };
-    for (query, field) in [("all=false", "all:"), ("prefix=user:&atomic=true", "atomic:")] {
+    let is_strong = keyspace == "lists";
+    let not_atomic = if is_strong { "atomic:" } else { "an atomic range delete requires a strong" };
+    for (query, field) in [("all=false", "all:"), ("prefix=user:&atomic=true", not_atomic)] {
         let rejected = node.delete(&format!("/v1/kv/{keyspace}?{query}")).expect_status(400).json();
         assert!(
             rejected["error"].as_str().is_some_and(|error| error.starts_with(field)),

@@ -58,10 +58,10 @@ def test_bare_value_has_no_fields(records: Keyspace, names: tuple[str, ...]) -> 
 
 
 def test_update_is_rejected_by_other_keyspaces(quorum: Keyspace, strong: Keyspace) -> None:
-    for keyspace, code in [(quorum, "invalid_argument"), (strong, "not_available")]:
+    for keyspace in [quorum, strong]:
         with pytest.raises(CoterieError) as raised:
             keyspace.update("record", set={"name": "Ada"})
-        assert raised.value.code == code
+        assert raised.value.code == "not_available"
 
 
 def test_default_ttl_applies_unless_the_write_has_one(records: Keyspace) -> None:

@@ -232,20 +232,10 @@ pub enum RequestError {
         /// The name of the keyspace.
         name: String,
     },
-    /// The operation or option is not supported in the keyspace's mode (quorum or strong).
+    /// The operation or option is not supported by the keyspace.
     #[error("{}", feature.unsupported_message(keyspace, *merge))]
     NotAvailable {
         /// The unsupported operation or option.
-        feature: KeyspaceFeature,
-        /// The name of the keyspace.
-        keyspace: String,
-        /// The merge type of the keyspace.
-        merge: MergeStrategy,
-    },
-    /// The operation is not supported by the merge type of a quorum keyspace.
-    #[error("{}", feature.unsupported_message(keyspace, *merge))]
-    WrongMergeType {
-        /// The unsupported operation.
         feature: KeyspaceFeature,
         /// The name of the keyspace.
         keyspace: String,
@@ -424,6 +414,8 @@ pub enum KeyspaceFeature {
     UpdateFields,
     /// Reading selected fields of a record.
     GetFields,
+    /// Watching keys, which in a quorum keyspace requires a change feed.
+    Watch,
 }
 
 impl KeyspaceFeature {
@@ -458,6 +450,10 @@ impl KeyspaceFeature {
             }
             KeyspaceFeature::UpdateFields => requires_record("an update of fields"),
             KeyspaceFeature::GetFields => requires_record("a read of fields"),
+            KeyspaceFeature::Watch => format!(
+                "quorum keyspace {keyspace:?} cannot be watched because it has no change feed; \
+                 enable one with `coterie keyspace alter {keyspace} --feed-retention 24h`"
+            ),
             KeyspaceFeature::QuorumOption(option) => format!(
                 "{option} does not apply to strong keyspace {keyspace:?}; use consistency \
                  (linearizable, lease or stale) on a read, and omit it on a write"
@@ -594,18 +590,7 @@ impl RequestError {
         RequestError::invalid_field("context", problem)
     }
 
-    /// Returns the error for an operation that a quorum keyspace's merge type does not
-    /// support, such as an increment in a last-write-wins keyspace.
-    pub fn wrong_merge_type(
-        feature: KeyspaceFeature,
-        keyspace: &str,
-        merge: MergeStrategy,
-    ) -> Self {
-        RequestError::WrongMergeType { feature, keyspace: keyspace.to_owned(), merge }
-    }
-
-    /// Returns the error for an operation or option that is not supported in the keyspace's mode
-    /// (quorum or strong).
+    /// Returns the error for an operation or option that the keyspace does not support.
     pub fn feature_not_available(
         feature: KeyspaceFeature,
         keyspace: &str,
@@ -794,8 +779,7 @@ use RequestError as E;
 kinds! {
     // Each row maps an error pattern to its error code, outcome, gRPC status, HTTP status and CLI
     // exit code.
-    E::Invalid { .. } | E::WrongMergeType { .. } =>
-        INVALID_ARGUMENT, NOT_ATTEMPTED, InvalidArgument, 400, EXIT_USAGE;
+    E::Invalid { .. } => INVALID_ARGUMENT, NOT_ATTEMPTED, InvalidArgument, 400, EXIT_USAGE;
     E::TooLarge { .. } | E::TransactionTooLarge { .. } | E::TransactionReadLimit { .. }
     | E::ResponseTooLarge { .. } =>
         TOO_LARGE, NOT_ATTEMPTED, OutOfRange, 413, EXIT_USAGE;

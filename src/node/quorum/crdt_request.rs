@@ -152,7 +152,7 @@ fn require_record_keyspace(
     let name = key_request.options.keyspace_name();
     match key_request.keyspace.merge_strategy() {
         MergeStrategy::Record => Ok(()),
-        merge => Err(RequestError::wrong_merge_type(feature, name, merge)),
+        merge => Err(RequestError::feature_not_available(feature, name, merge)),
     }
 }
 
@@ -235,7 +235,7 @@ mod tests {
         let largest = removals(b"f", MAX_UPDATE_OPERATIONS);
         assert!(convert(MergeStrategy::Record, &largest).is_ok());
         let siblings = convert(MergeStrategy::Siblings, &largest);
-        assert!(matches!(siblings, Err(RequestError::WrongMergeType { .. })));
+        assert!(matches!(siblings, Err(RequestError::NotAvailable { .. })));
         for invalid in [
             removals(b"f", 0),
             removals(b"f", MAX_UPDATE_OPERATIONS + 1),

@@ -148,11 +148,13 @@ impl RangeDeleteService {
         let scope = CursorScope { keyspace, keys: &keys, direction: Direction::Forward };
         let remaining = scope.decode(request.cursor.as_deref());
         let remaining = remaining.map_err(|error| RequestError::invalid_field("cursor", error))?;
-        let is_one_shard = matches!(context.admitted.keyspace, ResolvedKeyspace::Strong(_))
-            && context.partitions.len() == 1;
+        if request.atomic {
+            context.admitted.require_strong("an atomic range delete")?;
+        }
+        let is_one_shard = context.partitions.len() == 1;
         if request.atomic && !is_one_shard {
-            let problem = "the range must be in one shard of a strong keyspace; use a prefix with a \
-                           complete hash tag, as in \"cart:{42}:\", or omit atomic";
+            let problem = "the range must be in one shard; use a prefix with a complete hash tag, \
+                           as in \"cart:{42}:\", or omit atomic";
             return Err(RequestError::invalid_field("atomic", problem));
         }
         let idempotency_key = context.admitted.options().idempotency_key;

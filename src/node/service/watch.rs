@@ -21,6 +21,7 @@ use bytes::Bytes;
 use coterie_core::cluster::access::{Caller, DenyEntry, RequiredAccess};
 use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
+use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorError;
 use coterie_core::load::shares::UserId;
@@ -296,7 +297,7 @@ impl WatchService {
                 Some(text) => FeedTracker::from_token(text, &context.watched, origin, &partitions)
                     .map_err(invalid_token)?,
                 None if keyspace.feed.retention.is_none() => {
-                    return Err(no_feed_error(&keyspace.name));
+                    return Err(admitted.unavailable_error(KeyspaceFeature::Watch));
                 }
                 None => Some(FeedTracker::new(&partitions)),
             };
@@ -370,14 +371,6 @@ async fn confirm_feed_is_current(
          retry, or use another node",
         keyspace.name
     )))
-}
-
-fn no_feed_error(keyspace: &str) -> RequestError {
-    let problem = format!(
-        "quorum keyspace {keyspace:?} cannot be watched because it has no change feed; enable one \
-         with `coterie keyspace alter {keyspace} --feed-retention 24h`"
-    );
-    RequestError::invalid_field("keyspace", problem)
 }
 
 /// Returns the state of a watch that starts at the current position of each shard.

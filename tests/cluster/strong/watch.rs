@@ -382,7 +382,7 @@ fn check_invalid_watch_requests_are_rejected(node: &NodeProcess) {
         (status.code(), status.message().to_owned())
     };
     let (code, message) = rejection(v1::WatchRequest::default());
-    assert!(code == Code::InvalidArgument && message.contains("change feed"), "{message}");
+    assert!(code == Code::FailedPrecondition && message.contains("change feed"), "{message}");
     let keyspace = NAME.to_owned();
     let from = "abc".to_owned();
     let (code, message) =

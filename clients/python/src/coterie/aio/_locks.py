@@ -18,6 +18,7 @@ from coterie._errors import (
     CoterieError,
     LockLostError,
     LockTimeoutError,
+    Outcome,
     UnavailableError,
 )
 from coterie._model import Condition, Key, Value, to_bytes
@@ -311,7 +312,8 @@ class Lease(Renewable):
         name = self._keyspace.name
         info = await self._core.lookup_keyspace(name, Deadline(MAX_WRITE_TIMEOUT))
         if not info.shard_count:
-            raise ValueError(f'a lease requires a strong keyspace; "{name}" is not one')
+            message = f'a lease requires a strong keyspace; "{name}" is not one'
+            raise CoterieError(message, "not_available", Outcome.NOT_ATTEMPTED)
         self._valid_until = self._start_ttl()
 
     async def _renew(self) -> None:
