@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
+use tokio::task::coop::cooperative;
 
 /// The error of a receiver whose sender was dropped.
 #[derive(Debug, PartialEq, Eq)]
@@ -75,6 +76,9 @@ impl<T> Drop for Sender<T> {
 }
 
 /// Reads the value, and waits for changes. All of its methods are cancel safe.
+///
+/// Every completed wait is charged to the task's cooperative budget. A loop over waits that return
+/// immediately, as they do once the channel is closed, therefore still yields and can be aborted.
 #[derive(Clone)]
 pub struct Receiver<T> {
     channel: Arc<Channel<T>>,
@@ -97,6 +101,10 @@ impl<T> Receiver<T> {
 
     /// Waits for a value that this receiver has not seen, and marks it as seen.
     pub(crate) async fn changed(&mut self) -> Result<(), Closed> {
+        cooperative(self.next_change()).await
+    }
+
+    async fn next_change(&mut self) -> Result<(), Closed> {
         loop {
             // Register first, so that a change right after the checks is not missed.
             let notified = self.channel.changed.notified();
@@ -119,10 +127,13 @@ impl<T> Receiver<T> {
     /// # Errors
     /// Fails if the sender is dropped first.
     pub async fn wait_for(&mut self, condition: impl Fn(&T) -> bool) -> Result<(), Closed> {
-        while !condition(&self.borrow_and_update()) {
-            self.changed().await?;
-        }
-        Ok(())
+        cooperative(async move {
+            while !condition(&self.borrow_and_update()) {
+                self.next_change().await?;
+            }
+            Ok(())
+        })
+        .await
     }
 }
 
@@ -147,6 +158,17 @@ mod tests {
         assert_eq!(waiting.next().now_or_never(), None);
         sender.send(true);
         assert_eq!(waiting.collect::<Vec<_>>().await, Vec::from_iter(0..16));
+    }
+
+    #[tokio::test]
+    async fn loop_over_waits_that_return_immediately_yields() {
+        let mut receiver = Sender::new(true).subscribe();
+        let busy_loop = async {
+            for _ in 0..10_000 {
+                receiver.wait_for(|value| *value).await.unwrap();
+            }
+        };
+        assert_eq!(busy_loop.now_or_never(), None);
     }
 
     #[test]
