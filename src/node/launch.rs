@@ -555,12 +555,13 @@ struct NodeIntroducer {
 }
 
 impl NodeIntroducer {
-    /// Returns the fingerprint of a CA that every member presents, even during a rotation. A node
-    /// whose token the rotation has revoked needs it to receive that rejection.
+    /// Returns the fingerprint of the current CA, which a node needs even to learn that a rotation
+    /// has revoked its token. A new node must never pin the previous CA, whose key may be stolen. It
+    /// retries until the members have renewed their certificates.
     fn ca_fingerprint(&self) -> Option<Sha256> {
         let state = self.node.upgrade()?.cluster.system_state();
         state
-            .and_then(|it| certificate_fingerprint(it.access().ca_state().oldest_trusted_cert()))
+            .and_then(|it| certificate_fingerprint(&it.access().ca_state().current))
             .or(self.initial_ca_fingerprint)
     }
 }
