@@ -97,8 +97,9 @@ impl RangeDeleteService {
     /// Deletes the next batch of keys in a range.
     ///
     /// # Errors
-    /// [`RequestError::Invalid`] for bad bounds or a bad cursor, and if an atomic delete is not
-    /// possible. After any other error, the outcome indicates whether keys may have been deleted.
+    /// [`RequestError::Invalid`] for bad bounds or a bad cursor, and if an atomic delete exceeds one
+    /// shard or one batch. [`RequestError::NotAvailable`] for an atomic delete in a quorum keyspace.
+    /// After any other error, the outcome indicates whether keys may have been deleted.
     pub async fn delete_range(
         &self,
         request: DeleteRangeRequest,

@@ -224,9 +224,9 @@ impl WatchService {
     ///
     /// # Errors
     /// [`RequestError::Overloaded`] or [`RequestError::ShareExceeded`] if `max_watches` is reached.
-    /// [`RequestError::Invalid`] for a bad `from` or `key`, or a quorum keyspace without a change
-    /// feed. Without a token, also any error of a linearizable read or, in a quorum keyspace,
-    /// [`RequestError::NotServing`] if a partition has no reachable replica.
+    /// [`RequestError::Invalid`] for a bad `from` or `key`. Without a token, also any error of a
+    /// linearizable read or, in a quorum keyspace, [`RequestError::NotAvailable`] if it has no change
+    /// feed and [`RequestError::NotServing`] if a partition has no reachable replica.
     pub async fn watch(
         &self,
         request: WatchRequest,
