@@ -27,6 +27,7 @@ pub(crate) const RULES: [(&str, Rule); 11] = [
     ("ignored tests", check_ignored_tests),
     ("admission", check_admission_is_not_bypassed),
     ("planted bugs", check_planted_bugs_are_short),
+    ("wake order", check_wake_order),
 ];
 
 const VAGUE_MODULES: [&str; 9] =
@@ -161,6 +162,18 @@ fn check_planted_bugs_are_short(source: &SourceFile) -> Vec<RuleViolation> {
         .collect()
 }
 
+/// Flags Tokio's watch channel in the node, which simulations must be able to replay.
+fn check_wake_order(source: &SourceFile) -> Vec<RuleViolation> {
+    if !source.path.starts_with("src/node/") {
+        return Vec::new();
+    }
+    let imports_watch = |line: &str| {
+        line.contains("tokio::sync::") && identifiers_in_line(line).any(|word| word == "watch")
+    };
+    let remedy = "use `context::ordered_watch`: Tokio's channel wakes receivers in a random order";
+    flag_matching_lines(source, imports_watch, remedy)
+}
+
 fn check_unfinished_code(source: &SourceFile) -> Vec<RuleViolation> {
     let calls = ["todo!", "unimplemented!", "dbg!"];
     let unfinished = |line: &str| calls.iter().any(|call| line.contains(call));
@@ -251,6 +264,7 @@ mod tests {
         ("unfinished code", "src/node/a.rs", "fn f() { todo!() }", "// not `todo!`"),
         ("unwrapping", "src/node/a.rs", "x.unwrap()", "x.unwrap_or(1)"),
         ("unwrapping", "src/node/a.rs", "x.expect(\"a\")", "x.expect(\"invariant: a\")"),
+        ("wake order", "src/node/a.rs", "use tokio::sync::{Notify, watch};", "use a::watch;"),
         ("ignored tests", "tests/a.rs", "#[ignore]", "#[ignore = \"needs root\"]"),
         ("planted bugs", "src/node/a.rs", "plant!(A, {\nf();\n});", "plant!(A if b,\nf());"),
         (

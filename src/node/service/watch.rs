@@ -21,6 +21,7 @@ use bytes::Bytes;
 use coterie_core::cluster::access::{Caller, DenyEntry, RequiredAccess};
 use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
+use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorError;
 use coterie_core::load::shares::UserId;
@@ -32,7 +33,6 @@ use coterie_core::shard::watch::{KeySelection, WatchEntry, WatchTarget};
 use coterie_core::types::{Key, KeyspaceId, LogIndex, PartitionId};
 use coterie_net::budget::ByteBudget;
 use coterie_net::connections::ConnectionState;
-use tokio::sync::watch;
 
 use self::hub::Hubs;
 use self::memory::WatchMemory;
@@ -42,6 +42,7 @@ use self::quorum::{QuorumWatch, QuorumWatchSetup};
 use self::shard_reader::ShardReader;
 pub use self::shard_reader::SnapshotRow;
 use self::strong::{StrongWatch, StrongWatchSetup};
+use crate::context::ordered_watch;
 use crate::context::slots::{Slot, Slots};
 use crate::context::tasks::NodeTasks;
 use crate::dispatcher::ClusterComponents;
@@ -177,7 +178,7 @@ pub struct WatchService {
     local: Arc<LocalNode>,
     requests: Arc<RequestService>,
     open: Slots,
-    closing: watch::Sender<bool>,
+    closing: ordered_watch::Sender<bool>,
     memory: Arc<WatchMemory>,
     strong_hubs: Hubs<ShardPage>,
     quorum_hubs: Hubs<NodePage>,
@@ -190,7 +191,7 @@ impl WatchService {
             local: Arc::clone(&requests.local),
             requests: Arc::clone(requests),
             open: Slots::default(),
-            closing: watch::Sender::new(false),
+            closing: ordered_watch::Sender::new(false),
             // A poller of fewer keys would leave its head behind, and the history of a busy shard
             // might no longer reach back to it when another key is watched.
             strong_hubs: Hubs::new(&memory, Some(KeySelection::Prefix(Bytes::new()))),
@@ -207,12 +208,12 @@ impl WatchService {
     /// Sets whether this node is closed to watches. Closing it ends all open watches, and any watch
     /// that is opened while it is closed ends immediately.
     pub fn set_closed(&self, closed: bool) {
-        self.closing.send_replace(closed);
+        self.closing.send(closed);
     }
 
     /// Returns a receiver whose value becomes `true` when this node is drained. Watch clients must
     /// then reconnect to another node.
-    pub fn subscribe_closing(&self) -> watch::Receiver<bool> {
+    pub fn subscribe_closing(&self) -> ordered_watch::Receiver<bool> {
         self.closing.subscribe()
     }
 
@@ -223,9 +224,9 @@ impl WatchService {
     ///
     /// # Errors
     /// [`RequestError::Overloaded`] or [`RequestError::ShareExceeded`] if `max_watches` is reached.
-    /// [`RequestError::Invalid`] for a bad `from` or `key`, or a quorum keyspace without a change
-    /// feed. Without a token, also any error of a linearizable read or, in a quorum keyspace,
-    /// [`RequestError::NotServing`] if a partition has no reachable replica.
+    /// [`RequestError::Invalid`] for a bad `from` or `key`. Without a token, also any error of a
+    /// linearizable read or, in a quorum keyspace, [`RequestError::NotAvailable`] if it has no change
+    /// feed and [`RequestError::NotServing`] if a partition has no reachable replica.
     pub async fn watch(
         &self,
         request: WatchRequest,
@@ -296,7 +297,7 @@ impl WatchService {
                 Some(text) => FeedTracker::from_token(text, &context.watched, origin, &partitions)
                     .map_err(invalid_token)?,
                 None if keyspace.feed.retention.is_none() => {
-                    return Err(no_feed_error(&keyspace.name));
+                    return Err(admitted.unavailable_error(KeyspaceFeature::Watch));
                 }
                 None => Some(FeedTracker::new(&partitions)),
             };
@@ -370,14 +371,6 @@ async fn confirm_feed_is_current(
          retry, or use another node",
         keyspace.name
     )))
-}
-
-fn no_feed_error(keyspace: &str) -> RequestError {
-    let problem = format!(
-        "quorum keyspace {keyspace:?} cannot be watched because it has no change feed; enable one \
-         with `coterie keyspace alter {keyspace} --feed-retention 24h`"
-    );
-    RequestError::invalid_field("keyspace", problem)
 }
 
 /// Returns the state of a watch that starts at the current position of each shard.
