@@ -1,10 +1,11 @@
-//! Opens the data directories and restores the backups that each protocol version has written.
+//! Opens the data directories and restores the backups that each release has written.
 //!
-//! `tests/compatibility/vN` has an archive for each engine, with and without encryption. Its
-//! `write.txt` has the commands that created the data, and `read.txt` has those that check it.
+//! `tests/compatibility/vN` has the archives of the releases with protocol version N, for each engine,
+//! with and without encryption. Its `write.txt` has the commands that created the data, and
+//! `read.txt` has those that check it.
 //! Lowercase commands are for the CLI, and uppercase ones for the Redis protocol.
 //!
-//! `COTERIE_GOLDEN=update` creates the missing archives of the newest version. It never replaces one.
+//! `COTERIE_GOLDEN=update` creates the missing archives of the newest release. It never replaces one.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -37,8 +38,52 @@ const SERVE_ARGUMENTS: [&str; 7] = [
     "--redis-databases=0=redis",
 ];
 
+/// A release whose fixtures are stored.
+#[derive(PartialEq)]
+struct Release {
+    protocol: u32,
+    archive_prefix: &'static str,
+    /// The engines whose backups are restored. One is enough, because backups have a single format.
+    restored_engines: &'static [&'static str],
+}
+
+const RC1: Release =
+    Release { protocol: 1, archive_prefix: "", restored_engines: &["sled", "lsm"] };
+
+/// The releases, oldest first.
+const RELEASES: &[Release] =
+    &[RC1, Release { protocol: 1, archive_prefix: "0.1.0-", restored_engines: &["lsm"] }];
+
+impl Release {
+    fn directory(&self) -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join(format!("tests/compatibility/v{}", self.protocol))
+    }
+
+    fn script(&self, name: &str, round: &str) -> Vec<String> {
+        let text = fs::read_to_string(self.directory().join(name)).expect(name);
+        let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+        lines.map(|line| line.replace('@', round)).collect()
+    }
+
+    /// Runs `read.txt`, which also increments a counter of each round.
+    fn check_data(&self, node: &NodeProcess, source: &str) {
+        let mut failures = Vec::new();
+        for line in ROUNDS.iter().flat_map(|round| self.script("read.txt", round)) {
+            let exact = line.split_once(" => ");
+            let (command, expected) = exact.or(line.split_once(" ~> ")).expect(&line);
+            let output = run(node, command);
+            let has_words = expected.split(' ').all(|word| output.contains(word));
+            if !has_words || (exact.is_some() && output != expected) {
+                failures.push(format!("{line}, but got {output}"));
+            }
+        }
+        assert!(failures.is_empty(), "{source}: {failures:#?}");
+    }
+}
+
 struct Fixture {
-    directory: PathBuf,
+    release: &'static Release,
     engine: &'static str,
     is_encrypted: bool,
 }
@@ -46,13 +91,8 @@ struct Fixture {
 impl Fixture {
     fn archive(&self) -> PathBuf {
         let suffix = if self.is_encrypted { "-encrypted" } else { "" };
-        self.directory.join(format!("{}{suffix}.tar.gz", self.engine))
-    }
-
-    fn script(&self, name: &str, round: &str) -> Vec<String> {
-        let text = fs::read_to_string(self.directory.join(name)).expect(name);
-        let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-        lines.map(|line| line.replace('@', round)).collect()
+        let prefix = self.release.archive_prefix;
+        self.release.directory().join(format!("{prefix}{}{suffix}.tar.gz", self.engine))
     }
 
     fn start(&self, cluster: &mut Cluster) {
@@ -75,7 +115,7 @@ impl Fixture {
         for round in ROUNDS {
             self.start(&mut cluster);
             let node = &mut cluster.nodes[0];
-            for command in self.script("write.txt", round) {
+            for command in self.release.script("write.txt", round) {
                 run(node, &command);
             }
             if round == ROUNDS[0] {
@@ -97,6 +137,9 @@ impl Fixture {
         // A node that has salvaged or rebuilt something did not understand it.
         let log = cluster.nodes[0].read_log();
         assert!(!log.contains("corrupt"), "{log}");
+        if !self.release.restored_engines.contains(&self.engine) {
+            return;
+        }
 
         cluster.nodes[0].kill();
         fs::remove_dir_all(&cluster.nodes[0].spec.data_dir).expect("removed");
@@ -109,17 +152,7 @@ impl Fixture {
     }
 
     fn check_data(&self, node: &NodeProcess, source: &str) {
-        let mut failures = Vec::new();
-        for line in ROUNDS.iter().flat_map(|round| self.script("read.txt", round)) {
-            let exact = line.split_once(" => ");
-            let (command, expected) = exact.or(line.split_once(" ~> ")).expect(&line);
-            let output = run(node, command);
-            let has_words = expected.split(' ').all(|word| output.contains(word));
-            if !has_words || (exact.is_some() && output != expected) {
-                failures.push(format!("{line}, but got {output}"));
-            }
-        }
-        assert!(failures.is_empty(), "the {source} in {}: {failures:#?}", self.archive().display());
+        self.release.check_data(node, &format!("the {source} in {}", self.archive().display()));
     }
 
     fn run_tar(&self, flags: &str, cluster: &Cluster) {
@@ -150,12 +183,13 @@ fn run(node: &NodeProcess, command: &str) -> String {
     lines.filter(|line| !line.starts_with(['$', '*'])).collect::<Vec<_>>().join(" ")
 }
 
-fn check_all_versions(engine: &'static str, is_encrypted: bool) {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility");
+fn check_all_releases(engine: &'static str, is_encrypted: bool) {
+    let newest = RELEASES.last().expect("a release");
+    assert_eq!(newest.protocol, ProtocolVersion::NEWEST.0, "add the new protocol to RELEASES");
     let is_updating = std::env::var("COTERIE_GOLDEN").is_ok_and(|value| value == "update");
-    for version in 1..=ProtocolVersion::NEWEST.0 {
-        let fixture = Fixture { directory: root.join(format!("v{version}")), engine, is_encrypted };
-        if is_updating && version == ProtocolVersion::NEWEST.0 && !fixture.archive().exists() {
+    for release in RELEASES {
+        let fixture = Fixture { release, engine, is_encrypted };
+        if is_updating && release == newest && !fixture.archive().exists() {
             fixture.create();
         }
         fixture.check();
@@ -164,29 +198,28 @@ fn check_all_versions(engine: &'static str, is_encrypted: bool) {
 
 #[test]
 fn sled_fixtures_are_readable() {
-    check_all_versions("sled", false);
+    check_all_releases("sled", false);
 }
 
 #[test]
 fn encrypted_sled_fixtures_are_readable() {
-    check_all_versions("sled", true);
+    check_all_releases("sled", true);
 }
 
 #[test]
 fn lsm_fixtures_are_readable() {
-    check_all_versions("lsm", false);
+    check_all_releases("lsm", false);
 }
 
 #[test]
 fn encrypted_lsm_fixtures_are_readable() {
-    check_all_versions("lsm", true);
+    check_all_releases("lsm", true);
 }
 
 /// Version 0.1.0-rc.1 had a single tree without compression.
 #[test]
 fn corrupt_single_tree_is_salvaged_and_converted() {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility/v1");
-    let fixture = Fixture { directory, engine: "lsm", is_encrypted: false };
+    let fixture = Fixture { release: &RC1, engine: "lsm", is_encrypted: false };
     // The first fault loses nothing, so the WAL does not restore any row that the copy lacks.
     for file in ["damage-found", "current"] {
         let mut cluster = Cluster::prepare(1, &[]);
