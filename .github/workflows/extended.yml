@@ -23,6 +23,9 @@ jobs:
     timeout-minutes: 360
     steps:
       - uses: actions/checkout@v4
+        with:
+          # The step `upgrade-rc1` builds an earlier commit.
+          fetch-depth: 0
       - uses: ./.github/actions/setup
       # As root, so that no step is skipped: some install packages or mount file systems.
       - run: sudo --preserve-env env "PATH=$PATH" cargo xtask extended

@@ -242,6 +242,13 @@ pub(crate) const STEPS: &[Step] = &[
         command(&format!("bash .ci/next-version.sh {CARGO_TEST}")).run_tests()
     })
     .timeout_minutes(60),
+    Step::new(
+        "extended",
+        "upgrade-rc1",
+        "Upgrade clusters of 0.1.0-rc.1 by following the guide",
+        || command(&format!("bash .ci/release-candidate.sh {CARGO_TEST}")).run_tests(),
+    )
+    .timeout_minutes(60),
     Step::new("extended", "cluster-other", "Run all other ignored cluster tests", || {
         let others = format!("--skip {}", CLUSTER_TESTS_WITH_OWN_STEP.join(" --skip "));
         slow_cluster_tests(&others).run_tests()
@@ -336,7 +343,7 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [
 const TEST_FEATURES: [&str; 2] = ["testing", "test-util"];
 
 /// The ignored cluster tests that `cluster-other` leaves to other steps.
-const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 10] = [
+const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 11] = [
     "addresses::",
     "churn::",
     "differential::",
@@ -345,6 +352,7 @@ const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 10] = [
     "memory::",
     "page::",
     "region_outage::",
+    "release_candidate::",
     "rolling_restart::",
     "upgrade::",
 ];

@@ -29,7 +29,7 @@ pub(crate) fn run_expecting_failure(node: &NodeProcess, args: &str, reason: &str
 
 /// Returns all rows of a keyspace as sorted JSON lines. Versions are included only if
 /// `with_versions` is set, because a restore into a strong keyspace does not preserve them.
-fn export_rows(node: &NodeProcess, keyspace: &str, with_versions: bool) -> Vec<String> {
+pub(crate) fn export_rows(node: &NodeProcess, keyspace: &str, with_versions: bool) -> Vec<String> {
     let lines = run_expecting_success(node, &format!("export -k {keyspace}"));
     let row = |line: &str| {
         let mut row: Value = serde_json::from_str(line).expect("JSON");

@@ -30,7 +30,7 @@ fn run(node: &NodeProcess, command: &str) -> (i32, String) {
 
 /// Repeats a command until its output contains `text`, and returns its exit code.
 #[track_caller]
-fn wait_for_output(node: &NodeProcess, command: &str, text: &str) -> i32 {
+pub(crate) fn wait_for_output(node: &NodeProcess, command: &str, text: &str) -> i32 {
     wait_for(text, WAIT_TIMEOUT, || {
         let (code, output) = run(node, command);
         if output.contains(text) { Ok(code) } else { Err(output) }
@@ -38,7 +38,7 @@ fn wait_for_output(node: &NodeProcess, command: &str, text: &str) -> i32 {
 }
 
 #[track_caller]
-fn run_until_success(node: &NodeProcess, command: &str) -> String {
+pub(crate) fn run_until_success(node: &NodeProcess, command: &str) -> String {
     wait_for(command, WAIT_TIMEOUT, || match run(node, command) {
         (0, output) => Ok(output),
         failed => Err(failed),

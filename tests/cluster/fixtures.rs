@@ -14,7 +14,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use coterie_core::cluster::compatibility::ProtocolVersion;
-use coterie_test_support::binary::coterie_command;
 use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_to_completion};
 
 use crate::clocks::prepare_cluster_with_clock_jump;
@@ -22,7 +21,7 @@ use crate::encryption::write_key_file;
 
 /// The scripts run twice, with these prefixes in place of `@`. The first round is in the engine and
 /// in a full backup, and the second in the WAL and in an incremental backup.
-const ROUNDS: [&str; 2] = ["flushed-", "logged-"];
+pub(crate) const ROUNDS: [&str; 2] = ["flushed-", "logged-"];
 
 /// Fixtures are created in the past, so that their TTLs, sessions and retention periods have already
 /// ended, and the results do not change as the fixtures age.
@@ -40,14 +39,14 @@ const SERVE_ARGUMENTS: [&str; 7] = [
 
 /// A release whose fixtures are stored.
 #[derive(PartialEq)]
-struct Release {
+pub(crate) struct Release {
     protocol: u32,
     archive_prefix: &'static str,
     /// The engines whose backups are restored. One is enough, because backups have a single format.
     restored_engines: &'static [&'static str],
 }
 
-const RC1: Release =
+pub(crate) const RC1: Release =
     Release { protocol: 1, archive_prefix: "", restored_engines: &["sled", "lsm"] };
 
 /// The releases, oldest first.
@@ -60,14 +59,14 @@ impl Release {
             .join(format!("tests/compatibility/v{}", self.protocol))
     }
 
-    fn script(&self, name: &str, round: &str) -> Vec<String> {
+    pub(crate) fn script(&self, name: &str, round: &str) -> Vec<String> {
         let text = fs::read_to_string(self.directory().join(name)).expect(name);
         let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
         lines.map(|line| line.replace('@', round)).collect()
     }
 
     /// Runs `read.txt`, which also increments a counter of each round.
-    fn check_data(&self, node: &NodeProcess, source: &str) {
+    pub(crate) fn check_data(&self, node: &NodeProcess, source: &str) {
         let mut failures = Vec::new();
         for line in ROUNDS.iter().flat_map(|round| self.script("read.txt", round)) {
             let exact = line.split_once(" => ");
@@ -163,12 +162,12 @@ impl Fixture {
 }
 
 /// Runs a command that must succeed. Returns its output on one line, without RESP's length prefixes.
-fn run(node: &NodeProcess, command: &str) -> String {
+pub(crate) fn run(node: &NodeProcess, command: &str) -> String {
     if command.starts_with(char::is_lowercase) {
-        let mut cli = coterie_command();
+        let mut cli = node.spec.cli_command();
         // The environment gives the client the same clock as the node.
         cli.envs(node.spec.environment.clone());
-        cli.args(["--node", &node.spec.client_address.to_string()]).args(command.split(' '));
+        cli.args(command.split(' '));
         let (code, output, error) = run_to_completion(&mut cli, b"");
         assert_eq!(code, 0, "{command}: {error}");
         return output.split_whitespace().collect::<Vec<_>>().join(" ");

@@ -72,6 +72,7 @@ mod recovery;
 mod redis;
 mod region_outage;
 mod regions;
+mod release_candidate;
 mod repair;
 mod repair_cost;
 mod restart_auth;

@@ -22,7 +22,7 @@ const ARGUMENTS: [&str; 4] = [
 ];
 
 /// A consumer that keeps the highest version of each key.
-struct Consumer {
+pub(crate) struct Consumer {
     stream: WatchStream,
     latest: BTreeMap<String, WatchEvent>,
     has_snapshot: bool,
@@ -30,7 +30,7 @@ struct Consumer {
 
 impl Consumer {
     /// Resumes from `token`, or starts with a snapshot and reads all of it.
-    async fn start(keyspace: &Keyspace, token: Option<String>) -> Consumer {
+    pub(crate) async fn start(keyspace: &Keyspace, token: Option<String>) -> Consumer {
         let has_snapshot = token.is_some();
         let stream = keyspace.watch().snapshot().resume_from(token).await.expect("a watch");
         let mut consumer = Consumer { stream, latest: BTreeMap::new(), has_snapshot };
@@ -38,7 +38,7 @@ impl Consumer {
         consumer
     }
 
-    fn token(&self) -> String {
+    pub(crate) fn token(&self) -> String {
         self.stream.token().to_owned()
     }
 
@@ -60,7 +60,11 @@ impl Consumer {
     }
 
     /// Reads until the latest state of `key` satisfies `is_expected`, and returns that state.
-    async fn wait_for(&mut self, key: &str, is_expected: fn(&WatchEvent) -> bool) -> WatchEvent {
+    pub(crate) async fn wait_for(
+        &mut self,
+        key: &str,
+        is_expected: fn(&WatchEvent) -> bool,
+    ) -> WatchEvent {
         self.read_until(|consumer| consumer.latest.get(key).is_some_and(is_expected)).await;
         self.latest[key].clone()
     }
@@ -91,7 +95,7 @@ fn create_keyspace(cluster: &Cluster, merge: &str) {
     }
 }
 
-fn connect(node: &NodeProcess, keyspace: &str) -> Keyspace {
+pub(crate) fn connect(node: &NodeProcess, keyspace: &str) -> Keyspace {
     let builder = Client::builder().nodes([node.spec.client_address.to_string()]);
     builder.timeout(WAIT_TIMEOUT).connect().expect("a client").keyspace(keyspace)
 }
@@ -183,7 +187,7 @@ fn watch_resumes_on_the_last_replica_and_delivers_a_change_that_arrived_by_hint(
 }
 
 /// Waits until `node` has hints for the third node, or until it has none.
-fn wait_for_hints(node: &NodeProcess, has_hints: bool) {
+pub(crate) fn wait_for_hints(node: &NodeProcess, has_hints: bool) {
     wait_until("the hints are stored or delivered", WAIT_TIMEOUT, || {
         let bytes = node.member_status("n3")?["hint_bytes"].as_u64();
         if (bytes > Some(0)) == has_hints { Ok(()) } else { Err(format!("{bytes:?}")) }

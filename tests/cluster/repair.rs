@@ -8,7 +8,7 @@ const MISSED_WRITES: u64 = 100;
 const STALE_NODE: usize = 2;
 
 /// Runs `coterie repair` with `arguments` and returns the report of each node.
-fn run_repair(cluster: &Cluster, arguments: &[&str]) -> Vec<Value> {
+pub(crate) fn run_repair(cluster: &Cluster, arguments: &[&str]) -> Vec<Value> {
     let all = [&["repair", "--output", "json"], arguments].concat();
     let (code, out, error) = run_coterie_cli(&cluster.nodes[0], &all);
     assert_eq!(code, 0, "{out} {error}");
@@ -16,7 +16,7 @@ fn run_repair(cluster: &Cluster, arguments: &[&str]) -> Vec<Value> {
     report["nodes"].as_array().expect("a list").clone()
 }
 
-fn sum_report_field(reports: &[Value], field: &str) -> u64 {
+pub(crate) fn sum_report_field(reports: &[Value], field: &str) -> u64 {
     reports.iter().map(|report| report[field].as_u64().unwrap_or_default()).sum()
 }
 

@@ -214,7 +214,7 @@ fn rolling_upgrade_allows_downgrade_until_finalized() {
     load.stop_and_verify();
 }
 
-fn assert_start_fails(node: &mut NodeProcess, reason: &str) {
+pub(crate) fn assert_start_fails(node: &mut NodeProcess, reason: &str) {
     node.start();
     wait_until("the node exits with an error", WAIT_TIMEOUT, || {
         node.exit_status().filter(|status| !status.success()).map(drop).ok_or("no failure")

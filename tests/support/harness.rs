@@ -26,7 +26,7 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::binary::{coterie_binary, coterie_command, isolated_command};
+use crate::binary::{coterie_binary, isolated_command};
 use crate::ports::free_address;
 
 /// The default timeout when waiting for a node to start or for a condition to hold. It is long
@@ -56,7 +56,7 @@ const SLOW_POLL_MESSAGE: &str = "a task blocked an async worker";
 pub struct NodeSpec {
     /// The node's name.
     pub name: String,
-    /// The binary to run instead of the one under test.
+    /// The binary to run instead of the one under test, both as the node and as its CLI.
     pub binary: Option<PathBuf>,
     /// The node's data directory.
     pub data_dir: PathBuf,
@@ -95,10 +95,20 @@ impl NodeSpec {
         }
     }
 
+    fn binary_path(&self) -> &Path {
+        self.binary.as_deref().unwrap_or(coterie_binary())
+    }
+
+    /// Builds a CLI command that connects to the node.
+    pub fn cli_command(&self) -> Command {
+        let mut command = isolated_command(self.binary_path());
+        command.args(["--node", &self.client_address.to_string()]);
+        command
+    }
+
     /// Builds the command that starts a node with this configuration.
     fn serve_command(&self) -> Command {
-        let binary = self.binary.as_deref().unwrap_or(coterie_binary());
-        let mut argv = self.wrapper.iter().map(Path::new).chain([binary]);
+        let mut argv = self.wrapper.iter().map(Path::new).chain([self.binary_path()]);
         let mut command = isolated_command(argv.next().expect("a program"));
         command.args(argv).args(["serve", "--name", &self.name, "--data-dir"]).arg(&self.data_dir);
         command.args(["--listen", &self.client_address.to_string()]);
@@ -516,8 +526,7 @@ impl GrpcClients {
 /// timeout.
 #[track_caller]
 pub fn run_coterie_cli(node: &NodeProcess, arguments: &[&str]) -> (i32, String, String) {
-    let address = node.spec.client_address.to_string();
-    run_to_completion(coterie_command().args(["--node", &address]).args(arguments), b"")
+    run_to_completion(node.spec.cli_command().args(arguments), b"")
 }
 
 /// Runs `command` with `input` on stdin, and returns its exit code, stdout and stderr. Panics on
