@@ -207,7 +207,7 @@ fn upgrade_keeps_data_of_every_kind() {
 
     // Compare the replicas before any read can repair them.
     let reports = run_repair(&cluster, &["--full"]);
-    for field in ["rows_differing", "failed"] {
+    for field in ["rows_differing", "pairs_failed"] {
         assert_eq!(sum_report_field(&reports, field), 0, "{field}: {reports:?}");
     }
     for node in &cluster.nodes {

@@ -17,7 +17,7 @@ pub(crate) fn run_repair(cluster: &Cluster, arguments: &[&str]) -> Vec<Value> {
 }
 
 pub(crate) fn sum_report_field(reports: &[Value], field: &str) -> u64 {
-    reports.iter().map(|report| report[field].as_u64().unwrap_or_default()).sum()
+    reports.iter().map(|report| report[field].as_u64().expect(field)).sum()
 }
 
 /// Returns a three-node cluster in which one node has missed writes and a delete, and is still down.
@@ -40,13 +40,16 @@ fn manual_repair_copies_missed_rows() {
     cluster.nodes[STALE_NODE].start();
     cluster.wait_until_formed();
     let reports = run_repair(&cluster, &[]);
-    assert_eq!((reports.len(), sum_report_field(&reports, "failed")), (3, 0), "{reports:?}");
+    assert_eq!((reports.len(), sum_report_field(&reports, "pairs_failed")), (3, 0), "{reports:?}");
     let copied =
         sum_report_field(&reports, "rows_sent") + sum_report_field(&reports, "rows_fetched");
     assert!(copied >= MISSED_WRITES, "{reports:?}");
     let second_run = run_repair(&cluster, &["-k", "default", "--full"]);
     assert_eq!(
-        (sum_report_field(&second_run, "rows_differing"), sum_report_field(&second_run, "failed")),
+        (
+            sum_report_field(&second_run, "rows_differing"),
+            sum_report_field(&second_run, "pairs_failed")
+        ),
         (0, 0),
         "{second_run:?}"
     );
