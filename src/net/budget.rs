@@ -1,7 +1,8 @@
 //! A shared limit on bytes in memory, and the reservations that count against it.
 //!
 //! A reservation either fails when the limit is reached ([`ByteReservation::try_grow`]), or waits
-//! ([`ByteReservation::grow`]). [`ByteBudget::for_user`] restricts a budget to one user's share.
+//! ([`ByteReservation::grow`]). [`ByteBudget::for_user`] restricts a budget to one user's share,
+//! and [`ByteBudget::within`] subjects several budgets to a common total.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -17,6 +18,10 @@ use tokio::sync::{Notify, Semaphore};
 /// rejected.
 pub const MAX_SMALL_MESSAGE_BYTES: usize = 16 << 10;
 
+/// A budget that holds at most its size divided by this number counts as idle, because a busy node
+/// always has some small requests in flight.
+const IDLE_DIVISOR: usize = 16;
+
 /// A limit on the total number of buffered bytes.
 #[derive(Debug)]
 pub struct ByteBudget {
@@ -26,6 +31,8 @@ pub struct ByteBudget {
     used: AtomicUsize,
     rejected: AtomicU64,
     owner: BudgetOwner,
+    /// The limit that this budget has in common with others. Reservations also count against it.
+    total: Option<Arc<ByteBudget>>,
     /// Orders the reservations that wait. The oldest one holds the only permit. Each share has its
     /// own queue, so that a user who has exhausted a share delays no other user.
     queue: Semaphore,
@@ -56,16 +63,26 @@ pub struct ByteReservation {
 impl ByteBudget {
     /// Creates a shared budget of `max_bytes` bytes, with nothing reserved.
     pub fn new(max_bytes: usize) -> Arc<ByteBudget> {
-        ByteBudget::with_owner(max_bytes, BudgetOwner::AllUsers(Mutex::default()))
+        ByteBudget::within(None, max_bytes)
     }
 
-    fn with_owner(max_bytes: usize, owner: BudgetOwner) -> Arc<ByteBudget> {
+    /// Creates a budget that is also [limited](Self::exceeds_total) by `total`, if there is one.
+    pub fn within(total: Option<&Arc<ByteBudget>>, max_bytes: usize) -> Arc<ByteBudget> {
+        ByteBudget::with_owner(max_bytes, BudgetOwner::AllUsers(Mutex::default()), total.cloned())
+    }
+
+    fn with_owner(
+        max_bytes: usize,
+        owner: BudgetOwner,
+        total: Option<Arc<ByteBudget>>,
+    ) -> Arc<ByteBudget> {
         let used = AtomicUsize::new(0);
         Arc::new(ByteBudget {
             max_bytes,
             used,
             rejected: AtomicU64::new(0),
             owner,
+            total,
             queue: Semaphore::new(1),
             has_waiters: AtomicBool::new(false),
             released: Notify::new(),
@@ -89,7 +106,7 @@ impl ByteBudget {
         }
         shares.retain(|_, share| share.strong_count() > 0);
         let owner = BudgetOwner::User { user, whole: Arc::clone(self) };
-        let share = ByteBudget::with_owner(self.max_bytes, owner);
+        let share = ByteBudget::with_owner(self.max_bytes, owner, self.total.clone());
         shares.insert(user, Arc::downgrade(&share));
         share
     }
@@ -107,13 +124,13 @@ impl ByteBudget {
         self.user().max_share(self.max_bytes)
     }
 
-    /// Iterates over this budget and, if it is a share, the whole budget.
-    fn with_whole(&self) -> impl Iterator<Item = &ByteBudget> {
+    /// Iterates over this budget and those that its reservations also count against, innermost first.
+    fn with_parents(&self) -> impl Iterator<Item = &ByteBudget> {
         let whole = match &self.owner {
             BudgetOwner::AllUsers(_) => None,
             BudgetOwner::User { whole, .. } => Some(&**whole),
         };
-        std::iter::once(self).chain(whole)
+        std::iter::once(self).chain(whole).chain(self.total.as_deref())
     }
 
     /// Creates a budget that never rejects a message, for memory that is limited elsewhere.
@@ -158,7 +175,23 @@ impl ByteBudget {
     /// Returns whether a message of `bytes` bytes fits in the remaining budget. If it does not, the
     /// count of rejected messages is incremented.
     pub fn admit_message(&self, bytes: usize) -> bool {
+        if self.exceeds_total(0, bytes) {
+            self.count_rejection();
+            return false;
+        }
         self.check_usage_within_limit(self.used_bytes_with(bytes), bytes)
+    }
+
+    /// Returns whether the common total keeps a reservation of `held` bytes from growing by `added`.
+    ///
+    /// Small messages are exempt, and so is a reservation whose budget or share is otherwise idle.
+    /// Other budgets and users can therefore slow this one down, but never block it.
+    pub fn exceeds_total(&self, held: usize, added: usize) -> bool {
+        let Some(total) = &self.total else { return false };
+        let held_by_others = self.used.load(Ordering::SeqCst).saturating_sub(held);
+        let is_idle = held_by_others <= self.max_bytes / IDLE_DIVISOR;
+        let is_small = held.saturating_add(added) <= MAX_SMALL_MESSAGE_BYTES;
+        added > 0 && !is_idle && !is_small && total.used_bytes_with(added) > total.max_bytes
     }
 
     /// Returns whether a total of `used` bytes is within the budget, and counts a rejection if not.
@@ -168,11 +201,15 @@ impl ByteBudget {
         let extra = if message_bytes <= MAX_SMALL_MESSAGE_BYTES { self.max_bytes / 4 } else { 0 };
         let fits = used <= self.max_bytes.saturating_add(extra);
         if !fits {
-            for budget in self.with_whole() {
-                budget.rejected.fetch_add(1, Ordering::Relaxed);
-            }
+            self.count_rejection();
         }
         fits
+    }
+
+    fn count_rejection(&self) {
+        for budget in self.with_parents() {
+            budget.rejected.fetch_add(1, Ordering::Relaxed);
+        }
     }
 }
 
@@ -180,6 +217,10 @@ impl ByteReservation {
     /// Reserves `bytes` more bytes. Returns false, and leaves the reservation unchanged, if the
     /// budget would be exceeded.
     pub fn try_grow(&mut self, bytes: usize) -> bool {
+        if self.budget.exceeds_total(self.bytes, bytes) {
+            self.budget.count_rejection();
+            return false;
+        }
         self.force_grow(bytes);
         let fits = self.budget.check_usage_within_limit(self.budget.used_bytes(), self.bytes);
         if !fits {
@@ -195,6 +236,8 @@ impl ByteReservation {
     pub async fn grow(&mut self, bytes: usize) {
         let budget = Arc::clone(&self.budget);
         let whole = budget.for_user(UserId::ANONYMOUS);
+        // Every release that can help this reservation also reaches the outermost budget.
+        let outermost = whole.total.as_ref().unwrap_or(&whole);
         whole.held_by_waiters.fetch_add(self.bytes, Ordering::SeqCst);
         let _waiter = Waiter { whole: &whole, held_bytes: self.bytes };
         // Waiting would spend the task's cooperative budget even if the queue is empty.
@@ -202,21 +245,20 @@ impl ByteReservation {
             Ok(permit) => Ok(permit),
             Err(_) => {
                 // The oldest waiter may have been waiting for this reservation.
-                whole.released.notify_waiters();
+                outermost.released.notify_waiters();
                 budget.queue.acquire().await
             }
         };
         loop {
             // Subscribe before the check, so that no release is missed.
-            let released = whole.released.notified();
-            whole.has_waiters.store(true, Ordering::SeqCst);
+            let released = outermost.released.notified();
+            outermost.has_waiters.store(true, Ordering::SeqCst);
             // The first check keeps a wait from being counted as a rejection.
             if !self.would_exceed_budget(bytes) && self.try_grow(bytes) {
                 return;
             }
-            // A busy node always has some small requests in flight, so a sixteenth is ignored.
             let stuck = whole.held_by_waiters.load(Ordering::SeqCst);
-            if stuck > 0 && whole.used_bytes() <= stuck + whole.max_bytes / 16 {
+            if stuck > 0 && whole.used_bytes() <= stuck + whole.max_bytes / IDLE_DIVISOR {
                 return self.force_grow(bytes);
             }
             released.await;
@@ -230,7 +272,7 @@ impl ByteReservation {
 
     /// Reserves more bytes, even if they exceed the budget.
     pub fn force_grow(&mut self, bytes: usize) {
-        for budget in self.budget.with_whole() {
+        for budget in self.budget.with_parents() {
             budget.used.fetch_add(bytes, Ordering::Relaxed);
         }
         self.bytes += bytes;
@@ -246,9 +288,11 @@ impl ByteReservation {
         &self.budget
     }
 
-    /// Returns whether the reservations of the budget would exceed its size with `added` more bytes.
+    /// Returns whether the reservations of the budget would exceed its size or the common total
+    /// with `added` more bytes.
     pub fn would_exceed_budget(&self, added: usize) -> bool {
         self.budget.used_bytes_with(added) > self.budget.max_bytes
+            || self.budget.exceeds_total(self.bytes, added)
     }
 
     /// Returns the number of reserved bytes.
@@ -261,7 +305,7 @@ impl ByteReservation {
         if bytes == 0 {
             return;
         }
-        for budget in self.budget.with_whole() {
+        for budget in self.budget.with_parents() {
             budget.used.fetch_sub(bytes, Ordering::SeqCst);
             if budget.has_waiters.load(Ordering::SeqCst) {
                 budget.has_waiters.store(false, Ordering::SeqCst);
@@ -322,6 +366,24 @@ mod tests {
         drop(held);
         assert!(large.now_or_never().is_some());
         assert_eq!(budget.used_bytes(), 0);
+    }
+
+    #[tokio::test]
+    async fn exhausted_total_delays_other_budgets_but_never_blocks_them() {
+        const MIB: usize = 1 << 20;
+        let total = ByteBudget::new(16 * MIB);
+        let stalled = ByteBudget::within(Some(&total), 16 * MIB).reserve(16 * MIB).await;
+        let budget = ByteBudget::within(Some(&total), 16 * MIB);
+        let _first = budget.reserve(4 * MIB).now_or_never().unwrap();
+        assert!(!budget.admit_message(MIB));
+        assert!(!budget.new_reservation().try_grow(MIB));
+        assert!(budget.new_reservation().try_grow(MAX_SMALL_MESSAGE_BYTES));
+        assert!(budget.for_user(UserId(1)).new_reservation().try_grow(MIB));
+        let mut second = pin!(budget.reserve(4 * MIB));
+        assert!(second.as_mut().now_or_never().is_none());
+        drop(stalled);
+        assert!(second.now_or_never().is_some());
+        assert_eq!(total.used_bytes(), 4 * MIB);
     }
 
     #[tokio::test]

@@ -1,8 +1,6 @@
 //! Derives the sizes of memtables, queues and caches from the single `--memory` limit.
 //!
-//! The derived sizes add up to much less than the limit, because actual memory use is higher for
-//! two reasons. First, the sizes count only the bytes of rows, but a small row takes up to three
-//! times its size in memory. Second, up to four memtables can be waiting for a flush at once. See
+//! The pools for work in flight share the memory that these sizes leave. See
 //! `docs/decisions/0034-single-memory-budget.md` for the limitations of this model.
 
 use std::fs;
@@ -16,9 +14,13 @@ const MIB: u64 = 1 << 20;
 /// The minimum memory limit of a node.
 pub(super) const MIN_MEMORY_BYTES: u64 = 256 * MIB;
 
-/// The memory that no setting limits: the binary, its threads, and sled's write buffers and page
-/// table. The memtables and the engine cache, which are the largest shares, leave it free.
-const BASELINE_BYTES: u64 = 128 * MIB;
+/// The memory that no setting limits: the binary, its threads, the overhead of small rows, and the
+/// write buffers and indexes of either engine.
+pub(crate) const BASELINE_BYTES: u64 = 128 * MIB;
+
+/// The limit on unflushed data, as a multiple of the maximum memtable size. Above this limit, new
+/// writes are rejected as overloaded. Write pacing keeps the replicas that a write needs below it.
+pub(crate) const MAX_BACKLOG_MEMTABLES: usize = 4;
 
 /// The amount of memory that the machine is assumed to have if the actual amount cannot be
 /// determined.
@@ -95,6 +97,36 @@ pub(super) fn derive_internal_sizes(config: &mut Config, memory: u64) {
     let min_bytes = largest_value_with_margin(config);
     // One large value must not evict the changes that the node's watches have yet to read.
     lower_limit_to(&mut config.groups.watch_history.max_bytes, (memory / 64).max(min_bytes));
+}
+
+/// Returns the total size of the memtables, queues and caches when all of them are full.
+pub(crate) fn retained_bytes(config: &Config) -> u64 {
+    let Config { storage, groups, .. } = config;
+    let sizes = [
+        storage.max_memtable_bytes.saturating_mul(MAX_BACKLOG_MEMTABLES),
+        storage.max_wal_queue_bytes,
+        groups.watch_history.max_bytes,
+        groups.max_log_bytes,
+        groups.sessions.max_bytes,
+    ];
+    sizes.into_iter().fold(storage.engine_cache_bytes, |sum, size| sum.saturating_add(size as u64))
+}
+
+/// Returns the memory that is left for work in flight, or `None` if there is no memory limit.
+pub(crate) fn spare_bytes(config: &Config) -> Option<usize> {
+    let spare = above_baseline(config.memory?).saturating_sub(retained_bytes(config));
+    Some(usize::try_from(spare).unwrap_or(usize::MAX))
+}
+
+/// Returns the configuration of a node whose only setting is `--memory`.
+#[cfg(test)]
+pub(crate) fn config_with_memory(memory: u64) -> Config {
+    let mut config = Config { memory: Some(memory), ..Config::default() };
+    for derived in &DERIVED_SETTINGS {
+        (derived.set)(&mut config, memory);
+    }
+    derive_internal_sizes(&mut config, memory);
+    config
 }
 
 fn above_baseline(memory: u64) -> u64 {
@@ -184,11 +216,7 @@ mod tests {
 
     #[test]
     fn smallest_node_retains_a_reply_and_a_change_with_the_largest_value() {
-        let mut config = Config::default();
-        for derived in &DERIVED_SETTINGS {
-            (derived.set)(&mut config, MIN_MEMORY_BYTES);
-        }
-        derive_internal_sizes(&mut config, MIN_MEMORY_BYTES);
+        let config = config_with_memory(MIN_MEMORY_BYTES);
         let needed_bytes = config.limits.max_call_value_bytes() + (1 << 20);
         assert!(config.groups.sessions.max_bytes > needed_bytes);
         assert!(config.groups.watch_history.max_bytes > needed_bytes);

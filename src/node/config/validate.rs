@@ -12,7 +12,7 @@ use coterie_core::ring::{MAX_PARTITIONS, MAX_VNODES};
 use coterie_net::tls::TlsMode;
 use coterie_net::tls::TlsOptions;
 
-use crate::config::memory::MIN_MEMORY_BYTES;
+use crate::config::memory::{MIN_MEMORY_BYTES, retained_bytes};
 use crate::config::units::{format_duration, format_size, human_size};
 use crate::config::{AuditOptions, Config, ConfigError, EnrollmentOptions, VNODES_PER_CAPACITY};
 
@@ -267,14 +267,7 @@ fn risky_setting_warnings(config: &Config, replication: Replication) -> Vec<Stri
              replication-factor {factor}: reads may miss the latest acknowledged write"
         ));
     }
-    let Config { storage, limits, groups, .. } = config;
-    // Up to four memtables can be waiting for a flush.
-    let memtables = storage.max_memtable_bytes.saturating_mul(4);
-    let parts = [memtables, storage.max_wal_queue_bytes, limits.max_pending_bytes];
-    let group_parts =
-        [groups.watch_history.max_bytes, groups.max_log_bytes, groups.sessions.max_bytes];
-    let parts = parts.into_iter().chain(group_parts).map(|bytes| bytes as u64);
-    let sum = parts.fold(storage.engine_cache_bytes, u64::saturating_add);
+    let sum = retained_bytes(config).saturating_add(config.limits.max_pending_bytes as u64);
     if let Some(memory) = config.memory.filter(|memory| sum > *memory) {
         warnings.push(format!(
             "the node may exceed its memory limit: the configured memtables, queues and caches \

@@ -2,6 +2,9 @@
 //!
 //! A pool lends nothing to another one. Clients that stop reading can therefore fill only the pool
 //! that holds their responses, and no client can take the memory with which Raft applies entries.
+//!
+//! The sizes of the pools add up to more than a node has, so they also have a common total. While
+//! that is exhausted, each pool admits only one large reservation at a time.
 
 use std::sync::Arc;
 
@@ -11,6 +14,8 @@ use coterie_core::message::GroupResponse;
 use coterie_core::types::{GroupId, RowData};
 use coterie_net::budget::{ByteBudget, ByteReservation};
 
+use crate::config::Config;
+use crate::config::memory::spare_bytes;
 use crate::context::blocking_reads::MAX_CONCURRENT_READS;
 use crate::context::fair_semaphore::FairSemaphore;
 use crate::context::slots::Slots;
@@ -34,6 +39,12 @@ const MIN_WATCH_READ_BYTES: usize = 40 << 20;
 
 /// Upper bound of the pool for the reads of watches.
 const MAX_WATCH_READ_BYTES: usize = 256 << 20;
+
+/// Lower bound of the cache for the pages that watches have read.
+const MIN_WATCH_CACHE_BYTES: usize = 12 << 20;
+
+/// Upper bound of the cache for the pages that watches have read.
+const MAX_WATCH_CACHE_BYTES: usize = 64 << 20;
 
 /// Lower bound of the pool for copies. It fits the smallest window of each kind of copy.
 const MIN_COPY_BYTES: usize = 8 << 20;
@@ -60,6 +71,8 @@ pub(crate) struct MemoryBudget {
     pub(crate) watch_reads: Arc<ByteBudget>,
     /// The events that the clients of watches have not read.
     pub(crate) watch_events: Arc<ByteBudget>,
+    /// The size of the cache for the pages that watches have read.
+    pub(crate) watch_cache_bytes: usize,
     /// The rows that transfers, refills, anti-entropy and Raft snapshots have in flight.
     pub(crate) copies: Arc<ByteBudget>,
 }
@@ -77,21 +90,38 @@ impl Default for MemoryBudget {
 }
 
 impl MemoryBudget {
+    /// Creates the pools of a node, which together may use what the rest leaves of `--memory`.
+    pub(crate) fn for_node(config: &Config) -> MemoryBudget {
+        let pending_bytes = config.limits.effective_max_pending_bytes();
+        let total = spare_bytes(config).map(|spare| {
+            // A quarter is left for idle pools, which may exceed the total.
+            let bytes = spare.saturating_sub(watch_cache_bytes(pending_bytes)) / 4 * 3;
+            // Even if explicit settings leave nothing, the largest response and its values must fit.
+            ByteBudget::new(bytes.max(pending_bytes.saturating_mul(2)))
+        });
+        MemoryBudget::within(total.as_ref(), pending_bytes)
+    }
+
+    /// Creates pools without a common total.
     pub(crate) fn new(pending_bytes: usize) -> MemoryBudget {
+        MemoryBudget::within(None, pending_bytes)
+    }
+
+    fn within(total: Option<&Arc<ByteBudget>>, pending_bytes: usize) -> MemoryBudget {
+        let pool = |max_bytes: usize| ByteBudget::within(total, max_bytes);
         MemoryBudget {
-            connections: ByteBudget::new(pending_bytes),
-            values: ByteBudget::new(pending_bytes),
+            connections: pool(pending_bytes),
+            values: pool(pending_bytes),
             waiting_reads: Slots::default(),
             retried_reads: FairSemaphore::new(MAX_RETRIED_READS),
-            fetched_rows: ByteBudget::new(pending_bytes),
-            turns: ByteBudget::new(pending_bytes),
+            fetched_rows: pool(pending_bytes),
+            turns: pool(pending_bytes),
             large_turn: FairSemaphore::new(1),
-            listings: ByteBudget::new(pending_bytes.saturating_mul(2).max(MIN_LISTING_BYTES)),
-            watch_reads: ByteBudget::new(
-                pending_bytes.clamp(MIN_WATCH_READ_BYTES, MAX_WATCH_READ_BYTES),
-            ),
-            watch_events: ByteBudget::new(pending_bytes),
-            copies: ByteBudget::new((pending_bytes / 2).max(MIN_COPY_BYTES)),
+            listings: pool(pending_bytes.saturating_mul(2).max(MIN_LISTING_BYTES)),
+            watch_reads: pool(pending_bytes.clamp(MIN_WATCH_READ_BYTES, MAX_WATCH_READ_BYTES)),
+            watch_events: pool(pending_bytes),
+            watch_cache_bytes: watch_cache_bytes(pending_bytes),
+            copies: pool((pending_bytes / 2).max(MIN_COPY_BYTES)),
         }
     }
 
@@ -195,8 +225,13 @@ impl MemoryBudget {
     }
 }
 
-/// Reserves `bytes` in `pool` unless its usage has reached `max_bytes`. The result does not depend on
-/// the size, so small values cannot starve large ones.
+fn watch_cache_bytes(pending_bytes: usize) -> usize {
+    (pending_bytes / 2).clamp(MIN_WATCH_CACHE_BYTES, MAX_WATCH_CACHE_BYTES)
+}
+
+/// Reserves `bytes` in `pool` unless its usage has reached `max_bytes`. That check does not depend on
+/// the size, so small values cannot starve large ones. A value that may exceed the pool, such as the
+/// reply to a write, may also exceed the common total.
 pub(crate) fn reserve_within_limit(
     pool: &Arc<ByteBudget>,
     max_bytes: usize,
@@ -205,7 +240,8 @@ pub(crate) fn reserve_within_limit(
     if bytes <= MAX_UNCOUNTED_VALUE_BYTES {
         return Ok(None);
     }
-    if pool.used_bytes() >= max_bytes {
+    let may_exceed_total = max_bytes > pool.max_bytes;
+    if pool.used_bytes() >= max_bytes || (!may_exceed_total && pool.exceeds_total(0, bytes)) {
         return Err(ValueBudgetExceeded);
     }
     let mut reservation = pool.new_reservation();
@@ -226,6 +262,56 @@ pub(crate) fn attach_reservation(reservation: Option<ByteReservation>, value: By
 mod tests {
     use super::*;
     use crate::config::Limits;
+    use crate::config::memory::{BASELINE_BYTES, config_with_memory, retained_bytes};
+
+    /// Lists every field, so that a new pool does not compile until it is added here.
+    fn all_pools(budget: &MemoryBudget) -> Vec<&Arc<ByteBudget>> {
+        let MemoryBudget {
+            connections,
+            values,
+            waiting_reads: _,
+            retried_reads: _,
+            fetched_rows,
+            turns,
+            large_turn: _,
+            listings,
+            watch_reads,
+            watch_events,
+            watch_cache_bytes: _,
+            copies,
+        } = budget;
+        vec![connections, values, fetched_rows, turns, listings, watch_reads, watch_events, copies]
+    }
+
+    /// Reserves memory in `pool` until it rejects a reservation.
+    fn fill(pool: &Arc<ByteBudget>) -> Vec<ByteReservation> {
+        let reserve = || reserve_within_limit(pool, pool.max_bytes, 64 << 10).ok().flatten();
+        std::iter::from_fn(reserve).collect()
+    }
+
+    #[test]
+    fn full_pools_and_caches_fit_in_the_memory_limit() {
+        for mib in (256..=1024_u64).step_by(32).chain([1152, 2048, 4096, 1 << 20]) {
+            let config = config_with_memory(mib << 20);
+            let budget = MemoryBudget::for_node(&config);
+            let held: Vec<_> = all_pools(&budget).into_iter().flat_map(fill).collect();
+            let pooled: usize = held.iter().map(ByteReservation::bytes).sum();
+            let in_flight = (pooled + budget.watch_cache_bytes) as u64;
+            let sum = BASELINE_BYTES + retained_bytes(&config) + in_flight;
+            assert!(sum <= mib << 20, "{} of {mib} MiB", sum >> 20);
+        }
+    }
+
+    #[test]
+    fn each_pool_of_the_smallest_node_admits_a_large_value_while_the_others_are_full() {
+        let budget = MemoryBudget::for_node(&config_with_memory(256 << 20));
+        let pools = all_pools(&budget);
+        for pool in &pools {
+            let others = pools.iter().copied().filter(|other| !Arc::ptr_eq(other, pool));
+            let _held: Vec<_> = others.flat_map(fill).collect();
+            assert!(pool.new_reservation().try_grow(8 << 20));
+        }
+    }
 
     #[test]
     fn read_concurrency_counts_only_the_rows_that_fit() {

@@ -50,6 +50,7 @@ use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
+use crate::config::memory::MAX_BACKLOG_MEMTABLES;
 use crate::context::env::{Env, run_blocking};
 use crate::context::health::NodeHealth;
 use crate::context::tasks::StopSignal;
@@ -69,7 +70,7 @@ use crate::replica::committer::queue::{
 use crate::replica::committer::ranking::RecentVersions;
 pub(crate) use crate::replica::committer::reaped::ReapedRows;
 use crate::replica::committer::recent_rows::{RecentRows, RowHash};
-use crate::replica::write_limits::{MAX_BACKLOG_MEMTABLES, WriteLimits};
+use crate::replica::write_limits::WriteLimits;
 use crate::telemetry::Metrics;
 
 /// The minimum value of the limit that [`Committer::unflushed_bytes_utilization_for_raft`] returns.

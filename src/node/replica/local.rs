@@ -94,7 +94,7 @@ impl LocalNode {
             committer: Arc::clone(&committer),
             requests: Default::default(),
             max_requests: live.max_requests_in_flight.clone(),
-            memory: Arc::new(MemoryBudget::new(config.limits.effective_max_pending_bytes())),
+            memory: Arc::new(MemoryBudget::for_node(config)),
             pacing: Arc::new(BackgroundPacer::new(Arc::clone(&env), Arc::clone(metrics))),
         };
         Ok(Arc::new(LocalNode {

@@ -7,9 +7,7 @@ use coterie_core::load::write_control::WritePressure;
 use coterie_storage::StorageOptions;
 use coterie_storage::engine::EngineStats;
 
-/// The limit on unflushed data, as a multiple of the maximum memtable size. Above this limit, new
-/// writes are rejected as overloaded. Write pacing keeps the replicas that a write needs below it.
-pub(super) const MAX_BACKLOG_MEMTABLES: usize = 4;
+use crate::config::memory::MAX_BACKLOG_MEMTABLES;
 
 /// The disk space that a full backlog needs in the engine and the WAL, in memtables.
 const BACKLOG_SPACE_FACTOR: usize = MAX_BACKLOG_MEMTABLES * (FLUSH_SPACE_FACTOR as usize + 1);

@@ -17,10 +17,6 @@ use tokio::sync::oneshot;
 use crate::context::memory::MemoryBudget;
 use crate::context::tasks::NodeTasks;
 
-/// Lower bound of the size of the cache.
-const MIN_CACHE_BYTES: usize = 12 << 20;
-/// Upper bound of the size of the cache.
-const MAX_CACHE_BYTES: usize = 64 << 20;
 /// The memory of a cached page in addition to its rows.
 const PAGE_OVERHEAD_BYTES: usize = 512;
 
@@ -77,12 +73,11 @@ pub(super) struct Cached<T> {
 
 impl WatchMemory {
     pub(super) fn new(budget: &MemoryBudget, tasks: &Arc<NodeTasks>) -> Arc<WatchMemory> {
-        let max_pending_bytes = budget.watch_events.max_bytes;
         Arc::new(WatchMemory {
             tasks: Arc::clone(tasks),
-            versions: ByteBudget::new(max_pending_bytes / 2),
+            versions: ByteBudget::new(budget.watch_events.max_bytes / 2),
             cache: Mutex::default(),
-            max_cache_bytes: (max_pending_bytes / 2).clamp(MIN_CACHE_BYTES, MAX_CACHE_BYTES),
+            max_cache_bytes: budget.watch_cache_bytes,
             reads: Arc::clone(&budget.watch_reads),
             classes: Mutex::default(),
         })
@@ -193,12 +188,13 @@ mod tests {
     #[tokio::test]
     async fn stalled_watches_and_nodes_do_not_block_reads_or_keep_pages() {
         let memory = WatchMemory::new(&MemoryBudget::new(0), &Arc::new(NodeTasks::new()));
+        let bytes = memory.max_cache_bytes;
         let class = |node| ReadClass { user: UserId::ANONYMOUS, node: Some(NodeId(node)) };
-        let hang = |()| memory.read(class(1), MIN_CACHE_BYTES, || pending::<usize>().boxed());
+        let hang = |()| memory.read(class(1), bytes, || pending::<usize>().boxed());
         let _hung = [(); 8].map(hang);
-        let read = |()| memory.read(class(2), MIN_CACHE_BYTES, || ready(MIN_CACHE_BYTES).boxed());
+        let read = |()| memory.read(class(2), bytes, move || ready(bytes).boxed());
         let stalled = [(); 8].map(read);
-        assert_eq!(read(()).await.unwrap().take(), Some(MIN_CACHE_BYTES));
+        assert_eq!(read(()).await.unwrap().take(), Some(bytes));
         assert_eq!(memory.cache.lock().bytes, 0);
         for evicted in stalled {
             assert_eq!(evicted.await.unwrap().take(), None);
