@@ -9,7 +9,7 @@ use prost_types::Timestamp;
 use serde::de::DeserializeOwned;
 
 use crate::archive::{self, ArchiveError, ObjectSizes, ObjectStore};
-use crate::chunk::{decode_chunk, object_name};
+use crate::chunk::{RowDecoder, object_name, open_chunk};
 use crate::encryption::{BackupFileError, BackupKeys};
 use crate::manifest::{
     BackupChunk, BackupPart, MANIFEST_FILE, MAX_CHUNK_FILE_BYTES, MAX_DOCUMENT_BYTES, Manifest,
@@ -20,6 +20,9 @@ use crate::{Backup, BackupProgress};
 /// How far in the future a backup may be dated before its date is considered wrong. The margin
 /// allows for the clocks of different clusters.
 const MAX_CLOCK_LEAD_MS: u64 = 3_600_000;
+
+/// The uncompressed size of the rows that a verification decodes at a time.
+const VERIFY_BATCH_BYTES: u32 = 1 << 20;
 
 /// The name prefix of scheduled backups.
 const SCHEDULED_PREFIX: &str = "scheduled-";
@@ -249,21 +252,21 @@ impl BackupRepository {
         Ok(true)
     }
 
-    /// Reads and verifies one chunk file.
-    pub fn read_chunk(
-        &self,
-        backup: &str,
-        chunk: &BackupChunk,
-    ) -> Result<Vec<(Key, RowData)>, RepositoryError> {
+    /// Returns a reader for one chunk file. It accesses the destination only for its first batch.
+    pub fn chunk_reader(&self, backup: &str, chunk: &BackupChunk) -> ChunkReader {
         let name = object_name(backup, &chunk.file);
-        let file = self.store.get(&name, chunk.bytes.min(MAX_CHUNK_FILE_BYTES))?;
-        decode_chunk(file, &name, chunk, &self.keys).map_err(|cause| file_error(&name, cause))
+        ChunkReader { repository: self.clone(), name, chunk: chunk.clone(), decoder: None }
     }
 
-    /// Verifies one part of a backup (its copy of one partition) by reading all of its chunk files
-    /// with [`Self::read_chunk`].
+    /// Verifies one part of a backup (its copy of one partition) by decoding all of its rows.
     pub fn verify_part(&self, backup: &str, part: &BackupPart) -> Result<(), RepositoryError> {
-        part.chunks.iter().try_for_each(|chunk| self.read_chunk(backup, chunk).map(drop))
+        for chunk in &part.chunks {
+            let mut unread = Some(self.chunk_reader(backup, chunk));
+            while let Some(reader) = unread {
+                unread = reader.read_batch(VERIFY_BATCH_BYTES)?.rest;
+            }
+        }
+        Ok(())
     }
 
     /// Verifies a backup by reading every chunk file that a restore would read, including those of
@@ -322,6 +325,45 @@ impl LoadedLineage {
             }
         }
         Ok(())
+    }
+}
+
+/// Reads the rows of one chunk file in batches, and keeps only the compressed file in between.
+pub struct ChunkReader {
+    repository: BackupRepository,
+    name: String,
+    chunk: BackupChunk,
+    /// `None` until the file has been read.
+    decoder: Option<RowDecoder>,
+}
+
+/// Consecutive rows of a chunk file.
+pub struct ChunkBatch {
+    /// The rows, in the order of the file.
+    pub rows: Vec<(Key, RowData)>,
+    /// The reader for the following rows, if there are any.
+    pub rest: Option<ChunkReader>,
+}
+
+impl ChunkReader {
+    /// Returns the next rows, up to the one at which their uncompressed size reaches `full_bytes`.
+    /// The first call reads the whole file and verifies its checksum. This function blocks.
+    pub fn read_batch(mut self, full_bytes: u32) -> Result<ChunkBatch, RepositoryError> {
+        let mut decoder = match self.decoder.take() {
+            Some(decoder) => decoder,
+            None => self.open()?,
+        };
+        let rows = decoder.next_batch(full_bytes);
+        let rows = rows.ok_or_else(|| file_error(&self.name, BackupFileError::Corrupt))?;
+        let rest =
+            (!decoder.is_finished()).then_some(ChunkReader { decoder: Some(decoder), ..self });
+        Ok(ChunkBatch { rows, rest })
+    }
+
+    fn open(&self) -> Result<RowDecoder, RepositoryError> {
+        let ChunkReader { repository, name, chunk, .. } = self;
+        let file = repository.store.get(name, chunk.bytes.min(MAX_CHUNK_FILE_BYTES))?;
+        open_chunk(file, name, chunk, &repository.keys).map_err(|cause| file_error(name, cause))
     }
 }
 

@@ -13,7 +13,9 @@
 //!
 //! A chunk holds either keys or the element rows of collections. Its manifest entry records which.
 
-use bytes::{Buf, BufMut, Bytes};
+use std::io::{BufReader, Cursor, Read};
+
+use bytes::{BufMut, Bytes};
 use coterie_core::types::{Key, RowData, Sha256};
 use coterie_storage::record_codec;
 
@@ -31,6 +33,10 @@ const MAX_CHUNK_BYTES: usize = 80 << 20;
 /// The zstd compression level. Level 1 is the fastest standard level, and is used so that a backup
 /// takes little CPU time away from client requests.
 const COMPRESSION_LEVEL: i32 = 1;
+
+/// The base-2 logarithm of the largest zstd window that a file may demand from its reader. Level 1
+/// needs 512 KiB.
+const MAX_WINDOW_LOG: u32 = 23;
 
 /// Buffers the rows of one chunk.
 #[derive(Default)]
@@ -92,14 +98,14 @@ pub fn object_name(backup: &str, file: &str) -> String {
     format!("{backup}/{file}")
 }
 
-/// Verifies a chunk file against its manifest entry and returns its rows in order. `name` is the
-/// file's full object name, including the backup's directory. This function is CPU-intensive.
-pub(crate) fn decode_chunk(
+/// Verifies a chunk file against its manifest entry, and returns a decoder for its rows. `name` is
+/// the file's full object name, including the backup's directory. This function is CPU-intensive.
+pub(crate) fn open_chunk(
     file: Vec<u8>,
     name: &str,
     chunk: &BackupChunk,
     keys: &BackupKeys,
-) -> Result<Vec<(Key, RowData)>, BackupFileError> {
+) -> Result<RowDecoder, BackupFileError> {
     let found = file.len() as u64;
     if found != chunk.bytes {
         return Err(BackupFileError::LengthMismatch { found, expected: chunk.bytes });
@@ -107,45 +113,80 @@ pub(crate) fn decode_chunk(
     if Sha256::digest(&file) != chunk.sha256 {
         return Err(BackupFileError::ChecksumMismatch);
     }
-    let rows = decompress_rows(&keys.decrypt(name, file)?);
-    rows.filter(|rows| rows.len() as u64 == chunk.rows).ok_or(BackupFileError::Corrupt)
+    RowDecoder::new(keys.decrypt(name, file)?, chunk.rows).ok_or(BackupFileError::Corrupt)
 }
 
-/// Decompresses and decodes the rows. Returns `None` if they are malformed.
-pub(super) fn decompress_rows(mut file: &[u8]) -> Option<Vec<(Key, RowData)>> {
-    let length = file.try_get_u32_le().ok()? as usize;
-    if length > MAX_CHUNK_BYTES {
-        return None;
-    }
-    let bytes = zstd::bulk::decompress(file, length)
-        .ok()
-        .filter(|decompressed| decompressed.len() == length)?;
-    let mut remaining = &bytes[..];
-    let mut rows = Vec::new();
-    while !remaining.is_empty() {
-        // No row follows once a chunk is full. Enforcing that bounds the number of rows, each of
-        // which takes more memory when decoded than in the file.
-        if length - remaining.len() >= TARGET_CHUNK_BYTES as usize {
-            return None;
-        }
-        let key = Key::from(take_length_prefixed_bytes(&mut remaining)?);
-        let record =
-            record_codec::decode(&key, &take_length_prefixed_bytes(&mut remaining)?).ok()?;
-        if key.0.is_empty() {
-            return None;
-        }
-        rows.push((key, record));
-    }
-    Some(rows)
+/// Decompresses and decodes the rows of a chunk in batches. Small rows take many times the size of
+/// their file in memory, and the node that wrote the file may have had much more memory.
+pub(crate) struct RowDecoder {
+    input: BufReader<zstd::Decoder<'static, Cursor<Vec<u8>>>>,
+    /// The uncompressed size of all rows.
+    length: usize,
+    /// The uncompressed size of the rows that have been decoded.
+    position: usize,
+    unread_rows: u64,
 }
 
-/// Reads a length-prefixed byte string from the front of `remaining`. The bytes are copied, because
-/// a shared slice would keep the whole decompressed chunk in memory.
-fn take_length_prefixed_bytes(remaining: &mut &[u8]) -> Option<Bytes> {
-    let length = remaining.try_get_u32_le().ok()? as usize;
-    let (taken, rest) = remaining.split_at_checked(length)?;
-    *remaining = rest;
-    Some(Bytes::copy_from_slice(taken))
+impl RowDecoder {
+    /// Creates a decoder for a plaintext file of `rows` rows. Returns `None` if it is malformed.
+    pub(crate) fn new(file: Vec<u8>, rows: u64) -> Option<RowDecoder> {
+        let mut file = Cursor::new(file);
+        let length = read_length_prefix(&mut file).filter(|length| *length <= MAX_CHUNK_BYTES)?;
+        let mut decoder = zstd::Decoder::with_buffer(file).ok()?;
+        decoder.window_log_max(MAX_WINDOW_LOG).ok()?;
+        Some(RowDecoder { input: BufReader::new(decoder), length, position: 0, unread_rows: rows })
+    }
+
+    /// Returns whether all rows have been decoded.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.position == self.length
+    }
+
+    /// Returns the next rows, or `None` if the file is malformed. Like a chunk, a batch ends with the
+    /// row at which its uncompressed size reaches `full_bytes`, which must not be 0.
+    pub(crate) fn next_batch(&mut self, full_bytes: u32) -> Option<Vec<(Key, RowData)>> {
+        let end = self.length.min(self.position + full_bytes as usize);
+        let mut rows = Vec::new();
+        while self.position < end {
+            rows.push(self.read_row()?);
+        }
+        if self.is_finished() {
+            let has_trailing_bytes = self.input.read(&mut [0]).ok()? > 0;
+            if has_trailing_bytes || self.unread_rows > 0 {
+                return None;
+            }
+        }
+        Some(rows)
+    }
+
+    fn read_row(&mut self) -> Option<(Key, RowData)> {
+        // No row follows once a chunk is full.
+        if self.position >= TARGET_CHUNK_BYTES as usize {
+            return None;
+        }
+        self.unread_rows = self.unread_rows.checked_sub(1)?;
+        let key = Key::from(self.read_length_prefixed_bytes().filter(|key| !key.is_empty())?);
+        let record = record_codec::decode(&key, &self.read_length_prefixed_bytes()?).ok()?;
+        Some((key, record))
+    }
+
+    fn read_length_prefixed_bytes(&mut self) -> Option<Bytes> {
+        let length = read_length_prefix(&mut self.input)?;
+        let end = (self.position + size_of::<u32>()).saturating_add(length);
+        if end > self.length {
+            return None;
+        }
+        self.position = end;
+        let mut bytes = vec![0; length];
+        self.input.read_exact(&mut bytes).ok()?;
+        Some(bytes.into())
+    }
+}
+
+fn read_length_prefix(input: &mut impl Read) -> Option<usize> {
+    let mut length = [0; size_of::<u32>()];
+    input.read_exact(&mut length).ok()?;
+    Some(u32::from_le_bytes(length) as usize)
 }
 
 fn write_length_prefix(length: usize, out: &mut Vec<u8>) {
@@ -202,7 +243,24 @@ mod tests {
         file: Vec<u8>,
         encrypted: bool,
     ) -> Result<Vec<Row>, BackupFileError> {
-        decode_chunk(file, &object_name("b", &chunk.file), chunk, &sample_backup_keys(encrypted))
+        let name = object_name("b", &chunk.file);
+        let mut decoder = open_chunk(file, &name, chunk, &sample_backup_keys(encrypted))?;
+        decoder.next_batch(TARGET_CHUNK_BYTES).ok_or(BackupFileError::Corrupt)
+    }
+
+    #[test]
+    fn large_chunk_is_decoded_in_batches_of_the_requested_size() {
+        let record = RowData::new(Version::NONE, Some(vec![0_u8; 100_000].into()));
+        let rows: Vec<Row> =
+            (0..25).map(|number| (Key::from(number.to_string()), record.clone())).collect();
+        let (chunk, file) = write_chunk(&rows, false);
+        let mut decoder = RowDecoder::new(file, chunk.rows).unwrap();
+        for expected in rows.chunks(10) {
+            assert!(!decoder.is_finished());
+            let batch = decoder.next_batch(1_000_000).unwrap();
+            assert!(batch == expected, "{} rows", batch.len());
+        }
+        assert!(decoder.is_finished());
     }
 
     proptest! {

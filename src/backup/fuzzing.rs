@@ -1,6 +1,6 @@
 //! The entry point of the `backup` fuzz target.
 
-use crate::chunk::decompress_rows;
+use crate::chunk::{RowDecoder, TARGET_CHUNK_BYTES};
 use crate::encryption::BackupKeys;
 use crate::manifest::{BackupPart, Manifest, decode_document};
 
@@ -17,9 +17,15 @@ pub fn backup(data: &[u8]) {
     if let Ok(part) = decode_document::<BackupPart>(FILE_NAME, data.to_vec(), &keys) {
         part.stored_bytes();
     }
-    decompress_rows(data);
+    decode_rows(data.to_vec());
     // A fuzzer rarely produces valid compressed data, so also try `data` as a chunk's contents.
     if let Ok(compressed) = zstd::bulk::compress(data, 1) {
-        decompress_rows(&[&(data.len() as u32).to_le_bytes()[..], &compressed].concat());
+        decode_rows([&(data.len() as u32).to_le_bytes()[..], &compressed].concat());
+    }
+}
+
+fn decode_rows(file: Vec<u8>) {
+    if let Some(mut decoder) = RowDecoder::new(file, u64::MAX) {
+        decoder.next_batch(TARGET_CHUNK_BYTES);
     }
 }

@@ -39,7 +39,7 @@ const MAX_DOCUMENT_ELEMENTS: usize = 500_000;
 
 /// Upper bound on the size of a chunk file: 80 MiB of rows, plus what compression and encryption
 /// can add.
-pub(crate) const MAX_CHUNK_FILE_BYTES: u64 = 81 << 20;
+pub const MAX_CHUNK_FILE_BYTES: u64 = 81 << 20;
 
 /// Upper bound on the number of rows in a chunk, which is full at 16 MiB or less.
 const MAX_CHUNK_ROWS: u64 = 16 << 20;

@@ -32,7 +32,6 @@ use coterie_core::plant;
 use coterie_core::ring::Partitioning;
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::staging::{StagingOutcome, StagingStep};
-use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{GroupId, Key, KeyspaceId, PartitionId};
 use futures_util::future::try_join_all;
 
@@ -41,7 +40,6 @@ use crate::backup::parts::{
     decode_stored_value,
 };
 use crate::backup::{BackupJobError, BackupWorker};
-use crate::context::env::run_blocking;
 use crate::shard::procedure_client::{CallSession, ShardCall};
 
 /// The memory for the headers of one round. If a shard has more collections, they are restored in
@@ -170,35 +168,23 @@ impl CollectionRestore<'_> {
         chunks
     }
 
-    async fn read_chunk(
-        &self,
-        backup: &str,
-        chunk: &BackupChunk,
-    ) -> Result<Vec<(Key, StoredValue)>, BackupJobError> {
-        let repository = self.repository.clone();
-        let backup = backup.to_owned();
-        let chunk = chunk.clone();
-        let read = move || {
-            let rows = repository.read_chunk(&backup, &chunk)?.into_iter();
-            rows.map(|(key, record)| decode_stored_value(&key, &record).map(|row| (key, row)))
-                .collect()
-        };
-        run_blocking(&*self.worker.ownership.env, read).await
-    }
-
     /// Returns the final headers of as many keys from `start` on as fit into one round.
     async fn find_headers(&self, start: Key) -> Result<HeaderRound, BackupJobError> {
         let share = self.worker.config.memory.unwrap_or(u64::MAX) / ROUND_MEMORY_DIVISOR;
         let mut round = HeaderRound::new(start, share.min(MAX_ROUND_BYTES) as usize);
         for (backup, chunk) in self.chunks(false) {
-            for (key, stored) in self.read_chunk(backup, chunk).await? {
-                let bytes = stored.value.filter(|_| stored.kind == ValueKind::Collection);
-                let header = bytes.map(|bytes| {
-                    let header = CollectionHeader::decode(bytes, stored.expires_at);
-                    header.ok_or_else(|| BackupJobError::CorruptCollection { key: key.clone() })
-                });
-                let header = header.transpose()?;
-                round.replay(key, header);
+            let mut unread = Some(self.repository.chunk_reader(backup, chunk));
+            while let Some(batch) = self.worker.read_batch(&mut unread).await? {
+                for (key, record) in batch {
+                    let stored = decode_stored_value(&key, &record)?;
+                    let bytes = stored.value.filter(|_| stored.kind == ValueKind::Collection);
+                    let header = bytes.map(|bytes| {
+                        let header = CollectionHeader::decode(bytes, stored.expires_at);
+                        header.ok_or_else(|| BackupJobError::CorruptCollection { key: key.clone() })
+                    });
+                    let header = header.transpose()?;
+                    round.replay(key, header);
+                }
             }
         }
         Ok(round)
@@ -225,17 +211,21 @@ impl CollectionRestore<'_> {
         }
         try_join_all(new_ids.into_iter().map(|(shard, ids)| self.open(shard, ids))).await?;
         for (backup, chunk) in self.chunks(true) {
-            let mut rows = ByShard::new();
-            for (key, stored) in self.read_chunk(backup, chunk).await? {
-                let placement =
-                    CollectionId::of_element_key(&key).and_then(|id| placements.get(&id));
-                if let Some(Placement { shard, id }) = placement {
-                    let key = id.element_key(&[&key.as_bytes()[CollectionId::BYTES..]]);
-                    rows.entry(*shard).or_default().push((key, stored.value));
+            let mut unread = Some(self.repository.chunk_reader(backup, chunk));
+            while let Some(batch) = self.worker.read_batch(&mut unread).await? {
+                let mut rows = ByShard::new();
+                for (key, record) in batch {
+                    let stored = decode_stored_value(&key, &record)?;
+                    let placement =
+                        CollectionId::of_element_key(&key).and_then(|id| placements.get(&id));
+                    if let Some(Placement { shard, id }) = placement {
+                        let key = id.element_key(&[&key.as_bytes()[CollectionId::BYTES..]]);
+                        rows.entry(*shard).or_default().push((key, stored.value));
+                    }
                 }
+                let write = |(shard, rows)| self.write(shard, rows);
+                try_join_all(rows.into_iter().map(write)).await?;
             }
-            let write = |(shard, rows)| self.write(shard, rows);
-            try_join_all(rows.into_iter().map(write)).await?;
         }
         let publish = |(shard, headers)| self.publish(shard, headers);
         try_join_all(new_headers.into_iter().map(publish)).await.map(drop)

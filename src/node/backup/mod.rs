@@ -21,9 +21,10 @@ use coterie_backup::catalog::BackupRepository;
 use coterie_backup::chunk::object_name;
 use coterie_backup::encryption::BackupKeys;
 use coterie_backup::manifest::{
-    BackupPart, MAX_DOCUMENT_BYTES, encode_document, part_metadata_file_name,
+    BackupPart, MAX_CHUNK_FILE_BYTES, MAX_DOCUMENT_BYTES, encode_document, part_metadata_file_name,
 };
 use coterie_core::types::{GroupId, KeyspaceId, PartitionId};
+use coterie_net::budget::ByteReservation;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -202,6 +203,7 @@ impl BackupWorker {
             | BackupJob::RestoreCollections { .. } => true,
         };
         let _permit = if has_rows { self.permits.acquire().await.ok() } else { None };
+        let _file = self.reserve_largest_file(&job).await;
         match job {
             BackupJob::Write(request) => {
                 let part = self.write_partition_backup(&destination, &request, false).await?;
@@ -240,6 +242,25 @@ impl BackupWorker {
             }
             BackupJob::Files(job) => self.run_file_job(destination, job).await,
         }
+    }
+
+    /// Waits for the memory of the largest chunk file that `job` reads. A file that exceeds the pool
+    /// is read while no other file is.
+    async fn reserve_largest_file(&self, job: &BackupJob) -> Option<ByteReservation> {
+        let largest = |part: &BackupPart| part.chunks.iter().map(|chunk| chunk.bytes).max();
+        let bytes = match job {
+            BackupJob::Restore { part, .. }
+            | BackupJob::Files(BackupFileJob::VerifyPart { part, .. }) => largest(part)?,
+            BackupJob::RestoreCollections { chain, .. } => {
+                chain.iter().filter_map(|(_, part)| largest(part)).max()?
+            }
+            _ => return None,
+        };
+        let bytes = bytes.min(MAX_CHUNK_FILE_BYTES) as usize;
+        let mut reservation =
+            self.ownership.replica.admission.memory.backup_files.reserve(bytes).await;
+        reservation.force_grow(bytes - reservation.bytes());
+        Some(reservation)
     }
 
     /// Waits until this node's copy of the system state marks the keyspaces as being restored.

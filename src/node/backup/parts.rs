@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_backup::catalog::BackupRepository;
+use coterie_backup::catalog::{BackupRepository, ChunkReader};
 use coterie_backup::chunk::{ChunkWriter, TARGET_CHUNK_BYTES, object_name};
 use coterie_backup::history::HistoryId;
 use coterie_backup::manifest::{BackupPart, FullCopyReason, JournalPositions};
@@ -881,26 +881,39 @@ impl BackupWorker {
             let bases = chunk
                 .reap_floor
                 .map(|reap_floor| BaseBounds { reap_floor, latest_ms: base_latest_ms });
-            let chunk = chunk.clone();
-            let repository = repository.clone();
-            let backup = backup.to_owned();
-            let read = move || repository.read_chunk(&backup, &chunk);
-            let rows = run_blocking(&*self.ownership.env, read).await?;
-            restored.written += match keyspace.mode {
-                Mode::Quorum => {
-                    let times = rows.iter().map(|(_, record)| record.latest_timestamp().wall_ms());
-                    restored.backdated += times.filter(|ms| *ms > latest_ms).count() as u64;
-                    self.restore_quorum_rows(rows, keyspace, part, bases, latest_ms).await?
-                }
-                Mode::Strong => {
-                    let count = rows.len() as u64;
-                    let written = self.restore_strong_rows(rows, keyspace, run).await?;
-                    restored.headers += count - written;
-                    written
-                }
-            };
+            let mut unread = Some(repository.chunk_reader(backup, chunk));
+            while let Some(rows) = self.read_batch(&mut unread).await? {
+                restored.written += match keyspace.mode {
+                    Mode::Quorum => {
+                        let times =
+                            rows.iter().map(|(_, record)| record.latest_timestamp().wall_ms());
+                        restored.backdated += times.filter(|ms| *ms > latest_ms).count() as u64;
+                        self.restore_quorum_rows(rows, keyspace, part, bases, latest_ms).await?
+                    }
+                    Mode::Strong => {
+                        let count = rows.len() as u64;
+                        let written = self.restore_strong_rows(rows, keyspace, run).await?;
+                        restored.headers += count - written;
+                        written
+                    }
+                };
+            }
         }
         Ok(restored)
+    }
+
+    /// Returns the next rows of the chunk in `unread`, or `None` at its end. A batch is no larger
+    /// than the chunks that this node writes.
+    pub(super) async fn read_batch(
+        &self,
+        unread: &mut Option<ChunkReader>,
+    ) -> Result<Option<Vec<(Key, RowData)>>, BackupJobError> {
+        let Some(reader) = unread.take() else { return Ok(None) };
+        let full_bytes = max_chunk_bytes(self.config.memory);
+        let batch =
+            run_blocking(&*self.ownership.env, move || reader.read_batch(full_bytes)).await?;
+        *unread = batch.rest;
+        Ok(Some(batch.rows))
     }
 
     /// Makes every later version in the strong keyspace `keyspace` higher than `floor`.

@@ -75,6 +75,8 @@ pub(crate) struct MemoryBudget {
     pub(crate) watch_cache_bytes: usize,
     /// The rows that transfers, refills, anti-entropy and Raft snapshots have in flight.
     pub(crate) copies: Arc<ByteBudget>,
+    /// The compressed files that restores and verifications of backups are reading.
+    pub(crate) backup_files: Arc<ByteBudget>,
 }
 
 /// The error returned when the value budget is exhausted.
@@ -122,6 +124,7 @@ impl MemoryBudget {
             watch_events: pool(pending_bytes),
             watch_cache_bytes: watch_cache_bytes(pending_bytes),
             copies: pool((pending_bytes / 2).max(MIN_COPY_BYTES)),
+            backup_files: pool(pending_bytes / 2),
         }
     }
 
@@ -279,8 +282,19 @@ mod tests {
             watch_events,
             watch_cache_bytes: _,
             copies,
+            backup_files,
         } = budget;
-        vec![connections, values, fetched_rows, turns, listings, watch_reads, watch_events, copies]
+        vec![
+            connections,
+            values,
+            fetched_rows,
+            turns,
+            listings,
+            watch_reads,
+            watch_events,
+            copies,
+            backup_files,
+        ]
     }
 
     /// Reserves memory in `pool` until it rejects a reservation.
