@@ -174,11 +174,10 @@ impl ByteBudget {
 
     /// Returns whether a message of `bytes` bytes fits in the remaining budget. If it does not, the
     /// count of rejected messages is incremented.
+    ///
+    /// The common total does not apply, because the message may be the reply to a completed write,
+    /// or an event whose rejection would end its watch.
     pub fn admit_message(&self, bytes: usize) -> bool {
-        if self.exceeds_total(0, bytes) {
-            self.count_rejection();
-            return false;
-        }
         self.check_usage_within_limit(self.used_bytes_with(bytes), bytes)
     }
 
@@ -375,7 +374,7 @@ mod tests {
         let stalled = ByteBudget::within(Some(&total), 16 * MIB).reserve(16 * MIB).await;
         let budget = ByteBudget::within(Some(&total), 16 * MIB);
         let _first = budget.reserve(4 * MIB).now_or_never().unwrap();
-        assert!(!budget.admit_message(MIB));
+        assert!(budget.admit_message(MIB));
         assert!(!budget.new_reservation().try_grow(MIB));
         assert!(budget.new_reservation().try_grow(MAX_SMALL_MESSAGE_BYTES));
         assert!(budget.for_user(UserId(1)).new_reservation().try_grow(MIB));

@@ -69,6 +69,28 @@ impl SendGate {
     fn fits(&self, bytes: usize) -> bool {
         let unread = self.connection.as_ref().map_or(0, |connection| connection.unread_bytes());
         let usage = self.responses.used_bytes() + FREE_PER_UNREAD * unread;
-        usage < self.responses.max_bytes / 4 * 3 || unread + bytes <= MAX_SMALL_MESSAGE_BYTES
+        let is_full =
+            usage >= self.responses.max_bytes / 4 * 3 || self.responses.exceeds_total(0, bytes);
+        !is_full || unread + bytes <= MAX_SMALL_MESSAGE_BYTES
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn watch_pauses_while_the_common_total_is_exhausted() {
+        const MIB: usize = 1 << 20;
+        let total = ByteBudget::new(16 * MIB);
+        let responses = ByteBudget::within(Some(&total), 16 * MIB);
+        let mut unread = responses.new_reservation();
+        unread.force_grow(2 * MIB);
+        let mut other_pools = total.new_reservation();
+        other_pools.force_grow(14 * MIB);
+        let mut gate = SendGate::new(&responses, 0);
+        assert!(!gate.admit(MIB));
+        drop(other_pools);
+        assert_eq!(gate.next_delay(), None);
     }
 }
