@@ -184,13 +184,14 @@ impl ByteBudget {
     /// Returns whether the common total keeps a reservation of `held` bytes from growing by `added`.
     ///
     /// Small messages are exempt, and so is a reservation whose budget or share is otherwise idle.
-    /// Other budgets and users can therefore slow this one down, but never block it.
+    /// Other budgets and users can therefore slow this one down, but never block it. The last
+    /// reservation may overshoot the total, so that smaller ones cannot starve a large one.
     pub fn exceeds_total(&self, held: usize, added: usize) -> bool {
         let Some(total) = &self.total else { return false };
         let held_by_others = self.used.load(Ordering::SeqCst).saturating_sub(held);
         let is_idle = held_by_others <= self.max_bytes / IDLE_DIVISOR;
         let is_small = held.saturating_add(added) <= MAX_SMALL_MESSAGE_BYTES;
-        added > 0 && !is_idle && !is_small && total.used_bytes_with(added) > total.max_bytes
+        added > 0 && !is_idle && !is_small && total.used_bytes() >= total.max_bytes
     }
 
     /// Returns whether a total of `used` bytes is within the budget, and counts a rejection if not.
@@ -383,6 +384,15 @@ mod tests {
         drop(stalled);
         assert!(second.now_or_never().is_some());
         assert_eq!(total.used_bytes(), 4 * MIB);
+    }
+
+    #[test]
+    fn large_reservation_fits_while_part_of_the_total_is_free() {
+        let total = ByteBudget::new(4 << 20);
+        let budget = ByteBudget::within(Some(&total), 16 << 20);
+        let mut first = budget.new_reservation();
+        assert!(first.try_grow(3 << 20));
+        assert!(budget.new_reservation().try_grow(8 << 20));
     }
 
     #[tokio::test]
