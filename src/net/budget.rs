@@ -236,8 +236,6 @@ impl ByteReservation {
     pub async fn grow(&mut self, bytes: usize) {
         let budget = Arc::clone(&self.budget);
         let whole = budget.for_user(UserId::ANONYMOUS);
-        // Every release that can help this reservation also reaches the outermost budget.
-        let outermost = whole.total.as_ref().unwrap_or(&whole);
         whole.held_by_waiters.fetch_add(self.bytes, Ordering::SeqCst);
         let _waiter = Waiter { whole: &whole, held_bytes: self.bytes };
         // Waiting would spend the task's cooperative budget even if the queue is empty.
@@ -245,14 +243,17 @@ impl ByteReservation {
             Ok(permit) => Ok(permit),
             Err(_) => {
                 // The oldest waiter may have been waiting for this reservation.
-                outermost.released.notify_waiters();
+                whole.with_parents().for_each(|parent| parent.released.notify_waiters());
                 budget.queue.acquire().await
             }
         };
         loop {
+            // Most requests release a part of the total, so it is awaited only while it is a limit.
+            let total = whole.total.as_ref().filter(|_| budget.exceeds_total(self.bytes, bytes));
+            let awaited = total.unwrap_or(&whole);
             // Subscribe before the check, so that no release is missed.
-            let released = outermost.released.notified();
-            outermost.has_waiters.store(true, Ordering::SeqCst);
+            let released = awaited.released.notified();
+            awaited.has_waiters.store(true, Ordering::SeqCst);
             // The first check keeps a wait from being counted as a rejection.
             if !self.would_exceed_budget(bytes) && self.try_grow(bytes) {
                 return;
@@ -261,7 +262,10 @@ impl ByteReservation {
             if stuck > 0 && whole.used_bytes() <= stuck + whole.max_bytes / IDLE_DIVISOR {
                 return self.force_grow(bytes);
             }
-            released.await;
+            // If the total has become the only limit since the subscription, subscribe again.
+            if total.is_some() || budget.used_bytes_with(bytes) > budget.max_bytes {
+                released.await;
+            }
         }
     }
 
@@ -384,6 +388,18 @@ mod tests {
         drop(stalled);
         assert!(second.now_or_never().is_some());
         assert_eq!(total.used_bytes(), 4 * MIB);
+    }
+
+    #[tokio::test]
+    async fn waiter_for_a_full_budget_is_not_woken_by_other_budgets() {
+        let total = ByteBudget::new(800);
+        let budget = ByteBudget::within(Some(&total), 400);
+        let held = budget.reserve(400).await;
+        let mut waiter = pin!(budget.reserve(400));
+        assert!(waiter.as_mut().now_or_never().is_none());
+        assert!(!total.has_waiters.load(Ordering::SeqCst));
+        drop(held);
+        assert!(waiter.now_or_never().is_some());
     }
 
     #[test]
