@@ -16,6 +16,7 @@ use std::sync::Arc;
 use self::bucket::{BucketStore, RequestPolicy, Service};
 pub use self::destination_error::{DestinationError, ServiceError};
 use self::directory::DirectoryStore;
+use crate::manifest::enclosing_bundle;
 
 /// Maximum number of objects in one listing, which bounds its memory use. The largest manifest
 /// describes fewer files than this.
@@ -128,6 +129,9 @@ pub trait ObjectStore: Send + Sync {
 
     /// Returns the objects with the given prefix whose names `filter` accepts. Fails if there are
     /// more than [`MAX_LISTED_OBJECTS`].
+    ///
+    /// A [bundle](crate::manifest) is listed as one object with the total size of its files, unless
+    /// `prefix` is inside it.
     fn list_matching(
         &self,
         prefix: &str,
@@ -246,6 +250,13 @@ fn not_found_error(destination: &dyn Display, name: &str) -> ArchiveError {
 fn too_large_error(destination: &dyn Display, name: &str, max_bytes: u64) -> ArchiveError {
     let destination = destination.to_string();
     ArchiveError::TooLarge { destination, name: name.to_owned(), max_bytes }
+}
+
+/// Adds an object to the listing of `prefix`, either by itself or as part of its bundle.
+fn add_to_listing(objects: &mut ObjectSizes, prefix: &str, name: &str, bytes: u64) {
+    let bundle = enclosing_bundle(name).filter(|bundle| bundle.starts_with(prefix));
+    let total = objects.entry(bundle.unwrap_or(name).to_owned()).or_default();
+    *total = total.saturating_add(bytes);
 }
 
 /// Rejects a listing that was cut off because it exceeded [`MAX_LISTED_OBJECTS`].

@@ -4,22 +4,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coterie_core::types::{Key, RowData};
+use coterie_core::types::{Key, RowData, Sha256};
 use prost_types::Timestamp;
 use serde::de::DeserializeOwned;
+use serde_json::json;
 
 use crate::archive::{self, ArchiveError, ObjectSizes, ObjectStore};
 use crate::chunk::{decode_chunk, object_name};
 use crate::encryption::{BackupFileError, BackupKeys};
 use crate::manifest::{
-    BackupChunk, BackupPart, MANIFEST_FILE, MAX_CHUNK_FILE_BYTES, MAX_DOCUMENT_BYTES, Manifest,
-    ManifestSummary, START_FILE, USERS_FILE, decode_document, decrypt_document, is_backup_file,
+    BackupChunk, BackupPart, INDEX_FILE, MANIFEST_FILE, MAX_BUNDLED_CHUNKS, MAX_CHUNK_FILE_BYTES,
+    MAX_DOCUMENT_BYTES, Manifest, ManifestSummary, START_FILE, USERS_FILE, are_chunks_consistent,
+    decode_document, decrypt_document, encode_document, is_backup_file, is_bundle_name,
 };
 use crate::{Backup, BackupProgress};
 
 /// How far in the future a backup may be dated before its date is considered wrong. The margin
 /// allows for the clocks of different clusters.
 const MAX_CLOCK_LEAD_MS: u64 = 3_600_000;
+
+/// Maximum size of a bundle's index. An entry takes less than 400 bytes.
+const MAX_INDEX_BYTES: u64 = 1024 * MAX_BUNDLED_CHUNKS as u64;
 
 /// The name prefix of scheduled backups.
 const SCHEDULED_PREFIX: &str = "scheduled-";
@@ -245,8 +250,64 @@ impl BackupRepository {
         let files = self.store.list_matching(&object_name(backup, ""), is_backup_file)?;
         let mut files: Vec<String> = files.into_keys().collect();
         files.sort_by_key(|file| (*file != manifest, *file == start));
-        files.iter().try_for_each(|file| self.store.delete(file))?;
+        files.iter().try_for_each(|file| self.delete_file(file))?;
         Ok(true)
+    }
+
+    /// Deletes the file or the bundle with the object name `name`.
+    pub fn delete_file(&self, name: &str) -> Result<(), ArchiveError> {
+        if !is_bundle_name(name) {
+            return self.store.delete(name);
+        }
+        let files = self.store.list_matching(&format!("{name}/"), is_backup_file)?;
+        files.keys().try_for_each(|file| self.store.delete(file))
+    }
+
+    /// Writes the index of the `chunks` that are stored in the directory `file` of `backup`, and
+    /// returns the description of that bundle.
+    pub fn store_bundle_index(
+        &self,
+        backup: &str,
+        file: String,
+        chunks: &[BackupChunk],
+        random: impl Fn() -> u64,
+    ) -> Result<BackupChunk, ArchiveError> {
+        let name = index_name(backup, &file);
+        let index = encode_document(&json!(chunks), &name, &self.keys, random);
+        self.store.put(&name, &index)?;
+        Ok(BackupChunk {
+            file,
+            bytes: index.len() as u64 + chunks.iter().map(|chunk| chunk.bytes).sum::<u64>(),
+            sha256: Sha256::digest(&index),
+            rows: chunks.iter().map(|chunk| chunk.rows).sum(),
+            has_elements: false,
+            reap_floor: None,
+            max_chunk_bytes: chunks.iter().map(|chunk| chunk.bytes).max(),
+        })
+    }
+
+    /// Returns the chunks that an element of [`BackupPart::chunks`] stands for: those in the
+    /// verified index of a bundle, or else the element itself.
+    pub fn resolve_chunks(
+        &self,
+        backup: &str,
+        entry: &BackupChunk,
+    ) -> Result<Vec<BackupChunk>, RepositoryError> {
+        if !entry.is_bundle() {
+            return Ok(vec![entry.clone()]);
+        }
+        let name = index_name(backup, &entry.file);
+        let index = self.store.get(&name, MAX_INDEX_BYTES)?;
+        if Sha256::digest(&index) != entry.sha256 {
+            return Err(file_error(&name, BackupFileError::ChecksumMismatch));
+        }
+        let chunks: Vec<BackupChunk> =
+            decode_document(&name, index, &self.keys).map_err(|cause| file_error(&name, cause))?;
+        if chunks.iter().any(BackupChunk::is_bundle) || !are_chunks_consistent(&chunks, entry.rows)
+        {
+            return Err(file_error(&name, BackupFileError::Corrupt));
+        }
+        Ok(chunks)
     }
 
     /// Reads and verifies one chunk file.
@@ -263,7 +324,12 @@ impl BackupRepository {
     /// Verifies one part of a backup (its copy of one partition) by reading all of its chunk files
     /// with [`Self::read_chunk`].
     pub fn verify_part(&self, backup: &str, part: &BackupPart) -> Result<(), RepositoryError> {
-        part.chunks.iter().try_for_each(|chunk| self.read_chunk(backup, chunk).map(drop))
+        for entry in &part.chunks {
+            for chunk in self.resolve_chunks(backup, entry)? {
+                self.read_chunk(backup, &chunk)?;
+            }
+        }
+        Ok(())
     }
 
     /// Verifies a backup by reading every chunk file that a restore would read, including those of
@@ -327,6 +393,10 @@ impl LoadedLineage {
 
 fn file_error(name: &str, cause: BackupFileError) -> RepositoryError {
     RepositoryError::File { name: name.to_owned(), cause }
+}
+
+fn index_name(backup: &str, bundle: &str) -> String {
+    object_name(backup, &format!("{bundle}/{INDEX_FILE}"))
 }
 
 fn is_summary_file(name: &str) -> bool {
@@ -643,7 +713,10 @@ pub fn add_note(progress: &mut BackupProgress, note: &str) {
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::types::Version;
+
     use super::*;
+    use crate::chunk::ChunkWriter;
 
     /// Builds a catalog from tuples of a backup's name, its base backup and its completion time. A
     /// completion time of 0 marks the backup as incomplete.
@@ -838,5 +911,43 @@ mod tests {
             backups_to_prune(&chain, "1", &[], 1, 9).is_empty(),
             "the unreadable backup may depend on any of them"
         );
+    }
+
+    #[test]
+    fn bundle_is_listed_verified_and_deleted_as_one_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let destination = dir.path().to_str().unwrap();
+        let repository = BackupRepository::open(destination, BackupKeys::default()).unwrap();
+        let store = &repository.store;
+        let file = "bundles/orders.3.1f.2";
+        let write_chunk = |number: u32| {
+            let mut writer = ChunkWriter::default();
+            writer.add_row(&Key::from("k"), &RowData::new(Version::NONE, None));
+            let (chunk, bytes) =
+                writer.finish("b", format!("{file}/{number}"), &repository.keys, || 1);
+            store.put(&object_name("b", &chunk.file), &bytes).unwrap();
+            chunk
+        };
+        let chunks = [0, 1, 2].map(write_chunk);
+        let bundle = repository.store_bundle_index("b", file.to_owned(), &chunks, || 1).unwrap();
+        let name = object_name("b", file);
+        assert!(is_backup_file(&name));
+        assert_eq!(store.list("b/").unwrap(), ObjectSizes::from([(name.clone(), bundle.bytes)]));
+        assert_eq!(repository.resolve_chunks("b", &bundle).unwrap(), chunks);
+
+        let replaced = BackupChunk { sha256: Sha256::digest(b""), ..bundle.clone() };
+        let miscounted = BackupChunk { rows: 2, ..bundle.clone() };
+        for entry in [replaced, miscounted] {
+            assert!(repository.resolve_chunks("b", &entry).is_err(), "{entry:?}");
+        }
+
+        let part = BackupPart { rows: 3, chunks: vec![bundle], ..BackupPart::default() };
+        repository.verify_part("b", &part).unwrap();
+        store.delete(&object_name("b", &chunks[1].file)).unwrap();
+        assert!(store.list("b/").unwrap()[&name] < part.stored_bytes());
+        assert!(repository.verify_part("b", &part).is_err());
+
+        repository.delete_file(&name).unwrap();
+        assert!(store.list("b/").unwrap().is_empty());
     }
 }

@@ -83,7 +83,16 @@ impl ChunkWriter {
         let sha256 = Sha256::digest(&bytes);
         let has_elements = self.has_elements;
         let rows = self.count;
-        (BackupChunk { file, bytes: length, sha256, rows, has_elements, reap_floor: None }, bytes)
+        let chunk = BackupChunk {
+            file,
+            bytes: length,
+            sha256,
+            rows,
+            has_elements,
+            reap_floor: None,
+            max_chunk_bytes: None,
+        };
+        (chunk, bytes)
     }
 }
 

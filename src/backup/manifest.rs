@@ -6,9 +6,15 @@
 //! NAME/manifest.json                            written last; marks the backup as complete
 //! NAME/parts/KEYSPACE.PARTITION.json            a BackupPart, written after all its chunks
 //! NAME/rows/KEYSPACE.PARTITION.ATTEMPT.NUMBER   a chunk of rows
+//! NAME/bundles/KEYSPACE.PARTITION.ATTEMPT.NUMBER/
+//!     NUMBER                                    a chunk of rows
+//!     index.json                                the BackupChunk of each chunk in this directory
 //! ```
 //!
 //! In a strong keyspace, `PARTITION` is a shard.
+//!
+//! A part lists only its first chunks by itself. The others are stored in *bundles*, each of which
+//! counts as one file in manifests and listings. Those therefore stay small in a large backup.
 //!
 //! By default, `NAME` is the start time followed by random digits, as in `20261223t005403z-4f09c1`.
 //! An interrupted backup can be resumed under the same name, and keeps the parts that were already
@@ -29,8 +35,21 @@ use crate::history::HistoryId;
 /// The format version of the backup files that this binary writes. It rejects all others.
 pub(crate) const BACKUP_FORMAT: u32 = 1;
 
-/// Maximum size of a JSON file in a backup. A manifest of this size describes about 100,000 chunks.
-pub const MAX_DOCUMENT_BYTES: u64 = 32 << 20;
+/// Maximum size of a JSON file in a backup. A manifest of this size has space for [`MAX_PARTS`]
+/// parts, and for about 100 million chunks in bundles.
+pub const MAX_DOCUMENT_BYTES: u64 = 48 << 20;
+
+/// Maximum number of parts in a new backup. Any single keyspace is within this limit.
+pub const MAX_PARTS: u32 = 1 << 15;
+
+/// How many chunks of a part are not bundled. A small part needs no more, and so has no index.
+const MAX_UNBUNDLED_CHUNKS: usize = 2;
+
+/// Maximum number of chunks in a bundle.
+pub const MAX_BUNDLED_CHUNKS: usize = 1024;
+
+/// Name of the file that describes the chunks of a bundle, relative to the bundle's directory.
+pub(crate) const INDEX_FILE: &str = "index.json";
 
 /// Maximum number of array elements in a JSON file. The largest manifest has about 300,000.
 ///
@@ -165,7 +184,7 @@ pub struct BackupPart {
     pub full_copy_reason: Option<FullCopyReason>,
     /// The number of rows in the part.
     pub rows: u64,
-    /// The files that hold the rows.
+    /// The chunks and bundles that hold the rows, in order.
     pub chunks: Vec<BackupChunk>,
 }
 
@@ -229,7 +248,10 @@ pub enum FullCopyReason {
     UnreplicatedUpdates,
 }
 
-/// Describes one chunk file of rows.
+/// Describes one chunk file of rows, or a bundle of them.
+///
+/// For a bundle, `file` is its directory, `bytes` and `rows` are the totals of its files, and
+/// `sha256` is the hash of its index. `has_elements` and `reap_floor` are set only in the index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupChunk {
     /// The file name, relative to the backup's directory.
@@ -247,6 +269,27 @@ pub struct BackupChunk {
     /// were read. An update in the bases that they lack was reaped, unless it is above the floor.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reap_floor: Option<Timestamp>,
+    /// For a bundle, the size of its largest chunk file, which a reader must hold in memory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_chunk_bytes: Option<u64>,
+}
+
+impl BackupChunk {
+    /// Returns whether this describes a bundle.
+    pub fn is_bundle(&self) -> bool {
+        self.file.strip_prefix("bundles/").is_some_and(|name| !name.contains('/'))
+    }
+
+    fn has_possible_size(&self) -> bool {
+        let files = if self.is_bundle() { MAX_BUNDLED_CHUNKS as u64 } else { 1 };
+        self.bytes <= files * MAX_CHUNK_FILE_BYTES && self.rows <= files * MAX_CHUNK_ROWS
+    }
+}
+
+/// Returns whether `chunks` have possible sizes, and contain `rows` rows in total.
+pub(crate) fn are_chunks_consistent(chunks: &[BackupChunk], rows: u64) -> bool {
+    chunks.iter().all(BackupChunk::has_possible_size)
+        && chunks.iter().map(|chunk| chunk.rows).sum::<u64>() == rows
 }
 
 impl Manifest {
@@ -287,11 +330,20 @@ impl Manifest {
 impl BackupPart {
     /// Returns whether the chunks have possible sizes and add up to the part's number of rows.
     pub fn is_consistent(&self) -> bool {
-        let is_possible = |chunk: &BackupChunk| {
-            chunk.bytes <= MAX_CHUNK_FILE_BYTES && chunk.rows <= MAX_CHUNK_ROWS
-        };
-        self.chunks.iter().all(is_possible)
-            && self.chunks.iter().map(|chunk| chunk.rows).sum::<u64>() == self.rows
+        are_chunks_consistent(&self.chunks, self.rows)
+    }
+
+    /// Returns whether the next element of `chunks` must be a bundle.
+    pub fn needs_bundle(&self) -> bool {
+        self.chunks.len() >= MAX_UNBUNDLED_CHUNKS
+    }
+
+    /// Returns the file name for the next element of `chunks`. `attempt` identifies the attempt to
+    /// write this part.
+    pub fn next_file_name(&self, attempt: u64) -> String {
+        let directory = if self.needs_bundle() { "bundles" } else { "rows" };
+        let BackupPart { keyspace, partition, chunks, .. } = self;
+        format!("{directory}/{keyspace}.{partition}.{attempt:016x}.{}", chunks.len())
     }
 
     /// Returns the total size of this part's chunk files.
@@ -307,16 +359,30 @@ pub fn is_valid_name(name: &str) -> bool {
     (1..=MAX_BACKUP_NAME_BYTES).contains(&name.len()) && name.chars().all(is_allowed)
 }
 
+/// Returns whether an object name, including the backup's directory, is that of a bundle.
+pub(crate) fn is_bundle_name(name: &str) -> bool {
+    matches!(name.split('/').collect::<Vec<_>>()[..], [_, "bundles", _])
+}
+
+/// Returns the object name of the bundle that contains the object `name`, if there is one.
+pub(crate) fn enclosing_bundle(name: &str) -> Option<&str> {
+    name.rsplit_once('/').map(|(directory, _)| directory).filter(|it| is_bundle_name(it))
+}
+
 /// Returns whether an object name, including the backup's directory, has the form of one of the
 /// files that a backup consists of.
 pub fn is_backup_file(name: &str) -> bool {
     let is_number = |text: &str| text.parse::<u32>().is_ok();
+    if let Some(bundle) = enclosing_bundle(name) {
+        let file = &name[bundle.len() + 1..];
+        return is_backup_file(bundle) && (file == INDEX_FILE || is_number(file));
+    }
     let Some((_backup, file)) = name.split_once('/') else { return false };
     let (directory, file) = file.split_once('/').unwrap_or(("", file));
     match (directory, &file.split('.').collect::<Vec<_>>()[..]) {
         ("", _) => [START_FILE, USERS_FILE, MANIFEST_FILE].contains(&file),
         ("parts", [keyspace, partition, "json"]) => is_valid_name(keyspace) && is_number(partition),
-        ("rows", [keyspace, partition, attempt, number]) => {
+        ("rows" | "bundles", [keyspace, partition, attempt, number]) => {
             is_valid_name(keyspace)
                 && is_number(partition)
                 && u64::from_str_radix(attempt, 16).is_ok()
@@ -419,7 +485,15 @@ mod tests {
         let file = "rows/orders.3.1.0".to_owned();
         let sha256 = Sha256::digest(b"rows");
         let reap_floor = Some(Timestamp(5));
-        let chunk = BackupChunk { file, bytes: 5, sha256, rows: 2, has_elements: true, reap_floor };
+        let chunk = BackupChunk {
+            file,
+            bytes: 5,
+            sha256,
+            rows: 2,
+            has_elements: true,
+            reap_floor,
+            max_chunk_bytes: None,
+        };
         let keyspace = "orders".to_owned();
         let since = Some(u64::MAX - 1);
         let through = u64::MAX;
@@ -451,6 +525,19 @@ mod tests {
             let file = encode_document(&document, name, &keys, || 9);
             assert_eq!(decode_document(name, file, &keys), Ok(sample_part()));
         }
+    }
+
+    #[test]
+    fn manifest_has_space_for_the_maximum_number_of_parts() {
+        let mut part = BackupPart { chunks: Vec::new(), ..sample_part() };
+        let position = JournalPosition { run: 1 << 40, sequence: 1 << 40 };
+        part.journals.owners = (0..3).map(|node| (NodeId(u64::MAX - node), position)).collect();
+        for _ in 0..=MAX_UNBUNDLED_CHUNKS {
+            let file = part.next_file_name(u64::MAX);
+            part.chunks.push(BackupChunk { file, ..sample_part().chunks.remove(0) });
+        }
+        let part_bytes = json!(part).to_string().len() as u64;
+        assert!(part_bytes * u64::from(MAX_PARTS) < MAX_DOCUMENT_BYTES, "{part_bytes}");
     }
 
     #[test]

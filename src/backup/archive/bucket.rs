@@ -25,7 +25,7 @@ use self::aws::AwsSettings;
 use self::transport::{CONNECT_TIMEOUT, Connector, ObjectDownload};
 use crate::archive::destination_error::{DestinationError, ServiceError, xml_element_text};
 use crate::archive::{
-    ArchiveError, MAX_LISTED_OBJECTS, ObjectSizes, ObjectStore, check_listing,
+    ArchiveError, MAX_LISTED_OBJECTS, ObjectSizes, ObjectStore, add_to_listing, check_listing,
     is_valid_object_name, not_found_error, operation_error, too_large_error, validate_object_name,
 };
 
@@ -223,7 +223,9 @@ impl ObjectStore for BucketStore {
                 && let Some(object) = listing.try_next().await?
             {
                 let name = object.location.as_ref().strip_prefix(&self.prefix).filter(is_match);
-                objects.extend(name.map(|name| (name.to_owned(), object.size)));
+                if let Some(name) = name {
+                    add_to_listing(&mut objects, prefix, name, object.size);
+                }
             }
             Ok(())
         })?;

@@ -14,7 +14,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use crate::archive::{
-    ArchiveError, MAX_LISTED_OBJECTS, ObjectSizes, ObjectStore, check_listing,
+    ArchiveError, MAX_LISTED_OBJECTS, ObjectSizes, ObjectStore, add_to_listing, check_listing,
     is_valid_object_name, not_found_error, operation_error, too_large_error, validate_object_name,
 };
 
@@ -153,7 +153,7 @@ impl DirectoryStore {
                     match entry.metadata() {
                         // The file was deleted after the directory was read.
                         Err(error) if error.kind() == ErrorKind::NotFound => {}
-                        metadata => drop(objects.insert(name, metadata?.len())),
+                        metadata => add_to_listing(objects, prefix, &name, metadata?.len()),
                     }
                 }
                 (true, true) if subdir.starts_with(prefix) || prefix.starts_with(&subdir) => {

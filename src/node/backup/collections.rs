@@ -36,6 +36,7 @@ use coterie_core::shard::stored::StoredValue;
 use coterie_core::types::{GroupId, Key, KeyspaceId, PartitionId};
 use futures_util::future::try_join_all;
 
+use crate::backup::chunk_cursor::ChunkCursor;
 use crate::backup::parts::{
     MAX_FENCE_ATTEMPTS, RETRY_BACKOFF, RETRY_TIMEOUT, TRANSACTION_BYTES, TRANSACTION_ROWS,
     decode_stored_value,
@@ -160,11 +161,10 @@ pub(crate) async fn discard_unpublished_collections(worker: &BackupWorker, keysp
 
 impl CollectionRestore<'_> {
     /// Returns the chunks of keys or those of elements, in the order in which they were written.
-    fn chunks(&self, has_elements: bool) -> Vec<(&str, &BackupChunk)> {
-        let mut chunks = Vec::new();
+    fn chunks(&self, has_elements: bool) -> ChunkCursor<'_> {
+        let mut chunks = ChunkCursor::new(self.worker, &self.repository, has_elements);
         for (backup, part) in self.chain {
-            let selected = part.chunks.iter().filter(|chunk| chunk.has_elements == has_elements);
-            chunks.extend(selected.map(|chunk| (backup.as_str(), chunk)));
+            chunks.add_part(backup, part);
             plant!(RestoreSkipsIncrementalElements if has_elements, break);
         }
         chunks
@@ -190,7 +190,8 @@ impl CollectionRestore<'_> {
     async fn find_headers(&self, start: Key) -> Result<HeaderRound, BackupJobError> {
         let share = self.worker.config.memory.unwrap_or(u64::MAX) / ROUND_MEMORY_DIVISOR;
         let mut round = HeaderRound::new(start, share.min(MAX_ROUND_BYTES) as usize);
-        for (backup, chunk) in self.chunks(false) {
+        let mut chunks = self.chunks(false);
+        while let Some((backup, chunk)) = &chunks.next_chunk().await? {
             for (key, stored) in self.read_chunk(backup, chunk).await? {
                 let bytes = stored.value.filter(|_| stored.kind == ValueKind::Collection);
                 let header = bytes.map(|bytes| {
@@ -224,7 +225,8 @@ impl CollectionRestore<'_> {
             new_headers.entry(shard).or_default().push((key, header));
         }
         try_join_all(new_ids.into_iter().map(|(shard, ids)| self.open(shard, ids))).await?;
-        for (backup, chunk) in self.chunks(true) {
+        let mut chunks = self.chunks(true);
+        while let Some((backup, chunk)) = &chunks.next_chunk().await? {
             let mut rows = ByShard::new();
             for (key, stored) in self.read_chunk(backup, chunk).await? {
                 let placement =

@@ -5,6 +5,7 @@
 //! is a JSON array that contains a destination and a [`BackupJob`]. Results are also JSON, and
 //! errors are messages for the operator.
 
+mod chunk_cursor;
 pub(crate) mod collections;
 pub(crate) mod coordinator;
 mod error;
@@ -326,7 +327,7 @@ impl BackupWorker {
                     repository.store.put(&name, &file).map(to_json)?
                 }
                 BackupFileJob::Remove { names } => {
-                    names.iter().try_for_each(|name| repository.store.delete(name)).map(to_json)?
+                    names.iter().try_for_each(|name| repository.delete_file(name)).map(to_json)?
                 }
                 BackupFileJob::DeleteBackup { backup } => {
                     to_json(repository.delete_backup(&backup)?)

@@ -22,7 +22,9 @@ use std::time::Duration;
 use coterie_backup::catalog::BackupRepository;
 use coterie_backup::chunk::{ChunkWriter, TARGET_CHUNK_BYTES, object_name};
 use coterie_backup::history::HistoryId;
-use coterie_backup::manifest::{BackupPart, FullCopyReason, JournalPositions};
+use coterie_backup::manifest::{
+    BackupChunk, BackupPart, FullCopyReason, JournalPositions, MAX_BUNDLED_CHUNKS,
+};
 use coterie_core::cluster::system::backups::BackupCommand;
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::cluster::system::{SystemCommand, SystemState};
@@ -57,6 +59,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::backup::chunk_cursor::ChunkCursor;
 use crate::backup::error::TaskFailure;
 use crate::backup::journal::{ChangedKeys, JournalRange};
 use crate::backup::{BackupFileJob, BackupJob, BackupJobError, BackupWorker};
@@ -235,9 +238,10 @@ impl BackupWorker {
             backups: self,
             repository,
             backup: request.backup.clone(),
-            file_prefix: format!("rows/{}.{partition}.{attempt:016x}", request.keyspace),
+            attempt,
             keep_open,
             chunks: BTreeMap::new(),
+            bundled: Vec::new(),
             reap_floor: None,
             part: BackupPart {
                 keyspace: request.keyspace.clone(),
@@ -256,7 +260,7 @@ impl BackupWorker {
                 Ok(writer.part)
             }
             Err(failure) => {
-                let chunks = writer.part.chunks.iter();
+                let chunks = writer.part.chunks.iter().chain(&writer.bundled);
                 let names = chunks.map(|chunk| object_name(&request.backup, &chunk.file)).collect();
                 // Delete the chunk files of this failed attempt. This is safe because their names
                 // were never reported to another node, so no backup refers to them.
@@ -302,7 +306,8 @@ impl BackupWorker {
             return Err(BackupJobError::HistoryChanged);
         }
         writer.flush_chunk(Table::Keys).await?;
-        writer.flush_chunk(Table::Elements).await
+        writer.flush_chunk(Table::Elements).await?;
+        writer.finish_bundle().await
     }
 
     /// Copies a partition of a quorum keyspace: only its changes since `base` if possible.
@@ -877,7 +882,9 @@ impl BackupWorker {
         let state = self.fetch_system_state().await?;
         let keyspace = state.keyspace(into).ok_or(BackupJobError::TargetDropped)?;
         let mut restored = RestoredRows::default();
-        for chunk in part.chunks.iter().filter(|chunk| !chunk.has_elements) {
+        let mut chunks = ChunkCursor::new(self, &repository, false);
+        chunks.add_part(backup, part);
+        while let Some((_, chunk)) = &chunks.next_chunk().await? {
             let bases = chunk
                 .reap_floor
                 .map(|reap_floor| BaseBounds { reap_floor, latest_ms: base_latest_ms });
@@ -1318,12 +1325,14 @@ struct PartitionBackupWriter<'b> {
     backups: &'b BackupWorker,
     repository: BackupRepository,
     backup: String,
-    /// The prefix of the chunk file names. It is unique to this attempt to back up the partition.
-    file_prefix: String,
+    /// Makes the file names unique to this attempt to back up the partition.
+    attempt: u64,
     /// Whether a shard keeps tracking changes after the copy, so that it can be extended.
     keep_open: bool,
     /// The buffered rows of each table.
     chunks: BTreeMap<Table, ChunkWriter>,
+    /// The stored chunks of the current bundle, which is not in `part` yet.
+    bundled: Vec<BackupChunk>,
     /// The reap floor to record for the buffered rows.
     reap_floor: Option<Timestamp>,
     part: BackupPart,
@@ -1378,7 +1387,10 @@ impl PartitionBackupWriter<'_> {
     /// Writes the buffered rows of a table, if any, to the backup destination as one chunk file.
     async fn flush_chunk(&mut self, table: Table) -> Result<(), BackupJobError> {
         let Some(writer) = self.chunks.remove(&table) else { return Ok(()) };
-        let file = format!("{}.{}", self.file_prefix, self.part.chunks.len());
+        let mut file = self.part.next_file_name(self.attempt);
+        if self.part.needs_bundle() {
+            file = format!("{file}/{}", self.bundled.len());
+        }
         let repository = self.repository.clone();
         let backup = self.backup.clone();
         let env = Arc::clone(&self.backups.ownership.env);
@@ -1389,7 +1401,31 @@ impl PartitionBackupWriter<'_> {
         let mut chunk = run_blocking(&*self.backups.ownership.env, store).await?;
         chunk.reap_floor = self.reap_floor;
         self.part.rows += chunk.rows;
-        self.part.chunks.push(chunk);
+        if self.part.needs_bundle() {
+            self.bundled.push(chunk);
+        } else {
+            self.part.chunks.push(chunk);
+        }
+        if self.bundled.len() == MAX_BUNDLED_CHUNKS {
+            self.finish_bundle().await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the index of the current bundle, if there is one, and adds the bundle to the part.
+    async fn finish_bundle(&mut self) -> Result<(), BackupJobError> {
+        if self.bundled.is_empty() {
+            return Ok(());
+        }
+        let file = self.part.next_file_name(self.attempt);
+        let chunks = self.bundled.clone();
+        let repository = self.repository.clone();
+        let backup = self.backup.clone();
+        let env = Arc::clone(&self.backups.ownership.env);
+        let store = move || repository.store_bundle_index(&backup, file, &chunks, || env.random());
+        let bundle = run_blocking(&*self.backups.ownership.env, store).await?;
+        self.part.chunks.push(bundle);
+        self.bundled.clear();
         Ok(())
     }
 }

@@ -752,6 +752,41 @@ async fn quorum_partition_is_copied_in_full_if_the_journal_cannot_be_used() {
     fixture.node.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn part_with_many_chunks_has_few_entries_and_is_restored_in_order() {
+    let fixture = BackupFixture::new().await;
+    let into = fixture.create_keyspace("copy", Mode::Strong, MergeStrategy::Lww).await;
+    let worker = fixture.backup_worker();
+    let source = fixture.dir.path().join("backups").display().to_string();
+    let keys = worker.read_encryption_keys().await.unwrap();
+    let mut writer = PartitionBackupWriter {
+        backups: worker,
+        repository: BackupRepository::open(&source, keys).unwrap(),
+        backup: "b".to_owned(),
+        attempt: 1,
+        keep_open: false,
+        chunks: BTreeMap::new(),
+        bundled: Vec::new(),
+        reap_floor: None,
+        part: BackupPart { keyspace: "copy".to_owned(), ..BackupPart::default() },
+    };
+    // Each chunk has a later value of the same key.
+    for number in 0..6_u8 {
+        let value = Some(Bytes::from(vec![number]));
+        let record =
+            StoredValue { modified: Revision(1), value, ..StoredValue::default() }.to_record();
+        writer.add_row(Table::Keys, &Key::from("k"), &record).await.unwrap();
+        writer.flush_chunk(Table::Keys).await.unwrap();
+    }
+    writer.finish_bundle().await.unwrap();
+    let PartitionBackupWriter { part, repository, .. } = writer;
+    assert_eq!(part.chunks.len(), 3);
+    assert_eq!(repository.store.list("b/").unwrap().len(), 3);
+    assert_eq!(fixture.restore_partition("b", &part, into).await, 6);
+    assert_eq!(read_value(&fixture.node, "copy", "k").await, Some(Bytes::from(vec![5])));
+    fixture.node.stop().await;
+}
+
 #[test]
 fn chunk_size_follows_the_memory_limit() {
     assert_eq!(max_chunk_bytes(Some(256 << 20)), 2 << 20);
