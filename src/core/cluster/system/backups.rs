@@ -178,6 +178,10 @@ pub struct RestoreTarget {
     /// keyspace has to be created, roles regain the grants that they lost when it was dropped.
     #[serde(default, skip_serializing_if = "is_default")]
     pub reinstate_grants: bool,
+    /// If a restore starts over, the attempt that it replaces. The command is rejected unless that
+    /// attempt is still restoring the keyspace, so it undoes no drop, abort or later restore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced_run: Option<u64>,
 }
 
 impl RestoreTarget {
@@ -199,7 +203,16 @@ impl RestoreTarget {
         let regions = regions.into_options();
         let feed = keyspace.feed.to_options();
         let options = KeyspaceOptions { replication, regions, limits, feed, default_ttl_ms };
-        RestoreTarget { name, mode, merge, shards, options, overwrite, reinstate_grants: false }
+        RestoreTarget {
+            name,
+            mode,
+            merge,
+            shards,
+            options,
+            overwrite,
+            reinstate_grants: false,
+            replaced_run: None,
+        }
     }
 }
 

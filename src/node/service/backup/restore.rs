@@ -179,7 +179,7 @@ impl BackupRestorer {
         Ok(RestoreAttempt { into, run })
     }
 
-    /// Starts a new attempt, unless `previous` has been aborted or superseded.
+    /// Starts a new attempt, unless `previous` has ended.
     async fn replace_attempt(
         &self,
         previous: &RestoreAttempt,
@@ -189,10 +189,10 @@ impl BackupRestorer {
     ) -> Result<RestoreAttempt, BackupJobError> {
         let worker = &self.cluster.require_cluster_components()?.backups;
         worker.confirm_restore_attempt(&previous.into, previous.run).await?;
-        // Without `overwrite`, a delayed command cannot close a keyspace that serves clients again.
+        // The attempt can still end before the command is applied, so the command checks it again.
         let mut targets = targets.to_vec();
         for target in &mut targets {
-            target.overwrite = false;
+            target.replaced_run = Some(previous.run);
         }
         Ok(self.start_attempt(backup, &targets, force).await?)
     }

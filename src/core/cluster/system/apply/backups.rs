@@ -24,6 +24,7 @@ impl SystemState {
                 // Give each keyspace its own request ID. Keyspace creations are deduplicated by
                 // request ID, so with a shared ID only the first keyspace would be created.
                 for (keyspace, number) in keyspaces.iter().zip(0..) {
+                    self.check_replaced_run(keyspace, *run)?;
                     let creation_id = request_id.wrapping_add(number);
                     let id = self.prepare_restore_target(index, creation_id, keyspace, backup)?;
                     self.backups.restoring.insert(id, backup.clone());
@@ -92,6 +93,17 @@ impl SystemState {
         self.invalidate_sync_marks();
     }
 
+    /// Rejects the attempt `run` if it replaces an attempt that has ended.
+    fn check_replaced_run(&self, target: &RestoreTarget, run: u64) -> Result<(), SystemRejection> {
+        let Some(replaced) = target.replaced_run else { return Ok(()) };
+        let keyspace = self.keyspace_named(&target.name);
+        let current = keyspace.and_then(|keyspace| self.backups.runs.get(&keyspace.id));
+        // A retry of the command finds its own attempt.
+        let is_in_progress = current.is_some_and(|current| [replaced, run].contains(current));
+        let reason = "the keyspace was dropped, or its restore was aborted or taken over";
+        ensure(is_in_progress, "keyspace", &target.name, reason)
+    }
+
     /// Rejects creating a keyspace whose backed-up settings name a region that the cluster lacks.
     /// Placing the data elsewhere could violate the reason for which it was confined.
     fn check_restored_regions_exist(&self, target: &RestoreTarget) -> Result<(), SystemRejection> {
@@ -119,8 +131,9 @@ impl SystemState {
         target: &RestoreTarget,
         backup: &String,
     ) -> Result<KeyspaceId, SystemRejection> {
-        let RestoreTarget { name, mode, merge, shards, options, overwrite, reinstate_grants } =
-            target;
+        let RestoreTarget {
+            name, mode, merge, shards, options, overwrite, reinstate_grants, ..
+        } = target;
         let Some(existing) = self.keyspace_named(name) else {
             self.check_restored_regions_exist(target)?;
             let created = SystemLogEntryRef { index, request_id };

@@ -122,6 +122,7 @@ fn restore_command_encoding_is_stable() {
         shards: None,
         overwrite: false,
         reinstate_grants: false,
+        replaced_run: None,
         options: KeyspaceOptions {
             replication: replication_options(Some(3), Some(2), Some(2)),
             ..Default::default()

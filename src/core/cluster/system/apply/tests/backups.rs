@@ -139,3 +139,25 @@ fn restore_creates_keyspace_with_its_default_ttl() {
     cluster.apply(SystemCommand::Backup(restore)).unwrap();
     assert_eq!(cluster.state.keyspace_named("copy").unwrap().default_ttl_ms, Some(5));
 }
+
+#[test]
+fn restore_starts_over_only_while_its_previous_attempt_is_in_progress() {
+    let start = |number: u64, replaced_run: Option<u64>| {
+        let mut command = start_restore_command("a", &["orders"], MergeStrategy::Lww, true);
+        if let SystemCommand::Backup(BackupCommand::Restore { keyspaces, run, .. }) = &mut command {
+            *run = number;
+            keyspaces[0].replaced_run = replaced_run;
+        }
+        command
+    };
+    let keyspaces = ["orders".to_owned()].into();
+    let abort = SystemCommand::Backup(BackupCommand::AbortRestore { keyspaces });
+    for end in [drop_keyspace_command("orders"), abort, start(9, None)] {
+        let mut cluster = ClusterFixture::with_nodes(1);
+        // The third command is a retry of the second.
+        for command in [start(1, None), start(2, Some(1)), start(2, Some(1)), end] {
+            cluster.apply(command).unwrap();
+        }
+        cluster.expect_rejected(start(3, Some(2)));
+    }
+}
