@@ -55,7 +55,7 @@ const REDRAW: &str = "\x1b[H\x1b[J";
 /// # Errors
 ///
 /// Fails if no node responds. Also fails, with [`CliExitCode::Unavailable`] and after printing the
-/// status, if the contacted node is not serving requests or some partitions have no quorum.
+/// status, if the contacted node is not serving requests or some keys are unavailable.
 pub(crate) async fn run_status(cluster: &ClusterEndpoints, verbose: bool) -> Result<()> {
     let requested = cluster.first_node();
     let (cluster, report) = cluster.fetch_status_and_source().await?;
@@ -291,7 +291,7 @@ fn format_remedy(remedy: &str) -> String {
 /// Formats one line if all keys are available, or else describes up to `max_keyspaces` of the
 /// keyspaces that have unavailable keys.
 fn format_availability(overview: &Overview, max_keyspaces: usize) -> String {
-    if let Some(quorums) = overview.quorums.as_ref().filter(|it| it.is_fully_available()) {
+    if let Some(quorums) = overview.quorums.as_ref().filter(|_| overview.is_fully_available()) {
         let mut summary = quorums.summary() + ".";
         summary[..1].make_ascii_uppercase();
         return word_wrap("", &summary);

@@ -20,9 +20,16 @@ impl NodeReport {
 }
 
 impl Overview {
-    /// Returns whether the responding node belongs to a cluster in which every partition and shard
-    /// is readable and writable.
+    /// Returns whether the responding node belongs to a cluster in which every key is readable and
+    /// writable. A keyspace that is being restored is not, even if it has all its quorums.
     pub fn is_fully_available(&self) -> bool {
+        self.has_all_quorums()
+            && self.availability.iter().all(KeyspaceAvailability::is_fully_available)
+    }
+
+    /// Returns whether the responding node belongs to a cluster in which every partition and shard
+    /// has its quorums.
+    pub fn has_all_quorums(&self) -> bool {
         self.quorums.as_ref().is_some_and(Quorums::is_fully_available)
     }
 

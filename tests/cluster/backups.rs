@@ -210,7 +210,9 @@ fn corrupt_backups_and_partial_restores_are_reported() {
     fs::remove_file(&chunk).expect("removed");
     let restore = format!("restore {path} --into other");
     run_expecting_failure(node, &restore, "run the same command again to resume");
-    let status = run_expecting_success(node, "status --verbose");
+    let (code, status, _) = run_coterie_cli(node, &["status", "--verbose"]);
+    assert_eq!(code, 4, "{status}");
+    assert!(status.contains("Keyspace other: reads unavailable"), "{status}");
     assert!(status.contains("keyspace other is only partially restored"), "{status}");
     assert!(!status.contains("all keyspaces are available"), "{status}");
     fs::write(&chunk, &chunk_bytes).expect("written");

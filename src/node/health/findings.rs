@@ -71,7 +71,7 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     }
     // If some partitions are unavailable but none of the checks above found a cause, add a generic
     // finding, so that every outage has at least one finding.
-    if findings.is_empty() && !overview.is_fully_available() {
+    if findings.is_empty() && !overview.has_all_quorums() {
         let text = "some partitions or shards have no quorum".to_owned();
         let remedy = "Run `coterie status --verbose`.".to_owned();
         findings.push(Finding { remedy, ..new_finding(Condition::NoQuorum, Vec::new(), text) });
@@ -114,14 +114,17 @@ fn can_cause_outage(finding: &Finding) -> bool {
 }
 
 /// Returns the finding that names the keyspaces with unavailable keys, or `None` if there are none.
-/// `total` is the number of keyspaces in the cluster.
-pub(super) fn describe_unavailable_keyspaces(names: &[String], total: usize) -> Option<Finding> {
+/// `are_others_available` is whether there are other keyspaces, and all of them serve clients.
+pub(super) fn describe_unavailable_keyspaces(
+    names: &[String],
+    are_others_available: bool,
+) -> Option<Finding> {
     let mut text = match names {
         [] => return None,
         [name] => format!("keyspace {name} has unavailable keys"),
         names => format!("keyspaces {} have unavailable keys", join_names(names)),
     };
-    if names.len() < total {
+    if are_others_available {
         text.push_str("; the others are available at their default levels");
     }
     Some(new_finding(Condition::NoQuorum, Vec::new(), text))

@@ -2,8 +2,6 @@
 
 use coterie_proto::v1::{KeyspaceAvailability, Overview};
 
-use crate::telemetry::Condition;
-
 /// Returns the value of `Overview.health`.
 pub(super) fn grade(overview: &Overview) -> &'static str {
     if overview.is_fully_available() {
@@ -18,12 +16,7 @@ pub(super) fn grade(overview: &Overview) -> &'static str {
 /// Returns the headline, which states what still works. The findings describe what does not.
 pub(super) fn describe_what_works(overview: &Overview) -> String {
     if overview.is_fully_available() {
-        let is_restoring =
-            overview.findings.iter().any(|it| it.kind == Condition::RestoreIncomplete.name());
         return match overview.nodes.len() {
-            _ if is_restoring => {
-                "keyspaces are available unless they are being restored".to_owned()
-            }
             _ if !overview.findings.is_empty() => "all keyspaces are available".to_owned(),
             1 => "the only node is up".to_owned(),
             count => format!("all {count} nodes are up"),

@@ -55,11 +55,17 @@ pub(super) fn assess(survey: &Survey) -> Vec<KeyspaceAvailability> {
         let shards = unavailable.remove(&keyspace.id).unwrap_or_default();
         assessed.push(assess_strong_keyspace(survey, keyspace, &shards));
     }
+    for id in state.backups().restoring.keys() {
+        let name = state.keyspace(*id).map(|keyspace| &keyspace.name);
+        if let Some(availability) = assessed.iter_mut().find(|it| Some(&it.keyspace) == name) {
+            mark_restoring(availability);
+        }
+    }
     assessed.sort_by(|a, b| a.keyspace.cmp(&b.keyspace));
     assessed
 }
 
-/// Reports every keyspace as unavailable, for a cluster that accepts no requests.
+/// Reports `keyspaces` as unavailable, whatever the state of their replicas.
 pub(super) fn mark_unavailable(keyspaces: &mut [KeyspaceAvailability], reason: &str, remedy: &str) {
     for keyspace in keyspaces {
         *keyspace = KeyspaceAvailability {
@@ -68,6 +74,17 @@ pub(super) fn mark_unavailable(keyspaces: &mut [KeyspaceAvailability], reason: &
             ..from_counts(&keyspace.keyspace, keyspace.partitions, 0, 0)
         };
     }
+}
+
+/// Reports a keyspace that is being restored as unavailable. A lack of replicas can stop the
+/// restore, so its remedy is kept.
+fn mark_restoring(keyspace: &mut KeyspaceAvailability) {
+    let reason = format!("`{}` serves no clients until its restore is complete", keyspace.keyspace);
+    let remedy = format!(
+        "Wait for `coterie restore`, or run it again if it has stopped. {}",
+        keyspace.remedy
+    );
+    mark_unavailable(std::slice::from_mut(keyspace), &reason, remedy.trim_end());
 }
 
 /// Returns the availability of a keyspace, without a reason and a remedy.

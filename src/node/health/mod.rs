@@ -86,8 +86,11 @@ fn assess_placement(survey: &Survey, overview: &mut Overview) {
         keyspaces::mark_unavailable(&mut overview.availability, "the cluster is forming", remedy);
     } else {
         let names = &availability.quorums.unavailable_keyspaces;
-        let total = overview.availability.len();
-        overview.findings.extend(findings::describe_unavailable_keyspaces(names, total));
+        let are_others_available = names.len() < overview.availability.len()
+            && view.state().backups().restoring.is_empty();
+        overview
+            .findings
+            .extend(findings::describe_unavailable_keyspaces(names, are_others_available));
         if let Some(state) = &view.durable_state {
             overview
                 .recommendations

@@ -63,7 +63,7 @@ pub(super) fn describe(
         Some(placement) => inspect_partitions(placement, available, &stale_nodes(overview, name)),
         None => inspect_shards(keyspace, view.state(), available),
     };
-    // A cluster that is forming or drained serves no keys, whatever its replicas.
+    // No keys are served while the cluster is forming or drained, or during a restore.
     if availability.readable == 0 {
         partitions.iter_mut().for_each(|partition| partition.has_quorums = false);
     }

@@ -2,6 +2,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::cluster::system::SystemCommand;
+use coterie_core::cluster::system::backups::{BackupCommand, RestoreTarget};
 use coterie_core::cluster::system::fixtures::{
     ClusterFixture, create_sharded_keyspace_command, register_node_command,
 };
@@ -223,7 +225,9 @@ fn fully_drained_cluster_is_an_outage() {
 fn outage_is_listed_after_its_cause_and_before_lesser_findings() {
     let mut overview = healthy_cluster_overview(3);
     overview.quorums.as_mut().expect("quorums").writable = 0;
-    overview.findings.extend(findings::describe_unavailable_keyspaces(&["orders".to_owned()], 2));
+    overview
+        .findings
+        .extend(findings::describe_unavailable_keyspaces(&["orders".to_owned()], true));
     report_mut(&mut overview.nodes[0]).warnings =
         vec![Condition::UnderReplicated.warning("too few nodes")];
     report_mut(&mut overview.nodes[1]).clock_error_ms = 30_000;
@@ -385,6 +389,26 @@ fn each_keyspace_has_its_own_availability_reason_and_remedy() {
         });
         let expected = keyspaces.iter().map(|texts| texts.map(str::to_owned));
         assert_eq!(Vec::from_iter(affected), Vec::from_iter(expected));
+    }
+}
+
+#[test]
+fn keyspace_that_is_being_restored_is_unavailable_but_keeps_its_quorums() {
+    for name in ["settings", "orders"] {
+        let mut cluster = cluster_with_three_keyspaces();
+        let keyspace = cluster.state.keyspace_named(name).unwrap().clone();
+        let keyspaces = vec![RestoreTarget::new(keyspace, true)];
+        let restore = BackupCommand::Restore { backup: "b".to_owned(), keyspaces, run: 1 };
+        cluster.apply(SystemCommand::Backup(restore)).unwrap();
+        let overview =
+            judge(facts_after(topology_of(&cluster), |_| {}), &OverviewRequest::default());
+        let summary = (&*overview.health, &*overview.headline);
+        assert_eq!(summary, ("degraded", "2 of 3 keyspaces are fully available"));
+        let restoring = overview.availability.iter().find(|it| it.keyspace == name).unwrap();
+        assert_eq!((restoring.readable, restoring.writable), (0, 0));
+        assert!(!overview.is_fully_available());
+        assert!(overview.has_all_quorums() && overview.fault_tolerance.is_some());
+        assert!(overview.findings.iter().all(|it| it.kind != Condition::NoQuorum.name()));
     }
 }
 
