@@ -281,7 +281,7 @@ async fn run_job_to_completion(
     let all: Vec<String> = cluster.nodes.iter().cloned().chain(others).collect();
     let mut run =
         ClusterEndpoints::new(&all, cluster.timeout)?.client()?.admin().run_backup(request);
-    let bar = output::new_progress_bar("{wide_bar} {pos}/{len} parts, {msg}, ETA {eta}");
+    let bar = output::new_progress_bar("{wide_bar} {pos}/{len} parts, {msg}, {elapsed} elapsed");
     let progress = loop {
         match run.next().await {
             Ok(progress) if !progress.done => {

@@ -2,6 +2,7 @@
 //! samples.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use coterie_core::types::Moment;
 use coterie_proto::v1::Task;
@@ -10,6 +11,11 @@ use crate::overview::load::push_bounded;
 
 /// Number of progress samples over which a task's rate is averaged (one minute).
 const MAX_SAMPLES: usize = 31;
+
+/// A task is stalled if it has made no progress for this long, and for [`STALL_UNITS`] times as long
+/// as a unit of its work took before.
+const MIN_STALL: Duration = Duration::from_secs(4);
+const STALL_UNITS: u64 = 4;
 
 /// A sample of one task's progress. An idle task has `remaining == 0`.
 #[derive(Clone, Debug, Default)]
@@ -97,8 +103,24 @@ impl TaskHistory {
             bytes_per_second: bytes_in_span.checked_div(span_ms).unwrap_or(0),
             remaining_ms: remaining
                 .saturating_mul(span_ms)
-                .checked_div(done.saturating_sub(first_done)),
+                .checked_div(done.saturating_sub(first_done))
+                .filter(|_| !self.is_stalled()),
         }
+    }
+
+    /// Returns whether the task has stopped making progress, for example because it waits for a
+    /// node that is down. Its earlier rate then predicts nothing.
+    fn is_stalled(&self) -> bool {
+        let Some(&(now, done, bytes)) = self.samples.back() else { return false };
+        let (first_at, first_done, _) = self.samples[0];
+        let unchanged = self
+            .samples
+            .iter()
+            .find(|(_, then_done, then_bytes)| (*then_done, *then_bytes) == (done, bytes));
+        let progressed_at = unchanged.map_or(now, |(at, _, _)| *at);
+        let busy_ms = progressed_at.since(first_at).as_millis() as u64;
+        let unit_ms = busy_ms / done.saturating_sub(first_done).max(1);
+        now.since(progressed_at) >= MIN_STALL.max(Duration::from_millis(unit_ms * STALL_UNITS))
     }
 }
 

@@ -110,6 +110,21 @@ fn task_progress_and_time_estimate_use_recent_rate() {
 }
 
 #[test]
+fn stalled_task_has_no_time_estimate() {
+    let mut tracker = TaskTracker::default();
+    let mut estimate = |second, remaining| {
+        let sample = TaskSample { kind: "restore", remaining, total: 50, ..TaskSample::default() };
+        tracker.record_samples(Moment::default() + Duration::from_secs(second), vec![sample]);
+        tracker.tasks[0].remaining_ms
+    };
+    assert_eq!(estimate(0, 50), None);
+    assert_eq!(estimate(2, 10), Some(500));
+    assert_eq!(estimate(4, 10), Some(1000));
+    assert_eq!(estimate(6, 10), None);
+    assert_eq!(estimate(9, 5), Some(1000));
+}
+
+#[test]
 fn cluster_wide_tasks_are_merged() {
     let task =
         |node: &str, total| Task { node: node.to_owned(), total, bytes: 7, ..Task::default() };
