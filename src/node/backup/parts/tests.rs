@@ -159,6 +159,23 @@ impl BackupFixture {
         BackupPart { rows: 1, chunks: vec![chunk], ..BackupPart::default() }
     }
 
+    /// Returns a writer that adds chunks to `part` in the backup `backup`.
+    async fn part_writer(&self, backup: &str, part: BackupPart) -> PartitionBackupWriter<'_> {
+        let destination = self.dir.path().join("backups").display().to_string();
+        let keys = self.backup_worker().read_encryption_keys().await.unwrap();
+        PartitionBackupWriter {
+            backups: self.backup_worker(),
+            repository: BackupRepository::open(&destination, keys).unwrap(),
+            backup: backup.to_owned(),
+            attempt: 1,
+            keep_open: false,
+            chunks: BTreeMap::new(),
+            bundled: Vec::new(),
+            reap_floor: None,
+            part: BackupPart { keyspace: "source".to_owned(), ..part },
+        }
+    }
+
     async fn propose(&self, command: BackupCommand) {
         self.node.cluster.propose(SystemCommand::Backup(command)).await.unwrap();
     }
@@ -637,18 +654,8 @@ async fn concurrent_write_in_the_base_survives_a_floor_that_rises_between_two_pa
         sources: sources.clone(),
         unreplicated_through: None,
     };
-    let destination = fixture.dir.path().join("backups").display().to_string();
-    let keys = worker.read_encryption_keys().await.unwrap();
-    let mut writer = PartitionBackupWriter {
-        backups: worker,
-        repository: BackupRepository::open(&destination, keys).unwrap(),
-        backup: "later".to_owned(),
-        file_prefix: "rows/source.0.0".to_owned(),
-        keep_open: false,
-        chunks: BTreeMap::new(),
-        reap_floor: None,
-        part: BackupPart { since: Some(0), through: u64::MAX, ..BackupPart::default() },
-    };
+    let part = BackupPart { since: Some(0), through: u64::MAX, ..BackupPart::default() };
+    let mut writer = fixture.part_writer("later", part).await;
     let location = (source, partition);
     assert_eq!(worker.copy_changes(location, &page("k"), &mut writer).await.unwrap(), None);
     let floor = worker.read_reap_floor(partition).await.unwrap();
@@ -656,6 +663,7 @@ async fn concurrent_write_in_the_base_survives_a_floor_that_rises_between_two_pa
     tokio::time::timeout(TIMEOUT, rise).await.unwrap();
     assert_eq!(worker.copy_changes(location, &page("{k}next"), &mut writer).await.unwrap(), None);
     writer.flush_chunk(Table::Keys).await.unwrap();
+    writer.finish_bundle().await.unwrap();
 
     // The base has an increment that had not reached the source when the first page was read.
     let dot = Version { timestamp: Timestamp(floor.0 + 1), incarnation: Incarnation(1) };
@@ -756,20 +764,7 @@ async fn quorum_partition_is_copied_in_full_if_the_journal_cannot_be_used() {
 async fn part_with_many_chunks_has_few_entries_and_is_restored_in_order() {
     let fixture = BackupFixture::new().await;
     let into = fixture.create_keyspace("copy", Mode::Strong, MergeStrategy::Lww).await;
-    let worker = fixture.backup_worker();
-    let source = fixture.dir.path().join("backups").display().to_string();
-    let keys = worker.read_encryption_keys().await.unwrap();
-    let mut writer = PartitionBackupWriter {
-        backups: worker,
-        repository: BackupRepository::open(&source, keys).unwrap(),
-        backup: "b".to_owned(),
-        attempt: 1,
-        keep_open: false,
-        chunks: BTreeMap::new(),
-        bundled: Vec::new(),
-        reap_floor: None,
-        part: BackupPart { keyspace: "copy".to_owned(), ..BackupPart::default() },
-    };
+    let mut writer = fixture.part_writer("b", BackupPart::default()).await;
     // Each chunk has a later value of the same key.
     for number in 0..6_u8 {
         let value = Some(Bytes::from(vec![number]));
@@ -784,6 +779,31 @@ async fn part_with_many_chunks_has_few_entries_and_is_restored_in_order() {
     assert_eq!(repository.store.list("b/").unwrap().len(), 3);
     assert_eq!(fixture.restore_partition("b", &part, into).await, 6);
     assert_eq!(read_value(&fixture.node, "copy", "k").await, Some(Bytes::from(vec![5])));
+    fixture.node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_bundle_is_followed_by_another() {
+    let fixture = BackupFixture::new().await;
+    let mut writer = fixture.part_writer("b", BackupPart::default()).await;
+    let record = RowData::new(Version::NONE, None);
+    for number in 0..5 {
+        // Repeat the first bundled chunk, which is faster than syncing a thousand files.
+        if number == 3 {
+            let first = writer.bundled[0].clone();
+            writer.bundled.resize(MAX_BUNDLED_CHUNKS - 1, first);
+            writer.part.rows += MAX_BUNDLED_CHUNKS as u64 - 2;
+        }
+        writer.add_row(Table::Keys, &Key::from("k"), &record).await.unwrap();
+        writer.flush_chunk(Table::Keys).await.unwrap();
+    }
+    writer.finish_bundle().await.unwrap();
+    let PartitionBackupWriter { part, repository, .. } = writer;
+    let count = |entry: &BackupChunk| repository.resolve_chunks("b", entry).unwrap().len();
+    let counts: Vec<usize> = part.chunks.iter().map(count).collect();
+    assert_eq!(counts, [1, 1, MAX_BUNDLED_CHUNKS, 1]);
+    assert!(part.is_consistent());
+    repository.verify_part("b", &part).unwrap();
     fixture.node.stop().await;
 }
 
