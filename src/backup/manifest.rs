@@ -35,12 +35,9 @@ use crate::history::HistoryId;
 /// The format version of the backup files that this binary writes. It rejects all others.
 pub(crate) const BACKUP_FORMAT: u32 = 1;
 
-/// Maximum size of a JSON file in a backup. A manifest of this size has space for [`MAX_PARTS`]
-/// parts, and for about 100 million chunks in bundles.
+/// Maximum size of a JSON file in a backup. A manifest of this size has space for about 100,000
+/// empty parts, or for 32,768 parts with 100 million chunks in total.
 pub const MAX_DOCUMENT_BYTES: u64 = 48 << 20;
-
-/// Maximum number of parts in a new backup. Any single keyspace is within this limit.
-pub const MAX_PARTS: u32 = 1 << 15;
 
 /// How many chunks of a part are not bundled. A small part needs no more, and so has no index.
 const MAX_UNBUNDLED_CHUNKS: usize = 2;
@@ -51,10 +48,10 @@ pub const MAX_BUNDLED_CHUNKS: usize = 1024;
 /// Name of the file that describes the chunks of a bundle, relative to the bundle's directory.
 pub(crate) const INDEX_FILE: &str = "index.json";
 
-/// Maximum number of array elements in a JSON file. The largest manifest has about 300,000.
+/// Maximum number of array elements in a JSON file. No manifest within the size limit has as many.
 ///
 /// The file size limit alone is not enough, because a short element grows tenfold when decoded.
-const MAX_DOCUMENT_ELEMENTS: usize = 500_000;
+const MAX_DOCUMENT_ELEMENTS: usize = MAX_DOCUMENT_BYTES as usize / 64;
 
 /// Upper bound on the size of a chunk file: 80 MiB of rows, plus what compression and encryption
 /// can add.
@@ -476,6 +473,7 @@ pub(crate) fn decrypt_document(
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::ring::MAX_PARTITIONS;
     use coterie_core::types::sealing::SecretKey;
 
     use super::*;
@@ -528,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn manifest_has_space_for_the_maximum_number_of_parts() {
+    fn manifest_has_space_for_a_keyspace_with_the_most_partitions() {
         let mut part = BackupPart { chunks: Vec::new(), ..sample_part() };
         let position = JournalPosition { run: 1 << 40, sequence: 1 << 40 };
         part.journals.owners = (0..3).map(|node| (NodeId(u64::MAX - node), position)).collect();
@@ -537,7 +535,16 @@ mod tests {
             part.chunks.push(BackupChunk { file, ..sample_part().chunks.remove(0) });
         }
         let part_bytes = json!(part).to_string().len() as u64;
-        assert!(part_bytes * u64::from(MAX_PARTS) < MAX_DOCUMENT_BYTES, "{part_bytes}");
+        assert!(part_bytes * u64::from(MAX_PARTITIONS) < MAX_DOCUMENT_BYTES, "{part_bytes}");
+    }
+
+    /// Only the size is checked when a manifest is written, so such a backup could not be restored.
+    #[test]
+    fn manifest_within_the_size_limit_never_has_too_many_elements() {
+        let history = serde_json::from_value(json!(Sha256::digest(b""))).unwrap();
+        let smallest = json!([BackupPart { history, ..BackupPart::default() }]).to_string();
+        let parts = MAX_DOCUMENT_BYTES as usize / smallest.len();
+        assert!(parts * count_array_elements(smallest.as_bytes()) < MAX_DOCUMENT_ELEMENTS);
     }
 
     #[test]

@@ -20,8 +20,7 @@ use coterie_backup::chunk::object_name;
 use coterie_backup::history::HistoryId;
 use coterie_backup::manifest::{
     BackupKeyspace, BackupPart, DocumentFile, FullCopyReason, JournalPosition, JournalPositions,
-    MANIFEST_FILE, MAX_PARTS, Manifest, START_FILE, USERS_FILE, is_backup_file,
-    part_metadata_file_name,
+    MANIFEST_FILE, Manifest, START_FILE, USERS_FILE, is_backup_file, part_metadata_file_name,
 };
 use coterie_backup::{Backup, BackupProgress, BackupRequest};
 use coterie_core::cluster::system::SystemState;
@@ -898,7 +897,6 @@ impl BackupCoordinator<'_> {
             started.keyspaces.iter().map(|entry| entry.keyspace.name.clone()).collect();
         started.member_generations =
             state.members().iter().map(|(node, entry)| (*node, entry.member.revision)).collect();
-        check_part_count(state, &started.keyspaces)?;
         self.check_read_quorums_available(&started.keyspaces)?;
         if incremental && let Some(base) = self.choose_base(&started.summary).await? {
             started.summary.base = base.summary.name;
@@ -1082,16 +1080,6 @@ fn quorum_keyspaces(manifest: &Manifest) -> impl Iterator<Item = &Keyspace> {
     manifest.keyspaces.iter().map(|entry| &entry.keyspace).filter(|it| it.mode == Mode::Quorum)
 }
 
-/// Rejects a backup whose manifest may not have space for all of its parts.
-fn check_part_count(state: &SystemState, keyspaces: &[BackupKeyspace]) -> Result<(), BackupError> {
-    let counts = keyspaces.iter().map(|it| state.partitioning_of(&it.keyspace).partition_count());
-    let parts: u32 = counts.sum();
-    if parts > MAX_PARTS {
-        return Err(BackupError::TooManyParts { parts });
-    }
-    Ok(())
-}
-
 fn describe_keyspaces(keyspaces: &BTreeSet<String>) -> String {
     match keyspaces.is_empty() {
         true => "all keyspaces".to_owned(),
@@ -1180,8 +1168,6 @@ fn nodes_with_part_files(
 #[cfg(test)]
 mod tests {
     use coterie_backup::manifest::BackupChunk;
-    use coterie_core::cluster::system::fixtures::ClusterFixture;
-    use coterie_core::ring::MAX_PARTITIONS;
     use coterie_core::types::Sha256;
 
     use super::*;
@@ -1243,19 +1229,5 @@ mod tests {
             found(&[3]),
             Err(BackupError::DataFileMissing(file)) if file == "a/rows/orders.3.1.3"
         ));
-    }
-
-    #[test]
-    fn backup_with_too_many_parts_is_rejected() {
-        const { assert!(MAX_PARTITIONS <= MAX_PARTS, "any single keyspace can be backed up") };
-        let cluster = ClusterFixture::with_nodes(1);
-        let state = &cluster.state;
-        let keyspace = state.keyspace_named("default").unwrap().clone();
-        let max_keyspaces = MAX_PARTS / state.partitioning_of(&keyspace).partition_count();
-        let entry = BackupKeyspace { keyspace, restoring_from: None };
-        let keyspaces = vec![entry; max_keyspaces as usize + 1];
-        assert!(check_part_count(state, &keyspaces[1..]).is_ok());
-        let result = check_part_count(state, &keyspaces);
-        assert!(matches!(result, Err(BackupError::TooManyParts { .. })), "{result:?}");
     }
 }

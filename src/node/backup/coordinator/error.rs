@@ -1,7 +1,6 @@
 //! The errors of a backup operation on the node that coordinates it.
 
 use coterie_backup::catalog::RepositoryError;
-use coterie_backup::manifest::MAX_PARTS;
 use coterie_core::kv::RequestError;
 use coterie_core::types::{MAX_ROW_BYTES, PartitionId};
 
@@ -47,11 +46,6 @@ pub(crate) enum BackupError {
          rows; wait until it returns, remove its nodes, or back up the other keyspaces with -k"
     )]
     HandoverPending(String),
-    #[error(
-        "cannot start the backup: its keyspaces have {parts} partitions and shards in total, and \
-         the limit is {MAX_PARTS}; back up fewer keyspaces at a time with -k"
-    )]
-    TooManyParts { parts: u32 },
     #[error("cannot complete the backup: some partitions of keyspace {0:?} were not written")]
     PartitionsNotWritten(String),
     #[error("{destination} already contains a backup named {name:?}; choose another name")]
