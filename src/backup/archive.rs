@@ -16,7 +16,7 @@ use std::sync::Arc;
 use self::bucket::{BucketStore, RequestPolicy, Service};
 pub use self::destination_error::{DestinationError, ServiceError};
 use self::directory::DirectoryStore;
-use crate::manifest::enclosing_bundle;
+use crate::manifest::{enclosing_bundle, is_backup_file};
 
 /// Maximum number of objects in one listing, which bounds its memory use. The largest manifest
 /// describes fewer files than this.
@@ -252,9 +252,11 @@ fn too_large_error(destination: &dyn Display, name: &str, max_bytes: u64) -> Arc
     ArchiveError::TooLarge { destination, name: name.to_owned(), max_bytes }
 }
 
-/// Adds an object to the listing of `prefix`, either by itself or as part of its bundle.
+/// Adds an object to the listing of `prefix`, either by itself or as part of its bundle. A foreign
+/// file is listed by itself, because it would make an intact bundle seem to have the wrong size.
 fn add_to_listing(objects: &mut ObjectSizes, prefix: &str, name: &str, bytes: u64) {
-    let bundle = enclosing_bundle(name).filter(|bundle| bundle.starts_with(prefix));
+    let bundle =
+        enclosing_bundle(name).filter(|bundle| bundle.starts_with(prefix) && is_backup_file(name));
     let total = objects.entry(bundle.unwrap_or(name).to_owned()).or_default();
     *total = total.saturating_add(bytes);
 }

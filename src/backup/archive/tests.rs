@@ -44,7 +44,23 @@ pub(super) fn assert_object_store_contract(store: &dyn ObjectStore) {
         let missing = store.get(name, u64::MAX).expect_err("the object was deleted").to_string();
         assert!(missing.starts_with(&format!("{name} not found in ")), "{missing}");
     }
+    assert_bundle_is_listed_as_one_object(store);
     assert_eq!(store.list("").expect("listed"), ObjectSizes::new());
+}
+
+fn assert_bundle_is_listed_as_one_object(store: &dyn ObjectStore) {
+    let bundle = "b/bundles/default.1.0.2";
+    let names = ["0", "index.json", "notes.txt"].map(|file| format!("{bundle}/{file}"));
+    for name in &names {
+        store.put(name, b"x").expect("stored");
+    }
+    let expected = ObjectSizes::from([(bundle.to_owned(), 2), (names[2].clone(), 1)]);
+    assert_eq!(store.list("b/").expect("listed"), expected);
+    let files = ObjectSizes::from(names.clone().map(|name| (name, 1)));
+    assert_eq!(store.list(&format!("{bundle}/")).expect("listed"), files);
+    for name in &names {
+        store.delete(name).expect("deleted");
+    }
 }
 
 #[test]

@@ -190,6 +190,25 @@ fn dead_server_is_a_service_failure_but_a_denied_request_is_not() {
 }
 
 #[test]
+fn bundle_in_a_bucket_is_listed_as_one_object() {
+    let bundle = "b/bundles/default.1.0.2";
+    let metadata = "<LastModified>2026-01-01T00:00:00.000Z</LastModified><Size>3</Size>";
+    let names = ["0", "index.json"].map(|file| format!("{bundle}/{file}"));
+    let contents =
+        names.clone().map(|name| format!("<Contents><Key>prod/{name}</Key>{metadata}</Contents>"));
+    let listing = format!("<ListBucketResult>{}</ListBucketResult>", contents.concat());
+    let list = |prefix: &str| {
+        let behaviors = [ServerBehavior::Respond("200 OK", &listing)];
+        let environment = fake_environment(&CREDENTIAL_VARIABLES);
+        let (objects, _) =
+            with_fake_server(&behaviors, "backups/prod", environment, |store| store.list(prefix));
+        objects.expect("listed")
+    };
+    assert_eq!(list("b/"), ObjectSizes::from([(bundle.to_owned(), 6)]));
+    assert_eq!(list(&format!("{bundle}/")), ObjectSizes::from(names.map(|name| (name, 3))));
+}
+
+#[test]
 fn only_objects_may_be_large() {
     let padding = " ".repeat(9 << 20);
     let listing = format!("<ListBucketResult>{padding}</ListBucketResult>");
