@@ -17,6 +17,7 @@ use crate::archive::{
     ArchiveError, MAX_LISTED_OBJECTS, ObjectSizes, ObjectStore, add_to_listing, check_listing,
     is_valid_object_name, not_found_error, operation_error, too_large_error, validate_object_name,
 };
+use crate::manifest::{INDEX_FILE, enclosing_bundle};
 
 /// How many temporary file names a write tries. Each node that writes the same directory
 /// concurrently needs one, and so does each file that a crash left behind.
@@ -47,8 +48,17 @@ impl ObjectStore for DirectoryStore {
         filter: fn(&str) -> bool,
     ) -> Result<ObjectSizes, ArchiveError> {
         self.check_root_exists()?;
+        // Start inside a bundle, so that deleting each one does not read the names of all others.
+        let start = match enclosing_bundle(prefix) {
+            Some(bundle) => {
+                // Rejects symbolic links on the way to the bundle.
+                self.object_path(&format!("{bundle}/{INDEX_FILE}"))?;
+                format!("{bundle}/")
+            }
+            None => String::new(),
+        };
         let mut objects = ObjectSizes::new();
-        self.find_objects("", prefix, filter, &mut objects)
+        self.find_objects(&start, prefix, filter, &mut objects)
             .map_err(|error| operation_error(&self.0.display(), "list", prefix, error))?;
         check_listing(&self.0.display(), objects)
     }
@@ -141,7 +151,11 @@ impl DirectoryStore {
         objects: &mut ObjectSizes,
     ) -> io::Result<()> {
         let entries = match fs::read_dir(self.0.join(dir)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+            {
+                return Ok(());
+            }
             entries => entries?,
         };
         for entry in entries {

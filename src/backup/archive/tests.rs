@@ -123,6 +123,7 @@ fn directory_does_not_follow_symbolic_links() {
     let store = open(&root.display().to_string()).expect("open the store");
     assert!(store.get("file", u64::MAX).is_err() && store.get("b/x", u64::MAX).is_err());
     assert!(store.put("b/x", b"").is_err() && store.delete("b/x").is_err());
+    assert!(store.list("b/bundles/default.1.0.2/").is_err());
     assert_eq!(fs::read(outside.join("x")).expect("the file is untouched"), b"secret");
 }
 
