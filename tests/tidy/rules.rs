@@ -15,7 +15,7 @@ pub(crate) struct RuleViolation {
 pub(crate) type Rule = fn(&SourceFile) -> Vec<RuleViolation>;
 
 /// All rules, by name.
-pub(crate) const RULES: [(&str, Rule); 11] = [
+pub(crate) const RULES: [(&str, Rule); 12] = [
     ("pure crates", check_pure_crates),
     ("upward paths", check_chained_super_paths),
     ("module names", check_module_names),

@@ -1193,6 +1193,7 @@ mod tests {
             sha256: Sha256::digest(b""),
             has_elements: false,
             reap_floor: None,
+            max_chunk_bytes: None,
             rows: 1,
         };
         let part = |chunks| BackupPart {

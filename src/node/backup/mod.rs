@@ -5,6 +5,7 @@
 //! is a JSON array that contains a destination and a [`BackupJob`]. Results are also JSON, and
 //! errors are messages for the operator.
 
+mod chunk_cursor;
 pub(crate) mod collections;
 pub(crate) mod coordinator;
 mod error;
@@ -247,7 +248,9 @@ impl BackupWorker {
     /// Waits for the memory of the largest chunk file that `job` reads. A file that exceeds the pool
     /// is read while no other file is.
     async fn reserve_largest_file(&self, job: &BackupJob) -> Option<ByteReservation> {
-        let largest = |part: &BackupPart| part.chunks.iter().map(|chunk| chunk.bytes).max();
+        let largest = |part: &BackupPart| {
+            part.chunks.iter().map(|chunk| chunk.max_chunk_bytes.unwrap_or(chunk.bytes)).max()
+        };
         let bytes = match job {
             BackupJob::Restore { part, .. }
             | BackupJob::Files(BackupFileJob::VerifyPart { part, .. }) => largest(part)?,
@@ -347,7 +350,7 @@ impl BackupWorker {
                     repository.store.put(&name, &file).map(to_json)?
                 }
                 BackupFileJob::Remove { names } => {
-                    names.iter().try_for_each(|name| repository.store.delete(name)).map(to_json)?
+                    names.iter().try_for_each(|name| repository.delete_file(name)).map(to_json)?
                 }
                 BackupFileJob::DeleteBackup { backup } => {
                     to_json(repository.delete_backup(&backup)?)
