@@ -118,6 +118,20 @@ impl Shares {
     }
 }
 
+/// Returns the highest limit such that `sizes`, each capped at that limit, fit in `budget`. A large
+/// consumer can thus use what the others leave, but cannot displace them. Sorts `sizes`.
+pub fn max_min_fair_share(sizes: &mut [u64], mut budget: u64) -> u64 {
+    sizes.sort_unstable();
+    for (index, size) in sizes.iter().enumerate() {
+        let share = budget / (sizes.len() - index) as u64;
+        if *size > share {
+            return share;
+        }
+        budget -= size;
+    }
+    u64::MAX
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -150,5 +164,13 @@ mod tests {
     fn smallest_capacities_remain_usable() {
         let alone = |capacity| take_all(&mut Shares::default(), UserId(1), capacity);
         assert_eq!([0, 1, 2, 3].map(alone), [0, 1, 1, 2]);
+    }
+
+    #[test]
+    fn budget_limits_only_the_largest_consumers() {
+        assert_eq!(max_min_fair_share(&mut [], 100), u64::MAX);
+        assert_eq!(max_min_fair_share(&mut [90, 10], 100), u64::MAX);
+        assert_eq!(max_min_fair_share(&mut [500, 10, 10], 100), 80);
+        assert_eq!(max_min_fair_share(&mut [500, 10, 60], 100), 45);
     }
 }

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use crate::load::shares::max_min_fair_share;
 use crate::shard::command::Operation;
 use crate::types::{Revision, Timestamp};
 
@@ -55,14 +56,14 @@ pub struct SessionExpiry {
 impl SessionExpiry {
     /// Computes the criteria at the confirmed time `now_ms`. `sizes` has the
     /// [`SessionUsage::bytes`] of each replica that shares the policy's budget, leader or not.
-    pub fn new(policy: SessionPolicy, now_ms: u64, sizes: Vec<u64>) -> SessionExpiry {
+    pub fn new(policy: SessionPolicy, now_ms: u64, mut sizes: Vec<u64>) -> SessionExpiry {
         let timeout_ms = u64::try_from(policy.idle_timeout.as_millis()).unwrap_or(u64::MAX);
         let idle_since_ms = now_ms.saturating_sub(timeout_ms);
         let overdue_since_ms = idle_since_ms.saturating_sub(timeout_ms / IDLE_SLACK_DIVISOR);
         SessionExpiry {
             idle_since: Timestamp::from_wall_ms(idle_since_ms),
             overdue_since: Timestamp::from_wall_ms(overdue_since_ms),
-            max_group_bytes: max_min_fair_share(sizes, policy.max_bytes as u64),
+            max_group_bytes: max_min_fair_share(&mut sizes, policy.max_bytes as u64),
         }
     }
 
@@ -82,21 +83,6 @@ impl SessionExpiry {
     }
 }
 
-/// Returns the highest limit such that `sizes`, each capped at that limit, fit in `budget`. A busy
-/// group can thus use what the others leave, but cannot displace their sessions.
-fn max_min_fair_share(mut sizes: Vec<u64>, budget: u64) -> u64 {
-    sizes.sort_unstable();
-    let mut remaining = budget;
-    for (index, size) in sizes.iter().enumerate() {
-        let share = remaining / (sizes.len() - index) as u64;
-        if *size > share {
-            return share;
-        }
-        remaining -= size;
-    }
-    u64::MAX
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -107,14 +93,6 @@ mod tests {
     fn usage(count: usize, oldest_use_ms: u64) -> SessionUsage {
         let oldest_use = Revision(Timestamp::from_wall_ms(oldest_use_ms).0);
         SessionUsage { count, bytes: count as u64 * 1000, oldest_use }
-    }
-
-    #[test]
-    fn budget_limits_only_the_largest_groups() {
-        assert_eq!(max_min_fair_share(vec![], 100), u64::MAX);
-        assert_eq!(max_min_fair_share(vec![90, 10], 100), u64::MAX);
-        assert_eq!(max_min_fair_share(vec![500, 10, 10], 100), 80);
-        assert_eq!(max_min_fair_share(vec![500, 10, 60], 100), 45);
     }
 
     #[test]

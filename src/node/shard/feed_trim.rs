@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use coterie_core::cluster::system::feed::{FeedRetention, FeedSettings};
 use coterie_core::load::disk_space::DiskSpace;
+use coterie_core::load::shares::max_min_fair_share;
 use coterie_core::shard::feed::FeedRow;
 use coterie_core::types::{GroupId, Key};
 use coterie_storage::store::{Store, StoreError};
@@ -82,7 +83,7 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>, max_jo
         let max_bytes = match is_short && can_delete_rows {
             true => {
                 let budget = full_sizes.iter().sum::<u64>().saturating_sub(local.missing_bytes());
-                common_limit(&mut full_sizes, budget).max(MIN_FEED_BYTES)
+                max_min_fair_share(&mut full_sizes, budget).max(MIN_FEED_BYTES)
             }
             false => u64::MAX,
         };
@@ -104,7 +105,7 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>, max_jo
         }
         let budget = journal_budget(&local).min(max_journal_bytes);
         // A log that grows is cut to the whole budget at first, and to its share in the next pass.
-        let mut share_of = |budget: u64| common_limit(&mut log_sizes, budget).min(budget);
+        let mut share_of = |budget: u64| max_min_fair_share(&mut log_sizes, budget).min(budget);
         let has_space = *local.space_pressure.lock() == SpacePressure::None;
         let limits = TrimLimits {
             journal_bytes: if can_delete_rows { share_of(budget) } else { u64::MAX },
@@ -127,19 +128,6 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>, max_jo
             full_sizes = sizes;
         }
     }
-}
-
-/// Returns the highest common size limit at which logs of the given `sizes` fit in `budget`.
-fn common_limit(sizes: &mut [u64], mut budget: u64) -> u64 {
-    sizes.sort_unstable();
-    for (index, size) in sizes.iter().enumerate() {
-        let share = budget / (sizes.len() - index) as u64;
-        if *size > share {
-            return share;
-        }
-        budget -= size;
-    }
-    u64::MAX
 }
 
 /// Returns the total size that the logs keep for anti-entropy and backups.
