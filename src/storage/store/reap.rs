@@ -231,24 +231,6 @@ impl Store {
         Ok(ReapProgress { rows, kept_rows: scanned_rows - rows, read_bytes, after: page.reached })
     }
 
-    /// Returns whether a partition has a row with a timestamp at or below `cutoff`. Blocks on disk
-    /// I/O.
-    ///
-    /// # Errors
-    /// Fails if the engine does.
-    pub fn has_row_up_to(
-        &self,
-        location: KeyspacePartition,
-        cutoff: Timestamp,
-    ) -> Result<bool, StoreError> {
-        for row in self.intact_rows(location, None) {
-            if row?.1.version.timestamp <= cutoff {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
     /// Removes the rows in the range `keys` that `is_stale` selects, without leaving tombstones. The
     /// memtables must have no rows of the partition. Blocks on disk I/O.
     ///

@@ -16,7 +16,9 @@ use coterie_core::cluster::reaping::ReapFloor;
 use coterie_core::listing::page_builder::PageBuilder;
 use coterie_core::listing::{Direction, KeyRange, ListRange, Page};
 use coterie_core::message::{ScanPage, VersionPage};
-use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, PartitionId, RowData, cost_bytes};
+use coterie_core::types::{
+    Key, KeyspaceId, KeyspacePartition, PartitionId, RowData, Timestamp, cost_bytes,
+};
 use coterie_core::version::lww::merge_optional_records;
 
 use super::{Store, StoreError};
@@ -108,16 +110,23 @@ impl Store {
         Ok(page)
     }
 
-    /// Returns an iterator over the intact rows of a partition after the key `after`, in key order.
-    pub(super) fn intact_rows(
+    /// Returns whether a partition has a row with a timestamp at or below `cutoff`. Blocks on disk
+    /// I/O.
+    ///
+    /// # Errors
+    /// Fails if the engine does.
+    pub fn has_row_up_to(
         &self,
         location: KeyspacePartition,
-        after: Option<Key>,
-    ) -> impl Iterator<Item = Result<(Key, RowData), StoreError>> {
-        let keys = KeyRange::above(after.as_ref());
-        let merge_iter = self.iter_merged_rows(location, keys, Direction::Forward);
-        merge_iter
-            .filter_map(|entry| entry.map(|(key, merged)| Some((key, merged.record?))).transpose())
+        cutoff: Timestamp,
+    ) -> Result<bool, StoreError> {
+        for entry in self.iter_merged_rows(location, KeyRange::above(None), Direction::Forward) {
+            let (_, MergedEntry { record, .. }) = entry?;
+            if record.is_some_and(|record| record.version.timestamp <= cutoff) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns one page of a client's list request, including tombstones. The page merges the rows
