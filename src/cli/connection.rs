@@ -191,7 +191,7 @@ pub(crate) fn init_security(args: &SecurityArgs, login: SavedLogin) -> Result<()
         })?,
         None => None,
     };
-    let load = |ca: &PathBuf| tls::load_client_config_with_sealer(ca, identity, sealer.as_ref());
+    let load = |ca: &PathBuf| tls::load_client_config(ca, identity, sealer.as_ref());
     let tls = ca.as_ref().map(load).transpose();
     let tls = tls.map_err(|error| {
         Failure::invalid_usage(format!(
@@ -245,7 +245,7 @@ pub(crate) enum TlsProbe {
 /// Performs a TLS handshake with `node`, to find out whether it still belongs to the cluster of the
 /// CA file `ca`. Sends no credentials.
 pub(crate) async fn probe_tls(node: &str, ca: &Path) -> TlsProbe {
-    let Ok(tls) = tls::load_client_config(ca, None) else { return TlsProbe::Consistent };
+    let Ok(tls) = tls::load_client_config(ca, None, None) else { return TlsProbe::Consistent };
     match timeout(CONNECT_TIMEOUT, pinned::uses_builtin_ca(node, Some(tls))).await {
         Ok(Err(tls::TlsError::Connect(error))) => match error.kind() {
             ErrorKind::Unsupported => TlsProbe::Plaintext,

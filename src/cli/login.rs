@@ -67,7 +67,7 @@ pub(crate) fn find_saved_login(nodes: &[String], security: &SecurityArgs) -> Res
     let logins = if has_explicit_trust { Vec::new() } else { credentials.load()? };
     let runtime = build_current_thread_runtime()?;
     for login in logins {
-        let tls = login.ca.as_ref().and_then(|ca| tls::load_client_config(ca, None).ok());
+        let tls = login.ca.as_ref().and_then(|ca| tls::load_client_config(ca, None, None).ok());
         let Some((tls, node)) = tls.zip(nodes.first()) else { continue };
         if runtime.block_on(fetch_ca_certs(node, Some(tls))).is_some() {
             let login = SavedLogin { nodes: [&login.nodes[..], &nodes[..1]].concat(), ..login };

@@ -409,16 +409,8 @@ fn client_config(
 }
 
 /// Builds a client configuration that trusts the CAs in the file `ca`, with an optional client
-/// certificate and key.
+/// certificate and key. `sealer` decrypts a private key that is encrypted at rest.
 pub fn load_client_config(
-    ca: &Path,
-    client_auth: Option<(&Path, &Path)>,
-) -> Result<Arc<ClientConfig>, TlsError> {
-    load_client_config_with_sealer(ca, client_auth, None)
-}
-
-/// Like [`load_client_config`], but decrypts a private key that is encrypted at rest.
-pub fn load_client_config_with_sealer(
     ca: &Path,
     client_auth: Option<(&Path, &Path)>,
     sealer: Option<&KeySealer>,

@@ -18,7 +18,8 @@ impl TestCa {
     fn client_connector(&self, name: &str) -> Connector {
         let TlsOptions { cert, key, .. } = self.issue_certificate(name);
         let certificate = cert.as_deref().zip(key.as_deref());
-        let config = load_client_config(&self.path("ca"), certificate).expect("load certificates");
+        let config =
+            load_client_config(&self.path("ca"), certificate, None).expect("load certificates");
         Connector::new(Some(config), Arc::default())
     }
 
@@ -29,7 +30,7 @@ impl TestCa {
 
 /// Returns a connector without a client certificate.
 fn anonymous_connector(ca: &TestCa) -> Connector {
-    let config = load_client_config(&ca.path("ca"), None).expect("load CA");
+    let config = load_client_config(&ca.path("ca"), None, None).expect("load CA");
     Connector::new(Some(config), Arc::default())
 }
 
@@ -208,7 +209,7 @@ async fn ca_rotation_keeps_nodes_and_clients_connected() {
         let file = data_dir.path().join(file);
         std::fs::write(&file, ca_pem).expect("write file");
         let pinned = pinned_client_config(certificate_file_fingerprint(&file).expect("load CA"));
-        let by_file = load_client_config(&file, None).expect("load CA");
+        let by_file = load_client_config(&file, None, None).expect("load CA");
         [by_file, pinned.expect("build client config")]
             .map(|item| Connector::new(Some(item), Arc::default()))
     };
@@ -242,7 +243,7 @@ async fn join_certificate_is_accepted_by_members_but_not_clients() {
     let data_dir = tempfile::tempdir().expect("create temp dir");
     let file = data_dir.path().join("ca.pem");
     std::fs::write(&file, ca_pem).expect("write file");
-    let by_file = load_client_config(&file, None).expect("load CA");
+    let by_file = load_client_config(&file, None, None).expect("load CA");
     let by_pin = pinned_client_config(certificate_file_fingerprint(&file).expect("load CA"))
         .expect("build client config");
     for (to, side, connector, expected) in [

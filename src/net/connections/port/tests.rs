@@ -515,7 +515,7 @@ async fn request_body_is_complete_only_after_end_of_stream() {
 static TLS_FIXTURE: LazyLock<(Arc<NodeTls>, Vec<u8>)> = LazyLock::new(|| {
     let ca = TestCa::new();
     let options = ca.issue_certificate(NODE_NAME);
-    let config = load_client_config(options.ca.as_deref().unwrap(), None).unwrap();
+    let config = load_client_config(options.ca.as_deref().unwrap(), None, None).unwrap();
     let name = ServerName::try_from(NODE_NAME).unwrap();
     let mut hello = Vec::new();
     ClientConnection::new(config, name).unwrap().write_tls(&mut hello).unwrap();
