@@ -12,7 +12,6 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::plant;
-use crate::types::Version;
 use crate::version::dvv::codec::{
     FORMAT_VERSION, put_clock, put_dot, put_entries, require, take_clock, take_dot, take_entries,
     take_format_version,
@@ -66,11 +65,6 @@ impl Delta {
         let removed = removed.map(identity).collect();
         let is_one_update = added.iter().all(|entry| entry.dot == dot);
         is_one_update.then_some(Delta { base, dot, added, removed })
-    }
-
-    /// Returns the update's timestamp and incarnation, which fences and floors check.
-    pub fn dot(&self) -> Version {
-        self.dot.version()
     }
 
     /// Applies the delta to a replica's row. The result equals the merge with the owner's new row,

@@ -74,11 +74,6 @@ impl UndeliveredPage {
         UndeliveredPage { partition, entries, through }
     }
 
-    /// Returns the partition that the page is from.
-    pub fn partition(&self) -> PartitionId {
-        self.partition
-    }
-
     /// Returns whether no changes remain.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
