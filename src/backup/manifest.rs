@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use coterie_core::cluster::system::keyspace::{Keyspace, MAX_KEYSPACES};
 use coterie_core::types::{Epoch, NodeId, ReplicaId, Sha256, Timestamp};
 use serde::de::{DeserializeOwned, IgnoredAny};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
 
 use crate::Backup;
@@ -35,7 +35,7 @@ use crate::history::HistoryId;
 /// The format version of the backup files that this binary writes. It rejects all others.
 pub(crate) const BACKUP_FORMAT: u32 = 1;
 
-/// Maximum size of a JSON file in a backup. A manifest of this size has space for about 100,000
+/// Maximum size of a JSON file in a backup. A manifest of this size has space for about 190,000
 /// empty parts, or for 32,768 parts with 100 million chunks in total.
 pub const MAX_DOCUMENT_BYTES: u64 = 48 << 20;
 
@@ -146,6 +146,7 @@ pub struct BackupPart {
     ///
     /// The value is a timestamp in a quorum keyspace, and a revision (the position in the
     /// partition's Raft history) in a strong keyspace.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<u64>,
     /// The point in time up to which this part contains the partition's writes.
     ///
@@ -160,6 +161,7 @@ pub struct BackupPart {
     ///
     /// `None` if the group has never had a forced recovery, if the keyspace is a quorum keyspace,
     /// or if an older version of Coterie wrote the part.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub generation: Option<ReplicaId>,
     /// Identifies the latest accepted loss in the shard when this part was copied, if there was any.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -186,7 +188,10 @@ pub struct BackupPart {
 }
 
 /// Positions in the journals of a partition's owners.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+///
+/// They are encoded as the string `MOVE_EPOCH NODE.RUN.SEQUENCE ...`, because a manifest contains
+/// them once for each part, and field names would double their size.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JournalPositions {
     /// The epoch of the partition's latest move. A move can remove rows without a journal entry.
     pub move_epoch: Epoch,
@@ -197,6 +202,37 @@ pub struct JournalPositions {
 impl JournalPositions {
     fn is_empty(&self) -> bool {
         self.owners.is_empty()
+    }
+
+    fn parse(text: &str) -> Option<JournalPositions> {
+        let parse_owner = |word: &str| -> Option<(NodeId, JournalPosition)> {
+            let (node, position) = word.split_once('.')?;
+            let (run, sequence) = position.split_once('.')?;
+            let position =
+                JournalPosition { run: run.parse().ok()?, sequence: sequence.parse().ok()? };
+            Some((node.parse().ok()?, position))
+        };
+        let mut words = text.split(' ');
+        let move_epoch = Epoch(words.next()?.parse().ok()?);
+        let owners = words.map(parse_owner).collect::<Option<_>>()?;
+        Some(JournalPositions { move_epoch, owners })
+    }
+}
+
+impl Serialize for JournalPositions {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut words = vec![self.move_epoch.0.to_string()];
+        for (node, JournalPosition { run, sequence }) in &self.owners {
+            words.push(format!("{node}.{run}.{sequence}"));
+        }
+        serializer.serialize_str(&words.join(" "))
+    }
+}
+
+impl<'de> Deserialize<'de> for JournalPositions {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        JournalPositions::parse(&String::deserialize(deserializer)?)
+            .ok_or_else(|| serde::de::Error::custom("invalid journal positions"))
     }
 }
 
@@ -536,6 +572,20 @@ mod tests {
         }
         let part_bytes = json!(part).to_string().len() as u64;
         assert!(part_bytes * u64::from(MAX_PARTITIONS) < MAX_DOCUMENT_BYTES, "{part_bytes}");
+    }
+
+    #[test]
+    fn manifest_has_space_for_as_many_empty_parts_as_in_rc1() {
+        let rc1 = json!({
+            "keyspace": "orders", "partition": 100, "since": null, "through": 1_u64 << 57,
+            "generation": null, "history": Sha256::digest(b""), "rows": 0, "chunks": [],
+        });
+        let rc1_parts = (32 << 20) / rc1.to_string().len();
+        let mut part: BackupPart = serde_json::from_value(rc1).unwrap();
+        let position = JournalPosition { run: 100, sequence: 1 << 32 };
+        part.journals.owners = (0..3).map(|node| (NodeId(node), position)).collect();
+        let parts = MAX_DOCUMENT_BYTES as usize / json!(part).to_string().len();
+        assert!(parts >= rc1_parts, "{parts} < {rc1_parts}");
     }
 
     /// Only the size is checked when a manifest is written, so such a backup could not be restored.
