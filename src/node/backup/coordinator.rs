@@ -5,6 +5,7 @@
 
 mod cut;
 pub(crate) mod error;
+mod manifest_size;
 pub(crate) mod selection;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,6 +44,7 @@ use serde_json::json;
 
 use crate::backup::coordinator::cut::extend_to_consistent_cut;
 use crate::backup::coordinator::error::{BackupError, TaskError};
+use crate::backup::coordinator::manifest_size::ManifestSize;
 use crate::backup::parts::{JournalEnds, PartitionBackupRequest, RestoreOptions, RestoredRows};
 use crate::backup::users::{UsersSnapshot, snapshot_users_and_roles};
 use crate::backup::{BackupFileJob, BackupJob, BackupWorker, MAX_CONCURRENT_PARTS};
@@ -658,7 +660,9 @@ impl BackupCoordinator<'_> {
             let requests = self.build_partition_backup_requests(state, started, &base).await?;
             *self.progress.lock() =
                 BackupProgress { parts: requests.len() as u64, ..initial.clone() };
-            let jobs = requests.into_iter().map(|it| self.back_up_partition(state, files, it));
+            let size = Mutex::new(ManifestSize::new(state, started));
+            let jobs =
+                requests.into_iter().map(|it| self.back_up_partition(state, files, &size, it));
             let parts = self.run_concurrently(jobs.collect()).await?;
             if !self.discard_salvaged_parts(&mut base).await? {
                 let parts: Vec<BackupPart> = parts.into_iter().flatten().collect();
@@ -897,6 +901,7 @@ impl BackupCoordinator<'_> {
             started.keyspaces.iter().map(|entry| entry.keyspace.name.clone()).collect();
         started.member_generations =
             state.members().iter().map(|(node, entry)| (*node, entry.member.revision)).collect();
+        ManifestSize::new(state, &started).check(state)?;
         self.check_read_quorums_available(&started.keyspaces)?;
         if incremental && let Some(base) = self.choose_base(&started.summary).await? {
             started.summary.base = base.summary.name;
@@ -965,11 +970,12 @@ impl BackupCoordinator<'_> {
 
     /// Backs up one partition by sending the task to one of its owners, and returns the description
     /// of the written files. Reuses the files of an interrupted attempt if possible. Returns `None`
-    /// if the keyspace was dropped.
+    /// if the keyspace was dropped. Fails if the part shows that the manifest cannot fit.
     async fn back_up_partition(
         &self,
         state: &SystemState,
         files: &FileLocations,
+        manifest_size: &Mutex<ManifestSize>,
         part_request: PartitionBackupRequest,
     ) -> Result<Option<BackupPart>, BackupError> {
         let (id, PartitionId(partition)) = part_request.partition;
@@ -1019,6 +1025,11 @@ impl BackupCoordinator<'_> {
             }
         })?;
         self.record_part_done(&part);
+        manifest_size.lock().record_part(id, &part);
+        if !manifest_size.lock().is_within_limit() {
+            let latest = self.worker.fetch_system_state().await?;
+            manifest_size.lock().check(&latest)?;
+        }
         Ok(Some(part))
     }
 

@@ -1,6 +1,7 @@
 //! The errors of a backup operation on the node that coordinates it.
 
 use coterie_backup::catalog::RepositoryError;
+use coterie_backup::manifest::MAX_DOCUMENT_BYTES;
 use coterie_core::kv::RequestError;
 use coterie_core::types::{MAX_ROW_BYTES, PartitionId};
 
@@ -46,6 +47,12 @@ pub(crate) enum BackupError {
          rows; wait until it returns, remove its nodes, or back up the other keyspaces with -k"
     )]
     HandoverPending(String),
+    #[error(
+        "the backup has too many partitions and shards: its manifest needs at least {bytes} bytes, \
+         and the limit is {MAX_DOCUMENT_BYTES}; divide the keyspaces among several new backups \
+         with -k"
+    )]
+    ManifestTooLarge { bytes: u64 },
     #[error("cannot complete the backup: some partitions of keyspace {0:?} were not written")]
     PartitionsNotWritten(String),
     #[error("{destination} already contains a backup named {name:?}; choose another name")]
