@@ -22,6 +22,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};
 
 use coterie_backup::encryption::BackupKeys;
+use coterie_core::cluster::access::CaState;
 use coterie_core::cluster::access::join_token::GeneratedToken;
 use coterie_core::cluster::bootstrap::SeedClaim;
 use coterie_core::cluster::compatibility::{AdvertisedVersions, ProtocolVersion};
@@ -555,15 +556,20 @@ struct NodeIntroducer {
 }
 
 impl NodeIntroducer {
-    /// Returns the fingerprint of the current CA, which a node needs even to learn that a rotation
-    /// has revoked its token. A new node must never pin the previous CA, whose key may be stolen. It
-    /// retries until the members have renewed their certificates.
+    /// Returns the CA fingerprint for a new node, which needs it even to learn that a rotation has
+    /// revoked its token.
     fn ca_fingerprint(&self) -> Option<Sha256> {
         let state = self.node.upgrade()?.cluster.system_state();
         state
-            .and_then(|it| certificate_fingerprint(&it.access().ca_state().current))
+            .and_then(|it| fingerprint_to_pin(it.access().ca_state()))
             .or(self.initial_ca_fingerprint)
     }
+}
+
+/// Returns the fingerprint of the current CA. A new node must never pin the previous CA, whose key
+/// may be stolen. It retries until the members have renewed their certificates.
+fn fingerprint_to_pin(ca_state: &CaState) -> Option<Sha256> {
+    certificate_fingerprint(&ca_state.current)
 }
 
 impl ClusterInfoProvider for NodeIntroducer {
@@ -653,5 +659,23 @@ impl ClusterInfoProvider for NodeIntroducer {
 
     fn client_address(&self) -> Option<SocketAddr> {
         Some(self.node.upgrade()?.cluster.initial_gossip_metadata().client_address)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_net::tls::ca::CertificateAuthority;
+
+    use super::*;
+
+    #[test]
+    fn new_node_pins_the_new_ca_while_members_still_trust_the_previous_one() {
+        let previous = CertificateAuthority::generate(ClusterId(1)).unwrap();
+        let (current, cross_cert) = previous.generate_successor().unwrap();
+        let expected = certificate_fingerprint(&current.certificate).unwrap();
+        let initial = CaState::bootstrap(previous.certificate.clone(), NodeId(1));
+        let rotating = initial.with_new_ca(current.certificate.clone(), &cross_cert, NodeId(1), 0);
+        assert_eq!(rotating.oldest_trusted_cert(), previous.certificate);
+        assert_eq!(fingerprint_to_pin(&rotating), Some(expected));
     }
 }
