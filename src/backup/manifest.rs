@@ -35,7 +35,7 @@ use crate::history::HistoryId;
 /// The format version of the backup files that this binary writes. It rejects all others.
 pub(crate) const BACKUP_FORMAT: u32 = 1;
 
-/// Maximum size of a JSON file in a backup. A manifest of this size has space for about 190,000
+/// Maximum size of a JSON file in a backup. A manifest of this size has space for about 180,000
 /// empty parts, or for 32,768 parts with 100 million chunks in total.
 pub const MAX_DOCUMENT_BYTES: u64 = 48 << 20;
 
