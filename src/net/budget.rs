@@ -292,8 +292,8 @@ impl ByteReservation {
         &self.budget
     }
 
-    /// Returns whether the reservations of the budget would exceed its size or the common total
-    /// with `added` more bytes.
+    /// Returns whether the reservations of the budget would exceed its size with `added` more bytes,
+    /// or the [common total](ByteBudget::exceeds_total) keeps this one from growing.
     pub fn would_exceed_budget(&self, added: usize) -> bool {
         self.budget.used_bytes_with(added) > self.budget.max_bytes
             || self.budget.exceeds_total(self.bytes, added)
