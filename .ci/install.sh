@@ -92,6 +92,7 @@ qemu)
     install_debian /usr/aarch64-linux-gnu/lib/ld-linux-aarch64.so.1 libc6-arm64-cross
     ;;
 chromium) install_debian chromedriver --no-install-recommends chromium chromium-driver ;;
+inter) [ -d /usr/share/fonts/opentype/inter ] || install_debian fonts-inter fonts-inter ;;
 compose) docker compose version >/dev/null 2>&1 || install_debian docker-compose docker-compose ;;
 readme)
     require redis venv
