@@ -67,60 +67,44 @@ pub(super) fn write_section(path: &Path, command: &str, section: &str) -> Result
 /// Returns the summary for the README.
 pub(super) fn readme_section(results: &Results) -> String {
     let mut page = Page::default();
-    page.paragraph(&format!(
-        "{} Each system has three servers with default settings, except that Valkey is set to sync \
-         every write (`appendfsync always`). Coterie and etcd acknowledge a write after two servers \
-         have synced it, unless W is given. Valkey does so after one, and with `WAIT 1` also waits \
-         until a replica has received it. Each figure in the first table is the median of {} \
-         rounds of {} seconds on {} keys.",
-        describe_run(results),
-        results.rounds,
-        results.seconds,
-        format_number(KEYS as f64)
-    ));
     let cases = results.parts().flat_map(|part| results.cases(part));
     let rows = cases.filter(|case| case.is_in_readme).map(|case| summarize_case(results, case));
-    let header = ["Load", "Coterie", "Compared with", "Operations per second", "Ratio", "p99 (ms)"];
+    let header = ["Load", "Keyspace", "Compared with", "Operations per second", "Ratio"];
     page.table(&header, 3, rows.collect());
-    let mut shown = results.series.iter().filter(|series| series.case.is_in_readme);
-    if shown.any(|series| !series.has_failed() && series.rounds.iter().any(Result::is_err)) {
-        page.paragraph("Some rounds failed, and the medians omit them.");
-    }
-    if !results.sustained.is_empty() {
-        write_sustained(&mut page, &results.sustained);
-        let part = Part::Sustained;
-        page.block(&format!("![{}](docs/images/{})", part.title(), part.chart_file()));
-    }
-    page.block(
-        "The [full results](docs/performance/results.md) have more loads, latencies and the spread.",
+    let mut text = format!(
+        "Median and range of {} rounds of {} seconds. Coterie {} on {}.",
+        results.rounds,
+        results.seconds,
+        version_of(results, Product::Coterie),
+        results.machine
     );
+    let mut shown = results.series.iter().filter(|series| series.case.is_in_readme);
+    if !results.errors.is_empty() || shown.any(|series| series.rounds.iter().any(Result::is_err)) {
+        text += " Some measurements failed, and are omitted.";
+    }
+    page.paragraph(&text);
     page.finish()
 }
 
 /// Returns the row of a case in the README's table.
 fn summarize_case(results: &Results, case: &Case) -> Vec<String> {
-    let median = |spread: Option<Spread>, unit: &str| match spread {
-        Some(spread) => format!("{}{unit}", format_number(spread.median)),
+    let cell = |spread: Option<Spread>, unit: &str| match spread {
+        Some(spread) => format_spread(spread, unit),
         None => "failed".to_owned(),
     };
-    let mut systems = vec![case.subject, case.reference];
-    systems.dedup();
-    let figures = |metric: Metric| {
-        let spreads = systems.iter().map(|&system| results.find(case, system)?.spread(metric));
-        spreads.map(|spread| median(spread, "")).collect::<Vec<String>>().join(" / ")
-    };
-    let if_compared = |cell: String| if systems.len() > 1 { cell } else { String::new() };
-    let both = results.find(case, case.subject).zip(results.find(case, case.reference));
+    let if_compared =
+        |cell: String| if case.subject == case.reference { String::new() } else { cell };
+    let ours = results.find(case, case.subject);
+    let both = ours.zip(results.find(case, case.reference));
     let ratio = both.and_then(|(ours, theirs)| ours.ratio(theirs, Metric::Throughput));
     let product = case.reference.product;
     let versioned = format!("{} {}", product.name(), version_of(results, product));
     vec![
         case.name.clone(),
-        case.subject.keyspace.label().to_owned(),
+        case.subject.keyspace.label().trim_end_matches(" keyspace").to_owned(),
         if_compared(case.reference.name().replace(product.name(), &versioned)),
-        figures(Metric::Throughput),
-        if_compared(median(ratio, "×")),
-        figures(if case.read_ratio < 1.0 { Metric::WriteP99 } else { Metric::ReadP99 }),
+        cell(ours.and_then(|ours| ours.spread(Metric::Throughput)), ""),
+        if_compared(cell(ratio, "×")),
     ]
 }
 

@@ -60,24 +60,25 @@ pub(crate) struct Args {
     /// Run only these parts, separated by commas.
     #[arg(long, value_name = "PART", value_delimiter = ',', requires = "output")]
     only: Vec<Part>,
-    /// Run only the cases in the README, and sustained runs of 30 seconds.
-    #[arg(long, requires = "output")]
+    /// Run only the cases in the README, for longer, and write its table instead of the full results.
+    #[arg(long)]
     readme: bool,
     /// Check that the comparison works, with one short round and short sustained runs.
     #[arg(long, requires = "output")]
     quick: bool,
     /// Measure each case this many times.
     #[arg(long, default_value_t = 3, default_value_if("quick", "true", "1"))]
+    #[arg(default_value_if("readme", "true", "5"))]
     rounds: usize,
     /// Run each measurement for this long.
     #[arg(long, default_value = "5s", default_value_if("quick", "true", "300ms"))]
+    #[arg(default_value_if("readme", "true", "7s"))]
     duration: humantime::Duration,
     /// Measure latency at these offered loads, in operations per second.
     #[arg(long, value_delimiter = ',', default_value = "1000,3000,10000")]
     rates: Vec<u32>,
     /// Run the sustained load for this long on each engine.
     #[arg(long, default_value = "10m", default_value_if("quick", "true", "3s"))]
-    #[arg(default_value_if("readme", "true", "30s"))]
     sustained_duration: humantime::Duration,
     /// Run the sustained load on these engines, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "sled,lsm")]
@@ -94,6 +95,19 @@ pub(crate) struct Args {
 }
 
 impl Args {
+    /// Returns the directory below which the results are written.
+    fn root(&self) -> &Path {
+        self.output.as_deref().unwrap_or(Path::new("."))
+    }
+
+    /// Returns the selected parts.
+    fn parts(&self) -> Vec<Part> {
+        let mut parts = Part::ALL.to_vec();
+        parts.retain(|part| self.only.is_empty() || self.only.contains(part));
+        parts.retain(|&part| !self.readme || !self.cases(part).is_empty());
+        parts
+    }
+
     /// Returns the selected cases of a part.
     fn cases(&self, part: Part) -> Vec<Case> {
         let mut cases = part.cases(&self.rates);
@@ -130,14 +144,14 @@ fn find_peer(name: &str) -> Result<PathBuf> {
 
 /// Measures and writes the results. Afterward, fails if they include [failures](Results::failures).
 pub(crate) async fn run(args: Args) -> Result<()> {
-    let root = args.output.as_deref().unwrap_or(Path::new("."));
     let results = match &args.render {
         Some(path) => read_results(path)?,
-        None => Comparison::new(&args, root)?.measure().await?,
+        None => Comparison::new(&args)?.measure().await?,
     };
-    publish(&results, root)?;
+    publish(&results, &args)?;
     println!("{}", markdown::results_page(&results));
-    eprintln!("wrote {}", root.join("docs/performance/results.md").display());
+    let page = if args.readme { "README.md" } else { "docs/performance/results.md" };
+    eprintln!("wrote {}", args.root().join(page).display());
     let failures = results.failures();
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
     Ok(())
@@ -146,7 +160,6 @@ pub(crate) async fn run(args: Args) -> Result<()> {
 /// A run in progress.
 struct Comparison<'a> {
     args: &'a Args,
-    root: &'a Path,
     parts: Vec<Part>,
     /// The binary of every product that the parts need.
     binaries: BTreeMap<Product, PathBuf>,
@@ -155,12 +168,11 @@ struct Comparison<'a> {
 }
 
 impl<'a> Comparison<'a> {
-    fn new(args: &'a Args, root: &'a Path) -> Result<Self> {
+    fn new(args: &'a Args) -> Result<Self> {
         ensure!(args.rounds > 0, "--rounds must be at least 1");
         ensure!(!args.rates.contains(&0), "an offered load must be at least 1");
         ensure!(args.sustained_duration.as_secs() > 0, "--sustained-duration must be at least 1s");
-        let is_selected = |part: &Part| args.only.is_empty() || args.only.contains(part);
-        let parts: Vec<Part> = Part::ALL.into_iter().filter(is_selected).collect();
+        let parts = args.parts();
         let mut products = BTreeSet::from([Product::Coterie]);
         for case in parts.iter().flat_map(|&part| args.cases(part)) {
             products.extend(args.systems(&case).iter().map(|system| system.product));
@@ -185,7 +197,7 @@ impl<'a> Comparison<'a> {
             results.products.insert(product, ProductInfo { version, durability });
             binaries.insert(product, binary);
         }
-        Ok(Comparison { args, root, parts, binaries, started: Instant::now(), results })
+        Ok(Comparison { args, parts, binaries, started: Instant::now(), results })
     }
 
     /// Measures the selected parts. An error in one of them does not stop the others.
@@ -197,7 +209,7 @@ impl<'a> Comparison<'a> {
             } else if let Err(error) = self.measure_cases(part).await {
                 self.record_error(part.title(), &error);
             }
-            publish(&self.results, self.root)?;
+            publish(&self.results, self.args)?;
         }
         Ok(self.results)
     }
@@ -254,7 +266,7 @@ impl<'a> Comparison<'a> {
                 Ok(run) => self.results.sustained.push(run),
                 Err(error) => self.record_error(engine.name(), &error),
             }
-            publish(&self.results, self.root)?;
+            publish(&self.results, self.args)?;
         }
         Ok(())
     }
@@ -278,16 +290,23 @@ fn read_results(path: &Path) -> Result<Results> {
     Ok(serde_json::from_value(json)?)
 }
 
-/// Writes the raw results, the results page, the charts and the README's section below `root`.
-fn publish(results: &Results, root: &Path) -> Result<()> {
+/// Writes the raw results, and either the README's section or the results page and its charts.
+fn publish(results: &Results, args: &Args) -> Result<()> {
+    let root = args.root();
     let pages = root.join("docs/performance");
-    let images = root.join("docs/images");
+    let json = serde_json::to_string(results)? + "\n";
     fs::create_dir_all(&pages)?;
+    if args.readme {
+        fs::write(pages.join("readme.json"), json)?;
+        let section = markdown::readme_section(results);
+        return markdown::write_section(&root.join("README.md"), "compare --readme", &section);
+    }
+    let images = root.join("docs/images");
     fs::create_dir_all(&images)?;
-    fs::write(pages.join("results.json"), serde_json::to_string(results)? + "\n")?;
+    fs::write(pages.join("results.json"), json)?;
     fs::write(pages.join("results.md"), markdown::results_page(results))?;
     for part in results.parts() {
         fs::write(images.join(part.chart_file()), chart::draw(results, part))?;
     }
-    markdown::write_section(&root.join("README.md"), "compare", &markdown::readme_section(results))
+    Ok(())
 }

@@ -287,7 +287,9 @@ impl Part {
                 let reads = systems.map(|system| {
                     read(&format!("GET, R = {}, 64 callers", system.quorum), system, system)
                 });
-                writes.into_iter().chain(reads).map(Case::in_readme).collect()
+                let [read_one, read_two, read_three] = reads;
+                let reads = [read_one, read_two.in_readme(), read_three];
+                writes.map(Case::in_readme).into_iter().chain(reads).collect()
             }
             Part::Operations => vec![
                 write("PUT, 64 callers", STRONG, ETCD).in_readme(),
@@ -296,7 +298,7 @@ impl Part {
                 read("GET, 64 callers, only Coterie batches", BATCHING, ETCD),
             ],
             Part::OneClient => vec![
-                write("PUT, 1 caller", STRONG, ETCD).with_callers(1).in_readme(),
+                write("PUT, 1 caller", STRONG, ETCD).with_callers(1),
                 read("GET, 1 caller", STRONG, ETCD).with_callers(1),
                 write("Quorum SET, 1 caller", QUORUM_RESP, MINIMAL).with_callers(1),
                 write("Database SET, 1 caller", DATABASE, MINIMAL).with_callers(1),

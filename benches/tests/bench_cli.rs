@@ -65,18 +65,18 @@ fn sample_results() -> Value {
     })
 }
 
-fn render(results: &Value, root: &Path) -> Output {
+fn render(results: &Value, root: &Path, options: &[&str]) -> Output {
     let input = root.join("input.json");
     fs::write(&input, results.to_string()).expect("the directory is writable");
     let mut command = Command::new(env!("CARGO_BIN_EXE_coterie-bench"));
-    command.args(["compare", "--render"]).arg(input).arg("--output").arg(root);
+    command.args(["compare", "--render"]).arg(input).arg("--output").arg(root).args(options);
     command.output().expect("the benchmark binary runs")
 }
 
 #[test]
 fn results_page_shows_ratios_overload_and_failures() {
     let root = tempfile::tempdir().unwrap();
-    let output = render(&sample_results(), root.path());
+    let output = render(&sample_results(), root.path(), &[]);
     assert!(output.status.success(), "{output:?}");
     let page = fs::read_to_string(root.path().join("docs/performance/results.md")).unwrap();
     for expected in [
@@ -100,19 +100,24 @@ fn only_the_generated_section_of_the_readme_is_replaced() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("README.md");
     fs::write(&path, README).unwrap();
-    assert!(render(&sample_results(), root.path()).status.success());
+    assert!(render(&sample_results(), root.path(), &["--readme"]).status.success());
+    assert!(!root.path().join("docs/performance/results.md").exists());
     let updated = fs::read_to_string(&path).unwrap();
-    let row = "| ycsb case | strong keyspace | etcd 1.2.3 | 5,000 / 2,500 | 2.00× | 5.00 / 5.00 |";
-    assert!(updated.contains(row), "{updated}");
-    let row = "| quorum case | strong keyspace |  | 7,000 |  | 5.00 |\n| operations case |";
-    assert!(updated.contains(row), "{updated}");
-    assert!(updated.contains("| 1,250 / failed | failed |"), "{updated}");
-    assert!(updated.contains("| LSM | 4,000 | 1.00 |"), "{updated}");
+    for expected in [
+        "| ycsb case | strong | etcd 1.2.3 | 5,000 (4,000–6,000) | 2.00× |",
+        "| quorum case | strong |  | 7,000 |  |\n| operations case |",
+        "| 1,250 (1,000–1,500) | failed |",
+        "measurements failed",
+    ] {
+        assert!(updated.contains(expected), "{expected} is missing from:\n{updated}");
+    }
     assert!(!updated.contains("latency case"), "{updated}");
-    assert!(updated.starts_with(README.split_once("<!-- Start of the output").unwrap().0));
-    assert!(updated.ends_with(README.split_once("<!-- End of the output").unwrap().1));
+    let start = "<!-- Start of the output of `cargo xtask compare --readme`";
+    let end = "<!-- End of the output of `cargo xtask compare --readme`";
+    assert!(updated.starts_with(README.split_once(start).unwrap().0));
+    assert!(updated.ends_with(README.split_once(end).unwrap().1));
 
-    assert!(render(&sample_results(), root.path()).status.success());
+    assert!(render(&sample_results(), root.path(), &["--readme"]).status.success());
     assert_eq!(fs::read_to_string(&path).unwrap(), updated);
 }
 
@@ -128,7 +133,7 @@ fn stall_or_unknown_outcome_fails_the_command_after_the_results_are_written() {
         let root = tempfile::tempdir().unwrap();
         let mut results = sample_results();
         results["sustained"] = json!([run]);
-        assert!(!render(&results, root.path()).status.success(), "{expected}");
+        assert!(!render(&results, root.path(), &[]).status.success(), "{expected}");
         let page = fs::read_to_string(root.path().join("docs/performance/results.md")).unwrap();
         assert!(page.contains(expected), "{expected} is missing from:\n{page}");
     }
@@ -139,6 +144,6 @@ fn unknown_results_format_is_rejected() {
     let root = tempfile::tempdir().unwrap();
     let mut results = sample_results();
     results["format"] = json!(1);
-    assert!(!render(&results, root.path()).status.success());
+    assert!(!render(&results, root.path(), &[]).status.success());
     assert!(!root.path().join("docs").exists());
 }

@@ -4,13 +4,19 @@
 //! bytes that a node reads from its engine and sends to its peers. The clusters run concurrently, so
 //! that a slow machine adds similar amounts of periodic traffic to both. The scrub is not due within
 //! a run. `COTERIE_TEST_KEYS` sets the number of keys in the larger cluster.
+//!
+//! `COTERIE_GOLDEN=update cargo xtask extended --only repair-cost --seed 1` also writes the counts of
+//! the default engine to the README.
 
 use std::fs;
 use std::thread;
 use std::time::Duration;
 
 use coterie_proto::v1::{self, Level, batch_put_item};
-use coterie_test_support::harness::{Cluster, NodeProcess, run_coterie_cli, wait_until};
+use coterie_test_support::binary::coterie_command;
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, run_coterie_cli, run_to_completion, wait_until,
+};
 use futures_util::future::join_all;
 
 use crate::backups::run_expecting_success;
@@ -34,6 +40,11 @@ const BACKUP_CHANGES: usize = 100;
 const ALLOWANCE_BYTES: u64 = 1_000_000;
 
 const REAP_AFTER_MS: u64 = 2000;
+
+const README: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
+const README_START: &str =
+    "<!-- Start of the output of `tests/cluster/repair_cost.rs`. Do not edit. -->";
+const README_END: &str = "<!-- End of the output of `tests/cluster/repair_cost.rs`. -->";
 
 /// Hints are disabled, rows soon reach the engine, and the floors rise about twice per second.
 const ARGUMENTS: [&str; 7] = [
@@ -86,6 +97,36 @@ fn check_costs(engine: &str) {
         !large.control.is_within_bound_of(&small.control),
         "the check does not detect a job that reads all rows\n{table}"
     );
+    if engine == "sled" {
+        let readme = render_readme(&small, &large);
+        if std::env::var("COTERIE_GOLDEN").is_ok_and(|value| value == "update") {
+            fs::write(README, readme).expect("the README is writable");
+        }
+    }
+}
+
+/// Returns the README with these costs in its generated section.
+fn render_readme(small: &Costs, large: &Costs) -> String {
+    let [small_mb, large_mb] = [small, large].map(|it| it.keys * VALUE_BYTES / 1_000_000);
+    let mut table = format!(
+        "| MB read / sent by the busiest node | {small_mb} MB stored | {large_mb} MB stored |\n\
+         |---|--:|--:|\n"
+    );
+    let cell = |it: &Cost| format!("{:.2} / {:.2}", it.engine as f64 / 1e6, it.sent as f64 / 1e6);
+    for ((name, small), (_, large)) in small.scenarios.iter().zip(&large.scenarios) {
+        if name.starts_with("repair") {
+            table += &format!("| {name} | {} | {} |\n", cell(small), cell(large));
+        }
+    }
+    table +=
+        &format!("| `repair --full` | {} | {} |\n", cell(&small.control), cell(&large.control));
+
+    let (_, version, _) = run_to_completion(coterie_command().arg("--version"), b"");
+    let version = version.trim().trim_start_matches("coterie ");
+    let readme = fs::read_to_string(README).expect("the README is readable");
+    let (before, _) = readme.split_once(README_START).expect("the start of the section");
+    let (_, after) = readme.split_once(README_END).expect("the end of the section");
+    format!("{before}{README_START}\n\n{table}\nCoterie {version} on sled.\n\n{README_END}{after}")
 }
 
 fn format_row(name: &str, small: &Cost, large: &Cost) -> String {
@@ -122,6 +163,7 @@ impl Cost {
 
 /// The results of one cluster.
 struct Costs {
+    keys: usize,
     scenarios: Vec<(&'static str, Cost)>,
     /// The cost of `repair --full`, which must exceed the bound.
     control: Cost,
@@ -141,7 +183,7 @@ fn run_scenarios(engine: &str, keys: usize, writes: usize) -> Costs {
     let control = run.measure(|run| {
         run_expecting_success(&run.cluster.nodes[0], "repair --full");
     });
-    Costs { scenarios, control }
+    Costs { keys, scenarios, control }
 }
 
 /// A cluster that is being measured.

@@ -47,7 +47,7 @@ pub(crate) struct Args {
     /// Measure the healthy cluster, each fault and each recovery for this long.
     #[arg(long, default_value = "7s")]
     duration: humantime::Duration,
-    /// Write docs/ in this directory instead of the repository.
+    /// Write README.md and docs/ in this directory instead of the repository.
     #[arg(long, value_name = "DIR")]
     output: Option<PathBuf>,
 }
@@ -98,7 +98,8 @@ fn publish(report: &Report, root: &Path) -> Result<()> {
     let images = root.join("docs/images");
     fs::create_dir_all(&images)?;
     fs::write(images.join(report::CHART_FILE), report.to_svg())?;
-    markdown::write_section(&root.join("docs/performance.md"), "faults", &section)
+    markdown::write_section(&root.join("docs/performance.md"), "faults", &section)?;
+    markdown::write_section(&root.join("README.md"), "faults", &report.to_readme())
 }
 
 /// A system that is being measured. The victim of each fault is its first server.

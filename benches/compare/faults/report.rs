@@ -19,6 +19,8 @@ pub(super) const SYNC_DELAY: Duration = Duration::from_millis(250);
 pub(super) const CHART_FILE: &str = "performance-faults.svg";
 
 const TITLE: &str = "Latency while one server of three is faulty";
+/// The name of the phase without a fault.
+const HEALTHY: &str = "Healthy";
 /// Each point of the chart covers the requests that were due in an interval of this length.
 const CHART_INTERVAL: Duration = Duration::from_millis(250);
 /// The space between two panels, for the time axis of one and the heading of the next.
@@ -116,12 +118,42 @@ impl Report {
         page.finish()
     }
 
+    /// Returns the generated section of the README.
+    pub(super) fn to_readme(&self) -> String {
+        let mut page = Page::default();
+        let mut header = vec!["System", "Requests/s", "Errors", HEALTHY];
+        header.extend(Fault::ALL.map(Fault::name));
+        let rows = self.systems.iter().map(|results| self.readme_row(results));
+        page.table(&header, 1, rows.collect());
+        page.paragraph(&format!(
+            "Coterie {} and etcd {} on {}.",
+            self.coterie_version,
+            self.etcd_version,
+            setup::describe_machine()
+        ));
+        page.finish()
+    }
+
+    /// Returns the errors of a system in all of its runs, and its p99 without and with each fault.
+    fn readme_row(&self, results: &SystemResults) -> Vec<String> {
+        let samples = results.faults.iter().flat_map(|run| &run.samples).chain(&results.healthy);
+        let errors = samples.filter(|sample| sample.error.is_some()).count();
+        let rate = format_number(f64::from(results.rate));
+        let mut row = vec![results.system.name(), rate, errors.to_string()];
+        let phases = self.phases(results);
+        for name in [HEALTHY].into_iter().chain(Fault::ALL.map(Fault::name)) {
+            let phase = phases.iter().find(|phase| phase.name == name);
+            row.push(phase.map_or_else(|| "failed".to_owned(), |phase| phase.format_latency(990)));
+        }
+        row
+    }
+
     fn phases<'a>(&self, results: &'a SystemResults) -> Vec<Phase<'a>> {
         let system = results.system;
         let healed = LEAD_IN + self.duration;
         let period = Duration::ZERO..self.duration;
         let run = &results.healthy;
-        let mut phases = vec![Phase { system, name: "Healthy", period, is_fault: false, run }];
+        let mut phases = vec![Phase { system, name: HEALTHY, period, is_fault: false, run }];
         for FaultRun { fault, samples: run } in &results.faults {
             let period = LEAD_IN..healed;
             phases.push(Phase { system, name: fault.name(), period, is_fault: true, run });
@@ -241,14 +273,17 @@ impl Phase<'_> {
         times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
     }
 
+    /// Formats a percentile of the reads and of the writes.
+    fn format_latency(&self, per_mille: usize) -> String {
+        format_pair(|kind| {
+            let latency = percentile_ms(self.samples(kind), per_mille);
+            latency.map_or_else(|| "n/a".to_owned(), format_number)
+        })
+    }
+
     fn to_row(&self) -> Vec<String> {
         let mut row = vec![self.system.name(), self.name.to_owned()];
-        for per_mille in [500, 990, 999] {
-            row.push(format_pair(|kind| {
-                let latency = percentile_ms(self.samples(kind), per_mille);
-                latency.map_or_else(|| "n/a".to_owned(), format_number)
-            }));
-        }
+        row.extend([500, 990, 999].map(|per_mille| self.format_latency(per_mille)));
         row.push(format_pair(|kind| format_number(self.longest_gap(kind).as_secs_f64() * 1e3)));
         row.push(format_pair(|kind| {
             self.samples(kind).iter().filter(|sample| sample.error.is_some()).count().to_string()
@@ -349,6 +384,9 @@ mod tests {
         ] {
             assert!(page.contains(expected), "{expected} is missing from:\n{page}");
         }
+        let summary = report.to_readme();
+        let row = "| 20.0 | 1 | 2.00 / 2.00 | failed | 2.00 / 1,500 | failed |";
+        assert!(summary.contains(row), "{summary}");
         let svg = report.to_svg();
         assert!(!svg.contains("NaN") && !svg.contains("inf"), "{svg}");
     }
