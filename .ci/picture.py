@@ -26,7 +26,7 @@ VIEWPORT = {"width": 1060, "height": 1000, "deviceScaleFactor": 1, "mobile": Fal
 # Adds a caption above the health banner, and keeps the cards from moving when the banner grows.
 PREPARE_PAGE = """
 const health = document.getElementById("health");
-health.style.cssText = "display: grid; min-height: 7rem";
+health.style.cssText = "display: grid; min-height: 7.75rem";
 health.before(Object.assign(document.createElement("h1"), { id: "caption" }));
 document.getElementById("ring-key").parentNode.style.display = "none";
 """
@@ -37,7 +37,7 @@ const caption = document.getElementById("caption");
 caption.textContent = arguments[0];
 const { left, top, width } = caption.getBoundingClientRect();
 const { bottom } = document.querySelector("svg.ring").getBoundingClientRect();
-return { x: left - 12, y: top - 10, width: width + 24, height: bottom - top + 10, scale: 1 };
+return { x: left - 12, y: top - 10, width: width + 24, height: bottom - top + 32, scale: 1 };
 """
 
 
@@ -128,18 +128,18 @@ def record_failure(cleanup, binary, port, directory):
     # The console averages the request rate over several seconds.
     time.sleep(15)
 
-    console.record("1. Three nodes serve reads and writes", 2)
+    console.record("Three nodes serve reads and writes", 2)
     nodes[2].kill()
-    console.record("2. n3 is killed with SIGKILL, and the others keep serving", 6)
+    console.record("n3 is killed with SIGKILL, and the others keep serving", 6)
     first = len(console.frames) - 1
     start_node(2)
 
     def record_until_healed():
-        console.record("3. n3 restarts and catches up")
+        console.record("n3 restarts and catches up")
         return console.is_healed()
 
     wait_for("the ring has healed", record_until_healed)
-    console.record("4. All replicas are in sync again", 3)
+    console.record("All replicas are in sync again", 3)
     if load.poll() is not None:
         sys.exit("the load ended early")
     return console.frames[first:] + console.frames[:first]
