@@ -29,6 +29,7 @@ const health = document.getElementById("health");
 health.style.cssText = "display: grid; min-height: 7.75rem";
 health.before(Object.assign(document.createElement("h1"), { id: "caption" }));
 document.getElementById("ring-key").parentNode.style.display = "none";
+document.getElementById("ring-selection").style.visibility = "hidden";
 """
 
 # Sets the caption, and returns the area from there to the bottom of the ring.
@@ -151,7 +152,7 @@ def encode_gif(frames):
     sheet = Image.new("RGB", (width, height * len(frames)))
     for index, frame in enumerate(frames):
         sheet.paste(frame, (0, height * index))
-    sheet = sheet.quantize(255, Image.Quantize.MAXCOVERAGE, dither=Image.Dither.NONE)
+    sheet = sheet.quantize(255, Image.Quantize.MEDIANCUT, dither=Image.Dither.NONE)
     first, *rest = [sheet.crop((0, top, width, top + height)) for top in range(0, sheet.height, height)]
     gif = io.BytesIO()
     first.save(gif, "GIF", save_all=True, append_images=rest, duration=FRAME_DISPLAY_MS, loop=0, optimize=True)
