@@ -12,7 +12,7 @@ mod read_counter;
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -197,10 +197,10 @@ pub trait Engine: Send + Sync {
     /// Sets the pace of background compaction, which is unthrottled until the first call.
     fn set_compaction_pace(&self, _pace: CompactionPace) {}
 
-    /// Returns the free disk space in the engine's directory `dir`. Waits for a background compaction
-    /// that is in progress, because it takes additional space only until it ends.
-    fn free_bytes_between_compactions(&self, dir: &Path) -> io::Result<u64> {
-        crate::disk::free_bytes(dir)
+    /// Returns the free disk space once the background compaction in progress has ended and released
+    /// its additional space. Returns `None` if the engine does not compact in the background.
+    fn free_bytes_between_compactions(&self) -> Option<io::Result<u64>> {
+        None
     }
 
     /// Returns the WAL position (LSN) up to which changes have been applied: the highest `last_lsn`

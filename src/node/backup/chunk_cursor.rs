@@ -5,12 +5,12 @@ use std::collections::VecDeque;
 use coterie_backup::catalog::BackupRepository;
 use coterie_backup::manifest::{BackupChunk, BackupPart};
 
-use crate::backup::{BackupJobError, BackupWorker};
-use crate::context::env::run_blocking;
+use crate::backup::error::BackupJobError;
+use crate::context::env::{Env, run_blocking};
 
 /// Returns the chunks of keys or those of elements, in the order in which they were written.
 pub(super) struct ChunkCursor<'a> {
-    worker: &'a BackupWorker,
+    env: &'a dyn Env,
     repository: &'a BackupRepository,
     has_elements: bool,
     /// The remaining chunks and bundles, each with the name of its backup.
@@ -19,11 +19,11 @@ pub(super) struct ChunkCursor<'a> {
 
 impl<'a> ChunkCursor<'a> {
     pub(super) fn new(
-        worker: &'a BackupWorker,
+        env: &'a dyn Env,
         repository: &'a BackupRepository,
         has_elements: bool,
     ) -> ChunkCursor<'a> {
-        ChunkCursor { worker, repository, has_elements, pending: VecDeque::new() }
+        ChunkCursor { env, repository, has_elements, pending: VecDeque::new() }
     }
 
     /// Appends the chunks of a part of the backup named `backup`.
@@ -40,7 +40,7 @@ impl<'a> ChunkCursor<'a> {
                 let repository = self.repository.clone();
                 let name = backup.to_owned();
                 let read = move || repository.resolve_chunks(&name, &entry);
-                let chunks = run_blocking(&*self.worker.ownership.env, read).await?;
+                let chunks = run_blocking(self.env, read).await?;
                 for chunk in chunks.into_iter().rev() {
                     self.pending.push_front((backup, chunk));
                 }

@@ -160,7 +160,8 @@ pub(crate) async fn discard_unpublished_collections(worker: &BackupWorker, keysp
 impl CollectionRestore<'_> {
     /// Returns the chunks of keys or those of elements, in the order in which they were written.
     fn chunks(&self, has_elements: bool) -> ChunkCursor<'_> {
-        let mut chunks = ChunkCursor::new(self.worker, &self.repository, has_elements);
+        let env = &*self.worker.ownership.env;
+        let mut chunks = ChunkCursor::new(env, &self.repository, has_elements);
         for (backup, part) in self.chain {
             chunks.add_part(backup, part);
             plant!(RestoreSkipsIncrementalElements if has_elements, break);

@@ -882,7 +882,7 @@ impl BackupWorker {
         let state = self.fetch_system_state().await?;
         let keyspace = state.keyspace(into).ok_or(BackupJobError::TargetDropped)?;
         let mut restored = RestoredRows::default();
-        let mut chunks = ChunkCursor::new(self, &repository, false);
+        let mut chunks = ChunkCursor::new(&*self.ownership.env, &repository, false);
         chunks.add_part(backup, part);
         while let Some((_, chunk)) = &chunks.next_chunk().await? {
             let bases = chunk

@@ -147,7 +147,7 @@ impl<'a> EngineCopy<'a> {
         // The plan does not include the space that the copy's own compactions take temporarily. If
         // space is low, the copy therefore waits for them before it gives up.
         if is_low(free_bytes(self.path))?
-            && is_low(self.engine.free_bytes_between_compactions(self.path))?
+            && self.engine.free_bytes_between_compactions().map_or(Ok(true), is_low)?
         {
             let detail = "the disk ran low on space; add or free disk space".to_owned();
             return Err(EngineError::Failed { during, detail });

@@ -355,8 +355,8 @@ impl Engine for LsmEngine {
         self.compactor.set_pace(pace);
     }
 
-    fn free_bytes_between_compactions(&self, _dir: &Path) -> io::Result<u64> {
-        self.compactor.free_bytes_between_steps()
+    fn free_bytes_between_compactions(&self) -> Option<io::Result<u64>> {
+        Some(self.compactor.free_bytes_between_steps())
     }
 
     fn applied_lsn(&self) -> Lsn {

@@ -478,7 +478,7 @@ fn free_space_between_compactions_excludes_unfinished_output() {
     (0..2).for_each(|_| harness.write_and_checkpoint(MAIN_PARTITION, 500, Some(10_000)));
     let before = harness.bytes_on_disk();
     harness.set_capacity(2 * before);
-    let free = || harness.lsm().free_bytes_between_compactions(&harness.path()).unwrap();
+    let free = || harness.lsm().free_bytes_between_compactions().unwrap().unwrap();
     let initial = free();
     std::thread::scope(|scope| {
         let compaction = scope.spawn(|| harness.compact());
