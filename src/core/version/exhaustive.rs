@@ -434,16 +434,19 @@ proptest! {
 }
 
 #[test]
+#[ignore = "slow without optimization; run by cargo xtask ci"]
 fn counters_behave_as_users_expect() {
     check_all_histories(Kind::Counter).unwrap_or_else(|violation| panic!("{violation}"));
 }
 
 #[test]
+#[ignore = "slow without optimization; run by cargo xtask ci"]
 fn sets_behave_as_users_expect() {
     check_all_histories(Kind::Set).unwrap_or_else(|violation| panic!("{violation}"));
 }
 
 #[test]
+#[ignore = "slow without optimization; run by cargo xtask ci"]
 fn siblings_behave_as_users_expect() {
     check_all_histories(Kind::Siblings).unwrap_or_else(|violation| panic!("{violation}"));
 }
