@@ -229,7 +229,7 @@ pub(crate) const STEPS: &[Step] = &[
         slow_cluster_tests("rolling_restart::").env("COTERIE_TEST_KEYS", &keys).run_tests()
     }),
     Step::new("extended", "repair-cost", "Count the bytes of background work at two sizes", || {
-        run_scaled_cluster_tests("repair_cost::", "200000")
+        run_scaled_cluster_tests("repair_cost::", "400000")
     }),
     Step::new("extended", "catch-up", "Catch up on 10,000 writes among a million keys", || {
         run_scaled_cluster_tests("catch_up::", "1000000")

@@ -41,6 +41,12 @@ const ALLOWANCE_BYTES: u64 = 1_000_000;
 
 const REAP_AFTER_MS: u64 = 2000;
 
+/// The journal of a larger load can exceed the 8 MiB that a node always keeps.
+const MAX_KEYS_WITHOUT_TRIMMING: usize = 100_000;
+
+/// The journal keeps every row for 30 seconds, and is trimmed every three seconds.
+const TRIM_DELAY_MS: u64 = 33_000;
+
 const README: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
 const README_START: &str =
     "<!-- Start of the output of `tests/cluster/repair_cost.rs`. Do not edit. -->";
@@ -209,6 +215,10 @@ impl Run {
         run_expecting_success(&cluster.nodes[0], "keyspace alter default --quota 1000GiB");
         let run = Run { cluster, keys, baselines: Vec::new() };
         run.put(&spread_keys(keys, keys, ""), Level::All);
+        // Trimming reads each row of the journal once. That is a cost of the load, not of a scenario.
+        if keys > MAX_KEYS_WITHOUT_TRIMMING {
+            run.wait_for_floor_above(unix_time_ms() + TRIM_DELAY_MS);
+        }
         run.wait_for_background_work();
         run.cluster.nodes.iter().for_each(wait_until_sizes_are_counted);
         run
