@@ -29,7 +29,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 const SAVE_DIVISOR: u64 = 64;
 
 /// Changes explain a growth of less than this many times their size. The margin is for the rows
-/// that were written while a scan was in progress.
+/// that a scan has found before their changes were recorded.
 const MAX_GROWTH_FACTOR: f64 = 2.0;
 
 const FORMAT: Format = Format { name: "the size estimates of a keyspace", version: 1 };
@@ -60,7 +60,11 @@ codec_structs! {
 #[derive(Clone, Copy)]
 struct PreviousEstimate {
     size: DataSize,
+    /// The size of the changes that the scan has seen, including `concurrent_bytes`.
     changed_bytes: u64,
+    /// The size of the rows that were written during the scan, and that it has found. They also
+    /// remain in [`PartitionEstimate::changed_bytes`], because only another scan can be sure.
+    concurrent_bytes: u64,
 }
 
 /// Whether a keyspace has a storage quota, and has reached it.
@@ -273,8 +277,12 @@ impl KeyspaceEstimates {
             self.previous.clear();
         }
         let estimate = self.state.partitions.entry(partition).or_default();
-        let previous =
-            PreviousEstimate { size: estimate.count.size, changed_bytes: scan.changed_bytes };
+        let size = estimate.count.size;
+        let growth = scan.count.size.usage().saturating_sub(size.usage());
+        let concurrent_bytes =
+            growth.saturating_sub(scan.changed_bytes).min(estimate.changed_bytes);
+        let changed_bytes = scan.changed_bytes + concurrent_bytes;
+        let previous = PreviousEstimate { size, changed_bytes, concurrent_bytes };
         self.previous.insert(partition, previous);
         estimate.count = scan.finish();
         self.state.pending.remove(&partition);
@@ -307,8 +315,10 @@ impl KeyspaceEstimates {
         let scan = self.scan.as_ref().filter(|scan| scan.location.1 == partition);
         let found_bytes =
             self.known_size(partition, estimate).usage() - estimate.count.size.usage();
-        let remaining_bytes = scan.map_or(0, |scan| scan.changed_bytes.saturating_sub(found_bytes));
-        estimate.changed_bytes.saturating_add(remaining_bytes)
+        let concurrent_bytes = self.previous.get(&partition).map_or(0, |it| it.concurrent_bytes);
+        let changed_bytes =
+            estimate.changed_bytes.saturating_add(scan.map_or(0, |scan| scan.changed_bytes));
+        changed_bytes.saturating_sub(found_bytes + concurrent_bytes)
     }
 
     /// Returns the growth that the round has found in `partitions`.
@@ -573,6 +583,28 @@ mod tests {
         assert_eq!(plan(&mut estimates, QuotaState::Unlimited, 40), 0);
         write(&mut estimates, 0, 1_000);
         assert_eq!(keys(&estimates), 200_000, "later writes may be overwrites");
+    }
+
+    #[test]
+    fn rows_that_are_written_during_a_scan_are_counted_once() {
+        for early_rows in [300, 1_500] {
+            let mut estimates = counted(0);
+            estimates.is_strong = true;
+            (0..2).for_each(|partition| write(&mut estimates, partition, early_rows));
+            estimates.start_full_round();
+            let scan = estimates.next_scan(ID, 0).unwrap();
+            estimates.pause_scan(scan);
+            (0..2).for_each(|partition| write(&mut estimates, partition, 2_500 - early_rows));
+            count_next(&mut estimates, 2_500);
+            assert_eq!(estimates.total_size(ID).1.keys, 5_000);
+
+            let mut scan = estimates.next_scan(ID, 0).unwrap();
+            scan.count.size =
+                DataSize { keys: 2_000, bytes: 2_000 * (ROW_BYTES - 64), tombstones: 0 };
+            estimates.pause_scan(scan);
+            assert_eq!(estimates.total_size(ID).1.keys, 5_000);
+            assert!(estimates.has_changes(), "the first partition is still scanned again");
+        }
     }
 
     #[test]
