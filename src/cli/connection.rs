@@ -185,6 +185,10 @@ pub(crate) fn init_security(args: &SecurityArgs, login: SavedLogin) -> Result<()
             "--cert and --cert-key must be used together, and require --ca",
         ));
     }
+    let source = match as_node.is_some() && args.ca.is_none() {
+        true => "--as-node",
+        false => "--ca, --cert and --cert-key",
+    };
     let sealer = match as_node.zip(as_node_key).filter(|_| identity.is_some()) {
         Some((data_dir, key_file)) => read_key_sealer(&data_dir, &key_file).map_err(|error| {
             Failure::invalid_usage(format!("cannot use --as-node-key: {error}"))
@@ -194,9 +198,7 @@ pub(crate) fn init_security(args: &SecurityArgs, login: SavedLogin) -> Result<()
     let load = |ca: &PathBuf| tls::load_client_config(ca, identity, sealer.as_ref());
     let tls = ca.as_ref().map(load).transpose();
     let tls = tls.map_err(|error| {
-        Failure::invalid_usage(format!(
-            "cannot load the TLS files given by --ca, --cert and --cert-key: {error}"
-        ))
+        Failure::invalid_usage(format!("cannot load the TLS files given by {source}: {error}"))
     })?;
     // Precedence: --token-file, then COTERIE_TOKEN, then the saved login.
     let token = match (token_file, std::env::var("COTERIE_TOKEN")) {

@@ -91,6 +91,7 @@ fn copy_of_encrypted_data_directory_grants_no_access() {
         for key in [&[][..], &[wrong_key.as_str()]] {
             let (code, _, error) = run(owner, key);
             assert!(code == 2 && error.contains("--as-node-key"), "{code}: {error}");
+            assert!(!error.contains("--cert-key"), "{error}");
         }
     }
 }
