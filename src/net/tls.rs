@@ -45,7 +45,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::version::TLS13;
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::{AlertDescription, ClientConfig, RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_util::either::Either;
@@ -210,11 +210,26 @@ impl NodeTls {
         let accepted = self.handshake(stream, first_byte, side).await;
         if let (Err(error), Ok(from)) = (&accepted, from) {
             let now = Moment::default() + crate::cpu_time::time_since_boot();
-            if self.rejection_warnings.lock().try_acquire(now) {
+            if self.is_provisional_certificate_alert(error) {
+                tracing::debug!(%from, ?side, "a caller rejected the provisional certificate");
+            } else if self.rejection_warnings.lock().try_acquire(now) {
                 tracing::warn!(%from, %error, ?side, "rejected a TLS connection");
             }
         }
         accepted
+    }
+
+    /// Returns whether a handshake failed because this node still has its provisional certificate.
+    /// That certificate lacks [`NODE_NAME`], so only callers that expect this very node accept it.
+    fn is_provisional_certificate_alert(&self, error: &io::Error) -> bool {
+        let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
+        if !matches!(cause, Some(rustls::Error::AlertReceived(AlertDescription::BadCertificate))) {
+            return false;
+        }
+        let current = self.current.read();
+        let names = current.as_ref().map(|it| dns_names(&it.certificate)).unwrap_or_default();
+        NodeDnsName::from_certificate_names(&names).is_some()
+            && !names.iter().any(|name| name == NODE_NAME)
     }
 
     async fn handshake(

@@ -261,6 +261,18 @@ async fn join_certificate_is_accepted_by_members_but_not_clients() {
 }
 
 #[test]
+fn certificate_alert_is_expected_only_for_a_provisional_certificate() {
+    let ca = ca::CertificateAuthority::generate(ClusterId(1)).expect("generate key");
+    let ca_pem = &ca.certificate;
+    let member = node_with_certificate(1, &ca, ca_pem, ca_pem);
+    let joiner = node_with_join_secret(vec![7; 32], 2, &ca, ca_pem, ca_pem);
+    let alert = |description| io::Error::other(rustls::Error::AlertReceived(description));
+    assert!(joiner.is_provisional_certificate_alert(&alert(AlertDescription::BadCertificate)));
+    assert!(!joiner.is_provisional_certificate_alert(&alert(AlertDescription::UnknownCA)));
+    assert!(!member.is_provisional_certificate_alert(&alert(AlertDescription::BadCertificate)));
+}
+
+#[test]
 fn members_are_identified_by_recorded_public_keys() {
     let previous = ca::CertificateAuthority::generate(ClusterId(1)).expect("generate key");
     let (new, link) = previous.generate_successor().expect("sign certificate");
