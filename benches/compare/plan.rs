@@ -321,7 +321,7 @@ impl Part {
                     .with_callers(REDIS_CALLERS)
                     .in_readme(),
                 write("SET, 50 callers", DATABASE, VALKEY).with_callers(REDIS_CALLERS).in_readme(),
-                read("GET, 50 callers", DATABASE, VALKEY).with_callers(REDIS_CALLERS),
+                read("GET, 50 callers", DATABASE, VALKEY).with_callers(REDIS_CALLERS).in_readme(),
                 write("Pipelined quorum SET", QUORUM_RESP, VALKEY).pipelined().in_readme(),
                 read("Pipelined quorum GET", QUORUM_RESP, VALKEY).pipelined(),
                 write("Pipelined sharded SET", STRONG_RESP, VALKEY).pipelined(),
