@@ -41,7 +41,7 @@ const ALLOWANCE_BYTES: u64 = 1_000_000;
 
 const REAP_AFTER_MS: u64 = 2000;
 
-/// The journal of a larger load can exceed the 8 MiB that a node always keeps.
+/// At 76 bytes per key, the journal of a larger load can exceed the 8 MiB that a node always keeps.
 const MAX_KEYS_WITHOUT_TRIMMING: usize = 100_000;
 
 /// The journal keeps every row for 30 seconds, and is trimmed every three seconds.
