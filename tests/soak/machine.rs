@@ -26,7 +26,9 @@ pub(crate) const MEMORY_BYTES: u64 = 256 << 20;
 /// The time within which a node is documented to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(35);
 
-const SETTINGS: [&str; 11] = [
+pub(crate) const REAP_AFTER: Duration = Duration::from_secs(600);
+
+const SETTINGS: [&str; 10] = [
     "--partitions=8",
     "--worker-threads=2",
     "--simulated-region-latency=5ms",
@@ -34,7 +36,6 @@ const SETTINGS: [&str; 11] = [
     // Retention is shortened from hours to minutes, so that a run reaches a steady state.
     "--hint-window=1m",
     "--anti-entropy-interval=5s",
-    "--reap-after=10m",
     "--backup-tombstone-retention=5m",
     "--session-timeout=5m",
     "--max-raft-archive-age=3m",
@@ -90,6 +91,7 @@ impl Machine {
         spec.peer_address.set_ip(peer_ip(region).into());
         spec.environment.extend(planted_bug.map(|bug| ("TEST_PLANTED_BUG".into(), bug.into())));
         spec.arguments.extend(SETTINGS.map(str::to_owned));
+        spec.arguments.push(format!("--reap-after={}s", REAP_AFTER.as_secs()));
         spec.arguments.extend([
             format!("--region={region_name}"),
             format!("--memory={}MiB", MEMORY_BYTES >> 20),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use coterie_test_support::binary::coterie_command;
+use coterie_test_support::certificates::unix_time;
 use coterie_test_support::harness::{run_to_completion, run_with_timeout};
 use coterie_test_support::rng::SimRng;
 use serde_json::Value;
@@ -13,7 +14,7 @@ use tokio::sync::watch;
 
 use crate::access::{Access, Endpoint, REGIONS};
 use crate::cluster::{STEP_TIMEOUT, SoakCluster, elements};
-use crate::machine::{Machine, write_secret};
+use crate::machine::{Machine, REAP_AFTER, write_secret};
 use crate::timeline::Rollback;
 use crate::workloads::{Workloads, is_large_run};
 
@@ -231,6 +232,25 @@ impl<'a> Operator<'a> {
                 self.cluster.check_ok(member, ignored)?;
                 let status = self.cluster.get_json(member, "/v1/admin/status")?;
                 ensure!(status["ring"]["moving"] == 0, "partitions are moving");
+            }
+            Ok(())
+        })
+    }
+
+    /// Waits until the reap floors of all members are above every reap fence so far.
+    pub(crate) fn wait_until_floors_rise(&self) -> Result<()> {
+        let fence = (unix_time() - REAP_AFTER).as_secs_f64();
+        self.wait_for("the reap floors rise", || {
+            for member in &self.members {
+                let metrics = self.cluster.request(member, "GET", "/metrics")?;
+                let prefix = "coterie_reap_floor_timestamp_seconds ";
+                let floor = metrics.lines().find_map(|line| line.strip_prefix(prefix));
+                let floor: f64 = floor.context("the metric is missing")?.parse()?;
+                ensure!(
+                    floor > fence,
+                    "the floor of {} is {floor}, not above {fence}",
+                    member.name
+                );
             }
             Ok(())
         })

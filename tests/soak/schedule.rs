@@ -74,6 +74,10 @@ impl Schedule {
             perform(operator, HEALTH_PROBE);
         }
         operator.wait_until_healthy()?;
+        // A quorum change feed survives the loss of all logs only if the floors rise in between.
+        if action.discards_log {
+            operator.wait_until_floors_rise()?;
+        }
         let recovered = timeline.now();
         timeline.sleep(self.pause)?;
         operator.wait_for("all workloads make progress", || {

@@ -30,24 +30,30 @@ pub(crate) struct Action {
     pub(crate) steps: Steps,
     /// Whether the action keeps every process and every replica in place, and adds little data.
     pub(crate) is_steady: bool,
+    /// Whether a replica loses its change log, or is replaced by one with a new log.
+    pub(crate) discards_log: bool,
 }
 
 impl Action {
     const fn steady(self) -> Self {
         Action { is_steady: true, ..self }
     }
+
+    const fn discarding_log(self) -> Self {
+        Action { discards_log: true, ..self }
+    }
 }
 
 const fn procedure(name: &'static str, run: fn(&mut Operator) -> Result<()>) -> Action {
-    Action { name, steps: Steps::Procedure(run), is_steady: false }
+    Action { name, steps: Steps::Procedure(run), is_steady: false, discards_log: false }
 }
 
 const fn exclusive(name: &'static str, run: fn(&mut Operator) -> Result<()>) -> Action {
-    Action { name, steps: Steps::Exclusive(run), is_steady: false }
+    Action { name, steps: Steps::Exclusive(run), is_steady: false, discards_log: false }
 }
 
 const fn fault(name: &'static str, fault: Fault) -> Action {
-    Action { name, steps: Steps::Fault(fault), is_steady: false }
+    Action { name, steps: Steps::Fault(fault), is_steady: false, discards_log: false }
 }
 
 pub(crate) const HEALTH_PROBE: Action = exclusive("health-probe", crate::health::probe);
@@ -61,10 +67,10 @@ pub(crate) const ACTIONS: &[Action] = &[
     procedure("transfer-leader", maintenance::transfer_leader).steady(),
     procedure("inspect", maintenance::inspect).steady(),
     procedure("add-node", membership::add_node),
-    procedure("decommission", membership::decommission),
-    procedure("remove-node", membership::remove_node),
-    procedure("replace-node", membership::replace_node),
-    procedure("replace-disk", membership::replace_disk),
+    procedure("decommission", membership::decommission).discarding_log(),
+    procedure("remove-node", membership::remove_node).discarding_log(),
+    procedure("replace-node", membership::replace_node).discarding_log(),
+    procedure("replace-disk", membership::replace_disk).discarding_log(),
     procedure("change-replicas", keyspaces::change_replicas),
     procedure("export-import", keyspaces::export_and_import).steady(),
     procedure("backup", backups::create_and_verify).steady(),
@@ -73,11 +79,11 @@ pub(crate) const ACTIONS: &[Action] = &[
     procedure("restore-keyspace", backups::restore_keyspace),
     exclusive("restore-cluster", backups::restore_cluster),
     procedure("take-images", recovery::take_images).steady(),
-    procedure("restore-node-image", recovery::restore_node_image),
+    procedure("restore-node-image", recovery::restore_node_image).discarding_log(),
     exclusive("restore-all-images", recovery::restore_all_images),
-    procedure("lose-engine", recovery::lose_engine),
-    procedure("corrupt-disk", recovery::corrupt_disk),
-    exclusive("lose-region", recovery::lose_region),
+    procedure("lose-engine", recovery::lose_engine).discarding_log(),
+    procedure("corrupt-disk", recovery::corrupt_disk).discarding_log(),
+    exclusive("lose-region", recovery::lose_region).discarding_log(),
     exclusive("lose-majority", recovery::lose_majority),
     procedure("rotate-ca", security::rotate_ca),
     procedure("rotate-keys", security::rotate_keys).steady(),
