@@ -26,14 +26,25 @@ pub(crate) struct Consumer {
     stream: WatchStream,
     latest: BTreeMap<String, WatchEvent>,
     has_snapshot: bool,
+    /// Whether the keyspace is strong, so that even an incomplete snapshot has tokens.
+    is_strong: bool,
 }
 
 impl Consumer {
     /// Resumes from `token`, or starts with a snapshot and reads all of it.
-    pub(crate) async fn start(keyspace: &Keyspace, token: Option<String>) -> Consumer {
+    async fn start(keyspace: &Keyspace, token: Option<String>) -> Consumer {
+        Consumer::open(keyspace, token, false).await
+    }
+
+    /// Like [`Consumer::start`], but for either kind of keyspace.
+    pub(crate) async fn open(
+        keyspace: &Keyspace,
+        token: Option<String>,
+        is_strong: bool,
+    ) -> Consumer {
         let has_snapshot = token.is_some();
         let stream = keyspace.watch().snapshot().resume_from(token).await.expect("a watch");
-        let mut consumer = Consumer { stream, latest: BTreeMap::new(), has_snapshot };
+        let mut consumer = Consumer { stream, latest: BTreeMap::new(), has_snapshot, is_strong };
         consumer.read_until(|consumer| consumer.has_snapshot).await;
         consumer
     }
@@ -47,7 +58,8 @@ impl Consumer {
             while !is_done(self) {
                 let batch = self.stream.next().await.expect("the watch must continue");
                 self.has_snapshot |= batch.completes_snapshot;
-                assert_eq!(batch.token.is_empty(), !self.has_snapshot, "{batch:?}");
+                let can_resume = self.has_snapshot || self.is_strong;
+                assert_eq!(batch.token.is_empty(), !can_resume, "{batch:?}");
                 for event in batch.events {
                     if self.latest.get(&event.key).is_none_or(|old| old.version < event.version) {
                         self.latest.insert(event.key.clone(), event);

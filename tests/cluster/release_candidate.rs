@@ -144,9 +144,13 @@ fn check_sloppy_writes(node: &NodeProcess) {
     }
 }
 
+async fn watch(node: &NodeProcess, keyspace: &str, token: Option<String>) -> Consumer {
+    Consumer::open(&connect(node, keyspace), token, keyspace == "strong").await
+}
+
 /// Checks that a watch resumes with the changes that the old version made after `token`.
 async fn check_feed(node: &NodeProcess, keyspace: &str, token: String) {
-    let mut consumer = Consumer::start(&connect(node, keyspace), Some(token)).await;
+    let mut consumer = watch(node, keyspace, Some(token)).await;
     for key in ["logged-value", "late"] {
         let event = consumer.wait_for(key, |event| event.value.is_some()).await;
         assert!(!event.is_snapshot, "{event:?}");
@@ -179,11 +183,8 @@ fn upgrade_keeps_data_of_every_kind() {
     stop_nodes(&mut cluster.nodes);
     start_nodes(&mut cluster.nodes, old_binary());
     wait_until_healthy(&mut cluster);
-    let tokens = FEED_KEYSPACES.map(|name| {
-        runtime.block_on(async {
-            Consumer::start(&connect(&cluster.nodes[0], name), None).await.token()
-        })
-    });
+    let tokens =
+        FEED_KEYSPACES.map(|name| runtime.block_on(watch(&cluster.nodes[0], name, None)).token());
     write_round(&cluster, ROUNDS[1]);
     apply(&cluster, "keyspace create single -n 1");
     for keyspace in KEYSPACES {
