@@ -578,7 +578,7 @@ fn ca_changes_only_on_request_and_cli_fetches_new_ca() {
         },
     );
 
-    // Members will stop presenting the previous CA, so a new node must not be told to pin it.
+    // Members will stop presenting the previous CA, so a probe must not return it for pinning.
     let current = certificate_fingerprint(&read_key_file(first, "ca.pem"));
     let runtime = Runtime::new().expect("a runtime");
     wait_until("a probe returns the new CA", WAIT_TIMEOUT, || {

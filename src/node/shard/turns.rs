@@ -436,7 +436,7 @@ mod planted {
 
     use super::*;
 
-    /// Responds immediately, and returns `None` so that nobody waits for the commit.
+    /// Responds immediately, and returns `None` so that no requester waits for the commit.
     pub(super) fn respond_early(
         requester: Option<Requester>,
         response: &CallResponse,
