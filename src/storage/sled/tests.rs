@@ -270,16 +270,6 @@ fn threads_waiting_on_failed_write_get_an_error() {
     }
 }
 
-/// Makes all further syncs fail for the file descriptor through which this process has `path` open.
-#[cfg(target_os = "linux")]
-fn fail_syncs_of(path: &Path) {
-    let open = fs::read_dir("/proc/self/fd").unwrap().filter_map(Result::ok);
-    let mut found =
-        open.filter(|entry| fs::read_link(entry.path()).is_ok_and(|target| target == path));
-    let fd = found.next().unwrap().file_name().to_str().unwrap().parse().unwrap();
-    coterie_libc_overrides::testing::fail_syncs_of(fd);
-}
-
 #[cfg(target_os = "linux")]
 fn read_and_write_until_syncs_fail() {
     const ROWS: u64 = 20_000;
@@ -295,7 +285,8 @@ fn read_and_write_until_syncs_fail() {
         engine.apply(&rows.collect::<Vec<_>>(), Lsn(1_000 + round))
     };
     (0..ROWS / 1_000).for_each(|round| write(round).unwrap());
-    fail_syncs_of(&harness.dir.path().join("engine").join("db"));
+    let data_file = harness.dir.path().join("engine").join(layout::DATA_FILE);
+    coterie_libc_overrides::testing::fail_syncs_of(data_file.canonicalize().unwrap());
     let (sender, results) = std::sync::mpsc::channel();
     for reader in 0..READERS {
         let engine = Arc::clone(&engine);
@@ -309,7 +300,8 @@ fn read_and_write_until_syncs_fail() {
         };
         std::thread::Builder::new().spawn(read).unwrap();
     }
-    let failure = (ROWS..).find_map(|round| write(round).err());
+    // sled syncs at the end of each segment, which about eight rounds fill.
+    let failure = (ROWS..ROWS + 1_000).find_map(|round| write(round).err());
     assert!(is_failure(failure.as_ref()), "{failure:?}");
     for _ in 0..READERS {
         let failure = results.recv_timeout(Duration::from_secs(120)).expect("no reader may hang");
