@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use coterie_core::listing::{Direction, KeyRange, Page};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
+use coterie_test_support::rng::SimRng;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -76,8 +77,7 @@ pub(crate) fn test_seed() -> u64 {
 
 /// Returns `len` pseudorandom bytes derived from `seed`.
 pub(crate) fn random_value(seed: u64, len: usize) -> Bytes {
-    let mut rng = StdRng::seed_from_u64(seed);
-    (0..len).map(|_| rng.random::<u8>()).collect()
+    SimRng::new(seed).random_bytes(len).into()
 }
 
 /// Copies a directory recursively.
