@@ -309,8 +309,11 @@ fn reads_see_latest_write_during_flush_and_compaction() {
     let (keyspace, partition) = MAIN_PARTITION;
     harness.write_and_checkpoint(MAIN_PARTITION, 100, Some(1));
     std::thread::scope(|scope| {
-        let flusher = scope.spawn(|| {
-            while engine.stats().compactions < 3 {
+        // A failed assertion drops the sender, which stops the flusher.
+        let (_writing, stopped) = std::sync::mpsc::channel::<()>();
+        let flusher = scope.spawn(move || {
+            let is_writing = || stopped.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty);
+            while is_writing() && engine.stats().compactions < 3 {
                 engine.checkpoint().unwrap();
             }
         });

@@ -364,13 +364,9 @@ fn large_value_reads_are_atomic() {
     };
     write(0);
     let known: Vec<Bytes> = (0..7).map(|n| random_value(n, 260_000)).collect();
-    let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        scope.spawn(|| {
-            (1..100).for_each(write);
-            done.store(true, Ordering::Release);
-        });
-        while !done.load(Ordering::Acquire) {
+        let writer = scope.spawn(|| (1..100).for_each(write));
+        while !writer.is_finished() {
             let stored = engine.get((KEYSPACE, PARTITION), &Key::from("k")).unwrap().unwrap();
             assert!(known.contains(&stored), "read a mix of two writes");
         }
