@@ -81,28 +81,42 @@ fn reclaiming_is_bounded_and_resumes_after_a_crash() {
     }
 }
 
+/// Checkpoints the engine, as a node with little free space does after each slice of work. Returns
+/// the size of the file, rounded up to whole segments.
+fn checkpoint_and_measure(engine: &SledEngine) -> u64 {
+    engine.checkpoint().unwrap();
+    // sled frees no segment while an older call is running, even one of another test.
+    let marker = GarbageMarker::enqueue();
+    while !marker.collect() {
+        std::thread::yield_now();
+    }
+    engine.stats().disk_bytes.next_multiple_of(layout::SEGMENT_BYTES as u64)
+}
+
+/// The deletion first grows the file, because sled moves the remaining pages out of a segment before
+/// it frees the segment. The file may or may not shrink afterward, so its peak size is compared.
 #[test]
 fn space_of_dropped_partitions_is_reused() {
     let harness = start_with_rows();
     let engine = harness.sled();
     let value = random_value(1, 400_000);
-    let fill = |numbers: Range<u16>| {
-        for number in numbers {
-            let row = put_row_change(&number.to_string(), value.clone());
-            engine
-                .apply(&[RowChange { partition: PartitionId(number % 16), ..row }], Lsn(1))
-                .unwrap();
-        }
-        engine.checkpoint().unwrap();
-        engine.stats().disk_bytes
+    let write = |number: u16| {
+        let row = put_row_change(&number.to_string(), value.clone());
+        engine.apply(&[RowChange { partition: PartitionId(number % 16), ..row }], Lsn(1)).unwrap();
+        checkpoint_and_measure(engine)
     };
-    let before = fill(0..320);
+    let filled = (0..320).map(write).max().unwrap();
     for partition in (0..16).step_by(2) {
         engine.drop_partition((KEYSPACE, PartitionId(partition))).unwrap();
     }
-    reclaim_all(engine);
-    let after = fill(320..400);
-    assert!(after <= before + LOG_TAIL_BYTES, "the file grew from {before} to {after} bytes");
+    let mut peak = filled;
+    while engine.needs_reclaim() {
+        engine.reclaim(8).unwrap();
+        peak = peak.max(checkpoint_and_measure(engine));
+    }
+    assert!(peak <= filled + LOG_TAIL_BYTES, "the deletion grew {filled} to {peak} bytes");
+    let refilled = (320..400).map(write).max().unwrap();
+    assert!(refilled <= peak, "new rows grew the file from {peak} to {refilled} bytes");
 }
 
 #[test]
