@@ -32,7 +32,7 @@ fn overwrites_continue_while_a_node_is_down() {
 fn stored_hints_give_up_their_space_and_their_target_is_repaired() {
     let (mut cluster, disk) = start_cluster(3);
     cluster.nodes[2].kill();
-    cluster.nodes[0].put("/kv/missed", "value").expect_status(200);
+    cluster.nodes[0].put("/kv/missed?timeout=8s", "value").expect_status(200);
     store_hints(&cluster.nodes[0], &disk);
     wait_for_status(&cluster.nodes[1], "PENDING HINTS", true);
 
@@ -152,8 +152,13 @@ fn put(node: &NodeProcess, path: &str) {
 
 /// Stores 32 MiB of hints for a node that is down.
 fn store_hints(node: &NodeProcess, disk: &FaultyDisk) {
-    for _ in 0..64 {
-        put(node, "default/key");
+    const HINTS: u64 = 32 * MIB / VALUE_BYTES as u64;
+    const MAX_ROUNDS: usize = 20;
+    let initial = metric(node, "coterie_hints_stored_total ");
+    // A write leaves no hint if a slow sync has filled the node's buffer for hints.
+    for _ in 0..MAX_ROUNDS {
+        let stored = metric(node, "coterie_hints_stored_total ") - initial;
+        (stored..HINTS).for_each(|_| put(node, "default/key"));
     }
     wait_until("the hints are on disk", WAIT_TIMEOUT, || {
         let bytes = used_bytes(&disk.data.join("hints"));

@@ -18,6 +18,7 @@ mod fairness;
 mod feed;
 mod floors;
 mod health;
+mod hints;
 mod idempotency;
 mod journal;
 mod leader_regions;

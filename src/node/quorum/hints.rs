@@ -43,6 +43,10 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
 /// Above it, new hints are rejected.
 const MAX_UNWRITTEN_BYTES: usize = 16 << 20;
 
+/// The size of the buffered hints at which they are written without waiting for [`FLUSH_INTERVAL`].
+/// The rest of the buffer takes the hints that arrive during that write.
+const FLUSH_BYTES: usize = MAX_UNWRITTEN_BYTES / 4;
+
 /// How long the target node is given to apply a delivered hint. The timeout is sent along with the
 /// hint.
 const HINT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -275,12 +279,15 @@ impl HintedHandoff {
         mut stop: StopSignal,
     ) {
         let mut flushed_at = self.ownership.env.now();
+        let mut has_flush_failed = false;
         while !stop.is_stop_requested() {
-            // Flush periodically, or immediately if a sloppy quorum write is waiting.
-            let overdue = self.ownership.env.now().since(flushed_at) >= FLUSH_INTERVAL;
-            let needs_flush = overdue && self.log.buffered_bytes() > 0;
-            if needs_flush || !self.waiting.lock().is_empty() {
-                self.flush(&*completions).await;
+            let buffered_bytes = self.log.buffered_bytes();
+            let is_overdue =
+                buffered_bytes > 0 && self.ownership.env.now().since(flushed_at) >= FLUSH_INTERVAL;
+            // A failed flush leaves its hints in the buffer, and must not be retried at once.
+            let is_large = buffered_bytes >= FLUSH_BYTES && !has_flush_failed;
+            if is_overdue || is_large || !self.waiting.lock().is_empty() {
+                has_flush_failed = !self.flush(&*completions).await;
                 flushed_at = self.ownership.env.now();
             }
             let work = self.poll_deliveries();
@@ -304,8 +311,9 @@ impl HintedHandoff {
         }
     }
 
-    /// Writes and syncs the buffered hints, and notifies the writes that wait for them.
-    pub(crate) async fn flush(&self, completions: &dyn CommitListener) {
+    /// Writes and syncs the buffered hints, and notifies the writes that wait for them. Returns
+    /// whether the hints are durable.
+    pub(crate) async fn flush(&self, completions: &dyn CommitListener) -> bool {
         // Take the waiters before flushing, so that the flush includes all of their hints.
         let waiting = std::mem::take(&mut *self.waiting.lock());
         let log = Arc::clone(&self.log);
@@ -320,6 +328,7 @@ impl HintedHandoff {
         for waiter in waiting {
             completions.on_committed(waiter, outcome.clone());
         }
+        outcome.is_ok()
     }
 
     pub(crate) fn activity_status(&self) -> Activity {
