@@ -103,6 +103,9 @@ pub struct EngineStats {
     /// How many more bytes of free disk space a pending compaction needs before it can run, or 0 if
     /// there is enough free space.
     pub compaction_shortfall_bytes: u64,
+    /// Whether compactions have lacked space for so long that the engine can take only a limited
+    /// number of further checkpoints. Recurring work must leave those to drops.
+    pub is_compaction_stalled: bool,
     /// The number of row cache hits. 0 if the engine has no row cache.
     pub cache_hits: u64,
     /// The number of row cache misses.

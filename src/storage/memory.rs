@@ -24,6 +24,7 @@ pub struct MemoryDisk {
     open: Mutex<Weak<RwLock<EngineContents>>>,
     applied_bytes: AtomicU64,
     lookups: AtomicU64,
+    is_compaction_stalled: AtomicBool,
 }
 
 impl MemoryDisk {
@@ -41,6 +42,11 @@ impl MemoryDisk {
     /// Returns the number of single-key reads that engines on this disk have served.
     pub fn lookups(&self) -> u64 {
         self.lookups.load(Ordering::Relaxed)
+    }
+
+    /// Sets what engines on this disk report as [`EngineStats::is_compaction_stalled`].
+    pub fn set_compaction_stalled(&self, is_stalled: bool) {
+        self.is_compaction_stalled.store(is_stalled, Ordering::Relaxed);
     }
 
     /// Returns whether the row is durable.
@@ -193,7 +199,11 @@ impl Engine for MemoryEngine {
     }
 
     fn stats(&self) -> EngineStats {
-        EngineStats { checkpoints: self.checkpoints.load(Ordering::Relaxed), ..Default::default() }
+        EngineStats {
+            checkpoints: self.checkpoints.load(Ordering::Relaxed),
+            is_compaction_stalled: self.disk.is_compaction_stalled.load(Ordering::Relaxed),
+            ..Default::default()
+        }
     }
 }
 

@@ -43,6 +43,7 @@ mod runs;
 mod scale;
 mod sessions;
 mod shards;
+mod stalled_compaction;
 mod stalled_disks;
 mod superseded_writes;
 mod tagged_writes;

@@ -193,6 +193,9 @@ impl DueSweep {
                 let is_done = is_prepared && self.backfills.is_empty();
                 return Ok((!is_done).then(|| env.now() + RETRY_INTERVAL));
             }
+            if local.store.engine_stats().is_compaction_stalled {
+                return Ok(Some(env.now() + RETRY_INTERVAL));
+            }
             if !self.rate.is_ready(env.now()) {
                 return Ok(Some(self.rate.ready_at() + SWEEP_BURST / 2));
             }

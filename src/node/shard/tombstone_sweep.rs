@@ -121,6 +121,9 @@ async fn sweep(
         if !rate.is_ready(env.now()) {
             env.sleep_until(rate.ready_at()).await;
         }
+        while local.store.engine_stats().is_compaction_stalled {
+            env.sleep_until(env.now() + POLL_INTERVAL).await;
+        }
         // Unlike other background work, the sweep does not wait until the node is less busy. Under
         // sustained load it must keep up with the deletes, or the disk would fill.
         let store = Arc::clone(&local.store);

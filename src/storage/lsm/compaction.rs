@@ -50,6 +50,10 @@ const L0_ASSIST_RUNS: usize = 32;
 /// The number of runs in level 0 at which a flush waits for a merge of them that is in progress.
 pub(super) const L0_STALL_RUNS: usize = 64;
 
+/// The number of runs in level 0 at which the engine reports that compaction has stalled. Only a
+/// lack of space lets level 0 grow beyond [`L0_STALL_RUNS`].
+pub(super) const L0_REPORTED_RUNS: usize = 128;
+
 /// The number of runs in level 0 at which a flush waits for the space to merge them. The manifest
 /// stores the number of runs in one byte.
 pub(super) const L0_MAX_RUNS: usize = 254;
@@ -212,6 +216,7 @@ impl Compactor {
             stats.disk_bytes += state.disk_bytes();
             stats.compaction_shortfall_bytes =
                 stats.compaction_shortfall_bytes.max(shortfall_bytes);
+            stats.is_compaction_stalled |= state.l0_runs() >= L0_REPORTED_RUNS;
         }
         let largest_step_bytes = match &self.trees[..] {
             // An unconverted engine has no space for a copy of its tree, and must stay writable.

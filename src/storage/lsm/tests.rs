@@ -12,7 +12,9 @@ use coterie_core::types::GroupId;
 use lsm_tree::Guard as _;
 use tempfile::TempDir;
 
-use super::compaction::{L0_MAX_RUNS, L0_MERGE_RUNS, L0_STALL_RUNS, MIN_FREE_BYTES};
+use super::compaction::{
+    L0_MAX_RUNS, L0_MERGE_RUNS, L0_REPORTED_RUNS, L0_STALL_RUNS, MIN_FREE_BYTES,
+};
 use super::layout::TREE_COUNT;
 use super::merge::Merge;
 use super::view::LATEST_SEQNO;
@@ -543,6 +545,25 @@ fn flush_waits_for_space_and_then_merges_a_full_level_0() {
         harness.write_and_checkpoint(MAIN_PARTITION, 2, Some(1));
         assert!(harness.main_tree().lsm.l0_run_count() < L0_STALL_RUNS);
     }
+}
+
+#[test]
+fn drop_ends_a_stall_of_compactions() {
+    let mut harness = LsmHarness::manual();
+    harness.set_free_space(|| MIN_FREE_BYTES + MIB);
+    harness.write_and_checkpoint(MAIN_PARTITION, 500, Some(10_000));
+    for _ in 1..L0_REPORTED_RUNS {
+        assert!(!harness.lsm().stats().is_compaction_stalled);
+        harness.write_and_checkpoint(OTHER_PARTITION, 1, Some(1));
+    }
+    harness.compact();
+    assert!(harness.lsm().stats().is_compaction_stalled);
+
+    harness.lsm().drop_partition(MAIN_PARTITION).unwrap();
+    harness.lsm().checkpoint().unwrap();
+    harness.compact();
+    assert!(!harness.lsm().stats().is_compaction_stalled);
+    assert!(harness.bytes_on_disk() < MIB);
 }
 
 #[test]
