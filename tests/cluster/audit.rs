@@ -27,6 +27,11 @@ fn audit_log_records_admin_changes_and_audited_writes_and_rejections() {
         (0, ..) => Ok(()),
         rejected => Err(rejected),
     });
+    wait_until("the creation is logged", WAIT_TIMEOUT, || {
+        let text = fs::read_to_string(&log).unwrap_or_default();
+        let is_creation = |line: &str| line.contains("CreateKeyspace") && line.contains("done");
+        if text.lines().any(is_creation) { Ok(()) } else { Err(text) }
+    });
     // Rotate the log. After SIGHUP the node must write to a new file.
     let old = log.with_extension("1");
     fs::rename(&log, &old).expect("moved away");

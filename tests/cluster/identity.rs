@@ -282,7 +282,13 @@ fn leave_command_sent_to_the_leaving_node_completes() {
         leaving.join().expect("the command finishes")
     });
     assert_eq!(code, 0, "{stderr}");
-    assert_eq!(staying_node.member_states().expect("a status").len(), 3);
+    // The command has polled only one of the remaining members.
+    let count_members = |node: &NodeProcess| node.member_states().expect("a status").len();
+    assert!(cluster.nodes[..3].iter().any(|node| count_members(node) == 3));
+    wait_until("n1 has applied the removal", WAIT_TIMEOUT, || match count_members(staying_node) {
+        3 => Ok(()),
+        count => Err(count),
+    });
     wait_until_not_serving(leaving_node, &["has left the cluster"]);
     let (code, stdout, stderr) = run_coterie_cli(leaving_node, &["cluster", "members"]);
     assert!(code == 4 && stderr.contains("has left the cluster"), "{code} {stdout} {stderr}");

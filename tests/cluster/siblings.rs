@@ -50,7 +50,8 @@ fn sibling_values(reply: &HttpReply) -> Vec<String> {
 #[test]
 fn siblings_remain_until_a_write_observes_them() {
     let cluster = start_carts_cluster(5);
-    let first = put_cart(&cluster.nodes[0], "milk", None);
+    // A receipt counts the siblings on one owner, so every owner must have the first value.
+    let first = cluster.nodes[0].put("/v1/kv/carts/k?level=all", "milk").expect_status(200).json();
     assert_eq!(first["siblings"], 1);
     let second = put_cart(&cluster.nodes[1], "bread", None);
     assert_eq!(second["siblings"], 2);
@@ -181,6 +182,7 @@ fn grpc_client_and_cli_return_all_siblings() {
             data: Some(v1::put_request::Data::Value(value.to_owned())),
             keyspace: "carts".to_owned(),
             context,
+            level: v1::Level::All.into(),
             ..v1::PutRequest::default()
         };
         let put = grpc.block_on(grpc.kv().put(request)).expect("written").into_inner();
