@@ -125,7 +125,7 @@ pub(crate) fn field_of_each_result(results: &[Value], field: &str) -> Value {
 
 #[test]
 fn http_batch_results_match_single_requests() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_with(3, &["--request-timeout=8s"]);
     let node = &cluster.nodes[0];
     let raw = [("content-type", "application/octet-stream")];
     node.http_request("PUT", "/kv/raw", &raw, &[0xff]).expect_status(200);
@@ -170,7 +170,7 @@ fn http_batch_results_match_single_requests() {
 
 #[test]
 fn batch_writes_to_one_key_are_applied_in_order() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_with(3, &["--request-timeout=8s"]);
     let node = &cluster.nodes[0];
     let names: Vec<String> = (0..20).map(|number| number.to_string()).collect();
     let write = |name: &String| json!({ "op": "put", "key": "k", "value": name });

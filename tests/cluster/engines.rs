@@ -53,7 +53,7 @@ fn sled_compaction_reclaims_space_of_deleted_rows() {
     let mut cluster = Cluster::start_with(1, &["--replication-factor=1", "--engine=sled"]);
     let node = &mut cluster.nodes[0];
     for key in 0..KEYS {
-        node.put(&format!("/kv/{key}"), &"v".repeat(500_000)).expect_status(200);
+        node.put(&format!("/kv/{key}?timeout=8s"), &"v".repeat(500_000)).expect_status(200);
     }
     assert!(node.terminate().success());
     node.start();

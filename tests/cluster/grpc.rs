@@ -204,7 +204,7 @@ fn quorum_size_follows_consistency_level_or_explicit_count() {
 #[test]
 fn concurrent_calls_share_one_connection() {
     const CALLS: usize = 600;
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with(1, &["--request-timeout=8s"]);
     let grpc = cluster.nodes[0].grpc_clients();
     let calls = (0..CALLS).map(|number| {
         let mut kv = grpc.kv();

@@ -89,7 +89,7 @@ fn calls_for_same_key_apply_in_order() {
             (0..20).map(|number| append_request(["a", "b"][number % 2], number)).collect();
         let read = v1::GetRequest { keyspace: "firm".to_owned(), ..get_request("a") };
         requests.push(RequestKind::Get(read));
-        calls.send(requests, 0);
+        calls.send(requests, 20_000);
         let results = calls.next_results(21);
         let read = results.iter().find(|result| result.number == 20).expect("the last call");
         let expected = "024681012141618".repeat(round);

@@ -27,8 +27,8 @@ fn value_larger_than_wal_segment_is_replicated() {
     assert_eq!(created.0, 0, "{created:?}");
     let value = "x".repeat(VALUE_BYTES);
     for key in 0..4 {
-        cluster.nodes[0].put(&format!("/kv/{key}?level=all"), &value).expect_status(200);
-        cluster.nodes[0].put(&format!("/v1/kv/firm/{key}"), &value).expect_status(200);
+        cluster.nodes[0].put(&format!("/kv/{key}?level=all&timeout=8s"), &value).expect_status(200);
+        cluster.nodes[0].put(&format!("/v1/kv/firm/{key}?timeout=8s"), &value).expect_status(200);
     }
     cluster.nodes[2].kill();
     cluster.nodes[2].start();

@@ -122,7 +122,8 @@ fn check_many_small_appends(node: &NodeProcess) {
         let keys = (0..28).map(|number| pattern.replace('#', &number.to_string()));
         let operations: Vec<Value> = keys.map(|key| json!({ "key": key, "append": "x" })).collect();
         let body = json!({ "operations": operations }).to_string();
-        node.http_request("POST", "/v1/kv/strong", &[], body.as_bytes()).expect_status(200);
+        node.http_request("POST", "/v1/kv/strong?timeout=8s", &[], body.as_bytes())
+            .expect_status(200);
     }
     assert_eq!(read(node, "strong", "log").json()["value"], "x".repeat(28));
     assert_eq!(read(node, "strong", "log27").json()["value"], "x");

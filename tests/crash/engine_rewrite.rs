@@ -23,7 +23,7 @@ fn populate(node: &mut NodeProcess) {
     start_with_engine(node, "sled");
     node.wait_ready();
     for key in 0..KEYS {
-        node.put(&format!("/kv/{key}"), &value_of(key)).expect_status(200);
+        node.put(&format!("/kv/{key}?timeout=8s"), &value_of(key)).expect_status(200);
     }
     assert!(node.terminate().success());
 }

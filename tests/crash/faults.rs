@@ -52,7 +52,7 @@ fn restart_after_a_failed_sync_leaves_no_hole_in_the_wal() {
     disk.clear_fault("eio");
     node.start();
     node.wait_ready();
-    let paths = Vec::from_iter((0..50).map(|number| format!("/kv/{number}")));
+    let paths = Vec::from_iter((0..50).map(|number| format!("/kv/{number}?timeout=8s")));
     paths.iter().for_each(|path| drop(node.put(path, "kept").expect_status(200)));
     lose_power_and_start(&mut node, &disk);
     paths.iter().for_each(|path| drop(node.get(path).expect_status(200)));

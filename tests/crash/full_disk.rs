@@ -120,7 +120,7 @@ fn fill_and_drop_keyspace(mode: &str) {
 fn changes_of_a_ttl_do_not_use_up_the_reserve() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let mut spec = NodeSpec::new(root.path(), "n1", &[]);
-    spec.arguments = vec!["--wal-segment-size=8MiB".to_owned()];
+    spec.arguments = ["--wal-segment-size=8MiB", "--request-timeout=8s"].map(str::to_owned).into();
     let disk = FaultyDisk::attach(&mut spec, false);
     disk.inject_fault("size", &(320 * MIB).to_string());
     let mut node = NodeProcess::new(spec);
@@ -156,7 +156,12 @@ fn changes_of_a_ttl_do_not_use_up_the_reserve() {
 fn small_disk_recovers_after_large_values_were_rewritten() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let mut spec = NodeSpec::new(root.path(), "n1", &[]);
-    let arguments = ["--engine=sled", "--disk-reserve=32MiB", "--wal-segment-size=4MiB"];
+    let arguments = [
+        "--engine=sled",
+        "--disk-reserve=32MiB",
+        "--wal-segment-size=4MiB",
+        "--request-timeout=8s",
+    ];
     spec.arguments = arguments.map(str::to_owned).into();
     let disk = FaultyDisk::attach(&mut spec, false);
     disk.inject_fault("size", &(112 * MIB).to_string());

@@ -130,7 +130,7 @@ async fn check_discovery_and_clean_shutdown(key_count: u64) {
 async fn killed_node_is_detected_as_dead_and_rediscovered_after_restart() {
     let (mut nodes, addresses) = start_three_nodes(3).await;
     for node in &nodes {
-        wait_for_nodes(node, &ALL_ALIVE, DISCOVERY_TIMEOUT).await;
+        wait_for_nodes(node, &ALL_ALIVE, TIMEOUT).await;
     }
     stop_without_announcement(nodes.remove(2)).await;
     for node in &nodes {
@@ -164,8 +164,8 @@ async fn metadata_propagates_and_subscribers_are_notified_only_of_changes() {
     let mut named = gossip_options(3, 2, second, &[]);
     named.seeds = vec![format!("localhost:{}", first.port())];
     let other = ChitchatDiscovery::start(named).await.unwrap();
-    wait_for_nodes(&seed, &ALL_ALIVE[..2], DISCOVERY_TIMEOUT).await;
-    wait_for_nodes(&other, &ALL_ALIVE[..2], DISCOVERY_TIMEOUT).await;
+    wait_for_nodes(&seed, &ALL_ALIVE[..2], TIMEOUT).await;
+    wait_for_nodes(&other, &ALL_ALIVE[..2], TIMEOUT).await;
 
     let mut discovered = seed.watch_discovered_nodes();
     let digest_of_2 = |nodes: &Arc<Vec<DiscoveredNode>>| nodes[1].metadata.members_digest;

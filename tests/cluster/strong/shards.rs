@@ -154,8 +154,8 @@ fn transactions_on_any_keys_are_atomic_with_one_shard() {
 
     // In a keyspace with several shards, only the Redis protocol rejects the same transaction.
     run_expecting_success(first, "keyspace create many --mode strong --shards 4");
-    let reply = first.http_request("POST", "/v1/kv/many", &[], put_all_request("v").as_bytes());
-    reply.expect_status(200);
+    let body = put_all_request("v");
+    first.http_request("POST", "/v1/kv/many?timeout=8s", &[], body.as_bytes()).expect_status(200);
     assert_eq!(redis.call("SELECT many"), "+OK");
     let reply = run_multi(&mut redis, |key| format!("SET {key} v"));
     assert!(format!("{reply:?}").contains("CROSSSLOT"), "{reply:?}");

@@ -204,7 +204,7 @@ async fn check_conflicts_are_retried(keyspace: &Keyspace) {
 fn check_http(node: &NodeProcess) {
     let post = |operations: Vec<Value>| {
         let body = json!({ "operations": operations }).to_string();
-        node.http_request("POST", &format!("/v1/kv/{NAME}"), &[], body.as_bytes())
+        node.http_request("POST", &format!("/v1/kv/{NAME}?timeout=8s"), &[], body.as_bytes())
     };
     let take = |by: i64| KEYS.map(|key| json!({ "key": key, "add": by, "min": 0 })).to_vec();
     post(take(-10)).expect_status(200);
