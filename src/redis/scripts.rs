@@ -31,8 +31,11 @@ use crate::pubsub::SCRIPT_NAMESPACE;
 /// Maximum number of cached scripts.
 const MAX_SCRIPTS: usize = 10_000;
 
-/// Maximum total size of the cached scripts.
+/// Maximum total size of the cached scripts on any node.
 const MAX_CACHE_BYTES: usize = 32 << 20;
+
+/// The cached scripts may take at most 1/`MEMORY_DIVISOR` of `--memory`.
+const MEMORY_DIVISOR: u64 = 64;
 
 /// The length of a SHA-1 digest in hexadecimal digits.
 const DIGEST_LENGTH: usize = 40;
@@ -65,7 +68,8 @@ pub(crate) struct ScriptCache {
 impl ScriptCache {
     pub(crate) fn new(node: Arc<Node>) -> Arc<ScriptCache> {
         let compiler = Compiler::new(Arc::clone(&node));
-        let cache = Arc::new(ScriptCache { node, scripts: Mutex::default(), compiler });
+        let scripts = Mutex::new(Scripts::new(max_cache_bytes(node.config.memory)));
+        let cache = Arc::new(ScriptCache { node, scripts, compiler });
         let listener: Weak<ScriptCache> = Arc::downgrade(&cache);
         cache.node.broadcasts.add_listener(SCRIPT_NAMESPACE, listener);
         cache
@@ -213,6 +217,12 @@ impl Listener for ScriptCache {
     }
 }
 
+/// Returns the size of the cache on a node with the given memory limit.
+fn max_cache_bytes(memory: Option<u64>) -> usize {
+    let share = memory.and_then(|memory| usize::try_from(memory / MEMORY_DIVISOR).ok());
+    share.map_or(MAX_CACHE_BYTES, |share| share.min(MAX_CACHE_BYTES))
+}
+
 fn apply_broadcast(scripts: &Mutex<Scripts>, message: &TopicMessage) {
     let topic = message.topic.as_bytes();
     let (topic, user) = match topic.split_last_chunk() {
@@ -222,7 +232,7 @@ fn apply_broadcast(scripts: &Mutex<Scripts>, message: &TopicMessage) {
     let origin = match topic {
         LOAD_TOPIC => Origin::Loaded,
         EVAL_TOPIC => Origin::Evaluated,
-        FLUSH_TOPIC => return *scripts.lock() = Scripts::default(),
+        FLUSH_TOPIC => return scripts.lock().clear(),
         _ => return,
     };
     if let Ok(digest) = sha1_hex(&message.payload).as_bytes().try_into() {
@@ -256,11 +266,11 @@ struct Script {
 }
 
 impl Script {
-    /// Returns the number of bytes that are charged to the user's share of the cache. A small
-    /// script is charged a minimum size, because it also counts toward the limit on the number of
-    /// scripts.
-    fn share_bytes(&self) -> usize {
-        self.source.len().max(MAX_CACHE_BYTES / MAX_SCRIPTS)
+    /// Returns the number of bytes that are charged to the user's share of a cache of `max_bytes`.
+    /// A small script is charged a minimum size, because it also counts toward the limit on the
+    /// number of scripts.
+    fn share_bytes(&self, max_bytes: usize) -> usize {
+        self.source.len().max(max_bytes / MAX_SCRIPTS)
     }
 }
 
@@ -273,12 +283,21 @@ struct Scripts {
     by_digest: BTreeMap<Digest, Script>,
     by_rank: BTreeMap<Rank, Digest>,
     bytes: usize,
+    max_bytes: usize,
     shares: Shares,
     /// The number of insertions and lookups so far.
     uses: u64,
 }
 
 impl Scripts {
+    fn new(max_bytes: usize) -> Scripts {
+        Scripts { max_bytes, ..Scripts::default() }
+    }
+
+    fn clear(&mut self) {
+        *self = Scripts::new(self.max_bytes);
+    }
+
     fn get(&mut self, digest: &Digest) -> Option<Argument> {
         self.record_use(digest, Origin::Evaluated)
     }
@@ -299,16 +318,16 @@ impl Scripts {
         if self.record_use(&digest, origin).is_some() {
             return;
         }
-        while (self.by_digest.len() >= MAX_SCRIPTS || self.bytes + source.len() > MAX_CACHE_BYTES)
+        while (self.by_digest.len() >= MAX_SCRIPTS || self.bytes + source.len() > self.max_bytes)
             && let Some(evicted) = self.remove_next_to_evict()
         {
             self.bytes -= evicted.source.len();
-            self.shares.remove(evicted.rank.user, evicted.share_bytes());
+            self.shares.remove(evicted.rank.user, evicted.share_bytes(self.max_bytes));
         }
         self.uses += 1;
         let script = Script { source, rank: Rank { user, origin, last_use: self.uses } };
         self.bytes += script.source.len();
-        self.shares.add(user, script.share_bytes());
+        self.shares.add(user, script.share_bytes(self.max_bytes));
         self.by_rank.insert(script.rank, digest);
         self.by_digest.insert(digest, script);
     }
@@ -333,7 +352,7 @@ mod tests {
 
     #[test]
     fn evaluated_scripts_do_not_evict_loaded_or_recently_used_ones() {
-        let mut scripts = Scripts::default();
+        let mut scripts = Scripts::new(MAX_CACHE_BYTES);
         scripts.insert(USER, digest(0), Argument::new(b"loaded"), Origin::Loaded);
         scripts.insert(USER, digest(1), Argument::new(b"in use"), Origin::Evaluated);
         for number in 2..2 * MAX_SCRIPTS {
@@ -347,7 +366,7 @@ mod tests {
 
     #[test]
     fn one_user_does_not_evict_the_scripts_of_another() {
-        let mut scripts = Scripts::default();
+        let mut scripts = Scripts::new(MAX_CACHE_BYTES);
         scripts.insert(UserId(2), digest(0), Argument::new(b"other"), Origin::Evaluated);
         for number in 1..2 * MAX_SCRIPTS {
             scripts.insert(USER, digest(number), Argument::new(b"flood"), Origin::Loaded);
@@ -357,19 +376,24 @@ mod tests {
 
     #[test]
     fn cache_stays_within_its_size_limit() {
-        let mut scripts = Scripts::default();
         let source = Argument::new(&vec![b' '; MAX_SCRIPT_BYTES]);
-        for number in 0..100 {
-            scripts.insert(USER, digest(number), source.clone(), Origin::Loaded);
+        for (memory, bytes) in
+            [(None, 32 << 20), (Some(8 << 30), 32 << 20), (Some(256 << 20), 4 << 20)]
+        {
+            let mut scripts = Scripts::new(max_cache_bytes(memory));
+            scripts.clear();
+            for number in 0..100 {
+                scripts.insert(USER, digest(number), source.clone(), Origin::Loaded);
+            }
+            assert_eq!(scripts.bytes, bytes);
+            assert_eq!(scripts.by_rank.len(), bytes / MAX_SCRIPT_BYTES);
+            assert!(scripts.get(&digest(99)).is_some());
         }
-        assert_eq!(scripts.bytes, MAX_CACHE_BYTES);
-        assert_eq!(scripts.by_rank.len(), MAX_CACHE_BYTES / MAX_SCRIPT_BYTES);
-        assert!(scripts.get(&digest(99)).is_some());
     }
 
     #[test]
     fn broadcasts_add_and_remove_scripts() {
-        let shared = Mutex::new(Scripts::default());
+        let shared = Mutex::new(Scripts::new(MAX_CACHE_BYTES));
         let send = |topic: &[u8]| {
             apply_broadcast(
                 &shared,
