@@ -714,6 +714,11 @@ impl RequestGuard {
         self.track_chunk(chunk, reservation)
     }
 
+    /// Like [`Self::track_response_chunk`], for a chunk that is already charged to a budget.
+    pub fn track_charged_response_chunk(&self, chunk: Bytes) -> Bytes {
+        self.track_chunk(chunk, ())
+    }
+
     /// Like [`Self::track_response_chunk`], but charges the budget for unauthenticated clients.
     pub fn track_unauthenticated_response_chunk(&self, chunk: Bytes) -> Bytes {
         let charge = UnauthenticatedCharge::new(&self.connection, chunk.len());

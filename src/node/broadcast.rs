@@ -7,7 +7,11 @@
 //!
 //! Delivery never waits. Each subscriber has a bounded mailbox, and a subscriber whose mailbox
 //! overflows is evicted: it receives [`Evicted`] instead of a stream with a gap.
+//!
+//! All subscribers share one copy of a payload. A large one stays charged to a pool until the last
+//! of them has sent it, and a subscriber is also evicted if that pool is full.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -42,6 +46,10 @@ const MAX_MAILBOX_BYTES: usize = 32 << 20;
 
 /// Maximum size of a mailbox while the memory budget for all mailboxes is exhausted.
 const MAX_SMALL_MAILBOX_BYTES: usize = 64 << 10;
+
+/// A payload above this size is charged to the pool for large messages. A server must send it
+/// without copying it, because the number of subscribers would multiply its memory.
+pub const MAX_COPIED_PAYLOAD_BYTES: usize = 64 << 10;
 
 /// Estimated memory of a subscription or a waiting message, excluding its topic and payload.
 const ENTRY_OVERHEAD_BYTES: usize = 160;
@@ -107,6 +115,7 @@ struct Mailbox {
     state: Mutex<MailboxState>,
     changed: Notify,
     matcher: Matcher,
+    user: UserId,
 }
 
 struct MailboxState {
@@ -114,6 +123,34 @@ struct MailboxState {
     /// The size of `deliveries`, as a share of the budget for all mailboxes.
     reservation: ByteReservation,
     is_evicted: bool,
+}
+
+/// The copy of a payload that its subscribers share.
+struct SharedPayload {
+    bytes: Bytes,
+    /// The references to a large payload that are charged to each user's share of the pool.
+    charged: BTreeMap<UserId, Bytes>,
+}
+
+impl SharedPayload {
+    /// Returns the payload for a subscriber of `user`, or `None` if it is large and the user's share
+    /// of `pool` is full.
+    fn for_user(&mut self, user: UserId, pool: &Arc<ByteBudget>) -> Option<Bytes> {
+        if self.bytes.len() <= MAX_COPIED_PAYLOAD_BYTES {
+            return Some(self.bytes.clone());
+        }
+        if let Entry::Vacant(entry) = self.charged.entry(user) {
+            let share = pool.for_user(user);
+            // The common total does not apply, because a rejection ends the subscription.
+            if share.used_bytes() >= share.max_bytes {
+                return None;
+            }
+            let mut reservation = share.new_reservation();
+            reservation.force_grow(self.bytes.len());
+            entry.insert(reservation.attach_to(self.bytes.clone()));
+        }
+        self.charged.get(&user).cloned()
+    }
 }
 
 /// The mailboxes of the subscribers of each topic or pattern, by subscriber ID.
@@ -160,6 +197,8 @@ pub(crate) struct SubscriptionRegistry {
     next_subscriber_id: AtomicU64,
     mailbox_budget: Arc<ByteBudget>,
     subscription_budget: Arc<ByteBudget>,
+    /// The pool for payloads above [`MAX_COPIED_PAYLOAD_BYTES`].
+    large_messages: Arc<ByteBudget>,
     /// Modified only while the write lock on `scopes` is held.
     patterns: Mutex<PatternShares>,
     metrics: Arc<Metrics>,
@@ -167,13 +206,18 @@ pub(crate) struct SubscriptionRegistry {
 
 impl SubscriptionRegistry {
     /// Creates a registry. Waiting messages and subscriptions may each use `max_bytes` of memory.
-    pub(crate) fn new(max_bytes: usize, metrics: Arc<Metrics>) -> SubscriptionRegistry {
+    pub(crate) fn new(
+        max_bytes: usize,
+        large_messages: Arc<ByteBudget>,
+        metrics: Arc<Metrics>,
+    ) -> SubscriptionRegistry {
         SubscriptionRegistry {
             scopes: RwLock::default(),
             listeners: RwLock::default(),
             next_subscriber_id: AtomicU64::new(0),
             mailbox_budget: ByteBudget::new(max_bytes),
             subscription_budget: ByteBudget::new(max_bytes),
+            large_messages,
             patterns: Mutex::default(),
             metrics,
         }
@@ -192,6 +236,7 @@ impl SubscriptionRegistry {
                 state: Mutex::new(state),
                 changed: Notify::new(),
                 matcher,
+                user,
             }),
             names: BTreeMap::new(),
             reservation: self.subscription_budget.for_user(user).new_reservation(),
@@ -280,16 +325,20 @@ impl SubscriptionRegistry {
         let matching = matching.map(|(pattern, mailboxes)| (Some(pattern), mailboxes));
         // The payload may be a slice of a script's reply. Copy it, so that a waiting message does
         // not keep the whole reply in memory.
-        let mut copy: Option<TopicMessage> = None;
+        let mut copy = None;
         let mut count = 0;
         for (pattern, mailboxes) in direct.chain(matching) {
-            let copy = copy.get_or_insert_with(|| TopicMessage {
-                topic: message.topic.clone(),
-                payload: Bytes::copy_from_slice(&message.payload),
+            let copy = copy.get_or_insert_with(|| SharedPayload {
+                bytes: Bytes::copy_from_slice(&message.payload),
+                charged: BTreeMap::new(),
             });
             for mailbox in mailboxes.values() {
-                let pattern = pattern.cloned();
-                let delivery = Delivery { namespace, pattern, message: copy.clone() };
+                let payload = copy.for_user(mailbox.user, &self.large_messages);
+                let delivery = payload.map(|payload| Delivery {
+                    namespace,
+                    pattern: pattern.cloned(),
+                    message: TopicMessage { topic: message.topic.clone(), payload },
+                });
                 count += u64::from(self.push(mailbox, delivery));
             }
         }
@@ -297,8 +346,9 @@ impl SubscriptionRegistry {
         count
     }
 
-    /// Adds a delivery to a mailbox, or evicts its subscriber. Returns whether it was added.
-    fn push(&self, mailbox: &Mailbox, delivery: Delivery) -> bool {
+    /// Adds a delivery to a mailbox, and returns whether it was added. Evicts the subscriber if the
+    /// mailbox is full, or if `delivery` is `None` because there is no memory for the payload.
+    fn push(&self, mailbox: &Mailbox, delivery: Option<Delivery>) -> bool {
         let mut state = mailbox.state.lock();
         if state.is_evicted {
             return false;
@@ -306,10 +356,13 @@ impl SubscriptionRegistry {
         let budget = state.reservation.budget();
         let is_exhausted = budget.used_bytes() > budget.max_bytes;
         let max_bytes = if is_exhausted { MAX_SMALL_MAILBOX_BYTES } else { MAX_MAILBOX_BYTES };
-        let bytes = delivery.size_bytes();
-        let fits = state.deliveries.is_empty() || state.reservation.bytes() + bytes <= max_bytes;
-        if fits {
-            state.reservation.force_grow(bytes);
+        let delivery = delivery.filter(|delivery| {
+            state.deliveries.is_empty()
+                || state.reservation.bytes() + delivery.size_bytes() <= max_bytes
+        });
+        let fits = delivery.is_some();
+        if let Some(delivery) = delivery {
+            state.reservation.force_grow(delivery.size_bytes());
             state.deliveries.push_back(delivery);
         } else {
             state.is_evicted = true;
@@ -473,7 +526,8 @@ mod tests {
     const PATTERNS: Scope = Scope { namespace: NAMESPACE, kind: SubscriptionKind::Pattern };
 
     fn new_registry(max_bytes: usize) -> Arc<SubscriptionRegistry> {
-        Arc::new(SubscriptionRegistry::new(max_bytes, Arc::default()))
+        let large_messages = ByteBudget::new(max_bytes.saturating_mul(4));
+        Arc::new(SubscriptionRegistry::new(max_bytes, large_messages, Arc::default()))
     }
 
     fn key(name: &str) -> Key {
@@ -555,6 +609,34 @@ mod tests {
         assert_eq!(counts, [2, 2, 2, 2, 1, 1, 1, 1]);
         assert_eq!(slow.take(1), Err(Evicted));
         assert_eq!(registry.mailbox_budget.used_bytes(), 0);
+    }
+
+    #[test]
+    fn large_payload_is_charged_once_until_its_last_subscriber_has_sent_it() {
+        let registry = new_registry(1 << 20);
+        let subscribers = ["t"; 10].map(|name| subscribe(&registry, TOPICS, name));
+        assert_eq!(publish(&registry, "t", vec![0; 1 << 20]), 10);
+        let mut unsent = Vec::from_iter(subscribers.iter().map(|it| it.take(1).unwrap()));
+        while !unsent.is_empty() {
+            assert_eq!(registry.large_messages.used_bytes(), 1 << 20);
+            unsent.pop();
+        }
+        assert_eq!(registry.large_messages.used_bytes(), 0);
+    }
+
+    #[test]
+    fn stalled_subscribers_of_separate_topics_fill_only_their_users_share() {
+        let registry = new_registry(1 << 20);
+        let receive = |user, topic: String, bytes| {
+            let mut subscriber = registry.subscriber(UserId(user), |_, _| false);
+            subscriber.subscribe(TOPICS, &key(&topic)).unwrap();
+            publish(&registry, &topic, vec![0; bytes]);
+            subscriber.take(1)
+        };
+        let unsent = Vec::from_iter((0..10).map(|topic| receive(1, topic.to_string(), 1 << 20)));
+        assert_eq!(unsent.iter().flatten().count(), 3);
+        assert!(receive(1, "small".into(), MAX_COPIED_PAYLOAD_BYTES).is_ok());
+        assert!(receive(2, "other".into(), 1 << 20).is_ok());
     }
 
     #[test]

@@ -172,6 +172,28 @@ impl RespValue {
         matches!((self, is_resp3), (RespValue::Pairs(_), true) | (RespValue::NestedMap(_), false))
     }
 
+    /// Like [`write`](Self::write), but does not copy the payload of a push, which is its last
+    /// element, if that is a bulk string above `max_copied_bytes`. Instead, stops before the payload
+    /// and returns it. The caller must send it after `out`, followed by CRLF.
+    pub fn write_until_large_payload(
+        &self,
+        is_resp3: bool,
+        max_copied_bytes: usize,
+        out: &mut Vec<u8>,
+    ) -> Option<Bytes> {
+        if let RespValue::Push(values) = self
+            && let [leading @ .., RespValue::Bulk(payload)] = &values[..]
+            && payload.len() > max_copied_bytes
+        {
+            write_line(if is_resp3 { '>' } else { '*' }, values.len(), out);
+            leading.iter().for_each(|value| value.write(is_resp3, out));
+            write_line('$', payload.len(), out);
+            return Some(payload.clone());
+        }
+        self.write(is_resp3, out);
+        None
+    }
+
     /// Appends the encoded value to `out`, in RESP3 if `is_resp3` is true and in RESP2 otherwise.
     pub fn write(&self, is_resp3: bool, out: &mut Vec<u8>) {
         match self {

@@ -29,6 +29,7 @@ use coterie_core::types::Moment;
 use coterie_net::budget::ByteReservation;
 use coterie_net::connections::port::RedisClient;
 use coterie_net::connections::{ConnectionState, RequestGuard};
+use coterie_node::broadcast::MAX_COPIED_PAYLOAD_BYTES;
 use coterie_node::service::Node;
 use coterie_redis_engine::batch::CommandArguments;
 use coterie_redis_engine::command::Argument;
@@ -235,8 +236,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
         let mut messages = self.session.subscriber.next_messages().now_or_never();
         loop {
             if let Some(messages) = messages {
-                let out = self.session.encode(&messages.map_err(Some)?);
-                self.send(out).await?;
+                self.send_messages(messages.map_err(Some)?).await?;
             }
             messages = tokio::select! { biased;
                 () = self.finish.notified() => {
@@ -246,6 +246,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
                 messages = self.session.subscriber.next_messages() => Some(messages),
             };
         }
+    }
+
+    /// Sends the frames of pub/sub messages, without copying large payloads.
+    async fn send_messages(&mut self, messages: Vec<RespValue>) -> Result<(), CloseReason> {
+        let is_resp3 = self.session.is_resp3;
+        let mut out = Vec::new();
+        for message in messages {
+            let payload =
+                message.write_until_large_payload(is_resp3, MAX_COPIED_PAYLOAD_BYTES, &mut out);
+            if let Some(payload) = payload {
+                self.send(std::mem::replace(&mut out, b"\r\n".to_vec())).await?;
+                let payload =
+                    RequestGuard::new(&self.connection).track_charged_response_chunk(payload);
+                self.send_tracked(payload).await?;
+            }
+        }
+        self.send(out).await
     }
 
     /// Executes commands and sends their replies.
@@ -376,6 +393,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
             false => request.track_unauthenticated_response_chunk(Bytes::from(out)),
         };
         drop(request);
+        self.send_tracked(out).await
+    }
+
+    /// Writes bytes that the connection already tracks as an unread response.
+    async fn send_tracked(&mut self, out: Bytes) -> Result<(), CloseReason> {
         self.node.local.metrics.redis_sent_bytes.inc_by(out.len() as u64);
         self.socket.write(&out).await.map_err(|_| None)
     }

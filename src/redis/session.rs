@@ -13,6 +13,7 @@ use coterie_core::load::shares::UserId;
 use coterie_core::message::TopicMessage;
 use coterie_core::types::Moment;
 use coterie_net::connections::ConnectionState;
+use coterie_node::broadcast::{Evicted, MAX_COPIED_PAYLOAD_BYTES};
 use coterie_node::frontend::admission::{check_connection_limit, memory_budget_exhausted_error};
 use coterie_node::frontend::callers::{
     authenticate_connection, identify_caller, log_denied_request,
@@ -51,7 +52,7 @@ pub(crate) struct Session<'a> {
     client: Arc<Client>,
     caller: Arc<Caller>,
     database: DatabaseName,
-    is_resp3: bool,
+    pub(crate) is_resp3: bool,
     pub(crate) transaction: Transaction,
     pub(crate) subscriber: Subscriber,
     /// If set, all commands except `AUTH`, `HELLO`, `QUIT` and `RESET` fail with this error.
@@ -699,6 +700,13 @@ impl<'a> Session<'a> {
             SessionCommand::Select => self.run_select(&arguments[1]).await?,
             SessionCommand::Subscription => {
                 for reply in self.subscriber.run_command(&self.caller, arguments) {
+                    // The waiting messages that precede a confirmation are copied like replies.
+                    if reply.size_bytes() > MAX_COPIED_PAYLOAD_BYTES
+                        && self.replies.admit(reply.clone(), true).error_text().is_some()
+                    {
+                        self.must_close = true;
+                        return Err(CommandError::invalid(Evicted).into());
+                    }
                     pipeline.push_reply(reply, self.is_resp3);
                 }
                 return Ok(Step::Done);

@@ -263,7 +263,7 @@ async fn retry_until_accepted<T>(call: impl AsyncFn() -> Result<T, ClientError>)
     }
 }
 
-fn read_gauge(node: &NodeProcess, name: &str) -> u64 {
+pub(crate) fn read_gauge(node: &NodeProcess, name: &str) -> u64 {
     let metrics = node.get("/metrics").text();
     let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     value.expect("a gauge").parse::<f64>().expect("a number") as u64

@@ -3,6 +3,7 @@
 use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
 use serde_json::Value;
 
+use crate::memory::read_gauge;
 use crate::redis::secure_node::SecureNode;
 use crate::redis::{RespConnection, RespReply, encode_command};
 
@@ -210,6 +211,39 @@ fn subscriber_that_does_not_read_is_disconnected() {
         .find(|reply| matches!(reply, RespReply::Line(_)));
     expect_error(&error.expect("the iterator is endless"), "-ERR messages were discarded");
     assert_eq!(subscriber.read_reply(), "");
+}
+
+/// Regression test: each subscriber held its own copy of a message. The copies exceeded the memory
+/// for requests, so that the node rejected all other clients.
+#[test]
+fn stalled_subscribers_of_a_large_message_do_not_block_other_clients() {
+    const MESSAGE_BYTES: usize = 8 << 20;
+    let arguments = ["--partitions=8", "--memory=256MiB", "--request-timeout=8s"];
+    let cluster = Cluster::start_with(1, &arguments);
+    let node = &cluster.nodes[0];
+    let mut subscribers = ["HELLO 2", "HELLO 2", "HELLO 3", "HELLO 3"].map(|hello| {
+        let mut subscriber = connect(node);
+        subscriber.call(hello);
+        subscriber.call("SUBSCRIBE news");
+        subscriber
+    });
+    let message = "x".repeat(MESSAGE_BYTES);
+    let mut publisher = connect(node);
+    assert_eq!(publisher.call(format!("PUBLISH news {message}")), ":4");
+    wait_until("the node is sending the message to all subscribers", WAIT_TIMEOUT, || {
+        let sent = read_gauge(node, "coterie_redis_sent_bytes_total") as usize;
+        if sent > subscribers.len() * MESSAGE_BYTES { Ok(()) } else { Err(sent) }
+    });
+    node.put("/kv/key", &"v".repeat(100_000)).expect_status(200);
+    node.get("/kv/key").expect_status(200);
+
+    assert_eq!(publisher.call("PUBLISH news end"), ":4");
+    for (subscriber, prefix) in subscribers.iter_mut().zip(['*', '*', '>', '>']) {
+        for payload in [&message, "end"] {
+            let expected = format!("{prefix}[message news {payload}]");
+            assert!(render(&subscriber.read_reply()) == expected);
+        }
+    }
 }
 
 #[test]
