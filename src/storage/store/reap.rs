@@ -158,6 +158,9 @@ impl Store {
     /// Deletes rows from the engine without a WAL record, so a crash may bring them back. Stops at
     /// the first key that has a row in a memtable, and returns the number of keys before it.
     ///
+    /// Deletes nothing while [compaction is stalled](crate::engine::EngineStats::is_compaction_stalled),
+    /// because the deletions would need one of the few checkpoints that are left.
+    ///
     /// This is only for keys that are never written with different records, such as those of a
     /// change feed. Blocks on disk I/O.
     pub fn purge_flushed_rows(
@@ -165,6 +168,9 @@ impl Store {
         location: KeyspacePartition,
         keys: &[Key],
     ) -> Result<usize, StoreError> {
+        if self.engine.stats().is_compaction_stalled {
+            return Ok(0);
+        }
         let (keyspace, partition) = location;
         let _flushes_blocked = self.flush_state.lock();
         let tables = self.tables.read();
@@ -288,6 +294,19 @@ mod tests {
     fn flush_memtable(store: &Store) {
         assert!(store.freeze_memtable());
         while !store.flush_batch(10).expect("flush failed").done {}
+    }
+
+    #[test]
+    fn flushed_rows_are_not_purged_while_compaction_is_stalled() {
+        let disk = MemoryDisk::new();
+        let store = Store::new(Arc::new(MemoryEngine::open(Arc::clone(&disk)))).unwrap();
+        publish_row(&store, 1, 1, Some(b"v"));
+        flush_memtable(&store);
+        for (is_stalled, purged) in [(true, 0), (false, 1)] {
+            disk.set_compaction_stalled(is_stalled);
+            assert_eq!(store.purge_flushed_rows(LOCATION, &[Key::from("k")]).unwrap(), purged);
+            assert_eq!(store.scan(LOCATION, None, 1).unwrap().rows.len(), 1 - purged);
+        }
     }
 
     #[test]
