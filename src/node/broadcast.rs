@@ -9,9 +9,10 @@
 //! overflows is evicted: it receives [`Evicted`] instead of a stream with a gap.
 //!
 //! All subscribers share one copy of a payload. A large one stays charged to a pool until the last
-//! of them has sent it, and a subscriber is also evicted if that pool is full.
+//! of them has sent it, and its subscribers are also evicted if that pool is full. The frames that
+//! a server is sending use the same pool, so that stalled subscribers do not fill the pool for
+//! requests and responses.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -47,8 +48,8 @@ const MAX_MAILBOX_BYTES: usize = 32 << 20;
 /// Maximum size of a mailbox while the memory budget for all mailboxes is exhausted.
 const MAX_SMALL_MAILBOX_BYTES: usize = 64 << 10;
 
-/// A payload above this size is charged to the pool for large messages. A server must send it
-/// without copying it, because the number of subscribers would multiply its memory.
+/// A payload above this size is charged to the pool for messages. A server must send it without
+/// copying it, because the number of subscribers would multiply its memory.
 pub const MAX_COPIED_PAYLOAD_BYTES: usize = 64 << 10;
 
 /// Estimated memory of a subscription or a waiting message, excluding its topic and payload.
@@ -96,9 +97,13 @@ impl Delivery {
     }
 }
 
-/// The subscriber fell too far behind, and its waiting messages were discarded.
+/// The subscriber fell too far behind, or the node had no memory for one of its messages. Its
+/// waiting messages were discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("messages were discarded because the subscriber did not read them fast enough")]
+#[error(
+    "messages were discarded because the subscriber did not read them fast enough, or the node \
+     reached its memory limit for unread messages; subscribe again"
+)]
 pub struct Evicted;
 
 /// Receives all messages of a namespace. Unlike a [`Subscriber`], a listener has handled a message
@@ -115,7 +120,8 @@ struct Mailbox {
     state: Mutex<MailboxState>,
     changed: Notify,
     matcher: Matcher,
-    user: UserId,
+    /// The user's share of the pool for messages.
+    message_share: Arc<ByteBudget>,
 }
 
 struct MailboxState {
@@ -125,32 +131,32 @@ struct MailboxState {
     is_evicted: bool,
 }
 
-/// The copy of a payload that its subscribers share.
-struct SharedPayload {
-    bytes: Bytes,
-    /// The references to a large payload that are charged to each user's share of the pool.
-    charged: BTreeMap<UserId, Bytes>,
+/// Returns the copy of a payload that `mailboxes` share. A large one is charged once, to the first
+/// of their users whose share of the pool is not full. Returns `None` if there is no such user.
+///
+/// The payload may be a slice of a script's reply. Without the copy, a waiting message would keep
+/// the whole reply in memory.
+fn copy_payload<'a>(
+    payload: &[u8],
+    mailboxes: impl Iterator<Item = &'a Arc<Mailbox>>,
+) -> Option<Bytes> {
+    if payload.len() <= MAX_COPIED_PAYLOAD_BYTES {
+        return Some(Bytes::copy_from_slice(payload));
+    }
+    // The last payload may exceed the pool. Otherwise, the headroom that a user with stalled
+    // subscribers leaves to the others would be too small for a payload of the maximum size.
+    let share = mailboxes
+        .filter(|mailbox| !mailbox.state.lock().is_evicted)
+        .map(|mailbox| &mailbox.message_share)
+        .find(|share| share.used_bytes() < share.max_bytes)?;
+    Some(charge(share, Bytes::copy_from_slice(payload)))
 }
 
-impl SharedPayload {
-    /// Returns the payload for a subscriber of `user`, or `None` if it is large and the user's share
-    /// of `pool` is full.
-    fn for_user(&mut self, user: UserId, pool: &Arc<ByteBudget>) -> Option<Bytes> {
-        if self.bytes.len() <= MAX_COPIED_PAYLOAD_BYTES {
-            return Some(self.bytes.clone());
-        }
-        if let Entry::Vacant(entry) = self.charged.entry(user) {
-            let share = pool.for_user(user);
-            // The common total does not apply, because a rejection ends the subscription.
-            if share.used_bytes() >= share.max_bytes {
-                return None;
-            }
-            let mut reservation = share.new_reservation();
-            reservation.force_grow(self.bytes.len());
-            entry.insert(reservation.attach_to(self.bytes.clone()));
-        }
-        self.charged.get(&user).cloned()
-    }
+/// Charges `bytes` to `share` until their last reference is dropped, even if they do not fit.
+fn charge(share: &Arc<ByteBudget>, bytes: Bytes) -> Bytes {
+    let mut reservation = share.new_reservation();
+    reservation.force_grow(bytes.len());
+    reservation.attach_to(bytes)
 }
 
 /// The mailboxes of the subscribers of each topic or pattern, by subscriber ID.
@@ -197,8 +203,8 @@ pub(crate) struct SubscriptionRegistry {
     next_subscriber_id: AtomicU64,
     mailbox_budget: Arc<ByteBudget>,
     subscription_budget: Arc<ByteBudget>,
-    /// The pool for payloads above [`MAX_COPIED_PAYLOAD_BYTES`].
-    large_messages: Arc<ByteBudget>,
+    /// The pool for payloads above [`MAX_COPIED_PAYLOAD_BYTES`], and for frames that are being sent.
+    message_pool: Arc<ByteBudget>,
     /// Modified only while the write lock on `scopes` is held.
     patterns: Mutex<PatternShares>,
     metrics: Arc<Metrics>,
@@ -208,7 +214,7 @@ impl SubscriptionRegistry {
     /// Creates a registry. Waiting messages and subscriptions may each use `max_bytes` of memory.
     pub(crate) fn new(
         max_bytes: usize,
-        large_messages: Arc<ByteBudget>,
+        message_pool: Arc<ByteBudget>,
         metrics: Arc<Metrics>,
     ) -> SubscriptionRegistry {
         SubscriptionRegistry {
@@ -217,7 +223,7 @@ impl SubscriptionRegistry {
             next_subscriber_id: AtomicU64::new(0),
             mailbox_budget: ByteBudget::new(max_bytes),
             subscription_budget: ByteBudget::new(max_bytes),
-            large_messages,
+            message_pool,
             patterns: Mutex::default(),
             metrics,
         }
@@ -236,7 +242,7 @@ impl SubscriptionRegistry {
                 state: Mutex::new(state),
                 changed: Notify::new(),
                 matcher,
-                user,
+                message_share: self.message_pool.for_user(user),
             }),
             names: BTreeMap::new(),
             reservation: self.subscription_budget.for_user(user).new_reservation(),
@@ -323,18 +329,16 @@ impl SubscriptionRegistry {
             first.is_some_and(|mailbox| (mailbox.matcher)(&pattern.0, &message.topic.0))
         });
         let matching = matching.map(|(pattern, mailboxes)| (Some(pattern), mailboxes));
-        // The payload may be a slice of a script's reply. Copy it, so that a waiting message does
-        // not keep the whole reply in memory.
-        let mut copy = None;
+        let receivers = Vec::from_iter(direct.chain(matching));
+        if receivers.is_empty() {
+            return 0;
+        }
+        let all_mailboxes = receivers.iter().flat_map(|(_, mailboxes)| mailboxes.values());
+        let payload = copy_payload(&message.payload, all_mailboxes);
         let mut count = 0;
-        for (pattern, mailboxes) in direct.chain(matching) {
-            let copy = copy.get_or_insert_with(|| SharedPayload {
-                bytes: Bytes::copy_from_slice(&message.payload),
-                charged: BTreeMap::new(),
-            });
+        for (pattern, mailboxes) in receivers {
             for mailbox in mailboxes.values() {
-                let payload = copy.for_user(mailbox.user, &self.large_messages);
-                let delivery = payload.map(|payload| Delivery {
+                let delivery = payload.clone().map(|payload| Delivery {
                     namespace,
                     pattern: pattern.cloned(),
                     message: TopicMessage { topic: message.topic.clone(), payload },
@@ -479,6 +483,11 @@ impl Subscriber {
         }
         Ok(taken)
     }
+
+    /// Charges encoded messages to the pool for messages, until the returned bytes are dropped.
+    pub fn charge_frames(&self, frames: Bytes) -> Bytes {
+        charge(&self.mailbox.message_share, frames)
+    }
 }
 
 impl Drop for Subscriber {
@@ -526,8 +535,8 @@ mod tests {
     const PATTERNS: Scope = Scope { namespace: NAMESPACE, kind: SubscriptionKind::Pattern };
 
     fn new_registry(max_bytes: usize) -> Arc<SubscriptionRegistry> {
-        let large_messages = ByteBudget::new(max_bytes.saturating_mul(4));
-        Arc::new(SubscriptionRegistry::new(max_bytes, large_messages, Arc::default()))
+        let message_pool = ByteBudget::new(max_bytes.saturating_mul(4));
+        Arc::new(SubscriptionRegistry::new(max_bytes, message_pool, Arc::default()))
     }
 
     fn key(name: &str) -> Key {
@@ -614,14 +623,16 @@ mod tests {
     #[test]
     fn large_payload_is_charged_once_until_its_last_subscriber_has_sent_it() {
         let registry = new_registry(1 << 20);
-        let subscribers = ["t"; 10].map(|name| subscribe(&registry, TOPICS, name));
+        let mut subscribers =
+            Vec::from_iter((1..=10).map(|user| registry.subscriber(UserId(user), |_, _| false)));
+        subscribers.iter_mut().for_each(|it| it.subscribe(TOPICS, &key("t")).unwrap());
         assert_eq!(publish(&registry, "t", vec![0; 1 << 20]), 10);
         let mut unsent = Vec::from_iter(subscribers.iter().map(|it| it.take(1).unwrap()));
         while !unsent.is_empty() {
-            assert_eq!(registry.large_messages.used_bytes(), 1 << 20);
+            assert_eq!(registry.message_pool.used_bytes(), 1 << 20);
             unsent.pop();
         }
-        assert_eq!(registry.large_messages.used_bytes(), 0);
+        assert_eq!(registry.message_pool.used_bytes(), 0);
     }
 
     #[test]
@@ -637,6 +648,18 @@ mod tests {
         assert_eq!(unsent.iter().flatten().count(), 3);
         assert!(receive(1, "small".into(), MAX_COPIED_PAYLOAD_BYTES).is_ok());
         assert!(receive(2, "other".into(), 1 << 20).is_ok());
+    }
+
+    #[test]
+    fn large_payload_reaches_all_subscribers_unless_all_their_shares_are_full() {
+        let registry = new_registry(1 << 20);
+        let mut subscribers = [1, 2].map(|user| registry.subscriber(UserId(user), |_, _| false));
+        subscribers.iter_mut().for_each(|it| it.subscribe(TOPICS, &key("t")).unwrap());
+        let _unsent = subscribers[0].charge_frames(vec![0; 3 << 20].into());
+        assert_eq!(publish(&registry, "t", vec![0; 1 << 20]), 2);
+        let _unsent = subscribers.each_ref().map(|subscriber| subscriber.take(1).unwrap());
+        assert_eq!(publish(&registry, "t", vec![0; 1 << 20]), 0);
+        assert!(subscribers.iter().all(|subscriber| subscriber.take(1) == Err(Evicted)));
     }
 
     #[test]

@@ -94,7 +94,7 @@ metrics! {
     redis_key_misses: Counter,
         "Keys that the read-only commands of this node's Redis clients did not find";
     pending_bytes: IntGauge,
-        "Bytes of partially received requests and unread responses";
+        "Bytes of partially received requests, and of unread responses, events and messages";
     pending_bytes_rejections: Counter, "Requests and responses rejected at max-pending-bytes";
     hottest_key_requests_per_second: IntGauge, "Request rate of the most requested key";
     background_tasks_deferred: Family<Label<&'static str>, Counter>,
@@ -165,7 +165,8 @@ metrics! {
     broadcasts_published: Counter, "Pub/sub messages and script cache updates published by this node";
     broadcast_deliveries: Counter, "Pub/sub messages queued for subscribers on this node";
     broadcast_subscriptions: IntGauge, "Subscriptions to channels and patterns on this node";
-    broadcast_subscribers_evicted: Counter, "Subscribers disconnected for reading too slowly";
+    broadcast_subscribers_evicted: Counter,
+        "Subscribers disconnected for reading too slowly, or for lack of memory";
     broadcast_send_failures: Counter,
         "Broadcasts not sent to a member, because it was disconnected or its send queue was full";
     broadcasts_dropped: Counter, "Broadcasts from other members that this node was too busy to deliver";

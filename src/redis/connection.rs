@@ -256,13 +256,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
             let payload =
                 message.write_until_large_payload(is_resp3, MAX_COPIED_PAYLOAD_BYTES, &mut out);
             if let Some(payload) = payload {
-                self.send(std::mem::replace(&mut out, b"\r\n".to_vec())).await?;
-                let payload =
-                    RequestGuard::new(&self.connection).track_charged_response_chunk(payload);
-                self.send_tracked(payload).await?;
+                let leading = std::mem::replace(&mut out, b"\r\n".to_vec());
+                self.send_charged(self.session.subscriber.charge_frames(leading)).await?;
+                self.send_charged(payload).await?;
             }
         }
-        self.send(out).await
+        self.send_charged(self.session.subscriber.charge_frames(out)).await
     }
 
     /// Executes commands and sends their replies.
@@ -393,6 +392,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
             false => request.track_unauthenticated_response_chunk(Bytes::from(out)),
         };
         drop(request);
+        self.send_tracked(out).await
+    }
+
+    /// Writes bytes that are already charged to a memory budget.
+    async fn send_charged(&mut self, out: Bytes) -> Result<(), CloseReason> {
+        let out = RequestGuard::new(&self.connection).track_charged_response_chunk(out);
         self.send_tracked(out).await
     }
 

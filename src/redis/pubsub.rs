@@ -11,6 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coterie_core::cluster::access::{AccessError, Caller, RequiredAccess};
 use coterie_core::cluster::system::SystemState;
 use coterie_core::kv::RequestError;
@@ -307,6 +308,14 @@ impl Subscriber {
             if !frames.is_empty() {
                 return Ok(frames);
             }
+        }
+    }
+
+    /// Charges encoded messages to the node's pool for them, until the returned bytes are dropped.
+    pub(crate) fn charge_frames(&self, frames: Vec<u8>) -> Bytes {
+        match &self.active {
+            Some(active) => active.subscriber.charge_frames(frames.into()),
+            None => frames.into(),
         }
     }
 

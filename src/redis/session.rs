@@ -705,6 +705,7 @@ impl<'a> Session<'a> {
                         && self.replies.admit(reply.clone(), true).error_text().is_some()
                     {
                         self.must_close = true;
+                        self.server.node.local.metrics.broadcast_subscribers_evicted.inc();
                         return Err(CommandError::invalid(Evicted).into());
                     }
                     pipeline.push_reply(reply, self.is_resp3);

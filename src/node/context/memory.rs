@@ -73,8 +73,8 @@ pub(crate) struct MemoryBudget {
     pub(crate) watch_events: Arc<ByteBudget>,
     /// The size of the cache for the pages that watches have read.
     pub(crate) watch_cache_bytes: usize,
-    /// The large pub/sub messages that some subscriber has not read.
-    pub(crate) large_messages: Arc<ByteBudget>,
+    /// The pub/sub messages that are being sent, and the large ones that wait for a subscriber.
+    pub(crate) pubsub_messages: Arc<ByteBudget>,
     /// The rows that transfers, refills, anti-entropy and Raft snapshots have in flight.
     pub(crate) copies: Arc<ByteBudget>,
     /// The compressed files that restores and verifications of backups are reading.
@@ -125,7 +125,7 @@ impl MemoryBudget {
             watch_reads: pool(pending_bytes.clamp(MIN_WATCH_READ_BYTES, MAX_WATCH_READ_BYTES)),
             watch_events: pool(pending_bytes),
             watch_cache_bytes: watch_cache_bytes(pending_bytes),
-            large_messages: pool(pending_bytes.saturating_mul(2)),
+            pubsub_messages: pool(pending_bytes.saturating_mul(2)),
             copies: pool((pending_bytes / 2).max(MIN_COPY_BYTES)),
             backup_files: pool(pending_bytes / 2),
         }
@@ -284,7 +284,7 @@ mod tests {
             watch_reads,
             watch_events,
             watch_cache_bytes: _,
-            large_messages,
+            pubsub_messages,
             copies,
             backup_files,
         } = budget;
@@ -296,7 +296,7 @@ mod tests {
             listings,
             watch_reads,
             watch_events,
-            large_messages,
+            pubsub_messages,
             copies,
             backup_files,
         ]

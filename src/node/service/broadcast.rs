@@ -89,9 +89,9 @@ impl BroadcastService {
         let limits = &config.limits;
         let max_bytes = limits.effective_max_pending_bytes() / 2;
         let metrics = Arc::clone(&local.metrics);
-        let large_messages = Arc::clone(&local.admission.memory.large_messages);
+        let message_pool = Arc::clone(&local.admission.memory.pubsub_messages);
         BroadcastService {
-            registry: Arc::new(SubscriptionRegistry::new(max_bytes, large_messages, metrics)),
+            registry: Arc::new(SubscriptionRegistry::new(max_bytes, message_pool, metrics)),
             local: Arc::clone(local),
             tasks: Arc::clone(tasks),
             cluster: Arc::clone(cluster),

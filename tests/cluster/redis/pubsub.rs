@@ -234,6 +234,8 @@ fn stalled_subscribers_of_a_large_message_do_not_block_other_clients() {
         let sent = read_gauge(node, "coterie_redis_sent_bytes_total") as usize;
         if sent > subscribers.len() * MESSAGE_BYTES { Ok(()) } else { Err(sent) }
     });
+    let pending = read_gauge(node, "coterie_pending_bytes") as usize;
+    assert!(pending < 3 * MESSAGE_BYTES, "{pending} bytes hold one message");
     node.put("/kv/key", &"v".repeat(100_000)).expect_status(200);
     node.get("/kv/key").expect_status(200);
 
@@ -244,6 +246,29 @@ fn stalled_subscribers_of_a_large_message_do_not_block_other_clients() {
             assert!(render(&subscriber.read_reply()) == expected);
         }
     }
+}
+
+/// Regression test: the frames that stalled subscribers had not read were charged like replies.
+#[test]
+fn many_stalled_subscribers_of_small_messages_do_not_block_other_clients() {
+    let arguments = [
+        "--partitions=8",
+        "--request-timeout=8s",
+        "--max-value-size=256KiB",
+        "--max-pending-bytes=1MiB",
+    ];
+    let cluster = Cluster::start_with(1, &arguments);
+    let node = &cluster.nodes[0];
+    let _subscribers = [(); 32].map(|()| {
+        let mut subscriber = connect(node);
+        subscriber.call("SUBSCRIBE news");
+        subscriber
+    });
+    // A subscriber is evicted once its socket is full. Its last frames remain until it is closed.
+    let publish = format!("PUBLISH news {}", "x".repeat(60_000));
+    wait_for_reply(&mut connect(node), &publish, ":0");
+    node.put("/kv/key", &"v".repeat(100_000)).expect_status(200);
+    node.get("/kv/key").expect_status(200);
 }
 
 #[test]

@@ -169,16 +169,14 @@ fn refresh_quota_metrics(service: &ReportService) {
 fn refresh_client_gauges(service: &ReportService) {
     let metrics = &service.local.metrics;
     let clients = &service.clients;
-    let pending = &service.clients.pending;
     metrics.client_connections.set(clients.open_and_idle_counts().0 as u64);
     raise_counter_to(&metrics.client_connections_closed, clients.closed_connection_count());
     metrics.client_connections_limit.set(clients.limit() as u64);
-    let events = &service.local.admission.memory.watch_events;
-    metrics.pending_bytes.set((pending.used_bytes() + events.used_bytes()) as u64);
-    raise_counter_to(
-        &metrics.pending_bytes_rejections,
-        pending.rejected_count() + events.rejected_count(),
-    );
+    let memory = &service.local.admission.memory;
+    let pools = [&clients.pending, &memory.watch_events, &memory.pubsub_messages];
+    metrics.pending_bytes.set(pools.iter().map(|pool| pool.used_bytes() as u64).sum());
+    let rejections = pools.iter().map(|pool| pool.rejected_count()).sum();
+    raise_counter_to(&metrics.pending_bytes_rejections, rejections);
 }
 
 fn refresh_cluster_gauges(service: &ReportService, attached: &ClusterComponents) {
