@@ -144,6 +144,23 @@ impl ByteBudget {
         self.used_bytes_with(0)
     }
 
+    /// Returns the bytes that this share holds itself. For the whole budget, that is all its usage.
+    pub fn held_bytes(&self) -> usize {
+        self.used.load(Ordering::SeqCst)
+    }
+
+    /// Counts `value` as held by this share until the last reference to the result is dropped.
+    ///
+    /// This is for memory that several users hold at once. The caller charges it once to the whole
+    /// budget, whose usage this method does not change. Dropping the result wakes no waiter.
+    pub fn attribute(self: &Arc<Self>, value: Bytes) -> Bytes {
+        if let BudgetOwner::AllUsers(_) = self.owner {
+            return value;
+        }
+        self.used.fetch_add(value.len(), Ordering::SeqCst);
+        Bytes::from_owner(AttributedValue { value, share: Arc::clone(self) })
+    }
+
     /// Returns the value of [`used_bytes`](Self::used_bytes) after `added` more bytes are reserved.
     fn used_bytes_with(&self, added: usize) -> usize {
         let used = |budget: &ByteBudget| budget.used.load(Ordering::SeqCst).saturating_add(added);
@@ -346,6 +363,23 @@ struct ReservedValue {
 impl AsRef<[u8]> for ReservedValue {
     fn as_ref(&self) -> &[u8] {
         &self.value
+    }
+}
+
+struct AttributedValue {
+    value: Bytes,
+    share: Arc<ByteBudget>,
+}
+
+impl AsRef<[u8]> for AttributedValue {
+    fn as_ref(&self) -> &[u8] {
+        &self.value
+    }
+}
+
+impl Drop for AttributedValue {
+    fn drop(&mut self) {
+        self.share.used.fetch_sub(self.value.len(), Ordering::SeqCst);
     }
 }
 

@@ -8,9 +8,9 @@
 //! Delivery never waits. Each subscriber has a bounded mailbox, and a subscriber whose mailbox
 //! overflows is evicted: it receives [`Evicted`] instead of a stream with a gap.
 //!
-//! All subscribers share one copy of a payload. A large one stays charged to a pool until the last
-//! of them has sent it, and its subscribers are also evicted if that pool is full. The frames that
-//! a server is sending use the same pool, so that stalled subscribers do not fill the pool for
+//! All subscribers share one copy of a payload, which stays charged to the pool for messages until
+//! the last of them has sent it. Mailboxes [shrink](mailbox_limit) as that pool fills. The frames
+//! that a server is sending use the same pool, so that stalled subscribers do not fill the pool for
 //! requests and responses.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -45,11 +45,11 @@ const MAX_STEPS_WITHOUT_YIELD: usize = 8 << 10;
 /// Maximum size of the messages that wait for one subscriber. An empty mailbox accepts any message.
 const MAX_MAILBOX_BYTES: usize = 32 << 20;
 
-/// Maximum size of a mailbox while the memory budget for all mailboxes is exhausted.
+/// Maximum size of a mailbox while its user's share of the pool for messages is short of memory.
 const MAX_SMALL_MAILBOX_BYTES: usize = 64 << 10;
 
-/// A payload above this size is charged to the pool for messages. A server must send it without
-/// copying it, because the number of subscribers would multiply its memory.
+/// A server must send a payload above this size without copying it, because the number of
+/// subscribers would multiply its memory.
 pub const MAX_COPIED_PAYLOAD_BYTES: usize = 64 << 10;
 
 /// Estimated memory of a subscription or a waiting message, excluding its topic and payload.
@@ -93,7 +93,12 @@ pub struct Delivery {
 
 impl Delivery {
     fn size_bytes(&self) -> usize {
-        ENTRY_OVERHEAD_BYTES + self.message.size_bytes()
+        self.entry_bytes() + self.message.payload.len()
+    }
+
+    /// Returns the size without the payload, which other deliveries share.
+    fn entry_bytes(&self) -> usize {
+        ENTRY_OVERHEAD_BYTES + self.message.topic.0.len()
     }
 }
 
@@ -126,30 +131,36 @@ struct Mailbox {
 
 struct MailboxState {
     deliveries: VecDeque<Delivery>,
-    /// The size of `deliveries`, as a share of the budget for all mailboxes.
-    reservation: ByteReservation,
+    /// The size of `deliveries`.
+    bytes: usize,
+    /// The memory of `deliveries` without their payloads, which are charged separately.
+    entries: ByteReservation,
     is_evicted: bool,
 }
 
-/// Returns the copy of a payload that `mailboxes` share. A large one is charged once, to the first
-/// of their users whose share of the pool is not full. Returns `None` if there is no such user.
+/// A payload as the subscribers of one user receive it.
+struct UserPayload {
+    /// Counts toward the user's share of the pool until all of these subscribers have sent it.
+    bytes: Bytes,
+    /// The [limit](mailbox_limit) of the user's mailboxes for this message.
+    max_mailbox_bytes: usize,
+}
+
+/// Returns the maximum size of a user's mailboxes, given the user's `share` of the pool. Returns
+/// `None` if not even an empty mailbox may take a payload of `payload_bytes`.
 ///
-/// The payload may be a slice of a script's reply. Without the copy, a waiting message would keep
-/// the whole reply in memory.
-fn copy_payload<'a>(
-    payload: &[u8],
-    mailboxes: impl Iterator<Item = &'a Arc<Mailbox>>,
-) -> Option<Bytes> {
-    if payload.len() <= MAX_COPIED_PAYLOAD_BYTES {
-        return Some(Bytes::copy_from_slice(payload));
-    }
+/// Mailboxes shrink once the user holds half of the pool. That evicts the subscribers that lag
+/// before the pool is full, when a large payload would evict the healthy ones too.
+fn mailbox_limit(share: &ByteBudget, payload_bytes: usize) -> Option<usize> {
     // The last payload may exceed the pool. Otherwise, the headroom that a user with stalled
     // subscribers leaves to the others would be too small for a payload of the maximum size.
-    let share = mailboxes
-        .filter(|mailbox| !mailbox.state.lock().is_evicted)
-        .map(|mailbox| &mailbox.message_share)
-        .find(|share| share.used_bytes() < share.max_bytes)?;
-    Some(charge(share, Bytes::copy_from_slice(payload)))
+    if share.used_bytes() >= share.max_bytes {
+        (payload_bytes <= MAX_COPIED_PAYLOAD_BYTES).then_some(MAX_SMALL_MAILBOX_BYTES)
+    } else if share.held_bytes() >= share.max_bytes / 2 {
+        Some(MAX_SMALL_MAILBOX_BYTES)
+    } else {
+        Some(MAX_MAILBOX_BYTES)
+    }
 }
 
 /// Charges `bytes` to `share` until their last reference is dropped, even if they do not fit.
@@ -201,9 +212,8 @@ pub(crate) struct SubscriptionRegistry {
     scopes: RwLock<BTreeMap<Scope, SubscribersByName>>,
     listeners: RwLock<Vec<(Namespace, Weak<dyn Listener>)>>,
     next_subscriber_id: AtomicU64,
-    mailbox_budget: Arc<ByteBudget>,
     subscription_budget: Arc<ByteBudget>,
-    /// The pool for payloads above [`MAX_COPIED_PAYLOAD_BYTES`], and for frames that are being sent.
+    /// The pool for the messages that wait in mailboxes or are being sent.
     message_pool: Arc<ByteBudget>,
     /// Modified only while the write lock on `scopes` is held.
     patterns: Mutex<PatternShares>,
@@ -211,7 +221,7 @@ pub(crate) struct SubscriptionRegistry {
 }
 
 impl SubscriptionRegistry {
-    /// Creates a registry. Waiting messages and subscriptions may each use `max_bytes` of memory.
+    /// Creates a registry. Its subscriptions may use `max_bytes` of memory.
     pub(crate) fn new(
         max_bytes: usize,
         message_pool: Arc<ByteBudget>,
@@ -221,7 +231,6 @@ impl SubscriptionRegistry {
             scopes: RwLock::default(),
             listeners: RwLock::default(),
             next_subscriber_id: AtomicU64::new(0),
-            mailbox_budget: ByteBudget::new(max_bytes),
             subscription_budget: ByteBudget::new(max_bytes),
             message_pool,
             patterns: Mutex::default(),
@@ -231,9 +240,11 @@ impl SubscriptionRegistry {
 
     /// Creates a subscriber without subscriptions, whose patterns `matcher` interprets.
     pub(crate) fn subscriber(self: &Arc<Self>, user: UserId, matcher: Matcher) -> Subscriber {
+        let message_share = self.message_pool.for_user(user);
         let state = MailboxState {
             deliveries: VecDeque::new(),
-            reservation: self.mailbox_budget.for_user(user).new_reservation(),
+            bytes: 0,
+            entries: message_share.new_reservation(),
             is_evicted: false,
         };
         Subscriber {
@@ -242,7 +253,7 @@ impl SubscriptionRegistry {
                 state: Mutex::new(state),
                 changed: Notify::new(),
                 matcher,
-                message_share: self.message_pool.for_user(user),
+                message_share,
             }),
             names: BTreeMap::new(),
             reservation: self.subscription_budget.for_user(user).new_reservation(),
@@ -330,18 +341,16 @@ impl SubscriptionRegistry {
         });
         let matching = matching.map(|(pattern, mailboxes)| (Some(pattern), mailboxes));
         let receivers = Vec::from_iter(direct.chain(matching));
-        if receivers.is_empty() {
-            return 0;
-        }
         let all_mailboxes = receivers.iter().flat_map(|(_, mailboxes)| mailboxes.values());
-        let payload = copy_payload(&message.payload, all_mailboxes);
+        let payloads = self.copy_payload(&message.payload, all_mailboxes);
         let mut count = 0;
         for (pattern, mailboxes) in receivers {
             for mailbox in mailboxes.values() {
-                let delivery = payload.clone().map(|payload| Delivery {
-                    namespace,
-                    pattern: pattern.cloned(),
-                    message: TopicMessage { topic: message.topic.clone(), payload },
+                let delivery = payloads.get(&mailbox.message_share.user()).map(|payload| {
+                    let topic = message.topic.clone();
+                    let message = TopicMessage { topic, payload: payload.bytes.clone() };
+                    let delivery = Delivery { namespace, pattern: pattern.cloned(), message };
+                    (delivery, payload.max_mailbox_bytes)
                 });
                 count += u64::from(self.push(mailbox, delivery));
             }
@@ -350,28 +359,54 @@ impl SubscriptionRegistry {
         count
     }
 
+    /// Copies a payload once for the users of `mailboxes`. Omits the users who have no memory for it.
+    ///
+    /// The payload may be a slice of a script's reply. Without the copy, a waiting message would
+    /// keep the whole reply in memory.
+    fn copy_payload<'a>(
+        &self,
+        payload: &[u8],
+        mailboxes: impl Iterator<Item = &'a Arc<Mailbox>>,
+    ) -> BTreeMap<UserId, UserPayload> {
+        // The limits are computed first, so that a payload does not shrink its own mailboxes.
+        let mut limits = BTreeMap::new();
+        for share in mailboxes.map(|mailbox| &mailbox.message_share) {
+            limits
+                .entry(share.user())
+                .or_insert_with(|| (share, mailbox_limit(share, payload.len())));
+        }
+        let mut copy = None;
+        let mut payloads = BTreeMap::new();
+        for (user, (share, limit)) in limits {
+            let Some(max_mailbox_bytes) = limit else { continue };
+            let copy = copy
+                .get_or_insert_with(|| charge(&self.message_pool, Bytes::copy_from_slice(payload)));
+            let bytes = share.attribute(copy.clone());
+            payloads.insert(user, UserPayload { bytes, max_mailbox_bytes });
+        }
+        payloads
+    }
+
     /// Adds a delivery to a mailbox, and returns whether it was added. Evicts the subscriber if the
-    /// mailbox is full, or if `delivery` is `None` because there is no memory for the payload.
-    fn push(&self, mailbox: &Mailbox, delivery: Option<Delivery>) -> bool {
+    /// mailbox would exceed the given size, or if there is no delivery for lack of memory.
+    fn push(&self, mailbox: &Mailbox, delivery: Option<(Delivery, usize)>) -> bool {
         let mut state = mailbox.state.lock();
         if state.is_evicted {
             return false;
         }
-        let budget = state.reservation.budget();
-        let is_exhausted = budget.used_bytes() > budget.max_bytes;
-        let max_bytes = if is_exhausted { MAX_SMALL_MAILBOX_BYTES } else { MAX_MAILBOX_BYTES };
-        let delivery = delivery.filter(|delivery| {
-            state.deliveries.is_empty()
-                || state.reservation.bytes() + delivery.size_bytes() <= max_bytes
+        let delivery = delivery.filter(|(delivery, max_bytes)| {
+            state.deliveries.is_empty() || state.bytes + delivery.size_bytes() <= *max_bytes
         });
         let fits = delivery.is_some();
-        if let Some(delivery) = delivery {
-            state.reservation.force_grow(delivery.size_bytes());
+        if let Some((delivery, _)) = delivery {
+            state.bytes += delivery.size_bytes();
+            state.entries.force_grow(delivery.entry_bytes());
             state.deliveries.push_back(delivery);
         } else {
             state.is_evicted = true;
             state.deliveries = VecDeque::new();
-            state.reservation.release_all();
+            state.bytes = 0;
+            state.entries.release_all();
             self.metrics.broadcast_subscribers_evicted.inc();
         }
         drop(state);
@@ -476,7 +511,8 @@ impl Subscriber {
             bytes += delivery.size_bytes();
             taken.push(delivery);
         }
-        state.reservation.release(bytes);
+        state.bytes -= bytes;
+        state.entries.release(taken.iter().map(Delivery::entry_bytes).sum());
         if state.deliveries.is_empty() {
             // Free the capacity that a burst left behind.
             state.deliveries = VecDeque::new();
@@ -611,13 +647,13 @@ mod tests {
         let slow = subscribe(&registry, TOPICS, "t");
         let fast = subscribe(&registry, TOPICS, "t");
         let mut counts = Vec::new();
-        for _ in 0..8 {
+        for _ in 0..9 {
             counts.push(publish(&registry, "t", vec![0; 300 << 10]));
             assert_eq!(fast.take(1).unwrap().len(), 1);
         }
-        assert_eq!(counts, [2, 2, 2, 2, 1, 1, 1, 1]);
+        assert_eq!(counts, [2, 2, 2, 2, 2, 2, 2, 1, 1]);
         assert_eq!(slow.take(1), Err(Evicted));
-        assert_eq!(registry.mailbox_budget.used_bytes(), 0);
+        assert_eq!(registry.message_pool.used_bytes(), 0);
     }
 
     #[test]
@@ -650,16 +686,33 @@ mod tests {
         assert!(receive(2, "other".into(), 1 << 20).is_ok());
     }
 
+    /// Regression test: a payload was counted for each delivery, so that one message could fill the
+    /// pool of an idle node.
     #[test]
-    fn large_payload_reaches_all_subscribers_unless_all_their_shares_are_full() {
+    fn many_subscribers_of_a_message_do_not_shrink_the_mailboxes() {
+        for payload_bytes in [60_000, 1 << 20] {
+            let registry = new_registry(1 << 20);
+            let mut subscribers = ["t"; 100].map(|name| subscribe(&registry, TOPICS, name));
+            subscribers.iter_mut().for_each(|it| it.subscribe(PATTERNS, &key("t")).unwrap());
+            assert_eq!(publish(&registry, "t", vec![0; payload_bytes]), 200);
+            assert_eq!(publish(&registry, "t", "next"), 200);
+        }
+    }
+
+    #[test]
+    fn stalled_user_cannot_hold_the_payloads_of_a_healthy_user_beyond_its_share() {
         let registry = new_registry(1 << 20);
-        let mut subscribers = [1, 2].map(|user| registry.subscriber(UserId(user), |_, _| false));
-        subscribers.iter_mut().for_each(|it| it.subscribe(TOPICS, &key("t")).unwrap());
-        let _unsent = subscribers[0].charge_frames(vec![0; 3 << 20].into());
-        assert_eq!(publish(&registry, "t", vec![0; 1 << 20]), 2);
-        let _unsent = subscribers.each_ref().map(|subscriber| subscriber.take(1).unwrap());
-        assert_eq!(publish(&registry, "t", vec![0; 1 << 20]), 0);
-        assert!(subscribers.iter().all(|subscriber| subscriber.take(1) == Err(Evicted)));
+        let mut unsent = Vec::new();
+        for topic in (0..10).map(|number| number.to_string()) {
+            let mut subscribers =
+                [1, 2].map(|user| registry.subscriber(UserId(user), |_, _| false));
+            subscribers.iter_mut().for_each(|it| it.subscribe(TOPICS, &key(&topic)).unwrap());
+            publish(&registry, &topic, vec![0; 1 << 20]);
+            let [healthy, stalled] = subscribers;
+            assert_eq!(healthy.take(1).unwrap().len(), 1);
+            unsent.extend(stalled.take(1));
+        }
+        assert_eq!(unsent.len(), 3);
     }
 
     #[test]
@@ -675,7 +728,7 @@ mod tests {
         drop(subscribers);
         assert_eq!(registry.name_count(TOPICS), 0);
         assert_eq!(registry.metrics.broadcast_subscriptions.get(), 0);
-        assert_eq!(registry.mailbox_budget.used_bytes(), 0);
+        assert_eq!(registry.message_pool.used_bytes(), 0);
         assert_eq!(registry.subscription_budget.used_bytes(), 0);
     }
 

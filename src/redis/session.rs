@@ -13,7 +13,7 @@ use coterie_core::load::shares::UserId;
 use coterie_core::message::TopicMessage;
 use coterie_core::types::Moment;
 use coterie_net::connections::ConnectionState;
-use coterie_node::broadcast::{Evicted, MAX_COPIED_PAYLOAD_BYTES};
+use coterie_node::broadcast::Evicted;
 use coterie_node::frontend::admission::{check_connection_limit, memory_budget_exhausted_error};
 use coterie_node::frontend::callers::{
     authenticate_connection, identify_caller, log_denied_request,
@@ -701,7 +701,7 @@ impl<'a> Session<'a> {
             SessionCommand::Subscription => {
                 for reply in self.subscriber.run_command(&self.caller, arguments) {
                     // The waiting messages that precede a confirmation are copied like replies.
-                    if reply.size_bytes() > MAX_COPIED_PAYLOAD_BYTES
+                    if reply.error_text().is_none()
                         && self.replies.admit(reply.clone(), true).error_text().is_some()
                     {
                         self.must_close = true;
