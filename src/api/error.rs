@@ -287,7 +287,9 @@ mod tests {
         let full = [ReplicaRejection::DiskFull, ReplicaRejection::DiskFull];
         let mixed = [ReplicaRejection::DiskFull, ReplicaRejection::Overloaded];
         let busy = [ReplicaRejection::Overloaded, ReplicaRejection::Overloaded];
+        let late = [ReplicaRejection::Expired, ReplicaRejection::Expired];
         vec![
+            (quorum_failed_error(&late, Failed), Code::DeadlineExceeded, 504, "timeout"),
             (quorum_failed_error(&busy, Failed), Code::ResourceExhausted, 429, "overloaded"),
             (quorum_failed_error(&busy, Unknown), Code::Unknown, 504, "overloaded"),
             (quorum_failed_error(&[], Failed), Code::Aborted, 500, "quorum_failed"),

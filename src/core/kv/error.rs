@@ -833,5 +833,7 @@ kinds! {
         DISK_FULL, None, ResourceExhausted, 507, None;
     E::QuorumFailed { rejections, .. } if unanimous_rejection(rejections) == Some(ReplicaRejection::Overloaded) =>
         OVERLOADED, None, ResourceExhausted, 429, None;
+    E::QuorumFailed { rejections, .. } if unanimous_rejection(rejections) == Some(ReplicaRejection::Expired) =>
+        "timeout", None, DeadlineExceeded, 504, None;
     E::QuorumFailed { .. } => "quorum_failed", None, Aborted, 500, None;
 }
