@@ -290,6 +290,7 @@ mod tests {
         let late = [ReplicaRejection::Expired, ReplicaRejection::Expired];
         vec![
             (quorum_failed_error(&late, Failed), Code::DeadlineExceeded, 504, "timeout"),
+            (quorum_failed_error(&late, Unknown), Code::DeadlineExceeded, 504, "timeout"),
             (quorum_failed_error(&busy, Failed), Code::ResourceExhausted, 429, "overloaded"),
             (quorum_failed_error(&busy, Unknown), Code::Unknown, 504, "overloaded"),
             (quorum_failed_error(&[], Failed), Code::Aborted, 500, "quorum_failed"),

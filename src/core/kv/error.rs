@@ -822,6 +822,8 @@ kinds! {
     E::Timeout { .. } => "timeout", None, DeadlineExceeded, 504, None;
     E::Unfinished { .. } => "unfinished", UNKNOWN, Aborted, 504, EXIT_FAILED;
     E::OutcomeUnknown { .. } => "timeout", UNKNOWN, DeadlineExceeded, 504, None;
+    E::QuorumFailed { rejections, .. } if unanimous_rejection(rejections) == Some(ReplicaRejection::Expired) =>
+        "timeout", None, DeadlineExceeded, 504, None;
     E::QuorumFailed { rejections, outcome: Outcome::Unknown, .. }
         if unanimous_rejection(rejections) == Some(ReplicaRejection::DiskFull) => DISK_FULL, UNKNOWN, Unknown, 504, None;
     E::QuorumFailed { rejections, outcome: Outcome::Unknown, .. }
@@ -833,7 +835,5 @@ kinds! {
         DISK_FULL, None, ResourceExhausted, 507, None;
     E::QuorumFailed { rejections, .. } if unanimous_rejection(rejections) == Some(ReplicaRejection::Overloaded) =>
         OVERLOADED, None, ResourceExhausted, 429, None;
-    E::QuorumFailed { rejections, .. } if unanimous_rejection(rejections) == Some(ReplicaRejection::Expired) =>
-        "timeout", None, DeadlineExceeded, 504, None;
     E::QuorumFailed { .. } => "quorum_failed", None, Aborted, 500, None;
 }
