@@ -26,8 +26,8 @@ impl Store {
         Ok(pending.into_iter().try_for_each(|location| self.engine.drop_partition(location))?)
     }
 
-    /// Like [`Store::purge_flushed_rows`] for all of a partition's rows in the engine, if
-    /// `is_unwanted` returns true. Rows that are published after that call are kept.
+    /// Drops all of a partition's rows from the engine without a WAL record, if `is_unwanted`
+    /// returns true. Rows that are published after that call are kept.
     pub fn purge_flushed_partition(
         &self,
         location: KeyspacePartition,
