@@ -714,8 +714,8 @@ impl RequestGuard {
         self.track_chunk(chunk, reservation)
     }
 
-    /// Like [`Self::track_response_chunk`], for a chunk that is already charged to a budget.
-    pub fn track_charged_response_chunk(&self, chunk: Bytes) -> Bytes {
+    /// Like [`Self::track_response_chunk`], for a chunk whose memory is limited elsewhere.
+    pub fn track_uncharged_response_chunk(&self, chunk: Bytes) -> Bytes {
         self.track_chunk(chunk, ())
     }
 

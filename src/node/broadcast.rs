@@ -9,9 +9,7 @@
 //! overflows is evicted: it receives [`Evicted`] instead of a stream with a gap.
 //!
 //! All subscribers share one copy of a payload, which stays charged to the pool for messages until
-//! the last of them has sent it. Mailboxes [shrink](mailbox_limit) as that pool fills. The frames
-//! that a server is sending use the same pool, so that stalled subscribers do not fill the pool for
-//! requests and responses.
+//! the last of them has sent it. Mailboxes shrink as that pool fills.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -149,8 +147,8 @@ struct UserPayload {
 /// Returns the maximum size of a user's mailboxes, given the user's `share` of the pool. Returns
 /// `None` if not even an empty mailbox may take a payload of `payload_bytes`.
 ///
-/// Mailboxes shrink once the user holds half of the pool. That evicts the subscribers that lag
-/// before the pool is full, when a large payload would evict the healthy ones too.
+/// Mailboxes shrink once the user holds half of the pool. This evicts lagging subscribers early.
+/// Once the share is full, a large payload also evicts healthy ones.
 fn mailbox_limit(share: &ByteBudget, payload_bytes: usize) -> Option<usize> {
     // The last payload may exceed the pool. Otherwise, the headroom that a user with stalled
     // subscribers leaves to the others would be too small for a payload of the maximum size.
@@ -161,13 +159,6 @@ fn mailbox_limit(share: &ByteBudget, payload_bytes: usize) -> Option<usize> {
     } else {
         Some(MAX_MAILBOX_BYTES)
     }
-}
-
-/// Charges `bytes` to `share` until their last reference is dropped, even if they do not fit.
-fn charge(share: &Arc<ByteBudget>, bytes: Bytes) -> Bytes {
-    let mut reservation = share.new_reservation();
-    reservation.force_grow(bytes.len());
-    reservation.attach_to(bytes)
 }
 
 /// The mailboxes of the subscribers of each topic or pattern, by subscriber ID.
@@ -213,7 +204,7 @@ pub(crate) struct SubscriptionRegistry {
     listeners: RwLock<Vec<(Namespace, Weak<dyn Listener>)>>,
     next_subscriber_id: AtomicU64,
     subscription_budget: Arc<ByteBudget>,
-    /// The pool for the messages that wait in mailboxes or are being sent.
+    /// The pool for mailboxes and payloads.
     message_pool: Arc<ByteBudget>,
     /// Modified only while the write lock on `scopes` is held.
     patterns: Mutex<PatternShares>,
@@ -379,8 +370,11 @@ impl SubscriptionRegistry {
         let mut payloads = BTreeMap::new();
         for (user, (share, limit)) in limits {
             let Some(max_mailbox_bytes) = limit else { continue };
-            let copy = copy
-                .get_or_insert_with(|| charge(&self.message_pool, Bytes::copy_from_slice(payload)));
+            let copy = copy.get_or_insert_with(|| {
+                let mut reservation = self.message_pool.new_reservation();
+                reservation.force_grow(payload.len());
+                reservation.attach_to(Bytes::copy_from_slice(payload))
+            });
             let bytes = share.attribute(copy.clone());
             payloads.insert(user, UserPayload { bytes, max_mailbox_bytes });
         }
@@ -518,11 +512,6 @@ impl Subscriber {
             state.deliveries = VecDeque::new();
         }
         Ok(taken)
-    }
-
-    /// Charges encoded messages to the pool for messages, until the returned bytes are dropped.
-    pub fn charge_frames(&self, frames: Bytes) -> Bytes {
-        charge(&self.mailbox.message_share, frames)
     }
 }
 

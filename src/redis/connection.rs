@@ -257,11 +257,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
                 message.write_until_large_payload(is_resp3, MAX_COPIED_PAYLOAD_BYTES, &mut out);
             if let Some(payload) = payload {
                 let leading = std::mem::replace(&mut out, b"\r\n".to_vec());
-                self.send_charged(self.session.subscriber.charge_frames(leading)).await?;
-                self.send_charged(payload).await?;
+                self.send_message_bytes(leading.into()).await?;
+                self.send_message_bytes(payload).await?;
             }
         }
-        self.send_charged(self.session.subscriber.charge_frames(out)).await
+        self.send_message_bytes(out.into()).await
     }
 
     /// Executes commands and sends their replies.
@@ -395,9 +395,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientLoop<'_, S> {
         self.send_tracked(out).await
     }
 
-    /// Writes bytes that are already charged to a memory budget.
-    async fn send_charged(&mut self, out: Bytes) -> Result<(), CloseReason> {
-        let out = RequestGuard::new(&self.connection).track_charged_response_chunk(out);
+    /// Writes a part of pub/sub messages without charging it, so that stalled subscribers cannot
+    /// fill a pool that other clients need. A large payload is already charged, and a connection
+    /// holds only one small batch of copied frames.
+    async fn send_message_bytes(&mut self, out: Bytes) -> Result<(), CloseReason> {
+        let out = RequestGuard::new(&self.connection).track_uncharged_response_chunk(out);
         self.send_tracked(out).await
     }
 

@@ -11,7 +11,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use coterie_core::cluster::access::{AccessError, Caller, RequiredAccess};
 use coterie_core::cluster::system::SystemState;
 use coterie_core::kv::RequestError;
@@ -311,14 +310,6 @@ impl Subscriber {
         }
     }
 
-    /// Charges encoded messages to the node's pool for them, until the returned bytes are dropped.
-    pub(crate) fn charge_frames(&self, frames: Vec<u8>) -> Bytes {
-        match &self.active {
-            Some(active) => active.subscriber.charge_frames(frames.into()),
-            None => frames.into(),
-        }
-    }
-
     fn subscribe(
         &mut self,
         caller: &Arc<Caller>,
@@ -454,6 +445,12 @@ fn bulk_name(name: &Key) -> RespValue {
 
 fn confirmation(label: &'static str, name: RespValue, count: usize) -> RespValue {
     RespValue::Push(vec![RespValue::bulk(label), name, RespValue::count(count)])
+}
+
+/// Returns whether `frame` is a message, rather than a confirmation or an error.
+pub(crate) fn is_message_frame(frame: &RespValue) -> bool {
+    let RespValue::Push(values) = frame else { return false };
+    matches!(values.first(), Some(RespValue::Bulk(label)) if label.ends_with(b"message"))
 }
 
 fn message_frame(Delivery { namespace, pattern, message }: Delivery) -> RespValue {

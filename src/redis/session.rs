@@ -34,7 +34,7 @@ use crate::errors::error_reply;
 use crate::info::{self, REDIS_VERSION};
 use crate::parser::memory_usage;
 use crate::pipeline::{PipelineTracker, ReplyBuffer};
-use crate::pubsub::{Subscriber, SubscriptionCounts};
+use crate::pubsub::{Subscriber, SubscriptionCounts, is_message_frame};
 use crate::records::Recorder;
 use crate::reply_budget::{MAX_SMALL_BYTES, ReplyBudget};
 use crate::shard::{self, Attempt, BlockedCommand, PopOutcomeUnknown};
@@ -699,17 +699,16 @@ impl<'a> Session<'a> {
             }
             SessionCommand::Select => self.run_select(&arguments[1]).await?,
             SessionCommand::Subscription => {
-                for reply in self.subscriber.run_command(&self.caller, arguments) {
-                    // The waiting messages that precede a confirmation are copied like replies.
-                    if reply.error_text().is_none()
-                        && self.replies.admit(reply.clone(), true).error_text().is_some()
-                    {
-                        self.must_close = true;
-                        self.server.node.local.metrics.broadcast_subscribers_evicted.inc();
-                        return Err(CommandError::invalid(Evicted).into());
-                    }
-                    pipeline.push_reply(reply, self.is_resp3);
+                let frames = self.subscriber.run_command(&self.caller, arguments);
+                // The waiting messages that precede a confirmation are copied, like one large reply.
+                let messages = frames.iter().filter(|frame| is_message_frame(frame));
+                let messages = RespValue::Array(messages.cloned().collect());
+                if self.replies.admit(messages, true).error_text().is_some() {
+                    self.must_close = true;
+                    self.server.node.local.metrics.broadcast_subscribers_evicted.inc();
+                    return Err(CommandError::invalid(Evicted).into());
                 }
+                frames.into_iter().for_each(|frame| pipeline.push_reply(frame, self.is_resp3));
                 return Ok(Step::Done);
             }
             SessionCommand::Watch if is_in_transaction => {

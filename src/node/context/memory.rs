@@ -73,7 +73,7 @@ pub(crate) struct MemoryBudget {
     pub(crate) watch_events: Arc<ByteBudget>,
     /// The size of the cache for the pages that watches have read.
     pub(crate) watch_cache_bytes: usize,
-    /// The pub/sub messages that wait for a subscriber or are being sent.
+    /// The pub/sub messages that wait for a subscriber, and the large ones that are being sent.
     pub(crate) pubsub_messages: Arc<ByteBudget>,
     /// The rows that transfers, refills, anti-entropy and Raft snapshots have in flight.
     pub(crate) copies: Arc<ByteBudget>,

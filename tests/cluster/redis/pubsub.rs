@@ -259,7 +259,7 @@ fn many_stalled_subscribers_of_small_messages_do_not_block_other_clients() {
     ];
     let cluster = Cluster::start_with(1, &arguments);
     let node = &cluster.nodes[0];
-    let _subscribers = [(); 32].map(|()| {
+    let _subscribers = [(); 48].map(|()| {
         let mut subscriber = connect(node);
         subscriber.call("SUBSCRIBE news");
         subscriber
@@ -267,8 +267,28 @@ fn many_stalled_subscribers_of_small_messages_do_not_block_other_clients() {
     // A subscriber is evicted once its socket is full. Its last frames remain until it is closed.
     let publish = format!("PUBLISH news {}", "x".repeat(60_000));
     wait_for_reply(&mut connect(node), &publish, ":0");
+    let mut healthy = connect(node);
+    healthy.call("SUBSCRIBE other");
+    assert_eq!(connect(node).call(format!("PUBLISH other {}", "x".repeat(100_000))), ":1");
     node.put("/kv/key", &"v".repeat(100_000)).expect_status(200);
     node.get("/kv/key").expect_status(200);
+}
+
+#[test]
+fn unsubscribe_fails_if_its_waiting_messages_exceed_the_memory_for_replies() {
+    let arguments = ["--partitions=8", "--max-value-size=256KiB", "--max-pending-bytes=1MiB"];
+    let cluster = Cluster::start_with(1, &arguments);
+    let mut subscriber = connect(&cluster.nodes[0]);
+    subscriber.call("HELLO 3");
+    let patterns = Vec::from_iter((0..1200).map(|number| format!("[n{number}]ews")));
+    subscriber.call(format!("PSUBSCRIBE {}", patterns.join(" ")));
+    patterns[1..].iter().for_each(|_| drop(subscriber.read_reply()));
+    // Both commands arrive in one small segment, so no message is sent between them.
+    let publish = encode_command(format!("PUBLISH news {}", "x".repeat(1000)));
+    subscriber.send(&[publish, encode_command("PUNSUBSCRIBE")].concat());
+    assert_eq!(subscriber.read_reply(), ":1200");
+    expect_error(&subscriber.read_reply(), "-ERR messages were discarded");
+    assert_eq!(subscriber.read_reply(), "");
 }
 
 #[test]

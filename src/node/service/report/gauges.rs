@@ -175,7 +175,7 @@ fn refresh_client_gauges(service: &ReportService) {
     let memory = &service.local.admission.memory;
     let pools = [&clients.pending, &memory.watch_events, &memory.pubsub_messages];
     metrics.pending_bytes.set(pools.iter().map(|pool| pool.used_bytes() as u64).sum());
-    let rejections = pools.iter().map(|pool| pool.rejected_count()).sum();
+    let rejections = clients.pending.rejected_count() + memory.watch_events.rejected_count();
     raise_counter_to(&metrics.pending_bytes_rejections, rejections);
 }
 
