@@ -21,7 +21,7 @@ pub(crate) mod secure_node;
 mod sentinel;
 mod statistics;
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
@@ -82,11 +82,14 @@ impl RespConnection {
         let _result = self.0.get_mut().write_all(bytes);
     }
 
-    /// Reads the next reply. Returns an empty `RespReply::Line` if the connection is closed or the
-    /// read times out.
+    /// Reads the next reply. Returns an empty `RespReply::Line` if the connection is closed, and the
+    /// line `(timed out)` if the read times out.
     fn read_reply(&mut self) -> RespReply {
         let mut line = Vec::new();
-        let _result = self.0.read_until(b'\n', &mut line);
+        let result = self.0.read_until(b'\n', &mut line);
+        if result.is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
+            return RespReply::Line("(timed out)".to_owned());
+        }
         let line = line.trim_ascii_end().escape_ascii().to_string();
         let count = line.get(1..).and_then(|count| count.parse::<usize>().ok());
         match (line.chars().next(), count) {
