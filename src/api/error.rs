@@ -6,9 +6,10 @@
 //! * `UNAVAILABLE` and 503 mean that nothing was attempted, so a client may always retry on another
 //!   node.
 //! * 504 means that the request timed out or that its outcome is unknown. In gRPC, a timeout is
-//!   `DEADLINE_EXCEEDED`, and a failed quorum with an unknown outcome is `UNKNOWN`, which client
-//!   libraries do not retry automatically. The exception is an expired idempotency key. It is 409
-//!   despite its unknown outcome, because no retry can succeed.
+//!   `DEADLINE_EXCEEDED`, including a request that expired on its replicas. Any other failed quorum
+//!   with an unknown outcome is `UNKNOWN`, which client libraries do not retry automatically. The
+//!   exception is an expired idempotency key. It is 409 despite its unknown outcome, because no
+//!   retry can succeed.
 //! * `RESOURCE_EXHAUSTED` always comes with a retry delay, in the trailers [`RETRY_AFTER_TRAILER`]
 //!   and [`PUSHBACK_TRAILER`] or in the `Retry-After` header.
 //! * `FAILED_PRECONDITION` means that the request is valid but conflicts with the current state.
