@@ -82,14 +82,15 @@ impl RespConnection {
         let _result = self.0.get_mut().write_all(bytes);
     }
 
-    /// Reads the next reply. Returns an empty `RespReply::Line` if the connection is closed, and the
-    /// line `(timed out)` if the read times out.
+    /// Reads the next reply. Returns an empty `RespReply::Line` if the connection is closed.
+    ///
+    /// # Panics
+    /// Panics if the read times out.
     fn read_reply(&mut self) -> RespReply {
         let mut line = Vec::new();
         let result = self.0.read_until(b'\n', &mut line);
-        if result.is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
-            return RespReply::Line("(timed out)".to_owned());
-        }
+        let has_timed_out = result.is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+        assert!(!has_timed_out, "timed out waiting for a reply");
         let line = line.trim_ascii_end().escape_ascii().to_string();
         let count = line.get(1..).and_then(|count| count.parse::<usize>().ok());
         match (line.chars().next(), count) {
