@@ -9,7 +9,9 @@ mod directory;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt::Display;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::io;
+use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
@@ -29,6 +31,25 @@ const MAX_OBJECT_NAME_BYTES: usize = 255;
 
 /// The sizes of objects in bytes, by name.
 pub type ObjectSizes = BTreeMap<String, u64>;
+
+/// The versions of objects, by name.
+pub type ObjectVersions = BTreeMap<String, ObjectVersion>;
+
+/// What a listing reports about an object. It changes when the object is replaced.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct ObjectVersion {
+    /// The size.
+    pub bytes: u64,
+    /// A hash of the metadata that identifies the contents, such as an ETag.
+    tag: u64,
+}
+
+impl ObjectVersion {
+    fn new(bytes: u64, metadata: impl Hash) -> ObjectVersion {
+        let tag = BuildHasherDefault::<DefaultHasher>::default().hash_one(metadata);
+        ObjectVersion { bytes, tag }
+    }
+}
 
 /// Why an operation on a backup destination failed.
 #[derive(Debug, thiserror::Error)]
@@ -88,6 +109,27 @@ pub enum ArchiveError {
         /// The limit.
         max_bytes: u64,
     },
+    /// An object ends before the range that was requested.
+    #[error("{name} in {destination} has fewer than {min_bytes} bytes; it was truncated or replaced")]
+    Truncated {
+        /// The destination.
+        destination: String,
+        /// The object name.
+        name: String,
+        /// The end of the range.
+        min_bytes: u64,
+    },
+    /// An object is in a storage class that cannot be read, such as S3 Glacier Deep Archive.
+    #[error(
+        "{name} in {destination} is in an archive storage class; retrieve it from the archive, and \
+         exclude the backups from the bucket's lifecycle rules"
+    )]
+    Archived {
+        /// The destination.
+        destination: String,
+        /// The object name.
+        name: String,
+    },
     /// A listing of this destination has too many objects.
     #[error(
         "{0} has more than {MAX_LISTED_OBJECTS} files in one backup; use a destination that \
@@ -129,16 +171,30 @@ pub trait ObjectStore: Send + Sync {
     /// Reads an object. Fails if it does not exist or is larger than `max_bytes`.
     fn get(&self, name: &str, max_bytes: u64) -> Result<Vec<u8>, ArchiveError>;
 
+    /// Reads a range of an object's bytes, which the caller must limit to a size that fits in
+    /// memory. Fails if the object does not exist or ends before the range does.
+    fn get_range(&self, name: &str, range: Range<u64>) -> Result<Vec<u8>, ArchiveError>;
+
     /// Returns the objects with the given prefix whose names `filter` accepts. Fails if there are
     /// more than [`MAX_LISTED_OBJECTS`].
     ///
     /// A [bundle](crate::manifest) is listed as one object with the total size of its files, unless
     /// `prefix` is inside it.
+    fn list_versions(
+        &self,
+        prefix: &str,
+        filter: fn(&str) -> bool,
+    ) -> Result<ObjectVersions, ArchiveError>;
+
+    /// Like [`Self::list_versions`], but returns only the sizes.
     fn list_matching(
         &self,
         prefix: &str,
         filter: fn(&str) -> bool,
-    ) -> Result<ObjectSizes, ArchiveError>;
+    ) -> Result<ObjectSizes, ArchiveError> {
+        let objects = self.list_versions(prefix, filter)?;
+        Ok(objects.into_iter().map(|(name, version)| (name, version.bytes)).collect())
+    }
 
     /// Returns all objects with the given prefix.
     fn list(&self, prefix: &str) -> Result<ObjectSizes, ArchiveError> {
@@ -147,6 +203,12 @@ pub trait ObjectStore: Send + Sync {
 
     /// Deletes an object. Succeeds if it does not exist.
     fn delete(&self, name: &str) -> Result<(), ArchiveError>;
+
+    /// Returns whether a request has failed that might succeed if the destination were opened
+    /// again, which reads the credentials and certificates again.
+    fn needs_reopening(&self) -> bool {
+        false
+    }
 }
 
 /// Opens a destination: an absolute directory path, or an `s3://`, `gs://` or `az://` URL. Blocks,
@@ -265,20 +327,35 @@ fn too_large_error(destination: &dyn Display, name: &str, max_bytes: u64) -> Arc
     ArchiveError::TooLarge { destination, name: name.to_owned(), max_bytes }
 }
 
+/// Checks that `bytes`, which were read from the start of `range`, fill it.
+fn check_range_length(
+    destination: &dyn Display,
+    name: &str,
+    range: &Range<u64>,
+    bytes: Vec<u8>,
+) -> Result<Vec<u8>, ArchiveError> {
+    if bytes.len() as u64 == range.end.saturating_sub(range.start) {
+        return Ok(bytes);
+    }
+    let destination = destination.to_string();
+    Err(ArchiveError::Truncated { destination, name: name.to_owned(), min_bytes: range.end })
+}
+
 /// Adds an object to the listing of `prefix`, either by itself or as part of its bundle. A foreign
 /// file is listed by itself, because it would make an intact bundle seem to have the wrong size.
-fn add_to_listing(objects: &mut ObjectSizes, prefix: &str, name: &str, bytes: u64) {
+fn add_to_listing(objects: &mut ObjectVersions, prefix: &str, name: &str, version: ObjectVersion) {
     let bundle =
         enclosing_bundle(name).filter(|bundle| bundle.starts_with(prefix) && is_backup_file(name));
     let total = objects.entry(bundle.unwrap_or(name).to_owned()).or_default();
-    *total = total.saturating_add(bytes);
+    total.bytes = total.bytes.saturating_add(version.bytes);
+    total.tag = total.tag.wrapping_add(version.tag);
 }
 
 /// Rejects a listing that was cut off because it exceeded [`MAX_LISTED_OBJECTS`].
 fn check_listing(
     destination: &dyn Display,
-    objects: ObjectSizes,
-) -> Result<ObjectSizes, ArchiveError> {
+    objects: ObjectVersions,
+) -> Result<ObjectVersions, ArchiveError> {
     if objects.len() > MAX_LISTED_OBJECTS {
         return Err(ArchiveError::TooManyObjects(destination.to_string()));
     }

@@ -43,7 +43,8 @@ pub struct BackupOperation {
 
 impl Admin {
     /// Creates, verifies or restores a backup. The operation starts on the first call to
-    /// [`BackupOperation::next`].
+    /// [`BackupOperation::next`]. A retry continues with the backup that the first attempt has
+    /// reported, also if the request selects it by time.
     ///
     /// # Examples
     ///
@@ -58,7 +59,8 @@ impl Admin {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn run_backup(&self, request: v1::BackupRequest) -> BackupOperation {
+    pub fn run_backup(&self, mut request: v1::BackupRequest) -> BackupOperation {
+        request.request_id.get_or_insert_with(crate::clock::random_u64);
         BackupOperation {
             core: self.core.clone(),
             request,

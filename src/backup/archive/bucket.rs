@@ -2,13 +2,15 @@
 //! the `object_store` crate (decision 0024).
 //!
 //! That crate is asynchronous. Each store runs it on a private single-threaded runtime, driven by
-//! the blocking thread that calls the store. Hashing and TLS for large chunks therefore never run
+//! the blocking threads that call the store. Hashing and TLS for large chunks therefore never run
 //! on the worker threads that serve client requests.
 
 mod aws;
 mod transport;
 
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coterie_net::tls::public::trusted_ca_certificates;
@@ -25,8 +27,9 @@ use self::aws::AwsSettings;
 use self::transport::{CONNECT_TIMEOUT, Connector, ObjectDownload};
 use crate::archive::destination_error::{DestinationError, ServiceError, xml_element_text};
 use crate::archive::{
-    ArchiveError, MAX_LISTED_OBJECTS, ObjectSizes, ObjectStore, add_to_listing, check_listing,
-    is_valid_object_name, not_found_error, operation_error, too_large_error, validate_object_name,
+    ArchiveError, MAX_LISTED_OBJECTS, ObjectStore, ObjectVersion, ObjectVersions, add_to_listing,
+    check_listing, check_range_length, is_valid_object_name, not_found_error, operation_error,
+    too_large_error, validate_object_name,
 };
 
 /// How often a request for temporary AWS credentials is retried. The limit is low so that a node
@@ -36,6 +39,13 @@ const MAX_CREDENTIAL_RETRIES: usize = 2;
 /// The error codes that mean that an object does not exist, in S3 and GCS, and in Azure. A missing
 /// bucket has the same HTTP status but a different code.
 const NOT_FOUND_CODES: [&str; 2] = ["NoSuchKey", "BlobNotFound"];
+
+/// The error codes for reading an object in an archive storage class, in S3 and in Azure. Every
+/// storage class of GCS can be read directly.
+const ARCHIVED_CODES: [&str; 2] = ["InvalidObjectState", "BlobArchived"];
+
+/// The error code for a range that starts after the end of its object, in all three services.
+const INVALID_RANGE_CODE: &str = "InvalidRange";
 
 /// A cloud storage service.
 #[derive(Clone, Copy)]
@@ -91,11 +101,12 @@ pub(super) struct BucketStore {
     destination: String,
     /// Prepended to every object name: `PREFIX/`, or empty.
     prefix: String,
+    has_failed: AtomicBool,
 }
 
 impl BucketStore {
     /// Opens the destination `path`, which has the form `BUCKET/PREFIX`. `env_var` looks up the S3
-    /// settings and the CA bundle. The settings for the other services always come from the
+    /// settings, the CA bundle and Google's credentials file. Other settings always come from the
     /// process's environment.
     pub(super) fn open(
         service: Service,
@@ -122,17 +133,20 @@ impl BucketStore {
             Service::S3 => {
                 Box::new(open_s3(bucket, &AwsSettings::load(&env_var)?, &policy, &runtime)?)
             }
-            Service::Gcs => Box::new(
-                GoogleCloudStorageBuilder::from_env()
+            Service::Gcs => {
+                let mut builder = GoogleCloudStorageBuilder::from_env()
                     .with_bucket_name(bucket)
                     .with_config(
                         GoogleConfigKey::Client(ClientConfigKey::ConnectTimeout),
                         connect_timeout,
                     )
                     .with_http_connector(connector()?)
-                    .with_retry(policy.retry.clone())
-                    .build()?,
-            ),
+                    .with_retry(policy.retry.clone());
+                if let Some(path) = env_var("GOOGLE_APPLICATION_CREDENTIALS") {
+                    builder = builder.with_application_credentials(path);
+                }
+                Box::new(builder.build()?)
+            }
             Service::Azure => Box::new(
                 MicrosoftAzureBuilder::from_env()
                     .with_container_name(bucket)
@@ -146,7 +160,8 @@ impl BucketStore {
             ),
         };
         let prefix = format!("{prefix}/").trim_start_matches('/').to_owned();
-        Ok(BucketStore { client, runtime, destination: format!("{scheme}{path}"), prefix })
+        let destination = format!("{scheme}{path}");
+        Ok(BucketStore { client, runtime, destination, prefix, has_failed: AtomicBool::new(false) })
     }
 
     /// Returns the full path of an object or directory, including the destination's prefix.
@@ -163,33 +178,42 @@ impl BucketStore {
     ) -> Result<T, ArchiveError> {
         self.runtime.block_on(request).map_err(|error| {
             let error = ServiceError::from(error);
-            if NOT_FOUND_CODES.contains(&xml_element_text(&error.root_cause(), "Code")) {
-                not_found_error(&self.destination, name)
-            } else {
-                operation_error(&self.destination, operation, name, error)
+            match xml_element_text(&error.root_cause(), "Code") {
+                code if NOT_FOUND_CODES.contains(&code) => not_found_error(&self.destination, name),
+                code if ARCHIVED_CODES.contains(&code) => ArchiveError::Archived {
+                    destination: self.destination.clone(),
+                    name: name.to_owned(),
+                },
+                _ => {
+                    self.has_failed.store(true, Ordering::Relaxed);
+                    operation_error(&self.destination, operation, name, error)
+                }
             }
         })
     }
-}
 
-impl ObjectStore for BucketStore {
-    fn put(&self, name: &str, bytes: &[u8]) -> Result<(), ArchiveError> {
-        validate_object_name(&self.destination, name)?;
-        self.run("store", name, async {
-            self.client.put(&self.full_path(name)?, bytes.to_vec().into()).await.map(drop)
-        })
-    }
-
-    fn get(&self, name: &str, max_bytes: u64) -> Result<Vec<u8>, ArchiveError> {
+    /// Reads an object, or the part of `range` that exists. Fails if that exceeds `max_bytes`.
+    fn download(
+        &self,
+        name: &str,
+        range: Option<Range<u64>>,
+        max_bytes: u64,
+    ) -> Result<Vec<u8>, ArchiveError> {
         validate_object_name(&self.destination, name)?;
         let bytes = self.run("read", name, async {
-            let mut options = GetOptions::default();
+            let mut options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
             options.extensions.insert(ObjectDownload);
-            let response = self.client.get_opts(&self.full_path(name)?, options).await?;
-            if response.meta.size > max_bytes {
+            let response = match self.client.get_opts(&self.full_path(name)?, options).await {
+                Err(error) if xml_element_text(&error.to_string(), "Code") == INVALID_RANGE_CODE => {
+                    return Ok(Some(Vec::new()));
+                }
+                response => response?,
+            };
+            let announced = response.range.end - response.range.start;
+            if announced > max_bytes {
                 return Ok(None);
             }
-            let mut bytes = Vec::with_capacity(response.meta.size as usize);
+            let mut bytes = Vec::with_capacity(announced as usize);
             let mut body = response.into_stream();
             while let Some(received) = body.try_next().await? {
                 // The server may send more than it announced.
@@ -202,16 +226,38 @@ impl ObjectStore for BucketStore {
         })?;
         bytes.ok_or_else(|| too_large_error(&self.destination, name, max_bytes))
     }
+}
 
-    fn list_matching(
+impl ObjectStore for BucketStore {
+    fn put(&self, name: &str, bytes: &[u8]) -> Result<(), ArchiveError> {
+        validate_object_name(&self.destination, name)?;
+        self.run("store", name, async {
+            self.client.put(&self.full_path(name)?, bytes.to_vec().into()).await.map(drop)
+        })
+    }
+
+    fn get(&self, name: &str, max_bytes: u64) -> Result<Vec<u8>, ArchiveError> {
+        self.download(name, None, max_bytes)
+    }
+
+    fn get_range(&self, name: &str, range: Range<u64>) -> Result<Vec<u8>, ArchiveError> {
+        // HTTP cannot express an empty range.
+        if range.is_empty() {
+            return Ok(Vec::new());
+        }
+        let bytes = self.download(name, Some(range.clone()), range.end - range.start)?;
+        check_range_length(&self.destination, name, &range, bytes)
+    }
+
+    fn list_versions(
         &self,
         prefix: &str,
         filter: fn(&str) -> bool,
-    ) -> Result<ObjectSizes, ArchiveError> {
+    ) -> Result<ObjectVersions, ArchiveError> {
         // `object_store` matches whole path segments, so list the enclosing directory and filter by
         // prefix locally.
         let directory = prefix.rsplit_once('/').map_or("", |(directory, _)| directory);
-        let mut objects = ObjectSizes::new();
+        let mut objects = ObjectVersions::new();
         if !directory.is_empty() && !is_valid_object_name(directory) {
             return Ok(objects);
         }
@@ -224,7 +270,9 @@ impl ObjectStore for BucketStore {
             {
                 let name = object.location.as_ref().strip_prefix(&self.prefix).filter(is_match);
                 if let Some(name) = name {
-                    add_to_listing(&mut objects, prefix, name, object.size);
+                    let version =
+                        ObjectVersion::new(object.size, (&object.e_tag, object.last_modified));
+                    add_to_listing(&mut objects, prefix, name, version);
                 }
             }
             Ok(())
@@ -249,6 +297,10 @@ impl ObjectStore for BucketStore {
             Err(ArchiveError::NotFound { .. }) => Ok(()),
             result => result,
         }
+    }
+
+    fn needs_reopening(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
     }
 }
 
@@ -318,9 +370,15 @@ impl Drop for PrivateRuntime {
 
 impl From<object_store::Error> for DestinationError {
     fn from(error: object_store::Error) -> DestinationError {
-        // The library does not export its configuration errors, so recognize this one by its text.
-        if error.to_string().ends_with("Account must be specified") {
+        // The library does not export its configuration errors, so recognize them by their text.
+        let text = error.to_string();
+        if text.ends_with("Account must be specified") {
             return DestinationError::NoAzureAccount;
+        }
+        if let Some((_, rest)) = text.split_once("unknown variant `")
+            && let Some((kind, _)) = rest.split_once("`, expected `service_account`")
+        {
+            return DestinationError::UnsupportedGoogleCredentials { kind: kind.to_owned() };
         }
         DestinationError::Client(error.into())
     }

@@ -60,6 +60,45 @@ pub enum DestinationError {
         /// The name of the profile.
         profile: String,
     },
+    /// The profile selects an identity in a way that is not supported.
+    #[error(
+        "AWS profile {profile:?} uses {setting}, which is not supported, and no other identity is \
+         used in its place; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or select a profile \
+         that has an access key or a web_identity_token_file, or remove the setting to use the \
+         role of the instance or pod"
+    )]
+    UnsupportedProfile {
+        /// The name of the profile.
+        profile: String,
+        /// The key of the setting.
+        setting: &'static str,
+    },
+    /// One of two settings that select an identity together is missing.
+    #[error("{present} is set, but {missing} is not; set both or neither")]
+    IncompleteIdentity {
+        /// The setting that is present.
+        present: &'static str,
+        /// The setting that is missing.
+        missing: &'static str,
+    },
+    /// A profile file that the environment names exists, but cannot be read.
+    #[error("cannot read the file in {variable}: {cause}")]
+    UnreadableProfileFile {
+        /// The environment variable.
+        variable: &'static str,
+        /// The error that the file system reported.
+        cause: io::Error,
+    },
+    /// Google's credentials file has a type such as `external_account`.
+    #[error(
+        "Google credentials of type {kind:?} are not supported, and no other identity is used in \
+         their place; set GOOGLE_APPLICATION_CREDENTIALS to the key of a service account, or remove \
+         the credentials to use the service account of the instance or pod"
+    )]
+    UnsupportedGoogleCredentials {
+        /// The `type` field of the file.
+        kind: String,
+    },
     /// There is no access key, and temporary credentials cannot be obtained.
     #[error(
         "no S3 credentials found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, add them to \

@@ -9,13 +9,15 @@
 //! directories.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::ops::Range;
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use crate::archive::{
-    ArchiveError, MAX_LISTED_OBJECTS, ObjectSizes, ObjectStore, add_to_listing, check_listing,
-    is_valid_object_name, not_found_error, operation_error, too_large_error, validate_object_name,
+    ArchiveError, MAX_LISTED_OBJECTS, ObjectStore, ObjectVersion, ObjectVersions, add_to_listing,
+    check_listing, check_range_length, is_valid_object_name, not_found_error, operation_error,
+    too_large_error, validate_object_name,
 };
 use crate::manifest::{INDEX_FILE, enclosing_bundle};
 
@@ -33,20 +35,23 @@ impl ObjectStore for DirectoryStore {
     }
 
     fn get(&self, name: &str, max_bytes: u64) -> Result<Vec<u8>, ArchiveError> {
-        let root = self.0.display();
-        let bytes = read_regular_file(&self.object_path(name)?, max_bytes);
-        let bytes = bytes.map_err(|error| match error.kind() {
-            ErrorKind::NotFound => not_found_error(&root, name),
-            _ => operation_error(&root, "read", name, error),
+        let bytes = self.read(name, |file, size| {
+            (size <= max_bytes).then(|| read_range(file, 0..size)).transpose()
         })?;
-        bytes.ok_or_else(|| too_large_error(&root, name, max_bytes))
+        bytes.ok_or_else(|| too_large_error(&self.0.display(), name, max_bytes))
     }
 
-    fn list_matching(
+    fn get_range(&self, name: &str, range: Range<u64>) -> Result<Vec<u8>, ArchiveError> {
+        let bytes =
+            self.read(name, |file, size| read_range(file, range.start.min(size)..range.end.min(size)))?;
+        check_range_length(&self.0.display(), name, &range, bytes)
+    }
+
+    fn list_versions(
         &self,
         prefix: &str,
         filter: fn(&str) -> bool,
-    ) -> Result<ObjectSizes, ArchiveError> {
+    ) -> Result<ObjectVersions, ArchiveError> {
         self.check_root_exists()?;
         // Start inside a bundle, so that deleting each one does not read the names of all others.
         let start = match enclosing_bundle(prefix) {
@@ -57,7 +62,7 @@ impl ObjectStore for DirectoryStore {
             }
             None => String::new(),
         };
-        let mut objects = ObjectSizes::new();
+        let mut objects = ObjectVersions::new();
         self.find_objects(&start, prefix, filter, &mut objects)
             .map_err(|error| operation_error(&self.0.display(), "list", prefix, error))?;
         check_listing(&self.0.display(), objects)
@@ -83,6 +88,25 @@ impl DirectoryStore {
     /// put the backup on the wrong disk.
     fn check_root_exists(&self) -> Result<(), ArchiveError> {
         if self.0.is_dir() { Ok(()) } else { Err(ArchiveError::MissingDirectory(self.0.clone())) }
+    }
+
+    /// Opens an object, and passes the file and its size to `read`.
+    fn read<T>(
+        &self,
+        name: &str,
+        read: impl FnOnce(File, u64) -> io::Result<T>,
+    ) -> Result<T, ArchiveError> {
+        // Without `O_NONBLOCK`, opening a FIFO would block until it has a writer.
+        let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
+        let file = OpenOptions::new().read(true).custom_flags(flags).open(self.object_path(name)?);
+        let result = file.and_then(|file| match file.metadata()? {
+            metadata if metadata.is_file() => read(file, metadata.len()),
+            _ => Err(io::Error::other("it is not a regular file")),
+        });
+        result.map_err(|error| match error.kind() {
+            ErrorKind::NotFound => not_found_error(&self.0.display(), name),
+            _ => operation_error(&self.0.display(), "read", name, error),
+        })
     }
 
     fn write_error(&self, operation: &'static str, name: &str, cause: io::Error) -> ArchiveError {
@@ -148,7 +172,7 @@ impl DirectoryStore {
         dir: &str,
         prefix: &str,
         filter: fn(&str) -> bool,
-        objects: &mut ObjectSizes,
+        objects: &mut ObjectVersions,
     ) -> io::Result<()> {
         let entries = match fs::read_dir(self.0.join(dir)) {
             Err(error)
@@ -167,7 +191,7 @@ impl DirectoryStore {
                     match entry.metadata() {
                         // The file was deleted after the directory was read.
                         Err(error) if error.kind() == ErrorKind::NotFound => {}
-                        metadata => add_to_listing(objects, prefix, &name, metadata?.len()),
+                        metadata => add_to_listing(objects, prefix, &name, file_version(&metadata?)),
                     }
                 }
                 (true, true) if subdir.starts_with(prefix) || prefix.starts_with(&subdir) => {
@@ -183,19 +207,15 @@ impl DirectoryStore {
     }
 }
 
-/// Reads a regular file. Returns `None` if it is larger than `max_bytes`.
-fn read_regular_file(path: &Path, max_bytes: u64) -> io::Result<Option<Vec<u8>>> {
-    // Without `O_NONBLOCK`, opening a FIFO would block until it has a writer.
-    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
-    let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
-    let metadata = file.metadata()?;
-    if !metadata.is_file() {
-        return Err(io::Error::other("it is not a regular file"));
-    }
-    if metadata.len() > max_bytes {
-        return Ok(None);
-    }
-    let mut bytes = Vec::with_capacity(metadata.len() as usize);
-    file.take(metadata.len()).read_to_end(&mut bytes)?;
-    Ok(Some(bytes))
+/// The change time, unlike the modification time, cannot be preserved by a tool that edits a file.
+fn file_version(metadata: &fs::Metadata) -> ObjectVersion {
+    ObjectVersion::new(metadata.len(), [metadata.ctime(), metadata.ctime_nsec()])
+}
+
+fn read_range(mut file: File, range: Range<u64>) -> io::Result<Vec<u8>> {
+    let length = range.end.saturating_sub(range.start);
+    let mut bytes = Vec::with_capacity(length as usize);
+    file.seek(SeekFrom::Start(range.start))?;
+    file.take(length).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }

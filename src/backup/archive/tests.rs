@@ -30,6 +30,11 @@ pub(super) fn assert_object_store_contract(store: &dyn ObjectStore) {
     }
     assert_eq!(store.get("b/manifest.json", 2).expect("within the limit"), b"{}");
     assert!(matches!(store.get("b/manifest.json", 1), Err(ArchiveError::TooLarge { .. })));
+    assert_eq!(store.get_range("b/parts/default.1.json", 1..3).expect("in range"), b"1]");
+    for range in [1..4, 3..4, 9..10] {
+        let result = store.get_range("b/parts/default.1.json", range);
+        assert!(matches!(result, Err(ArchiveError::Truncated { .. })), "{result:?}");
+    }
     for name in ["", "/b", "b/", "b//x", ".", "../b", "b/../x", "b/.new-0", "B", "b x", "b\\x"] {
         let outcomes =
             [store.put(name, b""), store.get(name, u64::MAX).map(drop), store.delete(name)];

@@ -24,7 +24,7 @@ function scheduleTable(schedules) {
     "Last success": ({ last_success_ms }) => (last_success_ms === undefined ? "never" : formatAge(last_success_ms)),
     Keyspaces: ({ keyspaces }) => keyspaces.join(", ") || "all",
     ">Interval": ({ interval_ms }) => formatDuration(interval_ms),
-    ">Keeps": ({ keep }) => keep,
+    ">Keeps": ({ keep, keep_for_ms }) => (keep_for_ms ? `${formatDuration(keep_for_ms)}, at least ${keep}` : keep),
     ">Full backups": ({ full_every }) => (full_every > 1 ? `1 in ${full_every}` : "always"),
   });
 }

@@ -1,11 +1,13 @@
 //! The settings of the S3 client.
 //!
 //! `object_store` does not read AWS profile files or `AWS_CA_BUNDLE`, so this module resolves the
-//! standard settings and passes them to its builder.
+//! standard settings and passes them to its builder. The builder uses the instance's role whenever it
+//! has no complete identity, so an identity that is incomplete or unsupported is rejected here.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::io::ErrorKind;
+use std::path::Path;
 
 use http::{HeaderValue, Uri};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential, Checksum};
@@ -26,6 +28,34 @@ const ROLE_VARIABLES: [(&str, AmazonS3ConfigKey); 8] = [
     ("AWS_EC2_METADATA_SERVICE_ENDPOINT", AmazonS3ConfigKey::MetadataEndpoint),
 ];
 
+/// The settings of a profile that configure a web identity.
+const WEB_IDENTITY_SETTINGS: [(&str, AmazonS3ConfigKey); 3] = [
+    ("web_identity_token_file", AmazonS3ConfigKey::WebIdentityTokenFile),
+    ("role_arn", AmazonS3ConfigKey::RoleArn),
+    ("role_session_name", AmazonS3ConfigKey::RoleSessionName),
+];
+
+/// The settings of a profile that obtain credentials in a way that `object_store` lacks.
+const UNSUPPORTED_SETTINGS: [&str; 6] = [
+    "credential_process",
+    "sso_session",
+    "sso_start_url",
+    "sso_account_id",
+    "sso_role_name",
+    "login_session",
+];
+
+/// The environment variables that select an identity only together.
+const PAIRED_VARIABLES: [[&str; 2]; 3] = [
+    ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
+    ["AWS_ROLE_ARN", "AWS_WEB_IDENTITY_TOKEN_FILE"],
+    ["AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"],
+];
+
+/// The settings of a profile that select an identity only together.
+const PAIRED_SETTINGS: [[&str; 2]; 2] =
+    [["aws_access_key_id", "aws_secret_access_key"], ["role_arn", "web_identity_token_file"]];
+
 /// The standard AWS client settings, from environment variables and profile files.
 pub(super) struct AwsSettings {
     /// The name of the profile.
@@ -37,7 +67,8 @@ pub(super) struct AwsSettings {
     pub(super) endpoint: Option<String>,
     /// The path of the CA bundle, or `None` to use the operating system's trusted CAs.
     pub(super) ca: Option<String>,
-    /// The values of the [`ROLE_VARIABLES`] that are set.
+    /// The [`WEB_IDENTITY_SETTINGS`] and [`ROLE_VARIABLES`] that are set. A later one overrides an
+    /// earlier one.
     role: Vec<(AmazonS3ConfigKey, String)>,
 }
 
@@ -51,19 +82,30 @@ impl AwsSettings {
         };
         let requested_profile = lookup("AWS_PROFILE");
         let name = requested_profile.clone().unwrap_or_else(|| "default".to_owned());
-        let profile = read_profile(&name, &lookup);
+        let profile = read_profile(&name, &lookup)?;
         let in_profile = |key: &str| profile.get(key).cloned();
         let first = |names: [&str; 2], key: &str| {
             names.into_iter().find_map(&lookup).or_else(|| in_profile(key))
         };
-        let credentials = read_credentials(|key| lookup(&key.to_uppercase()))
-            .or_else(|| read_credentials(in_profile));
-        // A misspelled profile name must not silently select the instance's role.
-        if credentials.is_none() && requested_profile.is_some() && profile.is_empty() {
-            return Err(DestinationError::UnknownProfile { profile: name });
+        let mut credentials = read_credentials(|key| lookup(&key.to_uppercase()));
+        if credentials.is_none() {
+            if requested_profile.is_some() && profile.is_empty() {
+                return Err(DestinationError::UnknownProfile { profile: name });
+            }
+            // An access key next to a role is only the means to assume that role.
+            credentials = read_credentials(in_profile).filter(|_| !profile.contains_key("role_arn"));
+        }
+        if credentials.is_none() {
+            if let Some(setting) = unsupported_setting(&profile) {
+                return Err(DestinationError::UnsupportedProfile { profile: name, setting });
+            }
+            check_pairs(&PAIRED_SETTINGS, in_profile)?;
+            check_pairs(&PAIRED_VARIABLES, lookup)?;
         }
         let region = first(["AWS_REGION", "AWS_DEFAULT_REGION"], "region");
         let role = ROLE_VARIABLES.into_iter().filter_map(|(name, key)| Some((key, lookup(name)?)));
+        let web_identity =
+            WEB_IDENTITY_SETTINGS.into_iter().filter_map(|(name, key)| Some((key, in_profile(name)?)));
         Ok(AwsSettings {
             profile: name,
             credentials,
@@ -72,7 +114,7 @@ impl AwsSettings {
             region: region.unwrap_or_else(|| "us-east-1".to_owned()),
             endpoint: first(["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"], "endpoint_url"),
             ca: first(["AWS_CA_BUNDLE", "SSL_CERT_FILE"], "ca_bundle"),
-            role: role.collect(),
+            role: web_identity.chain(role).collect(),
         })
     }
 
@@ -136,6 +178,27 @@ impl AwsSettings {
     }
 }
 
+/// Returns the setting with which `profile` selects an identity that cannot be used.
+fn unsupported_setting(profile: &BTreeMap<String, String>) -> Option<&'static str> {
+    let has = |setting: &str| profile.contains_key(setting);
+    if has("role_arn") {
+        return (!has("web_identity_token_file")).then_some("role_arn");
+    }
+    UNSUPPORTED_SETTINGS.into_iter().find(|setting| has(setting))
+}
+
+/// Checks that `setting` has both values of each pair, or neither.
+fn check_pairs(
+    pairs: &[[&'static str; 2]],
+    setting: impl Fn(&str) -> Option<String>,
+) -> Result<(), DestinationError> {
+    let mut both_ways = pairs.iter().flat_map(|&[a, b]| [[a, b], [b, a]]);
+    match both_ways.find(|[a, b]| setting(a).is_some() && setting(b).is_none()) {
+        Some([present, missing]) => Err(DestinationError::IncompleteIdentity { present, missing }),
+        None => Ok(()),
+    }
+}
+
 /// Reads the AWS access key ID, secret and session token through `setting`. All three come from one
 /// source, either the environment or a profile, because a key ID works only with its own secret.
 fn read_credentials(setting: impl Fn(&str) -> Option<String>) -> Option<AwsCredential> {
@@ -148,27 +211,37 @@ fn read_credentials(setting: impl Fn(&str) -> Option<String>) -> Option<AwsCrede
 
 /// Reads the settings of the AWS profile `name` from the AWS config and credentials files. The
 /// credentials file takes precedence.
-fn read_profile(name: &str, lookup: &impl Fn(&str) -> Option<String>) -> BTreeMap<String, String> {
-    let file = |env_var: &str, default_path: &str| {
-        let explicit_path = lookup(env_var).map(PathBuf::from);
-        explicit_path.or_else(|| Some(Path::new(&lookup("HOME")?).join(default_path)))
+fn read_profile(
+    name: &str,
+    lookup: &impl Fn(&str) -> Option<String>,
+) -> Result<BTreeMap<String, String>, DestinationError> {
+    let read = |variable: &'static str, default_path: &str| match lookup(variable) {
+        Some(path) => match fs::read_to_string(path) {
+            Err(cause) if cause.kind() != ErrorKind::NotFound => {
+                Err(DestinationError::UnreadableProfileFile { variable, cause })
+            }
+            text => Ok(text.ok()),
+        },
+        // A service often has no access to its home directory.
+        None => Ok(lookup("HOME")
+            .and_then(|home| fs::read_to_string(Path::new(&home).join(default_path)).ok())),
     };
     let files = [
-        file("AWS_CONFIG_FILE", ".aws/config"),
-        file("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials"),
+        read("AWS_CONFIG_FILE", ".aws/config")?,
+        read("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials")?,
     ];
     let mut settings = BTreeMap::new();
-    for text in files.into_iter().flatten().filter_map(|path| fs::read_to_string(path).ok()) {
+    for text in files.into_iter().flatten() {
         let mut is_in_profile = false;
         // Skip comments, and indented lines, which are nested under the preceding setting.
         for line in text.lines().filter(|line| !line.starts_with([' ', '\t', '#', ';'])) {
             if let Some(header) = line.strip_prefix('[') {
-                let header = header.trim_end().trim_end_matches(']');
+                let header = header.split(']').next().unwrap_or_default();
                 is_in_profile = header.strip_prefix("profile ").unwrap_or(header).trim() == name;
             } else if let Some((key, value)) = line.split_once('=').filter(|_| is_in_profile) {
                 settings.insert(key.trim().to_owned(), value.trim().to_owned());
             }
         }
     }
-    settings
+    Ok(settings)
 }

@@ -5,11 +5,13 @@ use std::{fs, thread};
 
 use coterie_net::tls;
 use coterie_net::tls::testing::TestCa;
+use object_store::aws::AmazonS3ConfigKey;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use super::*;
+use crate::archive::ObjectSizes;
 use crate::archive::tests::assert_object_store_contract;
 
 /// How the fake server handles one connection.
@@ -171,6 +173,109 @@ fn only_transient_errors_are_retried() {
         assert!(last.starts_with("GET /backups/prod/a HTTP/1.1"), "{heads:?}");
         assert!(last.contains("authorization: AWS4-HMAC-SHA256 Credential=id/"), "{heads:?}");
     }
+}
+
+#[test]
+fn upload_that_s3_has_timed_out_is_retried() {
+    let timeout = "<Error><Code>RequestTimeout</Code></Error>";
+    let behaviors = [
+        ServerBehavior::Respond("400 Bad Request", timeout),
+        ServerBehavior::Respond("200 OK", ""),
+    ];
+    let environment = fake_environment(&CREDENTIAL_VARIABLES);
+    let (outcome, heads) =
+        with_fake_server(&behaviors, "backups", environment, |store| store.put("a", b"rows"));
+    outcome.expect("the second attempt succeeds");
+    assert!(heads[1].starts_with("PUT /backups/a "), "{heads:?}");
+}
+
+#[test]
+fn errors_about_one_object_are_recognized_and_others_make_the_store_reopen() {
+    let read = |status, code: &str| {
+        let body = format!("<Error><Code>{code}</Code></Error>");
+        let behaviors = [ServerBehavior::Respond(status, &body)];
+        let call = |store: &BucketStore| (store.get_range("a", 5..9), store.needs_reopening());
+        with_fake_server(&behaviors, "backups", fake_environment(&CREDENTIAL_VARIABLES), call).0
+    };
+    let archived = read("403 Forbidden", "InvalidObjectState");
+    assert!(matches!(archived, (Err(ArchiveError::Archived { .. }), false)), "{archived:?}");
+    let short = read("416 Range Not Satisfiable", "InvalidRange");
+    assert!(matches!(short, (Err(ArchiveError::Truncated { .. }), false)), "{short:?}");
+    let expired = read("400 Bad Request", "ExpiredToken");
+    assert!(matches!(expired, (Err(ArchiveError::Operation { .. }), true)), "{expired:?}");
+}
+
+#[test]
+fn open_store_refreshes_temporary_credentials() {
+    let credentials = |id: &str, year: u32| {
+        format!(
+            r#"{{"AccessKeyId":"{id}","SecretAccessKey":"hidden","Token":"session",
+            "Expiration":"{year}-01-01T00:00:00Z"}}"#
+        )
+    };
+    let [expired, fresh] = [credentials("expired", 2000), credentials("fresh", 2100)];
+    let behaviors = ["token", "role", &expired, "token", "role", &fresh, "rows"]
+        .map(|body| ServerBehavior::Respond("200 OK", body));
+    let (rows, heads) = with_fake_server(&behaviors, "backups", fake_environment(&[]), |store| {
+        store.get("a", u64::MAX)
+    });
+    assert_eq!(rows.expect("read the object"), b"rows");
+    assert!(heads[6].contains("Credential=fresh/"), "{heads:?}");
+}
+
+/// Only loads the settings, which sends no request.
+#[test]
+fn configured_aws_identity_is_never_replaced_by_the_instance_role() {
+    let config = tempfile::NamedTempFile::new().expect("create a file");
+    let load = |settings: &str, vars: &[(&str, &str)]| {
+        fs::write(&config, format!("[default] # mine\n{settings}\n")).expect("write the file");
+        let path = config.path().to_str().expect("UTF-8");
+        AwsSettings::load(fake_environment(&[vars, &[("AWS_CONFIG_FILE", path)]].concat()))
+    };
+    for settings in [
+        "role_arn = r\nsource_profile = other",
+        "role_arn = r\naws_access_key_id = A\naws_secret_access_key = a",
+        "sso_session = s",
+        "sso_start_url = u",
+        "credential_process = p",
+    ] {
+        let error = load(settings, &[]).err().expect(settings);
+        assert!(matches!(error, DestinationError::UnsupportedProfile { .. }), "{error}");
+        assert!(load(settings, &CREDENTIAL_VARIABLES).is_ok(), "the environment takes precedence");
+    }
+    for result in [
+        load("aws_access_key_id = A", &[]),
+        load("web_identity_token_file = t", &[]),
+        load("", &[("AWS_ROLE_ARN", "r")]),
+        load("", &[("AWS_CONTAINER_CREDENTIALS_FULL_URI", "http://127.0.0.1:1")]),
+        load("", &CREDENTIAL_VARIABLES[..1]),
+    ] {
+        assert!(matches!(result, Err(DestinationError::IncompleteIdentity { .. })));
+    }
+    let directory = load("", &[("AWS_SHARED_CREDENTIALS_FILE", "/")]);
+    assert!(matches!(directory, Err(DestinationError::UnreadableProfileFile { .. })));
+
+    let settings = load("role_arn = r\nweb_identity_token_file = t", &[]).expect("supported");
+    let builder = settings.client_builder("backups").expect("valid settings");
+    let value = |key| builder.get_config_value(&key);
+    assert_eq!(value(AmazonS3ConfigKey::RoleArn).as_deref(), Some("r"));
+    assert_eq!(value(AmazonS3ConfigKey::WebIdentityTokenFile).as_deref(), Some("t"));
+}
+
+/// Opening a GCS destination sends no request.
+#[test]
+fn external_account_of_google_is_rejected() {
+    let file = tempfile::NamedTempFile::new().expect("create a file");
+    fs::write(&file, r#"{"type":"external_account"}"#).expect("write the file");
+    let ca = TestCa::new();
+    let ca_path = ca.issue_certificate("127.0.0.1").ca.expect("CA path");
+    let vars = [
+        ("GOOGLE_APPLICATION_CREDENTIALS", file.path().to_str().expect("UTF-8")),
+        ("SSL_CERT_FILE", ca_path.to_str().expect("UTF-8")),
+    ];
+    let policy = RequestPolicy::default();
+    let error = BucketStore::open(Service::Gcs, "backups", fake_environment(&vars), policy).err();
+    assert!(matches!(error, Some(DestinationError::UnsupportedGoogleCredentials { .. })), "{error:?}");
 }
 
 #[test]

@@ -10,17 +10,24 @@ use std::time::Duration;
 use async_trait::async_trait;
 use coterie_net::tls::public::http_client_builder;
 use futures_util::TryStreamExt;
+use http::StatusCode;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
 use object_store::{ClientConfigKey, ClientOptions};
 use rustls::pki_types::CertificateDer;
 
+use crate::archive::destination_error::xml_element_text;
+
 /// Timeout for establishing a connection to the storage service.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for a whole request, including the response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
+/// How long an unused connection is kept. Servers close it after some seconds, which a store does
+/// not notice, because its runtime runs only during requests.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// An upload is allowed one additional idle timeout for each multiple of this size.
 const UPLOAD_BYTES_PER_IDLE_TIMEOUT: usize = 2 << 20;
@@ -60,6 +67,7 @@ impl HttpConnector for Connector {
         let builder = || {
             http_client_builder(self.roots.clone())
                 .connect_timeout(connect_timeout)
+                .pool_idle_timeout(POOL_IDLE_TIMEOUT)
                 .timeout(REQUEST_TIMEOUT)
         };
         let build = |builder: reqwest::ClientBuilder| {
@@ -112,7 +120,7 @@ fn network_error(error: impl std::error::Error + Send + Sync + 'static) -> HttpE
 /// Reads a response body into memory. An error body is truncated to [`MAX_ERROR_BYTES`], and any
 /// other body is rejected if it exceeds [`MAX_RESPONSE_BYTES`].
 async fn read_limited_body(response: HttpResponse) -> Result<HttpResponse, HttpError> {
-    let (head, body) = response.into_parts();
+    let (mut head, body) = response.into_parts();
     let mut chunks = body.bytes_stream();
     let mut bytes = Vec::new();
     while let Some(chunk) = chunks.try_next().await.map_err(network_error)? {
@@ -124,6 +132,12 @@ async fn read_limited_body(response: HttpResponse) -> Result<HttpResponse, HttpE
         if bytes.len() > MAX_RESPONSE_BYTES {
             return Err(HttpError::new(HttpErrorKind::Decode, ResponseTooLarge));
         }
+    }
+    // S3 reports a stalled upload with status 400, but `object_store` retries only by the status.
+    if head.status == StatusCode::BAD_REQUEST
+        && xml_element_text(&String::from_utf8_lossy(&bytes), "Code") == "RequestTimeout"
+    {
+        head.status = StatusCode::REQUEST_TIMEOUT;
     }
     Ok(HttpResponse::from_parts(head, bytes.into()))
 }

@@ -5,52 +5,77 @@
 
 use std::collections::BTreeMap;
 
-use coterie_backup::catalog::{
-    add_note, describe_newer_incomplete_backup, latest_backup_by_keyspace, resolve_backup_name,
-};
-use coterie_backup::chunk::object_name;
-use coterie_backup::manifest::{Manifest, USERS_FILE};
+use coterie_backup::catalog::{BackupQuery, Selection, add_note, format_time, select_backup};
 use coterie_backup::{Backup, BackupProgress, BackupRequest};
+use coterie_core::kv::RequestError;
 use coterie_core::text::shell_word;
 
+use crate::backup::coordinator::BackupCoordinator;
+use crate::backup::coordinator::chain::BackupChain;
 use crate::backup::coordinator::error::BackupError;
-use crate::backup::coordinator::{BackupCoordinator, FileLocations};
-use crate::backup::users::UsersSnapshot;
 
-/// Selects the backup for a restore, and [loads](BackupCoordinator::load_lineage) it.
+/// How far the requested time may be ahead of the cluster's clock. More is probably a wrong time zone.
+const MAX_TIME_LEAD_MS: u64 = 60_000;
+
+/// Selects the backup for a restore, and loads its chain.
 pub(crate) async fn load_backup_to_restore(
     coordinator: &BackupCoordinator<'_>,
     request: &BackupRequest,
-) -> Result<(Vec<Manifest>, FileLocations), BackupError> {
+) -> Result<BackupChain, RequestError> {
+    let at_ms = requested_time(request, coordinator.now_ms())?;
+    Ok(load_backup_at(coordinator, request, at_ms).await?)
+}
+
+/// Returns the Unix millisecond that a request wants to go back to, if it has one.
+fn requested_time(request: &BackupRequest, now_ms: u64) -> Result<Option<u64>, RequestError> {
+    let invalid = |problem: &str| Err(RequestError::invalid_field("at_ms", problem));
+    match (request.at_ms, request.ago_ms) {
+        (None, None) => Ok(None),
+        (Some(_), Some(_)) => invalid("cannot be combined with ago_ms"),
+        // A retry names the backup that its first attempt has selected.
+        _ if !request.name.is_empty() && !request.is_retry => invalid("cannot be combined with name"),
+        (Some(at_ms), None) if at_ms > now_ms.saturating_add(MAX_TIME_LEAD_MS) => invalid(&format!(
+            "{} is in the future; the cluster's time is {}",
+            format_time(at_ms),
+            format_time(now_ms)
+        )),
+        (Some(at_ms), None) => Ok(Some(at_ms)),
+        (None, Some(ago_ms)) => Ok(Some(now_ms.saturating_sub(ago_ms))),
+    }
+}
+
+async fn load_backup_at(
+    coordinator: &BackupCoordinator<'_>,
+    request: &BackupRequest,
+    at_ms: Option<u64>,
+) -> Result<BackupChain, BackupError> {
     let backups = coordinator.list_backups().await?;
     let cluster_id =
         coordinator.worker.fetch_system_state().await?.settings().cluster_id.to_string();
     let restores_all = request.keyspaces.is_empty() && request.into.is_none();
-    // The schedule of a cluster that replaces a lost one may already have taken an empty backup.
-    let preferred_cluster = if restores_all { "" } else { cluster_id.as_str() };
-    let (mut name, note) =
-        resolve_backup_name(&backups, &request.name, preferred_cluster, coordinator.now_ms())?;
-    let mut latest = BTreeMap::new();
-    if request.name.is_empty() {
-        latest = latest_backup_by_keyspace(&backups, &backups[name].cluster_id);
-        let candidates = request.keyspaces.iter().filter_map(|it| latest.get(it.as_str()).copied());
-        name = candidates.max_by_key(|it| it.started_ms).map_or(name, |it| &it.name);
-    }
-    let (manifests, files) = coordinator.load_lineage(&backups, name).await?;
-    let mut progress = BackupProgress { name: name.to_owned(), note, ..Default::default() };
-    if request.name.is_empty()
-        && let Some(note) =
-            describe_newer_incomplete_backup(&backups, &backups[name], &request.keyspaces)
-    {
-        add_note(&mut progress, &note);
-    }
+    let query = BackupQuery {
+        name: &request.name,
+        keyspaces: &request.keyspaces,
+        // The schedule of a cluster that replaces a lost one may already have taken an empty backup.
+        cluster_id: if restores_all { "" } else { &cluster_id },
+        at_ms,
+        now_ms: coordinator.now_ms(),
+    };
+    let Selection { backup, latest, note } = select_backup(&backups, &query)?;
+    let name = &backup.name;
+    let chain = coordinator.load_chain(&backups, name).await?;
+    let mut progress = BackupProgress {
+        name: name.clone(),
+        note,
+        backup_started_ms: Some(backup.started_ms),
+        backup_completed_ms: backup.completed_ms,
+        ..BackupProgress::default()
+    };
     let mut expected = request.keyspaces.clone();
-    if restores_all && !request.users_only && !manifests[0].has_all_keyspaces() {
-        let users =
-            coordinator.read_document::<UsersSnapshot>(&files, object_name(name, USERS_FILE));
-        expected = users.await?.into_keyspace_names();
+    if restores_all && !request.users_only && !chain.manifest.has_all_keyspaces() {
+        expected = coordinator.read_users(&chain).await?.into_keyspace_names();
     }
-    let omitted = expected.iter().filter(|it| !manifests[0].summary.keyspaces.contains(it));
+    let omitted = expected.iter().filter(|it| !backup.keyspaces.contains(it));
     let omitted = omitted.cloned().collect::<Vec<_>>().join(", ");
     if !omitted.is_empty() {
         if request.name.is_empty() {
@@ -61,7 +86,7 @@ pub(crate) async fn load_backup_to_restore(
     }
     // A client retries with the name in the progress, so publish it only after the check.
     *coordinator.progress.lock() = progress;
-    Ok((manifests, files))
+    Ok(chain)
 }
 
 /// Lists the commands that restore each of `keyspaces` from its `latest` backup.
@@ -76,15 +101,18 @@ fn describe_restores(
         by_backup.entry(backup).or_default().push(keyspace);
     }
     let mut command = format!("coterie restore {}", shell_word(&request.destination));
+    command.extend(request.replace.then_some(" --replace"));
     command.extend(request.overwrite.then_some(" --overwrite"));
+    command.extend(request.missing.then_some(" --missing"));
     command.extend(request.force.then_some(" --force"));
     let steps = by_backup.into_iter().map(|(backup, names)| match backup {
         Some(backup) => {
             format!("run `{command} --name {backup} -k {}`", names.join(" -k "))
         }
         None => format!(
-            "no complete, readable backup of the same cluster contains {} (see `coterie backup list`)",
-            names.join(", ")
+            "no complete, readable backup of the same cluster contains {}{} (see `coterie backup list`)",
+            names.join(", "),
+            if request.at_ms.or(request.ago_ms).is_some() { " at that time" } else { "" }
         ),
     });
     let shards = request.shards.map(|count| format!("add --shards {count} for strong keyspaces"));

@@ -3,19 +3,24 @@
 //! The name of a scheduled backup is derived from its scheduled time and the cluster ID, so a new
 //! leader resumes the backup that its predecessor started.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coterie_backup::BackupRequest;
-use coterie_backup::catalog::{backups_to_prune, scheduled_backup_name};
-use coterie_core::cluster::system::backups::{BackupCommand, BackupSchedule, ScheduleChange};
+use coterie_backup::catalog::{RetentionPlan, RetentionPolicy, plan_retention, scheduled_backup_name};
+use coterie_core::cluster::system::backups::BackupCommand;
+use coterie_core::cluster::system::schedules::{BackupSchedule, ScheduleChange};
 use coterie_core::cluster::system::{SystemCommand, SystemState};
 use coterie_core::kv::RequestError;
-use coterie_core::types::GroupId;
+use coterie_core::types::{GroupId, Moment};
 use coterie_primitives::credentials::has_credentials;
 use coterie_proto::v1::{Activity, BackupAction, Warning};
+use parking_lot::Mutex;
 
+use crate::backup::coordinator::deletion::delete_files;
+use crate::backup::coordinator::error::BackupError;
 use crate::config::units::{format_duration, human_millis};
 use crate::replica::LocalNode;
 use crate::service::backup::BackupService;
@@ -25,16 +30,42 @@ use crate::telemetry::Condition;
 /// How often to check whether a backup is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Delay before a failed backup is retried.
+/// Delay before a step that has failed is retried.
 const RETRY_BACKOFF: Duration = Duration::from_secs(60);
+
+/// How long retention acts on one listing, which lacks the backups that have started since.
+const MAX_LISTING_AGE: Duration = Duration::from_secs(10);
+
+/// Starts the error of a schedule whose last backup has succeeded.
+const RETENTION_BLOCKED: &str = "retention is blocked";
+
+/// The work that a schedule has to do next.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    /// Takes the backup for a scheduled time, and then applies retention.
+    Backup { scheduled_ms: u64 },
+    /// Retries retention.
+    Retention,
+}
+
+/// A step that must not be retried yet. It does not delay other steps.
+struct Backoff {
+    step: Step,
+    until: Moment,
+}
 
 /// Runs scheduled backups until the node stops.
 pub(crate) async fn run_scheduler(scheduler: Weak<BackupScheduler>) {
+    let mut backoffs = BTreeMap::new();
     while let Some(scheduler) = scheduler.upgrade() {
-        let delay = if scheduler.run_due_backups().await { POLL_INTERVAL } else { RETRY_BACKOFF };
+        scheduler.run_due_steps(&mut backoffs).await;
         drop(scheduler);
-        tokio::time::sleep(delay).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+fn is_retention_blocked(schedule: &BackupSchedule) -> bool {
+    schedule.error.as_ref().is_some_and(|error| error.starts_with(RETENTION_BLOCKED))
 }
 
 /// Returns `destination` as its schedule spells it, if it has one. A second schedule for
@@ -69,16 +100,29 @@ impl BackupScheduler {
         self.backups.check_destination(destination).await?;
         let state = self.cluster.require_system_state()?;
         let mut names = change.keyspaces.iter().flatten();
-        if let Some(name) = names.find(|name| state.keyspace_named(name).is_none()) {
+        if let Some(name) = names.find(|name| !state.visible_keyspaces().any(|it| it.name == **name)) {
             return Err(RequestError::UnknownKeyspace { name: name.clone() });
         }
+        if change.keep_for_ms > Some(0) && state.version() < ScheduleChange::SINCE {
+            let reason = "--keep-for needs a finalized upgrade; upgrade all nodes, and run \
+                          `coterie cluster finalize`";
+            return Err(RequestError::Rejected { reason: reason.to_owned() });
+        }
         let key = schedule_key(&state, destination);
+        let current = state.backups().schedules.get(key);
+        if let Some(count) = current.and_then(|current| change.missing_full_every(current)) {
+            let problem = format!(
+                "with its current value, the schedule would retain a large number of full backups; \
+                 add --full-every {count}, or confirm the current value"
+            );
+            return Err(RequestError::invalid_field("full_every", problem));
+        }
         let destination = key.to_owned();
         let command = if state.version() >= ScheduleChange::SINCE {
             BackupCommand::ChangeSchedule { destination, change: change.clone() }
         } else {
             // Older members can only replace a whole schedule.
-            let schedule = Some(change.apply_to(state.backups().schedules.get(key)));
+            let schedule = Some(change.apply_to(current));
             BackupCommand::BackupSchedule { destination, schedule }
         };
         let is_applied = |_: &_, state: &SystemState| {
@@ -114,60 +158,87 @@ impl BackupScheduler {
             .await
     }
 
-    /// Runs the backups that are due, if this node leads the system group. Returns `false` if a
-    /// backup failed or its result could not be recorded.
-    async fn run_due_backups(&self) -> bool {
-        let Ok(attached) = self.cluster.require_cluster_components() else { return true };
+    /// Runs the steps that are due, if this node leads the system group.
+    async fn run_due_steps(&self, backoffs: &mut BTreeMap<String, Backoff>) {
+        let Ok(attached) = self.cluster.require_cluster_components() else { return };
         let gateway = &attached.groups.gateway;
         let is_leader =
             || gateway.known_leader_of(GroupId::SYSTEM) == Some(attached.ownership.local_id);
-        let Some(state) = gateway.durable_system_state().filter(|_| is_leader()) else {
-            return true;
-        };
-        let mut all_succeeded = true;
-        for (destination, schedule) in &state.backups().schedules {
-            let time = self.local.clock.confirmed_time();
-            let Some(scheduled_ms) =
-                time.and_then(|time| schedule.due_backup_time_ms(time.reached_ms))
-            else {
-                continue;
+        let Some(state) = gateway.durable_system_state().filter(|_| is_leader()) else { return };
+        let schedules = &state.backups().schedules;
+        let env = &self.local.env;
+        backoffs.retain(|key, backoff| schedules.contains_key(key) && env.now() < backoff.until);
+        for (destination, schedule) in schedules {
+            let Some(time) = self.local.clock.confirmed_time() else { return };
+            let step = match schedule.due_backup_time_ms(time.reached_ms) {
+                Some(scheduled_ms) => Step::Backup { scheduled_ms },
+                None if is_retention_blocked(schedule) => Step::Retention,
+                None => continue,
             };
-            // Abandon the backup if leadership is lost. The new leader resumes it.
+            if backoffs.get(destination).is_some_and(|backoff| backoff.step == step) {
+                continue;
+            }
+            // Abandon the step if leadership is lost. The new leader resumes it.
             let leadership_lost = async {
                 while is_leader() {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
-            let error = tokio::select! { biased;
-                result = self.run_scheduled_backup(destination, schedule, scheduled_ms) => result.err(),
-                () = leadership_lost => return true,
+            let result = tokio::select! { biased;
+                result = self.run_step(destination, schedule, step) => result,
+                () = leadership_lost => return,
             };
-            let error = error.map(|error| error.to_string());
-            if let Some(error) = &error {
-                all_succeeded = false;
-                self.local.metrics.backup_failures.inc();
-                tracing::warn!(destination, error, "scheduled backup failed");
-            }
-            // Record the result in the cluster metadata, unless it is the same error that is
-            // already recorded.
-            if error.is_none() || error != schedule.error {
-                let command = BackupCommand::RecordResult {
-                    destination: destination.clone(),
-                    scheduled_ms,
-                    ended_ms: self.local.clock.corrected_wall_ms(),
-                    error,
-                };
-                // If the result cannot be stored in the cluster metadata, the backup remains due
-                // and is attempted again. That attempt stores its own result.
-                all_succeeded &= self.cluster.propose(SystemCommand::Backup(command)).await.is_ok();
+            if let Err(step) = result {
+                let until = env.now() + RETRY_BACKOFF;
+                backoffs.insert(destination.clone(), Backoff { step, until });
             }
         }
-        all_succeeded
     }
 
-    /// Runs one scheduled backup, and then deletes the old backups that the schedule no longer
-    /// retains.
-    async fn run_scheduled_backup(
+    /// Runs a step and records its result in the schedule. Fails with the step to retry, also if the
+    /// result cannot be recorded.
+    async fn run_step(
+        &self,
+        destination: &str,
+        schedule: &BackupSchedule,
+        step: Step,
+    ) -> Result<(), Step> {
+        let mut scheduled_ms = schedule.last_scheduled_ms.unwrap_or_default();
+        let mut ended_ms = schedule.last_success_ms.unwrap_or_default();
+        let mut backup = Ok(());
+        if let Step::Backup { scheduled_ms: due_ms } = step {
+            backup = self.take_backup(destination, schedule, due_ms).await;
+            scheduled_ms = due_ms;
+            ended_ms = self.local.clock.corrected_wall_ms();
+        }
+        let record = |error: Option<String>| async move {
+            let destination = destination.to_owned();
+            let command = BackupCommand::RecordResult { destination, scheduled_ms, ended_ms, error };
+            self.cluster.propose(SystemCommand::Backup(command)).await.map(drop).map_err(|_| step)
+        };
+        if let Err(error) = backup {
+            let error = error.to_string();
+            self.local.metrics.backup_failures.inc();
+            tracing::warn!(destination, error, "scheduled backup failed");
+            if schedule.error.as_ref() != Some(&error) {
+                record(Some(error)).await?;
+            }
+            return Err(step);
+        }
+        let Err(cause) = self.apply_retention(destination).await else { return record(None).await };
+        let error = format!("{RETENTION_BLOCKED}: {cause}");
+        tracing::warn!(destination, error, "old backups cannot be deleted");
+        // The backup counts as a success, so that the next one is taken on time.
+        if step != Step::Retention {
+            record(None).await?;
+        }
+        if step != Step::Retention || schedule.error.as_ref() != Some(&error) {
+            record(Some(error)).await?;
+        }
+        Err(Step::Retention)
+    }
+
+    async fn take_backup(
         &self,
         destination: &str,
         schedule: &BackupSchedule,
@@ -183,23 +254,45 @@ impl BackupScheduler {
             is_retry: true,
             ..BackupRequest::default()
         };
-        self.backups.run_backup_operation(&request, &Arc::default()).await?;
-        let state = self.cluster.require_system_state()?;
-        if !state.backups().restoring.is_empty() {
-            // Delete no old backups while a restore is unfinished. Any backup may be the source of
-            // that restore, or the only copy of the rows that are still missing.
-            return Ok(());
+        self.backups.run_backup_operation(&request, &Arc::default()).await
+    }
+
+    /// Deletes the backups that a schedule no longer retains. If its next backup becomes due first,
+    /// the rest is deleted after that one.
+    async fn apply_retention(&self, destination: &str) -> Result<(), RequestError> {
+        let progress = Mutex::default();
+        let coordinator = self.backups.coordinator(destination, &progress)?;
+        let started_ms = coordinator.now_ms();
+        loop {
+            let backups = coordinator.list_backups().await?;
+            let stale_at = self.local.env.now() + MAX_LISTING_AGE;
+            // The schedule may have been changed or removed in the meantime.
+            let state = self.cluster.require_system_state()?;
+            let Some(schedule) = state.backups().schedules.get(destination) else { return Ok(()) };
+            let cluster_id = state.settings().cluster_id.to_string();
+            let policy = RetentionPolicy {
+                cluster_id: &cluster_id,
+                keep: schedule.keep as usize,
+                keep_for_ms: schedule.keep_for_ms,
+                now_ms: started_ms,
+            };
+            let RetentionPlan { mut expired, obstacle } = plan_retention(&backups, &policy);
+            if !expired.is_empty() && must_wait_for_restore(&state)? {
+                expired.clear();
+            }
+            let mut is_finished = true;
+            for name in &expired {
+                delete_files(&coordinator, name).await?;
+                if self.local.env.now() >= stale_at {
+                    is_finished = false;
+                    break;
+                }
+            }
+            let slot = |unix_ms: u64| unix_ms.checked_div(schedule.interval_ms);
+            if is_finished || slot(coordinator.now_ms()) != slot(started_ms) {
+                return obstacle.map_or(Ok(()), |cause| Err(BackupError::from(cause).into()));
+            }
         }
-        // The schedule may have been changed or removed while the backup was running.
-        let Some(schedule) = state.backups().schedules.get(destination) else { return Ok(()) };
-        let now_ms = self.local.clock.corrected_wall_ms();
-        let backups = self.backups.list_backups(destination).await?;
-        let keyspaces: Vec<&str> = state.keyspaces().map(|keyspace| &*keyspace.name).collect();
-        let keep = schedule.keep as usize;
-        for name in backups_to_prune(&backups, &cluster_id, &keyspaces, keep, now_ms) {
-            self.backups.delete_backup(destination, &name).await?;
-        }
-        Ok(())
     }
 
     /// Returns the `backups` line of `coterie status`, if any schedule exists.
@@ -231,7 +324,8 @@ impl BackupScheduler {
         let Some(state) = self.cluster.system_state() else { return Vec::new() };
         let failed = |(destination, schedule): (&String, &BackupSchedule)| {
             let error = schedule.error.as_ref()?;
-            let text = format!("scheduled backup to {destination} failed: {error}");
+            let outcome = if is_retention_blocked(schedule) { "succeeded, but" } else { "failed:" };
+            let text = format!("scheduled backup to {destination} {outcome} {error}");
             Some(Condition::BackupFailed.warning(text))
         };
         let restoring = state.backups().restoring.iter().filter_map(|(id, backup)| {
@@ -241,6 +335,37 @@ impl BackupScheduler {
                  if `coterie restore` is not running, run the same command again to resume"
             )))
         });
-        state.backups().schedules.iter().filter_map(failed).chain(restoring).collect()
+        let stopped = state.fills().filter(|(keyspace, _)| keyspace.takeover.is_none());
+        let stopped = stopped.map(|(keyspace, fill)| {
+            let name = keyspace.public_name();
+            let operation = match &fill.backup {
+                Some(backup) => format!("the restore of keyspace {name} from {backup}"),
+                None => format!("the change of the number of shards of keyspace {name}"),
+            };
+            Condition::RestoreIncomplete.warning(format!(
+                "{operation} has stopped without effect; run the same command again, or discard its \
+                 rows with `coterie restore --abort -k {name}`"
+            ))
+        });
+        let schedules = state.backups().schedules.iter();
+        schedules.filter_map(failed).chain(restoring).chain(stopped).collect()
     }
+}
+
+/// Returns whether retention must wait for a running restore, which may read any backup.
+///
+/// # Errors
+/// If a restore has stopped. It needs its backup too, but does not end by itself.
+fn must_wait_for_restore(state: &SystemState) -> Result<bool, RequestError> {
+    let fills = || state.fills().filter(|(_, fill)| fill.backup.is_some()).map(|(it, _)| it);
+    let closed = state.backups().restoring.keys().filter_map(|id| state.keyspace(*id));
+    let Some(stopped) = fills().filter(|it| it.takeover.is_none()).chain(closed).next() else {
+        return Ok(fills().next().is_some());
+    };
+    let name = stopped.public_name();
+    let reason = format!(
+        "the restore of keyspace {name} is unfinished, and may need any backup; run it again, or run \
+         `coterie restore --abort -k {name}`"
+    );
+    Err(RequestError::Unfinished { reason })
 }
