@@ -185,8 +185,9 @@ impl Inbox for Dispatcher {
             tracer.on_messages(from, &messages);
         }
         let arrival = attached.new_arrival();
-        let is_restoring = |keyspace| arrival.topology.state.backups().is_restoring(keyspace);
-        if !is_non_member && messages.iter().any(|message| is_client_work(message, is_restoring)) {
+        let state = &arrival.topology.state;
+        let is_hidden = |id| state.keyspace(id).is_some_and(|keyspace| keyspace.hidden.is_some());
+        if !is_non_member && messages.iter().any(|message| is_client_work(message, is_hidden)) {
             attached.ownership.replica.admission.pacing.on_client_request(arrival.now);
         }
         for message in messages {
@@ -548,7 +549,7 @@ impl ClusterComponents {
         let Write { request, rows, epoch, hint_for, seen, class, time_left, unverified } = write;
         let keyspace = rows.first.keyspace;
         topology.check_keyspace_accessible(keyspace)?;
-        if !rows.has_valid_keys() {
+        if !rows.has_valid_keys(|key| topology.ring.partition_of(key)) {
             return Err(RejectReason::Rejected(ReplicaRejection::Corrupt));
         }
         let partition = topology.ring.partition_of(&rows.first.key);
@@ -577,7 +578,8 @@ impl ClusterComponents {
             (_, false) => Err(ReplicaRejection::StaleRing),
             _ => self.ownership.replica.advance_clock_past_rows(&rows),
         };
-        let stored = outcome.and_then(|()| self.handoff.store_hint_durably(target, rows, reply_to));
+        let stored =
+            outcome.and_then(|()| self.handoff.store_hint_durably(target, rows, epoch, reply_to));
         stored.map_err(RejectReason::Rejected)
     }
 
@@ -608,6 +610,10 @@ impl ClusterComponents {
         let topology = &arrival.topology;
         let Read { request, keyspace, epoch, mode, time_left, floor, .. } = *read;
         topology.check_keyspace_accessible(keyspace)?;
+        // The reads of anti-entropy have another kind.
+        if matches!(RequestKind::split_request_id(request), Some((RequestKind::Read, _))) {
+            topology.check_access_level(keyspace, AccessKind::Read, epoch)?;
+        }
         if time_left.is_zero() {
             return Err(RejectReason::Rejected(ReplicaRejection::Expired));
         }

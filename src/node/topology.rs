@@ -23,6 +23,7 @@ use std::sync::Arc;
 use coterie_core::cluster::reaping::ReapFloor;
 use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::keyspace::{FormerWriteDefault, Keyspace, Mode};
+use coterie_core::cluster::system::lifecycle::Access;
 use coterie_core::cluster::system::owner_quorums::OwnerThreshold;
 use coterie_core::cluster::system::partition_map::{LayoutRings, PartitionLocation, partition_ids};
 use coterie_core::cluster::system::replication::{LayoutId, Replication};
@@ -53,6 +54,8 @@ pub(crate) struct Placement {
     pub(crate) read_level: Option<Level>,
     /// The default level of writes, which takes precedence over W.
     pub(crate) write_level: Option<Level>,
+    /// What clients may do.
+    pub(crate) access: Access,
     /// The earlier defaults, whose writes may be on fewer replicas.
     former_write_defaults: Vec<FormerWriteDefault>,
     /// The epoch of each partition's reap floor, indexed by partition number.
@@ -103,6 +106,12 @@ impl RejectReason {
     }
 }
 
+impl From<ReplicaRejection> for RejectReason {
+    fn from(rejection: ReplicaRejection) -> RejectReason {
+        RejectReason::Rejected(rejection)
+    }
+}
+
 impl From<RejectReason> for ReplicaRejection {
     fn from(reason: RejectReason) -> ReplicaRejection {
         reason.into_rejection()
@@ -110,6 +119,15 @@ impl From<RejectReason> for ReplicaRejection {
 }
 
 impl Placement {
+    /// Checks that the keyspace's access level allows a client to read or write.
+    pub(crate) fn check_access_level(&self, access: AccessKind) -> Result<(), ReplicaRejection> {
+        match (self.access, access) {
+            (Access::Sealed, _) => Err(ReplicaRejection::Sealed),
+            (Access::ReadOnly, AccessKind::Write) => Err(ReplicaRejection::ReadOnly),
+            (Access::ReadOnly, AccessKind::Read) | (Access::Open, _) => Ok(()),
+        }
+    }
+
     /// Returns the number of replicas that must respond to a read or acknowledge a write.
     ///
     /// While the replication factor is being increased, for example from 3 to 5, a client may
@@ -324,6 +342,8 @@ pub struct Topology {
     /// The system state from which this topology was derived.
     pub(crate) state: Arc<SystemState>,
     placements: BTreeMap<KeyspaceId, Placement>,
+    /// The keyspace that is named `default`.
+    pub(crate) default_keyspace: KeyspaceId,
 }
 
 impl Topology {
@@ -409,6 +429,7 @@ impl Topology {
                 replication: spread.current,
                 read_level: keyspace.regions.read_level,
                 write_level: keyspace.regions.write_level,
+                access: keyspace.access.level,
                 former_write_defaults: keyspace.former_write_defaults.clone(),
                 floor_epochs: Arc::clone(&floor_epochs),
                 previous,
@@ -417,8 +438,9 @@ impl Topology {
             };
             placements.insert(keyspace.id, placement);
         }
-        let default = placements.get(&KeyspaceId::DEFAULT);
-        let default = default.expect("invariant: the default keyspace always exists");
+        let default_keyspace = state.default_keyspace().id;
+        let default = placements.get(&default_keyspace);
+        let default = default.expect("invariant: the default keyspace is a quorum keyspace");
         Ok(Topology {
             ring: Arc::clone(&default.ring),
             epoch: state.epoch(),
@@ -431,6 +453,7 @@ impl Topology {
             is_registered,
             state: Arc::clone(state),
             placements,
+            default_keyspace,
         })
     }
 
@@ -461,6 +484,25 @@ impl Topology {
             // The coordinator's ring is newer, and may assign the partition to this node.
             false if epoch > self.epoch => Err(RejectReason::TopologyBehind),
             false => Err(RejectReason::Rejected(ReplicaRejection::StaleRing)),
+        }
+    }
+
+    /// Checks a client's request against the keyspace's access level. `epoch` is that of the
+    /// topology against which its coordinator has checked it.
+    ///
+    /// Every change of a level advances the epoch. A coordinator with a newer one therefore knows
+    /// that the keyspace was reopened, and a level that this node has confirmed no longer applies.
+    pub(crate) fn check_access_level(
+        &self,
+        keyspace: KeyspaceId,
+        access: AccessKind,
+        epoch: Epoch,
+    ) -> Result<(), ReplicaRejection> {
+        plant!(ReadOnlyReplicaAcceptsWrites if access == AccessKind::Write, return Ok(()));
+        plant!(SealedReplicaServesReads if access == AccessKind::Read, return Ok(()));
+        match self.placement(keyspace) {
+            Some(placement) if epoch <= self.epoch => placement.check_access_level(access),
+            _ => Ok(()),
         }
     }
 
@@ -525,7 +567,7 @@ impl Topology {
     }
 
     pub(crate) fn default_placement(&self) -> &Placement {
-        let default = self.placements.get(&KeyspaceId::DEFAULT);
+        let default = self.placements.get(&self.default_keyspace);
         default.expect("invariant: every topology has the default keyspace")
     }
 
@@ -568,13 +610,13 @@ impl Topology {
     }
 
     /// Returns whether `state` has the same keyspaces as this topology, with the same modes,
-    /// replication settings and change feeds.
+    /// replication settings, change feeds and access levels.
     pub(crate) fn has_same_keyspaces(&self, state: &SystemState) -> bool {
         let placement_key = |keyspace: &Keyspace| {
             let factors = keyspace.factor_by_layout();
             let replication = keyspace.replication_by_layout();
             let regions = keyspace.regions.clone();
-            (keyspace.id, keyspace.mode, factors, replication, regions, keyspace.feed)
+            (keyspace.id, keyspace.mode, factors, replication, regions, keyspace.feed, keyspace.access)
         };
         self.state.keyspaces().map(placement_key).eq(state.keyspaces().map(placement_key))
     }

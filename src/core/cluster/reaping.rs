@@ -25,7 +25,7 @@
 //! the other node knows ([`UnverifiedSender`]).
 //!
 //! A floor shows that the owners have received the *deletes* up to it. It does not show that a row
-//! which an owner lacks was deleted, because a restore writes rows below the floor.
+//! which an owner lacks was deleted, because version 0.1.0 has restored rows below the floor.
 //!
 //! Invariants of the system group's [`ReapState`]:
 //!

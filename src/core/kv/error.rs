@@ -235,12 +235,22 @@ pub enum RequestError {
         /// The requested name.
         name: String,
     },
-    /// A restore into the keyspace is running or has failed. The request was not started.
+    /// The keyspace is being created by a restore, or is sealed because it is about to be replaced.
+    /// The request had no effect.
     #[error(
-        "keyspace {name:?} is being restored and serves no requests until the restore is \
-         complete; if `coterie restore` has failed, run it again"
+        "keyspace {name:?} is being restored or replaced, and serves no requests until that is \
+         complete; safe to retry"
     )]
     KeyspaceRestoring {
+        /// The name of the keyspace.
+        name: String,
+    },
+    /// The keyspace accepts no writes. The request had no effect.
+    #[error(
+        "keyspace {name:?} is read-only; a restore or a change of its shards is copying it, or it \
+         was set with `coterie keyspace alter --read-only`"
+    )]
+    ReadOnly {
         /// The name of the keyspace.
         name: String,
     },
@@ -645,6 +655,23 @@ impl RequestError {
         self
     }
 
+    /// Converts a quorum failure without effect into the error for the access level of the keyspace
+    /// `name`, if a replica has rejected the request because of that level.
+    #[must_use]
+    pub fn with_access_level_of(self, name: &str) -> RequestError {
+        let RequestError::QuorumFailed { rejections, outcome, .. } = &self else { return self };
+        let has = |reason| {
+            *outcome != Outcome::Unknown && rejections.iter().any(|(_, other)| *other == reason)
+        };
+        if has(ReplicaRejection::Sealed) {
+            RequestError::KeyspaceRestoring { name: name.to_owned() }
+        } else if has(ReplicaRejection::ReadOnly) {
+            RequestError::ReadOnly { name: name.to_owned() }
+        } else {
+            self
+        }
+    }
+
     /// Marks a timeout or quorum failure as having had no effect. Used when a write fails before it
     /// has modified anything.
     #[must_use]
@@ -811,6 +838,7 @@ kinds! {
     E::QuorumUnavailable { .. } => "quorum_unavailable", NOT_ATTEMPTED, Unavailable, 503, None;
     E::NotServing { .. } | E::ShardTimeBehind => NOT_SERVING, NOT_ATTEMPTED, Unavailable, 503, None;
     E::KeyspaceRestoring { .. } => "keyspace_restoring", NOT_ATTEMPTED, Unavailable, 503, None;
+    E::ReadOnly { .. } => "read_only", NOT_ATTEMPTED, FailedPrecondition, 409, EXIT_FAILED;
     E::NoLeader { .. } => "no_leader", NOT_ATTEMPTED, Unavailable, 503, None;
     E::Overloaded { .. } | E::ShareExceeded { .. } | E::GroupOverloaded { .. } | E::EvictionBehind { .. } =>
         OVERLOADED, NOT_ATTEMPTED, ResourceExhausted, 429, None;

@@ -389,12 +389,18 @@ pub enum ReplicaRejection {
     /// The coordinator must read the key's clock, and then send the update again.
     #[error("the key must be read before this update")]
     PriorReadRequired,
+    /// The keyspace accepts no client writes. It needs protocol version 2, as does `Sealed`.
+    #[error("the keyspace is read-only")]
+    ReadOnly,
+    /// The keyspace serves no clients, because it is being replaced or is in the trash.
+    #[error("the keyspace is being replaced")]
+    Sealed,
 }
 
 impl ReplicaRejection {
     /// One value of every variant, in declaration order.
     #[cfg(any(test, feature = "testing"))]
-    pub const ALL: [ReplicaRejection; 23] = [
+    pub const ALL: [ReplicaRejection; 25] = [
         ReplicaRejection::Overloaded,
         ReplicaRejection::DiskFull,
         ReplicaRejection::LogFailed,
@@ -422,7 +428,14 @@ impl ReplicaRejection {
         ReplicaRejection::KeyNotFound,
         ReplicaRejection::BatchTooLarge,
         ReplicaRejection::PriorReadRequired,
+        ReplicaRejection::ReadOnly,
+        ReplicaRejection::Sealed,
     ];
+
+    /// Returns whether the keyspace's access level has caused the rejection.
+    pub fn is_due_to_access_level(self) -> bool {
+        matches!(self, ReplicaRejection::ReadOnly | ReplicaRejection::Sealed)
+    }
 
     /// Returns whether the row may be stored despite the rejection, now or after a restart.
     pub fn is_in_doubt(self) -> bool {

@@ -136,7 +136,7 @@ pub fn lacks_row(merge: MergeStrategy, own: Option<RowVersion>, other: RowVersio
 ///
 /// An entry for a record or for siblings describes the merged row, so only the last one of each key
 /// matters. In a last-write-wins keyspace, any entry may be the current row: a write is logged even
-/// if it is superseded, and a restored row can follow a reaped one with a higher version.
+/// if it is superseded.
 pub fn entries_to_check(merge: MergeStrategy, entries: &[(Key, RowData)]) -> Vec<&(Key, RowData)> {
     let mut seen = BTreeSet::new();
     entries.iter().rev().filter(|(key, _)| !merge.is_crdt() || seen.insert(key)).collect()

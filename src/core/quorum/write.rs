@@ -495,7 +495,7 @@ impl WriteQuorum {
                 self.fail_write(self.quorum_missing_most_acks(), self.superseded_by);
             } else if let Some(quorum) = quorums.iter().copied().find(is_impossible)
                 && !self.may_become_unreadable()
-                && !self.may_be_rejected_by_full_disks(now)
+                && !self.may_be_rejected_by_all(now)
             {
                 // Fail early: this quorum cannot be met even if all outstanding requests succeed.
                 self.fail_write(quorum, None);
@@ -536,16 +536,19 @@ impl WriteQuorum {
             && self.intersects_every_majority(self.superseded_slots | in_flight)
     }
 
-    /// Returns true if every rejection so far was caused by a full disk, and the outstanding
-    /// replies could still prove that the write had no effect.
+    /// Returns true if every rejection so far was caused by a full disk or by the keyspace's access
+    /// level, and the outstanding replies could still prove that the write had no effect.
     ///
-    /// Replicas store the same data, so their disks tend to fill up together. Failing early would
-    /// then report an unknown outcome for every write.
-    fn may_be_rejected_by_full_disks(&self, now: Moment) -> bool {
+    /// Both tend to affect all replicas together. Failing early would then report an unknown
+    /// outcome for every write.
+    fn may_be_rejected_by_all(&self, now: Moment) -> bool {
+        let is_shared = |reason: ReplicaRejection| {
+            reason == ReplicaRejection::DiskFull || reason.is_due_to_access_level()
+        };
         !self.may_be_applied
             && now < self.setup.deadline
             && !self.rejections.is_empty()
-            && self.rejections.iter().all(|(_, reason)| *reason == ReplicaRejection::DiskFull)
+            && self.rejections.iter().all(|(_, reason)| is_shared(*reason))
             && self.slots.iter().any(PrimaryWriteProgress::is_in_flight)
     }
 
@@ -644,12 +647,15 @@ fn failure_outcome(may_exist: bool) -> Outcome {
 /// Returns true if no hint should be stored for a primary that rejected a write with `rejection`.
 ///
 /// That is the case if the write's timestamp is too far ahead of the primary's clock, or if the
-/// keyspace was dropped. For a primary that belongs to a quorum, it is also the case if the primary
-/// is overloaded or the request expired. For the problem with hints to overloaded nodes, see
+/// keyspace accepts no writes. For a primary that belongs to a quorum, it is also the case if the
+/// primary is overloaded or the request expired. For the problem with hints to overloaded nodes, see
 /// ScyllaDB issue scylladb#7976.
 pub fn rejection_prevents_hint(rejection: ReplicaRejection, is_synchronous: bool) -> bool {
     match rejection {
-        ReplicaRejection::ClockOffset | ReplicaRejection::KeyspaceDropped => true,
+        ReplicaRejection::ClockOffset
+        | ReplicaRejection::KeyspaceDropped
+        | ReplicaRejection::ReadOnly
+        | ReplicaRejection::Sealed => true,
         ReplicaRejection::Overloaded | ReplicaRejection::Expired => is_synchronous,
         _ => false,
     }

@@ -2,11 +2,11 @@
 
 use coterie_primitives::placement::hash_tag;
 
-use crate::types::{Key, Row};
+use crate::types::{Key, PartitionId, Row};
 
 /// The rows of one write, which a replica stores completely or not at all.
 ///
-/// The rows of a batch are in one keyspace, share a hash tag, and are sorted by key. A single row
+/// The rows of a batch are in one partition of one keyspace, and are sorted by key. A single row
 /// needs no allocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteRows {
@@ -45,11 +45,11 @@ impl WriteRows {
     }
 
     /// Returns whether a coordinator could have sent these keys in one write.
-    pub fn has_valid_keys(&self) -> bool {
+    pub fn has_valid_keys(&self, partition_of: impl Fn(&Key) -> PartitionId) -> bool {
         let fits_batch = |(previous, row): (&Row, &Row)| {
             row.keyspace == previous.keyspace
                 && previous.key < row.key
-                && share_hash_tag(&previous.key, &row.key)
+                && partition_of(&previous.key) == partition_of(&row.key)
         };
         !self.first.key.as_bytes().is_empty() && self.iter().zip(&self.rest).all(fits_batch)
     }
@@ -66,16 +66,17 @@ mod tests {
     use crate::types::{KeyspaceId, RowData, Version};
 
     #[test]
-    fn batch_has_ascending_keys_with_one_tag() {
+    fn batch_has_ascending_keys_in_one_partition() {
         let is_valid = |keys: &[&str]| {
             let rows = keys.iter().map(|key| {
                 let record = RowData::new(Version::NONE, None);
                 Row { keyspace: KeyspaceId::DEFAULT, key: Key::from(*key), record }
             });
-            WriteRows::from_rows(rows).is_some_and(|rows| rows.has_valid_keys())
+            let by_length = |key: &Key| PartitionId(key.as_bytes().len() as u16);
+            WriteRows::from_rows(rows).is_some_and(|rows| rows.has_valid_keys(by_length))
         };
-        assert!(is_valid(&["a"]) && is_valid(&["a{t}", "b{t}", "c{t}"]));
-        for keys in [["a", "b"], ["a{t}", "a{t}"], ["b{t}", "a{t}"], ["a{t}", "b{u}"]] {
+        assert!(is_valid(&["a"]) && is_valid(&["a", "b", "c"]));
+        for keys in [["a", "a"], ["b", "a"], ["a", "bb"]] {
             assert!(!is_valid(&keys), "{keys:?}");
         }
         assert!(!is_valid(&[""]));

@@ -45,7 +45,7 @@ impl CrdtContent {
             return CrdtContent::from_selected_fields(row, &BTreeSet::new(), now_ms);
         }
         let (mut entries, expires_at) = live_entries(row, now_ms).unwrap_or_default();
-        entries.sort_by_key(|entry| entry.dot);
+        entries.sort_by_key(|entry| (entry.dot, entry.generation));
         let siblings: Vec<Bytes> = entries.into_iter().filter_map(value_of).cloned().collect();
         let value = siblings.last().cloned();
         CrdtContent { value, kind: ContentKind::Value, siblings, expires_at }
@@ -77,6 +77,19 @@ impl CrdtContent {
         };
         CrdtContent { value: Some(value), kind, siblings: Vec::new(), expires_at }
     }
+}
+
+/// Returns the fields of a record that are visible at `now_ms`: the bare one, or else all others.
+pub(super) fn visible_fields(row: &CrdtRow, now_ms: u64) -> Fields {
+    let (entries, _) = live_entries(row, now_ms).unwrap_or_default();
+    let mut fields: Fields = entries
+        .chunk_by(|one, other| one.field == other.field)
+        .filter_map(|field| Some((field[0].field.clone(), field_value(field)?)))
+        .collect();
+    if fields.contains_key(&Bytes::new()) {
+        fields.retain(|name, _| name.is_empty());
+    }
+    fields
 }
 
 /// Returns the entries of the key in order and its expiry, unless it is missing or has expired.

@@ -47,7 +47,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf, Bytes};
 
-use crate::plant;
 use crate::types::digest::murmur3_64;
 use crate::types::{Expiry, Incarnation, RowData, Timestamp, Version};
 pub use codec::CrdtDecodeError;
@@ -255,13 +254,13 @@ impl CrdtRow {
         let entries = self.entries.iter().filter(|entry| lifetime.contains(entry));
         let values = entries.map_while(|entry| match &entry.payload {
             Payload::Value(value) if entry.field.is_empty() => {
-                Some((entry.dot.version(), value.clone()))
+                Some((entry.dot.version(), entry.generation, value.clone()))
             }
             _ => None,
         });
-        let mut values: Vec<(Version, Bytes)> = values.collect();
+        let mut values: Vec<(Version, Generation, Bytes)> = values.collect();
         values.sort_unstable();
-        values
+        values.into_iter().map(|(version, _, value)| (version, value)).collect()
     }
 
     /// Merges two rows of the same key.
@@ -280,46 +279,6 @@ impl CrdtRow {
         let height =
             merged.min_height_to_supersede(self).max(merged.min_height_to_supersede(other));
         CrdtRow { height, ..merged }
-    }
-
-    /// Returns the row with every timestamp after the millisecond `latest_ms` moved back into that
-    /// millisecond. The timestamps stay distinct and in order, so the row keeps all its entries.
-    ///
-    /// The result is superseded by the original row, by any later state of it, and by either of
-    /// those clamped to a later time. Writers, runs and generations do not change.
-    #[must_use]
-    pub fn with_clamped_timestamps(&self, latest_ms: u64) -> CrdtRow {
-        let mut all: BTreeSet<Timestamp> = self.clock.0.values().copied().collect();
-        for entry in &self.entries {
-            all.insert(entry.dot.timestamp);
-            if let Payload::Offset(offset) = entry.payload {
-                all.insert(offset.through);
-            }
-        }
-        let mut next = Timestamp::from_wall_ms(latest_ms);
-        let mut clamped = BTreeMap::new();
-        for old in all {
-            let new = if old.wall_ms() > latest_ms { next } else { old };
-            next = next.max(Timestamp(new.0.saturating_add(1)));
-            clamped.insert(old, new);
-        }
-        let clamp_dot = |dot: Dot| {
-            let writer = dot.writer;
-            plant!(WriterBackdated if writer.first.wall_ms() > latest_ms,
-                let writer = Writer { first: Timestamp::from_wall_ms(latest_ms), ..writer });
-            Dot { timestamp: clamped[&dot.timestamp], writer }
-        };
-        let clamp_entry = |mut entry: Entry| {
-            entry.dot = clamp_dot(entry.dot);
-            if let Payload::Offset(offset) = &mut entry.payload {
-                offset.through = clamped[&offset.through];
-            }
-            entry
-        };
-        let mut clock = VersionVector::default();
-        self.clock.dots().for_each(|dot| clock.add(clamp_dot(dot)));
-        let entries = self.entries.iter().cloned().map(clamp_entry).collect();
-        CrdtRow { clock, entries, height: self.height }
     }
 
     /// Encodes the row as a storage [`RowData`], or returns `None` if nothing was ever written.

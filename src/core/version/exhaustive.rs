@@ -19,7 +19,7 @@ use crate::types::{Expiry, MergeStrategy, Timestamp};
 use crate::version::content::CrdtContent;
 use crate::version::dvv::{CrdtRow, NEVER};
 use crate::version::fields::FieldAction;
-use crate::version::merging::row_to_restore;
+use crate::version::merging::apply_backup_row;
 use crate::version::tests::{operations, owner_at};
 use crate::version::update::{CrdtChange, OwnerState, RowUpdate};
 
@@ -334,9 +334,10 @@ impl History {
 
     fn ignores_restores(&self, row: &CrdtRow) -> bool {
         let backups = self.backups.iter().filter_map(|backup| backup.row.to_record());
-        backups.filter_map(|backup| row_to_restore(backup, &row.context(), None)).all(|restored| {
+        let apply = |backup| apply_backup_row(self.merge(), row.to_record(), backup, None);
+        backups.filter_map(apply).all(|restored| {
             let restored = CrdtRow::from_record(&restored).expect("the row decodes");
-            self.read(&row.merged_with(&restored), self.now_ms) == self.read(row, self.now_ms)
+            self.read(&restored, self.now_ms) == self.read(row, self.now_ms)
         })
     }
 }

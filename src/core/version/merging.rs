@@ -7,7 +7,7 @@
 
 use crate::plant;
 use crate::types::{Incarnation, MergeStrategy, RowData, Timestamp};
-use crate::version::dvv::{Context, CrdtRow, Entry, Payload, VersionVector};
+use crate::version::dvv::{CrdtRow, Entry, Payload, VersionVector};
 use crate::version::fields::is_utf8;
 use crate::version::lww;
 
@@ -22,23 +22,6 @@ pub struct MergedRow {
     /// The replica must then start a new incarnation, or its next dots could cover other updates
     /// that it has lost.
     pub has_lost_writes: bool,
-}
-
-/// What the restore of an incremental backup knows about the rows that its bases have written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BaseBounds {
-    /// The [reap floor](crate::cluster::reaping) under which the incremental row was read. The
-    /// updates up to it that the row lacks were reaped.
-    pub reap_floor: Timestamp,
-    /// No restored row of the bases is dated after this Unix millisecond.
-    pub latest_ms: u64,
-}
-
-impl BaseBounds {
-    /// Returns whether all updates in `clock` can be from the bases.
-    fn can_contain(&self, clock: &VersionVector) -> bool {
-        clock.dots().all(|dot| dot.timestamp.wall_ms() <= self.latest_ms)
-    }
 }
 
 /// Returns true if `record` is well-formed for the keyspace's merge strategy.
@@ -90,52 +73,56 @@ pub fn merge_incoming(
     Some(MergedRow { record, adds_content, has_lost_writes })
 }
 
-/// Returns the row that a restore writes for `backup`, given the clock that the key has now, or
-/// `None` if it writes nothing.
+/// Returns the state of a key after `row`, the next row of a chain of backups. `base` is its state
+/// after the earlier rows. The result may be a tombstone, and is `None` if the key has no state.
 ///
-/// If the writers that `backup` lacks can be from its `bases`, their updates up to the reap floor
-/// were reaped, and are removed. Their later updates are concurrent with `backup`, and are kept.
+/// `reap_floor` is the [floor](crate::cluster::reaping) under which an incremental backup has read
+/// `row`. The updates up to it that the row lacks were reaped, and are removed. Later updates are
+/// concurrent with the row, and are kept.
 ///
-/// Otherwise, two rows without a common writer are different keys of the same name, and the delete
-/// between them may have been reaped. They must not merge, so the newer one replaces the other.
+/// Without a floor, two rows without a common writer are different keys of the same name, and the
+/// delete between them may have been reaped. They must not merge, so the newer one replaces the other.
 ///
-/// A `backup` without a value stands for a row that was reaped, and whose clock is therefore
-/// unknown. It removes the entries up to its timestamp, unless the key is newer than both it and
-/// the bases.
-pub fn row_to_restore(
-    backup: RowData,
-    current: &Context,
-    bases: Option<BaseBounds>,
+/// A `row` without a value stands for one that was reaped, and whose clock is therefore unknown. It
+/// removes the entries up to its timestamp.
+pub fn apply_backup_row(
+    merge: MergeStrategy,
+    base: Option<RowData>,
+    row: RowData,
+    reap_floor: Option<Timestamp>,
 ) -> Option<RowData> {
-    if backup.value.is_none() {
-        let deleted_at = backup.version.timestamp;
-        let is_successor = current.latest_timestamp() > Some(deleted_at)
-            && !bases.is_some_and(|bases| bases.can_contain(&current.clock));
-        return removal_through(&current.clock, deleted_at).to_record().filter(|_| !is_successor);
+    let Some(base) = base else { return Some(row) };
+    if !merge.is_crdt() {
+        return Some(lww::merge(base, row));
     }
-    plant!(RestoreMergesWithSuccessor, return Some(backup));
-    let clock = CrdtRow::clock_of(&backup).ok()?;
-    let mut lacking = current.clock.clone();
-    lacking.0.retain(|writer, _| !clock.0.contains_key(writer));
-    let has_common_writer = lacking != current.clock;
-    let removed_through = match bases {
-        Some(bases) if bases.can_contain(&lacking) => bases.reap_floor,
-        _ if has_common_writer => return Some(backup),
-        _ if current.latest_timestamp() >= clock.latest_timestamp() => return None,
-        _ => backup.version.timestamp,
+    let Ok(state) = CrdtRow::from_record(&base) else { return Some(row) };
+    let timestamp = row.version.timestamp;
+    if row.value.is_none() {
+        if reap_floor.is_none() && base.version.timestamp > timestamp {
+            return Some(base);
+        }
+        return state.merged_with(&removal_through(&state.clock, timestamp)).to_record();
+    }
+    // An invalid row is passed on, so that the restore reports it.
+    let Ok(next) = CrdtRow::from_record(&row) else { return Some(row) };
+    plant!(RestoreMergesWithSuccessor, return state.merged_with(&next).to_record());
+    let mut lacking = state.clock.clone();
+    lacking.0.retain(|writer, _| !next.clock.0.contains_key(writer));
+    let has_common_writer = lacking != state.clock;
+    let removal = match reap_floor {
+        Some(floor) => removal_through(&lacking, floor),
+        None if has_common_writer => CrdtRow::default(),
+        None if base.version.timestamp >= timestamp => return Some(base),
+        None => return Some(row),
     };
-    let removal = removal_through(&lacking, removed_through);
-    if removal.clock.0.is_empty() {
-        return Some(backup);
-    }
-    CrdtRow::from_record(&backup).ok()?.merged_with(&removal).to_record()
+    state.merged_with(&next.merged_with(&removal)).to_record()
 }
 
 /// Returns an empty row that has seen the updates in `clock` up to the timestamp `through`.
 fn removal_through(clock: &VersionVector, through: Timestamp) -> CrdtRow {
     let mut removal = CrdtRow::default();
     for mut dot in clock.dots() {
-        // A backdated dot can precede its writer's first timestamp.
+        // In a row that 0.1.0 has restored, a dot can precede its writer's first timestamp.
         if dot.writer.first.min(dot.timestamp) <= through {
             dot.timestamp = dot.timestamp.min(through);
             removal.clock.add(dot);
@@ -154,7 +141,7 @@ pub fn lacks_updates_of(row: &RowData, other: &RowData) -> bool {
 }
 
 /// Decodes a row, if a node could have written it to a keyspace with this merge strategy.
-fn decode_valid_row(merge: MergeStrategy, record: &RowData) -> Option<CrdtRow> {
+pub(super) fn decode_valid_row(merge: MergeStrategy, record: &RowData) -> Option<CrdtRow> {
     let row = CrdtRow::from_record(record).ok()?;
     let is_allowed = |entry: &Entry| match merge {
         MergeStrategy::Record => has_text_names(entry),

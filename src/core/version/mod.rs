@@ -10,6 +10,7 @@ pub mod lww;
 pub mod merging;
 #[cfg(test)]
 mod properties;
+pub mod restamp;
 #[cfg(test)]
 mod tests;
 pub mod update;

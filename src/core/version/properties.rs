@@ -11,8 +11,8 @@ use crate::version::content::CrdtContent;
 use crate::version::delta::{Delta, DeltaOutcome};
 use crate::version::dvv::{Context, CrdtRow};
 use crate::version::fields::{FieldAction, FieldValue, decode_fields, encode_fields};
-use crate::version::merging::is_valid_record;
-use crate::version::tests::{fields_at, operations, owner_at};
+use crate::version::merging::{is_valid_record, merge_records};
+use crate::version::tests::{OTHER, PREFERRED, fields_at, operations, owner_at};
 use crate::version::update::{AppliedUpdate, CrdtChange, OwnerState, RowUpdate, UpdateError};
 
 const REPLICAS: usize = 3;
@@ -296,17 +296,28 @@ proptest! {
     }
 
     #[test]
-    fn backdated_rows_are_valid_and_keep_their_content(
-        steps in arbitrary_steps(false),
-        latest_ms in 1_u64..40,
+    fn rewritten_row_keeps_its_content_and_supersedes_the_other_source(
+        merge in arbitrary_merge_strategy(),
+        steps in arbitrary_steps(true),
+        now_ms in 0_u64..60,
     ) {
-        for state in History::run(MergeStrategy::Record, &steps).replicas {
-            let backdated = state.row.with_clamped_timestamps(latest_ms);
-            prop_assert_eq!(fields_at(&backdated, 0), fields_at(&state.row, 0));
-            if let Some(record) = backdated.to_record() {
-                prop_assert!(is_valid_record(MergeStrategy::Record, &record));
-                prop_assert!(record.version.timestamp.wall_ms() <= latest_ms);
+        let content = |record: Option<&RowData>| {
+            let row = record.map(|it| CrdtRow::from_record(it).expect("the row decodes"));
+            CrdtContent::from_row(&row.unwrap_or_default(), merge, now_ms)
+        };
+        let mut other: Option<RowData> = None;
+        for record in History::run(merge, &steps).states.iter().filter_map(|it| it.row.to_record()) {
+            let preferred = PREFERRED.rewrite(merge, record.clone()).expect("the row is valid");
+            prop_assert_eq!(content(preferred.as_ref()), content(Some(&record)));
+            let Some(preferred) = preferred else { continue };
+            prop_assert!(is_valid_record(merge, &preferred));
+            prop_assert_eq!(preferred.version.timestamp, PREFERRED.at);
+            prop_assert_eq!(preferred.expires_at, record.expires_at);
+            if let Some(other) = other {
+                prop_assert_eq!(&merge_records(merge, other.clone(), preferred.clone()), &preferred);
+                prop_assert_eq!(&merge_records(merge, preferred.clone(), other), &preferred);
             }
+            other = OTHER.rewrite(merge, record).expect("the row is valid");
         }
     }
 

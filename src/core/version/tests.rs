@@ -15,9 +15,8 @@ use crate::version::dvv::{
     MAX_SIBLINGS_BYTES, NEVER, Payload,
 };
 use crate::version::fields::{FieldAction, FieldOperation, FieldValue, Fields, decode_fields};
-use crate::version::merging::{
-    BaseBounds, is_valid_record, merge_incoming, merge_records, row_to_restore,
-};
+use crate::version::merging::{apply_backup_row, is_valid_record, merge_incoming, merge_records};
+use crate::version::restamp::{InvalidRow, Stamp};
 use crate::version::update::{
     AppliedUpdate, CrdtChange, MAX_UNVERIFIED_WRITERS, OwnerState, RowUpdate, TypeMismatch,
     UpdateError,
@@ -30,6 +29,11 @@ const SIBLINGS: MergeStrategy = MergeStrategy::Siblings;
 const A: u64 = 1;
 const B: u64 = 2;
 const C: u64 = 3;
+
+/// The stamps of the two sources of a fill. They are older than all updates of the tests.
+pub(super) const OTHER: Stamp =
+    Stamp { writer: Incarnation(77), first: Timestamp(7), at: Timestamp(7) };
+pub(super) const PREFERRED: Stamp = Stamp { at: Timestamp(8), ..OTHER };
 
 /// Returns the state of an owner of a record at the Unix millisecond `ms`.
 pub(super) fn owner_at(incarnation: u64, ms: u64) -> OwnerState {
@@ -396,30 +400,20 @@ fn removed_and_expired_fields_do_not_count_toward_the_limits() {
     }
 }
 
+/// Returns the state of a key after the row `backup` of a chain.
+fn after_backup(base: &CrdtRow, backup: RowData, floor_ms: Option<u64>) -> CrdtRow {
+    let floor = floor_ms.map(Timestamp::from_wall_ms);
+    let record = apply_backup_row(RECORD, base.to_record(), backup, floor).expect("has a state");
+    assert!(is_valid_record(RECORD, &record));
+    CrdtRow::from_record(&record).expect("the row decodes")
+}
+
 #[test]
 fn restore_keeps_the_newer_of_two_unrelated_keys() {
     let old = create(owner_at(A, 1), until(50, set("old", "v")));
     let new = create(owner_at(A, 9), set("new", "v"));
-    assert_eq!(row_to_restore(record_of(&old), &new.context(), None), None);
-    let restored =
-        row_to_restore(record_of(&new), &old.context(), None).expect("the backup is newer");
-    let merged = CrdtRow::from_record(&restored).expect("the row decodes").merged_with(&old);
-    assert_eq!([show(&merged, 9), show(&merged, 50)], ["new=v", "new=v"]);
-}
-
-/// Returns the row that results from restoring the incremental row `backup` over `current`.
-fn restore_incremental(
-    current: &CrdtRow,
-    backup: RowData,
-    floor_ms: u64,
-    latest_ms: u64,
-) -> CrdtRow {
-    let bases = BaseBounds { reap_floor: Timestamp::from_wall_ms(floor_ms), latest_ms };
-    let Some(record) = row_to_restore(backup, &current.context(), Some(bases)) else {
-        return current.clone();
-    };
-    assert!(is_valid_record(RECORD, &record));
-    current.merged_with(&CrdtRow::from_record(&record).expect("the row decodes"))
+    assert_eq!(after_backup(&new, record_of(&old), None), new);
+    assert_eq!(after_backup(&old, record_of(&new), None), new);
 }
 
 #[test]
@@ -427,10 +421,9 @@ fn restore_merges_with_an_unrelated_row_that_cannot_have_been_reaped() {
     let a = create(owner_at(A, 5), set("a", "v"));
     let b = create(owner_at(B, 9), set("b", "v"));
     let both = a.merged_with(&b);
-    assert_eq!(restore_incremental(&a, record_of(&b), 4, 9), both);
-    assert_eq!(restore_incremental(&b, record_of(&a), 4, 9), both);
-    assert_eq!(show(&restore_incremental(&a, record_of(&b), 5, 9), 9), "b=v", "`a` was reaped");
-    assert_eq!(restore_incremental(&b, record_of(&a), 4, 8), b, "`b` is newer than the bases");
+    assert_eq!(after_backup(&a, record_of(&b), Some(4)), both);
+    assert_eq!(after_backup(&b, record_of(&a), Some(4)), both);
+    assert_eq!(show(&after_backup(&a, record_of(&b), Some(5)), 9), "b=v", "`a` was reaped");
 }
 
 #[test]
@@ -441,19 +434,68 @@ fn restore_removes_reaped_entries_from_a_base_row_that_has_a_later_update() {
     let tombstone = RowData::new(owner_at(C, 2).dot, None);
     let successor = record_of(&create(owner_at(C, 9), set("new", "v")));
     for (backup, expected) in [(tombstone.clone(), "later=v"), (successor, "later=v new=v")] {
-        let restored = restore_incremental(&base, backup.clone(), 3, 6);
-        assert_eq!(show(&restored, 9), expected);
-        let retried = restore_incremental(&restored.merged_with(&base), backup, 3, 6);
-        assert_eq!(show(&retried, 9), expected);
+        assert_eq!(show(&after_backup(&base, backup, Some(3)), 9), expected);
     }
-    assert_eq!(restore_incremental(&base, tombstone, 3, 4), base, "it is newer than the bases");
+    assert_eq!(after_backup(&base, tombstone, None), base, "without a floor, it is a newer key");
 }
 
 #[test]
 fn restore_removes_reaped_entries_although_the_rows_have_a_common_writer() {
     let concurrent = create(owner_at(B, 5), set("kept", "v"));
     let base = create(owner_at(A, 1), set("deleted", "v")).merged_with(&concurrent);
-    assert_eq!(show(&restore_incremental(&base, record_of(&concurrent), 3, 6), 9), "kept=v");
+    assert_eq!(show(&after_backup(&base, record_of(&concurrent), Some(3)), 9), "kept=v");
+}
+
+fn rewritten(stamp: Stamp, merge: MergeStrategy, row: &CrdtRow) -> CrdtRow {
+    let record = stamp.rewrite(merge, record_of(row)).expect("is valid").expect("has content");
+    CrdtRow::from_record(&record).expect("the row decodes")
+}
+
+#[test]
+fn rewritten_value_keeps_only_its_expiry() {
+    let rewrite = |record| PREFERRED.rewrite(MergeStrategy::Lww, record);
+    let expiry = Some(Expiry(50));
+    let old = RowData::new(owner_at(A, 1).dot, Some("v".into()));
+    let version = Version { timestamp: PREFERRED.at, incarnation: PREFERRED.writer };
+    let expected = RowData { version, ..old.clone() }.with_expiry(expiry);
+    let changed = old.clone().with_changed_expiry(expiry, Timestamp::from_wall_ms(2));
+    assert_eq!(rewrite(changed), Ok(Some(expected)));
+    assert_eq!(rewrite(RowData::new(old.version, None)), Ok(None));
+    assert_eq!(PREFERRED.rewrite(RECORD, old), Err(InvalidRow));
+}
+
+#[test]
+fn rewritten_siblings_keep_their_order_and_duplicates() {
+    let mut row = CrdtRow::default();
+    for (ms, value) in [(1, "b"), (2, "a"), (3, "b"), (4, "a")] {
+        row = apply(&row, siblings_owner_at(A, ms), put(value));
+    }
+    let row = rewritten(OTHER, SIBLINGS, &row);
+    assert_eq!(siblings_at(&row, 5), ["b", "a", "b", "a"]);
+    let resolved = apply(&row, siblings_owner_at(B, 5), having_read(&row, put("c")));
+    assert_eq!(siblings_at(&resolved.merged_with(&row), 5), ["c"]);
+}
+
+#[test]
+fn duplicate_of_a_rewritten_row_does_not_undo_updates() {
+    let mut row = create(owner_at(A, 1), increment("n", 5));
+    row = apply(&row, owner_at(B, 2), increment("n", 2));
+    row = apply(&row, owner_at(B, 3), add("s", &["x"]));
+    let filled = rewritten(OTHER, RECORD, &row);
+    let updated = apply(&filled, owner_at(A, 4), increment("n", 1));
+    let updated = apply(&updated, owner_at(A, 5), remove("s"));
+    assert_eq!(show(&updated.merged_with(&filled), 5), "n=8");
+}
+
+#[test]
+fn preferred_source_replaces_counters_and_ttl() {
+    let other = create(owner_at(A, 1), until(50, increment("n", 5)));
+    let preferred = create(owner_at(A, 2), increment("n", 2));
+    // An owner that has only the other source's row increments the counter.
+    let lagging = apply(&rewritten(OTHER, RECORD, &other), owner_at(B, 3), increment("n", 1));
+    assert_detects(PlantedBug::PreferredSourceLoses, "n=3", "", || {
+        show(&lagging.merged_with(&rewritten(PREFERRED, RECORD, &preferred)), 60)
+    });
 }
 
 #[test]
@@ -633,16 +675,6 @@ fn update_after_reaping_does_not_revive_expired_fields() {
     assert_detects(PlantedBug::WriterReusedAfterReap, "new=v", "new=v old=v", || {
         let expired = apply(&create(owner_at(B, 1), set("old", "v")), owner_at(A, 2), expire(10));
         show(&create(owner_at(A, 20), set("new", "v")).merged_with(&expired), 20)
-    });
-}
-
-#[test]
-fn backups_that_are_backdated_differently_count_increments_once() {
-    assert_detects(PlantedBug::WriterBackdated, "7", "12", || {
-        let full = create(owner_at(A, 100), increment("", 5));
-        let incremental = apply(&full, owner_at(A, 200), increment("", 2));
-        let full = full.with_clamped_timestamps(10);
-        show(&full.merged_with(&incremental.with_clamped_timestamps(20)), 20)
     });
 }
 

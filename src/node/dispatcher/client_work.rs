@@ -10,12 +10,12 @@ use crate::peers::pending::RequestKind;
 
 /// Returns whether a client of another node is probably waiting for `message` to be served.
 ///
-/// A keyspace that is being restored serves no clients. Its messages do not count, so that a restore
-/// does not throttle itself. Raft catch-up uses the same messages as client writes, and does count.
-pub(super) fn is_client_work(message: &Message, is_restoring: impl Fn(KeyspaceId) -> bool) -> bool {
-    let serves_clients = |group: GroupId| group != GroupId::SYSTEM && !is_restoring(group.keyspace);
+/// A hidden keyspace serves no clients. Its messages do not count, so that a restore does not
+/// throttle itself. Raft catch-up uses the same messages as client writes, and does count.
+pub(super) fn is_client_work(message: &Message, is_hidden: impl Fn(KeyspaceId) -> bool) -> bool {
+    let serves_clients = |group: GroupId| group != GroupId::SYSTEM && !is_hidden(group.keyspace);
     let is_client_write = |write: &Write| {
-        write.class == TrafficClass::Client && !is_restoring(write.rows.first.keyspace)
+        write.class == TrafficClass::Client && !is_hidden(write.rows.first.keyspace)
     };
     match message {
         Message::Write(write) => is_client_write(write),
@@ -24,7 +24,7 @@ pub(super) fn is_client_work(message: &Message, is_restoring: impl Fn(KeyspaceId
         // The reads of anti-entropy have another kind.
         Message::Read(read) => {
             matches!(RequestKind::split_request_id(read.request), Some((RequestKind::Read, _)))
-                && !is_restoring(read.keyspace)
+                && !is_hidden(read.keyspace)
         }
         // Client listings start by skipping runs. If the other modes counted, the nodes would
         // throttle each other's backups.

@@ -23,17 +23,20 @@ pub(crate) enum RequestKind {
     Hint,
     /// A request to a peer, made through `PeerCalls`, whose reply a single task awaits.
     Call,
-    /// A write of a row restored from a backup, which keeps its original version.
+    /// A row that a node of version 0.1.0 restores with its original version. Replicas reject it.
     Restored,
+    /// A batch of rows for a keyspace that is being filled.
+    Fill,
 }
 
 /// All request kinds, in declaration order.
-const ALL_REQUEST_KINDS: [RequestKind; 5] = [
+const ALL_REQUEST_KINDS: [RequestKind; 6] = [
     RequestKind::Write,
     RequestKind::Read,
     RequestKind::Hint,
     RequestKind::Call,
     RequestKind::Restored,
+    RequestKind::Fill,
 ];
 
 const KIND_SHIFT: u32 = 56;

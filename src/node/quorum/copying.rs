@@ -17,8 +17,8 @@
 //! The rows take the [bulk path](crate::replica::bulk) where possible. An interrupted copy resumes by
 //! comparing digests, so it fetches only the key ranges that did not become durable.
 //!
-//! A copy only adds rows. A source may lack a row of any age, for example because it was down during
-//! a restore, so the absence of a row never shows that it was deleted.
+//! A copy only adds rows. A source may lack a row of any age if it has missed a restore by version
+//! 0.1.0, so the absence of a row never shows that it was deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -256,9 +256,6 @@ impl PartitionCopier {
             // A throttled source returns less than requested. The next page must end at the same row.
             scan.max_page_bytes = page.cost_bytes().min(scan.max_page_bytes.into()) as u32;
         }
-        #[cfg(any(test, feature = "testing"))]
-        plant!(AbsenceProvesDeletion if reply.complete,
-            planted::delete_absent_rows(self, scan, &mut page));
         self.store_page((scan.keyspace, scan.partition), page, scan.epoch, floor).await?;
         scan.compare = digest.or(scan.compare.take());
         Ok(last)
@@ -474,11 +471,12 @@ impl PartitionCopier {
         // After a report, even one that seemed to fail, reads can move to this node at any time.
         let is_unreported = epoch > replica.identity.get().reported_epoch;
         let topology = self.ownership.topology.load();
-        // Only a restored row can be older than a reaped one, so other keyspaces save a read per row.
+        // Only a row that version 0.1.0 has restored can be older than a reaped one, so other
+        // keyspaces save a read per row.
         let backups = topology.state.backups();
         let reaped =
             match backups.is_restoring(keyspace) || backups.restored.contains_key(&keyspace) {
-                true => self.ownership.reaped_rows(&topology, partition_key),
+                true => ReapedRows::up_to(floor.at),
                 false => ReapedRows::default(),
             };
         let mut waiting = Vec::new();
@@ -630,30 +628,6 @@ impl CopySources {
         //    source may have writes that did not reach a quorum.
         let missed = self.sources.iter().any(|source| !is_copied(source) && connected(*source));
         self.overlaps.iter().all(is_overlapped) && !missed && self.leaving.iter().all(is_copied)
-    }
-}
-
-#[cfg(any(test, feature = "testing"))]
-mod planted {
-    use coterie_core::types::Version;
-
-    use super::*;
-
-    /// If `page` is a whole partition, adds tombstones for the old local rows that it lacks.
-    pub(super) fn delete_absent_rows(copier: &PartitionCopier, scan: &Scan, page: &mut ScanPage) {
-        if scan.after.is_some() || !page.done {
-            return;
-        }
-        let floor = copier.ownership.topology.load().reap_floor(scan.partition);
-        let local =
-            copier.ownership.replica.store.scan((scan.keyspace, scan.partition), None, usize::MAX);
-        for (key, record) in local.unwrap_or_default().rows {
-            let is_listed = page.rows.iter().any(|(listed, _)| *listed == key);
-            if !is_listed && floor.is_at_or_above_record(&record) {
-                let version = Version { timestamp: Timestamp(floor.at.0 + 1), ..record.version };
-                page.rows.push((key, RowData::new(version, None)));
-            }
-        }
     }
 }
 

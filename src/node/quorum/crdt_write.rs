@@ -290,6 +290,11 @@ impl Coordinator {
                         let receipt = reads.first().map(|read| read.receipt.clone());
                         return Ok(Applied::KeyNotFound(Box::new(receipt.unwrap_or_default())));
                     }
+                    // Another owner may not know the level yet, but could not replicate the update.
+                    Err(rejection) if rejection.is_due_to_access_level() => {
+                        rejections.push((owner, rejection));
+                        break;
+                    }
                     Err(rejection) => match error_for_rejection(rejection, &request.updates) {
                         Some(error) => return Err(error),
                         None => rejections.push((owner, rejection)),

@@ -362,8 +362,7 @@ impl PageRead {
 /// Returns whether the entry of a missing row must be delivered as a delete.
 ///
 /// A row that `floor` cannot purge was dropped with its partition, or has a later entry. A row that
-/// `mark` can purge has been delivered or superseded. A restore may since have brought its key back
-/// with a lower version, which the delete would hide from the consumer permanently.
+/// `mark` can purge has been delivered or superseded.
 fn is_undelivered_delete(logged: &RowData, floor: ReapFloor, mark: Timestamp) -> bool {
     let floor_at_mark = ReapFloor { at: mark, ..floor };
     floor.can_purge_record(logged) && !floor_at_mark.can_purge_record(logged)

@@ -32,8 +32,8 @@ use crate::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
 use crate::replica::dropped_hints::HintDropReason;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::replica::spare_space::SpacePressure;
-use crate::topology::Topology;
 use crate::topology::members::MembershipTracker;
+use crate::topology::{AccessKind, Topology};
 
 /// How long hints are buffered in memory before they are written to disk. A crash loses the
 /// buffered hints, in which case anti-entropy later copies the missed writes.
@@ -157,21 +157,37 @@ impl HintedHandoff {
     /// Stores a hint for an unreachable primary. Returns false if the hint is rejected, or if the
     /// row must not be stored in this node's region. Anti-entropy then repairs the primary.
     pub(crate) fn try_store_hint(&self, target: NodeId, rows: WriteRows) -> bool {
-        self.try_append_hint(HintQueueId { target, kind: HintKind::Spare }, rows)
+        let queue = HintQueueId { target, kind: HintKind::Spare };
+        self.try_append_hint(queue, rows, Epoch::default()).is_ok()
     }
 
-    fn try_append_hint(&self, queue: HintQueueId, rows: WriteRows) -> bool {
+    /// Appends the hint of a write that was routed in `epoch`.
+    ///
+    /// The topology cannot change between the check of the access level and the append. Once a node
+    /// knows that a keyspace is read-only, it thus gets no further hints of it, not even from the
+    /// writes that are still in flight.
+    fn try_append_hint(
+        &self,
+        queue: HintQueueId,
+        rows: WriteRows,
+        epoch: Epoch,
+    ) -> Result<(), ReplicaRejection> {
         let target = queue.target;
         if self.is_confined_elsewhere(&rows.first) {
-            return false;
+            return Err(ReplicaRejection::HintNotAdmitted);
         }
         if let Err(reason) = self.check_can_store_hint(queue, &rows) {
             tracing::debug!(%target, %reason, "hint rejected");
             self.ownership.replica.metrics.hints_rejected.inc();
-            return false;
+            return Err(ReplicaRejection::HintNotAdmitted);
         }
-        self.append_hint(queue, rows);
-        true
+        let wall_ms = self.ownership.replica.clock.corrected_wall_ms();
+        self.ownership.topology.with_current(|topology| {
+            let allowed = topology.check_access_level(rows.first.keyspace, AccessKind::Write, epoch);
+            allowed.map(|()| self.log.append(queue, rows, wall_ms))
+        })?;
+        self.on_hint_appended(queue);
+        Ok(())
     }
 
     /// Stores a hint for `target` when this node acts as a fallback replica in a sloppy quorum
@@ -179,19 +195,18 @@ impl HintedHandoff {
     ///
     /// # Errors
     /// Returns [`ReplicaRejection::HintNotAdmitted`] if the hint is rejected, or another rejection
-    /// if the node is not accepting writes. `waiter` is not notified in either case.
+    /// if the node or the keyspace accepts no writes. `waiter` is not notified in either case.
     pub(crate) fn store_hint_durably(
         &self,
         target: NodeId,
         rows: WriteRows,
+        epoch: Epoch,
         waiter: ReplyTo,
     ) -> Result<(), ReplicaRejection> {
         self.ownership.replica.health.check_writable()?;
         let kind = HintKind::Fallback;
         plant!(FallbackHintsAreSpare, let kind = HintKind::Spare);
-        if !self.try_append_hint(HintQueueId { target, kind }, rows) {
-            return Err(ReplicaRejection::HintNotAdmitted);
-        }
+        self.try_append_hint(HintQueueId { target, kind }, rows, epoch)?;
         self.waiting.lock().push(waiter);
         self.wakeup.notify_one();
         Ok(())
@@ -376,9 +391,7 @@ impl HintedHandoff {
         self.hint_policy().check_hint_allowed(down_for, queued_bytes, rows.cost_bytes() as u64)
     }
 
-    fn append_hint(&self, queue: HintQueueId, rows: WriteRows) {
-        let wall_ms = self.ownership.replica.clock.corrected_wall_ms();
-        self.log.append(queue, rows, wall_ms);
+    fn on_hint_appended(&self, queue: HintQueueId) {
         self.ownership.replica.metrics.hints_stored.inc();
         self.with_delivery_state(queue, HintDelivery::on_hint_queued);
         self.wakeup.notify_one();
@@ -595,7 +608,10 @@ impl HintedHandoff {
         plant!(HintForPreviousOwnerDropped, return planted::drop_hint(self, queue, id));
         for owner in owners {
             if owner != self.ownership.local_id {
-                self.append_hint(HintQueueId { target: owner, ..queue }, rows.clone());
+                let redirected = HintQueueId { target: owner, ..queue };
+                let wall_ms = self.ownership.replica.clock.corrected_wall_ms();
+                self.log.append(redirected, rows.clone(), wall_ms);
+                self.on_hint_appended(redirected);
             } else if let Err(error) = self.write_to_local_replica(rows).await
                 // Leave the rows to anti-entropy.
                 && !is_permanent(error)

@@ -102,6 +102,8 @@ pub(crate) struct Coordinator {
     pub(crate) contended_puts: AtomicU32,
     /// The replicas that have recently missed a write from this node, and when they last did.
     pub(crate) missed_writes: Mutex<BTreeMap<NodeId, Moment>>,
+    /// The replicas for which fills do not wait, and until when.
+    pub(crate) skipped_by_fills: Mutex<BTreeMap<NodeId, Moment>>,
     /// The replicas in other regions that should not forward this node's writes.
     pub(crate) suspect_forwarders: Mutex<SuspectForwarders>,
     /// Fires at the earliest timer in `writes` and `reads`.
@@ -179,7 +181,8 @@ impl Coordinator {
     }
 
     /// Returns the rule that determines the quorums of a request, or an error if the keyspace does
-    /// not exist.
+    /// not exist or its access level forbids the request. The request must carry the epoch of
+    /// `topology` or an older one, because replicas that lag rely on this check.
     fn quorum_rule<'t>(
         &self,
         topology: &'t Topology,
@@ -187,8 +190,13 @@ impl Coordinator {
         access: AccessKind,
         options: &RequestOptions,
     ) -> Result<QuorumRule<'t>, RequestError> {
-        let unknown = || RequestError::UnknownKeyspace { name: options.keyspace_name().to_owned() };
+        let name = || options.keyspace_name().to_owned();
+        let unknown = || RequestError::UnknownKeyspace { name: name() };
         let placement = topology.placement(keyspace).ok_or_else(unknown)?;
+        placement.check_access_level(access).map_err(|rejection| match rejection {
+            ReplicaRejection::ReadOnly => RequestError::ReadOnly { name: name() },
+            _ => RequestError::KeyspaceRestoring { name: name() },
+        })?;
         let requested = options.guarantee.quorum_size();
         Ok(QuorumRule::new(topology, placement, access, requested, self.ownership.local_id))
     }
@@ -219,7 +227,7 @@ impl Coordinator {
         now: Moment,
     ) {
         match RequestKind::split_request_id(request) {
-            Some((RequestKind::Write | RequestKind::Restored, op_id)) => {
+            Some((RequestKind::Write | RequestKind::Fill, op_id)) => {
                 self.on_replica_write_result(from, op_id, outcome, now);
             }
             Some((RequestKind::Read, op_id)) => {
@@ -228,7 +236,7 @@ impl Coordinator {
             Some((RequestKind::Hint, op_id)) => {
                 self.handoff.on_delivery_reply(from, op_id, outcome.map(drop))
             }
-            Some((RequestKind::Call, _)) | None => {}
+            Some((RequestKind::Call | RequestKind::Restored, _)) | None => {}
         }
     }
 

@@ -25,9 +25,8 @@
 //! intact owner, and removes the rows that this owner lacks and that are old enough for their
 //! tombstones to be reaped. It keeps all others, because the owner may yet find corruption too.
 //!
-//! An owner that has [missed a restore](coterie_core::cluster::system::backups::MissedRestore) also
-//! lacks old rows that were never deleted. If all intact owners have, a row that is as old as the
-//! backup is removed only if so many of them lack it that no write quorum can have stored it.
+//! No owner counts as intact while it may have missed a restore by version 0.1.0, because it can then
+//! lack old rows that were never deleted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,8 +35,7 @@ use std::time::Duration;
 use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::message::{ReplicaRejection, ScanPage};
 use coterie_core::plant;
-use coterie_core::types::{Key, KeyspacePartition, MergeStrategy, NodeId, RowData, Timestamp};
-use coterie_core::version::dvv::Context;
+use coterie_core::types::{Key, KeyspacePartition, NodeId, RowData};
 use coterie_storage::partition_set::PartitionSet;
 use coterie_storage::wal::WalRecord;
 
@@ -87,7 +85,7 @@ async fn review_rolled_back_rows(copier: &PartitionCopier) -> Result<(), Replica
         if floor <= ownership.fence.fence_timestamp() {
             continue;
         }
-        if !find_intact_owners(copier, &topology, (keyspace, partition)).await?.is_empty() {
+        if find_intact_owner(copier, &topology, (keyspace, partition)).await?.is_some() {
             drops.push(WalRecord::DropPartition(keyspace, partition));
         }
     }
@@ -129,18 +127,15 @@ async fn review_suspect_rows(
         }
         // The rows of other partitions are about to be dropped.
         if must_keep_rows(&topology, ownership.local_id, location) {
-            let owners = find_intact_owners(copier, &topology, location).await?;
-            if owners.is_empty() || jointly_missed_ms(&topology, location, &owners).is_some() {
-                unverified.insert_range(location, location);
-            }
-            if !owners.is_empty() {
-                comparisons.push((location, owners));
+            match find_intact_owner(copier, &topology, location).await? {
+                Some(owner) => comparisons.push((location, owner)),
+                None => unverified.insert_range(location, location),
             }
         }
     }
     // No rows are read while the review waits for an owner, because each retry would read them again.
-    for (location, owners) in comparisons {
-        remove_deleted_rows(copier, &topology, location, &owners).await?;
+    for (location, owner) in comparisons {
+        remove_deleted_rows(copier, &topology, location, owner).await?;
     }
     // The end of the refill narrows the stored loss to the withheld partitions.
     let is_withholding = !withheld.is_empty();
@@ -184,20 +179,18 @@ fn describe_loss(topology: &Topology, lost: &PartitionSet) -> String {
     format!("keys may be missing or outdated in {keyspaces}, of which no replica was intact")
 }
 
-/// Removes the local rows that differ from those of all intact `owners`, if a tombstone that
+/// Removes the local rows that differ from those of the intact `owner`, if a tombstone that
 /// superseded them may have been reaped.
 async fn remove_deleted_rows(
     copier: &PartitionCopier,
     topology: &Topology,
     location: KeyspacePartition,
-    owners: &BTreeSet<NodeId>,
+    owner: NodeId,
 ) -> Result<(), ReplicaRejection> {
     plant!(SuspectRowsKept, return Ok(()));
     let ownership = &copier.ownership;
     // The floor cannot rise between this run's registration and the end of the refill.
     let floor = topology.reap_floor(location.1).at;
-    let missed_ms = jointly_missed_ms(topology, location, owners);
-    let merge = location.0.merge_strategy();
     let store_error = |error| ownership.replica.rejection_for_store_error(&error);
     // After the loss of the whole engine, this saves reading the owner's rows twice.
     let store = Arc::clone(&ownership.replica.store);
@@ -206,20 +199,13 @@ async fn remove_deleted_rows(
     let mut after = None;
     while !is_done {
         let rest = KeyRange::above(after.as_ref());
-        let mut pages = Vec::new();
-        let mut page_ends = Vec::new();
-        for owner in owners {
-            let (page, last) = copier.compare_page(location, *owner, after.clone()).await?;
-            page_ends.extend(last);
-            pages.push(page);
-        }
-        after = page_ends.into_iter().min();
-        if !pages.iter().any(|page| page.same) {
+        let (page, last) = copier.compare_page(location, owner, after).await?;
+        after = last;
+        if !page.same {
             let keys =
                 after.as_ref().map_or(rest.clone(), |it| rest.through(it, Direction::Forward));
             let is_stale = move |key: &Key, record: &RowData| {
-                record.version.timestamp <= floor
-                    && pages.iter().all(|page| is_superseded(merge, key, record, page, missed_ms))
+                record.version.timestamp <= floor && is_superseded(key, record, &page)
             };
             let store = Arc::clone(&ownership.replica.store);
             let remove = move || store.remove_stale_rows(location, keys, &is_stale);
@@ -232,74 +218,30 @@ async fn remove_deleted_rows(
 }
 
 /// Returns whether an intact owner's `page` shows that the `local` row, which is at or below the reap
-/// floor, was replaced or deleted. The owner may lack restored rows up to `missed_ms`.
-fn is_superseded(
-    merge: MergeStrategy,
-    key: &Key,
-    local: &RowData,
-    page: &ScanPage,
-    missed_ms: Option<u64>,
-) -> bool {
+/// floor, was replaced or deleted.
+fn is_superseded(key: &Key, local: &RowData, page: &ScanPage) -> bool {
     if page.corrupt_keys.contains(key) {
         return false;
     }
     let position = page.rows.binary_search_by(|(listed, _)| listed.cmp(key)).ok();
     let intact = position.map(|position| &page.rows[position].1);
     plant!(MissedTtlChangeDiscarded, return intact != Some(local));
-    let timestamp = local.version.timestamp;
-    match missed_ms {
-        // A change of the TTL keeps the version, so the floor does not prove that the owner has it.
-        None => intact.is_none_or(|intact| intact.version != local.version),
-        Some(missed_ms) if timestamp.wall_ms() <= missed_ms => false,
-        Some(missed_ms) if merge.is_crdt() => {
-            intact.is_none_or(|intact| !has_updates_after(intact, local, missed_ms))
-        }
-        Some(_) => intact.is_none_or(|intact| intact.version.timestamp != timestamp),
-    }
+    // A change of the TTL keeps the version, so the floor does not prove that the owner has it.
+    intact.is_none_or(|intact| intact.version != local.version)
 }
 
-/// Returns whether the CRDT row `intact` has all updates of `local` that are later than `missed_ms`.
-///
-/// If so, the key has not been reaped since those updates. A merge of the two rows then keeps the
-/// restored fields of `local`, and removes the deleted ones.
-fn has_updates_after(intact: &RowData, local: &RowData, missed_ms: u64) -> bool {
-    plant!(RestoredFieldsDiscarded, return intact.version.timestamp == local.version.timestamp);
-    let missed = Timestamp(Timestamp::from_wall_ms(missed_ms + 1).0 - 1);
-    let clocks = Context::from_clock_of(intact).ok().zip(Context::from_clock_of(local).ok());
-    clocks.is_some_and(|(intact, local)| intact.covers(&local.retain_entries_later_than(missed)))
-}
-
-/// Returns the time, in Unix milliseconds, up to which a restored row may be missing on all of the
-/// intact `owners`. Returns `None` if each restored row is on at least one of them.
-fn jointly_missed_ms(
-    topology: &Topology,
-    location: KeyspacePartition,
-    owners: &BTreeSet<NodeId>,
-) -> Option<u64> {
-    let (keyspace, partition) = location;
-    let placement = topology.placement(keyspace)?;
-    let ring = placement.ring_for_reads(partition);
-    // A row that two owners have acknowledged is on one of any N - 1 owners.
-    let is_on_two_owners = (placement.write_quorums_to_copy(ring, partition, None).iter())
-        .all(|quorum| quorum.intersection_size() < quorum.owners.len());
-    let outages = topology.state.partition_map().outages();
-    let awaits_handover = outages.former_owners(keyspace, partition).is_some();
-    if is_on_two_owners && !awaits_handover && owners.len() + 1 >= ring.primaries(partition).len() {
-        return None;
-    }
-    // `None` is the minimum, so one owner that has every restore decides the result.
-    owners.iter().map(|owner| topology.state.missed_restore_ms(*owner, location)).min()?
-}
-
-/// Returns other owners that have lost no rows of a partition: one that has missed no restore, or
-/// else all of them. Fails if the result depends on an owner that does not respond.
-async fn find_intact_owners(
+/// Returns another owner that has lost no rows of a partition. Fails if the result depends on an
+/// owner that does not respond.
+async fn find_intact_owner(
     copier: &PartitionCopier,
     topology: &Topology,
     location: KeyspacePartition,
-) -> Result<BTreeSet<NodeId>, ReplicaRejection> {
+) -> Result<Option<NodeId>, ReplicaRejection> {
     let (keyspace, partition) = location;
-    let Some(placement) = topology.placement(keyspace) else { return Ok(BTreeSet::new()) };
+    let Some(placement) = topology.placement(keyspace) else { return Ok(None) };
+    if topology.state.may_lack_restored_rows(location) {
+        return Ok(None);
+    }
     let removed = topology.state.removed_nodes();
     let outages = topology.state.partition_map().outages();
     let owners = placement.ring_for_reads(partition).primaries(partition).iter().copied();
@@ -307,7 +249,6 @@ async fn find_intact_owners(
         .filter(|it| *it != copier.ownership.local_id && !removed.contains(it))
         .filter(|it| !outages.may_lack_old_rows(*it, keyspace, partition))
         .collect();
-    let mut intact = BTreeSet::new();
     let mut failure = None;
     for owner in others {
         let probed = match topology.up.contains(&owner) {
@@ -315,43 +256,10 @@ async fn find_intact_owners(
             false => Err(ReplicaRejection::NotServing),
         };
         match probed {
-            Ok(true) if topology.state.missed_restore_ms(owner, location).is_none() => {
-                return Ok(BTreeSet::from([owner]));
-            }
-            Ok(true) => _ = intact.insert(owner),
+            Ok(true) => return Ok(Some(owner)),
             Ok(false) | Err(ReplicaRejection::RolledBack) => {}
             Err(rejection) => failure = Some(rejection),
         }
     }
-    failure.map_or(Ok(intact), Err)
-}
-
-#[cfg(test)]
-mod tests {
-    use coterie_core::types::Version;
-
-    use super::*;
-
-    #[test]
-    fn owner_that_missed_a_restore_supersedes_only_rows_that_are_newer_than_the_backup() {
-        let key = Key::from("k");
-        let row = |ms| {
-            let version = Version { timestamp: Timestamp::from_wall_ms(ms), ..Version::NONE };
-            RowData::new(version, Some("value".into()))
-        };
-        for (local_ms, intact_ms, expected) in [
-            (5, None, false),
-            (5, Some(4), false),
-            (6, None, true),
-            (6, Some(5), true),
-            (6, Some(6), false),
-            (6, Some(7), true),
-        ] {
-            let rows = Vec::from_iter(intact_ms.map(|ms| (key.clone(), row(ms))));
-            let page = ScanPage { rows, ..ScanPage::default() };
-            let superseded =
-                is_superseded(MergeStrategy::Lww, &key, &row(local_ms), &page, Some(5));
-            assert_eq!(superseded, expected, "{local_ms}, {intact_ms:?}");
-        }
-    }
+    failure.map_or(Ok(None), Err)
 }

@@ -247,8 +247,7 @@ impl Coordinator {
         let blocking_repair = quorums.len() > 1 || quorums[0].required > 1;
         let version_seen = options.last_seen_version().unwrap_or_default();
         // Do not wait for a version at or below the reap floor. All owners have already received
-        // that version, and if its row was purged, the wait would never succeed. A floor that is
-        // older than the keyspace does not count, because an owner may lack restored rows below it.
+        // that version, and if its row was purged, the wait would never succeed.
         let floor = topology.agreed_floor((keyspace, partition)).at;
         let at_least = version_seen.filter(|seen| seen.timestamp > floor);
         plant!(ContextIgnored, let at_least = None);

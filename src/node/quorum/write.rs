@@ -2,6 +2,7 @@
 //! acknowledgments, and stores hints for replicas that miss the write.
 
 mod fan_out;
+mod fill;
 mod full_rows;
 
 use std::collections::BTreeSet;
@@ -25,11 +26,10 @@ use coterie_core::quorum::write::{
 };
 use coterie_core::time::ttl::expiry_from_ttl;
 use coterie_core::types::{
-    Epoch, Key, KeyspaceId, Moment, NodeId, PartitionId, ReplicaList, Row, RowData, Timestamp,
+    Epoch, Key, KeyspaceId, Moment, NodeId, PartitionId, ReplicaList, RowData, Timestamp,
     Version, WriteRows,
 };
 use coterie_core::version::dvv::Context;
-use coterie_core::version::merging::{BaseBounds, row_to_restore};
 use coterie_net::transport::SendError;
 use tokio::sync::oneshot;
 
@@ -70,8 +70,8 @@ pub(super) enum WriteOrigin {
     Owner(Epoch),
     /// A value with a new TTL, which was read in this ring epoch or a later one.
     TtlChange(Epoch),
-    /// A backup.
-    Backup,
+    /// A batch of rows for a keyspace that is being filled.
+    Fill,
 }
 
 /// A quorum write in flight.
@@ -80,8 +80,8 @@ pub(crate) struct WriteOperation {
     core: WriteQuorum,
     /// The progress toward the replicas in other regions, if there are any.
     fan_out: Option<FanOut>,
-    /// The kind that is encoded in the request IDs sent to replicas. It distinguishes new writes
-    /// from rows restored from a backup.
+    /// The kind that is encoded in the request IDs sent to replicas. It distinguishes the writes
+    /// of clients from those of fills.
     kind: RequestKind,
     /// The template of the write message for the replicas. Two fields are filled in for each
     /// replica: the remaining time, and `hint_for` (set if the replica is a fallback for an
@@ -318,45 +318,6 @@ impl Coordinator {
         self.missed_writes.lock().insert(node, self.ownership.env.now());
     }
 
-    /// Writes a row from a backup to all owners, and waits for the write quorum and for the replies
-    /// of the owners that `is_awaited` selects. Returns those of them that have not stored the row.
-    ///
-    /// The row keeps its original version, so it does not replace newer data. After an error, some
-    /// replicas may have the row. In a record or siblings keyspace, the key is first read with
-    /// `read_options`, because the row must not merge with another key of the same name.
-    /// [`row_to_restore`] explains `bases`.
-    pub(crate) async fn restore_row(
-        &self,
-        row: Row,
-        bases: Option<BaseBounds>,
-        options: &RequestOptions,
-        read_options: &RequestOptions,
-        is_awaited: impl Fn(NodeId) -> bool,
-    ) -> Result<BTreeSet<NodeId>, RequestError> {
-        let timeout = self.request_timeout(options.timeout);
-        let key_request = self.new_key_request(row.keyspace, &row.key, options, timeout);
-        let mut record = row.record;
-        if row.keyspace.merge_strategy().is_crdt() {
-            let read_request = KeyRequest { options: read_options, ..key_request };
-            let (current, _) = Box::pin(self.read_clock(&read_request, None)).await?;
-            let Some(restored) = row_to_restore(record, &current.unwrap_or_default(), bases) else {
-                return Ok(BTreeSet::new());
-            };
-            record = restored;
-        }
-        let rows = key_request.rows_with(record);
-        let topology = self.ownership.topology.load();
-        let mut plan = self.plan_write(&topology, &key_request)?;
-        let owners = plan.setup.primaries.clone();
-        let awaited = ReplicaSet::matching(&owners, |owner| is_awaited(owner.node));
-        plan.setup.awaited = awaited;
-        let attempt = self.start_attempt(&topology, plan, &key_request, rows, WriteOrigin::Backup);
-        let (success, _) =
-            attempt.await.map_err(|(error, _)| self.record_error(error, key_request.started))?;
-        let awaited = awaited.positions().map(|at| owners[at].node);
-        Ok(awaited.filter(|node| !success.acknowledged.contains(node)).collect())
-    }
-
     /// Returns the quorums that a write to `key` must reach, each with its reachable members. The
     /// result is empty if the write is invalid.
     pub(crate) fn replicas_needed_for_write(
@@ -443,7 +404,7 @@ impl Coordinator {
         let WritePlan { setup, partition, epoch, summary } = plan;
         let required = summary.required;
         let kind = match origin {
-            WriteOrigin::Backup => RequestKind::Restored,
+            WriteOrigin::Fill => RequestKind::Fill,
             _ => RequestKind::Write,
         };
         let unverified = match origin {
@@ -606,8 +567,12 @@ impl Coordinator {
                 }
             }
             WriteAction::Send { to, write, .. } => {
-                let sent =
-                    self.calls.transport.send(to, TrafficClass::Client, Message::Write(write));
+                // The batches of a fill must not fill the send queue of client requests.
+                let class = match RequestKind::split_request_id(write.request) {
+                    Some((RequestKind::Fill, _)) => TrafficClass::Transfer,
+                    _ => TrafficClass::Client,
+                };
+                let sent = self.calls.transport.send(to, class, Message::Write(write));
                 if let Err(error) = sent {
                     self.on_write_send_error(op_id, to, error, now);
                 }
@@ -658,7 +623,9 @@ impl Coordinator {
     fn write_local(&self, write: Write, partition: PartitionId) -> Result<(), ReplicaRejection> {
         let reply_to = ReplyTo::Local(write.request, write.seen);
         match write.hint_for {
-            Some(target) => self.handoff.store_hint_durably(target, write.rows, reply_to),
+            Some(target) => {
+                self.handoff.store_hint_durably(target, write.rows, write.epoch, reply_to)
+            }
             None => {
                 let Write { rows, epoch, class, time_left, .. } = write;
                 let queued =

@@ -15,10 +15,12 @@ use parking_lot::Mutex;
 
 use crate::context::env::run_blocking;
 use crate::replica::LocalNode;
+use crate::topology::TopologyCell;
 
 /// This node's [reap fence](coterie_core::cluster::reaping).
 pub(crate) struct ReapFence {
     replica: Arc<LocalNode>,
+    topology: Arc<TopologyCell>,
     /// The age at which tombstones may be reaped. Zero disables reaping.
     pub(crate) reap_after: Duration,
     /// The fence timestamp that this node enforces.
@@ -37,9 +39,14 @@ pub(crate) struct ReapFence {
 }
 
 impl ReapFence {
-    pub(crate) fn new(replica: &Arc<LocalNode>, reap_after: Duration) -> ReapFence {
+    pub(crate) fn new(
+        replica: &Arc<LocalNode>,
+        topology: &Arc<TopologyCell>,
+        reap_after: Duration,
+    ) -> ReapFence {
         ReapFence {
             replica: Arc::clone(replica),
+            topology: Arc::clone(topology),
             enforced: AtomicU64::new(replica.identity.get().reap_fence.0),
             reap_after,
             confirmed: AtomicU64::new(0),
@@ -84,8 +91,8 @@ impl ReapFence {
         *self.discarded_at_loss_count.lock() = Some(loss_count);
     }
 
-    /// Raises the reap fence to the current time minus `reap_after`. Waits until all previously
-    /// accepted writes are visible, and then returns the new fence timestamp.
+    /// Raises the reap fence to the current time minus `reap_after`, but not past the start of a
+    /// running fill. Waits until all previously accepted writes are visible, and returns the fence.
     ///
     /// Returns [`ReplicaRejection::NotServing`] until the node has verified that its data directory
     /// was not rolled back to an earlier state, and while it has an unreported loss.
@@ -98,6 +105,11 @@ impl ReapFence {
         let now = self.replica.env.now();
         let elapsed = now.since(*self.advanced_at.lock());
         let target = next_fence(current, elapsed, wall_ms, self.reap_after);
+        // All rows of a fill are dated near its start, however long it takes.
+        let fill_ms = self.topology.load().state.oldest_fill_ms();
+        plant!(FillFenceNotHeld, let fill_ms = None);
+        let limit = fill_ms.map(|ms| Timestamp::from_wall_ms(ms.saturating_sub(1)).max(current));
+        let target = limit.map_or(target, |limit| target.min(limit));
         if target > current {
             *self.advanced_at.lock() = now;
         }

@@ -8,13 +8,14 @@
 //! later write on that node has been checked against the new ring.
 //!
 //! Requests are also checked against the reap floors, so that deleted keys do not return through a
-//! delayed write or from a disk that was rolled back.
+//! delayed write or from a disk that was rolled back. Those of clients are checked against the
+//! keyspace's access level, with the same guarantee as for the ring.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::cluster::reaping::{ReapFloor, UnverifiedSender};
+use coterie_core::listing::ListMode;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{CrdtUpdate, List, ReplicaReadResult, ReplicaRejection};
 use coterie_core::plant;
@@ -22,7 +23,6 @@ use coterie_core::types::{
     Epoch, KeyspacePartition, NodeId, PartitionId, Row, RowData, Timestamp, Version, WriteRows,
 };
 use coterie_core::version::dvv::MAX_RECORD_BYTES;
-use parking_lot::RwLock;
 use tokio::sync::oneshot;
 
 use crate::context::blocking_reads::BlockingReadLimiter;
@@ -46,20 +46,6 @@ pub(crate) struct OwnershipCheckedReplica {
     pub(crate) env: Arc<dyn Env>,
     pub(crate) tasks: Arc<NodeTasks>,
     blocking_reads: Arc<BlockingReadLimiter>,
-    restored_deletes: RwLock<BTreeMap<KeyspacePartition, RestoredDeletes>>,
-}
-
-/// The tombstones and expired rows that the latest restore has written to a partition.
-///
-/// They can be below the reap floor, but must supersede the delayed rows of the base backup. They
-/// count as reaped only once the floor has passed their arrival, or another restore has started.
-#[derive(Clone, Copy, Debug)]
-struct RestoredDeletes {
-    run: u64,
-    /// The restores that this node had missed. A change reveals one whose rows it never received.
-    missed_ms: Option<u64>,
-    latest: Timestamp,
-    arrived_ms: u64,
 }
 
 impl OwnershipCheckedReplica {
@@ -76,10 +62,9 @@ impl OwnershipCheckedReplica {
             local_id: replica.identity.node_id(),
             topology: Arc::clone(topology),
             replica: Arc::clone(replica),
-            fence: ReapFence::new(replica, reap_after),
+            fence: ReapFence::new(replica, topology, reap_after),
             env: Arc::clone(&replica.env),
             tasks: Arc::clone(tasks),
-            restored_deletes: RwLock::default(),
             blocking_reads: BlockingReadLimiter::new(
                 &replica.env,
                 tasks,
@@ -101,24 +86,31 @@ impl OwnershipCheckedReplica {
         reply_to: ReplyTo,
     ) -> Result<(), RejectReason> {
         let rows: WriteRows = rows.into();
+        let kind = reply_to.request_kind();
+        // Its tombstones may be below the reap floor, where they would delete nothing.
+        if kind == Some(RequestKind::Restored) {
+            return Err(RejectReason::Rejected(ReplicaRejection::NotServing));
+        }
+        let is_new_write = matches!(kind, Some(RequestKind::Write | RequestKind::Fill));
         // Hold the topology lock until the row is queued, so that the ring cannot change after the
         // check.
         self.topology.with_current(|topology| {
             let partition_key = (rows.first.keyspace, partition);
+            if is_new_write {
+                topology.check_access_level(rows.first.keyspace, AccessKind::Write, epoch)?;
+            }
             topology.check_can_serve_request(
                 self.local_id,
                 AccessKind::Write,
                 partition_key,
                 epoch,
             )?;
-            let is_client_write = reply_to.is_client_write();
             let floor = topology.reap_floor(partition);
             for row in rows.iter() {
-                self.check_cannot_resurrect_key(floor, &row.record, epoch, is_client_write)?;
+                self.check_cannot_resurrect_key(floor, &row.record, epoch, is_new_write)?;
             }
-            // A hint at or below the reap floor or the fence could resurrect a deleted key. It may
-            // also be a restored row that this replica needs, so the sender must not count it as
-            // delivered. It schedules an anti-entropy exchange instead.
+            // A hint at or below the reap floor or the fence could resurrect a deleted key. This
+            // replica may still need the row, so the sender must not count it as delivered.
             let is_old = |row: &Row| {
                 row.record.version.timestamp <= floor.at.max(self.fence.fence_timestamp())
             };
@@ -128,24 +120,16 @@ impl OwnershipCheckedReplica {
                 self.replica.metrics.late_hints_dropped.inc();
                 return Err(RejectReason::Rejected(ReplicaRejection::ClockOffset));
             }
-            let is_restored = reply_to.request_kind() == Some(RequestKind::Restored);
             // This node may have lost the tombstone of an old row, while its reports still let the
-            // other owners reap theirs. Restores and transfers discard the reports themselves.
-            let may_undo_delete = !is_restored
-                && class != TrafficClass::Transfer
+            // other owners reap theirs. Transfers discard the reports themselves.
+            let may_undo_delete = class != TrafficClass::Transfer
                 && rows.iter().any(|row| row.record.value.is_some() && is_old(row))
                 && self.fence.unreported_loss_count().is_some();
             plant!(RepairedBeforeDiscard, let may_undo_delete = false);
             if may_undo_delete {
                 return Err(RejectReason::Rejected(ReplicaRejection::NotServing));
             }
-            if is_restored {
-                // Either the restore has ended, or this node has yet to learn about it.
-                let run = topology.state.backups().runs.get(&partition_key.0).copied();
-                let run = run.ok_or(RejectReason::Rejected(ReplicaRejection::NotServing))?;
-                self.track_restored_row(topology, run, partition_key, &rows.first.record);
-            }
-            let mut reaped = self.reaped_rows(topology, partition_key);
+            let mut reaped = ReapedRows::up_to(floor.at);
             if epoch > topology.epoch {
                 reaped.max_unknown_floor = self.fence.fence_timestamp();
             }
@@ -153,46 +137,6 @@ impl OwnershipCheckedReplica {
             let queued = self.replica.write(rows, Vec::new(), target, class, time_left, reply_to);
             queued.map_err(RejectReason::Rejected)
         })
-    }
-
-    /// Returns the rows that do not count for a write which is accepted now.
-    pub(crate) fn reaped_rows(
-        &self,
-        topology: &Topology,
-        location: KeyspacePartition,
-    ) -> ReapedRows {
-        let floor = topology.reap_floor(location.1).at;
-        let restored = self.restored_deletes.read().get(&location).copied();
-        let restored = restored.filter(|it| match topology.state.backups().runs.get(&location.0) {
-            Some(run) => it.run == *run,
-            None => {
-                floor.wall_ms() < it.arrived_ms
-                    && it.missed_ms == topology.state.missed_restore_ms(self.local_id, location)
-            }
-        });
-        let restored_up_to = restored.map(|it| it.latest).unwrap_or_default();
-        ReapedRows { restored_up_to, ..ReapedRows::up_to(floor) }
-    }
-
-    /// Adds a row from a backup to the partition's [`RestoredDeletes`], if it deletes its key.
-    fn track_restored_row(
-        &self,
-        topology: &Topology,
-        run: u64,
-        location: KeyspacePartition,
-        record: &RowData,
-    ) {
-        plant!(RestoredDeletesReaped, return);
-        let arrived_ms =
-            self.replica.clock.expiry_check_ms().max(self.fence.fence_timestamp().wall_ms() + 1);
-        if !record.is_dead(arrived_ms) {
-            return;
-        }
-        let missed_ms = topology.state.missed_restore_ms(self.local_id, location);
-        let mut restored = self.restored_deletes.write();
-        let earlier = restored.get(&location).filter(|it| it.run == run);
-        let latest = record.latest_timestamp().max(earlier.map(|it| it.latest).unwrap_or_default());
-        restored.insert(location, RestoredDeletes { run, missed_ms, latest, arrived_ms });
     }
 
     /// Queues a row like [`OwnershipCheckedReplica::write`], and returns a receiver that resolves
@@ -230,9 +174,10 @@ impl OwnershipCheckedReplica {
             key: key.clone(),
             record: RowData::new(Version::NONE, None),
         }));
-        let rows = rows.filter(WriteRows::has_valid_keys);
-        let rows = rows.ok_or(RejectReason::Rejected(ReplicaRejection::Corrupt))?;
         self.topology.with_current(|topology| {
+            let rows = rows.filter(|rows| rows.has_valid_keys(|key| topology.ring.partition_of(key)));
+            let rows = rows.ok_or(RejectReason::Rejected(ReplicaRejection::Corrupt))?;
+            topology.check_access_level(keyspace, AccessKind::Write, epoch)?;
             topology.check_can_serve_request(
                 self.local_id,
                 AccessKind::Write,
@@ -241,8 +186,7 @@ impl OwnershipCheckedReplica {
             )?;
             self.check_rows_are_current(topology, (keyspace, partition), floor)?;
             self.check_sender_is_current(topology, (keyspace, partition), unverified)?;
-            let mut reaped = self.reaped_rows(topology, (keyspace, partition));
-            reaped.floor = reaped.floor.max(floor);
+            let reaped = ReapedRows::up_to(topology.reap_floor(partition).at.max(floor));
             let floor = topology.agreed_floor((keyspace, partition)).at;
             let updates = (updates.into_iter())
                 .map(|(_, update)| committer::ClientCrdtUpdate::new(update, fence, floor));
@@ -266,20 +210,20 @@ impl OwnershipCheckedReplica {
     ///
     /// * An old row whose sender did not know about `floor` yet, as shown by the sender's ring
     ///   `epoch`.
-    /// * A new client write with a timestamp at or below this node's reap fence. For a change of a
+    /// * A new write with a timestamp at or below this node's reap fence. For a change of a
     ///   TTL, this is the expiry version, because the value may be arbitrarily old.
     pub(crate) fn check_cannot_resurrect_key(
         &self,
         floor: ReapFloor,
         record: &RowData,
         epoch: Epoch,
-        is_client_write: bool,
+        is_new_write: bool,
     ) -> Result<(), RejectReason> {
         if floor.may_resurrect_key(record, epoch) {
             self.replica.metrics.outdated_writes_rejected.inc();
             return Err(RejectReason::Rejected(ReplicaRejection::StaleRing));
         }
-        if is_client_write && record.latest_timestamp() <= self.fence.fence_timestamp() {
+        if is_new_write && record.latest_timestamp() <= self.fence.fence_timestamp() {
             self.replica.metrics.outdated_writes_rejected.inc();
             return Err(RejectReason::Rejected(ReplicaRejection::ClockOffset));
         }
@@ -406,6 +350,10 @@ impl OwnershipCheckedReplica {
         let List { keyspace, epoch, .. } = *list;
         self.topology.with_current(|topology| {
             topology.check_keyspace_accessible(keyspace)?;
+            // Every listing of a client starts in this mode, and no backup uses it.
+            if matches!(list.mode, ListMode::SkipRuns { .. }) {
+                topology.check_access_level(keyspace, AccessKind::Read, epoch)?;
+            }
             list.partitions.iter().try_for_each(|partition| {
                 let location = (keyspace, *partition);
                 topology.check_can_serve_request(

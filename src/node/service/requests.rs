@@ -5,8 +5,9 @@
 //!
 //! 1. The node must be serving.
 //! 2. Keys and values must be within the size limits.
-//! 3. The caller must be authenticated, and the keyspace must exist.
-//! 4. The caller must have permissions on the keys.
+//! 3. The caller must be authenticated, and the keyspace must exist. If it is sealed, the request
+//!    waits for the keyspace that replaces it.
+//! 4. The caller must have permissions on the keys, and a quorum keyspace must accept a write.
 //! 5. The request must fit within the user's share of the limits on requests and bytes in flight.
 //! 6. A write waits while the storage engines of its replicas are behind, for up to half of its
 //!    timeout.
@@ -50,8 +51,8 @@ use coterie_net::budget::ByteReservation;
 
 pub(super) use self::description::{DataRequest, Scope};
 pub use self::description::{DeclaredKey, KeyBounds};
-pub(super) use self::keyspaces::find_keyspace;
-use self::keyspaces::resolve_keyspace;
+pub(super) use self::keyspaces::{KeyspaceResolver, find_keyspace};
+use self::keyspaces::{ServingKeyspace, last_start};
 pub use self::keyspaces::{ResolvedKeyspace, StrongKeyspace};
 use self::pacing::pace_write;
 pub use self::pacing::with_arrival_time;
@@ -76,6 +77,9 @@ const OPERATION_MEMORY_BYTES: u64 = 384;
 /// The maximum memory that admission reserves for the copy of a call's input.
 const MAX_CALL_COPY_BYTES: u64 = 1 << 20;
 
+/// The delay before a request that a replica has rejected as sealed is admitted again.
+const SEALED_RETRY_DELAY: Duration = Duration::from_millis(25);
+
 /// Admits and records the requests of all data services.
 pub struct RequestService {
     pub(super) config: Arc<Config>,
@@ -83,6 +87,7 @@ pub struct RequestService {
     pub(super) cluster: Arc<ClusterService>,
     pub(super) access: Arc<AccessService>,
     pub(super) audit: Arc<AuditService>,
+    pub(super) keyspaces: KeyspaceResolver,
 }
 
 impl RequestService {
@@ -92,10 +97,13 @@ impl RequestService {
     }
 
     /// Admits a request, runs `execute` if the request is accepted, and records the outcome.
+    ///
+    /// If `execute` fails without effect because the keyspace is sealed, the request is admitted and
+    /// executed again, in the keyspace that has the name by then.
     pub(super) fn serve<'r, T, F>(
         self: &'r Arc<Self>,
         request: &'r DataRequest<'r>,
-        execute: impl FnOnce(Admitted<'r>) -> F,
+        execute: impl FnOnce(Admitted<'r>) -> F + Clone,
     ) -> impl Future<Output = Result<T, RequestError>>
     where
         F: Future<Output = Result<T, RequestError>>,
@@ -111,7 +119,7 @@ impl RequestService {
     pub(super) async fn serve_in_parts<'r, T, F>(
         self: &'r Arc<Self>,
         request: &'r DataRequest<'r>,
-        execute: impl FnOnce(Admitted<'r>) -> F,
+        execute: impl FnOnce(Admitted<'r>) -> F + Clone,
         parts: impl FnOnce(Option<&T>) -> Vec<CallPart>,
     ) -> Result<T, RequestError>
     where
@@ -124,8 +132,15 @@ impl RequestService {
         } else {
             // This future has several kilobytes, so it is pinned in place and never moved.
             let run = pin!(async move {
-                let admitted = self.admit(request, started).await?;
-                execute(admitted).await
+                let mut now = started;
+                loop {
+                    let admitted = self.admit(request, started, now).await?;
+                    let error = match execute.clone()(admitted).await {
+                        Ok(output) => return Ok(output),
+                        Err(error) => error,
+                    };
+                    now = Box::pin(self.wait_to_retry(request, started, error)).await?;
+                }
             });
             match self.start_span(request) {
                 Some(span) => Box::pin(span.instrument(run)).await,
@@ -146,20 +161,52 @@ impl RequestService {
         outcome
     }
 
+    /// Waits briefly and returns the time, if a request that failed with `error` should be admitted
+    /// again. Otherwise returns the error for its client.
+    async fn wait_to_retry(
+        &self,
+        request: &DataRequest<'_>,
+        started: Moment,
+        error: RequestError,
+    ) -> Result<Moment, RequestError> {
+        let error = error.with_access_level_of(request.options.keyspace_name());
+        // A call is addressed to a shard, so its caller must route it again.
+        if !matches!(error, RequestError::KeyspaceRestoring { .. })
+            || matches!(request.scope, Scope::Call { .. })
+        {
+            return Err(error);
+        }
+        let Some(attached) = self.cluster.attached() else { return Err(error) };
+        let timeout = attached.coordinator.request_timeout(request.options.timeout);
+        let retry_at = self.local.env.now() + SEALED_RETRY_DELAY;
+        if retry_at >= last_start(started + timeout, timeout) {
+            return Err(error);
+        }
+        self.local.env.sleep_until(retry_at).await;
+        Ok(self.local.env.now())
+    }
+
+    /// Admits a request that arrived at `started`. `now` is later only for a retry.
     async fn admit<'r>(
         self: &'r Arc<Self>,
         request: &'r DataRequest<'r>,
         started: Moment,
+        now: Moment,
     ) -> Result<Admitted<'r>, RequestError> {
         let DataRequest { options, scope, .. } = *request;
         let attached = self.cluster.require_cluster_components()?;
         scope.check_sizes(&self.config.limits)?;
         let epoch = attached.members.epochs.pin_current_epoch();
         self.authenticate(attached, options)?;
-        let mut timeout = attached.coordinator.request_timeout(options.timeout);
-        let deadline = started + timeout;
-        let keyspace = resolve_keyspace(attached, options.keyspace_name(), &mut timeout).await?;
+        let deadline = started + attached.coordinator.request_timeout(options.timeout);
+        let mut timeout = deadline.since(now);
+        let writes = scope.access(None).writes;
+        let ServingKeyspace { keyspace, rejects_writes } =
+            self.keyspaces.resolve(attached, options.keyspace_name(), writes, &mut timeout).await?;
         self.authorize(attached, &keyspace, request)?;
+        if writes && rejects_writes {
+            return Err(RequestError::ReadOnly { name: options.keyspace_name().to_owned() });
+        }
         self.observe_keys(keyspace.keyspace_id(), scope);
         self.local.admission.pacing.on_client_request(started);
         let caller = options.caller.as_deref();
@@ -173,7 +220,7 @@ impl RequestService {
         })?;
         let cost = scope.cost();
         let memory = self.reserve_memory(user, keyspace.mode(), scope, cost, may_wait)?;
-        if attached.write_pacer.is_active() && scope.access(Some(&keyspace)).writes {
+        if attached.write_pacer.is_active() && writes {
             Box::pin(pace_write(attached, &keyspace, request, user, timeout)).await?;
             timeout = deadline.since(self.local.env.now());
         }
@@ -202,7 +249,8 @@ impl RequestService {
         let attached = self.cluster.require_cluster_components()?;
         self.authenticate(attached, options)?;
         let mut timeout = attached.coordinator.request_timeout(options.timeout);
-        resolve_keyspace(attached, options.keyspace_name(), &mut timeout).await
+        let found = self.keyspaces.resolve(attached, options.keyspace_name(), false, &mut timeout);
+        Ok(found.await?.keyspace)
     }
 
     /// Rejects callers that are anonymous or on the deny list. This check precedes the keyspace
@@ -525,7 +573,6 @@ impl RequestService {
             timeout: self.request_timeout(),
             keyspace,
             user,
-            applies_default_ttl: true,
         }
     }
 }

@@ -36,6 +36,9 @@ const MAX_BATCH_BYTES: usize = 1 << 20;
 /// The smallest part of a batch that is worth a thread.
 const MIN_LANE_ROWS: usize = 32;
 
+/// The smallest number of a partition's late rows for which one scan is cheaper than their lookups.
+const MIN_ROWS_FOR_RANGE_CHECK: usize = 64;
+
 type FlushedRow = (KeyspacePartition, Key, RowData);
 
 /// The result of one [`Store::flush_batch`] call.
@@ -333,29 +336,45 @@ fn to_engine_changes(
 ) -> Result<Vec<RowChange>, StoreError> {
     let mut changes = Vec::with_capacity(rows.len());
     let dropped = store.tables.read().dropped.clone();
-    for (location, key, record) in
-        rows.iter().filter(|(location, ..)| !dropped.contains(&location.0))
-    {
-        // The memtable knows an upper bound on the timestamps of the rows in the engine. A row
-        // above that bound is certainly newer than the engine's version. Only the other rows, which
-        // arrived late, must be compared with the engine's version.
-        let is_newer = frozen.supersedes_older_data(record)
-            || frozen.dropped_keys().contains(*location, key)
-            || match store.read_from_engine(*location, key) {
-                // Treat a corrupt record as absent, so that this row repairs it.
-                Err(StoreError::Corrupt { .. }) => {
-                    store.losses.store_digests(&*store.engine)?;
-                    true
-                }
-                stored => stored?.is_none_or(|stored| supersedes(record, &stored)),
-            };
-        if is_newer {
-            let value = Some(record_codec::encode(key, record));
-            let (keyspace, partition) = *location;
-            changes.push(RowChange { keyspace, partition, key: key.clone(), value });
+    let partitions = rows.chunk_by(|left, right| left.0 == right.0);
+    for rows in partitions.filter(|rows| !dropped.contains(&rows[0].0.0)) {
+        let is_new_range = is_new_key_range(store, frozen, rows);
+        for (location, key, record) in rows {
+            // The memtable knows an upper bound on the timestamps of the rows in the engine. A row
+            // above that bound is certainly newer than the engine's version. Only the other rows,
+            // which arrived late, must be compared with the engine's version.
+            let is_newer = is_new_range
+                || frozen.supersedes_older_data(record)
+                || frozen.dropped_keys().contains(*location, key)
+                || match store.read_from_engine(*location, key) {
+                    // Treat a corrupt record as absent, so that this row repairs it.
+                    Err(StoreError::Corrupt { .. }) => {
+                        store.losses.store_digests(&*store.engine)?;
+                        true
+                    }
+                    stored => stored?.is_none_or(|stored| supersedes(record, &stored)),
+                };
+            if is_newer {
+                let value = Some(record_codec::encode(key, record));
+                let (keyspace, partition) = *location;
+                changes.push(RowChange { keyspace, partition, key: key.clone(), value });
+            }
         }
     }
     Ok(changes)
+}
+
+/// Returns whether many of a partition's sorted `rows` are late, and the engine has no key in their
+/// range. Transfers and fills write such rows, and one scan then replaces all of their lookups.
+fn is_new_key_range(store: &Store, frozen: &Memtable, rows: &[FlushedRow]) -> bool {
+    let [(location, first, _), .., (_, last, _)] = rows else { return false };
+    let late = rows.iter().filter(|(.., record)| !frozen.supersedes_older_data(record));
+    if late.count() < MIN_ROWS_FOR_RANGE_CHECK {
+        return false;
+    }
+    let keys = KeyRange { start: first.clone(), end: None }.through(last, Direction::Forward);
+    let page = store.engine.scan_range(*location, &keys, Direction::Forward, 1);
+    page.is_ok_and(|page| page.rows.is_empty() && page.reached.is_none())
 }
 
 /// The location and key of the row that stores the watermark, an upper bound on the timestamps of

@@ -95,6 +95,24 @@ fn increasing_timestamps_avoid_engine_reads() {
 }
 
 #[test]
+fn late_rows_in_a_new_key_range_avoid_engine_reads() {
+    let (engine, store) = store_with_instrumented_engine();
+    let flush = |lsn, prefix: &str, timestamp| {
+        let key = |number| format!("{prefix}{number:03}-");
+        let rows = Vec::from_iter((0..100).map(|n| row(&key(n), record(timestamp, 1, Some("v")))));
+        publish_rows(&store, lsn, &rows);
+        assert!(store.freeze_memtable());
+        let before = engine.get_count();
+        flush_all(&store);
+        engine.get_count() - before
+    };
+    flush(1, "a", 50);
+    assert_eq!(flush(2, "b", 40), 0);
+    assert_eq!(flush(3, "b", 30), 100);
+    assert_eq!(read_record(&store, "b099-"), Some(record(40, 1, Some("v"))));
+}
+
+#[test]
 fn nonblocking_read_returns_none_when_engine_may_block() {
     let (engine, store) = store_with_instrumented_engine();
     let read_nonblocking =

@@ -54,9 +54,9 @@ pub enum HintRejection {
     /// never returns this error, because its caller checks this condition.
     #[error("cannot store a hint: the target is not a member of the cluster")]
     UnknownTarget,
-    /// The row is at or below the reap fence, as restored rows usually are, so the target would
-    /// reject the hint. [`HintPolicy::check_hint_allowed`] never returns this error, because its
-    /// caller checks this condition.
+    /// The row is at or below the reap fence, so the target would reject the hint.
+    /// [`HintPolicy::check_hint_allowed`] never returns this error, because its caller checks this
+    /// condition.
     #[error("cannot store a hint: the row is older than reap_after")]
     BelowFence,
     /// The local disk is full, storage has failed, or too many hints are waiting to be written.

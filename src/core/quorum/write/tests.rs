@@ -561,6 +561,22 @@ fn failed_write_is_hinted_once_a_node_may_have_applied_it() {
 }
 
 #[test]
+fn write_rejected_as_read_only_has_no_effect_and_no_hint() {
+    run_write_script(
+        "primaries 1 2 3 w 2 > send 1; send 2; send 3
+         reject 1 ReadOnly > -
+         reject 2 ReadOnly > -
+         reject 3 Sealed > failed 0/2 failed [1:ReadOnly 2:ReadOnly 3:Sealed]; done",
+    );
+    run_write_script(
+        "primaries 1 2 3 w 2 > send 1; send 2; send 3
+         reject 1 ReadOnly > -
+         reject 2 ReadOnly > -
+         ack 3 > failed 1/2 unknown [1:ReadOnly 2:ReadOnly]; done",
+    );
+}
+
+#[test]
 fn write_rejected_by_full_disks_waits_for_a_definite_outcome() {
     run_write_script(
         "primaries 1 2 3 w 2 > send 1; send 2; send 3

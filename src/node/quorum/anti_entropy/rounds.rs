@@ -272,7 +272,7 @@ impl AntiEntropy {
 /// Returns the entries whose writes the store may lack. Blocks on the disk.
 ///
 /// Reaped rows are hidden by the floors of `topology`, which the peer also has. The store may learn
-/// them later, and a reaped tombstone must not make this node skip a restored row.
+/// them later, and a reaped tombstone must not make this node skip a row that 0.1.0 has restored.
 fn missing_entries(
     local: &LocalNode,
     topology: &Topology,
@@ -309,10 +309,9 @@ fn remove_recently_stored(
     keyspace: KeyspaceId,
     entries: &mut Vec<&(Key, RowData)>,
 ) {
-    // A row at or below a floor may have been reaped and restored since this node stored it.
+    // A row at or below a floor may have been reaped since this node stored it.
     let floors = topology.state.reap_state().floors();
     let highest_floor = floors.map(|(_, floor)| floor.at).max().unwrap_or_default();
-    plant!(ReapedRowsRemembered, let highest_floor = highest_floor.min(Timestamp::default()));
     let hash = |(key, entry): &&(Key, RowData)| {
         (entry.version.timestamp > highest_floor).then(|| RowHash::new(keyspace, key, entry))
     };

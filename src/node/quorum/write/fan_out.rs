@@ -72,7 +72,7 @@ impl Coordinator {
         failure: &FanOutFailure,
         now: Moment,
     ) {
-        let Some((RequestKind::Write | RequestKind::Restored, op_id)) =
+        let Some((RequestKind::Write | RequestKind::Fill, op_id)) =
             RequestKind::split_request_id(failure.request)
         else {
             return;

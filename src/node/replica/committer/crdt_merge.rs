@@ -300,7 +300,7 @@ impl<'s> BatchMerger<'s> {
         let location = queued.location();
         let row = &queued.row;
         let merge = row.keyspace.merge_strategy();
-        // If the stored row has been reaped, its delete or expiry must not apply to restored fields.
+        // A reaped delete or expiry must not apply to the fields that version 0.1.0 has restored.
         if let Some(stored) = stored.filter(|it| queued.reaped.may_contain(it)) {
             if is_delta(merge, &row.record) {
                 return Err(ReplicaRejection::ContextNotReached);

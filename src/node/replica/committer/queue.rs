@@ -155,6 +155,8 @@ pub(super) enum RowOrigin {
     ReadRepair,
     /// A row copied from another replica, for example by a hint, anti-entropy or a transfer.
     Copy,
+    /// A row of a fill. Its write is never retried with another version, so it needs no rank.
+    Fill,
     /// A row of a CRDT keyspace. It is merged with the stored row, and so has no rank.
     Crdt,
 }
@@ -166,6 +168,7 @@ impl From<RowSubmission> for QueuedRow {
             _ if row.keyspace.merge_strategy().is_crdt() => RowOrigin::Crdt,
             Some(RequestKind::Write) => RowOrigin::ClientWrite,
             Some(RequestKind::Read) => RowOrigin::ReadRepair,
+            Some(RequestKind::Fill) => RowOrigin::Fill,
             _ => RowOrigin::Copy,
         };
         // A replica that has not learned about the floor can still send a reaped row.

@@ -42,7 +42,7 @@ fn needs_rank(queued: &QueuedRow, now_ms: u64) -> bool {
         && match queued.origin {
             RowOrigin::ClientWrite | RowOrigin::ReadRepair => true,
             RowOrigin::Copy => may_write_be_in_flight(queued.row.record.version, now_ms),
-            RowOrigin::Crdt => false,
+            RowOrigin::Fill | RowOrigin::Crdt => false,
         }
 }
 

@@ -1,9 +1,9 @@
 //! Ensures that a reaped row supersedes nothing.
 //!
 //! A reaped row is only hidden at first, and a crash or a salvage can undo its removal. That is
-//! harmless until a restore brings back an older row of the same key. A commit that stores a row
-//! at or below the reap floor therefore first logs a [`WalRecord::DropKey`] if the key is absent.
-//! This applies to every such row, because repairs and transfers copy the restored ones.
+//! harmless unless a restore by version 0.1.0 has brought back an older row of the same key, which
+//! repairs and transfers still copy. A commit that stores a row at or below the reap floor therefore
+//! first logs a [`WalRecord::DropKey`] if the key is absent.
 //!
 //! A replica whose ring is older than the sender's may not know the floor yet. It rejects a row
 //! instead of superseding it with one that may have been reaped.
@@ -13,7 +13,6 @@ use std::sync::Arc;
 
 use coterie_core::cluster::reaping::ReapFloor;
 use coterie_core::message::ReplicaRejection;
-use coterie_core::plant;
 use coterie_core::types::{RowData, Timestamp};
 use coterie_core::version::lww::supersedes;
 use coterie_storage::store::Store;
@@ -29,8 +28,6 @@ pub(crate) struct ReapedRows {
     pub(crate) floor: Timestamp,
     /// The upper bound on a floor that only the sender knows, or zero if its ring is not newer.
     pub(crate) max_unknown_floor: Timestamp,
-    /// The rows up to this timestamp are exempt, because a restore may just have written them.
-    pub(crate) restored_up_to: Timestamp,
 }
 
 impl ReapedRows {
@@ -39,9 +36,8 @@ impl ReapedRows {
     }
 
     pub(crate) fn contains(self, record: &RowData) -> bool {
-        plant!(ReapedRowsSupersede, return false);
         let floor = ReapFloor { at: self.floor, ..ReapFloor::default() };
-        floor.can_purge_record(record) && record.latest_timestamp() > self.restored_up_to
+        floor.can_purge_record(record)
     }
 
     /// Returns whether the sender may know that `record` has been reaped.
@@ -59,7 +55,6 @@ pub(super) fn is_below_floor(queued: &QueuedRow) -> bool {
 /// Adds a drop to the start of `batch` for each absent key that gets a row at or below the floor.
 /// If there is such a row, all earlier commits must be visible. Blocks on the disk.
 pub(super) fn prepend_key_drops(store: &Store, batch: &mut Vec<QueueEntry>) {
-    plant!(ReapedRowsSupersede, return);
     let mut stored_rows = BTreeMap::new();
     for queued in
         batch.iter_mut().filter_map(QueueEntry::as_row_mut).filter(|it| is_below_floor(it))

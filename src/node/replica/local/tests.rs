@@ -732,9 +732,8 @@ async fn tombstone_supersedes_only_the_rows_for_which_it_is_not_reaped() {
         Row { record: RowData::new(numbered_row(5).record.version, None), ..value.clone() };
     let before = ReapedRows::up_to(Timestamp(4));
     let after = ReapedRows::up_to(Timestamp(5));
-    let restored = ReapedRows { restored_up_to: Timestamp(5), ..after };
-    let cases: [(&[ReapedRows], bool); 4] =
-        [(&[before], false), (&[after], true), (&[before, after], false), (&[restored], false)];
+    let cases: [(&[ReapedRows], bool); 3] =
+        [(&[before], false), (&[after], true), (&[before, after], false)];
     for is_logged in [true, false] {
         for (copies, is_stored) in cases {
             let fixture = LocalStorageFixture::start_without_timers();
