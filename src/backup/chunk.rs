@@ -1,13 +1,13 @@
-//! The format of a chunk file, which holds some of the rows of one backed-up partition.
+//! The format of a chunk, which holds some of the rows of one backed-up partition.
 //!
 //! ```text
 //! uncompressed length u32 | rows, compressed with zstd
 //! row: length u32 | key | length u32 | record, encoded by `coterie_storage::record_codec`
 //! ```
 //!
-//! Integers are little-endian. If a backup encryption key is configured, the whole file is
-//! encrypted. The manifest records the length and the SHA-256 of each stored file, so a substituted
-//! file is detected.
+//! Integers are little-endian. If a backup encryption key is configured, the whole chunk is
+//! encrypted. The manifest records the length and the SHA-256 of each stored chunk, so a substituted
+//! one is detected.
 //!
 //! Two rows with the same key may appear in the chunks of one partition. The later row wins.
 //!
@@ -19,6 +19,7 @@ use bytes::{BufMut, Bytes};
 use coterie_core::types::{Key, RowData, Sha256};
 use coterie_storage::record_codec;
 
+use crate::chain::ChainChunk;
 use crate::encryption::{BackupFileError, BackupKeys};
 use crate::manifest::BackupChunk;
 
@@ -61,13 +62,13 @@ impl ChunkWriter {
         self.count += 1;
     }
 
-    /// Returns whether the uncompressed size of the buffered rows has reached `full_bytes`.
-    pub fn is_full(&self, full_bytes: u32) -> bool {
-        self.rows.len() >= full_bytes as usize
+    /// Returns the uncompressed size of the buffered rows.
+    pub fn row_bytes(&self) -> usize {
+        self.rows.len()
     }
 
     /// Compresses the chunk, and encrypts it if a backup key is configured. Returns the chunk's
-    /// manifest entry and the contents of its file. `file` is the file name, relative to the
+    /// manifest entry and its stored bytes. `file` is the file name, relative to the
     /// directory of the backup named `backup`. This function is CPU-intensive.
     pub fn finish(
         self,
@@ -84,6 +85,7 @@ impl ChunkWriter {
         bytes.clear();
         write_length_prefix(uncompressed_length, &mut bytes);
         bytes.extend(rows);
+        bytes.shrink_to_fit();
         let bytes = keys.encrypt(&object_name(backup, &file), bytes, random);
         let length = bytes.len() as u64;
         let sha256 = Sha256::digest(&bytes);
@@ -91,9 +93,11 @@ impl ChunkWriter {
         let rows = self.count;
         let chunk = BackupChunk {
             file,
+            offset: None,
             bytes: length,
             sha256,
             rows,
+            row_bytes: Some(uncompressed_length as u64),
             has_elements,
             reap_floor: None,
             max_chunk_bytes: None,
@@ -107,12 +111,11 @@ pub fn object_name(backup: &str, file: &str) -> String {
     format!("{backup}/{file}")
 }
 
-/// Verifies a chunk file against its manifest entry, and returns a decoder for its rows. `name` is
-/// the file's full object name, including the backup's directory. This function is CPU-intensive.
+/// Verifies a stored chunk against its manifest entry, and returns a decoder for its rows. This
+/// function is CPU-intensive.
 pub(crate) fn open_chunk(
     file: Vec<u8>,
-    name: &str,
-    chunk: &BackupChunk,
+    chunk: &ChainChunk,
     keys: &BackupKeys,
 ) -> Result<RowDecoder, BackupFileError> {
     let found = file.len() as u64;
@@ -122,7 +125,7 @@ pub(crate) fn open_chunk(
     if Sha256::digest(&file) != chunk.sha256 {
         return Err(BackupFileError::ChecksumMismatch);
     }
-    RowDecoder::new(keys.decrypt(name, file)?, chunk.rows).ok_or(BackupFileError::Corrupt)
+    RowDecoder::new(keys.decrypt(&chunk.name, file)?, chunk.rows).ok_or(BackupFileError::Corrupt)
 }
 
 /// Decompresses and decodes the rows of a chunk in batches. Small rows take many times the size of
@@ -252,8 +255,8 @@ mod tests {
         file: Vec<u8>,
         encrypted: bool,
     ) -> Result<Vec<Row>, BackupFileError> {
-        let name = object_name("b", &chunk.file);
-        let mut decoder = open_chunk(file, &name, chunk, &sample_backup_keys(encrypted))?;
+        let chunk = ChainChunk::new(object_name("b", &chunk.file).into(), chunk);
+        let mut decoder = open_chunk(file, &chunk, &sample_backup_keys(encrypted))?;
         decoder.next_batch(TARGET_CHUNK_BYTES).ok_or(BackupFileError::Corrupt)
     }
 
@@ -328,7 +331,7 @@ mod tests {
         let record = RowData::new(Version::NONE, Some(vec![0_u8; 1 << 20].into()));
         let mut writer = ChunkWriter::default();
         let rows = std::iter::from_fn(|| {
-            (!writer.is_full(TARGET_CHUNK_BYTES)).then(|| writer.add_row(&"k".into(), &record))
+            (writer.row_bytes() < TARGET_CHUNK_BYTES as usize).then(|| writer.add_row(&"k".into(), &record))
         });
         assert_eq!(rows.count(), 16);
     }

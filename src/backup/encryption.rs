@@ -1,7 +1,7 @@
 //! Encryption of backup files, and the errors that can occur when a backup file is read.
 //!
-//! If a backup key is configured, each file is encrypted as a whole
-//! (`coterie_core::types::sealing`) and authenticated together with its name. An attacker with
+//! If a backup key is configured, each chunk and each document is encrypted as a whole
+//! (`coterie_core::types::sealing`) and authenticated together with its file's name. An attacker with
 //! write access to the destination can delete a file or replace it with an earlier file of the same
 //! name, but cannot forge or rename a file.
 //!
@@ -86,7 +86,7 @@ pub enum BackupFileError {
     #[error("was written by a pre-release build; restore it with that build, and export the data")]
     Prerelease,
     /// The format version is unknown.
-    #[error("has format version {found}, but this binary supports only version {supported}")]
+    #[error("has format version {found}, but this binary supports versions up to {supported}")]
     UnsupportedFormat {
         /// The version of the file.
         found: u32,

@@ -5,12 +5,15 @@
 
 pub mod archive;
 pub mod catalog;
+pub mod chain;
 pub mod chunk;
 pub mod encryption;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod history;
 pub mod manifest;
+pub mod pack;
+pub mod reader;
 
 // Requests, progress and summaries reuse the protobuf messages of the client API, which are plain
 // data.

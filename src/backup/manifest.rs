@@ -2,16 +2,16 @@
 //!
 //! ```text
 //! NAME/begun.json                               a Manifest without parts, written first
-//! NAME/users.json                               users and their roles, without tokens
 //! NAME/manifest.json                            written last; marks the backup as complete
-//! NAME/parts/KEYSPACE.PARTITION.json            a BackupPart, written after all its chunks
+//! NAME/rows/pack.ATTEMPT                        the small chunks of many parts
 //! NAME/rows/KEYSPACE.PARTITION.ATTEMPT.NUMBER   a chunk of rows
 //! NAME/bundles/KEYSPACE.PARTITION.ATTEMPT.NUMBER/
 //!     NUMBER                                    a chunk of rows
 //!     index.json                                the BackupChunk of each chunk in this directory
 //! ```
 //!
-//! In a strong keyspace, `PARTITION` is a shard.
+//! In a strong keyspace, `PARTITION` is a shard. Backups of format 1 have no [packs](crate::pack).
+//! They have `users.json` and a file in `parts/` for each part instead.
 //!
 //! A part lists only its first chunks by itself. The others are stored in *bundles*, each of which
 //! counts as one file in manifests and listings. Those therefore stay small in a large backup.
@@ -32,8 +32,8 @@ use crate::Backup;
 use crate::encryption::{BackupFileError, BackupKeys};
 use crate::history::HistoryId;
 
-/// The format version of the backup files that this binary writes. It rejects all others.
-pub(crate) const BACKUP_FORMAT: u32 = 1;
+/// The format version of the backup files that this binary writes. It also reads all earlier ones.
+pub const BACKUP_FORMAT: u32 = 2;
 
 /// Maximum size of a JSON file in a backup. A manifest of this size has space for about 180,000
 /// empty parts, or for 32,768 parts with 100 million chunks in total.
@@ -44,6 +44,9 @@ const MAX_UNBUNDLED_CHUNKS: usize = 2;
 
 /// Maximum number of chunks in a bundle.
 pub const MAX_BUNDLED_CHUNKS: usize = 1024;
+
+/// The start of a pack's name, relative to the backup's directory.
+const PACK_PREFIX: &str = "rows/pack.";
 
 /// Name of the file that describes the chunks of a bundle, relative to the bundle's directory.
 pub(crate) const INDEX_FILE: &str = "index.json";
@@ -66,7 +69,7 @@ pub const MAX_BACKUP_NAME_BYTES: usize = 64;
 /// Name of the file that is written when a backup starts. Like the other file names here, it is
 /// relative to the backup's directory.
 pub const START_FILE: &str = "begun.json";
-/// Name of the backup file that contains the users and roles.
+/// Name of the file with the users and roles, unless [`Manifest::has_users`] is set.
 pub const USERS_FILE: &str = "users.json";
 /// Name of the manifest file, which is written last and marks a backup as complete.
 pub const MANIFEST_FILE: &str = "manifest.json";
@@ -122,6 +125,28 @@ pub struct Manifest {
     pub keyspaces: Vec<BackupKeyspace>,
     /// The parts of all keyspaces.
     pub parts: Vec<BackupPart>,
+    /// Whether the manifest's document also has the field `users`, with the users and roles.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_users: bool,
+    /// The state of the base backups when this backup was completed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bases: Option<CheckedChain>,
+}
+
+/// The field that a manifest's document has if [`Manifest::has_users`] is set.
+#[derive(Deserialize)]
+pub struct ManifestUsers<T> {
+    /// The users and roles.
+    pub users: T,
+}
+
+/// Describes a chain of backups that was found to be restorable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckedChain {
+    /// A hash of the backups' start times, and of the names and sizes of their files.
+    pub digest: Sha256,
+    /// An upper bound on the number of chunks and bundles that a restore reads.
+    pub chunks: u64,
 }
 
 /// The definition of a backed-up keyspace, from which a restore recreates it.
@@ -237,7 +262,7 @@ impl<'de> Deserialize<'de> for JournalPositions {
 }
 
 /// A point in one node's journal of one keyspace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct JournalPosition {
     /// The generation of the process that wrote the entry.
     pub run: u64,
@@ -281,7 +306,7 @@ pub enum FullCopyReason {
     UnreplicatedUpdates,
 }
 
-/// Describes one chunk file of rows, or a bundle of them.
+/// Describes one chunk of rows, or a bundle of them.
 ///
 /// For a bundle, `file` is its directory, `bytes` and `rows` are the totals of its files, and
 /// `sha256` is the hash of its index. `has_elements` and `reap_floor` are set only in the index.
@@ -289,12 +314,18 @@ pub enum FullCopyReason {
 pub struct BackupChunk {
     /// The file name, relative to the backup's directory.
     pub file: String,
-    /// The size of the file as stored, after compression and encryption.
+    /// Where the chunk starts, if the file is a pack.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub offset: Option<u32>,
+    /// The size of the chunk as stored, after compression and encryption.
     pub bytes: u64,
-    /// The hash of the file as stored, after compression and encryption.
+    /// The hash of the chunk as stored, after compression and encryption.
     pub sha256: Sha256,
-    /// The number of rows in the file.
+    /// The number of rows in the chunk.
     pub rows: u64,
+    /// The uncompressed size of the rows. Format 1 does not record it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub row_bytes: Option<u64>,
     /// Whether the rows are elements of collections, and not keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_elements: bool,
@@ -366,6 +397,11 @@ impl BackupPart {
         are_chunks_consistent(&self.chunks, self.rows)
     }
 
+    /// Returns what a node needs to know in order to build on this part.
+    pub fn without_chunks(&self) -> BackupPart {
+        BackupPart { rows: 0, chunks: Vec::new(), ..self.clone() }
+    }
+
     /// Returns whether the next element of `chunks` must be a bundle.
     pub fn needs_bundle(&self) -> bool {
         self.chunks.len() >= MAX_UNBUNDLED_CHUNKS
@@ -415,6 +451,7 @@ pub fn is_backup_file(name: &str) -> bool {
     match (directory, &file.split('.').collect::<Vec<_>>()[..]) {
         ("", _) => [START_FILE, USERS_FILE, MANIFEST_FILE].contains(&file),
         ("parts", [keyspace, partition, "json"]) => is_valid_name(keyspace) && is_number(partition),
+        ("rows", ["pack", attempt]) => u64::from_str_radix(attempt, 16).is_ok(),
         ("rows" | "bundles", [keyspace, partition, attempt, number]) => {
             is_valid_name(keyspace)
                 && is_number(partition)
@@ -425,9 +462,15 @@ pub fn is_backup_file(name: &str) -> bool {
     }
 }
 
-/// Returns the name of a part's metadata file, relative to the backup's directory.
-pub fn part_metadata_file_name(keyspace: &str, partition: u16) -> String {
-    format!("parts/{keyspace}.{partition}.json")
+/// Returns the name of a pack, relative to the backup's directory.
+pub fn pack_file_name(attempt: u64) -> String {
+    format!("{PACK_PREFIX}{attempt:016x}")
+}
+
+/// Returns whether an object name, including the backup's directory, is that of a pack.
+pub fn is_pack_name(name: &str) -> bool {
+    name.split_once('/').is_some_and(|(_, file)| file.starts_with(PACK_PREFIX))
+        && name.matches('.').count() == 1
 }
 
 /// Encodes a document, such as a [`Manifest`] or a [`BackupPart`], as JSON with a format version,
@@ -495,7 +538,7 @@ pub(crate) fn decrypt_document(
         return Err(BackupFileError::Corrupt);
     }
     match serde_json::from_slice(&json) {
-        Ok(Header { version: Some(BACKUP_FORMAT), .. }) => Ok(json),
+        Ok(Header { version: Some(1..=BACKUP_FORMAT), .. }) => Ok(json),
         Ok(Header { version: Some(found), .. }) => {
             Err(BackupFileError::UnsupportedFormat { found, supported: BACKUP_FORMAT })
         }
@@ -521,6 +564,8 @@ mod tests {
         let reap_floor = Some(Timestamp(5));
         let chunk = BackupChunk {
             file,
+            offset: Some(7),
+            row_bytes: Some(9),
             bytes: 5,
             sha256,
             rows: 2,
@@ -614,9 +659,9 @@ mod tests {
         assert_eq!(read("[]"), "b/x is not a Coterie backup file");
         assert_eq!(read(r#"{"version":1}"#), corrupt);
         assert!(read(r#"{"format":1}"#).contains("pre-release"));
-        for other in [0, 2, 9] {
+        for other in [0, 3, 9] {
             let expected =
-                format!("b/x has format version {other}, but this binary supports only version 1");
+                format!("b/x has format version {other}, but this binary supports versions up to 2");
             assert_eq!(read(&format!(r#"{{"version":{other},"name":"b"}}"#)), expected);
         }
     }

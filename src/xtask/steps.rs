@@ -150,6 +150,9 @@ pub(crate) const STEPS: &[Step] = &[
     Step::new("extended", "sim-seeds", "Run every randomized simulation with new seeds", || {
         let seeds = env_or("COTERIE_SIM_SEEDS", "50");
         simulate(&seeds)?;
+        cargo_test("--test simulation restores_match_their_model")
+            .env("COTERIE_SIM_RESTORE_SEEDS", &env_or("COTERIE_SIM_RESTORE_SEEDS", "2000"))
+            .run_tests()?;
         cargo_test("--test simulation first_start").run_tests()?;
         for (test, variable) in SEEDED_SCENARIOS {
             let tests = cargo_test(&format!("--test simulation {test}"));
@@ -204,6 +207,9 @@ pub(crate) const STEPS: &[Step] = &[
     .timeout_minutes(60),
     Step::new("extended", "memory", "Check that both engines stay below --memory", || {
         slow_cluster_tests("memory::").run_tests()
+    }),
+    Step::new("extended", "backup-chain", "Restore a chain of 1,440 backups in 256 MiB", || {
+        slow_cluster_tests("backup_chains::").run_tests()
     }),
     Step::new("extended", "regions", "Cut off, kill and restart a region under load", || {
         require("root iproute")?;
@@ -346,9 +352,10 @@ const TEST_FEATURES: [(&str, &str); 2] =
     [("testing", "--workspace"), ("test-util", "-p coterie-server -p coterie-bench")];
 
 /// The ignored cluster tests that `cluster-other` leaves to other steps.
-const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 12] = [
+const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 13] = [
     "addresses::",
     "advertised::",
+    "backup_chains::",
     "churn::",
     "differential::",
     "large_cluster::",

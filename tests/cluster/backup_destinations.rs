@@ -297,7 +297,8 @@ fn hostile_files_are_reported_without_being_read() {
     verify_edited(|document| document["summary"]["started_ms"] = json!(u64::MAX), "in the future");
     fs::write(&manifest, &original).expect("written");
 
+    // Only the chunk's range of the pack is read.
     create_sparse(&chunk_files(destination)[0]);
     let (code, _, error) = run_coterie_cli(node, &["backup", "verify", &path]);
-    assert!(code != 0 && error.contains("exceeds its size limit"), "{error}");
+    assert!(code != 0 && error.contains("does not match the SHA-256 checksum"), "{error}");
 }

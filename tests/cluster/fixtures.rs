@@ -132,7 +132,15 @@ impl Fixture {
         let mut cluster = Cluster::prepare(1, &[]);
         self.run_tar("-xozf", &cluster);
         self.start(&mut cluster);
-        self.check_data(&cluster.nodes[0], "data directory");
+        let backups = cluster.root.path().join("backups");
+        let node = &cluster.nodes[0];
+        run(node, &format!("backup verify {}", backups.display()));
+        run(node, &format!("backup create {} --incremental --name next", backups.display()));
+        let listed = run(node, &format!("backup list {} --output json", backups.display()));
+        let listed: serde_json::Value = serde_json::from_str(&listed).expect("JSON");
+        let old = listed["backups"][2]["base"].as_str().filter(|base| !base.is_empty());
+        let old = old.expect("the new backup builds on the latest one of the release");
+        self.check_data(node, "data directory");
         // A node that has salvaged or rebuilt something did not understand it.
         let log = cluster.nodes[0].read_log();
         assert!(!log.contains("corrupt"), "{log}");
@@ -140,14 +148,16 @@ impl Fixture {
             return;
         }
 
-        cluster.nodes[0].kill();
-        fs::remove_dir_all(&cluster.nodes[0].spec.data_dir).expect("removed");
-        self.start(&mut cluster);
-        let backups = cluster.root.path().join("backups");
-        for flag in ["--overwrite", "--users"] {
-            run(&cluster.nodes[0], &format!("restore {} {flag}", backups.display()));
+        for name in [old, "next"] {
+            cluster.nodes[0].kill();
+            fs::remove_dir_all(&cluster.nodes[0].spec.data_dir).expect("removed");
+            self.start(&mut cluster);
+            let node = &cluster.nodes[0];
+            for flag in ["--overwrite", "--users"] {
+                run(node, &format!("restore {} --name {name} {flag}", backups.display()));
+            }
+            self.check_data(node, &format!("backup {name}"));
         }
-        self.check_data(&cluster.nodes[0], "backup");
     }
 
     fn check_data(&self, node: &NodeProcess, source: &str) {

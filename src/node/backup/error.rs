@@ -9,7 +9,7 @@ use coterie_core::types::Key;
 use serde::{Deserialize, Serialize};
 
 /// A [`BackupJobError`] as it is sent to the coordinating node: its class and its message.
-#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+#[derive(Clone, Debug, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum TaskFailure {
     /// See [`ArchiveError::is_service_failure`].
@@ -58,8 +58,8 @@ pub(crate) enum BackupJobError {
     )]
     MissingKey,
     #[error(
-        "cannot decode the backup task sent by the coordinating node: {0}; check that all nodes \
-         run the same version"
+        "the coordinating node runs another version, and backups need the same version on all \
+         nodes; finish the upgrade, and retry ({0})"
     )]
     UndecodableTask(serde_json::Error),
     #[error("this node has not received the list of keyspaces yet; retry shortly")]
@@ -112,16 +112,6 @@ pub(crate) enum BackupJobError {
     UndecodableRecord { key: Key, cause: Box<dyn std::error::Error + Send + Sync> },
     #[error("cannot restore: the backed-up collection at {key:?} is corrupt; use another backup")]
     CorruptCollection { key: Key },
-    #[error(
-        "cannot restore collections: other writes or the cleanup of another restore interfered; \
-         run the restore again"
-    )]
-    CollectionsInterrupted,
-    #[error(
-        "cannot restore a collection: its key or one of its elements is too large for this \
-         cluster; raise --max-key-size and --max-value-size to the values of the original cluster"
-    )]
-    CollectionRejected,
     #[error(
         "the restore was cancelled: another restore into the same keyspace has started, the \
          restore was aborted, or the keyspace was dropped"

@@ -50,7 +50,7 @@ const MAX_JSON_BYTES_PER_BYTE: usize = 4;
 pub(crate) type ChangedKeys = Result<Vec<(Key, Timestamp)>, FullCopyReason>;
 
 /// The entries of one keyspace between two positions of a node's journal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct JournalRange {
     pub(crate) keyspace: KeyspaceId,
     pub(crate) after: JournalPosition,
@@ -72,6 +72,8 @@ struct RangeKeys {
     range: JournalRange,
     partitions: BTreeMap<PartitionId, BTreeMap<Key, Timestamp>>,
     bytes: usize,
+    /// The partition from which on keys are kept if they do not all fit.
+    start: PartitionId,
     /// The partitions that have been requested, which later passes skip.
     served: BTreeSet<PartitionId>,
     /// How often the range has been read.
@@ -123,13 +125,7 @@ impl JournalReader {
         let keys = match self.take_cached(range, partition) {
             Some(keys) => keys?,
             None => {
-                let mut all = self.start_pass(range, partition);
-                let read = self.read_range(&mut all, partition, rate).await;
-                match read {
-                    Ok(()) => {}
-                    Err(FullCopyReason::JournalGap) => all.has_gap = true,
-                    Err(transient) => return Err(transient),
-                }
+                let mut all = self.run_pass(range, partition, rate).await?;
                 let keys = all.serve(partition);
                 all.served.insert(partition);
                 self.add_to_cache(all);
@@ -143,6 +139,25 @@ impl JournalReader {
         Ok(keys.into_iter().collect())
     }
 
+    /// Returns partitions that have no entry in `range`. The result is incomplete if the keys of the
+    /// others do not fit in memory, and then favors `first` and the following partitions.
+    pub(crate) async fn unchanged_partitions(
+        &self,
+        range: JournalRange,
+        first: PartitionId,
+        rate: &PacedRateLimiter,
+    ) -> BTreeSet<PartitionId> {
+        let _permit = self.permit.acquire().await;
+        let cached = self.cache.lock().iter().find(|it| it.range == range).map(RangeKeys::unchanged);
+        if let Some(unchanged) = cached {
+            return unchanged;
+        }
+        let Ok(keys) = self.run_pass(range, first, rate).await else { return BTreeSet::new() };
+        let unchanged = keys.unchanged();
+        self.add_to_cache(keys);
+        unchanged
+    }
+
     fn take_cached(
         &self,
         range: JournalRange,
@@ -151,13 +166,24 @@ impl JournalReader {
         self.cache.lock().iter_mut().find(|cached| cached.range == range)?.serve(partition)
     }
 
-    /// Returns the empty result of the next pass over `range`, which `first` has requested.
-    fn start_pass(&self, range: JournalRange, first: PartitionId) -> RangeKeys {
+    /// Reads `range` once more, because `first` has requested it.
+    async fn run_pass(
+        &self,
+        range: JournalRange,
+        first: PartitionId,
+        rate: &PacedRateLimiter,
+    ) -> Result<RangeKeys, FullCopyReason> {
         let mut keys = RangeKeys::new(range, self.ownership.topology.load().ring.partition_count());
+        keys.start = first;
         if let Some(previous) = self.cache.lock().iter().find(|cached| cached.range == range) {
             keys.continue_after(previous, first);
         }
-        keys
+        match self.read_range(&mut keys, first, rate).await {
+            Ok(()) => {}
+            Err(FullCopyReason::JournalGap) => keys.has_gap = true,
+            Err(transient) => return Err(transient),
+        }
+        Ok(keys)
     }
 
     fn add_to_cache(&self, keys: RangeKeys) {
@@ -220,6 +246,7 @@ impl RangeKeys {
             range,
             partitions,
             bytes: 0,
+            start: PartitionId(0),
             served: BTreeSet::new(),
             passes: 1,
             has_gap: false,
@@ -233,7 +260,17 @@ impl RangeKeys {
             self.partitions.retain(|id, _| !previous.served.contains(id));
             self.served.clone_from(&previous.served);
             self.passes = previous.passes + 1;
+            // The task of a slower node has yet to request the keys that remain. If they have
+            // already outlasted one pass, no task needs them.
+            let remaining = previous.partitions.iter().find(|(_, keys)| !keys.is_empty());
+            let behind = remaining.map(|(id, _)| *id).filter(|id| *id != previous.start);
+            self.start = behind.map_or(first, |behind| behind.min(first));
         }
+    }
+
+    fn unchanged(&self) -> BTreeSet<PartitionId> {
+        let unchanged = self.partitions.iter().filter(|(_, keys)| keys.is_empty() && !self.has_gap);
+        unchanged.map(|(id, _)| *id).collect()
     }
 
     /// Removes and returns the result for `partition`, or `None` if it needs another pass.
@@ -268,11 +305,12 @@ impl RangeKeys {
     }
 
     /// Removes partitions until the others fit in `max_bytes`. A backup proceeds in ascending
-    /// order, so those before `first` are removed first, and `first` itself last.
+    /// order, so those before `start` are removed first. `first` is removed last.
     fn shrink_to(&mut self, max_bytes: usize, first: PartitionId) {
         while self.bytes > max_bytes {
             let ids = self.partitions.keys().copied();
-            let Some(last) = ids.max_by_key(|id| id.0.wrapping_sub(first.0)) else { return };
+            let last = ids.max_by_key(|id| (*id != first, id.0.wrapping_sub(self.start.0)));
+            let Some(last) = last else { return };
             self.take(last);
         }
     }
@@ -295,7 +333,7 @@ mod tests {
         let position = JournalPosition { run: 1, sequence: 1 };
         let range = JournalRange { keyspace: KeyspaceId(1), after: position, through: position };
         let key = Key::from("k");
-        let mut keys = RangeKeys::new(range, 4);
+        let mut keys = RangeKeys { start: PartitionId(1), ..RangeKeys::new(range, 4) };
         for timestamp in [2, 1] {
             for partition in partition_ids(4) {
                 keys.insert(partition, key.clone(), Timestamp(timestamp));
@@ -306,6 +344,20 @@ mod tests {
         let taken = [0, 1, 2, 3].map(|id| keys.take(PartitionId(id)));
         assert_eq!(taken, [None, expected.clone(), expected, None]);
         assert_eq!(keys.bytes, 0);
+    }
+
+    #[test]
+    fn only_partitions_that_were_read_completely_count_as_unchanged() {
+        let position = JournalPosition { run: 1, sequence: 1 };
+        let range = JournalRange { keyspace: KeyspaceId(1), after: position, through: position };
+        let key = Key::from("k");
+        let mut keys = RangeKeys::new(range, 4);
+        keys.insert(PartitionId(1), key.clone(), Timestamp(1));
+        keys.insert(PartitionId(2), key.clone(), Timestamp(1));
+        keys.shrink_to(entry_bytes(&key), PartitionId(0));
+        assert_eq!(keys.unchanged(), [PartitionId(0)].into());
+        keys.has_gap = true;
+        assert!(keys.unchanged().is_empty());
     }
 
     #[test]

@@ -5,10 +5,10 @@
 //! is a JSON array that contains a destination and a [`BackupJob`]. Results are also JSON, and
 //! errors are messages for the operator.
 
-mod chunk_cursor;
-pub(crate) mod collections;
+pub(crate) mod chunk_cursor;
 pub(crate) mod coordinator;
 mod error;
+pub(crate) mod fill;
 pub(crate) mod journal;
 pub(crate) mod parts;
 pub(crate) mod users;
@@ -18,24 +18,32 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_backup::archive;
-use coterie_backup::catalog::BackupRepository;
+use coterie_backup::catalog::{BackupRepository, RepositoryCache};
+use coterie_backup::chain::{self, Lineage, PartChain};
 use coterie_backup::chunk::object_name;
 use coterie_backup::encryption::BackupKeys;
-use coterie_backup::manifest::{
-    BackupPart, MAX_CHUNK_FILE_BYTES, MAX_DOCUMENT_BYTES, encode_document, part_metadata_file_name,
-};
-use coterie_core::types::{GroupId, KeyspaceId, PartitionId};
+use coterie_backup::manifest::{MAX_DOCUMENT_BYTES, encode_document};
+use coterie_backup::pack::read_pack_parts;
+use coterie_backup::reader::PartReader;
+use coterie_core::cluster::system::SystemState;
+use coterie_core::kv::RequestError;
+use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::shares::UserId;
+use coterie_core::message::GroupRequest;
+use coterie_core::shard::ForwardRejection;
+use coterie_core::types::consistency::Consistency;
+use coterie_core::types::{GroupId, Key, KeyspaceId, PartitionId};
 use coterie_net::budget::ByteReservation;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::sync::Semaphore;
 
 pub(crate) use self::error::BackupJobError;
 use self::error::TaskFailure;
 use self::journal::{JournalRange, JournalReader};
-use self::parts::{OpenCopy, PartitionBackupRequest};
+use self::parts::{OpenCopy, PartRequest, WriteOptions};
 use crate::config::Config;
 use crate::context::env::run_blocking;
 use crate::context::pacing::PacedRateLimiter;
@@ -43,19 +51,31 @@ use crate::peers::calls::PeerCalls;
 use crate::quorum::Coordinator;
 use crate::quorum::lists::ListService;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
+use crate::replica::sizes::SizeEstimator;
 use crate::replica::write_pacer::WritePacer;
-use crate::shard::procedure_client::ProcedureClient;
 use crate::shard::verifier::ReplicaVerifier;
 use crate::system::GroupHandles;
-use crate::topology::members::MembershipTracker;
 
 /// Maximum number of backup parts that a node processes concurrently, across all backups. A part is
 /// the backup of one partition of one keyspace. The limit bounds memory use: processing a part
 /// keeps a whole chunk file in memory, and briefly several copies of that file.
 pub(crate) const MAX_CONCURRENT_PARTS: usize = 2;
 
-/// How long a node waits for its copy of the system state to show that a restore has started.
-const RESTORE_MARK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of packs that a node holds in memory, across all backups.
+pub(crate) const MAX_CONCURRENT_PACKS: usize = 2;
+
+/// Maximum size of one page of rows that a backup reads.
+const PAGE_BYTES: u32 = 256 << 10;
+/// Lower bound on the page size, which shrinks when background work is throttled.
+const MIN_PAGE_BYTES: u32 = 32 << 10;
+
+/// Timeout for each read or write request that a backup or restore sends to the cluster.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a failing request is retried before the backup or restore of the partition fails.
+pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay between retries.
+pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Executes backup and restore tasks on this node.
 pub(crate) struct BackupWorker {
@@ -64,7 +84,6 @@ pub(crate) struct BackupWorker {
     pub(crate) coordinator: Arc<Coordinator>,
     pub(crate) lists: Arc<ListService>,
     pub(crate) groups: GroupHandles,
-    pub(crate) procedures: Arc<ProcedureClient>,
     pub(crate) verifier: Arc<ReplicaVerifier>,
     pub(crate) write_pacer: Arc<WritePacer>,
     /// Limits the rate, in bytes per second, at which backups read rows and restores write them.
@@ -73,38 +92,34 @@ pub(crate) struct BackupWorker {
     /// Limits how many partitions this node backs up, restores or verifies concurrently. Each such
     /// job holds one permit.
     pub(crate) permits: Semaphore,
-    /// Admits one proposal at a time to continue a restore without some owners.
-    pub(crate) skip_permit: Semaphore,
-    /// The copies of shards that are kept open for a [`BackupJob::Extend`], by backup and shard.
+    /// Each task that writes parts holds one permit, which it acquires before any of `permits`.
+    pub(crate) pack_permits: Semaphore,
+    /// The copies of shards that are kept open for an extension, by backup and shard.
     pub(crate) open_copies: Arc<Mutex<BTreeMap<(String, GroupId), OpenCopy>>>,
     pub(crate) calls: Arc<PeerCalls>,
-    pub(crate) members: Arc<MembershipTracker>,
     pub(crate) journal: JournalReader,
+    pub(crate) sizes: Arc<SizeEstimator>,
+    pub(crate) repositories: Arc<RepositoryCache>,
 }
 
 /// An operation that a node performs against a backup destination.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub(crate) enum BackupJob {
-    /// Backs up one partition of a keyspace. The result is the [`BackupPart`] that describes the
-    /// written files.
-    Write(PartitionBackupRequest),
-    /// Copies what has changed in a shard since `request.base`, an earlier part of the same backup.
-    /// The result is a [`BackupPart`]. With `keep_open`, the next such job needs no scan.
-    Extend { request: PartitionBackupRequest, keep_open: bool },
-    /// Restores one backed-up partition. The result is a [`parts::RestoredRows`].
-    Restore { backup: String, part: BackupPart, options: parts::RestoreOptions },
-    /// Restores the collections of one backed-up shard, which [`BackupJob::Restore`] skips. `chain`
-    /// holds the shard's parts, oldest first, each with the name of its backup.
-    RestoreCollections { chain: Vec<(String, BackupPart)>, into: KeyspaceId, run: u64 },
-    /// Waits until this node rejects client requests for the keyspaces of the restore attempt `run`.
-    AwaitRestoreMark { into: Vec<KeyspaceId>, run: u64 },
+    /// Does nothing, but fails on a node that is too old to know [`BackupJob::WriteParts`].
+    CheckVersion,
+    /// Backs up partitions and shards. The result is a [`parts::PartOutcome`] for each.
+    WriteParts { options: WriteOptions, parts: Vec<PartRequest> },
     /// Returns the latest generation in which this node has salvaged corrupt files, or 0.
     SalvageGeneration,
     /// Returns the end of this node's journal for each of these quorum keyspaces.
     JournalEnds { keyspaces: Vec<KeyspaceId> },
     /// Reads this node's journal. The result is a [`journal::ChangedKeys`].
     ChangedKeys { range: JournalRange, partition: PartitionId },
+    /// Returns partitions for which [`BackupJob::ChangedKeys`] would return no keys.
+    UnchangedPartitions { range: JournalRange, first: PartitionId },
+    /// A step of a restore or of a change of the shard count.
+    Fill(fill::FillJob),
     /// An operation on the backup files that neither reads nor writes the cluster's data.
     Files(BackupFileJob),
 }
@@ -122,6 +137,12 @@ pub(crate) enum BackupFileJob {
     CheckBackups,
     /// Lists the files in the directory of one backup, with their sizes.
     List { backup: String },
+    /// Lists the files of several backups, with their sizes.
+    ListChain { backups: Vec<String> },
+    /// Checks that a backup can be restored. The result is that of [`chain::check_chain`].
+    CheckChain(Lineage),
+    /// Returns the parts that are recorded in the pack `name`, which has the size `bytes`.
+    ReadPack { name: String, bytes: u64 },
     /// Reads the JSON file `name` from the backup destination. The result is a `DocumentFile`.
     Read { name: String },
     /// Writes `document` to the JSON file `name` at the backup destination.
@@ -131,7 +152,7 @@ pub(crate) enum BackupFileJob {
     /// Deletes a backup. The result is whether the node found a backup with this name.
     DeleteBackup { backup: String },
     /// Verifies one backed-up partition by reading all of its rows.
-    VerifyPart { backup: String, part: BackupPart },
+    VerifyChain(PartChain),
 }
 
 impl BackupWorker {
@@ -143,7 +164,7 @@ impl BackupWorker {
     }
 
     /// Opens a destination on a blocking thread, if this node may access it.
-    async fn open_repository(
+    pub(crate) async fn open_repository(
         &self,
         destination: &str,
         keys: BackupKeys,
@@ -151,9 +172,11 @@ impl BackupWorker {
         let destination = destination.to_owned();
         let allowed = self.config.backup_destinations.clone();
         let data_dir = self.config.data_dir.clone();
+        let repositories = Arc::clone(&self.repositories);
+        let now_ms = self.ownership.env.wall_ms();
         let open = move || {
             archive::check_allowed(&destination, &allowed, &data_dir)?;
-            BackupRepository::open(&destination, keys)
+            repositories.open(&destination, keys, now_ms)
         };
         Ok(run_blocking(&*self.ownership.env, open).await?)
     }
@@ -190,47 +213,10 @@ impl BackupWorker {
         destination: String,
         job: BackupJob,
     ) -> Result<Vec<u8>, BackupJobError> {
-        // Only tasks that hold rows in memory count against the concurrency limit.
-        let has_rows = match &job {
-            BackupJob::Files(job) => matches!(job, BackupFileJob::VerifyPart { .. }),
-            BackupJob::AwaitRestoreMark { .. }
-            | BackupJob::SalvageGeneration
-            | BackupJob::JournalEnds { .. } => false,
-            // The part that waits for these keys already holds a permit, possibly of this node.
-            BackupJob::ChangedKeys { .. } => false,
-            BackupJob::Write(_)
-            | BackupJob::Extend { .. }
-            | BackupJob::Restore { .. }
-            | BackupJob::RestoreCollections { .. } => true,
-        };
-        let _permit = if has_rows { self.permits.acquire().await.ok() } else { None };
-        let _file = self.reserve_largest_file(&job).await;
         match job {
-            BackupJob::Write(request) => {
-                let part = self.write_partition_backup(&destination, &request, false).await?;
-                let file = part_metadata_file_name(&part.keyspace, part.partition);
-                let name = object_name(&request.backup, &file);
-                let document = json!(part);
-                self.run_file_job(destination, BackupFileJob::Store { name, document }).await?;
-                Ok(to_json(part))
-            }
-            BackupJob::Extend { request, keep_open } => {
-                self.write_partition_backup(&destination, &request, keep_open).await.map(to_json)
-            }
-            BackupJob::Restore { backup, part, options } => {
-                let parts::RestoreOptions { into, run, .. } = options;
-                let restoring =
-                    self.restore_partition_backup(&destination, &backup, &part, options);
-                Ok(to_json(self.run_unless_superseded(&[into], run, restoring).await?))
-            }
-            BackupJob::RestoreCollections { chain, into, run } => {
-                let restoring =
-                    collections::restore_collections(self, &destination, &chain, into, run);
-                self.run_unless_superseded(&[into], run, restoring).await.map(to_json)
-            }
-            BackupJob::AwaitRestoreMark { into, run } => {
-                self.run_unless_superseded(&into, run, self.wait_for_restore_mark(&into)).await?;
-                Ok(to_json(()))
+            BackupJob::CheckVersion => Ok(to_json(())),
+            BackupJob::WriteParts { options, parts } => {
+                Box::pin(parts::write_parts(self, &destination, &options, &parts)).await.map(to_json)
             }
             BackupJob::SalvageGeneration => {
                 Ok(to_json(self.ownership.replica.identity.salvage_generation()))
@@ -241,81 +227,101 @@ impl BackupWorker {
             BackupJob::ChangedKeys { range, partition } => {
                 Ok(to_json(self.journal.changed_keys(range, partition, &self.rate).await))
             }
+            BackupJob::UnchangedPartitions { range, first } => {
+                Ok(to_json(self.journal.unchanged_partitions(range, first, &self.rate).await))
+            }
+            BackupJob::Fill(job) => Box::pin(self.run_fill_job(&destination, job)).await.map(to_json),
+            BackupJob::Files(BackupFileJob::VerifyChain(part)) => {
+                let _permit = self.permits.acquire().await;
+                let _chunk = self.reserve_largest_chunk(&part).await;
+                self.run_file_job(destination, BackupFileJob::VerifyChain(part)).await
+            }
             BackupJob::Files(job) => self.run_file_job(destination, job).await,
         }
     }
 
-    /// Waits for the memory of the largest chunk file that `job` reads. A file that exceeds the pool
-    /// is read while no other file is.
-    async fn reserve_largest_file(&self, job: &BackupJob) -> Option<ByteReservation> {
-        let largest = |part: &BackupPart| {
-            part.chunks.iter().map(|chunk| chunk.max_chunk_bytes.unwrap_or(chunk.bytes)).max()
-        };
-        let bytes = match job {
-            BackupJob::Restore { part, .. }
-            | BackupJob::Files(BackupFileJob::VerifyPart { part, .. }) => largest(part)?,
-            BackupJob::RestoreCollections { chain, .. } => {
-                chain.iter().filter_map(|(_, part)| largest(part)).max()?
-            }
-            _ => return None,
-        };
-        let bytes = bytes.min(MAX_CHUNK_FILE_BYTES) as usize;
+    /// Waits for the memory of the largest chunk of `part`. A chunk that exceeds the pool is read
+    /// while no other one is.
+    pub(crate) async fn reserve_largest_chunk(&self, part: &PartChain) -> ByteReservation {
+        let bytes = part.max_chunk_bytes() as usize;
         let mut reservation =
             self.ownership.replica.admission.memory.backup_files.reserve(bytes).await;
         reservation.force_grow(bytes - reservation.bytes());
-        Some(reservation)
+        reservation
     }
 
-    /// Waits until this node's copy of the system state marks the keyspaces as being restored.
-    async fn wait_for_restore_mark(&self, into: &[KeyspaceId]) -> Result<(), BackupJobError> {
-        let mut states = self.groups.gateway.subscribe_to_system_state();
-        let marked = states.wait_for(|state| {
-            let state = state.as_deref();
-            state.is_some_and(|state| into.iter().all(|id| state.backups().is_restoring(*id)))
-        });
-        let env = &self.ownership.env;
-        tokio::select! { biased;
-            marked = marked => marked.map_err(|_| BackupJobError::NoSystemState),
-            () = env.sleep_until(env.now() + RESTORE_MARK_TIMEOUT) => {
-                Err(BackupJobError::NoSystemState)
-            }
-        }
-    }
-
-    /// Runs `job`, and cancels it as soon as `run` is no longer the current restore attempt for the
-    /// keyspaces in `into`.
-    ///
-    /// If the node that coordinates a restore fails, another node may restart or finish the
-    /// restore. Jobs of the old attempt then stop. Cancellation can come too late, so writes to a
-    /// strong keyspace are also fenced (see `acquire_restore_fence`).
-    pub(crate) async fn run_unless_superseded<T, E: From<BackupJobError>>(
+    /// Performs a linearizable read on the local replica, which succeeds only on the leader.
+    pub(crate) async fn read_as_leader(
         &self,
-        into: &[KeyspaceId],
-        run: u64,
-        job: impl Future<Output = Result<T, E>>,
-    ) -> Result<T, E> {
-        let mut states = self.groups.gateway.subscribe_to_system_state();
-        if self.is_current_restore_attempt(into, run).await {
-            let superseded = async {
-                while states.changed().await.is_ok()
-                    && self.is_current_restore_attempt(into, run).await
-                {}
-            };
-            tokio::select! { biased;
-                () = superseded => {}
-                result = job => return result,
-            }
-        }
-        Err(BackupJobError::Superseded.into())
+        group: GroupId,
+        keyspace: KeyspaceId,
+        key: Key,
+    ) -> Result<(), ForwardRejection> {
+        let request = GroupRequest::Read {
+            keyspace,
+            key,
+            consistency: Consistency::Linearizable,
+            user: UserId::ANONYMOUS,
+        };
+        let node = self.ownership.local_id;
+        let deadline = self.ownership.env.now() + REQUEST_TIMEOUT;
+        self.groups.client.send_once(node, group, request, deadline).await.map(drop)
     }
 
-    /// Returns whether `run` is still the current restore attempt for the keyspaces in `into`.
-    ///
-    /// The cluster metadata is read from the system Raft group, because this node's own copy may
-    /// predate the start of the attempt. Returns true if the system group does not respond.
-    async fn is_current_restore_attempt(&self, into: &[KeyspaceId], run: u64) -> bool {
-        let Some(state) = self.groups.system.read_committed_state().await else { return true };
-        into.iter().all(|id| state.backups().is_current_restore_attempt(*id, run))
+    /// Waits until a backup may read another page of rows: the node must not be too busy with
+    /// client requests, and the backup rate limit must allow it. Returns the maximum size of that
+    /// page in bytes.
+    pub(crate) async fn wait_for_page_budget(&self) -> u32 {
+        self.ownership.replica.admission.wait_until_admitted(TrafficClass::Transfer).await;
+        self.rate.wait_until_ready().await;
+        self.rate.scale_batch_size(PAGE_BYTES).max(MIN_PAGE_BYTES)
+    }
+
+    /// Runs a request, retrying it for up to [`RETRY_TIMEOUT`] unless a retry cannot succeed.
+    pub(crate) async fn with_retries<T, F>(&self, request: impl Fn() -> F) -> Result<T, BackupJobError>
+    where
+        F: Future<Output = Result<T, RequestError>>,
+    {
+        let env = &self.ownership.env;
+        let deadline = env.now() + RETRY_TIMEOUT;
+        loop {
+            match request().await {
+                Err(
+                    error @ (RequestError::Invalid { .. }
+                    | RequestError::TooLarge { .. }
+                    | RequestError::TransactionTooLarge { .. }
+                    | RequestError::TransactionReadLimit { .. }
+                    | RequestError::WrongValue { .. }
+                    | RequestError::Session(_)
+                    | RequestError::ConditionFailed { .. }),
+                ) => return Err(error.into()),
+                Err(_) if env.now() < deadline => env.sleep_until(env.now() + RETRY_BACKOFF).await,
+                result => return Ok(result?),
+            }
+        }
+    }
+
+    /// Returns the latest cluster metadata from the system Raft group. Falls back to this node's
+    /// copy, which may be stale, if the group does not respond.
+    pub(crate) async fn fetch_system_state(&self) -> Result<Arc<SystemState>, BackupJobError> {
+        let committed = self.groups.system.read_committed_state().await;
+        let state = committed.or_else(|| self.groups.gateway.durable_system_state());
+        state.ok_or(BackupJobError::NoSystemState)
+    }
+
+    /// Converts a Raft group's rejection to an error that refers to nodes by name.
+    pub(crate) fn rejection_error(&self, rejection: ForwardRejection) -> BackupJobError {
+        let state = self.groups.gateway.durable_system_state();
+        let with_names = |text: String| match &state {
+            Some(state) => state.replace_node_ids_with_names(&text),
+            None => text,
+        };
+        match rejection {
+            ForwardRejection::NotLeader { leader: Some(leader) } => {
+                BackupJobError::NotLeader { leader: with_names(format!("node {leader}")) }
+            }
+            other => BackupJobError::Rejected { reason: with_names(other.to_string()) },
+        }
     }
 
     /// Runs a file operation at the backup destination, and returns its result as JSON.
@@ -336,9 +342,18 @@ impl BackupWorker {
                     repository.keys.check_fingerprint(&keys).map(to_json)?
                 }
                 BackupFileJob::ListBackups => to_json(repository.list_backups()?),
-                BackupFileJob::CheckBackups => to_json(repository.check_backups()?),
+                BackupFileJob::CheckBackups => to_json(chain::check_backups(&repository)?),
                 BackupFileJob::List { backup } => {
                     to_json(repository.store.list(&object_name(&backup, ""))?)
+                }
+                BackupFileJob::ListChain { backups } => {
+                    to_json(chain::list_files(&repository, &backups)?)
+                }
+                BackupFileJob::CheckChain(lineage) => {
+                    to_json(chain::check_chain(&repository, &lineage)?)
+                }
+                BackupFileJob::ReadPack { name, bytes } => {
+                    to_json(read_pack_parts(&repository, &name, bytes)?)
                 }
                 BackupFileJob::Read { name } => repository.read_document_json(&name)?,
                 BackupFileJob::Store { name, document } => {
@@ -355,8 +370,8 @@ impl BackupWorker {
                 BackupFileJob::DeleteBackup { backup } => {
                     to_json(repository.delete_backup(&backup)?)
                 }
-                BackupFileJob::VerifyPart { backup, part } => {
-                    repository.verify_part(&backup, &part).map(to_json)?
+                BackupFileJob::VerifyChain(part) => {
+                    PartReader::verify(&repository, &part).map(to_json)?
                 }
             })
         };

@@ -30,7 +30,7 @@ pub(crate) fn snapshot_users_and_roles(state: &SystemState) -> UsersSnapshot {
     UsersSnapshot {
         users: state.access().users().clone(),
         roles: roles.map(|(name, grants)| (name.to_owned(), grants)).collect(),
-        keyspaces: state.keyspaces().map(|keyspace| (keyspace.id, keyspace.name.clone())).collect(),
+        keyspaces: state.visible_keyspaces().map(|it| (it.id, it.name.clone())).collect(),
     }
 }
 

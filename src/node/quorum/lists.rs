@@ -109,6 +109,27 @@ impl ListService {
         self.read_quorum_page(setup, keyspace, &topology).await
     }
 
+    /// Returns whether `node` serves listings of all of `partitions`. Reads no rows.
+    pub(crate) async fn probe(
+        self: &Arc<Self>,
+        node: NodeId,
+        keyspace: KeyspaceId,
+        partitions: Vec<PartitionId>,
+        timeout: Duration,
+    ) -> bool {
+        let env = &self.ownership.env;
+        let topology = self.ownership.topology.load();
+        let range = ListRange { max_rows: 1, max_bytes: 1, ..ListRange::default() };
+        let page = PageRequest { id: 0, node, partitions, range, mode: ListMode::Keys(Vec::new()) };
+        let deadline = env.now() + timeout;
+        tokio::select! { biased;
+            (_, outcome) = self.request_page(page, keyspace, &topology, deadline) => {
+                matches!(outcome, Some(Ok(_)))
+            }
+            () = env.sleep_until(deadline) => false,
+        }
+    }
+
     /// Requests a page from a read quorum of each partition, and merges the pages into one. The
     /// replicas were chosen with `topology`.
     async fn read_quorum_page(

@@ -20,10 +20,11 @@ use coterie_core::shard::reply::CommandReply;
 use coterie_core::types::{GroupId, PartitionId, Revision};
 use futures_util::future::try_join_all;
 
+use crate::backup::BackupJobError;
+use crate::backup::coordinator::BackupCoordinator;
+use crate::backup::coordinator::distribution::PartDistributor;
 use crate::backup::coordinator::error::BackupError;
-use crate::backup::coordinator::{BackupCoordinator, CandidateNodes};
-use crate::backup::parts::PartitionBackupRequest;
-use crate::backup::{BackupJob, BackupJobError};
+use crate::backup::parts::{JournalEnds, PartRequest, Purpose, WriteOptions};
 use crate::shard::transactions::{send_step, unexpected_reply_error};
 
 /// How often the parts are extended before the backup fails.
@@ -46,9 +47,9 @@ const MAX_COMMAND_ATTEMPTS: usize = 10;
 const COMMAND_RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Extends those of `parts` that belong to `keyspace`, if they may split a transaction.
-pub(crate) async fn extend_to_consistent_cut(
+pub(super) async fn extend_to_consistent_cut(
     coordinator: &BackupCoordinator<'_>,
-    backup: &str,
+    options: &WriteOptions,
     keyspace: &Keyspace,
     parts: &mut [BackupPart],
 ) -> Result<(), BackupError> {
@@ -59,7 +60,7 @@ pub(crate) async fn extend_to_consistent_cut(
         return Ok(());
     }
     let group_of = |part: &&mut BackupPart| GroupId::new(keyspace.id, PartitionId(part.partition));
-    let cut = ConsistentCut { coordinator, backup, groups: parts.iter().map(group_of).collect() };
+    let cut = ConsistentCut { coordinator, options, groups: parts.iter().map(group_of).collect() };
     for round in 0..=MAX_ROUNDS {
         let activities = cut.pause_for(0).await?;
         let mut shards = activities.iter().zip(&parts);
@@ -81,7 +82,7 @@ pub(crate) async fn extend_to_consistent_cut(
 /// The shards of one keyspace in one backup, in the order of their parts.
 struct ConsistentCut<'a> {
     coordinator: &'a BackupCoordinator<'a>,
-    backup: &'a str,
+    options: &'a WriteOptions,
     groups: Vec<GroupId>,
 }
 
@@ -143,40 +144,30 @@ impl ConsistentCut<'_> {
         parts: &mut [&mut BackupPart],
         keep_open: bool,
     ) -> Result<(), BackupError> {
-        let fingerprint = self.coordinator.worker.read_encryption_keys().await?.fingerprint();
-        let mut jobs = Vec::new();
-        for (part, group) in parts.iter_mut().zip(&self.groups) {
-            let request = PartitionBackupRequest {
-                backup: self.backup.to_owned(),
+        let mut requests = Vec::new();
+        for (part, group) in parts.iter().zip(&self.groups) {
+            requests.push(PartRequest {
                 keyspace: part.keyspace.clone(),
-                partition: (group.keyspace, group.shard),
-                base: Some(part.clone()),
-                journal_ends: Default::default(),
-                key_fingerprint: fingerprint.clone(),
-            };
-            jobs.push(self.extend_part(part, request, keep_open));
+                location: (group.keyspace, group.shard),
+                base: Some(part.without_chunks()),
+                journal_ends: JournalEnds::default(),
+            });
         }
-        self.coordinator.run_concurrently(jobs).await.map(drop)
-    }
-
-    async fn extend_part(
-        &self,
-        part: &mut BackupPart,
-        request: PartitionBackupRequest,
-        keep_open: bool,
-    ) -> Result<(), BackupError> {
-        let owners = CandidateNodes::Owners(request.partition);
-        let job = BackupJob::Extend { request, keep_open };
-        let mut tail: BackupPart =
-            self.coordinator.run_task_on_any_candidate(&owners, &job).await?;
-        // The shard is copied in full if it cannot build on the earlier part, for example because
-        // it no longer has the tombstones since then.
-        if tail.since.is_none() {
-            *part = tail;
-        } else {
-            part.through = tail.through;
-            part.rows += tail.rows;
-            part.chunks.append(&mut tail.chunks);
+        let options = WriteOptions { purpose: Purpose::Extend { keep_open }, ..self.options.clone() };
+        let tails = PartDistributor::new(self.coordinator, &options, None).write(requests).await?;
+        if tails.len() < parts.len() {
+            return Err(BackupJobError::KeyspaceDropped(parts[0].keyspace.clone()).into());
+        }
+        for (part, mut tail) in parts.iter_mut().zip(tails) {
+            // The shard is copied in full if it cannot build on the earlier part, for example
+            // because it no longer has the tombstones since then.
+            if tail.since.is_none() {
+                **part = tail;
+            } else {
+                part.through = tail.through;
+                part.rows += tail.rows;
+                part.chunks.append(&mut tail.chunks);
+            }
         }
         Ok(())
     }

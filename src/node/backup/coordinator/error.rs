@@ -1,5 +1,7 @@
 //! The errors of a backup operation on the node that coordinates it.
 
+use std::sync::Arc;
+
 use coterie_backup::catalog::RepositoryError;
 use coterie_backup::manifest::MAX_DOCUMENT_BYTES;
 use coterie_core::kv::RequestError;
@@ -66,8 +68,6 @@ pub(crate) enum BackupError {
          the same shared file system on every node, or use a bucket"
     )]
     NotShared { destination: String, file: String, nodes: String },
-    #[error("backup data file {file} has {found} bytes, but the manifest expects {expected}")]
-    DataFileSize { file: String, found: u64, expected: u64 },
     #[error(
         "base backup {base:?} cannot be restored: {cause}; delete this incomplete backup and \
          create it again"
@@ -105,12 +105,8 @@ pub(crate) enum BackupError {
     StartedLongAgo { name: String, age_ms: u64 },
     #[error("{destination} contains no backup named {name:?}")]
     UnknownBackup { destination: String, name: String },
-    #[error("incremental backup {dependent:?} depends on {name:?}; delete {dependent:?} first")]
-    HasDependent { name: String, dependent: String },
     #[error("{name} not found in {destination}")]
     DocumentNotFound { destination: String, name: String },
-    #[error("backup data file {0} is missing")]
-    DataFileMissing(String),
     #[error(
         "no reachable node can access both {0} and the other files of its partition; copy the \
          backup's files to one directory or bucket"
@@ -124,22 +120,28 @@ pub(crate) enum BackupError {
     #[error("only {restored} of the users and roles were restored: {cause}; run the command again")]
     UsersIncomplete { restored: usize, cause: Box<RequestError> },
     #[error(
-        "restore of {keyspaces} is incomplete: {cause}; fix the cause and run the same command \
-         again to resume. Until then, clients cannot use these keyspaces; see `coterie restore \
-         --abort` for an alternative"
+        "the new copy of {keyspaces} is incomplete, and stays hidden: {cause}; fix the cause and \
+         run the same command again, or discard the copy with `coterie restore --abort -k NAME`"
     )]
-    RestoreIncomplete { keyspaces: String, cause: Box<BackupError> },
+    FillIncomplete { keyspaces: String, cause: Box<BackupError> },
+    #[error("cannot copy the current keys: {0}")]
+    CopyInterrupted(Box<BackupError>),
+    #[error(
+        "{keyspace} in the trash had this name, and may still serve clients: {cause}; if it is \
+         permanently unavailable, use --force, or purge it"
+    )]
+    FormerHolder { keyspace: String, cause: Box<BackupError> },
+    #[error(
+        "keyspace {keyspace:?} is read-only, but not all replicas have confirmed that: {cause}; \
+         run the command again"
+    )]
+    ReadOnlyUnconfirmed { keyspace: String, cause: Box<BackupError> },
 }
 
 impl BackupError {
-    /// Returns whether a member did not respond to a task, and may therefore still be running it.
-    pub(crate) fn is_no_response(&self) -> bool {
-        matches!(self, BackupError::Task { cause: TaskError::NoResponse, .. })
-    }
-
     /// Returns whether a task failed because the storage service did, in spite of retries.
     pub(crate) fn is_service_failure(&self) -> bool {
-        matches!(self, BackupError::Task { cause: TaskError::Failed(TaskFailure::Service(_)), .. })
+        matches!(self, BackupError::Task { cause, .. } if cause.is_service_failure())
     }
 
     /// Returns whether the destination or a member has failed, so that the backup can be resumed
@@ -161,13 +163,18 @@ impl BackupError {
 }
 
 /// Why a member did not complete a task.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum TaskError {
     /// The member ran the task and responded with this error.
     #[error(transparent)]
     Failed(TaskFailure),
     #[error(transparent)]
-    UndecodableResponse(#[from] serde_json::Error),
+    UndecodableResponse(Arc<serde_json::Error>),
+    #[error(
+        "the node runs an older version, and backups need the same version on all nodes; finish \
+         the upgrade, and retry"
+    )]
+    OlderVersion,
     #[error(
         "backup task of {bytes} bytes exceeds the maximum message size of {MAX_ROW_BYTES} bytes"
     )]
@@ -179,6 +186,24 @@ pub(crate) enum TaskError {
          retry"
     )]
     NoResponse,
+}
+
+impl TaskError {
+    pub(super) fn is_service_failure(&self) -> bool {
+        matches!(self, TaskError::Failed(TaskFailure::Service(_)))
+    }
+}
+
+impl From<TaskFailure> for TaskError {
+    fn from(failure: TaskFailure) -> TaskError {
+        match &failure {
+            // This is all that 0.1.0 reports about a job that it does not know.
+            TaskFailure::Other(message) if message.starts_with("cannot decode the backup task") => {
+                TaskError::OlderVersion
+            }
+            _ => TaskError::Failed(failure),
+        }
+    }
 }
 
 /// Reports a backup operation that started but did not complete.

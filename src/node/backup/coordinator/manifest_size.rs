@@ -72,7 +72,7 @@ impl ManifestSize {
     /// Fails if the manifest cannot fit. Like the manifest, this omits the keyspaces that `state` no
     /// longer has.
     pub(super) fn check(&mut self, state: &SystemState) -> Result<(), BackupError> {
-        self.keyspaces.retain(|id, _| state.keyspace(*id).is_some());
+        self.keyspaces.retain(|id, _| state.visible_keyspace(*id).is_some());
         self.bytes = self.keyspaces.values().map(|share| share.bytes).sum();
         if self.is_within_limit() {
             return Ok(());

@@ -1,27 +1,39 @@
 use std::fs::{self, Permissions};
-use std::future::{pending, ready};
 use std::os::unix::fs::PermissionsExt;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_backup::catalog::BackupRepository;
+use coterie_backup::chain::{ChainParts, PartChain};
+use coterie_backup::chunk::TARGET_CHUNK_BYTES;
+use coterie_backup::manifest::{
+    BackupKeyspace, FullCopyReason, MAX_BUNDLED_CHUNKS, Manifest, is_pack_name,
+};
+use coterie_backup::pack::read_pack_parts;
 use coterie_core::cluster::system::SystemCommand;
-use coterie_core::cluster::system::backups::{BackupCommand, RestoreTarget};
 use coterie_core::cluster::system::keyspace::KeyspaceOptions;
 use coterie_core::cluster::system::replication::Replication;
-use coterie_core::kv::{Reply, SetUpdate};
+use coterie_core::collection::store::rows::Table;
+use coterie_core::kv::{Operation, Reply, Request, RequestOptions};
 use coterie_core::load::limits::LimitOptions;
 use coterie_core::ring::Partitioning;
+use coterie_core::shard::command::Action;
+use coterie_core::shard::stored::StoredValue;
 use coterie_core::time::ttl::Ttl;
-use coterie_core::version::fields::{FieldAction, FieldOperation};
+use coterie_core::types::{
+    Incarnation, Key, MergeStrategy, PartitionId, RowData, Timestamp, Version,
+};
 use coterie_core::version::merging::merge_records;
-use coterie_core::version::update::CrdtChange;
 use coterie_test_support::ports::free_address;
-use futures_util::FutureExt;
 use tempfile::TempDir;
 
+use super::quorum::{Changes, reaped_row};
+use super::writer::max_chunk_bytes;
 use super::*;
-use crate::backup::collections::restore_collections;
-use crate::config::{Config, MAX_CLOCK_OFFSET};
+use crate::backup::chunk_cursor::{ChunkCursor, ChunkRows};
+use crate::config::Config;
 use crate::launch::launch_node;
 use crate::service::Node;
 
@@ -95,91 +107,102 @@ impl BackupFixture {
         created.await.unwrap()
     }
 
-    async fn back_up_partition(
-        &self,
-        backup: &str,
-        keyspace_name: &str,
-        partition: u16,
-        base: Option<&BackupPart>,
-    ) -> BackupPart {
-        let destination = self.dir.path().join("backups").display().to_string();
-        let state = self.node.cluster.system_state().unwrap();
-        let keyspace = state.keyspace_named(keyspace_name).unwrap();
+    fn destination(&self) -> String {
+        self.dir.path().join("backups").display().to_string()
+    }
+
+    async fn repository(&self) -> BackupRepository {
+        let keys = self.backup_worker().read_encryption_keys().await.unwrap();
+        BackupRepository::open(&self.destination(), keys).unwrap()
+    }
+
+    async fn request(&self, name: &str, partition: u16, base: Option<&BackupPart>) -> PartRequest {
+        let id = self.node.cluster.system_state().unwrap().keyspace_named(name).unwrap().id;
         let ownership = &self.backup_worker().ownership;
-        let ends = self.backup_worker().journal.ends(&[keyspace.id]).await;
+        let ends = self.backup_worker().journal.ends(&[id]).await;
         let positions = JournalPositions {
             move_epoch: ownership.topology.load().last_move_epoch(PartitionId(partition)),
             owners: ends.into_values().map(|end| (ownership.local_id, end)).collect(),
         };
-        let request = PartitionBackupRequest {
-            backup: backup.to_owned(),
-            keyspace: keyspace_name.to_owned(),
-            partition: (keyspace.id, PartitionId(partition)),
+        PartRequest {
+            keyspace: name.to_owned(),
+            location: (id, PartitionId(partition)),
             base: base.cloned(),
             journal_ends: JournalEnds { time_ms: ownership.env.wall_ms(), positions },
-            key_fingerprint: self
-                .backup_worker()
-                .read_encryption_keys()
-                .await
-                .unwrap()
-                .fingerprint(),
-        };
-        self.backup_worker().write_partition_backup(&destination, &request, false).await.unwrap()
-    }
-
-    async fn restore_partition(&self, backup: &str, part: &BackupPart, into: KeyspaceId) -> u64 {
-        let source = self.dir.path().join("backups").display().to_string();
-        let keyspace = self.node.cluster.system_state().unwrap().keyspace(into).unwrap().clone();
-        let keyspaces = vec![RestoreTarget::new(keyspace, true)];
-        let run = 1;
-        self.propose(BackupCommand::Restore { backup: backup.to_owned(), keyspaces, run }).await;
-        let worker = self.backup_worker();
-        let latest_ms = worker.ownership.replica.clock.corrected_wall_ms()
-            + MAX_CLOCK_OFFSET.as_millis() as u64;
-        let options = RestoreOptions { into, run, latest_ms, base_latest_ms: latest_ms };
-        let restored =
-            worker.restore_partition_backup(&source, backup, part, options).await.unwrap();
-        if restored.headers > 0 {
-            let chain = [(backup.to_owned(), part.clone())];
-            restore_collections(worker, &source, &chain, into, run).await.unwrap();
         }
-        self.propose(BackupCommand::Restored { keyspaces: [into].into(), run }).await;
-        restored.written
     }
 
-    /// Writes a part with one row, whose key is `k`, into the backup `b`.
-    async fn write_part(&self, record: &RowData) -> BackupPart {
-        let source = self.dir.path().join("backups").display().to_string();
-        let keys = self.backup_worker().read_encryption_keys().await.unwrap();
-        let repository = BackupRepository::open(&source, keys).unwrap();
-        let mut writer = ChunkWriter::default();
-        writer.add_row(&Key::from("k"), record);
-        let name = format!("rows/{}", self.backup_worker().ownership.env.random());
-        let (chunk, file) = writer.finish("b", name, &repository.keys, || 1);
-        repository.store.put(&object_name("b", &chunk.file), &file).unwrap();
-        BackupPart { rows: 1, chunks: vec![chunk], ..BackupPart::default() }
-    }
-
-    /// Returns a writer that adds chunks to `part` in the backup `backup`.
-    async fn part_writer(&self, backup: &str, part: BackupPart) -> PartitionBackupWriter<'_> {
-        let destination = self.dir.path().join("backups").display().to_string();
-        let keys = self.backup_worker().read_encryption_keys().await.unwrap();
-        PartitionBackupWriter {
-            backups: self.backup_worker(),
-            repository: BackupRepository::open(&destination, keys).unwrap(),
+    async fn run_task(&self, backup: &str, requests: &[PartRequest]) -> Vec<PartOutcome> {
+        let options = WriteOptions {
             backup: backup.to_owned(),
-            attempt: 1,
-            keep_open: false,
-            chunks: BTreeMap::new(),
-            bundled: Vec::new(),
-            reap_floor: None,
-            part: BackupPart { keyspace: "source".to_owned(), ..part },
+            key_fingerprint: self.repository().await.keys.fingerprint(),
+            purpose: Purpose::Copy,
+        };
+        write_parts(self.backup_worker(), &self.destination(), &options, requests).await.unwrap()
+    }
+
+    async fn back_up_partition(
+        &self,
+        backup: &str,
+        keyspace: &str,
+        partition: u16,
+        base: Option<&BackupPart>,
+    ) -> BackupPart {
+        let request = self.request(keyspace, partition, base).await;
+        match self.run_task(backup, &[request]).await.remove(0) {
+            PartOutcome::Written(part) => *part,
+            outcome => panic!("{outcome:?}"),
         }
     }
 
-    async fn propose(&self, command: BackupCommand) {
-        self.node.cluster.propose(SystemCommand::Backup(command)).await.unwrap();
+    /// Returns the chain of one partition's `parts`, each with the name of its backup.
+    async fn chain(&self, parts: &[(&str, &BackupPart)]) -> PartChain {
+        let state = self.node.cluster.system_state().unwrap();
+        let keyspace = state.keyspace_named("default").unwrap().clone();
+        let files = self.repository().await.store.list("").unwrap();
+        let mut chains = ChainParts::default();
+        for &(backup, part) in parts {
+            let mut manifest = Manifest::default();
+            manifest.summary.name = backup.to_owned();
+            manifest.summary.row_count = part.rows;
+            manifest.summary.keyspaces = vec![keyspace.name.clone()];
+            manifest.keyspaces =
+                vec![BackupKeyspace { keyspace: keyspace.clone(), restoring_from: None }];
+            manifest.parts =
+                vec![BackupPart { keyspace: keyspace.name.clone(), partition: 0, ..part.clone() }];
+            chains.add_backup(backup, &manifest, &|file| files.get(file).copied()).unwrap();
+        }
+        chains.of("default")[0].clone()
     }
+
+    /// Reads the batches of keys in the chain of `parts`.
+    async fn read_batches(&self, parts: &[(&str, &BackupPart)]) -> Vec<ChunkRows> {
+        let chain = self.chain(parts).await;
+        let repository = self.repository().await;
+        let mut cursor = ChunkCursor::new(self.backup_worker(), &repository, &chain, Table::Keys);
+        let mut batches = Vec::new();
+        while let Some(batch) = cursor.next_batch().await.unwrap() {
+            batches.push(batch);
+        }
+        batches
+    }
+
+    /// Returns the last row of each key in the chain of `parts`.
+    async fn read_rows(&self, parts: &[(&str, &BackupPart)]) -> BTreeMap<Key, RowData> {
+        let mut rows = BTreeMap::new();
+        for batch in self.read_batches(parts).await {
+            rows.extend(batch.rows);
+        }
+        rows
+    }
+}
+
+fn new_part_writer<'t>(task: &'t TaskWriter<'t>) -> PartWriter<'t> {
+    PartWriter::new(task, BackupPart { keyspace: "source".to_owned(), ..BackupPart::default() }, None)
+}
+
+fn partition_of(key: &str) -> PartitionId {
+    Partitioning::new(PARTITIONS.into()).unwrap().partition_for_key(&key.into())
 }
 
 async fn execute_operation(node: &Node, keyspace: &str, key: &str, operation: Operation) -> Reply {
@@ -209,69 +232,12 @@ async fn write_key_pair_atomically(node: &Node, number: usize, value: Option<u64
     execute_operation(node, "pairs", &keys[0], Operation::Transact(operations.to_vec())).await;
 }
 
-/// Reads the values of the two keys returned by `key_pair_in_same_partition(number)`.
-async fn read_key_pair(node: &Node, keyspace: &str, number: usize) -> [Option<u64>; 2] {
-    let parse = |value: Bytes| std::str::from_utf8(&value).unwrap().parse().unwrap();
-    let [a, b] = key_pair_in_same_partition(number);
-    [
-        read_value(node, keyspace, &a).await.map(parse),
-        read_value(node, keyspace, &b).await.map(parse),
-    ]
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restore_of_strong_keyspace_keeps_set_values_and_expiry_times() {
-    let fixture = BackupFixture::new().await;
-    let node = &fixture.node;
-    fixture.create_keyspace("kinds", Mode::Strong, MergeStrategy::Lww).await;
-    let keys = ["{t}set", "{t}ending", "{t}ended"];
-    let add = [Bytes::from("b"), Bytes::from("a")].into();
-    let update = SetUpdate { add, ..SetUpdate::default() };
-    execute_operation(node, "kinds", keys[0], Operation::UpdateSet { update, ttl: None }).await;
-    for (key, ttl) in [(keys[1], Duration::from_secs(3600)), (keys[2], Duration::from_millis(1))] {
-        let put = Operation::Put { value: Bytes::from("v"), ttl: Some(Ttl::After(ttl)) };
-        execute_operation(node, "kinds", key, put).await;
-    }
-    let partitioning = Partitioning::new(SHARDS).unwrap();
-    let target = partitioning.partition_for_key(&Key::from("{t}")).0;
-    let part = fixture.back_up_partition("whole", "kinds", target, None).await;
-    let copy = fixture.create_keyspace("copy", Mode::Strong, MergeStrategy::Lww).await;
-    fixture.restore_partition("whole", &part, copy).await;
-    let read = async |keyspace, key| {
-        let read = execute_operation(node, keyspace, key, Operation::Get { one: false }).await;
-        (read.value.clone(), read.elements(), read.receipt.expires_at)
-    };
-    for key in &keys[..2] {
-        assert_eq!(read("copy", key).await, read("kinds", key).await, "{key}");
-    }
-    assert_eq!(read("copy", keys[0]).await.1, ["a", "b"]);
-    assert!(read("copy", keys[1]).await.2.is_some());
-    assert_eq!(read("copy", keys[2]).await.0, None);
-    node.stop().await;
-}
-
-/// An incremental backup can replace or delete any number of large values of its base.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restore_replaces_values_that_exceed_the_read_limit_of_a_transaction() {
-    const VALUE_BYTES: usize = 1_000_000;
-    let fixture = BackupFixture::new().await;
-    let node = &fixture.node;
-    fixture.create_keyspace("small", Mode::Strong, MergeStrategy::Lww).await;
-    let large = fixture.create_keyspace("large", Mode::Strong, MergeStrategy::Lww).await;
-    let count = coterie_core::shard::machine::MAX_TXN_READ_BYTES as usize / VALUE_BYTES + 1;
-    let keys: Vec<String> = (0..count).map(|number| format!("{{t}}{number}")).collect();
-    let put = |value: Bytes| Operation::Put { value, ttl: None };
-    for key in &keys {
-        execute_operation(node, "small", key, put(Bytes::from("v"))).await;
-        execute_operation(node, "large", key, put(Bytes::from(vec![7; VALUE_BYTES]))).await;
-    }
-    let shard = Partitioning::new(SHARDS).unwrap().partition_for_key(&Key::from("{t}")).0;
-    let part = fixture.back_up_partition("whole", "small", shard, None).await;
-    fixture.restore_partition("whole", &part, large).await;
-    for key in &keys {
-        assert_eq!(read_value(node, "large", key).await.map(|value| value.len()), Some(1), "{key}");
-    }
-    node.stop().await;
+/// Returns the values of the two keys returned by `key_pair_in_same_partition(number)`.
+fn key_pair_in(rows: &BTreeMap<Key, RowData>, number: usize) -> [Option<u64>; 2] {
+    key_pair_in_same_partition(number).map(|key| {
+        let value = StoredValue::from_record(rows.get(&Key::from(key))?).unwrap().value?;
+        Some(std::str::from_utf8(&value).unwrap().parse().unwrap())
+    })
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -307,26 +273,16 @@ async fn strong_keyspace_backup_never_contains_a_partial_transaction() {
     assert!(writer.await.unwrap() > 10, "too few writes ran during the backups");
     assert_eq!((full.since, later.since), (None, Some(full.through)));
 
-    // Restore the full backup and then the incremental one. Both keys of each pair must always have
-    // the same value, and restoring a backup a second time must change nothing.
-    let copy = fixture.create_keyspace("copy", Mode::Strong, MergeStrategy::Lww).await;
-    fixture.restore_partition("whole", &full, copy).await;
-    let first = [read_key_pair(node, "copy", 0).await, read_key_pair(node, "copy", 1).await];
-    assert_eq!(first, [[Some(1); 2]; 2], "the full backup has the values from before the changes");
-    let mut sums = Vec::new();
-    for (backup, part) in [("whole", &full), ("later", &later), ("later", &later)] {
-        fixture.restore_partition(backup, part, copy).await;
-        let mut sum = 0;
-        for number in 0..PAIRS {
-            let [a, b] = read_key_pair(node, "copy", number).await;
-            assert_eq!(a, b, "pair {number} is torn in {backup}");
-            sum += a.unwrap_or_default();
-        }
-        sums.push(sum);
-    }
-    assert!(sums[0] < sums[1] && sums[1] == sums[2], "{sums:?}");
-    assert_eq!(read_key_pair(node, "copy", 0).await, [None; 2]);
-    assert_eq!(read_key_pair(node, "copy", 1).await, [Some(0); 2]);
+    let first = fixture.read_rows(&[("whole", &full)]).await;
+    let second = fixture.read_rows(&[("whole", &full), ("later", &later)]).await;
+    let sums = [&first, &second].map(|rows| {
+        let pairs = (0..PAIRS).map(|number| key_pair_in(rows, number));
+        let pairs = pairs.inspect(|[a, b]| assert_eq!(a, b, "a pair is torn"));
+        pairs.filter_map(|[a, _]| a).sum::<u64>()
+    });
+    assert!(sums[0] < sums[1], "{sums:?}");
+    assert_eq!([0, 1].map(|number| key_pair_in(&first, number)), [[Some(1); 2]; 2]);
+    assert_eq!([0, 1].map(|number| key_pair_in(&second, number)), [[None; 2], [Some(0); 2]]);
     node.stop().await;
 }
 
@@ -373,278 +329,91 @@ async fn forced_recovery_makes_next_backup_non_incremental() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restore_work_stops_when_superseded_or_finished() {
+async fn task_writes_one_pack_that_records_its_parts_and_none_without_changes() {
     let fixture = BackupFixture::new().await;
-    let node = &fixture.node;
-    let into = [fixture.create_keyspace("strong", Mode::Strong, MergeStrategy::Lww).await];
-    let propose = async |command: BackupCommand| {
-        let applied = node.cluster.propose_and_wait_until_applied(
-            SystemCommand::Backup(command),
-            None,
-            |_, _| Some(()),
-        );
-        applied.await.unwrap();
-    };
-    // `start` begins the restore attempt with ID `run`. Every attempt uses the same backup, as
-    // happens when another node resumes an interrupted restore.
-    let start = async |run: u64| {
-        let keyspace = node.cluster.system_state().unwrap().keyspace(into[0]).unwrap().clone();
-        let keyspaces = vec![RestoreTarget::new(keyspace, true)];
-        let backup = "a".to_owned();
-        propose(BackupCommand::Restore { backup, keyspaces, run }).await;
-    };
-    let work = |run: u64| {
-        let endless = pending::<Result<(), BackupJobError>>();
-        let work = fixture.backup_worker().run_unless_superseded(&into, run, endless);
-        tokio::time::timeout(TIMEOUT, work)
-    };
-    start(1).await;
-    let (ended, ()) = tokio::join!(work(1), start(2));
-    assert!(matches!(ended.unwrap(), Err(BackupJobError::Superseded)));
-    let has_started = AtomicBool::new(false);
-    let late = async {
-        has_started.store(true, SeqCst);
-        Ok::<_, BackupJobError>(())
-    };
-    let late = fixture.backup_worker().run_unless_superseded(&into, 1, late).await;
-    assert!(late.is_err() && !has_started.load(SeqCst), "work of a superseded run must not start");
-    let later =
-        fixture.backup_worker().run_unless_superseded(&into, 2, ready(Ok::<_, BackupJobError>(5)));
-    assert_eq!(later.await.unwrap(), 5);
-    let finish = BackupCommand::Restored { keyspaces: into.into(), run: 2 };
-    let (ended, ()) = tokio::join!(work(2), propose(finish));
-    assert!(ended.unwrap().is_err(), "work must stop once the restore is finished");
-    node.stop().await;
+    let put = || Operation::Put { value: Bytes::from("v"), ttl: None };
+    for number in 1..=40 {
+        execute_operation(&fixture.node, "default", &number.to_string(), put()).await;
+    }
+    execute_operation(&fixture.node, "default", "1", Operation::Delete).await;
+    let repository = fixture.repository().await;
+    let mut parts: Vec<BackupPart> = Vec::new();
+    for (backup, deleted, rows) in [("whole", None, 39), ("same", None, 0), ("later", Some("2"), 1)] {
+        if let Some(key) = deleted {
+            execute_operation(&fixture.node, "default", key, Operation::Delete).await;
+        }
+        let mut requests = Vec::new();
+        for partition in 0..PARTITIONS {
+            let base = parts.get(usize::from(partition));
+            requests.push(fixture.request("default", partition, base).await);
+        }
+        let written = |outcome| match outcome {
+            PartOutcome::Written(part) => *part,
+            outcome => panic!("{outcome:?}"),
+        };
+        parts = fixture.run_task(backup, &requests).await.into_iter().map(written).collect();
+        assert_eq!(parts.iter().map(|part| part.rows).sum::<u64>(), rows, "{backup}");
+        let files = repository.store.list(&object_name(backup, "")).unwrap();
+        assert_eq!(files.len(), usize::from(rows > 0), "{backup}");
+        for (name, bytes) in files {
+            assert!(is_pack_name(&name), "{name}");
+            assert_eq!(read_pack_parts(&repository, &name, bytes).unwrap(), parts);
+        }
+    }
+    fixture.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn quorum_rows_are_restored_with_version_and_expiry() {
-    let fixture = BackupFixture::new().await;
-    let node = &fixture.node;
-    let put = |value: &'static str, ttl| Operation::Put { value: Bytes::from(value), ttl };
-    fixture.create_keyspace("counts", Mode::Quorum, MergeStrategy::Record).await;
-    for number in 1..=40 {
-        let ttl = (number == 5).then_some(Ttl::After(Duration::from_secs(3600)));
-        execute_operation(node, "default", &number.to_string(), put("first", ttl)).await;
-        execute_operation(
-            node,
-            "counts",
-            &number.to_string(),
-            Operation::Increment { by: number, bounds: Default::default(), ttl: None },
-        )
-        .await;
+async fn task_ends_once_it_has_copied_enough_rows_for_a_pack() {
+    let fixture = BackupFixture::with_config(|config| config.memory = Some(256 << 20)).await;
+    let value = Bytes::from(vec![7; 800_000]);
+    for number in 0..3 {
+        let put = Operation::Put { value: value.clone(), ttl: None };
+        execute_operation(&fixture.node, "default", &format!("{{t}}{number}"), put).await;
     }
-    execute_operation(node, "default", "1", Operation::Delete).await;
-    let mut parts = Vec::new();
-    for partition in 0..PARTITIONS {
-        parts.push(("whole", fixture.back_up_partition("whole", "default", partition, None).await));
-    }
-    assert_eq!(parts.iter().map(|(_, part)| part.rows).sum::<u64>(), 39);
-    execute_operation(node, "default", "2", Operation::Delete).await;
-    execute_operation(node, "default", "3", put("second", None)).await;
-    for partition in 0..PARTITIONS {
-        let (_, base) = &parts[usize::from(partition)];
-        let incremental =
-            fixture.back_up_partition("later", "default", partition, Some(base)).await;
-        assert_eq!(incremental.since, Some(base.through));
-        parts.push(("later", incremental));
-    }
-
-    let copy = fixture.create_keyspace("copy", Mode::Quorum, MergeStrategy::Lww).await;
-    for (backup, part) in &parts {
-        fixture.restore_partition(backup, part, copy).await;
-    }
-    for number in 1..=40 {
-        let key = number.to_string();
-        let read =
-            |keyspace| execute_operation(node, keyspace, &key, Operation::Get { one: false });
-        let original = read("default").await;
-        let restored = read("copy").await;
-        assert_eq!(original.value, restored.value, "{key}");
-        // A full backup has no tombstones, and key 1 was deleted before it.
-        if number != 1 {
-            assert_eq!(original.receipt.version, restored.receipt.version, "{key}");
-        }
-        assert_eq!(original.receipt.expires_at, restored.receipt.expires_at, "{key}");
-    }
-
-    let counts = fixture.create_keyspace("recount", Mode::Quorum, MergeStrategy::Record).await;
-    for partition in 0..PARTITIONS {
-        let part = fixture.back_up_partition("counts", "counts", partition, None).await;
-        // Restoring a counter twice must not double its value.
-        assert_eq!(fixture.restore_partition("counts", &part, counts).await, part.rows);
-        assert_eq!(fixture.restore_partition("counts", &part, counts).await, part.rows);
-        let source = fixture.dir.path().join("backups").display().to_string();
-        let options = RestoreOptions { into: counts, run: 1, latest_ms: 0, base_latest_ms: 0 };
-        let mismatch = fixture
-            .backup_worker()
-            .restore_partition_backup(&source, "whole", &parts[0].1, options)
-            .await;
-        assert!(matches!(mismatch, Err(BackupJobError::IncompatibleRow { .. })));
-    }
-    for number in 1..=40 {
-        let count = read_value(node, "recount", &number.to_string()).await;
-        assert_eq!(count, Some(Bytes::from(number.to_string())));
-    }
-    node.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fenced_transaction_cannot_undo_a_later_put_or_delete() {
-    let fixture = BackupFixture::new().await;
-    let node = &fixture.node;
-    let id = fixture.create_keyspace("strong", Mode::Strong, MergeStrategy::Lww).await;
-    let keyspace = node.cluster.system_state().unwrap().keyspace(id).unwrap().clone();
-    let put = || Operation::Put { value: Bytes::from("new"), ttl: None };
-    for (number, later_write) in (1..).zip([None, Some(put()), Some(Operation::Delete)]) {
-        let version = execute_operation(node, "strong", "k", put()).await.receipt.version;
-        let fence = Revision::from_version(version.unwrap()).unwrap();
-        if let Some(write) = later_write.clone() {
-            execute_operation(node, "strong", "k", write).await;
-        }
-        let client = ClientId(number);
-        let session =
-            SessionTag { client, started_ms: 1, sequence: 1, acknowledged: 0, request: None };
-        let restored_row = [(Key::from("k"), Action::Put(Bytes::from("old")))];
-        let result =
-            node.kv.call(fenced_transaction(&keyspace, &restored_row, fence, session)).await;
-        match later_write {
-            None => drop(result.unwrap()),
-            Some(_) => assert!(matches!(result, Err(RequestError::ConditionFailed { .. }))),
-        }
-    }
-    node.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rows_dated_in_the_future_are_backdated_and_keep_their_order() {
-    const DAY_MS: u64 = 86_400_000;
-    let fixture = BackupFixture::new().await;
-    let node = &fixture.node;
-    let worker = fixture.backup_worker();
-    let source = fixture.dir.path().join("backups").display().to_string();
-    let now_ms = worker.ownership.env.wall_ms();
-    let dot = |timestamp, writer| Version { timestamp, incarnation: Incarnation(writer) };
-    let in_days = |days: u64| Timestamp::from_wall_ms(now_ms + days * DAY_MS);
-    let put = || Operation::Put { value: Bytes::from("new"), ttl: None };
-    let update = SetUpdate { add: [Bytes::from("new")].into(), ..SetUpdate::default() };
-    let add = Operation::UpdateSet { update, ttl: None };
-    let increment = Operation::Increment { by: 1, bounds: Default::default(), ttl: None };
-    let bare = |action| CrdtChange::Fields(vec![FieldOperation { field: Bytes::new(), action }]);
-    let puts = ["obsolete", "a", "b"].map(|value| CrdtChange::Put(Bytes::from(value)));
-    let increments = [3, 4, 7].map(|by| bare(FieldAction::Increment(by)));
-    let adds = ["a", "a", "b"].map(|it| bare(FieldAction::AddElements([Bytes::from(it)].into())));
-    // Each case has three stored changes, a later write, and what is read before and after that.
-    let cases = [
-        ("lww", MergeStrategy::Lww, puts.clone(), put(), ["b", "new"]),
-        ("siblings", MergeStrategy::Siblings, puts, put(), ["b", "new"]),
-        ("counter", MergeStrategy::Record, increments, increment, ["14", "15"]),
-        ("set", MergeStrategy::Record, adds, add, [r#"["a","b"]"#, r#"["a","b","new"]"#]),
-    ];
-    // The base has only the first change. The last one has a timestamp that replicas would reject.
-    let dots = [dot(in_days(3), 2), dot(in_days(4), 2), dot(Timestamp::MAX_PLAUSIBLE, 1)];
-    for (name, merge, changes, write, [before, after]) in cases {
-        let into = fixture.create_keyspace(name, Mode::Quorum, merge).await;
-        let mut row = CrdtRow::default();
-        let mut records = Vec::new();
-        for (dot, change) in dots.into_iter().zip(changes) {
-            records.push(match change {
-                CrdtChange::Put(value) if !merge.is_crdt() => {
-                    RowData::new(dot, Some(value)).with_changed_expiry(None, dot.timestamp)
-                }
-                change => {
-                    row = row.with_change(merge, dot, change, None);
-                    row.to_record().unwrap()
-                }
-            });
-        }
-        let base = (fixture.write_part(&records[0]).await, now_ms - 2);
-        let incremental = (fixture.write_part(&records[2]).await, now_ms - 1);
-        let keyspace = node.cluster.system_state().unwrap().keyspace(into).unwrap().clone();
-        let keyspaces = vec![RestoreTarget::new(keyspace, true)];
-        fixture.propose(BackupCommand::Restore { backup: "b".to_owned(), keyspaces, run: 1 }).await;
-        // A task that was reassigned can write the rows of the base again.
-        for (part, latest_ms) in [&base, &incremental, &base] {
-            let options = RestoreOptions { into, run: 1, latest_ms: *latest_ms, base_latest_ms: 0 };
-            let restored = worker.restore_partition_backup(&source, "b", part, options);
-            assert_eq!(
-                restored.await.unwrap(),
-                RestoredRows { written: 1, backdated: 1, headers: 0 }
-            );
-        }
-        fixture.propose(BackupCommand::Restored { keyspaces: [into].into(), run: 1 }).await;
-        worker.ownership.topology.wait_until(|it| !it.state.backups().is_restoring(into)).await;
-        let read = execute_operation(node, name, "k", Operation::Get { one: false }).await;
-        assert_eq!(read.value.unwrap(), before);
-        assert_eq!(read.receipt.version.unwrap().timestamp.wall_ms(), now_ms - 1, "{name}");
-        execute_operation(node, name, "k", write).await;
-        assert_eq!(read_value(node, name, "k").await.unwrap(), after);
-    }
-    assert!(worker.ownership.replica.clock.highest_timestamp() < in_days(1));
-    node.stop().await;
+    let request = fixture.request("default", partition_of("{t}").0, None).await;
+    // The parts that start together write different files, because their keyspace names differ.
+    let named = |number| PartRequest { keyspace: format!("copy-{number}"), ..request.clone() };
+    let outcomes = fixture.run_task("b", &[0, 1, 2, 3].map(named)).await;
+    let [PartOutcome::Written(first), _, PartOutcome::Skipped, PartOutcome::Skipped] = &outcomes[..]
+    else {
+        panic!("{outcomes:?}")
+    };
+    assert_eq!(fixture.read_rows(&[("b", first)]).await.len(), 3);
+    fixture.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incremental_backup_includes_an_old_value_whose_ttl_has_changed() {
     let fixture = BackupFixture::new().await;
     let node = &fixture.node;
-    let source = fixture.create_keyspace("source", Mode::Quorum, MergeStrategy::Lww).await;
-    let copy = fixture.create_keyspace("copy", Mode::Quorum, MergeStrategy::Lww).await;
-    let version = Version { timestamp: Timestamp::from_wall_ms(1), incarnation: Incarnation(1) };
-    let old = fixture.write_part(&RowData::new(version, Some(Bytes::from("v")))).await;
-    fixture.restore_partition("b", &old, source).await;
-    let partition = Partitioning::new(PARTITIONS.into()).unwrap().partition_for_key(&"k".into()).0;
-
-    let full = fixture.back_up_partition("full", "source", partition, None).await;
-    let same = fixture.back_up_partition("same", "source", partition, Some(&full)).await;
+    let put = Operation::Put { value: Bytes::from("v"), ttl: None };
+    let version = execute_operation(node, "default", "k", put).await.receipt.version;
+    let partition = partition_of("k").0;
+    let full = fixture.back_up_partition("full", "default", partition, None).await;
+    let same = fixture.back_up_partition("same", "default", partition, Some(&full)).await;
     let expire = Operation::Expire(Ttl::After(Duration::from_secs(3600)));
-    let changed = execute_operation(node, "source", "k", expire).await;
-    let later = fixture.back_up_partition("later", "source", partition, Some(&same)).await;
+    execute_operation(node, "default", "k", expire).await;
+    let later = fixture.back_up_partition("later", "default", partition, Some(&same)).await;
     assert_eq!([full.rows, same.rows, later.rows], [1, 0, 1]);
 
-    fixture.restore_partition("full", &full, copy).await;
-    fixture.restore_partition("later", &later, copy).await;
-    let restored = execute_operation(node, "copy", "k", Operation::Get { one: false }).await;
-    assert_eq!(restored.receipt.version, Some(version));
-    assert!(restored.receipt.expires_at.is_some());
-    assert_eq!(restored.receipt.expires_at, changed.receipt.expires_at);
+    let rows = fixture.read_rows(&[("full", &full), ("same", &same), ("later", &later)]).await;
+    let row = &rows[&Key::from("k")];
+    assert_eq!(Some(row.version), version);
+    assert!(row.expires_at.is_some());
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restore_is_charged_to_the_throttled_rate_limit() {
-    const BYTES: usize = 4096;
-    for mode in [Mode::Quorum, Mode::Strong] {
-        let fixture =
-            BackupFixture::with_config(|config| config.transfer_bytes_per_second = 1).await;
-        let worker = fixture.backup_worker();
-        let id = fixture.create_keyspace("copy", mode, MergeStrategy::Lww).await;
-        if mode == Mode::Strong {
-            worker.wait_for_shard_capacity(GroupId::new(id, PartitionId(0)), BYTES).await;
-        } else {
-            let version =
-                Version { timestamp: Timestamp::from_wall_ms(1), incarnation: Incarnation(1) };
-            let record = RowData::new(version, Some(Bytes::from(vec![7; BYTES])));
-            let part = fixture.write_part(&record).await;
-            fixture.restore_partition("b", &part, id).await;
-        }
-        assert!(worker.rate.wait_until_ready().now_or_never().is_none(), "{mode:?}");
-        fixture.node.stop().await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn concurrent_write_in_the_base_survives_a_floor_that_rises_between_two_pages() {
+async fn rows_keep_the_floor_under_which_they_were_read_if_it_rises_between_two_pages() {
     let fixture = BackupFixture::with_config(|config| {
         config.hints.window = Duration::from_secs(4);
         config.anti_entropy.reap_after = Duration::from_secs(5);
     })
     .await;
     let worker = fixture.backup_worker();
-    let merge = MergeStrategy::Record;
-    let source = fixture.create_keyspace("source", Mode::Quorum, merge).await;
-    let copy = fixture.create_keyspace("copy", Mode::Quorum, merge).await;
-    let partition = Partitioning::new(PARTITIONS.into()).unwrap().partition_for_key(&"k".into());
+    let source = fixture.create_keyspace("source", Mode::Quorum, MergeStrategy::Record).await;
+    let partition = partition_of("k");
     for key in ["k", "{k}next"] {
         let increment = Operation::Increment { by: 4, bounds: Default::default(), ttl: None };
         execute_operation(&fixture.node, "source", key, increment).await;
@@ -655,49 +424,21 @@ async fn concurrent_write_in_the_base_survives_a_floor_that_rises_between_two_pa
         sources: sources.clone(),
         unreplicated_through: None,
     };
-    let part = BackupPart { since: Some(0), through: u64::MAX, ..BackupPart::default() };
-    let mut writer = fixture.part_writer("later", part).await;
-    let location = (source, partition);
-    assert_eq!(worker.copy_changes(location, &page("k"), &mut writer).await.unwrap(), None);
-    let floor = worker.read_reap_floor(partition).await.unwrap();
+    let task = TaskWriter::new(worker, fixture.repository().await, "later");
+    let mut writer = new_part_writer(&task);
+    let survey = OwnerSurvey::new(worker, &[]);
+    let copy = QuorumCopy { worker, survey: &survey, location: (source, partition) };
+    assert_eq!(copy.copy_changes(&page("k"), &mut writer).await.unwrap(), None);
+    let floor = copy.read_reap_floor().await.unwrap();
     let rise = worker.ownership.topology.wait_until(|it| it.reap_floor(partition).at > floor);
     tokio::time::timeout(TIMEOUT, rise).await.unwrap();
-    assert_eq!(worker.copy_changes(location, &page("{k}next"), &mut writer).await.unwrap(), None);
-    writer.flush_chunk(Table::Keys).await.unwrap();
-    writer.finish_bundle().await.unwrap();
+    assert_eq!(copy.copy_changes(&page("{k}next"), &mut writer).await.unwrap(), None);
+    writer.finish().await.unwrap();
+    task.store_pack(Vec::new()).await.unwrap();
 
-    // The base has an increment that had not reached the source when the first page was read.
-    let dot = Version { timestamp: Timestamp(floor.0 + 1), incarnation: Incarnation(1) };
-    let increment = FieldOperation { field: Bytes::new(), action: FieldAction::Increment(3) };
-    let row = CrdtRow::default().with_change(merge, dot, CrdtChange::Fields(vec![increment]), None);
-    let base = fixture.write_part(&row.to_record().unwrap()).await;
-    fixture.restore_partition("b", &base, copy).await;
-    fixture.restore_partition("later", &writer.part, copy).await;
-    assert_eq!(read_value(&fixture.node, "copy", "k").await.unwrap(), "7");
-    fixture.node.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn base_row_that_is_dated_after_the_start_of_the_next_backup_merges_with_its_row() {
-    let fixture = BackupFixture::new().await;
-    let merge = MergeStrategy::Record;
-    let copy = fixture.create_keyspace("copy", Mode::Quorum, merge).await;
-    let now_ms = fixture.backup_worker().ownership.env.wall_ms();
-    let ago = |ms: u64| Timestamp::from_wall_ms(now_ms - ms);
-    let counter = |timestamp, writer, by| {
-        let dot = Version { timestamp, incarnation: Incarnation(writer) };
-        let increment = FieldOperation { field: Bytes::new(), action: FieldAction::Increment(by) };
-        let change = CrdtChange::Fields(vec![increment]);
-        CrdtRow::default().with_change(merge, dot, change, None).to_record().unwrap()
-    };
-    let base = fixture.write_part(&counter(ago(100), 1, 3)).await;
-    let mut later = fixture.write_part(&counter(ago(300), 2, 4)).await;
-    later.since = Some(ago(400).0);
-    later.through = ago(200).0;
-    later.chunks[0].reap_floor = Some(Timestamp::default());
-    fixture.restore_partition("b", &base, copy).await;
-    fixture.restore_partition("b", &later, copy).await;
-    assert_eq!(read_value(&fixture.node, "copy", "k").await.unwrap(), "7");
+    let batches = fixture.read_batches(&[("later", &writer.part)]).await;
+    let floors: Vec<Timestamp> = batches.iter().map(|batch| batch.reap_floor.unwrap()).collect();
+    assert!(matches!(floors[..], [first, second] if first <= floor && floor < second), "{floors:?}");
     fixture.node.stop().await;
 }
 
@@ -762,32 +503,47 @@ async fn quorum_partition_is_copied_in_full_if_the_journal_cannot_be_used() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn part_with_many_chunks_has_few_entries_and_is_restored_in_order() {
+async fn part_with_many_chunks_has_few_entries_and_is_read_in_order_from_any_position() {
     let fixture = BackupFixture::new().await;
-    let into = fixture.create_keyspace("copy", Mode::Strong, MergeStrategy::Lww).await;
-    let mut writer = fixture.part_writer("b", BackupPart::default()).await;
-    // Each chunk has a later value of the same key.
-    for number in 0..6_u8 {
-        let value = Some(Bytes::from(vec![number]));
-        let record =
-            StoredValue { modified: Revision(1), value, ..StoredValue::default() }.to_record();
-        writer.add_row(Table::Keys, &Key::from("k"), &record).await.unwrap();
+    let worker = fixture.backup_worker();
+    let repository = fixture.repository().await;
+    let task = TaskWriter::new(worker, repository.clone(), "b");
+    let mut writer = new_part_writer(&task);
+    // Each chunk has two batches of one row.
+    let value = Bytes::from(vec![7; 1 << 20]);
+    let row = |number: u32| {
+        (Key::from(number.to_string()), RowData::new(Version::NONE, Some(value.clone())))
+    };
+    for number in 0..5 {
+        writer.add_rows(Table::Keys, &[row(2 * number), row(2 * number + 1)]).await.unwrap();
         writer.flush_chunk(Table::Keys).await.unwrap();
     }
-    writer.finish_bundle().await.unwrap();
-    let PartitionBackupWriter { part, repository, .. } = writer;
-    assert_eq!(part.chunks.len(), 3);
-    assert_eq!(repository.store.list("b/").unwrap().len(), 3);
-    assert_eq!(fixture.restore_partition("b", &part, into).await, 6);
-    assert_eq!(read_value(&fixture.node, "copy", "k").await, Some(Bytes::from(vec![5])));
+    writer.finish().await.unwrap();
+    task.store_pack(Vec::new()).await.unwrap();
+    assert_eq!(writer.part.chunks.len(), 3);
+    assert_eq!(repository.store.list("b/").unwrap().len(), 2, "the pack and one bundle");
+
+    let chain = fixture.chain(&[("b", &writer.part)]).await;
+    let mut cursor = ChunkCursor::new(worker, &repository, &chain, Table::Keys);
+    let mut positions = Vec::new();
+    for number in 0..10 {
+        positions.push((number, cursor.position()));
+        assert!(cursor.next_batch().await.unwrap().unwrap().rows == [row(number)], "{number}");
+    }
+    assert!(cursor.next_batch().await.unwrap().is_none());
+    for (number, position) in positions.into_iter().rev() {
+        cursor.seek(position);
+        assert!(cursor.next_batch().await.unwrap().unwrap().rows == [row(number)], "{number}");
+    }
     fixture.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_bundle_is_followed_by_another() {
     let fixture = BackupFixture::new().await;
-    let mut writer = fixture.part_writer("b", BackupPart::default()).await;
-    let record = RowData::new(Version::NONE, None);
+    let task = TaskWriter::new(fixture.backup_worker(), fixture.repository().await, "b");
+    let mut writer = new_part_writer(&task);
+    let rows = [(Key::from("k"), RowData::new(Version::NONE, None))];
     for number in 0..5 {
         // Repeat the first bundled chunk, which is faster than syncing a thousand files.
         if number == 3 {
@@ -795,16 +551,13 @@ async fn full_bundle_is_followed_by_another() {
             writer.bundled.resize(MAX_BUNDLED_CHUNKS - 1, first);
             writer.part.rows += MAX_BUNDLED_CHUNKS as u64 - 2;
         }
-        writer.add_row(Table::Keys, &Key::from("k"), &record).await.unwrap();
+        writer.add_rows(Table::Keys, &rows).await.unwrap();
         writer.flush_chunk(Table::Keys).await.unwrap();
     }
-    writer.finish_bundle().await.unwrap();
-    let PartitionBackupWriter { part, repository, .. } = writer;
-    let count = |entry: &BackupChunk| repository.resolve_chunks("b", entry).unwrap().len();
-    let counts: Vec<usize> = part.chunks.iter().map(count).collect();
-    assert_eq!(counts, [1, 1, MAX_BUNDLED_CHUNKS, 1]);
-    assert!(part.is_consistent());
-    repository.verify_part("b", &part).unwrap();
+    writer.finish().await.unwrap();
+    let counts: Vec<u64> = writer.part.chunks.iter().map(|entry| entry.rows).collect();
+    assert_eq!(counts, [1, 1, MAX_BUNDLED_CHUNKS as u64, 1]);
+    assert!(writer.part.is_consistent());
     fixture.node.stop().await;
 }
 
