@@ -99,6 +99,11 @@ impl Default for LagMonitor {
 }
 
 impl LagMonitor {
+    /// Lifts the throttling at once, because the node has no clients that it could protect.
+    pub fn on_idle(&mut self) {
+        self.factor = ThrottleFactor::UNTHROTTLED;
+    }
+
     /// Records one sample of scheduler lag. Returns whether the sample was late.
     pub fn on_lag_sample(&mut self, lag: Duration) -> bool {
         let is_late = lag > self.threshold;

@@ -102,12 +102,6 @@ pub(crate) enum BackupJobError {
          {keyspace:?}"
     )]
     IncompatibleRow { key: Key, keyspace: String },
-    /// `nodes` lists the names of the owners that are down.
-    #[error(
-        "cannot restore the deletes of an incremental backup: they need all replicas of keyspace \
-         {keyspace:?}, but these nodes are down: {nodes}; restart or remove them"
-    )]
-    OwnersDown { keyspace: String, nodes: String },
     #[error("cannot decode the backed-up record of {key:?}: {cause}")]
     UndecodableRecord { key: Key, cause: Box<dyn std::error::Error + Send + Sync> },
     #[error("cannot restore: the backed-up collection at {key:?} is corrupt; use another backup")]

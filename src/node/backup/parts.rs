@@ -19,7 +19,7 @@ use coterie_backup::manifest::{BackupChunk, BackupPart, JournalPositions};
 use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::cluster::system::lifecycle::Access;
-use coterie_core::types::{GroupId, KeyspaceId, KeyspacePartition};
+use coterie_core::types::{GroupId, KeyspaceId, KeyspacePartition, Revision};
 use futures_util::stream::{self, StreamExt};
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +35,9 @@ use crate::topology::Topology;
 /// Maximum number of parts that one task has started. Those that hold no permit for rows only wait
 /// for one, or for the other replicas of their shard.
 const MAX_PARTS_IN_FLIGHT: usize = 8;
+
+/// Maximum number of shards in which one task commits a hold at the same time.
+const MAX_HOLDS_IN_FLIGHT: usize = 64;
 
 /// What all parts of a task have in common.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -150,6 +153,7 @@ impl WriteTask<'_> {
         let state = self.worker.fetch_system_state().await?;
         let histories = current_histories(&state, requests);
         let mut written = Vec::new();
+        let mut holds = Vec::new();
         for (request, outcome) in requests.iter().zip(&mut outcomes) {
             let PartOutcome::Written(part) = &*outcome else { continue };
             let error = match histories.get(&request.location.0) {
@@ -161,6 +165,11 @@ impl WriteTask<'_> {
                 }
                 Some(_) => {
                     written.push(BackupPart::clone(part));
+                    let (id, shard) = request.location;
+                    if state.keyspace(id).is_some_and(|keyspace| keyspace.mode == Mode::Strong) {
+                        let copy = self.shard_copy(GroupId::new(id, shard));
+                        holds.push(copy.hold_tombstones(self.destination, Revision(part.through)));
+                    }
                     continue;
                 }
             };
@@ -175,7 +184,14 @@ impl WriteTask<'_> {
             self.writer.store_pack(written).await?;
             self.worker.ownership.replica.metrics.backup_bytes.inc_by(bytes);
         }
+        // The holds are committed together and last, so that they share their syncs. To the other
+        // replicas they also look like client writes, which would throttle the copies there.
+        stream::iter(holds).buffer_unordered(MAX_HOLDS_IN_FLIGHT).collect::<()>().await;
         Ok(outcomes)
+    }
+
+    fn shard_copy(&self, group: GroupId) -> ShardCopy<'_> {
+        ShardCopy { worker: self.worker, options: self.options, group }
     }
 
     async fn write_part(&self, request: &PartRequest) -> PartOutcome {
@@ -247,9 +263,8 @@ impl WriteTask<'_> {
                 Box::pin(copy.run(keyspace, base, &request.journal_ends, writer)).await
             }
             Mode::Strong => {
-                let group = GroupId::new(location.0, location.1);
-                let copy = ShardCopy { worker, options: self.options, group };
-                Box::pin(copy.run(self.destination, base, writer)).await
+                let copy = self.shard_copy(GroupId::new(location.0, location.1));
+                Box::pin(copy.run(base, writer)).await
             }
         }
     }

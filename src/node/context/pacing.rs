@@ -31,6 +31,10 @@ const BURST: Duration = Duration::from_millis(100);
 /// How long after its arrival a client request is assumed to be in progress.
 const CLIENT_REQUEST_TIME: Duration = Duration::from_millis(10);
 
+/// How long after its last client request a node counts as idle. Without this shortcut, work on an
+/// idle node would take four seconds to reach its full rate.
+const QUIET_TIME: Duration = Duration::from_millis(250);
+
 /// The bytes per second of work that has no configured rate, at a throttle factor of 1/2. At a
 /// factor of `f`, the rate is `f / (1 - f)` times this, so unthrottled work has no limit.
 const RATE_AT_HALF_FACTOR: u64 = 16 << 20;
@@ -87,6 +91,10 @@ impl BackgroundPacer {
             self.wakeup.notify_one();
         }
         state.active_until = now + IDLE_TIMEOUT;
+        let quiet_at = Moment(self.serving_until_ms.load(Ordering::Relaxed) * 1000) + QUIET_TIME;
+        if now >= quiet_at {
+            state.lag.on_idle();
+        }
         state.lag.factor()
     }
 
@@ -223,7 +231,7 @@ mod tests {
             block_runtime(&pacing, LAG_SAMPLE_INTERVAL * 4);
             pacing.on_client_request(pacing.env.now());
             tokio::task::yield_now().await;
-            pacing.throttle_factor();
+            pacing.state.lock().active_until = pacing.env.now() + IDLE_TIMEOUT;
         }
         assert!(pacing.peek_throttle_factor() < Some(first), "{:?}", pacing.peek_throttle_factor());
         let percent = (pacing.metrics.background_throttle_ratio.get() * 100.0).round() as u64;
@@ -247,6 +255,14 @@ mod tests {
             pacing.state.lock().lag.factor().percent()
         });
         assert_eq!(percents, [100, 7, 100]);
+    }
+
+    #[tokio::test]
+    async fn work_starts_at_its_full_rate_only_on_a_node_without_clients() {
+        let [busy, idle] = [new_pacer(), new_pacer()];
+        busy.on_client_request(busy.env.now() + Duration::from_secs(3600));
+        idle.env.sleep_until(idle.env.now() + QUIET_TIME).await;
+        assert_eq!([busy, idle].map(|pacing| pacing.throttle_factor().percent()), [13, 100]);
     }
 
     #[test]

@@ -49,17 +49,6 @@ impl ShardCopy<'_> {
     /// Copies the shard: only its changes since `base` if possible. Fails unless this node leads it.
     pub(super) async fn run(
         &self,
-        destination: &str,
-        base: Option<&BackupPart>,
-        writer: &mut PartWriter<'_>,
-    ) -> Result<(), BackupJobError> {
-        self.copy_rows(base, writer).await?;
-        self.hold_tombstones(destination, Revision(writer.part.through)).await;
-        Ok(())
-    }
-
-    async fn copy_rows(
-        &self,
         base: Option<&BackupPart>,
         writer: &mut PartWriter<'_>,
     ) -> Result<(), BackupJobError> {
@@ -187,7 +176,7 @@ impl ShardCopy<'_> {
 
     /// Makes a shard keep the tombstones above the revision `above`, which the next incremental
     /// backup to `destination` needs. A failure only makes that backup a full one.
-    async fn hold_tombstones(&self, destination: &str, above: Revision) {
+    pub(super) async fn hold_tombstones(self, destination: &str, above: Revision) {
         let group = self.group;
         let hash = Sha256::digest(destination.as_bytes()).0;
         let holder = hash.into_iter().take(8).fold(0, |sum, byte| (sum << 8) | u64::from(byte));
