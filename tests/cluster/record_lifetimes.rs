@@ -126,10 +126,14 @@ fn restore_does_not_merge_a_forgotten_key_into_its_successor() {
     run_expecting_success(node, "keyspace drop r --yes");
     run_expecting_success(node, "keyspace create r --merge record -n 1");
     run(node, "update user --add roles=guest --incr credit=1");
-    run(node, &format!("restore {} --overwrite", destination.display()));
+    run(node, &format!("restore {} --missing", destination.display()));
     let user = read(node, "user");
     assert_eq!(user["fields"], json!({ "roles": ["guest"], "credit": 1 }));
     assert_eq!(user["expires_at_ms"], Value::Null);
+    run(node, &format!("restore {} --overwrite --yes", destination.display()));
+    let user = read(node, "user");
+    assert_eq!(user["fields"], json!({ "roles": ["admin"], "credit": 100 }));
+    assert!(user["expires_at_ms"].is_u64(), "{user}");
 }
 
 #[test]

@@ -1,4 +1,7 @@
-//! Restores as clients see them: availability of the keyspace, watches and grants.
+//! Restores as clients see them: the keys, the availability of the keyspace, watches and grants.
+
+mod handover;
+mod mistakes;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -40,15 +43,22 @@ fn hide_chunk(destination: &str) -> (PathBuf, PathBuf) {
     (hidden, chunk)
 }
 
+/// Flips all bits of one chunk file. A restore then fails only after it has started.
+fn invert_chunk(destination: &str) {
+    let chunk = chunk_files(Path::new(destination)).remove(0);
+    let bytes = fs::read(&chunk).expect("read");
+    fs::write(chunk, Vec::from_iter(bytes.iter().map(|byte| !byte))).expect("written");
+}
+
 #[test]
 fn keyspace_serves_no_client_until_its_restore_is_complete() {
     let cluster = Cluster::start_with(3, &["--partitions=4"]);
     let node = &cluster.nodes[0];
     let path = back_up_orders(&cluster);
     run_expecting_success(node, "keyspace drop orders --yes");
-    let (hidden, chunk) = hide_chunk(&path);
+    invert_chunk(&path);
     let restore = format!("restore {path} -k orders");
-    run_expecting_failure(node, &restore, "run the same command again to resume");
+    run_expecting_failure(node, &restore, "run the same command again");
     for node in &cluster.nodes {
         let replies = [
             node.put("/v1/kv/orders/k0", "new"),
@@ -62,7 +72,7 @@ fn keyspace_serves_no_client_until_its_restore_is_complete() {
         }
     }
 
-    fs::rename(hidden, chunk).expect("moved");
+    invert_chunk(&path);
     run_expecting_success(node, &restore);
     for (number, node) in (0..KEYS).zip(cluster.nodes.iter().cycle()) {
         assert_eq!(run_expecting_success(node, &format!("get k{number} -k orders")), "old");
@@ -79,20 +89,51 @@ fn unusable_backup_does_not_leave_a_keyspace_unavailable() {
     let path = back_up_orders(&cluster);
     let (hidden, chunk) = hide_chunk(&path);
 
-    // A keyspace that is in use is not touched unless the whole backup is readable.
+    // A keyspace that is in use is not touched if a file is missing, and reopens if one is corrupt.
     run_expecting_success(node, "put k0 new -k orders");
     let overwrite = format!("restore {path} -k orders --overwrite");
     run_expecting_failure(node, &overwrite, "nothing was restored");
-    assert_eq!(run_expecting_success(node, "get k0 -k orders"), "new");
+    fs::rename(hidden, chunk).expect("moved");
+    invert_chunk(&path);
+    run_expecting_failure(node, &overwrite, "is incomplete");
+    run_expecting_success(node, "put k1 new -k orders");
+    run_expecting_success(node, "restore --abort -k orders");
+    for key in ["k0", "k1"] {
+        assert_eq!(run_expecting_success(node, &format!("get {key} -k orders")), "new");
+    }
 
-    // After an abort, the keyspace serves clients, so the restore can no longer be resumed.
+    // An abort frees the name.
     let restore = format!("restore {path} -k orders --into copy");
     run_expecting_failure(node, &restore, "is incomplete");
     run_expecting_success(node, "restore --abort -k copy");
-    run_expecting_success(node, "put k0 new -k copy");
-    fs::rename(hidden, chunk).expect("moved");
+    run_expecting_success(node, "keyspace create copy --mode strong");
+    invert_chunk(&path);
     run_expecting_failure(node, &restore, "the keyspace already exists");
-    assert_eq!(run_expecting_success(node, "get k0 -k copy"), "new");
+    run_expecting_failure(node, "get k0 -k copy", "not found");
+}
+
+#[test]
+fn lack_of_space_for_the_second_copy_is_reported_before_anything_starts() {
+    let cluster = Cluster::start_with(3, &["--partitions=4"]);
+    let [node, full, _] = &cluster.nodes[..] else { unreachable!("three nodes") };
+    let path = back_up_orders(&cluster);
+    run_expecting_success(node, "put k0 new -k orders");
+    run_expecting_success(full, "config set disk-reserve 100000TiB");
+    let restore = format!("restore {path} -k orders");
+    for command in [
+        format!("{restore} --into copy"),
+        format!("{restore} --replace"),
+        format!("{restore} --missing"),
+        "keyspace alter orders --shards 2 --yes".to_owned(),
+    ] {
+        run_expecting_failure(node, &command, "nothing was changed: node n2 needs about");
+        let status = node.status().expect("the node is up").to_string();
+        assert!(!status.contains("orders~") && !status.contains("copy"), "{command}: {status}");
+        assert_eq!(run_expecting_success(node, "get k0 -k orders"), "new");
+    }
+    run_expecting_success(full, "config set disk-reserve 1MiB");
+    run_expecting_success(node, &format!("{restore} --replace"));
+    assert_eq!(run_expecting_success(node, "get k0 -k orders"), "old");
 }
 
 /// Watches `orders` from `token`, and calls `action` once the watch exists. Returns the first
@@ -230,13 +271,11 @@ fn backup_of_one_keyspace_does_not_hide_the_backup_of_all() {
     };
     let (hidden, chunk) = hide_chunk(&path);
     run_expecting_success(node, &format!("backup create {path} -k default --name partial"));
-    assert_verification_fails("rows/orders");
+    assert_verification_fails("rows/pack");
     fs::rename(hidden, chunk).expect("moved");
     run_expecting_success(node, &format!("backup verify {path}"));
 
     let next =
         run_expecting_success(node, &format!("backup create {path} --incremental --name next"));
     assert_eq!(next, "wrote next\n", "no row has changed");
-    fs::remove_file(Path::new(&path).join("next/users.json")).expect("removed");
-    assert_verification_fails("users.json");
 }

@@ -68,6 +68,8 @@ pub(crate) enum Fault {
     Destroy { machine: usize },
     /// A machine's node receives no Raft messages, and therefore no ring updates.
     DropRaftMessages { machine: usize },
+    /// A machine's node receives no messages of the system group. Its other groups keep working.
+    DropSystemMessages { machine: usize },
 }
 
 /// The number of fault kinds that every run can choose from. It excludes the kinds that affect only
@@ -234,7 +236,7 @@ impl Fault {
             | Fault::Alter { .. }
             | Fault::AlterReplicas { .. }
             | Fault::AlterStrong { .. } => BTreeSet::new(),
-            Fault::DropRaftMessages { machine } => {
+            Fault::DropRaftMessages { machine } | Fault::DropSystemMessages { machine } => {
                 BTreeSet::from([FaultResource::RaftInbox(*machine)])
             }
             Fault::TransferLeadership { .. } | Fault::MoveReplicas { .. } => BTreeSet::new(),
@@ -276,6 +278,9 @@ impl Fault {
             }
             Fault::Join { machine } => cluster.start_node(*machine),
             Fault::DropRaftMessages { machine } => cluster.network.set_raft_blocked(*machine, true),
+            Fault::DropSystemMessages { machine } => {
+                cluster.network.set_system_group_blocked(*machine, true);
+            }
             Fault::Leave { machine } => {
                 tokio::spawn(request_leave(cluster.clone(), *machine));
             }
@@ -338,6 +343,9 @@ impl Fault {
             }
             Fault::DropRaftMessages { machine } => {
                 cluster.network.set_raft_blocked(*machine, false)
+            }
+            Fault::DropSystemMessages { machine } => {
+                cluster.network.set_system_group_blocked(*machine, false);
             }
             Fault::TransferLeadership { .. }
             | Fault::MoveReplicas { .. }

@@ -50,6 +50,7 @@ mod reaping;
 mod records;
 mod regions;
 mod requests;
+mod restores;
 mod run;
 mod scenario;
 mod scheduler;
@@ -72,6 +73,10 @@ use scenario::SecurityFeatures;
 
 /// The number of seeds that `fresh_seeds_pass` runs, unless `COTERIE_SIM_SEEDS` is set.
 const FRESH_SEEDS: u64 = 4;
+
+/// The number of seeds that `restores_match_their_model` runs, unless `COTERIE_SIM_RESTORE_SEEDS` is
+/// set.
+const RESTORE_SEEDS: u64 = 40;
 
 /// The number of seeds within which [`assert_bug_is_caught`] must detect a planted bug. A planted
 /// bug is a deliberate bug that is enabled to verify that the invariant checks find it.
@@ -219,14 +224,16 @@ fn config_for_seed(seed: u64) -> RunConfig {
         SecurityFeatures::for_seed(seed, number_from_env_var("COTERIE_SIM_SECURE") != Some(0));
     let name = std::env::var("COTERIE_SIM_KIND");
     let kind = name.map_or(Some(RunKind::for_seed(seed)), |name| RunKind::from_name(&name));
-    let kind = kind.expect("COTERIE_SIM_KIND must be quorum, strong, ring, regions or operations");
+    let kind = kind.expect("COTERIE_SIM_KIND must be quorum, strong, ring, regions, operations or restores");
     let leases = number_from_env_var("COTERIE_SIM_LEASES") != Some(0);
     let default_threads = || SimRng::new(seed).fork("threads").chance(500);
     let multiple_raft_drivers =
         number_from_env_var("COTERIE_SIM_THREADS").map_or_else(default_threads, |value| value != 0);
     let node_bug = std::env::var("COTERIE_SIM_BUG").ok().map(|name| {
-        let mut bugs = planted::OPERATOR_BUGS.iter().map(|(bug, ..)| *bug);
-        bugs.find(|bug| format!("{bug:?}") == name).expect("COTERIE_SIM_BUG is in OPERATOR_BUGS")
+        let operator_bugs = planted::OPERATOR_BUGS.iter().map(|(bug, ..)| *bug);
+        let mut bugs = operator_bugs.chain(planted::RESTORE_BUGS.iter().map(|(bug, _)| *bug));
+        let bug = bugs.find(|bug| format!("{bug:?}") == name);
+        bug.expect("COTERIE_SIM_BUG is in OPERATOR_BUGS or RESTORE_BUGS")
     });
     let default_feeds = || node_bug.is_none() && SimRng::new(seed).fork("feeds").chance(250);
     let feeds =
@@ -311,6 +318,29 @@ fn operator_actions_reveal_known_bugs() {
     let missed = bugs.iter().zip(are_caught).filter(|(_, is_caught)| !is_caught);
     let missed: Vec<_> = missed.map(|((bug, ..), _)| bug).collect();
     assert!(missed.is_empty(), "not caught in {MAX_RUNS_PER_OPERATOR_BUG} runs: {missed:?}");
+}
+
+#[test]
+#[cfg_attr(not(feature = "full-simulation"), ignore = "slow; run by cargo xtask ci")]
+fn restores_match_their_model() {
+    let config = |seed| RunConfig { kind: RunKind::Restores, ..config_for_seed(seed) };
+    let count = number_from_env_var("COTERIE_SIM_RESTORE_SEEDS").unwrap_or(RESTORE_SEEDS);
+    let base = number_from_env_var("COTERIE_SIM_BASE").unwrap_or(0);
+    assert_seeds_pass("fresh", &Vec::from_iter((base..base + count).map(config)));
+}
+
+#[test]
+#[ignore = "slow; run by cargo xtask extended"]
+fn planted_restore_bugs_are_caught() {
+    let mut bugs = planted::RESTORE_BUGS.to_vec();
+    bugs.retain(|(bug, _)| config_for_seed(0).node_bug.is_none_or(|selected| selected == *bug));
+    map_in_parallel(&bugs, |(bug, invariant)| {
+        assert_bug_is_caught(bug, &[invariant], |seed| RunConfig {
+            kind: RunKind::Restores,
+            node_bug: Some(*bug),
+            ..strong_keyspace_run_config(seed)
+        });
+    });
 }
 
 #[test]

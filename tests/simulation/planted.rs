@@ -265,7 +265,6 @@ const STALE_LOCAL_READ_INVARIANTS: &[&str] =
 /// Bugs that operator actions reveal, each with the invariant that should detect it, and an action
 /// that it needs. The search skips the seeds without that action.
 pub(crate) const OPERATOR_BUGS: &[(NodePlanted, &str, Action)] = &[
-    (NodePlanted::AbsenceProvesDeletion, KEYS_SURVIVE, Action::RestoreAndChangeRing),
     (NodePlanted::RolledBackRowsServed, KEYS_SURVIVE, Action::RollBackNode),
     (NodePlanted::RollbackErasesRows, KEYS_SURVIVE, Action::RollBackCluster),
     (NodePlanted::RolledBackRowsKept, KEYS_SURVIVE, Action::RollBackNode),
@@ -284,6 +283,22 @@ pub(crate) const OPERATOR_BUGS: &[(NodePlanted, &str, Action)] = &[
     ),
 ];
 
+/// Bugs that runs of the kind `restores` reveal, each with the invariant that should detect it. The
+/// bugs that need a specific order of events have directed tests instead.
+pub(crate) const RESTORE_BUGS: &[(NodePlanted, &str)] = &[
+    (NodePlanted::FillSourceWritable, SWAPS_MATCH),
+    (NodePlanted::AccessNotConfirmed, SWAPS_MATCH),
+    (NodePlanted::SwapBeforeLoad, SWAPS_MATCH),
+    (NodePlanted::ChainNotMerged, SWAPS_MATCH),
+    (NodePlanted::FillKeepsVersions, SWAPS_MATCH),
+    (NodePlanted::PreferredSourceLoses, SWAPS_MATCH),
+    (NodePlanted::PreparedTransactionsNotAwaited, SWAPS_MATCH),
+    (NodePlanted::LoadOverwrites, SWAPS_MATCH),
+    (NodePlanted::OpenWithoutRaising, SWAPS_MATCH),
+    (NodePlanted::OpenWithoutRaising, invariants::versions_increase_across_swaps::NAME),
+];
+
+const SWAPS_MATCH: &str = invariants::swaps_match_their_commands::NAME;
 const KEYS_SURVIVE: &str = invariants::keys_survive_operations::NAME;
 const STOP_IS_SAFE: &str = invariants::permitted_stop_keeps_keyspaces_writable::NAME;
 const READINESS: &str = invariants::readiness_is_accurate::NAME;

@@ -39,6 +39,8 @@ pub(crate) struct RaftObserver {
     node_logs: Mutex<BTreeMap<NodeId, Arc<Mutex<GroupLogs>>>>,
     /// The lowest ID of the keyspaces that may be dropped during the run.
     first_droppable: Mutex<Option<KeyspaceId>>,
+    /// The ID above which all keyspaces may be dropped.
+    last_permanent: Mutex<Option<KeyspaceId>>,
     /// Further keyspaces that may be dropped.
     droppable: Mutex<BTreeSet<KeyspaceId>>,
     is_suspended: AtomicBool,
@@ -79,6 +81,7 @@ impl RaftObserver {
             mismatches: Mutex::default(),
             node_logs: Mutex::default(),
             first_droppable: Mutex::default(),
+            last_permanent: Mutex::default(),
             droppable: Mutex::default(),
             is_suspended: AtomicBool::default(),
             corrupted_nodes: Mutex::default(),
@@ -120,6 +123,14 @@ impl RaftObserver {
         self.droppable.lock().insert(keyspace);
     }
 
+    /// Like [`RaftObserver::expect_drops_from`], for the keyspaces that have no groups yet. A restore
+    /// that starts over drops the keyspace that it was filling.
+    pub(crate) fn expect_drops_of_new_keyspaces(&self) {
+        let groups = self.observed_groups().into_iter().filter(|group| *group != GroupId::SYSTEM);
+        let last = groups.map(|group| group.keyspace).max().unwrap_or(KeyspaceId::DEFAULT);
+        self.last_permanent.lock().get_or_insert(last);
+    }
+
     /// Stops checking the Raft invariants, which assume that no disk is rolled back.
     pub(crate) fn suspend_checks(&self) {
         self.is_suspended.store(true, SeqCst);
@@ -133,6 +144,7 @@ impl RaftObserver {
     fn is_exempt(&self, group: GroupId) -> bool {
         let first = *self.first_droppable.lock();
         let may_be_dropped = first.is_some_and(|first| group.keyspace >= first)
+            || self.last_permanent.lock().is_some_and(|last| group.keyspace > last)
             || self.droppable.lock().contains(&group.keyspace);
         self.is_suspended.load(SeqCst) || group != GroupId::SYSTEM && may_be_dropped
     }

@@ -35,7 +35,7 @@ use crate::scenario::{Scenario, SecurityFeatures, StrongScenario};
 use crate::siblings::SiblingOp;
 use crate::strong::{self, StrongObservations, StrongRecorders};
 use crate::workload::{self, LastWriteWinsClient, Request, Workload};
-use crate::{crdt_workload, keyspaces, listing, records, siblings};
+use crate::{crdt_workload, keyspaces, listing, records, restores, siblings};
 
 /// The interval at which conditions are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -68,11 +68,19 @@ pub(crate) enum RunKind {
     Regions,
     /// An operator backs up, restores, changes the ring, restarts nodes and rolls back disks.
     Operations,
+    /// An operator replaces a keyspace in every possible way, with faults around each command.
+    Restores,
 }
 
 impl RunKind {
-    pub(crate) const ALL: [RunKind; 5] =
-        [RunKind::Quorum, RunKind::Strong, RunKind::Ring, RunKind::Regions, RunKind::Operations];
+    pub(crate) const ALL: [RunKind; 6] = [
+        RunKind::Quorum,
+        RunKind::Strong,
+        RunKind::Ring,
+        RunKind::Regions,
+        RunKind::Operations,
+        RunKind::Restores,
+    ];
 
     /// Returns the kind of run that `seed` selects when no kind is specified.
     pub(crate) fn for_seed(seed: u64) -> RunKind {
@@ -94,6 +102,7 @@ impl RunKind {
             RunKind::Ring => "ring",
             RunKind::Regions => "regions",
             RunKind::Operations => "operations",
+            RunKind::Restores => "restores",
         }
     }
 
@@ -174,7 +183,10 @@ fn install_panic_recorder() {
 }
 
 fn run_on_this_thread(config: RunConfig, trace: Arc<Trace>) -> RunReport {
-    let mut evidence = run_in_virtual_time(simulate(config, trace.clone()));
+    let mut evidence = match config.kind {
+        RunKind::Restores => run_in_virtual_time(restores::simulate(config, trace.clone())),
+        _ => run_in_virtual_time(simulate(config, trace.clone())),
+    };
     evidence.panics = PANICS.take();
     let violations = invariants::check_all_invariants(&evidence);
     RunReport { config, hash: trace.hash(), counts: trace.counts(), violations }

@@ -79,6 +79,7 @@ impl Scenario {
             RunKind::Ring => generate_ring_change_scenario(rng),
             RunKind::Regions => regions::scenario::generate(rng),
             RunKind::Operations => operations::scenario::generate(rng),
+            RunKind::Restores => unreachable!("such a run plans the faults of each round"),
         };
         if let Some(part) = &mut scenario.strong {
             part.workload.keys.leases = if config.leases { LEASE_KEYS } else { 0 };

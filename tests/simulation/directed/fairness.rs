@@ -82,6 +82,7 @@ async fn send_each_kind_of_write(
     let command = std::iter::once(b"MSET".as_slice()).chain(pairs).map(Argument::new).collect();
     let call = ProcedureCall {
         procedure: ProcedureId::REDIS,
+        routed_in: None,
         shard: group_of(cluster, key).shard,
         input: Batch {
             units: vec![Unit::Command(command)],

@@ -1,5 +1,5 @@
-//! Rows below the reap floor. Restored ones must survive ring changes and salvage, and deleted ones
-//! must not return from an old disk image.
+//! Rows below the reap floor. A restore of them must survive ring changes and salvage, and deleted
+//! ones must not return from an old disk image.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -146,10 +146,11 @@ impl Fixture {
         }
     }
 
+    /// Restores the missing keys, also without the stale node.
     async fn restore_in_place(&self) {
         for keyspace in KEYSPACES {
             let request = self.destination.request("restore", keyspace, keyspace);
-            self.run_backup(&BackupRequest { overwrite: true, ..request }).await;
+            self.run_backup(&BackupRequest { missing: true, force: true, ..request }).await;
         }
     }
 
@@ -211,22 +212,6 @@ impl Fixture {
             }
         }
         has_every_key
-    }
-
-    /// Writes and deletes `key` in the default keyspace, and waits until its tombstone is reaped.
-    /// Returns an engine that still has the value.
-    async fn write_and_reap(&self, key: &Key) -> Arc<MemoryDisk> {
-        let node = self.node(0);
-        let all = || options(KEYSPACES[0], Level::All);
-        node.put(key.clone(), ORIGINAL.into(), all()).await.expect("all nodes are up");
-        self.wait_for_floors().await;
-        let before = MemoryDisk::new();
-        before.copy_from(self.cluster.engine_disk(0));
-        node.delete(key.clone(), all()).await.expect("all nodes are up");
-        // By then the tombstone has left the WAL too.
-        self.wait_for_floors().await;
-        self.wait_for_floors().await;
-        before
     }
 
     /// Reverts `key` in the default keyspace of a stopped node to its state in `before`.
@@ -298,17 +283,14 @@ async fn restored_keys_survive_replacement(is_restored_during_moves: bool) -> bo
 
 #[test]
 fn ring_change_after_a_restore_keeps_the_restored_keys() {
-    let scenario = async || restored_keys_survive_replacement(false).await;
-    assert_detects_planted_bug(PlantedBug::AbsenceProvesDeletion, scenario);
+    assert!(run_in_virtual_time(restored_keys_survive_replacement(false)));
 }
 
 #[test]
 fn ring_change_during_a_restore_keeps_the_restored_keys() {
-    let scenario = async || restored_keys_survive_replacement(true).await;
-    assert_detects_planted_bug(PlantedBug::AbsenceProvesDeletion, scenario);
+    assert!(run_in_virtual_time(restored_keys_survive_replacement(true)));
 }
 
-/// Restored rows are too old for hints, so anti-entropy must copy them.
 #[test]
 fn replica_that_missed_a_restore_is_repaired_when_it_returns() {
     run_in_virtual_time(async {
@@ -450,7 +432,7 @@ fn keys_that_corruption_has_brought_back_are_neither_served_nor_spread() {
 #[test]
 fn salvage_keeps_the_restored_keys_that_the_intact_owner_has_missed() {
     for is_paused in [false, true] {
-        assert_detects_planted_bug(PlantedBug::MissedRestoreIgnored, async || {
+        run_in_virtual_time(async {
             let fixture = Fixture::start(SPEC).await;
             fixture.back_up().await;
             fixture.wait_for_floors().await;
@@ -462,105 +444,8 @@ fn salvage_keeps_the_restored_keys_that_the_intact_owner_has_missed() {
             }
             fixture.restore().await;
             fixture.restart_after_salvage(&[0, 1]).await;
-            let has_every_key = fixture.has_all_originals(&KEYSPACES.map(restored_name)).await;
-            let warnings =
-                format!("{:?}", [0, 1].map(|it| fixture.node(it).reports.status().warnings));
-            assert_eq!(warnings.contains("no replica was intact"), has_every_key, "{warnings}");
+            assert!(fixture.has_all_originals(&KEYSPACES.map(restored_name)).await);
             fixture.cluster.shut_down();
-            has_every_key
-        });
-    }
-}
-
-#[test]
-fn salvage_keeps_the_restored_fields_of_a_record_that_the_intact_owner_has_updated() {
-    assert_detects_planted_bug(PlantedBug::RestoredFieldsDiscarded, async || {
-        let fixture = Fixture::start(SPEC).await;
-        let cluster = &fixture.cluster;
-        let target = restored_name(SETS);
-        fixture.back_up().await;
-        fixture.restore().await;
-        fixture.write_all_keys(SETS, add_element("restored")).await;
-        fixture.run_backup(&fixture.destination.request("create", "later", SETS)).await;
-        fixture.wait_for_floors().await;
-        fixture.write_all_keys(&target, add_element("shared")).await;
-        fixture.wait_for_floors().await;
-        fixture.stop_stale_node().await;
-        let request = fixture.destination.request("restore", "later", SETS);
-        let into = Some(target.clone());
-        fixture.run_backup(&BackupRequest { into, overwrite: true, ..request }).await;
-
-        cluster.shut_down();
-        cluster.start_node(STALE);
-        cluster.scheduler.sleep(Duration::from_secs(10)).await;
-        let key = Key::from("k0");
-        let one = options(&target, Level::One);
-        fixture.node(STALE).request(key.clone(), add_element("latest"), one).await.expect("served");
-        fixture.restart_after_salvage(&[0, 1]).await;
-        let node = fixture.node(0);
-        let read = retry(cluster, || node.get(key.clone(), options(&target, Level::All))).await;
-        let value = read.expect("all nodes are up").value.unwrap_or_default();
-        cluster.shut_down();
-        ["restored", "shared", "latest"]
-            .iter()
-            .all(|it| String::from_utf8_lossy(&value).contains(it))
-    });
-}
-
-/// The circumstances in which corruption brings back a deleted key, right after a restore.
-#[derive(Debug)]
-struct RevivedKey {
-    is_older_than_backup: bool,
-    /// The backup is restored once for each of these machines, which is down meanwhile.
-    missed_by: &'static [usize],
-    salvaged: &'static [usize],
-}
-
-impl RevivedKey {
-    /// Asserts that the restored keys survive, and returns whether the deleted key stays deleted.
-    async fn stays_deleted(&self) -> bool {
-        let fixture = Fixture::start(SPEC).await;
-        let keyspace = KEYSPACES[0];
-        let deleted = Key::from("deleted");
-        let mut before = fixture.write_and_reap(&deleted).await;
-        fixture.back_up().await;
-        fixture.write_all_keys(keyspace, Operation::Delete).await;
-        fixture.wait_for_floors().await;
-        if !self.is_older_than_backup {
-            before = fixture.write_and_reap(&deleted).await;
-        }
-        let cluster = &fixture.cluster;
-        let request = fixture.destination.request("restore", keyspace, keyspace);
-        let request = BackupRequest { overwrite: true, ..request };
-        if self.missed_by.is_empty() {
-            fixture.run_backup(&request).await;
-        }
-        for missing in self.missed_by {
-            cluster.shut_down();
-            (0..SPEC.machines).filter(|it| it != missing).for_each(|it| cluster.start_node(it));
-            cluster.scheduler.sleep(Duration::from_secs(10)).await;
-            fixture.run_backup(&request).await;
-        }
-        fixture.cluster.shut_down();
-        self.salvaged.iter().for_each(|machine| fixture.revert_row(*machine, &deleted, &before));
-        fixture.restart_after_salvage(self.salvaged).await;
-        assert!(fixture.has_all_originals(&[keyspace]).await, "restored keys were lost: {self:?}");
-        let has_returned = fixture.has_original(keyspace, &deleted).await;
-        fixture.cluster.shut_down();
-        !has_returned
-    }
-}
-
-#[test]
-fn salvage_after_a_restore_brings_back_no_deleted_key() {
-    for case in [
-        RevivedKey { is_older_than_backup: true, missed_by: &[2], salvaged: &[0] },
-        RevivedKey { is_older_than_backup: true, missed_by: &[1, 2], salvaged: &[0] },
-        RevivedKey { is_older_than_backup: true, missed_by: &[], salvaged: &[0, 1] },
-        RevivedKey { is_older_than_backup: false, missed_by: &[2], salvaged: &[0, 1] },
-    ] {
-        assert_detects_planted_bug(PlantedBug::SuspectRowsKept, async || {
-            case.stays_deleted().await
         });
     }
 }
@@ -573,7 +458,7 @@ async fn keys_survive_restart(removal: Operation, delay_ms: u64, salvaged: &[usi
     fixture.cluster.scheduler.sleep(Duration::from_millis(delay_ms)).await;
     fixture.restore_in_place().await;
     let is_stored = || (0..SPEC.machines).all(|machine| fixture.stores_all_originals(machine));
-    let was_restored = is_stored();
+    let was_restored = wait_until(&fixture.cluster, TIMEOUT, is_stored).await;
     (0..SPEC.machines).for_each(|it| fixture.cluster.crash(it, UnsyncedDataSurvival::Pages(0)));
     fixture.restart_after_salvage(salvaged).await;
     let has_survived = is_stored() && fixture.has_all_originals(&KEYSPACES).await;
@@ -583,9 +468,8 @@ async fn keys_survive_restart(removal: Operation, delay_ms: u64, salvaged: &[usi
 
 fn assert_restored_keys_survive_restart(salvaged: &[usize]) {
     for removal in [Operation::Delete, Operation::Expire(Ttl::After(SHORT_TTL))] {
-        assert_detects_planted_bug(PlantedBug::ReapedRowsSupersede, async || {
-            keys_survive_restart(removal.clone(), 0, salvaged).await
-        });
+        let scenario = keys_survive_restart(removal.clone(), 0, salvaged);
+        assert!(run_in_virtual_time(scenario), "keys were lost after {removal:?}");
     }
     for delay_ms in [4000, 20_000] {
         let scenario = keys_survive_restart(Operation::Delete, delay_ms, salvaged);
@@ -605,7 +489,7 @@ fn crash_keeps_keys_that_were_restored_over_recently_reaped_tombstones() {
 
 #[test]
 fn owner_that_has_missed_a_floor_does_not_delete_restored_keys() {
-    assert_detects_planted_bug(PlantedBug::ReapedRowsSupersede, async || {
+    run_in_virtual_time(async {
         // Only a repair raises the floors of this cluster.
         let spec = ClusterSpec { repair_mode: RepairMode::ReapingWithoutAntiEntropy, ..SPEC };
         let fixture = Fixture::with_removed_keys(spec, Operation::Delete).await;
@@ -625,21 +509,21 @@ fn owner_that_has_missed_a_floor_does_not_delete_restored_keys() {
         cluster.scheduler.sleep(Duration::from_secs(2)).await;
         assert!(keys().all(|key| has_tombstone(STALE, &key)), "the node knows the floors");
         fixture.update_sets(SETS, "replicated").await;
-        let is_listed = fixture.lists_original(0, Level::All).await == Some(true);
+        assert_ne!(fixture.lists_original(0, Level::All).await, Some(false));
         for key in keys() {
             let _may_fail = fixture.node(0).get(key, options(KEYSPACES[0], Level::All)).await;
         }
         cluster.network.set_system_group_blocked(STALE, false);
         cluster.scheduler.sleep(Duration::from_secs(10)).await;
-        let has_every_key = fixture.has_all_originals(&KEYSPACES).await;
+        assert_eq!(fixture.lists_original(0, Level::All).await, Some(true));
+        assert!(fixture.has_all_originals(&KEYSPACES).await);
         cluster.shut_down();
-        is_listed && has_every_key
     });
 }
 
 #[test]
-fn old_tombstones_of_an_incremental_backup_apply_until_the_next_restore() {
-    assert_detects_planted_bug(PlantedBug::RestoredDeletesReaped, async || {
+fn deletes_of_an_incremental_backup_apply_although_they_are_below_the_floor() {
+    assert_detects_planted_bug(PlantedBug::ChainNotMerged, async || {
         let repair_mode = RepairMode::LateReaping;
         let source = Fixture::start(ClusterSpec { repair_mode, ..SPEC }).await;
         let keyspace = KEYSPACES[0];
@@ -661,7 +545,7 @@ fn old_tombstones_of_an_incremental_backup_apply_until_the_next_restore() {
         for target in [keyspace, "new"] {
             let into = || Some(target.to_owned());
             let restore =
-                |name| BackupRequest { into: into(), overwrite: true, ..request("restore", name) };
+                |name| BackupRequest { into: into(), replace: true, ..request("restore", name) };
             fixture.run_backup(&restore("next")).await;
             for key in keys() {
                 is_deleted &= !fixture.has_original(target, &key).await;

@@ -12,7 +12,7 @@ use coterie_core::types::{
     Incarnation, Key, KeyspaceId, KeyspacePartition, RowData, Timestamp, Version,
 };
 use coterie_node::service::{Node, repair};
-use coterie_proto::v1::{BackupRequest, RingChange};
+use coterie_proto::v1::RingChange;
 use coterie_storage::partition_set::PartitionSet;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
@@ -20,7 +20,6 @@ use coterie_test_support::trace::Trace;
 use super::convergence::status;
 use super::moves::assert_detects_planted_bug;
 use super::{retry, system_group_voter_machines};
-use crate::backups::{BackupDestination, run_backup_request};
 use crate::cluster::{ClusterSpec, REAP_AFTER, RepairMode, SimCluster};
 use crate::convergence::read_local_record;
 use crate::disk::UnsyncedDataSurvival;
@@ -486,53 +485,6 @@ fn round_includes_the_writes_that_the_fence_has_waited_for() {
         let read = retry(cluster, || node.get(key.clone(), at_level(Level::All))).await;
         cluster.shut_down();
         read.expect("all nodes are up").value.is_none()
-    });
-}
-
-/// A restore keeps the versions of the rows, so the victim remembers having stored each of them.
-#[test]
-fn rows_that_were_reaped_and_restored_are_fetched_again() {
-    assert_detects_planted_bug(PlantedBug::ReapedRowsRemembered, async || {
-        let fixture = Fixture::with_manual_reaping().await;
-        let cluster = &fixture.cluster;
-        let destination = BackupDestination::new();
-        let run_backup = async |request: BackupRequest| {
-            let result = run_backup_request(cluster, 0, &request).await;
-            result.expect("the node is running").expect("a quorum is up");
-        };
-        let has_no_rows = |machine: usize| {
-            keys().all(|key| read_local_record(&fixture.node(machine), None, &key) == Ok(None))
-        };
-        let set_victim_isolated = async |is_isolated: bool| {
-            cluster.network.set_partitioned(&BTreeSet::from([VICTIM]), is_isolated);
-            fixture.sleep(SETTLE_TIME).await;
-        };
-
-        run_backup(destination.request("create", "old", "default")).await;
-        let node = fixture.node(0);
-        for key in keys() {
-            let delete = || node.delete(key.clone(), at_level(Level::All));
-            retry(cluster, delete).await.expect("all nodes are up");
-        }
-        // The second pass runs with all partitions covered.
-        for _ in 0..2 {
-            fixture.sleep(REAP_AFTER * 2).await;
-            for machine in 0..SPEC.machines {
-                fixture.repair(machine, false).await;
-            }
-        }
-        fixture.wait_for("the floors", || (0..SPEC.machines).all(has_no_rows)).await;
-
-        set_victim_isolated(true).await;
-        let restore = destination.request("restore", "old", "default");
-        run_backup(BackupRequest { overwrite: true, ..restore }).await;
-        set_victim_isolated(false).await;
-        assert!(has_no_rows(VICTIM), "the victim has received the restore");
-
-        let before = fixture.comparisons();
-        fixture.repair(VICTIM, false).await;
-        assert_eq!(fixture.comparisons(), before, "the journal did not suffice");
-        fixture.finish(OLD).await
     });
 }
 

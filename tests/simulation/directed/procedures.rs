@@ -83,6 +83,7 @@ impl RedisCall<'_> {
         let batch = Batch { units, ..Batch::default() };
         let call = ProcedureCall {
             procedure: ProcedureId::REDIS,
+            routed_in: None,
             shard,
             input: batch.encode(),
             mode,

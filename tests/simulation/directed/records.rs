@@ -278,33 +278,42 @@ fn owner_that_missed_an_extension_does_not_remove_the_record() {
     });
 }
 
-#[test]
-fn restore_does_not_merge_a_reaped_key_into_its_successor() {
-    let scenario = async || {
-        let spec = ClusterSpec { repair_mode: RepairMode::Reaping, ..SPEC };
-        let fixture = Fixture::start(spec, MergeStrategy::Record).await;
-        let destination = BackupDestination::new();
-        fixture.update_all(0, add("old", None)).await;
-        fixture.update_all(1, add("other", None)).await;
-        fixture.run_backup(destination.request("create", "full", KEYSPACE)).await;
-        fixture.update_all(0, Operation::Delete).await;
-        let has_reaped = |machine: usize| {
-            read_local_record(&fixture.node(machine), Some(KEYSPACE), &Key::from(KEY)) == Ok(None)
-        };
-        let is_reaped = || (0..SPEC.machines).all(has_reaped);
-        assert!(wait_until(&fixture.cluster, TIMEOUT, is_reaped).await, "the row was not reaped");
-        fixture.update_all(0, add("new", None)).await;
-        let restore = destination.request("restore", "full", KEYSPACE);
-        fixture.run_backup(BackupRequest { overwrite: true, ..restore }).await;
-        fixture.finish_with(r#"["new"]"#).await
+/// Backs up a set, and creates it again after its delete was reaped. Then restores either the first
+/// backup's missing keys, or an incremental backup. Returns whether only the new set is left.
+async fn successor_of_a_reaped_key_is_restored_alone(is_incremental: bool) -> bool {
+    let spec = ClusterSpec { repair_mode: RepairMode::Reaping, ..SPEC };
+    let fixture = Fixture::start(spec, MergeStrategy::Record).await;
+    let destination = BackupDestination::new();
+    let request = |action, name| destination.request(action, name, KEYSPACE);
+    fixture.update_all(0, add("old", None)).await;
+    fixture.update_all(1, add("other", None)).await;
+    fixture.run_backup(request("create", "full")).await;
+    fixture.update_all(0, Operation::Delete).await;
+    let has_reaped = |machine: usize| {
+        read_local_record(&fixture.node(machine), Some(KEYSPACE), &Key::from(KEY)) == Ok(None)
     };
-    assert_detects_planted_bug(PlantedBug::RestoreMergesWithSuccessor, scenario);
-    assert_detects_planted_bug(PlantedBug::WriterReusedAfterReap, scenario);
+    let is_reaped = || (0..SPEC.machines).all(has_reaped);
+    assert!(wait_until(&fixture.cluster, TIMEOUT, is_reaped).await, "the row was not reaped");
+    fixture.update_all(0, add("new", None)).await;
+    if is_incremental {
+        fixture.run_backup(BackupRequest { incremental: true, ..request("create", "next") }).await;
+        fixture.run_backup(BackupRequest { replace: true, ..request("restore", "next") }).await;
+    } else {
+        fixture.run_backup(BackupRequest { missing: true, ..request("restore", "full") }).await;
+    }
+    fixture.finish_with(r#"["new"]"#).await
 }
 
-/// The backups come from a cluster whose clocks are ahead, so the restore backdates each of them.
 #[test]
-fn backdated_backups_count_an_increment_once() {
+fn restore_does_not_merge_a_reaped_key_into_its_successor() {
+    assert!(run_in_virtual_time(successor_of_a_reaped_key_is_restored_alone(false)));
+    assert_detects_planted_bug(PlantedBug::RestoreMergesWithSuccessor, async || {
+        successor_of_a_reaped_key_is_restored_alone(true).await
+    });
+}
+
+#[test]
+fn backups_that_are_dated_in_the_future_count_an_increment_once() {
     run_in_virtual_time(async {
         let spec = ClusterSpec { repair_mode: RepairMode::LateReaping, ..SPEC };
         let destination = BackupDestination::new();
@@ -321,7 +330,10 @@ fn backdated_backups_count_an_increment_once() {
 
         let target = Fixture::without_keyspace(spec, 2, 0).await;
         target.run_backup(destination.request("restore", "next", KEYSPACE)).await;
-        assert!(target.finish_with("7").await);
+        assert_eq!(target.update_all(1, increment(1)).await.count, 8);
+        target.update_all(2, Operation::Delete).await;
+        target.update_all(0, increment(3)).await;
+        assert!(target.finish_with("3").await);
     });
 }
 

@@ -1,255 +1,164 @@
-//! Restores that fail or stall while clients write. No acknowledged write may be undone.
+//! Restores in situations that random runs rarely produce.
 
-use std::fs;
-use std::future::poll_fn;
-use std::pin::pin;
+mod contents;
+mod legacy;
+mod stale_nodes;
+mod stalls;
+
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::cluster::system::SystemCommand;
-use coterie_core::kv::RequestError;
-use coterie_core::planted::PlantedBug;
-use coterie_core::types::{GroupId, Key};
+use coterie_core::cluster::system::keyspace::Mode;
+use coterie_core::kv::{Operation, Reply, RequestError};
+use coterie_core::types::{Key, MergeStrategy};
 use coterie_node::service::Node;
 use coterie_proto::v1::BackupRequest;
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
-use futures_util::FutureExt;
+use futures_util::future::join_all;
 
 use crate::backups::{BackupDestination, run_backup_request};
-use crate::cluster::{ClusterSpec, SimCluster};
-use crate::directed::corruption::{leader_seen_by, strong_options};
-use crate::directed::moves::assert_detects_planted_bug;
+use crate::cluster::{ClusterSpec, RepairMode, SimCluster};
 use crate::directed::retry;
-use crate::requests::NodeClient;
-use crate::run::start_initial_nodes;
-use crate::strong;
+use crate::keyspaces::create_keyspace_with_merge_strategy;
+use crate::requests::{NodeClient, RequestOptions};
+use crate::run::{start_initial_nodes, wait_until};
+use crate::strong::KEYSPACE;
+use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces};
 
-const SPEC: ClusterSpec = ClusterSpec { machines: 3, partitions: 4, ..crate::directed::SPEC };
+const SPEC: ClusterSpec = ClusterSpec {
+    machines: 3,
+    partitions: 4,
+    repair_mode: RepairMode::Reaping,
+    ..crate::directed::SPEC
+};
+
+/// The timeout of each wait, in virtual time.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 const OLD: Bytes = Bytes::from_static(b"old");
 const NEW: Bytes = Bytes::from_static(b"new");
 
-/// A cluster with a backup of its strong keyspace, in which every key has the value [`OLD`].
-struct Fixture {
-    cluster: Arc<SimCluster>,
-    destination: BackupDestination,
+/// The mode and the merge strategy of a keyspace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Strong,
+    Quorum(MergeStrategy),
+}
+
+const LWW: Kind = Kind::Quorum(MergeStrategy::Lww);
+const RECORD: Kind = Kind::Quorum(MergeStrategy::Record);
+const KINDS: [Kind; 4] = [Kind::Strong, LWW, Kind::Quorum(MergeStrategy::Siblings), RECORD];
+
+impl Kind {
+    fn mode(self) -> Mode {
+        if self == Kind::Strong { Mode::Strong } else { Mode::Quorum }
+    }
 }
 
 fn keys() -> impl Iterator<Item = Key> {
     (0..20).map(|number| Key::from(format!("k{number}")))
 }
 
+fn put(value: Bytes) -> Operation {
+    Operation::Put { value, ttl: None }
+}
+
+fn options() -> RequestOptions {
+    RequestOptions { keyspace: Some(KEYSPACE.into()), ..RequestOptions::default() }
+}
+
+/// A cluster with one keyspace, and a destination for its backups.
+struct Fixture {
+    cluster: Arc<SimCluster>,
+    destination: BackupDestination,
+}
+
 impl Fixture {
-    async fn new() -> Fixture {
-        let rng = SimRng::new(1);
-        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+    async fn empty(spec: ClusterSpec, kind: Kind) -> Fixture {
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &SimRng::new(1));
+        Fixture::on(cluster, kind).await
+    }
+
+    /// Starts the nodes of `cluster`, and creates the keyspace.
+    async fn on(cluster: Arc<SimCluster>, kind: Kind) -> Fixture {
+        println!("{kind:?}");
         start_initial_nodes(&cluster).await;
-        strong::create_strong_keyspace(&cluster, &mut rng.fork("keyspace")).await;
-        let fixture = Fixture { cluster, destination: BackupDestination::new() };
-        fixture.write_all_keys(0, OLD).await;
-        fixture.run(0, "create").await.expect("all nodes are up");
+        if let Kind::Quorum(merge) = kind {
+            create_keyspace_with_merge_strategy(&cluster, KEYSPACE, merge, TIMEOUT).await;
+        } else {
+            let spec = KeyspaceSpec { name: KEYSPACE, shards: Some(2), factor: Some(3) };
+            create_keyspaces(&cluster, &[spec], &mut SimRng::new(1)).await;
+        }
+        Fixture { cluster, destination: BackupDestination::new() }
+    }
+
+    /// Returns a cluster with the backup `full`, in which all [`keys`] have the value [`OLD`].
+    async fn new(kind: Kind) -> Fixture {
+        let fixture = Fixture::empty(SPEC, kind).await;
+        fixture.write_all_keys(0, put(OLD)).await;
+        fixture.back_up("full").await;
         fixture
     }
 
     fn node(&self, machine: usize) -> Arc<Node> {
-        self.cluster.session(machine).expect("node is running").node
+        self.cluster.session(machine).expect("the node is running").node
     }
 
-    /// Runs a backup action that `machine` coordinates.
-    async fn run(&self, machine: usize, action: &str) -> Result<(), RequestError> {
-        let request = self.destination.request(action, "a", strong::KEYSPACE);
-        run_backup_request(&self.cluster, machine, &request).await.expect("node is running")
+    async fn sleep(&self, seconds: u64) {
+        self.cluster.scheduler.sleep(Duration::from_secs(seconds)).await;
     }
 
-    async fn drop_keyspace(&self) {
-        let drop = SystemCommand::DropKeyspace { name: strong::KEYSPACE.to_owned() };
-        self.node(0).cluster.propose(drop).await.expect("all nodes are up");
+    async fn wait_for(&self, description: &str, condition: impl Fn() -> bool) {
+        assert!(wait_until(&self.cluster, TIMEOUT, condition).await, "timed out: {description}");
     }
 
-    async fn write_all_keys(&self, machine: usize, value: Bytes) {
+    /// Takes a backup, which is incremental unless it is the first.
+    async fn back_up(&self, name: &str) {
+        let request = self.destination.request("create", name, KEYSPACE);
+        self.run(BackupRequest { incremental: true, ..request }).await.expect("all nodes are up");
+    }
+
+    fn restore(&self, backup: &str) -> BackupRequest {
+        self.destination.request("restore", backup, KEYSPACE)
+    }
+
+    fn replace(&self, backup: &str) -> BackupRequest {
+        BackupRequest { replace: true, ..self.restore(backup) }
+    }
+
+    /// Runs a request that the first node coordinates.
+    async fn run(&self, request: BackupRequest) -> Result<(), RequestError> {
+        run_backup_request(&self.cluster, 0, &request).await.expect("the node is running")
+    }
+
+    async fn purge_keyspace(&self) {
+        self.cluster.steps.expect_drops_of_new_keyspaces();
+        self.node(0).cluster.purge_keyspace(KEYSPACE, None).await.expect("a majority is up");
+    }
+
+    async fn send(&self, machine: usize, key: impl Into<Key>, operation: Operation) -> Reply {
         let node = self.node(machine);
-        for key in keys() {
-            let put = || node.put(key.clone(), value.clone(), strong_options());
-            retry(&self.cluster, put).await.expect("a majority is up");
-        }
+        let key = key.into();
+        let request = || node.request(key.clone(), operation.clone(), options());
+        retry(&self.cluster, request).await.expect("a majority is up")
     }
 
-    /// Makes the machine `to` the leader of a group that `from` may be leading. No other node is
-    /// contacted, because a paused node would never respond.
-    async fn move_leadership(&self, group: GroupId, from: usize, to: usize) {
-        let target = self.cluster.node_ids()[&to];
-        let transfer = || async {
-            // The request is rejected if `from` is not the leader.
-            let _rejected = self.node(from).raft.transfer_leader(group, target).await;
-            let leader = leader_seen_by(&self.cluster, group, to).await;
-            if leader == Some(target) { Ok(()) } else { Err(leader) }
-        };
-        retry(&self.cluster, transfer).await.expect("a majority is up");
+    async fn write_all_keys(&self, machine: usize, operation: Operation) {
+        join_all(keys().map(|key| self.send(machine, key, operation.clone()))).await;
     }
 
-    async fn read(&self, key: &Key) -> Option<Bytes> {
-        let node = self.node(0);
-        let read = retry(&self.cluster, || node.get(key.clone(), strong_options())).await;
-        read.expect("the restore is complete").value
-    }
-}
-
-/// Fails a restore, lets clients use the keyspace, and resumes the restore. Returns whether no read
-/// missed a value and no acknowledged write was undone.
-async fn resumed_restore_keeps_acknowledged_writes() -> bool {
-    let fixture = Fixture::new().await;
-    fixture.drop_keyspace().await;
-    let rows = fixture.destination.path().join("a/rows");
-    let hidden = fixture.destination.path().join("hidden");
-    fs::rename(&rows, &hidden).expect("moved");
-    fixture.run(0, "restore").await.expect_err("the chunk files are missing");
-
-    let mut is_correct = true;
-    let mut expected = Vec::new();
-    for (key, machine) in keys().zip((0..SPEC.machines).cycle()) {
-        let node = fixture.node(machine);
-        let read = node.get(key.clone(), strong_options()).await;
-        is_correct &= !read.is_ok_and(|read| read.value.is_none());
-        let is_acknowledged = node.put(key.clone(), NEW, strong_options()).await.is_ok();
-        expected.push((key, if is_acknowledged { NEW } else { OLD }));
+    async fn read(&self, key: impl Into<Key>) -> Option<Bytes> {
+        self.send(0, key, Operation::Get { one: true }).await.value
     }
 
-    fs::rename(&hidden, &rows).expect("moved");
-    fixture.run(1, "restore").await.expect("the chunk files are back");
-    for (key, value) in expected {
-        is_correct &= fixture.read(&key).await == Some(value);
-    }
-    fixture.cluster.shut_down();
-    is_correct
-}
-
-#[test]
-fn keyspace_serves_no_client_during_a_restore() {
-    assert_detects_planted_bug(
-        PlantedBug::RestoringKeyspaceServed,
-        resumed_restore_keeps_acknowledged_writes,
-    );
-}
-
-/// Pauses and isolates a node at various points of a restore. The other nodes complete the restore
-/// and accept writes. The node then continues, and reaches the shards' leaders before it learns
-/// that the restore is over. Returns whether all of the writes survive.
-async fn stalled_restore_task_keeps_acknowledged_writes() -> bool {
-    const STALLED: usize = 2;
-    const ROUNDS: u32 = 16;
-    let fixture = Fixture::new().await;
-    let scheduler = &fixture.cluster.scheduler;
-    let set_blocked = |other: usize, blocked: bool| {
-        fixture.cluster.network.set_link_blocked(STALLED, other, blocked);
-        fixture.cluster.network.set_link_blocked(other, STALLED, blocked);
-    };
-    fixture.drop_keyspace().await;
-    // Restoring a very recent backup includes a wait, which must not count towards `duration`.
-    scheduler.sleep(Duration::from_secs(3)).await;
-    let started = scheduler.now();
-    fixture.run(0, "restore").await.expect("all nodes are up");
-    let duration = scheduler.now().since(started);
-
-    let mut is_correct = true;
-    for round in 0..ROUNDS {
-        fixture.drop_keyspace().await;
-        let pause = async {
-            scheduler.sleep(duration * round / ROUNDS).await;
-            fixture.cluster.set_paused(STALLED, true);
-            set_blocked(0, true);
-            set_blocked(1, true);
-        };
-        let (restored, ()) = tokio::join!(fixture.run(0, "restore"), pause);
-        if restored.is_err() {
-            retry(&fixture.cluster, || fixture.run(0, "restore")).await.expect("a majority is up");
-        }
-        fixture.write_all_keys(0, NEW).await;
-        fixture.move_leadership(GroupId::SYSTEM, 1, 0).await;
-        for group in strong::keyspace(&fixture.cluster, strong::KEYSPACE).groups() {
-            fixture.move_leadership(group, 0, 1).await;
-        }
-        set_blocked(1, false);
-        fixture.cluster.set_paused(STALLED, false);
-        scheduler.sleep(Duration::from_secs(20)).await;
-        set_blocked(0, false);
-        scheduler.sleep(Duration::from_secs(30)).await;
-        for key in keys() {
-            is_correct &= fixture.read(&key).await == Some(NEW);
-        }
-    }
-    fixture.cluster.shut_down();
-    is_correct
-}
-
-#[test]
-fn stalled_restore_task_cannot_overwrite_later_writes() {
-    assert_detects_planted_bug(
-        PlantedBug::RestoreUnfenced,
-        stalled_restore_task_keeps_acknowledged_writes,
-    );
-}
-
-/// Polls `future` until `is_reached` returns true or the future has completed.
-async fn advance_until(future: impl Future, is_reached: impl Fn() -> bool) {
-    let mut future = pin!(future);
-    poll_fn(|context| match future.as_mut().poll(context).is_ready() || is_reached() {
-        true => Poll::Ready(()),
-        false => Poll::Pending,
-    })
-    .await;
-}
-
-/// Restores an incremental backup, and pauses and isolates a node that is loading the base. The node
-/// continues after the others have loaded the newer rows, but before the restore ends. Returns
-/// whether every key then has its newer value.
-async fn stalled_restore_task_keeps_newer_restored_rows() -> bool {
-    let fixture = Fixture::new().await;
-    let cluster = &fixture.cluster;
-    let request = |action, name| fixture.destination.request(action, name, strong::KEYSPACE);
-    let set_stalled = |machine: usize, is_stalled: bool| {
-        cluster.set_paused(machine, is_stalled);
-        cluster.network.set_partitioned(&[machine].into(), is_stalled);
-    };
-    fixture.write_all_keys(0, NEW).await;
-    // The second backup is empty, so all rows are loaded before the last part of the restore.
-    for name in ["b", "c"] {
-        let create = BackupRequest { incremental: true, ..request("create", name) };
-        assert!(matches!(run_backup_request(cluster, 0, &create).await, Some(Ok(()))));
+    async fn all_keys_are(&self, value: Option<Bytes>) -> bool {
+        join_all(keys().map(|key| self.read(key))).await.iter().all(|found| *found == value)
     }
 
-    let node = fixture.node(0);
-    let request = request("restore", "c");
-    let mut is_correct = true;
-    for (delay_ms, machine) in [1, 2, 3, 5, 8, 13, 21, 34].into_iter().zip([1, 2].repeat(4)) {
-        fixture.drop_keyspace().await;
-        let progress = Arc::default();
-        let restore = node.backups.run_backup_operation(&request, &progress).shared();
-        let parts_left = || {
-            let progress = progress.lock();
-            progress.parts - progress.parts_done
-        };
-        advance_until(restore.clone(), || parts_left() > 0).await;
-        cluster.scheduler.sleep(Duration::from_millis(delay_ms)).await;
-        set_stalled(machine, true);
-        advance_until(restore.clone(), || parts_left() == 1).await;
-        set_stalled(machine, false);
-        cluster.scheduler.sleep(Duration::from_secs(10)).await;
-        restore.await.expect("a majority was always up");
-        for key in keys() {
-            is_correct &= fixture.read(&key).await == Some(NEW);
-        }
+    fn finish<T>(&self, result: T) -> T {
+        self.cluster.shut_down();
+        result
     }
-    cluster.shut_down();
-    is_correct
-}
-
-#[test]
-fn stalled_restore_task_cannot_overwrite_newer_restored_rows() {
-    assert_detects_planted_bug(
-        PlantedBug::RunningRestoreTaskReassigned,
-        stalled_restore_task_keeps_newer_restored_rows,
-    );
 }

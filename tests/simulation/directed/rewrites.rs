@@ -138,6 +138,7 @@ async fn append_once(cluster: &SimCluster, machine: usize, key: &Key, uses_redis
     let units = vec![Unit::Command(command.into_iter().map(Argument::new).collect())];
     let call = ProcedureCall {
         procedure: ProcedureId::REDIS,
+        routed_in: None,
         shard: group_of(cluster, key).shard,
         input: Batch { units, ..Batch::default() }.encode(),
         mode: CallMode::Write,

@@ -63,8 +63,10 @@ pub(crate) mod shortage_requires_force;
 pub(crate) mod siblings_are_the_causal_maximum;
 pub(crate) mod stale_reads_are_fresh_enough;
 pub(crate) mod strong_operations_are_linearizable;
+pub(crate) mod swaps_match_their_commands;
 pub(crate) mod transactions_are_atomic;
 pub(crate) mod values_expire_on_time;
+pub(crate) mod versions_increase_across_swaps;
 pub(crate) mod watches_match_applied_entries;
 pub(crate) mod writes_take_effect_once;
 

@@ -68,6 +68,7 @@ impl Operator {
     /// Restores a random keyspace of a random backup.
     pub(super) async fn restore(&self) {
         self.forget_layout_of_images();
+        self.cluster.steps.expect_drops_of_new_keyspaces();
         let count = self.backups.keyspaces.borrow().len();
         let copy = self.backups.keyspaces.borrow()[self.random_index(count)].clone();
         let mut request = self.backups.destination.request("restore", &copy.backup, &copy.name);
@@ -103,7 +104,7 @@ impl Operator {
         let restored = || {
             self.system_states().iter().find_map(|state| {
                 let id = state.keyspace_named(&copy.name)?.id;
-                (Some(id) > dropped && !state.backups().is_restoring(id)).then_some(id)
+                (Some(id) > dropped).then_some(id)
             })
         };
         self.run_backup_request(request, || restored().is_some()).await;
@@ -113,19 +114,28 @@ impl Operator {
         self.datasets.live.borrow_mut().insert(id, dataset);
     }
 
-    /// Restores with `--overwrite`. A key is certain to be replaced only if the keyspace is strong
-    /// and the backup has a value for it.
+    /// Restores with `--overwrite`, which replaces each key that the backup has. The keyspace gets a
+    /// new ID, and the old one stays in the trash.
     async fn restore_over(&self, id: KeyspaceId, copy: BackedUpKeyspace, request: BackupRequest) {
         let started = self.datasets.tick();
         for (key, values) in copy.keys.iter().enumerate() {
-            self.datasets.with_key(id, key, |history| history.invoke(started, values.clone()));
+            let values = values.iter().copied().filter(Option::is_some).collect();
+            self.datasets.with_key(id, key, |history| history.invoke(started, values));
         }
-        self.run_backup_request(BackupRequest { overwrite: true, ..request }, || false).await;
+        let request = BackupRequest { overwrite: true, confirmed: true, ..request };
+        self.run_backup_request(request, || false).await;
         let period = started..self.datasets.tick();
         for (key, values) in copy.keys.iter().enumerate() {
-            let supersedes = copy.mode == Mode::Strong && !values.contains(&None);
+            let supersedes = !values.contains(&None);
             self.datasets.with_key(id, key, |history| history.complete(period.clone(), supersedes));
         }
+        let states = self.system_states();
+        let named = states.iter().filter_map(|state| Some(state.keyspace_named(&copy.name)?.id));
+        let successor = named.max().expect("the coordinator knows the keyspace");
+        let _paused = self.datasets.client_turn.lock().await;
+        let mut live = self.datasets.live.borrow_mut();
+        let dataset = live.remove(&id).expect("the keyspace exists");
+        live.insert(successor, dataset);
     }
 
     async fn run_backup_request(&self, request: BackupRequest, is_done: impl Fn() -> bool) {

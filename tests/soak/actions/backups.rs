@@ -1,4 +1,4 @@
-//! Backups, and the three ways to restore one. All backups share a destination, so incremental
+//! Backups, and the ways to restore one. All backups share a destination, so incremental
 //! ones build on backups from before any other action.
 
 use std::ops::Range;
@@ -72,27 +72,49 @@ pub(super) fn restore_copy(operator: &mut Operator) -> Result<()> {
     Ok(())
 }
 
-/// Restores a keyspace that is in use, either over its rows or after dropping it.
+/// Restores a keyspace that is in use, in place or after dropping it.
 pub(super) fn restore_keyspace(operator: &mut Operator) -> Result<()> {
     let Backup { name, period } = create(operator)?;
-    let (keyspace, flags) = operator.rng.pick(KEYSPACES);
-    let overwrites = operator.rng.chance(500);
-    // In a quorum keyspace, the newest write wins over the backup, so only watches may be lost.
-    let kept_before =
-        if overwrites && !flags.contains(&"strong") { OPEN_END } else { period.start };
+    let (keyspace, _) = operator.rng.pick(KEYSPACES);
+    let flag = operator.rng.pick(&[None, Some("--replace"), Some("--overwrite --yes")]);
     let restore = format!("restore BACKUPS --name {name} -k {keyspace}");
-    let rollback = Rollback {
-        keyspace: Some(keyspace.to_owned()),
-        is_atomic: true,
-        ..Rollback::to(kept_before)
-    };
-    operator.roll_back(rollback, |operator| {
-        if overwrites {
-            return operator.run(&format!("{restore} --overwrite")).map(drop);
+    operator.roll_back(rollback_of(keyspace, period.start), |operator| {
+        if let Some(flag) = flag {
+            operator.run(&format!("{restore} {flag}"))?;
+            return purge_trash(operator);
         }
         operator.drop_keyspace(keyspace)?;
         operator.run_once(&restore, "already exists")
     })
+}
+
+/// Changes the number of shards of the bank, which loses no write.
+pub(super) fn reshard(operator: &mut Operator) -> Result<()> {
+    let shards = operator.rng.pick(&[2, 4, 8]);
+    operator.roll_back(rollback_of("bank", OPEN_END), |operator| {
+        operator.run(&format!("keyspace alter bank --shards {shards} --yes"))?;
+        purge_trash(operator)
+    })
+}
+
+/// Drops a keyspace that is in use and brings it back, which loses no write.
+pub(super) fn drop_and_undrop(operator: &mut Operator) -> Result<()> {
+    let (keyspace, _) = operator.rng.pick(KEYSPACES);
+    operator.roll_back(rollback_of(keyspace, OPEN_END), |operator| {
+        operator.run_once(&format!("keyspace drop {keyspace} --yes"), "does not exist")?;
+        operator.run_once(&format!("keyspace undrop {keyspace}"), "the trash has no")
+    })
+}
+
+fn rollback_of(keyspace: &str, kept_before: Duration) -> Rollback {
+    Rollback { keyspace: Some(keyspace.to_owned()), is_atomic: true, ..Rollback::to(kept_before) }
+}
+
+/// Frees the space of replaced keyspaces, which would otherwise count as growth.
+fn purge_trash(operator: &Operator) -> Result<()> {
+    let trash = operator.run_json("keyspace list --trash")?;
+    let mut names = elements(&trash["keyspaces"]).iter().filter_map(|it| it["name"].as_str());
+    names.try_for_each(|name| operator.drop_keyspace(name))
 }
 
 /// Loses all nodes, and restores into a new cluster at the same addresses.

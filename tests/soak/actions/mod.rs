@@ -77,6 +77,8 @@ pub(crate) const ACTIONS: &[Action] = &[
     procedure("schedule-backups", backups::schedule).steady(),
     procedure("restore-copy", backups::restore_copy),
     procedure("restore-keyspace", backups::restore_keyspace),
+    procedure("reshard", backups::reshard),
+    procedure("undrop", backups::drop_and_undrop),
     exclusive("restore-cluster", backups::restore_cluster),
     procedure("take-images", recovery::take_images).steady(),
     procedure("restore-node-image", recovery::restore_node_image).discarding_log(),

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use coterie_core::kv::Operation;
 use coterie_core::types::level::Level;
 use coterie_core::types::{Key, MergeStrategy};
-use coterie_core::version::fields::FieldAction;
+use coterie_core::version::fields::{FieldAction, decode_fields};
 use coterie_proto::v1::BackupRequest;
 
 use super::{Fixture, KEYSPACE, REMOTE, SPEC, TIMEOUT, options, put, seconds, update_field};
-use crate::backups::{BackupDestination, run_backup_request};
+use crate::backups::BackupDestination;
 use crate::cluster::{BACKUP_TOMBSTONE_RETENTION, ClusterSpec, RepairMode};
 use crate::convergence::read_local_record;
 use crate::directed::retry;
@@ -132,9 +132,9 @@ fn backup_is_incremental_without_one_owner_but_not_after_the_retention() {
     });
 }
 
-/// With R = 1, only a read of all owners is certain to find the row that the delete must replace.
+/// With R = 1, only a read of all owners is certain to find a row.
 #[test]
-fn restored_empty_record_replaces_a_predecessor_that_only_one_owner_has() {
+fn restore_keeps_a_record_that_only_one_owner_has() {
     run_in_virtual_time(async {
         let merge = MergeStrategy::Record;
         let spec = ClusterSpec { repair_mode: RepairMode::DroppedHints, ..SPEC };
@@ -158,11 +158,8 @@ fn restored_empty_record_replaces_a_predecessor_that_only_one_owner_has() {
         assert!(wait_until(cluster, TIMEOUT, || cluster.is_settled()).await);
         for key in KEYS {
             write(&fixture, merge, key, "new").await;
-            fixture.send(0, Level::All, key, Operation::Delete).await;
         }
         back_up(&fixture, &destination, "next").await;
-        // An empty row counts as deleted once the clocks have passed its timestamp.
-        fixture.sleep(5).await;
 
         let node = fixture.node(0);
         for key in KEYS {
@@ -170,10 +167,11 @@ fn restored_empty_record_replaces_a_predecessor_that_only_one_owner_has() {
         }
         let restore = destination.request("restore", "next", KEYSPACE);
         let into = Some("copy".to_owned());
-        fixture.run_backup(BackupRequest { into, overwrite: true, ..restore }).await;
+        fixture.run_backup(BackupRequest { into, missing: true, ..restore }).await;
         for key in KEYS {
             let read = retry(cluster, || node.get(Key::from(key), copy(Level::All))).await;
-            assert_eq!(read.expect("all nodes are up").value, None, "{key}");
+            let fields = decode_fields(read.expect("all nodes are up").value.expect("a record"));
+            assert_eq!(Vec::from_iter(fields.expect("valid").into_keys()), ["old"], "{key}");
         }
         cluster.shut_down();
     });
@@ -214,49 +212,4 @@ fn records_above_the_floor_are_copied_in_full_without_an_owner_of_the_base() {
             fixture.cluster.shut_down();
         });
     }
-}
-
-/// Backs up a delete and cuts off an owner. Returns the request that restores the delete.
-async fn prepare_restore_without_an_owner(
-    fixture: &Fixture,
-    destination: &BackupDestination,
-) -> BackupRequest {
-    back_up(fixture, destination, "base").await;
-    fixture.send(0, Level::All, "deleted", Operation::Delete).await;
-    back_up(fixture, destination, "next").await;
-    fixture.cut_off_remote_node();
-    BackupRequest { overwrite: true, ..destination.request("restore", "next", KEYSPACE) }
-}
-
-#[test]
-fn restore_of_a_delete_waits_for_an_owner_that_is_down_briefly() {
-    run_in_virtual_time(async {
-        let fixture = Fixture::start(SPEC, MergeStrategy::Lww).await;
-        let destination = BackupDestination::new();
-        let restore = prepare_restore_without_an_owner(&fixture, &destination).await;
-        fixture.sleep(15).await;
-        let reconnect = async {
-            fixture.sleep(20).await;
-            fixture.cluster.network.set_partitioned(&BTreeSet::from([REMOTE]), false);
-        };
-        tokio::join!(fixture.run_backup(restore), reconnect);
-        fixture.cluster.shut_down();
-    });
-}
-
-#[test]
-fn restore_of_a_delete_fails_promptly_if_an_owner_has_been_down_for_long() {
-    run_in_virtual_time(async {
-        let fixture = Fixture::start(SPEC, MergeStrategy::Lww).await;
-        let destination = BackupDestination::new();
-        let restore = prepare_restore_without_an_owner(&fixture, &destination).await;
-        fixture.sleep(120).await;
-        let result = tokio::select! { biased;
-            result = run_backup_request(&fixture.cluster, 0, &restore) => result,
-            () = fixture.sleep(60) => panic!("it still retries"),
-        };
-        let error = result.expect("the node is running").expect_err("an owner is down").to_string();
-        assert!(error.contains("these nodes are down"), "{error}");
-        fixture.cluster.shut_down();
-    });
 }

@@ -130,7 +130,7 @@ impl Run {
 
     async fn restore(&self) {
         let restore = self.destination.request("restore", "full", KEYSPACE);
-        self.fixture.run_backup(BackupRequest { overwrite: true, ..restore }).await;
+        self.fixture.run_backup(BackupRequest { missing: true, ..restore }).await;
     }
 
     /// Sends a few requests, at once or around a short expiry, during a restore or often across a
@@ -210,7 +210,10 @@ impl Run {
 
 /// Returns `None` if a restore has locked the keyspace. No other error is expected.
 fn unless_restoring<T>(result: Result<T, RequestError>) -> Option<T> {
-    let is_restoring = matches!(result, Err(RequestError::KeyspaceRestoring { .. }));
+    let is_restoring = matches!(
+        result,
+        Err(RequestError::KeyspaceRestoring { .. } | RequestError::ReadOnly { .. })
+    );
     (!is_restoring).then(|| result.expect("the required replicas are reachable"))
 }
 
@@ -241,7 +244,9 @@ async fn run_seed(seed: u64) {
         let races_restore = rng.chance(400);
         let calls = run.race(races_restore, &mut rng).await;
         let after = run.read().await;
-        let may_return = races_restore && before.items.is_empty();
+        let may_be_missing = before.expiry_ms < run.now_ms() + MARGIN_MS
+            || calls.iter().any(|call| call.expiry_ms < run.now_ms() + MARGIN_MS);
+        let may_return = races_restore && may_be_missing;
         let restored = if may_return { backup.clone() } else { State::default() };
         run.check_race(&before, &restored, &calls, &after);
 
