@@ -312,6 +312,7 @@ fn error_prefix(error: &TransactionError) -> &'static str {
         TransactionError::PermissionDenied { .. }
         | TransactionError::KeyspacePermissionDenied(_) => "NOPERM",
         TransactionError::OtherShard { .. } | TransactionError::SeveralShards => "CROSSSLOT",
+        TransactionError::ReadOnly => "READONLY",
         TransactionError::DiskFull | TransactionError::QuotaExceeded => "OOM",
         _ => "ERR",
     }

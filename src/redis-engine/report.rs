@@ -57,6 +57,8 @@ pub enum Failure {
     AfterWrites,
     /// The reply has this size, which exceeds the memory that the sender has set aside for it.
     NoReplyMemory(usize),
+    /// The command writes, and the keyspace is read-only.
+    ReadOnly,
     /// Any other error.
     Other,
 }
@@ -68,6 +70,7 @@ impl Failure {
             Failure::Denied(_) => "permission_denied",
             Failure::WrongValue => "wrong_value",
             Failure::TooLarge => TOO_LARGE,
+            Failure::ReadOnly => "read_only",
             Failure::DiskFull => "disk_full",
             Failure::QuotaExceeded => "quota_exceeded",
             Failure::Discarded => CONDITION_FAILED,
@@ -92,6 +95,7 @@ impl Failure {
                 | TransactionError::WritesTooLarge { .. }
                 | TransactionError::TooManyAuditedKeys { .. }
                 | TransactionError::MemoryLimitExceeded { .. } => Failure::TooLarge,
+                TransactionError::ReadOnly => Failure::ReadOnly,
                 TransactionError::DiskFull => Failure::DiskFull,
                 TransactionError::QuotaExceeded => Failure::QuotaExceeded,
                 _ => Failure::Other,

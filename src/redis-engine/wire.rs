@@ -125,6 +125,7 @@ codec_enum! { Failure {
     6 => (Failure::Other);
     7 => (Failure::QuotaExceeded);
     8 => (Failure::NoReplyMemory(bytes)) bytes;
+    9 => (Failure::ReadOnly);
 } }
 
 impl Codec for ErrorReply {

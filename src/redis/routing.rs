@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 
 use crate::database::Database;
 use crate::reply_budget::MAX_SMALL_BYTES;
-use crate::shard::{self, Attempt, PopOutcomeUnknown};
+use crate::shard::{self, Attempt, BlockedCommand, PopOutcomeUnknown};
 use crate::{cross_shard, quorum};
 
 /// The destination of a unit, and its position in the pipeline.
@@ -68,14 +68,31 @@ pub(crate) async fn try_blocking(
     database: &Database<'_>,
     unit: Unit,
 ) -> Result<Attempt, PopOutcomeUnknown> {
+    match route_blocking(database, &unit) {
+        Ok(shard) => shard::try_blocking(database, shard, unit).await,
+        Err(rejection) => Ok(Attempt::Finished(rejection)),
+    }
+}
+
+/// Waits a while for a blocked command. It is routed each time, because a keyspace with other shards
+/// may have replaced the one in which it blocked.
+pub(crate) async fn wait(
+    database: &Database<'_>,
+    command: &BlockedCommand,
+) -> Result<Option<RespValue>, PopOutcomeUnknown> {
+    match route_blocking(database, &command.unit) {
+        Ok(shard) => shard::wait(database, shard, command).await,
+        Err(rejection) => Ok(Some(rejection)),
+    }
+}
+
+/// Returns the shard of a blocking command, or the reply that rejects the command.
+fn route_blocking(database: &Database<'_>, unit: &Unit) -> Result<PartitionId, RespValue> {
     if database.layout.mode == Mode::Quorum {
         let error = quorum::unsupported(database, "this command");
-        return Ok(Attempt::Finished(database.recorder().reject_unit(&unit, error)));
+        return Err(database.recorder().reject_unit(unit, error));
     }
-    match find_shard(database, &unit) {
-        Some(shard) => shard::try_blocking(database, shard, unit).await,
-        None => Ok(Attempt::Finished(reject_cross_slot(database, &unit))),
-    }
+    find_shard(database, unit).ok_or_else(|| reject_cross_slot(database, unit))
 }
 
 async fn execute_on_shards(database: &Database<'_>, mut units: Vec<Unit>) -> Vec<RespValue> {

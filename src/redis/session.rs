@@ -352,7 +352,7 @@ impl<'a> Session<'a> {
             Err(error) => return Ok(Some(error_reply(error))),
         };
         match Database::open(self.database_client(), &self.database).await {
-            Ok(Some(database)) => shard::wait(&database, command).await,
+            Ok(Some(database)) => routing::wait(&database, command).await,
             Ok(None) => {
                 Ok(Some(RespValue::error("UNBLOCKED the keyspace of the database was dropped")))
             }

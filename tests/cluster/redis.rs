@@ -20,6 +20,7 @@ mod scripts;
 pub(crate) mod secure_node;
 mod sentinel;
 mod statistics;
+mod swaps;
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};

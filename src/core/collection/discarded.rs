@@ -18,7 +18,6 @@ use crate::collection::reader::maintenance_budget_bytes;
 use crate::collection::store::rows::DISCARD_RECORD_TAG;
 use crate::collection::store::transaction::{ShardTransaction, TransactionError};
 use crate::listing::{Direction, KeyRange};
-use crate::plant;
 use crate::types::Key;
 
 const FORMAT: Format = Format { name: "a discard record", version: 1 };
@@ -157,7 +156,6 @@ pub(crate) fn mark_copied_records(
     transaction: &mut ShardTransaction<'_>,
     id: CollectionId,
 ) -> Result<(), TransactionError> {
-    plant!(RestoredGarbageNotMarked, return Ok(()));
     if first_record(transaction, id)?.is_some() {
         transaction.put_element(id.discard_marker_key(), Bytes::new())?;
     }

@@ -40,8 +40,8 @@ pub struct CollectionId(pub [u8; CollectionId::BYTES]);
 /// The last byte of a discard marker's key, which otherwise equals that of the garbage marker.
 const DISCARD_SUFFIX: u8 = b'd';
 
-/// The first byte of a staging marker's key.
-const STAGING_PREFIX: u8 = 0xfe;
+/// Keys that start with this byte or a higher one are markers. Only version 0.1.0 uses this value.
+const MIN_MARKER_PREFIX: u8 = 0xfe;
 
 codec_newtypes! { CollectionId }
 
@@ -108,30 +108,13 @@ impl CollectionId {
 
     /// Returns the collection that an element row belongs to, or `None` for a marker.
     pub fn of_element_key(key: &Key) -> Option<CollectionId> {
-        let id = key.as_bytes().first_chunk().filter(|id| id[0] < STAGING_PREFIX)?;
+        let id = key.as_bytes().first_chunk().filter(|id| id[0] < MIN_MARKER_PREFIX)?;
         Some(CollectionId(*id))
     }
 
     /// Returns the key of the row that marks this collection's elements for removal.
     pub fn garbage_key(self) -> Key {
         Key::new(&[&[GARBAGE_PREFIX][..], &self.0].concat())
-    }
-
-    /// Returns the key of the row that marks this collection as
-    /// [being restored](crate::shard::procedure::staging).
-    pub(crate) fn staging_key(self) -> Key {
-        Key::new(&[&[STAGING_PREFIX][..], &self.0].concat())
-    }
-
-    /// Returns the range of all staging markers.
-    pub(crate) fn staging_range() -> KeyRange {
-        KeyRange::with_prefix(&[STAGING_PREFIX])
-    }
-
-    /// Returns the collection that a staging marker refers to.
-    pub(crate) fn of_staging_key(key: &Key) -> Option<CollectionId> {
-        let id = key.as_bytes().strip_prefix(&[STAGING_PREFIX])?;
-        id.try_into().ok().map(CollectionId)
     }
 
     /// Returns the key of the row that marks this collection as having discarded some of its rows.

@@ -10,6 +10,7 @@ use crate::codec::{Codec, Format, Reader, codec_structs};
 use crate::plant;
 use crate::raft::entry::LogPosition;
 use crate::raft::membership::Membership;
+use crate::shard::access::AccessState;
 use crate::shard::digest::StateDigest;
 use crate::shard::feed::FeedState;
 use crate::shard::row_error::RowError;
@@ -48,6 +49,8 @@ pub struct AppliedState {
     pub tombstones: TombstoneState,
     /// The state of the change feed.
     pub feed: FeedState,
+    /// The access level and the version floor.
+    pub access: AccessState,
 }
 
 const FORMAT: Format = Format { name: "the state of a Raft group", version: 1 };
@@ -64,6 +67,7 @@ codec_structs! {
         garbage_markers,
         tombstones,
         feed,
+        access since 2,
     }
 }
 
@@ -115,6 +119,8 @@ impl AppliedState {
             tombstones,
             // A watch may have seen changes that only the lost replicas had.
             feed: self.feed.with_gap_at(position.index),
+            // The entry that ended the loading may be lost.
+            access: AccessState { is_loading: false, ..self.access },
             ..self.clone()
         }
     }
@@ -139,8 +145,9 @@ impl AppliedState {
     /// Encodes the state as a row.
     pub fn to_row(&self) -> Row {
         let revision = self.revision;
+        let format = FORMAT.at(self.access.protocol_version());
         let record =
-            encode_internal_record(revision, revision, FORMAT, &|writer| self.write(writer));
+            encode_internal_record(revision, revision, format, &|writer| self.write(writer));
         Row { keyspace: KeyspaceId::GROUP, key: AppliedState::row_key(), record }
     }
 
@@ -206,6 +213,10 @@ mod tests {
                     generation: term | 1,
                     is_enabled: time_ms.is_multiple_of(2),
                     recorded_bytes: revision,
+                },
+                access: AccessState {
+                    version_floor: Revision(revision % 2 * index),
+                    ..AccessState::default()
                 },
             },
         )

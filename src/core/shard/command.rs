@@ -18,6 +18,7 @@ pub use coterie_primitives::SESSION_WINDOW;
 use smallvec::SmallVec;
 
 use crate::cluster::compatibility::ProtocolVersion;
+use crate::cluster::system::lifecycle::AccessSetting;
 use crate::codec::{
     Codec, DecodeError, Format, Reader, Writer, codec_discriminants, codec_enum, codec_structs,
     encode_to_vec,
@@ -26,8 +27,10 @@ use crate::collection::store::rows::WriteSet;
 use crate::listing::KeyRange;
 use crate::load::disk_space::DiskSpace;
 use crate::load::shares::UserId;
+use crate::plant;
 use crate::shard::cross_shard::{CrossShardCommand, check_commit_results};
 use crate::shard::integer::{Comparison, IntegerBounds};
+use crate::shard::load::LoadBatch;
 use crate::time::clock_skew::ConfirmedTime;
 use crate::types::{ClientId, Expiry, Key, KeyspaceId, Revision, Sha256, Timestamp};
 
@@ -186,7 +189,7 @@ pub enum Operation {
     /// Raises the group's revision, so that the versions in a restored keyspace are higher than
     /// those in its backup. The group's time is not affected. Also raises the
     /// [session watermark](crate::shard::session_watermarks), so that a retry of a write in the
-    /// backup is not executed again.
+    /// backup is not executed again. Only version 0.1.0 proposes this.
     RaiseRevision {
         /// The lower bound for the revision of this command, and therefore of all later writes.
         floor: Revision,
@@ -211,9 +214,37 @@ pub enum Operation {
         /// Whether to record the changes of later entries.
         is_enabled: bool,
     },
+    /// Sets the [access level](crate::shard::access), unless the shard has a later one. If that is
+    /// another level, the reply is a rejection. Otherwise it has one result, whose `count` is the
+    /// number of prepared transactions that will write although clients no longer may.
+    SetAccess(AccessSetting),
+    /// Writes the absent ones among the [rows of a restore](crate::shard::load), without feed entries.
+    /// The reply has one result, whose `count` is the number of keys that were written.
+    Load(Box<LoadBatch>),
+    /// Prepares the shard to take over from another keyspace, and rejects every later load.
+    Open {
+        /// All versions that clients see from now on are above this revision. The sessions that can
+        /// have written at or below it count as forgotten.
+        floor: Revision,
+        /// So do the sessions that can have written by this Unix millisecond.
+        last_write_ms: u64,
+    },
 }
 
 impl Operation {
+    /// The first protocol version that supports `SetAccess`, `Load` and `Open`.
+    pub const ACCESS_VERSION: ProtocolVersion = ProtocolVersion(2);
+
+    /// Returns the lower bound for the revision of the command, apart from its time.
+    pub(super) fn min_revision(&self) -> Revision {
+        plant!(OpenWithoutRaising if matches!(self, Operation::Open { .. }), return Revision(0));
+        match self {
+            Operation::RaiseRevision { floor } => *floor,
+            Operation::Open { floor, .. } => Revision(floor.0.saturating_add(1)),
+            _ => Revision::default(),
+        }
+    }
+
     /// Returns the operations on keys that the command evaluates.
     pub fn ops(&self) -> &[TxnOp] {
         match self {
@@ -454,8 +485,7 @@ pub enum Precondition {
     /// The key's value is an integer that has this relation to the number. A missing value is
     /// treated as 0.
     Compare(Comparison, i64),
-    /// The key has not been written or deleted after this revision. Restores use this condition so
-    /// that a delayed transaction cannot overwrite a later write (decision 0024).
+    /// The key has not been written or deleted after this revision, as Redis `WATCH` requires.
     ///
     /// For a deleted or missing key, the condition also fails if the revision is below the group's
     /// [watermark](crate::shard::tombstones), because a later tombstone may have been removed.
@@ -515,6 +545,9 @@ impl Command {
             Operation::ResetTime => true,
             Operation::RaiseRevision { .. } | Operation::RecordLoss => false,
             Operation::ExpireSessions { .. } => false,
+            Operation::SetAccess(_) | Operation::Open { .. } => false,
+            // An expired value must not take the key from the restore's other source.
+            Operation::Load(batch) => batch.has_expiring_values(),
         }
     }
 
@@ -672,6 +705,9 @@ codec_enum! { Operation {
     9 => (Operation::HoldTombstones { holder, above }) holder, above;
     10 => (Operation::SetFeed { generation, is_enabled }) generation, is_enabled;
     11 => (Operation::RecordLoss);
+    12 => (Operation::SetAccess(setting)) setting;
+    13 => (Operation::Load(batch)) batch;
+    14 => (Operation::Open { floor, last_write_ms }) floor, last_write_ms;
 } }
 
 codec_enum! { Action {

@@ -1,4 +1,4 @@
-//! The rolling digest of a Raft group's values, collection elements and client sessions.
+//! The rolling digest of a Raft group's values, collection elements, client sessions and access state.
 //!
 //! A [`StateDigest`] is the sum of one hash per row, so it does not depend on the order of the rows
 //! and a write updates it in constant time: the state machine subtracts the row that it read, and
@@ -96,7 +96,7 @@ impl StateDigest {
         StateDigest::of_fields([client, user, last_used.0])
     }
 
-    fn of_fields<const N: usize>(fields: [u64; N]) -> StateDigest {
+    pub(super) fn of_fields<const N: usize>(fields: [u64; N]) -> StateDigest {
         let hash = murmur3_64(fields.map(u64::to_le_bytes).as_flattened());
         StateDigest { hash, rows: 1, ..StateDigest::default() }
     }

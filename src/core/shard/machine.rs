@@ -62,6 +62,7 @@ use smallvec::SmallVec;
 
 use self::effects::plan_writes;
 use self::two_phase::TwoPhaseStep;
+use crate::cluster::system::lifecycle::{Access, AccessSetting};
 use crate::collection::ValueKind;
 use crate::collection::header::CollectionId;
 use crate::load::disk_space::DiskSpace;
@@ -74,6 +75,7 @@ use crate::shard::command::{
 };
 use crate::shard::cross_shard::{CrossShardCommand, Resolution, TransactionTable, WriteSize};
 use crate::shard::digest::StateDigest;
+use crate::shard::load::LoadBatch;
 use crate::shard::rejection::{ValueError, WriteRejection};
 use crate::shard::replaced::ReplacedValue;
 use crate::shard::reply::{CommandReply, TxnOpResult, TxnOpResults};
@@ -180,6 +182,9 @@ impl StateMachine {
                 .map(|(table, key, _)| (table.keyspace(self.keyspace), key.clone()))
                 .collect();
         }
+        if let Operation::Load(batch) = &command.operation {
+            return batch.keys_read(self.keyspace);
+        }
         let mut keys = Vec::new();
         for op in command.operation.ops() {
             keys.push((op.keyspace, op.key.clone()));
@@ -199,9 +204,12 @@ impl StateMachine {
     /// Returns `false` if the command's session would not execute it. Such a command may be a
     /// retry, and must get its reply from the session.
     ///
-    /// Commands without operations on keys never need space. They remove data, or finish work that
-    /// was admitted earlier, such as a prepared transaction.
+    /// Apart from loads, commands without operations on keys never need space. They remove data, or
+    /// finish work that was admitted earlier, such as a prepared transaction.
     pub fn needs_disk_space(&self, command: &Command, space: DiskSpace) -> bool {
+        if matches!(command.operation, Operation::Load(_)) {
+            return !space.allows(DiskSpace::Available);
+        }
         // The entry will advance the group's time, so no session counts as started in the future.
         let is_new = |tag| self.check_session(tag, u64::MAX).is_none();
         command.operation.ops().iter().any(|op| !space.allows(op.action.required_disk_space()))
@@ -218,9 +226,9 @@ impl StateMachine {
         writes.map(|write| (write.keyspace, write.key.clone())).collect()
     }
 
-    /// Returns the digest of the rows that are kept in memory: sessions and transactions.
+    /// Returns the digest of the state that is kept in memory: sessions, transactions and access.
     fn internal_digest(&self) -> StateDigest {
-        self.sessions.digest() + self.transactions.digest()
+        self.sessions.digest() + self.transactions.digest() + self.applied.access.digest()
     }
 
     /// Returns the group's metadata as of the last applied entry, such as its log position,
@@ -359,16 +367,20 @@ impl StateMachine {
                     // Use the leader's timestamp as the revision. If the leader's clock is behind,
                     // use the previous revision plus one, so that revisions strictly increase.
                     revision = self.applied.revision.next(command.timestamp);
-                    if let Operation::RaiseRevision { floor } = command.operation {
-                        revision = revision.max(self.applied.revision.next(Timestamp(floor.0)));
-                    }
+                    let floor = Timestamp(command.operation.min_revision().0);
+                    revision = revision.max(self.applied.revision.next(floor));
                     let internal_before = self.internal_digest();
                     let executed = self.execute_command(&command, revision, rows);
                     outcome =
                         executed.map_err(|source| ApplyError::ReadFailed { index, source })?;
                     self.applied.digest += self.internal_digest() - internal_before;
                     let proposed_ms = self.applied.time_ms.max(command.ttl_start_ms);
-                    self.applied.feed.on_applied(index, revision, proposed_ms, &mut outcome.rows);
+                    let feed = &mut self.applied.feed;
+                    match command.operation {
+                        Operation::Load(_) if outcome.rows.is_empty() => {}
+                        Operation::Load(_) => *feed = feed.with_gap_at(index),
+                        _ => feed.on_applied(index, revision, proposed_ms, &mut outcome.rows),
+                    }
                 }
                 // An undecodable command is a no-op. To keep replicas identical, a leader must not
                 // propose a new command format until every replica supports it.
@@ -405,7 +417,12 @@ impl StateMachine {
             self.applied.time_ms = time_ms;
             return Ok(self.apply_effects(command, planned, reply, revision));
         }
+        // Reading an expired value removes it, which a sealed shard must do too. It therefore executes
+        // reads, and withholds their results.
+        let restriction = self.restriction(&command.operation);
+        let is_read = matches!(&command.operation, Operation::Write(ops) if only_reads(ops));
         let early_reply = self.reply_without_executing(command, time_ms);
+        let early_reply = early_reply.or_else(|| restriction.clone().filter(|_| !is_read));
         if let Some(reply) = early_reply.or_else(|| self.lock_conflict(&command.operation, time_ms))
         {
             self.applied.time_ms = time_ms;
@@ -447,9 +464,7 @@ impl StateMachine {
                 if self.applied.is_time_ahead(command.ttl_start_ms) {
                     time_ms = command.timestamp.wall_ms();
                 }
-                let count = i64::try_from(before_ms - time_ms).unwrap_or(i64::MAX);
-                let results = [TxnOpResult { count, ..TxnOpResult::default() }].into();
-                CommandReply::Written { revision, results }
+                CommandReply::with_count(revision, before_ms - time_ms)
             }
             Operation::RaiseRevision { floor } => {
                 // The revision is below the floor only if the floor is impossibly high.
@@ -457,8 +472,22 @@ impl StateMachine {
                 CommandReply::without_results(revision)
             }
             Operation::ExpireSessions { .. } => CommandReply::without_results(revision),
+            Operation::SetAccess(setting) => self.set_access(*setting, revision),
+            Operation::Load(batch) => self.load(batch, revision, time_ms, rows, &mut changed)?,
+            Operation::Open { last_write_ms, .. } => {
+                // The revision is below the minimum only if the floor is impossibly high.
+                let version_floor = revision.min(command.operation.min_revision());
+                self.applied.access.open(version_floor);
+                let last_write_ms = version_floor.wall_ms().max(*last_write_ms);
+                plant!(OpenWithoutRaising, let last_write_ms = 0);
+                self.applied.session_watermarks.record_restore(last_write_ms);
+                CommandReply::without_results(revision)
+            }
         };
         self.applied.time_ms = time_ms;
+        if restriction.is_some() {
+            return Ok(ApplyOutcome { reply: restriction, rows: changed });
+        }
         // Cache the reply in the client's session, even if it is a rejection, so that a retry of
         // the command gets the same result.
         if let Some(tag) = command.session {
@@ -474,6 +503,58 @@ impl StateMachine {
             changed.extend(rows);
         }
         Ok(ApplyOutcome { reply: Some(reply), rows: changed })
+    }
+
+    /// Returns a rejection if the operation serves a client, and the access level does not allow it.
+    fn restriction(&self, operation: &Operation) -> Option<CommandReply> {
+        let access = &self.applied.access;
+        let is_allowed = match operation {
+            Operation::Write(_) | Operation::CrossShard(_) => {
+                access.allows_writes() || access.allows_reads() && only_reads(operation.ops())
+            }
+            Operation::DeleteRange { .. } => access.allows_writes(),
+            _ => true,
+        };
+        let rejection = WriteRejection::Restricted(access.setting.level);
+        (!is_allowed).then_some(CommandReply::Rejected(rejection))
+    }
+
+    /// Executes an [`Operation::SetAccess`].
+    fn set_access(&mut self, setting: AccessSetting, revision: Revision) -> CommandReply {
+        self.applied.access.apply_setting(setting);
+        if self.applied.access.setting.level != setting.level {
+            let detail = "another command has changed the keyspace's access level".to_owned();
+            return malformed_command_reply(detail);
+        }
+        let writers = match setting.level {
+            Access::Open => 0,
+            Access::ReadOnly | Access::Sealed => self.transactions.prepared_writer_count(),
+        };
+        plant!(PreparedTransactionsNotAwaited, let writers = 0);
+        CommandReply::with_count(revision, writers as u64)
+    }
+
+    /// Executes an [`Operation::Load`].
+    fn load<R: RowSource>(
+        &mut self,
+        batch: &LoadBatch,
+        revision: Revision,
+        time_ms: u64,
+        rows: &R,
+        changed: &mut EntryRows,
+    ) -> Result<CommandReply, R::Error> {
+        if !self.applied.access.allows_loading() {
+            return Ok(malformed_command_reply("the restore of the shard has ended".to_owned()));
+        }
+        let planned = batch.plan_rows(self.keyspace, revision, time_ms, rows)?;
+        self.applied.access.is_loading = true;
+        changed.reserve(planned.len());
+        let mut key_count = 0;
+        for (row, replaced) in planned {
+            key_count += u64::from(row.keyspace == self.keyspace);
+            self.add_changed_row(row, replaced, changed);
+        }
+        Ok(CommandReply::with_count(revision, key_count))
     }
 
     /// Returns a rejection if the operation needs a key that a prepared transaction has locked.
@@ -505,13 +586,14 @@ impl StateMachine {
         // Reads write only the tombstones of expired values, and expiry must never be rejected. The
         // TTL of a single value can be changed even if the value size limit has been lowered.
         let is_exempt = matches!(command.operation, Operation::Write(_))
-            && (keys.len() == 1 || ops.iter().all(|op| op.action.is_read_only()));
+            && (keys.len() == 1 || only_reads(ops));
         let max_written_bytes =
             if is_exempt { u64::MAX } else { max_txn_write_bytes(command.max_value_bytes) };
         TxnExecution {
             rows,
             revision,
             watermark: self.applied.tombstones.watermark,
+            version_floor: self.applied.access.version_floor,
             time,
             default_expiry,
             max_value_bytes,
@@ -588,11 +670,11 @@ impl StateMachine {
     /// `time_ms` must not exceed the group's time at the entry that executes the request.
     pub fn check_session(&self, tag: SessionTag, time_ms: u64) -> Option<CommandReply> {
         let error = match self.sessions.check_command(tag) {
-            Ok(SessionDecision::Execute) => return None,
+            Ok(SessionDecision::Execute) if !self.applied.access.predates_opening(tag) => return None,
             Ok(SessionDecision::Duplicate(reply)) => return Some(reply),
             // The session is either new or forgotten. In the latter case, the command may be a
             // retry whose cached reply was discarded, so executing it is not safe.
-            Ok(SessionDecision::Open) => {
+            Ok(SessionDecision::Open | SessionDecision::Execute) => {
                 self.applied.session_watermarks.check_new_session(tag, time_ms).err()?
             }
             Err(error) => error,
@@ -603,6 +685,10 @@ impl StateMachine {
 
 fn malformed_command_reply(detail: String) -> CommandReply {
     CommandReply::Rejected(WriteRejection::Malformed { detail })
+}
+
+fn only_reads(ops: &[TxnOp]) -> bool {
+    ops.iter().all(|op| op.action.is_read_only())
 }
 
 /// Returns the first keyspace other than `own` that the operation accesses, if any.
@@ -655,6 +741,8 @@ struct TxnExecution<'a, R> {
     revision: Revision,
     /// The revision up to which tombstones may have been removed from `rows`.
     watermark: Revision,
+    /// The lowest revision that is reported, or compared in a condition.
+    version_floor: Revision,
     /// The group's time, and the time from which the transaction's TTLs count.
     time: ConfirmedTime,
     /// The expiry of the keys that an action creates or replaces.
@@ -864,6 +952,7 @@ impl<R: RowSource> TxnExecution<'_, R> {
         {
             self.keys[slot].replaced = ReplacedValue::new(key, stored);
         }
+        let stored = stored.map(|stored| stored.with_version_floor(self.version_floor));
         let mut element_bytes = 0;
         for op_index in op_indexes {
             if !collector.needs(op_index) {
@@ -918,7 +1007,7 @@ impl<R: RowSource> TxnExecution<'_, R> {
         // A key without a value may have been deleted at any revision up to the watermark. Assume
         // the latest, so that the outcome is the same whether or not this replica has removed the
         // tombstone yet.
-        let last_written = stored.as_ref().map(|stored| stored.modified).unwrap_or_default();
+        let last_written = stored.as_ref().map_or(self.version_floor, |stored| stored.modified);
         let last_modified = if had_value { last_written } else { last_written.max(self.watermark) };
         plant!(RemovedTombstoneForgotten, let last_modified = last_written);
         // Decide whether the value has expired using the group's time, not the local clock, so that

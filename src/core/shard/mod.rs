@@ -8,6 +8,7 @@
 //! * [`reply`] and `rejection`: the results of commands.
 //! * `machine`: applies log entries and returns the changed rows.
 //! * [`cross_shard`]: two-phase commit for transactions across shards.
+//! * [`access`] and [`load`]: read-only and sealed shards, and how a restore fills a shard.
 //! * `sessions` and `cached_replies`: deduplication of retried commands (Ongaro 2014, section 6.3).
 //! * [`session_expiry`] and [`session_watermarks`]: when sessions are forgotten, and how their
 //!   retries are rejected afterwards.
@@ -29,6 +30,7 @@
 //! The state machine does no I/O: its rows are kept in the node's storage. Decision 0005 in
 //! `docs/decisions` describes how those rows are made durable.
 
+pub mod access;
 pub mod applied_state;
 pub mod apply_batch;
 mod cached_replies;
@@ -40,6 +42,7 @@ pub mod eviction;
 pub mod expiry;
 pub mod feed;
 pub mod integer;
+pub mod load;
 pub mod machine;
 pub mod procedure;
 pub mod range_delete;

@@ -1,6 +1,7 @@
 //! The reasons why a command is rejected, and their encoding in a reply. Also the reasons why a
 //! request fails before or after the state machine applies it.
 
+use crate::cluster::system::lifecycle::Access;
 use crate::codec::{codec_discriminants, codec_enum};
 use crate::shard::command::SESSION_WINDOW;
 use crate::shard::stored::StoredValue;
@@ -69,6 +70,10 @@ pub enum WriteRejection {
     /// rejection is not cached in the session, so the command can be retried.
     #[error("a key is locked by another transaction")]
     Conflict,
+    /// The shard has this [access level](crate::shard::access), which does not allow the command. The
+    /// rejection is not cached in the session, because the level can change.
+    #[error("the shard is read-only or sealed")]
+    Restricted(Access),
     /// The command failed the deduplication check of its client session.
     #[error(transparent)]
     Session(#[from] SessionError),
@@ -229,6 +234,7 @@ codec_enum! { WriteRejection {
     6 => (WriteRejection::Malformed { detail }) detail;
     7 => (WriteRejection::WritesTooLarge { bytes, max_bytes }) bytes, max_bytes;
     8 => (WriteRejection::ResultsTooLarge { bytes, max_bytes }) bytes, max_bytes;
+    9 => (WriteRejection::Restricted(level)) level;
 } }
 
 codec_discriminants! { ValueError }
@@ -316,6 +322,9 @@ pub enum ForwardRejection {
     /// The request would add data to a cache that is far above its quota. The sender retries.
     #[error("the shard has to evict keys first")]
     EvictionBehind,
+    /// The shard has this [access level](crate::shard::access), which does not allow the request.
+    #[error("the shard is read-only or sealed")]
+    Restricted(Access),
 }
 
 impl ForwardRejection {

@@ -94,6 +94,13 @@ impl CommandReply {
         CommandReply::Written { revision, results: TxnOpResults::new() }
     }
 
+    /// Returns the reply to an executed command whose only result is a number.
+    pub(super) fn with_count(revision: Revision, count: u64) -> CommandReply {
+        let count = i64::try_from(count).unwrap_or(i64::MAX);
+        let results = [TxnOpResult { count, ..TxnOpResult::default() }].into();
+        CommandReply::Written { revision, results }
+    }
+
     /// Shrinks a reply whose encoding exceeds `max_bytes`, for caching in a session.
     ///
     /// Values are dropped first. If that is not enough, the per-operation results are dropped too.

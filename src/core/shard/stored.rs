@@ -56,6 +56,12 @@ impl StoredValue {
         self.value.is_some() && self.expires_at.is_none_or(|expiry| time_ms < expiry.0)
     }
 
+    /// Returns the value with the revisions that clients see under a shard's
+    /// [version floor](crate::shard::access::AccessState::version_floor).
+    pub(super) fn with_version_floor(self, floor: Revision) -> StoredValue {
+        StoredValue { created: self.created.max(floor), modified: self.modified.max(floor), ..self }
+    }
+
     /// Encodes the value as a record.
     pub fn to_record(&self) -> RowData {
         let value = self.value.as_ref().map(|value| {

@@ -99,15 +99,6 @@ impl StoredValue {
         let header = CollectionHeader::decode(bytes, self.expires_at)?;
         (header.collection_type == CollectionType::Set).then_some(header)
     }
-
-    /// Returns the actions that recreate this backed-up string or tombstone, regardless of the key's
-    /// current state. They must be applied atomically.
-    pub fn into_recreating_actions(self) -> Vec<Action> {
-        let Some(value) = self.value else { return vec![Action::Delete] };
-        let mut actions = vec![Action::Put(value)];
-        actions.extend(self.expires_at.map(|expiry| Action::SetExpiry(Some(expiry))));
-        actions
-    }
 }
 
 /// Fails if the value is the header of a collection.

@@ -9,7 +9,6 @@ use coterie_core::shard::eviction::EvictKeys;
 use coterie_core::shard::procedure::call::CancelCall;
 use coterie_core::shard::procedure::elements::ServeElements;
 use coterie_core::shard::procedure::garbage::ReclaimGarbage;
-use coterie_core::shard::procedure::staging::StageCollections;
 use coterie_core::shard::procedure::{ProcedureId, ProcedureRegistry};
 use coterie_core::types::{GroupId, NodeId};
 use coterie_storage::group_log::MAX_REWRITE_RECORD_BYTES;
@@ -108,7 +107,6 @@ fn with_built_in_procedures(registry: ProcedureRegistry) -> ProcedureRegistry {
     registry
         .with(ProcedureId::RECLAIM_GARBAGE, ReclaimGarbage)
         .with(ProcedureId::ELEMENTS, ServeElements)
-        .with(ProcedureId::STAGE_COLLECTIONS, StageCollections)
         .with(ProcedureId::EVICT_KEYS, EvictKeys)
         .with(ProcedureId::CANCEL, CancelCall)
 }

@@ -22,6 +22,7 @@ impl Evictor {
     /// Returns whether a call should start, provided that none is queued or running.
     pub(crate) fn is_due(&self, applied: &AppliedState) -> bool {
         !self.is_paused
+            && applied.access.allows_reclaiming()
             && applied.position.index >= self.last_entry
             && self.threshold_bytes.is_some_and(|threshold| applied.used_bytes() > threshold)
     }

@@ -12,6 +12,7 @@ pub(crate) mod read_limit;
 pub(crate) mod reservations;
 pub(crate) mod rewrites;
 pub(crate) mod set_read;
+pub(crate) mod settings;
 pub(crate) mod state;
 pub(crate) mod turn_job;
 pub(crate) mod turn_memory;

@@ -13,6 +13,7 @@ use coterie_core::collection::ValueKind;
 use coterie_core::listing::{KeyRange, ListRange};
 use coterie_core::message::{GroupResponse, ListPage};
 use coterie_core::shard::StoredValueError;
+use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::shard::range_delete::RangeBatch;
 use coterie_core::shard::row_source::RowSource;
 use coterie_core::shard::stored::StoredValue;
@@ -94,8 +95,7 @@ impl RowOverlay {
     }
 
     /// Merges the overlay's rows into `stored`, a page of rows listed from the store. Returns a
-    /// list response with those rows of the merged page that have a value at `time_ms`, the
-    /// group's time.
+    /// list response with those rows of the merged page that have a value at the group's time.
     ///
     /// The Raft driver task calls this method only between commands, so the page never shows a
     /// partly applied command. Pages are kept small because the driver's other groups cannot make
@@ -105,7 +105,7 @@ impl RowOverlay {
         keyspace: KeyspaceId,
         range: &ListRange,
         stored: ListPage,
-        time_ms: u64,
+        applied: &AppliedState,
     ) -> Result<GroupResponse, StoredValueError> {
         let ListPage { rows, reached: last_key } = stored;
         let mut rows: BTreeMap<Key, RowData> = rows.into_iter().collect();
@@ -117,10 +117,11 @@ impl RowOverlay {
         let mut kinds = BTreeMap::new();
         for (key, record) in direction.iterate(rows.into_iter()) {
             let stored = StoredValue::from_record(&record)?;
-            if stored.is_live_at(time_ms) {
+            if stored.is_live_at(applied.time_ms) {
                 if stored.kind != ValueKind::String {
                     kinds.insert(key.clone(), stored.kind);
                 }
+                let record = applied.access.apply_floor_to_record(record);
                 let record = RowData { value: stored.value, ..record };
                 // A listing without values still reports the type and length from a header.
                 page.rows.push(match stored.kind {

@@ -60,6 +60,10 @@ pub(crate) fn validate_command(group: GroupId, command: &[u8]) -> Option<Bytes> 
         Ok(Command { operation: Operation::RaiseRevision { .. }, .. }) => return None,
         Ok(Command { operation: Operation::HoldTombstones { .. }, .. }) => return None,
         Ok(Command { operation: Operation::RecordLoss, .. }) => return None,
+        Ok(Command {
+            operation: Operation::SetAccess(_) | Operation::Load(_) | Operation::Open { .. },
+            ..
+        }) => return None,
         Ok(_) => "only the group's leader may propose maintenance commands".to_owned(),
         Err(error) => error.to_string(),
     };

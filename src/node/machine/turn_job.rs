@@ -82,6 +82,8 @@ pub(crate) struct TurnJob {
     pub(crate) key_counts: KeyCounts,
     /// The revision up to which tombstones may have been removed.
     pub(crate) watermark: Revision,
+    /// The revision at which all older rows count as modified.
+    pub(crate) version_floor: Revision,
     pub(crate) tombstone_runs: ShardTombstoneRuns,
 }
 
@@ -243,6 +245,7 @@ impl TurnJob {
             group,
             key_counts: self.key_counts,
             watermark: self.watermark,
+            version_floor: self.version_floor,
             tombstone_runs: RefCell::new(std::mem::take(&mut self.tombstone_runs)),
             read_error: OnceCell::new(),
             thread,
@@ -319,6 +322,7 @@ struct TurnRows<'a> {
     group: GroupId,
     key_counts: KeyCounts,
     watermark: Revision,
+    version_floor: Revision,
     tombstone_runs: RefCell<ShardTombstoneRuns>,
     read_error: OnceCell<GroupError>,
     thread: TurnThread,
@@ -407,11 +411,14 @@ impl ShardRows for TurnRows<'_> {
         let row = self.read_row(self.keyspace_of(table), key);
         let row = row.map_err(|error| self.keep_error(error))?;
         // A tombstone up to the watermark may have been removed, so assume the latest such delete.
-        let is_known = match row.modified {
-            Modified::At(revision) => row.value.is_some() || revision > self.watermark,
-            Modified::Never | Modified::Pending => self.watermark == Revision::default(),
+        let watermark = if row.value.is_some() { Revision::default() } else { self.watermark };
+        let earliest = watermark.max(self.version_floor);
+        let modified = match row.modified {
+            Modified::At(revision) => Modified::At(revision.max(earliest)),
+            Modified::Never if earliest > Revision::default() => Modified::At(earliest),
+            modified => modified,
         };
-        Ok(if is_known { row } else { RowState { modified: Modified::At(self.watermark), ..row } })
+        Ok(RowState { modified, ..row })
     }
 
     fn scan(

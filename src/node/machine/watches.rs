@@ -143,7 +143,8 @@ impl WatchPolls {
         if group == GroupId::SYSTEM {
             return self.remove_group(group);
         }
-        for (_, index, rows) in applied {
+        // No watch can start before the shard is opened, and the rows would evict other changes.
+        for (_, index, rows) in applied.iter().filter(|_| !state.access.is_loading) {
             self.history.record_applied_entry(group, *index, rows);
         }
         self.history.advance_applied_index(group, state.position.index);

@@ -376,7 +376,8 @@ impl GroupClient {
             // non-idempotent, so that it times out within the grace period instead of starting a
             // nested probe.
             let deadline = self.env.now() + ROUTE_PROBE_TIMEOUT + 4 * round_trip;
-            let is_served = self.send(group, &probe, deadline, false).await.is_ok();
+            let result = self.send(group, &probe, deadline, false).await;
+            let is_served = matches!(result, Ok(_) | Err(RequestError::KeyspaceRestoring { .. }));
             if is_served && silence.is_silent(node) {
                 return;
             }
@@ -550,6 +551,7 @@ impl<'a> LeaderSearch<'a> {
             ForwardRejection::EvictionBehind => {
                 RequestError::EvictionBehind { shard: client.gateway.group_name(group) }
             }
+            ForwardRejection::Restricted(level) => client.gateway.restriction_error(group, level),
             rejection => RequestError::NoLeader {
                 group: client.gateway.group_name(group),
                 reason: client.no_leader_reason(group, rejection),
@@ -610,6 +612,7 @@ impl RetriedRequest for LeaderSearch<'_> {
             ForwardRejection::Overloaded
                 | ForwardRejection::DiskFull
                 | ForwardRejection::QuotaExceeded
+                | ForwardRejection::Restricted(_)
         ) || may_have_taken_effect && !self.idempotent
             || self.lost_leaders.len() >= MAX_LOST_LEADERS
             || client.gateway.is_group_dropped(group)

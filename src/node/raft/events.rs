@@ -177,6 +177,10 @@ pub(crate) struct KeyspaceCopyHandle {
     pub(crate) id: u64,
     /// The group's tombstone watermark when the copy started.
     pub(crate) watermark: Revision,
+    /// The group's revision when the copy started.
+    pub(crate) revision: Revision,
+    /// The revision up to which the group's rows were in the store at that time.
+    pub(crate) stored_revision: Revision,
     /// The ID of the group's latest accepted loss when the copy started.
     pub(crate) loss_id: Option<u64>,
     pub(crate) leadership: oneshot::Receiver<()>,

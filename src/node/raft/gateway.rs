@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::lifecycle::Access;
 use coterie_core::cluster::system::state::FormationProgress;
 use coterie_core::kv::RequestError;
 use coterie_core::load::shares::Shares;
@@ -190,6 +191,17 @@ impl RaftGateway {
     pub(crate) fn group_name(&self, group: GroupId) -> String {
         let state = self.durable_system_state();
         state.map_or_else(|| group.to_string(), |state| state.group_name(group))
+    }
+
+    /// Returns the error for a request that `group` has rejected because it has the access `level`.
+    pub(crate) fn restriction_error(&self, group: GroupId, level: Access) -> RequestError {
+        let state = self.durable_system_state();
+        let keyspace = state.as_ref().and_then(|state| state.keyspace(group.keyspace));
+        let name = keyspace.map_or_else(|| group.to_string(), |it| it.public_name().to_owned());
+        match level {
+            Access::Sealed => RequestError::KeyspaceRestoring { name },
+            Access::Open | Access::ReadOnly => RequestError::ReadOnly { name },
+        }
     }
 
     /// Checks that the cluster's active protocol version is at least `required`, the version that a

@@ -44,6 +44,7 @@ use crate::machine::reservations::Reservations;
 use crate::machine::rewrites::{
     ParkReason, ProposalTicket, RewriteAdmission, RewriteBudget, RewriteDecision,
 };
+use crate::machine::settings::ShardSettings;
 use crate::machine::state::GroupStateMachine;
 use crate::raft::log::batch::{AppliedChanges, WalBatch};
 use crate::raft::log::in_flight::InFlightEstimate;
@@ -145,8 +146,8 @@ pub(crate) struct GroupReplica {
     /// entries in order to catch up, and does not transfer its leadership.
     pub(crate) is_resuming: bool,
     pub(crate) shrink: Option<PendingShrink>,
-    /// The term in which this replica last proposed feed settings, and their generation.
-    pub(crate) proposed_feed: Option<(Term, u64)>,
+    /// The settings that this replica last proposed, and the term in which it did.
+    pub(crate) proposed_settings: Option<(Term, ShardSettings)>,
     pub(crate) in_flight_estimate: InFlightEstimate,
 }
 
@@ -199,7 +200,7 @@ impl GroupReplica {
             is_being_recovered: false,
             is_resuming: false,
             shrink: None,
-            proposed_feed: None,
+            proposed_settings: None,
             in_flight_estimate: InFlightEstimate::default(),
         }
     }

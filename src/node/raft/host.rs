@@ -26,7 +26,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::cluster::system::SystemState;
-use coterie_core::cluster::system::feed::FeedSettings;
 use coterie_core::load::admission::Utilization;
 use coterie_core::message::{GroupMessage, SnapshotChunk};
 use coterie_core::raft::RaftOptions;
@@ -48,6 +47,7 @@ use crate::machine::pending::Response;
 use crate::machine::rewrites::RewriteBudget;
 use crate::machine::state::GroupStateMachine;
 use crate::machine::watches::{ReplicaCondition, WatchPolls};
+use crate::machine::settings::ShardSettings;
 use crate::raft::group::{GroupReplica, ReplicaInitialState, StepEffects};
 use crate::raft::leadership::campaigns::CampaignLimiter;
 use crate::raft::leadership::quiet::QuietGroups;
@@ -89,8 +89,8 @@ pub(crate) struct GroupHost {
     /// The outgoing snapshots, by group and receiving replica.
     pub(crate) snapshots: BTreeMap<(GroupId, ReplicaId), OutgoingSnapshot>,
     pub(crate) watches: WatchPolls,
-    /// The feed settings of the keyspaces that have or had a change feed.
-    pub(crate) feed_settings: BTreeMap<KeyspaceId, FeedSettings>,
+    /// The settings of the keyspaces whose settings are not the default.
+    pub(crate) shard_settings: BTreeMap<KeyspaceId, ShardSettings>,
     pub(crate) value_budget: Arc<MemoryBudget>,
     rewrite_budget: Arc<RewriteBudget>,
     /// The number of bytes waiting to be flushed to the storage engine, and the limit on that
@@ -153,7 +153,7 @@ impl GroupHost {
             timers: GroupTimers::default(),
             snapshots: BTreeMap::new(),
             watches: WatchPolls::new(limits.watch_history),
-            feed_settings: BTreeMap::new(),
+            shard_settings: BTreeMap::new(),
             value_budget: Arc::default(),
             rewrite_budget,
             flush_backlog: Utilization { used: 0, max: usize::MAX },
@@ -680,12 +680,6 @@ impl GroupHost {
         !self.dirty.is_empty()
             || !self.newly_stopped.is_empty()
             || self.can_resume_throttled_groups()
-    }
-
-    /// Copies the feed settings of the keyspaces from the system state.
-    pub(crate) fn update_feed_settings(&mut self, state: &SystemState) {
-        let keyspaces = state.keyspaces().filter(|keyspace| !keyspace.feed.is_unset());
-        self.feed_settings = keyspaces.map(|keyspace| (keyspace.id, keyspace.feed)).collect();
     }
 }
 

@@ -502,14 +502,30 @@ impl WatchEnd {
 type StepResult = Result<Option<WatchUpdate>, WatchEnd>;
 
 impl WatchContext {
-    /// Checks that the keyspace still exists and that the caller may still read the watched keys.
+    /// Fails with the watch's last message if its keyspace was replaced or dropped, or if the caller
+    /// has lost its permission.
+    fn check_may_continue(&self, local: &LocalNode) -> Result<(), WatchEnd> {
+        match self.check_keyspace_and_permission(local) {
+            Ok(()) if !self.has_other_origin() => Ok(()),
+            Ok(()) | Err(RequestError::KeyspaceRestoring { .. }) => {
+                Err(WatchEnd::Lost(WatchLoss::OtherOrigin))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Checks that the keyspace still has its name and that the caller may still read the watched keys.
     /// Both checks use the local system state.
     fn check_keyspace_and_permission(&self, local: &LocalNode) -> Result<(), RequestError> {
         self.client.gateway.check_permissions_not_outdated()?;
         let Some(state) = self.client.gateway.durable_system_state() else { return Ok(()) };
         let WatchTarget { keyspace, selection } = &self.watched;
-        if state.keyspace(*keyspace).is_none() {
-            return Err(RequestError::UnknownKeyspace { name: self.keyspace_name.clone() });
+        if state.visible_keyspace(*keyspace).is_none() {
+            let name = self.keyspace_name.clone();
+            return Err(match state.keyspace_named(&name) {
+                Some(_) => RequestError::KeyspaceRestoring { name },
+                None => RequestError::UnknownKeyspace { name },
+            });
         }
         let prefix = selection.key_or_prefix();
         let required =
@@ -521,17 +537,16 @@ impl WatchContext {
         Ok(())
     }
 
-    /// Returns whether a restore into the keyspace has started since the watch was opened.
-    fn has_restore_started(&self) -> bool {
-        let keyspace = self.watched.keyspace;
-        self.client.gateway.durable_system_state().is_some_and(|state| {
-            state.backups().is_restoring(keyspace)
-                || current_origin(&state, keyspace) != self.origin
-        })
+    /// Returns whether the keyspace has been restored since the watch was opened.
+    fn has_other_origin(&self) -> bool {
+        let state = self.client.gateway.durable_system_state();
+        state.is_some_and(|state| current_origin(&state, self.watched.keyspace) != self.origin)
     }
 }
 
 fn current_origin(state: &SystemState, keyspace: KeyspaceId) -> WatchOrigin {
-    let last_restore = state.backups().restored.get(&keyspace).copied().unwrap_or_default();
+    let swapped_in = state.keyspace(keyspace).and_then(|keyspace| keyspace.swapped_in);
+    let restored = state.backups().restored.get(&keyspace).copied();
+    let last_restore = swapped_in.or(restored).unwrap_or_default();
     WatchOrigin { cluster: state.settings().cluster_id, last_restore }
 }

@@ -129,8 +129,6 @@ pub(crate) struct StrongKeyspaceCoordinator<'a> {
     pub(crate) keyspace: &'a Keyspace,
     /// The user whose shares of the shards' tables the requests use.
     pub(crate) user: UserId,
-    /// Whether writes get the keyspace's default TTL. Only the writes of clients do.
-    pub(crate) applies_default_ttl: bool,
 }
 
 impl StrongKeyspaceCoordinator<'_> {
@@ -261,8 +259,7 @@ impl StrongKeyspaceCoordinator<'_> {
         if spans_shards {
             check_cross_shard_key_count(&operations)?;
         }
-        let needs_default_ttl = self.applies_default_ttl
-            && operations.iter().any(|operation| operation.action.may_create_key());
+        let needs_default_ttl = operations.iter().any(|operation| operation.action.may_create_key());
         let mut command = self.build_write_command(operations, session);
         command.default_ttl_ms = self.keyspace.default_ttl_ms.filter(|_| needs_default_ttl);
         command.max_result_bytes = self.result_limit(&command, options);
@@ -627,21 +624,6 @@ impl StrongKeyspaceCoordinator<'_> {
         Ok((read.applied, read.revision))
     }
 
-    /// Commits an empty command in a shard and returns its revision. Every write that starts
-    /// after this call has returned gets a higher revision.
-    pub(crate) async fn current_revision(
-        &self,
-        shard: PartitionId,
-        options: &RequestOptions,
-    ) -> Result<Revision, RequestError> {
-        let group = GroupId::new(self.keyspace.id, shard);
-        let command = self.build_write_command(TxnOps::new(), None);
-        let deadline = self.request_deadline(options);
-        let mut proposal = Proposal::without_keys(group, &command);
-        let result = propose_write(self.client, &mut proposal, deadline).await;
-        Ok(result.map_err(|error| self.explain_write_error(group, error))?.0)
-    }
-
     /// Commits an empty command of `session` in the shard of `key`. Fails if the shard has forgotten
     /// the session, or knows the command with another fingerprint.
     pub(crate) async fn open_session(
@@ -735,10 +717,26 @@ pub(crate) async fn reset_group_time(
     group: GroupId,
     deadline: Moment,
 ) -> Result<bool, RequestError> {
-    let command = Command::new(ResetTime);
-    let mut proposal = Proposal::without_keys(group, &command);
-    let (_, results) = propose_write(client, &mut proposal, deadline).await?;
-    Ok(results.first().is_some_and(|result| result.count > 0))
+    Ok(commit_and_count(client, group, &Command::new(ResetTime), deadline).await?.count > 0)
+}
+
+/// The reply to a command whose only result is a number.
+pub(crate) struct CountedCommit {
+    pub(crate) revision: Revision,
+    pub(crate) count: u64,
+}
+
+/// Like [`commit_command`], but returns the reply.
+pub(crate) async fn commit_and_count(
+    client: &GroupClient,
+    group: GroupId,
+    command: &Command,
+    deadline: Moment,
+) -> Result<CountedCommit, RequestError> {
+    let mut proposal = Proposal::without_keys(group, command);
+    let (revision, results) = propose_write(client, &mut proposal, deadline).await?;
+    let count = results.first().map_or(0, |result| result.count.unsigned_abs());
+    Ok(CountedCommit { revision, count })
 }
 
 /// Commits an idempotent command that accesses no keys. Fails if the shard rejects it.
@@ -748,8 +746,7 @@ pub(crate) async fn commit_command(
     command: Command,
     deadline: Moment,
 ) -> Result<(), RequestError> {
-    let mut proposal = Proposal::without_keys(group, &command);
-    propose_write(client, &mut proposal, deadline).await.map(drop)
+    commit_and_count(client, group, &command, deadline).await.map(drop)
 }
 
 /// Proposes a write to one shard, and returns its revision and results.
@@ -790,7 +787,8 @@ impl RetriedRequest for Proposal<'_> {
     async fn attempt(&mut self, retries: &mut RetryState<'_>) -> AttemptResult<Self::Output> {
         let request = || GroupRequest::Propose(self.command.encode(), self.user);
         let response = retries.send(&request, self.idempotent).await?;
-        classify_write(decode_reply(&response).ok_or_else(|| retries.unknown_outcome_error())?)
+        let result = decode_reply(&response).ok_or_else(|| retries.unknown_outcome_error())?;
+        classify_write(&retries.client.gateway, self.group, result)
     }
 
     fn wait_for_locks(&mut self, until: Moment) -> Option<BoxFuture<'_, ()>> {
@@ -875,6 +873,7 @@ fn to_request_error(rejection: WriteRejection) -> RequestError {
             RequestError::WrongValue { operation_index: Some(op_index), target: None, problem }
         }
         WriteRejection::Conflict => RequestError::Conflict,
+        WriteRejection::Restricted(_) => RequestError::Rejected { reason: rejection.to_string() },
         WriteRejection::Session(error) => RequestError::Session(error),
         WriteRejection::Malformed { .. } => RequestError::invalid_field("request", rejection),
     }

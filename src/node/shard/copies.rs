@@ -82,10 +82,12 @@ impl KeyspaceCopies {
         let term = replica.raft.term();
         let loss_id = replica.machine.applied_state().tombstones.loss_id();
         let watermark = replica.machine.applied_state().tombstones.watermark;
+        let revision = replica.machine.applied_state().revision;
+        let stored_revision = replica.overlay.published;
         let machine = machine_of(host, group).ok_or(ForwardRejection::NotReplica)?;
         machine.verification_mut().start_copy(id, changed);
         self.trackers.insert(id, KeyspaceCopyTracker { group, term, was_complete: false, task });
-        Ok(KeyspaceCopyHandle { group, id, watermark, loss_id, leadership })
+        Ok(KeyspaceCopyHandle { group, id, watermark, revision, stored_revision, loss_id, leadership })
     }
 
     /// Adds a page that the task has read to the digest of its copy.

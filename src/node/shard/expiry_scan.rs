@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::kv::{Operation, Request, RequestOptions};
+use coterie_core::kv::{Operation, Request, RequestError, RequestOptions};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::load::shares::UserId;
 use coterie_core::shard::command::Action;
@@ -85,7 +85,6 @@ async fn scan_shard(
         timeout: limits.request_timeout,
         keyspace,
         user: UserId::ANONYMOUS,
-        applies_default_ttl: false,
     };
     let location = group.data_location();
     let mut after = None::<Key>;
@@ -139,5 +138,7 @@ async fn expire_values(
     // delete: if the key has been overwritten since the scan, it must keep its new value.
     let to_read = |((_, _, key), _): &(ExpiryEntry, usize)| (key.clone(), Action::Read);
     let operation = Operation::Transact(expired.iter().map(to_read).collect());
-    strong.serve(Request { key, operation, options }).await.is_ok()
+    // A sealed shard removes the values too, but withholds the results.
+    let result = strong.serve(Request { key, operation, options }).await;
+    matches!(result, Ok(_) | Err(RequestError::KeyspaceRestoring { .. }))
 }

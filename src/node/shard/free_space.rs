@@ -13,7 +13,7 @@ use coterie_core::load::quota::QuotaSpace;
 use coterie_core::message::GroupRequest;
 use coterie_core::raft::membership::Membership;
 use coterie_core::shard::ForwardRejection;
-use coterie_core::shard::command::Command;
+use coterie_core::shard::command::{Command, Operation};
 use coterie_core::types::{GroupId, NodeId};
 
 use crate::machine::state::GroupStateMachine;
@@ -77,8 +77,10 @@ pub(crate) fn check_free_space(
     let Ok(command) = Command::decode_shared(command) else { return Ok(()) };
     let rejection = if machine.needs_disk_space(&command, space) {
         ForwardRejection::DiskFull
-    } else if !machine.needs_disk_space(&command, DiskSpace::ReserveOnly) {
-        // A full quota accepts the same commands as the disk reserve.
+    } else if matches!(command.operation, Operation::Load(_))
+        || !machine.needs_disk_space(&command, DiskSpace::ReserveOnly)
+    {
+        // A full quota accepts restores, and the same commands as the disk reserve.
         return Ok(());
     } else if quota == QuotaSpace::EvictionBehind {
         ForwardRejection::EvictionBehind

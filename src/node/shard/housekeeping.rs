@@ -125,7 +125,10 @@ pub(crate) fn leads_transactions(group: &GroupReplica) -> bool {
 
 /// Returns whether the replica must remove the elements of deleted collections.
 pub(crate) fn has_garbage_to_reclaim(group: &GroupReplica) -> bool {
-    group.raft.is_leader() && group.garbage_count() > 0 && !group.installing
+    group.raft.is_leader()
+        && group.garbage_count() > 0
+        && !group.installing
+        && group.machine.applied_state().access.allows_reclaiming()
 }
 
 /// Returns whether the replica must scan its rows to find the values that expire next.

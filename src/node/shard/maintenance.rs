@@ -6,12 +6,15 @@
 //!   [`crate::shard::tombstone_sweep`] later deletes the tombstones from the store.
 //! * The elements of deleted collections are removed.
 //! * Caches evict keys.
+//!
+//! The leaders also propose the [`ShardSettings`] of their keyspaces.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::cluster::system::SystemState;
 use coterie_core::shard::command::{Action, Command, Operation, TxnOp};
 use coterie_core::shard::expiry::ExpiryEntry;
 use coterie_core::shard::session_expiry::{SessionExpiry, SessionPolicy, SessionUsage};
@@ -19,6 +22,7 @@ use coterie_core::shard::tombstones::{TombstoneRetention, WatermarkScheduler};
 use coterie_core::types::{GroupId, Timestamp};
 
 use crate::machine::calls::HeldProposal;
+use crate::machine::settings::ShardSettings;
 use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::group::GroupReplica;
 use crate::raft::host::GroupHost;
@@ -56,7 +60,7 @@ impl ShardMaintenance {
 
     /// Proposes all commands that are due.
     pub(crate) fn run(&mut self, host: &mut GroupHost, copies: &KeyspaceCopies) {
-        host.propose_all_feed_settings();
+        host.propose_all_settings();
         self.propose_session_expiry(host);
         self.propose_expiry_in_led_groups(host);
         self.propose_watermarks(host, copies);
@@ -219,36 +223,45 @@ impl GroupReplica {
 }
 
 impl GroupHost {
-    /// Proposes the keyspace's feed settings to a group that this node leads, unless they are in
-    /// its log already.
-    ///
-    /// This precedes every client proposal, so a keyspace that is created with a feed records even
-    /// its first write.
-    pub(crate) fn propose_feed_settings(&mut self, id: GroupId) {
-        let Some(&settings) = self.feed_settings.get(&id.keyspace) else { return };
-        let generation = settings.generation;
-        let is_due = |group: &GroupReplica| {
-            group.raft.is_leader()
-                && group.machine.applied_state().feed.generation < generation
-                // A leader's entries stay in its log for the rest of its term.
-                && group.proposed_feed != Some((group.raft.term(), generation))
-        };
-        if !self.group(id).is_some_and(is_due) {
-            return;
-        }
-        let Some(group) = self.group_mut(id) else { return };
-        let operation = Operation::SetFeed { generation, is_enabled: settings.retention.is_some() };
-        if group.raft.propose(Command::new(operation).encode()).is_ok() {
-            group.proposed_feed = Some((group.raft.term(), generation));
+    /// Copies the settings of the keyspaces from the system state, and proposes those that are new.
+    pub(crate) fn update_shard_settings(&mut self, state: &SystemState) {
+        let settings = state.keyspaces().filter_map(|it| Some((it.id, ShardSettings::of(it)?)));
+        let settings: BTreeMap<_, _> = settings.collect();
+        if settings != self.shard_settings {
+            self.shard_settings = settings;
+            self.propose_all_settings();
         }
     }
 
-    /// Calls [`GroupHost::propose_feed_settings`] for every group, including those without writes.
-    pub(crate) fn propose_all_feed_settings(&mut self) {
-        for id in
-            self.group_ids_matching(|group| self.feed_settings.contains_key(&group.id.keyspace))
-        {
-            self.propose_feed_settings(id);
+    /// Proposes the keyspace's settings to a group that this node leads, unless they are in its log
+    /// already.
+    ///
+    /// This precedes every client proposal, so a keyspace that is created with a feed records even
+    /// its first write. A running turn is discarded, because it saw the previous access level.
+    pub(crate) fn propose_settings(&mut self, id: GroupId) {
+        let Some(&settings) = self.shard_settings.get(&id.keyspace) else { return };
+        let Some(group) = self.group(id).filter(|group| group.raft.is_leader()) else { return };
+        let proposed = Some((group.raft.term(), settings));
+        // A leader's entries stay in its log for the rest of its term.
+        if group.proposed_settings == proposed {
+            return;
+        }
+        let operations = settings.missing_from(group.machine.applied_state());
+        if operations.is_empty() {
+            return;
+        }
+        let Some(group) = self.group_mut(id) else { return };
+        let mut commands = operations.into_iter().map(|operation| Command::new(operation).encode());
+        if commands.all(|command| group.raft.propose(command).is_ok()) {
+            group.proposed_settings = proposed;
+        }
+    }
+
+    /// Calls [`GroupHost::propose_settings`] for every group, including those without requests.
+    fn propose_all_settings(&mut self) {
+        let has_settings = |group: &GroupReplica| self.shard_settings.contains_key(&group.id.keyspace);
+        for id in self.group_ids_matching(has_settings) {
+            self.propose_settings(id);
         }
     }
 }

@@ -4,12 +4,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::cluster::system::lifecycle::Access;
 use coterie_core::message::{GroupRequest, GroupResponse};
 use coterie_core::plant;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::command::{Command, Operation};
 use coterie_core::shard::cross_shard::{CrossShardCommand, Participant};
 use coterie_core::shard::procedure::call::Call;
+use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, KeyspaceId, NodeId};
 
 use crate::context::ticks::duration_to_ticks;
@@ -39,7 +41,8 @@ impl GroupHost {
         if self.group(id).is_some_and(|group| group.raft.leader().is_none()) {
             self.campaigns.on_request(id);
         }
-        self.propose_feed_settings(id);
+        self.propose_settings(id);
+        let settings = self.shard_settings.get(&id.keyspace).copied().unwrap_or_default();
         let is_behind = self.is_storage_behind(id);
         let Some(group) = self.group_mut(id) else {
             return Some((requester, Err(ForwardRejection::NotReplica)));
@@ -89,6 +92,9 @@ impl GroupHost {
                 (keyspace, ReadTarget::Range(range), consistency, user)
             }
             GroupRequest::Digests => unreachable!("served above, without stepping the group"),
+            GroupRequest::Watch(_) if !group.machine.applied_state().access.allows_reads() => {
+                return Some((requester, Err(ForwardRejection::Restricted(Access::Sealed))));
+            }
             // Queue the watch poll. The group's next step responds to it if there are changes to
             // report.
             GroupRequest::Watch(request) => {
@@ -102,6 +108,11 @@ impl GroupHost {
         }
         let Ok(share) = group.pending.acquire_read_share(user) else {
             return Some((requester, Err(ForwardRejection::Overloaded)));
+        };
+        let allows_stale_read = settings.allows_stale_read(group.machine.applied_state());
+        let consistency = match consistency {
+            Consistency::Stale { .. } if !allows_stale_read => Consistency::Linearizable,
+            requested => requested,
         };
         group.queue_read(PendingRead { keyspace, target, requester, share }, consistency, now)
     }

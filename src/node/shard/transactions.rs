@@ -286,7 +286,8 @@ impl RetriedRequest for TransactionCoordinator<'_> {
 
     async fn attempt(&mut self, retries: &mut RetryState<'_>) -> AttemptResult<TransactionResult> {
         let priority = self.waiter.priority();
-        classify_write(self.prepare_and_commit(retries, priority).await?)
+        let result = self.prepare_and_commit(retries, priority).await?;
+        classify_write(&self.client.gateway, self.home, result)
     }
 
     /// Reserves the keys in all shards, because the next attempt needs all of them at once.

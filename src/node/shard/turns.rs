@@ -12,6 +12,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coterie_core::cluster::system::lifecycle::Access;
 use coterie_core::collection::store::rows::KeyCounts;
 use coterie_core::plant;
 use coterie_core::ring::Partitioning;
@@ -219,7 +220,11 @@ impl GroupReplica {
                 return Some(Err(ForwardRejection::Expired));
             }
             plant!(CallRetryExecutedAgain if pending.call.is_retry, return None);
-            machine.check_session(pending.call.session?, time.time_ms()).map(to_response).map(Ok)
+            let earlier =
+                pending.call.session.and_then(|tag| machine.check_session(tag, time.time_ms()));
+            let sealed = ForwardRejection::Restricted(Access::Sealed);
+            let rejection = (!applied.access.allows_reads()).then_some(Err(sealed));
+            earlier.map(to_response).map(Ok).or(rejection)
         };
         let procedures = &deps.turns.procedures;
         let turn_calls = calls.scheduler.start_turn(base, now, procedures, preempt);
@@ -247,6 +252,8 @@ impl GroupReplica {
                 awaited_keys: calls.scheduler.awaited_keys(),
                 time,
                 limits: deps.turns.limits,
+                // Only the entries of earlier turns can be unapplied, and they change no level.
+                is_read_only: !applied.access.allows_writes(),
                 disk_space: shard_disk_space(deps, self.raft.log().membership()),
                 quota_space: deps.local.quotas.shard_space(self.id, applied.used_bytes()),
                 recent_reads: deps.local.quotas.recent_reads(self.id).cloned(),
@@ -261,6 +268,7 @@ impl GroupReplica {
                 expiring: applied.digest.expiring.min(applied.key_count()),
             },
             watermark: applied.tombstones.watermark,
+            version_floor: applied.access.version_floor,
             tombstone_runs: std::mem::take(&mut calls.tombstone_runs),
         })
     }

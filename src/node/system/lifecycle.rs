@@ -107,7 +107,7 @@ impl ReplicaLifecycle {
             self.create_keyspaces_and_update_limits(state);
         }
         self.remove_replicas_of_dropped_keyspaces(host, state);
-        host.update_feed_settings(state);
+        host.update_shard_settings(state);
         // Discard earlier scan results now, before the leader of a shrinking group requests them.
         host.track_shrinks(state);
         for (group, placement) in state.groups() {
@@ -140,7 +140,7 @@ impl ReplicaLifecycle {
         let local = &self.deps.local;
         local.meters.update_limits(state);
         local.quotas.update_limits(state);
-        let names = state.keyspaces().map(|keyspace| &*keyspace.name);
+        let names = state.visible_keyspaces().map(|keyspace| &*keyspace.name);
         local.metrics.requests.assign_keyspace_labels(names);
         for keyspace in state.keyspaces() {
             if let Err(error) = local.store.create_keyspace(keyspace.id) {

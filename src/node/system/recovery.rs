@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use coterie_core::cluster::system::SystemState;
 use coterie_core::raft::membership::Membership;
+use coterie_core::shard::access::AccessState;
 use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::shard::digest::StateDigest;
 use coterie_core::shard::expiry::ExpiryIndex;
@@ -184,7 +185,9 @@ impl ForcedRecovery {
         }
         init.overlay = RowOverlay::new(applied.revision);
         init.expiry_index = ExpiryIndex::default();
-        let applied = AppliedState { digest: StateDigest::default(), ..applied };
+        // The digest covers the access state too.
+        let access = AccessState::default();
+        let applied = AppliedState { digest: StateDigest::default(), access, ..applied };
         init.machine = GroupStateMachine::new_strong(id, applied, ShardTables::default());
         wal_records_to_drop_rows(id)
     }

@@ -21,7 +21,7 @@ fn wait_for_blocked_clients(node: &NodeProcess, count: usize) {
 }
 
 /// Sends a command, and waits until it is the only one that is blocked on the node.
-fn block(node: &NodeProcess, command: &str) -> RespConnection {
+pub(super) fn block(node: &NodeProcess, command: &str) -> RespConnection {
     let mut client = connect(node);
     client.send(&encode_command(command));
     wait_for_blocked_clients(node, 1);

@@ -39,6 +39,8 @@ pub struct MemoryShard {
     pub awaited: BTreeSet<Key>,
     /// Whether the keyspace has no other shards.
     pub is_only_shard: bool,
+    /// Whether the keyspace accepts no writes.
+    pub is_read_only: bool,
     /// The simulated level of free disk space.
     pub disk_space: DiskSpace,
     /// The writes that the simulated quota allows.
@@ -75,6 +77,7 @@ impl Default for MemoryShard {
             locked: BTreeSet::new(),
             awaited: BTreeSet::new(),
             is_only_shard: true,
+            is_read_only: false,
             disk_space: DiskSpace::Available,
             quota_space: QuotaSpace::Available,
             recent_reads: None,
@@ -209,6 +212,10 @@ impl CallEnvironment for MemoryShard {
 
     fn is_awaited(&self, key: &Key) -> bool {
         self.awaited.contains(key)
+    }
+
+    fn is_read_only(&self) -> bool {
+        self.is_read_only
     }
 
     fn disk_space(&self) -> DiskSpace {

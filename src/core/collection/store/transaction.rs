@@ -92,6 +92,9 @@ pub trait CallEnvironment {
     /// Returns whether a parked call waits for `key` to be written.
     fn is_awaited(&self, key: &Key) -> bool;
 
+    /// Returns whether the keyspace accepts no writes.
+    fn is_read_only(&self) -> bool;
+
     /// Returns the level of free disk space, which determines the writes that are accepted.
     fn disk_space(&self) -> DiskSpace;
 
@@ -160,6 +163,12 @@ pub enum TransactionError {
         /// The limit.
         max_bytes: usize,
     },
+    /// The keyspace accepts no writes.
+    #[error(
+        "the keyspace is read-only, and the request had no effect; a restore or a change of its \
+         shards is copying it, or it was set with `coterie keyspace alter --read-only`"
+    )]
+    ReadOnly,
     /// The disk is too full for the writes.
     #[error(
         "disk is full: the request needs more space, and had no effect; delete keys, drop a \
@@ -216,6 +225,8 @@ pub enum AbortReason {
     ReadFailed,
     /// The key is locked by a prepared transaction. The call can be retried once that is resolved.
     Locked(Key),
+    /// The call writes, and the keyspace is read-only.
+    ReadOnly,
     /// The call adds data, and the disk is full.
     DiskFull,
     /// The call adds data, and the keyspace has reached its quota.
@@ -745,8 +756,8 @@ impl<'a> ShardTransaction<'a> {
         self.is_consumer = true;
     }
 
-    /// Checks that the disk and the quota have space for the net effect of all writes since the
-    /// previous check.
+    /// Checks that the keyspace is writable, and that the disk and the quota have space for the net
+    /// effect of all writes since the previous check.
     ///
     /// [`finish`](Self::finish) performs the same check, and aborts the call if it fails. A
     /// procedure that executes several requests calls this method after each request, so that the
@@ -755,6 +766,9 @@ impl<'a> ShardTransaction<'a> {
     /// # Errors
     /// Fails if there is no space, or if the call is aborted. The caller must then roll back.
     pub fn check_disk_space(&mut self) -> Result<(), TransactionError> {
+        if self.environment.is_read_only() && !self.writes.is_empty() {
+            return Err(TransactionError::ReadOnly);
+        }
         let space = self.environment.disk_space();
         let is_consumer = std::mem::take(&mut self.is_consumer);
         let quota = match self.environment.quota_space() {
@@ -894,6 +908,7 @@ impl<'a> ShardTransaction<'a> {
     /// Fails if the call was aborted, or if there is no space for its writes.
     pub fn finish(mut self) -> Result<CallEffects, AbortReason> {
         match self.check_disk_space() {
+            Err(TransactionError::ReadOnly) => _ = self.abort(AbortReason::ReadOnly),
             Err(TransactionError::DiskFull) => _ = self.abort(AbortReason::DiskFull),
             Err(TransactionError::QuotaExceeded) => _ = self.abort(AbortReason::QuotaExceeded),
             _ => {}

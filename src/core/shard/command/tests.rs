@@ -94,6 +94,8 @@ fn any_command() -> impl Strategy<Value = Command> {
             .prop_map(|(writes, reply)| Operation::Effects { writes, reply }),
         1 => Just(Operation::ResetTime),
         1 => Just(Operation::RecordLoss),
+        1 => any::<(u64, u64)>()
+            .prop_map(|(at, last_write_ms)| Operation::Open { floor: Revision(at), last_write_ms }),
         1 => any::<(u64, bool)>()
             .prop_map(|(generation, is_enabled)| Operation::SetFeed { generation, is_enabled }),
         1 => any::<u64>().prop_map(|at| Operation::RaiseRevision { floor: Revision(at) }),

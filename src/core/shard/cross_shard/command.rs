@@ -46,8 +46,8 @@ pub enum CrossShardCommand {
     /// session has a reply already. The rejection may have been caused by an earlier attempt of
     /// the same request, which has committed.
     ///
-    /// Conflicts are temporary and are never cached. If the rejection is a conflict, the command
-    /// only looks up the session's reply.
+    /// Conflicts and restrictions are temporary and are never cached. For those, the command only
+    /// looks up the session's reply.
     Reject(WriteRejection),
     /// Asks the home shard for its decision, and cancels the transaction if there is none. The
     /// reply is [`CrossShardReply::Recovered`].

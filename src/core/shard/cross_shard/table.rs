@@ -206,6 +206,11 @@ impl TransactionTable {
         TransactionActivity { last_commit, prepared: self.prepared.len() as u64 }
     }
 
+    /// Returns the number of prepared transactions that write rows if they commit.
+    pub(in crate::shard) fn prepared_writer_count(&self) -> usize {
+        self.prepared.values().filter(|entry| !entry.state.writes.is_empty()).count()
+    }
+
     /// Returns whether [`Self::pending`] would return any transaction.
     pub fn has_pending(&self) -> bool {
         !self.prepared.is_empty() || !self.decisions.is_empty()

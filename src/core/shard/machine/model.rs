@@ -273,6 +273,9 @@ impl ReferenceModel {
             Operation::RaiseWatermark { .. } | Operation::HoldTombstones { .. } => {
                 unreachable!("the model keeps all tombstones")
             }
+            Operation::SetAccess(_) | Operation::Load(_) | Operation::Open { .. } => {
+                unreachable!("the model is always open")
+            }
             Operation::RecordLoss => unreachable!("the model loses no rows"),
             Operation::ResetTime | Operation::RaiseRevision { .. } => {
                 unreachable!("the model derives the time from the revision")

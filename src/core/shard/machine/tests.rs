@@ -1,3 +1,4 @@
+mod access;
 mod effects;
 mod value_types;
 

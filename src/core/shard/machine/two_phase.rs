@@ -48,7 +48,7 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
             }
             CrossShardCommand::Reject(rejection) => self.earlier_reply().unwrap_or_else(|| {
                 let reply = CommandReply::Rejected(rejection.clone());
-                if *rejection != WriteRejection::Conflict {
+                if !matches!(rejection, WriteRejection::Conflict | WriteRejection::Restricted(_)) {
                     self.cache_in_session(&reply);
                 }
                 reply
@@ -81,7 +81,7 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
         home: PartitionId,
         ops: &[TxnOp],
     ) -> Result<CommandReply, R::Error> {
-        if let Some(reply) = self.earlier_reply() {
+        if let Some(reply) = self.earlier_reply().or_else(|| self.restriction()) {
             return Ok(reply);
         }
         let transactions = &self.machine.transactions;
@@ -160,7 +160,7 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
         let earlier = self.earlier_reply();
         plant!(TransactionRetryExecuted, let earlier = None);
         let mut is_committed = false;
-        let reply = match earlier {
+        let reply = match earlier.or_else(|| self.restriction()) {
             Some(reply) => reply,
             None if transactions.conflicts_with(ops, self.time_ms) => conflict,
             None => {
@@ -256,6 +256,12 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
     /// Returns the cached reply if the command is a retry, or a rejection if it must not be executed.
     fn earlier_reply(&self) -> Option<CommandReply> {
         self.machine.reply_without_executing(self.command, self.time_ms)
+    }
+
+    /// Returns a rejection if the access level does not allow a prepare or a commit. The other steps
+    /// finish transactions that were allowed.
+    fn restriction(&self) -> Option<CommandReply> {
+        self.machine.restriction(&self.command.operation)
     }
 
     fn cache_in_session(&mut self, reply: &CommandReply) {

@@ -10,14 +10,13 @@
 //!   parks those that wait for a key, and [`turn`] executes them. [`unapplied`] lets a turn run
 //!   while earlier ones are being replicated.
 //! * [`tombstone_runs`] keeps range scans from reading the same tombstones again.
-//! * [`elements`], [`garbage`] and [`staging`] are the built-in procedures for collections.
+//! * [`elements`] and [`garbage`] are the built-in procedures for collections.
 
 pub mod call;
 pub mod elements;
 pub mod garbage;
 pub mod scheduler;
 mod session_tags;
-pub mod staging;
 pub mod tombstone_runs;
 pub mod turn;
 pub mod unapplied;
@@ -77,7 +76,7 @@ pub struct ProcedureOutput {
     pub wait_for: Vec<WaitKey>,
 }
 
-/// Identifies a procedure in a call. The numbers are part of the peer protocol.
+/// Identifies a procedure in a call. The numbers are part of the peer protocol, and 3 is reserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProcedureId(pub u8);
 
@@ -88,8 +87,6 @@ impl ProcedureId {
     pub const REDIS: ProcedureId = ProcedureId(1);
     /// The built-in procedure that [reads and loads elements](elements).
     pub const ELEMENTS: ProcedureId = ProcedureId(2);
-    /// The built-in procedure that [restores collections](staging).
-    pub const STAGE_COLLECTIONS: ProcedureId = ProcedureId(3);
     /// The built-in procedure that [cancels a call](call::CancelCall).
     pub const CANCEL: ProcedureId = ProcedureId(4);
     /// The built-in procedure that [evicts keys](crate::shard::eviction) from a cache.

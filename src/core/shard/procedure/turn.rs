@@ -12,6 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::cluster::access::Permission;
+use crate::cluster::system::lifecycle::Access;
 use crate::collection::store::rows::{PendingRows, ShardRows, Table, WriteSet};
 use crate::collection::store::transaction::{
     AbortReason, CallEffects, CallEnvironment, CallLimits, ShardTransaction,
@@ -98,6 +99,8 @@ pub struct TurnContext {
     pub time: TurnTime,
     /// The limits of each call.
     pub limits: CallLimits,
+    /// Whether the access level rejects all writes.
+    pub is_read_only: bool,
     /// The level of free disk space, which determines the writes that are accepted.
     pub disk_space: DiskSpace,
     /// The writes that the keyspace's quota allows.
@@ -357,6 +360,7 @@ impl Turn<'_> {
         let effects = transaction.finish().map_err(|reason| match reason {
             AbortReason::ReadFailed => Err(ForwardRejection::Storage),
             AbortReason::Locked(key) => Ok(CallResponse::Locked(key)),
+            AbortReason::ReadOnly => Err(ForwardRejection::Restricted(Access::ReadOnly)),
             AbortReason::DiskFull => Err(ForwardRejection::DiskFull),
             AbortReason::QuotaExceeded => Err(ForwardRejection::QuotaExceeded),
             AbortReason::EvictionBehind => Err(ForwardRejection::EvictionBehind),
@@ -480,6 +484,10 @@ impl CallEnvironment for Environment<'_> {
 
     fn is_awaited(&self, key: &Key) -> bool {
         self.context.awaited_keys.contains(key)
+    }
+
+    fn is_read_only(&self) -> bool {
+        self.context.is_read_only
     }
 
     fn disk_space(&self) -> DiskSpace {

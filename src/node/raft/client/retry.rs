@@ -19,6 +19,7 @@ use coterie_primitives::backoff::BackoffPolicy;
 use futures_util::future::BoxFuture;
 
 use crate::raft::client::{GroupClient, LeaderSearch, RequestBuilder};
+use crate::raft::gateway::RaftGateway;
 
 /// The backoff before a retry after a conflict. It paces the retries when there is no lock to wait
 /// for, for example during a backup.
@@ -63,13 +64,16 @@ pub(crate) enum Attempt<T> {
 /// Decides how a request continues after a shard has applied or rejected its command.
 ///
 /// A command that is in doubt is resent only if the shard detects duplicates. A session caches
-/// every rejection except a conflict and a rejection of the session itself, so a cached rejection
-/// is the result of all attempts. A transaction across shards without a session starts a new
-/// attempt only if the previous one is known not to have committed.
+/// every rejection except a conflict, a restriction and a rejection of the session itself, so a
+/// cached rejection is the result of all attempts. A transaction across shards without a session
+/// starts a new attempt only if the previous one is known not to have committed.
 pub(crate) fn classify_write<T>(
+    gateway: &RaftGateway,
+    group: GroupId,
     result: Result<T, WriteRejection>,
 ) -> AttemptResult<Result<T, WriteRejection>> {
     match result {
+        Err(WriteRejection::Restricted(level)) => Err(gateway.restriction_error(group, level)),
         Err(WriteRejection::Conflict) => Ok(Attempt::Conflict),
         Err(WriteRejection::Session(error)) => Err(RequestError::Session(error)),
         result => Ok(Attempt::Done(result)),
@@ -208,9 +212,26 @@ fn error_while_in_doubt(error: RequestError, group: String, waited_ms: u64) -> R
 
 #[cfg(test)]
 mod tests {
+    use coterie_core::cluster::system::lifecycle::Access;
     use coterie_core::shard::SessionError;
 
     use super::*;
+
+    fn classify_write<T>(
+        result: Result<T, WriteRejection>,
+    ) -> AttemptResult<Result<T, WriteRejection>> {
+        super::classify_write(&RaftGateway::new(None, 1), GroupId::for_test(0), result)
+    }
+
+    /// The delayed attempt can still be applied once the keyspace is writable again.
+    #[test]
+    fn restriction_after_retry_has_unknown_outcome() {
+        for (level, code) in [(Access::ReadOnly, "read_only"), (Access::Sealed, "keyspace_restoring")] {
+            let error = classify_write::<()>(Err(WriteRejection::Restricted(level))).unwrap_err();
+            assert_eq!(error.code(), code);
+            assert_eq!(code_and_outcome_while_in_doubt(error), ("timeout", Outcome::Unknown));
+        }
+    }
 
     fn code_and_outcome_while_in_doubt(error: RequestError) -> (&'static str, Outcome) {
         let error = error_while_in_doubt(error, "orders/3".to_owned(), 5);

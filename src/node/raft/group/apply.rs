@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use coterie_core::cluster::system::lifecycle::Access;
 use coterie_core::message::GroupResponse;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::applied_state::AppliedState;
@@ -244,6 +245,12 @@ impl GroupReplica {
         let mut unblocked = self.pending.take_unblocked_reads(transactions, time_ms).into_iter();
         while let Some(read) = unblocked.next().or_else(|| self.next_servable_read(effects)) {
             let applied = self.machine.applied_state();
+            // This follows the read index, so a former leader cannot miss the seal.
+            if !applied.access.allows_reads() {
+                let sealed = ForwardRejection::Restricted(Access::Sealed);
+                effects.responses.push((read.requester, Err(sealed)));
+                continue;
+            }
             let response = try_serve_read(&self.row_view(store), &read, applied, &effects.values);
             match response.or_else(|error| self.serve_from_memory(&read.target, error)) {
                 Ok(response) => effects.responses.push((read.requester, Ok(response))),
@@ -362,7 +369,7 @@ impl GroupReplica {
                     Ok(build_point_read_response(record, applied))
                 }
                 ReadTarget::Range(range) => {
-                    Ok(self.overlay.merge_into_list_page(keyspace, range, page, applied.time_ms)?)
+                    Ok(self.overlay.merge_into_list_page(keyspace, range, page, applied)?)
                 }
             });
         let response = response.or_else(|error| self.serve_from_memory(&target, error));
@@ -464,6 +471,7 @@ fn build_point_read_response(record: Option<RowData>, state: &AppliedState) -> G
         true => RowData { value: None, ..record },
         false => record,
     });
+    let record = record.map(|record| state.access.apply_floor_to_record(record));
     GroupResponse::Read { record, applied: state.position.index, revision: state.revision }
 }
 

@@ -253,12 +253,12 @@ impl QuorumWatch {
         if *closing.borrow() {
             return Err(WatchEnd::drained());
         }
-        context.check_keyspace_and_permission(&feeds.ownership.replica)?;
+        context.check_may_continue(&feeds.ownership.replica)?;
         let Some(state) = context.client.gateway.durable_system_state() else { return Ok(()) };
         let was_disabled = state.keyspace(context.watched.keyspace).is_some_and(|keyspace| {
             keyspace.feed.retention.is_none() || keyspace.feed.disabled_in != origin.disabled_in
         });
-        if was_disabled || context.has_restore_started() {
+        if was_disabled {
             return Err(WatchEnd::Lost(WatchLoss::OtherOrigin));
         }
         Ok(())

@@ -119,7 +119,17 @@ impl StrongWatch {
     /// Waits for the next update.
     pub(super) async fn next_update(&mut self) -> WatchUpdate {
         loop {
-            if let Some(result) = self.step().await.transpose() {
+            let step = match self.step().await {
+                // The keyspace is sealed. The system state will show whether it is replaced.
+                Err(WatchEnd::Failed(RequestError::KeyspaceRestoring { .. })) => {
+                    let env = &self.setup.local.env;
+                    env.sleep_until(env.now() + RETRY_BACKOFF).await;
+                    let is_due = env.now() >= self.last_message_at + PROGRESS_INTERVAL;
+                    Ok(is_due.then_some(WatchUpdate::Progress))
+                }
+                step => step,
+            };
+            if let Some(result) = step.transpose() {
                 self.last_message_at = self.setup.local.env.now();
                 return result.unwrap_or_else(WatchEnd::into_update);
             }
@@ -152,11 +162,7 @@ impl StrongWatch {
         if *self.setup.closing.borrow() {
             return Err(WatchEnd::drained());
         }
-        self.setup.context.check_keyspace_and_permission(&self.setup.local)?;
-        if self.setup.context.has_restore_started() {
-            return Err(WatchEnd::Lost(WatchLoss::OtherOrigin));
-        }
-        Ok(())
+        self.setup.context.check_may_continue(&self.setup.local)
     }
 
     /// Reads the next page of the initial snapshot.

@@ -407,21 +407,6 @@ fn updates_keep_expiry_and_overwrites_clear_it() {
     );
 }
 
-/// The steps returned by `into_recreating_actions` reproduce a backed-up value, including its expiry,
-/// even if the key already holds a different value.
-#[test]
-fn recreating_actions_reproduce_a_backed_up_value() {
-    let expires_at = Some(Expiry(9));
-    let original = StoredValue { value: Some(bytes("10")), expires_at, ..StoredValue::default() };
-    let mut replica = new_replica();
-    apply_action(&mut replica, 1, update_set_action(&["a", "b"], &[])).unwrap();
-    let ops =
-        original.clone().into_recreating_actions().into_iter().map(|action| txn_op("k", action));
-    replica.apply_command(&write_command(timestamp_at_ms(2), ops.collect()));
-    assert_eq!(read_from_replica(&replica, "k").unwrap().expires_at, expires_at);
-    assert_eq!(current_value(&replica).map(Bytes::from), original.value);
-}
-
 #[test]
 fn default_ttl_applies_to_created_and_replaced_keys() {
     let put = || Action::Put(bytes("1"));

@@ -138,6 +138,7 @@ impl Leader {
             awaited_keys: Default::default(),
             time: TurnTime { applied_ms: 100, confirmed_ms: Some(100), ttl_start_ms: 100 },
             limits: shard.limits,
+            is_read_only: false,
             disk_space: DiskSpace::Available,
             quota_space: QuotaSpace::Available,
             recent_reads: None,
