@@ -320,7 +320,7 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "A keyspace has been partially restored for an hour, and serves no clients."
+          summary: "A restore or a change of the shard count stopped an hour ago, and still takes space."
           runbook_url: docs/how-to/runbooks.md#a-restore-is-incomplete
       # No single node observes condition="versions", so the rule compares the nodes.
       - alert: CoterieVersionsDiffer

@@ -364,7 +364,7 @@ impl<'a> SizeRun<'a> {
                 bulk.apply(RowAction::ExpectMissing, deleted_rows).await?;
             }
             Step::DropRestored => {
-                self.cluster.cli(&["keyspace", "drop", "restored", "--yes"]).await?;
+                self.cluster.cli(&["keyspace", "drop", "restored", "--purge", "--yes"]).await?;
                 self.disk_use.wait_until_reclaimed().await;
                 self.cluster.settle(DROP_TIMEOUT).await?;
             }

@@ -6,6 +6,7 @@
 //! the caller can use the keyspace on this node immediately.
 
 mod alter;
+mod lifecycle;
 mod report;
 pub(crate) mod users;
 
@@ -14,13 +15,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::cluster::access::{AccessCommand, Permission, RequiredAccess};
-use coterie_core::cluster::system::backups::{BackupSchedule, ScheduleChange};
+use coterie_core::cluster::system::schedules::{BackupSchedule, ScheduleChange};
 use coterie_core::cluster::system::feed::FeedOptions;
 use coterie_core::cluster::system::keyspace::{
     Keyspace, KeyspaceOptions, Mode, ReplicationOptions,
 };
 use coterie_core::cluster::system::regions::{RegionOptions, RegionReplicas};
-use coterie_core::cluster::system::{SystemCommand, SystemReply, SystemState};
+use coterie_core::cluster::system::{SystemCommand, SystemState};
 use coterie_core::kv::{Guarantee, RequestError};
 use coterie_core::load::limits::LimitOptions;
 use coterie_core::load::quota::QuotaPolicy;
@@ -104,7 +105,8 @@ grpc_service! {
 
     async fn plan_ring(request: v1::RingChange) -> v1::RingPlan {
         let overview = node.reports.cluster_overview(&v1::OverviewRequest::default()).await;
-        node.ring.plan_ring_change(&request, &overview.keyspaces).await?
+        let stored = [overview.keyspaces, overview.hidden_keyspaces].concat();
+        node.ring.plan_ring_change(&request, &stored).await?
     }
 
     async fn change_ring(request: v1::RingChange) -> v1::ChangeRingResponse {
@@ -216,16 +218,20 @@ grpc_service! {
         Alteration { node, origin: &origin, name: &request.name, force: request.force }.run(options).await?
     }
 
+    async fn set_read_only(request: v1::SetReadOnlyRequest) -> v1::KeyspaceResponse {
+        lifecycle::set_read_only(node, request, &origin).await?
+    }
+
+    async fn reshard_keyspace(request: v1::ReshardKeyspaceRequest) -> v1::KeyspaceResponse {
+        lifecycle::reshard_keyspace(node, request, &origin).await?
+    }
+
     async fn drop_keyspace(request: v1::DropKeyspaceRequest) -> v1::DropKeyspaceResponse {
-        let is_dropped = |reply: &SystemReply, state: &SystemState| match reply {
-            SystemReply::Dropped { keyspace } => state.is_keyspace_dropped(*keyspace).then_some(()),
-            _ => None,
-        };
-        check_keyspace_admin(node, &request.name, &origin)?;
-        let command = SystemCommand::DropKeyspace { name: request.name };
-        node.cluster.propose_and_wait_until_applied(command, origin.timeout, is_dropped).await?;
-        node.cluster.wait_for_members_to_apply_changes(origin.timeout).await;
-        v1::DropKeyspaceResponse {}
+        lifecycle::drop_keyspace(node, request, &origin).await?
+    }
+
+    async fn undrop_keyspace(request: v1::UndropKeyspaceRequest) -> v1::KeyspaceResponse {
+        lifecycle::undrop_keyspace(node, request, &origin).await?
     }
 
     async fn groups(request: v1::GroupsRequest) -> v1::GroupsResponse {
@@ -392,14 +398,14 @@ grpc_service! {
     }
 }
 
-/// Returns all keyspaces, sorted by name.
+/// Returns the keyspaces that clients can use, sorted by name.
 pub(crate) fn list_keyspaces(node: &Node) -> Result<v1::ListKeyspacesResponse> {
     let state = node.cluster.require_system_state()?;
     let describe = |keyspace: &Keyspace| v1::Keyspace {
         quota_used_bytes: node.local.quotas.usage(keyspace.id).map(|usage| usage.used_bytes),
         ..keyspace.to_proto()
     };
-    let mut keyspaces: Vec<v1::Keyspace> = state.keyspaces().map(describe).collect();
+    let mut keyspaces: Vec<v1::Keyspace> = state.visible_keyspaces().map(describe).collect();
     keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(v1::ListKeyspacesResponse { keyspaces })
 }
@@ -416,6 +422,7 @@ fn schedule_change(schedule: &v1::BackupSchedule, all_keyspaces: bool) -> Result
     Ok(ScheduleChange {
         interval_ms: Some(schedule.interval_ms).filter(|interval_ms| *interval_ms > 0),
         keep: Some(schedule.keep).filter(|keep| *keep > 0),
+        keep_for_ms: schedule.keep_for_ms,
         full_every: Some(schedule.full_every).filter(|count| *count > 0),
         keyspaces: (lists_keyspaces || all_keyspaces)
             .then(|| schedule.keyspaces.iter().cloned().collect()),
@@ -427,6 +434,7 @@ pub(crate) fn list_backup_schedules(node: &Node) -> Result<v1::ScheduleBackupsRe
     let to_proto = |(destination, schedule): (&String, &BackupSchedule)| {
         same_fields!(v1::BackupSchedule, schedule => interval_ms keep full_every last_success_ms,
             destination: destination.clone(),
+            keep_for_ms: Some(schedule.keep_for_ms).filter(|period_ms| *period_ms > 0),
             keyspaces: schedule.keyspaces.iter().cloned().collect(),
             error_message: schedule.error.clone().unwrap_or_default())
     };
@@ -470,11 +478,12 @@ fn backup_progress_stream(
 
 /// Checks that the caller may alter or drop `keyspace`.
 ///
-/// If the keyspace does not exist, the cluster-wide admin permission is required instead. An
-/// unauthorized caller is therefore denied in both cases, and cannot learn which keyspaces exist.
+/// If the keyspace is hidden or does not exist, the cluster-wide admin permission is required
+/// instead. An unauthorized caller is therefore always denied, and cannot learn which ones exist.
 fn check_keyspace_admin(node: &Node, keyspace: &str, origin: &RequestOrigin) -> Result<()> {
     let state = node.cluster.require_system_state()?;
-    let found = state.keyspace_named(keyspace).map(|found| RequiredAccess::Keyspace(found.id));
+    let found = state.keyspace_named(keyspace).filter(|found| found.is_visible());
+    let found = found.map(|found| RequiredAccess::Keyspace(found.id));
     let required = found.unwrap_or(RequiredAccess::Cluster(Permission::Admin));
     node.access.authorize(origin.caller.as_deref(), required).map(drop)
 }
@@ -588,6 +597,7 @@ impl ToProto<v1::Keyspace> for &Keyspace {
             quota_bytes: self.limits.quota_bytes,
             quota_policy: if has_policy { v1::QuotaPolicy::named(policy.name()).into() } else { 0 },
             quota_used_bytes: None,
+            read_only: self.read_only,
         }
     }
 }
@@ -678,6 +688,11 @@ mod tests {
             },
             feed: FeedSettings::default(),
             default_ttl_ms: Some(60_000),
+            hidden: None,
+            takeover: None,
+            swapped_in: None,
+            read_only: false,
+            access: Default::default(),
         })
             .to_proto();
         let expected = v1::Keyspace {

@@ -33,7 +33,7 @@ type RequestDecoder = fn(&[u8]) -> Option<Value>;
 
 /// The admin calls that are written to the audit log, each with the function that converts its
 /// request to JSON. `LogIn` calls are logged without their request, which contains a secret.
-const AUDITED_CALLS: [(&str, RequestDecoder); 25] = [
+const AUDITED_CALLS: [(&str, RequestDecoder); 28] = [
     (LOG_IN, |_| None),
     ("ChangeRing", decode_to_json::<v1::RingChange>),
     ("CreateJoinToken", decode_to_json::<v1::CreateJoinTokenRequest>),
@@ -50,7 +50,10 @@ const AUDITED_CALLS: [(&str, RequestDecoder); 25] = [
     ("ScheduleBackups", decode_to_json::<v1::ScheduleBackupsRequest>),
     ("CreateKeyspace", decode_to_json::<v1::CreateKeyspaceRequest>),
     ("AlterKeyspace", decode_to_json::<v1::AlterKeyspaceRequest>),
+    ("SetReadOnly", decode_to_json::<v1::SetReadOnlyRequest>),
+    ("ReshardKeyspace", decode_to_json::<v1::ReshardKeyspaceRequest>),
     ("DropKeyspace", decode_to_json::<v1::DropKeyspaceRequest>),
+    ("UndropKeyspace", decode_to_json::<v1::UndropKeyspaceRequest>),
     ("ChangeUser", decode_to_json::<v1::ChangeUserRequest>),
     ("DropUser", decode_to_json::<v1::DropUserRequest>),
     ("ChangeRole", decode_to_json::<v1::ChangeRoleRequest>),
@@ -186,7 +189,7 @@ mod tests {
 
     /// Returns the framed body of a `DropKeyspace` call.
     fn framed_drop_keyspace_request(name: &str) -> Vec<u8> {
-        let message = v1::DropKeyspaceRequest { name: name.to_owned() }.encode_to_vec();
+        let message = v1::DropKeyspaceRequest { name: name.to_owned(), purge: false }.encode_to_vec();
         let length =
             u32::try_from(message.len()).expect("message length fits in u32").to_be_bytes();
         [&[0][..], &length, &message].concat()

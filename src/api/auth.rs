@@ -45,8 +45,9 @@ pub(crate) const ACCESS_RULES: &[(&str, AccessRequirement)] = access_rules! {
         "/" "/openapi.json" "/healthz" "/readyz" "/ui" "/ui/"
         "/grpc.health.v1.Health/" "/coterie.cluster.v1.Peer/"
     ] LogIn;
-    // The handlers of AlterKeyspace and DropKeyspace require the admin permission on the keyspace.
-    AccessRequirement::Keys => ["/kv" "/kv/" "/v1/kv/" "/coterie.v1.Kv/"] AlterKeyspace DropKeyspace;
+    // The handlers of these Admin calls require the admin permission on the keyspace.
+    AccessRequirement::Keys => ["/kv" "/kv/" "/v1/kv/" "/coterie.v1.Kv/"]
+        AlterKeyspace SetReadOnly ReshardKeyspace DropKeyspace;
     // Any user may call Status and ListKeyspaces, because clients need them to route requests. The
     // Status handler returns the full status only to users with the observe permission. The
     // DropToken handler lets admins drop any token, and other users only their own.
@@ -66,7 +67,7 @@ pub(crate) const ACCESS_RULES: &[(&str, AccessRequirement)] = access_rules! {
     // The Deny call, which edits the deny list, requires the admin permission. Otherwise a user
     // with only the operate permission could lock out the admins.
     AccessRequirement::Permission(Permission::Admin) => ["/v1/admin/backups" "/v1/admin/backup-schedules"]
-        CreateJoinToken RotateCa RecoverGroups ResetGroupTime CreateKeyspace
+        CreateJoinToken RotateCa RecoverGroups ResetGroupTime CreateKeyspace UndropKeyspace
         RunBackup ListBackups DeleteBackup ScheduleBackups
         ListUsers ChangeUser DropUser ListRoles ChangeRole DropRole
         ListTokens CreateToken Deny EnableAuth;

@@ -11,10 +11,11 @@ use coterie_node::context::env::{Env, SystemEnv};
 use coterie_proto::v1;
 use serde_json::json;
 
+use crate::cli::confirmation::confirm_irreversible_action;
 use crate::cli::connection::{ClusterEndpoints, ca_verification_flag};
 use crate::cli::duration_arg::positive_duration;
 use crate::cli::failure::{Failure, Result};
-use crate::cli::keyspace::{confirm_irreversible_action, find_unique};
+use crate::cli::keyspace::find_unique;
 use crate::cli::login::{create_join_token, format_login_command, generate_join_token};
 use crate::cli::operator::select_node;
 use crate::cli::output::{columns, print_result};

@@ -1,7 +1,6 @@
-//! `coterie keyspace`: list, describe, create, alter and drop.
+//! `coterie keyspace`: list, describe, create and alter.
 
 use std::collections::BTreeMap;
-use std::io::IsTerminal;
 use std::time::Duration;
 
 use coterie_client::Level;
@@ -13,12 +12,13 @@ use coterie_node::config::units::{
 use coterie_proto::v1;
 use serde_json::json;
 
+use crate::cli::confirmation::confirm_at_terminal;
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, Result};
-use crate::cli::groups;
 use crate::cli::membership::print_transfer_notes;
 use crate::cli::output::{self, columns, print_result};
 use crate::cli::replication_args::ReplicationArgs;
+use crate::cli::{groups, trash};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum KeyspaceCommand {
@@ -33,8 +33,7 @@ pub(crate) enum KeyspaceCommand {
         #[arg(long, value_enum, default_value_t)]
         merge: MergeArg,
         /// Divide a strong keyspace into this many Raft groups, a power of two up to 1024. With 1,
-        /// all writes have one order. Cannot be changed later [default: 16, or more on a large
-        /// cluster].
+        /// all writes have one order [default: 16, or more on a large cluster].
         #[arg(long, value_name = "COUNT")]
         shards: Option<u32>,
         #[command(flatten)]
@@ -48,23 +47,36 @@ pub(crate) enum KeyspaceCommand {
     List {
         /// Show the settings and the consistency guarantee of this keyspace.
         name: Option<String>,
+        /// List the keyspaces in the trash, with their sizes and when they are purged.
+        #[arg(long, conflicts_with = "name")]
+        trash: bool,
     },
     /// Change a keyspace's replicas, default quorums, leader region, default TTL, rate limits,
-    /// storage quota or change feed.
-    Alter {
-        /// The keyspace name.
-        name: String,
-        #[command(flatten)]
-        settings: KeyspaceSettingArgs,
-    },
-    /// Delete a keyspace and all of its keys.
-    Drop {
-        /// The keyspace name.
-        name: String,
-        /// Skip the confirmation prompt.
-        #[arg(long)]
-        yes: bool,
-    },
+    /// storage quota, change feed or shards, or make it read-only.
+    Alter(AlterArgs),
+    /// Move a keyspace to the trash for 24 hours, or delete it permanently.
+    Drop(trash::DropArgs),
+    /// Bring a dropped or replaced keyspace back from the trash.
+    Undrop(trash::UndropArgs),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct AlterArgs {
+    /// The keyspace name.
+    name: String,
+    #[command(flatten)]
+    settings: KeyspaceSettingArgs,
+    /// Reject all writes. --read-only=false accepts them again.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true")]
+    read_only: Option<bool>,
+    /// Copy a strong keyspace into this many shards. Reads continue and writes fail meanwhile.
+    /// Locks, leases and watches end.
+    #[arg(long, value_name = "COUNT", conflicts_with_all = ["read_only", "force"])]
+    shards: Option<u32>,
+    /// Skip the confirmation prompt of --shards.
+    #[arg(long)]
+    yes: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -106,7 +118,8 @@ pub(crate) struct KeyspaceSettingArgs {
     replicas: Option<RegionReplicas>,
     /// Accept more replicas than there are nodes. Keys lack the extra copies until nodes are added.
     /// Also change the replicas although one of the keyspace's regions is unreachable, let -n
-    /// remove the replicas per region, and lower R before all replicas have the earlier writes.
+    /// remove the replicas per region, lower R before all replicas have the earlier writes, and
+    /// change --read-only although members are unreachable.
     #[arg(long)]
     force: bool,
     /// Keep the leaders of a strong keyspace in this region while it is available. An empty name
@@ -179,6 +192,27 @@ impl KeyspaceSettingArgs {
         }
     }
 
+    fn to_alter_request(&self, name: String) -> v1::AlterKeyspaceRequest {
+        v1::AlterKeyspaceRequest {
+            name,
+            replication_factor: self.replication.n.unwrap_or(0),
+            read_quorum: self.replication.r.unwrap_or(0),
+            write_quorum: self.replication.w.unwrap_or(0),
+            limit_operations_per_second: self.operations,
+            limit_bytes_per_second: self.bytes,
+            feed_retention_ms: self.feed_retention_ms(),
+            feed_max_bytes: self.feed_max_size,
+            default_ttl_ms: self.default_ttl_ms,
+            quota_bytes: self.quota,
+            quota_policy: self.quota_policy().into(),
+            region_replicas: self.replicas_by_region(),
+            force: self.force,
+            leader_region: self.leader_region.clone(),
+            read_level: level_to_proto(self.read_level),
+            write_level: level_to_proto(self.write_level),
+        }
+    }
+
     fn replicas_by_region(&self) -> BTreeMap<String, u32> {
         self.replicas.clone().unwrap_or_default().into()
     }
@@ -233,48 +267,22 @@ pub(crate) async fn run(cluster: &ClusterEndpoints, command: KeyspaceCommand) ->
             }
             (if response.already_existed { "kept existing" } else { "created" }, response)
         }
-        KeyspaceCommand::Alter { name, settings } => {
-            let request = v1::AlterKeyspaceRequest {
-                name,
-                replication_factor: settings.replication.n.unwrap_or(0),
-                read_quorum: settings.replication.r.unwrap_or(0),
-                write_quorum: settings.replication.w.unwrap_or(0),
-                limit_operations_per_second: settings.operations,
-                limit_bytes_per_second: settings.bytes,
-                feed_retention_ms: settings.feed_retention_ms(),
-                feed_max_bytes: settings.feed_max_size,
-                default_ttl_ms: settings.default_ttl_ms,
-                quota_bytes: settings.quota,
-                quota_policy: settings.quota_policy().into(),
-                region_replicas: settings.replicas_by_region(),
-                force: settings.force,
-                leader_region: settings.leader_region.clone(),
-                read_level: level_to_proto(settings.read_level),
-                write_level: level_to_proto(settings.write_level),
-            };
-            let response = cluster.call(request).await?;
-            settings.warn_about_missing_replicas(&response);
-            if settings.sets_replicas() && !output::is_json() {
-                output::print_diagnostic(
-                    "note: replicas are added or removed in the background; run `coterie cluster \
-                     transfers --watch` to wait for them",
-                );
-            }
-            if settings.force {
-                print_transfer_notes(cluster).await;
-            }
-            ("altered", response)
-        }
-        KeyspaceCommand::List { name: None } => {
+        KeyspaceCommand::Alter(args) => ("altered", alter_keyspace(cluster, args).await?),
+        KeyspaceCommand::List { trash: true, .. } => return trash::list_trash(cluster).await,
+        KeyspaceCommand::List { name: None, .. } => {
             let all = cluster.call(v1::ListKeyspacesRequest {}).await?;
             return print_result(json!(all), format_keyspaces_table(&all.keyspaces));
         }
-        KeyspaceCommand::List { name: Some(name) } => {
+        KeyspaceCommand::List { name: Some(name), .. } => {
             let all = cluster.call(v1::ListKeyspacesRequest {}).await?.keyspaces;
+            if all.iter().all(|keyspace| keyspace.name != name) {
+                trash::check_not_in_trash(cluster, &name).await?;
+            }
             let keyspace = find_unique("keyspace", &name, all, |keyspace| keyspace.name == name)?;
             return print_result(json!(keyspace), describe_keyspace_with_guarantee(&keyspace));
         }
-        KeyspaceCommand::Drop { name, yes } => return drop_keyspace(cluster, name, yes).await,
+        KeyspaceCommand::Drop(args) => return trash::drop_keyspace(cluster, args).await,
+        KeyspaceCommand::Undrop(args) => ("undropped", trash::undrop_keyspace(cluster, args).await?),
     };
     let keyspace = response.definition.unwrap_or_default();
     if keyspace.weak {
@@ -283,41 +291,44 @@ pub(crate) async fn run(cluster: &ClusterEndpoints, command: KeyspaceCommand) ->
     print_result(json!(keyspace), format!("{verb} {}", format_keyspace_summary(&keyspace)))
 }
 
-async fn drop_keyspace(cluster: &ClusterEndpoints, name: String, yes: bool) -> Result<()> {
-    if !yes {
-        let prompt =
-            format!("This deletes keyspace {name} and all its keys. Type its name to continue: ");
-        confirm_irreversible_action(&prompt, &name, "the keyspace was not dropped")?;
+/// Sends the request of `coterie keyspace alter`.
+async fn alter_keyspace(
+    cluster: &ClusterEndpoints,
+    args: AlterArgs,
+) -> Result<v1::KeyspaceResponse> {
+    let AlterArgs { name, settings, read_only, shards, yes } = args;
+    let force = settings.force;
+    let unchanged = v1::AlterKeyspaceRequest { name: name.clone(), force, ..Default::default() };
+    let request = settings.to_alter_request(name.clone());
+    if (read_only.is_some() || shards.is_some()) && request != unchanged {
+        let problem = "--read-only and --shards cannot be combined with other changes";
+        return Err(Failure::invalid_usage(problem));
     }
-    cluster.call(v1::DropKeyspaceRequest { name: name.clone() }).await?;
-    print_result(json!({ "dropped": name }), format!("dropped {name} and all its keys"))
-}
-
-/// Prompts the user to confirm an irreversible action by typing `expected`.
-///
-/// If the user types something else, or stdin is not a terminal, returns an error whose message
-/// starts with `error_prefix`.
-pub(crate) fn confirm_irreversible_action(
-    prompt: &str,
-    expected: &str,
-    error_prefix: &str,
-) -> Result<()> {
-    if !std::io::stdin().is_terminal() {
-        let remedy = "stdin is not a terminal; pass --yes to skip the confirmation";
-        return Err(Failure::invalid_usage(format!("{error_prefix}: {remedy}")));
+    if let Some(read_only) = read_only {
+        return cluster.call(v1::SetReadOnlyRequest { keyspace: name, read_only, force }).await;
     }
-    output::write_best_effort(std::io::stderr(), prompt.as_bytes());
-    let mut input = String::new();
-    let read = std::io::stdin().read_line(&mut input);
-    read.map_err(|error| {
-        Failure::from_message(format!("{error_prefix}: cannot read from stdin: {error}"))
-    })?;
-    match input.trim() {
-        input if input == expected => Ok(()),
-        input => Err(Failure::from_message(format!(
-            "{error_prefix}: you typed {input:?}, but the confirmation requires {expected:?}"
-        ))),
+    if let Some(shards) = shards {
+        output::print_diagnostic(format_args!(
+            "note: writes to {name} fail until all keys are copied, and its locks, leases and \
+             watches end"
+        ));
+        if !yes {
+            confirm_at_terminal("Continue?", "nothing was changed")?;
+        }
+        return cluster.call(v1::ReshardKeyspaceRequest { name, shards }).await;
     }
+    let response = cluster.call(request).await?;
+    settings.warn_about_missing_replicas(&response);
+    if settings.sets_replicas() && !output::is_json() {
+        output::print_diagnostic(
+            "note: replicas are added or removed in the background; run `coterie cluster \
+             transfers --watch` to wait for them",
+        );
+    }
+    if force {
+        print_transfer_notes(cluster).await;
+    }
+    Ok(response)
 }
 
 /// Returns the only item in `all` that satisfies `matches`.
@@ -396,7 +407,8 @@ fn setting_notes(keyspace: &v1::Keyspace) -> impl Iterator<Item = String> {
     let leaders = keyspace.leader_region.as_ref().map(|region| format!("leaders in {region}"));
     let ttl = keyspace.default_ttl_ms.map(Duration::from_millis);
     let ttl = ttl.map(|ttl| format!("default TTL of {}", format_duration(ttl)));
-    [merge, leaders, ttl, limits, quota_note(keyspace), feed].into_iter().flatten()
+    let read_only = keyspace.read_only.then(|| String::from("read-only"));
+    [read_only, merge, leaders, ttl, limits, quota_note(keyspace), feed].into_iter().flatten()
 }
 
 /// Describes the keyspace's quota and, if it is known, its usage.
@@ -554,6 +566,7 @@ mod tests {
             "read_quorum": 1,
             "write_quorum": 2,
             "weak": true,
+            "read_only": false,
         });
         assert_eq!(json!(sample_keyspace("k", "quorum", true)), expected);
     }

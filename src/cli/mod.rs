@@ -9,6 +9,7 @@ mod backup;
 pub mod bench;
 mod bulk;
 mod config_file;
+mod confirmation;
 mod connection;
 mod credentials;
 mod data;
@@ -52,6 +53,7 @@ mod status;
 mod stopping;
 mod suggestions;
 mod transact;
+mod trash;
 mod watch;
 mod write_batch;
 
@@ -636,6 +638,7 @@ mod tests {
         "backup schedule /backups --drop",
         "restore /backups -k orders --into orders-2",
         "restore /backups --users",
+        "restore /backups --overwrite --yes --at 2027-01-05T14:30:00+01:00",
         "restore --abort -k orders",
         "export -k orders --prefix user:",
         "import -k orders",
@@ -677,6 +680,9 @@ mod tests {
         "keyspace list --output json",
         "keyspace list orders",
         "keyspace drop orders --yes",
+        "keyspace drop orders~17 --purge",
+        "keyspace undrop orders --as old --replace --force",
+        "keyspace alter orders --read-only=false",
         "raft status",
         "raft status system",
         "raft status orders",
@@ -719,6 +725,8 @@ mod tests {
             "put",
             "get k --level two",
             "keyspace create k --replicas eu",
+            "keyspace alter k --shards 4 --read-only",
+            "keyspace list k --trash",
             "keyspace create k --replicas eu=3 -n 3",
             "keyspace alter k --read-level local_quorum -r 1",
             "get k -r 0",
@@ -751,6 +759,10 @@ mod tests {
             "node deny role reader",
             "backup verify /backups --backup-key-file key",
             "restore /backups --users -k orders",
+            "restore /backups --users --replace",
+            "restore /backups --replace --missing",
+            "restore /backups --at 20m --name a",
+            "restore /backups --at 2027-01-05T14:30:00",
         ];
         for line in rejected {
             assert!(parse_space_separated_args(line).is_err(), "{line} was accepted");

@@ -209,7 +209,25 @@ fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
         ">DATA" (human_size(keyspace.data_bytes)), ">REQ/S" (human_count(request_rate(&load_or_default(&keyspace.load)))),
         "?>LAG" (format_keyspace_lag(overview, &keyspace.name)));
     text.push_str(&format_status_tables(overview, &nodes, &keyspaces));
+    text.push_str(&format_hidden_keyspaces(overview));
     text + &format_recommendations(overview, limit(MAX_FINDINGS))
+}
+
+/// Formats the keyspaces that are being filled, and the size of the trash. A fill that has stopped
+/// is among the findings.
+fn format_hidden_keyspaces(overview: &Overview) -> String {
+    let mut text = String::new();
+    for keyspace in overview.hidden_keyspaces.iter().filter(|it| it.hidden_reason() == "filling") {
+        let size = human_size(keyspace.data_bytes);
+        text.push_str(&word_wrap("Filling: ", &format!("{}, {size} so far", keyspace.name)));
+    }
+    if let count @ 1.. = overview.trash().count() {
+        let size = human_size(overview.trash_bytes());
+        let keyspaces = output::format_count(count, "keyspace");
+        let summary = format!("{size} in {keyspaces}; see `coterie keyspace list --trash`");
+        text.push_str(&word_wrap("Trash: ", &summary));
+    }
+    if text.is_empty() { text } else { format!("\n{text}") }
 }
 
 /// Formats up to `max_shown` recommendations, each with its remedy.
@@ -523,8 +541,9 @@ fn format_node_state(node: &Member) -> String {
     }
 }
 
-fn format_keyspace_kind(keyspace: &KeyspaceReport) -> &str {
-    if keyspace.kind == "lww" { "last write wins" } else { &keyspace.kind }
+fn format_keyspace_kind(keyspace: &KeyspaceReport) -> String {
+    let kind = if keyspace.kind == "lww" { "last write wins" } else { &keyspace.kind };
+    if keyspace.read_only { format!("{kind}, read-only") } else { kind.to_owned() }
 }
 
 /// Formats a table cell from a member's report. Returns a dash if the member did not respond.

@@ -37,7 +37,10 @@ calls! { "coterie.v1.Admin":
     ListKeyspacesRequest => v1::ListKeyspacesResponse, ListKeyspaces reads;
     CreateKeyspaceRequest => v1::KeyspaceResponse, CreateKeyspace;
     AlterKeyspaceRequest => v1::KeyspaceResponse, AlterKeyspace;
+    SetReadOnlyRequest => v1::KeyspaceResponse, SetReadOnly slow;
+    ReshardKeyspaceRequest => v1::KeyspaceResponse, ReshardKeyspace slow;
     DropKeyspaceRequest => v1::DropKeyspaceResponse, DropKeyspace;
+    UndropKeyspaceRequest => v1::KeyspaceResponse, UndropKeyspace slow;
     LogInRequest => v1::NewToken, LogIn;
     WhoAmIRequest => v1::User, WhoAmI reads;
     ListUsersRequest => v1::ListUsersResponse, ListUsers reads;
@@ -150,7 +153,7 @@ impl Admin {
     /// # }
     /// ```
     pub async fn create_keyspace(&self, name: &str, mode: Mode) -> Result<v1::Keyspace> {
-        self.send_create_request(create_request(name, mode)).await
+        self.send_and_cache(create_request(name, mode)).await
     }
 
     /// Creates a keyspace like [`Admin::create_keyspace`], or returns the existing one with this
@@ -178,7 +181,7 @@ impl Admin {
     ) -> Result<v1::Keyspace> {
         let mut request = create_request(name, mode);
         request.if_not_exists = true;
-        self.send_create_request(request).await
+        self.send_and_cache(request).await
     }
 
     /// Creates a strong keyspace with a given number of shards, which must be a power of two up to
@@ -200,7 +203,7 @@ impl Admin {
     pub async fn create_strong_keyspace(&self, name: &str, shards: u32) -> Result<v1::Keyspace> {
         let mut request = create_request(name, Mode::Strong);
         request.shards = Some(shards);
-        self.send_create_request(request).await
+        self.send_and_cache(request).await
     }
 
     /// Creates a quorum keyspace whose keys hold [records](crate::Keyspace::update), counters and
@@ -222,7 +225,7 @@ impl Admin {
     pub async fn create_record_keyspace(&self, name: &str) -> Result<v1::Keyspace> {
         let mut request = create_request(name, Mode::Quorum);
         request.merge = v1::Merge::Record.into();
-        self.send_create_request(request).await
+        self.send_and_cache(request).await
     }
 
     /// Sets the default TTL of a keyspace, or removes it if `ttl` is `None`. The default applies to
@@ -292,16 +295,60 @@ impl Admin {
         Ok(self.send(request).await?.definition.unwrap_or_default())
     }
 
-    async fn send_create_request(
+    /// Disables or enables the writes to a keyspace. Returns once its replicas enforce the change.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`](crate::ClientError) if there is no such keyspace, the user lacks
+    /// the permission, or a replica cannot confirm the change.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// client.admin().set_read_only("orders", true).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn set_read_only(&self, name: &str, read_only: bool) -> Result<v1::Keyspace> {
+        let request = v1::SetReadOnlyRequest { keyspace: name.to_owned(), read_only, force: false };
+        Ok(self.send(request).await?.definition.unwrap_or_default())
+    }
+
+    /// Copies a strong keyspace into another number of shards, and moves the original to the trash.
+    /// Reads continue and writes fail meanwhile. Locks, leases and watches end.
+    ///
+    /// The call may take an hour, unless the client has a timeout.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`](crate::ClientError) if there is no such strong keyspace, the number
+    /// of shards is invalid, the user lacks the permission, or the copy fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// client.admin().reshard_keyspace("orders", 64).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn reshard_keyspace(&self, name: &str, shards: u32) -> Result<v1::Keyspace> {
+        self.send_and_cache(v1::ReshardKeyspaceRequest { name: name.to_owned(), shards }).await
+    }
+
+    /// Sends a request that binds a name to a keyspace, and caches that keyspace for routing.
+    async fn send_and_cache(
         &self,
-        request: v1::CreateKeyspaceRequest,
+        request: impl Call<Response = v1::KeyspaceResponse>,
     ) -> Result<v1::Keyspace> {
-        let keyspace = self.core.call_any_node(request).await?.definition.unwrap_or_default();
+        let keyspace = self.send(request).await?.definition.unwrap_or_default();
         self.core.keyspace_cache.insert(&keyspace);
         Ok(keyspace)
     }
 
-    /// Drops a keyspace and deletes all its keys.
+    /// Moves a keyspace to the trash, from which [`Admin::undrop_keyspace`] can bring it back for
+    /// 24 hours.
     ///
     /// # Errors
     /// Returns a [`ClientError`](crate::ClientError) if the keyspace does not exist or cannot be
@@ -317,12 +364,59 @@ impl Admin {
     /// # }
     /// ```
     pub async fn drop_keyspace(&self, name: &str) -> Result<()> {
-        let dropped = self.send(v1::DropKeyspaceRequest { name: name.to_owned() }).await;
+        self.send_drop_request(name, false).await
+    }
+
+    /// Permanently deletes a keyspace and all its keys. `name` can also refer to the trash, as in
+    /// [`Admin::undrop_keyspace`], unless a keyspace outside the trash has that name.
+    ///
+    /// # Errors
+    /// As for [`Admin::drop_keyspace`].
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// client.admin().purge_keyspace("orders~17").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn purge_keyspace(&self, name: &str) -> Result<()> {
+        self.send_drop_request(name, true).await
+    }
+
+    async fn send_drop_request(&self, name: &str, purge: bool) -> Result<()> {
+        let dropped = self.send(v1::DropKeyspaceRequest { name: name.to_owned(), purge }).await;
         self.core.keyspace_cache.remove(name);
         dropped.map(drop)
     }
 
-    /// Returns all keyspaces, sorted by name.
+    /// Brings a keyspace back from the trash under its former name. `name` is its name in the trash,
+    /// such as `orders~17`, or its former name if only one keyspace in the trash had it.
+    ///
+    /// To choose another name or to replace a keyspace, [send](Admin::send) a
+    /// [`v1::UndropKeyspaceRequest`].
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`](crate::ClientError) if the trash has no such keyspace, the name is
+    /// in use, the user lacks the permission, or the change cannot be confirmed in time.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// client.admin().undrop_keyspace("orders").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn undrop_keyspace(&self, name: &str) -> Result<v1::Keyspace> {
+        let request = v1::UndropKeyspaceRequest { name: name.to_owned(), ..Default::default() };
+        self.send_and_cache(request).await
+    }
+
+    /// Returns the keyspaces, sorted by name. Those in the trash are omitted.
     ///
     /// # Errors
     /// Returns a [`ClientError`](crate::ClientError) if authentication fails, or if no node

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::v1::{
-    Activity, KeyspaceAvailability, NodeReport, Overview, Quorums, RegionLoss, StopCheck, ZoneLoss,
+    Activity, KeyspaceAvailability, KeyspaceReport, NodeReport, Overview, Quorums, RegionLoss, StopCheck, ZoneLoss,
 };
 
 impl NodeReport {
@@ -36,6 +36,16 @@ impl Overview {
     /// Returns whether any partition or shard lacks a replica or a leader.
     pub fn is_degraded(&self) -> bool {
         !self.degraded.is_empty() || !self.degraded_shards.is_empty()
+    }
+
+    /// Returns the keyspaces in the trash.
+    pub fn trash(&self) -> impl Iterator<Item = &KeyspaceReport> {
+        self.hidden_keyspaces.iter().filter(|keyspace| keyspace.hidden_reason() == "trash")
+    }
+
+    /// Returns the approximate size of one copy of the keys and values in the trash.
+    pub fn trash_bytes(&self) -> u64 {
+        self.trash().map(|keyspace| keyspace.data_bytes).fold(0, u64::saturating_add)
     }
 }
 

@@ -42,7 +42,7 @@ fn alter_keyspace(
 }
 
 fn drop_keyspace(grpc: &GrpcClients, name: &str) -> Result<(), Status> {
-    let request = v1::DropKeyspaceRequest { name: name.to_owned() };
+    let request = v1::DropKeyspaceRequest { name: name.to_owned(), purge: true };
     grpc.block_on(grpc.admin().drop_keyspace(request)).map(drop)
 }
 
@@ -290,8 +290,8 @@ fn cli_manages_keyspaces() {
     assert_eq!(run_coterie_cli(node, &["keyspace", "list", "none"]).0, 3);
     let (code, _, error) = run_coterie_cli(node, &["keyspace", "drop", "orders"]);
     assert!(code == 2 && error.contains("--yes"), "{code}: {error}");
-    let (code, out, _) = run_coterie_cli(node, &["keyspace", "drop", "orders", "--yes"]);
-    assert_eq!((code, out.as_str()), (0, "dropped orders and all its keys\n"));
+    let (code, out, _) = run_coterie_cli(node, &["keyspace", "drop", "orders", "--purge", "--yes"]);
+    assert_eq!((code, out.as_str()), (0, "purged orders and all its keys\n"));
 }
 
 #[test]

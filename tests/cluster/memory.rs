@@ -97,7 +97,7 @@ fn drop_on_full_disk_stays_below_smallest_limit() {
             if reply.status == status { Ok(()) } else { Err(reply.text()) }
         };
         wait_until("the disk is full", WAIT_TIMEOUT, || put_returns(507));
-        assert_eq!(run_coterie_cli(node, &["keyspace", "drop", KEYSPACE, "--yes"]).0, 0);
+        assert_eq!(run_coterie_cli(node, &["keyspace", "drop", KEYSPACE, "--purge", "--yes"]).0, 0);
         wait_until("all but the end of sled's file is reusable", MAX_RETRY_TIME, || {
             let reusable = read_gauge(node, "coterie_engine_reusable_bytes");
             let in_use = read_gauge(node, "coterie_engine_disk_bytes").saturating_sub(reusable);

@@ -103,6 +103,20 @@ fn fill_and_drop_keyspace(mode: &str) {
     deleted.expect_status(200);
     let dropped = run_coterie_cli(&node, &["keyspace", "drop", "first", "--yes"]);
     assert_eq!(dropped.0, 0, "{dropped:?}");
+    // The trash frees no space, so follow the advice to purge it. A higher reserve keeps the disk
+    // full meanwhile, because a flush may free a little.
+    assert_eq!(run_coterie_cli(&node, &["config", "set", "disk-reserve", "1GiB"]).0, 0);
+    let advice = wait_for("the status names the trash", WAIT_TIMEOUT, || {
+        let findings = node.get("/v1/admin/overview").json()["findings"].clone();
+        let full = findings.as_array().into_iter().flatten().find(|it| it["kind"] == "disk_full");
+        let remedy = full.and_then(|finding| finding["remedy"].as_str());
+        remedy.filter(|it| it.starts_with("The trash")).map(str::to_owned).ok_or(findings.clone())
+    });
+    let command = advice.split('`').find(|part| part.contains("--purge")).expect("a command");
+    let arguments = command.split(' ').skip(1).map(|word| word.trim_matches('\''));
+    let purged = run_coterie_cli(&node, &Vec::from_iter(arguments.chain(["--yes"])));
+    assert_eq!(purged.0, 0, "{purged:?}");
+    assert_eq!(run_coterie_cli(&node, &["config", "reset", "disk-reserve"]).0, 0);
     create("second");
     // The engine frees the dropped rows in the background, so the disk can fill up again before all
     // of their space is reusable.
@@ -145,7 +159,7 @@ fn changes_of_a_ttl_do_not_use_up_the_reserve() {
             if reply == ":1" { Ok(()) } else { Err(reply) }
         });
     }
-    let dropped = run_coterie_cli(&node, &["keyspace", "drop", "locks", "--yes"]);
+    let dropped = run_coterie_cli(&node, &["keyspace", "drop", "locks", "--purge", "--yes"]);
     assert_eq!(dropped.0, 0, "{dropped:?}");
 }
 
@@ -190,7 +204,7 @@ fn small_disk_recovers_after_large_values_were_rewritten() {
         let reply = send("DEL 0");
         if reply == ":1" { Ok(()) } else { Err(reply) }
     });
-    let dropped = run_coterie_cli(&node, &["keyspace", "drop", "jobs", "--yes"]);
+    let dropped = run_coterie_cli(&node, &["keyspace", "drop", "jobs", "--purge", "--yes"]);
     assert_eq!(dropped.0, 0, "{dropped:?}");
     for key in 0..4 {
         wait_until("writes resume", WAIT_TIMEOUT, || {

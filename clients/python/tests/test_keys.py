@@ -249,3 +249,21 @@ def test_keyspace_is_altered_and_dropped(proxied: Client) -> None:
     with pytest.raises(CoterieError) as raised:
         proxied.keyspace("temporary").get("key")
     assert raised.value.code == "unknown_keyspace"
+
+
+def test_keyspace_is_resharded_made_read_only_and_undropped(proxied: Client) -> None:
+    proxied.create_keyspace("undone", mode="strong", shards=1).put("key", "value")
+    proxied.drop_keyspace("undone")
+    keyspace = proxied.undrop_keyspace("undone", new_name="redone")
+    proxied.reshard_keyspace("redone", 2)
+    proxied.set_read_only("redone", True)
+    with pytest.raises(CoterieError) as raised:
+        keyspace.put("key", "other")
+    assert raised.value.code == "read_only"
+    assert keyspace.get("key") is not None
+    assert [each.shards for each in proxied.list_keyspaces() if each.name == "redone"] == [2]
+    # The second call purges the copy from before the resharding.
+    for _ in range(2):
+        proxied.drop_keyspace("redone", purge=True)
+    with pytest.raises(CoterieError):
+        proxied.undrop_keyspace("redone")

@@ -32,7 +32,7 @@ impl Alteration<'_> {
     pub(super) async fn run(&self, options: KeyspaceOptions) -> Result<v1::KeyspaceResponse> {
         let state = self.node.cluster.require_system_state()?;
         // Only the system group knows for certain that a keyspace does not exist.
-        let Some(current) = state.keyspace_named(self.name) else {
+        let Some(current) = state.keyspace_named(self.name).filter(|it| it.is_visible()) else {
             return self.commit(options).await;
         };
         let regions = options.regions.apply_to(&current.regions, options.replication);

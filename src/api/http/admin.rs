@@ -32,7 +32,7 @@ pub(super) async fn list_events(State(node): State<Arc<Node>>) -> Json<v1::Event
     Json(node.reports.cluster_events().await)
 }
 
-/// Returns all keyspaces, sorted by name.
+/// Returns the keyspaces, sorted by name. The overview lists those in the trash.
 #[utoipa::path(
     get, path = "/v1/admin/keyspaces", tag = "administration",
     responses(

@@ -205,7 +205,8 @@ async fn run_in_temporary_keyspace(
     let report =
         run_in_keyspace(plan, nodes, RequestOptions { keyspace: name.clone(), ..request_options })
             .await;
-    if let Err(error) = cluster.call(v1::DropKeyspaceRequest { name: name.clone() }).await {
+    let purge = v1::DropKeyspaceRequest { name: name.clone(), purge: true };
+    if let Err(error) = cluster.call(purge).await {
         let prefix = format!("note: cannot drop temporary keyspace {name}");
         output::print_diagnostic(format_args!("{prefix}: {error}"));
     }

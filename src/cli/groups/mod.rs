@@ -46,11 +46,11 @@ pub(crate) async fn show_raft_status(
 ) -> Result<()> {
     let mut snapshot = fetch_raft_groups(cluster, selector).await?;
     // The reported groups are useful even if the node cannot list the keyspaces yet.
-    if let Ok(listed) = cluster.call(v1::ListKeyspacesRequest {}).await {
+    if let Ok(keyspaces) = list_stored_keyspaces(cluster).await {
         if let Some(selector) = selector.filter(|_| snapshot.groups.is_empty()) {
-            check_selector(&listed.keyspaces, selector)?;
+            check_selector(&keyspaces, selector)?;
         }
-        snapshot.find_missing_shards(&listed.keyspaces, selector);
+        snapshot.find_missing_shards(&keyspaces, selector);
     }
     if output::is_json() {
         return output::print_json(&view::snapshot_to_json(&snapshot));
@@ -282,8 +282,17 @@ async fn fetch_raft_groups(
 
 /// Applies [`check_selector`] if the contacted node can list the keyspaces.
 async fn check_selector_in_cluster(cluster: &ClusterEndpoints, selector: &str) -> Result<()> {
-    let listed = cluster.call(v1::ListKeyspacesRequest {}).await;
-    listed.map_or(Ok(()), |listed| check_selector(&listed.keyspaces, selector))
+    let keyspaces = list_stored_keyspaces(cluster).await;
+    keyspaces.map_or(Ok(()), |keyspaces| check_selector(&keyspaces, selector))
+}
+
+/// Returns all keyspaces that may have groups. A hidden one has only its name and shard count.
+async fn list_stored_keyspaces(cluster: &ClusterEndpoints) -> Result<Vec<v1::Keyspace>> {
+    let mut keyspaces = cluster.call(v1::ListKeyspacesRequest {}).await?.keyspaces;
+    for v1::KeyspaceReport { name, shards, .. } in cluster.fetch_status().await?.hidden_keyspaces {
+        keyspaces.push(v1::Keyspace { name, shards, ..v1::Keyspace::default() });
+    }
+    Ok(keyspaces)
 }
 
 /// Checks that `selector` names the system group, a strong keyspace or one of its shards.

@@ -14,13 +14,14 @@ use coterie_proto::v1;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
+use crate::cli::confirmation::confirm_irreversible_action;
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, Result};
 use crate::cli::groups::view::{GroupView, GroupsSnapshot, ReplicaView, SYSTEM_GROUP, keyspace_of};
 use crate::cli::groups::{
     POLL_INTERVAL, check_selector, fetch_raft_groups, group_not_found_failure,
+    list_stored_keyspaces,
 };
-use crate::cli::keyspace::confirm_irreversible_action;
 use crate::cli::output::{self, print_result};
 
 /// Default timeout for all recovered groups to elect a leader.
@@ -62,7 +63,7 @@ pub(crate) async fn run_forced_recovery(
     let mut snapshot = fetch_raft_groups(cluster, None).await?;
     let status = cluster.fetch_status().await?;
     check_live_nodes_responded(&status, &snapshot)?;
-    let keyspaces = cluster.call(v1::ListKeyspacesRequest {}).await?.keyspaces;
+    let keyspaces = list_stored_keyspaces(cluster).await?;
     snapshot.find_missing_shards(&keyspaces, None);
     let missing = snapshot.missing.len();
     let all_groups = snapshot.groups.clone();

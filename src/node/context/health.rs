@@ -326,11 +326,12 @@ pub(crate) const KNOWS_NO_MEMBER: &str = "node cannot rejoin its cluster, becaus
 pub(crate) const DISK_STALLED: &str = "disk is stalled: WAL commits hang or are persistently slow; \
      check the disk that holds the data directory";
 /// The warning for a full disk whose reserved space is still available for deletes.
-const DISK_FULL: &str = "disk is full: writes are rejected, reads and deletes still work; delete keys or drop \
-     keyspaces";
+const DISK_FULL: &str = "disk is full: writes are rejected, reads and deletes still work; purge the \
+     trash, delete keys or purge keyspaces (`coterie keyspace drop --purge`)";
 /// The warning for a full disk whose reserved space has also been used up.
 const RESERVE_EXHAUSTED: &str = "disk is full: writes and deletes are rejected, reads still work; \
-     drop a keyspace or free space on the disk outside the data directory";
+     purge the trash or a keyspace (`coterie keyspace drop --purge`), or free space on the disk outside \
+     the data directory";
 
 #[cfg(test)]
 mod tests {

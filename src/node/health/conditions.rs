@@ -128,8 +128,8 @@ fn fixed_remedy(condition: Condition) -> &'static str {
         Condition::Clock => "Correct the clock and keep it synchronized with NTP.",
         Condition::Failed => "Check its disk. It restarts by itself.",
         Condition::DiskFull => {
-            "The node rejects writes. Free up disk space, delete keys or keyspaces, add nodes, or \
-             lower `disk-reserve`."
+            "The node rejects writes. Free up disk space, delete keys or keyspaces (with \
+             `--purge`), add nodes, or lower `disk-reserve`."
         }
         Condition::DiskStalled => {
             "Check whether the disk is failing, detached or throttled. Other nodes lead the node's \

@@ -42,13 +42,13 @@ pub(crate) fn move_epoch(topology: &Topology) -> Epoch {
     partitions.map(|partition| topology.last_move_epoch(partition)).max().unwrap_or_default()
 }
 
-/// Returns the owners of each quorum keyspace, in order of name.
+/// Returns the owners of each visible quorum keyspace, in order of name.
 pub(super) fn keyspace_owners(topology: &Topology) -> Vec<KeyspaceOwners> {
     let handovers = topology.state.partition_map().outages().handovers();
     // Keyspaces with the same replication factor have the same owners.
     let mut by_factor = BTreeMap::new();
     let mut keyspaces = Vec::new();
-    for keyspace in topology.state.keyspaces() {
+    for keyspace in topology.state.visible_keyspaces() {
         let Some(placement) = topology.placement(keyspace.id) else { continue };
         let owners = by_factor.entry(keyspace.factor_by_layout());
         keyspaces.push(KeyspaceOwners {

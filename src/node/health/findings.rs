@@ -45,7 +45,7 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
     findings.extend(find_down_nodes(overview, &down_regions));
     findings.extend(on_nodes(Condition::Silent));
     findings.extend(find_broken_links(nodes));
-    findings.extend(on_nodes(Condition::DiskFull));
+    findings.extend(on_nodes(Condition::DiskFull).map(|it| advise_on_trash(it, overview)));
     findings.extend(on_nodes(Condition::DiskStalled));
     findings.extend(on_nodes(Condition::DiskSlow));
     findings.extend(on_nodes(Condition::Clock));
@@ -82,6 +82,21 @@ pub(super) fn diagnose(overview: &Overview) -> Vec<Finding> {
         findings.extend(find_unconverged_nodes(overview));
     }
     findings
+}
+
+/// Puts the trash first in the remedy for a full disk, unless it is empty.
+fn advise_on_trash(mut finding: Finding, overview: &Overview) -> Finding {
+    let Some(largest) = overview.trash().max_by_key(|keyspace| keyspace.data_bytes) else {
+        return finding;
+    };
+    finding.remedy = format!(
+        "The trash holds {}: see `coterie keyspace list --trash`, and purge what you no longer need, \
+         as in `coterie keyspace drop --purge {}`. {}",
+        human_size(overview.trash_bytes()),
+        shell_operand(&largest.name),
+        finding.remedy
+    );
+    finding
 }
 
 /// Adds a remedy to the findings about Raft groups without a leader, unless a member that is

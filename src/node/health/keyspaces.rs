@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::keyspace::Keyspace;
+use coterie_core::cluster::system::lifecycle::Access;
 use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::types::level::Level;
 use coterie_core::types::{KeyspaceId, MergeStrategy, NodeId};
@@ -37,7 +39,7 @@ struct UnavailableShards {
     missing: BTreeSet<NodeId>,
 }
 
-/// Returns the availability of every keyspace, in order of name.
+/// Returns the availability of every visible keyspace, in order of name.
 pub(super) fn assess(survey: &Survey) -> Vec<KeyspaceAvailability> {
     let state = survey.view.state();
     let mut assessed = Vec::new();
@@ -46,23 +48,27 @@ pub(super) fn assess(survey: &Survey) -> Vec<KeyspaceAvailability> {
             .into_iter()
             .filter_map(|access| find_shortfall(survey, placement, access))
             .collect();
-        for keyspace in ids.into_iter().filter_map(|id| state.keyspace(id)) {
+        for keyspace in ids.into_iter().filter_map(|id| state.visible_keyspace(id)) {
             assessed.push(assess_quorum_keyspace(survey, keyspace, placement, &shortfalls));
         }
     }
     let mut unavailable = find_unavailable_shards(survey);
-    for keyspace in state.keyspaces().filter(|keyspace| keyspace.shards.is_some()) {
+    for keyspace in state.visible_keyspaces().filter(|keyspace| keyspace.shards.is_some()) {
         let shards = unavailable.remove(&keyspace.id).unwrap_or_default();
         assessed.push(assess_strong_keyspace(survey, keyspace, &shards));
     }
-    for id in state.backups().restoring.keys() {
-        let name = state.keyspace(*id).map(|keyspace| &keyspace.name);
-        if let Some(availability) = assessed.iter_mut().find(|it| Some(&it.keyspace) == name) {
+    for keyspace in state.visible_keyspaces().filter(|keyspace| is_closed(state, keyspace)) {
+        if let Some(availability) = assessed.iter_mut().find(|it| it.keyspace == keyspace.name) {
             mark_restoring(availability);
         }
     }
     assessed.sort_by(|a, b| a.keyspace.cmp(&b.keyspace));
     assessed
+}
+
+/// Returns whether a keyspace serves no clients, because it is being replaced or restored.
+pub(super) fn is_closed(state: &SystemState, keyspace: &Keyspace) -> bool {
+    keyspace.access.level == Access::Sealed || state.backups().is_restoring(keyspace.id)
 }
 
 /// Reports `keyspaces` as unavailable, whatever the state of their replicas.

@@ -86,8 +86,9 @@ fn assess_placement(survey: &Survey, overview: &mut Overview) {
         keyspaces::mark_unavailable(&mut overview.availability, "the cluster is forming", remedy);
     } else {
         let names = &availability.quorums.unavailable_keyspaces;
+        let state = view.state();
         let are_others_available = names.len() < overview.availability.len()
-            && view.state().backups().restoring.is_empty();
+            && !state.visible_keyspaces().any(|keyspace| keyspaces::is_closed(state, keyspace));
         overview
             .findings
             .extend(findings::describe_unavailable_keyspaces(names, are_others_available));

@@ -7,6 +7,9 @@
 //!
 //! The same counts show which further failures each keyspace tolerates. The claim of `coterie
 //! status` and the stop check both come from [`AvailableNodes::find_outages`].
+//!
+//! Clients cannot use a hidden keyspace, so it has no effect on availability. It may hold the only
+//! copy of some data, so it does count toward the failures that the cluster tolerates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -59,7 +62,7 @@ pub(super) fn describe_availability(view: &LocalView, available: &AvailableNodes
     let state = view.state();
     let (mut quorums, degraded) = available.count_available_partitions(&view.topology);
     let degraded_shards = available.find_degraded_shards(state);
-    quorums.shards = state.groups().len() as u32;
+    quorums.shards = state.visible_keyspaces().filter_map(|keyspace| keyspace.shards).sum();
     quorums.available_shards = quorums.shards - count_unavailable_shards(&degraded_shards);
     if view.is_forming {
         quorums.mark_unavailable();
@@ -113,7 +116,8 @@ fn name_unavailable_keyspaces(
     for (_, groups) in degraded_shards.iter().filter(|(degradation, _)| !degradation.available) {
         ids.extend(groups.iter().map(|group| group.keyspace));
     }
-    let affected = view.state().keyspaces().filter(|it| view.is_forming || ids.contains(&it.id));
+    let visible = view.state().visible_keyspaces();
+    let affected = visible.filter(|it| view.is_forming || ids.contains(&it.id));
     let mut names: Vec<String> = affected.map(|it| it.name.clone()).collect();
     names.sort_unstable();
     names
@@ -460,7 +464,9 @@ impl AvailableNodes {
         &self,
         topology: &Topology,
     ) -> (Quorums, BTreeMap<PartitionDegradation, Vec<u32>>) {
-        let placements = Vec::from_iter(distinct_placements(topology).map(|(it, _)| it));
+        let is_visible = |id: &KeyspaceId| topology.state.visible_keyspace(*id).is_some();
+        let visible = distinct_placements(topology).filter(|(_, ids)| ids.iter().any(is_visible));
+        let placements = Vec::from_iter(visible.map(|(placement, _)| placement));
         let mut quorums =
             Quorums { partitions: topology.ring.partition_count(), ..Quorums::default() };
         let mut degraded = BTreeMap::<PartitionDegradation, Vec<u32>>::new();
@@ -569,6 +575,9 @@ impl AvailableNodes {
     ) -> BTreeMap<ShardDegradation, Vec<GroupId>> {
         let mut degraded = BTreeMap::<ShardDegradation, Vec<GroupId>>::new();
         for (id, group) in state.groups() {
+            if state.visible_keyspace(id.keyspace).is_none() {
+                continue;
+            }
             let health = self.groups.get(id);
             let counts = |node: &NodeId| {
                 let is_excluded =

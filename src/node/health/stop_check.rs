@@ -83,8 +83,9 @@ fn find_blind_spot(survey: &Survey, query: &StopQuery<'_>) -> Option<String> {
     }
     let system = survey.groups.get(&GroupId::SYSTEM)?;
     let has_other_metadata = |report: &NodeReport| {
+        let mut stored = report.keyspaces.iter().chain(&report.hidden_keyspaces);
         report.ring.as_ref().is_some_and(|ring| ring.epoch > query.topology.epoch.0)
-            || report.keyspaces.iter().any(|it| query.state.keyspace_named(&it.name).is_none())
+            || stored.any(|it| query.state.keyspace_named(&it.name).is_none())
     };
     let mut reports = survey.members.values().filter_map(|member| member.report.as_ref());
     (system.behind.contains_key(&query.local_id) && reports.any(has_other_metadata)).then(|| {

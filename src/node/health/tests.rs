@@ -406,7 +406,11 @@ fn keyspace_that_is_being_restored_is_unavailable_but_keeps_its_quorums() {
     for name in ["settings", "orders"] {
         let mut cluster = cluster_with_three_keyspaces();
         let keyspace = cluster.state.keyspace_named(name).unwrap().clone();
-        let keyspaces = vec![RestoreTarget::new(keyspace, true)];
+        let keyspaces = vec![{
+            let mut target = RestoreTarget::new(keyspace);
+            target.overwrite = true;
+            target
+        }];
         let restore = BackupCommand::Restore { backup: "b".to_owned(), keyspaces, run: 1 };
         cluster.apply(SystemCommand::Backup(restore)).unwrap();
         let overview =

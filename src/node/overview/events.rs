@@ -259,11 +259,23 @@ fn keyspace_changes(before: &SystemState, now: &SystemState) -> Vec<Event> {
         }
     };
     let dropped = before.keyspaces().filter(|keyspace| now.keyspace(keyspace.id).is_none());
-    let dropped = dropped.map(|keyspace| format!("keyspace {} was dropped", keyspace.name));
+    let dropped = dropped.map(|Keyspace { name, hidden, .. }| match hidden {
+        None => format!("keyspace {name} was dropped"),
+        Some(_) => format!("keyspace {name} was purged"),
+    });
     let changed = now.keyspaces().filter_map(|keyspace| {
         let name = &keyspace.name;
         match before.keyspace(keyspace.id) {
+            None if keyspace.fill().is_some() => Some(format!("keyspace {name} is being filled")),
             None => Some(format!("keyspace {name} was created ({})", describe(keyspace))),
+            Some(old) if old.name != *name && !keyspace.is_visible() => {
+                Some(format!("keyspace {} was moved to the trash as {name}", old.name))
+            }
+            Some(old) if old.name != *name => Some(format!("keyspace {} became {name}", old.name)),
+            Some(old) if old.read_only != keyspace.read_only => {
+                let access = if keyspace.read_only { "read-only" } else { "writable" };
+                Some(format!("keyspace {name} was made {access}"))
+            }
             Some(old) if old.replication != keyspace.replication => {
                 Some(format!("keyspace {name} was altered ({})", describe(keyspace)))
             }

@@ -68,33 +68,35 @@ fn partition_count(overview: &Overview) -> u32 {
     overview.quorums.as_ref().map_or(0, |quorums| quorums.partitions)
 }
 
-/// Sums the load, keyspace sizes, hints and tasks of all members.
-pub(crate) fn sum_reports(overview: &mut Overview) {
+/// Combines the members' reports of the keyspaces that `select` returns, in order of name.
+fn sum_keyspaces(
+    overview: &Overview,
+    select: fn(&NodeReport) -> &[KeyspaceReport],
+) -> Vec<KeyspaceReport> {
     let partitions = partition_count(overview);
+    let copies = || reports(&overview.nodes).flat_map(select);
     let mut keyspaces = BTreeMap::<&str, KeyspaceReport>::new();
-    let load = overview.load.insert(Default::default());
-    for node in reports(&overview.nodes) {
-        load::add_load(load, node.load.as_ref());
-        load::add_node_history(&mut overview.history, &node.history);
-        for keyspace in &node.keyspaces {
-            let empty = || KeyspaceReport {
-                name: keyspace.name.clone(),
-                kind: keyspace.kind.clone(),
-                replicas: keyspace.replicas,
-                read_default: keyspace.read_default.clone(),
-                write_default: keyspace.write_default.clone(),
-                region_replicas: keyspace.region_replicas.clone(),
-                shards: keyspace.shards,
-                ..KeyspaceReport::default()
-            };
-            let sum = keyspaces.entry(&keyspace.name).or_insert_with(empty);
-            sum.partitions = sum.partitions.saturating_add(keyspace.partitions);
-            sum.key_count = sum.key_count.saturating_add(keyspace.key_count);
-            sum.data_bytes = sum.data_bytes.saturating_add(keyspace.data_bytes);
-            sum.wide_tag_rows = sum.wide_tag_rows.max(keyspace.wide_tag_rows);
-            sum.dead_rows_per_page = sum.dead_rows_per_page.max(keyspace.dead_rows_per_page);
-            load::add_load(sum.load.get_or_insert_default(), keyspace.load.as_ref());
-        }
+    for keyspace in copies() {
+        let empty = || KeyspaceReport {
+            name: keyspace.name.clone(),
+            kind: keyspace.kind.clone(),
+            replicas: keyspace.replicas,
+            read_default: keyspace.read_default.clone(),
+            write_default: keyspace.write_default.clone(),
+            region_replicas: keyspace.region_replicas.clone(),
+            shards: keyspace.shards,
+            read_only: keyspace.read_only,
+            hidden_reason: keyspace.hidden_reason.clone(),
+            purge_at_ms: keyspace.purge_at_ms,
+            ..KeyspaceReport::default()
+        };
+        let sum = keyspaces.entry(&keyspace.name).or_insert_with(empty);
+        sum.partitions = sum.partitions.saturating_add(keyspace.partitions);
+        sum.key_count = sum.key_count.saturating_add(keyspace.key_count);
+        sum.data_bytes = sum.data_bytes.saturating_add(keyspace.data_bytes);
+        sum.wide_tag_rows = sum.wide_tag_rows.max(keyspace.wide_tag_rows);
+        sum.dead_rows_per_page = sum.dead_rows_per_page.max(keyspace.dead_rows_per_page);
+        load::add_load(sum.load.get_or_insert_default(), keyspace.load.as_ref());
     }
     // Estimate each keyspace's size without replication. The sums count a partition once per
     // replica that reported it, so scale them down to one copy per partition. Lagging replicas
@@ -103,16 +105,26 @@ pub(crate) fn sum_reports(overview: &mut Overview) {
         let partitions = sum.shards.unwrap_or(partitions);
         let share = f64::from(partitions) / f64::from(sum.partitions.max(1));
         let size = |field: fn(&KeyspaceReport) -> u64| {
-            let copies = reports(&overview.nodes).flat_map(|node| &node.keyspaces);
             let largest =
-                copies.filter(|keyspace| keyspace.name == sum.name).map(field).max().unwrap_or(0);
+                copies().filter(|keyspace| keyspace.name == sum.name).map(field).max().unwrap_or(0);
             largest.max((field(&sum) as f64 * share).round() as u64)
         };
         let keys = size(|keyspace| keyspace.key_count);
         let data_bytes = size(|keyspace| keyspace.data_bytes);
         KeyspaceReport { key_count: keys, data_bytes, partitions, ..sum }
     };
-    overview.keyspaces = keyspaces.into_values().map(deduplicate).collect();
+    keyspaces.into_values().map(deduplicate).collect()
+}
+
+/// Sums the load, keyspace sizes, hints and tasks of all members.
+pub(crate) fn sum_reports(overview: &mut Overview) {
+    let load = overview.load.insert(Default::default());
+    for node in reports(&overview.nodes) {
+        load::add_load(load, node.load.as_ref());
+        load::add_node_history(&mut overview.history, &node.history);
+    }
+    overview.keyspaces = sum_keyspaces(overview, |node| &node.keyspaces);
+    overview.hidden_keyspaces = sum_keyspaces(overview, |node| &node.hidden_keyspaces);
     let hint_counts = reports(&overview.nodes).map(|node| node.fallback_hint_count);
     overview.fallback_hint_count = hint_counts.fold(0, u64::saturating_add);
     overview.hint_count =
@@ -125,7 +137,8 @@ pub(crate) fn sum_reports(overview: &mut Overview) {
 /// Returns the average number of bytes needed to transfer one partition. This counts the
 /// partition's rows in all quorum keyspaces, and none in strong keyspaces.
 fn average_partition_bytes(overview: &Overview) -> f64 {
-    let copied = overview.keyspaces.iter().filter(|keyspace| keyspace.kind != "strong");
+    let stored = overview.keyspaces.iter().chain(&overview.hidden_keyspaces);
+    let copied = stored.filter(|keyspace| keyspace.kind != "strong");
     let row_bytes = ROW_OVERHEAD_BYTES as f64;
     let bytes =
         copied.map(|keyspace| keyspace.data_bytes as f64 + keyspace.key_count as f64 * row_bytes);

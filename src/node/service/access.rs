@@ -404,7 +404,7 @@ impl AccessService {
         prefix: String,
     ) -> Result<Grant, RequestError> {
         let state = self.cluster.require_system_state()?;
-        let keyspace = state.keyspace_named(&name).map(|keyspace| keyspace.id);
+        let keyspace = state.keyspace_named(&name).filter(|it| it.is_visible()).map(|it| it.id);
         if keyspace.is_none() && !name.is_empty() {
             return Err(RequestError::UnknownKeyspace { name });
         }

@@ -13,6 +13,7 @@ use coterie_core::cluster::access::Caller;
 use coterie_core::cluster::membership::MemberSet;
 use coterie_core::cluster::membership::liveness::Liveness;
 use coterie_core::cluster::system::keyspace::Keyspace;
+use coterie_core::cluster::system::lifecycle::{LifecycleCommand, Trashed};
 use coterie_core::cluster::system::state::{FormationProgress, RingState};
 use coterie_core::cluster::system::{SystemCommand, SystemRejection, SystemReply, SystemState};
 use coterie_core::kv::RequestError;
@@ -214,10 +215,15 @@ impl ClusterService {
                     return Err(to_request_error(rejection, &attached.topology.load().state));
                 }
             };
+            let revision = self.system_state().map_or(0, |state| state.revision());
             // The inner `None` means that the existing keyspace has been dropped in the meantime.
             // Its name is then free for another attempt.
             let find = |state: &SystemState| match state.keyspace(id) {
-                Some(keyspace) => Some(Some(describe(keyspace, state, already_existed))),
+                Some(keyspace) if keyspace.is_visible() || !already_existed => {
+                    Some(Some(describe(keyspace, state, already_existed)))
+                }
+                // This node may not have applied the swap or the undrop that has named it.
+                Some(_) => (state.revision() != revision).then_some(None),
                 None => (already_existed && state.is_keyspace_dropped(id)).then_some(None),
             };
             match self.wait_for_system_state(attached, deadline, find).await {
@@ -227,6 +233,84 @@ impl ClusterService {
             }
         }
         Err(self.unknown_outcome_error(started))
+    }
+
+    /// Moves a keyspace to the trash, and waits until this node has applied that.
+    ///
+    /// Returns the keyspace under its new name, or `None` if there was only an unfinished restore
+    /// to discard.
+    ///
+    /// # Errors
+    /// Same as [`Self::propose_and_wait_until_applied`], and [`RequestError::Rejected`] until the
+    /// upgrade from a version without a trash is finalized.
+    pub async fn trash_keyspace(
+        &self,
+        name: &str,
+        timeout: Option<Duration>,
+    ) -> Result<Option<Keyspace>, RequestError> {
+        if self.require_system_state()?.version() < LifecycleCommand::SINCE {
+            let reason = "the trash is not available until the upgrade is finalized; complete the \
+                          upgrade, or use --purge to delete the keyspace permanently";
+            return Err(RequestError::Rejected { reason: reason.to_owned() });
+        }
+        let now_ms = self.local.clock.corrected_wall_ms();
+        let command = LifecycleCommand::Trash { name: name.to_owned(), now_ms };
+        let find = |reply: &SystemReply, state: &SystemState| {
+            let SystemReply::Dropped { keyspace: id } = reply else { return None };
+            if state.is_keyspace_dropped(*id) {
+                return Some(None);
+            }
+            let keyspace = state.keyspace(*id)?;
+            let is_applied = keyspace.trashed() == Some(&Trashed { since_ms: now_ms });
+            is_applied.then(|| Some(keyspace.clone()))
+        };
+        self.propose_and_wait_until_applied(SystemCommand::Lifecycle(command), timeout, find).await
+    }
+
+    /// Deletes a keyspace permanently, waits until this node has applied that, and returns its name.
+    ///
+    /// If no keyspace is called `name`, deletes the only one in the trash that had this name.
+    ///
+    /// # Errors
+    /// Same as [`Self::propose_and_wait_until_applied`], and [`RequestError::Invalid`] if several
+    /// keyspaces in the trash had the name.
+    pub async fn purge_keyspace(
+        &self,
+        name: &str,
+        timeout: Option<Duration>,
+    ) -> Result<String, RequestError> {
+        let purge = |name: &str| {
+            let command = SystemCommand::DropKeyspace { name: name.to_owned() };
+            self.propose_and_wait_until_applied(command, timeout, |reply, state| {
+                let SystemReply::Dropped { keyspace } = reply else { return None };
+                state.is_keyspace_dropped(*keyspace).then_some(())
+            })
+        };
+        let state = self.require_system_state()?;
+        // Only the system group knows for certain that no keyspace has the name. If this node knows
+        // one, the request is meant for that keyspace, and was authorized for it.
+        let unknown = match purge(name).await {
+            Err(error @ RequestError::UnknownKeyspace { .. })
+                if state.keyspace_named(name).is_none() =>
+            {
+                error
+            }
+            result => return result.map(|()| name.to_owned()),
+        };
+        let mut candidates = Vec::new();
+        for (keyspace, _) in state.trash() {
+            if keyspace.public_name() == name {
+                candidates.push(keyspace.name.clone());
+            }
+        }
+        match candidates.as_slice() {
+            [] => Err(unknown),
+            [only] => purge(only).await.map(|()| only.clone()),
+            several => {
+                let problem = format!("the trash has {}; name one of them", join_names(several));
+                Err(RequestError::invalid_field("name", problem))
+            }
+        }
     }
 
     /// Waits until `find` returns `Some` for this node's copy of the cluster metadata, and until
@@ -317,7 +401,8 @@ impl ClusterService {
     /// Returns the last known leader of the Raft group that serves `key` in the keyspace with this
     /// name. Returns `None` for a quorum keyspace.
     pub fn leader_for_key(&self, keyspace: &str, key: &Key) -> Option<NodeId> {
-        let group = self.system_state()?.keyspace_named(keyspace)?.group_for_key(key)?;
+        let state = self.system_state()?;
+        let group = state.keyspace_named(keyspace).filter(|it| it.is_visible())?.group_for_key(key)?;
         self.attached()?.groups.gateway.known_leader_of(group)
     }
 

@@ -74,7 +74,7 @@ impl<'a> Endpoints<'a> {
 
     /// Returns whether the keyspace exists.
     pub fn has_keyspace(&self, keyspace: &str) -> bool {
-        self.state.keyspace_named(keyspace).is_some()
+        self.state.keyspace_named(keyspace).is_some_and(|keyspace| keyspace.is_visible())
     }
 
     /// Returns the best healthy node for the clients of a keyspace, which does not have to exist.
@@ -105,7 +105,7 @@ impl<'a> Endpoints<'a> {
 
     /// Returns the Raft group of a strong keyspace that has exactly one shard.
     fn only_shard(&self, keyspace: &str) -> Option<GroupId> {
-        let mut shards = self.state.keyspace_named(keyspace)?.groups();
+        let mut shards = self.state.keyspace_named(keyspace).filter(|it| it.is_visible())?.groups();
         shards.next().filter(|_| shards.next().is_none())
     }
 

@@ -165,7 +165,9 @@ impl InspectionService {
     /// joined.
     pub fn owners(&self, key: &Key) -> KeyOwners {
         match self.cluster.attached() {
-            Some(attached) => owners_in_quorum_keyspace(attached, KeyspaceId::DEFAULT, key),
+            Some(attached) => {
+                owners_in_quorum_keyspace(attached, attached.topology.load().default_keyspace, key)
+            }
             None => KeyOwners::new(key, PartitionId(0), Vec::new()),
         }
     }

@@ -22,7 +22,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coterie_core::cluster::access::{Caller, RequiredAccess};
-use coterie_core::cluster::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
+use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
+use coterie_core::cluster::system::lifecycle::{Access, Hidden};
 use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::kv::RequestError;
 use coterie_core::types::{Key, KeyspaceId, NodeId, PartitionId};
@@ -265,7 +266,11 @@ impl ReportService {
         // node's view of the cluster would then be stale, so the report omits that view.
         let attached = self.cluster.require_cluster_components().ok();
         let members = attached.map(|attached| members::describe_members(self, attached));
-        let keyspaces = self.keyspace_reports();
+        let stored = self.keyspace_reports();
+        let key_count = stored.iter().map(|keyspace| keyspace.key_count).sum();
+        let data_bytes = stored.iter().map(|keyspace| keyspace.data_bytes).sum();
+        let (keyspaces, hidden_keyspaces) =
+            stored.into_iter().partition(|keyspace| keyspace.hidden_reason.is_none());
         let engine = local.store.engine_stats();
         let mut report = NodeReport {
             binary_version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -283,8 +288,8 @@ impl ReportService {
             concurrent_writes_discarded: local.metrics.concurrent_writes_discarded.get(),
             uptime_ms: local.env.now().0 / 1000,
             failed: local.health.failure_cause().is_some(),
-            key_count: keyspaces.iter().map(|keyspace| keyspace.key_count).sum(),
-            data_bytes: keyspaces.iter().map(|keyspace| keyspace.data_bytes).sum(),
+            key_count,
+            data_bytes,
             disk_used_bytes: engine.disk_bytes + local.committer.wal_stats().bytes,
             engine: engine.kind.map(|kind| EngineReport {
                 name: kind.name().to_owned(),
@@ -300,6 +305,7 @@ impl ReportService {
             sync: attached.map(convergence::sync_report),
             fallback_hint_count: local.hint_log.fallback_hint_count(),
             keyspaces,
+            hidden_keyspaces,
             ..NodeReport::default()
         };
         let samples = self.samples.lock();
@@ -321,7 +327,7 @@ impl ReportService {
         self.local.identity.cluster_id().map(|id| id.to_string()).unwrap_or_default()
     }
 
-    /// Returns the size and load of each keyspace on this node.
+    /// Returns the size and load of each keyspace on this node, including the hidden ones.
     fn keyspace_reports(&self) -> Vec<KeyspaceReport> {
         let Some(state) = self.cluster.system_state() else { return Vec::new() };
         let sizes = self.sizes.sizes_by_keyspace();
@@ -358,6 +364,9 @@ impl ReportService {
                 dead_rows_per_page: list_stats
                     .map_or(0, |stats| stats.heavy_page_dead_rows(keyspace.id, now)),
                 load: Some(history.by_keyspace.get(&keyspace.name).cloned().unwrap_or_default()),
+                read_only: keyspace.access.level == Access::ReadOnly,
+                hidden_reason: hidden_reason(keyspace).map(str::to_owned),
+                purge_at_ms: keyspace.trashed().map(|trashed| trashed.purge_ms()),
             }
         });
         reports.collect()
@@ -366,7 +375,7 @@ impl ReportService {
     /// Returns the wide tags on this node whose first key `is_visible` accepts.
     fn wide_tags(&self, is_visible: impl Fn(KeyspaceId, &Key) -> bool) -> Vec<WideTag> {
         let Some(state) = self.cluster.system_state() else { return Vec::new() };
-        let tags = state.keyspaces().filter_map(|keyspace| {
+        let tags = state.visible_keyspaces().filter_map(|keyspace| {
             let size = self.sizes.wide_tag(keyspace.id)?;
             is_visible(keyspace.id, &size.key).then(|| WideTag {
                 keyspace: keyspace.name.clone(),
@@ -380,10 +389,7 @@ impl ReportService {
     /// Returns the most frequently requested keys on this node, with their request rates.
     fn hot_keys(&self) -> Vec<HotKey> {
         let state = self.cluster.system_state();
-        let name_of = |id: KeyspaceId| match &state {
-            _ if id == KeyspaceId::DEFAULT => Some(DEFAULT_KEYSPACE_NAME.to_owned()),
-            state => Some(state.as_ref()?.keyspace(id)?.name.clone()),
-        };
+        let name_of = |id: KeyspaceId| Some(state.as_ref()?.visible_keyspace(id)?.name.clone());
         let report = self.local.hot_keys.hottest_keys(self.local.env.now());
         let hot_keys =
             report.into_iter().filter_map(|(keyspace, key, requests_per_second, share)| {
@@ -394,4 +400,13 @@ impl ReportService {
             });
         hot_keys.collect()
     }
+}
+
+/// Returns the value of `KeyspaceReport.hidden_reason`.
+fn hidden_reason(keyspace: &Keyspace) -> Option<&'static str> {
+    Some(match keyspace.hidden.as_ref()? {
+        Hidden::Trash(_) => "trash",
+        Hidden::Filling(_) if keyspace.takeover.is_some() => "filling",
+        Hidden::Filling(_) => "stopped",
+    })
 }

@@ -91,7 +91,7 @@ conditions! {
     ReplicaDiverged = "replica_diverged";
     /// The last attempt at a scheduled backup failed.
     BackupFailed = "backup_failed";
-    /// A keyspace is only partially restored.
+    /// A restore or a change of the shard count has stopped before it was complete.
     RestoreIncomplete = "restore_incomplete";
 
     /// Members run different versions of the binary.

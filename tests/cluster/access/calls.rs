@@ -168,6 +168,7 @@ const GRPC_CASES: &[(&str, &str)] = &[
     ("coterie.v1.Admin/Repair", OPERATE),
     ("coterie.v1.Admin/ListKeyspaces", USERS),
     ("coterie.v1.Admin/CreateKeyspace", ADMIN),
+    ("coterie.v1.Admin/UndropKeyspace", ADMIN),
     ("coterie.v1.Admin/Groups", OBSERVE),
     ("coterie.v1.Admin/Relay", OBSERVE),
     ("coterie.v1.Admin/TransferLeader", OPERATE),
@@ -292,12 +293,17 @@ pub(super) fn all_access_cases() -> Vec<AccessCase> {
     // For later users, the keyspace no longer exists. That does not change the expected results,
     // because only cluster administrators (`root`) pass the permission check for an unknown
     // keyspace.
-    let dropped = v1::DropKeyspaceRequest { name: "spare".to_owned() };
+    let dropped = v1::DropKeyspaceRequest { name: "spare".to_owned(), purge: false };
+    let writable = v1::SetReadOnlyRequest { keyspace: QUORUM.to_owned(), ..Default::default() };
+    // The number of shards is invalid, so an authorized request changes nothing.
+    let resharded = v1::ReshardKeyspaceRequest { name: QUORUM.to_owned(), shards: 0 };
     let resumed = v1::DrainNodeRequest { resume: true, ..Default::default() };
     let mut cases = kv_calls();
     // Any authenticated user may open a pipeline, because each call in it is authorized separately.
     cases.push(grpc("coterie.v1.Kv/Pipeline", &v1::PipelineRequest::default(), USERS));
     cases.push(grpc("coterie.v1.Admin/AlterKeyspace", &altered, "keeper root"));
+    cases.push(grpc("coterie.v1.Admin/SetReadOnly", &writable, "keeper root"));
+    cases.push(grpc("coterie.v1.Admin/ReshardKeyspace", &resharded, "keeper root"));
     cases.push(grpc("coterie.v1.Admin/DropKeyspace", &dropped, "keeper root"));
     cases.push(grpc("coterie.v1.Admin/DrainNode", &resumed, OPERATE));
     let inspected = v1::InspectRequest {

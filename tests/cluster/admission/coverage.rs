@@ -20,6 +20,7 @@ const EXEMPT: &[(&str, &str)] = &[
          Admin/ChangeSetting, Admin/PlanRing, Admin/ChangeRing, Admin/FinalizeUpgrade, \
          Admin/CreateJoinToken, Admin/GetCa, Admin/RotateCa, Admin/Transfers, Admin/ListKeyspaces, \
          Admin/CreateKeyspace, Admin/AlterKeyspace, Admin/DropKeyspace, Admin/Groups, \
+         Admin/SetReadOnly, Admin/ReshardKeyspace, Admin/UndropKeyspace, \
          Admin/TransferLeader, Admin/CheckStop, Admin/DrainNode, Admin/RecoverGroups, \
          Admin/ResetGroupTime, Admin/LogIn, Admin/WhoAmI, Admin/ListUsers, Admin/ChangeUser, \
          Admin/DropUser, Admin/ListRoles, Admin/ChangeRole, Admin/DropRole, Admin/ListTokens, \

@@ -197,7 +197,7 @@ fn lines_are_bounded_and_every_key_has_one() {
         format!("GET {long}; EVAL redis.call('get',ARGV[1]) 0 {long}; DEL {}", keys.join(" "));
     assert_eq!(audited.redis().pipeline(&commands), "ERR; nil; 0");
     let grpc = audited.node().grpc_clients();
-    let request = v1::DropKeyspaceRequest { name: long };
+    let request = v1::DropKeyspaceRequest { name: long, purge: false };
     let _unknown_keyspace = grpc.block_on(grpc.admin().drop_keyspace(request));
     drop(grpc);
 

@@ -33,7 +33,7 @@ fn deleting_keys_resumes_writes() {
 fn dropping_keyspaces_resumes_writes() {
     follow_advice(start_cluster(0), "or keyspaces", |testbed, _| {
         for keyspace in &KEYSPACES[2..] {
-            testbed.run(&["keyspace", "drop", keyspace, "--yes"]);
+            testbed.run(&["keyspace", "drop", keyspace, "--purge", "--yes"]);
         }
     });
 }

@@ -83,7 +83,7 @@ export function keyspaceTable(keyspaces, convergence) {
   const lags = new Map(convergence?.map((entry) => [entry.keyspace, formatLag([entry])]));
   return table(keyspaces.toSorted((a, b) => a.name.localeCompare(b.name)), {
     Keyspace: ({ name }) => h("a", { href: pageUrl("keys", { keyspace: name }) }, name),
-    Kind: ({ kind }) => formatKeyspaceKind(kind),
+    Kind: ({ kind, read_only }) => formatKeyspaceKind(kind) + (read_only ? ", read-only" : ""),
     ">Shards": ({ shards }) => shards,
     ">Replicas": ({ replicas, region_replicas }) => (region_replicas ? formatRegionReplicas(region_replicas) : replicas),
     ">R": ({ read_default }) => read_default,
@@ -96,6 +96,21 @@ export function keyspaceTable(keyspaces, convergence) {
     ">p99": ({ load }) => formatLatency(load.p99_us),
     ...(convergence && { ">Lag": ({ name }) => lags.get(name) }),
   });
+}
+
+// Returns a card with the keyspaces that are in the trash or are being filled, or nothing if there are none.
+function hiddenKeyspaceCard(keyspaces) {
+  const describe = ({ hidden_reason: reason, purge_at_ms }) => {
+    if (reason === "trash") return `in the trash until ${new Date(purge_at_ms).toLocaleString()}`;
+    return reason === "filling" ? "being filled" : badge("warning", "fill stopped");
+  };
+  return keyspaces.length > 0 && card("Trash and restores", table(keyspaces, {
+    Keyspace: ({ name }) => name,
+    Kind: ({ kind }) => formatKeyspaceKind(kind),
+    State: describe,
+    ">Keys": ({ key_count }) => formatCount(key_count),
+    ">Data": ({ data_bytes }) => formatSize(data_bytes),
+  }));
 }
 
 // Returns a card with the progress of `tasks`, or nothing if there are none.
@@ -124,6 +139,7 @@ export function createOverviewPage({ keyspace }) {
   const availability = h("div", { id: "availability" });
   const nodes = h("div", { id: "nodes" });
   const keyspaces = h("div", { id: "keyspaces" });
+  const hidden = h("div", { id: "hidden-keyspaces" });
   const events = h("div", { id: "recent-events" });
   const charts = createLoadCharts();
   return {
@@ -133,6 +149,7 @@ export function createOverviewPage({ keyspace }) {
       h("div", { class: "columns" }, charts.elements),
       card("Nodes", nodes),
       card("Keyspaces", keyspaces),
+      hidden,
       card(["Recent events", h("a", { href: pageUrl("events") }, "All events")], events),
     ],
     get selectedKeyspace() {
@@ -148,6 +165,7 @@ export function createOverviewPage({ keyspace }) {
       setContent(tasks, taskCard(overview.tasks), recommendationCard(overview.recommendations));
       setContent(nodes, nodeTable(overview));
       setContent(keyspaces, keyspaceTable(overview.keyspaces, overview.convergence));
+      setContent(hidden, hiddenKeyspaceCard(overview.hidden_keyspaces));
       setContent(availability, availabilityList(overview));
       ring.update(overview);
       convergence.update(overview);

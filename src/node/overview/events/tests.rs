@@ -67,12 +67,19 @@ fn only_a_different_leader_is_reported() {
 
 #[test]
 fn metadata_changes_are_reported() {
+    use coterie_core::cluster::system::SystemCommand::Lifecycle as lifecycle;
+    use coterie_core::cluster::system::lifecycle::LifecycleCommand::{SetReadOnly, Trash};
+
     let mut cluster = ClusterFixture::with_nodes(4);
     let mut detector = EventDetector::default();
     detector.observe(&view(&cluster.state, &[1, 2, 3]));
     for (command, expected) in [
         (create_strong_keyspace_command("a", 3), "keyspace a was created (strong, shards=8, N=3)"),
         (drop_keyspace_command("a"), "keyspace a was dropped"),
+        (create_strong_keyspace_command("b", 3), "keyspace b was created (strong, shards=8, N=3)"),
+        (lifecycle(SetReadOnly { name: "b".into(), read_only: true }), "b was made read-only"),
+        (lifecycle(Trash { name: "b".into(), now_ms: 1 }), "b was moved to the trash as b~3"),
+        (drop_keyspace_command("b~3"), "keyspace b~3 was purged"),
         (remove_node_command(4), "is no longer a member"),
     ] {
         cluster.apply(command).expect("a valid command");

@@ -8,7 +8,7 @@ use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::types::NodeId;
-use coterie_proto::v1::{Overview, OverviewRequest};
+use coterie_proto::v1::{KeyspaceReport, Overview, OverviewRequest};
 use prometheus_client::metrics::counter::Counter;
 
 use crate::dispatcher::ClusterComponents;
@@ -16,6 +16,7 @@ use crate::health::judge;
 use crate::service::report::ReportService;
 use crate::service::report::collect::local_facts;
 use crate::service::report::view::quorum_availability;
+use crate::service::report::warnings::visible_shortages;
 use crate::telemetry::{ByPeer, Condition, FloatGauge, IntGauge};
 use crate::topology::Topology;
 
@@ -129,8 +130,13 @@ fn refresh_keyspace_size_gauges(service: &ReportService) {
     wide_tag_rows.clear();
     keys.clear();
     bytes.clear();
-    for keyspace in service.keyspace_reports() {
+    let read_only = &service.local.metrics.keyspace_read_only;
+    read_only.clear();
+    let reports = service.keyspace_reports();
+    refresh_hidden_keyspace_gauges(service, &reports);
+    for keyspace in reports.into_iter().filter(|keyspace| keyspace.hidden_reason.is_none()) {
         let labels = [("keyspace", keyspace.name)];
+        read_only.get_or_create(&labels).set(u64::from(keyspace.read_only));
         keys.get_or_create(&labels).set(keyspace.key_count);
         bytes.get_or_create(&labels).set(keyspace.data_bytes);
         wide_tag_rows.get_or_create(&labels).set(keyspace.wide_tag_rows);
@@ -141,12 +147,23 @@ fn refresh_keyspace_size_gauges(service: &ReportService) {
     shares.clear();
     let sizes = service.sizes.sizes_by_keyspace();
     let Some(state) = service.cluster.system_state() else { return };
-    for keyspace in state.keyspaces() {
+    for keyspace in state.visible_keyspaces() {
         let labels = [("keyspace", keyspace.name.clone())];
         let (partitions, size) = sizes.get(&keyspace.id).copied().unwrap_or_default();
         tombstones.get_or_create(&labels).set(size.tombstones);
         let total = state.partitioning_of(keyspace).partition_count();
         shares.get_or_create(&labels).set(f64::from(partitions) / f64::from(total));
+    }
+}
+
+fn refresh_hidden_keyspace_gauges(service: &ReportService, reports: &[KeyspaceReport]) {
+    let metrics = &service.local.metrics;
+    for reason in ["trash", "filling", "stopped"] {
+        let hidden = reports.iter().filter(|keyspace| keyspace.hidden_reason() == reason);
+        let labels = [("reason", reason.to_owned())];
+        metrics.hidden_keyspaces.get_or_create(&labels).set(hidden.clone().count() as u64);
+        let bytes = hidden.map(|keyspace| keyspace.data_bytes).sum();
+        metrics.hidden_keyspace_bytes.get_or_create(&labels).set(bytes);
     }
 }
 
@@ -158,7 +175,9 @@ fn refresh_quota_metrics(service: &ReportService) {
     let Some(state) = service.cluster.system_state() else { return };
     let quotas = &service.local.quotas;
     for (id, evicted_keys) in quotas.locally_evicted_keys() {
-        let Some((keyspace, usage)) = state.keyspace(id).zip(quotas.usage(id)) else { continue };
+        let Some((keyspace, usage)) = state.visible_keyspace(id).zip(quotas.usage(id)) else {
+            continue;
+        };
         let labels = [("keyspace", keyspace.name.clone())];
         metrics.keyspace_quota_bytes.get_or_create(&labels).set(usage.quota.max_bytes);
         metrics.keyspace_quota_used_bytes.get_or_create(&labels).set(usage.used_bytes);
@@ -218,11 +237,11 @@ fn refresh_cluster_gauges(service: &ReportService, attached: &ClusterComponents)
 fn refresh_missing_replicas_gauge(service: &ReportService, topology: &Topology) {
     let gauge = &service.local.metrics.keyspace_missing_replicas;
     gauge.clear();
-    for shortage in topology.state.replica_shortages() {
+    for shortage in visible_shortages(&topology.state) {
         let count = u64::from(shortage.missing_replicas());
         gauge.get_or_create(&[("keyspace", shortage.keyspace)]).inc_by(count);
     }
-    for keyspace in topology.state.keyspaces() {
+    for keyspace in topology.state.visible_keyspaces() {
         let replicas = u64::from(keyspace.replication.factor);
         let missing = replicas.saturating_sub(fewest_live_replicas(topology, keyspace) as u64);
         // The shortage is larger while a node that is leaving still has its replicas.
@@ -253,7 +272,7 @@ fn refresh_listing_counters(service: &ReportService, attached: &ClusterComponent
     metrics.list_runs.clear();
     metrics.list_resolved_keys.clear();
     let topology = attached.topology.load();
-    for keyspace in topology.state.keyspaces() {
+    for keyspace in topology.state.visible_keyspaces() {
         let labels = [("keyspace", keyspace.name.clone())];
         let total = attached.lists.stats.total(keyspace.id);
         metrics.list_dead_rows.get_or_create(&labels).inc_by(total.dead_rows);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use coterie_core::cluster::membership::Member;
 use coterie_core::cluster::system::SystemState;
+use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::cluster::system::outage_planning::describe_pending_handovers;
 use coterie_core::cluster::system::replication::{Replication, ReplicationOptions};
 use coterie_core::cluster::system::shortage::ReplicaShortage;
@@ -148,7 +149,7 @@ fn warn(
 /// text omits the usage, so that the warnings of all nodes are merged into one finding.
 fn quota_warnings(service: &ReportService) -> Vec<String> {
     let Some(state) = service.cluster.system_state() else { return Vec::new() };
-    let warnings = state.keyspaces().filter_map(|keyspace| {
+    let warnings = state.visible_keyspaces().filter_map(|keyspace| {
         let usage = service.local.quotas.usage(keyspace.id)?;
         let max_bytes = usage.quota.max_bytes;
         if usage.quota.policy == QuotaPolicy::Evict || usage.used_bytes < max_bytes - max_bytes / 10
@@ -197,11 +198,18 @@ fn security_warnings(service: &ReportService) -> Vec<Warning> {
     warnings
 }
 
+/// Returns the shortages of the keyspaces that clients can use. Only those can be altered.
+pub(super) fn visible_shortages(state: &SystemState) -> Vec<ReplicaShortage> {
+    let mut shortages = state.replica_shortages();
+    shortages.retain(|it| state.keyspace_named(&it.keyspace).is_some_and(Keyspace::is_visible));
+    shortages
+}
+
 /// Describes the keyspaces that have more replicas than nodes. Keyspaces with the same shortage
 /// share a warning.
 fn shortage_warnings(state: &SystemState) -> Vec<String> {
     let mut keyspaces = BTreeMap::<_, Vec<String>>::new();
-    for ReplicaShortage { keyspace, region, replicas, nodes } in state.replica_shortages() {
+    for ReplicaShortage { keyspace, region, replicas, nodes } in visible_shortages(state) {
         keyspaces.entry((region, replicas, nodes)).or_default().push(keyspace);
     }
     let mut warnings = Vec::new();
@@ -229,7 +237,7 @@ fn leader_region_warnings(state: &SystemState) -> Vec<String> {
         let mut members = state.members().values();
         members.any(|it| it.ring_state == RingState::Active && it.member.region == region)
     };
-    let warnings = state.keyspaces().filter_map(|keyspace| {
+    let warnings = state.visible_keyspaces().filter_map(|keyspace| {
         let name = &keyspace.name;
         let region = keyspace.regions.leader_region.as_ref().filter(|region| !has_node(region))?;
         Some(format!(

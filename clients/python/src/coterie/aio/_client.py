@@ -230,9 +230,35 @@ class Client:
         retry = RetryState(Idempotency.IDEMPOTENT, Deadline(self._options.timeout))
         await self._core.call("Admin/AlterKeyspace", request, keyspace_pb2.KeyspaceResponse, retry)
 
-    async def drop_keyspace(self, name: str) -> None:
-        """Deletes a keyspace and all its data. It is never retried after an unknown outcome."""
-        request = keyspace_pb2.DropKeyspaceRequest(name=name)
+    async def set_read_only(self, name: str, read_only: bool, *, force: bool = False) -> None:
+        """Disables or enables the writes to a keyspace, and waits until its replicas enforce that.
+
+        `force` does not wait for unreachable members.
+        """
+        request = keyspace_pb2.SetReadOnlyRequest(keyspace=name, read_only=read_only, force=force)
+        retry = RetryState(Idempotency.NON_IDEMPOTENT, Deadline(self._options.timeout))
+        await self._core.call("Admin/SetReadOnly", request, keyspace_pb2.KeyspaceResponse, retry)
+
+    async def reshard_keyspace(self, name: str, shards: int, *, timeout: float = 3600) -> None:
+        """Copies a strong keyspace into `shards` shards, and moves the original to the trash.
+
+        Reads continue and writes fail meanwhile. Locks, leases and watches end. The copy is
+        cancelled after `timeout` seconds.
+        """
+        request = keyspace_pb2.ReshardKeyspaceRequest(name=name, shards=shards)
+        retry = RetryState(Idempotency.NON_IDEMPOTENT, Deadline(timeout))
+        response = await self._core.call(
+            "Admin/ReshardKeyspace", request, keyspace_pb2.KeyspaceResponse, retry
+        )
+        self._core.cache_keyspace(response.definition)
+
+    async def drop_keyspace(self, name: str, *, purge: bool = False) -> None:
+        """Moves a keyspace to the trash for 24 hours. It is never retried after an unknown outcome.
+
+        `purge` deletes the data permanently. `name` can then also refer to the trash, as in
+        `undrop_keyspace`, unless a keyspace outside the trash has that name.
+        """
+        request = keyspace_pb2.DropKeyspaceRequest(name=name, purge=purge)
         retry = RetryState(Idempotency.NON_IDEMPOTENT, Deadline(self._options.timeout))
         try:
             await self._core.call(
@@ -240,6 +266,25 @@ class Client:
             )
         finally:
             self._core.evict_keyspace(name)
+
+    async def undrop_keyspace(
+        self, name: str, *, new_name: str | None = None, replace: bool = False, force: bool = False
+    ) -> Keyspace:
+        """Brings a keyspace back from the trash, and returns a handle with the default options.
+
+        `name` is its name in the trash, such as `orders~17`, or its former name if only one
+        keyspace in the trash had it. It gets its former name, or `new_name`. `replace` moves the
+        keyspace that has that name to the trash, and `force` does not wait for unreachable members.
+        """
+        request = keyspace_pb2.UndropKeyspaceRequest(
+            name=name, new_name=new_name, replace=replace, force=force
+        )
+        retry = RetryState(Idempotency.NON_IDEMPOTENT, Deadline(self._options.timeout))
+        response = await self._core.call(
+            "Admin/UndropKeyspace", request, keyspace_pb2.KeyspaceResponse, retry
+        )
+        self._core.cache_keyspace(response.definition)
+        return self.keyspace(response.definition.name)
 
     async def list_keyspaces(self) -> list[keyspace_pb2.Keyspace]:
         """Returns the settings of all keyspaces, as `Keyspace` messages of the gRPC API."""

@@ -1,0 +1,116 @@
+//! `coterie keyspace drop`, `keyspace undrop` and `keyspace list --trash`.
+
+use coterie_core::cluster::system::lifecycle::HIDDEN_SEPARATOR;
+use coterie_core::text::shell_operand;
+use coterie_node::config::units::{human_count, human_size, human_timestamp};
+use coterie_proto::v1;
+use serde_json::json;
+
+use crate::cli::confirmation::{confirm_at_terminal, confirm_irreversible_action};
+use crate::cli::connection::ClusterEndpoints;
+use crate::cli::failure::{CliExitCode, Failure, Result};
+use crate::cli::output::{self, columns, fields, json_array, print_result};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct DropArgs {
+    /// The keyspace name. With --purge, also a name in the trash, such as orders~17.
+    name: String,
+    /// Delete the data permanently, instead of keeping it in the trash.
+    #[arg(long)]
+    purge: bool,
+    /// Skip the confirmation prompt.
+    #[arg(long)]
+    yes: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct UndropArgs {
+    /// The name in the trash, such as orders~17, or the former name if only one keyspace had it.
+    name: String,
+    /// Give the keyspace this name [default: its former name].
+    #[arg(long = "as", value_name = "NAME")]
+    new_name: Option<String>,
+    /// Move the keyspace that now has the name to the trash. Its locks, leases and watches end.
+    #[arg(long)]
+    replace: bool,
+    /// Proceed although some members are unreachable.
+    #[arg(long)]
+    force: bool,
+    /// Skip the confirmation prompt of --replace.
+    #[arg(long)]
+    yes: bool,
+}
+
+/// Runs `coterie keyspace drop`.
+pub(crate) async fn drop_keyspace(cluster: &ClusterEndpoints, args: DropArgs) -> Result<()> {
+    let DropArgs { name, purge, yes } = args;
+    if !yes {
+        let effect = match purge {
+            true => format!("This permanently deletes keyspace {name} and all its keys"),
+            false => format!("This moves keyspace {name} and all its keys to the trash"),
+        };
+        let prompt = format!("{effect}. Type its name to continue: ");
+        confirm_irreversible_action(&prompt, &name, "the keyspace was not dropped")?;
+    }
+    let response = cluster.call(v1::DropKeyspaceRequest { name: name.clone(), purge }).await?;
+    let text = match response.trash_name.as_ref().zip(response.purge_at_ms) {
+        Some((trash_name, purge_at_ms)) => format!(
+            "dropped {name}; until {}, `coterie keyspace undrop {}` brings it back",
+            human_timestamp(purge_at_ms),
+            shell_operand(trash_name)
+        ),
+        None => match &response.purged_name {
+            Some(purged) => format!("purged {purged} and all its keys"),
+            None => format!("dropped {name} and all its keys"),
+        },
+    };
+    let mut json = json!(response);
+    json["dropped"] = name.into();
+    print_result(json, text)
+}
+
+/// Sends the request of `coterie keyspace undrop`.
+pub(crate) async fn undrop_keyspace(
+    cluster: &ClusterEndpoints,
+    args: UndropArgs,
+) -> Result<v1::KeyspaceResponse> {
+    let UndropArgs { name, new_name, replace, force, yes } = args;
+    if replace {
+        output::print_diagnostic(
+            "note: the keyspace that is replaced moves to the trash, and its locks, leases and \
+             watches end",
+        );
+        if !yes {
+            confirm_at_terminal("Continue?", "nothing was changed")?;
+        }
+    }
+    cluster.call(v1::UndropKeyspaceRequest { name, new_name, replace, force }).await
+}
+
+/// Fails with advice if the user can see a keyspace in the trash that had the name `name`.
+pub(crate) async fn check_not_in_trash(cluster: &ClusterEndpoints, name: &str) -> Result<()> {
+    let hidden = cluster.fetch_status().await?.hidden_keyspaces;
+    let prefix = format!("{name}{HIDDEN_SEPARATOR}");
+    let matching = hidden.iter().filter(|keyspace| keyspace.name.starts_with(&prefix));
+    let Some(latest) = matching.filter_map(|it| Some((it.purge_at_ms?, &it.name))).max() else {
+        return Ok(());
+    };
+    let command = format!("coterie keyspace undrop {}", shell_operand(latest.1));
+    let message = format!("keyspace {name:?} is in the trash; `{command}` brings it back");
+    Err(Failure::new(CliExitCode::NotFound, message))
+}
+
+/// Runs `coterie keyspace list --trash`.
+pub(crate) async fn list_trash(cluster: &ClusterEndpoints) -> Result<()> {
+    let overview = cluster.call(v1::OverviewRequest::default()).await?;
+    let trash: Vec<&v1::KeyspaceReport> = overview.trash().collect();
+    let json = json_array(&trash, |it| fields!(it => name kind key_count data_bytes purge_at_ms));
+    let text = match trash.is_empty() {
+        true => "the trash is empty".to_owned(),
+        false => columns!(&trash, keyspace => "NAME" name, "KIND" kind,
+            ">KEYS" (human_count(keyspace.key_count as f64)),
+            ">DATA" (human_size(keyspace.data_bytes)),
+            "PURGED AT" (human_timestamp(keyspace.purge_at_ms()))),
+    };
+    print_result(json!({ "trash": json }), text)
+}
