@@ -11,8 +11,12 @@
 //!
 //! Failures are reported as [`RequestError::Unfinished`], whose message states what failed and why.
 
+mod filling;
+mod keyspaces;
 pub(super) mod restore;
 pub mod schedules;
+pub(super) mod takeover;
+pub(crate) mod upkeep;
 
 use std::sync::{Arc, Weak};
 
@@ -27,10 +31,13 @@ use parking_lot::Mutex;
 
 use crate::backup::BackupFileJob;
 use crate::backup::coordinator::BackupCoordinator;
+use crate::backup::coordinator::deletion::delete_backup;
+use crate::backup::coordinator::create::write_backup;
 use crate::backup::coordinator::error::BackupError;
 use crate::overview::events::{EventLog, Severity, new_event};
 use crate::replica::LocalNode;
 use crate::service::backup::restore::BackupRestorer;
+use crate::service::backup::takeover::{ActiveRuns, Operator};
 use crate::service::cluster::ClusterService;
 
 /// A backup, restore or verification that this node coordinates. The string names the kind of
@@ -45,6 +52,7 @@ pub struct BackupService {
     pub(super) restorer: BackupRestorer,
     pub(super) events: Arc<EventLog>,
     pub(super) running: Mutex<Vec<TrackedBackupOperation>>,
+    pub(super) runs: ActiveRuns,
 }
 
 impl BackupService {
@@ -56,15 +64,16 @@ impl BackupService {
     ) -> BoxFuture<'a, Result<(), RequestError>> {
         Box::pin(async move {
             let action = request.action();
-            if action == BackupAction::AbortRestore {
-                return self.restorer.abort_restore(&request.keyspaces).await;
-            }
             let coordinator = self.coordinator(&request.destination, progress)?;
+            let operator = self.operator(&coordinator, request.force);
+            if action == BackupAction::AbortRestore {
+                return self.restorer.abort_restore(operator, request).await;
+            }
             let kind = ["restore", "verify"].into_iter().find(|kind| *kind == action.name());
             self.running.lock().push((kind.unwrap_or("backup"), Arc::downgrade(progress)));
             let result = match action {
                 BackupAction::Create => self.create_backup(&coordinator, request).await,
-                BackupAction::Restore => self.restorer.restore_backup(&coordinator, request).await,
+                BackupAction::Restore => self.restorer.restore_backup(operator, request).await,
                 BackupAction::Verify => {
                     coordinator.verify_backup(&request.name).await.map_err(RequestError::from)
                 }
@@ -120,7 +129,9 @@ impl BackupService {
         // the check, because it has already recorded its keyspaces, and some of them may have been
         // dropped since.
         let is_started = files.contains_key(&object_name(&name, START_FILE));
-        let is_unknown = |name: &&String| !is_started && state.keyspace_named(name).is_none();
+        let is_unknown = |name: &&String| {
+            !is_started && state.visible_keyspaces().all(|keyspace| keyspace.name != **name)
+        };
         if let Some(name) = request.keyspaces.iter().find(is_unknown) {
             return Err(RequestError::UnknownKeyspace { name: name.clone() });
         }
@@ -129,17 +140,12 @@ impl BackupService {
         let requested = request.keyspaces.iter().cloned().collect();
         let started =
             Manifest { summary, random_id, requested_keyspaces: requested, ..Manifest::default() };
-        Ok(coordinator.write_backup(&state, &files, started, request).await?)
+        Ok(write_backup(coordinator, &state, &files, started, request).await?)
     }
 
     /// Checks that every reachable member is configured to use a destination.
     async fn check_destination(&self, destination: &str) -> Result<(), RequestError> {
         Ok(self.coordinator(destination, &Mutex::default())?.check_members_are_configured().await?)
-    }
-
-    /// Lists the backups at a destination, including incomplete and unreadable ones.
-    async fn list_backups(&self, destination: &str) -> Result<BackupCatalog, RequestError> {
-        Ok(self.coordinator(destination, &Mutex::default())?.list_backups().await?)
     }
 
     /// Lists the backups at a destination for an operator. A backup that cannot be restored, for
@@ -154,7 +160,7 @@ impl BackupService {
     /// Deletes a complete or incomplete backup, unless an incremental backup depends on it.
     pub async fn delete_backup(&self, destination: &str, name: &str) -> Result<(), RequestError> {
         check_backup_name(name)?;
-        Ok(self.coordinator(destination, &Mutex::default())?.delete_backup_files(name).await?)
+        Ok(delete_backup(&self.coordinator(destination, &Mutex::default())?, name).await?)
     }
 
     fn coordinator<'n>(
@@ -172,6 +178,10 @@ impl BackupService {
             progress,
             in_flight: Mutex::default(),
         })
+    }
+
+    fn operator<'n>(&'n self, coordinator: &'n BackupCoordinator<'n>, force: bool) -> Operator<'n> {
+        Operator { cluster: &self.cluster, coordinator, runs: &self.runs, force }
     }
 
     /// Returns the kind and the progress of each operation that this node is coordinating.

@@ -366,9 +366,21 @@ impl AccessControl {
 
     /// Removes all grants on a dropped keyspace, and remembers them for
     /// [`Self::reinstate_keyspace_grants`]. A role remembers its last `MAX_GRANTS` such grants.
-    pub(crate) fn suspend_keyspace_grants(&mut self, name: &str, keyspace: KeyspaceId) {
+    ///
+    /// The grants on earlier keyspaces with this name are forgotten, unless those are in `trash`,
+    /// which has their hidden names.
+    pub(crate) fn suspend_keyspace_grants(
+        &mut self,
+        name: &str,
+        keyspace: KeyspaceId,
+        trash: &BTreeMap<KeyspaceId, String>,
+    ) {
         for role in self.roles.values_mut() {
-            // Forget the grants on earlier keyspaces with this name.
+            for (former, grant) in role.suspended_grants.iter_mut().filter(|(it, _)| it == name) {
+                if let Some(hidden) = grant.keyspace.and_then(|id| trash.get(&id)) {
+                    former.clone_from(hidden);
+                }
+            }
             role.suspended_grants.retain(|(keyspace_name, _)| keyspace_name != name);
             let (lost, kept): (BTreeSet<Grant>, _) = std::mem::take(&mut role.grants)
                 .into_iter()
@@ -380,15 +392,35 @@ impl AccessControl {
         }
     }
 
-    /// Transfers the grants on the last dropped keyspace called `name` to its restored copy, as far
-    /// as the limit on grants per role allows.
+    /// Transfers the grants on the last dropped keyspace called `name` to its restored copy.
     pub(crate) fn reinstate_keyspace_grants(&mut self, name: &str, restored: KeyspaceId) {
+        self.reinstate_grants(restored, |former, _| former == name);
+    }
+
+    /// Returns to an undropped keyspace the grants that it had.
+    pub(crate) fn reinstate_own_grants(&mut self, keyspace: KeyspaceId) {
+        self.reinstate_grants(keyspace, |_, grant| grant.keyspace == Some(keyspace));
+    }
+
+    /// Applies the selected suspended grants to `keyspace`, as far as the limit per role allows.
+    fn reinstate_grants(&mut self, keyspace: KeyspaceId, selects: impl Fn(&str, &Grant) -> bool) {
         for role in self.roles.values_mut() {
-            let suspended =
-                role.suspended_grants.extract_if(.., |(keyspace_name, _)| keyspace_name == name);
-            let grants = suspended.map(|(_, grant)| Grant { keyspace: Some(restored), ..grant });
+            let suspended = role.suspended_grants.extract_if(.., |(name, it)| selects(name, it));
+            let grants = suspended.map(|(_, grant)| Grant { keyspace: Some(keyspace), ..grant });
             let capacity = MAX_GRANTS.saturating_sub(role.grants.len());
             role.grants.extend(grants.take(capacity));
+        }
+    }
+
+    /// Transfers the grants on a replaced keyspace to its successor, in place of any that it once had.
+    pub(crate) fn move_keyspace_grants(&mut self, from: KeyspaceId, to: KeyspaceId) {
+        let moved = |grant: Grant| match grant.keyspace == Some(from) {
+            true => Grant { keyspace: Some(to), ..grant },
+            false => grant,
+        };
+        for role in self.roles.values_mut() {
+            role.grants = std::mem::take(&mut role.grants).into_iter().map(moved).collect();
+            role.suspended_grants.retain(|(_, grant)| grant.keyspace != Some(to));
         }
     }
 

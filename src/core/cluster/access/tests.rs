@@ -348,7 +348,7 @@ fn dropping_keyspace_or_role_removes_its_grants() {
     };
     assert!(is_allowed(&access, "owner") && is_allowed(&access, "clerk"));
     access.apply(70, &AccessCommand::DropRole { name: "clerk".to_owned() }).unwrap();
-    access.suspend_keyspace_grants("orders", ORDERS);
+    access.suspend_keyspace_grants("orders", ORDERS, &BTreeMap::new());
     assert!(
         !is_allowed(&access, "owner")
             && !is_allowed(&access, "clerk")

@@ -12,6 +12,7 @@ use crate::cluster::reaping::SyncMark;
 use crate::cluster::system::backups::BackupCommand;
 use crate::cluster::system::group_moves::GroupMove;
 use crate::cluster::system::keyspace::{KeyspaceOptions, Mode};
+use crate::cluster::system::lifecycle::LifecycleCommand;
 use crate::cluster::system::rejection::SystemRejection;
 use crate::types::{
     Epoch, GroupId, Incarnation, KeyspaceId, MergeStrategy, NodeId, PartitionId, ReplicaId,
@@ -118,7 +119,7 @@ pub enum SystemCommand {
     /// Changes N, the region settings, the rate limits, the default TTL or the change feed of a
     /// keyspace, or R and W of a quorum keyspace. Absent values are left unchanged.
     AlterKeyspace { name: String, options: KeyspaceOptions },
-    /// Drops a keyspace and all of its keys. Its name may be reused, but its ID never is.
+    /// Purges a keyspace and all of its keys. Its name may be reused, but its ID never is.
     DropKeyspace { name: String },
     /// Reports that Raft groups have completed their membership changes. `groups` maps each group
     /// to the generation (version) of the placement that its committed membership now matches. A
@@ -135,8 +136,10 @@ pub enum SystemCommand {
     Activate { version: ProtocolVersion },
     /// Changes the access control state.
     Access(AccessCommand),
-    /// Changes a backup schedule, or starts or completes a restore.
+    /// Changes a backup schedule.
     Backup(BackupCommand),
+    /// Fills, swaps, trashes or restricts a keyspace.
+    Lifecycle(LifecycleCommand),
     /// Applies a command even if it leaves a keyspace with fewer nodes than replicas.
     Forced(Box<SystemCommand>),
 }
@@ -157,6 +160,7 @@ impl SystemCommand {
                 | SystemCommand::CreateKeyspace { .. }
                 | SystemCommand::AlterKeyspace { .. }
                 | SystemCommand::Backup(BackupCommand::Restore { .. })
+                | SystemCommand::Lifecycle(LifecycleCommand::BeginFill { .. })
         )
     }
 }

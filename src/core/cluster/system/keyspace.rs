@@ -6,6 +6,7 @@ pub use coterie_primitives::DEFAULT_KEYSPACE_NAME;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::system::feed::{FeedOptions, FeedSettings};
+use crate::cluster::system::lifecycle::{AccessSetting, Hidden, Takeover};
 use crate::cluster::system::regions::{RegionOptions, RegionReplicas, RegionSettings};
 use crate::cluster::system::rejection::{SystemRejection, ensure};
 pub use crate::cluster::system::replication::ReplicationOptions;
@@ -18,9 +19,9 @@ use crate::plant;
 use crate::ring::{Partitioning, ReplicationFactor, partition_ids};
 use crate::time::ttl::{MAX_TTL, ttl_to_ms};
 use crate::types::level::Level;
-use crate::types::{Epoch, GroupId, Key, KeyspaceId, LogIndex, MAX_SHARDS};
+use crate::types::{Epoch, GroupId, Key, KeyspaceId, LogIndex, MAX_SHARDS, is_default};
 
-/// The maximum number of keyspaces, not counting dropped ones. The number is limited because each
+/// The maximum number of visible keyspaces, and of hidden ones. The number is limited because each
 /// keyspace needs its own log and anti-entropy cursors.
 pub const MAX_KEYSPACES: usize = 1024;
 
@@ -37,6 +38,10 @@ const MAX_DEFAULT_SHARDS: u32 = 32;
 /// The maximum number of dropped keyspaces to keep metadata for. The metadata is needed to
 /// recognize a retried create or drop request. The oldest keyspaces are pruned first.
 pub(crate) const MAX_DROPPED_KEYSPACES: usize = 1024;
+
+/// The number of recent alter request IDs that each keyspace remembers in order to deduplicate
+/// retries.
+const MAX_RECENT_ALTERS: usize = 16;
 
 /// Keyspace names reserved for internal use.
 pub(crate) const RESERVED_KEYSPACE_NAMES: [&str; 3] = ["admin", "cluster", "system"];
@@ -120,7 +125,7 @@ pub struct Keyspace {
     pub former_write_defaults: Vec<FormerWriteDefault>,
     /// The system log entry that created the keyspace.
     pub created: SystemLogEntryRef,
-    /// The system log entry that dropped the keyspace, if any.
+    /// The system log entry that purged the keyspace, if any.
     pub dropped: Option<SystemLogEntryRef>,
     /// The IDs of the most recent requests that altered the keyspace. A retry of one of them is
     /// ignored, so that it cannot undo a later change.
@@ -134,6 +139,21 @@ pub struct Keyspace {
     /// The [default TTL](Keyspace::default_ttl) in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_ttl_ms: Option<u64>,
+    /// Whether an operator has made the keyspace read-only.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub read_only: bool,
+    /// What the replicas do for clients.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub access: AccessSetting,
+    /// Why clients cannot name the keyspace, if they cannot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hidden: Option<Hidden>,
+    /// The running command that is about to name this hidden keyspace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub takeover: Option<Takeover>,
+    /// The system log entry of the last swap that named the keyspace. No watch resumes across it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub swapped_in: Option<LogIndex>,
 }
 
 impl Keyspace {
@@ -160,7 +180,19 @@ impl Keyspace {
             limits: KeyspaceLimits::default(),
             feed: FeedSettings::default(),
             default_ttl_ms: None,
+            read_only: false,
+            access: AccessSetting::default(),
+            hidden: None,
+            takeover: None,
+            swapped_in: None,
         }
+    }
+
+    /// Remembers a request that has changed the keyspace, so that its retries are ignored.
+    pub(super) fn record_change(&mut self, request_id: u64) {
+        self.altered_by.push(request_id);
+        let excess = self.altered_by.len().saturating_sub(MAX_RECENT_ALTERS);
+        self.altered_by.drain(..excess);
     }
 
     /// Returns the TTL that a key gets if a write without a TTL replaces or creates it.
@@ -193,7 +225,7 @@ impl Keyspace {
         partition_ids(self.shards.unwrap_or(0)).map(move |shard| GroupId::new(id, shard))
     }
 
-    /// Returns whether the keyspace has not been dropped.
+    /// Returns whether the keyspace has not been purged.
     pub(crate) fn is_live(&self) -> bool {
         self.dropped.is_none()
     }

@@ -18,9 +18,9 @@
 //! * A removed node never rejoins.
 //! * A replica ID is never used after its Raft state is lost. A node that loses its data returns
 //!   with a new incarnation, and gets a new replica ID in every group.
-//! * The ring epoch increases exactly when a command changes the ring or raises a
-//!   [reap floor](crate::cluster::reaping). The epoch also jumps ahead after a forced recovery of
-//!   the system group.
+//! * The ring epoch increases exactly when a command changes the ring or the access level of a quorum
+//!   keyspace, or raises a [reap floor](crate::cluster::reaping). The epoch also jumps ahead after a
+//!   forced recovery of the system group.
 //! * A Raft group exists for each shard of each live strong keyspace, and for nothing else.
 //!
 //! # Caveats
@@ -42,6 +42,7 @@ pub mod command;
 pub mod feed;
 pub mod group_moves;
 pub mod keyspace;
+pub mod lifecycle;
 pub mod member_report;
 pub mod member_validation;
 pub mod outage_planning;
@@ -55,6 +56,7 @@ pub mod regions;
 pub mod rejection;
 pub mod replication;
 pub mod ring_change_plan;
+pub mod schedules;
 pub mod settings;
 pub mod shortage;
 pub mod state;

@@ -66,7 +66,7 @@ pub enum SystemRejection {
         "the change would leave no node in the regions of keyspace {keyspace:?} (replicas \
          {replicas}); if its nodes are running, first add a node in one of these regions or change \
          the keyspace's replicas; if they are permanently lost, its data cannot be moved, so drop \
-         the keyspace and restore it from a backup afterwards"
+         the keyspace with --purge and restore it from a backup afterwards"
     )]
     NoNodeInRegions {
         /// The name of the keyspace.
@@ -173,7 +173,7 @@ pub enum SystemRejection {
     /// Creating a strong keyspace would exceed the cluster's limit on shards.
     #[error(
         "too many shards: {count} exist, {requested} more were requested, and the limit is \
-         {max_shards}; use fewer shards, or drop a strong keyspace first"
+         {max_shards}; use fewer shards, or drop a strong keyspace with --purge, also from the trash"
     )]
     TooManyShards {
         /// The number of shards of all existing strong keyspaces.

@@ -72,7 +72,7 @@ impl<'a> NodeCounts<'a> {
     fn shortages_of(&self, keyspace: &Keyspace) -> Vec<ReplicaShortage> {
         let shortage = |region: Option<&str>, replicas: u32, nodes: u32| {
             (nodes < replicas).then(|| ReplicaShortage {
-                keyspace: keyspace.name.clone(),
+                keyspace: keyspace.fill().map_or(&*keyspace.name, |_| keyspace.public_name()).to_owned(),
                 region: region.map(str::to_owned),
                 replicas,
                 nodes,
@@ -107,7 +107,8 @@ impl SystemState {
         let expected_nodes = self.formation_progress().map_or(0, |progress| progress.expected);
         let mut added = Vec::new();
         for keyspace in self.keyspaces() {
-            let previous = before.keyspace(keyspace.id);
+            let replaced = keyspace.takeover.as_ref().and_then(|it| before.keyspace(it.replaces?));
+            let previous = before.keyspace(keyspace.id).or(replaced);
             let mut accepted = previous.map_or_else(Vec::new, |it| nodes_before.shortages_of(it));
             if previous.is_none_or(|previous| previous.factor() != keyspace.factor()) {
                 if keyspace.replication.factor <= expected_nodes {

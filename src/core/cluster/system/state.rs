@@ -23,11 +23,10 @@ use crate::cluster::system::placement::{GroupPlacement, allocate_replica_id};
 use crate::cluster::system::rejection::{SystemRejection, ensure};
 use crate::cluster::system::replication::FactorByLayout;
 use crate::cluster::system::settings::ClusterSettings;
-use crate::plant;
 use crate::raft::membership::TargetMembership;
 use crate::ring::{MAX_PARTITIONS, Partitioning, RingMember};
 use crate::types::{
-    ClusterId, Epoch, GroupId, Incarnation, KeyspaceId, KeyspacePartition, LogIndex, NodeId,
+    ClusterId, Epoch, GroupId, Incarnation, KeyspaceId, LogIndex, NodeId,
     PartitionId, ReplicaId,
 };
 
@@ -295,24 +294,9 @@ impl SystemState {
         &self.access
     }
 
-    /// Returns the backup schedules and the restores in progress.
+    /// Returns the backup schedules, and what restores of version 0.1.0 have left.
     pub fn backups(&self) -> &BackupState {
         &self.backups
-    }
-
-    /// Returns the time, in Unix milliseconds, up to which `owner` may lack restored rows of a
-    /// partition. Returns `None` if it is known to have the rows of every restore.
-    pub fn missed_restore_ms(&self, owner: NodeId, location: KeyspacePartition) -> Option<u64> {
-        plant!(MissedRestoreIgnored, return None);
-        let (keyspace, partition) = location;
-        let floor = self.reap_state().partition_reap_floor(partition);
-        // Until a handover, the owner may have copied only from nodes that missed the restore.
-        let awaits_handover =
-            self.partition_map.outages().former_owners(keyspace, partition).is_some();
-        let nodes = self.backups.missed.get(&keyspace)?.iter();
-        let relevant = nodes.filter(|(node, _)| **node == owner || awaits_handover);
-        let unsynced = relevant.filter(|(_, missed)| !missed.is_synced(floor.epoch));
-        unsynced.map(|(_, missed)| missed.latest_ms).max()
     }
 
     /// Returns whether this state includes all access changes of `other`: changes to users, roles
@@ -387,7 +371,7 @@ impl SystemState {
         self.revision
     }
 
-    /// Returns the live keyspaces.
+    /// Returns the keyspaces that have not been purged, including the hidden ones.
     pub fn keyspaces(&self) -> impl Iterator<Item = &Keyspace> {
         self.keyspaces.values().filter(|keyspace| keyspace.is_live())
     }
@@ -506,8 +490,9 @@ impl SystemState {
         members.next().is_none().then(|| TargetMembership { voters, learners: BTreeMap::new() })
     }
 
-    pub(super) fn default_keyspace(&self) -> &Keyspace {
-        let default = self.keyspaces.get(&KeyspaceId::DEFAULT);
+    /// Returns the keyspace that is named `default`.
+    pub fn default_keyspace(&self) -> &Keyspace {
+        let default = self.keyspace_named(DEFAULT_KEYSPACE_NAME);
         default.expect("invariant: the default keyspace cannot be dropped")
     }
 

@@ -9,7 +9,8 @@ use crate::cluster::system::member_report::MemberReport;
 use crate::cluster::system::state::SystemState;
 use crate::types::NodeId;
 
-/// Returns a newer protocol version to activate, if all members are up and support it.
+/// Returns a newer protocol version to activate, if all members are up and support it, and no
+/// [restore is unsettled](SystemState::unsettled_restores).
 pub fn protocol_version_to_activate(
     state: &SystemState,
     reports: &BTreeMap<NodeId, MemberReport>,
@@ -17,7 +18,7 @@ pub fn protocol_version_to_activate(
     let live_reports =
         state.members().keys().map(|node| reports.get(node).filter(|report| report.up));
     let newest = live_reports.map(|report| report.map(|report| report.max_version)).min()??;
-    (newest > state.version()).then_some(newest)
+    (newest > state.version() && state.unsettled_restores().next().is_none()).then_some(newest)
 }
 
 #[cfg(test)]

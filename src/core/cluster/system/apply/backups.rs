@@ -1,4 +1,4 @@
-//! Applies commands that change backup schedules and track restores.
+//! Applies commands that change backup schedules, and those of the restores of version 0.1.0.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,6 @@ use crate::cluster::system::keyspace::SystemLogEntryRef;
 use crate::cluster::system::regions::RegionReplicas;
 use crate::cluster::system::rejection::{SystemRejection, ensure};
 use crate::cluster::system::state::SystemState;
-use crate::load::limits::KeyspaceLimits;
 use crate::types::{KeyspaceId, LogIndex, NodeId};
 
 impl SystemState {
@@ -38,7 +37,7 @@ impl SystemState {
                 for id in keyspaces {
                     // If a later restore has taken over this keyspace, the keyspace stays marked as
                     // being restored until that later restore completes.
-                    if self.backups.is_current_restore_attempt(*id, *run) {
+                    if self.backups.runs.get(id) == Some(run) {
                         self.end_restore(index, *id);
                     }
                 }
@@ -110,7 +109,7 @@ impl SystemState {
 
     /// Rejects creating a keyspace whose backed-up settings name a region that the cluster lacks.
     /// Placing the data elsewhere could violate the reason for which it was confined.
-    fn check_restored_regions_exist(&self, target: &RestoreTarget) -> Result<(), SystemRejection> {
+    pub(super) fn check_restored_regions_exist(&self, target: &RestoreTarget) -> Result<(), SystemRejection> {
         let known = self.regions_on_ring();
         let regions = &target.options.regions;
         let replicas = regions.replicas.iter().flat_map(RegionReplicas::iter);
@@ -119,7 +118,7 @@ impl SystemState {
         let reason = format!(
             "the backup places the keyspace in region {region:?}, which has no node on the ring; \
              add such a node, or create the keyspace with other settings and restore with \
-             --overwrite"
+             --replace"
         );
         ensure(false, "keyspace", &target.name, reason)
     }
@@ -149,24 +148,9 @@ impl SystemState {
             return Ok(id);
         };
         let id = existing.id;
-        let is_compatible = existing.mode == *mode && id.merge_strategy() == *merge;
-        let reason = format!(
-            "the existing keyspace does not match the backup, which has mode {} and merge type \
-             {}; restore into another keyspace (--into NAME)",
-            mode.name(),
-            merge.name()
-        );
-        ensure(is_compatible, "name", name, reason)?;
+        target.check_fits_into(existing)?;
         let is_resuming = self.backups.restoring.get(&id) == Some(backup);
-        let reason = "the keyspace already exists; restore into another keyspace (--into NAME), or \
-             overwrite its keys (--overwrite)";
-        ensure(is_resuming || *overwrite, "name", name, reason)?;
-        let threshold = |limits: KeyspaceLimits| limits.eviction_threshold().unwrap_or(u64::MAX);
-        let fits = threshold(options.limits.apply_to(KeyspaceLimits::default()))
-            <= threshold(existing.limits);
-        let reason = "the existing keyspace is a cache that may be smaller than the backup, and would \
-             evict restored keys; run `coterie keyspace alter --quota-policy reject` first";
-        ensure(fits, "name", name, reason)?;
+        ensure(is_resuming || *overwrite, "name", name, "the keyspace already exists")?;
         Ok(id)
     }
 }

@@ -10,6 +10,7 @@ use crate::cluster::reaping::SyncMark;
 use crate::cluster::system::command::{ApplyResult, SystemReply};
 use crate::cluster::system::group_moves::GroupMove;
 use crate::cluster::system::keyspace::Keyspace;
+use crate::cluster::system::lifecycle::LifecycleCommand;
 use crate::cluster::system::placement::{GroupPlacement, allocate_replica_id};
 use crate::cluster::system::planner::{PlanScope, plan_targets};
 use crate::cluster::system::rejection::SystemRejection;
@@ -179,6 +180,10 @@ impl SystemState {
         // The shards may have applied feed settings that only the lost replicas knew.
         for keyspace in state.keyspaces.values_mut().filter(|keyspace| keyspace.shards.is_some()) {
             keyspace.feed.generation += RECOVERY_ID_GAP;
+        }
+        // The same applies to access levels.
+        if state.version() >= LifecycleCommand::SINCE {
+            state.keyspaces.values_mut().for_each(|it| it.access.generation += RECOVERY_ID_GAP);
         }
         state.invalidate_sync_marks();
         let replica = allocate_replica_id(&mut state.next_replica);

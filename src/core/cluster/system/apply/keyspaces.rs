@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::cluster::access::AccessCommand;
 use crate::cluster::system::command::{ApplyResult, SystemReply};
 use crate::cluster::system::keyspace::{
-    Keyspace, KeyspaceOptions, MAX_DROPPED_KEYSPACES, MAX_KEYSPACES, MAX_TOTAL_SHARDS, Mode,
+    DEFAULT_KEYSPACE_NAME, Keyspace, KeyspaceOptions, MAX_DROPPED_KEYSPACES, MAX_KEYSPACES, MAX_TOTAL_SHARDS, Mode,
     PreviousReplication, RESERVED_KEYSPACE_NAMES, ReplicationOptions, SystemLogEntryRef,
     check_default_ttl, check_quota_policy, check_replication, check_replication_factor,
     check_shard_count,
@@ -18,10 +18,6 @@ use crate::cluster::system::state::SystemState;
 use crate::plant;
 use crate::types::level::majority_size;
 use crate::types::{KeyspaceId, LogIndex, MergeStrategy};
-
-/// The number of recent alter request IDs that each keyspace remembers in order to deduplicate
-/// retries.
-const MAX_RECENT_ALTERS: usize = 16;
 
 impl SystemState {
     /// Creates a keyspace. A retry returns the original reply, even if the keyspace has been
@@ -46,15 +42,42 @@ impl SystemState {
         let reason =
             "strong keyspaces have no conflicts to merge; omit the merge type, or use mode quorum";
         ensure(is_merge_allowed, "merge type", merge.name(), reason)?;
+        let mut keyspace = self.define_keyspace(created, name, mode, shards, options)?;
+        keyspace.id = self.allocate_keyspace_id(merge);
+        Ok(SystemReply::Created { keyspace: self.add_keyspace(index, keyspace)? })
+    }
+
+    /// Validates and completes the settings of a new keyspace, whose ID the caller must set.
+    pub(super) fn define_keyspace(
+        &self,
+        created: SystemLogEntryRef,
+        name: &str,
+        mode: Mode,
+        shards: Option<u32>,
+        options: &KeyspaceOptions,
+    ) -> Result<Keyspace, SystemRejection> {
         let (replication, regions) =
             self.settings_for_new_keyspace(mode, options.replication, &options.regions)?;
         let shards = self.shard_count_for_new_keyspace(mode, shards)?;
+        let mut keyspace =
+            Keyspace::new(self.next_keyspace, name.to_owned(), mode, replication, created);
+        apply_limits_and_retention(&mut keyspace, options)?;
+        Ok(Keyspace { shards, regions, ..keyspace })
+    }
+
+    pub(super) fn allocate_keyspace_id(&mut self, merge: MergeStrategy) -> KeyspaceId {
         let id = KeyspaceId::from_parts(self.next_keyspace.number(), merge);
         self.next_keyspace = KeyspaceId(id.number() + 1);
-        let mut keyspace = Keyspace::new(id, name.to_owned(), mode, replication, created);
-        apply_limits_and_retention(&mut keyspace, options)?;
-        keyspace.shards = shards;
-        keyspace.regions = regions;
+        id
+    }
+
+    /// Stores a new keyspace, and places its replicas.
+    pub(super) fn add_keyspace(
+        &mut self,
+        index: LogIndex,
+        keyspace: Keyspace,
+    ) -> Result<KeyspaceId, SystemRejection> {
+        let Keyspace { id, mode, .. } = keyspace;
         if mode == Mode::Quorum {
             self.extend_layouts_for_new_keyspace(&keyspace)?;
             let epoch = self.epoch;
@@ -64,7 +87,7 @@ impl SystemState {
         if mode == Mode::Strong {
             self.create_groups(index, id);
         }
-        Ok(SystemReply::Created { keyspace: id })
+        Ok(id)
     }
 
     /// Validates the requested replication and region settings, and completes them with those of
@@ -109,7 +132,7 @@ impl SystemState {
     }
 
     /// Checks that the name is valid and unused, and that the keyspace limit has not been reached.
-    fn check_can_create_keyspace(&self, name: &str) -> Result<(), SystemRejection> {
+    pub(super) fn check_can_create_keyspace(&self, name: &str) -> Result<(), SystemRejection> {
         check_name(name, "_-")?;
         let is_unreserved = !RESERVED_KEYSPACE_NAMES.contains(&name);
         ensure(is_unreserved, "name", name, "the name is reserved for internal use")?;
@@ -119,7 +142,11 @@ impl SystemState {
                 keyspace: existing.id,
             });
         }
-        let count = self.keyspaces().count();
+        let reason = "a keyspace with this name is being restored; wait for the restore or run it \
+                      again, or discard it with `coterie restore --abort`";
+        ensure(!self.is_being_restored(name), "name", name, reason)?;
+        let filled = self.fills().filter(|(it, _)| self.keyspace_named(it.public_name()).is_none());
+        let count = self.visible_keyspaces().count() + filled.count();
         if count >= MAX_KEYSPACES {
             return Err(SystemRejection::TooManyKeyspaces { count, max_keyspaces: MAX_KEYSPACES });
         }
@@ -127,7 +154,7 @@ impl SystemState {
     }
 
     /// Validates the requested shard count and applies the default. A quorum keyspace has none.
-    fn shard_count_for_new_keyspace(
+    pub(super) fn shard_count_for_new_keyspace(
         &self,
         mode: Mode,
         requested: Option<u32>,
@@ -154,9 +181,7 @@ impl SystemState {
         name: &str,
         options: &KeyspaceOptions,
     ) -> ApplyResult {
-        if let Some(existing) =
-            self.find_keyspace_id(|candidate| candidate.altered_by.contains(&request_id))
-        {
+        if let Some(existing) = self.keyspace_changed_by(request_id) {
             return Ok(SystemReply::Altered { keyspace: existing });
         }
         let id = self.keyspace_id_by_name(name)?;
@@ -170,9 +195,14 @@ impl SystemState {
         let mut keyspace =
             with_altered_replication(&before, options.replication, &options.regions)?;
         apply_limits_and_retention(&mut keyspace, options)?;
-        keyspace.altered_by.push(request_id);
-        let excess = keyspace.altered_by.len().saturating_sub(MAX_RECENT_ALTERS);
-        keyspace.altered_by.drain(..excess);
+        keyspace.record_change(request_id);
+        let is_being_swapped =
+            self.takeovers().any(|(hidden, it)| hidden.id == id || it.replaces == Some(id));
+        let keeps_replicas =
+            keyspace.replication == before.replication && keyspace.regions == before.regions;
+        let reason = "its replicas and quorums cannot change while it is being replaced; wait for \
+                      the restore, or end it with `coterie restore --abort`";
+        ensure(keeps_replicas || !is_being_swapped, "keyspace", name, reason)?;
         let factor_changes = keyspace.factor() != before.factor();
         if mode == Mode::Quorum && keyspace.may_require_more_writes_than(&before) {
             // Each partition's next reap floor then shows that all owners have the earlier writes.
@@ -222,7 +252,7 @@ impl SystemState {
         Ok(())
     }
 
-    /// Drops a keyspace and its Raft groups. The groups of other keyspaces do not move. A retry
+    /// Purges a keyspace and its Raft groups. The groups of other keyspaces do not move. A retry
     /// returns the original reply, even if the name has been reused.
     pub(super) fn drop_keyspace(
         &mut self,
@@ -235,22 +265,49 @@ impl SystemState {
         if let Some(existing) = self.find_keyspace_id(dropped_by_request) {
             return Ok(SystemReply::Dropped { keyspace: existing });
         }
-        let id = self.keyspace_id_by_name(name)?;
-        if id == KeyspaceId::DEFAULT {
+        if name == DEFAULT_KEYSPACE_NAME {
             return Err(SystemRejection::DefaultKeyspace { name: name.to_owned() });
         }
-        if let Some(keyspace) = self.keyspaces.get_mut(&id) {
-            keyspace.dropped = Some(SystemLogEntryRef { index, request_id });
+        let entry = SystemLogEntryRef { index, request_id };
+        let discarded = self.end_takeovers_for(entry, name);
+        let id = match (self.keyspace_id_by_name(name), discarded) {
+            (Err(_), Some(discarded)) => discarded,
+            (id, _) => id.inspect(|id| self.purge_keyspace(entry, *id))?,
+        };
+        self.update_access_levels();
+        Ok(SystemReply::Dropped { keyspace: id })
+    }
+
+    /// Deletes a keyspace with its rows, and stops the run that was about to name it.
+    pub(super) fn purge_keyspace(&mut self, entry: SystemLogEntryRef, id: KeyspaceId) {
+        if let Some(takeover) = self.keyspace_mut(id).takeover.take() {
+            self.stop_run(takeover.runner.run);
         }
+        self.suspend_grants(id);
+        self.keyspace_mut(id).dropped = Some(entry);
         self.groups.retain(|group, _| group.keyspace != id);
         self.reap_state_mut().remove_keyspace(id);
         self.partition_map.outages.forget_keyspace(id);
-        self.access.suspend_keyspace_grants(name, id);
         self.backups.finish_restore(id);
         self.backups.restored.remove(&id);
         self.backups.missed.remove(&id);
         self.prune_dropped_keyspaces();
-        Ok(SystemReply::Dropped { keyspace: id })
+    }
+
+    /// Takes away the grants on a keyspace, until it is undropped or restored under its name.
+    pub(super) fn suspend_grants(&mut self, id: KeyspaceId) {
+        let trash = self.trash().map(|(keyspace, _)| (keyspace.id, keyspace.name.clone()));
+        let trash = trash.filter(|(other, _)| *other != id).collect();
+        self.access.suspend_keyspace_grants(&self.keyspaces[&id].name, id, &trash);
+    }
+
+    pub(super) fn keyspace_mut(&mut self, id: KeyspaceId) -> &mut Keyspace {
+        self.keyspaces.get_mut(&id).expect("invariant: the keyspace was found in this state")
+    }
+
+    /// Returns the keyspace that remembers a change by this request.
+    pub(in crate::cluster::system) fn keyspace_changed_by(&self, request_id: u64) -> Option<KeyspaceId> {
+        self.find_keyspace_id(|keyspace| keyspace.altered_by.contains(&request_id))
     }
 
     /// Rejects grants on keyspaces that do not exist.
@@ -262,7 +319,7 @@ impl SystemState {
         let reason = "the keyspace does not exist; it may have been dropped";
         let mut ids = grant.iter().filter_map(|grant| grant.keyspace);
         ids.try_for_each(|id| {
-            ensure(self.keyspace(id).is_some(), "keyspace ID", id.number(), reason)
+            ensure(self.visible_keyspace(id).is_some(), "keyspace ID", id.number(), reason)
         })
     }
 

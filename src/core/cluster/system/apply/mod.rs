@@ -5,6 +5,7 @@
 mod backups;
 mod groups;
 mod keyspaces;
+mod lifecycle;
 mod outages;
 mod reshape;
 #[cfg(test)]
@@ -108,6 +109,9 @@ impl SystemState {
             }
             SystemCommand::Activate { version } => {
                 self.version = self.version.max(*version);
+                if self.unsettled_restores().next().is_none() {
+                    self.backups.missed.clear();
+                }
                 Ok(SystemReply::Activated { version: self.version })
             }
             SystemCommand::Access(command) => {
@@ -121,6 +125,9 @@ impl SystemState {
                 Ok(SystemReply::AccessChanged { revision })
             }
             SystemCommand::Backup(command) => self.apply_backup_command(index, id, command),
+            SystemCommand::Lifecycle(command) => {
+                self.apply_lifecycle_command(SystemLogEntryRef { index, request_id: id }, command)
+            }
             SystemCommand::Forced(command) => self.apply_in_place(index, id, command),
         }
     }

@@ -97,29 +97,6 @@ impl SystemState {
         }
     }
 
-    /// Passes the missed restores of departing owners to their successors, in the moves that started
-    /// in `epoch`. While a region is unreachable, a successor may copy from no other owner.
-    pub(super) fn inherit_missed_restores(&mut self, rings: &RingsByFactor, epoch: Epoch) {
-        if self.partition_map.outages.unreachable.is_empty() {
-            return;
-        }
-        let started = self.partition_map.active_moves().filter(|(.., it)| it.since == epoch);
-        let changes: Vec<_> =
-            started.map(|(id, from, it)| rings.owner_change(from, rings, it.to, id)).collect();
-        for change in changes {
-            let floor_epoch = self.reap_state().partition_reap_floor(change.partition).epoch;
-            for nodes in self.backups.missed.values_mut() {
-                let departing = change.lost.iter().filter_map(|node| nodes.get(node).copied());
-                let unsynced = departing.filter(|missed| !missed.is_synced(floor_epoch));
-                let Some(missed) = unsynced.reduce(|a, b| a.merged_with(b)) else { continue };
-                for node in &change.gained {
-                    let own = nodes.entry(*node).or_insert(missed);
-                    *own = own.merged_with(missed);
-                }
-            }
-        }
-    }
-
     /// Records a handover if the keyspace's partition has an old owner in a bypassed region.
     fn record_handover(&mut self, keyspace: &ChangedKeyspace<'_>, partition: PartitionId) {
         let ChangedKeyspace { id, old, new } = *keyspace;

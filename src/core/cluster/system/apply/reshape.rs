@@ -141,7 +141,6 @@ impl SystemState {
         let settled = self.partition_map.complete_moves(settle);
         let mut started = self.partition_map.start_moves(prepare, &rings, next_epoch);
         self.bypass_regions_in_new_moves(&rings, next_epoch);
-        self.inherit_missed_restores(&rings, next_epoch);
         started |= self.start_handovers(prepare, &rings, next_epoch);
         // The owners of these partitions have changed, so discard the partitions' anti-entropy sync
         // reports. Tombstones are purged once those reports show that every owner has received the

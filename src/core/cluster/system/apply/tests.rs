@@ -3,6 +3,7 @@
 mod backups;
 mod groups;
 mod keyspaces;
+mod lifecycle;
 mod members;
 mod reaping;
 mod regions;

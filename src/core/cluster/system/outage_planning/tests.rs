@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::cluster::system::backups::{BackupCommand, RestoreTarget};
 use crate::cluster::system::fixtures::{
     ClusterFixture, alter_regions_command, create_keyspace_command, drop_keyspace_command,
     node_id_set, register_node_command, remove_node_command, replication_options,
@@ -132,28 +131,6 @@ fn join_replaces_owners_only_within_its_region_and_is_balanced_after_the_outage(
         let factors = cluster.state.quorum_keyspaces().map(Keyspace::factor).collect::<Vec<_>>();
         assert_eq!(layout.with_members(layout.members(), &factors).as_ref(), Ok(layout));
     }
-}
-
-#[test]
-fn owner_that_may_copy_only_from_its_predecessor_has_missed_the_same_restore() {
-    let mut cluster = cluster_with(&[]);
-    let carts = cluster.state.keyspace_named("carts").unwrap().clone();
-    let keyspace = carts.id;
-    let keyspaces = vec![RestoreTarget::new(carts, true)];
-    for command in [
-        BackupCommand::Restore { backup: "a".to_owned(), keyspaces, run: 0 },
-        BackupCommand::SkipOwners { keyspace, nodes: node_id_set(1..=3), latest_ms: 7 },
-        BackupCommand::Restored { keyspaces: [keyspace].into(), run: 0 },
-    ] {
-        cluster.apply(SystemCommand::Backup(command)).unwrap();
-    }
-    cluster.apply(join_in_eu(9)).unwrap();
-    advance_during_outage(&mut cluster);
-    assert!(cluster.state.partition_map().outages().handovers().is_empty());
-    let ring = cluster.state.target_ring_of("carts");
-    let partition = partition_ids(8).find(|id| ring.primaries(*id).contains(&NodeId(9))).unwrap();
-    let missed = |node| cluster.state.missed_restore_ms(NodeId(node), (keyspace, partition));
-    assert_eq!([4, 9].map(missed), [None, Some(7)]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 use std::collections::BTreeMap;
 
-use crate::cluster::system::backups::{BackupCommand, RestoreTarget};
+use crate::cluster::system::backups::RestoreTarget;
+use crate::cluster::system::lifecycle::{FillTarget, LifecycleCommand, Runner};
 use crate::cluster::system::fixtures::{
     ClusterFixture, alter_regions_command, create_keyspace_command, create_strong_keyspace_command,
     node_id_set, register_node_command, remove_node_command, replication_options,
@@ -10,6 +11,7 @@ use crate::cluster::system::keyspace::Mode;
 use crate::cluster::system::regions::RegionOptions;
 use crate::cluster::system::{SystemCommand, SystemRejection, SystemRequest};
 use crate::planted::PlantedBug;
+use crate::types::NodeId;
 
 fn leave(nodes: &[u64]) -> SystemCommand {
     SystemCommand::ChangeRing {
@@ -33,8 +35,14 @@ fn restore(factor: u32) -> SystemCommand {
     let mut source = ClusterFixture::with_nodes(1);
     source.apply(create(Mode::Quorum, Some(factor))).unwrap();
     let keyspace = source.state.keyspace_named("new").unwrap().clone();
-    let keyspaces = vec![RestoreTarget::new(keyspace, false)];
-    SystemCommand::Backup(BackupCommand::Restore { backup: "b".to_owned(), keyspaces, run: 1 })
+    let settings = RestoreTarget::new(keyspace);
+    SystemCommand::Lifecycle(LifecycleCommand::BeginFill {
+        runner: Runner { run: 1, node: NodeId(1) },
+        backup: None,
+        started_ms: 0,
+        targets: vec![FillTarget { settings, replaces: None, reads_current: false }],
+        previous_run: None,
+    })
 }
 
 fn settled(mut cluster: ClusterFixture, commands: &[SystemCommand]) -> ClusterFixture {

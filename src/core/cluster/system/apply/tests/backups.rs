@@ -1,4 +1,4 @@
-//! Tests of restores that create, overwrite or resume a keyspace.
+//! Tests that the logged restores of version 0.1.0 have the effect that they had in that version.
 
 use crate::cluster::system::SystemCommand;
 use crate::cluster::system::backups::{BackupCommand, BackupState, RestoreTarget};
@@ -20,7 +20,8 @@ fn start_restore_command(
     let target = |name: &&str| {
         let id = KeyspaceId::from_parts(99, merge);
         let name = (*name).to_owned();
-        RestoreTarget::new(Keyspace::new(id, name, mode, replication, created), overwrite)
+        let keyspace = Keyspace::new(id, name, mode, replication, created);
+        RestoreTarget { overwrite, ..RestoreTarget::new(keyspace) }
     };
     let keyspaces = names.iter().map(target).collect();
     let backup = backup.to_owned();
@@ -46,10 +47,10 @@ fn restore_into_existing_keyspace_requires_overwrite_unless_resuming() {
     let cases = [
         (start_restore_command("a", &["x", "y"], record, false), "", 2),
         (start_restore_command("a", &["x", "y"], record, false), "", 2),
-        (start_restore_command("b", &["x"], record, false), "--overwrite", 2),
+        (start_restore_command("b", &["x"], record, false), "already exists", 2),
         (start_restore_command("b", &["x"], record, true), "", 2),
         (restored, "", 0),
-        (start_restore_command("b", &["new", "x"], record, false), "--overwrite", 0),
+        (start_restore_command("b", &["new", "x"], record, false), "already exists", 0),
         (start_restore_command("b", &["x"], lww, true), "mode quorum and merge type lww", 0),
     ];
     for (number, (command, expected_error, restoring)) in cases.into_iter().enumerate() {
@@ -92,7 +93,7 @@ fn keyspace_stays_in_restoring_state_until_latest_restore_attempt_completes() {
             "after run {run} completed"
         );
         assert_eq!(
-            backups.is_current_restore_attempt(orders, 3),
+            backups.runs.get(&orders) == Some(&3),
             is_restoring,
             "after run {run} completed"
         );
@@ -134,7 +135,7 @@ fn restore_creates_keyspace_with_its_default_ttl() {
     let mut keyspace = cluster.state.default_keyspace().clone();
     keyspace.name = "copy".to_owned();
     keyspace.default_ttl_ms = Some(5);
-    let keyspaces = vec![RestoreTarget::new(keyspace, false)];
+    let keyspaces = vec![RestoreTarget::new(keyspace)];
     let restore = BackupCommand::Restore { backup: "b".to_owned(), keyspaces, run: 0 };
     cluster.apply(SystemCommand::Backup(restore)).unwrap();
     assert_eq!(cluster.state.keyspace_named("copy").unwrap().default_ttl_ms, Some(5));

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::cluster::compatibility::ProtocolVersion;
 use crate::cluster::reaping::{ReapFloor, SyncMark};
 use crate::cluster::system::SystemCommand;
 use crate::cluster::system::backups::{BackupCommand, RestoreTarget};
@@ -12,6 +13,8 @@ use crate::cluster::system::fixtures::{
 use crate::cluster::system::keyspace::{KeyspaceOptions, Mode};
 use crate::cluster::system::transfers::next_advance_moves_command;
 use crate::load::limits::LimitOptions;
+use crate::cluster::system::upgrade::protocol_version_to_activate;
+use crate::ring::partition_ids;
 use crate::types::{Epoch, Incarnation, KeyspaceId, NodeId, PartitionId, Timestamp};
 
 const PARTITION: PartitionId = PartitionId(3);
@@ -213,31 +216,41 @@ fn raising_replication_factor_invalidates_sync_reports() {
 }
 
 #[test]
-fn owner_has_missed_a_restore_until_all_owners_have_compared_after_its_end() {
+fn upgrade_waits_until_all_owners_have_the_rows_that_the_previous_version_restored() {
     let mut cluster = cluster_without_pending_moves(3);
     let keyspace = KeyspaceId::DEFAULT;
-    let keyspaces = vec![RestoreTarget::new(cluster.state.default_keyspace().clone(), true)];
+    let target = RestoreTarget::new(cluster.state.default_keyspace().clone());
+    let keyspaces = vec![RestoreTarget { overwrite: true, ..target }];
     let restore = BackupCommand::Restore { backup: "a".to_owned(), keyspaces, run: 0 };
     let skip = BackupCommand::SkipOwners { keyspace, nodes: [NodeId(3)].into(), latest_ms: 7 };
     let restored = BackupCommand::Restored { keyspaces: [keyspace].into(), run: 0 };
-    let missed_after_reports = |cluster: &mut ClusterFixture, at, epoch| {
+    let may_finalize = |cluster: &ClusterFixture| {
+        let mut reports = cluster.up_to_date_reports();
+        reports.values_mut().for_each(|report| report.max_version = ProtocolVersion(9));
+        protocol_version_to_activate(&cluster.state, &reports).is_some()
+    };
+    let lacks_rows_after_reports = |cluster: &mut ClusterFixture, at, epoch| {
         (1..=3).for_each(|node| apply_sync_report(cluster, node, at, epoch));
-        [1, 2, 3].map(|node| cluster.state.missed_restore_ms(NodeId(node), (keyspace, PARTITION)))
+        cluster.state.may_lack_restored_rows((keyspace, PARTITION))
     };
 
-    cluster.apply(SystemCommand::Backup(restore.clone())).unwrap();
-    cluster.apply(SystemCommand::Backup(skip.clone())).unwrap();
-    assert!(cluster.state.backups().may_skip_owner(keyspace, NodeId(3), 7));
-    assert!(!cluster.state.backups().may_skip_owner(keyspace, NodeId(3), 8));
-    let during = cluster.state.epoch();
-    assert_eq!(missed_after_reports(&mut cluster, 10, during), [None, None, Some(7)]);
-    cluster.apply(SystemCommand::Backup(restored)).unwrap();
-    assert_eq!(missed_after_reports(&mut cluster, 20, during), [None, None, Some(7)]);
-    let after = cluster.state.epoch();
-    assert_eq!(missed_after_reports(&mut cluster, 30, after), [None; 3]);
-
-    // Neither a delayed command nor the old record applies to the next restore.
-    cluster.apply(SystemCommand::Backup(skip)).unwrap();
+    assert!(may_finalize(&cluster));
     cluster.apply(SystemCommand::Backup(restore)).unwrap();
-    assert!(!cluster.state.backups().may_skip_owner(keyspace, NodeId(3), 7));
+    assert!(!may_finalize(&cluster));
+    cluster.apply(SystemCommand::Backup(skip)).unwrap();
+    let during = cluster.state.epoch();
+    assert!(lacks_rows_after_reports(&mut cluster, 10, during));
+    cluster.apply(SystemCommand::Backup(restored)).unwrap();
+    assert!(lacks_rows_after_reports(&mut cluster, 20, during));
+    assert!(!may_finalize(&cluster));
+    let after = cluster.state.epoch();
+    assert!(!lacks_rows_after_reports(&mut cluster, 30, after));
+    assert!(!may_finalize(&cluster), "the other partitions have no new floor");
+    for node in (1..=3).map(NodeId) {
+        let mark = SyncMark { at: Timestamp(40), epoch: cluster.state.epoch() };
+        let partitions = partition_ids(cluster.state.partitions()).map(|id| (id, mark)).collect();
+        let incarnation = cluster.state.members()[&node].member.incarnation;
+        cluster.apply(SystemCommand::ReportSyncMarks { node, incarnation, partitions }).unwrap();
+    }
+    assert!(may_finalize(&cluster));
 }

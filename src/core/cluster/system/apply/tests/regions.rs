@@ -308,7 +308,7 @@ fn restore_keeps_region_settings_and_requires_the_regions() {
     let mut backed_up = source.state.default_keyspace().clone();
     backed_up.name = "k".to_owned();
     let restore = |overwrite| {
-        let keyspaces = vec![RestoreTarget::new(backed_up.clone(), overwrite)];
+        let keyspaces = vec![RestoreTarget { overwrite, ..RestoreTarget::new(backed_up.clone()) }];
         SystemCommand::Backup(BackupCommand::Restore { backup: "b".to_owned(), keyspaces, run: 0 })
     };
     let mut cluster = two_regions();
@@ -321,7 +321,7 @@ fn restore_keeps_region_settings_and_requires_the_regions() {
 
     let mut cluster = ClusterFixture::with_nodes(1);
     let error = cluster.expect_rejected(restore(false));
-    assert!(error.contains("region \"eu\"") && error.contains("--overwrite"), "{error}");
+    assert!(error.contains("region \"eu\"") && error.contains("--replace"), "{error}");
     cluster
         .apply(create_keyspace_command("k", Mode::Quorum, ReplicationOptions::default()))
         .unwrap();
