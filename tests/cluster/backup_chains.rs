@@ -53,7 +53,7 @@ fn assert_restores_current_rows(node: &NodeProcess, destination: &str, backup: &
 #[test]
 fn small_backup_writes_one_file_for_each_node_and_two_documents() {
     for nodes in [1, 3] {
-        let (cluster, path) = start_cluster(nodes, &["--partitions=256"]);
+        let (cluster, path) = start_cluster(nodes, &["--partitions=32"]);
         let node = &cluster.nodes[0];
         for (backup, keys) in [("full", 100), ("few", 10), ("none", 0)] {
             (0..keys).for_each(|key| put_in_both(node, &format!("k{key}"), backup));

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use coterie_core::cluster::compatibility::ProtocolVersion;
-use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_to_completion};
+use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_to_completion, run_coterie_cli};
 
 use crate::clocks::prepare_cluster_with_clock_jump;
 use crate::encryption::write_key_file;
@@ -135,11 +135,14 @@ impl Fixture {
         let backups = cluster.root.path().join("backups");
         let node = &cluster.nodes[0];
         run(node, &format!("backup verify {}", backups.display()));
-        run(node, &format!("backup create {} --incremental --name next", backups.display()));
-        let listed = run(node, &format!("backup list {} --output json", backups.display()));
+        let path = backups.display().to_string();
+        let create = ["backup", "create", &path, "--incremental", "--name=next"];
+        let (code, _, notes) = run_coterie_cli(node, &create);
+        assert_eq!((code, notes.contains("took a full backup")), (0, *self.release == RC1), "{notes}");
+        let listed = run(node, &format!("backup list {path} --output json"));
         let listed: serde_json::Value = serde_json::from_str(&listed).expect("JSON");
-        let old = listed["backups"][2]["base"].as_str().filter(|base| !base.is_empty());
-        let old = old.expect("the new backup builds on the latest one of the release");
+        let old = listed["backups"][1]["name"].as_str().expect("the release's latest backup");
+        assert_eq!(listed["backups"][2]["base"], if *self.release == RC1 { "" } else { old });
         self.check_data(node, "data directory");
         // A node that has salvaged or rebuilt something did not understand it.
         let log = cluster.nodes[0].read_log();

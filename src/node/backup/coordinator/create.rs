@@ -194,6 +194,10 @@ impl BackupCreator<'_> {
         };
         let base = async { self.check_chain(Lineage::of(&backups, name)?).await };
         let reason = match base.await {
+            // 0.1.0-rc.1 recorded too little to build on any of its parts.
+            Ok(base) if base.manifest.member_generations.is_empty() => {
+                format!("{name:?} was written by an older version")
+            }
             Ok(base) if base.checked.chunks < MAX_CHAIN_CHUNKS => return Ok(Some(base)),
             Ok(_) => format!("the chain of {name:?} has reached {MAX_CHAIN_CHUNKS} chunks"),
             Err(error) if error.is_service_failure() => return Err(error),
