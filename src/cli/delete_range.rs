@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use coterie_client::{ClientError, DeleteRange, Level};
 use coterie_node::config::units::parse_duration;
+use coterie_primitives::DEFAULT_KEYSPACE_NAME;
 use coterie_primitives::error_code::TRANSACTION_CONFLICT;
 use serde_json::json;
 
@@ -87,7 +88,9 @@ async fn confirm_and_delete(request: &DeleteRange, args: &DeleteRangeArgs) -> Re
         Err(failure) if failure.exit == CliExitCode::Denied => "all keys in the range".to_owned(),
         Err(failure) => return Err(failure),
     };
-    let question = format!("Permanently delete {keys} from keyspace {}?", args.keyspace.name);
+    let name = &args.keyspace.name;
+    let name = if name.is_empty() { DEFAULT_KEYSPACE_NAME } else { name };
+    let question = format!("Permanently delete {keys} from keyspace {name}?");
     confirm_at_terminal(&question, "nothing was deleted")?;
     send_batches(request, args, false).await
 }

@@ -25,7 +25,7 @@ pub(crate) struct DropArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct UndropArgs {
-    /// The name in the trash, such as orders~17, or the former name if only one keyspace had it.
+    /// The name in the trash, such as orders~17, or a former name for the keyspace that had it last.
     name: String,
     /// Give the keyspace this name [default: its former name].
     #[arg(long = "as", value_name = "NAME")]

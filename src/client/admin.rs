@@ -367,8 +367,8 @@ impl Admin {
         self.send_drop_request(name, false).await
     }
 
-    /// Permanently deletes a keyspace and all its keys. `name` can also refer to the trash, as in
-    /// [`Admin::undrop_keyspace`], unless a keyspace outside the trash has that name.
+    /// Permanently deletes a keyspace and all its keys. `name` can also be a name in the trash, such
+    /// as `orders~17`, or a former name that is unused and that only one keyspace in the trash had.
     ///
     /// # Errors
     /// As for [`Admin::drop_keyspace`].
@@ -393,7 +393,7 @@ impl Admin {
     }
 
     /// Brings a keyspace back from the trash under its former name. `name` is its name in the trash,
-    /// such as `orders~17`, or its former name if only one keyspace in the trash had it.
+    /// such as `orders~17`, or its former name, which selects the keyspace that lost it last.
     ///
     /// To choose another name or to replace a keyspace, [send](Admin::send) a
     /// [`v1::UndropKeyspaceRequest`].

@@ -115,7 +115,10 @@ fn keyspace_comes_back_under_another_name_or_replaces_its_successor() {
         let first = trash(node, name);
         create("second");
         let second = trash(node, name);
-        run_expecting_failure(node, &format!("keyspace undrop {name}"), &second);
+        // An undrop selects the latest, but a purge does not guess.
+        run(node, &format!("keyspace undrop {name}"));
+        assert_value(node, name, "k", "second");
+        assert_eq!(trash(node, name), second);
         run_expecting_failure(node, &format!("keyspace drop {name} --purge --yes"), &second);
         create("third");
         run_expecting_failure(node, &format!("keyspace undrop {first}"), "--replace");
@@ -310,7 +313,7 @@ fn drop_needs_purge_until_the_upgrade_is_finalized() {
     let node = &cluster.nodes[0];
     run(node, "keyspace create carts");
     run_expecting_failure(node, "keyspace drop carts --yes", "--purge");
-    run_expecting_failure(node, "keyspace alter carts --read-only", "finaliz");
+    run_expecting_failure(node, "keyspace alter carts --read-only", "upgrade");
     run(node, "put k v -k carts");
     run(node, "keyspace drop carts --purge --yes");
 }

@@ -255,8 +255,8 @@ class Client:
     async def drop_keyspace(self, name: str, *, purge: bool = False) -> None:
         """Moves a keyspace to the trash for 24 hours. It is never retried after an unknown outcome.
 
-        `purge` deletes the data permanently. `name` can then also refer to the trash, as in
-        `undrop_keyspace`, unless a keyspace outside the trash has that name.
+        `purge` deletes the data permanently. `name` can then also be a name in the trash, such as
+        `orders~17`, or a former name that is unused and that only one keyspace in the trash had.
         """
         request = keyspace_pb2.DropKeyspaceRequest(name=name, purge=purge)
         retry = RetryState(Idempotency.NON_IDEMPOTENT, Deadline(self._options.timeout))
@@ -272,8 +272,8 @@ class Client:
     ) -> Keyspace:
         """Brings a keyspace back from the trash, and returns a handle with the default options.
 
-        `name` is its name in the trash, such as `orders~17`, or its former name if only one
-        keyspace in the trash had it. It gets its former name, or `new_name`. `replace` moves the
+        `name` is its name in the trash, such as `orders~17`, or its former name, which selects the
+        keyspace that lost it last. It gets its former name, or `new_name`. `replace` moves the
         keyspace that has that name to the trash, and `force` does not wait for unreachable members.
         """
         request = keyspace_pb2.UndropKeyspaceRequest(
