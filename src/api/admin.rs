@@ -15,12 +15,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::cluster::access::{AccessCommand, Permission, RequiredAccess};
-use coterie_core::cluster::system::schedules::{BackupSchedule, ScheduleChange};
 use coterie_core::cluster::system::feed::FeedOptions;
 use coterie_core::cluster::system::keyspace::{
     Keyspace, KeyspaceOptions, Mode, ReplicationOptions,
 };
 use coterie_core::cluster::system::regions::{RegionOptions, RegionReplicas};
+use coterie_core::cluster::system::schedules::{BackupSchedule, ScheduleChange};
 use coterie_core::cluster::system::{SystemCommand, SystemState};
 use coterie_core::kv::{Guarantee, RequestError};
 use coterie_core::load::limits::LimitOptions;

@@ -189,7 +189,8 @@ mod tests {
 
     /// Returns the framed body of a `DropKeyspace` call.
     fn framed_drop_keyspace_request(name: &str) -> Vec<u8> {
-        let message = v1::DropKeyspaceRequest { name: name.to_owned(), purge: false }.encode_to_vec();
+        let message =
+            v1::DropKeyspaceRequest { name: name.to_owned(), purge: false }.encode_to_vec();
         let length =
             u32::try_from(message.len()).expect("message length fits in u32").to_be_bytes();
         [&[0][..], &length, &message].concat()

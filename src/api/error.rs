@@ -192,6 +192,12 @@ mod tests {
                 503,
                 "keyspace_restoring",
             ),
+            (
+                RequestError::ReadOnly { name: "orders".to_owned() },
+                Code::FailedPrecondition,
+                409,
+                "read_only",
+            ),
             (not_available, Code::FailedPrecondition, 400, "not_available"),
             (RequestError::Rejected { reason }, Code::FailedPrecondition, 409, "rejected"),
             (no_leader, Code::Unavailable, 503, "no_leader"),

@@ -110,7 +110,9 @@ pub enum ArchiveError {
         max_bytes: u64,
     },
     /// An object ends before the range that was requested.
-    #[error("{name} in {destination} has fewer than {min_bytes} bytes; it was truncated or replaced")]
+    #[error(
+        "{name} in {destination} has fewer than {min_bytes} bytes; it was truncated or replaced"
+    )]
     Truncated {
         /// The destination.
         destination: String,

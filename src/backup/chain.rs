@@ -293,7 +293,8 @@ impl<'r> Directories<'r> {
 
     /// Reads the manifest of the backup `name`, and adds it to `parts`.
     fn add_backup(&self, parts: &mut ChainParts, name: &str) -> Result<Manifest, RepositoryError> {
-        let manifest: Manifest = self.repository.read_document(&object_name(name, MANIFEST_FILE))?;
+        let manifest: Manifest =
+            self.repository.read_document(&object_name(name, MANIFEST_FILE))?;
         let files = self.files_of(name)?;
         parts.add_backup(name, &manifest, &|file| files.get(file).copied())?;
         // The full backup is the oldest and the largest, so it is the first to be archived.
@@ -410,7 +411,8 @@ pub fn check_backups(repository: &BackupRepository) -> Result<BackupCatalog, Rep
     // Visit each backup once, after its base. An error that is not limited to some partitions
     // applies to all dependents.
     let dependents_of = |name: &str| dependents.get(name).cloned().unwrap_or_default();
-    let roots = dependents_of("").into_iter().map(|name| (name, Arc::new(Ok(ChainParts::default()))));
+    let roots =
+        dependents_of("").into_iter().map(|name| (name, Arc::new(Ok(ChainParts::default()))));
     let mut pending: Vec<(&str, Arc<Result<ChainParts, String>>)> = roots.collect();
     while let Some((name, base)) = pending.pop() {
         unvisited.remove(name);

@@ -331,7 +331,8 @@ mod tests {
         let record = RowData::new(Version::NONE, Some(vec![0_u8; 1 << 20].into()));
         let mut writer = ChunkWriter::default();
         let rows = std::iter::from_fn(|| {
-            (writer.row_bytes() < TARGET_CHUNK_BYTES as usize).then(|| writer.add_row(&"k".into(), &record))
+            (writer.row_bytes() < TARGET_CHUNK_BYTES as usize)
+                .then(|| writer.add_row(&"k".into(), &record))
         });
         assert_eq!(rows.count(), 16);
     }

@@ -660,8 +660,9 @@ mod tests {
         assert_eq!(read(r#"{"version":1}"#), corrupt);
         assert!(read(r#"{"format":1}"#).contains("pre-release"));
         for other in [0, 3, 9] {
-            let expected =
-                format!("b/x has format version {other}, but this binary supports versions up to 2");
+            let expected = format!(
+                "b/x has format version {other}, but this binary supports versions up to 2"
+            );
             assert_eq!(read(&format!(r#"{{"version":{other},"name":"b"}}"#)), expected);
         }
     }

@@ -121,7 +121,8 @@ pub(crate) fn read_bundle_index(
         return Err(file_error(&name, BackupFileError::Corrupt));
     }
     let (backup, _) = name.split_once('/').unwrap_or_default();
-    let locate = |chunk: &BackupChunk| ChainChunk::new(object_name(backup, &chunk.file).into(), chunk);
+    let locate =
+        |chunk: &BackupChunk| ChainChunk::new(object_name(backup, &chunk.file).into(), chunk);
     Ok(chunks.iter().map(locate).collect())
 }
 

@@ -219,7 +219,8 @@ pub(crate) async fn run(cluster: &ClusterEndpoints, command: BackupCommand) -> R
             let name = name.unwrap_or_default();
             if location.offline {
                 let now_ms = SystemEnv::new().wall_ms();
-                let verify = move |repository: &BackupRepository| chain::verify(repository, &name, now_ms);
+                let verify =
+                    move |repository: &BackupRepository| chain::verify(repository, &name, now_ms);
                 let progress = with_offline_repository(location, verify).await?;
                 return print_job_result(&progress, "read", false);
             }
@@ -325,10 +326,14 @@ pub(crate) async fn restore(cluster: &ClusterEndpoints, args: RestoreArgs) -> Re
     let started = env.now();
     match run_job_to_completion(cluster, request.clone(), verb).await {
         Err(failure) if failure.exit == CliExitCode::Usage => {
-            let Some(problem) = failure.message.strip_prefix("confirmed: ") else { return Err(failure) };
+            let Some(problem) = failure.message.strip_prefix("confirmed: ") else {
+                return Err(failure);
+            };
             if !is_interactive() {
                 let message = format!("nothing was restored: {problem}; pass --yes to confirm");
-                return Err(Failure { code: failure.code, ..Failure::invalid_usage(message) });
+                let mut unconfirmed = Failure::invalid_usage(message);
+                unconfirmed.code = failure.code;
+                return Err(unconfirmed);
             }
             output::print_diagnostic(problem);
             confirm_at_terminal("Overwrite?", "nothing was restored")?;
@@ -351,11 +356,14 @@ async fn check_members_know_option(cluster: &ClusterEndpoints, option: &str) -> 
     let is_old = |it: &&v1::Member| (1..LifecycleCommand::SINCE.0).contains(&it.protocol_version);
     match cluster.fetch_status().await?.members.iter().find(is_old) {
         None => Ok(()),
-        Some(member) => Err(Failure::new(CliExitCode::Unavailable, format!(
-            "{option} needs a finalized upgrade, but {} runs an older version; upgrade all nodes, and \
+        Some(member) => Err(Failure::new(
+            CliExitCode::Unavailable,
+            format!(
+                "{option} needs a finalized upgrade, but {} runs an older version; upgrade all nodes, and \
              run `coterie cluster finalize`",
-            member.name
-        ))),
+                member.name
+            ),
+        )),
     }
 }
 
@@ -366,7 +374,8 @@ async fn announce_effects(cluster: &ClusterEndpoints, request: &v1::BackupReques
         "each existing keyspace that the backup contains".to_owned()
     } else {
         let all = cluster.call(v1::ListKeyspacesRequest::default()).await?.keyspaces;
-        let existing = all.into_iter().map(|keyspace| keyspace.name).filter(|it| named.contains(it));
+        let existing =
+            all.into_iter().map(|keyspace| keyspace.name).filter(|it| named.contains(it));
         existing.collect::<Vec<_>>().join(", ")
     };
     if !subject.is_empty() {
@@ -473,7 +482,8 @@ fn format_backups_table(backups: &[v1::Backup]) -> String {
             ("", Some(_)) => Some(format!("incremental, based on {}", backup.base)),
             (error, _) => Some(error.to_owned()),
         };
-        let last = orphans.get(&*backup.name).map(|names| format!("last backup of {}", names.join(" ")));
+        let last =
+            orphans.get(&*backup.name).map(|names| format!("last backup of {}", names.join(" ")));
         state.into_iter().chain(last).collect::<Vec<_>>().join("; ")
     };
     // An unreadable backup may have only a name and an error, so show "?" in its other columns.
@@ -499,7 +509,9 @@ fn keyspaces_without_later_backup(backups: &[v1::Backup]) -> BTreeMap<&str, Vec<
     let mut by_backup: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for latest in clusters.into_values().map(latest_backup_by_keyspace) {
         let newest_ms = latest.values().map(|backup| backup.started_ms).max();
-        for (keyspace, backup) in latest.into_iter().filter(|(_, it)| Some(it.started_ms) < newest_ms) {
+        for (keyspace, backup) in
+            latest.into_iter().filter(|(_, it)| Some(it.started_ms) < newest_ms)
+        {
             by_backup.entry(&backup.name).or_default().push(keyspace);
         }
     }

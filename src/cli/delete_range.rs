@@ -101,7 +101,8 @@ async fn send_batches(request: &DeleteRange, args: &DeleteRangeArgs, dry_run: bo
     let mut backoff = StallBackoff::new(args.retry_for);
     let mut deleted = 0;
     loop {
-        let batch = match request.clone().dry_run(dry_run).cursor(cursor.clone()).send_batch().await {
+        let batch = match request.clone().dry_run(dry_run).cursor(cursor.clone()).send_batch().await
+        {
             Ok(batch) => batch,
             Err(error) if is_transient(&error) && backoff.wait().await => continue,
             Err(error) if dry_run => return Err(Failure::from_read(error)),

@@ -282,7 +282,9 @@ pub(crate) async fn run(cluster: &ClusterEndpoints, command: KeyspaceCommand) ->
             return print_result(json!(keyspace), describe_keyspace_with_guarantee(&keyspace));
         }
         KeyspaceCommand::Drop(args) => return trash::drop_keyspace(cluster, args).await,
-        KeyspaceCommand::Undrop(args) => ("undropped", trash::undrop_keyspace(cluster, args).await?),
+        KeyspaceCommand::Undrop(args) => {
+            ("undropped", trash::undrop_keyspace(cluster, args).await?)
+        }
     };
     let keyspace = response.definition.unwrap_or_default();
     if keyspace.weak {

@@ -106,8 +106,6 @@ pub enum PlantedBug {
     CursorSurvivesSalvage,
     /// Bug: a cursor still covers a partition in which a corrupt row was found.
     CursorSurvivesCorruption,
-    /// Bug: a node skips a restored row because it had stored that version before it was reaped.
-    ReapedRowsRemembered,
     /// Bug: a cursor covers a partition without a full comparison.
     CoveredWithoutComparison,
     /// Bug: a node's rounds count toward floors together with those from before it lost rows.
@@ -134,23 +132,12 @@ pub enum PlantedBug {
     /// Bug: a node keeps the rows of a partition that it has given up, and still has them when it
     /// regains the partition.
     LeftoversKept,
-    /// Bug: a node that copies a partition deletes its last-write-wins rows at or below the reap
-    /// floor if one source lacks them.
-    AbsenceProvesDeletion,
     /// Bug: a node ignores that a reap floor shows its disk to be rolled back.
     OutdatedRowsKept,
     /// Bug: a node keeps the deleted keys that corruption of its engine has brought back.
     SuspectRowsKept,
-    /// Bug: a salvaged node removes the restored rows that an intact owner has missed.
-    MissedRestoreIgnored,
     /// Bug: a salvaged node removes an old row whose new TTL an intact owner has missed.
     MissedTtlChangeDiscarded,
-    /// Bug: a salvaged node removes a record with restored fields if an intact owner has a later one.
-    RestoredFieldsDiscarded,
-    /// Bug: a reaped row that is still in a replica's files supersedes an older, restored row.
-    ReapedRowsSupersede,
-    /// Bug: a delayed row of a base backup replaces the tombstone of an incremental backup.
-    RestoredDeletesReaped,
     /// Bug: a replica of a shard serves after its engine was salvaged, without being verified.
     SuspectReplicaServes,
     /// Bug: a node passes its rollback check if its disk image was taken during a refill.
@@ -225,8 +212,6 @@ pub enum PlantedBug {
     ExpiryRemovedWithItsGeneration,
     /// Bug: a restore merges a key whose delete was reaped into its successor.
     RestoreMergesWithSuccessor,
-    /// Bug: a restore backdates the identities of writers, and counts their increments twice.
-    WriterBackdated,
     /// Bug: a coordinator drops the context when it forwards a CRDT update to a replica.
     ContextLostInForwarding,
     /// Bug: a replica keeps the incarnation of its dots after it finds that it has lost some of its
@@ -289,11 +274,30 @@ pub enum PlantedBug {
     ReadsUnchecked,
     /// Bug: the WAL writes plaintext records although an encryption key is configured.
     PlaintextWal,
+    /// Bug: a keyspace accepts writes while a fill copies its rows.
+    FillSourceWritable,
+    /// Bug: a fill copies or swaps a keyspace before its replicas have confirmed their access level.
+    AccessNotConfirmed,
+    /// Bug: a fill swaps the name before its rows are loaded.
+    SwapBeforeLoad,
+    /// Bug: a restore loads the rows of a chain's base that a later backup has replaced or deleted.
+    ChainNotMerged,
     /// Bug: a keyspace serves clients although its restore is incomplete.
     RestoringKeyspaceServed,
-    /// Bug: a restore writes to a strong keyspace unconditionally, so a delayed transaction can
-    /// overwrite what a client wrote after the restore completed.
-    RestoreUnfenced,
+    /// Bug: a replica of a quorum keyspace accepts client writes although it is read-only or sealed.
+    ReadOnlyReplicaAcceptsWrites,
+    /// Bug: a replica of a sealed quorum keyspace serves reads and listings.
+    SealedReplicaServesReads,
+    /// Bug: a node confirms an access level while it holds hints of the keyspace.
+    HintsNotDrained,
+    /// Bug: a fill writes rows with their old versions.
+    FillKeepsVersions,
+    /// Bug: each attempt of a task writes its rows under a new writer.
+    FillWriterPerAttempt,
+    /// Bug: reap fences pass the timestamp of a running fill.
+    FillFenceNotHeld,
+    /// Bug: both sources of a fill write at the same timestamp.
+    PreferredSourceLoses,
     /// Bug: a restore reassigns a task that may still be writing to a strong keyspace.
     RunningRestoreTaskReassigned,
 
@@ -514,6 +518,18 @@ pub enum PlantedBug {
     RestoreSkipsIncrementalElements,
     /// Bug: rows that were awaiting reclamation during a backup are never reclaimed after a restore.
     RestoredGarbageNotMarked,
+    /// Bug: a shard executes the writes of clients although it is read-only or sealed.
+    ReadOnlyShardWritten,
+    /// Bug: a sealed shard serves reads.
+    SealedShardRead,
+    /// Bug: a shard confirms its access level although a prepared transaction can still write to it.
+    PreparedTransactionsNotAwaited,
+    /// Bug: a shard accepts the rows of a restore after it was opened to clients.
+    LoadAfterOpen,
+    /// Bug: the rows of a restore replace those that are already in the shard.
+    LoadOverwrites,
+    /// Bug: opening a restored shard raises neither its versions nor its session watermark.
+    OpenWithoutRaising,
 }
 
 thread_local! {

@@ -187,6 +187,7 @@ impl Node {
             cluster: Arc::clone(&cluster),
             access: Arc::clone(&access),
             audit: Arc::clone(&audit),
+            keyspaces: requests::KeyspaceResolver::new(),
         });
         let listing = Arc::new(ListingService {
             local: Arc::clone(&local),
@@ -212,12 +213,12 @@ impl Node {
             cluster: Arc::clone(&cluster),
             events: Arc::clone(&events),
             restorer: BackupRestorer {
-                local: Arc::clone(&local),
                 cluster: Arc::clone(&cluster),
                 access: Arc::clone(&access),
                 listing: Arc::clone(&listing),
             },
             running: Mutex::default(),
+            runs: backup::takeover::ActiveRuns::default(),
         });
         let backup_schedules = Arc::new(BackupScheduler {
             local: Arc::clone(&local),

@@ -108,6 +108,11 @@ metrics! {
     reads_offloaded: Counter, "Row reads offloaded to the blocking pool";
     keyspace_keys: Family<Label<String>, IntGauge>, "Approximate number of live keys on this node";
     keyspace_bytes: Family<Label<String>, IntGauge>, "Approximate bytes of live keys and values";
+    keyspace_read_only: Family<Label<String>, IntGauge>, "1 if the keyspace rejects all writes";
+    hidden_keyspaces: Family<Label<String>, IntGauge>,
+        "Keyspaces that are in the trash, are being filled, or whose fill has stopped";
+    hidden_keyspace_bytes: Family<Label<String>, IntGauge>,
+        "Approximate bytes of the live keys and values of those keyspaces on this node";
     keyspace_share_ratio: Family<Label<String>, FloatGauge>,
         "Fraction of the keyspace's partitions or shards that this node stores";
     keyspace_tombstones: Family<Label<String>, IntGauge>,

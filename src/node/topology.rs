@@ -616,7 +616,15 @@ impl Topology {
             let factors = keyspace.factor_by_layout();
             let replication = keyspace.replication_by_layout();
             let regions = keyspace.regions.clone();
-            (keyspace.id, keyspace.mode, factors, replication, regions, keyspace.feed, keyspace.access)
+            (
+                keyspace.id,
+                keyspace.mode,
+                factors,
+                replication,
+                regions,
+                keyspace.feed,
+                keyspace.access,
+            )
         };
         self.state.keyspaces().map(placement_key).eq(state.keyspaces().map(placement_key))
     }

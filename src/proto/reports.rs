@@ -3,7 +3,8 @@
 use std::fmt;
 
 use crate::v1::{
-    Activity, KeyspaceAvailability, KeyspaceReport, NodeReport, Overview, Quorums, RegionLoss, StopCheck, ZoneLoss,
+    Activity, KeyspaceAvailability, KeyspaceReport, NodeReport, Overview, Quorums, RegionLoss,
+    StopCheck, ZoneLoss,
 };
 
 impl NodeReport {

@@ -22,7 +22,7 @@ pub(crate) const PERMISSION_DENIED: &str = "permission_denied";
 
 /// Maps Coterie error codes to Redis error prefixes. Errors with any other code use the prefix
 /// `ERR`.
-const ERROR_PREFIXES: [(&str, &str); 10] = [
+const ERROR_PREFIXES: [(&str, &str); 12] = [
     ("unauthenticated", "NOAUTH"),
     (PERMISSION_DENIED, "NOPERM"),
     // `LOADING` is the only prefix that clients of a standalone server treat as a temporary outage.
@@ -30,6 +30,8 @@ const ERROR_PREFIXES: [(&str, &str); 10] = [
     ("not_serving", LOADING),
     ("quorum_unavailable", LOADING),
     ("no_leader", LOADING),
+    ("keyspace_restoring", LOADING),
+    ("read_only", "READONLY"),
     ("overloaded", TRY_AGAIN),
     ("rate_limited", TRY_AGAIN),
     ("transaction_conflict", TRY_AGAIN),

@@ -16,13 +16,14 @@ use coterie_redis_engine::reply::RespValue;
 use coterie_redis_engine::route::Route;
 use coterie_redis_engine::table;
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 
 use crate::channels::ChannelKind;
 use crate::compiler::script_limits;
 use crate::database::Database;
 use crate::errors::{error_reply, is_transient, read_error_reply};
-use crate::large_values;
 use crate::reply_budget::ReplyAllowance;
+use crate::{large_values, routing};
 
 /// The size at which a batch takes no further units. The first unit may be larger.
 const MAX_BATCH_BYTES: usize = 1 << 20;
@@ -46,8 +47,7 @@ const MAX_REPLY_RESERVATIONS: usize = 3;
 
 /// A blocking command that has found nothing to do so far.
 pub(crate) struct BlockedCommand {
-    unit: Unit,
-    shard: PartitionId,
+    pub(crate) unit: Unit,
     /// When the command times out, if it has a timeout.
     deadline: Option<Moment>,
 }
@@ -92,6 +92,12 @@ pub(crate) async fn execute(
             {
                 env.sleep_until(env.now() + RETRY_DELAY).await;
             }
+            Err(RequestError::KeyspaceRestoring { .. })
+                if units.iter().all(may_be_rerouted)
+                    && env.now() < *retry_until.get_or_insert(env.now() + database.timeout()) =>
+            {
+                replies.extend(execute_after_swap(database, units).await);
+            }
             Err(error) => replies.extend(batch.iter().map(|unit| match is_read_only(unit) {
                 true => read_error_reply(error.clone()),
                 false => error_reply(error.clone()),
@@ -101,6 +107,37 @@ pub(crate) async fn execute(
         units = &units[replies.len() - count_before..];
     }
     replies
+}
+
+/// Returns whether a unit has the same meaning in another keyspace. Watched keys belong to their own,
+/// and a command such as `DBSIZE` is sent to each of its shards.
+fn may_be_rerouted(unit: &Unit) -> bool {
+    let mut commands = unit.commands().iter().filter_map(|arguments| table::find(&arguments[0]));
+    unit.watched().is_empty()
+        && !commands.any(|command| matches!(command.route, Route::Database(_) | Route::Server(_)))
+}
+
+/// Executes units in the keyspace that has taken the name of `database`, whose shards may differ. If
+/// this node knows of none yet, returns no replies after a short delay.
+fn execute_after_swap<'a>(
+    database: &'a Database<'_>,
+    units: &'a [Unit],
+) -> BoxFuture<'a, Vec<RespValue>> {
+    Box::pin(async move {
+        let client = database.client;
+        match client.node.procedures.layout(&database.options).await {
+            Ok(layout) if layout.id == database.layout.id => {
+                let env = &client.node.local.env;
+                env.sleep_until(env.now() + RETRY_DELAY).await;
+                Vec::new()
+            }
+            Ok(layout) => {
+                let successor = Database { client, options: database.options.clone(), layout };
+                routing::execute(&successor, units.to_vec()).await
+            }
+            Err(error) => vec![error_reply(error); units.len()],
+        }
+    })
 }
 
 /// Executes one unit on a shard.
@@ -123,7 +160,7 @@ pub(crate) async fn try_blocking(
         Ok(BatchReply { blocked: Some(blocked), .. }) => {
             blocked.rewrite(&mut unit);
             let deadline = blocked.timeout_ms.map(|ms| started + Duration::from_millis(ms));
-            Ok(Attempt::Blocked(Box::new(BlockedCommand { unit, shard, deadline })))
+            Ok(Attempt::Blocked(Box::new(BlockedCommand { unit, deadline })))
         }
         Ok(mut reply) => Ok(Attempt::Finished(reply.replies.swap_remove(0))),
         Err(error) => pop_error_reply(&unit, error).map(Attempt::Finished),
@@ -134,6 +171,7 @@ pub(crate) async fn try_blocking(
 /// or timed out, and `None` if this function must be called again.
 pub(crate) async fn wait(
     database: &Database<'_>,
+    shard: PartitionId,
     command: &BlockedCommand,
 ) -> Result<Option<RespValue>, PopOutcomeUnknown> {
     let env = &database.client.node.local.env;
@@ -142,7 +180,7 @@ pub(crate) async fn wait(
     let may_retry = |error: &RequestError| {
         is_transient(error) || error.outcome() == Outcome::Unknown && is_read_only(&command.unit)
     };
-    match call(database, command.shard, std::slice::from_ref(&command.unit), max_wait).await {
+    match call(database, shard, std::slice::from_ref(&command.unit), max_wait).await {
         Ok(reply) if reply.blocked.is_some() && !remaining().is_zero() => Ok(None),
         Ok(mut reply) => Ok(Some(reply.replies.swap_remove(0))),
         Err(error) if may_retry(&error) && !remaining().is_zero() => {
@@ -307,6 +345,7 @@ fn build_call(
     let mut call = ProcedureCall {
         procedure: ProcedureId::REDIS,
         shard,
+        routed_in: Some(database.layout.id),
         input: Batch::encode_units(
             units,
             script_limits,

@@ -22,6 +22,7 @@ Benchmarks, which have their own options (see `cargo xtask compare --help`):
 
 Environment:
   COTERIE_SIM_SEEDS          Number of seeds for each kind of simulation [default: 8, extended 50]
+  COTERIE_SIM_RESTORE_SEEDS  Number of seeds for the simulation of restores [default: 40, extended 2000]
   COTERIE_SIM_NODES          Number of nodes in the step sim-scale [default: 100]
   COTERIE_TEST_KEYS          Number of keys in the steps large-shard, repair-cost and catch-up
   COTERIE_CRASH_ROUNDS       Rounds of each crash test: medium, full or a number

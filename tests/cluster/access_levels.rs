@@ -20,7 +20,8 @@ fn read_only_quorum_keyspace_rejects_every_write_until_it_is_reopened() {
         run_expecting_success(first, &format!("keyspace alter {merge} --read-only"));
         for node in &cluster.nodes {
             let batch = json!({ "operations": [{ "op": "put", "key": "k", "value": "new" }] });
-            let post = |path: String, body: &str| node.http_request("POST", &path, &[], body.as_bytes());
+            let post =
+                |path: String, body: &str| node.http_request("POST", &path, &[], body.as_bytes());
             for reply in [
                 node.put(&path, "new"),
                 node.put(&format!("{path}?sloppy=true"), "new"),
@@ -31,7 +32,11 @@ fn read_only_quorum_keyspace_rejects_every_write_until_it_is_reopened() {
                 let error = reply.json();
                 assert_eq!(error["code"], "read_only", "{merge}: {error}");
             }
-            run_expecting_failure(node, &format!("delete-range -k {merge} --prefix k"), "read-only");
+            run_expecting_failure(
+                node,
+                &format!("delete-range -k {merge} --prefix k"),
+                "read-only",
+            );
             assert_eq!(node.get(&path).expect_status(200).json()["value"], "old");
             node.get(&format!("/v1/kv/{merge}?prefix=k")).expect_status(200);
         }
@@ -90,7 +95,7 @@ fn redis_pipeline_follows_a_change_of_the_shard_count() {
     let pipeline = |command: fn(u32) -> String| Vec::from_iter((0..16).map(command)).join("; ");
     connection.pipeline(&pipeline(|number| format!("SET k{number} {number}")));
     let reads = pipeline(|number| format!("GET k{number}"));
-    check_during(first, "keyspace alter cache --shards 3 --yes", || {
+    check_during(first, "keyspace alter cache --shards 4 --yes", || {
         assert_eq!(connection.pipeline(&reads), pipeline(|number| number.to_string()));
     });
 }

@@ -13,7 +13,8 @@ use parking_lot::Mutex;
 use crate::backups::{run_expecting_failure, run_expecting_success};
 
 /// The S3 client does not retry this status, so the test need not wait for its backoff.
-pub(crate) const FAILED: ErrorResponse = ErrorResponse { status: "400 Bad Request", code: "Failed" };
+pub(crate) const FAILED: ErrorResponse =
+    ErrorResponse { status: "400 Bad Request", code: "Failed" };
 
 pub(crate) const ARCHIVED: ErrorResponse =
     ErrorResponse { status: "403 Forbidden", code: "InvalidObjectState" };
@@ -41,7 +42,12 @@ pub(crate) struct FakeBucket {
 
 impl FakeBucket {
     /// Returns the body of the response to a request.
-    fn respond(&mut self, method: &str, path: &str, body: Vec<u8>) -> Result<Vec<u8>, ErrorResponse> {
+    fn respond(
+        &mut self,
+        method: &str,
+        path: &str,
+        body: Vec<u8>,
+    ) -> Result<Vec<u8>, ErrorResponse> {
         let Some(name) = path.strip_prefix("/bucket/") else { return Ok(self.listing()) };
         match method {
             "GET" => {
@@ -79,7 +85,8 @@ fn serve_request(bucket: &Mutex<FakeBucket>, mut stream: &TcpStream) -> io::Resu
     let mut head = String::new();
     while reader.read_line(&mut head)? > "\r\n".len() {}
     let header = |prefix: &str| head.lines().find_map(|line| line.strip_prefix(prefix));
-    let mut body = vec![0; header("content-length: ").map_or(0, |it| it.parse().expect("a length"))];
+    let mut body =
+        vec![0; header("content-length: ").map_or(0, |it| it.parse().expect("a length"))];
     reader.read_exact(&mut body)?;
     let mut words = head.split(' ');
     let method = words.next().unwrap_or_default();

@@ -28,7 +28,7 @@ pub(crate) fn run_expecting_failure(node: &NodeProcess, args: &str, reason: &str
 }
 
 /// Returns all rows of a keyspace as sorted JSON lines. Versions are included only if
-/// `with_versions` is set, because a restore into a strong keyspace does not preserve them.
+/// `with_versions` is set, because a restore does not preserve them.
 pub(crate) fn export_rows(node: &NodeProcess, keyspace: &str, with_versions: bool) -> Vec<String> {
     let lines = run_expecting_success(node, &format!("export -k {keyspace}"));
     let row = |line: &str| {
@@ -43,20 +43,19 @@ pub(crate) fn export_rows(node: &NodeProcess, keyspace: &str, with_versions: boo
     rows
 }
 
-/// One test keyspace of each kind. Each entry has the keyspace name, its options for `keyspace
-/// create`, and whether a restore preserves its row versions.
-const TEST_KEYSPACES: [(&str, &str, bool); 6] = [
-    ("plain", "", true),
-    ("drafts", "--merge siblings", true),
-    ("hits", "--merge record", true),
-    ("tags", "--merge record", true),
-    ("profiles", "--merge record", true),
-    ("accounts", "--mode strong", false),
+/// One test keyspace of each kind, with its options for `keyspace create`.
+const TEST_KEYSPACES: [(&str, &str); 6] = [
+    ("plain", ""),
+    ("drafts", "--merge siblings"),
+    ("hits", "--merge record"),
+    ("tags", "--merge record"),
+    ("profiles", "--merge record"),
+    ("accounts", "--mode strong"),
 ];
 
 /// Creates the keyspaces in `TEST_KEYSPACES` and writes some keys to each.
 fn create_and_fill_keyspaces(node: &NodeProcess) {
-    for (keyspace, options, _) in TEST_KEYSPACES {
+    for (keyspace, options) in TEST_KEYSPACES {
         run_expecting_success(node, format!("keyspace create {keyspace} {options}").trim());
         for number in 0..30 {
             let key = format!("k{number}");
@@ -109,7 +108,7 @@ fn backup_survives_coordinator_failure_and_restores_elsewhere() {
     let [node, other, coordinator] = [0, 1, 2].map(|number| &cluster.nodes[number]);
     create_and_fill_keyspaces(node);
     // A restore must keep changed TTLs, and must not apply the default TTL to the other keys.
-    for (keyspace, ..) in TEST_KEYSPACES {
+    for (keyspace, _) in TEST_KEYSPACES {
         run_expecting_success(node, &format!("expire k2 10d -k {keyspace}"));
     }
     run_expecting_success(node, "keyspace alter profiles --default-ttl 30d");
@@ -124,7 +123,7 @@ fn backup_survives_coordinator_failure_and_restores_elsewhere() {
             numbers.all(|number| node.put(&format!("/kv/load-{number}"), "v").status > 0)
         });
         let before = wait_for("the first writes are visible", WAIT_TIMEOUT, || {
-            let rows = export_rows(other, "default", true);
+            let rows = export_rows(other, "default", false);
             if rows.is_empty() { Err("nothing is written") } else { Ok(rows) }
         });
         let backup = scope
@@ -149,10 +148,10 @@ fn backup_survives_coordinator_failure_and_restores_elsewhere() {
     let small = Cluster::start_with(1, &["--partitions=8"]);
     let restored = &small.nodes[0];
     run_expecting_success(restored, &format!("restore {path}"));
-    for (keyspace, _, with_versions) in TEST_KEYSPACES {
-        let expected = export_rows(node, keyspace, with_versions);
+    for (keyspace, _) in TEST_KEYSPACES {
+        let expected = export_rows(node, keyspace, false);
         assert_eq!(expected.len(), 29, "{keyspace}");
-        assert_eq!(export_rows(restored, keyspace, with_versions), expected, "{keyspace}");
+        assert_eq!(export_rows(restored, keyspace, false), expected, "{keyspace}");
     }
     // The default TTL is restored too, so a new key expires.
     run_expecting_success(restored, "update new --set name=Grace -k profiles");
@@ -162,19 +161,14 @@ fn backup_survives_coordinator_failure_and_restores_elsewhere() {
         assert_eq!(row["expires_at_ms"].is_u64(), expires, "{row}");
         assert!(row["fields"]["name"].is_string(), "{row}");
     }
-    let default = export_rows(restored, "default", true);
+    let default = export_rows(restored, "default", false);
     assert!(
         written.iter().all(|row| default.binary_search(row).is_ok()),
         "rows written before the backup must be restored"
     );
     run_expecting_failure(restored, &format!("restore {path} -k plain"), "--into NAME");
     run_expecting_success(restored, &format!("restore {path} -k plain --into copy"));
-    assert_eq!(export_rows(restored, "copy", true), export_rows(restored, "plain", true));
-    for (keyspace, is_quorum) in [("plain", true), ("accounts", false)] {
-        let (code, _, notes) =
-            run_coterie_cli(restored, &["restore", &path, "-k", keyspace, "--overwrite"]);
-        assert_eq!((code, notes.contains("in quorum keyspaces")), (0, is_quorum), "{notes}");
-    }
+    assert_eq!(export_rows(restored, "copy", false), export_rows(restored, "plain", false));
 }
 
 #[test]
@@ -201,23 +195,19 @@ fn corrupt_backups_and_partial_restores_are_reported() {
         run_expecting_failure(node, &format!("backup verify {path} --name a --offline"), reason);
     };
     for (bytes, reason) in
-        [(&chunk_bytes[1..], "it was truncated"), (&changed[..], "it was modified")]
+        [(&chunk_bytes[..20], "it was truncated"), (&changed[..], "it was modified")]
     {
         fs::write(&chunk, bytes).expect("written");
         verify(reason);
     }
     // A restore that fails midway is reported in the status and can be resumed.
-    fs::remove_file(&chunk).expect("removed");
     let restore = format!("restore {path} --into other");
-    run_expecting_failure(node, &restore, "run the same command again to resume");
+    run_expecting_failure(node, &restore, "run the same command again");
     let (code, status, _) = run_coterie_cli(node, &["status", "--verbose"]);
-    assert_eq!(code, 4, "{status}");
-    assert!(status.contains("Keyspace other: reads unavailable"), "{status}");
-    assert!(status.contains("keyspace other is only partially restored"), "{status}");
-    assert!(!status.contains("all keyspaces are available"), "{status}");
+    assert!(code != 0 && status.contains("restore --abort"), "{status}");
     fs::write(&chunk, &chunk_bytes).expect("written");
     run_expecting_success(node, &restore);
-    assert!(!run_expecting_success(node, "status --verbose").contains("partially restored"));
+    assert!(!run_expecting_success(node, "status --verbose").contains("restore --abort"));
     assert_eq!(run_expecting_success(node, "get k -k other"), "v");
     run_expecting_failure(node, &restore, "the keyspace already exists");
     for (text, reason) in [("{}", "is not a Coterie backup file"), ("{", "is corrupt")] {
@@ -323,32 +313,34 @@ fn later_restore_cancels_earlier_one() {
     let path = destination.display().to_string();
     fs::create_dir(&destination).expect("a directory");
     let node = &cluster.nodes[0];
-    run_expecting_success(node, "put k v");
-    run_expecting_success(node, &format!("backup create {path} --name a"));
-    run_expecting_success(node, &format!("backup create {path} --name b"));
+    for name in ["a", "b"] {
+        run_expecting_success(node, &format!("put k {name}"));
+        run_expecting_success(node, &format!("backup create {path} --name {name}"));
+    }
     // The target keyspace needs all three replicas for a write, so restores stall while one is down.
     run_expecting_success(node, "keyspace create other -w 3");
     assert!(cluster.nodes[2].terminate().success());
-    let node = &cluster.nodes[0];
+    let [node, _, stopped] = &mut cluster.nodes[..] else { unreachable!("three nodes") };
+    let node = &*node;
     std::thread::scope(|scope| {
-        let [first, second] =
-            ["a", "b"].map(|name| format!("restore {path} --name {name} --into other --overwrite"));
+        let [first, second] = ["a", "b"]
+            .map(|name| format!("restore {path} --name {name} --into other --replace --force"));
         let first = scope.spawn(move || {
             run_expecting_failure(node, &first, "another restore into the same keyspace")
         });
         wait_until("the first restore has started", WAIT_TIMEOUT, || {
             let (_, status, _) = run_coterie_cli(node, &["status", "--verbose"]);
-            if status.contains("restored from a in") { Ok(()) } else { Err(status) }
+            if status.contains("other~") { Ok(()) } else { Err(status) }
         });
         scope.spawn(move || run_expecting_success(node, &second));
         first.join().expect("the first restore is canceled");
-        run_expecting_success(node, "keyspace alter other -w 2");
+        stopped.start();
     });
-    assert_eq!(run_expecting_success(node, "get k -k other"), "v");
+    assert_eq!(run_expecting_success(node, "get k -k other"), "b");
     // Another node may not have applied the end of the restore yet.
     wait_until("no node reports a partial restore", WAIT_TIMEOUT, || {
         let (_, status, _) = run_coterie_cli(node, &["status", "--verbose"]);
-        let is_clear = status.contains("n1") && !status.contains("partially restored");
+        let is_clear = status.contains("n1") && !status.contains("restore --abort");
         if is_clear { Ok(()) } else { Err(status) }
     });
 }
@@ -398,7 +390,7 @@ fn import_is_idempotent() {
     let node = &cluster.nodes[0];
     create_and_fill_keyspaces(node);
     let cli_user = CliUser { home: cluster.root.path().join("home"), cluster: &cluster };
-    for (keyspace, options, _) in TEST_KEYSPACES {
+    for (keyspace, options) in TEST_KEYSPACES {
         run_expecting_success(node, format!("keyspace create {keyspace}-2 {options}").trim());
         let lines = run_expecting_success(node, &format!("export -k {keyspace}"));
         for _ in 0..2 {

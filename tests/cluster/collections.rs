@@ -272,7 +272,7 @@ fn corrupt_element_chunk(backup: &Path) {
     let chunk = chunks.iter().find(|chunk| chunk["has_elements"] == true).expect("elements");
     let file = backup.join(chunk["file"].as_str().expect("a name"));
     let mut bytes = fs::read(&file).expect("a chunk");
-    bytes[0] ^= 1;
+    bytes[chunk["offset"].as_u64().expect("the chunk is in a pack") as usize] ^= 1;
     fs::write(file, bytes).expect("written");
 }
 
@@ -290,9 +290,15 @@ fn aborted_restore_leaves_no_partial_collection() {
     corrupt_element_chunk(&Path::new(&path).join("b"));
     run_expecting_failure(node, &format!("backup verify {path}"), "checksum");
     run_expecting_failure(node, &format!("restore {path} -k source --into copy"), "is incomplete");
+    run_expecting_failure(node, "scan -k copy", "being restored");
     run_expecting_success(node, "restore --abort -k copy");
-    assert_eq!(run_expecting_success(node, "scan -k copy"), "string\tvalue\n");
-    assert_no_orphaned_elements(&cluster, "copy");
+    run_expecting_failure(node, "scan -k copy", "does not exist");
+
+    let before = source.dump();
+    run_expecting_failure(node, &format!("restore {path} -k source --overwrite"), "is incomplete");
+    run_expecting_success(node, "restore --abort -k source");
+    assert_same_keys(&mut source, &before);
+    assert_no_orphaned_elements(&cluster, "source");
 }
 
 fn import(node: &NodeProcess, options: &str, input: &str) -> (i32, String, String) {

@@ -14,7 +14,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use coterie_core::cluster::compatibility::ProtocolVersion;
-use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, run_to_completion, run_coterie_cli};
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, run_to_completion,
+};
 
 use crate::clocks::prepare_cluster_with_clock_jump;
 use crate::encryption::write_key_file;
@@ -138,7 +140,11 @@ impl Fixture {
         let path = backups.display().to_string();
         let create = ["backup", "create", &path, "--incremental", "--name=next"];
         let (code, _, notes) = run_coterie_cli(node, &create);
-        assert_eq!((code, notes.contains("took a full backup")), (0, *self.release == RC1), "{notes}");
+        assert_eq!(
+            (code, notes.contains("took a full backup")),
+            (0, *self.release == RC1),
+            "{notes}"
+        );
         let listed = run(node, &format!("backup list {path} --output json"));
         let listed: serde_json::Value = serde_json::from_str(&listed).expect("JSON");
         let old = listed["backups"][1]["name"].as_str().expect("the release's latest backup");

@@ -6,6 +6,7 @@
 #![allow(clippy::print_stdout, reason = "tests print their diagnostics")]
 
 mod access;
+mod access_levels;
 mod addresses;
 mod admission;
 mod advertised;
@@ -13,6 +14,7 @@ mod amplification;
 mod attacks;
 mod audit;
 mod backup_bucket;
+mod backup_chains;
 mod backup_destinations;
 mod backups;
 mod batches;
@@ -81,6 +83,7 @@ mod release_candidate;
 mod repair;
 mod repair_cost;
 mod restart_auth;
+mod restore_points;
 mod restores;
 mod rolling_restart;
 mod rollout;
@@ -93,6 +96,7 @@ mod taken_values;
 mod terminal;
 mod tls;
 mod traces;
+mod trash;
 mod upgrade;
 mod volume_snapshots;
 mod wiretap;

@@ -37,7 +37,8 @@ fn take_backup(node: &NodeProcess, path: &str, name: &str, options: &str) -> u64
 
 /// Returns names that a schedule of the cluster would have used long ago, oldest first.
 fn scheduled_names<const N: usize>(node: &NodeProcess) -> [String; N] {
-    let status: Value = serde_json::from_str(&run_coterie_cli(node, &["status", "-ojson"]).1).expect("JSON");
+    let status: Value =
+        serde_json::from_str(&run_coterie_cli(node, &["status", "-ojson"]).1).expect("JSON");
     let cluster_id = status["cluster_id"].as_str().expect("a cluster ID");
     std::array::from_fn(|minute| scheduled_backup_name(minute as u64 * 60_000, cluster_id))
 }
@@ -65,7 +66,8 @@ fn restore_at_uses_the_last_backup_that_was_complete_and_reports_its_time() {
     let node = &cluster.nodes[0];
     let storage = tempfile::tempdir().expect("a temporary directory");
     let path = storage.path().display().to_string();
-    let [a_ms, b_ms, c_ms] = ["a", "b", "c"].map(|name| take_backup(node, &path, name, "--incremental"));
+    let [a_ms, b_ms, c_ms] =
+        ["a", "b", "c"].map(|name| take_backup(node, &path, name, "--incremental"));
     let restore = |at: &str| format!("restore {path} -k default --replace --at {at}");
     for (at, expected, completed_ms) in [
         (format_time(b_ms - 1), "a", a_ms),
@@ -160,7 +162,8 @@ fn unreadable_backup_keeps_its_base_and_blocked_retention_is_reported() {
     run_expecting_failure(node, &format!("backup delete {BUCKET} {base}"), reason);
     run_schedule(node, BUCKET, "--keep 1");
     wait_until("the status reports the blocked retention", WAIT_TIMEOUT, || {
-        let (_, status, _) = run_coterie_cli(node, &["status", "-ojson"]);
+        let status = run_coterie_cli(node, &["status"]).1;
+        let status = Vec::from_iter(status.split_whitespace()).join(" ");
         let is_reported = status.contains("retention is blocked") && status.contains(reason);
         if is_reported { Ok(()) } else { Err(status) }
     });

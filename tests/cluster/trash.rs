@@ -13,7 +13,8 @@ use crate::redis::secure_node::SecureNode;
 use crate::terminal::Terminal;
 
 /// The name and the options of a keyspace of each mode.
-const KEYSPACES: [(&str, &str); 2] = [("carts", "--mode quorum"), ("orders", "--mode strong --shards 2")];
+const KEYSPACES: [(&str, &str); 2] =
+    [("carts", "--mode quorum"), ("orders", "--mode strong --shards 2")];
 
 fn start(nodes: usize) -> Cluster {
     Cluster::start_with(nodes, &["--partitions=8", "--request-timeout=20s"])
@@ -76,7 +77,10 @@ fn dropped_keyspace_comes_back_whole_after_a_restart() {
         assert!(!node.get("/v1/admin/keyspaces").text().contains('~'));
         for name in ["carts", "orders", &hidden[0], &hidden[1]] {
             assert_eq!(node.get(&format!("/v1/kv/{name}/k1")).json()["code"], "unknown_keyspace");
-            assert_eq!(node.put(&format!("/v1/kv/{name}/k1"), "x").json()["code"], "unknown_keyspace");
+            assert_eq!(
+                node.put(&format!("/v1/kv/{name}/k1"), "x").json()["code"],
+                "unknown_keyspace"
+            );
         }
     }
     let status = run(&cluster.nodes[0], "status");
@@ -198,10 +202,12 @@ fn grants_end_with_a_drop_and_return_with_an_undrop() {
     node.run("keyspace alter orders --read-only");
     assert_eq!(node.log_in("ada").pipeline("SELECT orders; GET k"), "OK; v");
     let log = node.stop();
-    let events: Vec<Value> = log.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    let events: Vec<Value> =
+        log.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     for event in ["DropKeyspace", "UndropKeyspace", "ReshardKeyspace", "SetReadOnly"] {
-        let is_logged =
-            |it: &Value| it["event"] == event && it["keyspace"] == "orders" && it["outcome"] == "done";
+        let is_logged = |it: &Value| {
+            it["event"] == event && it["keyspace"] == "orders" && it["outcome"] == "done"
+        };
         assert!(events.iter().any(is_logged), "{event}: {log}");
     }
 }
@@ -236,7 +242,9 @@ fn read_only_keyspace_rejects_writes_in_every_protocol() {
         }
         run_expecting_failure(first, &format!("delete-range -k {name} --all"), "read-only");
         assert!(run(first, "status").contains(", read-only"));
-        wait_for_metric(first, |it| it == format!("coterie_keyspace_read_only{{keyspace=\"{name}\"}} 1"));
+        wait_for_metric(first, |it| {
+            it == format!("coterie_keyspace_read_only{{keyspace=\"{name}\"}} 1")
+        });
         let both = format!("keyspace alter {name} --read-only=false --quota 1GiB");
         run_expecting_failure(first, &both, "cannot be combined");
 

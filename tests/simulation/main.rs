@@ -224,7 +224,8 @@ fn config_for_seed(seed: u64) -> RunConfig {
         SecurityFeatures::for_seed(seed, number_from_env_var("COTERIE_SIM_SECURE") != Some(0));
     let name = std::env::var("COTERIE_SIM_KIND");
     let kind = name.map_or(Some(RunKind::for_seed(seed)), |name| RunKind::from_name(&name));
-    let kind = kind.expect("COTERIE_SIM_KIND must be quorum, strong, ring, regions, operations or restores");
+    let kind = kind
+        .expect("COTERIE_SIM_KIND must be quorum, strong, ring, regions, operations or restores");
     let leases = number_from_env_var("COTERIE_SIM_LEASES") != Some(0);
     let default_threads = || SimRng::new(seed).fork("threads").chance(500);
     let multiple_raft_drivers =

@@ -309,7 +309,7 @@ impl<'a> Operator<'a> {
     }
 
     pub(crate) fn drop_keyspace(&self, name: &str) -> Result<()> {
-        self.run_once(&format!("keyspace drop {name} --yes"), "does not exist")
+        self.run_once(&format!("keyspace drop {name} --purge --yes"), "does not exist")
     }
 
     /// Runs `procedure`, which may discard the writes that `rollback` describes.

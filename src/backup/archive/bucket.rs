@@ -204,7 +204,9 @@ impl BucketStore {
             let mut options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
             options.extensions.insert(ObjectDownload);
             let response = match self.client.get_opts(&self.full_path(name)?, options).await {
-                Err(error) if xml_element_text(&error.to_string(), "Code") == INVALID_RANGE_CODE => {
+                Err(error)
+                    if xml_element_text(&error.to_string(), "Code") == INVALID_RANGE_CODE =>
+                {
                     return Ok(Some(Vec::new()));
                 }
                 response => response?,

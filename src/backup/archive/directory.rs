@@ -42,8 +42,9 @@ impl ObjectStore for DirectoryStore {
     }
 
     fn get_range(&self, name: &str, range: Range<u64>) -> Result<Vec<u8>, ArchiveError> {
-        let bytes =
-            self.read(name, |file, size| read_range(file, range.start.min(size)..range.end.min(size)))?;
+        let bytes = self.read(name, |file, size| {
+            read_range(file, range.start.min(size)..range.end.min(size))
+        })?;
         check_range_length(&self.0.display(), name, &range, bytes)
     }
 
@@ -191,7 +192,9 @@ impl DirectoryStore {
                     match entry.metadata() {
                         // The file was deleted after the directory was read.
                         Err(error) if error.kind() == ErrorKind::NotFound => {}
-                        metadata => add_to_listing(objects, prefix, &name, file_version(&metadata?)),
+                        metadata => {
+                            add_to_listing(objects, prefix, &name, file_version(&metadata?))
+                        }
                     }
                 }
                 (true, true) if subdir.starts_with(prefix) || prefix.starts_with(&subdir) => {

@@ -51,7 +51,8 @@ impl RepositoryCache {
         let mut all = self.0.lock();
         all.insert(destination.to_owned(), opened);
         if all.len() > MAX_DESTINATIONS {
-            let oldest = all.iter().min_by_key(|(_, it)| it.opened_ms).map(|(name, _)| name.clone());
+            let oldest =
+                all.iter().min_by_key(|(_, it)| it.opened_ms).map(|(name, _)| name.clone());
             all.retain(|name, _| Some(name) != oldest.as_ref());
         }
         Ok(repository)

@@ -58,7 +58,9 @@ pub enum RepositoryError {
     )]
     DatedInFuture(String),
     /// No backup was complete at the requested time.
-    #[error("no backup was complete at {time}; the earliest time that can be restored is {earliest}")]
+    #[error(
+        "no backup was complete at {time}; the earliest time that can be restored is {earliest}"
+    )]
     NoBackupAt {
         /// The requested time, in RFC 3339.
         time: String,

@@ -43,7 +43,8 @@ pub fn format_time(unix_ms: u64) -> String {
 /// restore the wrong hour.
 pub fn parse_time(text: &str) -> Option<u64> {
     let (_date, time_of_day) = text.split_once(['T', 't', ' '])?;
-    let time: Timestamp = text.parse().ok().filter(|_| time_of_day.contains(['Z', 'z', '+', '-']))?;
+    let time: Timestamp =
+        text.parse().ok().filter(|_| time_of_day.contains(['Z', 'z', '+', '-']))?;
     let whole_ms = u64::try_from(time.seconds).ok()?.checked_mul(1000)?;
     whole_ms.checked_add(u64::try_from(time.nanos).ok()? / 1_000_000)
 }

@@ -37,7 +37,8 @@ impl BackupRepository {
         let files = self.store.list_versions("", is_summary_file)?;
         self.summaries.retain_listed(&files);
         let mut backups = BackupCatalog::new();
-        let mut names = Vec::from_iter(files.keys().filter_map(|file| Some(file.split_once('/')?.0)));
+        let mut names =
+            Vec::from_iter(files.keys().filter_map(|file| Some(file.split_once('/')?.0)));
         names.dedup();
         for name in names {
             let read = |file: &str| -> Result<_, ArchiveError> {
@@ -88,7 +89,8 @@ impl BackupRepository {
     /// A listing does not show this. Lifecycle rules select objects by their age and a minimum size,
     /// so they often archive the rows of a backup and leave its manifest readable.
     pub(crate) fn check_not_archived(&self, files: ObjectSizes) -> Result<(), ArchiveError> {
-        let largest = |files: ObjectSizes| Some(files.into_iter().max_by_key(|(_, bytes)| *bytes)?.0);
+        let largest =
+            |files: ObjectSizes| Some(files.into_iter().max_by_key(|(_, bytes)| *bytes)?.0);
         let file = match largest(files) {
             Some(bundle) if is_bundle_name(&bundle) => {
                 largest(self.store.list_matching(&format!("{bundle}/"), is_backup_file)?)
@@ -98,7 +100,10 @@ impl BackupRepository {
         file.map_or(Ok(()), |file| self.store.get_range(&file, 0..1).map(drop))
     }
 
-    pub(crate) fn read_document<T: DeserializeOwned>(&self, name: &str) -> Result<T, RepositoryError> {
+    pub(crate) fn read_document<T: DeserializeOwned>(
+        &self,
+        name: &str,
+    ) -> Result<T, RepositoryError> {
         decode_document(name, self.store.get(name, MAX_DOCUMENT_BYTES)?, &self.keys)
             .map_err(|cause| file_error(name, cause))
     }

@@ -83,7 +83,10 @@ pub fn plan_retention(backups: &BackupCatalog, policy: &RetentionPolicy<'_>) -> 
 
 /// Returns the backups that are retained for their own sake. `scheduled` is ordered by name, and
 /// therefore by time.
-fn retained_by_policy<'b>(scheduled: &[&'b Backup], policy: &RetentionPolicy<'_>) -> Vec<&'b Backup> {
+fn retained_by_policy<'b>(
+    scheduled: &[&'b Backup],
+    policy: &RetentionPolicy<'_>,
+) -> Vec<&'b Backup> {
     let all = || scheduled.iter().copied();
     let complete = || all().filter(|backup| backup.completed_ms.is_some());
     let mut retained = Vec::from_iter(complete().rev().take(policy.keep));
@@ -99,7 +102,8 @@ fn retained_by_policy<'b>(scheduled: &[&'b Backup], policy: &RetentionPolicy<'_>
     }
     // An incomplete backup may still be running, unless the schedule has completed a later one.
     let latest_ms = complete().map(|backup| backup.started_ms).max();
-    retained.extend(all().filter(|it| it.completed_ms.is_none() && Some(it.started_ms) >= latest_ms));
+    retained
+        .extend(all().filter(|it| it.completed_ms.is_none() && Some(it.started_ms) >= latest_ms));
     retained
 }
 
@@ -109,7 +113,8 @@ fn order_for_deletion(backups: &BackupCatalog, expired: &BTreeSet<&str>) -> Vec<
     for name in expired {
         dependents.entry(backups[*name].base.as_str()).and_modify(|count| *count += 1);
     }
-    let mut deletable = Vec::from_iter(expired.iter().copied().filter(|name| dependents[name] == 0));
+    let mut deletable =
+        Vec::from_iter(expired.iter().copied().filter(|name| dependents[name] == 0));
     deletable.sort_by_key(|name| Reverse(*name));
     let mut ordered = Vec::new();
     while let Some(name) = deletable.pop() {

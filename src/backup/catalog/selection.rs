@@ -71,7 +71,8 @@ pub fn select_backup<'b>(
     if let Some(at_ms) = query.at_ms {
         let mut unreadable = backups.values().rev().filter(|backup| {
             !backup.error_message.is_empty()
-                && known_cluster_id(backup).is_none_or(|id| id == cluster_id || id == query.cluster_id)
+                && known_cluster_id(backup)
+                    .is_none_or(|id| id == cluster_id || id == query.cluster_id)
         });
         if let Some(backup) = unreadable.find(|it| may_supersede(it, selected, query, at_ms)) {
             return Err(RepositoryError::UnreadableCandidate {
@@ -122,7 +123,8 @@ fn latest_complete_backup<'b>(
 pub fn latest_backup_by_keyspace<'b>(
     backups: impl IntoIterator<Item = &'b Backup>,
 ) -> BTreeMap<&'b str, &'b Backup> {
-    let mut oldest_first = Vec::from_iter(backups.into_iter().filter(|it| it.completed_ms.is_some()));
+    let mut oldest_first =
+        Vec::from_iter(backups.into_iter().filter(|it| it.completed_ms.is_some()));
     oldest_first.sort_by_key(|backup| backup.started_ms);
     let mut latest = BTreeMap::new();
     for backup in oldest_first {

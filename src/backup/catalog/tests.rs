@@ -226,7 +226,10 @@ fn incomplete_backup_keeps_its_base_until_a_later_one_completes() {
     entry(&mut all, 4).base = name_at(2);
     entry(&mut all, 4).completed_ms = None;
     assert!(plan(&all, 1, 0).expired.is_empty());
-    assert!(matches!(check_deletable(&all, &name_at(2)), Err(RepositoryError::HasDependent { .. })));
+    assert!(matches!(
+        check_deletable(&all, &name_at(2)),
+        Err(RepositoryError::HasDependent { .. })
+    ));
     all.extend(scheduled(6..7));
     assert_eq!(plan(&all, 1, 0).expired, [3, 4, 2].map(name_at));
 }
@@ -262,7 +265,9 @@ fn listing_notices_changed_files_and_learns_the_base_from_the_start_file() {
     assert_eq!(repository.list_backups().unwrap()["b"], summary);
     repository.store.put("b/manifest.json", b"{").unwrap();
     let listed = &repository.list_backups().unwrap()["b"];
-    assert!(listed.base == "a" && listed.completed_ms.is_none() && !listed.error_message.is_empty());
+    assert!(
+        listed.base == "a" && listed.completed_ms.is_none() && !listed.error_message.is_empty()
+    );
     assert!(repository.delete_backup("b").unwrap());
     assert!(repository.list_backups().unwrap().is_empty());
 }

@@ -18,7 +18,13 @@ fn manifest(name: &str, parts: &[(Option<u64>, u64)]) -> Manifest {
     manifest.summary.keyspaces = vec![keyspace.name.clone()];
     for (partition, &(since, through)) in (0..).zip(parts) {
         let keyspace = keyspace.name.clone();
-        manifest.parts.push(BackupPart { keyspace, partition, since, through, ..Default::default() });
+        manifest.parts.push(BackupPart {
+            keyspace,
+            partition,
+            since,
+            through,
+            ..Default::default()
+        });
     }
     manifest.keyspaces = vec![BackupKeyspace { keyspace, restoring_from: None }];
     manifest

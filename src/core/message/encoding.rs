@@ -120,6 +120,8 @@ codec_enum! { ReplicaRejection {
     32 => (ReplicaRejection::KeyNotFound);
     33 => (ReplicaRejection::BatchTooLarge);
     34 => (ReplicaRejection::PriorReadRequired);
+    35 => (ReplicaRejection::ReadOnly);
+    36 => (ReplicaRejection::Sealed);
 }}
 
 // Quorum keyspaces: reads, writes, scans and lists.
@@ -291,6 +293,7 @@ codec_enum! { ForwardRejection {
     11 => (ForwardRejection::DiskFull);
     12 => (ForwardRejection::QuotaExceeded);
     13 => (ForwardRejection::EvictionBehind);
+    14 => (ForwardRejection::Restricted(level)) level;
 } }
 
 codec_enum! { Consistency {

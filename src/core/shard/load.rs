@@ -120,6 +120,7 @@ impl LoadedElements {
         plant!(RestoredGarbageNotMarked, let has_record = false);
         let marker = has_record.then(|| (id.discard_marker_key(), Bytes::new()));
         let rows = self.rows.iter();
-        rows.map(move |(key, value)| (id.element_key(&[key.as_bytes()]), value.clone())).chain(marker)
+        rows.map(move |(key, value)| (id.element_key(&[key.as_bytes()]), value.clone()))
+            .chain(marker)
     }
 }

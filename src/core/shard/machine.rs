@@ -670,7 +670,9 @@ impl StateMachine {
     /// `time_ms` must not exceed the group's time at the entry that executes the request.
     pub fn check_session(&self, tag: SessionTag, time_ms: u64) -> Option<CommandReply> {
         let error = match self.sessions.check_command(tag) {
-            Ok(SessionDecision::Execute) if !self.applied.access.predates_opening(tag) => return None,
+            Ok(SessionDecision::Execute) if !self.applied.access.predates_opening(tag) => {
+                return None;
+            }
             Ok(SessionDecision::Duplicate(reply)) => return Some(reply),
             // The session is either new or forgotten. In the latter case, the command may be a
             // retry whose cached reply was discarded, so executing it is not safe.

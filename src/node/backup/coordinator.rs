@@ -8,8 +8,8 @@ pub(crate) mod availability;
 pub(crate) mod chain;
 pub(crate) mod create;
 mod cut;
-mod distribution;
 pub(crate) mod deletion;
+mod distribution;
 pub(crate) mod error;
 mod manifest_size;
 pub(crate) mod selection;
@@ -283,9 +283,7 @@ impl BackupCoordinator<'_> {
         tried: &BTreeSet<NodeId>,
     ) -> Option<NodeId> {
         let (nodes, leader) = match candidates {
-            CandidateNodes::Owners(partition_key) => {
-                self.owners_and_leader(*partition_key)
-            }
+            CandidateNodes::Owners(partition_key) => self.owners_and_leader(*partition_key),
             CandidateNodes::Holders(nodes) => (nodes.clone(), None),
         };
         let mut in_flight = self.in_flight.lock();
@@ -295,10 +293,7 @@ impl BackupCoordinator<'_> {
     }
 
     /// Returns the current owners of a partition and, in a strong keyspace, its leader.
-    fn owners_and_leader(
-        &self,
-        partition_key: KeyspacePartition,
-    ) -> (Vec<NodeId>, Option<NodeId>) {
+    fn owners_and_leader(&self, partition_key: KeyspacePartition) -> (Vec<NodeId>, Option<NodeId>) {
         let (keyspace, partition) = partition_key;
         if let Some(placement) = self.worker.ownership.topology.load().placement(keyspace) {
             return (placement.ring_for_reads(partition).primaries(partition).to_vec(), None);

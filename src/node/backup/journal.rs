@@ -148,7 +148,8 @@ impl JournalReader {
         rate: &PacedRateLimiter,
     ) -> BTreeSet<PartitionId> {
         let _permit = self.permit.acquire().await;
-        let cached = self.cache.lock().iter().find(|it| it.range == range).map(RangeKeys::unchanged);
+        let cached =
+            self.cache.lock().iter().find(|it| it.range == range).map(RangeKeys::unchanged);
         if let Some(unchanged) = cached {
             return unchanged;
         }

@@ -216,7 +216,9 @@ impl BackupWorker {
         match job {
             BackupJob::CheckVersion => Ok(to_json(())),
             BackupJob::WriteParts { options, parts } => {
-                Box::pin(parts::write_parts(self, &destination, &options, &parts)).await.map(to_json)
+                Box::pin(parts::write_parts(self, &destination, &options, &parts))
+                    .await
+                    .map(to_json)
             }
             BackupJob::SalvageGeneration => {
                 Ok(to_json(self.ownership.replica.identity.salvage_generation()))
@@ -230,7 +232,9 @@ impl BackupWorker {
             BackupJob::UnchangedPartitions { range, first } => {
                 Ok(to_json(self.journal.unchanged_partitions(range, first, &self.rate).await))
             }
-            BackupJob::Fill(job) => Box::pin(self.run_fill_job(&destination, job)).await.map(to_json),
+            BackupJob::Fill(job) => {
+                Box::pin(self.run_fill_job(&destination, job)).await.map(to_json)
+            }
             BackupJob::Files(BackupFileJob::VerifyChain(part)) => {
                 let _permit = self.permits.acquire().await;
                 let _chunk = self.reserve_largest_chunk(&part).await;
@@ -278,7 +282,10 @@ impl BackupWorker {
     }
 
     /// Runs a request, retrying it for up to [`RETRY_TIMEOUT`] unless a retry cannot succeed.
-    pub(crate) async fn with_retries<T, F>(&self, request: impl Fn() -> F) -> Result<T, BackupJobError>
+    pub(crate) async fn with_retries<T, F>(
+        &self,
+        request: impl Fn() -> F,
+    ) -> Result<T, BackupJobError>
     where
         F: Future<Output = Result<T, RequestError>>,
     {

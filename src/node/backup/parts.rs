@@ -25,8 +25,8 @@ use serde::{Deserialize, Serialize};
 
 use self::owners::OwnerSurvey;
 use self::quorum::QuorumCopy;
-pub(crate) use self::shard::{OpenCopy, read_copied_page, wait_for_leader_change};
 use self::shard::ShardCopy;
+pub(crate) use self::shard::{OpenCopy, read_copied_page, wait_for_leader_change};
 use self::writer::{PartWriter, TaskWriter};
 use crate::backup::error::TaskFailure;
 use crate::backup::{BackupFileJob, BackupJobError, BackupWorker};

@@ -88,7 +88,7 @@ impl KeyspaceQuotas {
             let tracked = TrackedKeyspace {
                 quota,
                 shards: keyspace.shards.unwrap_or(0),
-                is_restoring: state.backups().is_restoring(keyspace.id),
+                is_restoring: !keyspace.is_visible() || state.backups().is_restoring(keyspace.id),
                 counters: previous.remove(&keyspace.id).map(|it| it.counters).unwrap_or_default(),
             };
             by_keyspace.insert(keyspace.id, tracked);

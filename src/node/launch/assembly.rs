@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::backup::journal::JournalReader;
-use crate::backup::{BackupWorker, MAX_CONCURRENT_PARTS};
+use crate::backup::{BackupWorker, MAX_CONCURRENT_PACKS, MAX_CONCURRENT_PARTS};
 use crate::config::Config;
 use crate::context::identity::StartMode;
 use crate::context::pacing::PacedRateLimiter;
@@ -180,7 +180,6 @@ fn build_cluster_components(
     let procedures = Arc::new(ProcedureClient::new(&groups.client, &local.clock));
     let backups = BackupWorker {
         verifier: Arc::clone(&verifier),
-        procedures: Arc::clone(&procedures),
         ownership: Arc::clone(&ownership),
         coordinator: build_coordinator(node, &calls, &ownership, &handoff),
         lists: Arc::new(ListService::new(&ownership, &calls)),
@@ -189,10 +188,11 @@ fn build_cluster_components(
         rate: copy_rate(),
         config: Config::clone(&node.config),
         permits: Semaphore::new(MAX_CONCURRENT_PARTS),
-        skip_permit: Semaphore::new(1),
+        pack_permits: Semaphore::new(MAX_CONCURRENT_PACKS),
         open_copies: Arc::default(),
         calls: Arc::clone(&calls),
-        members: Arc::clone(&members),
+        repositories: Arc::default(),
+        sizes: Arc::clone(&node.reports.sizes),
         journal: JournalReader::new(&ownership, node.config.memory),
     };
     ClusterComponents {
@@ -301,6 +301,7 @@ fn build_coordinator(
         selector: Mutex::new(ReplicaSelector::new(ownership.local_id)),
         contended_puts: AtomicU32::new(0),
         missed_writes: Mutex::default(),
+        skipped_by_fills: Mutex::default(),
         suspect_forwarders: Mutex::default(),
         deadlines: DeadlineTimer::new(),
         writes: PendingOperations::new(local.env.random()),

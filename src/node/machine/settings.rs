@@ -19,7 +19,8 @@ impl ShardSettings {
     /// Returns the settings of `keyspace`, or `None` if it has never had any but the default.
     pub(crate) fn of(keyspace: &Keyspace) -> Option<ShardSettings> {
         let needs_opening = keyspace.fill().is_some() || keyspace.swapped_in.is_some();
-        let settings = ShardSettings { feed: keyspace.feed, access: keyspace.access, needs_opening };
+        let settings =
+            ShardSettings { feed: keyspace.feed, access: keyspace.access, needs_opening };
         (settings != ShardSettings::default()).then_some(settings)
     }
 

@@ -172,5 +172,6 @@ fn options_of_write(key_request: &KeyRequest<'_>, write: &BatchWrite) -> Request
 }
 
 fn to_write_rows(rows: impl IntoIterator<Item = Row>) -> Result<WriteRows, RequestError> {
-    WriteRows::from_rows(rows).ok_or_else(|| RequestError::invalid_field("writes", "must not be empty"))
+    WriteRows::from_rows(rows)
+        .ok_or_else(|| RequestError::invalid_field("writes", "must not be empty"))
 }

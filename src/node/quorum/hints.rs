@@ -183,7 +183,8 @@ impl HintedHandoff {
         }
         let wall_ms = self.ownership.replica.clock.corrected_wall_ms();
         self.ownership.topology.with_current(|topology| {
-            let allowed = topology.check_access_level(rows.first.keyspace, AccessKind::Write, epoch);
+            let allowed =
+                topology.check_access_level(rows.first.keyspace, AccessKind::Write, epoch);
             allowed.map(|()| self.log.append(queue, rows, wall_ms))
         })?;
         self.on_hint_appended(queue);

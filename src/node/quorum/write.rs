@@ -26,8 +26,8 @@ use coterie_core::quorum::write::{
 };
 use coterie_core::time::ttl::expiry_from_ttl;
 use coterie_core::types::{
-    Epoch, Key, KeyspaceId, Moment, NodeId, PartitionId, ReplicaList, RowData, Timestamp,
-    Version, WriteRows,
+    Epoch, Key, KeyspaceId, Moment, NodeId, PartitionId, ReplicaList, RowData, Timestamp, Version,
+    WriteRows,
 };
 use coterie_core::version::dvv::Context;
 use coterie_net::transport::SendError;

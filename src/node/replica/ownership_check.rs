@@ -175,7 +175,8 @@ impl OwnershipCheckedReplica {
             record: RowData::new(Version::NONE, None),
         }));
         self.topology.with_current(|topology| {
-            let rows = rows.filter(|rows| rows.has_valid_keys(|key| topology.ring.partition_of(key)));
+            let rows =
+                rows.filter(|rows| rows.has_valid_keys(|key| topology.ring.partition_of(key)));
             let rows = rows.ok_or(RejectReason::Rejected(ReplicaRejection::Corrupt))?;
             topology.check_access_level(keyspace, AccessKind::Write, epoch)?;
             topology.check_can_serve_request(

@@ -110,6 +110,13 @@ impl LocalNode {
         reserve.saturating_add(for_engine).saturating_add(self.margin_bytes())
     }
 
+    /// Estimates how much can be stored before this node rejects writes, apart from spare data.
+    pub(crate) fn bytes_available_for_rows(&self) -> u64 {
+        let free = self.files.free_bytes().unwrap_or(u64::MAX);
+        let usable = free.saturating_add(self.store.engine_stats().reusable_bytes);
+        usable.saturating_sub(self.disk_reserve_bytes())
+    }
+
     /// Returns how much space spare data must give up.
     pub(crate) fn missing_bytes(&self) -> u64 {
         self.files.free_bytes().map_or(0, |free| self.min_free_bytes().saturating_sub(free))

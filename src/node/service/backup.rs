@@ -31,8 +31,8 @@ use parking_lot::Mutex;
 
 use crate::backup::BackupFileJob;
 use crate::backup::coordinator::BackupCoordinator;
-use crate::backup::coordinator::deletion::delete_backup;
 use crate::backup::coordinator::create::write_backup;
+use crate::backup::coordinator::deletion::delete_backup;
 use crate::backup::coordinator::error::BackupError;
 use crate::overview::events::{EventLog, Severity, new_event};
 use crate::replica::LocalNode;

@@ -86,7 +86,7 @@ pub struct BroadcastService {
 
 impl BroadcastService {
     pub(super) fn new(requests: &RequestService, tasks: &Arc<NodeTasks>) -> Self {
-        let RequestService { config, local, cluster, access, audit } = requests;
+        let RequestService { config, local, cluster, access, audit, .. } = requests;
         let limits = &config.limits;
         let max_bytes = limits.effective_max_pending_bytes() / 2;
         let metrics = Arc::clone(&local.metrics);

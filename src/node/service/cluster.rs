@@ -402,7 +402,8 @@ impl ClusterService {
     /// name. Returns `None` for a quorum keyspace.
     pub fn leader_for_key(&self, keyspace: &str, key: &Key) -> Option<NodeId> {
         let state = self.system_state()?;
-        let group = state.keyspace_named(keyspace).filter(|it| it.is_visible())?.group_for_key(key)?;
+        let group =
+            state.keyspace_named(keyspace).filter(|it| it.is_visible())?.group_for_key(key)?;
         self.attached()?.groups.gateway.known_leader_of(group)
     }
 

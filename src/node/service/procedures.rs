@@ -28,6 +28,9 @@ pub struct ProcedureCall {
     pub procedure: ProcedureId,
     /// The shard whose leader executes it. See [`KeyspaceLayout::shard_of`].
     pub shard: PartitionId,
+    /// The [keyspace](KeyspaceLayout::id) whose layout has determined `shard`. If another one has
+    /// taken its name, the call fails with [`RequestError::KeyspaceRestoring`].
+    pub routed_in: Option<KeyspaceId>,
     /// The input, in the procedure's own format.
     pub input: Bytes,
     /// What the call may do.
@@ -175,6 +178,10 @@ pub(super) async fn call_leader(
 
 /// Returns the Raft group that executes a call.
 fn group_of(call: &ProcedureCall, admitted: &Admitted<'_>) -> Result<GroupId, RequestError> {
+    if call.routed_in.is_some_and(|id| id != admitted.keyspace.keyspace_id()) {
+        let name = admitted.options().keyspace_name().to_owned();
+        return Err(RequestError::KeyspaceRestoring { name });
+    }
     admitted.require_strong("this command")?;
     let layout = KeyspaceLayout::new(&admitted.keyspace);
     if u32::from(call.shard.0) >= layout.shard_count() {

@@ -95,5 +95,12 @@ fn upgrade_blockers(
     });
     let mut blockers: Vec<String> = blockers.collect();
     blockers.sort_unstable();
+    blockers.extend(state.unsettled_restores().map(|keyspace| {
+        let remedy = match state.backups().is_restoring(keyspace.id) {
+            true => "unfinished; drop it with --purge, or run `coterie restore --abort`",
+            false => "anti-entropy has not confirmed that all owners have its rows",
+        };
+        format!("the restore of keyspace {} ({remedy})", keyspace.name)
+    }));
     blockers
 }

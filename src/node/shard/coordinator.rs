@@ -259,7 +259,8 @@ impl StrongKeyspaceCoordinator<'_> {
         if spans_shards {
             check_cross_shard_key_count(&operations)?;
         }
-        let needs_default_ttl = operations.iter().any(|operation| operation.action.may_create_key());
+        let needs_default_ttl =
+            operations.iter().any(|operation| operation.action.may_create_key());
         let mut command = self.build_write_command(operations, session);
         command.default_ttl_ms = self.keyspace.default_ttl_ms.filter(|_| needs_default_ttl);
         command.max_result_bytes = self.result_limit(&command, options);

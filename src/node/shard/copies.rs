@@ -87,7 +87,15 @@ impl KeyspaceCopies {
         let machine = machine_of(host, group).ok_or(ForwardRejection::NotReplica)?;
         machine.verification_mut().start_copy(id, changed);
         self.trackers.insert(id, KeyspaceCopyTracker { group, term, was_complete: false, task });
-        Ok(KeyspaceCopyHandle { group, id, watermark, revision, stored_revision, loss_id, leadership })
+        Ok(KeyspaceCopyHandle {
+            group,
+            id,
+            watermark,
+            revision,
+            stored_revision,
+            loss_id,
+            leadership,
+        })
     }
 
     /// Adds a page that the task has read to the digest of its copy.

@@ -259,7 +259,8 @@ impl GroupHost {
 
     /// Calls [`GroupHost::propose_settings`] for every group, including those without requests.
     fn propose_all_settings(&mut self) {
-        let has_settings = |group: &GroupReplica| self.shard_settings.contains_key(&group.id.keyspace);
+        let has_settings =
+            |group: &GroupReplica| self.shard_settings.contains_key(&group.id.keyspace);
         for id in self.group_ids_matching(has_settings) {
             self.propose_settings(id);
         }

@@ -41,10 +41,11 @@ fn watch_of_either_mode_is_lost_after_a_swap_and_ends_with_a_drop() {
         let watch = || grpc.block_on(grpc.kv().watch(request.clone()));
         let mut stream = wait_for("the watch starts", WAIT_TIMEOUT, watch).into_inner();
         run(node, "keyspace drop orders --yes");
-        let ended = wait_for("the watch ends", WAIT_TIMEOUT, || match grpc.block_on(stream.message()) {
-            Ok(message) => Err(message),
-            Err(status) => Ok(status),
-        });
+        let ended =
+            wait_for("the watch ends", WAIT_TIMEOUT, || match grpc.block_on(stream.message()) {
+                Ok(message) => Err(message),
+                Err(status) => Ok(status),
+            });
         assert_eq!(ended.code(), tonic::Code::NotFound, "{mode}: {ended:?}");
     }
 }
@@ -74,7 +75,12 @@ fn keyspace_from_the_trash_has_higher_versions_than_the_one_that_it_replaces() {
     assert!(versions.is_sorted_by(|a, b| a < b), "{versions:?}");
     let put_if = |version: &str| {
         let condition = format!("\"{version}\"");
-        node.http_request("PUT", "/v1/kv/orders/k", &[("if-match", &condition)], b"newest")
+        node.http_request(
+            "PUT",
+            "/v1/kv/orders/k",
+            &[("if-match", &condition)],
+            br#"{"value":"v"}"#,
+        )
     };
     put_if(&versions[0]).expect_status(412);
     put_if(&versions[3]).expect_status(200);
@@ -88,6 +94,6 @@ fn value_above_the_current_size_limit_is_restored() {
     original.nodes[0].put("/v1/kv/orders/k", &value).expect_status(200);
     let path = back_up(&original, "backups");
     let cluster = Cluster::start_with(1, &["--partitions=1", "--max-value-size=1KiB"]);
-    run(&cluster.nodes[0], &format!("restore {path}"));
+    run(&cluster.nodes[0], &format!("restore {path} -k orders"));
     assert!(cluster.nodes[0].get("/v1/kv/orders/k").expect_status(200).json()["value"] == value);
 }

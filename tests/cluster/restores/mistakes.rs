@@ -136,7 +136,8 @@ fn node_that_missed_a_restore_of_old_records_changes_them_once_it_is_ready() {
         cluster.nodes[2].kill();
         cluster.wait_for_member_state(0, 2, "down");
         let [node, _, returning] = &mut cluster.nodes[..] else { unreachable!("three nodes") };
-        let error = interface.restore(node, &path, "users", &["--replace"]).expect_err("n3 is down");
+        let error =
+            interface.restore(node, &path, "users", &["--replace"]).expect_err("n3 is down");
         assert!(error.contains("--force"), "{error}");
         interface.restore(node, &path, "users", &["--replace", "--force"]).expect("a quorum is up");
         returning.start();
@@ -145,16 +146,27 @@ fn node_that_missed_a_restore_of_old_records_changes_them_once_it_is_ready() {
             let key = format!("k{number}");
             let url = format!("/v1/kv/users/{key}");
             match (interface, number % 3) {
-                (Interface::Cli, 0) => drop(run_expecting_success(returning, &format!("delete {key} -k users"))),
-                (Interface::Cli, 1) => drop(run_expecting_success(returning, &format!("update {key} --remove a -k users"))),
-                (Interface::Cli, _) => drop(run_expecting_success(returning, &format!("expire {key} 1s -k users"))),
+                (Interface::Cli, 0) => {
+                    drop(run_expecting_success(returning, &format!("delete {key} -k users")))
+                }
+                (Interface::Cli, 1) => drop(run_expecting_success(
+                    returning,
+                    &format!("update {key} --remove a -k users"),
+                )),
+                (Interface::Cli, _) => {
+                    drop(run_expecting_success(returning, &format!("expire {key} 1s -k users")))
+                }
                 (Interface::Api, 0) => drop(returning.delete(&url).expect_status(200)),
                 (Interface::Api, 1) => {
                     let body = br#"{"operations":[{"field":"a","remove":true}]}"#;
-                    returning.http_request("POST", &format!("{url}?op=update"), &[], body).expect_status(200);
+                    returning
+                        .http_request("POST", &format!("{url}?op=update"), &[], body)
+                        .expect_status(200);
                 }
                 (Interface::Api, _) => {
-                    returning.http_request("POST", &format!("{url}?op=expire&ttl=1s"), &[], b"").expect_status(200);
+                    returning
+                        .http_request("POST", &format!("{url}?op=expire&ttl=1s"), &[], b"")
+                        .expect_status(200);
                 }
             }
         }

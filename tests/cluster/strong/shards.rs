@@ -270,11 +270,14 @@ fn restore_can_change_the_number_of_shards() {
         }
     }
 
-    // An existing keyspace keeps its shards.
+    // An existing keyspace keeps its shards, unless others are requested.
     let overwrite = format!("{restore} --into one --overwrite");
-    run_expecting_failure(node, &format!("{overwrite} --shards 8"), "exists with 1 shards");
     run_expecting_success(node, &overwrite);
     assert_eq!(run_for_json(node, "keyspace list one")["shards"], 1);
+    let values = export_values(node, "one");
+    run_expecting_success(node, &format!("{overwrite} --shards 8"));
+    assert_eq!(run_for_json(node, "keyspace list one")["shards"], 8);
+    assert_eq!(export_values(node, "one"), values);
     run_expecting_failure(node, &format!("{restore} --into odd --shards 3"), "power of two");
 
     // The base of this backup has more shards, which belong to the dropped keyspace.

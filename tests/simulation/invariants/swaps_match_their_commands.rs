@@ -203,7 +203,8 @@ impl Round {
         let mut endings: Option<Vec<Ending<Bounds>>> = None;
         let mut fewest_unexplained = Vec::from_iter(keys.clone());
         for moment in moments {
-            let replayed = Vec::from_iter(keys.clone().map(|it| self.replay(it, replacement, moment)));
+            let replayed =
+                Vec::from_iter(keys.clone().map(|it| self.replay(it, replacement, moment)));
             let unexplained = Vec::from_iter(keys.clone().filter(|key| replayed[*key].is_none()));
             if unexplained.is_empty() {
                 let found = Vec::from_iter(replayed.into_iter().flatten());

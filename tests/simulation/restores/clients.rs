@@ -240,7 +240,8 @@ impl Clients {
     ) -> Response {
         let client = ClientId(self.rng.borrow_mut().next());
         let started_ms = self.session_start_ms.take().unwrap_or(self.cluster.true_wall_ms());
-        let session = SessionTag { client, started_ms, sequence: 1, acknowledged: 0, request: None };
+        let session =
+            SessionTag { client, started_ms, sequence: 1, acknowledged: 0, request: None };
         let options = RequestOptions { session: Some(session), ..options };
         let mut may_be_applied = false;
         loop {
@@ -309,8 +310,9 @@ fn operation(key: usize, kind: KeyKind, effect: Effect) -> Operation {
         Operation::Transact(keys.map(|key| (key, action.clone())).into())
     };
     let update_set = |update| Operation::UpdateSet { update, ttl: None };
-    let update_field = |item, action| {
-        Operation::Update { operations: vec![FieldOperation { field: name(item), action }], ttl: None }
+    let update_field = |item, action| Operation::Update {
+        operations: vec![FieldOperation { field: name(item), action }],
+        ttl: None,
     };
     match (kind, effect) {
         (KeyKind::Pair, Effect::Read(_)) => on_both(Action::Read),
@@ -330,7 +332,9 @@ fn operation(key: usize, kind: KeyKind, effect: Effect) -> Operation {
         }
         (KeyKind::Fields, Effect::Add(item)) => update_field(item, FieldAction::Set("v".into())),
         (_, Effect::Remove(item)) => update_field(item, FieldAction::Remove),
-        (_, Effect::Add(item) | Effect::Put(item)) => Operation::Put { value: name(item), ttl: None },
+        (_, Effect::Add(item) | Effect::Put(item)) => {
+            Operation::Put { value: name(item), ttl: None }
+        }
     }
 }
 

@@ -127,6 +127,9 @@ impl Run<'_> {
             cluster.scheduler.sleep(COMMAND_START).await;
             let started = clients.tick();
             let is_done = operator.perform(plan, &source.name, coordinator, &before).await;
+            if !is_done {
+                operator.finish_command(&before).await;
+            }
             let ended = clients.tick();
             cluster.scheduler.sleep(AFTERMATH).await;
             period.replace(Some(started..ended));
@@ -155,13 +158,15 @@ impl Run<'_> {
         let merges = scenario.keyspace.merge.is_crdt();
         let round = Round { merges, initial: self.contents.clone(), calls: clients.take_calls() };
         if plan.command == Command::BackUp {
-            self.backups.push(SavedCopy { contents: round.contents_during(&period), ..source.clone() });
+            self.backups
+                .push(SavedCopy { contents: round.contents_during(&period), ..source.clone() });
         }
         let Some((promise, trashed)) = promise.zip(trashed.first()) else {
             self.contents = round.check(None).map_err(violation)?.current;
             return Ok(());
         };
-        let (name, trashed) = operator.inspect_trash(trashed, async |it| clients.audit(it).await).await;
+        let (name, trashed) =
+            operator.inspect_trash(trashed, async |it| clients.audit(it).await).await;
         let replacement = Replacement { promise, source: source.contents, period, trashed };
         let ending = round.check(Some(&replacement)).map_err(violation)?;
         self.contents = ending.current;
@@ -184,6 +189,7 @@ impl Run<'_> {
             }
         };
         let newest = copies.len() - 1;
-        copies[if self.rng.chance(600) { newest } else { self.rng.random_index(newest + 1) }].clone()
+        copies[if self.rng.chance(600) { newest } else { self.rng.random_index(newest + 1) }]
+            .clone()
     }
 }

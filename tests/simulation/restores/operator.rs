@@ -77,7 +77,8 @@ impl Operator {
         let KeyspaceKind { name, mode, merge } = self.keyspace;
         if mode == Mode::Strong {
             let mut rng = self.rng.borrow().fork("creation");
-            let spec = KeyspaceSpec { name, shards: Some(rng.pick(&SHARD_COUNTS)), factor: Some(3) };
+            let spec =
+                KeyspaceSpec { name, shards: Some(rng.pick(&SHARD_COUNTS)), factor: Some(3) };
             create_keyspaces(&self.cluster, &[spec], &mut rng).await;
         } else if name != DEFAULT_KEYSPACE_NAME {
             create_keyspace_with_merge_strategy(&self.cluster, name, merge, HEAL_TIMEOUT).await;
@@ -122,9 +123,11 @@ impl Operator {
             Command::DropAndUndrop => {
                 node.backups.undrop_keyspace(name, None, false, plan.is_forced).await.map(drop)
             }
-            Command::UndropAndReplace => {
-                node.backups.undrop_keyspace(source, Some(name), true, plan.is_forced).await.map(drop)
-            }
+            Command::UndropAndReplace => node
+                .backups
+                .undrop_keyspace(source, Some(name), true, plan.is_forced)
+                .await
+                .map(drop),
             _ => {
                 let request = if plan.command == Command::BackUp { &create } else { &restore };
                 let request = BackupRequest { is_retry: is_retry.replace(true), ..request.clone() };
@@ -194,7 +197,8 @@ impl Operator {
         let name = self.keyspace.name;
         let mut after = self.await_agreement().await;
         while after.current.is_none() {
-            let undrop = async |node: &Node| node.backups.undrop_keyspace(name, None, false, false).await;
+            let undrop =
+                async |node: &Node| node.backups.undrop_keyspace(name, None, false, false).await;
             self.attempt("undrop", undrop).await;
             self.cluster.scheduler.sleep(POLL_INTERVAL).await;
             after = self.await_agreement().await;
@@ -214,8 +218,9 @@ impl Operator {
         let id = id.expect("all nodes know the keyspace");
         // A name that was used before could still lead to another keyspace.
         let name = format!("{INSPECTED}{}", self.rng.borrow_mut().next() % 1_000_000);
-        let undrop =
-            async |node: &Node| node.backups.undrop_keyspace(trashed, Some(&name), false, false).await;
+        let undrop = async |node: &Node| {
+            node.backups.undrop_keyspace(trashed, Some(&name), false, false).await
+        };
         let is_named = || self.states().iter().any(|state| state.keyspace_named(&name).is_some());
         self.request("undrop", undrop, is_named).await;
         let found = read(&name).await;

@@ -163,7 +163,10 @@ impl Scenario {
             late_joiners,
             replication: Replication::with_majority_quorums(3),
             partitions: rng.pick(&[1, 2, 4]),
-            groups: GroupOptions { sessions: SessionPolicy::DEFAULT, ..random_group_options(&mut rng) },
+            groups: GroupOptions {
+                sessions: SessionPolicy::DEFAULT,
+                ..random_group_options(&mut rng)
+            },
             wal_segment_bytes: 128 << 10,
             repair_mode: rng.pick(&[RepairMode::Reaping, RepairMode::ReapingWithExpiringHints]),
             geography: Geography::NONE,

@@ -93,7 +93,8 @@ impl AwsSettings {
                 return Err(DestinationError::UnknownProfile { profile: name });
             }
             // An access key next to a role is only the means to assume that role.
-            credentials = read_credentials(in_profile).filter(|_| !profile.contains_key("role_arn"));
+            credentials =
+                read_credentials(in_profile).filter(|_| !profile.contains_key("role_arn"));
         }
         if credentials.is_none() {
             if let Some(setting) = unsupported_setting(&profile) {
@@ -104,8 +105,9 @@ impl AwsSettings {
         }
         let region = first(["AWS_REGION", "AWS_DEFAULT_REGION"], "region");
         let role = ROLE_VARIABLES.into_iter().filter_map(|(name, key)| Some((key, lookup(name)?)));
-        let web_identity =
-            WEB_IDENTITY_SETTINGS.into_iter().filter_map(|(name, key)| Some((key, in_profile(name)?)));
+        let web_identity = WEB_IDENTITY_SETTINGS
+            .into_iter()
+            .filter_map(|(name, key)| Some((key, in_profile(name)?)));
         Ok(AwsSettings {
             profile: name,
             credentials,

@@ -275,7 +275,10 @@ fn external_account_of_google_is_rejected() {
     ];
     let policy = RequestPolicy::default();
     let error = BucketStore::open(Service::Gcs, "backups", fake_environment(&vars), policy).err();
-    assert!(matches!(error, Some(DestinationError::UnsupportedGoogleCredentials { .. })), "{error:?}");
+    assert!(
+        matches!(error, Some(DestinationError::UnsupportedGoogleCredentials { .. })),
+        "{error:?}"
+    );
 }
 
 #[test]

@@ -91,7 +91,8 @@ impl ScheduleChange {
         let changed = self.apply_to(Some(current));
         let limit = MAX_IMPLICIT_FULL_BACKUPS.max(current.full_backups_in_period());
         let suitable = changed.default_full_every();
-        let is_excessive = changed.full_backups_in_period() > limit && changed.full_every < suitable;
+        let is_excessive =
+            changed.full_backups_in_period() > limit && changed.full_every < suitable;
         (self.full_every.is_none() && is_excessive).then_some(suitable)
     }
 
@@ -131,7 +132,12 @@ impl BackupState {
             "would retain more than {MAX_BACKUPS_IN_PERIOD} backups; shorten it, and keep older \
              backups with a less frequent schedule for another destination"
         );
-        ensure(keep_for_ms / interval_ms <= MAX_BACKUPS_IN_PERIOD, "keep_for_ms", keep_for_ms, reason)?;
+        ensure(
+            keep_for_ms / interval_ms <= MAX_BACKUPS_IN_PERIOD,
+            "keep_for_ms",
+            keep_for_ms,
+            reason,
+        )?;
         ensure(full_every > 0, "full_every", full_every, "must be at least 1")?;
         let length = destination.len();
         let reason = format!("must be at most {MAX_DESTINATION_BYTES} bytes");

@@ -72,7 +72,10 @@ impl<'a> NodeCounts<'a> {
     fn shortages_of(&self, keyspace: &Keyspace) -> Vec<ReplicaShortage> {
         let shortage = |region: Option<&str>, replicas: u32, nodes: u32| {
             (nodes < replicas).then(|| ReplicaShortage {
-                keyspace: keyspace.fill().map_or(&*keyspace.name, |_| keyspace.public_name()).to_owned(),
+                keyspace: keyspace
+                    .fill()
+                    .map_or(&*keyspace.name, |_| keyspace.public_name())
+                    .to_owned(),
                 region: region.map(str::to_owned),
                 replicas,
                 nodes,

@@ -26,8 +26,7 @@ use crate::cluster::system::settings::ClusterSettings;
 use crate::raft::membership::TargetMembership;
 use crate::ring::{MAX_PARTITIONS, Partitioning, RingMember};
 use crate::types::{
-    ClusterId, Epoch, GroupId, Incarnation, KeyspaceId, LogIndex, NodeId,
-    PartitionId, ReplicaId,
+    ClusterId, Epoch, GroupId, Incarnation, KeyspaceId, LogIndex, NodeId, PartitionId, ReplicaId,
 };
 
 /// The version of the state encoding that this binary reads and writes.

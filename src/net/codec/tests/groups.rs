@@ -268,7 +268,9 @@ fn forward_rejection_strategy() -> impl Strategy<Value = ForwardRejection> {
         Just(ForwardRejection::DiskFull),
         Just(ForwardRejection::QuotaExceeded),
         Just(ForwardRejection::EvictionBehind),
-        Just(ForwardRejection::Restricted(coterie_core::cluster::system::lifecycle::Access::Sealed)),
+        Just(ForwardRejection::Restricted(
+            coterie_core::cluster::system::lifecycle::Access::Sealed
+        )),
         Just(ForwardRejection::NotServing),
     ]
 }

@@ -32,15 +32,12 @@ pub(crate) fn check_read_quorums_available<'k>(
                 return Err(BackupError::HandoverPending(keyspace.name.clone()));
             }
             let ring = placement.ring_for_reads(partition);
-            let replica = |node: &NodeId| PrimaryReplica {
-                node: *node,
-                reachable: members.contains(node),
-            };
+            let replica =
+                |node: &NodeId| PrimaryReplica { node: *node, reachable: members.contains(node) };
             let owners: Vec<_> = ring.primaries(partition).iter().map(replica).collect();
             let up = ReplicaSet::matching(&owners, |owner| owner.reachable);
             let quorums = rule.quorums(ring, partition, &owners, OwnerRole::Authoritative);
-            if let Some(quorum) = quorums.iter().flatten().find(|quorum| !quorum.is_met_by(up))
-            {
+            if let Some(quorum) = quorums.iter().flatten().find(|quorum| !quorum.is_met_by(up)) {
                 let region_of = |node| topology.region_of(node);
                 let regions = level.map(|level| regions_below_level(level, &owners, region_of));
                 if let Some(regions) = regions.filter(|regions| !regions.is_empty()) {

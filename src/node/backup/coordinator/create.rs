@@ -122,7 +122,10 @@ impl BackupCreator<'_> {
         started.member_generations =
             state.members().iter().map(|(node, entry)| (*node, entry.member.revision)).collect();
         ManifestSize::new(state, &started).check(state)?;
-        check_read_quorums_available(self.coordinator, started.keyspaces.iter().map(|it| &it.keyspace))?;
+        check_read_quorums_available(
+            self.coordinator,
+            started.keyspaces.iter().map(|it| &it.keyspace),
+        )?;
         let base = match request.incremental {
             true => self.choose_base(&started.summary).await?,
             false => None,
@@ -262,9 +265,11 @@ impl BackupCreator<'_> {
         self.follow_names(&state, &mut manifest);
         let mut pending = manifest.keyspaces.clone();
         for _ in 0..=MAX_REPLACEMENTS {
-            let mut parts = self.write_parts(&state, &manifest, &pending, &mut base, &options).await?;
+            let mut parts =
+                self.write_parts(&state, &manifest, &pending, &mut base, &options).await?;
             for BackupKeyspace { keyspace, .. } in &pending {
-                let cut = extend_to_consistent_cut(self.coordinator, &options, keyspace, &mut parts);
+                let cut =
+                    extend_to_consistent_cut(self.coordinator, &options, keyspace, &mut parts);
                 if let Err(error) = Box::pin(cut).await {
                     let latest = self.coordinator.worker.fetch_system_state().await?;
                     if latest.visible_keyspace(keyspace.id).is_some() {
@@ -335,7 +340,8 @@ impl BackupCreator<'_> {
             let mut existing = self.read_existing_parts(state, keyspaces).await?;
             let mut parts = Vec::new();
             requests.retain(|request| {
-                let Some(part) = existing.remove(&(request.location.0, request.location.1.0)) else {
+                let Some(part) = existing.remove(&(request.location.0, request.location.1.0))
+                else {
                     return true;
                 };
                 // Another coordinator may have built this part on a newer base than ours. Reusing
@@ -452,7 +458,8 @@ impl BackupCreator<'_> {
     /// Reports why partitions of quorum keyspaces were copied in full, although `base` has their
     /// keyspace.
     fn note_full_copies(&self, base: &Manifest, parts: &[BackupPart], is_salvaged: bool) {
-        let in_base: BTreeSet<&String> = quorum_keyspaces(&base.keyspaces).map(|it| &it.name).collect();
+        let in_base: BTreeSet<&String> =
+            quorum_keyspaces(&base.keyspaces).map(|it| &it.name).collect();
         // A part has no reason of its own if its request had no base.
         let without_base =
             if is_salvaged { FullCopyReason::Salvaged } else { FullCopyReason::OtherHistory };
@@ -473,7 +480,8 @@ impl BackupCreator<'_> {
         if base.parts.is_empty() {
             return Ok(false);
         }
-        let (reported, _failure) = self.coordinator.collect_results::<u64>(&BackupJob::SalvageGeneration).await;
+        let (reported, _failure) =
+            self.coordinator.collect_results::<u64>(&BackupJob::SalvageGeneration).await;
         let state = self.coordinator.worker.fetch_system_state().await?;
         let is_salvaged = state.members().iter().any(|(node, entry)| {
             // A member that does not respond may have salvaged files at its latest start.

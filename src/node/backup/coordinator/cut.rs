@@ -153,7 +153,8 @@ impl ConsistentCut<'_> {
                 journal_ends: JournalEnds::default(),
             });
         }
-        let options = WriteOptions { purpose: Purpose::Extend { keep_open }, ..self.options.clone() };
+        let options =
+            WriteOptions { purpose: Purpose::Extend { keep_open }, ..self.options.clone() };
         let tails = PartDistributor::new(self.coordinator, &options, None).write(requests).await?;
         if tails.len() < parts.len() {
             return Err(BackupJobError::KeyspaceDropped(parts[0].keyspace.clone()).into());

@@ -26,7 +26,8 @@ pub(crate) async fn delete_files(
     name: &str,
 ) -> Result<(), BackupError> {
     let delete = BackupJob::Files(BackupFileJob::DeleteBackup { backup: name.to_owned() });
-    if coordinator.run_task_on_all_members::<bool>(&delete).await?.into_values().any(|found| found) {
+    if coordinator.run_task_on_all_members::<bool>(&delete).await?.into_values().any(|found| found)
+    {
         return Ok(());
     }
     let destination = coordinator.destination.to_owned();

@@ -54,7 +54,13 @@ impl<'a> PartDistributor<'a> {
         manifest_size: Option<&'a Mutex<ManifestSize>>,
     ) -> PartDistributor<'a> {
         let has_failure = AtomicBool::new(false);
-        PartDistributor { coordinator, options, manifest_size, has_failure, written: Mutex::default() }
+        PartDistributor {
+            coordinator,
+            options,
+            manifest_size,
+            has_failure,
+            written: Mutex::default(),
+        }
     }
 
     /// Returns the parts in the order of `requests`. Those of dropped keyspaces may be missing.
@@ -150,7 +156,9 @@ impl<'a> PartDistributor<'a> {
                 Err(error) => {
                     self.has_failure.store(true, Ordering::Relaxed);
                     share.extend(rest);
-                    share.iter_mut().for_each(|part| self.record_failure(part, node, error.clone()));
+                    share
+                        .iter_mut()
+                        .for_each(|part| self.record_failure(part, node, error.clone()));
                     break;
                 }
             };
@@ -197,8 +205,8 @@ impl<'a> PartDistributor<'a> {
 
     fn record_failure(&self, part: &mut PendingPart, node: NodeId, error: TaskError) {
         // A shard's leader is tried first, and its followers only refer to it.
-        let is_follower =
-            !part.tried.is_empty() && self.coordinator.owners_and_leader(part.request.location).1.is_some();
+        let is_follower = !part.tried.is_empty()
+            && self.coordinator.owners_and_leader(part.request.location).1.is_some();
         part.tried.insert(node);
         part.service_failures += usize::from(error.is_service_failure());
         if !is_follower || error.is_service_failure() {

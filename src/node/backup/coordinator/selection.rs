@@ -33,12 +33,16 @@ fn requested_time(request: &BackupRequest, now_ms: u64) -> Result<Option<u64>, R
         (None, None) => Ok(None),
         (Some(_), Some(_)) => invalid("cannot be combined with ago_ms"),
         // A retry names the backup that its first attempt has selected.
-        _ if !request.name.is_empty() && !request.is_retry => invalid("cannot be combined with name"),
-        (Some(at_ms), None) if at_ms > now_ms.saturating_add(MAX_TIME_LEAD_MS) => invalid(&format!(
-            "{} is in the future; the cluster's time is {}",
-            format_time(at_ms),
-            format_time(now_ms)
-        )),
+        _ if !request.name.is_empty() && !request.is_retry => {
+            invalid("cannot be combined with name")
+        }
+        (Some(at_ms), None) if at_ms > now_ms.saturating_add(MAX_TIME_LEAD_MS) => {
+            invalid(&format!(
+                "{} is in the future; the cluster's time is {}",
+                format_time(at_ms),
+                format_time(now_ms)
+            ))
+        }
         (Some(at_ms), None) => Ok(Some(at_ms)),
         (None, Some(ago_ms)) => Ok(Some(now_ms.saturating_sub(ago_ms))),
     }

@@ -61,7 +61,8 @@ impl CollectionRound {
         header: Value,
     ) -> Result<Value, BackupJobError> {
         let corrupt = || BackupJobError::CorruptCollection { key: key.clone() };
-        let header = CollectionHeader::decode(header.bytes, header.expires_at).ok_or_else(corrupt)?;
+        let header =
+            CollectionHeader::decode(header.bytes, header.expires_at).ok_or_else(corrupt)?;
         let id = self.new_id(key, header.id);
         let target = CollectionTarget { key: key.clone(), shard, id };
         if self.targets.insert(header.id, target).is_some() {
@@ -111,7 +112,8 @@ mod tests {
 
     #[test]
     fn new_id_depends_only_on_the_key_and_the_source() {
-        let id = |key, is_preferred| add(&mut CollectionRound::new(None, is_preferred), key).unwrap();
+        let id =
+            |key, is_preferred| add(&mut CollectionRound::new(None, is_preferred), key).unwrap();
         assert_eq!(id("a", true), id("a", true));
         assert_ne!(id("a", true), id("a", false));
         assert_ne!(id("a", true), id("b", true));

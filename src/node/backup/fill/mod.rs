@@ -66,7 +66,10 @@ pub(crate) struct LoadTask {
 pub(crate) enum TaskSource {
     Backup(PartChain),
     /// A partition or shard of a read-only keyspace, without the members that `--force` skips.
-    Live { location: KeyspacePartition, unreachable: BTreeSet<NodeId> },
+    Live {
+        location: KeyspacePartition,
+        unreachable: BTreeSet<NodeId>,
+    },
 }
 
 /// A node's disk space, in bytes.
@@ -167,7 +170,8 @@ impl BackupWorker {
                 return Err(BackupJobError::NoSystemState.into());
             }
         }
-        let has_ended = |it: &Topology| it.state.keyspace(id).is_none_or(|it| it.takeover.is_none());
+        let has_ended =
+            |it: &Topology| it.state.keyspace(id).is_none_or(|it| it.takeover.is_none());
         tokio::select! { biased;
             () = topology.wait_until(has_ended) => Err(BackupJobError::Superseded.into()),
             result = work => result,

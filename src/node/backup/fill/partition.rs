@@ -356,7 +356,9 @@ mod tests {
             (Key::from(format!("k{number:02}")), record.with_expiry(Some(Expiry(number))))
         };
         let writes = rewriter.to_writes((0..30).map(row).collect()).unwrap();
-        assert!(writes.iter().all(|it| it.has_valid_keys(|key| partitioning.partition_for_key(key))));
+        assert!(
+            writes.iter().all(|it| it.has_valid_keys(|key| partitioning.partition_for_key(key)))
+        );
         assert!(writes.iter().all(|it| it.cost_bytes() <= WRITE_BYTES) && writes.len() <= 9);
         let rows = Vec::from_iter(writes.iter().flat_map(WriteRows::iter));
         assert!(rows.iter().all(|row| row.record.version.timestamp == stamp.at));

@@ -5,8 +5,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use coterie_core::cluster::system::keyspace::Keyspace;
-use coterie_core::collection::store::rows::{Table, Value};
 use coterie_core::collection::ValueKind;
+use coterie_core::collection::store::rows::{Table, Value};
 use coterie_core::kv::RequestError;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::ring::Partitioning;
@@ -268,7 +268,8 @@ impl ShardLoader<'_> {
         let worker = self.worker;
         let group = GroupId::new(self.into.id, shard);
         self.while_sending(wait_for_shard_capacity(worker, group, bytes)).await?;
-        self.batch_bytes = worker.rate.scale_batch_size(MAX_BATCH_BYTES).max(MIN_BATCH_BYTES) as usize;
+        self.batch_bytes =
+            worker.rate.scale_batch_size(MAX_BATCH_BYTES).max(MIN_BATCH_BYTES) as usize;
         self.in_flight_bytes += bytes;
         self.in_flight.push(Box::pin(async move {
             let command = Command::new(Operation::Load(Box::new(batch)));

@@ -111,10 +111,7 @@ impl QuorumCopy<'_> {
     ///
     /// This excludes owners that are down or incomplete, and those that know of a later move, whose
     /// journals may lack acknowledged writes. Probes again if the others are not a read quorum.
-    async fn serving_owners(
-        &self,
-        ends: &JournalPositions,
-    ) -> JournalPositions {
+    async fn serving_owners(&self, ends: &JournalPositions) -> JournalPositions {
         let env = &self.worker.ownership.env;
         let mut serving = self.survey.probe_owners(self.location, ends).await;
         for _ in 1..MAX_PAGE_ATTEMPTS {
@@ -200,12 +197,14 @@ impl QuorumCopy<'_> {
             let max_bytes = self.worker.wait_for_page_budget().await;
             let range = ListRange { max_rows: PAGE_ROWS, max_bytes, ..ListRange::default() };
             let batch = &remaining[..remaining.len().min(PAGE_KEYS)];
-            let mode = ListMode::Keys(batch.iter().map(|&key| (self.location.1, key.clone())).collect());
-            let Some(page) = self.read_from_all(&changes.sources, &range, mode).await
-            else {
+            let mode =
+                ListMode::Keys(batch.iter().map(|&key| (self.location.1, key.clone())).collect());
+            let Some(page) = self.read_from_all(&changes.sources, &range, mode).await else {
                 return Ok(Some(FullCopyReason::OwnersUnavailable));
             };
-            self.worker.rate.charge(page.rows.iter().map(|(key, row)| cost_bytes(key, row) as u64).sum());
+            self.worker
+                .rate
+                .charge(page.rows.iter().map(|(key, row)| cost_bytes(key, row) as u64).sum());
             let last = page.complete_up_to.as_ref();
             let count = batch.partition_point(|&key| last.is_none_or(|last| key <= last));
             let mut rows: BTreeMap<Key, RowData> = page.rows.into_iter().collect();
@@ -273,7 +272,13 @@ impl QuorumCopy<'_> {
                     range: range.clone(),
                     mode: ListMode::AllRows,
                 };
-                self.worker.coordinator.list(&self.worker.lists, keyspace.id, query, &options, deadline)
+                self.worker.coordinator.list(
+                    &self.worker.lists,
+                    keyspace.id,
+                    query,
+                    &options,
+                    deadline,
+                )
             };
             let sources = &writer.part.journals;
             let page = self.read_from_all(sources, &range, ListMode::AllRows).await;

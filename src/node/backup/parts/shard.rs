@@ -182,7 +182,9 @@ impl ShardCopy<'_> {
         let holder = hash.into_iter().take(8).fold(0, |sum, byte| (sum << 8) | u64::from(byte));
         let command = Command::new(HoldTombstones { holder, above });
         let deadline = self.worker.ownership.env.now() + REQUEST_TIMEOUT;
-        if let Err(error) = commit_command(&self.worker.groups.client, group, command, deadline).await {
+        if let Err(error) =
+            commit_command(&self.worker.groups.client, group, command, deadline).await
+        {
             tracing::warn!(%group, %error,
                 "cannot make a shard keep its tombstones; its next backup may be a full copy");
         }

@@ -198,7 +198,11 @@ impl BackupFixture {
 }
 
 fn new_part_writer<'t>(task: &'t TaskWriter<'t>) -> PartWriter<'t> {
-    PartWriter::new(task, BackupPart { keyspace: "source".to_owned(), ..BackupPart::default() }, None)
+    PartWriter::new(
+        task,
+        BackupPart { keyspace: "source".to_owned(), ..BackupPart::default() },
+        None,
+    )
 }
 
 fn partition_of(key: &str) -> PartitionId {
@@ -338,7 +342,8 @@ async fn task_writes_one_pack_that_records_its_parts_and_none_without_changes() 
     execute_operation(&fixture.node, "default", "1", Operation::Delete).await;
     let repository = fixture.repository().await;
     let mut parts: Vec<BackupPart> = Vec::new();
-    for (backup, deleted, rows) in [("whole", None, 39), ("same", None, 0), ("later", Some("2"), 1)] {
+    for (backup, deleted, rows) in [("whole", None, 39), ("same", None, 0), ("later", Some("2"), 1)]
+    {
         if let Some(key) = deleted {
             execute_operation(&fixture.node, "default", key, Operation::Delete).await;
         }
@@ -375,7 +380,8 @@ async fn task_ends_once_it_has_copied_enough_rows_for_a_pack() {
     // The parts that start together write different files, because their keyspace names differ.
     let named = |number| PartRequest { keyspace: format!("copy-{number}"), ..request.clone() };
     let outcomes = fixture.run_task("b", &[0, 1, 2, 3].map(named)).await;
-    let [PartOutcome::Written(first), _, PartOutcome::Skipped, PartOutcome::Skipped] = &outcomes[..]
+    let [PartOutcome::Written(first), _, PartOutcome::Skipped, PartOutcome::Skipped] =
+        &outcomes[..]
     else {
         panic!("{outcomes:?}")
     };
@@ -438,7 +444,10 @@ async fn rows_keep_the_floor_under_which_they_were_read_if_it_rises_between_two_
 
     let batches = fixture.read_batches(&[("later", &writer.part)]).await;
     let floors: Vec<Timestamp> = batches.iter().map(|batch| batch.reap_floor.unwrap()).collect();
-    assert!(matches!(floors[..], [first, second] if first <= floor && floor < second), "{floors:?}");
+    assert!(
+        matches!(floors[..], [first, second] if first <= floor && floor < second),
+        "{floors:?}"
+    );
     fixture.node.stop().await;
 }
 

@@ -221,7 +221,8 @@ impl<'t> PartWriter<'t> {
         let repository = self.task.repository.clone();
         let backup = self.task.backup.to_owned();
         let env = Arc::clone(&self.task.worker.ownership.env);
-        let store = move || store_bundle_index(&repository, &backup, file, &chunks, || env.random());
+        let store =
+            move || store_bundle_index(&repository, &backup, file, &chunks, || env.random());
         let bundle = run_blocking(&*self.task.worker.ownership.env, store).await?;
         self.part.chunks.push(bundle);
         self.bundled.clear();

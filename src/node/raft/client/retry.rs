@@ -226,7 +226,9 @@ mod tests {
     /// The delayed attempt can still be applied once the keyspace is writable again.
     #[test]
     fn restriction_after_retry_has_unknown_outcome() {
-        for (level, code) in [(Access::ReadOnly, "read_only"), (Access::Sealed, "keyspace_restoring")] {
+        for (level, code) in
+            [(Access::ReadOnly, "read_only"), (Access::Sealed, "keyspace_restoring")]
+        {
             let error = classify_write::<()>(Err(WriteRejection::Restricted(level))).unwrap_err();
             assert_eq!(error.code(), code);
             assert_eq!(code_and_outcome_while_in_doubt(error), ("timeout", Outcome::Unknown));

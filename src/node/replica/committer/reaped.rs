@@ -37,7 +37,8 @@ impl ReapedRows {
 
     pub(crate) fn contains(self, record: &RowData) -> bool {
         let floor = ReapFloor { at: self.floor, ..ReapFloor::default() };
-        floor.can_purge_record(record)
+        // A row without a version only names the key of an update.
+        floor.can_purge_record(record) && record.latest_timestamp() > Timestamp(0)
     }
 
     /// Returns whether the sender may know that `record` has been reaped.

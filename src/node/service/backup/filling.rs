@@ -8,7 +8,9 @@ use coterie_core::cluster::system::lifecycle::{FillTarget, LifecycleCommand};
 use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::kv::RequestError;
 use coterie_core::plant;
-use coterie_core::types::{Incarnation, KeyspacePartition, ROW_OVERHEAD_BYTES, Revision, Timestamp};
+use coterie_core::types::{
+    Incarnation, KeyspacePartition, ROW_OVERHEAD_BYTES, Revision, Timestamp,
+};
 use coterie_core::version::restamp::Stamp;
 
 use crate::backup::coordinator::CandidateNodes;
@@ -105,7 +107,11 @@ impl FillPlan<'_> {
     }
 
     /// Fails if a file of the backup is missing, or a current keyspace cannot be sealed or read.
-    fn check_sources(&self, operator: Operator<'_>, state: &SystemState) -> Result<(), RequestError> {
+    fn check_sources(
+        &self,
+        operator: Operator<'_>,
+        state: &SystemState,
+    ) -> Result<(), RequestError> {
         let not_started = |error| BackupError::RestoreNotStarted(Box::new(error));
         for PlannedFill { target, parts, .. } in &self.keyspaces {
             for part in *parts {
@@ -114,7 +120,8 @@ impl FillPlan<'_> {
             let Some(current) = target.replaces.and_then(|id| state.keyspace(id)) else { continue };
             operator.check_can_confirm(state, current)?;
             if target.reads_current {
-                check_read_quorums_available(operator.coordinator, [current]).map_err(not_started)?;
+                check_read_quorums_available(operator.coordinator, [current])
+                    .map_err(not_started)?;
             }
         }
         Ok(())
@@ -221,7 +228,8 @@ impl FillPlan<'_> {
                 check_read_quorums_available(operator.coordinator, [current])?;
                 let load = |partition| {
                     let unreachable = confirmed.unreachable.clone();
-                    let source = TaskSource::Live { location: (current.id, partition), unreachable };
+                    let source =
+                        TaskSource::Live { location: (current.id, partition), unreachable };
                     self.load_part(operator, task(source, is_preferred))
                 };
                 let partitions = partition_ids(state.partitioning_of(current).partition_count());
@@ -267,7 +275,9 @@ async fn load_live_part(
     let topology = coordinator.worker.ownership.topology.load();
     let (keyspace, partition) = location;
     let Some(placement) = topology.placement(keyspace) else {
-        return coordinator.run_task_on_any_candidate(&CandidateNodes::Owners(location), &job).await;
+        return coordinator
+            .run_task_on_any_candidate(&CandidateNodes::Owners(location), &job)
+            .await;
     };
     // A second attempt could read other rows, so only a new fill may repeat this task.
     let reachable = coordinator.reachable_members();

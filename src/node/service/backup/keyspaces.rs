@@ -26,8 +26,7 @@ impl BackupService {
         if current.mode != Mode::Strong {
             return Err(RequestError::invalid_field("shards", "only strong keyspaces have shards"));
         }
-        check_shard_count(shards)
-            .map_err(|rejection| to_request_error(rejection, &state))?;
+        check_shard_count(shards).map_err(|rejection| to_request_error(rejection, &state))?;
         // This also makes a retry harmless.
         if current.shards == Some(shards) {
             return Ok(());
@@ -59,7 +58,10 @@ impl BackupService {
         let keyspace = visible_keyspace(&state, name)?;
         if read_only {
             Box::pin(operator.confirm_access(keyspace)).await.map_err(|cause| {
-                BackupError::ReadOnlyUnconfirmed { keyspace: name.to_owned(), cause: Box::new(cause) }
+                BackupError::ReadOnlyUnconfirmed {
+                    keyspace: name.to_owned(),
+                    cause: Box::new(cause),
+                }
             })?;
         }
         operator.settle(&state, &[keyspace.id]).await;
@@ -143,7 +145,8 @@ async fn undrop_in_place_of(
 ) -> Result<(), RequestError> {
     let run = operator.new_run();
     let runner = run.runner;
-    let begin = LifecycleCommand::BeginUndrop { runner, keyspace: keyspace.id, replaces: current.id };
+    let begin =
+        LifecycleCommand::BeginUndrop { runner, keyspace: keyspace.id, replaces: current.id };
     operator.commit(begin).await?;
     let swapped = run.seal_and_swap(|_| Revision::default(), runner.run).await;
     if swapped.is_err() {

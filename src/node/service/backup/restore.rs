@@ -67,7 +67,10 @@ impl BackupRestorer {
         let plan = FillPlan { backup: Some((&chain, description)), keyspaces, request_id };
         coordinator.note_incomplete_keyspaces(&copies);
         Box::pin(plan.execute(operator, &state)).await?;
-        add_note(&mut coordinator.progress.lock(), &format!("restored keyspaces: {}", plan.names()));
+        add_note(
+            &mut coordinator.progress.lock(),
+            &format!("restored keyspaces: {}", plan.names()),
+        );
         Ok(())
     }
 
@@ -146,7 +149,8 @@ impl BackupRestorer {
             let problem = "name at least one keyspace whose restore to abort";
             return Err(RequestError::invalid_field("keyspaces", problem));
         }
-        let state = operator.coordinator.worker.fetch_system_state().await.map_err(BackupError::Job)?;
+        let state =
+            operator.coordinator.worker.fetch_system_state().await.map_err(BackupError::Job)?;
         if state.version() < LifecycleCommand::SINCE {
             // Only version 0.1.0 can have started a restore.
             let command = BackupCommand::AbortRestore { keyspaces: names.clone() };
@@ -170,7 +174,8 @@ impl BackupRestorer {
 
     async fn is_keyspace_empty(&self, name: &str) -> Result<bool, RequestError> {
         let caller = Some(Arc::new(Caller::in_process()));
-        let options = RequestOptions { caller, keyspace: Some(name.into()), ..RequestOptions::default() };
+        let options =
+            RequestOptions { caller, keyspace: Some(name.into()), ..RequestOptions::default() };
         let mut request = ListRequest { keys_only: true, ..ListRequest::default() };
         // A page can be empty even though more rows follow, so keep listing until a row is found or
         // there are no more pages.

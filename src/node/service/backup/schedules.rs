@@ -9,7 +9,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coterie_backup::BackupRequest;
-use coterie_backup::catalog::{RetentionPlan, RetentionPolicy, plan_retention, scheduled_backup_name};
+use coterie_backup::catalog::{
+    RetentionPlan, RetentionPolicy, plan_retention, scheduled_backup_name,
+};
 use coterie_core::cluster::system::backups::BackupCommand;
 use coterie_core::cluster::system::schedules::{BackupSchedule, ScheduleChange};
 use coterie_core::cluster::system::{SystemCommand, SystemState};
@@ -100,7 +102,9 @@ impl BackupScheduler {
         self.backups.check_destination(destination).await?;
         let state = self.cluster.require_system_state()?;
         let mut names = change.keyspaces.iter().flatten();
-        if let Some(name) = names.find(|name| !state.visible_keyspaces().any(|it| it.name == **name)) {
+        if let Some(name) =
+            names.find(|name| !state.visible_keyspaces().any(|it| it.name == **name))
+        {
             return Err(RequestError::UnknownKeyspace { name: name.clone() });
         }
         if change.keep_for_ms > Some(0) && state.version() < ScheduleChange::SINCE {
@@ -213,7 +217,8 @@ impl BackupScheduler {
         }
         let record = |error: Option<String>| async move {
             let destination = destination.to_owned();
-            let command = BackupCommand::RecordResult { destination, scheduled_ms, ended_ms, error };
+            let command =
+                BackupCommand::RecordResult { destination, scheduled_ms, ended_ms, error };
             self.cluster.propose(SystemCommand::Backup(command)).await.map(drop).map_err(|_| step)
         };
         if let Err(error) = backup {

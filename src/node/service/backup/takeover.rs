@@ -183,9 +183,10 @@ impl<'a> Operator<'a> {
         match self.confirm_access(last).await {
             Ok(confirmed) => Ok(Some(Revision(confirmed.latest.0))),
             Err(_) if self.force => Ok(None),
-            Err(cause) => {
-                Err(BackupError::FormerHolder { keyspace: last.name.clone(), cause: Box::new(cause) })
-            }
+            Err(cause) => Err(BackupError::FormerHolder {
+                keyspace: last.name.clone(),
+                cause: Box::new(cause),
+            }),
         }
     }
 
@@ -204,7 +205,8 @@ impl<'a> Operator<'a> {
         let worker = self.coordinator.worker;
         let changed = keyspaces.iter().filter_map(|id| state.keyspace(*id));
         let changed = changed.filter(|it| it.mode == Mode::Strong && it.access.generation > 0);
-        let confirmed = join_all(Vec::from_iter(changed.map(|it| shard::confirm_access(worker, it))));
+        let confirmed =
+            join_all(Vec::from_iter(changed.map(|it| shard::confirm_access(worker, it))));
         let env = &worker.ownership.env;
         tokio::select! { biased;
             _ = confirmed => {}
@@ -253,7 +255,9 @@ impl Run<'_> {
             worker.while_taking_over(keyspace.id, async move {
                 let sealed = match takeover.replaces.and_then(|id| state.keyspace(id)) {
                     Some(old) => Some(Revision(operator.confirm_access(old).await?.latest.0)),
-                    None => operator.confirm_former_holder(state, &takeover.name, keyspace.id).await?,
+                    None => {
+                        operator.confirm_former_holder(state, &takeover.name, keyspace.id).await?
+                    }
                 };
                 if keyspace.mode == Mode::Quorum {
                     return Ok::<u64, BackupError>(0);
@@ -264,7 +268,8 @@ impl Run<'_> {
         });
         let sessions_ms = try_join_all(Vec::from_iter(opened)).await?.into_iter().max();
         let named: Vec<KeyspaceId> = state.takeovers_of(run).map(|(it, _)| it.id).collect();
-        let swap = LifecycleCommand::Swap { run, request_id, now_ms: operator.coordinator.now_ms() };
+        let swap =
+            LifecycleCommand::Swap { run, request_id, now_ms: operator.coordinator.now_ms() };
         let state = operator.commit_with_retries(swap).await?;
         operator.settle(&state, &named).await;
         operator.wait_for_sessions(sessions_ms.unwrap_or(0)).await;

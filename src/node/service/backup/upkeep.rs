@@ -39,7 +39,8 @@ fn next_command(service: &BackupService) -> Option<LifecycleCommand> {
             || attached.members.downtime_of(node) >= Some(MAX_COORDINATOR_DOWNTIME);
         if node == local_id { !service.runs.contains(run) } else { is_leader && is_gone }
     };
-    if let Some(Runner { run, .. }) = state.takeovers().map(|(_, it)| it.runner).find(is_abandoned) {
+    if let Some(Runner { run, .. }) = state.takeovers().map(|(_, it)| it.runner).find(is_abandoned)
+    {
         return Some(LifecycleCommand::Stop { run });
     }
     // One wrong clock must not purge a keyspace early.

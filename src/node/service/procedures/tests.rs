@@ -141,6 +141,7 @@ impl Fixture {
         let call = ProcedureCall {
             procedure: PROCEDURE,
             shard: PartitionId(0),
+            routed_in: None,
             input: input.into(),
             mode: CallMode::Write,
             keys: Vec::new(),

@@ -57,7 +57,10 @@ fn each_kind_of_restore_undoes_the_mistakes_that_it_promises() {
                     let error = fixture.run(request.clone()).await.expect_err("not confirmed");
                     assert!(error.to_string().contains("--missing"), "{error}");
                 }
-                fixture.run(BackupRequest { confirmed, ..request }).await.expect("all nodes are up");
+                fixture
+                    .run(BackupRequest { confirmed, ..request })
+                    .await
+                    .expect("all nodes are up");
                 for (key, expected) in changed.into_iter().zip(expected) {
                     assert_eq!(fixture.read(key).await, expected, "{key} after --{mode}");
                 }
@@ -92,12 +95,15 @@ fn node_that_missed_a_restore_of_old_records_changes_them_once_it_is_ready() {
             fixture.cluster.scheduler.sleep(3 * REAP_AFTER).await;
             fixture.cluster.crash(RETURNING, UnsyncedDataSurvival::Everything);
             fixture.sleep(10).await;
-            let request = BackupRequest { replace: replaces, force: replaces, ..fixture.restore("full") };
+            let request =
+                BackupRequest { replace: replaces, force: replaces, ..fixture.restore("full") };
             fixture.run(request).await.expect("a quorum is up");
             fixture.cluster.scheduler.sleep(2 * REAP_AFTER).await;
 
             fixture.cluster.start_node(RETURNING);
-            fixture.wait_for("readiness", || fixture.node(RETURNING).cluster.readiness().ready).await;
+            fixture
+                .wait_for("readiness", || fixture.node(RETURNING).cluster.readiness().ready)
+                .await;
             for (key, (change, _)) in keys().zip(changes.iter().cycle()) {
                 fixture.send(RETURNING, key, change.clone()).await;
             }
@@ -179,7 +185,8 @@ fn repeated_overwrite_neither_doubles_counters_nor_merges_sets() {
             for _ in 0..2 {
                 fixture.send(1, "counter", increment(1)).await;
                 fixture.send(1, "set", add(NEW)).await;
-                let request = BackupRequest { overwrite: true, confirmed: true, ..fixture.restore("full") };
+                let request =
+                    BackupRequest { overwrite: true, confirmed: true, ..fixture.restore("full") };
                 fixture.run(request).await.expect("all nodes are up");
                 assert_eq!(fixture.read("counter").await, Some("15".into()));
                 assert_eq!(fixture.read("set").await, Some(r#"["old"]"#.into()));
@@ -198,7 +205,8 @@ fn unreadable_backup_leaves_the_keyspace_unchanged_and_can_be_restored_later() {
             let pack = packs.map(|entry| entry.expect("listed").path()).min().expect("a file");
             let intact = fs::read(&pack).expect("read");
             fs::write(&pack, vec![0; intact.len()]).expect("written");
-            let overwrite = BackupRequest { overwrite: true, confirmed: true, ..fixture.restore("full") };
+            let overwrite =
+                BackupRequest { overwrite: true, confirmed: true, ..fixture.restore("full") };
             fixture.run(overwrite.clone()).await.expect_err("a file is corrupt");
             fixture.write_all_keys(1, put(NEW)).await;
             assert!(fixture.all_keys_are(Some(NEW)).await);

@@ -73,7 +73,8 @@ fn unfinished_restore_keeps_its_keyspace_closed_and_holds_up_the_upgrade() {
         let fixture = Fixture::with_unfinished_restore().await;
         fixture.upgrade_without_finalizing().await;
         let read = fixture.node(1).get("k0".into(), options()).await;
-        let abort = BackupRequest { action: BackupAction::AbortRestore.into(), ..fixture.restore("") };
+        let abort =
+            BackupRequest { action: BackupAction::AbortRestore.into(), ..fixture.restore("") };
         fixture.run(abort).await.expect("all nodes are up");
         fixture.assert_upgrade_completes().await;
         fixture.finish(matches!(read, Err(RequestError::KeyspaceRestoring { .. })))

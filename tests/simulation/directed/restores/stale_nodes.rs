@@ -37,7 +37,10 @@ async fn replace_behind_the_back_of_a_node(kind: Kind) -> Fixture {
         cluster.network.set_partitioned(&[STALE].into(), true);
         fixture.sleep(10).await;
     }
-    fixture.run(BackupRequest { force, ..fixture.replace("full") }).await.expect("a majority is up");
+    fixture
+        .run(BackupRequest { force, ..fixture.replace("full") })
+        .await
+        .expect("a majority is up");
     cluster.network.set_partitioned(&[STALE].into(), false);
     fixture.sleep(10).await;
     fixture

@@ -37,7 +37,12 @@ async fn advance_until(future: impl Future, is_reached: impl Fn() -> bool) {
 impl Fixture {
     /// Drops the keyspace and restores it. Runs `fault` once the tasks have been running for
     /// `delay_ms`.
-    async fn restore_with_fault(&self, backup: &str, delay_ms: u64, fault: impl Future<Output = ()>) {
+    async fn restore_with_fault(
+        &self,
+        backup: &str,
+        delay_ms: u64,
+        fault: impl Future<Output = ()>,
+    ) {
         self.purge_keyspace().await;
         let node = self.node(0);
         let request = self.restore(backup);

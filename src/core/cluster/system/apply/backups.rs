@@ -109,7 +109,10 @@ impl SystemState {
 
     /// Rejects creating a keyspace whose backed-up settings name a region that the cluster lacks.
     /// Placing the data elsewhere could violate the reason for which it was confined.
-    pub(super) fn check_restored_regions_exist(&self, target: &RestoreTarget) -> Result<(), SystemRejection> {
+    pub(super) fn check_restored_regions_exist(
+        &self,
+        target: &RestoreTarget,
+    ) -> Result<(), SystemRejection> {
         let known = self.regions_on_ring();
         let regions = &target.options.regions;
         let replicas = regions.replicas.iter().flat_map(RegionReplicas::iter);

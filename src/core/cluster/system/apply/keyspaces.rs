@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use crate::cluster::access::AccessCommand;
 use crate::cluster::system::command::{ApplyResult, SystemReply};
 use crate::cluster::system::keyspace::{
-    DEFAULT_KEYSPACE_NAME, Keyspace, KeyspaceOptions, MAX_DROPPED_KEYSPACES, MAX_KEYSPACES, MAX_TOTAL_SHARDS, Mode,
-    PreviousReplication, RESERVED_KEYSPACE_NAMES, ReplicationOptions, SystemLogEntryRef,
-    check_default_ttl, check_quota_policy, check_replication, check_replication_factor,
-    check_shard_count,
+    DEFAULT_KEYSPACE_NAME, Keyspace, KeyspaceOptions, MAX_DROPPED_KEYSPACES, MAX_KEYSPACES,
+    MAX_TOTAL_SHARDS, Mode, PreviousReplication, RESERVED_KEYSPACE_NAMES, ReplicationOptions,
+    SystemLogEntryRef, check_default_ttl, check_quota_policy, check_replication,
+    check_replication_factor, check_shard_count,
 };
 use crate::cluster::system::planner::PlanScope;
 use crate::cluster::system::regions::{RegionOptions, RegionSettings};
@@ -306,7 +306,10 @@ impl SystemState {
     }
 
     /// Returns the keyspace that remembers a change by this request.
-    pub(in crate::cluster::system) fn keyspace_changed_by(&self, request_id: u64) -> Option<KeyspaceId> {
+    pub(in crate::cluster::system) fn keyspace_changed_by(
+        &self,
+        request_id: u64,
+    ) -> Option<KeyspaceId> {
         self.find_keyspace_id(|keyspace| keyspace.altered_by.contains(&request_id))
     }
 

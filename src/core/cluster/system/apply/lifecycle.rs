@@ -16,8 +16,7 @@ use crate::cluster::system::state::SystemState;
 use crate::plant;
 use crate::types::KeyspaceId;
 
-const RUN_ENDED: &str =
-    "the command was aborted or taken over, its keyspace was dropped, or its node seemed to be down";
+const RUN_ENDED: &str = "the command was aborted or taken over, its keyspace was dropped, or its node seemed to be down";
 
 impl SystemState {
     /// Applies a command. A retry has no effect, and returns the original reply.
@@ -287,14 +286,16 @@ impl SystemState {
     }
 
     fn keyspaces_of_run(&self, run: u64) -> Result<Vec<KeyspaceId>, SystemRejection> {
-        let ids: Vec<KeyspaceId> = self.takeovers_of(run).map(|(keyspace, _)| keyspace.id).collect();
+        let ids: Vec<KeyspaceId> =
+            self.takeovers_of(run).map(|(keyspace, _)| keyspace.id).collect();
         ensure(!ids.is_empty(), "run", run, RUN_ENDED)?;
         Ok(ids)
     }
 
     fn visible_keyspace_id(&self, name: &str) -> Result<KeyspaceId, SystemRejection> {
         let id = self.keyspace_id_by_name(name)?;
-        let reason = "it is in the trash or being filled; `coterie keyspace drop --purge` deletes it";
+        let reason =
+            "it is in the trash or being filled; `coterie keyspace drop --purge` deletes it";
         ensure(self.visible_keyspace(id).is_some(), "keyspace", name, reason)?;
         Ok(id)
     }
@@ -322,5 +323,6 @@ fn inherit_settings(new: &mut Keyspace, old: &Keyspace) {
     new.default_ttl_ms = old.default_ttl_ms;
     new.read_only = old.read_only;
     let feed = old.feed.to_options();
-    new.feed = FeedOptions { retention_ms: feed.retention_ms.or(Some(0)), ..feed }.apply_to(new.feed);
+    new.feed =
+        FeedOptions { retention_ms: feed.retention_ms.or(Some(0)), ..feed }.apply_to(new.feed);
 }

@@ -1,13 +1,13 @@
 use std::collections::BTreeMap;
 
 use crate::cluster::system::backups::RestoreTarget;
-use crate::cluster::system::lifecycle::{FillTarget, LifecycleCommand, Runner};
 use crate::cluster::system::fixtures::{
     ClusterFixture, alter_regions_command, create_keyspace_command, create_strong_keyspace_command,
     node_id_set, register_node_command, remove_node_command, replication_options,
     set_replication_factor_command,
 };
 use crate::cluster::system::keyspace::Mode;
+use crate::cluster::system::lifecycle::{FillTarget, LifecycleCommand, Runner};
 use crate::cluster::system::regions::RegionOptions;
 use crate::cluster::system::{SystemCommand, SystemRejection, SystemRequest};
 use crate::planted::PlantedBug;

@@ -29,7 +29,10 @@ fn step(replica: &mut InMemoryReplica, step: CrossShardCommand) -> CommandReply 
 
 fn prepare(replica: &mut InMemoryReplica, id: TransactionId, op: TxnOp) -> CommandReply {
     let priority = Priority::default();
-    step(replica, CrossShardCommand::Prepare { id, home: PartitionId(1), priority, ops: [op].into() })
+    step(
+        replica,
+        CrossShardCommand::Prepare { id, home: PartitionId(1), priority, ops: [op].into() },
+    )
 }
 
 fn count_of(reply: CommandReply) -> i64 {
@@ -71,7 +74,8 @@ fn header(number: u8, expires_at: Option<Expiry>) -> Value {
 
 /// Returns the load of one element of the collection `number`, whose key is "k".
 fn load_element(number: u8, suffix: &[u8]) -> Operation {
-    let elements = LoadedElements { key: Key::from("k"), rows: vec![(Key::new(suffix), bytes("v"))] };
+    let elements =
+        LoadedElements { key: Key::from("k"), rows: vec![(Key::new(suffix), bytes("v"))] };
     let collections = [(id(number), elements)].into();
     Operation::Load(Box::new(LoadBatch { collections, ..LoadBatch::default() }))
 }
@@ -103,7 +107,10 @@ fn restricted_shard_rejects_every_write_until_it_is_reopened() {
         assert_eq!(write(&mut replica, put_op("k", "new")), restricted(level));
         assert_eq!(write(&mut replica, txn_op("k", Action::SetTtl(1))), restricted(level));
         let keys = Box::new(KeyRange::default());
-        assert_eq!(apply(&mut replica, Operation::DeleteRange { keys, atomic: false }), restricted(level));
+        assert_eq!(
+            apply(&mut replica, Operation::DeleteRange { keys, atomic: false }),
+            restricted(level)
+        );
         assert_eq!(prepare(&mut replica, TRANSACTION, put_op("k", "new")), restricted(level));
         let commit = CrossShardCommand::Commit {
             id: TRANSACTION,
@@ -174,7 +181,10 @@ fn restricted_shard_resolves_transactions_and_expires_values() {
         prepare(&mut replica, TRANSACTION, put_op("k", "v"));
         let committed = Some(replica.machine.applied_state().revision);
         assert_eq!(set_access(&mut replica, level, 1), 1);
-        step(&mut replica, CrossShardCommand::Resolve(vec![Resolution { id: TRANSACTION, committed }]));
+        step(
+            &mut replica,
+            CrossShardCommand::Resolve(vec![Resolution { id: TRANSACTION, committed }]),
+        );
         assert_eq!(set_access(&mut replica, level, 1), 0);
         replica.apply_command(&write_command(at_ms(9), vec![txn_op("ttl", Action::Read)]));
         assert_eq!((value_of(&replica, "k"), value_of(&replica, "ttl")), (Some(bytes("v")), None));
@@ -202,7 +212,8 @@ fn load_writes_only_absent_keys_and_no_feed() {
     apply(&mut replica, Operation::SetFeed { generation: 1, is_enabled: true });
     let large = "larger than the maximum value size";
     let until = |expiry| Value { expires_at: Some(Expiry(expiry)), ..Value::string("first") };
-    let first = vec![("a", Value::string(large)), ("b", until(20)), ("c", until(99)), ("d", until(9))];
+    let first =
+        vec![("a", Value::string(large)), ("b", until(20)), ("c", until(99)), ("d", until(9))];
     assert_eq!(count_of(replica.apply_command(&command_at(at_ms(10), load_values(first)))), 3);
     let second = ["a", "b", "c", "d"].map(|key| (key, Value::string("second"))).to_vec();
     assert_eq!(count_of(replica.apply_command(&command_at(at_ms(20), load_values(second)))), 2);
@@ -304,10 +315,14 @@ fn opening_ends_the_sessions_that_can_have_written_elsewhere() {
     assert_eq!(replica.apply_command(&put(1, 1)), first);
     for started_ms in [1, SEALED_MS + MAX_START_LEAD_MS] {
         let reply = replica.apply_command(&put(started_ms, 2));
-        let CommandReply::Rejected(WriteRejection::Session(error)) = reply else { panic!("{reply:?}") };
+        let CommandReply::Rejected(WriteRejection::Session(error)) = reply else {
+            panic!("{reply:?}")
+        };
         assert!(matches!(error, SessionError::Unknown { .. }), "{error}");
     }
     for sequence in [1, 2] {
-        assert!(is_written(&replica.apply_command(&put(SEALED_MS + MAX_START_LEAD_MS + 1, sequence))));
+        assert!(is_written(
+            &replica.apply_command(&put(SEALED_MS + MAX_START_LEAD_MS + 1, sequence))
+        ));
     }
 }

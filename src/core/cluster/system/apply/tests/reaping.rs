@@ -12,8 +12,8 @@ use crate::cluster::system::fixtures::{
 };
 use crate::cluster::system::keyspace::{KeyspaceOptions, Mode};
 use crate::cluster::system::transfers::next_advance_moves_command;
-use crate::load::limits::LimitOptions;
 use crate::cluster::system::upgrade::protocol_version_to_activate;
+use crate::load::limits::LimitOptions;
 use crate::ring::partition_ids;
 use crate::types::{Epoch, Incarnation, KeyspaceId, NodeId, PartitionId, Timestamp};
 
