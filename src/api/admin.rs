@@ -6,6 +6,7 @@
 //! the caller can use the keyspace on this node immediately.
 
 mod alter;
+mod existing;
 mod report;
 pub(crate) mod users;
 
@@ -38,6 +39,7 @@ use tonic::Response;
 use tonic::codegen::BoxStream;
 
 use self::alter::Alteration;
+use self::existing::RequestedKeyspace;
 use crate::codec::{self, RequestOrigin, Result, ToProto, same_fields};
 use crate::deadline::grpc_service;
 use crate::error::error_to_status;
@@ -176,11 +178,13 @@ grpc_service! {
         };
         let default_ttl_ms = request.default_ttl_ms;
         let options = KeyspaceOptions { replication, regions, limits, feed, default_ttl_ms };
+        let requested = RequestedKeyspace { mode, merge, shards, options: options.clone() };
         let command = SystemCommand::CreateKeyspace { name, mode, merge, shards, options };
         let command = command.forced_if(request.force);
         let describe = |keyspace: &Keyspace, state: &SystemState, already_existed: bool| {
-            check_fixed_settings(keyspace, mode, merge, shards)
-                .map(|()| v1::KeyspaceResponse { already_existed, ..to_keyspace_response(keyspace, state) })
+            let checked = if already_existed { requested.check(keyspace) } else { Ok(Vec::new()) };
+            let response = to_keyspace_response(keyspace, state);
+            checked.map(|differences| v1::KeyspaceResponse { already_existed, differences, ..response })
         };
         let response = node.cluster.create_keyspace(command, request.if_not_exists, origin.timeout, describe).await??;
         node.cluster.wait_for_members_to_apply_changes(origin.timeout).await;
@@ -485,34 +489,8 @@ fn to_keyspace_response(keyspace: &Keyspace, state: &SystemState) -> v1::Keyspac
     v1::KeyspaceResponse {
         definition: Some(keyspace.to_proto()),
         missing_replicas,
-        already_existed: false,
+        ..v1::KeyspaceResponse::default()
     }
-}
-
-/// Checks that an existing keyspace matches the requested mode, merge strategy and shard count.
-/// These settings cannot be changed after creation.
-fn check_fixed_settings(
-    keyspace: &Keyspace,
-    mode: Mode,
-    merge: MergeStrategy,
-    shards: Option<u32>,
-) -> Result<()> {
-    let existing_merge = keyspace.id.merge_strategy();
-    let difference = if keyspace.mode != mode {
-        format!("mode {}, not {}", keyspace.mode.name(), mode.name())
-    } else if existing_merge != merge {
-        format!("merge strategy {}, not {}", existing_merge.name(), merge.name())
-    } else if let Some(requested) = shards.filter(|_| shards != keyspace.shards) {
-        format!("{} shards, not {requested}", keyspace.shards.unwrap_or(0))
-    } else {
-        return Ok(());
-    };
-    let reason = format!(
-        "keyspace {:?} already exists with {difference}; that cannot be changed, so choose another \
-         name",
-        keyspace.name
-    );
-    Err(RequestError::Rejected { reason })
 }
 
 fn parse_keyspace_mode(number: i32) -> Result<Mode> {

@@ -39,8 +39,8 @@ pub(crate) enum KeyspaceCommand {
         shards: Option<u32>,
         #[command(flatten)]
         settings: KeyspaceSettingArgs,
-        /// Succeed if the keyspace already exists with the same mode, merge strategy and, if given,
-        /// number of shards. Its other settings are left unchanged.
+        /// Succeed if the keyspace already exists with these settings. A keyspace that has been
+        /// altered keeps its settings, and the differences are printed.
         #[arg(long)]
         if_not_exists: bool,
     },
@@ -220,6 +220,12 @@ pub(crate) async fn run(cluster: &ClusterEndpoints, command: KeyspaceCommand) ->
             };
             let response = cluster.call(request).await?;
             settings.warn_about_missing_replicas(&response);
+            if !response.differences.is_empty() {
+                output::print_diagnostic(format!(
+                    "warning: the keyspace has been altered, and keeps {}",
+                    response.differences.join("; ")
+                ));
+            }
             // Wait until each shard's Raft group has elected a leader, so that the strong
             // keyspace is usable when this command returns.
             if mode == ModeArg::Strong

@@ -111,6 +111,43 @@ fn create_if_not_exists_accepts_only_a_matching_keyspace() {
 }
 
 #[test]
+fn create_if_not_exists_compares_every_named_setting_until_the_keyspace_is_altered() {
+    let cluster = Cluster::start_with(1, &["--partitions=8", "--region=eu"]);
+    let node = &cluster.nodes[0];
+    let script = "keyspace create q --if-not-exists -n 3 -r 2 -w 2 --default-ttl 1m --force";
+    let strong = "keyspace create s --if-not-exists --mode strong --shards 1";
+    for line in [script, script, strong, "keyspace create q --if-not-exists"] {
+        let (code, _, err) = run(node, line);
+        assert!(code == 0 && !err.contains("altered"), "{line}: {code} {err}");
+    }
+    for (arguments, difference) in [
+        ("q -n 1", "replication_factor 3, not 1"),
+        ("q -r 3", "read_quorum 2, not 3"),
+        ("q -w 3", "write_quorum 2, not 3"),
+        ("q --replicas eu=1", "region_replicas none, not eu=1"),
+        ("q --read-level all", "read_level none, not all"),
+        ("q --write-level all", "write_level none, not all"),
+        ("q --default-ttl none", "default_ttl_ms 60000, not none"),
+        ("q --limit-operations 5", "limit_operations_per_second none, not 5"),
+        ("q --limit-bytes 1MiB", "limit_bytes_per_second none, not 1048576"),
+        ("q --quota 1GiB", "quota_bytes none, not 1073741824"),
+        ("q --feed-retention 1h", "feed_retention_ms none, not 3600000"),
+        ("q --feed-max-size 1MiB", "feed_max_bytes none, not 1048576"),
+        ("s --mode strong --leader-region eu", "leader_region none, not eu"),
+        ("s --mode strong --quota-policy evict", "quota_policy reject, not evict"),
+    ] {
+        let (code, _, err) = run(node, &format!("keyspace create --if-not-exists {arguments}"));
+        assert!(code == 1 && err.contains(difference), "{arguments}: {code} {err}");
+    }
+
+    assert_eq!(run(node, "keyspace alter q --default-ttl 2m").0, 0);
+    for _ in 0..2 {
+        let (code, _, err) = run(node, script);
+        assert!(code == 0 && err.contains("default_ttl_ms 120000, not 60000"), "{code} {err}");
+    }
+}
+
+#[test]
 fn bench_at_a_fixed_rate_does_not_preload() {
     let cluster = Cluster::start_with(1, &["--partitions=8"]);
     let node = &cluster.nodes[0];

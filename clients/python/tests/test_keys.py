@@ -87,6 +87,17 @@ def test_siblings_are_merged_with_the_context_of_a_read(client: Client) -> None:
     assert (merged.text, merged.siblings) == ("ab", ())
 
 
+def test_existing_keyspace_may_differ_only_after_an_alteration(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    client.create_keyspace("tuned", default_ttl=60)
+    with pytest.raises(CoterieError, match="default_ttl_ms 60000, not 1000"):
+        client.create_keyspace("tuned", default_ttl=1, exist_ok=True)
+    client.alter_keyspace("tuned", default_ttl=90)
+    client.create_keyspace("tuned", default_ttl=60, exist_ok=True)
+    assert "default_ttl_ms 90000, not 60000" in caplog.text
+
+
 def test_existing_keyspace_is_accepted_only_on_request(client: Client, strong: Keyspace) -> None:
     client.create_keyspace("strong", mode="strong", exist_ok=True)
     with pytest.raises(CoterieError):

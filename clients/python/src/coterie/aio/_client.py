@@ -9,7 +9,7 @@ from coterie._model import Consistency, Level, NoTtl, Ttl, enum_name, to_millise
 from coterie._retry import Deadline, Idempotency, RetryState
 from coterie._routing import Locality, RoutingTable
 from coterie._transport import FilePath, TransportSettings
-from coterie.aio._core import ClientCore
+from coterie.aio._core import ClientCore, logger
 from coterie.aio._keyspace import Keyspace, KeyspaceOptions
 from coterie.v1 import keyspace_pb2
 
@@ -162,8 +162,8 @@ class Client:
         `quota_exceeded`, unless `quota_policy` lets a strong keyspace evict keys.
         `force` allows more replicas than the cluster or a region has nodes.
 
-        With `exist_ok`, an existing keyspace is used as it is if it has the same mode, merge
-        strategy and, if given, number of shards.
+        With `exist_ok`, an existing keyspace is used if it has the given settings. A keyspace that
+        has been altered keeps its settings, and the differences are logged as a warning.
         """
         require_positive(
             replication_factor=replication_factor,
@@ -195,6 +195,9 @@ class Client:
         response = await self._core.call(
             "Admin/CreateKeyspace", request, keyspace_pb2.KeyspaceResponse, retry
         )
+        if response.differences:
+            differences = "; ".join(response.differences)
+            logger.warning("keyspace %r has been altered, and keeps %s", name, differences)
         self._core.cache_keyspace(response.definition)
         return self.keyspace(name)
 
