@@ -67,7 +67,7 @@ grpc_service! {
     }
 
     async fn overview(request: v1::OverviewRequest) -> v1::Overview {
-        node.reports.cluster_overview(&request).await
+        node.reports.overview_for_caller(&request, origin.caller.as_deref()).await
     }
 
     async fn events(_: v1::EventsRequest) -> v1::EventsResponse {

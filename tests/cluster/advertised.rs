@@ -106,6 +106,10 @@ fn check_remote_client(host: Option<&str>) {
     };
     assert_eq!(redis_ips(remote), [expected_ip]);
     assert_eq!(client_addresses(remote), expected);
+    let grpc = GrpcClients::connect(remote);
+    let overview = grpc.block_on(grpc.admin().overview(v1::OverviewRequest::default()));
+    let nodes = overview.expect("an overview").into_inner().nodes;
+    assert_eq!(Vec::from_iter(nodes.into_iter().map(|node| node.client_address)), expected);
     assert_eq!(redis_ips(local[0]), [Ipv4Addr::LOCALHOST]);
     assert_eq!(client_addresses(local[0]), local.map(|address| address.to_string()));
 

@@ -308,8 +308,9 @@ async fn handle_node_status(State(node): State<Arc<Node>>, request: Request) -> 
     ),
 )]
 async fn handle_cluster_overview(State(node): State<Arc<Node>>, request: Request) -> HttpResult {
+    let caller = auth::caller_from_extensions(request.extensions());
     let request = uri::parse_overview_query(request.uri())?;
-    Ok(Json(node.reports.cluster_overview(&request).await).into_response())
+    Ok(Json(node.reports.overview_for_caller(&request, caller.as_deref()).await).into_response())
 }
 
 /// Returns 200 if a node can be stopped without making any keyspace unavailable, and otherwise 409.

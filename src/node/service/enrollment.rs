@@ -44,6 +44,7 @@ use crate::replica::LocalNode;
 use crate::service::access::{AccessService, is_member_certificate, node_audit_name};
 use crate::service::audit::AuditService;
 use crate::service::cluster::ClusterService;
+use crate::service::endpoints::addresses::ClientAddresses;
 use crate::service::raft_admin::RaftAdminService;
 
 /// How far a node's clock may be ahead of the members' clocks when it signs a certificate: half of
@@ -112,9 +113,10 @@ impl EnrollmentService {
         let local_address = self.cluster.initial_gossip_metadata().client_address;
         let state = self.cluster.require_system_state()?;
         let others = state.members().values().map(|record| record.member.client_address);
-        let members =
-            [local_address].into_iter().chain(others.filter(|address| *address != local_address));
-        Ok(JoinToken { ca_fingerprint, secret, members: members.take(MAX_TOKEN_MEMBERS).collect() })
+        let addresses = ClientAddresses::new(&self.cluster, caller);
+        let mut members = addresses.for_join_token(local_address, others);
+        members.truncate(MAX_TOKEN_MEMBERS);
+        Ok(JoinToken { ca_fingerprint, secret, members })
     }
 
     /// Starts the 30 minutes after which the generated join token expires, if the cluster has

@@ -140,6 +140,21 @@ impl ReportService {
         judge(collect::collect_facts(self, scope).await, request)
     }
 
+    /// Like [`ReportService::cluster_overview`], but includes only the client addresses that the
+    /// caller can use.
+    pub async fn overview_for_caller(
+        &self,
+        request: &OverviewRequest,
+        caller: Option<&Caller>,
+    ) -> Overview {
+        let mut overview = self.cluster_overview(request).await;
+        let addresses = ClientAddresses::new(&self.cluster, caller);
+        for member in &mut overview.nodes {
+            addresses.correct(&member.node_id, &mut member.client_address);
+        }
+        overview
+    }
+
     /// Waits until all owners of a quorum keyspace have every write that any of them has stored so
     /// far. Returns `false` if that is not confirmed within `max_wait`.
     pub async fn wait_until_converged(&self, keyspace: &str, max_wait: Duration) -> bool {

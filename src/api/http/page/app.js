@@ -87,7 +87,7 @@ function drawSidebar() {
 // The same-origin policy prevents querying other nodes, so the message links to their consoles.
 function showConnectionError(error) {
   const { reported_by: name = "This node", nodes = [] } = latest?.overview ?? {};
-  const others = nodes.filter((node) => !node.is_self).map((node) => [" ", h("a", { href: consoleUrl(node) }, node.name)]);
+  const others = nodes.filter((node) => !node.is_self && node.client_address).map((node) => [" ", h("a", { href: consoleUrl(node) }, node.name)]);
   const problem = error instanceof ApiError ? `${name} reported an error: ${error.message}` : `${name} is not responding`;
   setContent(byId("connection-error"),
     h("p", { class: "headline" }, h("b", {}, problem)),

@@ -14,7 +14,7 @@ function identityFacts(node) {
   const { report } = node;
   return factList({
     "Node ID": h("code", {}, node.node_id),
-    "Client address": node.client_address,
+    "Client address": node.client_address || "reachable only from its own machine",
     "Peer address": node.peer_address,
     Region: node.region,
     Zone: node.zone,
@@ -101,7 +101,7 @@ export function createNodePage({ id }) {
       charts.update(report?.history ?? []);
       setContent(details,
         taskCard(overview.tasks.filter((task) => task.node === node.name)),
-        card(["Details", report && !node.is_self && h("a", { href: consoleUrl(node) }, "Open its console")], identityFacts(node)),
+        card(["Details", report && !node.is_self && node.client_address !== "" && h("a", { href: consoleUrl(node) }, "Open its console")], identityFacts(node)),
         report && [peerCard(report), card("Keyspaces on this node", keyspaceTable(report.keyspaces))]);
       const [history, status] = await Promise.all([getJson("/v1/admin/events"), node.is_self && getJson("/v1/admin/status")]);
       const own = history.events.filter((event) => event.node === node.name);

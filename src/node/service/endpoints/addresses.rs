@@ -63,6 +63,25 @@ impl<'a> ClientAddresses<'a> {
         }
     }
 
+    /// Returns the addresses for a join token, starting with this node's, which is `local`.
+    ///
+    /// The token may be taken to any machine, so it has loopback addresses only if there is no other.
+    pub(crate) fn for_join_token(
+        &self,
+        local: SocketAddr,
+        members: impl Iterator<Item = SocketAddr>,
+    ) -> Vec<SocketAddr> {
+        let is_routable = |address: &SocketAddr| !is_local_only(self.config, *address);
+        let caller = self.remote.filter(|_| !is_routable(&local));
+        let first = caller.and_then(|caller| self.local_address_for(caller)).unwrap_or(local);
+        let mut addresses = vec![first];
+        addresses.extend(members.filter(|address| *address != local));
+        if addresses.iter().any(is_routable) {
+            addresses.retain(is_routable);
+        }
+        addresses
+    }
+
     /// Returns this node's client address on the route to `caller`.
     fn local_address_for(&self, caller: SocketAddr) -> Option<SocketAddr> {
         let port = self.config.advertise.unwrap_or(self.config.listen).port();
@@ -90,4 +109,27 @@ fn source_ip(destination: SocketAddr) -> io::Result<IpAddr> {
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect(destination)?;
     Ok(socket.local_addr()?.ip())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn join_token_has_loopback_addresses_only_if_there_is_no_other() {
+        let config = Config::default();
+        let addresses = ClientAddresses { config: &config, local_id: NodeId(1), remote: None };
+        let parse = |list: &str| -> Vec<SocketAddr> {
+            list.split(' ').map(|address| address.parse().expect("an address")).collect()
+        };
+        for (members, expected) in [
+            ("127.0.0.1:1 127.0.0.1:2", "127.0.0.1:1 127.0.0.1:2"),
+            ("127.0.1.1:1 10.0.0.2:1 [::1]:3", "10.0.0.2:1"),
+            ("10.0.0.2:1 127.0.0.1:2 10.0.0.1:1", "10.0.0.2:1 10.0.0.1:1"),
+        ] {
+            let members = parse(members);
+            let listed = addresses.for_join_token(members[0], members.iter().copied());
+            assert_eq!(listed, parse(expected));
+        }
+    }
 }
