@@ -177,6 +177,8 @@ pub enum PlantedBug {
     ListedBeyondComplete,
     /// Bug: a listing omits a live key because it is inside another replica's run of dead rows.
     RunHidesLiveRow,
+    /// Bug: a run omits an expired row whose merge with another dead row has a value.
+    RunHidesMergedValue,
     /// Bug: a listing returns a live row without requesting the row that another replica's run omits.
     RunNotResolved,
     /// Bug: a write does not split the cached run that contains its key.

@@ -7,6 +7,7 @@
 
 use crate::plant;
 use crate::types::{Incarnation, MergeStrategy, RowData, Timestamp};
+use crate::version::dvv::lifetime::expires_in_every_merge;
 use crate::version::dvv::{Context, CrdtRow, Entry, Payload, VersionVector};
 use crate::version::fields::is_utf8;
 use crate::version::lww;
@@ -66,6 +67,20 @@ pub fn merge_records(merge: MergeStrategy, a: RowData, b: RowData) -> RowData {
         (Err(_), Ok(_)) => b,
         (Err(_), Err(_)) => lww::merge(a, b),
     }
+}
+
+/// Returns whether `record` is dead at `now_ms`, and so is its merge with any other such records.
+///
+/// In a siblings or record keyspace, not every dead row qualifies. For example, one replica can have
+/// an expired row, and another a delete that has removed the row's TTL but not all of its content.
+pub fn stays_dead_when_merged(merge: MergeStrategy, record: &RowData, now_ms: u64) -> bool {
+    plant!(RunHidesMergedValue, return record.is_dead(now_ms));
+    // The record's own expiry keeps the result valid at all times at which the record is dead.
+    let expiry = record.expires_at.filter(|_| merge.is_crdt());
+    record.is_dead(now_ms)
+        && expiry.is_none_or(|expiry| {
+            CrdtRow::from_record(record).ok().is_none_or(|row| expires_in_every_merge(&row, expiry))
+        })
 }
 
 /// Merges an incoming row of a siblings or record keyspace into the stored row of the replica whose

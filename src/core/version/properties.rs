@@ -11,7 +11,7 @@ use crate::version::content::CrdtContent;
 use crate::version::delta::{Delta, DeltaOutcome};
 use crate::version::dvv::{Context, CrdtRow};
 use crate::version::fields::{FieldAction, FieldValue, decode_fields, encode_fields};
-use crate::version::merging::is_valid_record;
+use crate::version::merging::{is_valid_record, stays_dead_when_merged};
 use crate::version::tests::{fields_at, operations, owner_at};
 use crate::version::update::{AppliedUpdate, CrdtChange, OwnerState, RowUpdate, UpdateError};
 
@@ -214,6 +214,23 @@ fn arbitrary_merge_strategy() -> impl Strategy<Value = MergeStrategy> {
     prop_oneof![Just(MergeStrategy::Siblings), Just(MergeStrategy::Record)]
 }
 
+/// Listings skip only such rows, so the usual deleted and expired keys must be among them.
+#[test]
+fn deleted_keys_and_keys_written_with_a_ttl_stay_dead() {
+    let step = |action, ttl_ms| Step { action, replica: 0, earlier: 0, has_context: false, ttl_ms };
+    let increment = Action::Increment(1);
+    let cases = [
+        (MergeStrategy::Siblings, vec![step(increment, Some(5)), step(increment, Some(5))]),
+        (MergeStrategy::Record, vec![step(increment, Some(5)), step(increment, None)]),
+        (MergeStrategy::Record, vec![step(increment, None), step(Action::Delete, None)]),
+    ];
+    for (merge, steps) in cases {
+        let record = History::run(merge, &steps).replicas[0].row.to_record().expect("a row");
+        assert!(stays_dead_when_merged(merge, &record, 10), "{steps:?}");
+        assert!(!stays_dead_when_merged(merge, &record, 1), "{steps:?}");
+    }
+}
+
 proptest! {
     #[test]
     fn merge_is_a_semilattice(
@@ -292,6 +309,25 @@ proptest! {
             let is_expired = state.row.to_record().is_none_or(|record| record.is_expired(now_ms));
             let content = CrdtContent::from_row(&state.row, merge, now_ms);
             prop_assert_eq!(content.value.is_some(), !is_expired && !state.row.is_empty());
+        }
+    }
+
+    #[test]
+    fn rows_that_stay_dead_never_merge_into_a_live_one(
+        merge in arbitrary_merge_strategy(),
+        steps in arbitrary_steps(true),
+        now_ms in 0_u64..60,
+    ) {
+        let mut rows: Vec<_> = History::run(merge, &steps).states.into_iter().map(|it| it.row).collect();
+        rows.retain(|row| row.to_record().is_some_and(|it| stays_dead_when_merged(merge, &it, now_ms)));
+        for first in &rows {
+            let mut all = first.clone();
+            for other in &rows {
+                all = all.merged_with(other);
+                for merged in [&all, &first.merged_with(other)] {
+                    prop_assert_eq!(CrdtContent::from_row(merged, merge, now_ms).value, None);
+                }
+            }
         }
     }
 

@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::kv::{IntegerBounds, Operation};
 use coterie_core::planted::PlantedBug;
-use coterie_core::types::Key;
+use coterie_core::time::ttl::Ttl;
 use coterie_core::types::level::Level;
+use coterie_core::types::{Key, MergeStrategy};
 use coterie_node::service::Node;
 use coterie_node::service::listing::{KeyBounds, ListRequest};
 use coterie_test_support::rng::SimRng;
@@ -17,6 +19,7 @@ use crate::convergence::read_local_record;
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::retry;
 use crate::disk::UnsyncedDataSurvival;
+use crate::keyspaces::create_keyspace_with_merge_strategy;
 use crate::requests::{NodeClient, RequestOptions};
 use crate::run::{run_in_virtual_time, start_initial_nodes, wait_until};
 
@@ -77,8 +80,17 @@ impl Fixture {
 
     /// Runs `writes` while the stale node is down, and then restarts all nodes.
     async fn without_stale_node(&self, writes: impl Future<Output = ()>) {
-        self.cluster.crash(STALE, UnsyncedDataSurvival::Everything);
+        self.without_nodes(&[STALE], writes).await;
+    }
+
+    /// Runs `writes` while `machines` are down, and then restarts all nodes.
+    async fn without_nodes(&self, machines: &[usize], writes: impl Future<Output = ()>) {
+        for machine in machines {
+            self.cluster.crash(*machine, UnsyncedDataSurvival::Everything);
+        }
         writes.await;
+        // Messages that are still in flight would reach the restarted nodes.
+        self.cluster.scheduler.sleep(Duration::from_secs(1)).await;
         self.cluster.shut_down();
         (0..SPEC.machines).for_each(|machine| self.cluster.start_node(machine));
         self.cluster.scheduler.sleep(Duration::from_secs(10)).await;
@@ -156,6 +168,53 @@ fn key_that_is_created_inside_a_cached_run_is_listed() {
         let is_correct = fixture.lists_across_runs(&[key(MIDDLE)]).await;
         fixture.cluster.shut_down();
         is_correct
+    });
+}
+
+/// One replica has an increment that the others have missed, and a TTL that has expired. The others
+/// have a delete, which has removed that TTL. The key is dead on each replica, but a read returns it.
+#[test]
+fn key_that_is_live_only_after_a_merge_is_listed() {
+    const KEYSPACE: &str = "records";
+    const TTL: Duration = Duration::from_secs(30);
+    assert_detects_planted_bug(PlantedBug::RunHidesMergedValue, async || {
+        let fixture = Fixture::start(0).await;
+        let cluster = &fixture.cluster;
+        let timeout = Duration::from_secs(10);
+        create_keyspace_with_merge_strategy(cluster, KEYSPACE, MergeStrategy::Record, timeout)
+            .await;
+        let at = |level| RequestOptions { keyspace: Some(KEYSPACE.into()), ..options(level) };
+        let write = async |machine: usize, number: u32, operation: Operation, level: Level| {
+            let node = fixture.node(machine);
+            let write = || node.request(key(number), operation.clone(), at(level));
+            retry(cluster, write).await.expect("enough replicas are up");
+        };
+        let increment =
+            || Operation::Increment { by: 1, bounds: IntegerBounds::default(), ttl: None };
+        for number in 0..DELETED {
+            write(0, number, increment(), Level::All).await;
+            if number != MIDDLE {
+                write(0, number, Operation::Delete, Level::All).await;
+            }
+        }
+        fixture.without_nodes(&[1, 2], write(0, MIDDLE, increment(), Level::One)).await;
+        let expire = Operation::Expire(Ttl::After(TTL));
+        fixture.without_nodes(&[0], write(1, MIDDLE, expire, Level::Quorum)).await;
+        // This write reads no replica, so it spreads the TTL but not the missed increment.
+        write(1, MIDDLE, increment(), Level::One).await;
+        cluster.scheduler.sleep(Duration::from_secs(1)).await;
+        fixture.without_nodes(&[0], write(1, MIDDLE, Operation::Delete, Level::Quorum)).await;
+        cluster.scheduler.sleep(TTL).await;
+
+        let node = fixture.node(0);
+        let bounds = KeyBounds::with_prefix("{q}".into());
+        let request = ListRequest { bounds, ..ListRequest::default() };
+        let list = || node.listing.list_keys(request.clone(), at(Level::All).into());
+        let page = retry(cluster, list).await.expect("all nodes are up");
+        let read = node.get(key(MIDDLE), at(Level::All)).await.expect("all nodes are up");
+        assert_eq!(read.value, Some(Bytes::from_static(b"1")));
+        cluster.shut_down();
+        page.rows.into_iter().map(|row| row.key).eq([key(MIDDLE)])
     });
 }
 

@@ -2,7 +2,8 @@
 //!
 //! If one replica has a live row for a key that is inside another replica's run, either replica
 //! can be the stale one. The coordinator therefore requests the row that the run omits. If no
-//! replica has a live row, the key is omitted without comparing its dead rows.
+//! replica has a live row, the key is omitted without comparing its dead rows. A dead row counts as
+//! live here if it could merge into a live one. No run contains such a row.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +13,7 @@ use crate::plant;
 use crate::quorum::listing::ListParams;
 use crate::ring::Partitioning;
 use crate::types::{Key, PartitionId};
+use crate::version::merging::stays_dead_when_merged;
 
 /// The cost of the dead rows in a listing, summed over the replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -104,7 +106,8 @@ pub(super) fn find_overlaps(pages: &[(usize, &ReceivedPage)], params: &ListParam
     let mut has_live_row = BTreeMap::<&Key, bool>::new();
     for (key, record) in pages.iter().flat_map(|(_, received)| &received.page.rows) {
         if direction.is_within(key, last.as_ref()) {
-            *has_live_row.entry(key).or_default() |= !record.is_dead(now_ms);
+            *has_live_row.entry(key).or_default() |=
+                !stays_dead_when_merged(params.merge, record, now_ms);
         }
     }
     for (id, received) in pages {

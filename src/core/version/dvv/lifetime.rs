@@ -9,7 +9,7 @@
 //!
 //! None of this depends on the current time, so a row reads the same until it expires as a whole.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{CrdtRow, Entry, Generation, NEVER, Payload, TtlEntry};
 use crate::plant;
@@ -100,4 +100,27 @@ pub(in crate::version) fn lifetimes(row: &CrdtRow) -> Vec<Lifetime> {
 /// Returns the lifetime of the key, which may have expired, or `None` if the key was deleted.
 pub(in crate::version) fn last_lifetime(row: &CrdtRow) -> Option<Lifetime> {
     lifetimes(row).pop().filter(|lifetime| lifetime.has_content)
+}
+
+/// Returns whether `row` is one of the rows whose merges have all expired by `expiry`.
+///
+/// An update adds at most one expiry to a generation, under its own dot. If each of these rows holds
+/// an entry only together with that expiry, a merge keeps both or neither. Every generation of the
+/// merged row then has an expiry, and none of those is later than `expiry`.
+pub(in crate::version) fn expires_in_every_merge(row: &CrdtRow, expiry: Expiry) -> bool {
+    let mut expiring = BTreeSet::new();
+    for entry in &row.entries {
+        if let Payload::Ttl(ttl) = entry.payload
+            && let Some(at) = ttl.expiry()
+        {
+            if at > expiry {
+                return false;
+            }
+            expiring.insert((entry.generation, entry.dot));
+        }
+    }
+    row.entries.iter().all(|entry| {
+        matches!(entry.payload, Payload::Offset(_))
+            || expiring.contains(&(entry.generation, entry.dot))
+    })
 }

@@ -3,6 +3,7 @@
 use coterie_core::listing::page_builder::PageBuilder;
 use coterie_core::listing::{Direction, KeyRange, ListRange, Page, ReplicaPage, Run, SkippedRun};
 use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, PartitionId, RowData};
+use coterie_core::version::merging::stays_dead_when_merged;
 
 use super::{MAX_SINGLE_BATCH_ROWS, MergeIter, MergedEntry};
 use crate::store::run_cache::RegisteredScan;
@@ -24,8 +25,8 @@ fn weight(record: &RowData) -> usize {
 }
 
 impl Store {
-    /// Like [`Store::list`], but omits long runs of rows that are dead at `now_ms`, and adds them to
-    /// the run cache. The page ends early if it has to read many dead rows.
+    /// Like [`Store::list`], but omits long runs of rows that [stay dead](stays_dead_when_merged)
+    /// from `now_ms`, and adds them to the run cache. The page ends early if it has to read many.
     pub fn list_skipping_runs(
         &self,
         keyspace: KeyspaceId,
@@ -106,6 +107,7 @@ impl<'s> PageReader<'s> {
     ) -> Result<Page<RowData>, StoreError> {
         let store = self.store;
         let floor = store.reap_floor(location);
+        let merge = location.0.merge_strategy();
         let max_weight = MAX_PAGE_WEIGHT.max(self.weight + MIN_RUN_WEIGHT);
         let mut scan = store.runs.register_scan(location, range.keys.clone());
         let mut rows = self.seek(location, range.keys.clone(), range);
@@ -119,7 +121,8 @@ impl<'s> PageReader<'s> {
             }
             let Some(record) = record else { continue };
             let is_reaped = floor.can_purge_record(&record);
-            if !is_reaped && !record.is_dead(self.now_ms) {
+            if !is_reaped && !stays_dead_when_merged(merge, &record, self.now_ms) {
+                self.dead_rows += u32::from(record.is_dead(self.now_ms));
                 let first_new = page.rows.len();
                 page.rows.extend(self.close_gap(open_gap.take(), location.1, &mut scan));
                 page.rows.push((key.clone(), record));
