@@ -17,6 +17,7 @@ use coterie_core::collection::summary::{CollectionSummary, ReportedValue};
 use coterie_core::kv::idempotency::{IDEMPOTENCY_KEY_HEADER, IdempotencyKey};
 use coterie_core::kv::{
     CausalToken, Guarantee, Operation, QuorumSize, Receipt, Request, RequestError, RequestOptions,
+    ResponseLimit,
 };
 use coterie_core::raft::Role;
 use coterie_core::shard::command::{Action, Precondition, SessionTag, SetUpdate};
@@ -283,7 +284,7 @@ pub(crate) fn request_options(
         timeout,
         caller,
         idempotency_key,
-        max_response_bytes,
+        response_limit: max_response_bytes.map(ResponseLimit::Binary),
     })
 }
 

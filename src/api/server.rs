@@ -27,9 +27,9 @@ use coterie_core::kv::idempotency::IDEMPOTENCY_KEY_HEADER;
 use coterie_core::types::trace::TraceParent;
 use coterie_net::bodies::{
     BodyLimits, DroppedResponse, LimitExceeded, LimitedBody, MessageConsumedSignal, ReadOnlyMarker,
-    ResponseFuture, ServiceFuture, is_grpc,
+    ResponseFuture, ResponseLimits, ServiceFuture, is_grpc,
 };
-use coterie_net::budget::ByteBudget;
+use coterie_net::budget::{ByteBudget, MAX_SMALL_MESSAGE_BYTES};
 use coterie_net::connections::ConnectionState;
 use coterie_net::connections::port::{
     self, ConnectionHandler, HttpServerBuilder, RedisClient, RedisFuture,
@@ -260,7 +260,7 @@ impl RequestRouter {
     }
 
     /// Sends a request through the axum router, and replaces the response with an error if it does
-    /// not fit in `budget`.
+    /// not fit in `budget` and the request has changed nothing.
     fn route_to_http_router(
         &self,
         request: Request<Body>,
@@ -273,14 +273,19 @@ impl RequestRouter {
             let response = pending.await?;
             let bytes = response.body().size_hint().exact().unwrap_or(0);
             let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-            if budget.admit_message(bytes) {
+            // A failed condition returns the current value, for which no memory is reserved.
+            let is_large_rejection =
+                bytes > MAX_SMALL_MESSAGE_BYTES && response.status().is_client_error();
+            let may_drop = is_read_only
+                || is_large_rejection
+                || response.extensions().get::<ReadOnlyMarker>().is_some();
+            if !may_drop || budget.admit_message(bytes) {
                 return Ok(response.map(Body::new));
             }
             let rejection = response_dropped_error(DroppedResponse {
                 bytes,
                 max_bytes: budget.max_message_bytes(),
-                is_read_only: is_read_only
-                    || response.extensions().get::<ReadOnlyMarker>().is_some(),
+                is_read_only: true,
             });
             Ok(HttpError::from(rejection).into_response().map(Body::new))
         })
@@ -306,7 +311,7 @@ impl ConnectionHandler for RequestRouter {
         let is_pipeline = path == pipeline::PATH;
         let is_watch = path == WATCH_PATH;
         let is_health_watch = path == health::WATCH_PATH;
-        let overflow_error = oversized_response_error_builder(path);
+        let is_read_only = !may_write_keys(path);
         if is_pipeline || path == relay::PATH {
             request.extensions_mut().insert(MessageConsumedSignal::default());
             request.extensions_mut().insert(Arc::clone(connection));
@@ -396,7 +401,9 @@ impl ConnectionHandler for RequestRouter {
         if !connection.is_authenticated() || (is_public && !is_health_watch) {
             return ResponseFuture::unauthenticated(reply, connection, None);
         }
-        ResponseFuture::new(reply, connection, (Arc::clone(&limits.budget), overflow_error))
+        let budget = Arc::clone(&limits.budget);
+        let reject = |dropped| error_to_status(response_dropped_error(dropped));
+        ResponseFuture::new(reply, connection, ResponseLimits { budget, reject, is_read_only })
     }
 
     fn reject_as_overloaded(&self, request: &Request<Incoming>) -> ServiceFuture {
@@ -516,27 +523,11 @@ fn status_for_exceeded_body_limit(excess: LimitExceeded, budget: &ByteBudget) ->
 /// The read-only methods of the `Kv` service.
 const READ_METHODS: [&str; 6] = ["BatchGet", "Get", "List", "ListElements", "Scan", "Watch"];
 
-/// Returns the function that creates the error for an oversized response of the gRPC method `path`.
-/// A response is oversized if it does not fit in the memory budget.
-///
-/// Returns `None` for the pipeline method, which carries many requests on one stream. Each result
-/// on that stream is checked against the budget separately, so that one oversized result does not
-/// cause the others to be lost.
-fn oversized_response_error_builder(path: &str) -> Option<fn(DroppedResponse) -> Status> {
+/// Returns whether the gRPC method `path` may write keys. That includes the pipeline, which checks
+/// each of its results against the memory budget itself.
+fn may_write_keys(path: &str) -> bool {
     let method = path.rsplit('/').next().unwrap_or_default();
-    if path == pipeline::PATH {
-        None
-    } else if is_service_path(KvServer::<KvService>::NAME, path) && !READ_METHODS.contains(&method)
-    {
-        Some(|dropped| error_to_status(response_dropped_error(dropped)))
-    } else {
-        Some(|dropped| {
-            error_to_status(response_dropped_error(DroppedResponse {
-                is_read_only: true,
-                ..dropped
-            }))
-        })
-    }
+    is_service_path(KvServer::<KvService>::NAME, path) && !READ_METHODS.contains(&method)
 }
 
 /// Returns whether `path` has the form `/{service}/{method}`.
@@ -605,7 +596,6 @@ fn grpc_reflection_builder() -> tonic_reflection::server::Builder<'static> {
 
 #[cfg(test)]
 mod tests {
-    use coterie_proto::OUTCOME_TRAILER;
     use proptest::prelude::*;
 
     use super::*;
@@ -620,24 +610,15 @@ mod tests {
         }
     }
 
-    /// Regression test. A write may have been applied even if its response is dropped for exceeding
-    /// the memory budget. The outcome must therefore be `unknown`. Such a write used to be reported
-    /// as not attempted.
     #[test]
-    fn write_with_dropped_response_has_unknown_outcome() {
-        let outcome = |method: &str| {
-            let to_status = oversized_response_error_builder(&format!("/coterie.v1.Kv/{method}"))?;
-            let status = to_status(DroppedResponse { bytes: 5, max_bytes: 7, is_read_only: false });
-            let outcome = status.metadata().get(OUTCOME_TRAILER)?.to_str().ok()?.to_owned();
-            Some(outcome)
-        };
-        for method in ["Put", "BatchPut", "Append", "Transact"] {
-            assert_eq!(outcome(method).as_deref(), Some("unknown"), "{method}");
+    fn only_the_responses_of_read_methods_may_be_dropped() {
+        let may_write = |method: &str| may_write_keys(&format!("/coterie.v1.Kv/{method}"));
+        for method in ["Put", "BatchPut", "Append", "Transact", "Pipeline"] {
+            assert!(may_write(method), "{method}");
         }
         for method in READ_METHODS {
-            assert_eq!(outcome(method).as_deref(), Some("not-attempted"), "{method}");
+            assert!(!may_write(method), "{method}");
         }
-        assert_eq!(outcome("Pipeline"), None);
     }
 
     const DROP_KEYSPACE_PATH: &str = "/coterie.v1.Admin/DropKeyspace";

@@ -269,10 +269,18 @@ impl Body for LimitedBody {
 pub type ServiceFuture =
     Pin<Box<dyn Future<Output = Result<Response<tonic::body::Body>, Infallible>> + Send>>;
 
-/// The limits on a response body. The first element is the memory budget that the body counts
-/// against. The second is an optional function that builds an error. If the function is set, a gRPC
-/// response that does not fit in the budget ends with that error.
-pub type ResponseLimits = (Arc<ByteBudget>, Option<fn(DroppedResponse) -> Status>);
+/// The limits on a response body.
+///
+/// Only the response to a read is dropped if it does not fit in the budget. A write has taken effect
+/// by then, and the memory for any values that it returns was reserved before.
+pub struct ResponseLimits {
+    /// The memory budget that the body counts against.
+    pub budget: Arc<ByteBudget>,
+    /// Builds the error that ends a gRPC response which does not fit.
+    pub reject: fn(DroppedResponse) -> Status,
+    /// Whether every request with this method is a read. See also [`ReadOnlyMarker`].
+    pub is_read_only: bool,
+}
 
 /// A response that does not fit in the memory budget.
 #[derive(Clone, Copy, Debug)]
@@ -381,15 +389,15 @@ impl Future for ResponseFuture {
             fit_trailers(response.headers_mut());
         }
         let mut account = std::mem::replace(&mut self.account, ResponseAccount::Exempt);
-        if let ResponseAccount::Budget((budget, _)) = &mut account
-            && let Some(own_budget) = response.extensions().get::<Arc<ByteBudget>>()
-        {
-            *budget = Arc::clone(own_budget);
+        if let ResponseAccount::Budget(limits) = &mut account {
+            if let Some(own_budget) = response.extensions().get::<Arc<ByteBudget>>() {
+                limits.budget = Arc::clone(own_budget);
+            }
+            limits.is_read_only |= response.extensions().get::<ReadOnlyMarker>().is_some();
         }
         let is_exempt = self.exemption.as_ref().is_some_and(LimitExemption::is_granted);
         let account = if is_exempt { ResponseAccount::Exempt } else { account };
-        let is_read_only = response.extensions().get::<ReadOnlyMarker>().is_some();
-        let wrap = |body| ResponseBody { body, request, account, is_grpc, is_read_only };
+        let wrap = |body| ResponseBody { body, request, account, is_grpc };
         Poll::Ready(Ok(response.map(wrap)))
     }
 }
@@ -397,7 +405,7 @@ impl Future for ResponseFuture {
 /// A response body whose chunks count against the memory budget until they are written to the
 /// socket.
 ///
-/// A gRPC response that does not fit in the budget ends with an error in its trailers. A plain HTTP
+/// A gRPC read that does not fit in the budget ends with an error in its trailers. A plain HTTP
 /// response sends its status before its body and so cannot report an error later. The size of a
 /// plain HTTP response is therefore checked earlier, before the handler returns the response.
 pub struct ResponseBody {
@@ -405,7 +413,6 @@ pub struct ResponseBody {
     request: RequestGuard,
     account: ResponseAccount,
     is_grpc: bool,
-    is_read_only: bool,
 }
 
 impl Body for ResponseBody {
@@ -428,7 +435,7 @@ impl Body for ResponseBody {
             Some(Err(error)) => return Poll::Ready(Some(Err(error))),
             None => return Poll::Ready(None),
         };
-        let (budget, reject) = match &self.account {
+        let ResponseLimits { budget, reject, is_read_only } = match &self.account {
             ResponseAccount::Budget(limits) => limits,
             ResponseAccount::Unauthenticated { .. } => {
                 let data = self.request.track_unauthenticated_response_chunk(data);
@@ -436,13 +443,11 @@ impl Body for ResponseBody {
             }
             ResponseAccount::Exempt => return Poll::Ready(Some(Ok(Frame::data(data)))),
         };
-        if let Some(reject) = reject.filter(|_| self.is_grpc)
-            && !budget.admit_message(data.len())
-        {
+        if self.is_grpc && *is_read_only && !budget.admit_message(data.len()) {
             let rejection = reject(DroppedResponse {
                 bytes: data.len(),
                 max_bytes: budget.max_message_bytes(),
-                is_read_only: self.is_read_only,
+                is_read_only: true,
             });
             self.body = tonic::body::Body::empty();
             let mut trailers = HeaderMap::new();

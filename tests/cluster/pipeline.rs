@@ -175,7 +175,7 @@ fn message_with_too_many_calls_is_rejected() {
 }
 
 #[test]
-fn unread_results_beyond_memory_limit_report_unknown_outcome() {
+fn swaps_beyond_the_memory_limit_return_their_values_or_have_no_effect() {
     const KEYS: usize = 12;
     let cluster = Cluster::start_with(3, &LOW_MEMORY_ARGS);
     let (code, _, error) =
@@ -203,24 +203,20 @@ fn unread_results_beyond_memory_limit_report_unknown_outcome() {
         })
     };
     calls.send((0..KEYS).map(swap).collect(), 10_000);
-    // Leave the large results unread until all writes are done, so that the results exceed the
-    // memory budget of the node that serves the pipeline. That node then has no memory left for
-    // other responses, so detect the end of the writes by polling a different node for the new
-    // values.
-    for number in 0..KEYS {
-        wait_until("the value is replaced", WAIT_TIMEOUT, || {
-            let value = cluster.nodes[1].get(&path(number)).json()["value"].clone();
-            if value == "new" { Ok(()) } else { Err(number) }
-        });
+    // The results are six times as large as the node's memory for unsent responses.
+    let mut swapped = 0;
+    for result in calls.next_results(KEYS) {
+        let stored = cluster.nodes[1].get(&path(result.number as usize)).json()["value"].clone();
+        if let Some(Outcome::Response(response)) = &result.outcome {
+            let Some(ResponseKind::Put(put)) = &response.response else { panic!("not a put") };
+            assert!(put.data.is_some() && stored == "new", "call {}", result.number);
+            swapped += 1;
+        } else {
+            assert_eq!(result.metadata["coterie-outcome"], "not-attempted", "{result:?}");
+            assert_eq!(stored.as_str().map(str::len), Some(LARGE_VALUE_BYTES));
+        }
     }
-    let results = calls.next_results(KEYS);
-    let rejected: Vec<_> =
-        results.iter().filter(|result| matches!(result.outcome, Some(Outcome::Error(_)))).collect();
-    assert!(!rejected.is_empty(), "all results were buffered");
-    for result in rejected {
-        assert_eq!(result.metadata["coterie-code"], "unfinished", "{result:?}");
-        assert_eq!(result.metadata["coterie-outcome"], "unknown", "{result:?}");
-    }
+    assert!(swapped > 0, "no call succeeded");
 }
 
 #[test]

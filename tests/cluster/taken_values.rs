@@ -1,12 +1,15 @@
 //! A write that removes values and returns them delivers them, or has no effect.
 
+use std::io::Write;
+use std::net::TcpStream;
+
 use bytes::Bytes;
 use coterie_client::{Client, Transaction};
 use coterie_proto::v1::any_request::Request as RequestKind;
 use coterie_proto::v1::operation::Action;
 use coterie_proto::v1::pipelined_result::Outcome;
 use coterie_proto::v1::{self, put_request};
-use coterie_test_support::harness::{Cluster, GrpcClients, WAIT_TIMEOUT};
+use coterie_test_support::harness::{Cluster, GrpcClients, WAIT_TIMEOUT, wait_until};
 use tonic::{Code, Request, Status};
 
 use crate::backups::run_expecting_success;
@@ -143,4 +146,45 @@ fn retry_returns_the_taken_values() {
         first.data.is_some() && retried.data == first.data,
         "the retry lost the previous value"
     );
+}
+
+#[test]
+fn write_to_a_node_without_memory_returns_its_values_or_has_no_effect() {
+    const VALUE_BYTES: usize = 400_000;
+    let args = ["--partitions=16", "--request-timeout=4s", "--max-pending-bytes=8MiB"];
+    let cluster = Cluster::start_with(1, &args);
+    let node = &cluster.nodes[0];
+    run_expecting_success(node, "keyspace create firm --mode strong -n 1 --shards 16");
+    let grpc = node.grpc_clients();
+    let key_sets = [["{a}1", "{a}2"], ["{a}3", "{b}4"]];
+    for key in key_sets.iter().flatten().chain(&["http"]) {
+        let data = Some(put_request::Data::Value("v".repeat(VALUE_BYTES)));
+        let request = v1::PutRequest { data, ..put_request(key, b'v') };
+        grpc.block_on(grpc.kv().put(request)).expect("written");
+    }
+    let swap =
+        || node.http_request("POST", "/v1/kv/firm/http?op=get-and-set", &[], br#"{"value":""}"#);
+
+    let mut uploads = Vec::new();
+    wait_until("unfinished uploads fill the memory", WAIT_TIMEOUT, || {
+        let mut upload = TcpStream::connect(node.spec.client_address).expect("accepted");
+        let head = "PUT /kv/k HTTP/1.1\r\nhost: a\r\ncontent-length: 1000000\r\n\r\n";
+        let _may_be_rejected = upload.write_all(&[head.as_bytes(), &[b'x'; 300_000]].concat());
+        uploads.push(upload);
+        let status = node.get("/v1/kv/firm/http").status;
+        if status == 429 { Ok(()) } else { Err(status) }
+    });
+    swap().expect_status(429);
+    for keys in key_sets {
+        let status = take(&grpc, take_request(&keys, None), None).expect_err("no memory is free");
+        let outcome = status.metadata().get("coterie-outcome").expect("a trailer");
+        assert_eq!(outcome, "not-attempted", "{keys:?}: {status:?}");
+    }
+    node.put("/v1/kv/firm/small", "v").expect_status(200);
+
+    drop(uploads);
+    for keys in key_sets {
+        assert_eq!(take(&grpc, take_request(&keys, None), None).expect("taken"), [VALUE_BYTES; 2]);
+    }
+    assert!(swap().text().contains(&"v".repeat(VALUE_BYTES)));
 }

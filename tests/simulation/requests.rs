@@ -57,7 +57,7 @@ impl From<RequestOptions> for coterie_core::kv::RequestOptions {
             timeout,
             caller: Some(Arc::new(current_caller())),
             idempotency_key: options.idempotency_key,
-            max_response_bytes: None,
+            response_limit: None,
         }
     }
 }

@@ -17,7 +17,9 @@ use axum::extract::Query;
 use axum::http::Uri;
 use axum::http::request::Parts;
 use bytes::Bytes;
-use coterie_core::kv::{Guarantee, IntegerBounds, QuorumSize, RequestError, RequestOptions};
+use coterie_core::kv::{
+    Guarantee, IntegerBounds, QuorumSize, RequestError, RequestOptions, ResponseLimit,
+};
 use coterie_core::listing::MAX_LIST_ROWS;
 use coterie_core::shard::watch::KeySelection;
 use coterie_core::time::ttl::Ttl;
@@ -241,7 +243,8 @@ pub(crate) fn parse_request(
     query.options.caller = auth::caller_from_extensions(&parts.extensions);
     // JSON can expand a value sixfold, and a user's share of the memory is three quarters.
     let max_response_bytes = limits.effective_max_pending_bytes() / 8;
-    query.options.max_response_bytes = u32::try_from(max_response_bytes).ok();
+    let max_response_bytes = u32::try_from(max_response_bytes).unwrap_or(u32::MAX);
+    query.options.response_limit = Some(ResponseLimit::Json(max_response_bytes));
     Ok(query)
 }
 

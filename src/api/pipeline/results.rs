@@ -88,8 +88,8 @@ impl ResultQueue {
         self.reservation.bytes()
     }
 
-    /// Adds the result of the call `number`. If it does not fit in the memory budget, adds an error
-    /// for the same call instead.
+    /// Adds the result of the call `number`. If the result of a read does not fit in the memory
+    /// budget, adds an error for the same call instead.
     pub(super) fn push(
         &mut self,
         number: u64,
@@ -104,7 +104,7 @@ impl ResultQueue {
             Err(status) => (v1::PipelinedResult::new(number, Err(status)), None),
         };
         let bytes = result.encoded_len();
-        if self.budget.admit_message(bytes) {
+        if !is_read_only || self.budget.admit_message(bytes) {
             return self.append(&result, bytes, leader);
         }
         let max_bytes = self.budget.max_message_bytes();
@@ -218,11 +218,18 @@ mod tests {
     }
 
     #[test]
-    fn result_beyond_the_budget_is_replaced_by_an_error() {
-        let mut queue = ResultQueue::new(&ByteBudget::new(10_000));
-        queue.push(7, Ok(CallReply { message: response_with_key(20_000), leader: None }), false);
+    fn only_the_result_of_a_read_is_replaced_by_an_error_beyond_the_budget() {
+        let mut queue = ResultQueue::new(&ByteBudget::new(30_000));
+        for (number, is_read_only) in [(5, false), (6, false), (7, true)] {
+            let reply = CallReply { message: response_with_key(20_000), leader: None };
+            queue.push(number, Ok(reply), is_read_only);
+        }
+        for _ in 0..2 {
+            let result = pop_and_decode(&mut queue, false).results.remove(0);
+            assert!(matches!(result.outcome, Some(Outcome::Response(_))), "{}", result.number);
+        }
         let result = pop_and_decode(&mut queue, false).results.remove(0);
         assert_eq!(result.number, 7);
-        assert_eq!(result.metadata[OUTCOME_TRAILER], "unknown");
+        assert_eq!(result.metadata[OUTCOME_TRAILER], "not-attempted");
     }
 }

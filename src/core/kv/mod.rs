@@ -16,6 +16,7 @@ pub use self::error::{CliExitCode, ErrorKind, Outcome, RequestError};
 pub use self::reply::{Receipt, Reply};
 pub use self::request::{
     BatchWrite, CausalToken, Guarantee, Operation, QuorumSize, Request, RequestOptions,
+    ResponseLimit,
 };
 pub use crate::shard::command::SetUpdate;
 pub use crate::shard::integer::IntegerBounds;

@@ -120,7 +120,33 @@ pub struct RequestOptions {
     pub idempotency_key: Option<IdempotencyKey>,
     /// The size of the largest response that the caller can receive, if it has a limit. A write
     /// whose response would be larger fails without effect.
-    pub max_response_bytes: Option<u32>,
+    pub response_limit: Option<ResponseLimit>,
+}
+
+/// The size of the largest response that a caller can receive, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResponseLimit {
+    /// A limit on a response that contains values as they are stored.
+    Binary(u32),
+    /// A limit on a JSON response before its values are escaped.
+    Json(u32),
+}
+
+impl ResponseLimit {
+    /// Returns the limit.
+    pub fn bytes(self) -> usize {
+        let (ResponseLimit::Binary(bytes) | ResponseLimit::Json(bytes)) = self;
+        bytes as usize
+    }
+
+    /// Returns the size that one byte of a value can have in the response.
+    pub fn expansion(self) -> u8 {
+        match self {
+            ResponseLimit::Binary(_) => 1,
+            // A control character becomes `\u0000`.
+            ResponseLimit::Json(_) => 6,
+        }
+    }
 }
 
 /// The consistency options of a request. Quorum keyspaces and strong keyspaces offer different

@@ -49,7 +49,7 @@ pub struct Command {
     /// keyspace's default as the coordinator knew it. It is not part of the request's fingerprint,
     /// so a retry is recognized even if the default has changed.
     pub default_ttl_ms: Option<u64>,
-    /// The total size of the stored values that the caller can receive. It is set if the command
+    /// The total size of the stored values that the caller can accept. It is set if the command
     /// [both writes and returns values](Command::writes_and_returns_values), which may then exist
     /// only in its reply. The command is rejected if it would return more, and its session caches the
     /// values for a retry. Requires [`Command::RESULT_LIMIT_VERSION`].

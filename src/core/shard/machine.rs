@@ -461,7 +461,7 @@ impl StateMachine {
         self.applied.time_ms = time_ms;
         // Cache the reply in the client's session, even if it is a rejection, so that a retry of
         // the command gets the same result.
-        if let Some(tag) = command.session {
+        if let Some(tag) = command.session.filter(|_| reply.is_final()) {
             let extra = cached_result_bytes(command, &reply);
             let watermarks = &mut self.applied.session_watermarks;
             self.sessions.cache_reply(tag, &reply, extra, revision, watermarks, &mut changed);

@@ -47,7 +47,8 @@ pub enum WriteRejection {
         /// The limit, in bytes.
         max_bytes: u64,
     },
-    /// The transaction would return more than its caller can receive.
+    /// The transaction would return more than its caller has reserved. The rejection is not cached
+    /// in the session, so the command can be retried with a higher limit.
     #[error("the transaction would return {bytes} bytes; the limit is {max_bytes}")]
     ResultsTooLarge {
         /// The size of the returned values, in bytes.

@@ -94,6 +94,34 @@ impl CommandReply {
         CommandReply::Written { revision, results: TxnOpResults::new() }
     }
 
+    /// Returns whether a retry of the command must get the same reply.
+    pub(super) fn is_final(&self) -> bool {
+        use WriteRejection::{Conflict, ResultsTooLarge};
+        !matches!(self, CommandReply::Rejected(Conflict | ResultsTooLarge { .. }))
+    }
+
+    /// Returns whether the command, or the attempt of a transaction that it decides, wrote no key.
+    pub fn is_rejection(&self) -> bool {
+        matches!(
+            self,
+            CommandReply::Rejected(_)
+                | CommandReply::CrossShard(CrossShardReply::Decided { is_committed: false, .. })
+        )
+    }
+
+    /// Returns whether the results of the command's operations contain a stored value.
+    pub fn has_values(&self) -> bool {
+        let results = match self {
+            CommandReply::Written { results, .. } => &results[..],
+            CommandReply::CrossShard(CrossShardReply::Prepared { results, .. }) => &results[..],
+            CommandReply::CrossShard(CrossShardReply::Decided { reply, .. }) => {
+                return reply.has_values();
+            }
+            _ => return false,
+        };
+        results.iter().any(|result| result.previous.is_some())
+    }
+
     /// Shrinks a reply whose encoding exceeds `max_bytes`, for caching in a session.
     ///
     /// Values are dropped first. If that is not enough, the per-operation results are dropped too.

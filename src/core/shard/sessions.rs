@@ -13,7 +13,8 @@
 //!
 //! This classification is only correct if an unacknowledged reply is never discarded unless its
 //! whole session is. To bound memory, a large reply is instead cached without its values or
-//! per-operation results. The client can detect that they are missing.
+//! per-operation results. The client can detect that they are missing. A full table also removes
+//! the values from its oldest large replies, so that a few of those cannot evict all other sessions.
 //!
 //! The session table is replicated state and changes only through log entries. A session is opened
 //! by whichever of its commands reaches the group first. Nothing is remembered about an expired
@@ -144,6 +145,24 @@ impl Session {
         SESSION_OVERHEAD_BYTES - freed_bytes + self.replies.reply_bytes()
     }
 
+    /// Returns the replies that exceed `max_bytes` because of the values that a write returned.
+    ///
+    /// Only a command with a result limit leaves such a reply, so there is none until all replicas
+    /// support that protocol version.
+    fn replies_with_large_values(
+        &self,
+        max_bytes: usize,
+    ) -> impl Iterator<Item = (u64, CachedReply)> {
+        let large = self.replies.iter().filter(move |(_, cached)| cached.len() > max_bytes);
+        let large = large.filter_map(|(sequence, _)| Some((sequence, self.replies.get(sequence)?)));
+        large.filter(move |(_, it)| it.reply.has_values() && it.reply.encoded_len() > max_bytes)
+    }
+
+    fn has_large_values(&self, max_bytes: usize) -> bool {
+        self.replies.reply_bytes() > max_bytes
+            && self.replies_with_large_values(max_bytes).next().is_some()
+    }
+
     fn digest(&self) -> StateDigest {
         StateDigest::of_session(self.id.client.0, self.id.user, self.last_used)
     }
@@ -192,6 +211,10 @@ pub(super) struct SessionTable {
     by_last_use: BTreeSet<(UserId, Revision, SessionId)>,
     /// The estimated memory use of each share, in bytes.
     shares: Shares,
+    /// The part of `by_last_use` that [has large values](Session::has_large_values).
+    with_large_values: BTreeSet<(UserId, Revision, SessionId)>,
+    /// The part of `shares` that the sessions in `with_large_values` use.
+    large_value_shares: Shares,
     /// The total size of all cached replies.
     replies_bytes: usize,
     /// The sum of the sessions' digests.
@@ -312,6 +335,11 @@ impl SessionTable {
         session.replies.insert(tag.sequence, &CachedReply { request, reply });
         changed.push(session.to_row());
         self.insert(session);
+        while self.replies_bytes > self.limits.max_replies_bytes
+            && let Some(row) = self.remove_oldest_values(revision)
+        {
+            changed.push(row);
+        }
         while self.is_over_limits()
             && let Some(evicted) = self.session_to_evict(revision).map(|session| session.id)
         {
@@ -326,7 +354,7 @@ impl SessionTable {
 
     /// Expires the sessions that were last used before `idle_since`. Then, while the table's
     /// estimated size exceeds `max_bytes`, expires sessions of the user with the highest memory
-    /// usage. Returns the tombstones of the expired sessions.
+    /// usage, or [removes their values](Self::remove_oldest_values). Returns the changed rows.
     ///
     /// Expires at most [`MAX_EXPIRED_PER_ENTRY`] sessions. `revision` is the revision of the log
     /// entry that is being applied. If that entry used a session, the session is not expired.
@@ -339,7 +367,14 @@ impl SessionTable {
     ) -> Vec<Row> {
         let expire_next = || {
             let is_too_large = self.estimated_bytes() > max_bytes;
-            let idle = self.lru_session().filter(|lru| lru.last_used < Revision(idle_since.0));
+            let is_idle = |session: &&Session| session.last_used < Revision(idle_since.0);
+            if self.lru_session().filter(is_idle).is_none()
+                && is_too_large
+                && let Some(row) = self.remove_oldest_values(revision)
+            {
+                return Some(row);
+            }
+            let idle = self.lru_session().filter(is_idle);
             let due = idle.or_else(|| self.session_to_evict(revision).filter(|_| is_too_large));
             let id = due.filter(|session| session.last_used < revision)?.id;
             self.evict(id, revision, watermarks)
@@ -353,6 +388,34 @@ impl SessionTable {
         let over = self.sessions.len() > self.limits.max_sessions
             || self.replies_bytes > self.limits.max_replies_bytes;
         over && self.sessions.len() > 1
+    }
+
+    /// Removes the large values from the least recently used session that has any in the largest
+    /// share, and returns its row. A retry is then still recognized, but cannot get the values.
+    ///
+    /// The values may be the only copy, so they keep half of the share, and its latest ones stay.
+    fn remove_oldest_values(&mut self, revision: Revision) -> Option<Row> {
+        let share = self.shares.largest_user()?;
+        if self.large_value_shares.held_by(share) <= self.shares.held_by(share) / 2 {
+            return None;
+        }
+        let lowest_id = SessionId { client: ClientId(0), user: 0 };
+        let large = self.with_large_values.range((share, Revision(0), lowest_id)..);
+        let mut large = large.take_while(|(owner, ..)| *owner == share);
+        let &(_, _, id) = large.next().filter(|(_, last_used, _)| *last_used < revision)?;
+        large.next()?;
+        let mut session = self.remove(id)?;
+        let max_bytes = self.limits.max_reply_bytes;
+        let replies: Vec<_> = session.replies_with_large_values(max_bytes).collect();
+        for (sequence, CachedReply { request, reply }) in replies {
+            let reply = reply.truncated_to_fit(max_bytes);
+            session.replies.insert(sequence, &CachedReply { request, reply });
+        }
+        // The row needs a new version.
+        session.last_used = revision;
+        let row = session.to_row();
+        self.insert(session);
+        Some(row)
     }
 
     fn evict(
@@ -372,6 +435,10 @@ impl SessionTable {
         }
         self.by_last_use.insert((session.share(), session.last_used, session.id));
         self.shares.add(session.share(), session.estimated_bytes());
+        if session.has_large_values(self.limits.max_reply_bytes) {
+            self.with_large_values.insert((session.share(), session.last_used, session.id));
+            self.large_value_shares.add(session.share(), session.estimated_bytes());
+        }
         self.replies_bytes += session.replies.reply_bytes();
         self.digest += session.digest();
         self.sessions.insert(session.id, session);
@@ -382,6 +449,9 @@ impl SessionTable {
         let was_listed = self.by_last_use.remove(&(session.share(), session.last_used, id));
         debug_assert!(was_listed, "invariant: a session is listed under its last use");
         self.shares.remove(session.share(), session.estimated_bytes());
+        if self.with_large_values.remove(&(session.share(), session.last_used, id)) {
+            self.large_value_shares.remove(session.share(), session.estimated_bytes());
+        }
         self.replies_bytes -= session.replies.reply_bytes();
         self.digest -= session.digest();
         debug_assert!(

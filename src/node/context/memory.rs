@@ -28,7 +28,7 @@ const MIN_CONCURRENT_READS: usize = 2;
 
 /// Values up to this size are not counted against the memory budget, because the limit on the
 /// number of requests (`max_requests_in_flight`) already bounds their total size.
-const MAX_UNCOUNTED_VALUE_BYTES: usize = 4 << 10;
+pub(crate) const MAX_UNCOUNTED_VALUE_BYTES: usize = 4 << 10;
 
 /// Lower bound of the pool for listings. A read reserves megabytes regardless of its result, so in
 /// a smaller pool a few slow reads would delay all listings.
@@ -194,9 +194,14 @@ impl MemoryBudget {
         }
     }
 
-    /// Charges the reply to a completed write to the budget. The write has taken effect and the
-    /// client cannot simply retry it, so such a reply is rejected only once usage has reached twice
-    /// the normal limit.
+    /// Charges a reply that must not be rejected, because its write has taken effect.
+    pub(crate) fn force_track_reply(&self, reply: Bytes) -> Bytes {
+        let reservation = reserve_within_limit(&self.values, usize::MAX, reply.len());
+        attach_reservation(reservation.ok().flatten(), reply)
+    }
+
+    /// Charges the reply to an entry that has changed rows. It is rejected only once usage has
+    /// reached twice the normal limit.
     pub(crate) fn track_write_reply(&self, reply: Bytes) -> Result<Bytes, ValueBudgetExceeded> {
         let max_bytes = self.values.max_bytes.saturating_mul(2);
         Ok(attach_reservation(reserve_within_limit(&self.values, max_bytes, reply.len())?, reply))
@@ -211,8 +216,7 @@ impl MemoryBudget {
         match response {
             GroupResponse::Read { record: Some(record), .. } => self.track_peer_record(record)?,
             GroupResponse::Proposed(reply) => {
-                let reservation = reserve_within_limit(&self.values, usize::MAX, reply.len())?;
-                *reply = attach_reservation(reservation, std::mem::take(reply));
+                *reply = self.force_track_reply(std::mem::take(reply));
             }
             _ => {}
         }

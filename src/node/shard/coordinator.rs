@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::collection::ValueKind;
@@ -14,6 +15,7 @@ use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::request::ttl_action;
 use coterie_core::kv::{
     BatchWrite, Guarantee, Operation, Receipt, Reply, Request, RequestError, RequestOptions,
+    ResponseLimit,
 };
 use coterie_core::listing::{KeyRange, ListRange};
 use coterie_core::load::shares::UserId;
@@ -38,9 +40,12 @@ use futures_util::future::BoxFuture;
 
 use crate::config::Limits;
 use crate::context::clock::Clock;
-use crate::raft::client::retry::{AttemptResult, RetriedRequest, RetryState, classify_write};
+use crate::raft::client::retry::{
+    Attempt, AttemptResult, RetriedRequest, RetryState, classify_write,
+};
 use crate::raft::client::{GroupClient, RequestBuilder};
 use crate::shard::lock_waiter::{LockWaiter, ShardKeys};
+use crate::shard::result_allowance::ResultAllowance;
 use crate::shard::transactions::TransactionCoordinator;
 
 /// Maximum size of the keys and values that one request may carry. They must fit into a single
@@ -117,6 +122,8 @@ struct PreparedWrite {
     /// Whether the client sent exactly one operation. A request-level condition does not count.
     is_single: bool,
     is_single_key: bool,
+    /// The [expansion](ResponseLimit::expansion) of the values in the response.
+    expansion: u8,
 }
 
 /// Serves requests in one strong keyspace.
@@ -278,7 +285,16 @@ impl StrongKeyspaceCoordinator<'_> {
         }
         command.set_seeds(&|| self.client.env.random());
         let deadline = self.request_deadline(options);
-        Ok(PreparedWrite { group, spans_shards, command, deadline, is_single, is_single_key })
+        let expansion = options.response_limit.map_or(1, ResponseLimit::expansion);
+        Ok(PreparedWrite {
+            group,
+            spans_shards,
+            command,
+            deadline,
+            is_single,
+            is_single_key,
+            expansion,
+        })
     }
 
     /// Returns the size of the values that fit in the response to a write, or `None` if the command
@@ -291,10 +307,17 @@ impl StrongKeyspaceCoordinator<'_> {
         let ops = command.operation.ops();
         let key_bytes = ops.first().map_or(0, |op| op.key.as_bytes().len());
         let overhead = RESPONSE_OVERHEAD_BYTES + key_bytes + ops.len() * RESULT_OVERHEAD_BYTES;
-        let receivable = options.max_response_bytes.map_or(usize::MAX, |bytes| bytes as usize);
+        let receivable = options.response_limit.map_or(usize::MAX, ResponseLimit::bytes);
         let sendable = self.user.max_share(self.limits.effective_max_pending_bytes());
         let response_bytes = receivable.min(sendable);
         Some(u32::try_from(response_bytes.saturating_sub(overhead)).unwrap_or(u32::MAX))
+    }
+
+    /// Returns the allowance for the first attempt of a write, if it has a result limit.
+    fn new_allowance(&self, write: &PreparedWrite) -> Option<Box<ResultAllowance>> {
+        let limit = write.command.max_result_bytes?;
+        let budget = self.client.memory.connections.for_user(self.user);
+        Some(Box::new(ResultAllowance::new(budget, limit, write.expansion.into())))
     }
 
     /// Proposes a write, whose operations are applied atomically, and builds the reply.
@@ -305,14 +328,16 @@ impl StrongKeyspaceCoordinator<'_> {
         }
         let mut proposal = self.new_proposal(group, command, command.session.is_some());
         proposal.user = self.user;
+        proposal.allowance = self.new_allowance(write);
         let result = propose_write(self.client, &mut proposal, deadline).await;
-        let (revision, results) = result.map_err(|error| match error {
+        let (revision, mut results) = result.map_err(|error| match error {
             RequestError::WrongValue { problem, .. } if is_single => {
                 RequestError::wrong_value(problem)
             }
             error => add_operation_details(self.explain_write_error(group, error), command),
         })?;
         check_no_value_is_lost(command, &results)?;
+        proposal.allowance.map_or(Ok(()), |allowance| allowance.attach_to(&mut results))?;
         let Write(operations) = &command.operation else {
             unreachable!("invariant: a prepared write has a write command")
         };
@@ -332,7 +357,7 @@ impl StrongKeyspaceCoordinator<'_> {
         idempotent: bool,
     ) -> Proposal<'a> {
         let waiter = Some(LockWaiter::new(self.client, self.clock));
-        Proposal { group, command, user: UserId::ANONYMOUS, idempotent, waiter }
+        Proposal { group, command, user: UserId::ANONYMOUS, idempotent, waiter, allowance: None }
     }
 
     /// Commits a transaction across shards, and builds the reply. Its receipt has no version,
@@ -354,12 +379,14 @@ impl StrongKeyspaceCoordinator<'_> {
                 plan,
                 deadline,
                 waiter: LockWaiter::new(self.client, self.clock),
+                allowance: self.new_allowance(write),
             };
             let result = coordinator.run().await;
-            let results = result
+            let mut results = result
                 .map_err(|error| self.explain_write_error(group, error))?
                 .map_err(|rejection| add_operation_details(to_request_error(rejection), command))?;
             check_no_value_is_lost(command, &results)?;
+            coordinator.allowance.map_or(Ok(()), |allowance| allowance.attach_to(&mut results))?;
             let receipt = self.build_receipt(group, None, Consistency::Linearizable);
             Ok(Reply { results, receipt, ..Reply::default() })
         })
@@ -775,12 +802,26 @@ struct Proposal<'a> {
     idempotent: bool,
     /// Waits for locks after a conflict. `None` if the command accesses no keys.
     waiter: Option<LockWaiter<'a>>,
+    /// Replaces the command's result limit, if it has one.
+    allowance: Option<Box<ResultAllowance>>,
 }
 
 impl<'a> Proposal<'a> {
     /// Returns a proposal of an idempotent command that accesses no keys.
     fn without_keys(group: GroupId, command: &'a Command) -> Self {
-        Proposal { group, command, user: UserId::ANONYMOUS, idempotent: true, waiter: None }
+        Proposal {
+            group,
+            command,
+            user: UserId::ANONYMOUS,
+            idempotent: true,
+            waiter: None,
+            allowance: None,
+        }
+    }
+
+    fn encode_command(&self) -> Bytes {
+        let Some(allowance) = &self.allowance else { return self.command.encode() };
+        Command { max_result_bytes: Some(allowance.bytes()), ..self.command.clone() }.encode()
     }
 }
 
@@ -788,9 +829,16 @@ impl RetriedRequest for Proposal<'_> {
     type Output = Result<GroupReply, WriteRejection>;
 
     async fn attempt(&mut self, retries: &mut RetryState<'_>) -> AttemptResult<Self::Output> {
-        let request = || GroupRequest::Propose(self.command.encode(), self.user);
-        let response = retries.send(&request, self.idempotent).await?;
-        classify_write(decode_reply(&response).ok_or_else(|| retries.unknown_outcome_error())?)
+        let (needed, allowance) = {
+            let request = || GroupRequest::Propose(self.encode_command(), self.user);
+            let response = retries.send(&request, self.idempotent).await?;
+            let reply = decode_reply(&response).ok_or_else(|| retries.unknown_outcome_error())?;
+            match (reply, &mut self.allowance) {
+                (Err(WriteRejection::ResultsTooLarge { bytes, .. }), Some(it)) => (bytes, it),
+                (reply, _) => return classify_write(reply),
+            }
+        };
+        allowance.raise(needed, retries).await.map(|()| Attempt::Retry)
     }
 
     fn wait_for_locks(&mut self, until: Moment) -> Option<BoxFuture<'_, ()>> {

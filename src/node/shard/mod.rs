@@ -5,7 +5,7 @@
 //!
 //! * Requests: [`coordinator`] serves key-value requests, [`transactions`] commits those that span
 //!   shards, and [`procedure_client`] calls procedures. All three use [`lock_waiter`] after a
-//!   conflict.
+//!   conflict. [`result_allowance`] reserves memory for the values that a write returns.
 //! * On a driver's task: [`turns`] executes procedures and evicts keys, [`free_space`] enforces
 //!   quotas, [`maintenance`] proposes expiries and watermarks, [`verification`] checks the rows, and
 //!   [`copies`] serves backups.
@@ -23,6 +23,7 @@ mod lock_waiter;
 pub(crate) mod maintenance;
 pub(crate) mod procedure_client;
 pub(crate) mod requests;
+mod result_allowance;
 pub(crate) mod tombstone_sweep;
 pub(crate) mod transaction_recovery;
 pub(crate) mod transactions;

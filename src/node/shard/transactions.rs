@@ -25,8 +25,11 @@ use futures_util::future::{BoxFuture, join_all};
 
 use crate::context::clock::Clock;
 use crate::raft::client::GroupClient;
-use crate::raft::client::retry::{AttemptResult, RetriedRequest, RetryState, classify_write};
+use crate::raft::client::retry::{
+    Attempt, AttemptResult, RetriedRequest, RetryState, classify_write,
+};
 use crate::shard::lock_waiter::{LockWaiter, ShardKeys};
+use crate::shard::result_allowance::ResultAllowance;
 
 /// The timeout of a command that no client waits for.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -56,6 +59,8 @@ pub(crate) struct TransactionCoordinator<'a> {
     pub(super) plan: TransactionPlan<'a>,
     pub(super) deadline: Moment,
     pub(super) waiter: LockWaiter<'a>,
+    /// Replaces the command's result limit, if it has one.
+    pub(super) allowance: Option<Box<ResultAllowance>>,
 }
 
 impl TransactionCoordinator<'_> {
@@ -257,7 +262,12 @@ impl TransactionCoordinator<'_> {
     }
 
     fn command_for(&self, step: CrossShardCommand) -> Command {
-        Command { operation: Operation::CrossShard(Box::new(step)), ..*self.command }
+        let max_result_bytes = self.allowance.as_deref().map(ResultAllowance::bytes);
+        Command {
+            operation: Operation::CrossShard(Box::new(step)),
+            max_result_bytes,
+            ..*self.command
+        }
     }
 
     /// Sends the decision to all participants. The client need not wait for that, because requests
@@ -286,7 +296,13 @@ impl RetriedRequest for TransactionCoordinator<'_> {
 
     async fn attempt(&mut self, retries: &mut RetryState<'_>) -> AttemptResult<TransactionResult> {
         let priority = self.waiter.priority();
-        classify_write(self.prepare_and_commit(retries, priority).await?)
+        let result = self.prepare_and_commit(retries, priority).await?;
+        if let Err(WriteRejection::ResultsTooLarge { bytes, .. }) = result
+            && let Some(allowance) = &mut self.allowance
+        {
+            return allowance.raise(bytes, retries).await.map(|()| Attempt::Retry);
+        }
+        classify_write(result)
     }
 
     /// Reserves the keys in all shards, because the next attempt needs all of them at once.

@@ -506,6 +506,22 @@ fn retry_returns_cached_reply() {
 }
 
 #[test]
+fn write_with_oversized_results_can_be_retried_with_a_higher_limit() {
+    let mut replica = new_replica();
+    replica.apply_command(&write_command(10, vec![put_op("k", "value")]));
+    let take = |max_bytes| Command {
+        session: Some(session_tag(7, 1)),
+        max_result_bytes: Some(max_bytes),
+        ..write_command(20, vec![txn_op("k", Action::GetAndDelete)])
+    };
+    let rejection = WriteRejection::ResultsTooLarge { bytes: 5, max_bytes: 4 };
+    assert_eq!(replica.apply_command(&take(4)), CommandReply::Rejected(rejection));
+    let taken = replica.apply_command(&take(5));
+    assert!(taken.has_values(), "{taken:?}");
+    assert_eq!(replica.apply_command(&take(4)), taken);
+}
+
+#[test]
 fn expired_session_rejects_commands() {
     let limits = SessionLimits { max_sessions: 1, ..SessionLimits::default() };
     let mut replica = InMemoryReplica::new(limits);

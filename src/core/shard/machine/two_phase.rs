@@ -48,9 +48,7 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
             }
             CrossShardCommand::Reject(rejection) => self.earlier_reply().unwrap_or_else(|| {
                 let reply = CommandReply::Rejected(rejection.clone());
-                if *rejection != WriteRejection::Conflict {
-                    self.cache_in_session(&reply);
-                }
+                self.cache_in_session(&reply);
                 reply
             }),
             CrossShardCommand::Recover { id, shard } => {
@@ -259,7 +257,7 @@ impl<R: RowSource> TwoPhaseStep<'_, R> {
     }
 
     fn cache_in_session(&mut self, reply: &CommandReply) {
-        let Some(tag) = self.command.session else { return };
+        let Some(tag) = self.command.session.filter(|_| reply.is_final()) else { return };
         let extra = cached_result_bytes(self.command, reply);
         let StateMachine { sessions, applied, .. } = &mut *self.machine;
         let watermarks = &mut applied.session_watermarks;

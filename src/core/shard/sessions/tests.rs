@@ -59,6 +59,33 @@ fn expired_clients(rows: &[Row]) -> Vec<u64> {
     tombstones.map(|row| parse_session_id(row).unwrap().client.0).collect()
 }
 
+#[test]
+fn large_values_are_removed_before_they_evict_other_sessions() {
+    const VALUE_BYTES: usize = 100_000;
+    let result = TxnOpResult { previous: Some(vec![0; VALUE_BYTES].into()), ..Default::default() };
+    let taken = CommandReply::Written { revision: Revision(1), results: [result].into() };
+    let max_bytes = 5 * VALUE_BYTES / 2;
+    for max_replies_bytes in [max_bytes, usize::MAX] {
+        let limits = SessionLimits { max_replies_bytes, ..SessionLimits::default() };
+        let mut table = empty_table(limits);
+        let watermarks = &mut SessionWatermarks::default();
+        let mut rows = table.record_reply(tag_for_first_command(1), &written_reply(1), Revision(1));
+        for client in 2..=5 {
+            let tag = tag_for_first_command(client);
+            table.cache_reply(tag, &taken, VALUE_BYTES, Revision(client), watermarks, &mut rows);
+        }
+        rows.extend(table.expire_sessions(Timestamp(0), max_bytes as u64, Revision(6), watermarks));
+        let has_values = |client| match table.check_command(tag_for_first_command(client)) {
+            Ok(SessionDecision::Duplicate(reply)) => reply.has_values(),
+            other => panic!("session {client} was forgotten: {other:?}"),
+        };
+        assert_eq!([1, 2, 3, 4, 5].map(has_values), [false, false, false, true, true]);
+        let sessions = rows.iter().map(|row| Session::from_row(row).unwrap().unwrap());
+        let stored: BTreeMap<_, _> = sessions.map(|session| (session.id, session)).collect();
+        assert_eq!(SessionTable::new(stored.into_values(), limits), table);
+    }
+}
+
 /// A test case. The elements are the commands already executed, the next command, and the decision
 /// expected for it. Each command is given as its sequence number and the sequence number that it
 /// acknowledges.

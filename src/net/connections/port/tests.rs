@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::*;
-use crate::bodies::{BodyLimits, LimitedBody, MessageConsumedSignal};
+use crate::bodies::{BodyLimits, LimitedBody, MessageConsumedSignal, ResponseLimits};
 use crate::budget::ByteBudget;
 use crate::connections::{
     MAX_IDLE_SECONDS, MAX_UNAUTHENTICATED_BYTES, MAX_UNAUTHENTICATED_CONNECTIONS,
@@ -89,7 +89,9 @@ impl ConnectionHandler for BodyCountingHandler {
             }
             Ok(Response::new(tonic::body::Body::new(axum::body::Body::from(text))))
         });
-        ResponseFuture::new(reply, connection, (Arc::clone(&self.0.budget), None))
+        let budget = Arc::clone(&self.0.budget);
+        let limits = ResponseLimits { budget, reject: |_| unreachable!(), is_read_only: false };
+        ResponseFuture::new(reply, connection, limits)
     }
 }
 

@@ -63,8 +63,9 @@ pub(crate) enum Attempt<T> {
 /// Decides how a request continues after a shard has applied or rejected its command.
 ///
 /// A command that is in doubt is resent only if the shard detects duplicates. A session caches
-/// every rejection except a conflict and a rejection of the session itself, so a cached rejection
-/// is the result of all attempts. A transaction across shards without a session starts a new
+/// every rejection except a conflict, a rejection of the session itself, and results that exceed
+/// their allowance, which the caller handles. A cached rejection is the result of all attempts.
+/// A transaction across shards without a session starts a new
 /// attempt only if the previous one is known not to have committed.
 pub(crate) fn classify_write<T>(
     result: Result<T, WriteRejection>,
@@ -133,7 +134,7 @@ impl<'a> RetryState<'a> {
     /// # Errors
     /// Returns [`RequestError::OutcomeUnknown`] if an attempt timed out or the connection to its
     /// target was lost. The message may then have taken effect, or may still do so. Returns
-    /// [`RequestError::Unfinished`] if the leader had no memory for the response to a write. After
+    /// [`RequestError::Unfinished`] if the leader had no memory for the values in its reply. After
     /// any other error, this message was not executed, although an earlier one may have been.
     pub(crate) async fn send(
         &mut self,

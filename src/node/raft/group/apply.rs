@@ -5,10 +5,13 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use coterie_core::message::GroupResponse;
+use coterie_core::raft::entry::{Entry, Payload};
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::applied_state::AppliedState;
 use coterie_core::shard::apply_batch::ApplyBatch;
+use coterie_core::shard::command::Command;
 use coterie_core::shard::feed::FeedRow;
+use coterie_core::shard::reply::CommandReply;
 use coterie_core::shard::watch::WatchPage;
 use coterie_core::shard::watch::feed::page_from_feed_rows;
 use coterie_core::types::{GroupId, KeyspaceId, LogIndex, Revision, Row, RowData};
@@ -38,6 +41,23 @@ const MAX_PREFETCH_KEYS: usize = 4096;
 
 /// Maximum number of unapplied entries for whose rows capacity is reserved in advance.
 const MAX_RESERVED_ENTRIES: usize = 128;
+
+/// Returns the error that replaces a reply when memory is exhausted, unless it must be sent.
+///
+/// The coordinator of a write has reserved memory for the values that its result limit allows. No
+/// memory is reserved for the value in a rejection, or for the values of a command without a limit.
+/// Once the protocol version supports limits, such a command belongs to a read.
+fn check_reply_must_be_sent(entry: &Entry, reply: &[u8]) -> Result<(), ForwardRejection> {
+    let has_limit = || {
+        matches!(&entry.payload, Payload::Command(bytes)
+            if Command::decode_shared(bytes).is_ok_and(|it| it.max_result_bytes.is_some()))
+    };
+    match CommandReply::decode(reply) {
+        Ok(reply) if reply.is_rejection() => Err(ForwardRejection::Overloaded),
+        Ok(reply) if reply.has_values() && !has_limit() => Err(ForwardRejection::ResponseDropped),
+        _ => Ok(()),
+    }
+}
 
 impl GroupReplica {
     /// Applies committed entries in order, and adds their changes to the WAL batch.
@@ -82,7 +102,8 @@ impl GroupReplica {
                         observed.push(AppliedEntry { entry: entry.clone(), reply: reply.clone() });
                     }
                     let reply = reply.filter(|_| has_requester);
-                    let response = self.build_proposal_response(reply, &rows, &effects.values);
+                    let response =
+                        self.build_proposal_response(entry, reply, &rows, &effects.values);
                     if !rows.is_empty() {
                         effects.applied.push((self.id, entry.index, rows.clone()));
                     }
@@ -142,11 +163,11 @@ impl GroupReplica {
     /// Builds the response for the client that proposed an entry, and charges the response to the
     /// memory budget for values in responses.
     ///
-    /// If the response exceeds that budget, the error depends on whether the entry changed any
-    /// rows. If it changed nothing, the client gets an overload error, which is safe to retry. If
-    /// it changed rows, the client gets an unknown outcome.
+    /// If the response exceeds that budget and the entry has changed nothing, the client gets an
+    /// overload error, which is safe to retry.
     fn build_proposal_response(
         &self,
+        entry: &Entry,
         reply: Option<Bytes>,
         changed: &[Row],
         values: &MemoryBudget,
@@ -155,7 +176,10 @@ impl GroupReplica {
         let held = match changed {
             _ if self.id == GroupId::SYSTEM => Ok(reply),
             [] => values.track_value(reply).or(Err(ForwardRejection::Overloaded)),
-            _ => values.track_write_reply(reply).or(Err(ForwardRejection::ResponseDropped)),
+            _ => values.track_write_reply(reply.clone()).or_else(|_| {
+                check_reply_must_be_sent(entry, &reply)?;
+                Ok(values.force_track_reply(reply))
+            }),
         };
         held.map(GroupResponse::Proposed)
     }

@@ -687,6 +687,27 @@ fn command_reads_rows_beyond_fetch_limit_directly() {
 }
 
 #[test]
+fn values_that_the_coordinator_has_reserved_memory_for_are_never_dropped() {
+    let keys = ["a", "b", "c", "d"];
+    let mut replica = TestReplica::new();
+    replica.put_values_that_each_fill_a_fetch(&keys);
+    replica.values = Arc::new(MemoryBudget::new(1));
+    for key in keys {
+        let take = TxnOp { keyspace: KEYSPACE, key: Key::from(key), action: Action::GetAndDelete };
+        let command = Command {
+            timestamp: Timestamp(replica.lsn),
+            max_result_bytes: Some(u32::MAX),
+            ..Command::new(Operation::Write([take].into()))
+        };
+        let requester = Requester::Local(oneshot::channel().0);
+        assert!(replica.group.propose(command.encode(), UserId::ANONYMOUS, requester).is_none());
+    }
+    replica.step_and_write_changes();
+    assert_eq!(replica.responses.iter().filter(|response| response.is_ok()).count(), keys.len());
+    assert!(replica.values.values.used_bytes() >= keys.len() * MAX_FETCHED_BYTES);
+}
+
+#[test]
 fn responses_over_memory_limit_report_whether_request_was_applied() {
     use ForwardRejection::{Overloaded, ResponseDropped};
     let mut replica = TestReplica::new();
