@@ -13,8 +13,8 @@ use bytes::Bytes;
 use clap::builder::TypedValueParser;
 use coterie_client::Level;
 use coterie_client::low_level::{AttemptError, ErrorSource, level_to_proto, root_cause_message};
-use coterie_proto::v1;
 use coterie_proto::v1::kv_client::KvClient;
+use coterie_proto::{CODE_TRAILER, NOT_FOUND, v1};
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 use tonic::transport::Channel;
@@ -266,7 +266,10 @@ impl ClusterBenchClient {
                 let value_bytes = value.map_or(0, |value| value.len() as u64);
                 Ok(OpSuccess { value_bytes, ..OpSuccess::default() })
             }
-            Err(status) if status.code() == Code::NotFound => {
+            // An unknown keyspace has the same gRPC code as a missing key.
+            Err(status)
+                if status.metadata().get(CODE_TRAILER).is_some_and(|it| it == NOT_FOUND) =>
+            {
                 Ok(OpSuccess { missing: was_written, ..OpSuccess::default() })
             }
             Err(status) => Err(status),

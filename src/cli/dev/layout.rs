@@ -10,6 +10,29 @@ use crate::cli::failure::{ActionContext, Failure, Result};
 /// Port offset between consecutive nodes, chosen to keep addresses easy to remember.
 const PORT_STEP: u16 = 10;
 
+/// The file in the cluster's directory that lists its regions, one per line.
+const REGIONS_FILE: &str = "regions";
+
+/// The size and the regions of the cluster that a previous run has left in a directory.
+pub(super) struct PreviousCluster {
+    pub(super) nodes: u16,
+    pub(super) regions: Vec<String>,
+}
+
+impl PreviousCluster {
+    /// Returns the cluster in `directory`, if there is one.
+    pub(super) fn find(directory: &Path) -> Result<Option<PreviousCluster>> {
+        let numbers = node_dirs(directory)?.into_iter().filter_map(|path| node_number(&path));
+        let Some(nodes) = numbers.max() else { return Ok(None) };
+        let file = directory.join(REGIONS_FILE);
+        let regions = match fs::read_to_string(&file) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+            read => read.or_cannot(format!("read {}", file.display()))?,
+        };
+        Ok(Some(PreviousCluster { nodes, regions: regions.lines().map(str::to_owned).collect() }))
+    }
+}
+
 /// The name, addresses and paths of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct NodeLayout {
@@ -102,7 +125,7 @@ impl DevLayout {
 
     /// Deletes the node directories of a previous run, and leaves other files alone.
     pub(super) fn delete_node_dirs(&self) -> Result<()> {
-        self.existing_node_dirs()?.iter().try_for_each(|directory| remove_dir_if_exists(directory))
+        node_dirs(&self.directory)?.iter().try_for_each(|directory| remove_dir_if_exists(directory))
     }
 
     /// Creates the node directories. If a previous run left directories behind, first checks that
@@ -113,7 +136,7 @@ impl DevLayout {
     /// Fails if a directory cannot be created, if the previous run had more nodes, or if the
     /// previous run left directories for other nodes but none for the bootstrap node.
     pub(super) fn create_node_dirs(&self) -> Result<()> {
-        let existing = self.existing_node_dirs()?;
+        let existing = node_dirs(&self.directory)?;
         let is_expected =
             |directory: &PathBuf| self.nodes.iter().any(|p| p.directory == *directory);
         let hint = "use the same --nodes as before, or add --fresh to start over";
@@ -138,18 +161,25 @@ impl DevLayout {
         Ok(())
     }
 
-    /// Returns the node directories left by a previous run.
-    fn existing_node_dirs(&self) -> Result<Vec<PathBuf>> {
-        let entries = match fs::read_dir(&self.directory) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            read => read.or_cannot(format!("read {}", self.directory.display()))?,
-        };
-        let is_node = |path: &PathBuf| {
-            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            name.strip_prefix("node-").is_some_and(|number| number.parse::<u16>().is_ok())
-        };
-        Ok(entries.flatten().map(|entry| entry.path()).filter(is_node).collect())
+    /// Stores the cluster's regions for the next run.
+    pub(super) fn store_regions(&self, regions: &[String]) -> Result<()> {
+        let file = self.directory.join(REGIONS_FILE);
+        fs::write(&file, regions.join("\n")).or_cannot(format!("write {}", file.display()))
     }
+}
+
+/// Returns the node directories that a previous run has left in `directory`.
+fn node_dirs(directory: &Path) -> Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        read => read.or_cannot(format!("read {}", directory.display()))?,
+    };
+    let paths = entries.flatten().map(|entry| entry.path());
+    Ok(paths.filter(|path| node_number(path).is_some()).collect())
+}
+
+fn node_number(directory: &Path) -> Option<u16> {
+    directory.file_name()?.to_str()?.strip_prefix("node-")?.parse().ok()
 }
 
 /// Returns the name, addresses and paths of the node at `index`, or `None` if its ports would

@@ -28,7 +28,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::cli::connection::{ClusterEndpoints, SecurityArgs, format_file_flags, init_security};
 use crate::cli::credentials::SavedLogin;
-use crate::cli::dev::layout::{DevLayout, NodeLayout, remove_dir_if_exists};
+use crate::cli::dev::layout::{DevLayout, NodeLayout, PreviousCluster, remove_dir_if_exists};
 use crate::cli::dev::process::{NodeProcess, PER_NODE_ENV_VARS, serve_command_arguments};
 use crate::cli::duration_arg::positive_duration;
 use crate::cli::failure::{ActionContext, Failure, Result};
@@ -60,12 +60,12 @@ const MAX_NODES: u16 = 32;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DevArgs {
-    /// Number of nodes to start. Defaults to 3, or to 3 per region.
+    /// Number of nodes to start. Defaults to 3 per region, or to the size of a resumed cluster.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_NODES)))]
     nodes: Option<u16>,
     #[command(flatten)]
     replication: ReplicationArgs,
-    /// Spread the nodes over these regions, such as `eu,us,ap`.
+    /// Spread the nodes over these regions, such as `eu,us,ap`. A resumed cluster keeps its regions.
     #[arg(long, value_name = "REGION,...", value_delimiter = ',', value_parser = parse_region)]
     regions: Vec<String>,
     /// Delay messages between regions by this long in each direction, such as `40ms`.
@@ -102,6 +102,19 @@ impl DevArgs {
         self.nodes.unwrap_or(DEFAULT_NODES.saturating_mul(regions.max(1)).min(MAX_NODES))
     }
 
+    /// Completes the arguments with the size and the regions of the cluster that they resume.
+    fn resuming(mut self) -> Result<DevArgs> {
+        if !self.fresh
+            && !self.ephemeral
+            && let Some(previous) = PreviousCluster::find(&self.data_dir)?
+            && (self.regions.is_empty() || self.regions == previous.regions)
+        {
+            self.nodes.get_or_insert(previous.nodes.clamp(1, MAX_NODES));
+            self.regions = previous.regions;
+        }
+        Ok(self)
+    }
+
     /// Returns the arguments that all nodes get.
     fn shared_serve_args(&self) -> Vec<String> {
         let latency = self.latency.map(format_duration);
@@ -119,6 +132,7 @@ fn parse_region(name: &str) -> std::result::Result<String, String> {
 }
 
 pub(crate) fn run(args: DevArgs) -> Result<()> {
+    let args = args.resuming()?;
     // Spawn the nodes from the main thread. On Linux, a node receives its parent-death signal as
     // soon as the spawning thread exits. That thread must therefore live as long as this process.
     let runtime = build_current_thread_runtime()?;
@@ -146,6 +160,7 @@ async fn run_cluster(args: &DevArgs, loaded: &LoadedConfig, layout: &DevLayout) 
         layout.delete_node_dirs()?;
     }
     layout.create_node_dirs()?;
+    layout.store_regions(&args.regions)?;
     let credentials = admin_credentials(args, layout, &loaded.config)?;
     let replication = loaded.config.replication;
     let mut cluster = LocalCluster { nodes: Vec::new(), args, replication, credentials };
@@ -561,6 +576,30 @@ mod tests {
     fn binary_name_keeps_the_path_it_was_invoked_with() {
         assert_eq!(binary_name(Some("./coterie".to_owned())), "./coterie");
         assert_eq!(binary_name(Some("coterie".to_owned())), "coterie");
+    }
+
+    #[test]
+    fn resumed_cluster_keeps_its_size_and_regions() {
+        #[derive(clap::Parser)]
+        struct Command {
+            #[command(flatten)]
+            args: DevArgs,
+        }
+        let directory = tempfile::tempdir().expect("a directory");
+        let resume = |flags: &[&str]| {
+            let data_dir = format!("--data-dir={}", directory.path().display());
+            let line = [&["dev", data_dir.as_str()][..], flags].concat();
+            let args = <Command as clap::Parser>::parse_from(line).args.resuming().expect("read");
+            format!("{} {}", args.node_count(), args.regions.join(","))
+        };
+        assert_eq!(resume(&[]), "3 ");
+        let layout = DevLayout::new(directory.path().to_owned(), 4, 7400).expect("fits");
+        layout.create_node_dirs().expect("created");
+        layout.store_regions(&["eu", "us"].map(String::from)).expect("stored");
+        assert_eq!(resume(&[]), "4 eu,us");
+        assert_eq!(resume(&["--regions=eu,us"]), "4 eu,us");
+        assert_eq!(resume(&["--nodes=6"]), "6 eu,us");
+        assert_eq!(resume(&["--fresh"]), "3 ");
     }
 
     #[test]

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use coterie_core::text::shell_word;
 use coterie_node::config::settings;
-use coterie_primitives::credentials::HIDDEN;
 use coterie_proto::v1;
 use tokio::process::{Child, Command};
 
@@ -34,17 +33,19 @@ const LOG_TAIL_BYTES: u64 = 16 << 10;
 /// Maximum number of bytes to read from a node's log per poll when `--verbose` prints the logs.
 const MAX_LOG_READ_BYTES: u64 = 256 << 10;
 
-/// Replaces the values of secret settings in the arguments of `coterie serve`.
+/// Hides the secrets in the arguments of `coterie serve`.
 fn hide_secrets(mut arguments: Vec<String>) -> Vec<String> {
-    let is_secret = |flag: &str| {
-        settings::all().any(|it| it.is_secret() && flag.strip_prefix("--") == Some(it.name))
-    };
-    let mut follows_secret_flag = false;
+    let setting_of =
+        |flag: &str| settings::all().find(|it| flag.strip_prefix("--") == Some(it.name));
+    let mut preceding_flag = None;
     for argument in &mut arguments {
-        if std::mem::replace(&mut follows_secret_flag, is_secret(argument)) {
-            HIDDEN.clone_into(argument);
-        } else if let Some((flag, _)) = argument.split_once('=').filter(|it| is_secret(it.0)) {
-            *argument = format!("{flag}={HIDDEN}");
+        let preceding = std::mem::replace(&mut preceding_flag, setting_of(argument));
+        if let Some((flag, value)) = argument.split_once('=')
+            && let Some(setting) = setting_of(flag)
+        {
+            *argument = format!("{flag}={}", setting.without_secrets(value));
+        } else if let Some(setting) = preceding {
+            *argument = setting.without_secrets(argument);
         }
     }
     arguments
@@ -209,6 +210,19 @@ mod tests {
         assert!(
             !serve_command_arguments(&layout.nodes[0], None, &[]).join(" ").contains("--seeds")
         );
+    }
+
+    #[test]
+    fn restart_command_hides_only_secrets() {
+        for (given, shown) in [
+            ("--otlp-endpoint http://localhost:4318", "--otlp-endpoint http://localhost:4318"),
+            ("--otlp-endpoint=https://host/secret", "--otlp-endpoint=https://host/(hidden)"),
+            ("--otlp-endpoint http://a:secret@host", "--otlp-endpoint (hidden)"),
+            ("--secure --join-token secret --zone a", "--secure --join-token (hidden) --zone a"),
+            ("--secure --join-token=secret", "--secure --join-token=(hidden)"),
+        ] {
+            assert_eq!(hide_secrets(given.split(' ').map(String::from).collect()).join(" "), shown);
+        }
     }
 
     #[test]

@@ -73,8 +73,16 @@ impl Setting {
     }
 
     /// Returns whether a valid value can hold a secret, so that its text must never be printed.
-    pub fn is_secret(&self) -> bool {
+    fn is_secret(&self) -> bool {
         matches!(self.placeholder, "TOKEN" | "URL")
+    }
+
+    /// Returns the value `text` without the parts that can hold a secret.
+    pub fn without_secrets(&self, text: &str) -> String {
+        if !self.is_secret() {
+            return text.to_owned();
+        }
+        text.parse::<CollectorUrl>().map_or_else(|_| HIDDEN.to_owned(), |url| url.to_string())
     }
 
     /// Returns the name of the environment variable.

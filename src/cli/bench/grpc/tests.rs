@@ -103,10 +103,25 @@ async fn only_a_written_key_counts_as_missing() {
         ClusterTarget::connect(&[node.serve().await], request_options()).await.expect("reached");
     cluster.new_client(0).execute(PUT).await.expect("written");
     for (key, missing) in [(PUT.key, true), (GET.key, false), (MAX_TRACKED_KEYS + PUT.key, false)] {
-        node.failures.lock().push_back(Status::not_found("no value"));
+        node.failures.lock().push_back(not_found_status(NOT_FOUND));
         let result = cluster.new_client(1).execute(BenchOp { key, ..GET }).await;
         assert_eq!(result, Ok(OpSuccess { missing, ..OpSuccess::default() }), "key {key}");
     }
+}
+
+fn not_found_status(code: &str) -> Status {
+    let mut status = Status::not_found("not found");
+    status.metadata_mut().insert(CODE_TRAILER, code.parse().expect("ASCII"));
+    status
+}
+
+#[tokio::test]
+async fn read_of_an_unknown_keyspace_fails() {
+    let node = FakeNode::default();
+    let cluster =
+        ClusterTarget::connect(&[node.serve().await], request_options()).await.expect("reached");
+    node.failures.lock().push_back(not_found_status("unknown_keyspace"));
+    cluster.new_client(0).execute(GET).await.expect_err("there is no such keyspace");
 }
 
 #[tokio::test]
