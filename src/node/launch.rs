@@ -140,7 +140,7 @@ pub async fn launch_node(mut config: Config) -> Result<Arc<Node>, StartError> {
     node.tasks.spawn_until_stop(enrollment::maintain_key_files(
         Arc::clone(&node.local),
         Arc::clone(&node.tls),
-        node.config.key_dir(),
+        Arc::clone(&node.config),
     ));
     node.tasks.spawn_until_stop(enter_cluster(
         Arc::clone(&node),
@@ -612,9 +612,15 @@ impl ClusterInfoProvider for NodeIntroducer {
         // cluster has not created any keys yet, so there is no secret to protect.
         let gossip_keys =
             gossip_keys.filter(|keys| keys.generation() == 0 || node.tls.is_required());
+        // Former members must not rely on each other's copies.
+        let has_ca_key = !node.local.health.is_removed()
+            && system_state.as_ref().is_some_and(|state| {
+                let signer = state.access().ca_state().oldest_trusted_cert();
+                !attached.members.ca_key_holders(signer).is_empty()
+            });
         let cluster = system_state.map(|state| state.settings()).or(identity.cluster)?;
         let members = attached.members.member_set();
-        Some(ClusterInfo { responder, cluster, members, version, gossip_keys })
+        Some(ClusterInfo { responder, cluster, members, version, gossip_keys, has_ca_key })
     }
 
     fn seed_status(&self) -> Option<SeedStatus> {

@@ -7,6 +7,7 @@ use coterie_test_support::harness::{
     Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_for,
 };
 
+use crate::bootstrap::wait_for_log;
 use crate::enrollment::{
     create_join_token, run_with_node_certificate, start_prepared_cluster_securely,
     wait_until_formed_securely,
@@ -111,6 +112,29 @@ fn only_holder_of_the_key_is_reported_and_cannot_be_stopped_or_removed() {
     cluster.nodes[0].start();
     cluster.nodes.iter().for_each(|node| wait_for_keys(node, 1));
     wait_for_output(&cluster.nodes[1], "status", SURVIVES);
+}
+
+#[test]
+fn removed_node_keeps_the_last_copy_of_the_key_until_a_member_has_it() {
+    let mut cluster = start_cluster(3);
+    wait_for_output(&cluster.nodes[0], "status", SURVIVES);
+    let [removed, second, third] = &mut cluster.nodes[..] else { panic!("three nodes") };
+    lose_key(second);
+    lose_key(third);
+    removed.terminate();
+    for node in [&*second, &*third] {
+        wait_for_output(node, "status --verbose", KEY_MISSING);
+    }
+    run_until_success(second, "cluster remove n1 --force");
+    removed.start();
+    wait_for_log(removed, "keeping the CA key");
+
+    allow_key_writes(second);
+    fs::copy(key_path(removed), key_path(second)).expect("the key still exists");
+    wait_for("the former member deletes the key", WAIT_TIMEOUT, || {
+        if key_path(removed).exists() { Err(removed.read_log()) } else { Ok(()) }
+    });
+    wait_for_keys(second, 1);
 }
 
 #[test]

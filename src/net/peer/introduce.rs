@@ -36,6 +36,8 @@ pub struct ClusterInfo {
     /// The secret keys that protect gossip messages. `None` if the responding node does not have
     /// the keys, or withholds them because the requesting node was removed from the cluster.
     pub gossip_keys: Option<GossipKeys>,
+    /// Whether the responding node knows that a running member has the built-in CA's private key.
+    pub has_ca_key: bool,
 }
 
 /// The reason that a seed did not provide the cluster's information.
@@ -208,6 +210,7 @@ pub(crate) fn encode_cluster_info(introduction: &ClusterInfo) -> wire::Introduct
         node_id: introduction.responder.0.0,
         generation: introduction.responder.1,
         gossip_keys: gossip_keys.into(),
+        has_ca_key: introduction.has_ca_key,
     }
 }
 
@@ -232,7 +235,8 @@ pub(super) fn decode_cluster_info(
     let cluster_id = ClusterId(introduction.cluster_id);
     let cluster = ClusterSettings { cluster_id, partitions: introduction.partitions, replication };
     let responder = (NodeId(introduction.node_id), introduction.generation);
-    Ok(ClusterInfo { responder, cluster, members, version, gossip_keys })
+    let has_ca_key = introduction.has_ca_key;
+    Ok(ClusterInfo { responder, cluster, members, version, gossip_keys, has_ca_key })
 }
 
 /// Connects to `seed` and calls its `Introduce` RPC, which returns the cluster settings and

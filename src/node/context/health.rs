@@ -45,6 +45,8 @@ pub(crate) struct NodeHealth {
     disabled_reason: OnceLock<String>,
     /// Whether the node has learned that it is no longer a member.
     removed: ordered_watch::Sender<bool>,
+    /// Whether the node has handed everything over, and has then removed itself.
+    left: ordered_watch::Sender<bool>,
     notices: Mutex<Vec<Warning>>,
     /// Why the system group rejects this node's registration, if it does.
     registration_rejection: Mutex<Option<String>>,
@@ -113,6 +115,14 @@ impl NodeHealth {
 
     pub(crate) async fn wait_until_removed(&self) {
         let _sender_is_alive = self.removed.subscribe().wait_for(|removed| *removed).await.is_ok();
+    }
+
+    pub(crate) fn mark_left(&self) {
+        self.left.send(true);
+    }
+
+    pub(crate) async fn wait_until_left(&self) {
+        let _sender_is_alive = self.left.subscribe().wait_for(|left| *left).await.is_ok();
     }
 
     /// Returns why the node was disabled, if it was.

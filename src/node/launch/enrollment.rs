@@ -4,7 +4,8 @@
 //! certificate by presenting a join token to a member. The joining node authenticates that member
 //! using the CA fingerprint in the token. A node that already has a certificate keeps it and
 //! ignores any token. A node that is known to belong to a secure cluster never falls back to
-//! plaintext. A node that is no longer a member deletes its private keys.
+//! plaintext. A node that is no longer a member deletes its private keys, unless it may have the
+//! last copy of the CA key.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,6 +15,7 @@ use std::time::Duration;
 use coterie_core::cluster::access::join_token::{GeneratedToken, JoinToken};
 use coterie_core::types::{ClusterId, NodeId};
 use coterie_net::peer::enrollment::{EnrollError, request_certificate};
+use coterie_net::peer::introduce::fetch_cluster_info;
 use coterie_net::tls::ca::CertificateAuthority;
 use coterie_net::tls::key_dir::{KeyDir, PendingKey};
 use coterie_net::tls::pinned::pinned_client_config;
@@ -45,6 +47,9 @@ const REJECTIONS_PER_BACKOFF_STEP: u32 = 10;
 /// How often a node checks whether it needs a new certificate or a copy of the CA's private key,
 /// and whether the CA must be rotated.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long a former member waits for a member to report whether it has the CA key.
+const CA_KEY_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often a node compares its [`RenewalInputs`] between those checks. This needs no I/O.
 const INPUT_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -401,10 +406,22 @@ async fn enroll_with_token(
 /// Reloads the certificate files whenever they change, for as long as this node is a member. Then
 /// deletes the private keys of the CA and of the node, with either of which the next owner of the
 /// disk could impersonate a node to clients.
-pub(super) async fn maintain_key_files(local: Arc<LocalNode>, tls: Arc<NodeTls>, key_dir: KeyDir) {
+pub(super) async fn maintain_key_files(
+    local: Arc<LocalNode>,
+    tls: Arc<NodeTls>,
+    config: Arc<Config>,
+) {
     tokio::select! { biased;
         () = local.health.wait_until_removed() => {}
-        () = tls.watch_files() => local.health.wait_until_removed().await,
+        () = Arc::clone(&tls).watch_files() => local.health.wait_until_removed().await,
+    }
+    let key_dir = config.key_dir();
+    if key_dir.ca_key_path().try_exists().unwrap_or(true) {
+        tokio::select! { biased;
+            // A node leaves only after a remaining member has fetched the key.
+            () = local.health.wait_until_left() => {}
+            () = wait_until_cluster_has_ca_key(&local, &tls, &config) => {}
+        }
     }
     // Repeat the deletion, because a renewal that is in flight may still store keys.
     loop {
@@ -415,6 +432,30 @@ pub(super) async fn maintain_key_files(local: Arc<LocalNode>, tls: Arc<NodeTls>,
             Err(error) => tracing::warn!(%error, "cannot delete the private keys; retrying"),
         }
         tokio::time::sleep(RENEWAL_INTERVAL).await;
+    }
+}
+
+/// Waits until a member that knows of this node's removal reports another copy of the CA key.
+async fn wait_until_cluster_has_ca_key(local: &LocalNode, tls: &NodeTls, config: &Config) {
+    let identity = local.identity.get();
+    let others = identity.members.iter().filter(|(id, _)| *id != identity.node_id);
+    let mut addresses = Vec::from_iter(others.map(|(_, member)| member.peer_address.to_string()));
+    addresses.extend_from_slice(&config.seeds);
+    let caller = Some(config.peer_address());
+    for round in 0_u64.. {
+        for address in &addresses {
+            let response = fetch_cluster_info(tls, address, caller, CA_KEY_QUERY_TIMEOUT).await;
+            if response.is_ok_and(|it| it.has_ca_key && it.members.is_removed(identity.node_id)) {
+                return;
+            }
+        }
+        // In the first round, the members may not have learned of the removal yet.
+        if round == 1 {
+            tracing::warn!(file = %config.key_dir().ca_key_path().display(),
+                "keeping the CA key until a member reports that it has a copy; if none has, copy \
+                 this file into the data directory of a running member");
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 

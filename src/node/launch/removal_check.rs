@@ -438,7 +438,14 @@ mod tests {
         let cluster = ClusterSettings { cluster_id, partitions: 8, replication };
         let version = ProtocolVersion::OLDEST;
         let responder = (responder_id, generation);
-        ClusterInfo { responder, cluster, members: set, version, gossip_keys: None }
+        ClusterInfo {
+            responder,
+            cluster,
+            members: set,
+            version,
+            gossip_keys: None,
+            has_ca_key: false,
+        }
     }
 
     #[test]

@@ -230,6 +230,7 @@ impl MembershipTracker {
     pub(crate) fn on_left(&self) {
         self.inner.lock().is_leaving = true;
         self.on_removed();
+        self.deps.health.mark_left();
     }
 
     /// Stops serving because this node is no longer a member, whether it left or was removed.
