@@ -20,6 +20,7 @@ use serde_json::Value;
 use tonic::Status;
 
 use crate::auth;
+use crate::error::error_to_status;
 use crate::messages::PREFIX_BYTES;
 
 /// Maximum size of an admin request message that is buffered for audit logging. It equals tonic's
@@ -150,6 +151,11 @@ pub(crate) async fn audit_middleware(
         // audit event without an outcome is not logged.
         audit_event.outcome = audit_event.outcome.filter(|_| request["run"].is_null());
     }
+    if audit_event.outcome.is_some()
+        && let Err(error) = audit_event.admit()
+    {
+        return error_to_status(error).into_http();
+    }
     let response = next.run(Request::from_parts(parts, Body::from(bytes))).await;
     let outcome = outcome_from_headers(response.headers());
     let is_unknown_code = event == LOG_IN && audit_event.user.is_none();
@@ -182,7 +188,6 @@ mod tests {
 
     use super::*;
     use crate::auth::{ACCESS_RULES, AccessRequirement};
-    use crate::error::error_to_status;
 
     /// Returns the framed body of a `DropKeyspace` call.
     fn framed_drop_keyspace_request(name: &str) -> Vec<u8> {

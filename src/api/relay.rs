@@ -64,6 +64,7 @@ pub(crate) async fn serve(
         let mut event = AuditEvent::new(log, "Relay", caller.as_ref().and_then(|it| it.address));
         event.user = node.access.caller_name(caller.as_deref());
         event.request = Some(serde_json::json!({ "node": first.node }));
+        event.admit().map_err(error_to_status)?;
         event.outcome = Some(OUTCOME_DONE);
     }
     let (reader, writer) = socket.into_split();

@@ -16,7 +16,7 @@ use coterie_redis_engine::reply::{ErrorEffect, RespResult, RespValue};
 use coterie_redis_engine::route::{DatabaseCommand, Route, ServerCommand};
 use coterie_redis_engine::table;
 
-use crate::errors::{PERMISSION_DENIED, error_cause, unknown_subcommand};
+use crate::errors::{PERMISSION_DENIED, error_cause, error_reply, unknown_subcommand};
 
 /// The event name for `FLUSHDB`, which can also run inside a transaction or a script.
 pub(crate) const FLUSHDB: &str = "FLUSHDB";
@@ -131,6 +131,11 @@ impl AdminEvent {
             started.event.request = Some([("arguments", logged)].into_iter().collect());
         }
         Some(started)
+    }
+
+    /// Fails if the audit log has no space for the event. The command must then not run.
+    pub(crate) fn admit(&mut self) -> RespResult<()> {
+        self.event.admit().map_err(error_reply)
     }
 
     /// Logs the event with `outcome`.

@@ -278,8 +278,11 @@ impl<'a> Session<'a> {
             && !self.abandonment.has_cancelled()
             && let Some(arguments) = commands.next()
         {
-            let event = self.start_admin_event(&arguments);
-            let step = self.dispatch(arguments, &mut pipeline).await;
+            let mut event = self.start_admin_event(&arguments);
+            let step = match event.as_mut().map_or(Ok(()), AdminEvent::admit) {
+                Ok(()) => self.dispatch(arguments, &mut pipeline).await,
+                Err(rejection) => Err(self.transaction.reject(&arguments[0], rejection)),
+            };
             if let (Some(event), Ok(Step::Reply(reply)) | Err(reply)) = (event, &step) {
                 event.finish_with_reply(reply);
             }
@@ -445,6 +448,11 @@ impl<'a> Session<'a> {
         let is_scripting = matches!(route, Route::Script | Route::Server(ServerCommand::Script));
         if is_scripting && !node.config.redis.scripts {
             return Err(RespValue::error("ERR scripting is disabled by --redis-scripts false"));
+        }
+        // A script may run `FLUSHDB`, which has an administrative audit event.
+        if let Some(log) = node.audit.log().filter(|_| route == Route::Script) {
+            let user = node.access.caller_name(Some(&self.caller));
+            log.check_admin_capacity(user.as_deref()).map_err(error_reply)?;
         }
         if !self.is_resp3 && self.is_subscribed() && !is_allowed_while_subscribed(route) {
             return Err(RespValue::error(format!(

@@ -10,6 +10,7 @@ use std::process::Command;
 use coterie_test_support::harness::{Cluster, WAIT_TIMEOUT, run_coterie_cli, wait_until};
 use serde_json::Value;
 
+use crate::redis::RespConnection;
 use crate::tls::create_certificates;
 
 #[test]
@@ -64,6 +65,47 @@ fn audit_log_records_admin_changes_and_audited_writes_and_rejections() {
     let lines: Vec<_> = text_after.lines().map(|entry| fields_of(&line(entry))).collect();
     assert_eq!(lines, expected.map(|fields| fields.map(expected_json_field)), "{text_after}");
     assert!(!text_after.contains("hidden"));
+}
+
+#[test]
+fn administration_is_rejected_without_effect_while_its_events_cannot_be_queued() {
+    let mut cluster = Cluster::prepare(1, &["--partitions=8"]);
+    let log = cluster.root.path().join("audit");
+    assert!(Command::new("mkfifo").arg(&log).status().expect("mkfifo runs").success());
+    // Like a stalled disk, the pipe blocks the node's writes until the test reads it.
+    let keeps_open = fs::File::options().read(true).write(true).open(&log).expect("a pipe");
+    cluster.nodes[0].spec.arguments.push(format!("--audit-log={}", log.display()));
+    cluster.nodes[0].start();
+    cluster.wait_until_formed();
+    let node = &mut cluster.nodes[0];
+    let mut redis = RespConnection::open(node.spec.client_address);
+    assert_eq!(redis.call("SET k v"), "+OK");
+    let large = format!("CONFIG SET{}", format!(" {}", "\u{7f}".repeat(128)).repeat(32));
+    let is_full = |_: &usize| format!("{:?}", redis.call(&large)).contains("audit log's queue");
+    let accepted = (0..10_000).find(is_full).expect("the queue is bounded");
+
+    for commands in ["FLUSHDB", "MULTI; FLUSHDB; EXEC", "EVAL redis.call('flushdb') 0"] {
+        let replies = redis.pipeline(commands);
+        assert_eq!(redis.call("GET k"), "v", "{commands}: {replies}");
+    }
+    let create = ["keyspace", "create", "orders"];
+    let (code, _, error) = run_coterie_cli(node, &create);
+    assert!(code != 0 && error.contains("audit log's queue"), "{error}");
+    assert!(!run_coterie_cli(node, &["keyspace", "list"]).1.contains("orders"));
+
+    let pipe = fs::File::open(&log).expect("a pipe");
+    drop(keeps_open);
+    let reader = std::thread::spawn(move || std::io::read_to_string(pipe).expect("text"));
+    wait_until("administration works again", WAIT_TIMEOUT, || {
+        match run_coterie_cli(node, &create) {
+            (0, ..) => Ok(()),
+            rejected => Err(rejected),
+        }
+    });
+    assert!(node.terminate().success());
+    let text = reader.join().expect("no panic");
+    assert_eq!(text.matches(r#""event":"CONFIG SET""#).count(), accepted + 1);
+    assert!(!text.contains("lines_lost"));
 }
 
 #[test]

@@ -1,10 +1,10 @@
 //! The audit log: records changes and rejected requests as one JSON object per line.
 //!
 //! * Requests never wait for the disk. Events are queued in memory and written by a dedicated
-//!   thread. If the queue is full, audited data requests are rejected before they run, so the event
-//!   of an executed data request is never dropped.
-//! * Administrative events and rejections each have a separate capacity in the queue. Events that
-//!   exceed it are dropped, and a `lines_lost` event reports the number of dropped lines.
+//!   thread. If the queue is full, audited requests are rejected before they run, so the event of
+//!   an executed request is never dropped.
+//! * Data requests, administrative actions and rejections each have a separate capacity in the
+//!   queue. Rejections that exceed theirs are dropped, and a `lines_lost` event reports how many.
 //! * Any client can trigger rejections, so the logging of rejections is rate limited per user, with
 //!   one shared limit for unauthenticated clients. A `rejections_suppressed` event reports how many
 //!   were omitted. Admin calls have a separate limit, so that a flood of other requests cannot hide
@@ -53,7 +53,7 @@ use crate::context::env::Env;
 /// large request from filling the queue, which would drop that event or the events that follow.
 const MAX_QUEUE_BYTES: usize = 8 << 20;
 
-/// The bytes of data events that each user may queue even if other users have filled the queue.
+/// The bytes of each [`EventClass`] that a user may queue even if other users have filled the queue.
 const USER_RESERVE_BYTES: usize = 256 << 10;
 
 /// The writer thread buffers formatted lines up to this size before writing them.
@@ -119,7 +119,7 @@ enum EventClass {
     /// A data request that started while the queue had space. Its event is never dropped, so the
     /// queue can exceed [`MAX_QUEUE_BYTES`]. The limits on requests in flight bound the excess.
     Data,
-    /// An administrative action. It runs even if its event must be dropped.
+    /// An administrative action. Like that of a data request, its event is never dropped.
     Admin,
     /// A request that was denied, or that started while the queue was full.
     Rejection,
@@ -196,8 +196,21 @@ impl AuditEvent {
     ///
     /// If the queue is full, [`Self::is_rejected`] returns `true` and the request must not run.
     pub(crate) fn request_queue_space(&mut self) {
-        let is_full = self.log.queue.lock().is_full_for(self.user.as_deref().unwrap_or_default());
+        let is_full = self.log.is_full_for(EventClass::Data, self.user.as_deref());
         self.class = if is_full { EventClass::Rejection } else { EventClass::Data };
+    }
+
+    /// Requests queue space for the event of an administrative action. `user` must already be set.
+    ///
+    /// # Errors
+    /// Fails if the queue is full. The action must then not run, and is logged as a rejection.
+    pub fn admit(&mut self) -> Result<(), RequestError> {
+        let admitted = self.log.check_admin_capacity(self.user.as_deref());
+        if let Err(error) = &admitted {
+            self.class = EventClass::Rejection;
+            self.set_outcome(Some(error));
+        }
+        admitted
     }
 
     /// Returns whether [`Self::request_queue_space`] found the queue full.
@@ -471,8 +484,8 @@ struct AuditQueue {
     events: Vec<QueuedEvent>,
     /// The memory used by `events`, indexed by [`EventClass`].
     usage: [QueueUsage; 3],
-    /// The size of the data events in `events`, by user name.
-    data_bytes_by_user: BTreeMap<String, usize>,
+    /// The size of each user's events, indexed by [`EventClass`].
+    bytes_by_user: BTreeMap<String, [usize; 3]>,
     /// Number of lines queued since startup.
     count: u64,
     /// Two counts of lines omitted from the log since startup. Index 0 counts lines dropped because
@@ -484,14 +497,6 @@ struct AuditQueue {
     /// The error of the last write to the audit log, or `None` if that write succeeded.
     failure: Option<String>,
     is_closed: bool,
-}
-
-impl AuditQueue {
-    /// Returns whether the audited data requests of `user` must be rejected.
-    fn is_full_for(&self, user: &str) -> bool {
-        self.usage[EventClass::Data as usize].exceeds_limit()
-            && self.data_bytes_by_user.get(user).is_some_and(|bytes| *bytes > USER_RESERVE_BYTES)
-    }
 }
 
 impl AuditLog {
@@ -535,6 +540,22 @@ impl AuditLog {
         }
     }
 
+    /// Checks that the queue has space for administrative events of `user`.
+    ///
+    /// # Errors
+    /// [`RequestError::Overloaded`] if it has none.
+    pub fn check_admin_capacity(&self, user: Option<&str>) -> Result<(), RequestError> {
+        if self.is_full_for(EventClass::Admin, user) { Err(queue_full_error()) } else { Ok(()) }
+    }
+
+    /// Returns whether the requests of `user` whose events have this class must be rejected.
+    fn is_full_for(&self, class: EventClass, user: Option<&str>) -> bool {
+        let queue = self.queue.lock();
+        let queued = queue.bytes_by_user.get(user.unwrap_or_default());
+        queue.usage[class as usize].exceeds_limit()
+            && queued.is_some_and(|bytes| bytes[class as usize] > USER_RESERVE_BYTES)
+    }
+
     /// Returns the number of lines queued and the number of lines dropped since startup.
     pub(crate) fn queued_and_dropped_line_counts(&self) -> (u64, u64) {
         let queue = self.queue.lock();
@@ -558,21 +579,19 @@ impl AuditLog {
         is_admitted
     }
 
-    /// Queues an event for the writer thread. If the event exceeds the capacity of its class, it is
-    /// dropped and its lines are counted as lost. Data events are never dropped.
+    /// Queues an event for the writer thread. A rejection that exceeds the capacity of its class is
+    /// dropped, and its lines are counted as lost.
     fn push(&self, event: QueuedEvent, class: EventClass, user: &str) {
         let bytes = event.size_bytes();
         let line_count = event.line_count() as u64;
         let mut queue = self.queue.lock();
         let usage = queue.usage[class as usize].with_event(bytes);
-        if class != EventClass::Data && usage.exceeds_limit() {
+        if class == EventClass::Rejection && usage.exceeds_limit() {
             queue.missing[0] += line_count;
         } else {
             queue.count += line_count;
             queue.usage[class as usize] = usage;
-            if class == EventClass::Data {
-                *queue.data_bytes_by_user.entry(user.to_owned()).or_default() += bytes;
-            }
+            queue.bytes_by_user.entry(user.to_owned()).or_default()[class as usize] += bytes;
             queue.events.push(event);
         }
         drop(queue);
@@ -649,7 +668,7 @@ impl AuditLog {
             }
             if queue.is_closed || !queue.events.is_empty() {
                 queue.usage.fill(QueueUsage::default());
-                queue.data_bytes_by_user.clear();
+                queue.bytes_by_user.clear();
                 return std::mem::take(&mut queue.events);
             }
             // Suppressed rejections do not signal the condvar, so wake up periodically to report

@@ -145,7 +145,7 @@ impl EnrollmentService {
         peer: &RemoteIdentity,
     ) -> Result<IssuedCertificate, RequestError> {
         let (address, certificate) = peer;
-        let audit_event = self.audit.log().map(|log| {
+        let mut audit_event = self.audit.log().map(|log| {
             let hash = Sha256::digest(&request.secret);
             let state = self.cluster.system_state();
             let is_known = state.is_some_and(|state| state.access().join_token(&hash).is_some());
@@ -161,6 +161,9 @@ impl EnrollmentService {
             }));
             audit_event
         });
+        if let Some(audit_event) = &mut audit_event {
+            audit_event.admit()?;
+        }
         let outcome = self.issue_node_certificate(request, certificate).await;
         if let Some(mut audit_event) = audit_event {
             audit_event.set_outcome(outcome.as_ref().err());

@@ -226,6 +226,20 @@ fn full_queue_rejects_new_requests_and_keeps_the_lines_of_started_ones() {
 }
 
 #[test]
+fn full_queue_rejects_administration_only_for_the_user_who_filled_it() {
+    let log = new_audit_log_without_writer();
+    for _ in 0..4 {
+        let head = "x".repeat(MAX_QUEUE_BYTES / 2);
+        log.push(QueuedEvent { head, ..QueuedEvent::default() }, EventClass::Admin, "eve");
+    }
+    assert_eq!(log.queued_and_dropped_line_counts(), (4, 0));
+    assert_eq!(log.check_admin_capacity(Some("eve")), Err(queue_full_error()));
+    assert_eq!(log.check_admin_capacity(Some("bob")), Ok(()));
+    drop(log.take_events(&mut 0));
+    assert_eq!(log.check_admin_capacity(Some("eve")), Ok(()));
+}
+
+#[test]
 fn rejections_do_not_displace_other_events() {
     let log = new_audit_log_without_writer();
     let push_large = |class| {
@@ -247,7 +261,7 @@ fn dropped_lines_are_counted_and_reported() {
     for key_count in [0, 0, 1, 2] {
         let keys = vec![Key::from("k"); key_count];
         let event = QueuedEvent { head: head.clone(), keys, ..QueuedEvent::default() };
-        log.push(event, EventClass::Admin, "");
+        log.push(event, EventClass::Rejection, "");
     }
     assert_eq!(log.queued_and_dropped_line_counts(), (2, 3));
     let logged = take_json_lines(&log);
