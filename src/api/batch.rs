@@ -93,11 +93,14 @@ impl BatchEncoder for BatchGetEncoder {
         _keyspace: Option<&str>,
         key: &Key,
         _: &Operation,
-        reply: Reply,
+        mut reply: Reply,
     ) -> v1::BatchGetResult {
         let KeyFields { key, key_bytes } = KeyFields::new(key.as_bytes());
         let value = reply.reported_value();
+        let values_context =
+            codec::take_values_context(&mut reply.receipt.context, &reply.siblings);
         v1::BatchGetResult {
+            values_context,
             key,
             key_bytes,
             found: value.exists(),

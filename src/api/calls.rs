@@ -245,12 +245,13 @@ impl KeyCall for v1::GetRequest {
         }
         let elements = call.reply.elements();
         let value = call.reply.reported_value();
-        let Reply { siblings, receipt, .. } = call.reply;
+        let Reply { siblings, mut receipt, .. } = call.reply;
         if !value.exists() {
             let key = Key::new(select_key(&key, &key_bytes));
             return Err(key_not_found_status(call.keyspace, &key, &receipt));
         }
         let data = value.bytes.map(Into::into);
+        let values_context = codec::take_values_context(&mut receipt.context, &siblings);
         let siblings = siblings.into_iter().map(Into::into).collect();
         Ok(v1::GetResponse {
             key,
@@ -258,6 +259,7 @@ impl KeyCall for v1::GetRequest {
             data,
             receipt: Some(receipt.to_proto()),
             values: siblings,
+            values_context,
             elements,
             collection: value.collection.to_proto(),
             fields: record::fields_to_proto(value.fields),

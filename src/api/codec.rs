@@ -288,6 +288,20 @@ pub(crate) fn request_options(
     })
 }
 
+/// What a gRPC response with several siblings has in place of its context.
+const SIBLINGS_PLACEHOLDER: &str = "(see values_context)";
+
+/// Returns the `values_context` of a gRPC response, and replaces `context` if there are several
+/// `siblings`. A client that reads only `data` then cannot overwrite the values that it has not seen.
+///
+/// An empty context would not do, because a delete without one removes all siblings.
+pub(crate) fn take_values_context(context: &mut Option<String>, siblings: &[Bytes]) -> String {
+    if siblings.is_empty() {
+        return String::new();
+    }
+    context.replace(SIBLINGS_PLACEHOLDER.to_owned()).unwrap_or_default()
+}
+
 /// Parses a causal context that a client copied from an earlier receipt.
 ///
 /// The text is either a plain version or, in a keyspace that merges concurrent writes, the encoded
@@ -296,6 +310,11 @@ pub(crate) fn request_options(
 pub(crate) fn parse_context(text: &str) -> Result<CausalToken> {
     match text.parse() {
         Ok(version) => Ok(CausalToken::Version(version)),
+        Err(_) if text == SIBLINGS_PLACEHOLDER => Err(invalid(
+            "context",
+            "it comes from a read that returned several siblings; merge the `values` of that \
+             response, and pass its `values_context`",
+        )),
         Err(_) if Context::is_well_formed(text) => Ok(CausalToken::Context(text.into())),
         Err(error) => Err(invalid(
             "context",

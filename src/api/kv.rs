@@ -285,7 +285,9 @@ pub(crate) fn format_mark(progress: QuorumProgress) -> String {
 }
 
 fn changes_to_proto(events: Vec<FlatEvent>) -> WatchResponseKind {
-    let to_proto = |event: FlatEvent| {
+    let to_proto = |mut event: FlatEvent| {
+        let values_context =
+            codec::take_values_context(&mut event.quorum.context, &event.quorum.siblings);
         let KeyFields { key, key_bytes } = KeyFields::new(event.key.as_bytes());
         v1::WatchEvent {
             key,
@@ -298,6 +300,7 @@ fn changes_to_proto(events: Vec<FlatEvent>) -> WatchResponseKind {
             context: event.quorum.context.unwrap_or_default(),
             expires_at_ms: event.quorum.expires_at.map_or(0, |expiry| expiry.0),
             values: event.quorum.siblings.into_iter().map(Into::into).collect(),
+            values_context,
             elements: event.quorum.elements,
             fields: record::fields_to_proto(event.value.fields),
         }

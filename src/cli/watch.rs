@@ -138,7 +138,8 @@ fn format_watch_event(event: &WatchEvent) -> String {
 
 /// Converts a watch event to a JSON object with the same fields as the HTTP API uses.
 fn watch_event_to_json(event: &WatchEvent) -> Value {
-    let has_value = event.collection.is_none() && event.fields.is_empty();
+    let has_value =
+        event.collection.is_none() && event.fields.is_empty() && event.siblings.is_empty();
     let value = event.value.as_deref().filter(|_| has_value);
     let mut body = key_value_json(&event.key_bytes, &event.version, value);
     if let Some(collection) = &event.collection {

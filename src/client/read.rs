@@ -224,7 +224,10 @@ pub(crate) fn require_one_value(
 fn value_from_proto(response: v1::GetResponse) -> Value {
     let is_record = response.data.is_none() && response.collection.is_none();
     let bytes: Bytes = response.data.map(Into::into).unwrap_or_default();
-    let receipt: Receipt = response.receipt.unwrap_or_default();
+    let mut receipt: Receipt = response.receipt.unwrap_or_default();
+    if !response.values_context.is_empty() {
+        receipt.context = Some(response.values_context);
+    }
     let sibling = |proto: v1::Sibling| proto.data.map(Into::into).unwrap_or_default();
     let mut siblings: Vec<Bytes> = response.values.into_iter().map(sibling).collect();
     if siblings.is_empty() {

@@ -315,7 +315,7 @@ fn event_from_proto(event: v1::WatchEvent) -> WatchEvent {
         siblings: event.values.into_iter().map(sibling_value).collect(),
         elements: event.elements,
         version,
-        context: Some(event.context).filter(|context| !context.is_empty()),
+        context: [event.values_context, event.context].into_iter().find(|it| !it.is_empty()),
         expires_at_ms: Some(event.expires_at_ms).filter(|time| *time != 0),
         is_expired: expired,
         is_snapshot: snapshot,

@@ -208,8 +208,25 @@ fn grpc_client_and_cli_return_all_siblings() {
     let (code, _, stderr) =
         run_coterie_cli(&cluster.nodes[1], &["get", "k", "--keyspace", "carts", "--one"]);
     assert!(code != 0 && stderr.contains("2 siblings"), "{stderr}");
-    let context = read.receipt.and_then(|receipt| receipt.context).expect("a context");
-    let merge = ["put", "k", "ab", "--keyspace", "carts", "--context", &context];
+    // A client that sees only `data` cannot destroy the other sibling.
+    let batch = v1::BatchGetRequest {
+        keys: vec!["k".to_owned()],
+        keyspace: "carts".to_owned(),
+        ..v1::BatchGetRequest::default()
+    };
+    let batch = grpc.block_on(grpc.kv().batch_get(batch)).expect("read").into_inner();
+    assert_eq!(batch.results[0].values_context, read.values_context);
+    for receipt in [&read.receipt, &batch.results[0].receipt] {
+        let context = receipt.as_ref().and_then(|it| it.context.as_deref()).expect("a context");
+        for write in [&["put", "k", "b,jam"][..], &["delete", "k"]] {
+            let line = [write, &["--keyspace", "carts", "--context", context]].concat();
+            let (code, _, stderr) = run_coterie_cli(&cluster.nodes[0], &line);
+            assert!(code != 0 && stderr.contains("several siblings"), "{stderr}");
+        }
+    }
+    let printed = run_coterie_cli(&cluster.nodes[0], &["get", "k", "--keyspace", "carts"]).2;
+    assert!(printed.contains(&format!("--context {}", read.values_context)), "{printed}");
+    let merge = ["put", "k", "ab", "--keyspace", "carts", "--context", &read.values_context];
     let (code, text, stderr) = run_coterie_cli(&cluster.nodes[2], &merge);
     assert_eq!(code, 0, "{text} {stderr}");
 

@@ -161,7 +161,7 @@ pub(crate) struct EventBody {
     /// The elements of a set in a record keyspace.
     #[serde(skip_serializing_if = "Option::is_none")]
     elements: Option<Vec<String>>,
-    /// All values of a key that has several siblings.
+    /// Present instead of a value if the key has several siblings.
     #[serde(skip_serializing_if = "Option::is_none")]
     siblings: Option<Vec<ValueBody>>,
     /// The causal context, in a siblings or record keyspace.
@@ -190,7 +190,7 @@ impl From<FlatEvent> for EventBody {
             event: if value.exists() { "put" } else { "delete" },
             key: text.map(str::to_owned),
             key_hex: text.is_none().then(|| hex(key.as_bytes())),
-            value: value.bytes.map(ValueBody::from),
+            value: value.bytes.filter(|_| siblings.is_empty()).map(ValueBody::from),
             collection: value.collection.to_proto(),
             fields: value.fields.map(fields_to_json),
             elements: (!elements.is_empty()).then_some(elements),

@@ -3,7 +3,7 @@
 import enum
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any, Final, Literal
 
@@ -423,6 +423,8 @@ def field_to_json(value: FieldValue) -> str | int | list[str]:
 
 def entry_from_get(key: bytes, response: ReadResponse) -> Entry:
     receipt = receipt_from_message(response.receipt)
+    if response.values_context:
+        receipt = replace(receipt, context=response.values_context)
     siblings = tuple(value_of(sibling) for sibling in response.values)
     expires_at_ms = receipt.expires_at_ms or None
     return Entry(
@@ -462,7 +464,7 @@ def batch_from_response(response: watch_pb2.WatchResponse) -> ChangeBatch:
             snapshot=event.snapshot,
             expires_at_ms=event.expires_at_ms or None,
             siblings=tuple(value_of(sibling) for sibling in event.values),
-            context=event.context or None,
+            context=event.values_context or event.context or None,
             fields=fields_of(event),
         )
         for event in response.changes.events
