@@ -13,10 +13,11 @@ use serde_json::json;
 
 use crate::cli::connection::{ClusterEndpoints, ca_verification_flag};
 use crate::cli::duration_arg::positive_duration;
+use crate::cli::each_node::call_each_node;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::keyspace::{confirm_irreversible_action, find_unique};
 use crate::cli::login::{create_join_token, format_login_command, generate_join_token};
-use crate::cli::operator::select_node;
+use crate::cli::operator::{has_name_or_id, select_node};
 use crate::cli::output::{columns, print_result};
 
 #[derive(Debug, clap::Subcommand)]
@@ -141,8 +142,7 @@ pub(crate) struct DenyArgs {
     kind: String,
     /// A user name, a token ID prefix, or a node name or ID.
     name: String,
-    /// Edit the deny list of the member with this name or ID [default: the first address given in
-    /// --node].
+    /// Edit only the deny list of the member with this name or ID [default: all members].
     #[arg(long, value_name = "NODE")]
     member: Option<String>,
 }
@@ -280,24 +280,34 @@ pub(crate) async fn run_token_command(
     }
 }
 
-/// Adds a user, token or node to the deny list, or removes the entry if `allow` is set. Each node
-/// has its own deny list, and only the node that receives the request is updated.
+/// Adds a user, token or node to the members' deny lists, or removes the entry if `allow` is set.
 pub(crate) async fn update_deny_list(
     cluster: &ClusterEndpoints,
     args: DenyArgs,
     allow: bool,
 ) -> Result<()> {
     let DenyArgs { kind, name, member } = args;
-    let (member, _) = select_node(cluster, member.as_deref()).await?;
+    let mut nodes = Vec::new();
+    if member.is_none() {
+        let mut members = cluster.fetch_status().await?.members;
+        // A node cannot deny itself.
+        members.retain(|it| kind != "node" || !has_name_or_id(it, &name));
+        members.sort_by(|a, b| a.name.cmp(&b.name));
+        nodes.extend(members.iter().map(|it| (it.name.clone(), cluster.with_member(it))));
+    }
+    if nodes.is_empty() {
+        let (node, address) = select_node(cluster, member.as_deref()).await?;
+        nodes.push((address, node));
+    }
     let identity_kind = v1::IdentityKind::named(&kind).into();
     let request = v1::DenyRequest { identity_kind, name: name.clone(), allow };
-    let node = member.call(request).await?.node;
-    let state = match allow {
-        true => "is allowed again",
-        false => "is denied; repeat this command on every other node",
+    let state = if allow { "is allowed again" } else { "is denied" };
+    let text = |responses: &[v1::DenyResponse]| {
+        let line =
+            |it: &v1::DenyResponse| escape_line(&format!("{}: {kind} {name} {state}", it.node));
+        Vec::from_iter(responses.iter().map(line)).join("\n")
     };
-    let json = json!({ "node": node, "kind": kind, "name": name, "denied": !allow });
-    print_result(json, format!("{node}: {kind} {name} {state}"))
+    call_each_node(nodes, request, text).await
 }
 
 pub(crate) async fn print_current_user(cluster: &ClusterEndpoints) -> Result<()> {

@@ -15,6 +15,7 @@ mod data;
 mod delete_range;
 mod dev;
 mod duration_arg;
+mod each_node;
 mod elements;
 mod environment;
 mod events;
@@ -296,10 +297,10 @@ enum NodeCommand {
         /// The node name or ID [default: the contacted node].
         node: Option<String>,
     },
-    /// Block a user, token or node on one node only. Takes effect immediately and works
-    /// without a majority.
+    /// Block a user, token or node on all members. Takes effect immediately and works without a
+    /// majority.
     Deny(access::DenyArgs),
-    /// Unblock a user, token or node on one node.
+    /// Unblock a user, token or node on all members.
     Allow(access::DenyArgs),
 }
 

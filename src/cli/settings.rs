@@ -1,14 +1,12 @@
 //! `coterie config`: shows the settings of running nodes and changes them at runtime. Changes are
 //! not persisted.
 
-use coterie_client::Call;
 use coterie_node::config::load::SettingSource;
 use coterie_proto::v1;
-use futures_util::future::join_all;
-use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
+use crate::cli::each_node::call_each_node;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::operator::{has_name_or_id, unknown_member_failure};
 use crate::cli::output::{self, format_table, print_result};
@@ -83,45 +81,6 @@ async fn resolve_target_nodes(
              address only that node",
         )),
         _ => Ok(members.iter().map(|it| (it.name.clone(), cluster.with_member(it))).collect()),
-    }
-}
-
-/// Sends `request` to all `nodes` concurrently and prints the responses. If the request failed on
-/// any node, returns an error after printing.
-async fn call_each_node<C: Call<Response: Serialize> + Clone>(
-    nodes: Vec<(String, ClusterEndpoints)>,
-    request: C,
-    text: fn(&[C::Response]) -> String,
-) -> Result<()> {
-    let outcomes = join_all(nodes.iter().map(|(_, node)| node.call(request.clone()))).await;
-    let mut responses = Vec::new();
-    let mut failures = Vec::new();
-    for ((name, _), outcome) in nodes.iter().zip(outcomes) {
-        match outcome {
-            Ok(response) => responses.push(response),
-            Err(failure) => failures.push((name, failure)),
-        }
-    }
-    // If all nodes failed in the same way, report the error once and keep its exit code.
-    if responses.is_empty() && failures.iter().all(|entry| entry.1.message == failures[0].1.message)
-    {
-        return Err(failures.swap_remove(0).1);
-    }
-    let failed =
-        failures.iter().map(|(name, failure)| json!({ "node": name, "error": failure.message }));
-    print_result(
-        json!({ "nodes": responses, "failed": failed.collect::<Vec<_>>() }),
-        text(&responses),
-    )?;
-    for (name, failure) in &failures {
-        output::print_diagnostic(format_args!("{name}: {failure}"));
-    }
-    match failures.len() {
-        0 => Ok(()),
-        count => Err(Failure::from_message(format!(
-            "the request failed on {count} of {} nodes; see the errors above",
-            nodes.len()
-        ))),
     }
 }
 

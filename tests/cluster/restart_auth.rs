@@ -322,12 +322,20 @@ fn deny_list_survives_restart_and_works_without_majority() {
             if response.starts_with(expected) { Ok(()) } else { Err(response) }
         });
     };
-    let output = run(&cluster, "node deny user admin");
+    let output = run(&cluster, "node deny node n3");
+    assert_eq!(output, "n1: node n3 is denied\nn2: node n3 is denied\n");
+    run(&cluster, "node allow node n3");
+    run(&cluster, "node deny user admin");
+    (0..3).for_each(|node| wait_for_response(&cluster, node, FORBIDDEN, OK));
+    run(&cluster, "node allow user admin");
+    (0..3).for_each(|node| wait_for_response(&cluster, node, OK, FORBIDDEN));
+
+    let output = run(&cluster, "node deny user admin --member n1");
     assert!(output.starts_with("n1: user admin is denied"), "{output}");
     wait_for_response(&cluster, 0, FORBIDDEN, OK);
     wait_for_response(&cluster, 1, OK, FORBIDDEN);
 
-    run(&cluster, "node deny node n3");
+    run(&cluster, "node deny node n3 --member n1");
     let [first, second, third] = &cluster.nodes[..] else { panic!("three nodes") };
     let (code, _, stderr) = run_with_node_certificate(third, first, &["get", "k"]);
     assert!(code != 0 && stderr.contains("log in"), "{stderr}");
@@ -343,7 +351,11 @@ fn deny_list_survives_restart_and_works_without_majority() {
     start_and_wait_for_port(&mut cluster.nodes[0]);
     wait_for_response(&cluster, 0, FORBIDDEN, OK);
     cluster.nodes[1..].iter_mut().for_each(NodeProcess::kill);
-    run(&cluster, "node allow user admin");
+    let first = &cluster.nodes[0];
+    let (code, out, stderr) =
+        run_with_node_certificate(first, first, &["node", "allow", "user", "admin"]);
+    assert_eq!((code, out.as_str()), (1, "n1: user admin is allowed again\n"), "{stderr}");
+    assert!(stderr.contains("n2: ") && stderr.contains("n3: "), "{stderr}");
     wait_for_response(&cluster, 0, OK, FORBIDDEN);
 }
 

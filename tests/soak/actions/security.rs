@@ -61,9 +61,7 @@ pub(super) fn manage_users(operator: &mut Operator) -> Result<()> {
     expect_write(operator, "order:1", EXIT_DENIED)?;
 
     for (verb, code) in [("deny", EXIT_DENIED), ("allow", 0)] {
-        for member in &operator.members {
-            operator.run(&format!("--node {} node {verb} user helpdesk", member.address))?;
-        }
+        operator.run(&format!("node {verb} user helpdesk"))?;
         expect_write(operator, "user:1", code)?;
     }
 
@@ -97,11 +95,8 @@ fn expect_write(operator: &Operator, key: &str, expected: i32) -> Result<()> {
 /// Puts a node on the deny lists of all others for a while.
 pub(super) fn block_node(operator: &mut Operator) -> Result<()> {
     let blocked = &operator.pick_member().name;
-    let on_other_members = |verb: &str| {
-        operator.members.iter().filter(|member| member.name != *blocked).try_for_each(|member| {
-            operator.run(&format!("--node {} node {verb} node {blocked}", member.address)).map(drop)
-        })
-    };
+    let on_other_members =
+        |verb: &str| operator.run(&format!("node {verb} node {blocked}")).map(drop);
     on_other_members("deny")?;
     operator.cluster.timeline.sleep(Duration::from_secs(10))?;
     on_other_members("allow")
