@@ -1,11 +1,12 @@
 //! `CONFIG`, `WAIT` and `CLUSTER`: the node and the cluster as Redis clients see them.
 //!
-//! Every node serves every key. Cluster-aware clients expect a map of 16,384 hash slots to nodes,
-//! so the slots are divided evenly among the serving nodes. The map only spreads the load, and
-//! clients are never redirected. It lists only the nodes in this node's region, because the node
-//! that receives a command determines which region is local.
+//! Every node serves every key, so clients are never redirected. Cluster-aware clients expect a map
+//! of 16,384 hash slots to nodes, and combine the replies of all primaries to `DBSIZE`, `KEYS` and
+//! `SCAN`. The map therefore has one primary, and the other nodes as its replicas. Only if database 0
+//! can use several nodes at once, the slots are divided to spread the load. The map lists only the
+//! nodes in this node's region, because the node that receives a command determines which region is
+//! local.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
@@ -16,6 +17,7 @@ use coterie_node::config::RedisOptions;
 use coterie_node::context::quotas::QuotaUsage;
 use coterie_node::service::Node;
 use coterie_node::service::endpoints::addresses::ClientAddresses;
+use coterie_node::service::endpoints::{Endpoint, Endpoints};
 use coterie_redis_engine::arguments::to_upper;
 use coterie_redis_engine::command::{Argument, CommandError};
 use coterie_redis_engine::glob::glob_match;
@@ -101,24 +103,44 @@ pub(crate) fn wait_command_reply(node: &Node, keyspace: &str) -> RespValue {
     RespValue::Integer(stored.saturating_sub(1).into())
 }
 
-/// The Redis hash slots assigned to one node. The fields are the node's ID, its client address, and
-/// the first and last hash slot of the range.
-type SlotRange = (NodeId, SocketAddr, [usize; 2]);
+/// A range of Redis hash slots, and the nodes that are listed for it.
+struct SlotRange {
+    /// The first and the last slot.
+    slots: [usize; 2],
+    /// The primary, followed by its replicas.
+    nodes: Vec<Endpoint>,
+}
 
 /// Divides the Redis hash slots evenly among `nodes`, giving each node one contiguous range.
-fn assign_slots(nodes: Vec<(NodeId, SocketAddr)>) -> Vec<SlotRange> {
+fn divide_slots(nodes: Vec<Endpoint>) -> Vec<SlotRange> {
     let count = nodes.len();
     let start = |index: usize| index * SLOTS / count;
-    let slots = |index| [start(index), start(index + 1) - 1];
-    nodes
-        .into_iter()
-        .enumerate()
-        .map(|(index, (node, address))| (node, address, slots(index)))
-        .collect()
+    let range = |(index, node)| SlotRange {
+        slots: [start(index), start(index + 1) - 1],
+        nodes: vec![node],
+    };
+    nodes.into_iter().enumerate().map(range).collect()
+}
+
+/// Returns the map of hash slots for `client`.
+fn slot_map(node: &Node, client: &Client) -> Vec<SlotRange> {
+    let mut nodes = serving_nodes(node, client);
+    let keyspace = node.config.redis.keyspace_of(0);
+    let is_distributed = node.cluster.system_state().is_some_and(|state| {
+        state.keyspace_named(&keyspace).is_some_and(|keyspace| keyspace.shards != Some(1))
+    });
+    if is_distributed || nodes.is_empty() {
+        return divide_slots(nodes);
+    }
+    let best = Endpoints::new(&node.cluster).ok().and_then(|it| it.best_for(&keyspace));
+    let best_id = best.map(|best| best.id);
+    let local_id = node.local.identity.node_id();
+    nodes.sort_by_key(|it| (Some(it.id) != best_id, it.id != local_id));
+    vec![SlotRange { slots: [0, SLOTS - 1], nodes }]
 }
 
 /// Returns the nodes in this node's region that are up, not drained, and reachable by `client`.
-fn serving_nodes(node: &Node, client: &Client) -> Vec<(NodeId, SocketAddr)> {
+fn serving_nodes(node: &Node, client: &Client) -> Vec<Endpoint> {
     let (Some(state), Ok(attached)) =
         (node.cluster.system_state(), node.cluster.require_cluster_components())
     else {
@@ -133,37 +155,56 @@ fn serving_nodes(node: &Node, client: &Client) -> Vec<(NodeId, SocketAddr)> {
     let members = members.filter(|(_, entry)| entry.member.region == node.config.region);
     let caller = Arc::clone(&client.activity.lock().caller);
     let addresses = ClientAddresses::new(&node.cluster, Some(&caller));
-    members.filter_map(|(id, entry)| Some((*id, addresses.of(*id, &entry.member)?))).collect()
+    members
+        .filter_map(|(id, entry)| {
+            Some(Endpoint { id: *id, address: addresses.of(*id, &entry.member)? })
+        })
+        .collect()
 }
 
-/// Formats a node and its hash slot range as one entry of the `CLUSTER SLOTS` reply.
-fn cluster_slots_entry((node, address, slots): &SlotRange) -> RespValue {
-    let [first, last] = slots.map(RespValue::count);
-    let ip = RespValue::bulk(address.ip().to_string());
-    let port = RespValue::Integer(address.port().into());
-    RespValue::Array(vec![
-        first,
-        last,
-        RespValue::Array(vec![ip, port, RespValue::bulk(node.to_string())]),
-    ])
+/// Formats one entry of the `CLUSTER SLOTS` reply.
+fn cluster_slots_entry(range: &SlotRange) -> RespValue {
+    let nodes = range.nodes.iter().map(|Endpoint { id, address }| {
+        let ip = RespValue::bulk(address.ip().to_string());
+        let port = RespValue::Integer(address.port().into());
+        RespValue::Array(vec![ip, port, RespValue::bulk(id.to_string())])
+    });
+    RespValue::Array(range.slots.map(RespValue::count).into_iter().chain(nodes).collect())
 }
 
-/// Formats a node and its hash slot range as one entry of the `CLUSTER SHARDS` reply.
-fn cluster_shards_entry((node, address, slots): &SlotRange) -> RespValue {
-    let details = RespValue::map([
-        ("id", RespValue::bulk(node.to_string())),
-        ("port", RespValue::Integer(address.port().into())),
-        ("ip", RespValue::bulk(address.ip().to_string())),
-        ("endpoint", RespValue::bulk(address.ip().to_string())),
-        ("role", RespValue::bulk("master")),
-        ("replication-offset", RespValue::Integer(0)),
-        ("health", RespValue::bulk("online")),
-    ]);
-    let slots = slots.map(RespValue::count);
+/// Formats one entry of the `CLUSTER SHARDS` reply.
+fn cluster_shards_entry(range: &SlotRange) -> RespValue {
+    let nodes = range.nodes.iter().enumerate().map(|(index, Endpoint { id, address })| {
+        RespValue::map([
+            ("id", RespValue::bulk(id.to_string())),
+            ("port", RespValue::Integer(address.port().into())),
+            ("ip", RespValue::bulk(address.ip().to_string())),
+            ("endpoint", RespValue::bulk(address.ip().to_string())),
+            ("role", RespValue::bulk(if index == 0 { "master" } else { "replica" })),
+            ("replication-offset", RespValue::Integer(0)),
+            ("health", RespValue::bulk("online")),
+        ])
+    });
     RespValue::map([
-        ("slots", RespValue::Array(slots.into())),
-        ("nodes", RespValue::Array(vec![details])),
+        ("slots", RespValue::Array(range.slots.map(RespValue::count).into())),
+        ("nodes", RespValue::Array(nodes.collect())),
     ])
+}
+
+/// Formats the lines of the `CLUSTER NODES` reply for one range.
+fn cluster_nodes_lines(range: &SlotRange, local_id: NodeId) -> String {
+    let [first, last] = range.slots;
+    let line = |Endpoint { id, address }: &Endpoint| {
+        let port = address.port();
+        let myself = if *id == local_id { "myself," } else { "" };
+        let primary = range.nodes[0].id;
+        let role = match *id == primary {
+            true => format!("master - 0 0 0 connected {first}-{last}"),
+            false => format!("slave {primary} 0 0 0 connected"),
+        };
+        format!("{id} {address}@{port} {myself}{role}\n")
+    };
+    range.nodes.iter().map(line).collect()
 }
 
 /// Returns the reply to the Redis `CLUSTER` command, for any of its subcommands.
@@ -173,7 +214,7 @@ pub(crate) fn cluster_command_reply(
     arguments: &[Argument],
 ) -> RespValue {
     let local_id = node.local.identity.node_id();
-    let ranges = assign_slots(serving_nodes(node, client));
+    let ranges = slot_map(node, client);
     match (&*to_upper(&arguments[1]), &arguments[2..]) {
         ("MYID", []) => RespValue::bulk(local_id.to_string()),
         ("KEYSLOT", [key]) => RespValue::Integer(hash_slot_of_key(key).into()),
@@ -185,17 +226,14 @@ pub(crate) fn cluster_command_reply(
         ("SLOTS", []) => RespValue::Array(ranges.iter().map(cluster_slots_entry).collect()),
         ("SHARDS", []) => RespValue::Array(ranges.iter().map(cluster_shards_entry).collect()),
         ("NODES", []) => {
-            let line = |(node, address, [first, last]): &SlotRange| {
-                let port = address.port();
-                let myself = if *node == local_id { "myself," } else { "" };
-                format!("{node} {address}@{port} {myself}master - 0 0 0 connected {first}-{last}\n")
-            };
-            RespValue::bulk(ranges.iter().map(line).collect::<String>())
+            let lines = ranges.iter().map(|range| cluster_nodes_lines(range, local_id));
+            RespValue::bulk(lines.collect::<String>())
         }
         ("INFO", []) => RespValue::bulk(format!(
             "cluster_enabled:1\r\ncluster_state:{}\r\ncluster_slots_assigned:{SLOTS}\r\n\
-             cluster_slots_ok:{SLOTS}\r\ncluster_known_nodes:{count}\r\ncluster_size:{count}\r\n",
+             cluster_slots_ok:{SLOTS}\r\ncluster_known_nodes:{nodes}\r\ncluster_size:{count}\r\n",
             if ranges.is_empty() { "fail" } else { "ok" },
+            nodes = ranges.iter().map(|range| range.nodes.len()).sum::<usize>(),
             count = ranges.len(),
         )),
         (other, _) => unknown_subcommand("CLUSTER", other),
@@ -216,6 +254,8 @@ fn hash_slot_of_key(key: &[u8]) -> u16 {
 
 #[cfg(test)]
 mod tests {
+    use std::net::SocketAddr;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -243,9 +283,9 @@ mod tests {
         #[test]
         fn every_slot_has_exactly_one_node(count in 1..200_u64) {
             let address = SocketAddr::from(([127, 0, 0, 1], 7400));
-            let ranges = assign_slots((0..count).map(|id| (NodeId(id), address)).collect());
+            let ranges = divide_slots((0..count).map(|id| Endpoint { id: NodeId(id), address }).collect());
             let mut next = 0;
-            for (.., [first, last]) in ranges {
+            for SlotRange { slots: [first, last], .. } in ranges {
                 prop_assert_eq!(first, next);
                 prop_assert!(last - first <= SLOTS / count as usize);
                 next = last + 1;

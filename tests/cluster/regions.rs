@@ -117,7 +117,7 @@ fn check_redis(eu: &NodeProcess, us: &NodeProcess) {
         assert_eq!(connection.call("WAIT 0 0"), format!(":{}", local_nodes - 1).as_str());
         let slots = connection.call("CLUSTER SLOTS");
         let RespReply::Aggregate(_, ranges) = slots else { panic!("{slots:?}") };
-        assert_eq!(ranges.len(), local_nodes);
+        assert_eq!(format!("{ranges:?}").matches("127.0.0.1").count(), local_nodes);
     }
 }
 

@@ -186,3 +186,19 @@ fn rueidis_finds_a_standalone_server() {
         assert_eq!(replies, "OK; QUEUED; QUEUED; [OK [1 2]]");
     }
 }
+
+/// Cluster clients add up the replies of all primaries to `DBSIZE`, `KEYS` and `SCAN`.
+#[test]
+fn cluster_clients_find_one_primary_and_all_other_nodes_as_replicas() {
+    let cluster = Cluster::start_with(3, &["--partitions=8"]);
+    assert_eq!(connect(&cluster.nodes[0]).pipeline("MSET a 1 b 2; DBSIZE"), "OK; 2");
+    for node in &cluster.nodes {
+        let mut client = connect(node);
+        wait_until("the map has one primary and two replicas", WAIT_TIMEOUT, || {
+            let replies = client.pipeline("CLUSTER SLOTS; CLUSTER SHARDS; CLUSTER NODES");
+            let words = ["[0 16383 [", "role master", "role replica", "master -", "slave "];
+            let counts = words.map(|word| replies.matches(word).count());
+            if counts == [1, 1, 2, 1, 2] { Ok(()) } else { Err(replies) }
+        });
+    }
+}
