@@ -3,13 +3,12 @@
 
 use coterie_node::config::load::SettingSource;
 use coterie_proto::v1;
-use serde_json::json;
 
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::each_node::call_each_node;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::operator::{has_name_or_id, unknown_member_failure};
-use crate::cli::output::{self, format_table, print_result};
+use crate::cli::output::format_table;
 
 const NOT_PERSISTED_NOTE: &str =
     "This change lasts until the node restarts. To keep it, update the node's configuration.";

@@ -54,8 +54,8 @@ def check_cluster(client):
         pipe.incr("{cart}items")
         pipe.sadd("{cart}goods", "tea")
         assert pipe.execute() == [1, 1]
-    # Every node may return all keys, so compare as sets.
-    assert set(client.scan_iter("page:*")) == set(PAGES)
+    assert sorted(client.scan_iter("page:*")) == sorted(PAGES)
+    assert sorted(client.keys("page:*", target_nodes=client.PRIMARIES)) == sorted(PAGES)
     assert client.delete(*PAGES) == len(PAGES)
 
 

@@ -59,10 +59,10 @@ class Workload(threading.Thread):
 class Writer(Workload):
     """Adds numbers to a set."""
 
-    def __init__(self, name, client, key=None):
+    def __init__(self, name, client):
         super().__init__(name)
         self.client = client
-        self.key = key or uuid.uuid4().hex
+        self.key = uuid.uuid4().hex
         self.numbers = itertools.count()
 
     def operate(self):
@@ -109,11 +109,16 @@ def sentinel_jobs(processes, nodes):
 
 
 def cluster_writer(nodes):
-    """Returns a writer whose key is in a hash slot of the first node."""
+    """Returns a writer whose primary is the first node."""
     client = RedisCluster(startup_nodes=[ClusterNode(HOST, node.port) for node in nodes], **TIMEOUTS)
-    keys = (uuid.uuid4().hex for _ in range(1000))
-    key = next(key for key in keys if client.get_node_from_key(key).port == nodes[0].port)
-    return Writer("redis-py with Cluster", client, key)
+
+    def refresh():
+        nodes[0].become_leader()
+        client.nodes_manager.initialize()
+        return [primary.port for primary in client.get_primaries()] == [nodes[0].port]
+
+    wait_until(refresh, f"{nodes[0].name} to be the primary")
+    return Writer("redis-py with Cluster", client)
 
 
 def connect_to(node, client):
