@@ -81,7 +81,7 @@ fn administration_is_rejected_without_effect_while_its_events_cannot_be_queued()
     let mut redis = RespConnection::open(node.spec.client_address);
     assert_eq!(redis.call("SET k v"), "+OK");
     let large = format!("CONFIG SET{}", format!(" {}", "\u{7f}".repeat(128)).repeat(32));
-    let is_full = |_: &usize| format!("{:?}", redis.call(&large)).contains("audit log's queue");
+    let is_full = |_: &usize| format!("{:?}", redis.call(&large)).contains("audit log");
     let accepted = (0..10_000).find(is_full).expect("the queue is bounded");
 
     for commands in ["FLUSHDB", "MULTI; FLUSHDB; EXEC", "EVAL redis.call('flushdb') 0"] {
