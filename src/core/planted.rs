@@ -516,8 +516,6 @@ pub enum PlantedBug {
     TrimLeaksEntryRows,
     /// Bug: an entry is no longer pending once another consumer has claimed it.
     ClaimAcknowledgesEntry,
-    /// Bug: a restore takes the elements of collections only from the full backup.
-    RestoreSkipsIncrementalElements,
     /// Bug: rows that were awaiting reclamation during a backup are never reclaimed after a restore.
     RestoredGarbageNotMarked,
     /// Bug: a shard executes the writes of clients although it is read-only or sealed.

@@ -69,7 +69,7 @@ use crate::raft::open::{find_group_with_newer_command, load_system_state};
 use crate::replica::local::{NodeResources, free_space_for_startup};
 use crate::replica::salvage::open_or_salvage_engine;
 use crate::service::Node;
-use crate::service::backup::{schedules, upkeep};
+use crate::service::backup::schedules;
 use crate::service::redis_databases::announced_settings;
 use crate::service::report::replication_mismatch_warning;
 use crate::telemetry::Condition;
@@ -347,7 +347,6 @@ async fn enter_cluster(
     node.tasks.spawn_until_stop(enrollment::run_certificate_renewal(Arc::downgrade(&node)));
     let scheduler = Arc::downgrade(&node.backup_schedules);
     node.tasks.spawn_until_stop(schedules::run_scheduler(scheduler));
-    node.tasks.spawn_until_stop(upkeep::run(Arc::downgrade(&node.backups)));
     node.access.sync_permissions().await;
     if let Some(warning) = node.access.auth_disabled_warning() {
         tracing::warn!("{warning}");

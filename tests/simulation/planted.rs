@@ -292,7 +292,6 @@ pub(crate) const RESTORE_BUGS: &[(NodePlanted, &str)] = &[
     (NodePlanted::ChainNotMerged, SWAPS_MATCH),
     (NodePlanted::FillKeepsVersions, SWAPS_MATCH),
     (NodePlanted::PreferredSourceLoses, SWAPS_MATCH),
-    (NodePlanted::PreparedTransactionsNotAwaited, SWAPS_MATCH),
     (NodePlanted::LoadOverwrites, SWAPS_MATCH),
     (NodePlanted::OpenWithoutRaising, SWAPS_MATCH),
     (NodePlanted::OpenWithoutRaising, invariants::versions_increase_across_swaps::NAME),

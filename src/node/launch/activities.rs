@@ -24,6 +24,7 @@ use crate::quorum::{cleanup, run_scan};
 use crate::raft::events::DriverEvent;
 use crate::replica::committer::CommitListener;
 use crate::service::Node;
+use crate::service::backup::upkeep;
 use crate::shard::{expiry_scan, feed_trim, tombstone_sweep, transaction_recovery};
 use crate::system::client::SYSTEM_PROPOSAL_TIMEOUT;
 use crate::topology::members::MembershipTracker;
@@ -73,6 +74,7 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     tasks.spawn_until_stop(Arc::clone(&node.dispatcher).fetch_newer_system_states());
     tasks.spawn_until_stop(Arc::clone(&node.dispatcher).execute_broadcasts());
     tasks.spawn_until_stop(report_broadcast_gaps(Arc::clone(&node.dispatcher)));
+    tasks.spawn_until_stop(upkeep::run(Arc::downgrade(&node.backups)));
     let auto_join = node.config.join == Trigger::Auto;
     tasks.spawn_until_stop(keep_node_registered(Arc::clone(&node.dispatcher), auto_join));
     tasks.spawn_until_stop(Arc::clone(&attached.members).run());

@@ -88,7 +88,7 @@ impl Fixture {
         if let Kind::Quorum(merge) = kind {
             create_keyspace_with_merge_strategy(&cluster, KEYSPACE, merge, TIMEOUT).await;
         } else {
-            let spec = KeyspaceSpec { name: KEYSPACE, shards: Some(2), factor: Some(3) };
+            let spec = KeyspaceSpec { name: KEYSPACE, shards: Some(4), factor: Some(3) };
             create_keyspaces(&cluster, &[spec], &mut SimRng::new(1)).await;
         }
         Fixture { cluster, destination: BackupDestination::new() }

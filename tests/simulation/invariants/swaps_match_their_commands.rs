@@ -155,6 +155,9 @@ pub(crate) struct Replacement {
     pub(crate) period: Range<Tick>,
     /// The items of each key in the keyspace that the command has moved to the trash.
     pub(crate) trashed: Vec<Items>,
+    /// Whether some replicas of that keyspace may not have been sealed. They can then store a write
+    /// that is too late to be acknowledged.
+    pub(crate) skips_replicas: bool,
 }
 
 /// The requests for all keys of a keyspace, during at most one command.
@@ -236,10 +239,24 @@ impl Round {
         let started = calls.partition_point(|call| call.period.start <= moment);
         let ending = |split: usize| {
             let mut trashed = self.initial[key].after_all(&calls[..split], self.merges)?;
-            let new = command.promise.apply(trashed, command.source[key]);
-            // A TTL that was copied along with its key elapses in both keyspaces.
-            if split < started && calls[split].effect == Effect::Expire {
-                trashed = trashed.or(trashed.after(&calls[split], self.merges)?);
+            let mut new = command.promise.apply(trashed, command.source[key]);
+            // A key that has expired during the command may have been copied before that.
+            let last_write =
+                calls[..split].iter().rfind(|it| !matches!(it.effect, Effect::Read(_)));
+            if command.promise == Promise::CurrentOverSource
+                && last_write.is_some_and(|write| {
+                    write.effect == Effect::Expire && command.period.start < write.period.end
+                })
+            {
+                new = new.or(trashed);
+            }
+            for (index, call) in calls.iter().enumerate().skip(split) {
+                // A TTL that was copied along with its key elapses in both keyspaces.
+                let is_copied_ttl = index < started && call.effect == Effect::Expire;
+                if is_copied_ttl || (command.skips_replicas && !call.is_acknowledged) {
+                    let call = Call { is_acknowledged: false, ..call.clone() };
+                    trashed = trashed.after(&call, self.merges)?;
+                }
             }
             let current = new.after_all(&calls[split..], self.merges)?;
             trashed.allows(command.trashed[key]).then_some(Ending { current, trashed })
@@ -253,7 +270,7 @@ impl Round {
         };
         let calls = Vec::from_iter(self.calls[key].iter().map(call)).join(", ");
         let command = replacement.map_or("no swap".to_owned(), |it| {
-            let Replacement { promise, period, source, trashed } = it;
+            let Replacement { promise, period, source, trashed, .. } = it;
             format!("{period:?} {promise:?} from ({:?}), trash {:#x}", source[key], trashed[key])
         });
         format!("k{key} starts as ({:?}); {command}; calls: {calls}", self.initial[key])
@@ -278,7 +295,13 @@ mod tests {
             round.calls[key].push(Call { effect, is_acknowledged: true, period: start..start + 1 });
         }
         let source = vec![exactly(BACKED_UP); 2];
-        let command = Replacement { promise, source, period: 1..100, trashed: trashed.into() };
+        let command = Replacement {
+            promise,
+            source,
+            period: 1..100,
+            trashed: trashed.into(),
+            skips_replicas: false,
+        };
         round.check(Some(&command)).is_ok()
     }
 

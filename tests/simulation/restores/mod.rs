@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
+use coterie_core::cluster::system::keyspace::Mode;
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::KeyspaceId;
 use coterie_core::types::level::Level;
@@ -167,7 +168,11 @@ impl Run<'_> {
         };
         let (name, trashed) =
             operator.inspect_trash(trashed, async |it| clients.audit(it).await).await;
-        let replacement = Replacement { promise, source: source.contents, period, trashed };
+        // A drop does not wait for the replicas of a quorum keyspace.
+        let skips_replicas = scenario.keyspace.mode == Mode::Quorum
+            && (plan.is_forced || plan.command == Command::DropAndRestore);
+        let replacement =
+            Replacement { promise, source: source.contents, period, trashed, skips_replicas };
         let ending = round.check(Some(&replacement)).map_err(violation)?;
         self.contents = ending.current;
         self.trash.retain(|copy| copy.name != source.name);

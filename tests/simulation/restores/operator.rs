@@ -162,9 +162,12 @@ impl Operator {
                 }
                 is_done
             }
-            Patience::Abort => {
+            Patience::Abort | Patience::GiveUp => {
                 let is_done = attempt().await;
-                if !is_done {
+                // A stopped fill reserves a free name.
+                let aborts =
+                    plan.patience == Patience::Abort || plan.command == Command::DropAndRestore;
+                if !is_done && aborts {
                     self.abort().await;
                 }
                 is_done

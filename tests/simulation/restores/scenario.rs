@@ -106,6 +106,8 @@ impl Command {
 pub(super) enum Patience {
     Repeat,
     Abort,
+    /// Nothing. The keyspace must reopen by itself.
+    GiveUp,
     /// The operator does not even wait for the command, and aborts it after this many milliseconds.
     AbortAfter(u64),
 }
@@ -228,7 +230,7 @@ fn random_backup(keyspace: KeyspaceKind, rng: &mut SimRng) -> RoundPlan {
 
 fn random_round(command: Command, keyspace: KeyspaceKind, rng: &mut SimRng) -> RoundPlan {
     let interruption = Patience::AbortAfter(random_delay_ms(rng));
-    let impatience = rng.pick(&[Patience::Abort, Patience::Abort, interruption]);
+    let impatience = rng.pick(&[Patience::Abort, Patience::GiveUp, interruption]);
     RoundPlan {
         command,
         patience: if rng.chance(300) { impatience } else { Patience::Repeat },

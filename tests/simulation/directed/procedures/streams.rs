@@ -631,7 +631,7 @@ fn planted_stream_bugs_are_caught() {
         (PlantedBug::EmptyStreamForgetsLastId, IDS_RISE),
         (PlantedBug::TrimRemovesExtraEntry, ENTRIES_ARE_KEPT),
         (PlantedBug::ClaimAcknowledgesEntry, ENTRIES_STAY_PENDING),
-        (PlantedBug::RestoreSkipsIncrementalElements, RESTORE_IS_EXACT),
+        (PlantedBug::ChainNotMerged, RESTORE_IS_EXACT),
         (PlantedBug::TrimLeaksEntryRows, ROWS_ARE_RECLAIMED),
     ] {
         let is_caught =

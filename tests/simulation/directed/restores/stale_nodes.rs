@@ -51,6 +51,7 @@ fn stale_node_acknowledges_no_write_to_the_replaced_keyspace() {
     let cases = [
         (LWW, PlantedBug::ReadOnlyReplicaAcceptsWrites),
         (Kind::Strong, PlantedBug::ReadOnlyShardWritten),
+        (Kind::Strong, PlantedBug::AccessNotConfirmed),
     ];
     for (kind, bug) in cases {
         assert_detects_planted_bug(bug, async || {

@@ -8,16 +8,18 @@ use std::time::Duration;
 
 use coterie_core::kv::{IntegerBounds, Operation};
 use coterie_core::planted::PlantedBug;
+use coterie_core::shard::command::Action;
 use coterie_core::types::GroupId;
 use coterie_proto::v1::BackupRequest;
 use futures_util::FutureExt;
 use futures_util::future::join;
 
-use super::{Fixture, KEYSPACE, KINDS, Kind, LWW, OLD, RECORD, SPEC};
+use super::{Fixture, KEYSPACE, KINDS, Kind, LWW, OLD, RECORD, SPEC, keys, options};
 use crate::cluster::REAP_AFTER;
-use crate::directed::corruption::leader_seen_by;
+use crate::directed::corruption::{leader_seen_by, make_leader};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::retry;
+use crate::requests::NodeClient;
 use crate::run::run_in_virtual_time;
 use crate::strong;
 
@@ -168,6 +170,35 @@ fn repeated_task_counts_each_increment_once() {
             is_exact &= fixture.all_keys_are(Some("5".into())).await;
         }
         fixture.finish(is_exact)
+    });
+}
+
+#[test]
+fn copy_has_no_partial_transaction_of_a_frozen_coordinator() {
+    const FROZEN: usize = 2;
+    assert_detects_planted_bug(PlantedBug::PreparedTransactionsNotAwaited, async || {
+        let fixture = Fixture::empty(SPEC, Kind::Strong).await;
+        let cluster = &fixture.cluster;
+        let mut is_atomic = true;
+        for (delay_ms, shards) in (0..40).step_by(2).zip([2, 4].into_iter().cycle()) {
+            for group in strong::keyspace(cluster, KEYSPACE).groups().chain([GroupId::SYSTEM]) {
+                make_leader(cluster, group, 0).await;
+            }
+            let frozen = fixture.node(FROZEN);
+            let transaction =
+                frozen.transact(keys().map(|it| (it, Action::Add(1))).collect(), options());
+            let reshard = async {
+                cluster.scheduler.sleep(Duration::from_millis(delay_ms)).await;
+                cluster.set_paused(FROZEN, true);
+                let resharded = fixture.node(0).backups.reshard_keyspace(KEYSPACE, shards).await;
+                cluster.set_paused(FROZEN, false);
+                resharded.expect("a majority is up");
+            };
+            let (_any_outcome, ()) = join(transaction, reshard).await;
+            is_atomic &= fixture.all_keys_are(fixture.read("k0").await).await;
+            fixture.wait_for("the cluster to settle", || cluster.is_settled()).await;
+        }
+        fixture.finish(is_atomic)
     });
 }
 
