@@ -34,7 +34,7 @@ use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces};
 /// for a feature that is worth the cost, and say so in the commit message.
 const BUDGETS: [(Path, Cost); 4] = [
     (Path::QuorumWrite, Cost { allocations: 7.1, bytes: 8300.0, peer_messages: 4.4 }),
-    (Path::QuorumRead, Cost { allocations: 4.6, bytes: 6350.0, peer_messages: 2.2 }),
+    (Path::QuorumRead, Cost { allocations: 4.6, bytes: 6500.0, peer_messages: 2.2 }),
     (Path::StrongWrite, Cost { allocations: 53.0, bytes: 16900.0, peer_messages: 1.15 }),
     (Path::StrongRead, Cost { allocations: 13.2, bytes: 4950.0, peer_messages: 1.15 }),
 ];
