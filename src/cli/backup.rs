@@ -319,6 +319,7 @@ pub(crate) async fn restore(cluster: &ClusterEndpoints, args: RestoreArgs) -> Re
         check_members_know_option(cluster, "--at").await?;
     }
     if uses_existing {
+        check_members_know_option(cluster, "a restore into an existing keyspace").await?;
         announce_effects(cluster, &request).await?;
     }
     let verb = if args.users { "restored users and roles of" } else { "restored" };
@@ -352,9 +353,14 @@ fn whole_millis(duration: Duration) -> u64 {
 }
 
 /// Fails if a member is too old for `option`, because that member would silently ignore it.
-async fn check_members_know_option(cluster: &ClusterEndpoints, option: &str) -> Result<()> {
+pub(crate) async fn check_members_know_option(
+    cluster: &ClusterEndpoints,
+    option: &str,
+) -> Result<()> {
     let is_old = |it: &&v1::Member| (1..LifecycleCommand::SINCE.0).contains(&it.protocol_version);
-    match cluster.fetch_status().await?.members.iter().find(is_old) {
+    // The administrator of a keyspace may not be allowed to see the members.
+    let members = cluster.fetch_status().await.map(|status| status.members).unwrap_or_default();
+    match members.iter().find(is_old) {
         None => Ok(()),
         Some(member) => Err(Failure::new(
             CliExitCode::Unavailable,

@@ -6,6 +6,7 @@ use coterie_node::config::units::{human_count, human_size, human_timestamp};
 use coterie_proto::v1;
 use serde_json::json;
 
+use crate::cli::backup::check_members_know_option;
 use crate::cli::confirmation::{confirm_at_terminal, confirm_irreversible_action};
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{CliExitCode, Failure, Result};
@@ -44,6 +45,9 @@ pub(crate) struct UndropArgs {
 /// Runs `coterie keyspace drop`.
 pub(crate) async fn drop_keyspace(cluster: &ClusterEndpoints, args: DropArgs) -> Result<()> {
     let DropArgs { name, purge, yes } = args;
+    if !purge {
+        check_members_know_option(cluster, "a drop without --purge").await?;
+    }
     if !yes {
         let effect = match purge {
             true => format!("This permanently deletes keyspace {name} and all its keys"),
@@ -59,10 +63,7 @@ pub(crate) async fn drop_keyspace(cluster: &ClusterEndpoints, args: DropArgs) ->
             human_timestamp(purge_at_ms),
             shell_operand(trash_name)
         ),
-        None => match &response.purged_name {
-            Some(purged) => format!("purged {purged} and all its keys"),
-            None => format!("dropped {name} and all its keys"),
-        },
+        None => format!("purged {name} and all its keys"),
     };
     let mut json = json!(response);
     json["dropped"] = name.into();

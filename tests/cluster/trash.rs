@@ -139,7 +139,9 @@ fn keyspace_comes_back_under_another_name_or_replaces_its_successor() {
         // A name in use never refers to the trash.
         run(node, &format!("keyspace drop {name} --purge --yes"));
         assert_eq!(names_in_trash(node), [second.as_str()]);
-        let output = run(node, &format!("keyspace drop {name} --purge --yes"));
+        // Nor does a repeated purge.
+        run_expecting_failure(node, &format!("keyspace drop {name} --purge --yes"), &second);
+        let output = run(node, &format!("keyspace drop {second} --purge --yes"));
         assert_eq!(output, format!("purged {second} and all its keys\n"));
         run_expecting_failure(node, &format!("keyspace undrop {second}"), &second);
     }

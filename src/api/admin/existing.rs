@@ -29,7 +29,10 @@ impl RequestedKeyspace {
         if let Some(difference) = self.fixed_difference(existing) {
             return reject(difference, "that cannot be changed, so choose another name");
         }
-        let differences = self.changeable_differences(existing);
+        let mut differences = self.changeable_differences(existing);
+        if let Some(requested) = self.shards.filter(|_| self.shards != existing.shards) {
+            differences.push(format!("{} shards, not {requested}", existing.shards.unwrap_or(0)));
+        }
         if differences.is_empty() || !existing.altered_by.is_empty() {
             return Ok(differences);
         }
@@ -43,8 +46,7 @@ impl RequestedKeyspace {
         } else if merge != self.merge {
             Some(format!("merge strategy {}, not {}", merge.name(), self.merge.name()))
         } else {
-            let requested = self.shards.filter(|_| self.shards != existing.shards)?;
-            Some(format!("{} shards, not {requested}", existing.shards.unwrap_or(0)))
+            None
         }
     }
 

@@ -1,5 +1,6 @@
 //! Drops, undrops and reshards keyspaces, and makes them read-only.
 
+use coterie_core::cluster::system::lifecycle::HIDDEN_SEPARATOR;
 use coterie_core::kv::RequestError;
 use coterie_node::service::Node;
 use coterie_proto::v1;
@@ -15,8 +16,7 @@ pub(super) async fn drop_keyspace(
     check_keyspace_admin(node, &request.name, origin)?;
     let mut response = v1::DropKeyspaceResponse::default();
     if request.purge {
-        let purged = node.cluster.purge_keyspace(&request.name, origin.timeout).await?;
-        response.purged_name = Some(purged);
+        node.cluster.purge_keyspace(&request.name, origin.timeout).await?;
     } else {
         let trashed = node.cluster.trash_keyspace(&request.name, origin.timeout).await?;
         response.purge_at_ms = trashed.as_ref().and_then(|it| Some(it.trashed()?.purge_ms()));
@@ -32,6 +32,10 @@ pub(super) async fn undrop_keyspace(
     origin: &RequestOrigin,
 ) -> Result<v1::KeyspaceResponse> {
     let v1::UndropKeyspaceRequest { name, new_name, replace, force } = request;
+    if replace && origin.is_retry && !name.contains(HIDDEN_SEPARATOR) {
+        let problem = "a retry could undo the replacement; use the name in the trash instead";
+        return Err(RequestError::invalid_field("name", problem).into());
+    }
     let id = node.backups.undrop_keyspace(&name, new_name.as_deref(), replace, force).await?;
     node.cluster.wait_for_members_to_apply_changes(origin.timeout).await;
     let state = node.cluster.require_system_state()?;

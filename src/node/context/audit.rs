@@ -721,6 +721,7 @@ impl AuditFile {
                 Err(error) => return Err(error),
             }
         }
-        Ok(())
+        // Pipes and terminals cannot be synced.
+        if self.file.metadata()?.is_file() { self.file.sync_data() } else { Ok(()) }
     }
 }

@@ -267,50 +267,34 @@ impl ClusterService {
         self.propose_and_wait_until_applied(SystemCommand::Lifecycle(command), timeout, find).await
     }
 
-    /// Deletes a keyspace permanently, waits until this node has applied that, and returns its name.
+    /// Deletes a keyspace permanently, and waits until this node has applied that.
     ///
-    /// If no keyspace is called `name`, deletes the only one in the trash that had this name.
+    /// A former name never selects a keyspace in the trash, so that a retry cannot delete one.
     ///
     /// # Errors
-    /// Same as [`Self::propose_and_wait_until_applied`], and [`RequestError::Invalid`] if several
-    /// keyspaces in the trash had the name.
+    /// Same as [`Self::propose_and_wait_until_applied`].
     pub async fn purge_keyspace(
         &self,
         name: &str,
         timeout: Option<Duration>,
-    ) -> Result<String, RequestError> {
-        let purge = |name: &str| {
-            let command = SystemCommand::DropKeyspace { name: name.to_owned() };
-            self.propose_and_wait_until_applied(command, timeout, |reply, state| {
-                let SystemReply::Dropped { keyspace } = reply else { return None };
-                state.is_keyspace_dropped(*keyspace).then_some(())
-            })
-        };
+    ) -> Result<(), RequestError> {
+        let command = SystemCommand::DropKeyspace { name: name.to_owned() };
+        let purged = self.propose_and_wait_until_applied(command, timeout, |reply, state| {
+            let SystemReply::Dropped { keyspace } = reply else { return None };
+            state.is_keyspace_dropped(*keyspace).then_some(())
+        });
+        let purged = purged.await;
         let state = self.require_system_state()?;
-        // Only the system group knows for certain that no keyspace has the name. If this node knows
-        // one, the request is meant for that keyspace, and was authorized for it.
-        let unknown = match purge(name).await {
-            Err(error @ RequestError::UnknownKeyspace { .. })
-                if state.keyspace_named(name).is_none() =>
-            {
-                error
-            }
-            result => return result.map(|()| name.to_owned()),
-        };
-        let mut candidates = Vec::new();
-        for (keyspace, _) in state.trash() {
-            if keyspace.public_name() == name {
-                candidates.push(keyspace.name.clone());
-            }
+        let former = state.trash().filter(|(keyspace, _)| keyspace.public_name() == name);
+        let former: Vec<String> = former.map(|(keyspace, _)| keyspace.name.clone()).collect();
+        if matches!(purged, Err(RequestError::UnknownKeyspace { .. })) && !former.is_empty() {
+            let problem = format!(
+                "no keyspace has this name, but the trash has {}; use that name to purge it",
+                join_names(&former)
+            );
+            return Err(RequestError::invalid_field("name", problem));
         }
-        match candidates.as_slice() {
-            [] => Err(unknown),
-            [only] => purge(only).await.map(|()| only.clone()),
-            several => {
-                let problem = format!("the trash has {}; name one of them", join_names(several));
-                Err(RequestError::invalid_field("name", problem))
-            }
-        }
+        purged
     }
 
     /// Waits until `find` returns `Some` for this node's copy of the cluster metadata, and until

@@ -124,6 +124,11 @@ pub(crate) enum BackupError {
          run the same command again, or discard the copy with `coterie restore --abort -k NAME`"
     )]
     FillIncomplete { keyspaces: String, cause: Box<BackupError> },
+    #[error(
+        "it is unknown whether {keyspaces} got the new contents: {cause}; check `coterie status -v` \
+         and `coterie keyspace list --trash` before you run the command again"
+    )]
+    SwapUnknown { keyspaces: String, cause: Box<BackupError> },
     #[error("cannot copy the current keys: {0}")]
     CopyInterrupted(Box<BackupError>),
     #[error(

@@ -61,6 +61,10 @@ pub(crate) async fn confirm_access(
         }
     }
     let level = ownership.topology.load().placement(keyspace).map(|placement| placement.access);
+    // The shards of a strong keyspace enforce its level, so this node only has to know it.
+    if level.is_none() && ownership.topology.load().state.keyspace(keyspace).is_some() {
+        return Ok(Timestamp::default());
+    }
     let level = level.ok_or(BackupJobError::TargetDropped)?;
     ownership.replica.wait_for_queued_commits().await.map_err(RequestError::not_serving)?;
     if level != Access::Open {

@@ -80,10 +80,13 @@ impl FillPlan<'_> {
             // The system group stops a run whose coordinator seems to be down.
             let local = operator.cluster.require_system_state()?;
             let was_stopped = local.takeovers_of(run.runner.run).next().is_none();
-            run.stop().await;
-            let state = operator.fetch_state().await;
-            if state.is_ok_and(|state| state.has_swapped(self.request_id)) {
-                return Ok(());
+            match run.stop(self.request_id).await {
+                Some(true) => return Ok(()),
+                Some(false) => {}
+                None => {
+                    let cause = Box::new(error);
+                    return Err(BackupError::SwapUnknown { keyspaces: self.names(), cause }.into());
+                }
             }
             let may_restart = was_stopped || matches!(error, BackupError::CopyInterrupted(_));
             if !may_restart || restarts == MAX_RESTARTS {

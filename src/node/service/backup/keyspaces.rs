@@ -85,18 +85,25 @@ impl BackupService {
         let state = operator.fetch_state().await?;
         let keyspace = find_in_trash(&state, trashed)?;
         let name = name.unwrap_or(keyspace.public_name());
-        match state.keyspace_named(name).filter(|current| current.is_visible()) {
+        let current = state.keyspace_named(name).filter(|current| current.is_visible());
+        if current.is_some() && !replace {
+            let problem = format!(
+                "keyspace {name:?} exists; choose another name with --as, or move it to the trash \
+                 with --replace"
+            );
+            return Err(RequestError::invalid_field("name", problem));
+        }
+        // Only the seal stops a lagging node from using the keyspace under its former name.
+        let former = keyspace.public_name();
+        if name != former && state.keyspace_named(former).is_some() {
+            operator.check_members_are_reachable(&state, keyspace)?;
+            Box::pin(operator.confirm_on_all_members(keyspace)).await?;
+        }
+        match current {
             None => Box::pin(undrop_to_free_name(operator, &state, keyspace, name)).await?,
-            Some(current) if replace => {
+            Some(current) => {
                 operator.check_can_confirm(&state, current)?;
                 Box::pin(undrop_in_place_of(operator, keyspace, current)).await?;
-            }
-            Some(_) => {
-                let problem = format!(
-                    "keyspace {name:?} exists; choose another name with --as, or move it to the \
-                     trash with --replace"
-                );
-                return Err(RequestError::invalid_field("name", problem));
             }
         }
         Ok(keyspace.id)
@@ -148,9 +155,15 @@ async fn undrop_in_place_of(
     let begin =
         LifecycleCommand::BeginUndrop { runner, keyspace: keyspace.id, replaces: current.id };
     operator.commit(begin).await?;
-    let swapped = run.seal_and_swap(|_| Revision::default(), runner.run).await;
-    if swapped.is_err() {
-        run.stop().await;
+    let Err(error) = run.seal_and_swap(|_| Revision::default(), runner.run).await else {
+        return Ok(());
+    };
+    match run.stop(runner.run).await {
+        Some(true) => Ok(()),
+        Some(false) => Err(error.into()),
+        None => {
+            let keyspaces = current.name.clone();
+            Err(BackupError::SwapUnknown { keyspaces, cause: Box::new(error) }.into())
+        }
     }
-    Ok(swapped?)
 }

@@ -115,8 +115,20 @@ impl<'a> Operator<'a> {
         state: &SystemState,
         keyspace: &Keyspace,
     ) -> Result<(), RequestError> {
+        match keyspace.mode {
+            Mode::Strong => Ok(()),
+            Mode::Quorum => self.check_members_are_reachable(state, keyspace),
+        }
+    }
+
+    /// Fails if a member that could serve `keyspace` is unreachable, and must not be skipped.
+    pub(super) fn check_members_are_reachable(
+        &self,
+        state: &SystemState,
+        keyspace: &Keyspace,
+    ) -> Result<(), RequestError> {
         let unreachable = self.unreachable_members(state);
-        if keyspace.mode == Mode::Strong || unreachable.is_empty() || self.force {
+        if unreachable.is_empty() || self.force {
             return Ok(());
         }
         let names = Vec::from_iter(unreachable.iter().map(|node| state.node_name(*node)));
@@ -140,7 +152,15 @@ impl<'a> Operator<'a> {
             let latest = Timestamp(shard::confirm_access(worker, keyspace).await?.0);
             return Ok(Confirmation { latest, ..Confirmation::default() });
         }
-        let env = &worker.ownership.env;
+        self.confirm_on_all_members(keyspace).await
+    }
+
+    /// Waits until every member knows the access level of `keyspace`.
+    pub(super) async fn confirm_on_all_members(
+        &self,
+        keyspace: &Keyspace,
+    ) -> Result<Confirmation, BackupError> {
+        let env = &self.coordinator.worker.ownership.env;
         let deadline = env.now() + RETRY_TIMEOUT;
         loop {
             match self.confirm_with_members(keyspace).await {
@@ -154,7 +174,7 @@ impl<'a> Operator<'a> {
         // A node that joins later starts with this access level.
         let state = self.coordinator.worker.ownership.topology.load().state.clone();
         let unreachable = self.unreachable_members(&state);
-        self.check_can_confirm(&state, keyspace).map_err(BackupJobError::Request)?;
+        self.check_members_are_reachable(&state, keyspace).map_err(BackupJobError::Request)?;
         let job = BackupJob::Fill(FillJob::ConfirmAccess {
             keyspace: keyspace.id,
             generation: keyspace.access.generation,
@@ -276,14 +296,15 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Ends the run without a swap. If that fails, the node's upkeep tries again.
-    pub(super) async fn stop(&self) {
+    /// Ends the run after an error. Returns whether the request's swap has happened nevertheless, or
+    /// `None` if the system group does not respond. The node's upkeep then stops the run.
+    pub(super) async fn stop(&self, request_id: u64) -> Option<bool> {
         let run = self.runner.run;
         let state = self.operator.coordinator.worker.ownership.topology.load().state.clone();
         let restricted = state.takeovers_of(run).filter_map(|(_, takeover)| takeover.replaces);
         let restricted: Vec<KeyspaceId> = restricted.collect();
-        if let Ok(state) = self.operator.commit(LifecycleCommand::Stop { run }).await {
-            self.operator.settle(&state, &restricted).await;
-        }
+        let state = self.operator.commit(LifecycleCommand::Stop { run }).await.ok()?;
+        self.operator.settle(&state, &restricted).await;
+        Some(state.has_swapped(request_id))
     }
 }
