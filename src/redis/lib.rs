@@ -20,11 +20,11 @@
 //! * `pipeline` keeps clients from resending commands that have taken effect, and `abandonment`
 //!   cancels the requests of clients that have given up.
 //!
-//! The other commands are in `scan` (with `cursors`), `pubsub` (with `channels`), `scripts` (with
-//! `compiler`), `clients`, `info`, `command_info` and `server_info`. `state` holds the state that is
-//! shared between connections. `records` describes commands for the metrics and the audit log, and
-//! `admin_events` logs administrative commands. `sentinel` directs clients to a healthy node.
-//! `statistics` counts commands for `INFO`.
+//! The other commands are in `scan` (with `cursors` and `scan_filters`), `pubsub` (with
+//! `channels`), `scripts` (with `compiler`), `clients`, `info`, `command_info` and `server_info`.
+//! `state` holds the state that is shared between connections. `records` describes commands for the
+//! metrics and the audit log, and `admin_events` logs administrative commands. `sentinel` directs
+//! clients to a healthy node. `statistics` counts commands for `INFO`.
 
 mod abandonment;
 mod admin_events;
@@ -50,6 +50,7 @@ mod records;
 mod reply_budget;
 mod routing;
 mod scan;
+mod scan_filters;
 mod scripts;
 mod sentinel;
 mod server_info;

@@ -43,7 +43,7 @@ use coterie_redis_engine::table;
 use crate::binary_names::{from_stored_name, to_stored_name};
 use crate::database::Database;
 use crate::errors::{combine_parts, error_reply, read_error_reply};
-use crate::scan::{inline_type_name, scan_entries};
+use crate::scan_filters::{inline_type_name, scan_entries};
 
 /// Maximum number of requests that one connection has in flight.
 const MAX_CONCURRENT_REQUESTS: usize = 128;

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::cluster::system::keyspace::Mode;
-use coterie_core::collection::ValueKind;
 use coterie_core::kv::RequestError;
 use coterie_core::listing::MAX_LIST_ROWS;
 use coterie_core::ring::partition_ids;
@@ -17,7 +16,6 @@ use coterie_node::service::listing::{KeyBounds, KeyPage, ListRequest, ListedRow}
 use coterie_node::service::range_delete::DeleteRangeRequest;
 use coterie_redis_engine::batch::Unit;
 use coterie_redis_engine::command::Argument;
-use coterie_redis_engine::glob::{check_pattern, glob_match, literal_prefix};
 use coterie_redis_engine::options::check_flush_mode;
 use coterie_redis_engine::reply::{OK, RespResult, RespValue};
 use coterie_redis_engine::scan::{ScanOptions, ScanTarget, parse_cursor, scan_reply};
@@ -26,74 +24,8 @@ use futures_util::future::join_all;
 use crate::cursors::{CursorCache, cursor_after};
 use crate::database::{Database, DatabaseClient, DatabaseName};
 use crate::errors::{combine_parts, error_reply, partial_reply, read_error_reply};
+use crate::scan_filters::{KeyPattern, inline_type_name};
 use crate::shard;
-
-/// Pattern matching yields to other tasks after this many comparisons, estimated for the worst
-/// case.
-const MAX_MATCH_STEPS_WITHOUT_YIELD: usize = 1 << 20;
-
-/// A glob pattern. The listing filters by its literal prefix, and the rest is matched here.
-struct KeyPattern<'a> {
-    prefix: &'a [u8],
-    rest: &'a [u8],
-}
-
-impl<'a> KeyPattern<'a> {
-    const ALL: KeyPattern<'static> = KeyPattern { prefix: b"", rest: b"*" };
-
-    fn parse(pattern: &'a [u8]) -> RespResult<KeyPattern<'a>> {
-        let (prefix, rest) = pattern.split_at(literal_prefix(pattern).len());
-        check_pattern(pattern)?;
-        Ok(KeyPattern { prefix, rest })
-    }
-
-    /// Returns the keys of the matching rows.
-    async fn select(&self, rows: &[ListedRow]) -> Vec<RespValue> {
-        let mut keys = Vec::new();
-        let mut steps = 0;
-        for row in rows {
-            if self.matches(row.key.as_bytes(), &mut steps).await {
-                keys.push(RespValue::Bulk(row.key.to_bytes()));
-            }
-        }
-        keys
-    }
-
-    /// Returns whether `name` matches. `steps` counts the comparisons since the last yield.
-    async fn matches(&self, name: &[u8], steps: &mut usize) -> bool {
-        let Some(rest) = name.strip_prefix(self.prefix) else { return false };
-        *steps += self.rest.len() * rest.len();
-        if *steps > MAX_MATCH_STEPS_WITHOUT_YIELD {
-            *steps = 0;
-            tokio::task::yield_now().await;
-        }
-        glob_match(self.rest, rest)
-    }
-}
-
-/// Returns the reply of `HSCAN` or `SSCAN` in a quorum keyspace. `entries` are the fields with their
-/// values, or the members. They have all been read, so they form a single page.
-pub(crate) async fn scan_entries(
-    entries: Vec<(Bytes, Option<Bytes>)>,
-    options: &[Argument],
-    target: ScanTarget,
-) -> RespResult {
-    // Redis ignores the options if the key is missing.
-    if entries.is_empty() {
-        return Ok(scan_reply(0, Vec::new()));
-    }
-    let options = ScanOptions::parse(options, target)?;
-    let pattern = options.pattern.as_deref().map_or(Ok(KeyPattern::ALL), KeyPattern::parse)?;
-    let mut items = Vec::new();
-    let mut steps = 0;
-    for (name, value) in entries {
-        if pattern.matches(&name, &mut steps).await {
-            items.push(RespValue::Bulk(name));
-            items.extend(value.filter(|_| options.has_values).map(RespValue::Bulk));
-        }
-    }
-    Ok(scan_reply(0, items))
-}
 
 /// Iterates over the pages of a listing, for at most one minute.
 struct KeyPages<'a> {
@@ -199,15 +131,6 @@ fn type_name(row: &ListedRow) -> &'static str {
     match &row.collection {
         Some(collection) => collection.collection_type.name(),
         None => inline_type_name(row.kind),
-    }
-}
-
-/// Returns the Redis type of a value that is not the header of a collection.
-pub(crate) fn inline_type_name(kind: ValueKind) -> &'static str {
-    match kind {
-        ValueKind::InlineSet => "set",
-        ValueKind::Fields => "hash",
-        ValueKind::String | ValueKind::Collection => "string",
     }
 }
 

@@ -438,9 +438,11 @@ impl StateMachine {
             }
             Operation::DeleteRange { keys, atomic } => {
                 let batch = rows.range_batch(self.keyspace, keys)?;
-                batch.delete(self.keyspace, *atomic, revision, time_ms, |row, replaced| {
-                    self.add_changed_row(row, replaced, &mut changed);
-                })
+                let (deleted, reached) =
+                    batch.delete(self.keyspace, *atomic, revision, time_ms, |row, replaced| {
+                        self.add_changed_row(row, replaced, &mut changed);
+                    });
+                CommandReply::RangeDeleted { deleted, reached }
             }
             Operation::CrossShard(_) | Operation::Effects { .. } => unreachable!("executed above"),
             Operation::RaiseWatermark { watermark } => {

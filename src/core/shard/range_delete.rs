@@ -7,7 +7,6 @@
 use bytes::Bytes;
 
 use crate::shard::replaced::ReplacedValue;
-use crate::shard::reply::CommandReply;
 use crate::shard::stored::StoredValue;
 use crate::types::{Key, KeyspaceId, Revision, Row};
 
@@ -58,7 +57,8 @@ impl RangeBatch {
     }
 
     /// Deletes the batch, unless `atomic` is set and the range has more values. Calls `write` with
-    /// each tombstone, and with the value that it replaces.
+    /// each tombstone, and with the value that it replaces. Returns the number of deleted values
+    /// and, if the range has more, the last key of the batch.
     ///
     /// Values that have expired by the group's time `time_ms` are replaced too, but not counted.
     pub(super) fn delete(
@@ -68,10 +68,10 @@ impl RangeBatch {
         revision: Revision,
         time_ms: u64,
         mut write: impl FnMut(Row, ReplacedValue),
-    ) -> CommandReply {
+    ) -> (u32, Option<Key>) {
         let reached = self.entries.last().filter(|_| self.has_more).map(|last| last.key.clone());
         if atomic && self.has_more {
-            return CommandReply::RangeDeleted { deleted: 0, reached };
+            return (0, reached);
         }
         let tombstone = StoredValue::written_at(revision, None);
         let mut deleted = 0;
@@ -82,7 +82,7 @@ impl RangeBatch {
             let record = tombstone.to_record().with_expiry(expired_at);
             write(Row { keyspace, key, record }, replaced);
         }
-        CommandReply::RangeDeleted { deleted, reached }
+        (deleted, reached)
     }
 }
 
@@ -97,6 +97,7 @@ impl FromIterator<(Key, StoredValue)> for RangeBatch {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shard::reply::CommandReply;
     use crate::types::Expiry;
 
     fn numbered_key(number: usize) -> Key {
@@ -111,7 +112,9 @@ mod tests {
     fn delete(values: Vec<StoredValue>, atomic: bool) -> (CommandReply, usize) {
         let batch: RangeBatch = (0..).map(numbered_key).zip(values).collect();
         let mut tombstones = 0;
-        let reply = batch.delete(KeyspaceId(1), atomic, Revision(9), 100, |_, _| tombstones += 1);
+        let (deleted, reached) =
+            batch.delete(KeyspaceId(1), atomic, Revision(9), 100, |_, _| tombstones += 1);
+        let reply = CommandReply::RangeDeleted { deleted, reached };
         assert_eq!(CommandReply::decode(&reply.encode()).as_ref(), Ok(&reply));
         (reply, tombstones)
     }
