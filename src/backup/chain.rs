@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coterie_core::types::{Sha256, Timestamp};
+use coterie_core::types::Sha256;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -18,7 +18,7 @@ use crate::catalog::{
     BackupCatalog, BackupRepository, RepositoryError, backup_lineage, backups_to_verify,
     file_error, note_verified,
 };
-use crate::chunk::object_name;
+use crate::chunk::{ChainChunk, object_name};
 use crate::encryption::BackupFileError;
 use crate::manifest::{
     BackupChunk, BackupPart, CheckedChain, MANIFEST_FILE, MAX_CHUNK_FILE_BYTES, Manifest,
@@ -35,26 +35,6 @@ const MAX_SEPARATE_LISTINGS: usize = 8;
 
 /// The compression ratio that is assumed for chunks that do not record their uncompressed size.
 const ASSUMED_COMPRESSION_RATIO: u64 = 3;
-
-/// A chunk or a bundle in a [`PartChain`]. It is a compact form of a [`BackupChunk`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ChainChunk {
-    /// The object name, including the backup's directory. The chunks of a pack share it.
-    pub(crate) name: Arc<str>,
-    pub(crate) offset: Option<u32>,
-    pub(crate) bytes: u64,
-    pub(crate) sha256: Sha256,
-    pub(crate) rows: u64,
-    pub(crate) has_elements: bool,
-    pub(crate) reap_floor: Option<Timestamp>,
-}
-
-impl ChainChunk {
-    pub(crate) fn new(name: Arc<str>, chunk: &BackupChunk) -> ChainChunk {
-        let BackupChunk { offset, bytes, sha256, rows, has_elements, reap_floor, .. } = *chunk;
-        ChainChunk { name, offset, bytes, sha256, rows, has_elements, reap_floor }
-    }
-}
 
 /// Why a partition cannot be restored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,12 +14,13 @@
 //! A chunk holds either keys or the element rows of collections. Its manifest entry records which.
 
 use std::io::{BufReader, Cursor, Read};
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
-use coterie_core::types::{Key, RowData, Sha256};
+use coterie_core::types::{Key, RowData, Sha256, Timestamp};
 use coterie_storage::record_codec;
+use serde::{Deserialize, Serialize};
 
-use crate::chain::ChainChunk;
 use crate::encryption::{BackupFileError, BackupKeys};
 use crate::manifest::BackupChunk;
 
@@ -38,6 +39,26 @@ const COMPRESSION_LEVEL: i32 = 1;
 /// The base-2 logarithm of the largest zstd window that a file may demand from its reader. Level 1
 /// needs 512 KiB.
 const MAX_WINDOW_LOG: u32 = 23;
+
+/// A chunk or a bundle in a `PartChain`. It is a compact form of a [`BackupChunk`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ChainChunk {
+    /// The object name, including the backup's directory. The chunks of a pack share it.
+    pub(crate) name: Arc<str>,
+    pub(crate) offset: Option<u32>,
+    pub(crate) bytes: u64,
+    pub(crate) sha256: Sha256,
+    pub(crate) rows: u64,
+    pub(crate) has_elements: bool,
+    pub(crate) reap_floor: Option<Timestamp>,
+}
+
+impl ChainChunk {
+    pub(crate) fn new(name: Arc<str>, chunk: &BackupChunk) -> ChainChunk {
+        let BackupChunk { offset, bytes, sha256, rows, has_elements, reap_floor, .. } = *chunk;
+        ChainChunk { name, offset, bytes, sha256, rows, has_elements, reap_floor }
+    }
+}
 
 /// Buffers the rows of one chunk.
 #[derive(Default)]
@@ -210,7 +231,7 @@ fn write_length_prefix(length: usize, out: &mut Vec<u8>) {
 mod tests {
     use coterie_core::types::sealing::SecretKey;
     use coterie_core::types::tampering::any_tampered_copy;
-    use coterie_core::types::{Expiry, Incarnation, Timestamp, Version};
+    use coterie_core::types::{Expiry, Incarnation, Version};
     use proptest::collection::vec;
     use proptest::option;
     use proptest::prelude::*;

@@ -13,8 +13,7 @@ use serde_json::json;
 
 use crate::archive::ArchiveError;
 use crate::catalog::{BackupRepository, RepositoryError, file_error};
-use crate::chain::ChainChunk;
-use crate::chunk::object_name;
+use crate::chunk::{ChainChunk, object_name};
 use crate::encryption::BackupFileError;
 use crate::manifest::{
     BackupChunk, BackupPart, INDEX_FILE, MAX_BUNDLED_CHUNKS, MAX_DOCUMENT_BYTES,

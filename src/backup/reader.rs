@@ -5,8 +5,8 @@ use std::sync::Arc;
 use coterie_core::types::{Key, RowData, Timestamp};
 
 use crate::catalog::{BackupRepository, RepositoryError, file_error};
-use crate::chain::{ChainChunk, PartChain};
-use crate::chunk::{RowDecoder, open_chunk};
+use crate::chain::PartChain;
+use crate::chunk::{ChainChunk, RowDecoder, open_chunk};
 use crate::encryption::BackupFileError;
 use crate::manifest::{MAX_CHUNK_FILE_BYTES, is_bundle_name};
 use crate::pack::read_bundle_index;

@@ -7,6 +7,7 @@
 
 mod owners;
 mod quorum;
+mod request;
 mod shard;
 mod writer;
 
@@ -15,18 +16,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use coterie_backup::chunk::object_name;
 use coterie_backup::history::HistoryId;
-use coterie_backup::manifest::{BackupChunk, BackupPart, JournalPositions};
+use coterie_backup::manifest::{BackupChunk, BackupPart};
 use coterie_core::cluster::system::SystemState;
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
 use coterie_core::cluster::system::lifecycle::Access;
-use coterie_core::types::{GroupId, KeyspaceId, KeyspacePartition, Revision};
+use coterie_core::types::{GroupId, KeyspaceId, Revision};
 use futures_util::stream::{self, StreamExt};
 use serde::{Deserialize, Serialize};
 
 use self::owners::OwnerSurvey;
 use self::quorum::QuorumCopy;
+pub(crate) use self::request::{JournalEnds, PartRequest, Purpose, WriteOptions};
 use self::shard::ShardCopy;
-pub(crate) use self::shard::{OpenCopy, read_copied_page, wait_for_leader_change};
+pub(crate) use self::shard::{read_copied_page, wait_for_leader_change};
 use self::writer::{PartWriter, TaskWriter};
 use crate::backup::error::TaskFailure;
 use crate::backup::{BackupFileJob, BackupJobError, BackupWorker};
@@ -38,46 +40,6 @@ const MAX_PARTS_IN_FLIGHT: usize = 8;
 
 /// Maximum number of shards in which one task commits a hold at the same time.
 const MAX_HOLDS_IN_FLIGHT: usize = 64;
-
-/// What all parts of a task have in common.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct WriteOptions {
-    /// The name of the backup.
-    pub(crate) backup: String,
-    /// The task fails if this node's backup keys have another fingerprint.
-    pub(crate) key_fingerprint: String,
-    pub(crate) purpose: Purpose,
-}
-
-/// Why parts are written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Purpose {
-    /// The parts of a backup, which a resumed backup may reuse.
-    Copy,
-    /// What has changed in shards since earlier parts of the same backup. With `keep_open`, the next
-    /// extension needs no scan.
-    Extend { keep_open: bool },
-}
-
-/// A request to back up one partition or shard.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct PartRequest {
-    pub(crate) keyspace: String,
-    pub(crate) location: KeyspacePartition,
-    /// The part to build on, whose chunks are omitted. `None` requests a full copy.
-    pub(crate) base: Option<BackupPart>,
-    /// Only for quorum keyspaces.
-    pub(crate) journal_ends: JournalEnds,
-}
-
-/// The ends of the journals of a partition's owners, read before any of the backup's rows.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct JournalEnds {
-    /// When the ends were requested, in Unix milliseconds.
-    pub(crate) time_ms: u64,
-    pub(crate) positions: JournalPositions,
-}
 
 /// The result of a [`PartRequest`].
 #[derive(Debug, Serialize, Deserialize)]

@@ -8,31 +8,22 @@ mod live_shard;
 mod merge;
 pub(crate) mod partition;
 pub(crate) mod shard;
+mod source;
 
 use std::collections::BTreeSet;
 
 use coterie_backup::chain::PartChain;
 use coterie_core::cluster::system::keyspace::{Keyspace, Mode};
-use coterie_core::collection::store::rows::Table;
 use coterie_core::types::{
-    GroupId, Key, KeyspaceId, KeyspacePartition, NodeId, ROW_OVERHEAD_BYTES, RowData, Timestamp,
+    GroupId, KeyspaceId, KeyspacePartition, NodeId, ROW_OVERHEAD_BYTES, Timestamp,
 };
 use coterie_core::version::restamp::Stamp;
-use futures_util::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 
 use self::merge::ChainRows;
+pub(crate) use self::source::{RowBatch, RowSource};
 use crate::backup::{BackupJobError, BackupWorker, RETRY_TIMEOUT};
 use crate::topology::Topology;
-
-/// Rows in key order.
-pub(crate) type RowBatch = Vec<(Key, RowData)>;
-
-/// The final state of the keys of one partition or shard.
-pub(crate) trait RowSource: Sync {
-    /// Yields each key of `table` once, in order and without tombstones, in batches of about 1 MiB.
-    fn rows(&self, table: Table) -> BoxStream<'_, Result<RowBatch, BackupJobError>>;
-}
 
 /// A step of a fill that a member executes.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -156,10 +156,7 @@ pub(crate) async fn load_rows(
     into: &Keyspace,
     stamp: Stamp,
 ) -> Result<u64, BackupJobError> {
-    plant!(FillWriterPerAttempt, let stamp = Stamp {
-        writer: coterie_core::types::Incarnation(worker.ownership.env.random()),
-        ..stamp
-    });
+    plant!(FillWriterPerAttempt, let stamp = planted::with_random_writer(worker, stamp));
     let Some(Hidden::Filling(fill)) = &into.hidden else { return Err(BackupJobError::Superseded) };
     let rewriter = RowRewriter {
         keyspace: into.id,
@@ -339,6 +336,17 @@ impl RowSource for LivePartition<'_> {
         // A quorum keyspace has no elements.
         let keys = (table == Table::Keys).then(|| KeyRange::above(None));
         stream::try_unfold(keys, move |keys| self.next_batch(keys)).boxed()
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
+mod planted {
+    use coterie_core::types::Incarnation;
+
+    use super::*;
+
+    pub(super) fn with_random_writer(worker: &BackupWorker, stamp: Stamp) -> Stamp {
+        Stamp { writer: Incarnation(worker.ownership.env.random()), ..stamp }
     }
 }
 

@@ -17,6 +17,7 @@ use coterie_core::types::{GroupId, Key, Revision, Row, Sha256};
 
 use crate::backup::parts::writer::PartWriter;
 use crate::backup::parts::{Purpose, WriteOptions};
+use crate::backup::worker::OpenCopy;
 use crate::backup::{BackupJobError, BackupWorker, REQUEST_TIMEOUT};
 use crate::context::env::run_blocking;
 use crate::raft::events::{CopiedPage, KeyspaceCopyHandle};
@@ -25,18 +26,6 @@ use crate::shard::verification::hash_page;
 
 /// How long a copy stays open if the backup's coordinator does not continue it.
 const OPEN_COPY_TIMEOUT: Duration = Duration::from_secs(3600);
-
-/// A complete copy of a shard, for which the leader still tracks the keys that change.
-pub(crate) struct OpenCopy {
-    handle: KeyspaceCopyHandle,
-    through: u64,
-}
-
-impl OpenCopy {
-    fn continues(&self, base: &BackupPart) -> bool {
-        base.through == self.through && base.loss_id == self.handle.loss_id
-    }
-}
 
 /// The copy of one shard.
 pub(super) struct ShardCopy<'t> {

@@ -9,7 +9,7 @@ use coterie_backup::catalog::BackupRepository;
 use coterie_backup::chain::{ChainParts, PartChain};
 use coterie_backup::chunk::TARGET_CHUNK_BYTES;
 use coterie_backup::manifest::{
-    BackupKeyspace, FullCopyReason, MAX_BUNDLED_CHUNKS, Manifest, is_pack_name,
+    BackupKeyspace, FullCopyReason, JournalPositions, MAX_BUNDLED_CHUNKS, Manifest, is_pack_name,
 };
 use coterie_backup::pack::read_pack_parts;
 use coterie_core::cluster::system::SystemCommand;
