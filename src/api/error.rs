@@ -371,7 +371,7 @@ mod tests {
             errors.iter().map(|(error, ..)| error.outcome()).collect()
         };
         use Outcome::{Failed, NotAttempted, Unknown};
-        assert_eq!(outcomes(access_and_routing_errors()), [NotAttempted; 8]);
+        assert_eq!(outcomes(access_and_routing_errors()), [NotAttempted; 9]);
         assert_eq!(
             outcomes(raft_group_errors()),
             [Failed, Failed, Failed, Failed, Failed, Failed, Unknown, Failed, Unknown]

@@ -85,7 +85,9 @@ pub(crate) async fn undrop_keyspace(
             confirm_at_terminal("Continue?", "nothing was changed")?;
         }
     }
-    cluster.call(v1::UndropKeyspaceRequest { name, new_name, replace, force }).await
+    cluster
+        .call(v1::UndropKeyspaceRequest { name, new_name, replace_existing: replace, force })
+        .await
 }
 
 /// Fails with advice if the user can see a keyspace in the trash that had the name `name`.

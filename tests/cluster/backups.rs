@@ -203,8 +203,8 @@ fn corrupt_backups_and_partial_restores_are_reported() {
     // A restore that fails midway is reported in the status and can be resumed.
     let restore = format!("restore {path} --into other");
     run_expecting_failure(node, &restore, "run the same command again");
-    let (code, status, _) = run_coterie_cli(node, &["status", "--verbose"]);
-    assert!(code != 0 && status.contains("restore --abort"), "{status}");
+    let (_, status, _) = run_coterie_cli(node, &["status", "--verbose"]);
+    assert!(status.starts_with("WARNING") && status.contains("restore --abort"), "{status}");
     fs::write(&chunk, &chunk_bytes).expect("written");
     run_expecting_success(node, &restore);
     assert!(!run_expecting_success(node, "status --verbose").contains("restore --abort"));

@@ -96,10 +96,10 @@ fn backup_with_a_row_from_the_future_can_be_restored() {
     run_expecting_success(node, &format!("backup create {path}"));
     run_expecting_success(node, &format!("backup verify {path}"));
     run_expecting_success(node, &format!("backup verify {path} --offline"));
-    let (code, out, error) = run_coterie_cli(node, &["restore", &path, "--into", "copy"]);
-    let output = out + &error;
-    assert!(code == 0 && output.contains("now have the time of their backup: 1"), "{output}");
+    run_expecting_success(node, &format!("restore {path} --into copy"));
     assert_eq!(run_expecting_success(node, "get k -k copy"), "future");
+    run_expecting_success(node, "put k present -k copy");
+    assert_eq!(run_expecting_success(node, "get k -k copy"), "present");
 }
 
 #[test]

@@ -290,7 +290,7 @@ fn aborted_restore_leaves_no_partial_collection() {
     corrupt_element_chunk(&Path::new(&path).join("b"));
     run_expecting_failure(node, &format!("backup verify {path}"), "checksum");
     run_expecting_failure(node, &format!("restore {path} -k source --into copy"), "is incomplete");
-    run_expecting_failure(node, "scan -k copy", "being restored");
+    run_expecting_failure(node, "get string -k copy", "being restored");
     run_expecting_success(node, "restore --abort -k copy");
     run_expecting_failure(node, "scan -k copy", "does not exist");
 

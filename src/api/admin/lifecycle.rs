@@ -31,7 +31,7 @@ pub(super) async fn undrop_keyspace(
     request: v1::UndropKeyspaceRequest,
     origin: &RequestOrigin,
 ) -> Result<v1::KeyspaceResponse> {
-    let v1::UndropKeyspaceRequest { name, new_name, replace, force } = request;
+    let v1::UndropKeyspaceRequest { name, new_name, replace_existing: replace, force } = request;
     if replace && origin.is_retry && !name.contains(HIDDEN_SEPARATOR) {
         let problem = "a retry could undo the replacement; use the name in the trash instead";
         return Err(RequestError::invalid_field("name", problem).into());

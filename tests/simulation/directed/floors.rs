@@ -150,7 +150,7 @@ impl Fixture {
     async fn restore_in_place(&self) {
         for keyspace in KEYSPACES {
             let request = self.destination.request("restore", keyspace, keyspace);
-            self.run_backup(&BackupRequest { missing: true, force: true, ..request }).await;
+            self.run_backup(&BackupRequest { missing_only: true, force: true, ..request }).await;
         }
     }
 
@@ -544,8 +544,11 @@ fn deletes_of_an_incremental_backup_apply_although_they_are_below_the_floor() {
         let mut is_deleted = true;
         for target in [keyspace, "new"] {
             let into = || Some(target.to_owned());
-            let restore =
-                |name| BackupRequest { into: into(), replace: true, ..request("restore", name) };
+            let restore = |name| BackupRequest {
+                into: into(),
+                replace_existing: true,
+                ..request("restore", name)
+            };
             fixture.run_backup(&restore("next")).await;
             for key in keys() {
                 is_deleted &= !fixture.has_original(target, &key).await;

@@ -297,9 +297,13 @@ async fn successor_of_a_reaped_key_is_restored_alone(is_incremental: bool) -> bo
     fixture.update_all(0, add("new", None)).await;
     if is_incremental {
         fixture.run_backup(BackupRequest { incremental: true, ..request("create", "next") }).await;
-        fixture.run_backup(BackupRequest { replace: true, ..request("restore", "next") }).await;
+        fixture
+            .run_backup(BackupRequest { replace_existing: true, ..request("restore", "next") })
+            .await;
     } else {
-        fixture.run_backup(BackupRequest { missing: true, ..request("restore", "full") }).await;
+        fixture
+            .run_backup(BackupRequest { missing_only: true, ..request("restore", "full") })
+            .await;
     }
     fixture.finish_with(r#"["new"]"#).await
 }

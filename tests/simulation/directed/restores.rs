@@ -125,7 +125,7 @@ impl Fixture {
     }
 
     fn replace(&self, backup: &str) -> BackupRequest {
-        BackupRequest { replace: true, ..self.restore(backup) }
+        BackupRequest { replace_existing: true, ..self.restore(backup) }
     }
 
     /// Runs a request that the first node coordinates.

@@ -105,10 +105,10 @@ impl Operator {
             && matches!(plan.command, Command::DropAndRestore | Command::Replace)
             && self.rng.borrow_mut().chance(500);
         let restore = BackupRequest {
-            replace: plan.command == Command::Replace,
+            replace_existing: plan.command == Command::Replace,
             overwrite: plan.command == Command::Overwrite,
             confirmed: plan.command == Command::Overwrite,
-            missing: plan.command == Command::Missing,
+            missing_only: plan.command == Command::Missing,
             force: plan.is_forced,
             request_id: Some(self.rng.borrow_mut().next()),
             shards: changes_shards.then_some(shards),

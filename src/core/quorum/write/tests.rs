@@ -420,7 +420,8 @@ fn hint_for_failed_send_is_stored_only_after_an_ack() {
 #[test]
 fn rejection_reason_decides_whether_hint_is_stored() {
     for rejection in ReplicaRejection::ALL {
-        let never = ["Overloaded", "Expired", "ClockOffset", "KeyspaceDropped"];
+        let never =
+            ["Overloaded", "Expired", "ClockOffset", "KeyspaceDropped", "ReadOnly", "Sealed"];
         let name = script::rejection_name(rejection);
         let (hint, hinted) =
             if never.contains(&name.as_str()) { ("-", "") } else { ("hint 3", " hinted [3]") };

@@ -78,8 +78,8 @@ fn metadata_changes_are_reported() {
         (drop_keyspace_command("a"), "keyspace a was dropped"),
         (create_strong_keyspace_command("b", 3), "keyspace b was created (strong, shards=8, N=3)"),
         (lifecycle(SetReadOnly { name: "b".into(), read_only: true }), "b was made read-only"),
-        (lifecycle(Trash { name: "b".into(), now_ms: 1 }), "b was moved to the trash as b~3"),
-        (drop_keyspace_command("b~3"), "keyspace b~3 was purged"),
+        (lifecycle(Trash { name: "b".into(), now_ms: 1 }), "b was moved to the trash as b~2"),
+        (drop_keyspace_command("b~2"), "keyspace b~2 was purged"),
         (remove_node_command(4), "is no longer a member"),
     ] {
         cluster.apply(command).expect("a valid command");

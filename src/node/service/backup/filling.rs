@@ -71,6 +71,9 @@ impl FillPlan<'_> {
             };
             let error = match operator.commit(begin).await {
                 Err(error) if previous_run.is_none() => return Err(error),
+                Err(RequestError::Invalid { .. }) => {
+                    return Err(BackupError::Job(BackupJobError::Superseded).into());
+                }
                 Err(error) => return Err(self.incomplete(BackupJobError::Request(error).into())),
                 Ok(state) => match self.load_and_swap(&run, &state).await {
                     Ok(()) => return Ok(()),

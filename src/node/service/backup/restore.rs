@@ -102,10 +102,10 @@ impl BackupRestorer {
         let target = FillTarget {
             settings,
             replaces: current.map(|current| current.id),
-            reads_current: current.is_some() && !request.replace,
+            reads_current: current.is_some() && !request.replace_existing,
         };
         let parts = chain.parts(&backed_up.name);
-        Ok(PlannedFill { target, parts, prefers_backup: !request.missing })
+        Ok(PlannedFill { target, parts, prefers_backup: !request.missing_only })
     }
 
     /// Fails unless the request says what happens to the keys of `current`.
@@ -116,7 +116,7 @@ impl BackupRestorer {
     ) -> Result<(), RequestError> {
         let name = &current.name;
         let is_confirmed = request.confirmed || current.mode == Mode::Strong;
-        if request.replace || request.missing || (request.overwrite && is_confirmed) {
+        if request.replace_existing || request.missing_only || (request.overwrite && is_confirmed) {
             return Ok(());
         }
         // The default keyspace always exists, so a restore cannot create it.
@@ -233,10 +233,10 @@ fn select_keyspaces_to_restore(
         let problem = "must not be empty; omit it to keep the keyspace's name";
         return Err(RequestError::invalid_field("into", problem));
     }
-    let modes = [request.replace, request.overwrite, request.missing].map(u8::from);
+    let modes = [request.replace_existing, request.overwrite, request.missing_only].map(u8::from);
     if modes.iter().sum::<u8>() > 1 {
-        let problem = "set only one of replace, overwrite and missing";
-        return Err(RequestError::invalid_field("replace", problem));
+        let problem = "set only one of replace_existing, overwrite and missing_only";
+        return Err(RequestError::invalid_field("replace_existing", problem));
     }
     let is_open_ended = !request.overwrite_all && requested.is_empty() && request.into.is_none();
     if modes.contains(&1) && is_open_ended {

@@ -167,7 +167,7 @@ fn restore_keeps_a_record_that_only_one_owner_has() {
         }
         let restore = destination.request("restore", "next", KEYSPACE);
         let into = Some("copy".to_owned());
-        fixture.run_backup(BackupRequest { into, missing: true, ..restore }).await;
+        fixture.run_backup(BackupRequest { into, missing_only: true, ..restore }).await;
         for key in KEYS {
             let read = retry(cluster, || node.get(Key::from(key), copy(Level::All))).await;
             let fields = decode_fields(read.expect("all nodes are up").value.expect("a record"));

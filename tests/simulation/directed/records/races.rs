@@ -130,7 +130,7 @@ impl Run {
 
     async fn restore(&self) {
         let restore = self.destination.request("restore", "full", KEYSPACE);
-        self.fixture.run_backup(BackupRequest { missing: true, ..restore }).await;
+        self.fixture.run_backup(BackupRequest { missing_only: true, ..restore }).await;
     }
 
     /// Sends a few requests, at once or around a short expiry, during a restore or often across a

@@ -48,8 +48,8 @@ fn each_kind_of_restore_undoes_the_mistakes_that_it_promises() {
                 }
                 let request = BackupRequest {
                     overwrite: mode == "overwrite",
-                    missing: mode == "missing",
-                    replace: mode == "replace",
+                    missing_only: mode == "missing",
+                    replace_existing: mode == "replace",
                     ..fixture.restore("third")
                 };
                 let confirmed = request.overwrite && kind != Kind::Strong;
@@ -95,8 +95,11 @@ fn node_that_missed_a_restore_of_old_records_changes_them_once_it_is_ready() {
             fixture.cluster.scheduler.sleep(3 * REAP_AFTER).await;
             fixture.cluster.crash(RETURNING, UnsyncedDataSurvival::Everything);
             fixture.sleep(10).await;
-            let request =
-                BackupRequest { replace: replaces, force: replaces, ..fixture.restore("full") };
+            let request = BackupRequest {
+                replace_existing: replaces,
+                force: replaces,
+                ..fixture.restore("full")
+            };
             fixture.run(request).await.expect("a quorum is up");
             fixture.cluster.scheduler.sleep(2 * REAP_AFTER).await;
 

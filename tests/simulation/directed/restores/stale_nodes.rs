@@ -126,7 +126,7 @@ fn copy_includes_a_sloppy_write_that_only_a_fallback_has() {
             fixture.sleep(3).await;
             cluster.network.plant_bug(None);
         };
-        let restore = fixture.run(BackupRequest { missing: true, ..fixture.restore("empty") });
+        let restore = fixture.run(BackupRequest { missing_only: true, ..fixture.restore("empty") });
         join(restore, unblock).await.0.expect("all nodes are up");
         fixture.wait_for("the hints", || cluster.describe_pending_hints().is_empty()).await;
         fixture.finish(fixture.read(key).await == Some(NEW))

@@ -209,7 +209,7 @@ fn fill_may_take_longer_than_tombstones_are_kept() {
         fixture.write_all_keys(0, Operation::Delete).await;
         let node = fixture.node(0);
         // The backup's rows are loaded after those of the current keyspace.
-        let request = BackupRequest { missing: true, ..fixture.restore("full") };
+        let request = BackupRequest { missing_only: true, ..fixture.restore("full") };
         let progress = Arc::default();
         let restore = node.backups.run_backup_operation(&request, &progress).shared();
         advance_until(restore.clone(), || progress.lock().parts_done > 0).await;

@@ -280,7 +280,7 @@ class Client:
         keyspace that has that name to the trash, and `force` does not wait for unreachable members.
         """
         request = keyspace_pb2.UndropKeyspaceRequest(
-            name=name, new_name=new_name, replace=replace, force=force
+            name=name, new_name=new_name, replace_existing=replace, force=force
         )
         retry = RetryState(Idempotency.NON_IDEMPOTENT, Deadline(self._options.timeout))
         response = await self._core.call(

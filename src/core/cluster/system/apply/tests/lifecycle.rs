@@ -85,7 +85,7 @@ fn swap_moves_the_name_the_grants_and_the_settings() {
         assert_eq!(named(&cluster, name).access.level, Access::ReadOnly);
         assert_eq!(cluster.state.oldest_fill_ms(), Some(5));
         assert!(rejected(&mut cluster, swap(1)).contains("not sealed"));
-        let message = cluster.expect_rejected(set_replication_factor_command(name, 1));
+        let message = cluster.expect_rejected(set_replication_factor_command(name, 2));
         assert!(message.contains("being replaced"), "{message}");
         let read_only = LifecycleCommand::SetReadOnly { name: name.to_owned(), read_only: true };
         apply(&mut cluster, read_only);
