@@ -34,7 +34,7 @@ pub(super) async fn undrop_keyspace(
     let v1::UndropKeyspaceRequest { name, new_name, replace_existing: replace, force } = request;
     if replace && origin.is_retry && !name.contains(HIDDEN_SEPARATOR) {
         let problem = "a retry could undo the replacement; use the name in the trash instead";
-        return Err(RequestError::invalid_field("name", problem).into());
+        return Err(RequestError::invalid_field("name", problem));
     }
     let id = node.backups.undrop_keyspace(&name, new_name.as_deref(), replace, force).await?;
     node.cluster.wait_for_members_to_apply_changes(origin.timeout).await;

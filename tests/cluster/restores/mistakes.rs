@@ -47,9 +47,9 @@ impl Interface {
             action: BackupAction::Restore.into(),
             destination: path.to_owned(),
             keyspaces: vec![keyspace.to_owned()],
-            replace: flags.contains(&"--replace"),
+            replace_existing: flags.contains(&"--replace"),
             overwrite: flags.contains(&"--overwrite"),
-            missing: flags.contains(&"--missing"),
+            missing_only: flags.contains(&"--missing"),
             confirmed: flags.contains(&"--yes"),
             force: flags.contains(&"--force"),
             ..BackupRequest::default()

@@ -105,9 +105,9 @@ fn describe_restores(
         by_backup.entry(backup).or_default().push(keyspace);
     }
     let mut command = format!("coterie restore {}", shell_word(&request.destination));
-    command.extend(request.replace.then_some(" --replace"));
+    command.extend(request.replace_existing.then_some(" --replace"));
     command.extend(request.overwrite.then_some(" --overwrite"));
-    command.extend(request.missing.then_some(" --missing"));
+    command.extend(request.missing_only.then_some(" --missing"));
     command.extend(request.force.then_some(" --force"));
     let steps = by_backup.into_iter().map(|(backup, names)| match backup {
         Some(backup) => {

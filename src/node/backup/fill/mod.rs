@@ -88,7 +88,8 @@ impl BackupWorker {
                 serde_json::json!(clock.await?)
             }
             FillJob::AdvanceClock { past } => {
-                self.ownership.replica.clock.observe_remote_timestamp(past).into()
+                self.ownership.replica.clock.observe_remote_timestamp(past);
+                serde_json::Value::Null
             }
             FillJob::MeasureDisk { keyspaces } => {
                 serde_json::json!(self.measure_disk(&keyspaces).await)
