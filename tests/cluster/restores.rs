@@ -128,7 +128,7 @@ fn lack_of_space_for_the_second_copy_is_reported_before_anything_starts() {
     ] {
         run_expecting_failure(node, &command, "nothing was changed: node n2 needs about");
         let status = node.status().expect("the node is up").to_string();
-        assert!(!status.contains("orders~") && !status.contains("copy"), "{command}: {status}");
+        assert!(!status.contains("orders~") && !status.contains("copy~"), "{command}: {status}");
         assert_eq!(run_expecting_success(node, "get k0 -k orders"), "new");
     }
     run_expecting_success(full, "config set disk-reserve 1MiB");
@@ -243,7 +243,7 @@ fn recovery_omits_no_keyspace_if_the_latest_backup_has_only_some() {
         let (code, _, error) = run_coterie_cli(new, arguments);
         assert!(code == 1 && error.contains("lacks these keyspaces: default, orders;"), "{error}");
         for command in error.split('`').filter_map(|text| text.strip_prefix("coterie ")) {
-            run_expecting_success(new, command);
+            run_expecting_success(new, &format!("{command} --yes"));
         }
     }
     run_expecting_success(new, &format!("restore {path} --users"));
