@@ -95,6 +95,7 @@ fn administration_is_rejected_without_effect_while_its_events_cannot_be_queued()
 
     let pipe = fs::File::open(&log).expect("a pipe");
     drop(keeps_open);
+    #[allow(clippy::disallowed_methods, reason = "it is joined once the node has stopped")]
     let reader = std::thread::spawn(move || std::io::read_to_string(pipe).expect("text"));
     wait_until("administration works again", WAIT_TIMEOUT, || {
         match run_coterie_cli(node, &create) {

@@ -79,6 +79,10 @@ impl BackupFixture {
             while !node.cluster.readiness().ready {
                 tokio::task::yield_now().await;
             }
+            // A node that has just started is throttled, and would write smaller files.
+            while node.local.admission.pacing.throttle_factor().percent() < 100 {
+                tokio::task::yield_now().await;
+            }
         };
         tokio::time::timeout(TIMEOUT, ready).await.unwrap();
         std::fs::create_dir(dir.path().join("backups")).unwrap();
