@@ -290,7 +290,9 @@ fn aborted_restore_leaves_no_partial_collection() {
     corrupt_element_chunk(&Path::new(&path).join("b"));
     run_expecting_failure(node, &format!("backup verify {path}"), "checksum");
     run_expecting_failure(node, &format!("restore {path} -k source --into copy"), "is incomplete");
-    run_expecting_failure(node, "get string -k copy", "being restored");
+    let response = node.get("/v1/kv/copy/string").text();
+    assert!(response.contains("keyspace_restoring"), "{response}");
+    run_expecting_failure(node, "scan -k copy", "does not exist");
     run_expecting_success(node, "restore --abort -k copy");
     run_expecting_failure(node, "scan -k copy", "does not exist");
 
