@@ -90,11 +90,11 @@ def test_siblings_are_merged_with_the_context_of_a_read(client: Client) -> None:
 def test_existing_keyspace_may_differ_only_after_an_alteration(
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
-    client.create_keyspace("tuned", default_ttl=60)
+    client.create_keyspace("drift", default_ttl=60)
     with pytest.raises(CoterieError, match="default_ttl_ms 60000, not 1000"):
-        client.create_keyspace("tuned", default_ttl=1, exist_ok=True)
-    client.alter_keyspace("tuned", default_ttl=90)
-    client.create_keyspace("tuned", default_ttl=60, exist_ok=True)
+        client.create_keyspace("drift", default_ttl=1, exist_ok=True)
+    client.alter_keyspace("drift", default_ttl=90)
+    client.create_keyspace("drift", default_ttl=60, exist_ok=True)
     assert "default_ttl_ms 90000, not 60000" in caplog.text
 
 
@@ -273,8 +273,11 @@ def test_keyspace_is_resharded_made_read_only_and_undropped(proxied: Client) -> 
     assert raised.value.code == "read_only"
     assert keyspace.get("key") is not None
     assert [each.shards for each in proxied.list_keyspaces() if each.name == "redone"] == [2]
-    # The second call purges the copy from before the resharding.
-    for _ in range(2):
+    proxied.drop_keyspace("redone", purge=True)
+    # The copy from before the resharding is purged only by its name in the trash.
+    with pytest.raises(CoterieError, match="redone~") as raised:
         proxied.drop_keyspace("redone", purge=True)
+    [trashed] = [word for word in str(raised.value).split() if word.startswith("redone~")]
+    proxied.drop_keyspace(trashed.rstrip(";"), purge=True)
     with pytest.raises(CoterieError):
         proxied.undrop_keyspace("redone")
