@@ -259,7 +259,7 @@ class Client:
         """Moves a keyspace to the trash for 24 hours. It is never retried after an unknown outcome.
 
         `purge` deletes the data permanently. `name` can then also be a name in the trash, such as
-        `orders~17`, or a former name that is unused and that only one keyspace in the trash had.
+        `orders~17`.
         """
         request = keyspace_pb2.DropKeyspaceRequest(name=name, purge=purge)
         retry = RetryState(Idempotency.NON_IDEMPOTENT, Deadline(self._options.timeout))
