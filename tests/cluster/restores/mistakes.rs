@@ -200,6 +200,9 @@ fn each_kind_of_restore_undoes_the_mistakes_that_it_promises() {
         run(&format!("backup create {path}"));
         run("delete created");
         run(&format!("backup create {path} --incremental"));
+        // The files have four rows. The count also includes the keys that a restore need not write.
+        let restored = run(&format!("restore {path} --missing"));
+        assert!(restored.contains(": 2 rows"), "{restored}");
         let cases = [
             ("--overwrite", "changed\told\ncreated\tnew\ndeleted\told\n"),
             ("--missing", "changed\tnew\ncreated\tnew\ndeleted\told\n"),

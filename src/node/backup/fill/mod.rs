@@ -29,7 +29,7 @@ use crate::topology::Topology;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub(crate) enum FillJob {
-    /// Loads the rows of one source. The result is `()`.
+    /// Loads the rows of one source. The result is the number of keys in it.
     Load(LoadTask),
     /// Confirms the access level of a quorum keyspace. The result is this node's clock.
     ConfirmAccess { keyspace: KeyspaceId, generation: u64, unreachable: BTreeSet<NodeId> },
@@ -97,7 +97,7 @@ impl BackupWorker {
         })
     }
 
-    async fn load(&self, destination: &str, task: &LoadTask) -> Result<(), BackupJobError> {
+    async fn load(&self, destination: &str, task: &LoadTask) -> Result<u64, BackupJobError> {
         let _permit = self.permits.acquire().await;
         let into = self.ownership.topology.load().state.keyspace(task.into).cloned();
         let into = into.ok_or(BackupJobError::Superseded)?;
@@ -125,12 +125,12 @@ impl BackupWorker {
         source: &dyn RowSource,
         into: &Keyspace,
         task: &LoadTask,
-    ) -> Result<(), BackupJobError> {
+    ) -> Result<u64, BackupJobError> {
         match into.mode {
-            Mode::Strong => shard::load_rows(self, source, into, task.is_preferred).await.map(drop),
+            Mode::Strong => shard::load_rows(self, source, into, task.is_preferred).await,
             Mode::Quorum => {
                 let at = Timestamp(task.stamp.first.0 + u64::from(task.is_preferred));
-                partition::load_rows(self, source, into, Stamp { at, ..task.stamp }).await.map(drop)
+                partition::load_rows(self, source, into, Stamp { at, ..task.stamp }).await
             }
         }
     }

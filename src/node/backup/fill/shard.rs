@@ -91,7 +91,9 @@ pub(crate) async fn finish_loading(
     Ok(last_write_ms.max(version_floor.wall_ms()) + MAX_START_LEAD_MS + 1)
 }
 
-/// Writes the keys of `source` that are absent in the hidden keyspace `into`, and returns their number.
+/// Writes the keys of `source` that are absent in the hidden keyspace `into`. Returns the number of
+/// keys that `source` had when the fill started, whether or not this call wrote them.
+///
 /// The call is safe to repeat. `is_preferred` must differ between the two sources of a fill.
 pub(crate) async fn load_rows(
     worker: &BackupWorker,
@@ -109,7 +111,7 @@ pub(crate) async fn load_rows(
         batch_bytes: MIN_BATCH_BYTES as usize,
         in_flight: FuturesUnordered::new(),
         in_flight_bytes: 0,
-        written: 0,
+        keys: 0,
     };
     let mut next_round = Some(Key::default());
     while let Some(start) = next_round {
@@ -122,7 +124,7 @@ pub(crate) async fn load_rows(
             loader.flush().await?;
         }
     }
-    Ok(loader.written)
+    Ok(loader.keys)
 }
 
 /// Commits an idempotent command of a fill, and retries transient failures.
@@ -146,12 +148,6 @@ struct BufferedBatch {
     bytes: usize,
 }
 
-/// A batch that a shard has applied.
-struct AppliedBatch {
-    bytes: usize,
-    written: u64,
-}
-
 /// Divides the rows of a source among the shards, and keeps several batches in flight.
 struct ShardLoader<'a> {
     worker: &'a BackupWorker,
@@ -162,10 +158,11 @@ struct ShardLoader<'a> {
     buffered_bytes: usize,
     /// The size at which a batch is sent.
     batch_bytes: usize,
-    in_flight: FuturesUnordered<BoxFuture<'a, Result<AppliedBatch, BackupJobError>>>,
+    /// The batches that were sent. Each returns its size once it is applied.
+    in_flight: FuturesUnordered<BoxFuture<'a, Result<usize, BackupJobError>>>,
     in_flight_bytes: usize,
-    /// The number of keys that the shards have written.
-    written: u64,
+    /// The number of unexpired keys that were read.
+    keys: u64,
 }
 
 impl ShardLoader<'_> {
@@ -177,6 +174,7 @@ impl ShardLoader<'_> {
         round: &mut CollectionRound,
     ) -> Result<Option<Key>, BackupJobError> {
         let source = self.source;
+        let started_ms = self.into.fill().map_or(0, |fill| fill.started_ms);
         let mut batches = source.rows(Table::Keys);
         while let Some(rows) = self.while_sending(batches.next()).await? {
             for (key, record) in rows? {
@@ -187,6 +185,7 @@ impl ShardLoader<'_> {
                     return Ok(Some(key));
                 }
                 let Some(mut value) = self.decode(&key, &record)? else { continue };
+                self.keys += u64::from(value.expires_at.is_none_or(|expiry| expiry.0 > started_ms));
                 let shard = self.partitioning.partition_for_key(&key);
                 if value.kind == ValueKind::Collection {
                     value = round.add_header(&key, shard, value)?;
@@ -273,7 +272,7 @@ impl ShardLoader<'_> {
         self.in_flight_bytes += bytes;
         self.in_flight.push(Box::pin(async move {
             let command = Command::new(Operation::Load(Box::new(batch)));
-            Ok(AppliedBatch { bytes, written: commit(worker, group, &command).await?.count })
+            commit(worker, group, &command).await.map(|_| bytes)
         }));
         Ok(())
     }
@@ -282,7 +281,7 @@ impl ShardLoader<'_> {
         while self.in_flight_bytes > bytes
             && let Some(applied) = self.in_flight.next().await
         {
-            self.on_applied(applied?);
+            self.in_flight_bytes -= applied?;
         }
         Ok(())
     }
@@ -292,15 +291,10 @@ impl ShardLoader<'_> {
         let mut future = pin!(future);
         loop {
             tokio::select! { biased;
-                Some(applied) = self.in_flight.next() => self.on_applied(applied?),
+                Some(applied) = self.in_flight.next() => self.in_flight_bytes -= applied?,
                 output = &mut future => return Ok(output),
             }
         }
-    }
-
-    fn on_applied(&mut self, applied: AppliedBatch) {
-        self.in_flight_bytes -= applied.bytes;
-        self.written += applied.written;
     }
 }
 

@@ -254,13 +254,14 @@ impl FillPlan<'_> {
         let coordinator = operator.coordinator;
         match &task.source {
             TaskSource::Backup(part) => {
-                let (rows, bytes) = (part.rows(), part.stored_bytes());
+                let (is_empty, bytes) = (part.rows() == 0, part.stored_bytes());
                 let holders = self.holders_of(operator, part)?;
-                if rows > 0 {
+                let mut keys = 0;
+                if !is_empty {
                     let job = BackupJob::Fill(FillJob::Load(task));
-                    coordinator.run_task_on_any_candidate::<()>(&holders, &job).await?;
+                    keys = coordinator.run_task_on_any_candidate::<u64>(&holders, &job).await?;
                 }
-                coordinator.record_parts_done(1, rows, bytes);
+                coordinator.record_parts_done(1, keys, bytes);
             }
             &TaskSource::Live { location, .. } => {
                 load_live_part(operator, location, BackupJob::Fill(FillJob::Load(task))).await?;
@@ -271,12 +272,13 @@ impl FillPlan<'_> {
     }
 }
 
-/// Runs the task that copies one partition or shard of a current keyspace.
+/// Runs the task that copies one partition or shard of a current keyspace, and returns its
+/// number of keys.
 async fn load_live_part(
     operator: Operator<'_>,
     location: KeyspacePartition,
     job: BackupJob,
-) -> Result<(), BackupError> {
+) -> Result<u64, BackupError> {
     let coordinator = operator.coordinator;
     let topology = coordinator.worker.ownership.topology.load();
     let (keyspace, partition) = location;
