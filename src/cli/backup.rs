@@ -282,17 +282,7 @@ fn backup_request_for_action(action: v1::BackupAction) -> v1::BackupRequest {
 
 pub(crate) async fn restore(cluster: &ClusterEndpoints, args: RestoreArgs) -> Result<()> {
     if args.abort {
-        let keyspaces = args.scope.keyspaces;
-        let request = v1::BackupRequest {
-            keyspaces: keyspaces.clone(),
-            ..backup_request_for_action(v1::BackupAction::AbortRestore)
-        };
-        let mut operation = cluster.client()?.admin().run_backup(request);
-        while !operation.next().await.map_err(admin_error_to_failure)?.done {}
-        return print_result(
-            json!({ "aborted": keyspaces }),
-            format!("aborted the restore of {}", keyspaces.join(", ")),
-        );
+        return abort_restores(cluster, args.scope.keyspaces).await;
     }
     let uses_existing = args.replace || args.overwrite || args.missing;
     let mut request = v1::BackupRequest {
@@ -346,6 +336,33 @@ pub(crate) async fn restore(cluster: &ClusterEndpoints, args: RestoreArgs) -> Re
     let waited_ms = whole_millis(env.now().since(started));
     request.ago_ms = request.ago_ms.map(|ago_ms| ago_ms.saturating_add(waited_ms));
     run_job_to_completion(cluster, request, verb).await
+}
+
+/// Runs `coterie restore --abort`. Each keyspace has its own request, so that its result is known.
+async fn abort_restores(cluster: &ClusterEndpoints, keyspaces: Vec<String>) -> Result<()> {
+    let mut aborted = Vec::new();
+    let mut lines = Vec::new();
+    for keyspace in keyspaces {
+        let request = v1::BackupRequest {
+            keyspaces: vec![keyspace.clone()],
+            ..backup_request_for_action(v1::BackupAction::AbortRestore)
+        };
+        let mut operation = cluster.client()?.admin().run_backup(request);
+        let note = loop {
+            let progress = operation.next().await.map_err(admin_error_to_failure)?;
+            if progress.done {
+                break progress.note;
+            }
+        };
+        // An abort has a note only if nothing was unfinished.
+        if note.is_empty() {
+            lines.push(format!("aborted the restore of {keyspace}"));
+            aborted.push(keyspace);
+        } else {
+            lines.push(note);
+        }
+    }
+    print_result(json!({ "aborted": aborted }), lines.join("\n"))
 }
 
 fn whole_millis(duration: Duration) -> u64 {

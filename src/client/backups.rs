@@ -111,6 +111,9 @@ impl BackupOperation {
                 return Err(self.with_earlier_attempts(error));
             }
             self.was_interrupted |= outcome == Outcome::Unknown;
+            // An abort that has taken effect leaves nothing for its retry to find.
+            self.request.is_retry |=
+                self.was_interrupted && self.request.action() == v1::BackupAction::AbortRestore;
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }

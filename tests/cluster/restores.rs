@@ -97,7 +97,10 @@ fn unusable_backup_does_not_leave_a_keyspace_unavailable() {
     invert_chunk(&path);
     run_expecting_failure(node, &overwrite, "is incomplete");
     run_expecting_success(node, "put k1 new -k orders");
-    run_expecting_success(node, "restore --abort -k orders");
+    for expected in ["aborted the restore of orders", "no restore of orders is unfinished"] {
+        let output = run_expecting_success(node, "restore --abort -k orders");
+        assert!(output.starts_with(expected), "{output}");
+    }
     for key in ["k0", "k1"] {
         assert_eq!(run_expecting_success(node, &format!("get {key} -k orders")), "new");
     }
@@ -105,7 +108,8 @@ fn unusable_backup_does_not_leave_a_keyspace_unavailable() {
     // An abort frees the name.
     let restore = format!("restore {path} -k orders --into copy");
     run_expecting_failure(node, &restore, "is incomplete");
-    run_expecting_success(node, "restore --abort -k copy");
+    let output = run_expecting_success(node, "restore --abort -k copy -k orders --output json");
+    assert_eq!(serde_json::from_str::<Value>(&output).expect("JSON")["aborted"], json!(["copy"]));
     run_expecting_success(node, "keyspace create copy --mode strong");
     invert_chunk(&path);
     run_expecting_failure(node, &restore, "the keyspace already exists");

@@ -138,7 +138,8 @@ impl BackupRestorer {
         Err(RequestError::invalid_field("name", problem))
     }
 
-    /// Discards the unfinished fills for some names.
+    /// Discards the unfinished fills for some names. A note lists the names that had none, except in a
+    /// retry, whose earlier attempt may have discarded them.
     pub(super) async fn abort_restore(
         &self,
         operator: Operator<'_>,
@@ -151,6 +152,17 @@ impl BackupRestorer {
         }
         let state =
             operator.coordinator.worker.fetch_system_state().await.map_err(BackupError::Job)?;
+        let is_unfinished = |name: &str| {
+            state.is_being_restored(name)
+                || state.fills().any(|(keyspace, _)| keyspace.public_name() == name)
+                || state.takeovers().any(|(_, takeover)| takeover.name == name)
+        };
+        let idle = names.iter().map(String::as_str).filter(|name| !is_unfinished(name));
+        let idle = idle.collect::<Vec<_>>().join(", ");
+        if !idle.is_empty() && !request.is_retry {
+            let note = format!("no restore of {idle} is unfinished, so there is nothing to abort");
+            add_note(&mut operator.coordinator.progress.lock(), &note);
+        }
         if state.version() < LifecycleCommand::SINCE {
             // Only version 0.1.0 can have started a restore.
             let command = BackupCommand::AbortRestore { keyspaces: names.clone() };
