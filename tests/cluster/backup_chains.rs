@@ -110,6 +110,19 @@ fn backup_omits_the_trash_and_follows_a_name_to_its_replacement() {
     }
     assert_eq!(run(node, "get k"), "old");
     assert_restores_current_rows(node, &path, "interrupted");
+
+    // Nothing in the replacements can build on an earlier backup, so none is needed.
+    run(node, &format!("restore {path} --name old -k default -k strong --replace --yes"));
+    let create = format!("backup create {path} --incremental --name whole -k default -k strong");
+    let (code, _, notes) = run_coterie_cli(node, &Vec::from_iter(create.split(' ')));
+    assert_eq!(code, 0, "{notes}");
+    for note in ["partitions that were copied", "shards that were copied", "took a full backup"] {
+        assert!(notes.contains(note), "{notes}");
+    }
+    for backup in ["old", "interrupted", "next"] {
+        run(node, &format!("backup delete {path} {backup}"));
+    }
+    assert_restores_current_rows(node, &path, "whole");
 }
 
 #[test]

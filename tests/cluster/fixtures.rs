@@ -141,14 +141,17 @@ impl Fixture {
         let create = ["backup", "create", &path, "--incremental", "--name=next"];
         let (code, _, notes) = run_coterie_cli(node, &create);
         assert_eq!(
-            (code, notes.contains("took a full backup")),
+            (code, notes.contains("was written by an older version")),
             (0, *self.release == RC1),
             "{notes}"
         );
         let listed = run(node, &format!("backup list {path} --output json"));
         let listed: serde_json::Value = serde_json::from_str(&listed).expect("JSON");
         let old = listed["backups"][1]["name"].as_str().expect("the release's latest backup");
-        assert_eq!(listed["backups"][2]["base"], if *self.release == RC1 { "" } else { old });
+        // The fixture is so old that every part may have to be copied in full.
+        assert!(!notes.contains("cannot be restored"), "{notes}");
+        let is_full = notes.contains("took a full backup");
+        assert_eq!(listed["backups"][2]["base"], if is_full { "" } else { old });
         self.check_data(node, "data directory");
         // A node that has salvaged or rebuilt something did not understand it.
         let log = cluster.nodes[0].read_log();

@@ -168,7 +168,7 @@ fn back_up(compose: &ComposeProject, node: usize, label: &str, progress: &Progre
         if !output.status.success() {
             return Err(output);
         }
-        assert!(!format!("{output:?}").contains("took a full backup"), "{output:?}");
+        assert!(!format!("{output:?}").contains("cannot be restored"), "{output:?}");
         Ok(Backup { name, committed_before })
     })
 }

@@ -39,6 +39,10 @@ const MAX_IMPLICIT_RESUME_AGE_MS: u64 = 60 * 60 * 1000;
 /// How often a backup starts on the replacements of its keyspaces before it fails.
 const MAX_REPLACEMENTS: usize = 3;
 
+/// Why a shard does not build on a base with the same history.
+const SHARD_FULL_COPY_REASON: &str =
+    "they were recovered since the base, or no longer have the tombstones since then";
+
 /// Creates the backup that `started` describes, or resumes it. `files` are those in its directory.
 pub(crate) async fn write_backup(
     coordinator: &BackupCoordinator<'_>,
@@ -355,7 +359,7 @@ impl BackupCreator<'_> {
             });
             parts.extend(distributor.write(requests).await?);
             if !self.discard_salvaged_parts(base).await? {
-                self.note_full_copies(base, &parts, is_salvaged);
+                self.note_full_copies(keyspaces, base, &parts, is_salvaged);
                 return Ok(parts);
             }
             is_salvaged = true;
@@ -455,22 +459,34 @@ impl BackupCreator<'_> {
         requests
     }
 
-    /// Reports why partitions of quorum keyspaces were copied in full, although `base` has their
-    /// keyspace.
-    fn note_full_copies(&self, base: &Manifest, parts: &[BackupPart], is_salvaged: bool) {
-        let in_base: BTreeSet<&String> =
-            quorum_keyspaces(&base.keyspaces).map(|it| &it.name).collect();
-        // A part has no reason of its own if its request had no base.
+    /// Reports why partitions and shards were copied in full, although `base` has their keyspace.
+    fn note_full_copies(
+        &self,
+        keyspaces: &[BackupKeyspace],
+        base: &Manifest,
+        parts: &[BackupPart],
+        is_salvaged: bool,
+    ) {
+        let in_ring: BTreeSet<&String> = quorum_keyspaces(keyspaces).map(|it| &it.name).collect();
+        let histories: BTreeMap<&String, Option<HistoryId>> =
+            base.parts.iter().map(|part| (&part.keyspace, part.history)).collect();
+        let is_in_base = |part: &&BackupPart| base.summary.keyspaces.contains(&part.keyspace);
+        // A part has no reason of its own if its request had no base, or if it is a shard.
         let without_base =
             if is_salvaged { FullCopyReason::Salvaged } else { FullCopyReason::OtherHistory };
-        let mut counts = BTreeMap::<FullCopyReason, usize>::new();
-        for part in parts.iter().filter(|it| it.since.is_none() && in_base.contains(&it.keyspace)) {
-            *counts.entry(part.full_copy_reason.unwrap_or(without_base)).or_default() += 1;
+        let mut counts = BTreeMap::<(&str, String), usize>::new();
+        for part in parts.iter().filter(|part| part.since.is_none()).filter(is_in_base) {
+            let is_shard = !in_ring.contains(&part.keyspace);
+            let reason = match is_shard && histories.get(&part.keyspace) == Some(&part.history) {
+                true => SHARD_FULL_COPY_REASON.to_owned(),
+                false => part.full_copy_reason.unwrap_or(without_base).to_string(),
+            };
+            let unit = if is_shard { "shards" } else { "partitions" };
+            *counts.entry((unit, reason)).or_default() += 1;
         }
-        for (reason, count) in counts {
-            tracing::info!(count, %reason, "an incremental backup copied partitions in full");
-            let note = format!("partitions that were copied in full, because {reason}: {count}");
-            self.note(&note);
+        for ((unit, reason), count) in counts {
+            tracing::info!(count, unit, %reason, "an incremental backup copied parts in full");
+            self.note(&format!("{unit} that were copied in full, because {reason}: {count}"));
         }
     }
 
@@ -527,6 +543,12 @@ impl BackupCreator<'_> {
         }
         for part in &manifest.parts {
             check_part_files(name, part, &|file| Some(files.get(file)?.bytes))?;
+        }
+        let is_self_contained = manifest.parts.iter().all(|part| part.since.is_none());
+        if is_self_contained && !manifest.summary.base.is_empty() {
+            let base = std::mem::take(&mut manifest.summary.base);
+            manifest.base_id = None;
+            self.note(&format!("took a full backup, because nothing could build on {base:?}"));
         }
         // The base may have been removed or replaced while the parts were being written.
         let base = self.load_base(&manifest, lineage).await?;
