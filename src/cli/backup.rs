@@ -316,7 +316,10 @@ pub(crate) async fn restore(cluster: &ClusterEndpoints, args: RestoreArgs) -> Re
     let env = SystemEnv::new();
     let started = env.now();
     match run_job_to_completion(cluster, request.clone(), verb).await {
-        Err(failure) if failure.exit == CliExitCode::Usage => {
+        Err(mut failure) if failure.exit == CliExitCode::Usage => {
+            if let Some(problem) = failure.message.strip_prefix("at_ms: ") {
+                failure.message = format!("--at: {problem}");
+            }
             let Some(problem) = failure.message.strip_prefix("confirmed: ") else {
                 return Err(failure);
             };
@@ -403,8 +406,8 @@ async fn announce_effects(cluster: &ClusterEndpoints, request: &v1::BackupReques
     };
     if !subject.is_empty() {
         output::print_diagnostic(format_args!(
-            "note: this restore ends the locks, leases and watches of {subject}; the old keyspace \
-             stays in the trash for {} hours",
+            "note: a successful restore ends the locks, leases and watches of {subject}; the old \
+             keyspace stays in the trash for {} hours",
             TRASH_RETENTION.as_secs() / 3600
         ));
     }

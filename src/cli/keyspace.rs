@@ -317,8 +317,8 @@ async fn alter_keyspace(
     }
     if let Some(shards) = shards {
         output::print_diagnostic(format_args!(
-            "note: writes to {name} fail until all keys are copied, and its locks, leases and \
-             watches end"
+            "note: if the change is accepted, writes to {name} fail until all keys are copied, and \
+             its locks, leases and watches end"
         ));
         if !yes {
             confirm_at_terminal("Continue?", "nothing was changed")?;

@@ -78,8 +78,8 @@ pub(crate) async fn undrop_keyspace(
     let UndropArgs { name, new_name, replace, force, yes } = args;
     if replace {
         output::print_diagnostic(
-            "note: the keyspace that is replaced moves to the trash, and its locks, leases and \
-             watches end",
+            "note: if this succeeds, the keyspace that is replaced moves to the trash, and its \
+             locks, leases and watches end",
         );
         if !yes {
             confirm_at_terminal("Continue?", "nothing was changed")?;

@@ -368,7 +368,7 @@ impl Admin {
     }
 
     /// Permanently deletes a keyspace and all its keys. `name` can also be a name in the trash, such
-    /// as `orders~17`, or a former name that is unused and that only one keyspace in the trash had.
+    /// as `orders~17`. The former name of a keyspace in the trash is rejected.
     ///
     /// # Errors
     /// As for [`Admin::drop_keyspace`].

@@ -82,6 +82,7 @@ fn restore_at_uses_the_last_backup_that_was_complete_and_reports_its_time() {
     }
     run_expecting_failure(node, &restore("1h"), &format_time(a_ms));
     run_expecting_failure(node, &restore("2999-01-01T00:00:00Z"), "in the future");
+    run_expecting_failure(node, &restore("2999-01-01T00:00:00Z"), "--at: 2999-");
 
     std::fs::write(storage.path().join("c/manifest.json"), "{").expect("written");
     run_expecting_failure(node, &restore("1ms"), "c/manifest.json");

@@ -114,6 +114,8 @@ fn unusable_backup_does_not_leave_a_keyspace_unavailable() {
     invert_chunk(&path);
     run_expecting_failure(node, &restore, "the keyspace already exists");
     run_expecting_failure(node, "get k0 -k copy", "not found");
+    let into_quorum = format!("restore {path} -k orders --into default --replace");
+    run_expecting_failure(node, &into_quorum, "which has mode strong; restore into");
 }
 
 #[test]

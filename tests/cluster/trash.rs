@@ -311,8 +311,12 @@ fn unavailable_trash_is_no_outage_but_blocks_a_stop() {
     for name in &hidden {
         run_expecting_failure(node, "node check-stop n3", name);
     }
+    let tolerance = node.get("/v1/admin/overview").json()["fault_tolerance"].take();
+    assert!(tolerance.is_object() && !tolerance.to_string().contains('~'), "{tolerance}");
     cluster.nodes[2].kill();
     cluster.wait_for_member_state(0, 2, "down");
+    let read_only = "keyspace alter default --read-only";
+    run_expecting_failure(&cluster.nodes[0], read_only, "could go on accepting writes");
     let overview = run_for_json(&cluster.nodes[0], "status");
     assert_eq!(overview["health"], "warning", "{overview}");
 }

@@ -325,7 +325,9 @@ impl AvailableNodes {
                 loses_ca_key: self.is_ca_key_only_on(&lost),
             }
         });
-        let surpluses = self.surpluses_without(&BTreeSet::new(), topology, state);
+        let mut surpluses = self.surpluses_without(&BTreeSet::new(), topology, state);
+        // A hidden keyspace serves no client, so nothing can interrupt it.
+        surpluses.retain(|(id, _)| state.keyspace(*id).is_none_or(|it| it.hidden.is_none()));
         let smallest = surpluses.iter().map(|(_, surplus)| surplus.now).min().flatten();
         FaultTolerance {
             node_count: smallest.unwrap_or(0) as u32,

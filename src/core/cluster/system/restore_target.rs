@@ -68,11 +68,14 @@ impl RestoreTarget {
     pub(super) fn check_fits_into(&self, existing: &Keyspace) -> Result<(), SystemRejection> {
         let RestoreTarget { name, mode, merge, options, .. } = self;
         let is_compatible = existing.mode == *mode && existing.id.merge_strategy() == *merge;
+        let merge_type = match mode {
+            Mode::Quorum => format!(" and merge type {}", merge.name()),
+            Mode::Strong => String::new(),
+        };
         let reason = format!(
-            "the existing keyspace does not match the backup, which has mode {} and merge type \
-             {}; restore into another keyspace (--into NAME)",
-            mode.name(),
-            merge.name()
+            "the existing keyspace does not match the backup, which has mode {}{merge_type}; \
+             restore into another keyspace (--into NAME)",
+            mode.name()
         );
         ensure(is_compatible, "name", name, reason)?;
         let threshold = |limits: KeyspaceLimits| limits.eviction_threshold().unwrap_or(u64::MAX);

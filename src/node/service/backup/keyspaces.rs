@@ -50,8 +50,16 @@ impl BackupService {
         let operator = self.operator(&coordinator, force);
         let state = operator.fetch_state().await?;
         let current = visible_keyspace(&state, name)?;
-        if read_only {
-            operator.check_can_confirm(&state, current)?;
+        if read_only
+            && current.mode == Mode::Quorum
+            && let Some(names) = operator.names_of_blocking_members(&state)
+        {
+            let reason = format!(
+                "these nodes are unreachable, and could go on accepting writes to keyspace \
+                 {name:?}: {names}; restart or remove them, or use --force to make it read-only \
+                 on the other nodes"
+            );
+            return Err(RequestError::Rejected { reason });
         }
         let command = LifecycleCommand::SetReadOnly { name: name.to_owned(), read_only };
         let state = operator.commit(command).await?;

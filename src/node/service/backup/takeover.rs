@@ -109,6 +109,13 @@ impl<'a> Operator<'a> {
         state.members().keys().copied().filter(|node| !reachable.contains(node)).collect()
     }
 
+    /// Lists the members that are unreachable and must not be skipped, if there are any.
+    pub(super) fn names_of_blocking_members(&self, state: &SystemState) -> Option<String> {
+        let unreachable = self.unreachable_members(state);
+        let names = Vec::from_iter(unreachable.iter().map(|node| state.node_name(*node)));
+        (!names.is_empty() && !self.force).then(|| join_names(&names))
+    }
+
     /// Fails if the access level of `keyspace` could not be confirmed now.
     pub(super) fn check_can_confirm(
         &self,
@@ -127,16 +134,11 @@ impl<'a> Operator<'a> {
         state: &SystemState,
         keyspace: &Keyspace,
     ) -> Result<(), RequestError> {
-        let unreachable = self.unreachable_members(state);
-        if unreachable.is_empty() || self.force {
-            return Ok(());
-        }
-        let names = Vec::from_iter(unreachable.iter().map(|node| state.node_name(*node)));
+        let Some(names) = self.names_of_blocking_members(state) else { return Ok(()) };
         let reason = format!(
-            "these nodes are unreachable, and could go on serving keyspace {:?}: {}; restart or \
-             remove them, or use --force to continue without the writes that only they have",
-            keyspace.public_name(),
-            join_names(&names)
+            "these nodes are unreachable, and could go on serving keyspace {:?}: {names}; restart \
+             or remove them, or use --force to continue without the writes that only they have",
+            keyspace.public_name()
         );
         Err(RequestError::Rejected { reason })
     }
