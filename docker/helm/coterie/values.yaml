@@ -78,6 +78,9 @@ backups:
     destination: ""
     every: 1d
     keep: 7
+    # Also retain the backups that `coterie restore --at` needs for any time in this period, such as
+    # 7d. "0s" removes the period, and an empty value leaves it unchanged.
+    keepFor: ""
 
 prometheus:
   # Create a PodMonitor for the Prometheus Operator.

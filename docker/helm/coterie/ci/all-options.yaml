@@ -14,7 +14,7 @@ backups:
   claimName: backups
   credentialsSecret: bucket
   encryptionKeySecret: backup-key
-  schedule: { destination: /backups }
+  schedule: { destination: /backups, keepFor: 7d }
 prometheus: { enabled: true, tokenSecret: prometheus-token, labels: { release: monitoring } }
 service: { type: LoadBalancer, annotations: { example/internal: "true" } }
 serviceAccountName: coterie

@@ -37,6 +37,9 @@ spec:
             - --wait
             - --every={{ .Values.backups.schedule.every }}
             - --keep={{ .Values.backups.schedule.keep }}
+            {{- with .Values.backups.schedule.keepFor }}
+            - --keep-for={{ . }}
+            {{- end }}
           volumeMounts:
             - { name: tls, mountPath: /tls, readOnly: true }
       volumes:
