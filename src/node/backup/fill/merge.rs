@@ -267,7 +267,11 @@ impl<R: ChainReader> ChainMerge<R> {
 
 #[cfg(test)]
 mod tests {
-    use coterie_core::types::Version;
+    use coterie_core::types::{Incarnation, Version};
+    use coterie_core::version::content::CrdtContent;
+    use coterie_core::version::dvv::CrdtRow;
+    use coterie_core::version::fields::{FieldAction, FieldOperation};
+    use coterie_core::version::update::CrdtChange;
     use futures_util::FutureExt;
     use proptest::prelude::*;
 
@@ -275,6 +279,8 @@ mod tests {
 
     struct Batches {
         batches: Vec<RowBatch>,
+        /// The reap floors of the first batches.
+        floors: Vec<Option<Timestamp>>,
         next: usize,
     }
 
@@ -283,8 +289,9 @@ mod tests {
 
         async fn next(&mut self) -> Result<Option<ChunkRows>, BackupJobError> {
             let rows = self.batches.get(self.next).cloned();
+            let reap_floor = self.floors.get(self.next).copied().flatten();
             self.next += usize::from(rows.is_some());
-            Ok(rows.map(|rows| ChunkRows { rows, reap_floor: None }))
+            Ok(rows.map(|rows| ChunkRows { rows, reap_floor }))
         }
 
         fn position(&self) -> usize {
@@ -294,6 +301,37 @@ mod tests {
         fn seek(&mut self, position: usize) {
             self.next = position;
         }
+    }
+
+    /// Merges a base in which a counter was incremented by 3 at `base_at`, and a later backup, read
+    /// under `floor`, in which another writer incremented it by 4 at `later_at`.
+    fn merge_counters(base_at: u64, later_at: u64, floor: u64) -> bytes::Bytes {
+        let merge = MergeStrategy::Record;
+        let batch = |at, writer, by| {
+            let dot = Version { timestamp: Timestamp(at), incarnation: Incarnation(writer) };
+            let action = FieldAction::Increment(by);
+            let increment = FieldOperation { field: bytes::Bytes::new(), action };
+            let change = CrdtChange::Fields(vec![increment]);
+            let row = CrdtRow::default().with_change(merge, dot, change, None);
+            vec![(Key::from("k"), row.to_record().unwrap())]
+        };
+        let batches = vec![batch(base_at, 1, 3), batch(later_at, 2, 4)];
+        let reader = Batches { batches, floors: vec![None, Some(Timestamp(floor))], next: 0 };
+        let mut chain = ChainMerge::new(reader, Some(merge), BATCH_BYTES);
+        let rows = chain.next_batch().now_or_never().unwrap().unwrap();
+        let row = CrdtRow::from_record(&rows[0].1).unwrap();
+        CrdtContent::from_row(&row, merge, 0).value.unwrap()
+    }
+
+    #[test]
+    fn concurrent_write_in_the_base_survives_only_above_the_floor_of_the_later_row() {
+        assert_eq!(merge_counters(101, 200, 100), "7");
+        assert_eq!(merge_counters(101, 200, 101), "4");
+    }
+
+    #[test]
+    fn base_row_that_is_dated_after_the_start_of_the_next_backup_merges_with_its_row() {
+        assert_eq!(merge_counters(900, 700, 0), "7");
     }
 
     proptest! {
@@ -316,7 +354,7 @@ mod tests {
             expected.retain(|_, row| row.value.is_some());
             let batches = rows.chunks(rows_per_batch).map(<[_]>::to_vec).collect();
             let limit = rows_per_round * (value_bytes + CHANGE_OVERHEAD_BYTES);
-            let mut merge = ChainMerge::new(Batches { batches, next: 0 }, rule, limit);
+            let mut merge = ChainMerge::new(Batches { batches, floors: Vec::new(), next: 0 }, rule, limit);
             let next = || merge.next_batch().now_or_never().unwrap().unwrap();
             let merged = std::iter::repeat_with(next).take_while(|it| !it.is_empty()).flatten();
             let versions = |(key, row): (Key, RowData)| (key, row.version);

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_backup::BackupRequest;
 use coterie_backup::catalog::BackupRepository;
 use coterie_backup::chain::{ChainParts, PartChain};
 use coterie_backup::chunk::TARGET_CHUNK_BYTES;
@@ -26,7 +27,9 @@ use coterie_core::types::{
     Incarnation, Key, MergeStrategy, PartitionId, RowData, Timestamp, Version,
 };
 use coterie_core::version::merging::merge_records;
+use coterie_proto::v1::BackupAction;
 use coterie_test_support::ports::free_address;
+use futures_util::FutureExt;
 use tempfile::TempDir;
 
 use super::quorum::{Changes, reaped_row};
@@ -412,6 +415,36 @@ async fn incremental_backup_includes_an_old_value_whose_ttl_has_changed() {
     assert_eq!(Some(row.version), version);
     assert!(row.expires_at.is_some());
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_is_charged_to_the_throttled_rate_limit() {
+    let source = BackupFixture::new().await;
+    for (name, mode) in [("quorum", Mode::Quorum), ("strong", Mode::Strong)] {
+        source.create_keyspace(name, mode, MergeStrategy::Lww).await;
+        let put = Operation::Put { value: Bytes::from(vec![7; 4096]), ttl: None };
+        execute_operation(&source.node, name, "k", put).await;
+        let target =
+            BackupFixture::with_config(|config| config.transfer_bytes_per_second = 1).await;
+        let is_ready = || target.backup_worker().rate.wait_until_ready().now_or_never().is_some();
+        assert!(is_ready(), "{name}");
+        for (fixture, action) in [(&source, BackupAction::Create), (&target, BackupAction::Restore)]
+        {
+            let request = BackupRequest {
+                action: action.into(),
+                destination: source.destination(),
+                name: name.to_owned(),
+                keyspaces: vec![name.to_owned()],
+                ..BackupRequest::default()
+            };
+            let progress = Arc::default();
+            let operation = fixture.node.backups.run_backup_operation(&request, &progress);
+            tokio::time::timeout(TIMEOUT, operation).await.unwrap().unwrap();
+        }
+        assert!(!is_ready(), "{name}");
+        target.node.stop().await;
+    }
+    source.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
