@@ -220,6 +220,17 @@ impl Memtable {
         locations
     }
 
+    /// Returns the highest key of each keyspace partition that has rows in this memtable.
+    pub(crate) fn last_keys(&self) -> Vec<(KeyspacePartition, Key)> {
+        let mut keys = Vec::new();
+        for stripe in &self.stripes {
+            for (location, rows) in stripe.read().iter() {
+                keys.extend(rows.last_key_value().map(|(key, _)| (*location, key.clone())));
+            }
+        }
+        keys
+    }
+
     pub(crate) fn totals(&self) -> MemtableTotals {
         *self.totals.lock()
     }

@@ -38,6 +38,7 @@
 
 mod due_index;
 mod flush;
+mod key_bounds;
 mod losses;
 mod reap;
 mod reap_schedule;
@@ -63,6 +64,7 @@ pub use self::due_index::{DueCursor, DueProgress, due_index_location, due_index_
 pub use self::flush::FlushProgress;
 use self::flush::FlushState;
 pub(crate) use self::flush::unknown_watermark_row;
+use self::key_bounds::KeyBounds;
 use self::losses::Losses;
 pub use self::reap::ReapProgress;
 pub use self::reap_schedule::TombstoneSummary;
@@ -133,6 +135,7 @@ impl Store {
         let tables = Memtables {
             active: Arc::new(Memtable::new(watermark)),
             frozen: None,
+            key_bounds: KeyBounds::new(engine.keyspaces()),
             created: engine.keyspaces(),
             dropped: BTreeSet::new(),
             pending_partition_drops: BTreeSet::new(),
@@ -179,6 +182,7 @@ impl Store {
         let mut tables = self.tables.write();
         tables.created.remove(&keyspace);
         tables.dropped.insert(keyspace);
+        tables.key_bounds.remove_keyspace(keyspace);
         tables.active.record_dropped_keyspace(keyspace, now);
         drop(tables);
         self.runs.remove_partitions(|(id, _)| id == keyspace);
@@ -364,7 +368,9 @@ impl Store {
         }
         // The new memtable's floor must also cover the memtable that is being frozen.
         let floor = tables.active.floor.max(totals.max_timestamp);
-        tables.frozen = Some(std::mem::replace(&mut tables.active, Arc::new(Memtable::new(floor))));
+        let frozen = std::mem::replace(&mut tables.active, Arc::new(Memtable::new(floor)));
+        tables.key_bounds.cover(&frozen);
+        tables.frozen = Some(frozen);
         true
     }
 
@@ -494,6 +500,7 @@ impl Store {
 struct Memtables {
     active: Arc<Memtable>,
     frozen: Option<Arc<Memtable>>,
+    key_bounds: KeyBounds,
     /// The keyspaces that exist in the engine. A dropped keyspace is removed from this set
     /// immediately, even if the engine still has it.
     created: BTreeSet<KeyspaceId>,
@@ -518,7 +525,7 @@ impl Memtables {
                 || (record.is_some() && table.dropped_keys().contains(location, key))
         };
         let active = self.active.get(location, key);
-        if is_conclusive(&self.active, active.as_ref()) {
+        if is_conclusive(&self.active, active.as_ref()) || self.key_bounds.excludes(location, key) {
             return (active, false);
         }
         let Some(frozen) = &self.frozen else { return (active, true) };

@@ -95,6 +95,28 @@ fn increasing_timestamps_avoid_engine_reads() {
 }
 
 #[test]
+fn keys_above_all_flushed_ones_avoid_engine_reads_until_a_restart() {
+    let (engine, store) = store_with_instrumented_engine();
+    let long = |suffix| format!("{}{suffix}-", "m".repeat(100));
+    for (lsn, key) in [(1, long(5)), (2, "b-".to_owned())] {
+        publish_rows(&store, lsn, &[row(&key, record(lsn, 1, Some("v")))]);
+        assert!(store.freeze_memtable());
+        flush_all(&store);
+    }
+    let read = |store: &Store, key: &str| {
+        let before = engine.get_count();
+        (read_record(store, key).is_some(), engine.get_count() - before)
+    };
+    assert_eq!(read(&store, &long(5)), (true, 1));
+    assert_eq!(read(&store, &long(6)), (false, 1));
+    assert_eq!(read(&store, "c-"), (false, 1));
+    assert_eq!(read(&store, "n-"), (false, 0));
+    let reopened = Store::new(engine.clone()).unwrap();
+    assert_eq!(read(&reopened, &long(5)), (true, 1));
+    assert_eq!(read(&reopened, "n-"), (false, 1));
+}
+
+#[test]
 fn late_rows_in_a_new_key_range_avoid_engine_reads() {
     let (engine, store) = store_with_instrumented_engine();
     let flush = |lsn, prefix: &str, timestamp| {
