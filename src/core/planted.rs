@@ -455,6 +455,8 @@ pub enum PlantedBug {
     PreparedTransactionsNotLoaded,
     /// Bug: a backup copies each shard at its own time, and can contain part of a transaction.
     BackupCutSkipped,
+    /// Bug: the rows that the extension of a backup has left to its continuation are never stored.
+    DeferredRowsLost,
     /// Bug: a value keeps its old expiry when its TTL is extended.
     RenewalIgnored,
     /// Bug: an operation does not see the effects of earlier operations in the same command, so

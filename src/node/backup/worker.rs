@@ -7,9 +7,11 @@ use std::time::Duration;
 use coterie_backup::archive;
 use coterie_backup::catalog::{BackupRepository, RepositoryCache};
 use coterie_backup::chain::PartChain;
+use coterie_backup::chunk::ChunkWriter;
 use coterie_backup::encryption::BackupKeys;
 use coterie_backup::manifest::BackupPart;
 use coterie_core::cluster::system::SystemState;
+use coterie_core::collection::store::rows::Table;
 use coterie_core::kv::RequestError;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::load::shares::UserId;
@@ -60,7 +62,10 @@ pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// A complete copy of a shard, for which the leader still tracks the keys that change.
 pub(crate) struct OpenCopy {
     pub(super) handle: KeyspaceCopyHandle,
+    /// The revision up to which the rows are in the backup's files.
     pub(super) through: u64,
+    /// The later rows that were read, which the continuation stores with its own.
+    pub(super) deferred: BTreeMap<Table, ChunkWriter>,
 }
 
 impl OpenCopy {

@@ -391,6 +391,10 @@ async fn backups_during_transfers_balance() -> bool {
         for number in 0..BACKUPS {
             cluster.scheduler.sleep(Duration::from_millis(100)).await;
             run("create", number).await;
+            let files = std::fs::read_dir(destination.path().join(format!("b{number}")));
+            let names = files.expect("the backup exists").flatten().map(|file| file.file_name());
+            let packs = names.filter(|name| !name.to_string_lossy().ends_with(".json")).count();
+            assert!(packs <= 2 * 4, "backup {number} has {packs} packs from four nodes");
         }
     };
     tokio::join!(join_all(clients), backups);
@@ -418,4 +422,5 @@ async fn backups_during_transfers_balance() -> bool {
 #[test]
 fn backup_contains_no_partial_transaction() {
     assert_detects_planted_bug(PlantedBug::BackupCutSkipped, backups_during_transfers_balance);
+    assert_detects_planted_bug(PlantedBug::DeferredRowsLost, backups_during_transfers_balance);
 }

@@ -3,6 +3,7 @@
 //! A row that changes during the copy can appear more than once, and the last entry wins. The
 //! element rows of collections are in chunks of their own.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,10 +62,14 @@ impl ShardCopy<'_> {
         // An open copy has tracked every change since the base, so it makes the scan unnecessary.
         let open = self.worker.open_copies.lock().remove(&(self.options.backup.clone(), group));
         let open = open.filter(|open| base.is_some_and(|base| open.continues(base)));
-        let open = open.and_then(|mut open| open.handle.is_still_leader().then_some(open.handle));
+        let open = open.and_then(|mut open| open.handle.is_still_leader().then_some(open));
         let is_continued = open.is_some();
         let copy = match open {
-            Some(handle) => handle,
+            Some(OpenCopy { handle, deferred, .. }) => {
+                plant!(DeferredRowsLost, let deferred = BTreeMap::new());
+                writer.chunks = deferred;
+                handle
+            }
             None => match gateway.start_keyspace_copy(group).await {
                 Err(ForwardRejection::Storage) => return Err(BackupJobError::CorruptReplica),
                 started => started.map_err(to_error)?,
@@ -99,6 +104,11 @@ impl ShardCopy<'_> {
                 writer.add_rows(table, &[(key, record)]).await?;
             }
             if let Some(through) = changes.through {
+                // A few rows wait for the continuation, which saves a file. The part then ends where
+                // its base does, so a new leader would copy them again.
+                let keeps_open = self.options.purpose == Purpose::Extend { keep_open: true };
+                let deferred = (since.filter(|_| keeps_open))
+                    .and_then(|since| Some((since, writer.take_rows_if_few()?)));
                 writer.finish().await?;
                 // A continued copy does not wait for other voters, because transactions are paused.
                 if changes.is_corrupt
@@ -116,10 +126,10 @@ impl ShardCopy<'_> {
                 if since.is_some_and(|since| lacks_deletes(since, changes.watermark)) {
                     return Err(BackupJobError::TombstonesReaped);
                 }
-                writer.part.through = through.0;
-                if self.options.purpose == (Purpose::Extend { keep_open: true }) {
-                    let open = OpenCopy { handle: copy, through: through.0 };
-                    self.keep_copy_open(open);
+                let (through, deferred) = deferred.unwrap_or((through.0, BTreeMap::new()));
+                writer.part.through = through;
+                if keeps_open {
+                    self.keep_copy_open(OpenCopy { handle: copy, through, deferred });
                 }
                 return Ok(());
             }

@@ -23,6 +23,9 @@ use crate::context::env::run_blocking;
 /// at once, and each takes several times its size.
 const CHUNK_MEMORY_DIVISOR: u64 = 128;
 
+/// How many bytes of rows a part may leave to its continuation.
+const MAX_DEFERRED_BYTES: usize = 16 << 10;
+
 /// Stores the chunks of all parts of one task.
 pub(super) struct TaskWriter<'t> {
     worker: &'t BackupWorker,
@@ -120,7 +123,7 @@ pub(super) struct PartWriter<'t> {
     /// Allows the part to hold rows in memory, until it is finished.
     permit: Option<SemaphorePermit<'t>>,
     /// The buffered rows of each table.
-    chunks: BTreeMap<Table, ChunkWriter>,
+    pub(super) chunks: BTreeMap<Table, ChunkWriter>,
     /// The stored chunks of the current bundle, which is not in `part` yet.
     pub(super) bundled: Vec<BackupChunk>,
     /// The reap floor to record for the buffered rows.
@@ -173,6 +176,13 @@ impl<'t> PartWriter<'t> {
             self.reap_floor = floor;
         }
         Ok(())
+    }
+
+    /// Takes all rows out of the part, if they are few and none has been stored.
+    pub(super) fn take_rows_if_few(&mut self) -> Option<BTreeMap<Table, ChunkWriter>> {
+        let bytes: usize = self.chunks.values().map(ChunkWriter::row_bytes).sum();
+        (self.part.rows == 0 && bytes <= MAX_DEFERRED_BYTES)
+            .then(|| std::mem::take(&mut self.chunks))
     }
 
     /// Stores the remaining rows, and lets the next part start.
