@@ -168,7 +168,9 @@ fn back_up(compose: &ComposeProject, node: usize, label: &str, progress: &Progre
         if !output.status.success() {
             return Err(output);
         }
-        assert!(!format!("{output:?}").contains("cannot be restored"), "{output:?}");
+        let notes = format!("{output:?}");
+        let were_all_parts_full = notes.contains("nothing could build on");
+        assert!(were_all_parts_full || !notes.contains("took a full backup"), "{notes}");
         Ok(Backup { name, committed_before })
     })
 }
