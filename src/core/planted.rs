@@ -40,6 +40,9 @@ pub enum PlantedBug {
     /// Bug: a node that is receiving a partition reports it as copied after reading from only one
     /// of its owners.
     SyncedAfterOneSource,
+    /// Bug: an owner that is refilling applies an update to an old row that it has not copied yet,
+    /// as if that row had been reaped.
+    RefillingOwnerTakesMissingForReaped,
     /// Bug: a lost engine is rebuilt from the WAL alone, although some rows bypassed the WAL.
     WalReplacesUnloggedRows,
     /// Bug: a transfer or refill completes while its unlogged rows are not durable.

@@ -6,6 +6,9 @@ use coterie_test_support::harness::{
     Cluster, NodeProcess, WAIT_TIMEOUT, run_coterie_cli, wait_for, wait_until,
 };
 
+use crate::backups::run_expecting_success;
+use crate::churn::metric;
+use crate::expiry::unix_time_ms;
 use crate::identity::{copy_directory, wait_until_not_serving};
 
 /// A key of a quorum keyspace, and one of a strong keyspace.
@@ -172,4 +175,43 @@ fn one_node_and_then_the_whole_cluster_are_restored() {
     cluster.wait_until_formed();
     assert_values(&cluster, "old");
     write(&cluster, "after");
+}
+
+/// Regression test: the refilling node took the old records that it lacked for reaped ones, and
+/// acknowledged deletes that removed nothing.
+#[test]
+fn old_records_are_deleted_while_a_restored_node_refills() {
+    let arguments = ["--partitions=2", "--hint-window=1s", "--reap-after=5s"];
+    let mut cluster = Cluster::start_with(3, &arguments);
+    run_expecting_success(&cluster.nodes[0], "keyspace create r --merge record");
+    take_snapshot(&mut cluster, 2);
+    cluster.wait_until_formed();
+    let paths = Vec::from_iter((0..150).map(|number| format!("/v1/kv/r/{number}")));
+    let value = "v".repeat(32 << 10);
+    for path in &paths {
+        wait_until("the record is written", WAIT_TIMEOUT, || {
+            let reply = cluster.nodes[0].put(path, &value);
+            if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
+        });
+    }
+    let written_at = unix_time_ms() / 1000 + 1;
+    wait_until("the records are below the reap floors", 2 * WAIT_TIMEOUT, || {
+        let floor = metric(&cluster.nodes[0], "coterie_reap_floor_timestamp_seconds");
+        if floor > written_at { Ok(()) } else { Err(floor) }
+    });
+
+    restore_snapshot(&mut cluster, 2);
+    let slow_refill = ["--rolled-back=old", "--transfer-bytes-per-second=16KiB"];
+    cluster.nodes[2].spec.arguments.extend(slow_refill.map(str::to_owned));
+    cluster.nodes[2].start();
+    wait_until_not_serving(&cluster.nodes[2], &["refilling"]);
+    let mut coordinators = cluster.nodes.iter().cycle();
+    for path in &paths {
+        wait_until("the delete is acknowledged", WAIT_TIMEOUT, || {
+            let reply = coordinators.next().expect("a cycle has no end").delete(path);
+            if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
+        });
+    }
+    let remaining = paths.iter().filter(|path| cluster.nodes[0].get(path).status != 404);
+    assert_eq!(Vec::from_iter(remaining), Vec::<&String>::new());
 }

@@ -188,7 +188,16 @@ impl OwnershipCheckedReplica {
             self.check_rows_are_current(topology, (keyspace, partition), floor)?;
             self.check_sender_is_current(topology, (keyspace, partition), unverified)?;
             let reaped = ReapedRows::up_to(topology.reap_floor(partition).at.max(floor));
-            let floor = topology.agreed_floor((keyspace, partition)).at;
+            // A missing row counts as reaped only on an owner that has all rows up to the floor.
+            let outages = topology.state.partition_map().outages();
+            let has_old_rows = self.replica.has_all_rows((keyspace, partition))
+                && !outages.may_lack_old_rows(self.local_id, keyspace, partition)
+                && !topology.state.may_lack_restored_rows((keyspace, partition));
+            plant!(RefillingOwnerTakesMissingForReaped, let has_old_rows = true);
+            let floor = match has_old_rows {
+                true => topology.agreed_floor((keyspace, partition)).at,
+                false => Timestamp::default(),
+            };
             let updates = (updates.into_iter())
                 .map(|(_, update)| committer::ClientCrdtUpdate::new(update, fence, floor));
             let queued = self.replica.write(

@@ -82,7 +82,7 @@ pub(crate) struct ClientCrdtUpdate {
     /// This node's reap fence. A row that expired before it counts as expired even if the clock is
     /// behind, because other owners may reap that row.
     pub(crate) fence: Timestamp,
-    /// The reap floor of the key's partition.
+    /// The reap floor of the key's partition, or zero if this node may lack rows below it.
     pub(crate) floor: Timestamp,
     /// The result for the coordinator. Set when the update is applied.
     pub(super) result: Option<UpdatedRow>,
