@@ -503,6 +503,13 @@ impl RowData {
         self.value.is_none() || self.is_expired(wall_ms)
     }
 
+    /// Frees the space of an expired last-write-wins value. The record still supersedes the earlier
+    /// ones, yields to a later change of its TTL, and reads as absent on any clock.
+    pub fn discard_expired_value(&mut self) {
+        self.value = self.value.as_ref().map(|_| Bytes::new());
+        self.expires_at = Some(Expiry(1));
+    }
+
     /// Returns the length of the value in bytes, or 0 for a tombstone.
     pub fn value_len(&self) -> usize {
         self.value.as_ref().map_or(0, Bytes::len)

@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use coterie_core::listing::{ListMode, ReplicaPage};
 use coterie_core::load::admission::TrafficClass;
+use coterie_core::load::disk_space::DiskSpace;
 use coterie_core::message::{
     DataOrVersion, List, ReadMode, ReplicaReadResult, ReplicaRejection, Scan, ScanPage,
 };
@@ -60,7 +61,9 @@ use crate::context::turns::RunningTurns;
 use crate::replica::admission::AdmissionControl;
 use crate::replica::bulk::BulkPath;
 use crate::replica::change_log::ChangeLog;
-use crate::replica::committer::{ClientCrdtUpdate, Committer, ReapedRows, ReplyTo, RowSubmission};
+use crate::replica::committer::{
+    ClientCrdtUpdate, Committer, ReapedRows, ReplyTo, ReserveUse, RowSubmission,
+};
 use crate::replica::dropped_hints::DroppedHints;
 use crate::replica::spare_space::SpacePressure;
 use crate::telemetry::Metrics;
@@ -179,7 +182,12 @@ impl LocalNode {
             let reply_to = reply_to.unwrap_or(ReplyTo::NextRow(request_kind));
             RowSubmission { row, update: updates.next(), partition, reaped, deadline, reply_to }
         });
-        self.committer.submit(submissions).inspect_err(|_| {
+        let mut reserve = ReserveUse::default();
+        if class == TrafficClass::AntiEntropy && self.health.is_disk_full() {
+            reserve.expired_by_ms = self.identity.get().reap_fence.wall_ms();
+            reserve.admits_values = self.health.disk_space() == DiskSpace::ReserveOnly;
+        }
+        self.committer.submit_using(reserve, submissions).inspect_err(|_| {
             self.metrics.writes_rejected.inc();
         })
     }

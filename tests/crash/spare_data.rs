@@ -130,6 +130,47 @@ fn change_feed_is_shortened_on_a_nearly_full_disk() {
 }
 
 /// Starts a cluster, and returns it with the disk of its first node.
+/// Regression test: the full node rejected the rows that anti-entropy fetched. No reap floor rose,
+/// so no node freed the space of the expired values.
+#[test]
+fn expired_values_are_reaped_although_a_full_node_has_missed_them() {
+    const VALUES: u64 = 128;
+    let arguments = [
+        "--partitions=4",
+        "--disk-reserve=64MiB",
+        "--wal-segment-size=4MiB",
+        "--max-value-size=512KiB",
+        "--hint-window=1s",
+        "--reap-after=5s",
+    ];
+    let mut cluster = Cluster::prepare(3, &arguments);
+    let disk = FaultyDisk::attach(&mut cluster.nodes[0].spec, false);
+    cluster.nodes.iter_mut().for_each(NodeProcess::start);
+    cluster.wait_until_formed();
+    let [full, other, _] = &cluster.nodes[..] else { panic!("three nodes") };
+    let write = |path: &str, value: &str| {
+        wait_until("the write succeeds", WAIT_TIMEOUT, || {
+            let reply = other.put(path, value);
+            if reply.status == 200 { Ok(()) } else { Err(reply.text()) }
+        });
+    };
+    assert_eq!(run_coterie_cli(other, &["keyspace", "create", "r", "--merge=record"]).0, 0);
+    write("/v1/kv/default/0?level=all", "never expires, but is overwritten");
+    // The values do not fit into the part of the reserve that deletes may use.
+    set_free_space(&disk, 52 * MIB);
+    wait_for_status(full, "disk is full", true);
+    write("/v1/kv/r/0?ttl=1s", "a record");
+    let value = "v".repeat(256 << 10);
+    (0..VALUES).for_each(|key| write(&format!("/v1/kv/default/{key}?ttl=1s"), &value));
+
+    wait_until("the expired rows are reaped", 2 * WAIT_TIMEOUT, || {
+        let reaped = metric(other, "coterie_rows_reaped_total ");
+        if reaped > VALUES { Ok(()) } else { Err(reaped) }
+    });
+    assert_eq!(full.status().expect("a status")["disk_full"], true);
+    full.get("/v1/kv/default/0?level=all").expect_status(404);
+}
+
 fn start_cluster(nodes: usize) -> (Cluster, FaultyDisk) {
     let mut cluster = Cluster::prepare(nodes, &ARGUMENTS);
     let disk = FaultyDisk::attach(&mut cluster.nodes[0].spec, false);

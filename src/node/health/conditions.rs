@@ -129,7 +129,8 @@ fn fixed_remedy(condition: Condition) -> &'static str {
         Condition::Failed => "Check its disk. It restarts by itself.",
         Condition::DiskFull => {
             "The node rejects writes. Free up disk space, delete keys or keyspaces (with \
-             `--purge`), add nodes, or lower `disk-reserve`."
+             `--purge`), add nodes, or lower `disk-reserve`. Expired keys free their space after \
+             `reap-after`."
         }
         Condition::DiskStalled => {
             "Check whether the disk is failing, detached or throttled. Other nodes lead the node's \

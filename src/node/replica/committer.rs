@@ -62,7 +62,7 @@ use crate::replica::committer::crdt_merge::{StoredRecords, merge_batch, prefetch
 use crate::replica::committer::held::HeldEntries;
 use crate::replica::committer::hot_rows::HotRows;
 pub(crate) use crate::replica::committer::queue::{
-    ClientCrdtUpdate, CommittedWrite, ReplyTo, RowSubmission,
+    ClientCrdtUpdate, CommittedWrite, ReplyTo, ReserveUse, RowSubmission,
 };
 use crate::replica::committer::queue::{
     CommitQueue, QueueEntry, QueuedRow, RowStatus, reject_expired_rows, row_bytes,
@@ -213,7 +213,16 @@ impl Committer {
         &self,
         submissions: impl IntoIterator<Item = RowSubmission>,
     ) -> Result<(), ReplicaRejection> {
-        self.queue_rows(submissions.into_iter().map(QueuedRow::from))
+        self.submit_using(ReserveUse::default(), submissions)
+    }
+
+    /// Like [`Committer::submit`], for rows that may use the disk reserve.
+    pub(super) fn submit_using(
+        &self,
+        reserve: ReserveUse,
+        submissions: impl IntoIterator<Item = RowSubmission>,
+    ) -> Result<(), ReplicaRejection> {
+        self.queue_rows(reserve, submissions.into_iter().map(QueuedRow::from))
     }
 
     /// Like [`Committer::submit`], but last-write-wins rows are not written to the WAL.
@@ -221,13 +230,20 @@ impl Committer {
         &self,
         submissions: impl IntoIterator<Item = RowSubmission>,
     ) -> Result<(), ReplicaRejection> {
-        self.queue_rows(submissions.into_iter().map(|submission| {
-            let is_logged = submission.row.keyspace.merge_strategy().is_crdt();
-            QueuedRow { is_logged, ..QueuedRow::from(submission) }
-        }))
+        self.queue_rows(
+            ReserveUse::default(),
+            submissions.into_iter().map(|submission| {
+                let is_logged = submission.row.keyspace.merge_strategy().is_crdt();
+                QueuedRow { is_logged, ..QueuedRow::from(submission) }
+            }),
+        )
     }
 
-    fn queue_rows(&self, rows: impl Iterator<Item = QueuedRow>) -> Result<(), ReplicaRejection> {
+    fn queue_rows(
+        &self,
+        reserve: ReserveUse,
+        rows: impl Iterator<Item = QueuedRow>,
+    ) -> Result<(), ReplicaRejection> {
         self.health.check_disk_space(DiskSpace::DeletesOnly)?;
         let unflushed_backlog = self.unflushed_bytes_utilization();
         let mut queue = self.queue.lock();
@@ -245,7 +261,7 @@ impl Committer {
         if let Err(rejection) = self.check_space_for_new_data() {
             // When the disk is nearly full, the rows are accepted only if all of them are deletes.
             let mut entries: Vec<QueueEntry> = entries.collect();
-            if !entries.iter_mut().all(QueueEntry::admit_on_full_disk) {
+            if !entries.iter_mut().all(|entry| entry.admit_on_full_disk(reserve)) {
                 return Err(rejection);
             }
             entries.into_iter().for_each(|entry| queue.push(entry));

@@ -225,6 +225,15 @@ impl QueuedRow {
     }
 }
 
+/// The copies that may use the disk reserve. Without them no reap floor rises, so no space is freed.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ReserveUse {
+    /// A row that had expired at this Unix millisecond is stored like a tombstone.
+    pub(crate) expired_by_ms: u64,
+    /// Whether any other row is stored too.
+    pub(crate) admits_values: bool,
+}
+
 /// An entry of the commit queue.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "most entries are rows, and a box would allocate")]
@@ -297,8 +306,18 @@ impl QueueEntry {
     }
 
     /// Returns true if the entry is accepted on a nearly full disk. Only deletes, removals from a
-    /// record, TTL changes and Raft records are accepted.
-    pub(super) fn admit_on_full_disk(&mut self) -> bool {
+    /// record, TTL changes, Raft records and the copies that `reserve` allows are accepted.
+    pub(super) fn admit_on_full_disk(&mut self, reserve: ReserveUse) -> bool {
+        if let QueueEntry::Row(queued) = self {
+            if queued.update.is_none() && queued.row.record.is_expired(reserve.expired_by_ms) {
+                if queued.origin != RowOrigin::Crdt {
+                    queued.row.record.discard_expired_value();
+                }
+                return true;
+            } else if reserve.admits_values {
+                return true;
+            }
+        }
         match self {
             // Whether a CRDT update or its resulting row only removes values is known only during
             // the merge. The check is deferred to the merge only for client writes. Senders of

@@ -419,7 +419,7 @@ fn full_disk_accepts_a_replicated_row_only_if_it_adds_no_values() {
         let reply_to = ReplyTo::Local(RequestKind::Write.request_id(1), None);
         let queued = QueuedRow { reply_to, ..QueuedRow::for_test(PARTITION, row, None) };
         let mut batch = [QueueEntry::Row(queued)];
-        assert!(batch[0].admit_on_full_disk());
+        assert!(batch[0].admit_on_full_disk(Default::default()));
         assert!(full.merge(&mut batch).is_none());
         assert_eq!(batch[0].as_row().map(|queued| queued.status), Some(expected));
     }
