@@ -45,6 +45,7 @@ use crate::context::ordered_watch;
 /// The replica placement and quorum sizes of a keyspace.
 #[derive(Clone, Debug)]
 pub(crate) struct Placement {
+    pub(crate) keyspace: KeyspaceId,
     /// The target ring. It determines who owns each partition once all moves are complete.
     pub(crate) ring: Arc<Ring>,
     /// The configured N, R and W. While N is being changed, they apply only to partitions that have
@@ -425,6 +426,7 @@ impl Topology {
             let previous = factors.previous.zip(spread.previous);
             let previous = previous.map(|((_, factor), (_, replication))| (factor, replication));
             let placement = Placement {
+                keyspace: keyspace.id,
                 ring,
                 replication: spread.current,
                 read_level: keyspace.regions.read_level,

@@ -210,6 +210,17 @@ fn loss_in_an_unreplicated_keyspace_does_not_block_the_repair_of_others() {
         assert_ne!(node.get(listing).status, 200);
         let warnings = node.status().expect("a status")["warnings"].to_string();
         assert!(warnings.contains("--salvage"), "{warnings}");
+        // Regression test: once the refill had ended, all keyspaces were reported as available.
+        wait_until("only the withheld keyspace is unavailable", WAIT_TIMEOUT, || {
+            let overview = node.get("/v1/admin/overview").json();
+            let keyspaces = overview["availability"].as_array().into_iter().flatten();
+            let states = keyspaces.flat_map(|it| [&it["read_state"], &it["write_state"]]);
+            let states = Vec::from_iter(states.filter_map(Value::as_str));
+            let expected = ["available", "available", "partial", "partial"];
+            if states == expected { Ok(()) } else { Err(overview.to_string()) }
+        });
+        let (code, status, _) = run_coterie_cli(node, &["status"]);
+        assert!(code != 0 && status.contains("--salvage"), "{code}: {status}");
         node.kill();
     }
     node.spec.arguments.push("--salvage=true".to_owned());

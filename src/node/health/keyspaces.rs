@@ -12,7 +12,7 @@ use coterie_proto::v1::KeyspaceAvailability;
 
 use crate::health::conditions::LOST_MAJORITY_REMEDY;
 use crate::health::members::{accepts_writes, ids_where};
-use crate::health::quorums::{QuorumTally, distinct_placements};
+use crate::health::quorums::QuorumTally;
 use crate::health::survey::Survey;
 use crate::overview::join_names;
 use crate::topology::{AccessKind, Placement, WriteRings};
@@ -43,7 +43,7 @@ struct UnavailableShards {
 pub(super) fn assess(survey: &Survey) -> Vec<KeyspaceAvailability> {
     let state = survey.view.state();
     let mut assessed = Vec::new();
-    for (placement, ids) in distinct_placements(&survey.view.topology) {
+    for (placement, ids) in survey.available.distinct_placements(&survey.view.topology) {
         let shortfalls: Vec<Shortfall<'_>> = [AccessKind::Read, AccessKind::Write]
             .into_iter()
             .filter_map(|access| find_shortfall(survey, placement, access))
@@ -125,7 +125,8 @@ fn find_shortfall<'a>(
         tallies.push(tally);
         let WriteRings { current, next } = placement.rings_for_writes(partition);
         let owners = std::iter::once(current).chain(next).flat_map(|it| it.primaries(partition));
-        missing.extend(owners.copied().filter(|node| !available.counts(*node, partition, access)));
+        let location = (placement.keyspace, partition);
+        missing.extend(owners.copied().filter(|node| !available.counts(*node, location, access)));
     }
     let worst = tallies.iter().copied().min_by_key(|tally| tally.counted)?;
     let partitions = tallies.len() as u32;

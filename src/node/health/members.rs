@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::types::{KeyspaceId, KeyspacePartition, NodeId, PartitionId};
-use coterie_proto::v1::{Member, NodeReport, Overview};
+use coterie_proto::v1::{IncompletePartitions, Member, NodeReport, Overview};
 
 use crate::telemetry::Condition;
 
@@ -39,12 +39,17 @@ pub(crate) fn has_diverged_replicas(member: &Member) -> bool {
 
 /// Returns the incomplete partitions of a member that has lost only part of its data.
 pub(crate) fn partial_loss_of(member: &Member) -> Option<BTreeSet<KeyspacePartition>> {
-    let loss = member.report.as_ref()?.partial_loss.as_ref()?;
-    let locations = loss.keyspaces.iter().flat_map(|keyspace| {
+    Some(locations_in(&member.report.as_ref()?.partial_loss.as_ref()?.keyspaces).collect())
+}
+
+/// Iterates over the partitions that a report lists.
+pub(super) fn locations_in(
+    keyspaces: &[IncompletePartitions],
+) -> impl Iterator<Item = KeyspacePartition> {
+    keyspaces.iter().flat_map(|keyspace| {
         let numbers = keyspace.partition_numbers.iter();
         numbers.map(|number| (KeyspaceId(keyspace.keyspace_id), PartitionId(*number as u16)))
-    });
-    Some(locations.collect())
+    })
 }
 
 /// Returns whether the member reports a warning about `condition`.

@@ -22,13 +22,13 @@ use coterie_core::kv;
 use coterie_core::load::distance::Location;
 use coterie_core::ring::Ring;
 use coterie_core::types::level::{Level, majority_size};
-use coterie_core::types::{GroupId, KeyspaceId, NodeId, PartitionId};
+use coterie_core::types::{GroupId, KeyspaceId, KeyspacePartition, NodeId, PartitionId};
 use coterie_proto::v1::{
-    DegradedPartitions, DegradedShards, FaultTolerance, KeyspaceOutage, Member, Quorums,
+    DegradedPartitions, DegradedShards, FaultTolerance, KeyspaceOutage, PartialLoss, Quorums,
     RegionLoss, ZoneLoss,
 };
 
-use crate::health::members::partial_loss_of;
+use crate::health::members::locations_in;
 use crate::health::replicas::GroupHealth;
 use crate::health::view::LocalView;
 use crate::topology::{AccessKind, Placement, Topology, WriteRings};
@@ -46,13 +46,17 @@ pub(super) struct Availability {
 }
 
 /// Counts the partitions and shards that have a quorum among the `reachable` members. Unlike the
-/// cluster overview, this needs no reports.
+/// cluster overview, this needs no reports. `own_loss` is that of the local node.
 pub(crate) fn count_quorums(
     view: &LocalView,
     reachable: &BTreeSet<NodeId>,
     groups: BTreeMap<GroupId, GroupHealth>,
+    own_loss: Option<&PartialLoss>,
 ) -> Quorums {
-    let available = AvailableNodes::new(view, reachable.clone(), reachable, groups);
+    let mut available = AvailableNodes::new(view, reachable.clone(), reachable, groups);
+    if let Some(loss) = own_loss {
+        available.apply_partial_loss(view.local_id, loss);
+    }
     describe_availability(view, &available).quorums
 }
 
@@ -104,7 +108,7 @@ fn name_unavailable_keyspaces(
     degraded_shards: &BTreeMap<ShardDegradation, Vec<GroupId>>,
 ) -> Vec<String> {
     let mut ids = BTreeSet::<KeyspaceId>::new();
-    for (placement, keyspaces) in distinct_placements(&view.topology) {
+    for (placement, keyspaces) in available.distinct_placements(&view.topology) {
         let has_quorums = |partition: PartitionId| {
             available.is_readable(placement, partition)
                 && available.is_writable(placement, partition)
@@ -190,10 +194,10 @@ pub(super) struct AvailableNodes {
     pub(super) coordinators: BTreeSet<NodeId>,
     /// Nodes whose responses count toward a read quorum.
     readers: BTreeSet<NodeId>,
-    /// The partitions in which one of `readers` does not count, because it lacks rows in a keyspace.
-    incomplete: BTreeSet<(NodeId, PartitionId)>,
-    /// Nodes that also reject writes to their `incomplete` partitions.
-    suspect: BTreeSet<NodeId>,
+    /// The partitions in which one of `readers` does not count, because it lacks rows.
+    incomplete: BTreeSet<(KeyspacePartition, NodeId)>,
+    /// Those of `incomplete` in which the node also rejects writes.
+    suspect: BTreeSet<(KeyspacePartition, NodeId)>,
     /// Nodes that accept writes.
     pub(super) writers: BTreeSet<NodeId>,
     /// Whether sloppy quorums are enabled, so that fallback nodes count toward a write quorum.
@@ -250,24 +254,45 @@ impl AvailableNodes {
     }
 
     /// Counts a running member in its intact partitions, if it has lost only part of its data.
-    pub(super) fn apply_partial_loss(&mut self, node: NodeId, member: &Member) {
-        let Some(incomplete) = partial_loss_of(member) else { return };
+    pub(super) fn apply_partial_loss(&mut self, node: NodeId, loss: &PartialLoss) {
         self.readers.insert(node);
-        self.incomplete.extend(incomplete.iter().map(|(_, partition)| (node, *partition)));
-        if member.report.iter().flat_map(|report| &report.partial_loss).any(|loss| loss.suspect) {
-            self.suspect.insert(node);
+        self.incomplete.extend(locations_in(&loss.keyspaces).map(|location| (location, node)));
+        let suspect = if loss.suspect { &loss.keyspaces } else { &loss.withheld };
+        self.suspect.extend(locations_in(suspect).map(|location| (location, node)));
+    }
+
+    /// Returns whether `node` counts toward a quorum of a partition.
+    pub(super) fn counts(
+        &self,
+        node: NodeId,
+        location: KeyspacePartition,
+        access: AccessKind,
+    ) -> bool {
+        let replica = (location, node);
+        match access {
+            AccessKind::Read => self.readers.contains(&node) && !self.incomplete.contains(&replica),
+            AccessKind::Write => self.writers.contains(&node) && !self.suspect.contains(&replica),
         }
     }
 
-    /// Returns whether `node` counts toward a quorum of `partition`.
-    pub(super) fn counts(&self, node: NodeId, partition: PartitionId, access: AccessKind) -> bool {
-        let is_intact = !self.incomplete.contains(&(node, partition));
-        match access {
-            AccessKind::Read => self.readers.contains(&node) && is_intact,
-            AccessKind::Write => {
-                self.writers.contains(&node) && (is_intact || !self.suspect.contains(&node))
-            }
+    /// Returns one placement for each set of keyspaces that have the same availability, because
+    /// they have the same ring, R, W and default levels, and no node has lost rows of them.
+    pub(super) fn distinct_placements<'t>(
+        &self,
+        topology: &'t Topology,
+    ) -> impl Iterator<Item = (&'t Placement, Vec<KeyspaceId>)> + use<'t> {
+        let damaged = BTreeSet::from_iter(self.incomplete.iter().map(|((id, _), _)| *id));
+        let mut distinct = BTreeMap::new();
+        for (keyspace, placement) in topology.placements() {
+            let r = placement.replication.read_quorum;
+            let w = placement.replication.write_quorum;
+            let levels = [AccessKind::Read, AccessKind::Write]
+                .map(|access| placement.default_level(access).map(Level::name));
+            let loss = damaged.get(&keyspace).copied();
+            let settings = (Arc::as_ptr(&placement.ring), r, w, levels, loss);
+            distinct.entry(settings).or_insert((placement, Vec::new())).1.push(keyspace);
         }
+        distinct.into_values()
     }
 
     /// Returns a copy in which the replicas on `nodes` do not count.
@@ -400,7 +425,7 @@ impl AvailableNodes {
         let remaining = self.after_losing(lost);
         let ideal = Self::of(state.members().keys().copied().collect()).after_losing(lost);
         let mut surpluses = BTreeSet::new();
-        for (placement, keyspaces) in distinct_placements(topology) {
+        for (placement, keyspaces) in self.distinct_placements(topology) {
             let of_partition = |partition| {
                 let WriteRings { current, next } = placement.rings_for_writes(partition);
                 let rings = [Some(current), next, Some(&*placement.ring)].into_iter().flatten();
@@ -467,7 +492,8 @@ impl AvailableNodes {
         topology: &Topology,
     ) -> (Quorums, BTreeMap<PartitionDegradation, Vec<u32>>) {
         let is_visible = |id: &KeyspaceId| topology.state.visible_keyspace(*id).is_some();
-        let visible = distinct_placements(topology).filter(|(_, ids)| ids.iter().any(is_visible));
+        let visible =
+            self.distinct_placements(topology).filter(|(_, ids)| ids.iter().any(is_visible));
         let placements = Vec::from_iter(visible.map(|(placement, _)| placement));
         let mut quorums =
             Quorums { partitions: topology.ring.partition_count(), ..Quorums::default() };
@@ -479,13 +505,14 @@ impl AvailableNodes {
                 placements.iter().all(|placement| self.is_writable(placement, partition));
             quorums.readable += u32::from(readable);
             quorums.writable += u32::from(writable);
-            let owners = placements
-                .iter()
-                .flat_map(|placement| placement.targets_for_delayed_write(partition));
-            let is_available = |node: &NodeId| {
-                self.counts(*node, partition, AccessKind::Read) && self.writers.contains(node)
-            };
-            let missing: BTreeSet<NodeId> = owners.filter(|node| !is_available(node)).collect();
+            let mut missing = BTreeSet::new();
+            for placement in &placements {
+                let location = (placement.keyspace, partition);
+                let owners = placement.targets_for_delayed_write(partition).into_iter();
+                missing.extend(owners.filter(|node| {
+                    !(self.counts(*node, location, AccessKind::Read) && self.writers.contains(node))
+                }));
+            }
             if !(readable && writable && missing.is_empty()) {
                 let degradation = PartitionDegradation { readable, writable, missing };
                 degraded.entry(degradation).or_default().push(partition.0.into());
@@ -531,7 +558,8 @@ impl AvailableNodes {
     fn tally<'a>(&self, quorum: PartitionQuorum<'a>, counts_fallbacks: bool) -> QuorumTally<'a> {
         let no_replicas = QuorumTally { needed: 1, counted: 0, region: None };
         let PartitionQuorum { placement, ring, partition, access } = quorum;
-        let is_available = |node: &NodeId| self.counts(*node, partition, access);
+        let is_available =
+            |node: &NodeId| self.counts(*node, (placement.keyspace, partition), access);
         let owners = ring.primaries(partition);
         let count_available = |is_counted: &dyn Fn(&NodeId) -> bool| {
             let counted = owners.iter().filter(|node| is_counted(node));
@@ -634,23 +662,6 @@ fn can_elect_leader(group: &GroupPlacement, counts: impl Fn(&NodeId) -> bool) ->
     let has_majority = |voters: &Vec<NodeId>| surplus_over_majority(voters, &counts).is_some();
     group.guaranteed_voters() == 1 && survivor.is_some_and(&counts)
         || group.possible_voter_sets().iter().all(has_majority)
-}
-
-/// Returns one placement for each combination of ring, R, W and default levels, with the keyspaces
-/// that share these settings and therefore have the same availability.
-pub(super) fn distinct_placements(
-    topology: &Topology,
-) -> impl Iterator<Item = (&Placement, Vec<KeyspaceId>)> {
-    let mut distinct = BTreeMap::new();
-    for (keyspace, placement) in topology.placements() {
-        let r = placement.replication.read_quorum;
-        let w = placement.replication.write_quorum;
-        let levels = [AccessKind::Read, AccessKind::Write]
-            .map(|access| placement.default_level(access).map(Level::name));
-        let settings = (Arc::as_ptr(&placement.ring), r, w, levels);
-        distinct.entry(settings).or_insert((placement, Vec::new())).1.push(keyspace);
-    }
-    distinct.into_values()
 }
 
 #[cfg(test)]

@@ -101,7 +101,8 @@ fn inspect_partitions(
         let current = current.primaries(partition);
         let next = next.map_or(current, |ring| ring.primaries(partition));
         let is_behind = |node: &NodeId| {
-            stale.contains(node) || !available.counts(*node, partition, AccessKind::Read)
+            stale.contains(node)
+                || !available.counts(*node, (placement.keyspace, partition), AccessKind::Read)
         };
         partitions.push(PartitionFacts {
             has_quorums: available.is_readable(placement, partition)

@@ -47,7 +47,9 @@ impl Survey {
         let is_unreachable = |id: &NodeId| members.get(id).is_some_and(|it| it.state == "down");
         available.coordinators.extend(reached.filter(is_unreachable));
         for (node, member) in members.iter().filter(|(_, member)| is_running_member(member)) {
-            available.apply_partial_loss(*node, member);
+            if let Some(loss) = member.report.as_ref().and_then(|it| it.partial_loss.as_ref()) {
+                available.apply_partial_loss(*node, loss);
+            }
         }
         Survey { view, members, groups, available, elapsed }
     }

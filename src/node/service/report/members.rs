@@ -6,7 +6,7 @@ use std::time::Duration;
 use coterie_core::cluster::membership::Member;
 use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::cluster::system::state::RingState;
-use coterie_core::types::{NodeId, PartitionId};
+use coterie_core::types::{KeyspacePartition, NodeId, PartitionId};
 use coterie_proto::v1::{self, ReplicationStatus, RingSummary};
 
 use crate::dispatcher::ClusterComponents;
@@ -75,24 +75,32 @@ pub(super) fn describe_members(
     set.iter().map(describe).collect()
 }
 
-/// Lists this node's incomplete partitions, if it has lost only part of its data.
+/// Lists this node's incomplete and withheld partitions, if it has lost only part of its data.
 pub(super) fn describe_partial_loss(attached: &ClusterComponents) -> Option<v1::PartialLoss> {
     let health = &attached.ownership.replica.health;
-    if !health.has_partial_loss() {
+    let withheld = health.withheld_partitions();
+    if !health.has_partial_loss() && (health.is_rebuilding() || withheld.is_empty()) {
         return None;
     }
-    let mut incomplete = BTreeMap::<u32, Vec<u32>>::new();
-    for ((keyspace, partition), _) in attached.topology.load().keyspace_partitions() {
-        if health.is_incomplete((keyspace, partition)) {
-            incomplete.entry(keyspace.0).or_default().push(partition.0.into());
+    let topology = attached.topology.load();
+    let list = |is_listed: &dyn Fn(KeyspacePartition) -> bool| {
+        let mut listed = BTreeMap::<u32, Vec<u32>>::new();
+        for ((keyspace, partition), _) in topology.keyspace_partitions() {
+            if is_listed((keyspace, partition)) {
+                listed.entry(keyspace.0).or_default().push(partition.0.into());
+            }
         }
-    }
-    let describe = |(keyspace_id, partition_numbers)| v1::IncompletePartitions {
-        keyspace_id,
-        partition_numbers,
+        Vec::from_iter(listed.into_iter().map(|(keyspace_id, partition_numbers)| {
+            v1::IncompletePartitions { keyspace_id, partition_numbers }
+        }))
     };
-    let keyspaces = incomplete.into_iter().map(describe).collect();
-    Some(v1::PartialLoss { keyspaces, suspect: health.has_suspect_rows() })
+    let loss = v1::PartialLoss {
+        keyspaces: list(&|location| health.is_incomplete(location) || withheld.contains(location)),
+        suspect: health.has_suspect_rows(),
+        withheld: list(&|location| withheld.contains(location)),
+    };
+    // The keyspaces of the withheld partitions may have been dropped since.
+    (health.has_partial_loss() || !loss.withheld.is_empty()).then_some(loss)
 }
 
 /// Returns the number of partitions that a leaving member still owns.

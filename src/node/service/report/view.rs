@@ -11,6 +11,7 @@ use crate::health::replicas::GroupHealth;
 use crate::health::view::LocalView;
 use crate::service::cluster::reachable_members;
 use crate::service::report::ReportService;
+use crate::service::report::members::describe_partial_loss;
 
 pub(super) fn local_view(service: &ReportService, attached: &ClusterComponents) -> LocalView {
     let local_id = attached.ownership.local_id;
@@ -53,7 +54,9 @@ pub(super) fn quorum_availability(
     for group in stuck {
         groups.entry(*group).or_default().is_stuck = true;
     }
-    count_quorums(&local_view(service, attached), &reachable_members(attached), groups)
+    let view = local_view(service, attached);
+    let loss = describe_partial_loss(attached);
+    count_quorums(&view, &reachable_members(attached), groups, loss.as_ref())
 }
 
 /// Returns the followers that are behind in the groups that this node leads.
