@@ -91,3 +91,19 @@ fn repair_rejects_unknown_partition_or_keyspace() {
         assert!(code != 0 && error.contains(expected), "{error}");
     }
 }
+
+/// Regression test: until the first rounds, the nodes were said to "lack writes of any age".
+#[test]
+fn new_keyspace_causes_no_warning_about_missing_writes() {
+    let cluster = Cluster::start_with(3, &["--partitions=4"]);
+    let node = &cluster.nodes[0];
+    let check_converged = || {
+        let overview = node.get("/v1/admin/overview").text();
+        if overview.contains("may lack writes") { Err(overview) } else { Ok(()) }
+    };
+    wait_until("the default keyspace has converged", WAIT_TIMEOUT, check_converged);
+    for name in ["a", "b", "c", "d", "e"] {
+        assert_eq!(run_coterie_cli(node, &["keyspace", "create", name]).0, 0);
+        assert_eq!(check_converged(), Ok(()));
+    }
+}

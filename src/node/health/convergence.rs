@@ -3,6 +3,9 @@
 //! Each node reports the *age* of its copy of a keyspace: it has every row that any other owner had
 //! stored that long ago. The *lag* of the keyspace is the greatest age among its owners. It may be
 //! too high, but never too low, so every missing or doubtful fact makes it unknown.
+//!
+//! A new keyspace has no ages until its first rounds. No write is older than the time for which the
+//! owners have known the keyspace, so that time is used instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,6 +30,8 @@ pub(super) struct KeyspaceOwners {
     pub(super) owners: BTreeSet<NodeId>,
     /// Whether former owners have rows that they have not handed over.
     awaits_handover: bool,
+    /// Whether `owners` omits the members whose reports were not requested.
+    pub(super) is_partial: bool,
 }
 
 /// What a member has reported, in a form for lookups.
@@ -56,6 +61,7 @@ pub(super) fn keyspace_owners(topology: &Topology) -> Vec<KeyspaceOwners> {
             name: keyspace.name.clone(),
             owners: owners.or_insert_with(|| owners_with_peers(placement)).clone(),
             awaits_handover: handovers.values().any(|it| it.contains_key(&keyspace.id)),
+            is_partial: false,
         });
     }
     keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
@@ -106,6 +112,10 @@ fn assess_keyspace(
 ) -> Convergence {
     let mut highest_ms = (!keyspace.awaits_handover).then_some(0);
     let mut behind = BTreeSet::new();
+    let known_ms = keyspace.owners.iter().try_fold(0, |longest, owner| {
+        Some(u64::max(longest, known_for_ms(reported.get(owner)?.member, keyspace.id)?))
+    });
+    let known_ms = known_ms.filter(|_| !keyspace.is_partial);
     for owner in &keyspace.owners {
         let Some(MemberAges { member, ages }) = reported.get(owner) else {
             highest_ms = None;
@@ -113,7 +123,8 @@ fn assess_keyspace(
             continue;
         };
         let age = ages.get(&keyspace.id.0);
-        let lag_ms = age.and_then(|age| age.age_ms).map(|ms| ms.saturating_add(elapsed_ms));
+        let lag_ms =
+            age.and_then(|age| age.age_ms).or(known_ms).map(|ms| ms.saturating_add(elapsed_ms));
         highest_ms = highest_ms.zip(lag_ms).map(|(highest, lag)| u64::max(highest, lag));
         if lag_ms.is_some_and(|ms| ms <= MAX_HEALTHY_LAG_MS) || has_disabled_anti_entropy(member) {
             continue;
@@ -128,6 +139,12 @@ fn assess_keyspace(
         lag_ms: highest_ms,
         behind: behind.into_iter().collect(),
     }
+}
+
+/// Returns an upper bound on the time for which a member has known `keyspace`, if that is new to it.
+fn known_for_ms(member: &Member, keyspace: KeyspaceId) -> Option<u64> {
+    let new = member.report.as_ref()?.sync.as_ref()?.new_keyspaces.iter();
+    new.filter(|it| it.first_keyspace_number <= keyspace.number()).map(|it| it.max_known_ms).min()
 }
 
 /// Returns whether the member runs no rounds. Its operator has chosen that, so it leads to a
@@ -180,7 +197,7 @@ pub(crate) fn millis_rounded_up(age: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use coterie_proto::v1::SyncReport;
+    use coterie_proto::v1::{NewKeyspaces, SyncReport};
 
     use super::*;
     use crate::health::testing::{
@@ -203,7 +220,7 @@ mod tests {
         for node in &mut overview.nodes {
             let keyspace_id = KeyspaceId::DEFAULT.0;
             let ages = vec![SyncAge { keyspace_id, age_ms: Some(1000), raw_peer_id: 3 }];
-            *sync_of(node) = SyncReport { move_epoch: MOVE_EPOCH.0, disabled: false, ages };
+            *sync_of(node) = SyncReport { move_epoch: MOVE_EPOCH.0, ages, ..Default::default() };
         }
         edit(&mut overview.nodes);
         let members: BTreeMap<NodeId, Member> =
@@ -213,6 +230,7 @@ mod tests {
             name: "default".to_owned(),
             owners: members.keys().copied().collect(),
             awaits_handover,
+            is_partial: false,
         };
         let elapsed = Duration::from_millis(100);
         overview.convergence = assess_convergence(vec![keyspace], MOVE_EPOCH, &members, elapsed);
@@ -244,6 +262,26 @@ mod tests {
             assert_eq!(overview.findings[0].kind, "not_converged");
         }
         assert_eq!(assess(true, |_| {}).convergence[0].lag_ms, None);
+    }
+
+    #[test]
+    fn lag_of_a_new_keyspace_is_the_longest_time_for_which_an_owner_has_known_it() {
+        fn make_new(nodes: &mut [Member]) {
+            for (node, max_known_ms) in nodes.iter_mut().zip([0, 700, 20]) {
+                let first_keyspace_number = KeyspaceId::DEFAULT.number();
+                let sync = sync_of(node);
+                sync.ages.clear();
+                sync.new_keyspaces = vec![NewKeyspaces { first_keyspace_number, max_known_ms }];
+            }
+        }
+        let overview = assess(false, make_new);
+        assert_eq!((overview.convergence[0].lag_ms, &*overview.health), (Some(800), "ok"));
+
+        let overview = assess(false, |nodes| {
+            make_new(nodes);
+            sync_of(&mut nodes[2]).new_keyspaces[0].first_keyspace_number += 1;
+        });
+        assert_eq!(overview.convergence[0].lag_ms, None, "one owner may have old rows");
     }
 
     #[test]

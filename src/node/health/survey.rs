@@ -92,6 +92,7 @@ impl Survey {
     pub(super) fn convergence(&self, is_included: impl Fn(NodeId) -> bool) -> Vec<Convergence> {
         let mut keyspaces = keyspace_owners(&self.view.topology);
         for keyspace in &mut keyspaces {
+            keyspace.is_partial = !keyspace.owners.iter().all(|owner| is_included(*owner));
             keyspace.owners.retain(|owner| is_included(*owner));
         }
         assess_convergence(keyspaces, move_epoch(&self.view.topology), &self.members, self.elapsed)

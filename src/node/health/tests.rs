@@ -270,7 +270,7 @@ fn facts_after(topology: Topology, fault: Fault) -> Facts {
         raw_peer_id: 1,
     });
     let move_epoch = convergence::move_epoch(&topology).0;
-    let sync = SyncReport { move_epoch, disabled: false, ages: ages.collect() };
+    let sync = SyncReport { move_epoch, ages: ages.collect(), ..SyncReport::default() };
     let mut nodes = healthy_cluster_overview(ids.len()).nodes;
     for (node, id) in nodes.iter_mut().zip(&ids) {
         node.node_id = id.to_string();

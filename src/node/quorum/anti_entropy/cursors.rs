@@ -3,13 +3,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use coterie_core::message::ReplicaRejection;
 use coterie_core::quorum::anti_entropy::PartitionBitmap;
 use coterie_core::quorum::anti_entropy::cursor::{KeyspaceCursors, RoundStart, RowHistory};
 use coterie_core::quorum::feed::log::log_location;
 use coterie_core::ring::partition_ids;
-use coterie_core::types::{Incarnation, KeyspaceId, NodeId, ReplicaPair, Timestamp, Version};
+use coterie_core::types::{
+    Incarnation, KeyspaceId, Moment, NodeId, ReplicaPair, Timestamp, Version,
+};
 use coterie_storage::wal::WalRecord;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, oneshot};
@@ -18,6 +21,9 @@ use crate::context::env::run_blocking;
 use crate::replica::committer::ReplyTo;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::topology::{Placement, Topology};
+
+/// For how long a keyspace counts as new. After that, its age would no longer be a healthy lag.
+const NEW_KEYSPACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The cursors of all quorum keyspaces.
 pub(super) struct Cursors {
@@ -33,6 +39,9 @@ pub(super) struct CursorState {
     pub(super) keyspaces: BTreeMap<KeyspaceId, KeyspaceCursors>,
     /// The topology from which the shared partitions were derived.
     pub(super) topology: Option<Arc<Topology>>,
+    /// For recent values of the next keyspace number, the last time at which it had that value, on
+    /// the monotonic clock and in Unix milliseconds.
+    pub(super) next_keyspaces: BTreeMap<u32, (Moment, u64)>,
     /// The peers whose shared partitions have changed.
     changed_peers: BTreeSet<NodeId>,
     /// The store's count of corrupt rows when its loss digests were last applied.
@@ -89,7 +98,7 @@ impl Cursors {
         loaded: &mut BTreeMap<KeyspaceId, KeyspaceCursors>,
     ) -> Result<Arc<Topology>, Vec<KeyspaceId>> {
         let state = &mut *self.state.lock();
-        let topology = self.ownership.topology.load();
+        let topology = self.load_topology(state);
         if state.topology.as_ref().is_some_and(|last| Arc::ptr_eq(&last.state, &topology.state)) {
             return Ok(topology);
         }
@@ -111,6 +120,19 @@ impl Cursors {
         });
         state.topology = Some(Arc::clone(&topology));
         Ok(topology)
+    }
+
+    /// Returns the current topology, and records which keyspaces it does not have yet.
+    pub(super) fn load_topology(&self, state: &mut CursorState) -> Arc<Topology> {
+        let env = &self.ownership.env;
+        let now = (env.now(), env.wall_ms());
+        let topology = self.ownership.topology.load();
+        state.next_keyspaces.retain(|_, (at, _)| now.0.since(*at) < NEW_KEYSPACE_PERIOD);
+        // A node that is joining has yet to learn the old keyspaces.
+        if topology.is_registered {
+            state.next_keyspaces.insert(topology.state.next_keyspace_number().number(), now);
+        }
+        topology
     }
 
     async fn load(&self, keyspaces: Vec<KeyspaceId>) -> Vec<(KeyspaceId, KeyspaceCursors)> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coterie_core::quorum::anti_entropy::cursor::RoundStart;
 use coterie_core::ring::partition_ids;
-use coterie_core::types::{Epoch, KeyspaceId, NodeId};
+use coterie_core::types::{Epoch, KeyspaceId, Moment, NodeId};
 use coterie_proto::v1::Activity;
 
 use crate::quorum::anti_entropy::AntiEntropy;
@@ -24,13 +24,7 @@ pub(crate) struct SyncAges {
 impl AntiEntropy {
     /// Returns how long ago this node was last known to have the rows of each peer.
     pub(crate) fn sync_ages(&self) -> SyncAges {
-        let env = &self.ownership.env;
-        let now = env.now();
-        let wall_ms = env.wall_ms();
-        // The monotonic clock stops while the machine is suspended.
-        let age_of = |round: RoundStart| {
-            now.since(round.at).max(Duration::from_millis(wall_ms.saturating_sub(round.wall_ms)))
-        };
+        let age_of = |round: RoundStart| self.time_since(round.at, round.wall_ms);
         let has_all_data = self.ownership.replica.has_all_data();
         let connected_at = BTreeMap::from_iter(
             self.peers.lock().iter().map(|(peer, signals)| (*peer, *signals.connected_at.lock())),
@@ -55,6 +49,21 @@ impl AntiEntropy {
             ages.insert(pair, None);
         }
         SyncAges { epoch: topology.epoch, ages }
+    }
+
+    /// Returns keyspace numbers, each with a time since which this node has learned of that keyspace
+    /// and all later ones, if it has. It has stored none of their rows before then.
+    pub(crate) fn new_keyspaces(&self) -> Vec<(u32, Duration)> {
+        let mut state = self.cursors.lock();
+        self.cursors.load_topology(&mut state);
+        let numbers = state.next_keyspaces.iter();
+        numbers.map(|(number, (at, wall_ms))| (*number, self.time_since(*at, *wall_ms))).collect()
+    }
+
+    /// Uses both clocks, because the monotonic one stops while the machine is suspended.
+    fn time_since(&self, at: Moment, wall_ms: u64) -> Duration {
+        let env = &self.ownership.env;
+        env.now().since(at).max(Duration::from_millis(env.wall_ms().saturating_sub(wall_ms)))
     }
 
     pub(crate) fn activity_status(&self) -> Activity {

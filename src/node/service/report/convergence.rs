@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use coterie_core::types::KeyspaceId;
-use coterie_proto::v1::{SyncAge, SyncReport};
+use coterie_proto::v1::{NewKeyspaces, SyncAge, SyncReport};
 
 use crate::dispatcher::ClusterComponents;
 use crate::health::convergence::{millis_rounded_up, move_epoch};
@@ -25,7 +25,11 @@ pub(super) fn sync_report(attached: &ClusterComponents) -> SyncReport {
             }
         }
     }
+    let new_keyspaces = attached.anti_entropy.new_keyspaces().into_iter().map(|(number, known)| {
+        NewKeyspaces { first_keyspace_number: number, max_known_ms: millis_rounded_up(known) }
+    });
     SyncReport {
+        new_keyspaces: new_keyspaces.collect(),
         move_epoch: move_epoch.0,
         disabled: attached.ownership.replica.live.anti_entropy_interval.get().is_zero(),
         ages: oldest.into_values().collect(),
