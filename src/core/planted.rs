@@ -207,6 +207,8 @@ pub enum PlantedBug {
     WriterReusedAfterReap,
     /// Bug: the TTL of a record also applies to the entries of its expired predecessor.
     ExpiredKeyJoinsSuccessor,
+    /// Bug: expired records return if they overlap the records that another replica has created.
+    ExpiredWindowsAddUp,
     /// Bug: an update that is concurrent with a delete carries the key's TTL to its successor.
     DeletedTtlAppliesToSuccessor,
     /// Bug: an update removes expired content, although another replica may have extended it.

@@ -82,6 +82,29 @@ fn ttls_and_data_survive_a_partition() {
 }
 
 #[test]
+fn expired_window_of_a_counter_does_not_return_after_a_partition() {
+    let mut cluster = start(2, 1);
+    let [eu, us] = &mut cluster.nodes[..] else { unreachable!("two nodes") };
+    us.kill();
+    run(eu, "increment hits 100 --ttl 15s");
+    eu.kill();
+
+    // This window overlaps both windows of the other node.
+    us.start();
+    wait_until_missing(us, "none");
+    run(us, "increment hits 10 --ttl 1h");
+    us.kill();
+
+    eu.start();
+    wait_until_missing(eu, "hits");
+    run(eu, "increment hits 1 --ttl 1h");
+    us.start();
+    wait_until_missing(us, "none?level=all");
+    let output = run(us, "increment hits 1 --ttl 1h --level all");
+    assert!(output.contains("new value 12:"), "{output}");
+}
+
+#[test]
 fn owner_that_missed_writes_checks_the_current_type() {
     let mut cluster = start(3, 2);
     let [current, _, stale] = &mut cluster.nodes[..] else { unreachable!("three nodes") };

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::plant;
 use crate::types::{Expiry, MergeStrategy};
-use crate::version::dvv::lifetime::last_lifetime;
+use crate::version::dvv::lifetime::lifetimes;
 use crate::version::dvv::{CrdtRow, Entry, NEVER, Payload};
 use crate::version::fields::{FieldValue, Fields, encode_fields};
 
@@ -44,7 +44,7 @@ impl CrdtContent {
         if merge != MergeStrategy::Siblings {
             return CrdtContent::from_selected_fields(row, &BTreeSet::new(), now_ms);
         }
-        let (mut entries, expires_at) = live_entries(row, now_ms).unwrap_or_default();
+        let (mut entries, expires_at) = live_entries(row, merge, now_ms).unwrap_or_default();
         entries.sort_by_key(|entry| (entry.dot, entry.generation));
         let siblings: Vec<Bytes> = entries.into_iter().filter_map(value_of).cloned().collect();
         let value = siblings.last().cloned();
@@ -58,7 +58,7 @@ impl CrdtContent {
         selected: &BTreeSet<Bytes>,
         now_ms: u64,
     ) -> CrdtContent {
-        let Some((entries, expires_at)) = live_entries(row, now_ms) else {
+        let Some((entries, expires_at)) = live_entries(row, MergeStrategy::Record, now_ms) else {
             return CrdtContent::default();
         };
         let bare_count = entries.partition_point(|entry| entry.field.is_empty());
@@ -81,7 +81,7 @@ impl CrdtContent {
 
 /// Returns the fields of a record that are visible at `now_ms`: the bare one, or else all others.
 pub(super) fn visible_fields(row: &CrdtRow, now_ms: u64) -> Fields {
-    let (entries, _) = live_entries(row, now_ms).unwrap_or_default();
+    let (entries, _) = live_entries(row, MergeStrategy::Record, now_ms).unwrap_or_default();
     let mut fields: Fields = entries
         .chunk_by(|one, other| one.field == other.field)
         .filter_map(|field| Some((field[0].field.clone(), field_value(field)?)))
@@ -93,8 +93,13 @@ pub(super) fn visible_fields(row: &CrdtRow, now_ms: u64) -> Fields {
 }
 
 /// Returns the entries of the key in order and its expiry, unless it is missing or has expired.
-fn live_entries(row: &CrdtRow, now_ms: u64) -> Option<(Vec<&Entry>, Option<Expiry>)> {
-    let lifetime = last_lifetime(row).filter(|lifetime| now_ms < lifetime.expiry().0)?;
+fn live_entries(
+    row: &CrdtRow,
+    merge: MergeStrategy,
+    now_ms: u64,
+) -> Option<(Vec<&Entry>, Option<Expiry>)> {
+    let lifetime =
+        lifetimes(row, merge).pop().filter(|last| last.has_content && now_ms < last.expiry().0)?;
     let entries = row.entries.iter().filter(|it| !it.is_content() || lifetime.contains(it));
     Some((entries.collect(), Some(lifetime.expiry()).filter(|expiry| *expiry != NEVER)))
 }

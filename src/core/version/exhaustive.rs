@@ -262,6 +262,7 @@ impl History {
             ("removed items stay removed", known.iter().all(|it| it.removed & read.items == 0)),
             ("keeps its TTL", keeps_its_ttl(&known, read)),
             ("expired items stay expired", has_no_expired_items(&known, read)),
+            ("only an extension undoes an expiry", self.respects_seen_expiries(&known, read)),
             ("items last as promised", self.items_last_as_promised(&known, read)),
             ("a restore leaves a successor alone", self.ignores_restores(&self.latest)),
         ];
@@ -295,6 +296,18 @@ impl History {
     fn is_stable(&self, row: &CrdtRow, read: Read) -> bool {
         read.items == 0
             || (self.read(row, read.expiry - 1) == read && self.read(row, read.expiry).items == 0)
+    }
+
+    /// Once a request has found a record missing, the earlier items return only if a request that it
+    /// had not received has found the record. A concurrent creation is not enough.
+    fn respects_seen_expiries(&self, known: &[&Request], read: Read) -> bool {
+        let may_be_extended = |request: &Request| {
+            known.iter().any(|other| !request.follows(other) && other.before.items != 0)
+        };
+        self.kind == Kind::Siblings
+            || known
+                .iter()
+                .all(|it| it.before.items != 0 || it.seen & read.items == 0 || may_be_extended(it))
     }
 
     /// An item lasts until the expiry in the reply to its write or to an extension, unless it is
@@ -457,6 +470,7 @@ fn siblings_behave_as_users_expect() {
 fn planted_bugs_are_detected() {
     for bug in [
         PlantedBug::ExpiredKeyJoinsSuccessor,
+        PlantedBug::ExpiredWindowsAddUp,
         PlantedBug::DeletedTtlAppliesToSuccessor,
         PlantedBug::ExpiredContentRemovedAtOnce,
         PlantedBug::TtlNotInherited,

@@ -603,6 +603,66 @@ fn new_ttl_does_not_revive_expired_predecessor() {
     });
 }
 
+/// Applies `update` at `ms`, in a keyspace whose default TTL is 40 ms.
+fn apply_in_window(row: &CrdtRow, incarnation: u64, ms: u64, update: RowUpdate) -> CrdtRow {
+    let update = RowUpdate { default_expiry: Some(Expiry(ms + 40)), ..update };
+    apply(row, owner_at(incarnation, ms), update)
+}
+
+/// Returns the merged row of two cut-off owners that have applied `update(turn)` in ten turns, 23 ms
+/// apart. Their last windows are 185..225 and 208..248.
+fn alternating_windows(update: impl Fn(usize) -> RowUpdate) -> CrdtRow {
+    let mut rows = [CrdtRow::default(), CrdtRow::default()];
+    for turn in 0..10 {
+        let row = &mut rows[turn % 2];
+        *row = apply_in_window(row, [A, B][turn % 2], 1 + 23 * turn as u64, update(turn));
+    }
+    rows[0].merged_with(&rows[1])
+}
+
+#[test]
+fn expired_windows_of_cut_off_owners_do_not_add_up() {
+    const NAMES: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
+    assert_detects(PlantedBug::ExpiredWindowsAddUp, "30", "110", || {
+        let row = alternating_windows(|_| increment("", 10));
+        show(&apply_in_window(&row, A, 231, increment("", 10)), 231)
+    });
+    assert_eq!(show(&alternating_windows(|turn| add("", &[NAMES[turn]])), 231), r#"["i","j"]"#);
+    let fields = alternating_windows(|turn| set(NAMES[turn], "v"));
+    assert_eq!([show(&fields, 247), show(&fields, 248)], ["i=v j=v", ""]);
+    assert_eq!(record_of(&fields).expires_at, Some(Expiry(248)));
+    assert_eq!(show(&rewritten(OTHER, RECORD, &fields), 231), "i=v j=v");
+    let row = apply_in_window(&fields, A, 231, remove("j"));
+    assert_eq!(show(&apply(&row, owner_at(B, 232), expire(900)), 899), "i=v");
+    assert_eq!(show(&apply_in_window(&row, B, 232, remove("i")), 232), "");
+}
+
+#[test]
+fn expired_windows_do_not_carry_an_older_key_into_the_present() {
+    let idle = apply_in_window(&CrdtRow::default(), C, 2, increment("", 1000));
+    let row = alternating_windows(|_| increment("", 10)).merged_with(&idle);
+    assert_eq!(show(&row, 231), "20");
+    assert_eq!(show(&apply_in_window(&row, C, 231, increment("", 1)), 231), "21");
+}
+
+#[test]
+fn window_that_was_split_off_returns_with_a_late_extension() {
+    let first = create(owner_at(A, 1), until(10, increment("", 100)));
+    let extended = apply(&first, owner_at(C, 2), expire(90));
+    let row = apply(&first, owner_at(A, 20), until(50, increment("", 10)));
+    let row = row.merged_with(&create(owner_at(B, 5), until(30, increment("", 1))));
+    let row = apply(&row, owner_at(B, 21), increment("", 1));
+    assert_eq!([show(&row, 21), show(&row.merged_with(&extended), 89)], ["12", "112"]);
+}
+
+#[test]
+fn sibling_extends_the_others_although_a_stale_owner_finds_them_expired() {
+    let first = create(siblings_owner_at(A, 1), until(10, put("a")));
+    let extended = apply(&first, siblings_owner_at(B, 2), until(90, put("b")));
+    let stale = apply(&first, siblings_owner_at(A, 20), until(50, put("c")));
+    assert_eq!(siblings_at(&stale.merged_with(&extended), 89), ["a", "b", "c"]);
+}
+
 #[test]
 fn key_that_was_created_twice_stays_expired_unless_it_was_extended() {
     let user = create(owner_at(A, 1), until(10, set("user", "alice")));

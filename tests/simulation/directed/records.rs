@@ -416,3 +416,18 @@ fn default_ttl_counts_from_the_creation_of_a_record() {
         assert!(fixture.finish_with("1").await);
     });
 }
+
+#[test]
+fn expired_windows_of_a_counter_do_not_add_up_after_a_partition() {
+    assert_detects_planted_bug(PlantedBug::ExpiredWindowsAddUp, async || {
+        let fixture = start_with_default_ttl(MergeStrategy::Record).await;
+        fixture.cut_off_remote_node();
+        for machine in [0, REMOTE].repeat(5) {
+            fixture.sleep(3).await;
+            fixture.update_one(machine, increment(10)).await;
+        }
+        // This keeps the last window alive, however long the partition takes to heal.
+        fixture.update_one(REMOTE, Operation::Expire(Ttl::Never)).await;
+        fixture.finish_with("20").await
+    });
+}

@@ -7,13 +7,18 @@
 //! Earlier lifetimes have expired. They stay in the row for a while, because another replica may
 //! have extended one in time. It then joins the later ones.
 //!
+//! In a record, overlap alone does not undo an expiry that an update has seen. Otherwise, the keys
+//! that two cut-off replicas create in turn would form one chain. Such generations are split off from
+//! their lifetime, which keeps its expiry. The stored expiry of a row is thus the same for all merge
+//! strategies and versions.
+//!
 //! None of this depends on the current time, so a row reads the same until it expires as a whole.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{CrdtRow, Entry, Generation, NEVER, Payload, TtlEntry};
 use crate::plant;
-use crate::types::Expiry;
+use crate::types::{Expiry, MergeStrategy};
 
 /// The generations that expire together.
 #[derive(Clone, Debug, Default)]
@@ -33,6 +38,17 @@ pub(in crate::version) struct RankedTtl {
     pub(in crate::version) entry: TtlEntry,
 }
 
+/// What the entries of a row record about one generation.
+#[derive(Clone, Copy, Debug, Default)]
+struct GenerationState {
+    ttl: RankedTtl,
+    has_content: bool,
+    /// The expiry that an update has seen pass, unless the generation was deleted or extended.
+    ended_at: Option<Expiry>,
+}
+
+type Generations = BTreeMap<Generation, GenerationState>;
+
 impl Lifetime {
     pub(in crate::version) fn expiry(&self) -> Expiry {
         self.ttl.entry.expiry().unwrap_or(NEVER)
@@ -46,11 +62,71 @@ impl Lifetime {
         plant!(ExpiredKeyJoinsSuccessor, return true);
         generation.created_ms < self.expiry().0
     }
+
+    fn push(&mut self, generation: Generation, state: GenerationState) {
+        self.generations.push(generation);
+        self.ttl = state.ttl.max(self.ttl);
+        self.has_content |= state.has_content;
+    }
+
+    /// Splits off the generations that have ended before this lifetime, and those that only they
+    /// connect to the rest. Returns the parts in the order of their expiries.
+    ///
+    /// The generation with the greatest TTL overlaps all later ones and is never split off, so the
+    /// last part has the expiry of the whole.
+    fn split_off_ended(self, generations: &Generations) -> Vec<Lifetime> {
+        plant!(ExpiredWindowsAddUp, return vec![self]);
+        let mut ended: BTreeMap<Expiry, Lifetime> = BTreeMap::new();
+        let mut others = Generations::new();
+        for &generation in &self.generations {
+            let state = generations[&generation];
+            if let Some(at) = state.ended_at.filter(|at| *at < self.expiry()) {
+                let ttl = RankedTtl { entry: TtlEntry::Expired(at), ..state.ttl };
+                ended.entry(at).or_default().push(generation, GenerationState { ttl, ..state });
+            } else {
+                others.insert(generation, state);
+            }
+        }
+        let mut parts = group_by_overlap(&others);
+        // Listings and reaping rely on the key being readable until the row's expiry.
+        let Some(last) = parts.pop().filter(|last| last.has_content) else { return vec![self] };
+        parts.extend(ended.into_values());
+        parts.sort_by_key(Lifetime::expiry);
+        parts.push(last);
+        parts
+    }
 }
 
 /// Returns the lifetimes of a row, oldest first.
-pub(in crate::version) fn lifetimes(row: &CrdtRow) -> Vec<Lifetime> {
-    let mut generations: BTreeMap<Generation, Lifetime> = BTreeMap::new();
+pub(in crate::version) fn lifetimes(row: &CrdtRow, merge: MergeStrategy) -> Vec<Lifetime> {
+    let generations = generations_of(row);
+    let lifetimes = group_by_overlap(&generations);
+    // A put of a sibling extends the others without recording that in their generations.
+    if merge == MergeStrategy::Siblings || generations.len() == lifetimes.len() {
+        return lifetimes;
+    }
+    lifetimes.into_iter().flat_map(|lifetime| lifetime.split_off_ended(&generations)).collect()
+}
+
+/// Returns the last lifetime with all generations that overlap it, or `None` if the key was deleted.
+/// It may have expired. In a record, it can include content that has ended.
+pub(in crate::version) fn last_lifetime(row: &CrdtRow) -> Option<Lifetime> {
+    group_by_overlap(&generations_of(row)).pop().filter(|lifetime| lifetime.has_content)
+}
+
+fn group_by_overlap(generations: &Generations) -> Vec<Lifetime> {
+    let mut lifetimes: Vec<Lifetime> = Vec::new();
+    for (&generation, &state) in generations {
+        let mut joined = lifetimes.pop_if(|last| last.is_joined_by(generation)).unwrap_or_default();
+        joined.push(generation, state);
+        lifetimes.push(joined);
+    }
+    lifetimes
+}
+
+/// Returns the generations of a row, without those of removed keys.
+fn generations_of(row: &CrdtRow) -> Generations {
+    let mut generations = Generations::new();
     let mut ttl_entries = Vec::new();
     for entry in &row.entries {
         let own = generations.entry(entry.generation).or_default();
@@ -59,6 +135,11 @@ pub(in crate::version) fn lifetimes(row: &CrdtRow) -> Vec<Lifetime> {
             own.ttl.is_intact |= ttl == TtlEntry::Created;
             plant!(DeletedTtlAppliesToSuccessor, own.ttl.is_intact = true);
             own.ttl.entry = ttl.max(own.ttl.entry);
+            // Entries arrive in ascending order, so `Created` and `Expired` precede any extension.
+            own.ended_at = match ttl {
+                TtlEntry::Expired(at) if own.ttl.is_intact => Some(at),
+                _ => own.ended_at.filter(|at| ttl.expiry() <= Some(*at)),
+            };
             ttl_entries.push(entry);
         }
     }
@@ -75,31 +156,21 @@ pub(in crate::version) fn lifetimes(row: &CrdtRow) -> Vec<Lifetime> {
     // A generation that was emptied only after its expiry still expires concurrent creations, unless
     // it turns out to have been deleted or extended.
     let has_expired = |generation: Generation| {
-        let own = &generations[&generation];
+        let own = generations[&generation].ttl;
         let mut entries = ttl_entries.iter().filter(|it| it.generation == generation);
-        own.ttl.is_intact
+        own.is_intact
             && entries.any(|it| match it.payload {
-                Payload::Ttl(TtlEntry::Expired(at)) => own.expiry() <= at,
+                Payload::Ttl(TtlEntry::Expired(at)) => own.entry.expiry().unwrap_or(NEVER) <= at,
                 _ => false,
             })
     };
-    let mut lifetimes: Vec<Lifetime> = Vec::new();
-    for (&generation, own) in &generations {
-        if !own.has_content && !is_part_of_a_key(generation) && !has_expired(generation) {
-            continue;
-        }
-        let mut joined = lifetimes.pop_if(|last| last.is_joined_by(generation)).unwrap_or_default();
-        joined.generations.push(generation);
-        joined.ttl = own.ttl.max(joined.ttl);
-        joined.has_content |= own.has_content;
-        lifetimes.push(joined);
+    let empty = generations.iter().filter(|(_, own)| !own.has_content).map(|(it, _)| *it);
+    let removed: Vec<Generation> =
+        empty.filter(|it| !is_part_of_a_key(*it) && !has_expired(*it)).collect();
+    for generation in removed {
+        generations.remove(&generation);
     }
-    lifetimes
-}
-
-/// Returns the lifetime of the key, which may have expired, or `None` if the key was deleted.
-pub(in crate::version) fn last_lifetime(row: &CrdtRow) -> Option<Lifetime> {
-    lifetimes(row).pop().filter(|lifetime| lifetime.has_content)
+    generations
 }
 
 /// Returns whether `row` is one of the rows whose merges have all expired by `expiry`.

@@ -62,7 +62,7 @@ impl<'a> RowEditor<'a> {
         let dot = Dot { timestamp, writer };
         row.clock.add(dot);
         row.height = 0;
-        let mut expired = lifetimes(row);
+        let mut expired = lifetimes(row, owner.merge);
         let live = expired.pop_if(|last| owner.now_ms < last.expiry().0);
         let mut editor = RowEditor {
             row,
