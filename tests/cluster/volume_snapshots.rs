@@ -204,7 +204,11 @@ fn old_records_are_deleted_while_a_restored_node_refills() {
     let slow_refill = ["--rolled-back=old", "--transfer-bytes-per-second=16KiB"];
     cluster.nodes[2].spec.arguments.extend(slow_refill.map(str::to_owned));
     cluster.nodes[2].start();
-    wait_until_not_serving(&cluster.nodes[2], &["refilling"]);
+    wait_until("the node refills", WAIT_TIMEOUT, || {
+        let reply = cluster.nodes[2].try_http_request("GET", "/readyz", &[], b"");
+        let reason = reply.map_err(|error| error.to_string())?.text();
+        if reason.contains("refilling") { Ok(()) } else { Err(reason) }
+    });
     let mut coordinators = cluster.nodes.iter().cycle();
     for path in &paths {
         wait_until("the delete is acknowledged", WAIT_TIMEOUT, || {
