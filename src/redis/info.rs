@@ -1,5 +1,5 @@
 //! The `INFO` command. It describes this node, except for the numbers of keys, and the storage
-//! quota of the selected database.
+//! quota of the selected database. A figure that the node does not know is never reported as zero.
 
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
@@ -10,10 +10,11 @@ use coterie_core::ring::partition_ids;
 use coterie_node::telemetry::process::{cpu_seconds, peak_resident_bytes, resident_bytes};
 use coterie_redis_engine::arguments::to_upper;
 use coterie_redis_engine::command::Argument;
-use coterie_redis_engine::reply::RespValue;
+use coterie_redis_engine::reply::{RespResult, RespValue};
 use futures_util::future::join_all;
 
 use crate::database::{Database, DatabaseClient, DatabaseName};
+use crate::errors::{PERMISSION_DENIED, error_cause, error_reply};
 use crate::server_info::{eviction_policy, quota_usage};
 use crate::state::ServerState;
 use crate::statistics::{CommandTotals, Rate};
@@ -22,7 +23,7 @@ use crate::{scan, shard};
 /// The Redis version whose commands and replies are emulated.
 pub(crate) const REDIS_VERSION: &str = "7.2.0";
 
-/// How long `INFO` waits for the size of a database before it omits the database.
+/// How long `INFO` waits for the size of a database before it reports it as unknown.
 const KEY_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
 const SECTIONS: [&str; 10] = [
@@ -108,21 +109,23 @@ fn section_fields(
             ]
         }
         "Memory" => {
-            let resident = resident_bytes().unwrap_or(0);
+            let resident = resident_bytes();
             // Monitoring tools compare this with `maxmemory`.
-            let bytes = usage.map_or(resident, |usage| usage.used_bytes);
-            let peak_bytes = peak_resident_bytes().unwrap_or(0).max(bytes);
+            let used = usage.map_or(resident, |it| it.is_measured.then_some(it.used_bytes));
+            let peak = peak_resident_bytes().max(used);
+            let in_bytes = |bytes: u64| bytes.to_string();
             let in_mebibytes = |bytes: u64| format!("{:.2}M", bytes as f64 / f64::from(1 << 20));
-            vec![
-                ("used_memory", bytes.to_string()),
-                ("used_memory_human", in_mebibytes(bytes)),
-                ("used_memory_peak", peak_bytes.to_string()),
-                ("used_memory_peak_human", in_mebibytes(peak_bytes)),
-                ("used_memory_rss", resident.to_string()),
-                ("number_of_cached_scripts", server.scripts.len().to_string()),
-                ("maxmemory", usage.map_or(0, |usage| usage.quota.max_bytes).to_string()),
-                ("maxmemory_policy", eviction_policy(usage).to_owned()),
-            ]
+            let fields = [
+                ("used_memory", used.map(in_bytes)),
+                ("used_memory_human", used.map(in_mebibytes)),
+                ("used_memory_peak", peak.map(in_bytes)),
+                ("used_memory_peak_human", peak.map(in_mebibytes)),
+                ("used_memory_rss", resident.map(in_bytes)),
+                ("number_of_cached_scripts", Some(server.scripts.len().to_string())),
+                ("maxmemory", Some(in_bytes(usage.map_or(0, |usage| usage.quota.max_bytes)))),
+                ("maxmemory_policy", Some(eviction_policy(usage).to_owned())),
+            ];
+            fields.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
         }
         "Persistence" => vec![
             ("loading", u8::from(!node.cluster.readiness().ready).to_string()),
@@ -154,7 +157,7 @@ fn section_fields(
         }
         "Replication" => vec![("role", "master".to_owned()), ("connected_slaves", "0".to_owned())],
         "CPU" => {
-            let seconds = cpu_seconds().unwrap_or_default();
+            let Some(seconds) = cpu_seconds() else { return Vec::new() };
             vec![
                 ("used_cpu_sys", format!("{:.6}", seconds.system)),
                 ("used_cpu_user", format!("{:.6}", seconds.user)),
@@ -173,14 +176,47 @@ fn describe_command(name: &str, CommandTotals { calls, time }: CommandTotals) ->
     format!("cmdstat_{name}:calls={calls},usec={total_us},usec_per_call={mean_us:.2}\r\n")
 }
 
-/// Returns the line of a database in the keyspace section, if it is a strong keyspace that has keys
-/// and that the caller may read. The average TTL is not known, but parsers require the field.
+/// The size of a database that the caller may read.
+enum DatabaseSize {
+    Counted {
+        keys: i64,
+        expires: i64,
+    },
+    /// Counting the keys of a quorum keyspace would read all of them.
+    NotCounted,
+}
+
+/// Returns the line of a database in the keyspace section. As in Redis, an empty database has none.
+/// Neither does one that the caller may not read.
 async fn describe_database(client: DatabaseClient<'_>, name: &DatabaseName) -> Option<String> {
+    let number = name.number?;
+    // The average TTL is not known, but parsers require the field.
+    Some(match measure_database(client, name).await {
+        Ok(DatabaseSize::Counted { keys: 0, .. }) => return None,
+        Ok(DatabaseSize::Counted { keys, expires }) => {
+            format!("db{number}:keys={keys},expires={expires},avg_ttl=0\r\n")
+        }
+        Ok(DatabaseSize::NotCounted) => format!("uncounted_db{number}:use DBSIZE\r\n"),
+        Err(error) if error_cause(&error).code == PERMISSION_DENIED => return None,
+        Err(_) => format!("db{number}:keys=unknown,expires=unknown,avg_ttl=0\r\n"),
+    })
+}
+
+async fn measure_database(
+    client: DatabaseClient<'_>,
+    name: &DatabaseName,
+) -> RespResult<DatabaseSize> {
+    let empty = DatabaseSize::Counted { keys: 0, expires: 0 };
     // Consult the local state first, because opening an unknown keyspace queries the system group.
-    let state = client.node.cluster.system_state()?;
-    state.keyspace_named(&name.keyspace).filter(|keyspace| keyspace.mode == Mode::Strong)?;
-    let mut database = Database::open(client, name).await.ok()??;
-    database.authorize_all_keys(false).ok()?;
+    let state = client.node.cluster.system_state();
+    if state.is_some_and(|state| state.keyspace_named(&name.keyspace).is_none()) {
+        return Ok(empty);
+    }
+    let Some(mut database) = Database::open(client, name).await? else { return Ok(empty) };
+    database.authorize_all_keys(false).map_err(error_reply)?;
+    if database.layout.mode != Mode::Strong {
+        return Ok(DatabaseSize::NotCounted);
+    }
     database.options.timeout = Some(KEY_COUNT_TIMEOUT);
     let mut calls = Vec::new();
     for shard in partition_ids(database.layout.shard_count()) {
@@ -189,12 +225,12 @@ async fn describe_database(client: DatabaseClient<'_>, name: &DatabaseName) -> O
     let mut keys = 0;
     let mut expires = 0;
     for reply in join_all(calls).await {
-        let RespValue::Array(counts) = reply else { return None };
+        let RespValue::Array(counts) = &reply else { return Err(reply) };
         let [RespValue::Integer(total), RespValue::Integer(expiring)] = counts[..] else {
-            return None;
+            return Err(reply);
         };
         keys += total;
         expires += expiring;
     }
-    (keys > 0).then_some(format!("db{}:keys={keys},expires={expires},avg_ttl=0\r\n", name.number?))
+    Ok(DatabaseSize::Counted { keys, expires })
 }

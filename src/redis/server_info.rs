@@ -211,6 +211,7 @@ fn cluster_nodes_lines(range: &SlotRange, local_id: NodeId) -> String {
 pub(crate) fn cluster_command_reply(
     node: &Node,
     client: &Client,
+    keyspace: &str,
     arguments: &[Argument],
 ) -> RespValue {
     let local_id = node.local.identity.node_id();
@@ -229,15 +230,32 @@ pub(crate) fn cluster_command_reply(
             let lines = ranges.iter().map(|range| cluster_nodes_lines(range, local_id));
             RespValue::bulk(lines.collect::<String>())
         }
-        ("INFO", []) => RespValue::bulk(format!(
-            "cluster_enabled:1\r\ncluster_state:{}\r\ncluster_slots_assigned:{SLOTS}\r\n\
-             cluster_slots_ok:{SLOTS}\r\ncluster_known_nodes:{nodes}\r\ncluster_size:{count}\r\n",
-            if ranges.is_empty() { "fail" } else { "ok" },
-            nodes = ranges.iter().map(|range| range.nodes.len()).sum::<usize>(),
-            count = ranges.len(),
-        )),
+        ("INFO", []) => {
+            // The slots say nothing about where keys are stored, so they all fail together.
+            let is_ok = !ranges.is_empty() && is_available(node, keyspace);
+            let (state, slots_ok) = if is_ok { ("ok", SLOTS) } else { ("fail", 0) };
+            RespValue::bulk(format!(
+                "cluster_enabled:1\r\ncluster_state:{state}\r\ncluster_slots_assigned:{SLOTS}\r\n\
+                 cluster_slots_ok:{slots_ok}\r\ncluster_slots_fail:{slots_failed}\r\n\
+                 cluster_known_nodes:{nodes}\r\ncluster_size:{count}\r\n",
+                slots_failed = SLOTS - slots_ok,
+                nodes = ranges.iter().map(|range| range.nodes.len()).sum::<usize>(),
+                count = ranges.len(),
+            ))
+        }
         (other, _) => unknown_subcommand("CLUSTER", other),
     }
+}
+
+/// Returns whether all keys of a database can be read and written through this node, by the same
+/// count as `coterie status`. A database that is not created yet needs a majority of the members.
+fn is_available(node: &Node, keyspace: &str) -> bool {
+    let Ok(endpoints) = Endpoints::new(&node.cluster) else { return false };
+    if !endpoints.has_keyspace(keyspace) {
+        return !endpoints.is_cut_off(keyspace);
+    }
+    let quorums = node.reports.status().quorums;
+    quorums.is_some_and(|it| !it.unavailable_keyspaces.iter().any(|name| name == keyspace))
 }
 
 /// Returns the hash slot of a key: the CRC16 of its hash tag or, without one, of the whole key

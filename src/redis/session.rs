@@ -616,7 +616,7 @@ impl<'a> Session<'a> {
                 server.clients.run_command(node, &self.client, arguments)?
             }
             (ServerCommand::Cluster, _) => {
-                server_info::cluster_command_reply(node, &self.client, arguments)
+                server_info::cluster_command_reply(node, &self.client, keyspace, arguments)
             }
             (ServerCommand::Command, _) => command_info::run_command_command(arguments)?,
             (ServerCommand::Config, _) => server_info::config_reply(node, keyspace, arguments),

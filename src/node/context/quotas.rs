@@ -21,6 +21,8 @@ pub struct QuotaUsage {
     pub quota: Quota,
     /// The usage. It is 0 until it has been measured.
     pub used_bytes: u64,
+    /// Whether the nodes have reported their usage since this node started.
+    pub is_measured: bool,
     /// The number of keys that the running nodes have evicted.
     pub evicted_keys: u64,
 }
@@ -75,6 +77,7 @@ struct UsageCounters {
     cluster: MeasuredUsage,
     /// The sum of the partitions in `cluster`.
     used_bytes: u64,
+    is_measured: bool,
     locally_evicted_keys: AtomicU64,
 }
 
@@ -105,6 +108,7 @@ impl KeyspaceQuotas {
         self.by_keyspace.read().get(&keyspace).map(|tracked| QuotaUsage {
             quota: tracked.quota,
             used_bytes: tracked.counters.used_bytes,
+            is_measured: tracked.counters.is_measured,
             evicted_keys: tracked.counters.cluster.evicted_keys,
         })
     }
@@ -114,6 +118,7 @@ impl KeyspaceQuotas {
     pub(crate) fn set_usage(&self, keyspace: KeyspaceId, measured: MeasuredUsage) {
         let mut by_keyspace = self.by_keyspace.write();
         let Some(TrackedKeyspace { counters, .. }) = by_keyspace.get_mut(&keyspace) else { return };
+        counters.is_measured = true;
         counters.cluster.evicted_keys = measured.evicted_keys;
         counters.cluster.partitions.extend(measured.partitions);
         let partitions = counters.cluster.partitions.values().copied();

@@ -91,7 +91,7 @@ fn check_creation_on_first_use(cluster: &Cluster) {
         }
     });
     assert_eq!(client.pipeline("SELECT 5; GET n; SELECT redis-5; GET n"), "OK; 6; OK; 6");
-    // `INFO` omits a database whose leader is slow to count its keys.
+    // `INFO` has no count for a database whose leader is slow to respond.
     wait_until("INFO lists the database", WAIT_TIMEOUT, || {
         let info = client.pipeline("INFO keyspace");
         if info.contains("db5:keys=1,") { Ok(()) } else { Err(info) }

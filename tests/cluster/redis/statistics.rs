@@ -44,3 +44,37 @@ fn info_counts_commands_lookups_bytes_and_expired_keys() {
         if is_counted { Ok(()) } else { Err(info) }
     });
 }
+
+#[test]
+fn node_without_a_majority_reports_neither_health_nor_zero_keys() {
+    let arguments = ["--partitions=8", "--request-timeout=1s", "--redis-databases=1=default"];
+    let mut cluster = Cluster::start_with(3, &arguments);
+    let mut client = connect(&cluster.nodes[0], "0");
+    assert_eq!(client.pipeline("SET k v"), "OK");
+    let mut wait_for_all = |commands: &str, parts: &[&str]| {
+        wait_until(commands, WAIT_TIMEOUT, || {
+            let reply = client.pipeline(commands);
+            if parts.iter().all(|part| reply.contains(part)) { Ok(()) } else { Err(reply) }
+        });
+    };
+    let commands = "CLUSTER INFO; INFO keyspace";
+    let healthy = ["cluster_state:ok", "cluster_slots_ok:16384", "db0:keys=1,", "uncounted_db1:"];
+    wait_for_all(commands, &healthy);
+    cluster.nodes[1].kill();
+    wait_for_all(commands, &healthy);
+    cluster.nodes[2].kill();
+
+    // A node that is cut off may close its connections, so each attempt opens a new one.
+    for (database, commands, expected) in [
+        ("0", "CLUSTER INFO", "cluster_state:fail"),
+        ("0", "CLUSTER INFO", "cluster_slots_ok:0"),
+        ("0", "INFO keyspace", "db0:keys=unknown,expires=unknown,"),
+        ("1", "CLUSTER INFO", "cluster_state:fail"),
+        ("1", "DBSIZE", "LOADING"),
+    ] {
+        wait_until(expected, WAIT_TIMEOUT, || {
+            let reply = connect(&cluster.nodes[0], database).pipeline(commands);
+            if reply.contains(expected) { Ok(()) } else { Err(reply) }
+        });
+    }
+}
