@@ -146,14 +146,15 @@ fn nonblocking_read_returns_none_when_engine_may_block() {
     store.freeze_memtable();
     flush_all(&store);
     let reads = engine.get_count();
-    assert_eq!((read_nonblocking("k").unwrap(), read_nonblocking("none").unwrap()), (None, None));
-    publish_rows(&store, 2, &[row("l", record(40, 1, None)), row("m", new.clone())]);
-    assert_eq!(read_nonblocking("l").unwrap(), None, "the engine may have a newer version");
-    assert_eq!(read_nonblocking("m").unwrap(), Some(Some(new)));
+    assert_eq!((read_nonblocking("k").unwrap(), read_nonblocking("e").unwrap()), (None, None));
+    // These keys are in the partition of "k", and below it, so the engine could have them.
+    publish_rows(&store, 2, &[row("h", record(40, 1, None)), row("b", new.clone())]);
+    assert_eq!(read_nonblocking("h").unwrap(), None, "the engine may have a newer version");
+    assert_eq!(read_nonblocking("b").unwrap(), Some(Some(new)));
     assert_eq!(engine.get_count(), reads, "none of these reads may reach the engine");
     store.checkpoint().unwrap();
     assert_eq!(
-        (read_nonblocking("k").unwrap(), read_nonblocking("none").unwrap()),
+        (read_nonblocking("k").unwrap(), read_nonblocking("e").unwrap()),
         (Some(Some(old)), Some(None))
     );
 }

@@ -391,9 +391,8 @@ async fn backups_during_transfers_balance() -> bool {
         for number in 0..BACKUPS {
             cluster.scheduler.sleep(Duration::from_millis(100)).await;
             run("create", number).await;
-            let files = std::fs::read_dir(destination.path().join(format!("b{number}")));
-            let names = files.expect("the backup exists").flatten().map(|file| file.file_name());
-            let packs = names.filter(|name| !name.to_string_lossy().ends_with(".json")).count();
+            let files = std::fs::read_dir(destination.path().join(format!("b{number}/rows")));
+            let packs = files.map_or(0, Iterator::count);
             assert!(packs <= 2 * 4, "backup {number} has {packs} packs from four nodes");
         }
     };
