@@ -344,7 +344,7 @@ pub(crate) async fn restore(cluster: &ClusterEndpoints, args: RestoreArgs) -> Re
 /// Runs `coterie restore --abort`. Each keyspace has its own request, so that its result is known.
 async fn abort_restores(cluster: &ClusterEndpoints, keyspaces: Vec<String>) -> Result<()> {
     let mut aborted = Vec::new();
-    let mut lines = Vec::new();
+    let mut lines: Vec<String> = Vec::new();
     for keyspace in keyspaces {
         let request = v1::BackupRequest {
             keyspaces: vec![keyspace.clone()],
@@ -352,7 +352,11 @@ async fn abort_restores(cluster: &ClusterEndpoints, keyspaces: Vec<String>) -> R
         };
         let mut operation = cluster.client()?.admin().run_backup(request);
         let note = loop {
-            let progress = operation.next().await.map_err(admin_error_to_failure)?;
+            let progress = operation.next().await.map_err(|error| {
+                // The earlier keyspaces stay aborted.
+                lines.iter().for_each(|line| output::print_diagnostic(format_args!("{line}")));
+                admin_error_to_failure(error)
+            })?;
             if progress.done {
                 break progress.note;
             }
