@@ -184,7 +184,9 @@ impl LocalNode {
         });
         let mut reserve = ReserveUse::default();
         if class == TrafficClass::AntiEntropy && self.health.is_disk_full() {
-            reserve.expired_by_ms = self.identity.get().reap_fence.wall_ms();
+            // After a clock fault, the fence can be ahead of values that are still readable.
+            let fence_ms = self.identity.get().reap_fence.wall_ms();
+            reserve.expired_by_ms = fence_ms.min(self.clock.expiry_check_ms());
             reserve.admits_values = self.health.disk_space() == DiskSpace::ReserveOnly;
         }
         self.committer.submit_using(reserve, submissions).inspect_err(|_| {

@@ -129,7 +129,6 @@ fn change_feed_is_shortened_on_a_nearly_full_disk() {
     });
 }
 
-/// Starts a cluster, and returns it with the disk of its first node.
 /// Regression test: the full node rejected the rows that anti-entropy fetched. No reap floor rose,
 /// so no node freed the space of the expired values.
 #[test]
@@ -171,6 +170,7 @@ fn expired_values_are_reaped_although_a_full_node_has_missed_them() {
     full.get("/v1/kv/default/0?level=all").expect_status(404);
 }
 
+/// Starts a cluster, and returns it with the disk of its first node.
 fn start_cluster(nodes: usize) -> (Cluster, FaultyDisk) {
     let mut cluster = Cluster::prepare(nodes, &ARGUMENTS);
     let disk = FaultyDisk::attach(&mut cluster.nodes[0].spec, false);

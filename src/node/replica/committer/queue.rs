@@ -309,7 +309,10 @@ impl QueueEntry {
     /// record, TTL changes, Raft records and the copies that `reserve` allows are accepted.
     pub(super) fn admit_on_full_disk(&mut self, reserve: ReserveUse) -> bool {
         if let QueueEntry::Row(queued) = self {
-            if queued.update.is_none() && queued.row.record.is_expired(reserve.expired_by_ms) {
+            // A CRDT row keeps its content, so a large one must leave the space for deletes.
+            let record = &queued.row.record;
+            let is_small = queued.origin != RowOrigin::Crdt || record.value_len() <= 1024;
+            if queued.update.is_none() && is_small && record.is_expired(reserve.expired_by_ms) {
                 if queued.origin != RowOrigin::Crdt {
                     queued.row.record.discard_expired_value();
                 }
