@@ -92,6 +92,7 @@ tests:
       - { series: 'coterie_condition{job="coterie",condition="shard_stuck"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="fence_ahead"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="memory"}', values: 1x70 }
+      - { series: 'coterie_condition{job="coterie",condition="worker_stalled"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="failed"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="disk_full"}', values: 1x70 }
       - { series: 'coterie_condition{job="coterie",condition="quota"}', values: 1x70 }
@@ -135,6 +136,7 @@ tests:
           - { labels: '{alertname="CoterieShardStuck"}', value: 1 }
           - { labels: '{alertname="CoterieReapFenceAhead"}', value: 1 }
           - { labels: '{alertname="CoterieMemoryAboveLimit"}', value: 1 }
+          - { labels: '{alertname="CoterieWorkerFailing"}', value: 1 }
           - { labels: '{alertname="CoterieStorageFailed"}', value: 1 }
           - { labels: '{alertname="CoterieDiskFull"}', value: 1 }
           - { labels: '{alertname="CoterieKeyspaceQuota"}', value: 1 }

@@ -232,6 +232,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses more memory than its limit."
           runbook_url: docs/how-to/runbooks.md#a-node-exceeds-its-memory-limit
+      - alert: CoterieWorkerFailing
+        expr: max by (job, instance) (coterie_condition{condition=~"worker_stalled|worker_panicked"}) == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "A background worker on {{ $labels.instance }} is stalled or has panicked."
+          runbook_url: docs/how-to/runbooks.md#a-worker-is-stalled-or-has-panicked
       - alert: CoterieStorageFailed
         expr: coterie_condition{condition="failed"} == 1
         labels: { severity: critical }

@@ -29,6 +29,7 @@ use parking_lot::Mutex;
 use crate::backup::BackupWorker;
 use crate::broadcast::SubscriptionRegistry;
 use crate::broadcast::gaps::Gap;
+use crate::context::progress::idle;
 use crate::dispatcher::broadcasts::BroadcastQueue;
 use crate::dispatcher::client_work::is_client_work;
 use crate::dispatcher::leader_contact::LeaderContact;
@@ -162,7 +163,7 @@ impl Dispatcher {
     pub(crate) async fn execute_broadcasts(self: Arc<Self>) {
         let Some(attached) = self.attached.get() else { return };
         loop {
-            let queued = attached.broadcasts.pop().await;
+            let queued = idle(attached.broadcasts.pop()).await;
             let broadcast = &queued.broadcast;
             let result =
                 attached.subscriptions.execute(broadcast.namespace, &broadcast.operation).await;

@@ -17,6 +17,8 @@ mod second_cluster;
 mod seeds;
 mod startup_wait;
 mod token_discovery;
+#[cfg(test)]
+mod worker_tests;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -55,6 +57,7 @@ use tokio::net::TcpListener;
 use crate::config::{Config, Trigger};
 use crate::context::env::{Env, SystemEnv};
 use crate::context::identity::StartMode;
+use crate::context::progress::idle;
 use crate::context::start_error::StartError;
 use crate::launch::address_check::{AddressError, RECHECK_INTERVAL};
 use crate::launch::assembly::{ClusterAttachment, attach_to_cluster};
@@ -126,29 +129,25 @@ pub async fn launch_node(mut config: Config) -> Result<Arc<Node>, StartError> {
         initial_ca_fingerprint: node.config.key_dir().ca_fingerprint().ok(),
     };
     let server = PeerServer::new(Arc::new(introducer));
-    let mut stop = node.tasks.stop_signal();
     let peer_server = Arc::clone(&server);
     let tls = Arc::clone(&node.tls);
-    node.tasks.spawn(async move {
-        let stopped = async move { stop.wait_for_stop().await };
-        serve(peer_listener, peer_server, tls, stopped).await;
+    let workers = &node.workers;
+    workers.spawn_graceful("peer_listener", |mut stop| {
+        idle(serve(peer_listener, peer_server, tls, async move { stop.wait_for_stop().await }))
     });
     if let Some(key_file) = node.config.encryption_key_file.clone() {
-        let stop = node.tasks.stop_signal();
-        node.tasks.spawn(Arc::clone(&node.local).run_key_rotation(key_file, stop));
+        let local = Arc::clone(&node.local);
+        workers.spawn_graceful("key_rotation", |stop| local.run_key_rotation(key_file, stop));
     }
-    node.tasks.spawn_until_stop(enrollment::maintain_key_files(
+    let key_files = enrollment::maintain_key_files(
         Arc::clone(&node.local),
         Arc::clone(&node.tls),
         Arc::clone(&node.config),
-    ));
-    node.tasks.spawn_until_stop(enter_cluster(
-        Arc::clone(&node),
-        server,
-        recent_callers,
-        claims,
-        file_budget,
-    ));
+    );
+    workers.spawn("key_files", key_files);
+    // A node may wait for its cluster indefinitely, and its readiness gives the reason.
+    let entry = enter_cluster(Arc::clone(&node), server, recent_callers, claims, file_budget);
+    workers.spawn("startup", idle(entry));
     Ok(node)
 }
 
@@ -332,21 +331,31 @@ async fn enter_cluster(
     if let Some(attached) = node.dispatcher.attached.get() {
         let topology = Arc::clone(&attached.topology);
         let clients = Arc::clone(&node.clients);
-        let cleanup = Arc::clone(&node.local).run_quarantine_cleanup(Arc::clone(&topology));
-        node.tasks.spawn_until_stop(cleanup);
-        node.tasks.spawn_until_stop(file_budget.follow_member_count(topology, clients));
+        let input = (Arc::clone(&node.local), Arc::clone(&topology));
+        node.workers.spawn_restartable("quarantine_cleanup", &input, |(local, topology)| {
+            local.run_quarantine_cleanup(topology)
+        });
+        node.workers.spawn("connection_limit", file_budget.follow_member_count(topology, clients));
     }
     let scrub_interval = node.config.anti_entropy.scrub_interval;
-    node.tasks.spawn_until_stop(Arc::clone(&node.local).scrub_engine_files(scrub_interval));
+    node.workers.spawn_restartable("file_scrub", &node.local, move |local| {
+        local.scrub_engine_files(scrub_interval)
+    });
     node.reports.start_sampling();
     if let Some(warning) = replication_mismatch_warning(&node.reports) {
         tracing::warn!("{warning}");
     }
-    node.tasks.spawn_until_stop(SecondClusterCheck::new(&node, check.cluster, claims).run());
-    node.tasks.spawn(check.run(Arc::downgrade(&node), node.tasks.stop_signal()));
-    node.tasks.spawn_until_stop(enrollment::run_certificate_renewal(Arc::downgrade(&node)));
+    node.workers
+        .spawn("second_cluster_check", SecondClusterCheck::new(&node, check.cluster, claims).run());
+    let weak_node = Arc::downgrade(&node);
+    node.workers.spawn_graceful("removal_check", |stop| check.run(weak_node.clone(), stop));
+    node.workers.spawn_restartable(
+        "certificate_renewal",
+        &weak_node,
+        enrollment::run_certificate_renewal,
+    );
     let scheduler = Arc::downgrade(&node.backup_schedules);
-    node.tasks.spawn_until_stop(schedules::run_scheduler(scheduler));
+    node.workers.spawn_restartable("backup_schedules", &scheduler, schedules::run_scheduler);
     node.access.sync_permissions().await;
     if let Some(warning) = node.access.auth_disabled_warning() {
         tracing::warn!("{warning}");
@@ -521,7 +530,7 @@ async fn start_networking(
     // Start accepting peer connections only after `attach_to_cluster` has created the
     // components that handle peer messages. Any message that arrived earlier would be dropped.
     server.attach_transport(server_transport);
-    node.tasks.spawn_until_stop(key_updates);
+    node.workers.spawn("gossip_keys", key_updates);
     Ok(())
 }
 

@@ -71,6 +71,7 @@ use crate::config::{Config, Limits};
 use crate::context::audit::AuditLog;
 use crate::context::start_error::StartError;
 use crate::context::tasks::NodeTasks;
+use crate::context::workers::Workers;
 use crate::dispatcher::Dispatcher;
 use crate::overview::events::EventLog;
 use crate::replica::LocalNode;
@@ -82,8 +83,10 @@ pub struct Node {
     pub config: Arc<Config>,
     /// The node's storage, identity, health and metrics.
     pub local: Arc<LocalNode>,
-    /// The node's background tasks.
+    /// All tasks of the node, including those of its workers.
     pub(crate) tasks: Arc<NodeTasks>,
+    /// The node's background tasks.
+    pub workers: Arc<Workers>,
     pub(crate) dispatcher: Arc<Dispatcher>,
     /// The open connections on the client port.
     pub clients: Arc<PortConnections>,
@@ -160,6 +163,7 @@ impl Node {
         let config = Arc::new(config);
         let dispatcher = Arc::new(Dispatcher::default());
         let tasks = Arc::new(NodeTasks::new());
+        let workers = Workers::new(&local.env, &local.health, &local.hangs, &tasks);
         let events = Arc::new(EventLog::default());
         let not_joined_reason = "node is starting, and has not connected to a cluster yet";
 
@@ -228,7 +232,7 @@ impl Node {
         let reports = Arc::new(ReportService {
             config: Arc::clone(&config),
             local: Arc::clone(&local),
-            tasks: Arc::clone(&tasks),
+            workers: Arc::clone(&workers),
             tls: Arc::clone(&tls),
             clients: Arc::clone(&clients),
             dispatcher: Arc::clone(&dispatcher),
@@ -284,6 +288,7 @@ impl Node {
             config,
             local,
             tasks,
+            workers,
             dispatcher,
             clients,
             tls,

@@ -97,6 +97,13 @@ metrics! {
         "Bytes of partially received requests, and of unread responses, events and messages";
     pending_bytes_rejections: Counter, "Requests and responses rejected at max-pending-bytes";
     hottest_key_requests_per_second: IntGauge, "Request rate of the most requested key";
+    worker_progress_age_seconds: Family<Label<String>, FloatGauge>,
+        "Time since the background worker last made progress; also grows while it has no work";
+    worker_stalled: Family<Label<String>, IntGauge>,
+        "1 if the background worker has work, but has made no progress for five minutes";
+    worker_errors: Family<Label<String>, Counter>, "Errors and panics of the background worker";
+    worker_last_error_age_seconds: Family<Label<String>, FloatGauge>,
+        "Time since the last error or panic of the background worker";
     background_tasks_deferred: Family<Label<&'static str>, Counter>,
         "Background tasks deferred because of client load";
     background_throttle_ratio: FloatGauge,

@@ -53,6 +53,7 @@ mod transactions;
 mod upgrade;
 mod verification;
 mod voters;
+mod workers;
 mod write_pacing;
 
 use std::collections::BTreeSet;

@@ -2,7 +2,7 @@
 //! `--verbose` adds, and the limited status for users without the `observe` permission.
 
 use coterie_core::types::Key;
-use coterie_node::config::units::human_size;
+use coterie_node::config::units::{human_millis, human_size};
 use coterie_proto::{select_key, v1};
 use serde_json::Value;
 
@@ -61,6 +61,9 @@ pub(super) fn format_node_status(status: &v1::NodeReport) -> String {
         );
     }
     add("Background work", format_activities_table(&status.activities));
+    if !status.workers.is_empty() {
+        add("Workers", format_workers_table(&status.workers));
+    }
     let warnings = Vec::from_iter(status.warnings.iter().map(|warning| inline(&warning.text)));
     add("Warnings", warnings.join("\n"));
     text
@@ -149,6 +152,17 @@ fn format_activities_table(activities: &[v1::Activity]) -> String {
     lines.lines().skip(1).collect::<Vec<&str>>().join("\n")
 }
 
+fn format_workers_table(workers: &[v1::WorkerReport]) -> String {
+    let ago = |age_ms: u64| format!("{} ago", human_millis(age_ms));
+    let last_error = |worker: &v1::WorkerReport| match worker.last_error_age_ms {
+        Some(age_ms) => format!("{}: {}", ago(age_ms), worker.last_error),
+        None => "-".to_owned(),
+    };
+    columns!(workers, worker => "NAME" name, "STATE" state,
+        "LAST PROGRESS" (or_dash(&worker.progress_age_ms.map(ago).unwrap_or_default())),
+        ">ERRORS" error_count, "LAST ERROR" (last_error(worker)))
+}
+
 fn indent_lines(text: &str) -> String {
     text.lines().map(|line| format!("  {}\n", line.trim_end())).collect()
 }
@@ -190,6 +204,14 @@ mod tests {
                 state: "idle".into(),
                 detail: "nothing kept".into(),
             }],
+            workers: vec![v1::WorkerReport {
+                name: "reaping".into(),
+                state: "stalled".into(),
+                error_count: 1,
+                last_error: "no leader".into(),
+                last_error_age_ms: Some(1000),
+                ..Default::default()
+            }],
             hot_keys: vec![v1::HotKey {
                 keyspace: "orders".into(),
                 key: "k\n".into(),
@@ -212,6 +234,8 @@ mod tests {
             "this node",
             "orders    \"k\\n\"    700   61 %",
             "hinted handoff  idle  nothing kept",
+            "reaping  stalled",
+            " ago: no leader",
             "  the disk is full",
         ];
         for text in expected {

@@ -81,6 +81,14 @@ impl HangDetector {
         is_new
     }
 
+    /// Returns when the last long hang ended, or `now` if no call has followed it yet.
+    pub(super) fn last_long_hang_end(&self, now: Moment) -> Moment {
+        match now.since(Moment(self.last_call.load(Ordering::Acquire))) >= MIN_LONG_HANG_TIME {
+            true => now,
+            false => Moment(self.last_long_hang.load(Ordering::Relaxed)),
+        }
+    }
+
     fn record_call(&self, now: Moment) {
         plant!(HangIgnored, return);
         let gap = now.since(Moment(self.last_call.load(Ordering::Acquire)));

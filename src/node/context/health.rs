@@ -83,13 +83,17 @@ impl NodeHealth {
         }
     }
 
-    /// Marks the node as failed. It serves no requests until it has restarted. Only the first
-    /// cause is kept.
+    /// Marks the node as failed because of its storage.
     pub(crate) fn mark_failed(&self, cause: String) {
-        if !self.failed.swap(true, Ordering::AcqRel) {
+        if self.stop_serving(cause.clone()) {
             tracing::error!(%cause, "storage has failed; the node stops serving, and will restart itself");
-            self.failure.get_or_init(|| cause);
         }
+    }
+
+    /// Marks the node as failed. It serves no requests until it has restarted. Returns whether this
+    /// is the first cause, which is the only one that is kept.
+    pub(super) fn stop_serving(&self, cause: String) -> bool {
+        !self.failed.swap(true, Ordering::AcqRel) && self.failure.set(cause).is_ok()
     }
 
     /// Disables the node until it is restarted.

@@ -10,6 +10,8 @@ use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
 use tokio::task::coop::cooperative;
 
+use crate::context::progress::idle;
+
 /// The error of a receiver whose sender was dropped.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Closed;
@@ -99,9 +101,10 @@ impl<T> Receiver<T> {
         value
     }
 
-    /// Waits for a value that this receiver has not seen, and marks it as seen.
+    /// Waits for a value that this receiver has not seen, and marks it as seen. A worker is idle
+    /// meanwhile.
     pub(crate) async fn changed(&mut self) -> Result<(), Closed> {
-        cooperative(self.next_change()).await
+        idle(cooperative(self.next_change())).await
     }
 
     async fn next_change(&mut self) -> Result<(), Closed> {

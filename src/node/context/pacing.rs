@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 
 use crate::config::live::Live;
 use crate::context::env::Env;
+use crate::context::progress::idle;
 use crate::telemetry::Metrics;
 
 /// How long the node keeps sampling scheduler lag after the throttle factor was last read.
@@ -114,7 +115,7 @@ impl BackgroundPacer {
                 self.metrics.background_throttle_ratio.set(1.0);
             }
             tokio::select! { biased;
-                () = self.wakeup.notified(), if !is_active => {}
+                () = idle(self.wakeup.notified()), if !is_active => {}
                 () = self.env.sleep_until(deadline), if is_active => {
                     self.record_lag(deadline, self.env.now());
                 }

@@ -1,28 +1,64 @@
 //! Spawning and graceful shutdown of a node's tasks.
+//!
+//! Only the tasks that serve requests are spawned here directly. Background tasks are started
+//! through [`Workers`](super::workers::Workers).
+
+use std::any::Any;
+use std::sync::OnceLock;
 
 use coterie_net::cpu_time::check_polls;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 
 use crate::context::ordered_watch;
+
+type PanicHandler = Box<dyn Fn(Box<dyn Any + Send>) + Send + Sync>;
 
 /// The set of tasks that belong to a node.
 pub(crate) struct NodeTasks {
     running: Mutex<JoinSet<()>>,
     stop: ordered_watch::Sender<bool>,
+    on_panic: OnceLock<PanicHandler>,
 }
 
 impl NodeTasks {
     pub(crate) fn new() -> Self {
-        NodeTasks { running: Mutex::new(JoinSet::new()), stop: ordered_watch::Sender::new(false) }
+        NodeTasks {
+            running: Mutex::new(JoinSet::new()),
+            stop: ordered_watch::Sender::new(false),
+            on_panic: OnceLock::new(),
+        }
+    }
+
+    /// Sets the function that receives the panic of a task, when the task is cleaned up.
+    pub(super) fn set_panic_handler(
+        &self,
+        handler: impl Fn(Box<dyn Any + Send>) + Send + Sync + 'static,
+    ) {
+        self.on_panic.get_or_init(|| Box::new(handler));
     }
 
     /// Spawns a task, and cleans up the tasks that have finished.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut running = self.running.lock();
-        while running.try_join_next().is_some() {}
+        self.collect_from(&mut running);
         running.spawn(check_polls(task));
+    }
+
+    /// Cleans up the tasks that have finished.
+    pub(super) fn collect_finished(&self) {
+        self.collect_from(&mut self.running.lock());
+    }
+
+    fn collect_from(&self, running: &mut JoinSet<()>) {
+        while let Some(result) = running.try_join_next() {
+            if let Err(Ok(panic)) = result.map_err(JoinError::try_into_panic)
+                && let Some(on_panic) = self.on_panic.get()
+            {
+                on_panic(panic);
+            }
+        }
     }
 
     /// Spawns a task that is canceled on shutdown. The task must be cancel safe.

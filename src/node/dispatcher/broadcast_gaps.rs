@@ -8,6 +8,7 @@ use coterie_core::message::{Broadcast, Message};
 use futures_util::future::join_all;
 
 use crate::broadcast::gaps::{Gap, NOTICE_NAMESPACE};
+use crate::context::progress::idle;
 use crate::dispatcher::{ClusterComponents, Dispatcher};
 
 /// How long a node waits for the acknowledgement of a notice before it sends another.
@@ -21,7 +22,7 @@ pub(crate) async fn report_broadcast_gaps(dispatcher: Arc<Dispatcher>) {
     let Some(attached) = dispatcher.attached.get() else { return };
     let env = &attached.ownership.env;
     loop {
-        let gaps = attached.subscriptions.gaps.take().await;
+        let gaps = idle(attached.subscriptions.gaps.take()).await;
         join_all(gaps.into_iter().map(|gap| report(attached, gap))).await;
         env.sleep_until(env.now() + REPORT_INTERVAL).await;
     }

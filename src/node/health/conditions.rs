@@ -56,6 +56,8 @@ impl ConditionClass {
             | Condition::TimeAhead
             | Condition::FenceAhead
             | Condition::Memory
+            | Condition::WorkerStalled
+            | Condition::WorkerPanicked
             | Condition::CompactionBlocked
             | Condition::EngineRewriteFailed
             | Condition::DiskSlow
@@ -126,7 +128,7 @@ fn fixed_remedy(condition: Condition) -> &'static str {
              Meanwhile, reads from one replica may return old values."
         }
         Condition::Clock => "Correct the clock and keep it synchronized with NTP.",
-        Condition::Failed => "Check its disk. It restarts by itself.",
+        Condition::Failed => "Check its disk and its server log. It restarts by itself.",
         Condition::DiskFull => {
             "The node rejects writes. Free up disk space, delete keys or keyspaces (with \
              `--purge`), add nodes, or lower `disk-reserve`. Expired keys free their space after \

@@ -13,13 +13,18 @@ use coterie_core::load::distance::{Distances, Location};
 use coterie_core::types::NodeId;
 
 use crate::config::{Config, Trigger};
+use crate::context::pacing::BackgroundPacer;
+use crate::context::progress::record_error;
 use crate::context::tasks::StopSignal;
 use crate::context::traces::Tracer;
+use crate::context::workers::run_until_first_ends;
 use crate::dispatcher::broadcast_gaps::report_broadcast_gaps;
 use crate::dispatcher::{ClusterComponents, Dispatcher};
 use crate::driver::RaftDriver;
 use crate::launch::startup_wait::wait_until_caught_up;
+use crate::quorum::anti_entropy::AntiEntropy;
 use crate::quorum::rebalance::Rebalancer;
+use crate::quorum::tombstone_gc::TombstoneGc;
 use crate::quorum::{cleanup, run_scan};
 use crate::raft::events::DriverEvent;
 use crate::replica::committer::CommitListener;
@@ -42,88 +47,109 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// it registers again.
 const STATE_WAIT_PER_NODE: Duration = Duration::from_millis(20);
 
-/// Spawns all background tasks.
+/// Starts the workers that both production nodes and simulated nodes run.
 pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>) {
     let attached = node
         .dispatcher
         .attached
         .get()
         .expect("invariant: the node is attached to its cluster before background tasks start");
-    let tasks = &node.tasks;
-    let stop = || tasks.stop_signal();
-    let completions: Arc<dyn CommitListener> = Arc::clone(&node.dispatcher) as _;
-    let hint_completions = Arc::clone(&completions);
-    let committer = Arc::clone(&node.local.committer);
-    let committer_stop = stop();
-    tasks.spawn(async move { committer.run(completions, committer_stop).await });
-    tasks.spawn(Arc::clone(&node.local).run_flusher(stop()));
-    tasks.spawn(Arc::clone(&node.local).run_reclaimer(stop()));
-    tasks.spawn(Arc::clone(&node.local).preallocate_wal_segments(stop()));
-    tasks.spawn_until_stop(Arc::clone(&node.local).encrypt_plaintext_data());
-    tasks.spawn(Arc::clone(&attached.coordinator).run_deadline_timers(stop()));
+    spawn_storage_workers(node);
+    let Node { workers, local, dispatcher, config, .. } = &**node;
+    let coordinator = Arc::clone(&attached.coordinator);
+    workers.spawn_graceful("request_deadlines", |stop| coordinator.run_deadline_timers(stop));
     for driver in drivers {
-        tasks.spawn(driver.run(stop()));
+        workers.spawn_graceful("raft_driver", |stop| driver.run(stop));
     }
-    let topology = Arc::clone(&attached.topology);
-    let live_peers = move || topology.load().up.iter().copied().collect();
-    let clock = Arc::clone(&node.local.clock);
-    tasks.spawn_until_stop(clock.run(Arc::clone(&attached.transport), live_peers));
-    tasks.spawn_until_stop(Arc::clone(&node.local.admission.pacing).run());
-    tasks.spawn_until_stop(Arc::clone(&attached.write_pacer).run());
-    tasks.spawn_until_stop(Arc::clone(&node.dispatcher).run());
-    tasks.spawn_until_stop(Arc::clone(&node.dispatcher).fetch_newer_system_states());
-    tasks.spawn_until_stop(Arc::clone(&node.dispatcher).execute_broadcasts());
-    tasks.spawn_until_stop(report_broadcast_gaps(Arc::clone(&node.dispatcher)));
-    tasks.spawn_until_stop(upkeep::run(Arc::downgrade(&node.backups)));
-    let auto_join = node.config.join == Trigger::Auto;
-    tasks.spawn_until_stop(keep_node_registered(Arc::clone(&node.dispatcher), auto_join));
-    tasks.spawn_until_stop(Arc::clone(&attached.members).run());
-    tasks.spawn(Arc::clone(&attached.rollback_detector).run(stop()));
-    tasks.spawn(Arc::clone(&attached.handoff).run(hint_completions, stop()));
-    tasks.spawn_until_stop(Arc::clone(&attached.anti_entropy).run());
-    let scrub_interval = node.config.anti_entropy.scrub_interval;
-    tasks.spawn_until_stop(Arc::clone(&attached.anti_entropy).run_scrub(scrub_interval));
-    tasks.spawn_until_stop(Arc::clone(&attached.verifier).run());
-    tasks.spawn(Arc::clone(&attached.reaper).run(stop()));
-    tasks.spawn_until_stop(tombstone_sweep::run(Arc::clone(&node.local)));
-    let gateway = Arc::clone(&attached.groups.gateway);
-    let max_journal_bytes = node.config.anti_entropy.max_journal_bytes;
-    tasks.spawn_until_stop(feed_trim::run(Arc::clone(&node.local), gateway, max_journal_bytes));
-    let ownership = Arc::clone(&attached.ownership);
-    let groups = attached.groups.clone();
-    tasks.spawn_until_stop(expiry_scan::run(ownership, groups));
-    tasks.spawn_until_stop(transaction_recovery::run(Arc::clone(&attached.groups.client)));
-    tasks.spawn_until_stop(Arc::clone(&attached.transfers).run());
+    let clock =
+        (Arc::clone(&local.clock), Arc::clone(&attached.transport), Arc::clone(&attached.topology));
+    workers.spawn_restartable("clock_readings", &clock, |(clock, transport, topology)| {
+        clock.run(transport, move || topology.load().up.iter().copied().collect())
+    });
+    workers.spawn_restartable("throttling", &local.admission.pacing, BackgroundPacer::run);
+    workers.spawn("write_pacing", Arc::clone(&attached.write_pacer).run());
+    workers.spawn("deferred_requests", Arc::clone(dispatcher).run());
+    workers.spawn_restartable("state_fetch", dispatcher, Dispatcher::fetch_newer_system_states);
+    workers.spawn("broadcasts", Arc::clone(dispatcher).execute_broadcasts());
+    workers.spawn("broadcast_gaps", report_broadcast_gaps(Arc::clone(dispatcher)));
+    workers.spawn_restartable("trash", &Arc::downgrade(&node.backups), upkeep::run);
+    let auto_join = config.join == Trigger::Auto;
+    workers.spawn("registration", keep_node_registered(Arc::clone(dispatcher), auto_join));
+    workers.spawn("membership", Arc::clone(&attached.members).run());
+    let rollback_detector = Arc::clone(&attached.rollback_detector);
+    workers.spawn_graceful("rollback_detection", |stop| rollback_detector.run(stop));
+    let completions: Arc<dyn CommitListener> = Arc::clone(dispatcher) as _;
+    let handoff = Arc::clone(&attached.handoff);
+    workers.spawn_graceful("hinted_handoff", |stop| handoff.run(completions, stop));
+    let anti_entropy = &attached.anti_entropy;
+    workers.spawn_restartable("anti_entropy_peers", anti_entropy, AntiEntropy::follow_ring);
+    workers.spawn_restartable(
+        "anti_entropy_cursors",
+        anti_entropy,
+        AntiEntropy::store_cursors_periodically,
+    );
+    let scrub_interval = config.anti_entropy.scrub_interval;
+    workers
+        .spawn_restartable("partition_scrub", anti_entropy, move |it| it.run_scrub(scrub_interval));
+    workers.spawn("shard_verification", Arc::clone(&attached.verifier).run());
+    let reaper = &attached.reaper;
+    node.tasks.spawn(run_until_first_ends([
+        workers.supervise("reaping", Arc::clone(reaper).reap(node.tasks.stop_signal())),
+        workers.supervise_restartable("loss_reports", reaper, TombstoneGc::report_losses),
+    ]));
+    workers.spawn("tombstone_sweep", tombstone_sweep::run(Arc::clone(local)));
+    let groups = &attached.groups;
+    let gateway = Arc::clone(&groups.gateway);
+    let max_journal_bytes = config.anti_entropy.max_journal_bytes;
+    workers.spawn("trimming", feed_trim::run(Arc::clone(local), gateway, max_journal_bytes));
+    let ownership = &attached.ownership;
+    workers.spawn("expiry_scan", expiry_scan::run(Arc::clone(ownership), groups.clone()));
+    workers.spawn_restartable("transaction_recovery", &groups.client, transaction_recovery::run);
+    workers.spawn("transfers", Arc::clone(&attached.transfers).run());
     let rebalance = Rebalancer {
-        ownership: Arc::clone(&attached.ownership),
-        groups: attached.groups.clone(),
+        ownership: Arc::clone(ownership),
+        groups: groups.clone(),
         members: Arc::clone(&attached.members),
         handoff: Arc::clone(&attached.handoff),
         clients: Arc::clone(&node.clients),
-        config: Config::clone(&node.config),
+        config: Config::clone(config),
     };
-    tasks.spawn_until_stop(rebalance.run());
+    workers.spawn("rebalancing", rebalance.run());
     let members = Arc::clone(&attached.members);
-    let anti_entropy = Arc::clone(&attached.anti_entropy);
-    tasks.spawn_until_stop(cleanup::run(Arc::clone(&attached.ownership), anti_entropy, members));
+    workers.spawn(
+        "ring_cleanup",
+        cleanup::run(Arc::clone(ownership), Arc::clone(anti_entropy), members),
+    );
     let weak_node = Arc::downgrade(node);
     let completed = move || {
         if let Some(node) = weak_node.upgrade() {
             on_rebuild_finished(&node);
         }
     };
-    tasks.spawn_until_stop(
-        Arc::clone(&attached.refill).refill_partitions(node.config.salvage, completed),
-    );
+    let refill = Arc::clone(&attached.refill);
+    workers.spawn("refill", refill.refill_partitions(config.salvage, completed));
     let reports = Arc::clone(&node.reports);
-    tasks.spawn_until_stop(wait_until_caught_up(Arc::clone(&node.dispatcher), reports));
-    tasks.spawn_until_stop(track_distances(Arc::clone(&node.dispatcher)));
-    tasks.spawn_until_stop(monitor_disk(Arc::clone(&node.dispatcher)));
-    tasks.spawn_until_stop(run_load_gossip(Arc::clone(&node.dispatcher)));
-    tasks.spawn_until_stop(run_scan::run(Arc::clone(&attached.ownership)));
-    if let Some(tracer) = node.local.tracer.clone() {
-        tasks.spawn(export_traces(tracer, Arc::clone(&attached.members), stop()));
+    workers.spawn("catch_up", wait_until_caught_up(Arc::clone(dispatcher), reports));
+    workers.spawn_restartable("distances", dispatcher, track_distances);
+    workers.spawn("disk_monitor", monitor_disk(Arc::clone(dispatcher)));
+    workers.spawn_restartable("load_gossip", dispatcher, run_load_gossip);
+    workers.spawn("tombstone_runs", run_scan::run(Arc::clone(ownership)));
+    if let Some(tracer) = local.tracer.clone() {
+        let members = Arc::clone(&attached.members);
+        workers.spawn_graceful("trace_export", |stop| export_traces(tracer, members, stop));
     }
+}
+
+fn spawn_storage_workers(node: &Node) {
+    let workers = &node.workers;
+    let local = || Arc::clone(&node.local);
+    let completions: Arc<dyn CommitListener> = Arc::clone(&node.dispatcher) as _;
+    let committer = Arc::clone(&node.local.committer);
+    workers.spawn_graceful("committer", |stop| committer.run(completions, stop));
+    workers.spawn_graceful("flusher", |stop| local().run_flusher(stop));
+    workers.spawn_graceful("reclaimer", |stop| local().run_reclaimer(stop));
+    workers.spawn_graceful("wal_preallocation", |stop| local().preallocate_wal_segments(stop));
+    workers.spawn("initial_encryption", local().encrypt_plaintext_data());
 }
 
 /// Records that this node has finished its refill, that is, copying its partitions back from
@@ -265,12 +291,13 @@ async fn propose_registration(attached: &ClusterComponents, command: SystemComma
             "unexpected response from the system group to this node's registration; retrying"
         ),
         Err(RequestError::Rejected { reason }) => {
+            record_error(&reason);
             if attached.ownership.replica.health.set_registration_rejection(&reason) {
                 tracing::warn!(%reason,
                     "the cluster rejected this node's request to register as a member");
             }
         }
-        Err(error) => tracing::debug!(%error, "failed to register with the system group; retrying"),
+        Err(error) => record_error(error),
     }
     let env = &attached.ownership.replica.env;
     env.sleep_until(env.now() + delay).await;

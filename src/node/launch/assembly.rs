@@ -161,7 +161,7 @@ fn build_cluster_components(
     let copier =
         |reason| PartitionCopier::new(&ownership, &calls, &write_pacer, copy_rate(), reason);
     let scrub_interval = node.config.anti_entropy.scrub_interval;
-    let anti_entropy = AntiEntropy::new(&calls, &ownership);
+    let anti_entropy = AntiEntropy::new(&calls, &ownership, &node.workers);
     let events = Arc::clone(&node.reports.events);
     let verifier = ReplicaVerifier::new(
         local,

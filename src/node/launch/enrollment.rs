@@ -28,6 +28,7 @@ use coterie_storage::wal;
 
 use crate::config::{Config, EnrollmentOptions};
 use crate::context::env::run_blocking;
+use crate::context::progress::{idle, record_error};
 use crate::context::start_error::StartError;
 use crate::launch::seeds::WaitLog;
 use crate::launch::token_discovery::UnopenedNode;
@@ -412,8 +413,8 @@ pub(super) async fn maintain_key_files(
     config: Arc<Config>,
 ) {
     tokio::select! { biased;
-        () = local.health.wait_until_removed() => {}
-        () = Arc::clone(&tls).watch_files() => local.health.wait_until_removed().await,
+        () = idle(local.health.wait_until_removed()) => {}
+        () = Arc::clone(&tls).watch_files() => idle(local.health.wait_until_removed()).await,
     }
     let key_dir = config.key_dir();
     if key_dir.ca_key_path().try_exists().unwrap_or(true) {
@@ -481,6 +482,7 @@ pub(super) async fn run_certificate_renewal(weak_node: Weak<Node>) {
         failures = if renewed.is_err() { failures + 1 } else { 0 };
         if let Err(error) = renewed {
             let reason = error.to_string();
+            record_error(&reason);
             if reason != last_logged {
                 tracing::warn!(%reason, "certificate renewal failed; retrying");
                 last_logged = reason;

@@ -31,7 +31,6 @@ use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, OpaqueMessage, ReplicaRejection};
 use coterie_core::quorum::anti_entropy::{MESSAGE_FORMAT, SyncQuery, SyncReply, SyncRequest};
 use coterie_core::types::{Epoch, Moment, NodeId, ReplicaPair, Timestamp};
-use futures_util::future::join;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
@@ -42,6 +41,8 @@ pub use self::runs::RepairProgress;
 use self::runs::RepairRunTracker;
 pub(crate) use self::runs::RepairScope;
 use crate::context::pacing::PacedRateLimiter;
+use crate::context::progress::record_error;
+use crate::context::workers::{Workers, run_until_first_ends};
 use crate::peers::calls::PeerCalls;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::topology::Topology;
@@ -71,6 +72,7 @@ struct PeerSignals {
 pub(crate) struct AntiEntropy {
     ownership: Arc<OwnershipCheckedReplica>,
     calls: Arc<PeerCalls>,
+    workers: Arc<Workers>,
     cursors: Cursors,
     copier: RowCopier,
     /// Limits the reads of the comparisons that no operator waits for.
@@ -86,12 +88,14 @@ impl AntiEntropy {
     pub(crate) fn new(
         calls: &Arc<PeerCalls>,
         ownership: &Arc<OwnershipCheckedReplica>,
+        workers: &Arc<Workers>,
     ) -> Arc<AntiEntropy> {
         let replica = &ownership.replica;
         let read_rate = &replica.live.anti_entropy_read_bytes_per_second;
         Arc::new(AntiEntropy {
             ownership: Arc::clone(ownership),
             calls: Arc::clone(calls),
+            workers: Arc::clone(workers),
             cursors: Cursors::new(ownership),
             copier: RowCopier::new(calls, ownership),
             read_rate: PacedRateLimiter::new(&replica.admission.pacing, read_rate),
@@ -102,12 +106,8 @@ impl AntiEntropy {
         })
     }
 
-    /// Starts a task for each peer as the ring changes, and stores the cursors periodically.
-    pub(crate) async fn run(self: Arc<Self>) {
-        join(self.follow_ring(), self.store_cursors_periodically()).await;
-    }
-
-    async fn follow_ring(self: &Arc<Self>) {
+    /// Starts the workers of each peer as the ring changes.
+    pub(crate) async fn follow_ring(self: Arc<Self>) {
         loop {
             let topology = self.cursors.refresh().await;
             for peer in self.cursors.take_peers_with_new_partitions() {
@@ -130,13 +130,14 @@ impl AntiEntropy {
         });
     }
 
-    async fn store_cursors_periodically(&self) {
+    pub(crate) async fn store_cursors_periodically(self: Arc<Self>) {
         let env = &self.ownership.env;
         loop {
             env.sleep_until(env.now() + STORE_INTERVAL).await;
             if self.ownership.replica.health.check_writable().is_ok()
                 && let Err(rejection) = self.cursors.store().await
             {
+                record_error(rejection);
                 tracing::debug!(%rejection, "cannot store the anti-entropy cursors; will retry");
             }
         }
@@ -151,14 +152,23 @@ impl AntiEntropy {
         }
         let signals = Arc::<PeerSignals>::default();
         peers.insert(peer, Arc::clone(&signals));
+        let input = (Arc::clone(self), Arc::clone(&signals));
+        let rounds = self.workers.supervise_restartable(
+            "anti_entropy_rounds",
+            &input,
+            move |(this, signals)| async move { this.run_rounds(peer, &signals).await },
+        );
+        let comparisons = self.workers.supervise_restartable(
+            "anti_entropy_comparisons",
+            &input,
+            move |(this, signals)| async move { this.run_comparisons(peer, &signals).await },
+        );
         let this = Arc::clone(self);
-        let task_signals = Arc::clone(&signals);
         self.ownership.tasks.spawn_until_stop(async move {
             let is_removed = |topology: &Topology| topology.state.removed_nodes().contains(&peer);
             tokio::select! { biased;
                 () = this.ownership.topology.wait_until(is_removed) => {}
-                () = this.run_rounds(peer, &task_signals) => {}
-                () = this.run_comparisons(peer, &task_signals) => {}
+                () = run_until_first_ends([rounds, comparisons]) => {}
             }
             this.peers.lock().remove(&peer);
         });

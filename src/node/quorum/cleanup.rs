@@ -18,6 +18,7 @@ use coterie_storage::wal::WalRecord;
 use tokio::sync::oneshot;
 
 use crate::context::env::run_blocking;
+use crate::context::progress::record_error;
 use crate::quorum::anti_entropy::AntiEntropy;
 use crate::replica::committer::ReplyTo;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
@@ -54,6 +55,7 @@ pub(crate) async fn run(
                 cleaned_epoch = topology.epoch;
             }
             Err(rejection) => {
+                record_error(rejection);
                 tracing::debug!(%rejection, "cannot clean up after a ring change; will retry");
             }
         }

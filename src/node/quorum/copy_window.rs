@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::context::pacing::PacedRateLimiter;
+use crate::context::progress::idle;
 use crate::replica::LocalNode;
 
 /// The initial and minimum size of a window.
@@ -86,7 +87,7 @@ impl CopyWindow {
             if let Some(bytes) = self.state.lock().try_take(route, expected_bytes, env.now()) {
                 break bytes;
             }
-            released.await;
+            idle(released).await;
         };
         let memory = admission.memory.copies.new_reservation();
         let mut permit =
@@ -95,7 +96,7 @@ impl CopyWindow {
         // Client traffic has priority.
         admission.wait_until_admitted(self.class).await;
         self.rate.wait_until_ready().await;
-        permit.memory = admission.memory.copies.reserve(bytes).await;
+        permit.memory = idle(admission.memory.copies.reserve(bytes)).await;
         permit.has_waited = env.now().since(started) >= MAX_START_DELAY;
         permit
     }

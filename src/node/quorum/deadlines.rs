@@ -13,6 +13,7 @@ use coterie_core::types::Moment;
 use tokio::sync::Notify;
 
 use crate::context::env::Env;
+use crate::context::progress::idle;
 use crate::context::tasks::StopSignal;
 
 /// The minimum sleep time, so that nearby deadlines fire together. The deadlines are timeouts and
@@ -65,7 +66,7 @@ impl DeadlineTimer {
             };
             tokio::select! { biased;
                 () = stop.wait_for_stop() => return,
-                () = self.earliest_changed.notified() => {}
+                () = idle(self.earliest_changed.notified()) => {}
                 () = wait => {
                     // Reset the timer before the callback looks for deadlines. A deadline that is
                     // stored concurrently is then either found by the callback, or its call to

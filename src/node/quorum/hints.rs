@@ -26,6 +26,7 @@ use tokio::sync::Notify;
 
 use crate::config::units::human_size;
 use crate::context::env::run_blocking;
+use crate::context::progress::idle;
 use crate::context::tasks::StopSignal;
 use crate::peers::pending::{OP_ID_COUNT, RequestKind, first_op_id};
 use crate::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
@@ -318,7 +319,7 @@ impl HintedHandoff {
             let timer = self.ownership.env.sleep_until(next.unwrap_or_default());
             tokio::select! { biased;
                 () = stop.wait_for_stop() => {}
-                () = self.wakeup.notified() => {}
+                () = idle(self.wakeup.notified()) => {}
                 () = timer, if next.is_some() => {
                     let now = self.ownership.env.now();
                     self.queues.lock().values_mut().for_each(|state| state.delivery.on_tick(now));

@@ -40,6 +40,7 @@ use coterie_storage::partition_set::PartitionSet;
 use coterie_storage::wal::WalRecord;
 
 use crate::context::env::run_blocking;
+use crate::context::progress::record_error;
 use crate::overview::join_names;
 use crate::quorum::cleanup::must_keep_rows;
 use crate::quorum::copying::PartitionCopier;
@@ -68,6 +69,7 @@ pub(super) async fn review_old_rows(copier: &PartitionCopier, salvage: bool) {
             false => review_suspect_rows(copier, salvage).await,
         };
         if let Err(rejection) = reviewed {
+            record_error(rejection);
             tracing::debug!(%rejection, "cannot review the old rows yet");
             ownership.env.sleep_until(ownership.env.now() + RETRY_INTERVAL).await;
         }

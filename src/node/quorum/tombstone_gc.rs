@@ -35,6 +35,7 @@ use coterie_proto::v1::Activity;
 use parking_lot::Mutex;
 
 use crate::config::units::human_millis;
+use crate::context::progress::record_error;
 use crate::context::tasks::StopSignal;
 use crate::overview::join_names;
 use crate::quorum::anti_entropy::{AntiEntropy, replica_pairs};
@@ -82,16 +83,8 @@ pub(crate) struct TombstoneGc {
 }
 
 impl TombstoneGc {
-    /// Runs tombstone GC until shutdown.
-    pub(crate) async fn run(self: Arc<Self>, stop: StopSignal) {
-        tokio::select! { biased;
-            () = self.reap(stop) => {}
-            () = self.report_losses() => {}
-        }
-    }
-
     /// Has the sync reports discarded whenever this node may have lost rows. Never returns.
-    async fn report_losses(&self) {
+    pub(crate) async fn report_losses(self: Arc<Self>) {
         let OwnershipCheckedReplica { env, fence, topology, .. } = &*self.ownership;
         loop {
             topology.wait_until(|topology| topology.is_registered).await;
@@ -103,7 +96,7 @@ impl TombstoneGc {
                         fence.on_sync_reports_discarded(loss_count);
                         self.check_for_rollback(&topology.load()).await;
                     }
-                    reply => tracing::debug!(?reply, "cannot discard the sync reports; will retry"),
+                    reply => record_error(format!("cannot discard the sync reports: {reply:?}")),
                 }
             }
             env.sleep_until(env.now() + LOSS_CHECK_INTERVAL).await;
@@ -112,7 +105,7 @@ impl TombstoneGc {
 
     /// Until shutdown, applies new reap floors, reports synchronized partitions to the system group
     /// when a report is due, and deletes reaped rows.
-    async fn reap(&self, mut stop: StopSignal) {
+    pub(crate) async fn reap(self: Arc<Self>, mut stop: StopSignal) {
         let mut topologies = self.ownership.topology.subscribe();
         let mut next_report = self.ownership.env.now();
         let reap_after = self.ownership.fence.reap_after;

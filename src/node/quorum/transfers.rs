@@ -29,6 +29,7 @@ use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
 
 use crate::config::units::human_size;
+use crate::context::progress::idle;
 use crate::quorum::copying::{CopySources, MAX_CONCURRENT_COPIES, PartitionCopier, QuorumOverlap};
 use crate::system::GroupHandles;
 use crate::system::client::SYSTEM_PROPOSAL_TIMEOUT;
@@ -60,7 +61,7 @@ impl TransferReceiver {
             let has_incoming = !incoming.is_empty();
             self.receive_incoming_partitions(incoming).await;
             tokio::select! { biased;
-                () = self.copier.wakeup.notified() => {}
+                () = idle(self.copier.wakeup.notified()) => {}
                 () = env.sleep_until(env.now() + RETRY_INTERVAL), if has_incoming => {}
             }
         }

@@ -53,6 +53,7 @@ use tokio::sync::Notify;
 use crate::config::memory::MAX_BACKLOG_MEMTABLES;
 use crate::context::env::{Env, run_blocking};
 use crate::context::health::NodeHealth;
+use crate::context::progress::idle;
 use crate::context::tasks::StopSignal;
 use crate::replica::change_log::{ChangeLogs, StagedLogs};
 use crate::replica::changed_rows::ChangedRows;
@@ -481,7 +482,7 @@ impl Committer {
                     return;
                 }
                 tokio::select! { biased;
-                    () = self.queued.notified() => {}
+                    () = idle(self.queued.notified()) => {}
                     () = stop.wait_for_stop(), if !is_stopping => {}
                     () = publisher.held.wait_for_retry(&*self.env), if may_retry => {}
                 }

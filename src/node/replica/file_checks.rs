@@ -10,6 +10,7 @@ use coterie_storage::group_log::CommitError;
 use coterie_storage::wal::{Wal, WalError};
 
 use crate::context::env::run_blocking;
+use crate::context::progress::idle;
 use crate::replica::LocalNode;
 use crate::replica::flusher::{CHECK_INTERVAL, FlushError};
 
@@ -124,7 +125,7 @@ impl LocalNode {
                 }
                 Err(error) => return self.health.mark_failed(error.to_string()),
             };
-            self.env.sleep_until(self.env.now() + pause).await;
+            idle(self.env.sleep_until(self.env.now() + pause)).await;
         }
     }
 }

@@ -15,6 +15,7 @@ use coterie_storage::store::{FlushProgress, Store, StoreError};
 use coterie_storage::wal::WalError;
 
 use crate::context::env::run_blocking;
+use crate::context::progress::idle;
 use crate::context::tasks::StopSignal;
 use crate::replica::LocalNode;
 use crate::replica::group_rows::system_rows_record;
@@ -144,7 +145,7 @@ impl LocalNode {
             let still_needs_segment = self.committer.segment_preparer.needs_segment();
             tokio::select! { biased;
                 () = stop.wait_for_stop() => {}
-                () = self.committer.segment_needed.notified(), if !still_needs_segment => {}
+                () = idle(self.committer.segment_needed.notified()), if !still_needs_segment => {}
                 () = self.env.sleep_until(retry), if still_needs_segment => {}
             }
         }

@@ -13,6 +13,7 @@ use coterie_storage::engine::CompactionPace;
 use coterie_storage::quarantine;
 
 use crate::context::env::run_blocking;
+use crate::context::progress::record_error;
 use crate::replica::LocalNode;
 use crate::replica::dropped_hints::HintDropReason;
 use crate::replica::flusher::CHECK_INTERVAL;
@@ -150,6 +151,7 @@ impl LocalNode {
             let topology = Arc::clone(&topology);
             let delete = move || local.delete_quarantined_files(&topology);
             if let Err(error) = run_blocking(&*self.env, delete).await {
+                record_error(&error);
                 tracing::warn!(%error, "cannot delete quarantined files; check the disk");
             }
         }

@@ -21,6 +21,7 @@ use coterie_net::transport::Transport;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
+use crate::context::progress::idle;
 use crate::replica::LocalNode;
 use crate::replica::committer::Committer;
 use crate::topology::TopologyCell;
@@ -219,7 +220,7 @@ impl WritePacer {
             if self.release_writes(pressure, now) || reported > WritePressure::NONE {
                 env.sleep_until(now + RELEASE_INTERVAL).await;
             } else {
-                self.committer.under_pressure.notified().await;
+                idle(self.committer.under_pressure.notified()).await;
             }
         }
     }

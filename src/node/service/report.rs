@@ -90,9 +90,10 @@ impl ReportService {
         let text = format!("{name} started (version {})", env!("CARGO_PKG_VERSION"));
         let started = new_event(Severity::Info, "start", name, text);
         self.events.record(self.local.clock.corrected_wall_ms(), started);
-        self.tasks.spawn_until_stop(sampler::run(Arc::downgrade(self)));
-        self.tasks.spawn_until_stop(Arc::clone(&self.sizes).run(Arc::clone(&attached.ownership)));
-        self.tasks.spawn_until_stop(usage::run(Arc::downgrade(self)));
+        self.workers.spawn_restartable("load_sampling", &Arc::downgrade(self), sampler::run);
+        self.workers
+            .spawn("size_estimates", Arc::clone(&self.sizes).run(Arc::clone(&attached.ownership)));
+        self.workers.spawn_restartable("quota_usage", &Arc::downgrade(self), usage::run);
     }
 
     /// Returns this node's report, including the details that it does not send to its peers. Does
@@ -103,6 +104,7 @@ impl ReportService {
         let stuck = self.local.turns.stuck_groups(self.local.env.now());
         report.quorums = attached.map(|it| view::quorum_availability(self, it, &stuck));
         report.activities = activities::activity_statuses(self, attached);
+        report.workers = self.workers.reports();
         report.hot_keys = self.hot_keys();
         report.wide_tags = self.wide_tags(|_, _| true);
         let mut warnings = warnings::fault_warnings(self, attached, report.quorums.as_ref());

@@ -18,6 +18,7 @@ use coterie_core::types::{GroupId, Key};
 use coterie_storage::store::{Store, StoreError};
 
 use crate::context::env::run_blocking;
+use crate::context::progress::record_error;
 use crate::raft::gateway::RaftGateway;
 use crate::replica::LocalNode;
 use crate::replica::change_log::{LogSize, TrimLimits};
@@ -96,6 +97,7 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>, max_jo
                     cursors.extend(feed.trimmed_through.map(|key| (group, key)));
                 }
                 Err(error) if error.is_corruption() => {
+                    record_error(&error);
                     tracing::error!(%group, %error, "cannot trim the change feed; will retry");
                 }
                 Err(error) => {

@@ -17,6 +17,7 @@ use coterie_core::types::{GroupId, KeyspaceId, Moment, Timestamp};
 use coterie_storage::store::{Store, StoreError, TombstoneSummary};
 
 use crate::context::env::run_blocking;
+use crate::context::progress::idle;
 use crate::replica::group_rows::{RowsMarker, read_applied_state};
 use crate::replica::{LocalNode, SWEEP_BATCH_ROWS, SWEEP_BURST};
 
@@ -119,7 +120,7 @@ async fn sweep(
     loop {
         rate.set_rate(local.live.anti_entropy_read_bytes_per_second.get(), env.now());
         if !rate.is_ready(env.now()) {
-            env.sleep_until(rate.ready_at()).await;
+            idle(env.sleep_until(rate.ready_at())).await;
         }
         while local.store.engine_stats().is_compaction_stalled {
             env.sleep_until(env.now() + POLL_INTERVAL).await;

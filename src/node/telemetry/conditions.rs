@@ -64,8 +64,12 @@ conditions! {
     FenceAhead = "fence_ahead";
     /// A node uses more memory than its limit.
     Memory = "memory";
+    /// A background worker has work, but makes no progress.
+    WorkerStalled = "worker_stalled";
+    /// A background worker has panicked recently, and the node has continued to serve.
+    WorkerPanicked = "worker_panicked";
 
-    /// The WAL or the storage engine has failed.
+    /// The WAL or the storage engine has failed, or an essential worker has panicked.
     Failed = "failed";
     /// A node rejects writes because its disk is full.
     DiskFull = "disk_full";

@@ -34,6 +34,7 @@ use crate::context::clock::Clock;
 use crate::context::env::{Env, run_blocking};
 use crate::context::health::NodeHealth;
 use crate::context::identity::IdentityStore;
+use crate::context::progress::idle;
 use crate::topology::epochs::EpochsInUse;
 use crate::topology::{Topology, TopologyCell};
 
@@ -195,7 +196,7 @@ impl MembershipTracker {
             self.on_nodes_discovered(&latest);
             updated.notify_one();
             tokio::select! { biased;
-                () = self.changed.notified() => {}
+                () = idle(self.changed.notified()) => {}
                 changed = discovered.changed() => {
                     if changed.is_err() {
                         return tracing::error!(

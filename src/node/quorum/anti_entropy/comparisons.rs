@@ -21,6 +21,7 @@ use super::rows::CopyDirection;
 use super::runs::MAX_ATTEMPTS;
 use super::{AntiEntropy, PeerSignals};
 use crate::context::env::run_blocking;
+use crate::context::progress::{idle, record_error};
 use crate::topology::{AccessKind, Topology};
 
 /// The maximum number of partitions that are compared with one peer concurrently.
@@ -95,7 +96,7 @@ impl AntiEntropy {
         let mut resume_at = env.now();
         let pauses = Mutex::new(RowFailurePauses::default());
         loop {
-            signals.comparisons.notified().await;
+            idle(signals.comparisons.notified()).await;
             let due = self.due_comparisons(peer, env.now() >= resume_at, &pauses);
             let due = stream::iter(due)
                 .map(|(pair, purpose)| self.run_comparison(pair, purpose, &pauses));
@@ -156,6 +157,9 @@ impl AntiEntropy {
         let env = &self.ownership.env;
         let started = env.now();
         let result = self.compare_partition(pair, purpose).await;
+        if let Err(error) = result {
+            record_error(error);
+        }
         pauses.lock().record(pair, result, started, env.now());
         match (purpose, result) {
             (Purpose::Repair(run), _) => self.runs.lock().finish_pair(run, pair, result.err()),
@@ -295,7 +299,7 @@ impl AntiEntropy {
         let floor = topology.reap_floor(location.1);
         let store = Arc::clone(&replica.store);
         // Acquiring cannot fail, because the semaphore is never closed.
-        let _permit = self.scan_permits.acquire().await;
+        let _permit = idle(self.scan_permits.acquire()).await;
         let scan = move || store.scan_versions(location, keys, floor);
         let scanned = run_blocking(&*ownership.env, scan).await;
         let (page, bytes) = scanned.map_err(|error| replica.rejection_for_store_error(&error))?;

@@ -20,6 +20,7 @@ use super::outcome::{AntiEntropyError, AntiEntropyStats};
 use super::rows::CopyDirection;
 use super::{AntiEntropy, PeerSignals};
 use crate::context::env::run_blocking;
+use crate::context::progress::record_error;
 use crate::replica::LocalNode;
 use crate::replica::committer::recent_rows::RowHash;
 use crate::topology::Topology;
@@ -70,6 +71,9 @@ impl AntiEntropy {
                     && self.is_overtaken_by_ring(error, epoch).await
                 {
                     continue;
+                }
+                if let Some(error) = first_error {
+                    record_error(error);
                 }
                 let is_busy = match &result {
                     Ok(round) => round.has_changes || !round.failures.is_empty(),

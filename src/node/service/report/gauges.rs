@@ -11,6 +11,7 @@ use coterie_core::types::NodeId;
 use coterie_proto::v1::{KeyspaceReport, Overview, OverviewRequest};
 use prometheus_client::metrics::counter::Counter;
 
+use crate::context::workers::WorkerState;
 use crate::dispatcher::ClusterComponents;
 use crate::health::judge;
 use crate::service::report::ReportService;
@@ -30,6 +31,7 @@ pub(super) fn refresh_gauges(service: &ReportService) {
     refresh_client_gauges(service);
     refresh_keyspace_size_gauges(service);
     refresh_quota_metrics(service);
+    refresh_worker_metrics(service);
     metrics.wal_queue_rows.set(local.committer.queued_record_count() as u64);
     let group_logs = local.committer.group_logs.lock();
     metrics.group_log_entries.set(group_logs.entry_count() as u64);
@@ -119,6 +121,25 @@ fn refresh_availability_gauge(service: &ReportService, overview: &Overview) {
         for (access, available) in [("read", keyspace.readable), ("write", keyspace.writable)] {
             let labels = [("keyspace", keyspace.keyspace.clone()), ("access", access.to_owned())];
             gauge.get_or_create(&labels).set(u64::from(keyspace.partitions - available));
+        }
+    }
+}
+
+fn refresh_worker_metrics(service: &ReportService) {
+    let metrics = &service.local.metrics;
+    metrics.worker_progress_age_seconds.clear();
+    for worker in service.workers.reports() {
+        let labels = [("worker", worker.name)];
+        let is_stalled = worker.state == WorkerState::Stalled.name();
+        metrics.worker_stalled.get_or_create(&labels).set(u64::from(is_stalled));
+        raise_counter_to(&metrics.worker_errors.get_or_create(&labels), worker.error_count);
+        for (gauge, age_ms) in [
+            (&metrics.worker_progress_age_seconds, worker.progress_age_ms),
+            (&metrics.worker_last_error_age_seconds, worker.last_error_age_ms),
+        ] {
+            if let Some(age_ms) = age_ms {
+                gauge.get_or_create(&labels).set(age_ms as f64 / 1000.0);
+            }
         }
     }
 }

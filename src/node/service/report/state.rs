@@ -7,7 +7,7 @@ use coterie_net::tls::NodeTls;
 use parking_lot::Mutex;
 
 use crate::config::Config;
-use crate::context::tasks::NodeTasks;
+use crate::context::workers::Workers;
 use crate::dispatcher::Dispatcher;
 use crate::overview::events::EventLog;
 use crate::overview::load::LoadHistory;
@@ -27,7 +27,7 @@ use crate::service::watch::WatchService;
 pub struct ReportService {
     pub(crate) config: Arc<Config>,
     pub(crate) local: Arc<LocalNode>,
-    pub(crate) tasks: Arc<NodeTasks>,
+    pub(crate) workers: Arc<Workers>,
     pub(crate) tls: Arc<NodeTls>,
     pub(crate) clients: Arc<PortConnections>,
     pub(crate) dispatcher: Arc<Dispatcher>,

@@ -88,6 +88,7 @@ pub(super) fn general_warnings(
     let mut warnings = service.local.health.operator_notices();
     warnings.extend(warn(Condition::SecondCluster, service.local.health.second_cluster_warning()));
     warnings.extend(warn(Condition::SettingsMismatch, replication_mismatch_warning(service)));
+    warnings.extend(service.workers.warnings());
     warnings.extend(security_warnings(service));
     warnings.extend(service.backup_schedules.backup_warnings());
     warnings.extend(warn(Condition::Quota, quota_warnings(service)));
