@@ -51,8 +51,8 @@ pub enum PlantedBug {
     CopySkipsToFurthestPage,
     /// Bug: a commit detects conflicts before the previous commit is visible.
     CommitReadsStaleStore,
-    /// Bug: a commit continues the change log without the entries of the commit being published.
-    ChangeLogForked,
+    /// Bug: a commit continues the journal without the entries of the commit being published.
+    JournalForked,
     /// Bug: a partition drop or a wait for queued writes overtakes rows that await their merge.
     BarrierOvertakesMerges,
     /// Bug: a record is merged while the previous merge of its partition is not visible yet.
@@ -499,17 +499,17 @@ pub enum PlantedBug {
     RemovedHeaderNotMarked,
     /// Bug: a collection is marked as garbage when it is renamed.
     RenamedCollectionMarked,
-    /// Bug: a commit without a client write adds nothing to the change logs.
+    /// Bug: a commit without a client write adds nothing to the journal.
     RepairsNotLogged,
     /// Bug: a watch of a quorum keyspace ignores the gaps that nodes report.
     GapIgnored,
-    /// Bug: a watch raises its marks before it has read a node's change log to the end.
+    /// Bug: a watch raises its marks before it has read a node's journal to the end.
     MarkRisesBeforeLogEnd,
     /// Bug: a node with a gap covers a partition whose mark has only reached the node's horizon.
     MarkEqualToHorizonCovers,
     /// Bug: a new owner covers a partition although deletes were reaped before it copied the rows.
     NewOwnerAlwaysCovers,
-    /// Bug: a node reports no gap for a position that a rollback has removed from its change log.
+    /// Bug: a node reports no gap for a position that a rollback has removed from its journal.
     PositionSurvivesRollback,
     /// Bug: a watch keeps its position in the log of a node that its snapshot failed to list.
     SnapshotKeepsUnlistedPosition,

@@ -3,17 +3,16 @@
 pub(crate) mod broadcast_gaps;
 pub(crate) mod broadcasts;
 mod client_work;
+pub(crate) mod components;
 mod forwarding;
 pub(crate) mod leader_contact;
 pub(crate) mod non_members;
 mod state_fetch;
 
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coterie_core::load::admission::TrafficClass;
-use coterie_core::load::rate_limiter::RateLimiter;
 use coterie_core::message::{
     BroadcastOperation, BroadcastReply, CrdtUpdate, CrdtUpdateReply, Forward, ForwardReply,
     GroupRequest, GroupResponse, List, ListReply, Message, OpaqueMessage, Read, ReadReply,
@@ -22,42 +21,23 @@ use coterie_core::message::{
 use coterie_core::shard::ForwardRejection;
 use coterie_core::types::{Key, Moment, NodeId};
 use coterie_core::version::merging::is_valid_record;
-use coterie_net::transport::{Inbox, SendError, Transport};
+use coterie_net::transport::{Inbox, SendError};
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
 
-use crate::backup::BackupWorker;
-use crate::broadcast::SubscriptionRegistry;
+pub(crate) use self::components::ClusterComponents;
 use crate::broadcast::gaps::Gap;
 use crate::context::progress::idle;
-use crate::dispatcher::broadcasts::BroadcastQueue;
 use crate::dispatcher::client_work::is_client_work;
-use crate::dispatcher::leader_contact::LeaderContact;
 use crate::dispatcher::non_members::{NonMemberAcceptPolicy, accept_policy_for_message};
 use crate::machine::state::validate_command;
-use crate::peers::calls::PeerCalls;
-use crate::peers::deferred_requests::DeferredRequests;
 use crate::peers::pending::RequestKind;
-use crate::quorum::Coordinator;
-use crate::quorum::anti_entropy::{AntiEntropy, serving};
-use crate::quorum::copying::PartitionCopier;
-use crate::quorum::feed::FeedService;
-use crate::quorum::hints::HintedHandoff;
-use crate::quorum::lists::ListService;
-use crate::quorum::scans::{self, ScanService};
-use crate::quorum::tombstone_gc::TombstoneGc;
-use crate::quorum::transfers::TransferReceiver;
+use crate::quorum::anti_entropy::serving;
+use crate::quorum::scans;
 use crate::raft::events::DriverEvent;
 use crate::replica::KeyLookup;
 use crate::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
-use crate::replica::ownership_check::{OwnershipCheckedReplica, RejectReason};
-use crate::replica::rollback::RollbackDetector;
-use crate::replica::write_pacer::WritePacer;
-use crate::shard::procedure_client::ProcedureClient;
-use crate::shard::verifier::ReplicaVerifier;
-use crate::system::GroupHandles;
-use crate::topology::members::MembershipTracker;
-use crate::topology::{AccessKind, Topology, TopologyCell};
+use crate::replica::ownership_check::RejectReason;
+use crate::topology::{AccessKind, Topology};
 
 /// How often the node checks whether requests that are waiting for a newer topology have timed out.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -65,54 +45,6 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait before trying again to send the reply to a backup task, if the send queue is
 /// full.
 const SEND_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The components of a node that are created only after it has bootstrapped or joined a cluster.
-pub struct ClusterComponents {
-    /// The time at which these components were attached to the dispatcher.
-    pub(crate) attached_at: Moment,
-    /// Whether the node is joining its cluster for the first time. Cleared once it has been
-    /// admitted and the partition moves for its join have finished.
-    pub(crate) is_joining: AtomicBool,
-    /// What the node is waiting for after its start, or `None` once it has caught up.
-    pub(crate) startup_wait: Mutex<Option<String>>,
-    /// The most recent failure to query a seed or member while some member was disconnected.
-    pub(crate) contact_error: Arc<Mutex<Option<String>>>,
-    /// Whether an operator has allowed the node to become ready without reaching another member.
-    pub(crate) may_serve_alone: AtomicBool,
-    /// Whether the node's supervisor has announced that it is about to stop the node.
-    pub(crate) is_stop_announced: AtomicBool,
-    /// Whether the node has caught up with all changes to user permissions that were committed
-    /// before the node started. Until it has, its copy of the permissions may be stale.
-    pub(crate) permissions_current: AtomicBool,
-    pub(crate) transport: Arc<dyn Transport>,
-    pub topology: Arc<TopologyCell>,
-    pub members: Arc<MembershipTracker>,
-    pub(crate) non_member_warnings: Mutex<RateLimiter>,
-    pub(crate) leader_contact: LeaderContact,
-    pub(crate) ownership: Arc<OwnershipCheckedReplica>,
-    pub(crate) calls: Arc<PeerCalls>,
-    /// Requests that are waiting for a newer topology.
-    pub(crate) deferred: DeferredRequests,
-    pub(crate) coordinator: Arc<Coordinator>,
-    pub(crate) lists: Arc<ListService>,
-    pub(crate) feeds: Arc<FeedService>,
-    pub(crate) handoff: Arc<HintedHandoff>,
-    pub(crate) scans: Arc<ScanService>,
-    /// Rebuilds this node's partitions after data loss by copying their rows from other replicas.
-    pub(crate) refill: Arc<PartitionCopier>,
-    pub(crate) anti_entropy: Arc<AntiEntropy>,
-    pub(crate) verifier: Arc<ReplicaVerifier>,
-    /// Purges (reaps) old tombstones.
-    pub(crate) reaper: Arc<TombstoneGc>,
-    pub(crate) rollback_detector: Arc<RollbackDetector>,
-    pub(crate) transfers: Arc<TransferReceiver>,
-    pub(crate) backups: Arc<BackupWorker>,
-    pub(crate) subscriptions: Arc<SubscriptionRegistry>,
-    pub(crate) broadcasts: BroadcastQueue,
-    pub(crate) groups: GroupHandles,
-    pub(crate) procedures: Arc<ProcedureClient>,
-    pub(crate) write_pacer: Arc<WritePacer>,
-}
 
 /// The node's topology and clock when a batch of peer messages arrived. Reading them once serves
 /// all messages of the batch.
@@ -151,7 +83,7 @@ impl Dispatcher {
             tokio::select! { biased;
                 Ok(()) = topologies.changed() => attached.retry_deferred_requests(),
                 () = env.sleep_until(env.now() + EXPIRY_INTERVAL) => {
-                    for (from, message) in attached.deferred.take_expired() {
+                    for (from, message) in attached.inbound.deferred.take_expired() {
                         attached.send_rejection(from, &message, ReplicaRejection::NotServing);
                     }
                 }
@@ -163,7 +95,7 @@ impl Dispatcher {
     pub(crate) async fn execute_broadcasts(self: Arc<Self>) {
         let Some(attached) = self.attached.get() else { return };
         loop {
-            let queued = idle(attached.broadcasts.pop()).await;
+            let queued = idle(attached.inbound.broadcasts.pop()).await;
             let broadcast = &queued.broadcast;
             let result =
                 attached.subscriptions.execute(broadcast.namespace, &broadcast.operation).await;
@@ -196,7 +128,7 @@ impl Inbox for Dispatcher {
                 attached.on_non_member_message(from, message, &arrival);
                 continue;
             }
-            attached.leader_contact.on_message(&message, arrival.now);
+            attached.inbound.leader_contact.on_message(&message, arrival.now);
             let Message::Report(OpaqueMessage { request, body }) = message else {
                 attached.on_message(from, message, &arrival);
                 continue;
@@ -216,20 +148,20 @@ impl Inbox for Dispatcher {
         attached.members.on_connection_change();
         attached.rollback_detector.on_connected(peer);
         attached.ownership.replica.clock.on_connected(&*attached.transport, peer);
-        attached.handoff.on_peer_reachable(peer);
-        attached.anti_entropy.on_connected(peer);
-        attached.refill.wake();
-        attached.transfers.copier.wake();
+        attached.quorum.handoff.on_peer_reachable(peer);
+        attached.quorum.anti_entropy.on_connected(peer);
+        attached.quorum.refill.wake();
+        attached.quorum.transfers.copier.wake();
     }
 
     fn on_disconnected(&self, peer: NodeId) {
         let Some(attached) = self.attached.get() else { return };
         attached.members.on_connection_change();
-        attached.coordinator.on_disconnected(peer);
+        attached.quorum.coordinator.on_disconnected(peer);
         attached.calls.on_disconnected(peer);
         attached.groups.gateway.on_disconnected(peer);
-        attached.handoff.on_disconnected(peer);
-        attached.deferred.on_disconnected(peer);
+        attached.quorum.handoff.on_disconnected(peer);
+        attached.inbound.deferred.on_disconnected(peer);
         attached.subscriptions.gaps.on_disconnected(peer);
     }
 }
@@ -245,7 +177,7 @@ impl CommitListener for Dispatcher {
                 }
                 let stored = outcome.map(|committed| committed.stored);
                 let now = attached.ownership.env.now();
-                attached.coordinator.on_write_reply(local_id, request, stored, now);
+                attached.quorum.coordinator.on_write_reply(local_id, request, stored, now);
             }
             ReplyTo::Peer(peer, request, _) => {
                 attached.send_write_reply(peer, request, outcome.map(|committed| committed.stored));
@@ -294,7 +226,7 @@ impl ClusterComponents {
         if !matches!(message, Message::ClockReading(_) | Message::RunReport(_) | Message::Trace(..))
         {
             self.ownership.replica.metrics.non_member_messages_rejected.inc();
-            if self.non_member_warnings.lock().try_acquire(arrival.now) {
+            if self.inbound.non_member_warnings.lock().try_acquire(arrival.now) {
                 tracing::warn!(
                     node = %from,
                     "rejected a request from a non-member: the sender is not in this node's member \
@@ -322,18 +254,20 @@ impl ClusterComponents {
                 self.on_replica_request(from, message, arrival);
             }
             Message::WriteReply(WriteReply { request, outcome }) => {
-                self.coordinator.on_write_reply(from, request, outcome, arrival.now);
+                self.quorum.coordinator.on_write_reply(from, request, outcome, arrival.now);
             }
             Message::FanOutWrite(fan_out) => self.on_fan_out_write(from, *fan_out, arrival),
             Message::ForwardedWrite(forwarded) => self.on_forwarded_write(*forwarded, arrival),
             Message::FanOutFailure(failure) => {
-                self.coordinator.on_fan_out_failure(from, &failure, arrival.now);
+                self.quorum.coordinator.on_fan_out_failure(from, &failure, arrival.now);
             }
-            Message::ReadReply(reply) => self.coordinator.on_read_reply(from, reply, arrival.now),
-            Message::AntiEntropy(request) => self.anti_entropy.on_request(from, request),
-            Message::Scan(scan) => self.scans.serve_scan_request(from, scan),
-            Message::List(list) => self.lists.serve_page_request(from, list),
-            Message::Feed(request) => self.feeds.on_request(from, request),
+            Message::ReadReply(reply) => {
+                self.quorum.coordinator.on_read_reply(from, reply, arrival.now)
+            }
+            Message::AntiEntropy(request) => self.quorum.anti_entropy.on_request(from, request),
+            Message::Scan(scan) => self.quorum.scans.serve_scan_request(from, scan),
+            Message::List(list) => self.quorum.lists.serve_page_request(from, list),
+            Message::Feed(request) => self.quorum.feeds.on_request(from, request),
             Message::Group(message) => {
                 self.groups.gateway.push_event(DriverEvent::Message(from, message))
             }
@@ -364,7 +298,7 @@ impl ClusterComponents {
             Message::Broadcast(broadcast) => {
                 let gap = Gap { node: self.ownership.local_id, namespace: broadcast.namespace };
                 let is_publish = matches!(broadcast.operation, BroadcastOperation::Publish(_));
-                if !self.broadcasts.try_push(from, *broadcast) {
+                if !self.inbound.broadcasts.try_push(from, *broadcast) {
                     self.ownership.replica.metrics.broadcasts_dropped.inc();
                     if is_publish {
                         self.subscriptions.gaps.add(gap);
@@ -491,7 +425,7 @@ impl ClusterComponents {
     /// Defers a request until this node has a newer topology than `topology`. Rejects the request
     /// if too many are deferred.
     fn defer_request(&self, from: NodeId, message: Message, topology: &Arc<Topology>) {
-        match self.deferred.defer(from, message) {
+        match self.inbound.deferred.defer(from, message) {
             Err(message) => self.send_rejection(from, &message, ReplicaRejection::NotServing),
             // If the topology changed just before the request was deferred, the change
             // notification did not cover this request. Retry the deferred requests now.
@@ -534,7 +468,7 @@ impl ClusterComponents {
     }
 
     fn retry_deferred_requests(&self) {
-        for (from, message) in self.deferred.take_all() {
+        for (from, message) in self.inbound.deferred.take_all() {
             self.on_message(from, message, &self.new_arrival());
         }
     }
@@ -579,8 +513,8 @@ impl ClusterComponents {
             (_, false) => Err(ReplicaRejection::StaleRing),
             _ => self.ownership.replica.advance_clock_past_rows(&rows),
         };
-        let stored =
-            outcome.and_then(|()| self.handoff.store_hint_durably(target, rows, epoch, reply_to));
+        let stored = outcome
+            .and_then(|()| self.quorum.handoff.store_hint_durably(target, rows, epoch, reply_to));
         stored.map_err(RejectReason::Rejected)
     }
 

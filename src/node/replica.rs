@@ -3,7 +3,6 @@
 
 pub(crate) mod admission;
 pub(crate) mod bulk;
-pub(crate) mod change_log;
 mod changed_rows;
 pub(crate) mod committer;
 pub(crate) mod dropped_hints;
@@ -12,6 +11,7 @@ pub(crate) mod fence;
 mod file_checks;
 pub(crate) mod flusher;
 pub(crate) mod group_rows;
+pub(crate) mod journal;
 pub mod local;
 pub(crate) mod ownership_check;
 mod reclaimer;
@@ -60,11 +60,11 @@ use crate::context::traces::Tracer;
 use crate::context::turns::RunningTurns;
 use crate::replica::admission::AdmissionControl;
 use crate::replica::bulk::BulkPath;
-use crate::replica::change_log::ChangeLog;
 use crate::replica::committer::{
     ClientCrdtUpdate, Committer, ReapedRows, ReplyTo, ReserveUse, RowSubmission,
 };
 use crate::replica::dropped_hints::DroppedHints;
+use crate::replica::journal::KeyspaceLog;
 use crate::replica::spare_space::SpacePressure;
 use crate::telemetry::Metrics;
 
@@ -279,7 +279,7 @@ impl LocalNode {
     /// Waits until the journal has a log for each quorum keyspace that this node knows. Only a commit
     /// opens a log, and an idle node does not commit.
     pub(crate) async fn update_journal(&self) -> Result<(), ReplicaRejection> {
-        match self.committer.change_logs.unapplied_topology() {
+        match self.committer.journal.unapplied_topology() {
             Some(_) => self.wait_for_queued_commits().await,
             None => Ok(()),
         }
@@ -292,9 +292,9 @@ impl LocalNode {
     pub(crate) async fn journal(
         &self,
         keyspace: KeyspaceId,
-    ) -> Result<ChangeLog, ReplicaRejection> {
+    ) -> Result<KeyspaceLog, ReplicaRejection> {
         self.update_journal().await?;
-        let found = self.committer.change_logs.get(keyspace);
+        let found = self.committer.journal.get(keyspace);
         found.map(|(log, _)| log).ok_or(ReplicaRejection::NotServing)
     }
 
@@ -305,7 +305,7 @@ impl LocalNode {
         since: Option<LogPosition>,
     ) -> Result<JournalEnds, ReplicaRejection> {
         self.update_journal().await?;
-        self.committer.change_logs.ends(since).ok_or(ReplicaRejection::NotServing)
+        self.committer.journal.ends(since).ok_or(ReplicaRejection::NotServing)
     }
 
     /// Returns one page of a partition's rows for another node. May block on the disk.

@@ -334,7 +334,7 @@ impl Node {
         let close = self.close.lock().take();
         tokio::join!(self.tasks.stop(), OptionFuture::from(close));
         if let Some(attached) = self.dispatcher.attached.get() {
-            attached.handoff.flush(&*self.dispatcher).await;
+            attached.quorum.handoff.flush(&*self.dispatcher).await;
         }
         self.local.flush_and_close_wal().await;
         OptionFuture::from(self.audit.log().map(|audit| audit.close())).await;

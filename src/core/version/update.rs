@@ -12,7 +12,7 @@
 
 mod codec;
 mod editor;
-mod journal;
+mod undo_log;
 
 use bytes::Bytes;
 
@@ -24,7 +24,7 @@ use crate::version::dvv::{
 };
 use crate::version::fields::{FieldAction, FieldOperation, FieldResult};
 use editor::RowEditor;
-use journal::Journal;
+use undo_log::UndoLog;
 
 /// The number of writers up to which a context may grow the clock of a siblings row without a prior
 /// read. That read restricts the context to real writers, so forged ones cannot fill the row.
@@ -272,11 +272,11 @@ impl RowUpdate {
         row: &mut CrdtRow,
         owner: OwnerState,
     ) -> Result<AppliedUpdate, UpdateError> {
-        let mut journal = Journal::new(row);
-        let mut result = self.edit_row(row, &mut journal, owner);
+        let mut undo_log = UndoLog::new(row);
+        let mut result = self.edit_row(row, &mut undo_log, owner);
         match &mut result {
-            Ok(applied) => applied.delta = journal.into_delta(row),
-            Err(_) => journal.undo(row),
+            Ok(applied) => applied.delta = undo_log.into_delta(row),
+            Err(_) => undo_log.undo(row),
         }
         result
     }
@@ -285,7 +285,7 @@ impl RowUpdate {
     fn edit_row(
         &self,
         row: &mut CrdtRow,
-        journal: &mut Journal,
+        undo_log: &mut UndoLog,
         owner: OwnerState,
     ) -> Result<AppliedUpdate, UpdateError> {
         if !self.change.is_valid_for(owner.merge) {
@@ -299,7 +299,7 @@ impl RowUpdate {
         let nothing = Context::default();
         let is_siblings = owner.merge == MergeStrategy::Siblings;
         let context = self.context.as_ref().or(is_siblings.then_some(&nothing));
-        let mut editor = RowEditor::new(row, journal, owner, context);
+        let mut editor = RowEditor::new(row, undo_log, owner, context);
         let size_before = RowSize::of(&editor);
         let existed = size_before.items > 0;
         let mut results = Vec::new();
@@ -316,7 +316,7 @@ impl RowUpdate {
         editor.prune_offsets(owner.floor);
 
         let size = RowSize::of(&editor);
-        let adds_content = journal.adds_content();
+        let adds_content = undo_log.adds_content();
         if is_siblings && let Some(context) = &self.context {
             // This also replaces the siblings that the client has read from other replicas.
             let writers_before = row.clock.0.len();

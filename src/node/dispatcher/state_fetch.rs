@@ -72,7 +72,8 @@ impl Dispatcher {
             if newest > state.epoch() {
                 missing.get_or_insert(MissingEpoch { epoch: newest, since: now });
             }
-            let has_leader = attached.leader_contact.is_recent(now) || gateway.stats().leads_system;
+            let has_leader =
+                attached.inbound.leader_contact.is_recent(now) || gateway.stats().leads_system;
             let is_frozen = attached.may_have_frozen_permissions();
             // The driver ignores states while it stores one, so fetch them again afterwards.
             if !is_frozen || durable_revision != state.revision() {
@@ -115,7 +116,7 @@ impl ClusterComponents {
     pub(crate) fn must_compare_permissions(&self) -> bool {
         plant!(PermissionsNotCompared, return false);
         let gateway = &self.groups.gateway;
-        !self.permissions_current.load(Ordering::Acquire)
+        !self.lifecycle.permissions_current.load(Ordering::Acquire)
             && !gateway.has_compared_permissions.load(Ordering::Acquire)
             && gateway.system_state_if_auth_enabled().is_some_and(|state| state.members().len() > 1)
     }

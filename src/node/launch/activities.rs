@@ -56,7 +56,7 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
         .expect("invariant: the node is attached to its cluster before background tasks start");
     spawn_storage_workers(node);
     let Node { workers, local, dispatcher, config, .. } = &**node;
-    let coordinator = Arc::clone(&attached.coordinator);
+    let coordinator = Arc::clone(&attached.quorum.coordinator);
     workers.spawn_graceful("request_deadlines", |stop| coordinator.run_deadline_timers(stop));
     for driver in drivers {
         workers.spawn_graceful("raft_driver", |stop| driver.run(stop));
@@ -79,9 +79,9 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     let rollback_detector = Arc::clone(&attached.rollback_detector);
     workers.spawn_graceful("rollback_detection", |stop| rollback_detector.run(stop));
     let completions: Arc<dyn CommitListener> = Arc::clone(dispatcher) as _;
-    let handoff = Arc::clone(&attached.handoff);
+    let handoff = Arc::clone(&attached.quorum.handoff);
     workers.spawn_graceful("hinted_handoff", |stop| handoff.run(completions, stop));
-    let anti_entropy = &attached.anti_entropy;
+    let anti_entropy = &attached.quorum.anti_entropy;
     workers.spawn_restartable("anti_entropy_peers", anti_entropy, AntiEntropy::follow_ring);
     workers.spawn_restartable(
         "anti_entropy_cursors",
@@ -91,8 +91,8 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     let scrub_interval = config.anti_entropy.scrub_interval;
     workers
         .spawn_restartable("partition_scrub", anti_entropy, move |it| it.run_scrub(scrub_interval));
-    workers.spawn("shard_verification", Arc::clone(&attached.verifier).run());
-    let reaper = &attached.reaper;
+    workers.spawn("shard_verification", Arc::clone(&attached.shards.verifier).run());
+    let reaper = &attached.quorum.reaper;
     node.tasks.spawn(run_until_first_ends([
         workers.supervise("reaping", Arc::clone(reaper).reap(node.tasks.stop_signal())),
         workers.supervise_restartable("loss_reports", reaper, TombstoneGc::report_losses),
@@ -105,12 +105,12 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     let ownership = &attached.ownership;
     workers.spawn("expiry_scan", expiry_scan::run(Arc::clone(ownership), groups.clone()));
     workers.spawn_restartable("transaction_recovery", &groups.client, transaction_recovery::run);
-    workers.spawn("transfers", Arc::clone(&attached.transfers).run());
+    workers.spawn("transfers", Arc::clone(&attached.quorum.transfers).run());
     let rebalance = Rebalancer {
         ownership: Arc::clone(ownership),
         groups: groups.clone(),
         members: Arc::clone(&attached.members),
-        handoff: Arc::clone(&attached.handoff),
+        handoff: Arc::clone(&attached.quorum.handoff),
         clients: Arc::clone(&node.clients),
         config: Config::clone(config),
     };
@@ -126,7 +126,7 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
             on_rebuild_finished(&node);
         }
     };
-    let refill = Arc::clone(&attached.refill);
+    let refill = Arc::clone(&attached.quorum.refill);
     workers.spawn("refill", refill.refill_partitions(config.salvage, completed));
     let reports = Arc::clone(&node.reports);
     workers.spawn("catch_up", wait_until_caught_up(Arc::clone(dispatcher), reports));
@@ -192,7 +192,7 @@ async fn track_distances(dispatcher: Arc<Dispatcher>) {
             let members = state.members().iter().map(|(id, entry)| (*id, location_of(entry)));
             let round_trip = |node| replica.clock.round_trip_to(node);
             let distances = Arc::new(Distances::new(location_of(local), members, round_trip));
-            attached.coordinator.selector.lock().set_distances(&distances);
+            attached.quorum.coordinator.selector.lock().set_distances(&distances);
             attached.topology.set_distances(distances);
         }
         drop(state);
@@ -251,10 +251,10 @@ async fn keep_node_registered(dispatcher: Arc<Dispatcher>, auto_join: bool) {
         let state = system_states.borrow_and_update().clone();
         if let Some(state) = &state {
             attached.members.on_system_state(state);
-            attached.transfers.copier.wake();
+            attached.quorum.transfers.copier.wake();
             // If the new state removed a node, the hints stored for it must be redirected to the
             // new owners of their keys. Wake the hinted handoff task to do that.
-            attached.handoff.wakeup.notify_one();
+            attached.quorum.handoff.wakeup.notify_one();
         }
         let member = attached.members.local_member();
         let node = attached.ownership.local_id;

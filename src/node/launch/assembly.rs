@@ -24,6 +24,9 @@ use crate::context::pacing::PacedRateLimiter;
 use crate::context::start_error::StartError;
 use crate::dispatcher::ClusterComponents;
 use crate::dispatcher::broadcasts::BroadcastQueue;
+use crate::dispatcher::components::{
+    InboundState, NodeLifecycle, QuorumComponents, ShardComponents,
+};
 use crate::dispatcher::leader_contact::LeaderContact;
 use crate::dispatcher::non_members::NON_MEMBER_LOG_INTERVAL;
 use crate::driver::startup::start_groups;
@@ -124,7 +127,7 @@ pub fn attach_to_cluster(
     if let Some(state) = groups.gateway.durable_system_state() {
         members.on_system_state(&state);
     }
-    node.local.committer.change_logs.attach(&topology, &node.local.identity);
+    node.local.committer.journal.attach(&topology, &node.local.identity);
     let attached =
         build_cluster_components(node, calls, Arc::new(members), topology, groups, start_mode);
     *node.close.lock() = Some(close);
@@ -195,7 +198,7 @@ fn build_cluster_components(
         sizes: Arc::clone(&node.reports.sizes),
         journal: JournalReader::new(&ownership, node.config.memory),
     };
-    ClusterComponents {
+    let lifecycle = NodeLifecycle {
         attached_at: local.env.now(),
         is_joining: AtomicBool::new(start_mode == StartMode::Joining),
         startup_wait: Mutex::new(Some("contacting the other nodes".to_owned())),
@@ -203,15 +206,31 @@ fn build_cluster_components(
         may_serve_alone: AtomicBool::new(false),
         is_stop_announced: AtomicBool::new(false),
         permissions_current: AtomicBool::new(start_mode == StartMode::Bootstrapping),
+    };
+    let inbound = InboundState {
         non_member_warnings: Mutex::new(RateLimiter::once_per(NON_MEMBER_LOG_INTERVAL)),
         leader_contact: LeaderContact::default(),
         deferred: DeferredRequests::new(Arc::clone(&local.env), Arc::clone(&node.clients.pending)),
+        broadcasts: BroadcastQueue::new(node.config.limits.effective_max_pending_bytes() / 2),
+    };
+    let quorum = QuorumComponents {
+        coordinator: Arc::clone(&backups.coordinator),
         lists: Arc::clone(&backups.lists),
         feeds: Arc::new(FeedService::new(&ownership, &calls)),
+        handoff,
         scans: ScanService::new(&ownership, &calls, copy_rate()),
-        coordinator: Arc::clone(&backups.coordinator),
         refill: Arc::new(copier(CopyReason::Refill)),
+        anti_entropy,
         reaper: Arc::new(reaper),
+        transfers: Arc::new(TransferReceiver {
+            members: Arc::clone(&members),
+            groups: groups.clone(),
+            copier: copier(CopyReason::Transfer),
+            incoming: Mutex::default(),
+        }),
+    };
+    let shards = ShardComponents { verifier, procedures };
+    ClusterComponents {
         rollback_detector: Arc::new(RollbackDetector {
             local: Arc::clone(local),
             transport: Arc::clone(&transport),
@@ -220,26 +239,19 @@ fn build_cluster_components(
             generation: local.identity.startup_count(),
             positions: Mutex::default(),
         }),
-        transfers: Arc::new(TransferReceiver {
-            members: Arc::clone(&members),
-            groups: groups.clone(),
-            copier: copier(CopyReason::Transfer),
-            incoming: Mutex::default(),
-        }),
         backups: Arc::new(backups),
         subscriptions: Arc::clone(&node.broadcasts.registry),
-        broadcasts: BroadcastQueue::new(node.config.limits.effective_max_pending_bytes() / 2),
-        verifier,
         write_pacer,
-        anti_entropy,
         transport,
         topology,
         members,
         ownership,
         calls,
-        handoff,
         groups,
-        procedures,
+        lifecycle,
+        inbound,
+        quorum,
+        shards,
     }
 }
 

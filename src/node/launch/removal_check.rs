@@ -124,7 +124,7 @@ impl RemovalCheck {
                 let attached = node.dispatcher.attached.get()?;
                 let (addresses, is_alone) = self.addresses_to_check(attached, round);
                 let key_source = self.next_gossip_key_source(attached, round);
-                let contact_error = Arc::clone(&attached.contact_error);
+                let contact_error = Arc::clone(&attached.lifecycle.contact_error);
                 // Release the strong reference to the node, so that the network calls below do not
                 // keep it alive during shutdown.
                 drop(node);

@@ -91,10 +91,10 @@ pub(super) async fn wait_until_caught_up(dispatcher: Arc<Dispatcher>, reports: A
             }
             None => break,
         };
-        *attached.startup_wait.lock() = Some(reason);
+        *attached.lifecycle.startup_wait.lock() = Some(reason);
         env.sleep_until(env.now() + POLL_INTERVAL).await;
     }
-    *attached.startup_wait.lock() = None;
+    *attached.lifecycle.startup_wait.lock() = None;
 }
 
 /// Waits until the node reaches another member, is the only member, or is resumed by an operator.
@@ -102,14 +102,14 @@ async fn wait_for_first_contact(attached: &ClusterComponents) {
     let env = &attached.ownership.env;
     let overdue_at = env.now() + CONTACT_TIMEOUT;
     let mut next_warning_at = overdue_at;
-    while is_isolated(attached) && !attached.may_serve_alone.load(Ordering::Relaxed) {
+    while is_isolated(attached) && !attached.lifecycle.may_serve_alone.load(Ordering::Relaxed) {
         if env.now() >= overdue_at {
             let reason = describe_isolation(attached);
             if env.now() >= next_warning_at {
                 tracing::warn!("not ready: {reason}");
                 next_warning_at = env.now() + ISOLATION_LOG_INTERVAL;
             }
-            *attached.startup_wait.lock() = Some(reason);
+            *attached.lifecycle.startup_wait.lock() = Some(reason);
         }
         env.sleep_until(env.now() + POLL_INTERVAL).await;
     }
@@ -124,7 +124,7 @@ fn is_isolated(attached: &ClusterComponents) -> bool {
 }
 
 fn describe_isolation(attached: &ClusterComponents) -> String {
-    let error = attached.contact_error.lock().clone();
+    let error = attached.lifecycle.contact_error.lock().clone();
     let error = error.map(|error| format!(" (last error: {error})")).unwrap_or_default();
     format!(
         "this node has reached no other member since it started{error}; if they are running, check \
@@ -175,7 +175,7 @@ async fn find_obstacle(
         return Some(Obstacle::CatchingUp(reason));
     }
     if has_partial_loss {
-        let reason = attached.refill.describe_refill();
+        let reason = attached.quorum.refill.describe_refill();
         return Some(match reaches_all {
             true => Obstacle::CatchingUp(reason),
             false => Obstacle::NoContact(reason),

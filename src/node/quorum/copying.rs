@@ -660,7 +660,7 @@ mod tests {
             while !node.cluster.readiness().ready {
                 tokio::task::yield_now().await;
             }
-            let copier = &node.cluster.require_cluster_components().unwrap().refill;
+            let copier = &node.cluster.require_cluster_components().unwrap().quorum.refill;
             let topology = &copier.ownership.topology;
             let key = Key::from("k");
             let partition = topology

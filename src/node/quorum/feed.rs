@@ -1,7 +1,7 @@
 //! Sends and serves the [requests](coterie_core::quorum::feed) of watches in quorum keyspaces.
 //!
-//! A node responds to a poll with the current rows of the keys in its [change
-//! log](crate::replica::change_log). It keeps no state for a watch between requests.
+//! A node responds to a poll with the current rows of the keys in its
+//! [journal](crate::replica::journal). It keeps no state for a watch between requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use crate::context::env::run_blocking;
 use crate::context::slots::Slots;
 use crate::peers::calls::PeerCalls;
 use crate::quorum::read::build_reply;
-use crate::replica::change_log::ChangeLog;
+use crate::replica::journal::KeyspaceLog;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::topology::Topology;
 
@@ -145,7 +145,7 @@ impl FeedService {
             if known_epoch.is_some() {
                 env.sleep_until(env.now() + BATCH_DELAY).await;
             }
-            let log_changed = replica.committer.change_logs.changed.notified();
+            let log_changed = replica.committer.journal.changed.notified();
             let mut read = self.start_read(&request).await?;
             let epoch = read.topology.epoch;
             let incarnation = read.log.header.incarnation;
@@ -174,7 +174,7 @@ impl FeedService {
     /// Checks that this node can serve the request, and captures the state of its log.
     async fn start_read(&self, request: &Arc<FeedRequest>) -> Result<PageRead, ReplicaRejection> {
         let replica = &self.ownership.replica;
-        let logs = &replica.committer.change_logs;
+        let logs = &replica.committer.journal;
         let keyspace = request.target.keyspace;
         request.marks.keys().try_for_each(|it| replica.check_not_rolled_back((keyspace, *it)))?;
         // This precedes the log's end, which then includes all rows of a finished refill.
@@ -248,7 +248,7 @@ fn knows_marks(topology: &Topology, request: &FeedRequest) -> bool {
 /// The state needed to read one page.
 struct PageRead {
     request: Arc<FeedRequest>,
-    log: ChangeLog,
+    log: KeyspaceLog,
     topology: Arc<Topology>,
     holdings: BTreeMap<PartitionId, Holding>,
     /// How far the log has been read.

@@ -1,7 +1,7 @@
 //! Quorum keyspaces: drives the state machines in [`coterie_core::quorum`].
 //!
 //! * Requests: the [`Coordinator`] serves reads and writes, and [`lists`] serves listings.
-//! * Watches: [`feed`] serves the change logs.
+//! * Watches: [`feed`] serves the journal.
 //! * Repair: [`hints`] and [`anti_entropy`] deliver the writes that a replica has missed.
 //! * Moving partitions: [`transfers`] and [`refill`] receive them by [`copying`] the rows that
 //!   [`scans`] serves. [`rebalance`] drives the moves, and [`cleanup`] drops the old copies.

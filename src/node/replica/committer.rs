@@ -55,7 +55,6 @@ use crate::context::env::{Env, run_blocking};
 use crate::context::health::NodeHealth;
 use crate::context::progress::idle;
 use crate::context::tasks::StopSignal;
-use crate::replica::change_log::{ChangeLogs, StagedLogs};
 use crate::replica::changed_rows::ChangedRows;
 use crate::replica::committer::batching::{GroupCommitPacer, TARGET_BATCH_WRITES};
 pub(crate) use crate::replica::committer::crdt_merge::DotGenerator;
@@ -71,6 +70,7 @@ use crate::replica::committer::queue::{
 use crate::replica::committer::ranking::RecentVersions;
 pub(crate) use crate::replica::committer::reaped::ReapedRows;
 use crate::replica::committer::recent_rows::{RecentRows, RowHash};
+use crate::replica::journal::{Journal, StagedLogs};
 use crate::replica::write_limits::WriteLimits;
 use crate::telemetry::Metrics;
 
@@ -107,7 +107,7 @@ pub(crate) struct Logs {
 /// A batch between the log stage and the publish stage.
 struct LoggedBatch {
     entries: Vec<QueueEntry>,
-    change_logs: StagedLogs,
+    journal: StagedLogs,
     /// The result of [`Committer::write_to_wal`].
     written: Result<Option<Lsn>, ReplicaRejection>,
 }
@@ -144,7 +144,7 @@ pub(crate) struct Committer {
     /// The entries that have been compacted out of `group_logs`.
     pub(crate) archive: LogArchive,
     pub(super) store: Arc<Store>,
-    pub(crate) change_logs: ChangeLogs,
+    pub(crate) journal: Journal,
     dot_generator: DotGenerator,
     hot_rows: HotRows,
     recent_versions: Mutex<RecentVersions>,
@@ -187,7 +187,7 @@ impl Committer {
             group_logs: Arc::new(group_logs),
             archive,
             store: Arc::new(store),
-            change_logs: ChangeLogs::default(),
+            journal: Journal::default(),
             dot_generator,
             hot_rows: HotRows::new(options.max_memtable_bytes),
             recent_versions: Mutex::default(),
@@ -605,8 +605,8 @@ impl Committer {
         publisher: &mut Publisher,
     ) {
         let previous = publisher.logged.as_ref().filter(|logged| logged.written.is_ok());
-        let mut change_logs = self.change_logs.start_commit(previous.map(|it| &it.change_logs));
-        let reads_store = change_logs.new_topology.is_some()
+        let mut journal = self.journal.start_commit(previous.map(|it| &it.journal));
+        let reads_store = journal.new_topology.is_some()
             || batch.iter().filter_map(QueueEntry::as_row).any(reaped::is_below_floor)
             || batch
                 .iter()
@@ -614,9 +614,9 @@ impl Committer {
         plant!(CommitReadsStaleStore, let reads_store = false);
         if reads_store && publisher.logged.is_some() {
             self.publish(publisher).await;
-            change_logs = self.change_logs.start_commit(None);
+            journal = self.journal.start_commit(None);
         }
-        let (logged, ()) = join(self.log(batch, change_logs), self.publish(publisher)).await;
+        let (logged, ()) = join(self.log(batch, journal), self.publish(publisher)).await;
         publisher.logged = Some(logged);
     }
 
@@ -624,23 +624,22 @@ impl Committer {
     async fn log(
         self: &Arc<Self>,
         mut entries: Vec<QueueEntry>,
-        mut change_logs: StagedLogs,
+        mut journal: StagedLogs,
     ) -> LoggedBatch {
-        if !entries.iter().any(QueueEntry::has_records) && change_logs.new_topology.is_none() {
-            return LoggedBatch { entries, change_logs, written: Ok(None) };
+        if !entries.iter().any(QueueEntry::has_records) && journal.new_topology.is_none() {
+            return LoggedBatch { entries, journal, written: Ok(None) };
         }
         let committer = Arc::clone(self);
         let job = move || {
-            let written = committer.write_to_wal(&mut entries, &mut change_logs);
-            LoggedBatch { entries, change_logs, written }
+            let written = committer.write_to_wal(&mut entries, &mut journal);
+            LoggedBatch { entries, journal, written }
         };
         run_blocking(&*self.env, job).await
     }
 
     /// Makes the logged batch visible unless it has failed, and then reports its outcomes.
     async fn publish(self: &Arc<Self>, publisher: &mut Publisher) {
-        let Some(LoggedBatch { mut entries, change_logs, written }) = publisher.logged.take()
-        else {
+        let Some(LoggedBatch { mut entries, journal, written }) = publisher.logged.take() else {
             return;
         };
         if let Ok(Some(last_lsn)) = written {
@@ -648,7 +647,7 @@ impl Committer {
         }
         self.finish_commit(&entries);
         if written.is_ok() {
-            self.change_logs.finish_commit(change_logs);
+            self.journal.finish_commit(journal);
             if !publisher.is_stopping {
                 publisher.held.hold(&mut entries, &*self.env);
             }
@@ -689,7 +688,7 @@ impl Committer {
     fn write_to_wal(
         &self,
         batch: &mut Vec<QueueEntry>,
-        change_logs: &mut StagedLogs,
+        journal: &mut StagedLogs,
     ) -> Result<Option<Lsn>, ReplicaRejection> {
         // If any of these steps reads the store, all earlier commits are visible by now. The steps
         // therefore see exactly the state before this commit.
@@ -699,7 +698,7 @@ impl Committer {
         conflict_detection::find_conflicts(&self.store, batch);
         reaped::prepend_key_drops(&self.store, batch);
         atomic::build_batch_records(batch);
-        self.prepend_change_log_records(batch, change_logs);
+        self.prepend_journal_records(batch, journal);
         let records = batch.iter().flat_map(QueueEntry::wal_records);
         let record_count = records.clone().count();
         if record_count == 0 {
@@ -723,18 +722,14 @@ impl Committer {
         Ok(Some(last_lsn))
     }
 
-    /// Adds the change log's records for the rows that `batch` stores, ahead of those rows.
-    fn prepend_change_log_records(
-        &self,
-        batch: &mut Vec<QueueEntry>,
-        change_logs: &mut StagedLogs,
-    ) {
+    /// Adds the journal's records for the rows that `batch` stores, ahead of those rows.
+    fn prepend_journal_records(&self, batch: &mut Vec<QueueEntry>, journal: &mut StagedLogs) {
         let logged = batch.as_slice();
         #[cfg(any(test, feature = "testing"))]
         plant!(RepairsNotLogged if planted::has_only_repairs(logged), let logged = &logged[..0]);
         let rows = stored_quorum_rows(logged);
         let records =
-            self.change_logs.prepare_commit(change_logs, &self.store, rows, || self.env.wall_ms());
+            self.journal.prepare_commit(journal, &self.store, rows, || self.env.wall_ms());
         if !records.is_empty() {
             batch.insert(0, QueueEntry::Groups(Arc::new(records), ReplyTo::Discard));
         }

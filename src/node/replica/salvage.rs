@@ -123,7 +123,7 @@ pub(super) fn is_suspect(identity: &NodeIdentity, location: KeyspacePartition) -
     identity.has_suspect_rows && identity.incomplete.contains(location)
 }
 
-/// Marks the shards and drops the change logs and due indexes that have suspect rows, and flushes
+/// Marks the shards and drops the journal logs and due indexes that have suspect rows, and flushes
 /// the store. `replay` must have received the whole WAL, which ends at `last_lsn`.
 ///
 /// The system group needs neither, because the WAL always has its current rows.

@@ -207,7 +207,7 @@ impl AccessService {
             }
             env.sleep_until(env.now() + PERMISSION_SYNC_RETRY_INTERVAL).await;
         }
-        attached.permissions_current.store(true, Ordering::Release);
+        attached.lifecycle.permissions_current.store(true, Ordering::Release);
     }
 
     /// Returns a warning if authentication is disabled although the node's settings call for it.

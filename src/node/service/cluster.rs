@@ -484,7 +484,7 @@ impl ClusterService {
         }
         // After a partial loss, the node serves most keys, so the startup wait decides.
         if self.local.health.is_rebuilding() && !self.local.health.has_partial_loss() {
-            return Some(attached.refill.describe_refill());
+            return Some(attached.quorum.refill.describe_refill());
         }
         let topology = attached.topology.load();
         let placement = topology.default_placement();
@@ -498,7 +498,7 @@ impl ClusterService {
         {
             return Some(format!("cannot connect to any other node: {reason}"));
         }
-        let startup_wait = attached.startup_wait.lock().clone();
+        let startup_wait = attached.lifecycle.startup_wait.lock().clone();
         let rejects_users = attached.must_compare_permissions();
         startup_wait.or_else(|| rejects_users.then(|| UNCOMPARED_PERMISSIONS_REASON.to_owned()))
     }
@@ -515,17 +515,17 @@ impl ClusterService {
         };
         let local_id = self.local.identity.node_id();
         let record = state.members().get(&local_id);
-        if record.is_none() && attached.is_joining.load(Ordering::Relaxed) {
+        if record.is_none() && attached.lifecycle.is_joining.load(Ordering::Relaxed) {
             return Some("waiting to be admitted to the cluster".to_owned());
         }
         let is_active = record.is_some_and(|record| record.ring_state == RingState::Active);
         let is_moving = is_active && !state.partition_map().is_settled();
-        if is_moving && attached.is_joining.load(Ordering::Relaxed) {
+        if is_moving && attached.lifecycle.is_joining.load(Ordering::Relaxed) {
             let remaining = state.partition_map().unfinished_move_count(state.partitions());
             let reason = format!("joining the ring: {remaining} partitions are still moving");
             return Some(reason + &down_members_suffix(attached));
         }
-        attached.is_joining.store(false, Ordering::Relaxed);
+        attached.lifecycle.is_joining.store(false, Ordering::Relaxed);
         None
     }
 }
@@ -590,10 +590,11 @@ pub(crate) fn stale_permissions_warning(attached: &ClusterComponents) -> Option<
 /// Returns how long the node has been running with unconfirmed permissions, or `None` if they
 /// are confirmed or authentication is disabled.
 fn time_with_unconfirmed_permissions(attached: &ClusterComponents) -> Option<Duration> {
-    let is_synced = attached.permissions_current.load(Ordering::Acquire);
+    let is_synced = attached.lifecycle.permissions_current.load(Ordering::Acquire);
     let is_unconfirmed =
         !is_synced && attached.groups.gateway.system_state_if_auth_enabled().is_some();
-    is_unconfirmed.then(|| attached.ownership.replica.env.now().since(attached.attached_at))
+    is_unconfirmed
+        .then(|| attached.ownership.replica.env.now().since(attached.lifecycle.attached_at))
 }
 
 /// Returns a suffix for the "joining the ring" message. The suffix names the members that are down,

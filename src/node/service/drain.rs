@@ -134,15 +134,15 @@ impl DrainService {
     /// of the whole cluster. The node keeps serving.
     pub fn announce_stop(&self) {
         let Some(attached) = self.cluster.attached() else { return };
-        attached.is_stop_announced.store(true, Ordering::Relaxed);
+        attached.lifecycle.is_stop_announced.store(true, Ordering::Relaxed);
     }
 
     /// Puts the node in service. Ends a drain, withdraws an announced stop, and ends a starting
     /// node's wait for contact with another member.
     pub fn resume(&self) {
         let Some(attached) = self.cluster.attached() else { return };
-        attached.is_stop_announced.store(false, Ordering::Relaxed);
-        attached.may_serve_alone.store(true, Ordering::Relaxed);
+        attached.lifecycle.is_stop_announced.store(false, Ordering::Relaxed);
+        attached.lifecycle.may_serve_alone.store(true, Ordering::Relaxed);
         attached.members.update_status(|status| status.drained = false);
         self.apply_drain_state(attached);
     }

@@ -223,7 +223,7 @@ fn retry_read<'a>(
 async fn coordinate(admitted: &Admitted<'_>, request: &Request) -> Result<Reply, RequestError> {
     let reply = match &admitted.keyspace {
         ResolvedKeyspace::Quorum(keyspace) => {
-            let coordinator = &admitted.attached.coordinator;
+            let coordinator = &admitted.attached.quorum.coordinator;
             coordinator.serve_request(*keyspace, request, admitted.timeout).await?
         }
         ResolvedKeyspace::Strong(keyspace) => {

@@ -132,7 +132,7 @@ impl<'r> RangeContext<'r> {
         if let Some(feature) = options.guarantee.find_unsupported_option(keyspace.mode()) {
             return Err(admitted.unavailable_error(feature));
         }
-        let permit = attached.lists.acquire_list_permit(admitted.user).map_err(|error| {
+        let permit = attached.quorum.lists.acquire_list_permit(admitted.user).map_err(|error| {
             error.into_error("the limit on concurrent scans", admitted.user_name())
         })?;
         Ok(RangeContext {
@@ -333,11 +333,14 @@ impl ListingService {
         range.keys_only &= !merge.is_crdt();
         let (rows, reached, kinds, wall_ms) = match &context.admitted.keyspace {
             ResolvedKeyspace::Quorum(keyspace) => {
-                let lists = &attached.lists;
+                let lists = &attached.quorum.lists;
                 let mode = ListMode::SkipRuns { now_ms: self.local.clock.expiry_check_ms() };
                 let query = PageQuery { partitions, range, mode };
-                let merged =
-                    attached.coordinator.list(lists, *keyspace, query, options, deadline).await?;
+                let merged = attached
+                    .quorum
+                    .coordinator
+                    .list(lists, *keyspace, query, options, deadline)
+                    .await?;
                 let cost = merged.cost;
                 let earlier = dead_rows.fetch_add(cost.dead_rows, Ordering::Relaxed);
                 lists.stats.record(*keyspace, cost, earlier + cost.dead_rows, self.local.env.now());
@@ -376,7 +379,7 @@ impl ListingService {
             return;
         }
         self.local.metrics.list_stale_keys.inc_by(stale.len() as u64);
-        let coordinator = Arc::clone(&context.admitted.attached.coordinator);
+        let coordinator = Arc::clone(&context.admitted.attached.quorum.coordinator);
         let options = context.admitted.options().clone();
         self.tasks.spawn(async move { coordinator.repair_keys(keyspace, stale, &options).await });
     }

@@ -165,7 +165,7 @@ pub(super) async fn call_leader(
 ) -> Result<Bytes, RequestError> {
     let group = call.group;
     let attached = admitted.attached;
-    let reply = attached.procedures.call(call).await.map_err(|error| {
+    let reply = attached.shards.procedures.call(call).await.map_err(|error| {
         if error.outcome() != Outcome::Unknown && attached.groups.gateway.is_group_dropped(group) {
             let name = admitted.options().keyspace_name().to_owned();
             return RequestError::UnknownKeyspace { name };

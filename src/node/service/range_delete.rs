@@ -238,7 +238,7 @@ impl RangeDeleteService {
             let deleted = rows.len() as u64;
             let listed = rows.into_iter().map(|(key, row)| (key, row.version)).collect();
             let timeout = admitted.deadline.since(admitted.now());
-            let coordinator = &admitted.attached.coordinator;
+            let coordinator = &admitted.attached.quorum.coordinator;
             coordinator.delete_listed_keys(*keyspace, listed, admitted.options(), timeout).await?;
             return Ok(DeleteProgress::through(reached.as_ref(), deleted));
         }
@@ -297,7 +297,7 @@ impl RangeDeleteService {
                 let request =
                     Request { key: row.key.clone(), operation: Operation::Delete, options };
                 let timeout = deadline.since(context.admitted.now());
-                attached.coordinator.serve_request(*keyspace, &request, timeout).await?;
+                attached.quorum.coordinator.serve_request(*keyspace, &request, timeout).await?;
                 Ok(DeleteProgress { deleted: 1, resume_at: None })
             }
             ResolvedKeyspace::Strong(keyspace) => {

@@ -38,7 +38,7 @@ pub async fn check_mapping(cluster: &ClusterService, number: u8) -> Result<(), R
     let transport = &attached.transport;
     let env = &cluster.local.env;
     // Clients reconnect to a restarted node before its peers do.
-    while env.now() < attached.attached_at + MAX_CONNECTION_WAIT
+    while env.now() < attached.lifecycle.attached_at + MAX_CONNECTION_WAIT
         && !has_majority(attached, |peer| transport.is_connected(peer))
     {
         env.sleep_until(env.now() + CONNECTION_POLL_INTERVAL).await;

@@ -69,8 +69,11 @@ impl RepairService {
         let partition = partition.map(|number| find_partition(&state, keyspace, number));
         let partition = partition.transpose()?;
         let keyspace = keyspace.map(|keyspace| keyspace.id);
-        let partitions =
-            attached.anti_entropy.start_repair(&RepairScope { keyspace, partition, is_full });
+        let partitions = attached.quorum.anti_entropy.start_repair(&RepairScope {
+            keyspace,
+            partition,
+            is_full,
+        });
         let shards = state.groups().iter().filter(|(group, placement)| {
             **group != GroupId::SYSTEM
                 && keyspace.is_none_or(|keyspace| keyspace == group.keyspace)
@@ -78,7 +81,7 @@ impl RepairService {
                 && placement.replica_on(attached.ownership.local_id).is_some()
         });
         let shards = shards.map(|(group, _)| (*group, state.group_name(*group))).collect();
-        attached.verifier.start_repair(partitions.run, shards, accept_loss);
+        attached.shards.verifier.start_repair(partitions.run, shards, accept_loss);
         self.repair_progress(partitions.run)
     }
 
@@ -88,8 +91,8 @@ impl RepairService {
     /// [`RequestError::Invalid`] if the run is unknown or no longer tracked.
     pub fn repair_progress(&self, run: u64) -> Result<RepairStatus, RequestError> {
         let attached = self.cluster.require_cluster_components()?;
-        let partitions = attached.anti_entropy.repair_progress(run);
-        let progress = partitions.zip(attached.verifier.repair_progress(run));
+        let partitions = attached.quorum.anti_entropy.repair_progress(run);
+        let progress = partitions.zip(attached.shards.verifier.repair_progress(run));
         let explanation =
             "it may have finished long ago, or the node may have restarted since it began";
         let not_found = || {

@@ -296,7 +296,8 @@ impl ReportService {
             name: self.config.name.clone(),
             incarnation: local.identity.incarnation().to_string(),
             serving: Some(self.cluster.readiness()),
-            stop_announced: attached.is_some_and(|it| it.is_stop_announced.load(Ordering::Relaxed)),
+            stop_announced: attached
+                .is_some_and(|it| it.lifecycle.is_stop_announced.load(Ordering::Relaxed)),
             members: members.unwrap_or_default().into_values().collect(),
             ring: Some(attached.map(members::ring_summary).unwrap_or_default()),
             replication: Some(members::replication_status(self, attached)),
@@ -349,7 +350,7 @@ impl ReportService {
         let Some(state) = self.cluster.system_state() else { return Vec::new() };
         let sizes = self.sizes.sizes_by_keyspace();
         let now = self.local.env.now();
-        let list_stats = self.cluster.attached().map(|attached| &attached.lists.stats);
+        let list_stats = self.cluster.attached().map(|attached| &attached.quorum.lists.stats);
         if let Some(stats) = list_stats {
             stats.retain(|keyspace| state.keyspace(keyspace).is_some());
         }

@@ -177,7 +177,7 @@ impl RequestService {
             return Err(error);
         }
         let Some(attached) = self.cluster.attached() else { return Err(error) };
-        let timeout = attached.coordinator.request_timeout(request.options.timeout);
+        let timeout = attached.quorum.coordinator.request_timeout(request.options.timeout);
         let retry_at = self.local.env.now() + SEALED_RETRY_DELAY;
         if retry_at >= last_start(started + timeout, timeout) {
             return Err(error);
@@ -198,7 +198,7 @@ impl RequestService {
         scope.check_sizes(&self.config.limits)?;
         let epoch = attached.members.epochs.pin_current_epoch();
         self.authenticate(attached, options)?;
-        let deadline = started + attached.coordinator.request_timeout(options.timeout);
+        let deadline = started + attached.quorum.coordinator.request_timeout(options.timeout);
         let mut timeout = deadline.since(now);
         let writes = scope.access(None).writes;
         let ServingKeyspace { keyspace, rejects_writes } =
@@ -248,7 +248,7 @@ impl RequestService {
     ) -> Result<ResolvedKeyspace, RequestError> {
         let attached = self.cluster.require_cluster_components()?;
         self.authenticate(attached, options)?;
-        let mut timeout = attached.coordinator.request_timeout(options.timeout);
+        let mut timeout = attached.quorum.coordinator.request_timeout(options.timeout);
         let found = self.keyspaces.resolve(attached, options.keyspace_name(), false, &mut timeout);
         Ok(found.await?.keyspace)
     }

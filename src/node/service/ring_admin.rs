@@ -347,7 +347,7 @@ fn describe_cut_links(attached: &ClusterComponents) -> Option<String> {
         }
     }
     sources.retain(|node| topology.up.contains(node));
-    let cut_links = attached.transfers.copier.describe_unreachable(sources)?;
+    let cut_links = attached.quorum.transfers.copier.describe_unreachable(sources)?;
     let name = topology.state.node_name(attached.ownership.local_id);
     Some(format!(
         "{name} {cut_links}, which gossip reports as up. Transfers that copy across a cut link \

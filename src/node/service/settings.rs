@@ -70,7 +70,7 @@ impl SettingsService {
         // Wake the hinted handoff task in case its rate limit changed. It may be sleeping for a
         // duration that was computed from the old rate.
         if let Some(attached) = self.cluster.attached() {
-            attached.handoff.wakeup.notify_one();
+            attached.quorum.handoff.wakeup.notify_one();
         }
         Ok((setting, before))
     }

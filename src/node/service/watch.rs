@@ -304,7 +304,7 @@ impl WatchService {
             if request.from.is_some() && (tracker.is_none() || keyspace.feed.retention.is_none()) {
                 confirm_feed_is_current(attached, keyspace, origin.history).await?;
             }
-            let feeds = Arc::clone(&attached.feeds);
+            let feeds = Arc::clone(&attached.quorum.feeds);
             let options = options.clone();
             let subscription = self.quorum_hubs.subscribe(&context.watched, origin);
             let partition_count = partitioning.partition_count();

@@ -4,7 +4,9 @@
 //! Each replica trims its own rows, oldest first. That needs neither a Raft command nor a WAL
 //! record, so it wakes no idle group and works without a leader and on a full disk. If a crash
 //! brings some rows back, they are deleted again. A disabled change feed is dropped as a whole.
-//! The [journal](crate::replica::change_log) of the quorum keyspaces is trimmed in the same way.
+//!
+//! The change feeds of quorum keyspaces are in the journal. All feeds share the space of a full disk,
+//! so each pass also runs the [`JournalTrimmer`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,8 +23,8 @@ use crate::context::env::run_blocking;
 use crate::context::progress::record_error;
 use crate::raft::gateway::RaftGateway;
 use crate::replica::LocalNode;
-use crate::replica::change_log::{LogSize, TrimLimits};
 use crate::replica::group_rows::read_applied_state;
+use crate::replica::journal::trim::JournalTrimmer;
 use crate::replica::spare_space::SpacePressure;
 
 /// How often the feeds are trimmed.
@@ -36,19 +38,9 @@ const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(600);
 /// The size of the rows that are deleted at a time. Memtable flushes wait in the meantime.
 const PAGE_BYTES: usize = 64 << 10;
 
-/// The size that a shard's change feed or a change log retains even on a full disk, so that
+/// The size that a change feed retains even on a full disk, so that
 /// consumers that keep up are not interrupted.
 const MIN_FEED_BYTES: u64 = 4 << 20;
-
-/// The journal keeps one part in this many of the stored data. A peer that is further behind needs
-/// a full comparison, whose cost is then proportional to what it has missed.
-const JOURNAL_SHARE_DIVISOR: u64 = 10;
-
-/// The size that the journal keeps on a node with little data.
-const MIN_JOURNAL_BYTES: u64 = 8 << 20;
-
-/// The size that the journal keeps while the disk is short of space.
-const SHORT_JOURNAL_BYTES: u64 = 1 << 20;
 
 /// The change feed of one local replica.
 #[derive(Clone, Debug)]
@@ -69,7 +61,7 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>, max_jo
     // The sizes from before the disk ran short of space. The engine reclaims deleted rows late, so
     // subtracting the missing space from the current sizes would delete it again in every round.
     let mut full_sizes: Vec<u64> = Vec::new();
-    let mut log_sizes = Vec::new();
+    let mut journal = JournalTrimmer::new(max_journal_bytes);
     let mut last_full_scan = env.now();
     loop {
         env.sleep_until(env.now() + POLL_INTERVAL).await;
@@ -105,22 +97,8 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>, max_jo
                 }
             }
         }
-        let budget = journal_budget(&local).min(max_journal_bytes);
-        // A log that grows is cut to the whole budget at first, and to its share in the next pass.
-        let mut share_of = |budget: u64| max_min_fair_share(&mut log_sizes, budget).min(budget);
-        let has_space = *local.space_pressure.lock() == SpacePressure::None;
-        let limits = TrimLimits {
-            journal_bytes: if can_delete_rows { share_of(budget) } else { u64::MAX },
-            recent_bytes: if has_space { share_of(max_journal_bytes) } else { 0 },
-            wall_ms: env.wall_ms(),
-            feed_bytes: max_bytes,
-        };
-        match trim_journal(&local, limits).await {
-            Ok(logs) => {
-                log_sizes = logs.iter().map(|log| log.bytes).collect();
-                local.metrics.journal_bytes.set(log_sizes.iter().sum());
-                sizes.extend(logs.iter().filter(|log| log.has_feed).map(|log| log.bytes));
-            }
+        match journal.trim(&local, max_bytes).await {
+            Ok(feed_sizes) => sizes.extend(feed_sizes),
             Err(error) => {
                 return local.health.mark_failed(format!("the storage engine failed: {error}"));
             }
@@ -130,27 +108,6 @@ pub(crate) async fn run(local: Arc<LocalNode>, gateway: Arc<RaftGateway>, max_jo
             full_sizes = sizes;
         }
     }
-}
-
-/// Returns the total size that the logs keep for anti-entropy and backups.
-fn journal_budget(local: &LocalNode) -> u64 {
-    if *local.space_pressure.lock() > SpacePressure::None {
-        return SHORT_JOURNAL_BYTES;
-    }
-    let engine = local.store.engine_stats();
-    (engine.stored_bytes.unwrap_or(engine.disk_bytes) / JOURNAL_SHARE_DIVISOR)
-        .max(MIN_JOURNAL_BYTES)
-}
-
-/// Trims the logs of the quorum keyspaces, and returns their remaining sizes.
-async fn trim_journal(local: &LocalNode, limits: TrimLimits) -> Result<Vec<LogSize>, StoreError> {
-    if let Err(rejection) = local.update_journal().await {
-        tracing::debug!(%rejection, "cannot update the journal; will retry");
-    }
-    let now_ms = local.clock.confirmed_reached_ms();
-    let committer = Arc::clone(&local.committer);
-    let store = Arc::clone(&local.store);
-    run_blocking(&*local.env, move || committer.change_logs.trim(&store, now_ms, limits)).await
 }
 
 /// Returns the local replicas that have or had a feed, each with the settings for its shard.

@@ -429,8 +429,8 @@ fn snapshot_reads_the_whole_log_of_an_owner_that_it_could_not_list() {
 }
 
 #[test]
-fn overlapping_commits_leave_no_gap_in_the_change_log() {
-    assert_detects_planted_bug(PlantedBug::ChangeLogForked, async || {
+fn overlapping_commits_leave_no_gap_in_the_journal() {
+    assert_detects_planted_bug(PlantedBug::JournalForked, async || {
         let cluster = start_cluster(SPEC).await;
         enable_feed(&cluster, DEFAULT_KEYSPACE_NAME, UNTRIMMED).await;
         let consumer = Consumer::new(&cluster, DEFAULT_KEYSPACE_NAME);

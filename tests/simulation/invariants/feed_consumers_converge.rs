@@ -21,13 +21,13 @@ pub(crate) const NAME: &str = "feed_consumers_converge";
 /// What has happened to a keyspace since its change feed was enabled.
 #[derive(Debug, Default)]
 pub(crate) struct FeedFacts {
-    /// Whether the change logs are small enough to be trimmed.
+    /// Whether the journals are small enough to be trimmed.
     pub(crate) is_trimmed: bool,
     /// Whether the operator restores backups or rolls back disks.
     pub(crate) rewrites_history: bool,
     /// Whether tombstones are reaped.
     pub(crate) reaps: bool,
-    /// Whether the keyspace had rows before it had change logs.
+    /// Whether the keyspace had rows before it had a journal.
     pub(crate) started_on_rows: bool,
     /// Whether any partition has moved, or any node has lost its data.
     pub(crate) owners_changed: bool,

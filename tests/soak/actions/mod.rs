@@ -30,7 +30,7 @@ pub(crate) struct Action {
     pub(crate) steps: Steps,
     /// Whether the action keeps every process and every replica in place, and adds little data.
     pub(crate) is_steady: bool,
-    /// Whether a replica loses its change log, or is replaced by one with a new log.
+    /// Whether a replica loses its journal, or is replaced by one with a new journal.
     pub(crate) discards_log: bool,
 }
 

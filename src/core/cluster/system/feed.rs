@@ -2,7 +2,7 @@
 //!
 //! The system group stores the settings. The leader of each shard enables or disables the shard's
 //! change feed to match them, and each replica enforces the retention on its own rows. In a
-//! [quorum keyspace](crate::quorum::feed), each node applies them to its own change log.
+//! [quorum keyspace](crate::quorum::feed), each node applies them to its own journal.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! The rows of a change log, which lists the keys that one node has stored in one keyspace.
+//! The rows of a journal log, which lists the keys that one node has stored in one keyspace.
 //!
 //! A node's logs of all quorum keyspaces form its *journal*, and share one sequence of positions.
 //! Anti-entropy, change feeds and incremental backups read them.
@@ -17,8 +17,8 @@ use crate::types::{
     Version, cost_bytes,
 };
 
-const HEADER_FORMAT: Format = Format { name: "the header of a change log", version: 1 };
-const ROW_FORMAT: Format = Format { name: "a row of a change log", version: 1 };
+const HEADER_FORMAT: Format = Format { name: "the header of a journal log", version: 1 };
+const ROW_FORMAT: Format = Format { name: "a row of a journal log", version: 1 };
 
 /// Returns the location of a keyspace's log. It is outside the ring's partitions, in the partition
 /// that a strong keyspace uses for the change feed of its first shard.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::journal::Journal;
+use super::undo_log::UndoLog;
 use super::{OwnerState, TypeMismatch, UpdateError};
 use crate::plant;
 use crate::types::{Expiry, MergeStrategy, Timestamp, Version};
@@ -28,7 +28,7 @@ const MAX_EXPIRED_BYTES: usize = 2 * MAX_RECORD_BYTES;
 pub(super) struct RowEditor<'a> {
     row: &'a mut CrdtRow,
     /// Makes every change to the entries of `row`.
-    journal: &'a mut Journal,
+    undo_log: &'a mut UndoLog,
     dot: Dot,
     owner: OwnerState,
     /// The lifetime of the key, which is new if the key was missing or had expired.
@@ -47,7 +47,7 @@ pub(super) struct RowEditor<'a> {
 impl<'a> RowEditor<'a> {
     pub(super) fn new(
         row: &'a mut CrdtRow,
-        journal: &'a mut Journal,
+        undo_log: &'a mut UndoLog,
         owner: OwnerState,
         context: Option<&'a Context>,
     ) -> RowEditor<'a> {
@@ -66,7 +66,7 @@ impl<'a> RowEditor<'a> {
         let live = expired.pop_if(|last| owner.now_ms < last.expiry().0);
         let mut editor = RowEditor {
             row,
-            journal,
+            undo_log,
             dot,
             owner,
             lifetime: live.filter(|live| live.has_content).unwrap_or_default(),
@@ -235,7 +235,7 @@ impl<'a> RowEditor<'a> {
         });
         let prunable: Vec<(Entry, Offset)> = prunable.collect();
         for (entry, offset) in prunable {
-            self.journal.remove(self.row, &entry);
+            self.undo_log.remove(self.row, &entry);
             plant!(OffsetPrunedEarly, continue);
             if !offset.is_settled {
                 self.add(&entry.field, Payload::Offset(Offset { is_settled: true, ..offset }));
@@ -293,7 +293,7 @@ impl<'a> RowEditor<'a> {
         if let Some(added) = self.added_since_removal.insert(field.clone(), Vec::new()) {
             for entry in added {
                 // An added element has replaced all other copies, so its removal shrinks the set.
-                if self.journal.remove(self.row, &entry)
+                if self.undo_log.remove(self.row, &entry)
                     && matches!(entry.payload, Payload::Element(_))
                     && let Some(size) = self.set_sizes.get_mut(field)
                 {
@@ -429,7 +429,7 @@ impl<'a> RowEditor<'a> {
     fn add_ttl(&mut self, generation: Generation, ttl: TtlEntry) {
         let payload = Payload::Ttl(ttl);
         let entry = Entry { field: Bytes::new(), payload, dot: self.dot, generation };
-        self.journal.insert(self.row, entry);
+        self.undo_log.insert(self.row, entry);
     }
 
     fn add(&mut self, field: &Bytes, payload: Payload) {
@@ -440,7 +440,7 @@ impl<'a> RowEditor<'a> {
         {
             added.push(entry.clone());
         }
-        self.journal.insert(self.row, entry);
+        self.undo_log.insert(self.row, entry);
     }
 
     fn is_seen(&self, entry: &Entry) -> bool {
@@ -473,7 +473,7 @@ impl<'a> RowEditor<'a> {
     }
 
     fn remove(&mut self, entry: &Entry) {
-        self.journal.remove(self.row, entry);
+        self.undo_log.remove(self.row, entry);
         // This writer's own subtotal needs no offset, because no other writer can continue its run.
         let Dot { timestamp: through, writer } = entry.dot;
         if let Payload::Subtotal { run, sum } = entry.payload

@@ -141,7 +141,7 @@ mod planted {
 
     /// Reads the ends of the journal before it confirms the fence.
     pub(super) async fn ends(anti_entropy: &AntiEntropy, since: Option<LogPosition>) -> SyncResult {
-        let ends = anti_entropy.ownership.replica.committer.change_logs.ends(since);
+        let ends = anti_entropy.ownership.replica.committer.journal.ends(since);
         let ends = ends.ok_or(ReplicaRejection::NotServing)?;
         Ok(Some(SyncReply::Ends { fence: anti_entropy.confirm_fence().await, ends }))
     }

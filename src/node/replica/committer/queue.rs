@@ -267,7 +267,7 @@ impl QueueEntry {
     /// Returns whether the entry drops rows, or waits for all queued writes.
     pub(super) fn is_barrier(&self) -> bool {
         let QueueEntry::Groups(records, _) = self else { return false };
-        // A commit adds the drop of a change log itself, and no queued row is in that partition.
+        // A commit adds the drop of a journal log itself, and no queued row is in that partition.
         let drops_rows = |record: &WalRecord| match record {
             WalRecord::DropPartition(id, partition) => (*id, *partition) != log_location(*id),
             record => matches!(record, WalRecord::DropKeyspace(_)),

@@ -30,11 +30,11 @@ pub(super) fn activity_statuses(
     activities.extend(service.local.tracer.as_ref().map(|tracer| tracer.queue.activity_status()));
     if let Some(attached) = attached {
         activities.push(service.local.admission.activity_status());
-        activities.push(attached.handoff.activity_status());
+        activities.push(attached.quorum.handoff.activity_status());
         activities.push(refill_activity_status(service, attached));
-        activities.push(attached.anti_entropy.activity_status());
-        activities.push(attached.reaper.activity_status());
-        activities.push(attached.transfers.activity_status());
+        activities.push(attached.quorum.anti_entropy.activity_status());
+        activities.push(attached.quorum.reaper.activity_status());
+        activities.push(attached.quorum.transfers.activity_status());
         activities.push(service.sizes.activity_status());
         activities.push(gossip_activity_status(attached));
         activities.push(service.upgrades.upgrade_activity_status(attached));
@@ -143,7 +143,7 @@ fn client_activity_status(service: &ReportService) -> Activity {
 fn refill_activity_status(service: &ReportService, attached: &ClusterComponents) -> Activity {
     let rows = service.local.metrics.refill_rows.get();
     let (state, detail) = if service.local.health.is_rebuilding() {
-        let (done, total) = attached.refill.refill_progress();
+        let (done, total) = attached.quorum.refill.refill_progress();
         ("busy", format!("{done} of {total} partition transfers complete, {rows} rows copied"))
     } else {
         ("idle", format!("complete; {rows} rows copied since startup"))

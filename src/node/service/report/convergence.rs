@@ -11,7 +11,7 @@ use crate::health::convergence::{millis_rounded_up, move_epoch};
 
 /// Returns this node's greatest age in each keyspace.
 pub(super) fn sync_report(attached: &ClusterComponents) -> SyncReport {
-    let sync = attached.anti_entropy.sync_ages();
+    let sync = attached.quorum.anti_entropy.sync_ages();
     // The topology is loaded second, so that it is at least as new as the ages.
     let move_epoch = move_epoch(&attached.topology.load());
     let mut oldest = BTreeMap::<KeyspaceId, SyncAge>::new();
@@ -25,9 +25,10 @@ pub(super) fn sync_report(attached: &ClusterComponents) -> SyncReport {
             }
         }
     }
-    let new_keyspaces = attached.anti_entropy.new_keyspaces().into_iter().map(|(number, known)| {
-        NewKeyspaces { first_keyspace_number: number, max_known_ms: millis_rounded_up(known) }
-    });
+    let new_keyspaces =
+        attached.quorum.anti_entropy.new_keyspaces().into_iter().map(|(number, known)| {
+            NewKeyspaces { first_keyspace_number: number, max_known_ms: millis_rounded_up(known) }
+        });
     SyncReport {
         new_keyspaces: new_keyspaces.collect(),
         move_epoch: move_epoch.0,

@@ -224,7 +224,7 @@ fn refresh_cluster_gauges(service: &ReportService, attached: &ClusterComponents)
     let topology = attached.topology.load();
     let waiting = service.local.admission.requests_in_flight();
     metrics.requests_in_flight.set(waiting as u64);
-    let active = attached.coordinator.operations_in_flight();
+    let active = attached.quorum.coordinator.operations_in_flight();
     metrics.requests_awaiting_replicas.set(active.saturating_sub(waiting) as u64);
     metrics.members.set(topology.members.len() as u64);
     metrics.members_up.set(topology.up.len() as u64);
@@ -247,8 +247,10 @@ fn refresh_cluster_gauges(service: &ReportService, attached: &ClusterComponents)
     let gossip = attached.members.gossip_health();
     raise_counter_to(&metrics.gossip_restarts, gossip.restarts);
     raise_counter_to(&metrics.gossip_datagrams_rejected, gossip.rejected);
-    metrics.reap_paused_partitions.set(attached.reaper.paused_partitions().count as u64);
-    metrics.reap_floor_timestamp_seconds.set(attached.reaper.oldest_floor().wall_ms() / 1000);
+    metrics.reap_paused_partitions.set(attached.quorum.reaper.paused_partitions().count as u64);
+    metrics
+        .reap_floor_timestamp_seconds
+        .set(attached.quorum.reaper.oldest_floor().wall_ms() / 1000);
     refresh_listing_counters(service, attached);
     refresh_backup_gauges(service);
     refresh_hint_gauges(service, attached);
@@ -295,7 +297,7 @@ fn refresh_listing_counters(service: &ReportService, attached: &ClusterComponent
     let topology = attached.topology.load();
     for keyspace in topology.state.visible_keyspaces() {
         let labels = [("keyspace", keyspace.name.clone())];
-        let total = attached.lists.stats.total(keyspace.id);
+        let total = attached.quorum.lists.stats.total(keyspace.id);
         metrics.list_dead_rows.get_or_create(&labels).inc_by(total.dead_rows);
         metrics.list_runs.get_or_create(&labels).inc_by(total.runs);
         metrics.list_resolved_keys.get_or_create(&labels).inc_by(total.resolved_keys);
@@ -337,7 +339,7 @@ fn refresh_peer_gauges(service: &ReportService, attached: &ClusterComponents) {
         let set_seconds = |family: &ByPeer<FloatGauge>, time: Duration| {
             family.get_or_create(&peer).set(time.as_secs_f64())
         };
-        let latency = attached.coordinator.latency_summary(id, now);
+        let latency = attached.quorum.coordinator.latency_summary(id, now);
         set(&metrics.peer_slow, latency.slow.into());
         set_seconds(&metrics.peer_baseline_round_trip_seconds, latency.baseline);
         set_seconds(&metrics.peer_read_latency_seconds, latency.read.unwrap_or_default());

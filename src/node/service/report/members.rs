@@ -34,7 +34,7 @@ pub(super) fn describe_members(
         let ring_state = record.map(|record| record.ring_state);
         let is_self = id == service.local.identity.node_id();
         let facts = attached.members.discovered_node(id).map(|sighting| sighting.metadata);
-        let latency = attached.coordinator.latency_summary(id, service.local.env.now());
+        let latency = attached.quorum.coordinator.latency_summary(id, service.local.env.now());
         let is_drained = ring_state != Some(RingState::Leaving) && topology.drained.contains(&id);
         let description = v1::Member {
             node_id: id.to_string(),

@@ -98,7 +98,8 @@ fn task_progress(service: &ReportService, attached: &ClusterComponents) -> Vec<T
     };
     let moving = topology.state.partition_map().unfinished_move_count(topology.state.partitions());
     let groups = service.cluster.system_state().map_or(0, |state| state.moving_group_count());
-    let refills = service.local.health.is_rebuilding().then(|| attached.refill.refill_progress());
+    let refills =
+        service.local.health.is_rebuilding().then(|| attached.quorum.refill.refill_progress());
     let refill = refills.map_or((0, 0), |(done, total)| ((total - done) as u64, total as u64));
     let is_drained = topology.drained.contains(&attached.ownership.local_id);
     let led = if is_drained { metrics.groups_led.get() } else { 0 };
@@ -111,7 +112,7 @@ fn task_progress(service: &ReportService, attached: &ClusterComponents) -> Vec<T
         local_task(
             "repair",
             "comparisons",
-            attached.anti_entropy.repair_comparisons_left(),
+            attached.quorum.anti_entropy.repair_comparisons_left(),
             repaired,
         ),
     ];

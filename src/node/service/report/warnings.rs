@@ -70,12 +70,12 @@ fn partial_loss_warning(service: &ReportService, attached: &ClusterComponents) -
         return None;
     }
     let members = attached.topology.load().members.clone();
-    let state = match attached.refill.describe_unreachable(members) {
+    let state = match attached.quorum.refill.describe_unreachable(members) {
         Some(unreachable) => format!(
             "this node {unreachable}; start the missing nodes, or replace them if they are \
              permanently lost"
         ),
-        None => attached.refill.describe_refill(),
+        None => attached.quorum.refill.describe_refill(),
     };
     Some(format!("the salvaged partitions are not repaired yet: {state}"))
 }
@@ -116,7 +116,7 @@ pub(super) fn general_warnings(
         warnings.extend(warn(Condition::RegistrationRejected, rejection));
         warnings.extend(warn(Condition::LeaderRegionEmpty, leader_region_warnings(state)));
         warnings.extend(warn(Condition::StalePermissions, stale_permissions_warning(attached)));
-        warnings.extend(warn(Condition::ReplicaCorrupt, attached.verifier.warnings()));
+        warnings.extend(warn(Condition::ReplicaCorrupt, attached.shards.verifier.warnings()));
         let stats = attached.groups.gateway.stats();
         warnings.extend(groups::leaderless_group_warnings(&stats, state));
         warnings.extend(warn(Condition::ShardStuck, groups::stuck_shard_warning(service, state)));
@@ -253,7 +253,7 @@ fn leader_region_warnings(state: &SystemState) -> Vec<String> {
 fn slow_replica_warnings(service: &ReportService, attached: &ClusterComponents) -> Vec<String> {
     let now = service.local.env.now();
     let describe = |(id, member): (NodeId, &Member)| {
-        let pace = attached.coordinator.latency_summary(id, now);
+        let pace = attached.quorum.coordinator.latency_summary(id, now);
         let format_latency = |latency: Option<Duration>| match latency {
             Some(latency) => format!("{} ms", latency.as_millis()),
             None => "not measured".to_owned(),

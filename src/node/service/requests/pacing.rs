@@ -72,9 +72,10 @@ fn needed_replicas(
         keys.push(Key::default());
     }
     match keyspace {
-        ResolvedKeyspace::Quorum(keyspace) => {
-            attached.coordinator.replicas_needed_for_write(*keyspace, &keys[0], request.options)
-        }
+        ResolvedKeyspace::Quorum(keyspace) => attached
+            .quorum
+            .coordinator
+            .replicas_needed_for_write(*keyspace, &keys[0], request.options),
         ResolvedKeyspace::Strong(keyspace) => {
             let groups: BTreeSet<GroupId> =
                 keys.iter().filter_map(|key| keyspace.group_for_key(key)).collect();

@@ -1,6 +1,6 @@
 //! Serves one client's watch on a quorum keyspace.
 //!
-//! The watch follows the change log of every node that owns or is receiving a watched partition,
+//! The watch follows the journal of every node that owns or is receiving a watched partition,
 //! and delivers one page in each message. A [`FeedTracker`] holds its positions and decides whether
 //! it is lost. An initial snapshot lists the rows of each node first.
 //!

@@ -7,16 +7,16 @@ use crate::version::delta::Delta;
 use crate::version::dvv::{CrdtRow, Entry, VersionVector};
 
 /// The difference between a row and its state before the update.
-pub(super) struct Journal {
+pub(super) struct UndoLog {
     clock_before: VersionVector,
     height_before: u16,
     added: BTreeSet<Entry>,
     removed: BTreeSet<Entry>,
 }
 
-impl Journal {
-    pub(super) fn new(row: &CrdtRow) -> Journal {
-        Journal {
+impl UndoLog {
+    pub(super) fn new(row: &CrdtRow) -> UndoLog {
+        UndoLog {
             clock_before: row.clock.clone(),
             height_before: row.height,
             added: BTreeSet::new(),

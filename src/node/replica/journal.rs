@@ -1,10 +1,14 @@
-//! Writes, reads and trims this node's journal: its [change
-//! logs](coterie_core::quorum::feed::log), one for each quorum keyspace.
+//! This node's journal, which lists the keys that it has recently stored in quorum keyspaces.
+//!
+//! The journal has one [log](coterie_core::quorum::feed::log) for each keyspace. Anti-entropy, change
+//! feeds and incremental backups read it, and [`trim`] limits its size.
 //!
 //! Only commits change a log. Each commit first brings the logs up to date with the current
 //! topology, so a row is logged under settings at least as new as those under which it was accepted.
 //! The log's records precede the rows in the WAL, so a crash cannot keep a row without its entry.
-//! Readers stop at [`ChangeLog::end`], which advances only once the rows are visible.
+//! Readers stop at [`KeyspaceLog::end`], which advances only once the rows are visible.
+
+pub(crate) mod trim;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +21,7 @@ use coterie_core::quorum::anti_entropy::{JournalEnds, LogEnd};
 use coterie_core::quorum::feed::PartitionFloors;
 use coterie_core::quorum::feed::log::{LogHeader, LogPage, LogPosition, LogRow, log_location};
 use coterie_core::ring::partition_ids;
-use coterie_core::types::{Incarnation, Key, KeyspaceId, NodeId, PartitionId, Row};
+use coterie_core::types::{Incarnation, KeyspaceId, NodeId, PartitionId, Row};
 use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::WalRecord;
 use parking_lot::Mutex;
@@ -36,24 +40,13 @@ const FEED_PAGE_BYTES: usize = 64 << 10;
 /// with the writes of a saturated node.
 const ENTRIES_PAGE_BYTES: usize = 128 << 10;
 
-/// The size of the rows that are deleted at a time. Memtable flushes wait in the meantime.
-const TRIM_PAGE_BYTES: usize = 64 << 10;
-
-/// The maximum number of pages that one call of [`ChangeLogs::trim`] deletes from each log.
-const MAX_TRIM_PAGES: usize = 1024;
-
-/// How long healthy peers have to read a row. A burst of writes on a node with little data would
-/// otherwise fill the journal between two rounds, and cause a full comparison.
-const RECENT_AGE_MS: u64 = 30_000;
-
-/// The change logs of a node.
+/// The journal of a node.
 #[derive(Default)]
-pub(crate) struct ChangeLogs {
+pub(crate) struct Journal {
     /// Set when the node is attached to its cluster, which precedes its first commit.
     writer: OnceLock<LogWriter>,
     /// The logs as of the last commit.
     committed: Mutex<Option<LogSet>>,
-    trim_states: Mutex<BTreeMap<KeyspaceId, TrimState>>,
     /// Notified after each commit that changes the log of a change feed, or applies a topology.
     pub(crate) changed: Notify,
 }
@@ -61,7 +54,7 @@ pub(crate) struct ChangeLogs {
 /// The logs, and the topology with which their headers are up to date.
 struct LogSet {
     topology: Arc<Topology>,
-    logs: BTreeMap<KeyspaceId, ChangeLog>,
+    logs: BTreeMap<KeyspaceId, KeyspaceLog>,
 }
 
 /// The changes of a commit that is not visible yet.
@@ -72,49 +65,14 @@ pub(super) struct StagedLogs {
     /// All logs, if the commit has applied a topology.
     replaced: Option<LogSet>,
     /// The logs that the previous commit has extended, if that is not visible yet either.
-    inherited: BTreeMap<KeyspaceId, ChangeLog>,
+    inherited: BTreeMap<KeyspaceId, KeyspaceLog>,
     /// The logs that this commit has extended.
-    extended: BTreeMap<KeyspaceId, ChangeLog>,
-}
-
-/// What is known about the start of a log.
-struct TrimState {
-    /// The last key that was trimmed. Skipping deleted rows is slow in an LSM tree.
-    trimmed_through: Key,
-    /// The oldest remaining row, without its entries, or `None` if the log must be scanned for it.
-    oldest: Option<LogRow>,
-}
-
-/// The size limits for [`ChangeLogs::trim`].
-#[derive(Clone, Copy)]
-pub(crate) struct TrimLimits {
-    /// The size that each log keeps for anti-entropy and backups.
-    pub(crate) journal_bytes: u64,
-    /// The size up to which each log also keeps the rows that are at most [`RECENT_AGE_MS`] old.
-    pub(crate) recent_bytes: u64,
-    /// The current Unix time on the clock that dates the rows, in milliseconds.
-    pub(crate) wall_ms: u64,
-    /// A limit on the size that each log keeps for its change feed, in addition to its retention.
-    pub(crate) feed_bytes: u64,
-}
-
-impl TrimLimits {
-    /// Returns whether the journal keeps a row of `time_ms`, which has `bytes` with all later rows.
-    fn keeps(&self, time_ms: u64, bytes: u64) -> bool {
-        let is_recent = self.wall_ms.abs_diff(time_ms) <= RECENT_AGE_MS;
-        bytes <= self.journal_bytes || (is_recent && bytes <= self.recent_bytes)
-    }
-}
-
-/// The size of a log after it was trimmed.
-pub(crate) struct LogSize {
-    pub(crate) bytes: u64,
-    pub(crate) has_feed: bool,
+    extended: BTreeMap<KeyspaceId, KeyspaceLog>,
 }
 
 /// The state of one log.
 #[derive(Clone)]
-pub(crate) struct ChangeLog {
+pub(crate) struct KeyspaceLog {
     pub(crate) header: Arc<LogHeader>,
     /// The position of the last entry, or the header's start if there is none.
     pub(crate) end: LogPosition,
@@ -133,7 +91,7 @@ struct LogWriter {
     last_sequence: AtomicU64,
 }
 
-impl ChangeLogs {
+impl Journal {
     /// Makes the logs follow the keyspaces in `topology`.
     pub(crate) fn attach(&self, topology: &Arc<TopologyCell>, identity: &IdentityStore) {
         self.writer.get_or_init(|| LogWriter {
@@ -146,7 +104,7 @@ impl ChangeLogs {
     }
 
     /// Returns a keyspace's log, and the topology with which it is up to date.
-    pub(crate) fn get(&self, keyspace: KeyspaceId) -> Option<(ChangeLog, Arc<Topology>)> {
+    pub(crate) fn get(&self, keyspace: KeyspaceId) -> Option<(KeyspaceLog, Arc<Topology>)> {
         let committed = self.committed.lock();
         let set = committed.as_ref()?;
         Some((set.logs.get(&keyspace)?.clone(), Arc::clone(&set.topology)))
@@ -185,7 +143,7 @@ impl ChangeLogs {
     /// Returns the logs that a commit continues, once it has taken its rows from the queue.
     /// `previous` belongs to the commit that is durable but not yet visible, if there is one.
     pub(super) fn start_commit(&self, previous: Option<&StagedLogs>) -> StagedLogs {
-        plant!(ChangeLogForked, let previous = previous.filter(|_| false));
+        plant!(JournalForked, let previous = previous.filter(|_| false));
         let inherited = previous.map(|previous| previous.extended.clone()).unwrap_or_default();
         StagedLogs { new_topology: self.unapplied_topology(), inherited, ..StagedLogs::default() }
     }
@@ -248,51 +206,9 @@ impl ChangeLogs {
             self.changed.notify_waiters();
         }
     }
-
-    /// Deletes the flushed rows that exceed both the journal's limit and the retention of their
-    /// change feed at the Unix time `now_ms`. Returns the remaining size of each log. Skips a log that
-    /// is too corrupt to scan. Blocks on the disk.
-    pub(crate) fn trim(
-        &self,
-        store: &Store,
-        now_ms: u64,
-        limits: TrimLimits,
-    ) -> Result<Vec<LogSize>, StoreError> {
-        let logs = self.committed.lock().as_ref().map(|set| set.logs.clone());
-        let Some((logs, writer)) = logs.zip(self.writer.get()) else { return Ok(Vec::new()) };
-        // The retention must be current even if commits fail because the disk is full.
-        let topology = writer.topology.load();
-        let mut states = self.trim_states.lock();
-        states.retain(|keyspace, _| logs.contains_key(keyspace));
-        let mut sizes = Vec::new();
-        for keyspace in topology.state.keyspaces() {
-            let Some(log) = logs.get(&keyspace.id).filter(|log| log.end_offset > 0) else {
-                continue;
-            };
-            let is_retained = |row: &LogRow| {
-                let bytes = log.bytes_from(row);
-                limits.keeps(row.time_ms, bytes)
-                    || keyspace.feed.retention.is_some_and(|feed| {
-                        now_ms.saturating_sub(row.time_ms) <= feed.max_age_ms
-                            && bytes <= feed.max_bytes.min(limits.feed_bytes)
-                    })
-            };
-            let trimmed_through = LogPosition::ORIGIN.key();
-            let state =
-                states.entry(keyspace.id).or_insert(TrimState { trimmed_through, oldest: None });
-            match log.trim(store, keyspace.id, &is_retained, state) {
-                Err(error) if error.is_corruption() => {
-                    let keyspace = &keyspace.name;
-                    tracing::error!(%keyspace, %error, "cannot trim the journal; will retry");
-                }
-                bytes => sizes.push(LogSize { bytes: bytes?, has_feed: log.has_feed }),
-            }
-        }
-        Ok(sizes)
-    }
 }
 
-impl ChangeLog {
+impl KeyspaceLog {
     /// Returns the next intact rows after the position `after`, up to the end. Blocks on the disk.
     pub(crate) fn rows_after(
         &self,
@@ -346,17 +262,12 @@ impl ChangeLog {
         Ok(page)
     }
 
-    /// Returns the size of `row` and of all later rows.
-    fn bytes_from(&self, row: &LogRow) -> u64 {
-        self.end_offset.saturating_sub(row.offset)
-    }
-
-    fn new(header: LogHeader) -> ChangeLog {
-        ChangeLog { end: header.start, header: Arc::new(header), end_offset: 0, has_feed: false }
+    fn new(header: LogHeader) -> KeyspaceLog {
+        KeyspaceLog { end: header.start, header: Arc::new(header), end_offset: 0, has_feed: false }
     }
 
     /// Reads the state of the stored log. Returns `None` if its last row is unreadable.
-    fn load(store: &Store, keyspace: KeyspaceId, header: LogHeader) -> Option<ChangeLog> {
+    fn load(store: &Store, keyspace: KeyspaceId, header: LogHeader) -> Option<KeyspaceLog> {
         let range = ListRange {
             keys: KeyRange::above(Some(&LogPosition::ORIGIN.key())),
             direction: Direction::Reverse,
@@ -365,62 +276,13 @@ impl ChangeLog {
             keys_only: false,
         };
         let page = store.list_monotonic(log_location(keyspace), &range).ok()?;
-        let mut log = ChangeLog::new(header);
+        let mut log = KeyspaceLog::new(header);
         if let Some((_, record)) = page.rows.first() {
             let last = LogRow::decode(record)?;
             log.end = last.last;
             log.end_offset = last.end_offset();
         }
         Some(log)
-    }
-
-    /// Deletes the oldest rows that are not retained, and returns the size of the others.
-    /// The last row is always kept, because a restart reads the end of the log from it.
-    fn trim(
-        &self,
-        store: &Store,
-        keyspace: KeyspaceId,
-        is_retained: &dyn Fn(&LogRow) -> bool,
-        state: &mut TrimState,
-    ) -> Result<u64, StoreError> {
-        if let Some(oldest) =
-            state.oldest.as_ref().filter(|it| it.last == self.end || is_retained(it))
-        {
-            return Ok(self.bytes_from(oldest));
-        }
-        state.oldest = None;
-        let location = log_location(keyspace);
-        let cursor = &mut state.trimmed_through;
-        // Usually no row is due, so the first page has only the oldest row.
-        let mut page_bytes = 1;
-        let mut bytes = 0;
-        for _ in 0..MAX_TRIM_PAGES {
-            let page = store.scan(location, Some(&*cursor), page_bytes)?;
-            let rows = || page.rows.iter().filter_map(|(_, record)| LogRow::decode(record));
-            let kept = rows()
-                .find(|row| is_retained(row))
-                .map_or(self.end, |row| row.last.min(self.end))
-                .key();
-            let keys = page.rows.iter().map(|(key, _)| key).chain(&page.corrupt_keys);
-            let mut due: Vec<Key> = keys.filter(|key| **key < kept).cloned().collect();
-            due.sort_unstable();
-            let deleted =
-                if due.is_empty() { 0 } else { store.purge_flushed_rows(location, &due)? };
-            if let Some(last) = due[..deleted].last() {
-                cursor.clone_from(last);
-            }
-            if let Some(oldest) = rows().find(|row| row.last.key() > *cursor) {
-                let bytes = self.bytes_from(&oldest);
-                state.oldest = Some(LogRow { entries: Vec::new(), ..oldest });
-                return Ok(bytes);
-            }
-            bytes = rows().next_back().map_or(0, |row| self.bytes_from(&row));
-            if deleted == 0 {
-                break;
-            }
-            page_bytes = TRIM_PAGE_BYTES;
-        }
-        Ok(bytes)
     }
 }
 
@@ -436,7 +298,7 @@ impl LogWriter {
     /// Appends the changes to `records`.
     fn apply_topology(
         &self,
-        mut previous: BTreeMap<KeyspaceId, ChangeLog>,
+        mut previous: BTreeMap<KeyspaceId, KeyspaceLog>,
         topology: Arc<Topology>,
         store: &Store,
         records: &mut Vec<WalRecord>,
@@ -471,12 +333,12 @@ impl LogWriter {
         keyspace: &Keyspace,
         store: &Store,
         records: &mut Vec<WalRecord>,
-    ) -> Option<ChangeLog> {
+    ) -> Option<KeyspaceLog> {
         let location = log_location(keyspace.id);
         let stored = store.read_monotonic(location, &LogPosition::ORIGIN.key());
         let header = stored.ok().flatten().as_ref().and_then(LogHeader::decode);
         let header = header.filter(|header| header.incarnation == self.incarnation);
-        let log = header.and_then(|header| ChangeLog::load(store, keyspace.id, header));
+        let log = header.and_then(|header| KeyspaceLog::load(store, keyspace.id, header));
         if log.is_none() && may_have_rows(store, keyspace.id, location.1) {
             records.push(WalRecord::DropPartition(keyspace.id, location.1));
         }
@@ -484,7 +346,7 @@ impl LogWriter {
     }
 
     /// Returns an empty log. It starts with a gap if the node already has rows.
-    fn start_log(&self, keyspace: &Keyspace, topology: &Topology, store: &Store) -> ChangeLog {
+    fn start_log(&self, keyspace: &Keyspace, topology: &Topology, store: &Store) -> KeyspaceLog {
         let mut partitions = partition_ids(topology.ring.partition_count());
         let start = match partitions.any(|partition| may_have_rows(store, keyspace.id, partition)) {
             true => self.allocate_positions(1),
@@ -496,7 +358,7 @@ impl LogWriter {
             start,
             acquired: PartitionFloors::new(),
         };
-        ChangeLog::new(header)
+        KeyspaceLog::new(header)
     }
 
     /// Returns the partitions that this node holds. Those that are not in `previous` get their
@@ -531,21 +393,4 @@ fn may_have_rows(store: &Store, keyspace: KeyspaceId, partition: PartitionId) ->
 
 fn to_wal_record(row: Row) -> WalRecord {
     WalRecord::Rows(vec![(log_location(row.keyspace).1, row)])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn recent_rows_are_kept_beyond_the_budget_of_the_journal() {
-        let now = 10 * RECENT_AGE_MS;
-        let limits =
-            TrimLimits { journal_bytes: 10, recent_bytes: 100, wall_ms: now, feed_bytes: 0 };
-        assert!(limits.keeps(0, 10));
-        assert!(limits.keeps(now - RECENT_AGE_MS, 100));
-        assert!(!limits.keeps(now - RECENT_AGE_MS - 1, 11));
-        assert!(!limits.keeps(now, 101));
-        assert!(!limits.keeps(2 * now, 11), "a wrong clock must not hold rows back");
-    }
 }
