@@ -16,6 +16,7 @@
 )]
 #![allow(clippy::print_stdout, reason = "tests print their diagnostics")]
 
+mod aged;
 #[cfg(feature = "full-simulation")]
 mod anti_entropy;
 mod backups;
@@ -108,8 +109,8 @@ fn recorded_seeds_pass() {
 
 /// Parses a line of `seeds.txt`.
 ///
-/// Security features, the lease workload, multiple Raft drivers and the change feeds of quorum
-/// keyspaces are enabled only by the flags `secure`, `leases`, `threads` and `feeds` respectively.
+/// Security features, the lease workload, multiple Raft drivers, the change feeds of quorum keyspaces
+/// and aging are enabled only by the flags `secure`, `leases`, `threads`, `feeds` and `aged`.
 /// Lines that were recorded before those options existed have no flags, so they still reproduce the
 /// same run.
 fn parse_recorded_seed(text: &str) -> Option<RunConfig> {
@@ -120,12 +121,14 @@ fn parse_recorded_seed(text: &str) -> Option<RunConfig> {
     let mut leases = false;
     let mut multiple_raft_drivers = false;
     let mut feeds = false;
+    let mut is_aged = false;
     for word in words {
         match word {
             "secure" => is_secure = true,
             "leases" => leases = true,
             "threads" => multiple_raft_drivers = true,
             "feeds" => feeds = true,
+            "aged" => is_aged = true,
             _ => return None,
         }
     }
@@ -136,6 +139,7 @@ fn parse_recorded_seed(text: &str) -> Option<RunConfig> {
         leases,
         multiple_raft_drivers,
         feeds,
+        is_aged,
         ..strong_keyspace_run_config(seed)
     })
 }
@@ -183,6 +187,7 @@ fn assert_deterministic(kinds: impl Iterator<Item = RunKind>) {
             multiple_raft_drivers,
             // A drain wakes the watches of a node in random order.
             feeds: seed == 3 && kind != RunKind::Operations,
+            is_aged: seed == 4 && kind.can_be_aged(),
             ..strong_keyspace_run_config(seed)
         };
         let first = run_simulation_with_trace(setup, Trace::new(false));
@@ -217,8 +222,8 @@ fn every_planted_bug_is_caught() {
 }
 
 /// Returns the run configuration for a seed. The `COTERIE_SIM_*` environment variables can override
-/// the kind of run, and whether it uses security features, leases, multiple Raft drivers and
-/// change feeds. They can also plant a bug.
+/// the kind of run, and whether it uses security features, leases, multiple Raft drivers, change
+/// feeds and aging. They can also plant a bug.
 fn config_for_seed(seed: u64) -> RunConfig {
     let security =
         SecurityFeatures::for_seed(seed, number_from_env_var("COTERIE_SIM_SECURE") != Some(0));
@@ -239,8 +244,11 @@ fn config_for_seed(seed: u64) -> RunConfig {
     let default_feeds = || node_bug.is_none() && SimRng::new(seed).fork("feeds").chance(250);
     let feeds =
         number_from_env_var("COTERIE_SIM_FEEDS").map_or_else(default_feeds, |value| value != 0);
+    let default_aged = || SimRng::new(seed).fork("aged").chance(500);
+    let is_aged = kind.can_be_aged()
+        && number_from_env_var("COTERIE_SIM_AGED").map_or_else(default_aged, |value| value != 0);
     let base = strong_keyspace_run_config(seed);
-    RunConfig { kind, node_bug, security, leases, multiple_raft_drivers, feeds, ..base }
+    RunConfig { kind, node_bug, security, leases, multiple_raft_drivers, feeds, is_aged, ..base }
 }
 
 #[test]
@@ -324,7 +332,8 @@ fn operator_actions_reveal_known_bugs() {
 #[test]
 #[cfg_attr(not(feature = "full-simulation"), ignore = "slow; run by cargo xtask ci")]
 fn restores_match_their_model() {
-    let config = |seed| RunConfig { kind: RunKind::Restores, ..config_for_seed(seed) };
+    let config =
+        |seed| RunConfig { kind: RunKind::Restores, is_aged: false, ..config_for_seed(seed) };
     let count = number_from_env_var("COTERIE_SIM_RESTORE_SEEDS").unwrap_or(RESTORE_SEEDS);
     let base = number_from_env_var("COTERIE_SIM_BASE").unwrap_or(0);
     assert_seeds_pass("fresh", &Vec::from_iter((base..base + count).map(config)));
@@ -441,6 +450,19 @@ fn planted_record_bugs_are_caught() {
 
 #[test]
 #[ignore = "slow; run by cargo xtask extended"]
+fn planted_bugs_of_aged_clusters_are_caught() {
+    for (bug, invariant) in planted::AGED_BUGS {
+        assert_bug_is_caught(bug, &[invariant], |seed| RunConfig {
+            kind: RunKind::Quorum,
+            node_bug: Some(bug),
+            is_aged: true,
+            ..strong_keyspace_run_config(seed)
+        });
+    }
+}
+
+#[test]
+#[ignore = "slow; run by cargo xtask extended"]
 fn planted_security_bugs_are_caught() {
     for (bug, has_users, expected) in planted::SECURITY_BUGS {
         let security = SecurityFeatures { encrypts: !has_users, has_users };
@@ -473,6 +495,7 @@ fn strong_keyspace_run_config(seed: u64) -> RunConfig {
         leases,
         multiple_raft_drivers,
         feeds: false,
+        is_aged: false,
         print_trace,
     }
 }
@@ -556,6 +579,7 @@ fn failure_message(report: &RunReport) -> Option<String> {
     let leases = u8::from(leases);
     let threads = u8::from(multiple_raft_drivers);
     let feeds = u8::from(report.config.feeds);
+    let aged = u8::from(report.config.is_aged);
     if report.violations.is_empty() {
         return None;
     }
@@ -565,8 +589,8 @@ fn failure_message(report: &RunReport) -> Option<String> {
     Some(format!(
         "{kind} seed {seed}, {security:?}, {} violations:\n{}\n  replay: COTERIE_SIM_KIND={kind} \
          COTERIE_SIM_SEED={seed} COTERIE_SIM_SECURE={secure} COTERIE_SIM_FEEDS={feeds} \
-         COTERIE_SIM_LEASES={leases} COTERIE_SIM_THREADS={threads} COTERIE_SIM_TRACE=1 \
-         cargo test --test simulation replay -- --nocapture",
+         COTERIE_SIM_LEASES={leases} COTERIE_SIM_THREADS={threads} COTERIE_SIM_AGED={aged} \
+         COTERIE_SIM_TRACE=1 cargo test --test simulation replay -- --nocapture",
         report.violations.len(),
         lines.join("\n")
     ))

@@ -14,8 +14,9 @@ use coterie_core::types::level::Level;
 use coterie_core::types::{Key, Version};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::{Trace, TraceCounts};
-use futures_util::future::{OptionFuture, join};
+use futures_util::future::{OptionFuture, join, join3};
 
+use crate::aged::AgedCluster;
 use crate::batches::BatchWorkload;
 use crate::cluster::SimCluster;
 use crate::convergence::{read_records_from_primaries, wait_for_convergence};
@@ -106,6 +107,11 @@ impl RunKind {
         }
     }
 
+    /// Returns whether such a run can start aged. An operator waits for reaping as one of its actions.
+    pub(crate) fn can_be_aged(self) -> bool {
+        !matches!(self, RunKind::Operations | RunKind::Restores)
+    }
+
     /// Parses a kind from its name.
     pub(crate) fn from_name(name: &str) -> Option<RunKind> {
         RunKind::ALL.into_iter().find(|kind| kind.name() == name)
@@ -129,6 +135,8 @@ pub(crate) struct RunConfig {
     pub(crate) multiple_raft_drivers: bool,
     /// Whether the quorum keyspaces have change feeds and consumers.
     pub(crate) feeds: bool,
+    /// Whether the cluster has old rows and risen reap floors when the clients start.
+    pub(crate) is_aged: bool,
     pub(crate) print_trace: bool,
 }
 
@@ -254,6 +262,10 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
         true => BatchWorkload::maybe_create(&cluster, &plan, &rng, START_TIMEOUT).await,
         false => None,
     };
+    let mut aged = None;
+    if config.is_aged {
+        aged = Some(AgedCluster::prepare(&cluster, config.kind, &plan, &rng).await);
+    }
     let strong_clients = StrongRecorders::new(cluster.steps.watch.clone(), strong, &rng);
     strong_clients.maybe_enable_feed(&cluster, &rng).await;
     if let Some(operator) = &operator {
@@ -287,9 +299,10 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     // Run the clients under faults, then let the cluster heal.
     let (monitors, _) = join(
         run_fault_phase(&cluster, workloads, plan, &rng),
-        join(
+        join3(
             OptionFuture::from(operator.as_ref().map(Operator::run)),
             OptionFuture::from(batches.as_ref().map(|batches| batches.run(&cluster))),
+            OptionFuture::from(aged.as_ref().map(AgedCluster::run_client)),
         ),
     )
     .await;
@@ -315,6 +328,9 @@ async fn simulate(config: RunConfig, trace: Arc<Trace>) -> RecordedRun {
     }
     if let Some(feeds) = feeds {
         evidence.step_violations.extend(feeds.finish().await);
+    }
+    if let Some(aged) = aged {
+        evidence.step_violations.extend(aged.finish().await);
     }
     cluster.shut_down();
     let node_ids = cluster.node_ids().into_iter();

@@ -86,7 +86,22 @@ impl Scenario {
             part.workload.keys.has_journal = part.layout.journal.is_some();
             scenario.plan.extend(plan_factor_changes(part, rng));
         }
+        if config.is_aged {
+            scenario.enable_reaping();
+        }
         scenario
+    }
+
+    /// Replaces the repair mode with a similar one in which the reap floors rise.
+    fn enable_reaping(&mut self) {
+        self.shape.repair_mode = match self.shape.repair_mode {
+            mode if mode.reaps_tombstones() => mode,
+            // A sloppy write is allowed to be lost when its hints expire, so such a run has none.
+            RepairMode::Hints | RepairMode::Everything if !self.workload.sloppy => {
+                RepairMode::ReapingWithExpiringHints
+            }
+            _ => RepairMode::AntiEntropyReaping,
+        };
     }
 }
 

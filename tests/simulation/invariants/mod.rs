@@ -10,11 +10,14 @@
 //! `permitted_stop_keeps_keyspaces_writable` is checked by a probe that stops a node.
 //! `feed_consumers_converge` is checked before the healed cluster is shut down.
 //! `convergence_is_never_optimistic` is checked by a task that polls the status.
+//! `changes_of_old_rows_take_effect` and `expired_windows_do_not_add_up` are checked after each read
+//! of the client of an aged cluster.
 
 use crate::history::RecordedRun;
 
 pub(crate) mod acknowledged_write_is_never_lost;
 pub(crate) mod batches_are_atomic;
+pub(crate) mod changes_of_old_rows_take_effect;
 pub(crate) mod cluster_serves_after_healing;
 pub(crate) mod confined_data_stays_in_its_regions;
 pub(crate) mod consecutive_quorums_overlap;
@@ -24,6 +27,7 @@ pub(crate) mod disks_are_encrypted;
 pub(crate) mod each_quorum_overlaps_every_region;
 pub(crate) mod elections_are_safe;
 pub(crate) mod errors_are_accurate;
+pub(crate) mod expired_windows_do_not_add_up;
 pub(crate) mod expiry_follows_the_log;
 pub(crate) mod feed_consumers_converge;
 pub(crate) mod groups_serve_after_healing;
