@@ -13,6 +13,7 @@ use coterie_client::ClientError;
 use coterie_core::cluster::system::lifecycle::{LifecycleCommand, TRASH_RETENTION};
 use coterie_node::config::units::{format_duration, human_millis, human_size, parse_duration};
 use coterie_node::context::env::{Env, SystemEnv, run_blocking};
+use coterie_proto::states::MemberState;
 use coterie_proto::v1;
 use serde_json::json;
 
@@ -446,8 +447,12 @@ async fn run_job_to_completion(
     let has_time = request.at_ms.or(request.ago_ms).is_some();
     // Add all live members to the client's list of endpoints, so that the client can fail over to
     // them.
-    let members =
-        cluster.fetch_status().await?.members.into_iter().filter(|member| member.state == "up");
+    let members = cluster
+        .fetch_status()
+        .await?
+        .members
+        .into_iter()
+        .filter(|member| member.state() == MemberState::Up);
     let others = members.map(|member| member.client_address);
     let others = others.filter(|address| !cluster.nodes.contains(address));
     let all: Vec<String> = cluster.nodes.iter().cloned().chain(others).collect();

@@ -25,6 +25,7 @@ use coterie_net::tls::TlsOptions;
 use coterie_net::tls::key_dir::{KeyDir, certificate_file_fingerprint, write_secret};
 use coterie_net::tls::{self, Connector, pinned};
 use coterie_node::launch::key_sealing::read_key_sealer;
+use coterie_proto::states::MemberState;
 use coterie_proto::v1;
 use rustls::ClientConfig;
 use tokio::net::lookup_host;
@@ -410,7 +411,8 @@ impl ClusterEndpoints {
             )));
         }
         let result = first.send(message.clone()).await;
-        let Some(second) = second.filter(|_| is_unreachable(&result) && member.state == "up")
+        let Some(second) =
+            second.filter(|_| is_unreachable(&result) && member.state() == MemberState::Up)
         else {
             return Ok(result);
         };

@@ -21,6 +21,7 @@ use coterie_core::time::ttl::MAX_TTL;
 use coterie_core::types::Key;
 use coterie_node::config::units::parse_duration;
 use coterie_node::context::env::{Env, SystemEnv};
+use coterie_proto::states::KeyspaceKind;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde_json::json;
@@ -73,8 +74,8 @@ pub(crate) async fn run_import(cluster: &ClusterEndpoints, args: ImportArgs) -> 
         || Failure::invalid_usage(format!("keyspace {name:?} not found; create it first"));
     let existing = existing.ok_or_else(missing)?;
     let kind = match existing.mode() {
-        mode @ coterie_proto::v1::Mode::Strong => mode.to_string(),
-        _ => existing.merge().to_string(),
+        coterie_proto::v1::Mode::Strong => KeyspaceKind::Strong,
+        _ => KeyspaceKind::named(existing.merge().name()),
     };
     let keyspace = client.keyspace(name);
     let mut importer = Importer {
@@ -170,7 +171,7 @@ fn read_batches(mut decoder: RowDecoder<impl BufRead>, batches: &mpsc::Sender<Ba
 struct Destination {
     keyspace: Keyspace,
     /// `strong`, or the name of the merge strategy of a quorum keyspace.
-    kind: String,
+    kind: KeyspaceKind,
     /// Applies to reads and writes.
     level: Option<Level>,
     write_quorum: Option<u32>,
@@ -352,25 +353,26 @@ fn is_temporary(error: &ClientError) -> bool {
 }
 
 /// Checks that keyspaces of the given `kind` support the row's type.
-fn check_row_is_supported(kind: &str, row: &Row) -> Result<(), ClientError> {
+fn check_row_is_supported(kind: KeyspaceKind, row: &Row) -> Result<(), ClientError> {
     let unsupported = |field, feature: &str, supported: &str| {
-        let kind = if kind == "lww" { "last-write-wins" } else { kind };
+        let kind = if kind == KeyspaceKind::Lww { "last-write-wins" } else { kind.name() };
         let problem = format!(
             "a {kind} keyspace does not support {feature}; import into a {supported} keyspace"
         );
         Err(ClientError::invalid_argument(field, problem))
     };
-    if !row.fields.is_empty() && kind != "record" {
+    if !row.fields.is_empty() && kind != KeyspaceKind::Record {
         return unsupported("fields", "records", "record");
     }
-    if !row.older_siblings.is_empty() && kind != "siblings" {
+    if !row.older_siblings.is_empty() && kind != KeyspaceKind::Siblings {
         return unsupported("values", "several values of one key", "siblings");
     }
-    if row.is_set && !matches!(kind, "record" | "strong") {
+    if row.is_set && !matches!(kind, KeyspaceKind::Record | KeyspaceKind::Strong) {
         return unsupported("is_set", "sets", "record or strong");
     }
     let is_supported = |part: &CollectionPart| {
-        kind == "strong" || (kind == "record" && part.collection_type == CollectionType::Set)
+        kind == KeyspaceKind::Strong
+            || (kind == KeyspaceKind::Record && part.collection_type == CollectionType::Set)
     };
     if row.collection.as_ref().is_some_and(|part| !is_supported(part)) {
         let problem = "the keyspace does not support this type of collection; import into a strong \
@@ -387,13 +389,13 @@ async fn import_row(to: &Destination, row: &Row) -> Result<RowOutcome, ClientErr
     if ttl == Some(Duration::ZERO) {
         return Ok(RowOutcome::Expired);
     }
-    let Destination { keyspace, kind, .. } = to;
+    let Destination { ref keyspace, kind, .. } = *to;
     check_row_is_supported(kind, row)?;
-    if kind == "strong" && row.is_set {
+    if kind == KeyspaceKind::Strong && row.is_set {
         put_set(to, row).await?;
         return Ok(RowOutcome::Imported);
     }
-    if let Some(part) = row.collection.as_ref().filter(|_| kind == "strong") {
+    if let Some(part) = row.collection.as_ref().filter(|_| kind == KeyspaceKind::Strong) {
         let put = keyspace.put_elements(&row.key, part.collection_type, part.elements.clone());
         let put = put.last_id(part.last_id.clone());
         put.offset(part.offset).expires_at_ms(row.expires_at_ms).await?;
@@ -446,8 +448,8 @@ async fn write_row(to: &Destination, row: &Row, ttl: Ttl) -> Result<(), ClientEr
     }
     // In a siblings keyspace, read the key's context first and pass it to the put. The imported
     // value then replaces the existing siblings instead of becoming another sibling.
-    let context = match to.kind.as_str() {
-        "siblings" => to
+    let context = match to.kind {
+        KeyspaceKind::Siblings => to
             .keyspace
             .get(key)
             .fail_on_siblings(false)

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use coterie_proto::states::MemberState;
 use coterie_proto::v1;
 
 use crate::cli::connection::ClusterEndpoints;
@@ -64,7 +65,11 @@ impl LocalityArgs {
             return Err(unknown_region_error(region, &status.members));
         }
         members.sort_by_key(|member| {
-            (member.state != "up", self.zone() != Some(&member.zone), !is_responder(member))
+            (
+                member.state() != MemberState::Up,
+                self.zone() != Some(&member.zone),
+                !is_responder(member),
+            )
         });
         Ok(members.iter().map(|member| member.client_address.clone()).collect())
     }

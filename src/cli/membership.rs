@@ -14,6 +14,7 @@ use coterie_client::ChangeRing;
 use coterie_core::text::shell_operand;
 use coterie_node::config::ParseError;
 use coterie_node::config::units::human_size;
+use coterie_proto::states::{MemberState, RingStatus, TransferPhase};
 use coterie_proto::v1;
 use serde_json::json;
 use tokio::time::sleep;
@@ -162,8 +163,9 @@ pub(crate) async fn run(cluster: &ClusterEndpoints, command: MembershipCommand) 
         }
         MembershipCommand::Replace { old, new, allow_fewer_replicas, force, wait } => {
             let members = cluster.fetch_status().await?.members;
-            let is_down =
-                |member: &v1::Member| has_name_or_id(member, &old) && member.state != "up";
+            let is_down = |member: &v1::Member| {
+                has_name_or_id(member, &old) && member.state() != MemberState::Up
+            };
             // A node that is down cannot hand over its data and must not rejoin, so remove it in
             // the same change.
             let remove = if members.iter().any(is_down) { vec![old.clone()] } else { Vec::new() };
@@ -217,7 +219,8 @@ async fn nodes_to_poll(
     let leaving =
         change.leave.iter().chain(change.replace.iter().map(|replacement| &replacement.old));
     let is_leaving = |member: &v1::Member| leaving.clone().any(|node| has_name_or_id(member, node));
-    let mut staying = members.iter().filter(|member| !is_leaving(member) && member.state == "up");
+    let mut staying =
+        members.iter().filter(|member| !is_leaving(member) && member.state() == MemberState::Up);
     // A proxy may choose another node for each connection, including one that is leaving.
     if cluster.is_proxied() && members.iter().any(is_leaving) {
         return Ok(staying.next().map_or_else(|| cluster.clone(), |it| cluster.with_member(it)));
@@ -356,7 +359,8 @@ impl RingSnapshot {
     /// in `conditions` is satisfied.
     fn are_transfers_complete(&self, conditions: &WaitConditions) -> bool {
         let transfers = &self.transfers;
-        let leaving = transfers.members.iter().any(|member| member.ring_state == "leaving");
+        let leaving =
+            transfers.members.iter().any(|member| member.ring_state() == RingStatus::Leaving);
         // Transfers reported at an older ring epoch may predate the membership change. An empty
         // list would then wrongly suggest that the change is complete.
         let is_current = transfers.epoch >= conditions.epoch.max(self.epoch);
@@ -383,7 +387,7 @@ impl RingSnapshot {
             let reason = match named.find_map(|member| self.ring_state(member)) {
                 None if is_member => return None,
                 None => "is not a member yet".to_owned(),
-                Some("waiting") => {
+                Some(RingStatus::Waiting) => {
                     format!("must be added with `coterie cluster join {}`", shell_operand(node))
                 }
                 Some(ring_state) => format!("is {ring_state}"),
@@ -395,9 +399,9 @@ impl RingSnapshot {
 
     /// Returns the member's ring state, such as `waiting` or `leaving`, or `None` if it is an
     /// active member of the ring.
-    fn ring_state(&self, member: &v1::Member) -> Option<&str> {
+    fn ring_state(&self, member: &v1::Member) -> Option<RingStatus> {
         let entry = self.transfers.members.iter().find(|it| it.node_id == member.node_id);
-        entry.map(|entry| entry.ring_state.as_str())
+        entry.map(v1::MemberRingState::ring_state)
     }
 
     /// Formats two lines: the transfer progress and the members on the ring.
@@ -414,9 +418,9 @@ impl RingSnapshot {
 
 fn format_member_label(member: &v1::Member) -> String {
     let name = if member.name.is_empty() { &member.node_id } else { &member.name };
-    match member.state.as_str() {
-        "up" => name.clone(),
-        state => format!("{name} ({state})"),
+    match member.state() {
+        MemberState::Up => name.clone(),
+        _ => format!("{name} ({})", member.state),
     }
 }
 
@@ -433,7 +437,8 @@ fn format_transfer_progress(transfers: &v1::TransfersResponse) -> String {
             "no transfers in progress: all {partitions} partitions are in place (epoch {epoch})"
         );
     }
-    let copying = moves.iter().filter(|transfer| transfer.phase == "copying").count();
+    let copying =
+        moves.iter().filter(|transfer| transfer.phase() == TransferPhase::Copying).count();
     let settled = settled_partition_count(transfers);
     let served = moves.len() - copying;
     format!(

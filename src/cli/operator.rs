@@ -1,5 +1,6 @@
 //! Operator commands that each query or act on one node: `cluster members` and `cluster finalize`.
 
+use coterie_proto::states::{MemberState, RingStatus};
 use coterie_proto::v1;
 use serde_json::json;
 
@@ -113,12 +114,12 @@ pub(crate) fn sorted_by_name(members: &[v1::Member]) -> Vec<&v1::Member> {
 
 /// Formats a member's NOTES table column, which lists anomalies such as "not connected" or "slow".
 pub(crate) fn notes(member: &v1::Member) -> String {
-    let up = member.state == "up";
+    let up = member.state() == MemberState::Up;
     let notes = [
         (member.is_self, "this node"),
-        (member.ring_state == "leaving", "leaving"),
-        (member.ring_state == "drained", "drained"),
-        (member.ring_state == "waiting", "waiting for `cluster join`"),
+        (member.ring_state() == RingStatus::Leaving, "leaving"),
+        (member.ring_state() == RingStatus::Drained, "drained"),
+        (member.ring_state() == RingStatus::Waiting, "waiting for `cluster join`"),
         (up && !member.is_self && !member.connected, "not connected"),
         (up && member.slow, "slow"),
         (up && !member.complete, "refilling"),

@@ -12,6 +12,7 @@ use coterie_node::config::units::{human_count, human_latency, human_millis, huma
 use coterie_node::health::convergence::{format_lag, highest_lag_ms};
 use coterie_node::overview::join_names;
 use coterie_node::overview::load::SAMPLE_INTERVAL;
+use coterie_proto::states::{HiddenReason, KeyspaceKind, MemberState, RingStatus};
 use coterie_proto::v1::{
     self, DegradedPartitions, DegradedShards, KeyspaceReport, Load, Member, NodeReport, Overview,
     Task,
@@ -217,7 +218,9 @@ fn format_cluster_status(overview: &Overview, verbose: bool) -> String {
 /// is among the findings.
 fn format_hidden_keyspaces(overview: &Overview) -> String {
     let mut text = String::new();
-    for keyspace in overview.hidden_keyspaces.iter().filter(|it| it.hidden_reason() == "filling") {
+    for keyspace in
+        overview.hidden_keyspaces.iter().filter(|it| it.is_hidden_as(HiddenReason::Filling))
+    {
         let size = human_size(keyspace.data_bytes);
         text.push_str(&word_wrap("Filling: ", &format!("{}, {size} so far", keyspace.name)));
     }
@@ -500,7 +503,7 @@ fn format_status_tables(overview: &Overview, nodes: &str, keyspaces: &str) -> St
     for (row, line) in nodes.lines().enumerate() {
         let line = match row.checked_sub(1).and_then(|row| overview.nodes.get(row)) {
             None => style(line).bold(),
-            Some(node) if node.state != "up" || has_failed(node) => style(line).red(),
+            Some(node) if node.state() != MemberState::Up || has_failed(node) => style(line).red(),
             Some(node) if has_finding(node) => style(line).yellow(),
             Some(_) => style(line),
         };
@@ -535,14 +538,15 @@ fn size_or_dash(bytes: u64, suffix: &str) -> String {
 /// Formats the STATE column of a node: its liveness, such as `up`, followed by its state in the
 /// ring. The ring state is omitted if it is `active`.
 fn format_node_state(node: &Member) -> String {
-    match node.ring_state.as_str() {
-        "" | "active" => node.state.clone(),
-        ring_state => format!("{}, {ring_state}", node.state),
+    if node.ring_state.is_empty() || node.ring_state() == RingStatus::Active {
+        return node.state.clone();
     }
+    format!("{}, {}", node.state, node.ring_state)
 }
 
 fn format_keyspace_kind(keyspace: &KeyspaceReport) -> String {
-    let kind = if keyspace.kind == "lww" { "last write wins" } else { &keyspace.kind };
+    let kind =
+        if keyspace.kind() == KeyspaceKind::Lww { "last write wins" } else { &keyspace.kind };
     if keyspace.read_only { format!("{kind}, read-only") } else { kind.to_owned() }
 }
 

@@ -35,6 +35,7 @@ mod details;
 mod enums;
 mod key;
 mod reports;
+pub mod states;
 
 pub use self::data::text_or_bytes;
 pub use self::details::{ERROR_DOMAIN, ErrorDetails, OUTCOME_METADATA_KEY};

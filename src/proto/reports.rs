@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use crate::states::HiddenReason;
 use crate::v1::{
     Activity, KeyspaceAvailability, KeyspaceReport, NodeReport, Overview, Quorums, RegionLoss,
     StopCheck, ZoneLoss,
@@ -41,7 +42,7 @@ impl Overview {
 
     /// Returns the keyspaces in the trash.
     pub fn trash(&self) -> impl Iterator<Item = &KeyspaceReport> {
-        self.hidden_keyspaces.iter().filter(|keyspace| keyspace.hidden_reason() == "trash")
+        self.hidden_keyspaces.iter().filter(|keyspace| keyspace.is_hidden_as(HiddenReason::Trash))
     }
 
     /// Returns the approximate size of one copy of the keys and values in the trash.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use coterie_core::text::shell_word;
 use coterie_node::config::settings;
+use coterie_proto::states::MemberState;
 use coterie_proto::v1;
 use tokio::process::{Child, Command};
 
@@ -101,7 +102,8 @@ impl NodeProcess {
             return false;
         };
         let is_serving = node.call(v1::StatusRequest {}).await.is_ok_and(|status| {
-            let up = status.members.iter().filter(|member| member.state == "up").count();
+            let up =
+                status.members.iter().filter(|member| member.state() == MemberState::Up).count();
             status.serving.is_some_and(|serving| serving.ready) && up >= count
         });
         is_serving && (count < MIN_REDUNDANT_VOTERS || has_redundant_system_group(&node).await)

@@ -9,6 +9,7 @@ pub(crate) mod view;
 use std::time::Duration;
 
 use coterie_core::text::shell_word;
+use coterie_proto::states::MemberState;
 use coterie_proto::v1;
 use futures_util::future::join_all;
 use serde_json::json;
@@ -259,7 +260,7 @@ async fn fetch_raft_groups(
         status.members.iter().map(|member| (member.node_id.clone(), member.name.clone())).collect();
     let time_limit = if cluster.is_proxied() { PROXIED_MEMBER_TIMEOUT } else { MEMBER_TIMEOUT };
     let responses = join_all(status.members.iter().map(async |member| {
-        if member.state == "down" {
+        if member.state() == MemberState::Down {
             return Err("down".to_owned());
         }
         let node = cluster.with_member(member);

@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use coterie_proto::states::MemberState;
 use coterie_proto::v1;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
@@ -148,7 +149,7 @@ async fn wait_for_group_leaders(cluster: &ClusterEndpoints, groups: &[String]) -
 /// up-to-date Raft logs, so recovering without it could lose writes needlessly.
 fn check_live_nodes_responded(status: &v1::NodeReport, snapshot: &GroupsSnapshot) -> Result<()> {
     let is_up = |name: &str| {
-        status.members.iter().any(|member| member.name == name && member.state == "up")
+        status.members.iter().any(|member| member.name == name && member.state() == MemberState::Up)
     };
     let unreachable = snapshot.unreachable.iter().find(|(name, _)| is_up(name));
     let Some((name, reason)) = unreachable else { return Ok(()) };

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use coterie_node::config::ParseError;
+use coterie_proto::states::RaftRole;
 use coterie_proto::v1;
 use serde_json::{Value, json};
 
@@ -118,8 +119,9 @@ impl GroupView {
     /// ignored if another node reports a higher term.
     pub(crate) fn leader_report(&self) -> Option<&ReplicaView> {
         let latest = self.views.iter().map(|view| view.group.term).max()?;
-        let is_leader =
-            |view: &&ReplicaView| view.group.role == "leader" && view.group.term == latest;
+        let is_leader = |view: &&ReplicaView| {
+            view.group.role() == RaftRole::Leader && view.group.term == latest
+        };
         self.views.iter().find(is_leader)
     }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::types::{Epoch, KeyspaceId, NodeId};
+use coterie_proto::states::MemberState;
 use coterie_proto::v1::{Convergence, Finding, Member, Overview, SyncAge};
 
 use crate::health::conditions::new_finding;
@@ -131,7 +132,8 @@ fn assess_keyspace(
         }
         // No node completes a round with a peer that is down, so name that peer instead of them all.
         let peer = age.and_then(|age| reported.get(&NodeId(age.raw_peer_id)));
-        let absent_peer = peer.map(|peer| peer.member).filter(|peer| peer.state != "up");
+        let absent_peer =
+            peer.map(|peer| peer.member).filter(|peer| peer.state() != MemberState::Up);
         behind.insert(absent_peer.unwrap_or(*member).name.clone());
     }
     Convergence {

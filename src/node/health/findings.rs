@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::text::shell_operand;
+use coterie_proto::states::{MemberState, RingStatus};
 use coterie_proto::v1::{Finding, LaggingNode, Member, Overview, Warning};
 
 use crate::config::units::{human_latency, human_millis, human_size};
@@ -154,7 +155,7 @@ fn describe_node_fault(condition: Condition, node: &Member, all: &[Member]) -> O
         Condition::Failed if report?.failed => {
             format!("{name} has stopped serving: {}", report?.serving_reason())
         }
-        Condition::Silent if node.state == "silent" => {
+        Condition::Silent if node.state() == MemberState::Silent => {
             format!("{name} is connected but not responding")
         }
         Condition::DiskFull if report?.disk_full => {
@@ -184,7 +185,9 @@ fn describe_node_fault(condition: Condition, node: &Member, all: &[Member]) -> O
 /// Returns the regions in which every member is down.
 fn down_regions(nodes: &[Member]) -> BTreeSet<&str> {
     let mut regions: BTreeSet<&str> = nodes.iter().map(|node| node.region.as_str()).collect();
-    for node in nodes.iter().filter(|node| node.state != "down" || node.region.is_empty()) {
+    for node in
+        nodes.iter().filter(|node| node.state() != MemberState::Down || node.region.is_empty())
+    {
         regions.remove(node.region.as_str());
     }
     regions
@@ -204,7 +207,7 @@ fn describe_down_region(overview: &Overview, region: &str) -> Finding {
 /// Reports the members that are down, except for those in `down_regions`.
 fn find_down_nodes(overview: &Overview, down_regions: &BTreeSet<&str>) -> Option<Finding> {
     let is_reported =
-        |node: &&Member| node.state == "down" && !down_regions.contains(&*node.region);
+        |node: &&Member| node.state() == MemberState::Down && !down_regions.contains(&*node.region);
     let down: Vec<&Member> = overview.nodes.iter().filter(is_reported).collect();
     let names: Vec<String> = down.iter().map(|node| node.name.clone()).collect();
     let (verb, pronoun) = match names.len() {
@@ -233,7 +236,8 @@ fn find_down_nodes(overview: &Overview, down_regions: &BTreeSet<&str>) -> Option
 /// Finds pairs of running members that cannot reach each other. If several broken links involve the
 /// same member, they are reported as one finding about that member.
 fn find_broken_links(nodes: &[Member]) -> Vec<Finding> {
-    let is_running = |node: &Member| node.state == "up" || node.state == "unreachable";
+    let is_running =
+        |node: &Member| node.state() == MemberState::Up || node.state() == MemberState::Unreachable;
     let mut broken = BTreeSet::new();
     // A node that has stopped serving reports no members, and therefore no connections.
     let lists_peers = |node: &Member| node.report.as_ref().is_some_and(|it| !it.members.is_empty());
@@ -281,8 +285,8 @@ fn check_node_not_serving(node: &Member) -> Option<Finding> {
     let report = node.report.as_ref();
     let report = report.filter(|it| !it.is_ready() && !it.failed && !it.disk_stalled)?;
     let name = &node.name;
-    let (text, remedy) = match node.ring_state.as_str() {
-        "drained" => (
+    let (text, remedy) = match node.ring_state() {
+        RingStatus::Drained => (
             format!("{name} is drained"),
             format!("To undo, run `coterie node resume {}`.", shell_operand(name)),
         ),

@@ -8,6 +8,7 @@ use coterie_core::cluster::system::lifecycle::Access;
 use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::types::level::Level;
 use coterie_core::types::{KeyspaceId, MergeStrategy, NodeId};
+use coterie_proto::states::MemberState;
 use coterie_proto::v1::KeyspaceAvailability;
 
 use crate::health::conditions::LOST_MAJORITY_REMEDY;
@@ -283,7 +284,7 @@ fn advise_on_shards(survey: &Survey, missing: &BTreeSet<NodeId>) -> String {
     if !faulty.is_empty() {
         return advise_on_nodes(survey, &faulty).join(" ");
     }
-    let are_all_up = survey.members.values().all(|member| member.state == "up");
+    let are_all_up = survey.members.values().all(|member| member.state() == MemberState::Up);
     String::from(match are_all_up && survey.nodes_with_broken_links(None).is_empty() {
         true => LOST_MAJORITY_REMEDY,
         false => "Make sure that all nodes are up and can reach each other.",
@@ -307,5 +308,5 @@ fn advise_on_nodes(survey: &Survey, missing: &BTreeSet<NodeId>) -> Vec<String> {
 }
 
 fn is_up(survey: &Survey, node: NodeId) -> bool {
-    survey.members.get(&node).is_some_and(|member| member.state == "up")
+    survey.members.get(&node).is_some_and(|member| member.state() == MemberState::Up)
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coterie_core::types::{KeyspaceId, KeyspacePartition, NodeId, PartitionId};
+use coterie_proto::states::MemberState;
 use coterie_proto::v1::{IncompletePartitions, Member, NodeReport, Overview};
 
 use crate::telemetry::Condition;
@@ -17,7 +18,8 @@ pub(crate) fn ids_where(
 
 /// Returns whether the member is up and not disabled. A disabled node reports no members.
 pub(super) fn is_running_member(member: &Member) -> bool {
-    member.state == "up" && member.report.as_ref().is_none_or(|report| !report.members.is_empty())
+    member.state() == MemberState::Up
+        && member.report.as_ref().is_none_or(|report| !report.members.is_empty())
 }
 
 /// Returns whether the member is running, and its disk can store writes.
@@ -74,7 +76,7 @@ pub(super) fn cross_check_reports(overview: &mut Overview) {
     // This node built its own report before it waited for the other members' reports, so its
     // connections may be out of date. Correct them for the peers that have since turned out to be
     // down.
-    let down = overview.nodes.iter().filter(|node| node.state == "down");
+    let down = overview.nodes.iter().filter(|node| node.state() == MemberState::Down);
     let down: Vec<String> = down.map(|node| node.node_id.clone()).collect();
     let local = overview.nodes.iter_mut().find(|node| node.is_self);
     if let Some(report) = local.and_then(|node| node.report.as_mut()) {
@@ -94,8 +96,8 @@ pub(super) fn cross_check_reports(overview: &mut Overview) {
         // The state `down` means only that the member did not respond to this node. If another
         // node is connected to the member, then the member is running and its link to this node
         // is broken. Mark the member as unreachable instead of down.
-        if node.state == "down" && is_reached {
-            node.state = "unreachable".to_owned();
+        if node.state() == MemberState::Down && is_reached {
+            node.state = MemberState::Unreachable.into();
             node.down_for_ms = None;
         }
     }

@@ -21,6 +21,7 @@ pub(crate) mod survey;
 pub mod testing;
 pub(crate) mod view;
 
+use coterie_proto::states::{MemberState, RingStatus};
 use coterie_proto::v1::{Member, Overview, OverviewRequest};
 
 use self::survey::Survey;
@@ -107,7 +108,10 @@ fn assess_placement(survey: &Survey, overview: &mut Overview) {
 fn conclude(overview: &mut Overview, selected_id: &str) {
     overview.nodes.sort_by(|a, b| (&a.name, &a.node_id).cmp(&(&b.name, &b.node_id)));
     members::cross_check_reports(overview);
-    if overview.nodes.iter().all(|node| node.state != "up" || node.ring_state == "drained")
+    if overview
+        .nodes
+        .iter()
+        .all(|node| node.state() != MemberState::Up || node.ring_state() == RingStatus::Drained)
         && let Some(quorums) = &mut overview.quorums
     {
         // The replicas may still exist, but no node accepts client requests.

@@ -2,6 +2,7 @@
 
 use coterie_core::cluster::system::SystemState;
 use coterie_core::types::{GroupId, NodeId};
+use coterie_proto::states::{MemberState, RingStatus};
 use coterie_proto::v1::{KeyspaceOutage, Member, NodeReport, StopCheck};
 
 use crate::health::members::{connected_peers, has_diverged_replicas, has_warning, ids_where};
@@ -78,7 +79,7 @@ fn find_blind_spot(survey: &Survey, query: &StopQuery<'_>) -> Option<String> {
     let name = query.state.node_name(query.node);
     let local_name = query.state.node_name(query.local_id);
     // The node may be serving clients on the other side of a network partition.
-    if survey.members.get(&query.node).is_none_or(|member| member.state != "up") {
+    if survey.members.get(&query.node).is_none_or(|member| member.state() != MemberState::Up) {
         return Some(format!("{name} does not respond to {local_name}, so its state is unknown"));
     }
     let system = survey.groups.get(&GroupId::SYSTEM)?;
@@ -105,7 +106,7 @@ fn describe_causes(survey: &Survey, stopping: NodeId) -> String {
         let condition = match &member.report {
             _ if *id == stopping => return None,
             None => "is not responding",
-            Some(_) if member.ring_state == "drained" => "is drained",
+            Some(_) if member.ring_state() == RingStatus::Drained => "is drained",
             Some(report) if report.disk_full => "has a full disk",
             _ if disconnected.contains(id) => "is not connected to all nodes",
             _ if has_diverged_replicas(member) => "has diverged replicas",

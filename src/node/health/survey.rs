@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use coterie_core::plant;
 use coterie_core::types::{GroupId, NodeId};
+use coterie_proto::states::MemberState;
 use coterie_proto::v1::{Convergence, LaggingNode, Member, NodeReport};
 
 use crate::health::convergence::{assess_convergence, keyspace_owners, move_epoch};
@@ -44,7 +45,8 @@ impl Survey {
         let mut available = AvailableNodes::new(&view, responding, &writers, groups.clone());
         // A member that only other nodes can reach may still have clients.
         let reached = members.values().filter(|member| !member.is_self).flat_map(connected_peers);
-        let is_unreachable = |id: &NodeId| members.get(id).is_some_and(|it| it.state == "down");
+        let is_unreachable =
+            |id: &NodeId| members.get(id).is_some_and(|it| it.state() == MemberState::Down);
         available.coordinators.extend(reached.filter(is_unreachable));
         for (node, member) in members.iter().filter(|(_, member)| is_running_member(member)) {
             if let Some(loss) = member.report.as_ref().and_then(|it| it.partial_loss.as_ref()) {

@@ -11,6 +11,7 @@ pub(crate) mod tasks;
 use std::collections::BTreeMap;
 
 use coterie_core::types::ROW_OVERHEAD_BYTES;
+use coterie_proto::states::KeyspaceKind;
 use coterie_proto::v1::{KeyspaceReport, Member, NodeReport, Overview};
 use prost::Message;
 
@@ -138,7 +139,7 @@ pub(crate) fn sum_reports(overview: &mut Overview) {
 /// partition's rows in all quorum keyspaces, and none in strong keyspaces.
 fn average_partition_bytes(overview: &Overview) -> f64 {
     let stored = overview.keyspaces.iter().chain(&overview.hidden_keyspaces);
-    let copied = stored.filter(|keyspace| keyspace.kind != "strong");
+    let copied = stored.filter(|keyspace| keyspace.kind() != KeyspaceKind::Strong);
     let row_bytes = ROW_OVERHEAD_BYTES as f64;
     let bytes =
         copied.map(|keyspace| keyspace.data_bytes as f64 + keyspace.key_count as f64 * row_bytes);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use coterie_core::types::Moment;
+use coterie_proto::states::TaskKind;
 use coterie_proto::v1::Task;
 
 use crate::overview::load::push_bounded;
@@ -131,7 +132,7 @@ impl TaskHistory {
 /// batches, so that number can stay unchanged for minutes.
 pub(super) fn estimate_transfer_time(task: &mut Task, partition_bytes: f64) {
     let bytes_left = task.total as f64 * partition_bytes - task.bytes as f64;
-    if task.kind == "transfer" && bytes_left > 0.0 && task.bytes_per_second > 0 {
+    if task.kind() == TaskKind::Transfer && bytes_left > 0.0 && task.bytes_per_second > 0 {
         task.remaining_ms = Some((1000.0 * bytes_left / task.bytes_per_second as f64) as u64);
     }
 }

@@ -27,6 +27,7 @@ use coterie_core::cluster::system::lifecycle::{Access, Hidden};
 use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::kv::RequestError;
 use coterie_core::types::{Key, KeyspaceId, NodeId, PartitionId};
+use coterie_proto::states::HiddenReason;
 use coterie_proto::v1::{
     CheckStopRequest, EngineReport, EventsResponse, HotKey, KeyspaceReport, NodeReport, Overview,
     OverviewRequest, Partition, Quorums, RingResponse, RingSummary, StopCheck, WideTag,
@@ -383,7 +384,7 @@ impl ReportService {
                     .map_or(0, |stats| stats.heavy_page_dead_rows(keyspace.id, now)),
                 load: Some(history.by_keyspace.get(&keyspace.name).cloned().unwrap_or_default()),
                 read_only: keyspace.access.level == Access::ReadOnly,
-                hidden_reason: hidden_reason(keyspace).map(str::to_owned),
+                hidden_reason: hidden_reason(keyspace).map(String::from),
                 purge_at_ms: keyspace.trashed().map(|trashed| trashed.purge_ms()),
             }
         });
@@ -421,10 +422,10 @@ impl ReportService {
 }
 
 /// Returns the value of `KeyspaceReport.hidden_reason`.
-fn hidden_reason(keyspace: &Keyspace) -> Option<&'static str> {
+fn hidden_reason(keyspace: &Keyspace) -> Option<HiddenReason> {
     Some(match keyspace.hidden.as_ref()? {
-        Hidden::Trash(_) => "trash",
-        Hidden::Filling(_) if keyspace.takeover.is_some() => "filling",
-        Hidden::Filling(_) => "stopped",
+        Hidden::Trash(_) => HiddenReason::Trash,
+        Hidden::Filling(_) if keyspace.takeover.is_some() => HiddenReason::Filling,
+        Hidden::Filling(_) => HiddenReason::Stopped,
     })
 }

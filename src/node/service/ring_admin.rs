@@ -19,6 +19,7 @@ use coterie_core::cluster::system::{SystemCommand, SystemReply};
 use coterie_core::kv::RequestError;
 use coterie_core::ring::OwnerChange;
 use coterie_core::types::{Epoch, NodeId, ROW_OVERHEAD_BYTES};
+use coterie_proto::states::TransferPhase;
 use coterie_proto::v1::{
     KeyspaceReport, MemberRingState, PartitionMove, RingChange, RingPlan, RingShare,
     TransfersResponse,
@@ -219,8 +220,10 @@ impl RingService {
         let state = system_state(attached)?;
         let moves = moves_in_progress(&state).into_iter().map(|(change, moving)| {
             let (phase, waiting) = match &moving.phase {
-                MovePhase::Copying { waiting } => ("copying", waiting.iter().copied().collect()),
-                MovePhase::Serving { .. } => ("serving", Vec::new()),
+                MovePhase::Copying { waiting } => {
+                    (TransferPhase::Copying, waiting.iter().copied().collect())
+                }
+                MovePhase::Serving { .. } => (TransferPhase::Serving, Vec::new()),
             };
             to_partition_move(change, phase, waiting)
         });
@@ -560,14 +563,14 @@ fn to_ring_plan(
         at_risk: planned.at_risk.iter().map(describe_data_loss_risk).collect(),
         shortages: planned.shortages.iter().map(ToString::to_string).collect(),
         moves: (planned.moves.into_iter())
-            .map(|planned_move| to_partition_move(planned_move, "planned", Vec::new()))
+            .map(|planned_move| to_partition_move(planned_move, TransferPhase::Planned, Vec::new()))
             .collect(),
     }
 }
 
 fn to_partition_move(
     partition_move: OwnerChange,
-    phase: &'static str,
+    phase: TransferPhase,
     waiting: Vec<NodeId>,
 ) -> PartitionMove {
     let ids = |nodes: &[NodeId]| nodes.iter().map(NodeId::to_string).collect();
@@ -575,7 +578,7 @@ fn to_partition_move(
         partition: partition_move.partition.0.into(),
         new_owners: ids(&partition_move.gained),
         old_owners: ids(&partition_move.lost),
-        phase: phase.to_owned(),
+        phase: phase.into(),
         waiting_for: ids(&waiting),
     }
 }

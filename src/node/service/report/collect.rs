@@ -7,6 +7,7 @@ use bytes::Bytes;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, OpaqueMessage};
 use coterie_core::types::{GroupId, NodeId};
+use coterie_proto::states::MemberState;
 use coterie_proto::v1::Member;
 use futures_util::future::join_all;
 
@@ -120,12 +121,12 @@ pub(super) fn local_facts(service: &ReportService) -> Facts {
     let nodes = attached.map(|attached| members::describe_members(service, attached));
     let mut nodes = nodes.unwrap_or_default();
     for node in nodes.values_mut() {
-        let is_alive = node.is_self || node.state == "up";
+        let is_alive = node.is_self || node.state() == MemberState::Up;
         node.state = String::from(match (is_alive, node.connected) {
-            (true, true) => "up",
-            (true, false) => "unreachable",
-            (false, true) => "silent",
-            (false, false) => "down",
+            (true, true) => MemberState::Up,
+            (true, false) => MemberState::Unreachable,
+            (false, true) => MemberState::Silent,
+            (false, false) => MemberState::Down,
         });
         node.report = node.is_self.then(|| service.node_report(ReportScope::Summary));
     }
@@ -178,17 +179,17 @@ async fn fetch_report(
     scope: ReportScope,
 ) -> Member {
     let (state, report) = if member.is_self {
-        ("up", Some(service.report_with_replicas(scope).await))
+        (MemberState::Up, Some(service.report_with_replicas(scope).await))
     } else if member.connected {
         match request_report(attached, id, scope.encode()).await {
-            Some(body) => ("up", decode_report(&body)),
-            _ if attached.transport.is_connected(id) => ("silent", None),
-            _ => ("down", None),
+            Some(body) => (MemberState::Up, decode_report(&body)),
+            _ if attached.transport.is_connected(id) => (MemberState::Silent, None),
+            _ => (MemberState::Down, None),
         }
     } else {
-        ("down", None)
+        (MemberState::Down, None)
     };
-    Member { state: state.to_owned(), report, ..member }
+    Member { state: state.into(), report, ..member }
 }
 
 /// Sends a report request to a peer, and returns the body of its reply if that arrives in time.
@@ -214,7 +215,7 @@ fn describe_non_member(service: &ReportService, scope: ReportScope) -> Member {
     Member {
         node_id: metadata.node_id.to_string(),
         name: metadata.name,
-        state: "up".to_owned(),
+        state: MemberState::Up.into(),
         is_self: true,
         connected: true,
         peer_address: metadata.peer_address.to_string(),

@@ -8,6 +8,7 @@ use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::types::NodeId;
+use coterie_proto::states::HiddenReason;
 use coterie_proto::v1::{KeyspaceReport, Overview, OverviewRequest};
 use prometheus_client::metrics::counter::Counter;
 
@@ -179,9 +180,9 @@ fn refresh_keyspace_size_gauges(service: &ReportService) {
 
 fn refresh_hidden_keyspace_gauges(service: &ReportService, reports: &[KeyspaceReport]) {
     let metrics = &service.local.metrics;
-    for reason in ["trash", "filling", "stopped"] {
-        let hidden = reports.iter().filter(|keyspace| keyspace.hidden_reason() == reason);
-        let labels = [("reason", reason.to_owned())];
+    for reason in [HiddenReason::Trash, HiddenReason::Filling, HiddenReason::Stopped] {
+        let hidden = reports.iter().filter(|keyspace| keyspace.is_hidden_as(reason));
+        let labels = [("reason", reason.to_string())];
         metrics.hidden_keyspaces.get_or_create(&labels).set(hidden.clone().count() as u64);
         let bytes = hidden.map(|keyspace| keyspace.data_bytes).sum();
         metrics.hidden_keyspace_bytes.get_or_create(&labels).set(bytes);

@@ -7,6 +7,7 @@ use coterie_core::cluster::membership::Member;
 use coterie_core::cluster::system::partition_map::partition_ids;
 use coterie_core::cluster::system::state::RingState;
 use coterie_core::types::{KeyspacePartition, NodeId, PartitionId};
+use coterie_proto::states::RingStatus;
 use coterie_proto::v1::{self, ReplicationStatus, RingSummary};
 
 use crate::dispatcher::ClusterComponents;
@@ -63,7 +64,7 @@ pub(super) fn describe_members(
             write_latency_us: latency_in_micros(latency.write),
             slow: latency.slow,
             ring_state: match is_drained {
-                true => "drained".to_owned(),
+                true => RingStatus::Drained.into(),
                 false => ring_state.map_or("", RingState::name).to_owned(),
             },
             down_for_ms: attached.members.downtime_of(id).map(|time| time.as_millis() as u64),
@@ -153,5 +154,27 @@ pub(super) fn replication_status(
         write_quorum_in_effect: in_effect(|placement| {
             placement.effective_quorum(placement.replication.write_quorum)
         }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::cluster::membership::liveness::Liveness;
+    use coterie_core::raft::Role;
+    use coterie_core::types::MergeStrategy;
+    use coterie_proto::states::{KeyspaceKind, MemberState, RaftRole};
+
+    use super::{RingState, RingStatus};
+
+    #[test]
+    fn api_knows_the_names_of_the_core_states() {
+        let liveness = Liveness::ALL.map(Liveness::name);
+        assert_eq!(liveness.map(|name| MemberState::named(name).name()), liveness);
+        let ring_states = RingState::ALL.map(RingState::name);
+        assert_eq!(ring_states.map(|name| RingStatus::named(name).name()), ring_states);
+        let roles = Role::ALL.map(Role::name);
+        assert_eq!(roles.map(|name| RaftRole::named(name).name()), roles);
+        let merges = MergeStrategy::ALL.map(MergeStrategy::name);
+        assert_eq!(merges.map(|name| KeyspaceKind::named(name).name()), merges);
     }
 }

@@ -13,6 +13,7 @@ use coterie_core::cluster::system::state::RingState;
 use coterie_core::load::quota::QuotaPolicy;
 use coterie_core::types::NodeId;
 use coterie_net::peer::REMOVED_NODE_REASON;
+use coterie_proto::states::ActivityState;
 use coterie_proto::v1::{Activity, Quorums, Warning};
 
 use crate::config::replication::{alter_command, change_to_match, format_quorum};
@@ -181,8 +182,9 @@ fn fence_ahead_warning(attached: &ClusterComponents) -> Option<String> {
 
 /// Returns the warnings about certificates, keys, access control and the audit log.
 fn security_warnings(service: &ReportService) -> Vec<Warning> {
-    let failure = |Activity { name, state, detail }: Activity| {
-        (state == "failed").then(|| format!("{name}: {detail}"))
+    let failure = |activity: Activity| {
+        let has_failed = activity.state() == ActivityState::Failed;
+        has_failed.then(|| format!("{}: {}", activity.name, activity.detail))
     };
     let (state, detail) = service.tls.status();
     let reload_failure = failure(Activity::new("TLS", state, detail));
