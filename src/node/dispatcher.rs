@@ -16,10 +16,11 @@ use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     BroadcastOperation, BroadcastReply, CrdtUpdate, CrdtUpdateReply, Forward, ForwardReply,
     GroupRequest, GroupResponse, List, ListReply, Message, OpaqueMessage, Read, ReadReply,
-    ReplicaReadResult, ReplicaRejection, RequestId, UpdatedRow, Write, WriteAck, WriteReply,
+    ReplicaRejection, RequestId, UpdatedRow, Write, WriteAck, WriteReply,
 };
+use coterie_core::quorum::gate::{Operation, Origin, RejectReason, Request};
 use coterie_core::shard::ForwardRejection;
-use coterie_core::types::{Key, Moment, NodeId};
+use coterie_core::types::{Moment, NodeId};
 use coterie_core::version::merging::is_valid_record;
 use coterie_net::transport::{Inbox, SendError};
 use futures_util::future::BoxFuture;
@@ -36,8 +37,8 @@ use crate::quorum::scans;
 use crate::raft::events::DriverEvent;
 use crate::replica::KeyLookup;
 use crate::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
-use crate::replica::ownership_check::RejectReason;
-use crate::topology::{AccessKind, Topology};
+use crate::replica::ownership_check::WriteRoute;
+use crate::topology::Topology;
 
 /// How often the node checks whether requests that are waiting for a newer topology have timed out.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -191,7 +192,7 @@ impl CommitListener for Dispatcher {
             ReplyTo::LocalCrdtUpdate(writer) => drop(writer.send(outcome.map(|it| it.updated))),
             // If the caller has stopped waiting, the result is not needed.
             ReplyTo::Waiter(waiter) => drop(waiter.send(outcome.map(drop))),
-            ReplyTo::Discard | ReplyTo::NextRow(_) => {}
+            ReplyTo::Discard | ReplyTo::NextRow => {}
         }
     }
 }
@@ -376,8 +377,8 @@ impl ClusterComponents {
             // The write is consumed, so that its row moves to the commit queue without a clone.
             Message::Write(write) => {
                 let request = write.request;
-                if let Err(reason) = self.on_write(from, write, topology) {
-                    self.send_write_reply(from, request, Err(reason.into_rejection()));
+                if let Err(rejection) = self.on_write(from, write, topology) {
+                    self.send_write_reply(from, request, Err(rejection));
                 }
                 return;
             }
@@ -385,41 +386,36 @@ impl ClusterComponents {
             Message::Read(ref read) => self.on_read(from, read, arrival),
             _ => Ok(()),
         };
-        if let Err(reason) = outcome {
-            self.send_rejection(from, &message, reason.into_rejection());
+        if let Err(rejection) = outcome {
+            self.send_rejection(from, &message, rejection);
         }
     }
 
     /// Returns whether a replica request refers to a keyspace that `topology` does not have yet, or
     /// was routed with a newer ring that may assign its key to this node.
     fn needs_newer_topology(&self, message: &Message, topology: &Topology) -> bool {
-        let check = |access, keyspace, key: &Key, epoch| {
-            topology.check_keyspace_accessible(keyspace)?;
-            if epoch <= topology.epoch {
-                return Ok(());
-            }
-            let partition_key = (keyspace, topology.ring.partition_of(key));
-            topology.check_can_serve_request(self.ownership.local_id, access, partition_key, epoch)
-        };
-        let checked = match message {
-            // A fallback node stores a hint for a key that it does not own.
-            Message::Write(Write { rows, hint_for: Some(_), .. }) => {
-                topology.check_keyspace_accessible(rows.first.keyspace)
-            }
-            Message::Write(Write { rows, epoch, .. }) => {
-                check(AccessKind::Write, rows.first.keyspace, &rows.first.key, *epoch)
+        let (operation, keyspace, key, epoch) = match message {
+            Message::Write(Write { rows, epoch, hint_for, .. }) => {
+                let operation =
+                    if hint_for.is_some() { Operation::StoreHint } else { Operation::Write };
+                (operation, rows.first.keyspace, &rows.first.key, *epoch)
             }
             Message::CrdtUpdate(CrdtUpdate { keyspace, updates, epoch, .. }) => {
-                let check_key =
-                    |(key, _): &(Key, _)| check(AccessKind::Write, *keyspace, key, *epoch);
-                updates.first().map_or(Ok(()), check_key)
+                let Some((key, _)) = updates.first() else { return false };
+                (Operation::Update, *keyspace, key, *epoch)
             }
             Message::Read(Read { keyspace, key, epoch, .. }) => {
-                check(AccessKind::Read, *keyspace, key, *epoch)
+                (Operation::Read, *keyspace, key, *epoch)
             }
-            _ => Ok(()),
+            _ => return false,
         };
-        checked == Err(RejectReason::TopologyBehind)
+        // Most requests need not pass the gate twice.
+        if epoch <= topology.epoch && topology.placement(keyspace).is_some() {
+            return false;
+        }
+        let location = (keyspace, topology.ring.partition_of(key));
+        let request = Request::new(operation, Origin::Client, location, epoch);
+        self.ownership.check_in(topology, &request) == Err(RejectReason::TopologyBehind)
     }
 
     /// Defers a request until this node has a newer topology than `topology`. Rejects the request
@@ -480,42 +476,29 @@ impl ClusterComponents {
         from: NodeId,
         write: Write,
         topology: &Topology,
-    ) -> Result<(), RejectReason> {
+    ) -> Result<(), ReplicaRejection> {
         let Write { request, rows, epoch, hint_for, seen, class, time_left, unverified } = write;
-        let keyspace = rows.first.keyspace;
-        topology.check_keyspace_accessible(keyspace)?;
+        let origin =
+            RequestKind::origin_of_write(request, class).ok_or(ReplicaRejection::NotServing)?;
         if !rows.has_valid_keys(|key| topology.ring.partition_of(key)) {
-            return Err(RejectReason::Rejected(ReplicaRejection::Corrupt));
+            return Err(ReplicaRejection::Corrupt);
         }
         let partition = topology.ring.partition_of(&rows.first.key);
-        // A deleted last-write-wins row is recognized by its timestamp. A CRDT row can contain a
-        // deleted value whatever its timestamp is.
-        if keyspace.merge_strategy().is_crdt() {
-            self.ownership.check_sender_is_current(topology, (keyspace, partition), unverified)?;
-        }
+        let route = WriteRoute { origin, partition, epoch, sender: unverified, class, time_left };
         let reply_to = ReplyTo::Peer(from, request, seen);
-        let Some(target) = hint_for else {
-            return self.ownership.write(rows, partition, epoch, class, time_left, reply_to);
-        };
-        // The write is meant for `target`, and this node holds it on `target`'s behalf (hinted
-        // handoff). Validate the row and store it as a hint.
-        if !rows.iter().all(|row| is_valid_record(keyspace.merge_strategy(), &row.record)) {
-            return Err(RejectReason::Rejected(ReplicaRejection::Corrupt));
+        let Some(target) = hint_for else { return self.ownership.write(rows, route, reply_to) };
+        // This node is a fallback, and holds the write on behalf of `target`.
+        if !rows
+            .iter()
+            .all(|row| is_valid_record(rows.first.keyspace.merge_strategy(), &row.record))
+        {
+            return Err(ReplicaRejection::Corrupt);
         }
-        let topology = self.topology.load();
-        for row in rows.iter() {
-            let floor = topology.reap_floor(partition);
-            self.ownership.check_cannot_resurrect_key(floor, &row.record, epoch, true)?;
+        if time_left.is_zero() {
+            return Err(ReplicaRejection::Expired);
         }
-        let admitted = topology.accepts_hint(partition, epoch);
-        let outcome = match (time_left.is_zero(), admitted) {
-            (true, _) => Err(ReplicaRejection::Expired),
-            (_, false) => Err(ReplicaRejection::StaleRing),
-            _ => self.ownership.replica.advance_clock_past_rows(&rows),
-        };
-        let stored = outcome
-            .and_then(|()| self.quorum.handoff.store_hint_durably(target, rows, epoch, reply_to));
-        stored.map_err(RejectReason::Rejected)
+        self.ownership.advance_clock_past_rows(&rows)?;
+        self.quorum.handoff.store_hint_durably(target, rows, route, reply_to)
     }
 
     /// Validates a peer's CRDT update, and applies it to the local replica.
@@ -524,13 +507,12 @@ impl ClusterComponents {
         from: NodeId,
         update: &CrdtUpdate,
         topology: &Topology,
-    ) -> Result<(), RejectReason> {
-        topology.check_keyspace_accessible(update.keyspace)?;
+    ) -> Result<(), ReplicaRejection> {
         let Some((key, _)) = update.updates.first() else {
-            return Err(RejectReason::Rejected(ReplicaRejection::Corrupt));
+            return Err(ReplicaRejection::Corrupt);
         };
         if update.time_left.is_zero() {
-            return Err(RejectReason::Rejected(ReplicaRejection::Expired));
+            return Err(ReplicaRejection::Expired);
         }
         let partition = topology.ring.partition_of(key);
         self.ownership.apply_crdt_update(
@@ -541,25 +523,27 @@ impl ClusterComponents {
     }
 
     /// Serves a peer's read from the local replica.
-    fn on_read(&self, from: NodeId, read: &Read, arrival: &Arrival) -> Result<(), RejectReason> {
+    fn on_read(
+        &self,
+        from: NodeId,
+        read: &Read,
+        arrival: &Arrival,
+    ) -> Result<(), ReplicaRejection> {
         let topology = &arrival.topology;
         let Read { request, keyspace, epoch, mode, time_left, floor, .. } = *read;
-        topology.check_keyspace_accessible(keyspace)?;
-        // The reads of anti-entropy have another kind.
-        if matches!(RequestKind::split_request_id(request), Some((RequestKind::Read, _))) {
-            topology.check_access_level(keyspace, AccessKind::Read, epoch)?;
-        }
+        let origin = match RequestKind::split_request_id(request) {
+            Some((RequestKind::Read, _)) => Origin::Client,
+            _ => Origin::Internal,
+        };
         if time_left.is_zero() {
-            return Err(RejectReason::Rejected(ReplicaRejection::Expired));
+            return Err(ReplicaRejection::Expired);
         }
         let partition = topology.ring.partition_of(&read.key);
         let key = read.key.clone();
         let deadline = arrival.now + time_left;
-        let lookup = KeyLookup { keyspace, partition, key, want: mode, epoch, floor, deadline };
-        let reply = move |found: Result<ReplicaReadResult, RejectReason>| {
-            let outcome = found.map_err(RejectReason::into_rejection);
-            Message::ReadReply(ReadReply { request, outcome })
-        };
+        let lookup =
+            KeyLookup { keyspace, partition, key, want: mode, origin, epoch, floor, deadline };
+        let reply = move |outcome| Message::ReadReply(ReadReply { request, outcome });
         match self.ownership.read(&lookup)? {
             Some(found) => self.send_reply(from, reply(Ok(found))),
             None => {

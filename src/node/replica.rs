@@ -28,16 +28,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
-use coterie_core::listing::{ListMode, ReplicaPage};
-use coterie_core::load::admission::TrafficClass;
-use coterie_core::load::disk_space::DiskSpace;
+use coterie_core::cluster::reaping::ReapFloor;
+use coterie_core::listing::{KeyRange, ListMode, ReplicaPage};
 use coterie_core::message::{
-    DataOrVersion, List, ReadMode, ReplicaReadResult, ReplicaRejection, Scan, ScanPage,
+    DataOrVersion, List, ReadMode, ReplicaReadResult, ReplicaRejection, Scan, ScanPage, VersionPage,
 };
 use coterie_core::quorum::anti_entropy::JournalEnds;
 use coterie_core::quorum::feed::log::LogPosition;
+use coterie_core::quorum::gate::{Operation, Origin, Permit, counts_toward_quorum};
 use coterie_core::types::{
-    Epoch, Key, KeyspaceId, KeyspacePartition, Moment, PartitionId, RowData, Timestamp, WriteRows,
+    Epoch, Key, KeyspaceId, KeyspacePartition, Moment, PartitionId, RowData, Timestamp,
 };
 use coterie_core::version::dvv::Context;
 use coterie_storage::data_keys::KeyRotation;
@@ -60,9 +60,7 @@ use crate::context::traces::Tracer;
 use crate::context::turns::RunningTurns;
 use crate::replica::admission::AdmissionControl;
 use crate::replica::bulk::BulkPath;
-use crate::replica::committer::{
-    ClientCrdtUpdate, Committer, ReapedRows, ReplyTo, ReserveUse, RowSubmission,
-};
+use crate::replica::committer::{Committer, ReapedRows, ReplyTo};
 use crate::replica::dropped_hints::DroppedHints;
 use crate::replica::journal::KeyspaceLog;
 use crate::replica::spare_space::SpacePressure;
@@ -132,6 +130,7 @@ pub(crate) struct KeyLookup {
     pub(crate) partition: PartitionId,
     pub(crate) key: Key,
     pub(crate) want: ReadMode,
+    pub(crate) origin: Origin,
     /// The version (epoch) of the hash ring that the coordinator used to route the request.
     pub(crate) epoch: Epoch,
     /// The reap floor that the replica's fence must have reached, as far as the coordinator knows.
@@ -140,127 +139,32 @@ pub(crate) struct KeyLookup {
     pub(crate) deadline: Moment,
 }
 
-/// The partition that a write changes.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct WriteTarget {
-    pub(crate) partition: PartitionId,
-    pub(crate) reaped: ReapedRows,
-}
-
 impl LocalNode {
-    /// Queues the rows of one write for commit. `reply_to` is notified when the write is durable or
-    /// has been rejected. `updates` is either empty, or has one CRDT update for each row.
-    ///
-    /// # Errors
-    /// Returns a [`ReplicaRejection`] if the write could not be queued. `reply_to` is not notified
-    /// in that case.
-    pub(crate) fn write(
-        &self,
-        rows: WriteRows,
-        updates: Vec<ClientCrdtUpdate>,
-        target: WriteTarget,
-        class: TrafficClass,
-        time_left: Duration,
-        reply_to: ReplyTo,
-    ) -> Result<(), ReplicaRejection> {
-        let WriteTarget { partition, reaped } = target;
-        self.check_keyspace_is_known(rows.first.keyspace)?;
-        self.check_not_rolled_back((rows.first.keyspace, partition))?;
-        if !self.admission.may_start_work(class) {
-            return Err(ReplicaRejection::Overloaded);
-        }
-        if updates.is_empty() {
-            self.advance_clock_past_rows(&rows)?;
-        }
-        let deadline = self.env.now() + time_left;
-        let last = rows.rest.len();
-        let request_kind = reply_to.request_kind();
-        let mut reply_to = Some(reply_to);
-        let mut updates = updates.into_iter().map(Box::new);
-        let submissions = rows.into_rows().enumerate().map(|(index, row)| {
-            let reply_to = reply_to.take_if(|_| index == last);
-            let reply_to = reply_to.unwrap_or(ReplyTo::NextRow(request_kind));
-            RowSubmission { row, update: updates.next(), partition, reaped, deadline, reply_to }
-        });
-        let mut reserve = ReserveUse::default();
-        if class == TrafficClass::AntiEntropy && self.health.is_disk_full() {
-            // After a clock fault, the fence can be ahead of values that are still readable.
-            let fence_ms = self.identity.get().reap_fence.wall_ms();
-            reserve.expired_by_ms = fence_ms.min(self.clock.expiry_check_ms());
-            reserve.admits_values = self.health.disk_space() == DiskSpace::ReserveOnly;
-        }
-        self.committer.submit_using(reserve, submissions).inspect_err(|_| {
-            self.metrics.writes_rejected.inc();
-        })
-    }
-
-    /// Advances this node's hybrid logical clock past a write's timestamp, so that later writes get
-    /// newer timestamps.
-    ///
-    /// Rejects the write only if its timestamp is at least `Timestamp::MAX_PLAUSIBLE`. Any lower
-    /// timestamp is accepted, even if it is ahead of the local clock.
-    pub(crate) fn advance_clock_past_rows(&self, rows: &WriteRows) -> Result<(), ReplicaRejection> {
-        let timestamps = rows.iter().map(|row| row.record.latest_timestamp());
-        let timestamp = timestamps.max().unwrap_or_default();
-        self.clock.observe_remote_timestamp(timestamp);
-        match timestamp < Timestamp::MAX_PLAUSIBLE {
-            true => Ok(()),
-            false => Err(ReplicaRejection::ClockOffset),
-        }
-    }
-
     /// Reads a key from the local store. May block on the disk.
-    pub(crate) fn read(&self, lookup: &KeyLookup) -> Result<ReplicaReadResult, ReplicaRejection> {
-        let KeyLookup { keyspace, partition, key, .. } = lookup;
-        self.check_keyspace_is_known(*keyspace)?;
-        self.check_not_rolled_back((*keyspace, *partition))?;
-        // After losing its data, a node copies the data back from other nodes. Until the copy
-        // finishes, a missing key may simply not have been copied yet. So check whether the copy
-        // has finished, and do that before reading the key. With the opposite order, the copy could
-        // finish between the read and the check. A key that the read missed would then be reported
-        // as definitely absent.
-        let complete = self.has_all_rows((*keyspace, *partition));
-        let record = self
-            .store
-            .read((*keyspace, *partition), key)
-            .map_err(|error| self.rejection_for_store_error(&error))?;
-        self.build_read_result(record, lookup, complete)
+    pub(crate) fn read(
+        &self,
+        permit: &Permit,
+        lookup: &KeyLookup,
+    ) -> Result<ReplicaReadResult, ReplicaRejection> {
+        let read = self.store.read(permit.location(), &lookup.key);
+        let record = read.map_err(|error| self.rejection_for_store_error(&error))?;
+        self.build_read_result(record, lookup, permit.is_complete())
     }
 
     /// Reads a key without blocking. Returns `None` if the read may need the disk.
     pub(crate) fn try_read(
         &self,
+        permit: &Permit,
         lookup: &KeyLookup,
     ) -> Result<Option<ReplicaReadResult>, ReplicaRejection> {
-        let KeyLookup { keyspace, partition, key, .. } = lookup;
-        self.check_keyspace_is_known(*keyspace)?;
-        self.check_not_rolled_back((*keyspace, *partition))?;
-        let complete = self.has_all_rows((*keyspace, *partition));
-        let read = self.store.read_nonblocking((*keyspace, *partition), key);
+        let read = self.store.read_nonblocking(permit.location(), &lookup.key);
         let record = read.map_err(|error| self.rejection_for_store_error(&error))?;
-        record.map(|record| self.build_read_result(record, lookup, complete)).transpose()
+        record.map(|it| self.build_read_result(it, lookup, permit.is_complete())).transpose()
     }
 
-    /// Returns whether this node has all of its data. Returns `false` while the node is copying its
-    /// partitions back from other nodes after data loss.
+    /// Returns whether the gate lets this node take part in anti-entropy, which needs all its data.
     pub(crate) fn has_all_data(&self) -> bool {
-        !self.health.is_rebuilding() && !self.health.is_rolled_back()
-    }
-
-    /// Like [`LocalNode::has_all_data`], for one partition.
-    pub(crate) fn has_all_rows(&self, location: KeyspacePartition) -> bool {
-        !self.health.is_incomplete(location) && self.check_not_rolled_back(location).is_ok()
-    }
-
-    /// Rejects requests while a partition's rows may include deleted keys, and may yet be dropped.
-    pub(crate) fn check_not_rolled_back(
-        &self,
-        location: KeyspacePartition,
-    ) -> Result<(), ReplicaRejection> {
-        match self.health.is_suspect(location) || self.health.is_rolled_back() {
-            true => Err(ReplicaRejection::RolledBack),
-            false => Ok(()),
-        }
+        counts_toward_quorum(self.health.overall_row_state(), Operation::Sync)
     }
 
     /// Makes the size estimator scan a partition whose rows were removed without a commit.
@@ -309,18 +213,25 @@ impl LocalNode {
     }
 
     /// Returns one page of a partition's rows for another node. May block on the disk.
-    pub(crate) fn scan_partition_page(&self, scan: &Scan) -> Result<ScanPage, ReplicaRejection> {
-        self.check_keyspace_is_known(scan.keyspace)?;
+    pub(crate) fn scan_partition_page(
+        &self,
+        permit: &Permit,
+        scan: &Scan,
+    ) -> Result<ScanPage, ReplicaRejection> {
         let max_bytes = (scan.max_page_bytes as usize).min(MAX_SCAN_PAGE_BYTES);
         self.store
-            .scan((scan.keyspace, scan.partition), scan.after.as_ref(), max_bytes)
+            .scan(permit.location(), scan.after.as_ref(), max_bytes)
             .map_err(|error| self.rejection_for_store_error(&error))
     }
 
     /// Returns one page of some partitions for a client listing. May block on the disk.
-    pub(crate) fn list_partition_page(&self, list: &List) -> Result<ReplicaPage, ReplicaRejection> {
-        self.check_keyspace_is_known(list.keyspace)?;
-        let List { keyspace, partitions, range, mode, .. } = list;
+    pub(crate) fn list_partition_page(
+        &self,
+        permits: &[Permit],
+        list: &List,
+    ) -> Result<ReplicaPage, ReplicaRejection> {
+        let List { keyspace, range, mode, .. } = list;
+        let partitions = &Vec::from_iter(permits.iter().map(|permit| permit.location().1));
         let page = match mode {
             ListMode::AllRows => self.store.list(*keyspace, partitions, range).map(Into::into),
             ListMode::SkipRuns { now_ms } => {
@@ -333,16 +244,15 @@ impl LocalNode {
         page.map_err(|error| self.rejection_for_store_error(&error))
     }
 
-    /// Rejects requests for unknown and dropped keyspaces. Without a keyspace's definition, the
-    /// node knows neither its mode nor its replication settings.
-    fn check_keyspace_is_known(&self, keyspace: KeyspaceId) -> Result<(), ReplicaRejection> {
-        match self.store.has_keyspace(keyspace) {
-            true => Ok(()),
-            false if self.store.is_keyspace_dropped(keyspace) => {
-                Err(ReplicaRejection::KeyspaceDropped)
-            }
-            false => Err(ReplicaRejection::NotServing),
-        }
+    /// Returns the first versions of a range, and the size of their rows. May block on the disk.
+    pub(crate) fn scan_versions(
+        &self,
+        permit: &Permit,
+        keys: KeyRange,
+        floor: ReapFloor,
+    ) -> Result<(VersionPage, u64), ReplicaRejection> {
+        let scanned = self.store.scan_versions(permit.location(), keys, floor);
+        scanned.map_err(|error| self.rejection_for_store_error(&error))
     }
 
     /// Converts a store error into the rejection to send to the requester. Any error other than a

@@ -10,9 +10,8 @@
 //! and write quorums (R and W).
 //!
 //! A coordinator routes a request with its current ring, whose version is called the *ring epoch*.
-//! That ring may be outdated by the time the request reaches a replica.
-//! [`Topology::check_can_serve_request`] decides whether the replica can still serve the request
-//! safely.
+//! That ring may be outdated by the time the request reaches a replica. The
+//! [gate](coterie_core::quorum::gate) decides whether the replica can still serve the request safely.
 
 pub(crate) mod epochs;
 pub(crate) mod members;
@@ -29,8 +28,9 @@ use coterie_core::cluster::system::partition_map::{LayoutRings, PartitionLocatio
 use coterie_core::cluster::system::replication::{LayoutId, Replication};
 use coterie_core::kv::{QuorumSize, RequestError};
 use coterie_core::load::distance::Distances;
-use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
+pub(crate) use coterie_core::quorum::gate::AccessKind;
+use coterie_core::quorum::gate::Presence;
 use coterie_core::ring::{ReplicationFactor, Ring, RingError};
 use coterie_core::types::level::{Level, default_quorum_size, majority_size};
 use coterie_core::types::{
@@ -79,56 +79,7 @@ pub(crate) struct WriteRings<'t> {
     pub(crate) next: Option<&'t Ring>,
 }
 
-/// Whether a request reads or writes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AccessKind {
-    Write,
-    Read,
-}
-
-/// The reason why a replica does not serve a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RejectReason {
-    /// The coordinator has a newer topology than this node, and in that topology this node may own
-    /// the key. The request can be deferred until this node has caught up.
-    TopologyBehind,
-    /// The request is rejected, for example because it was routed by a stale ring.
-    Rejected(ReplicaRejection),
-}
-
-impl RejectReason {
-    /// Converts this reason to the rejection that is sent to the coordinator. Used when the replica
-    /// responds now instead of deferring the request until its topology has caught up.
-    pub(crate) fn into_rejection(self) -> ReplicaRejection {
-        match self {
-            RejectReason::TopologyBehind => ReplicaRejection::NotServing,
-            RejectReason::Rejected(rejection) => rejection,
-        }
-    }
-}
-
-impl From<ReplicaRejection> for RejectReason {
-    fn from(rejection: ReplicaRejection) -> RejectReason {
-        RejectReason::Rejected(rejection)
-    }
-}
-
-impl From<RejectReason> for ReplicaRejection {
-    fn from(reason: RejectReason) -> ReplicaRejection {
-        reason.into_rejection()
-    }
-}
-
 impl Placement {
-    /// Checks that the keyspace's access level allows a client to read or write.
-    pub(crate) fn check_access_level(&self, access: AccessKind) -> Result<(), ReplicaRejection> {
-        match (self.access, access) {
-            (Access::Sealed, _) => Err(ReplicaRejection::Sealed),
-            (Access::ReadOnly, AccessKind::Write) => Err(ReplicaRejection::ReadOnly),
-            (Access::ReadOnly, AccessKind::Read) | (Access::Open, _) => Ok(()),
-        }
-    }
-
     /// Returns the number of replicas that must respond to a read or acknowledge a write.
     ///
     /// While the replication factor is being increased, for example from 3 to 5, a client may
@@ -459,62 +410,6 @@ impl Topology {
         })
     }
 
-    /// Checks whether this replica may serve a request. `epoch` is the version of the ring that the
-    /// coordinator used to route the request.
-    pub(crate) fn check_can_serve_request(
-        &self,
-        local_id: NodeId,
-        access: AccessKind,
-        partition_key: KeyspacePartition,
-        epoch: Epoch,
-    ) -> Result<(), RejectReason> {
-        let (keyspace, partition) = partition_key;
-        // Reject a request that was routed with a ring older than the partition's epoch fence. With
-        // such a ring, the coordinator may have skipped new owners of the partition, which the
-        // quorum must now include.
-        let is_stale = epoch < self.oldest_accepted_epoch(partition, access);
-        plant!(WriteFenceIgnored if matches!(access, AccessKind::Write), let is_stale = false);
-        plant!(ReadFenceIgnored if matches!(access, AccessKind::Read), let is_stale = false);
-        if is_stale {
-            return Err(RejectReason::Rejected(ReplicaRejection::StaleRing));
-        }
-        match self
-            .placement(keyspace)
-            .is_some_and(|placement| placement.is_partition_owner(local_id, partition))
-        {
-            true => Ok(()),
-            // The coordinator's ring is newer, and may assign the partition to this node.
-            false if epoch > self.epoch => Err(RejectReason::TopologyBehind),
-            false => Err(RejectReason::Rejected(ReplicaRejection::StaleRing)),
-        }
-    }
-
-    /// Checks a client's request against the keyspace's access level. `epoch` is that of the
-    /// topology against which its coordinator has checked it.
-    ///
-    /// Every change of a level advances the epoch. A coordinator with a newer one therefore knows
-    /// that the keyspace was reopened, and a level that this node has confirmed no longer applies.
-    pub(crate) fn check_access_level(
-        &self,
-        keyspace: KeyspaceId,
-        access: AccessKind,
-        epoch: Epoch,
-    ) -> Result<(), ReplicaRejection> {
-        plant!(ReadOnlyReplicaAcceptsWrites if access == AccessKind::Write, return Ok(()));
-        plant!(SealedReplicaServesReads if access == AccessKind::Read, return Ok(()));
-        match self.placement(keyspace) {
-            Some(placement) if epoch <= self.epoch => placement.check_access_level(access),
-            _ => Ok(()),
-        }
-    }
-
-    /// Returns whether a hint for `partition` may count toward a sloppy write quorum. `epoch`
-    /// identifies the ring that the coordinator used to route the write. The hint does not count if
-    /// that ring is too old for writes to the partition.
-    pub(crate) fn accepts_hint(&self, partition: PartitionId, epoch: Epoch) -> bool {
-        epoch >= self.oldest_accepted_epoch(partition, AccessKind::Write)
-    }
-
     /// Returns the [reap floor](coterie_core::cluster::reaping) of `partition`.
     pub(crate) fn reap_floor(&self, partition: PartitionId) -> ReapFloor {
         self.state.reap_state().partition_reap_floor(partition)
@@ -549,7 +444,11 @@ impl Topology {
 
     /// Returns the [epoch fence](coterie_core::cluster::system::partition_map#fencing) of
     /// `partition` for reads or writes.
-    fn oldest_accepted_epoch(&self, partition: PartitionId, access: AccessKind) -> Epoch {
+    pub(crate) fn oldest_accepted_epoch(
+        &self,
+        partition: PartitionId,
+        access: AccessKind,
+    ) -> Epoch {
         let located = self.default_placement().partition_location(partition);
         match access {
             AccessKind::Write => located.write_fence,
@@ -631,21 +530,12 @@ impl Topology {
         self.state.keyspaces().map(placement_key).eq(state.keyspaces().map(placement_key))
     }
 
-    /// Checks that a peer may read and write rows of `keyspace` on this node.
-    ///
-    /// # Errors
-    /// Returns [`ReplicaRejection::KeyspaceDropped`] for a dropped keyspace, and
-    /// [`RejectReason::TopologyBehind`] for one that this node does not know yet.
-    pub(crate) fn check_keyspace_accessible(
-        &self,
-        keyspace: KeyspaceId,
-    ) -> Result<(), RejectReason> {
+    /// Returns whether `keyspace` is a quorum keyspace of this topology.
+    pub(crate) fn presence_of(&self, keyspace: KeyspaceId) -> Presence {
         match self.placements.contains_key(&keyspace) {
-            true => Ok(()),
-            false if self.is_keyspace_dropped(keyspace) => {
-                Err(RejectReason::Rejected(ReplicaRejection::KeyspaceDropped))
-            }
-            false => Err(RejectReason::TopologyBehind),
+            true => Presence::Present,
+            false if self.is_keyspace_dropped(keyspace) => Presence::Dropped,
+            false => Presence::Unknown,
         }
     }
 }

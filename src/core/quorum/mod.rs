@@ -5,7 +5,8 @@
 //! for effects and performs them: it sends the messages, stores the hints and responds to the
 //! client. The local replica is treated like any other [`PrimaryReplica`]. The errors that the
 //! state machines produce are meant to be returned to the client. [`owners`] describes which
-//! replicas a request needs, and [`selection`] decides which of them to prefer.
+//! replicas a request needs, and [`selection`] decides which of them to prefer. On each replica, the
+//! [`gate`] decides whether it may serve the request.
 //!
 //! A replica that has missed writes receives them from [`hints`], or from [`anti_entropy`], which
 //! reads the journals of the other owners. [`crate::cluster::reaping`] decides when tombstones may be removed.
@@ -14,6 +15,7 @@
 pub mod anti_entropy;
 pub mod fan_out;
 pub mod feed;
+pub mod gate;
 pub mod hints;
 pub mod listing;
 pub mod owners;

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use coterie_core::load::disk_space::DiskSpace;
 use coterie_core::message::ReplicaRejection;
+use coterie_core::quorum::gate::RowState;
 use coterie_core::types::{KeyspacePartition, NodeId};
 use coterie_proto::v1::Warning;
 use coterie_storage::partition_set::PartitionSet;
@@ -199,10 +200,26 @@ impl NodeHealth {
         self.has_suspect_rows.load(Ordering::Acquire)
     }
 
-    /// Returns whether a partition may include deleted keys, and must not be served.
-    pub(crate) fn is_suspect(&self, location: KeyspacePartition) -> bool {
-        (self.has_suspect_rows() && self.incomplete.contains(location))
-            || self.withheld.get().is_some_and(|withheld| withheld.contains(location))
+    /// Returns how far the rows of a partition can be relied on after a loss or a rollback.
+    pub(crate) fn row_state(&self, location: KeyspacePartition) -> RowState {
+        let is_suspect = self.is_rolled_back()
+            || (self.has_suspect_rows() && self.incomplete.contains(location))
+            || self.withheld.get().is_some_and(|withheld| withheld.contains(location));
+        match is_suspect {
+            true => RowState::Suspect,
+            false if self.is_incomplete(location) => RowState::Refilling,
+            false => RowState::Intact,
+        }
+    }
+
+    /// Returns the state of the node's rows as a whole. Withheld partitions are ignored, because
+    /// the node shares them with no other.
+    pub(crate) fn overall_row_state(&self) -> RowState {
+        match self.is_rolled_back() {
+            true => RowState::Suspect,
+            false if self.is_rebuilding() => RowState::Refilling,
+            false => RowState::Intact,
+        }
     }
 
     /// Returns the partitions that are not served until the operator has accepted their loss.

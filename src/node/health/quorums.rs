@@ -20,6 +20,7 @@ use coterie_core::cluster::system::placement::GroupPlacement;
 use coterie_core::cluster::system::state::RingState;
 use coterie_core::kv;
 use coterie_core::load::distance::Location;
+use coterie_core::quorum::gate::{Operation, RowState, counts_toward_quorum};
 use coterie_core::ring::Ring;
 use coterie_core::types::level::{Level, majority_size};
 use coterie_core::types::{GroupId, KeyspaceId, KeyspacePartition, NodeId, PartitionId};
@@ -194,10 +195,8 @@ pub(super) struct AvailableNodes {
     pub(super) coordinators: BTreeSet<NodeId>,
     /// Nodes whose responses count toward a read quorum.
     readers: BTreeSet<NodeId>,
-    /// The partitions in which one of `readers` does not count, because it lacks rows.
-    incomplete: BTreeSet<(KeyspacePartition, NodeId)>,
-    /// Those of `incomplete` in which the node also rejects writes.
-    suspect: BTreeSet<(KeyspacePartition, NodeId)>,
+    /// The replicas of `readers` whose rows are not intact.
+    damaged: BTreeMap<(KeyspacePartition, NodeId), RowState>,
     /// Nodes that accept writes.
     pub(super) writers: BTreeSet<NodeId>,
     /// Whether sloppy quorums are enabled, so that fallback nodes count toward a write quorum.
@@ -230,8 +229,7 @@ impl AvailableNodes {
         }
         AvailableNodes {
             readers: &responding - &view.refilling,
-            incomplete: BTreeSet::new(),
-            suspect: BTreeSet::new(),
+            damaged: BTreeMap::new(),
             ca_key_holders,
             coordinators: responding,
             // A node that has lost its data has no votes until it has registered again. After a
@@ -256,23 +254,28 @@ impl AvailableNodes {
     /// Counts a running member in its intact partitions, if it has lost only part of its data.
     pub(super) fn apply_partial_loss(&mut self, node: NodeId, loss: &PartialLoss) {
         self.readers.insert(node);
-        self.incomplete.extend(locations_in(&loss.keyspaces).map(|location| (location, node)));
-        let suspect = if loss.suspect { &loss.keyspaces } else { &loss.withheld };
-        self.suspect.extend(locations_in(suspect).map(|location| (location, node)));
+        let incomplete = if loss.suspect { RowState::Suspect } else { RowState::Refilling };
+        for (keyspaces, rows) in
+            [(&loss.keyspaces, incomplete), (&loss.withheld, RowState::Suspect)]
+        {
+            self.damaged.extend(locations_in(keyspaces).map(|location| ((location, node), rows)));
+        }
     }
 
-    /// Returns whether `node` counts toward a quorum of a partition.
+    /// Returns whether `node` counts toward a quorum of a partition, according to the same gate that
+    /// its requests pass.
     pub(super) fn counts(
         &self,
         node: NodeId,
         location: KeyspacePartition,
         access: AccessKind,
     ) -> bool {
-        let replica = (location, node);
-        match access {
-            AccessKind::Read => self.readers.contains(&node) && !self.incomplete.contains(&replica),
-            AccessKind::Write => self.writers.contains(&node) && !self.suspect.contains(&replica),
-        }
+        let (nodes, operation) = match access {
+            AccessKind::Read => (&self.readers, Operation::Read),
+            AccessKind::Write => (&self.writers, Operation::Write),
+        };
+        let rows = self.damaged.get(&(location, node)).copied().unwrap_or(RowState::Intact);
+        nodes.contains(&node) && counts_toward_quorum(rows, operation)
     }
 
     /// Returns one placement for each set of keyspaces that have the same availability, because
@@ -281,7 +284,7 @@ impl AvailableNodes {
         &self,
         topology: &'t Topology,
     ) -> impl Iterator<Item = (&'t Placement, Vec<KeyspaceId>)> + use<'t> {
-        let damaged = BTreeSet::from_iter(self.incomplete.iter().map(|((id, _), _)| *id));
+        let damaged = BTreeSet::from_iter(self.damaged.keys().map(|((id, _), _)| *id));
         let mut distinct = BTreeMap::new();
         for (keyspace, placement) in topology.placements() {
             let r = placement.replication.read_quorum;

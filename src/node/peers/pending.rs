@@ -3,7 +3,9 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::RequestId;
+use coterie_core::quorum::gate::Origin;
 use coterie_core::types::Moment;
 use foldhash::fast::FixedState;
 use parking_lot::Mutex;
@@ -48,6 +50,20 @@ impl RequestKind {
     /// Builds the request ID for an operation of this kind.
     pub(crate) fn request_id(self, op_id: u64) -> RequestId {
         RequestId(((self as u64) << KIND_SHIFT) | (op_id & (OP_ID_COUNT - 1)))
+    }
+
+    /// Returns the origin of a write message, which its request ID and its class encode. Returns
+    /// `None` for a row that version 0.1.0 restores, whose tombstones may be below the reap floor.
+    pub(crate) fn origin_of_write(request: RequestId, class: TrafficClass) -> Option<Origin> {
+        Some(match (RequestKind::split_request_id(request).map(|(kind, _)| kind), class) {
+            (Some(RequestKind::Restored), _) => return None,
+            (Some(RequestKind::Write), _) => Origin::Client,
+            (Some(RequestKind::Fill), _) => Origin::Fill,
+            (Some(RequestKind::Read), _) => Origin::ReadRepair,
+            (_, TrafficClass::Hint) => Origin::Hint,
+            (_, TrafficClass::AntiEntropy) => Origin::AntiEntropy,
+            _ => Origin::Internal,
+        })
     }
 
     /// Splits a request ID into its kind and operation ID. Returns `None` if the kind is unknown.

@@ -31,6 +31,7 @@ use coterie_core::message::{
     Message, RangeDigest, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply,
 };
 use coterie_core::plant;
+use coterie_core::quorum::gate::{Operation, Origin, Request};
 use coterie_core::ring::Ring;
 use coterie_core::types::digest::Digest;
 use coterie_core::types::{
@@ -155,8 +156,8 @@ impl PartitionCopier {
         epoch: Epoch,
         failed_sources: &Mutex<BTreeSet<NodeId>>,
     ) {
-        if self.ownership.replica.check_not_rolled_back(partition_key).is_err() {
-            // The partition may yet be dropped, along with the copied rows.
+        let floor = self.ownership.topology.load().reap_floor(partition_key.1);
+        if self.ownership.check(&request_to_store(partition_key, floor)).is_err() {
             return;
         }
         let mut sources: Vec<ActiveSource> = (sources.into_iter())
@@ -363,16 +364,18 @@ impl PartitionCopier {
         &self,
         scan: &Scan,
     ) -> Result<Option<RangeDigest>, ReplicaRejection> {
-        let replica = Arc::clone(&self.ownership.replica);
-        let local = scan.clone();
-        let local =
-            match run_blocking(&*self.ownership.env, move || replica.scan_partition_page(&local))
-                .await
-            {
-                // Too many local rows are corrupt to compare. Request the source's rows in full.
-                Err(ReplicaRejection::Corrupt) => return Ok(None),
-                local => local?,
-            };
+        let location = (scan.keyspace, scan.partition);
+        let request = Request::new(Operation::Digest, Origin::Transfer, location, Epoch(0));
+        let ownership = Arc::clone(&self.ownership);
+        let scan = scan.clone();
+        let read = move || {
+            ownership.read_blocking(&request, |it, permit| it.scan_partition_page(permit, &scan))
+        };
+        let local = match run_blocking(&*self.ownership.env, read).await {
+            // Too many local rows are corrupt to compare. Request the source's rows in full.
+            Err(ReplicaRejection::Corrupt) => return Ok(None),
+            local => local?,
+        };
         self.window.rate.charge(local.cost_bytes() / READ_COST_DIVISOR);
         Ok(page_digest(&local))
     }
@@ -480,38 +483,29 @@ impl PartitionCopier {
                 false => ReapedRows::default(),
             };
         let mut waiting = Vec::new();
-        let submissions = rows.into_iter().enumerate().map(|(index, (key, record))| {
-            // The rows are committed together, so waiting for the last row is enough. In a CRDT
-            // keyspace each row can be rejected individually, so wait for every row there.
-            let reply_to = if index == last || keyspace.merge_strategy().is_crdt() {
-                let (sender, durable) = oneshot::channel();
-                waiting.push(durable);
-                ReplyTo::Waiter(sender)
-            } else {
-                ReplyTo::Discard
-            };
-            let row = Row { keyspace, key, record };
-            RowSubmission {
-                row,
-                update: None,
-                partition,
-                reaped,
-                deadline: Moment(u64::MAX),
-                reply_to,
-            }
-        });
-        // The transfer may have been aborted since the page was read. Rows that were stored after
-        // the cleanup of the partition would never be dropped.
+        // The transfer may have been aborted since the page was read, and rows that were stored after
+        // the cleanup of the partition would never be dropped. The page may also have waited until
+        // its keys were deleted, and their tombstones reaped.
         self.ownership.topology.with_current(|topology| {
+            let records = Vec::from_iter(rows.iter().map(|(_, record)| record));
+            let request = Request { rows: &records, ..request_to_store(partition_key, floor) };
+            let permit = self.ownership.check_in(topology, &request)?;
+            let submissions = rows.into_iter().enumerate().map(|(index, (key, record))| {
+                // The rows are committed together, so waiting for the last row is enough. In a CRDT
+                // keyspace each row can be rejected individually, so wait for every row there.
+                let reply_to = if index == last || keyspace.merge_strategy().is_crdt() {
+                    let (sender, durable) = oneshot::channel();
+                    waiting.push(durable);
+                    ReplyTo::Waiter(sender)
+                } else {
+                    ReplyTo::Discard
+                };
+                let row = Row { keyspace, key, record };
+                let deadline = Moment(u64::MAX);
+                RowSubmission { row, update: None, permit, reaped, deadline, reply_to }
+            });
             let local_id = self.ownership.local_id;
-            let placement = (topology.placement(keyspace))
-                .filter(|it| it.is_partition_owner(local_id, partition))
-                .ok_or(ReplicaRejection::StaleRing)?;
-            // A page may wait for admission until a later transfer has started. Its keys may have
-            // been deleted in between, and their tombstones reaped.
-            if topology.reap_floor(partition) != floor {
-                return Err(ReplicaRejection::StaleRing);
-            }
+            let placement = topology.placement(keyspace).ok_or(ReplicaRejection::StaleRing)?;
             let readers = placement.ring_for_reads(partition).primaries(partition);
             match self.reason == CopyReason::Refill
                 || (is_unreported && !readers.contains(&local_id))
@@ -530,6 +524,12 @@ impl PartitionCopier {
         }
         Ok(())
     }
+}
+
+/// Returns the request to store a page that was requested under the reap floor `floor`.
+fn request_to_store(location: KeyspacePartition, floor: ReapFloor) -> Request<'static> {
+    let request = Request::new(Operation::Write, Origin::Transfer, location, Epoch(0));
+    Request { floor: floor.at, ..request }
 }
 
 /// Returns the last key that the response to `scan` covers, or `None` if it covers the rest of the

@@ -26,6 +26,7 @@ use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     CrdtUpdate, CrdtUpdateReply, Message, ReplicaRejection, RequestId, UpdatedRow,
 };
+use coterie_core::quorum::gate::Origin;
 use coterie_core::quorum::selection::WorkKind;
 use coterie_core::quorum::write::{WriteEffect, WriteParams, WriteQuorum};
 use coterie_core::quorum::{PrimaryReplica, timeout_error};
@@ -45,6 +46,7 @@ use crate::quorum::key_request::KeyRequest;
 use crate::quorum::read::MAX_CONCURRENT_READS;
 use crate::quorum::write::WriteOrigin;
 use crate::replica::committer::ReplyTo;
+use crate::replica::ownership_check::WriteRoute;
 
 /// The maximum number of a batch's rows in flight to an owner that lacks earlier writes.
 const MAX_CONCURRENT_CATCH_UPS: usize = 16;
@@ -353,7 +355,8 @@ impl Coordinator {
         let time_left = deadline.since(self.ownership.env.now());
         self.ownership.replica.metrics.read_repairs.inc();
         let stored = if owner == self.ownership.local_id {
-            let durable = self.ownership.write_with_ack(row, partition, epoch, class, time_left)?;
+            let route = WriteRoute::local(Origin::Internal, partition, epoch, class, time_left);
+            let durable = self.ownership.write_with_ack(row, route)?;
             tokio::select! { biased;
                 stored = durable => stored.unwrap_or(Err(ReplicaRejection::NotServing)),
                 () = self.ownership.env.sleep_until(deadline) => {
@@ -431,7 +434,7 @@ impl Coordinator {
         let span = Span::start_for_local_replica(CRDT_UPDATE_SPAN);
         let reply_to = ReplyTo::LocalCrdtUpdate(sender);
         let outcome = match self.ownership.apply_crdt_update(partition, update, reply_to) {
-            Err(reason) => Err(reason.into_rejection()),
+            Err(rejection) => Err(rejection),
             Ok(()) => tokio::select! { biased;
                 result = receiver => result.unwrap_or(Err(ReplicaRejection::InDoubt)),
                 () = self.ownership.env.sleep_until(deadline) => Err(ReplicaRejection::InDoubt),

@@ -18,9 +18,11 @@ use coterie_core::quorum::feed::log::LogPosition;
 use coterie_core::quorum::feed::{
     ChangedRow, FeedPage, FeedQuery, FeedRequest, Holding, MESSAGE_FORMAT,
 };
+use coterie_core::quorum::gate::{Operation, Origin, Permit, Request};
 use coterie_core::shard::watch::{KeySelection, WATCH_WAIT};
 use coterie_core::types::{
-    Key, KeyspaceId, Moment, NodeId, PartitionId, ROW_OVERHEAD_BYTES, RowData, Timestamp,
+    Epoch, Key, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId, ROW_OVERHEAD_BYTES,
+    RowData, Timestamp,
 };
 use coterie_storage::store::{Store, StoreError};
 use tokio::sync::Semaphore;
@@ -176,11 +178,14 @@ impl FeedService {
         let replica = &self.ownership.replica;
         let logs = &replica.committer.journal;
         let keyspace = request.target.keyspace;
-        request.marks.keys().try_for_each(|it| replica.check_not_rolled_back((keyspace, *it)))?;
-        // This precedes the log's end, which then includes all rows of a finished refill.
-        let requested = request.marks.keys().copied();
-        let intact =
-            BTreeSet::from_iter(requested.filter(|it| replica.has_all_rows((keyspace, *it))));
+        // This precedes the log's end, which then includes all rows of a finished refill. The
+        // sender's floor applies only to the partitions that this node turns out to hold.
+        let mut intact = BTreeSet::new();
+        for partition in request.marks.keys().copied() {
+            if self.check((keyspace, partition), Timestamp(0))?.is_complete() {
+                intact.insert(partition);
+            }
+        }
         replica.update_journal().await?;
         let found = logs.get(keyspace);
         let found =
@@ -190,8 +195,7 @@ impl FeedService {
         let mut holdings = BTreeMap::new();
         for partition in request.marks.keys().copied() {
             let Some(acquired) = log.header.acquired.get(&partition).copied() else { continue };
-            let location = (keyspace, partition);
-            self.ownership.check_rows_are_current(&topology, location, request.floor)?;
+            self.check((keyspace, partition), request.floor)?;
             let readers = placement.ring_for_reads(partition).primaries(partition);
             let is_complete =
                 intact.contains(&partition) && readers.contains(&self.ownership.local_id);
@@ -207,6 +211,15 @@ impl FeedService {
         let request = Arc::clone(request);
         let position = LogPosition::ORIGIN;
         Ok(PageRead { request, log, topology, holdings, position, has_gap: false, reached: None })
+    }
+
+    fn check(
+        &self,
+        location: KeyspacePartition,
+        floor: Timestamp,
+    ) -> Result<Permit, ReplicaRejection> {
+        let request = Request::new(Operation::Feed, Origin::Client, location, Epoch(0));
+        self.ownership.check(&Request { floor, ..request })
     }
 
     /// Reads a page. Returns `None` if the ring has changed in the meantime, because rows may then
@@ -225,6 +238,9 @@ impl FeedService {
         let (rows, read) = run_blocking(&**env, move || (read.read_rows(&store), read)).await;
         drop(permit);
         let rows = rows.map_err(|error| replica.rejection_for_store_error(&error))?;
+        for partition in read.holdings.keys() {
+            self.check((read.request.target.keyspace, *partition), read.request.floor)?;
+        }
         let page = FeedPage {
             incarnation: read.log.header.incarnation,
             epoch: read.topology.epoch,

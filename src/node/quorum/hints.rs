@@ -13,11 +13,12 @@ use std::time::Duration;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, ReplicaRejection};
 use coterie_core::plant;
+use coterie_core::quorum::gate::{Operation, Origin, Request};
 use coterie_core::quorum::hints::delivery::FetchedHint;
 use coterie_core::quorum::hints::{
     DeliveryConfig, DeliveryEffect, HintDelivery, HintPolicy, HintRejection,
 };
-use coterie_core::types::{Epoch, Moment, NodeId, Row, WriteRows};
+use coterie_core::types::{Epoch, Moment, NodeId, Row, Timestamp, WriteRows};
 use coterie_net::transport::Transport;
 use coterie_proto::v1::Activity;
 use coterie_storage::hint_log::{Hint, HintKind, HintLog, HintLogError, HintQueueId};
@@ -31,10 +32,10 @@ use crate::context::tasks::StopSignal;
 use crate::peers::pending::{OP_ID_COUNT, RequestKind, first_op_id};
 use crate::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
 use crate::replica::dropped_hints::HintDropReason;
-use crate::replica::ownership_check::OwnershipCheckedReplica;
+use crate::replica::ownership_check::{OwnershipCheckedReplica, WriteRoute};
 use crate::replica::spare_space::SpacePressure;
+use crate::topology::Topology;
 use crate::topology::members::MembershipTracker;
-use crate::topology::{AccessKind, Topology};
 
 /// How long hints are buffered in memory before they are written to disk. A crash loses the
 /// buffered hints, in which case anti-entropy later copies the missed writes.
@@ -184,9 +185,10 @@ impl HintedHandoff {
         }
         let wall_ms = self.ownership.replica.clock.corrected_wall_ms();
         self.ownership.topology.with_current(|topology| {
-            let allowed =
-                topology.check_access_level(rows.first.keyspace, AccessKind::Write, epoch);
-            allowed.map(|()| self.log.append(queue, rows, wall_ms))
+            let location = (rows.first.keyspace, topology.ring.partition_of(&rows.first.key));
+            let request = Request::new(Operation::StoreHint, Origin::Hint, location, epoch);
+            let permit = self.ownership.check_in(topology, &request);
+            permit.map(|_| self.log.append(queue, rows, wall_ms))
         })?;
         self.on_hint_appended(queue);
         Ok(())
@@ -202,13 +204,16 @@ impl HintedHandoff {
         &self,
         target: NodeId,
         rows: WriteRows,
-        epoch: Epoch,
+        route: WriteRoute,
         waiter: ReplyTo,
     ) -> Result<(), ReplicaRejection> {
-        self.ownership.replica.health.check_writable()?;
+        // Whatever has sent it, the hint counts toward a quorum.
+        let route = WriteRoute { origin: Origin::Client, ..route };
+        let topology = self.ownership.topology.load();
+        self.ownership.admit(&topology, Operation::StoreHint, &rows, route, Timestamp(0))?;
         let kind = HintKind::Fallback;
         plant!(FallbackHintsAreSpare, let kind = HintKind::Spare);
-        self.try_append_hint(HintQueueId { target, kind }, rows, epoch)?;
+        self.try_append_hint(HintQueueId { target, kind }, rows, route.epoch)?;
         self.waiting.lock().push(waiter);
         self.wakeup.notify_one();
         Ok(())
@@ -642,13 +647,9 @@ impl HintedHandoff {
         let topology = self.ownership.topology.load();
         let partition = topology.ring.partition_of(&rows.first.key);
         let epoch = topology.epoch;
-        let durable = self.ownership.write_with_ack(
-            rows.clone(),
-            partition,
-            epoch,
-            TrafficClass::Hint,
-            HINT_TIMEOUT,
-        )?;
+        let route =
+            WriteRoute::local(Origin::Hint, partition, epoch, TrafficClass::Hint, HINT_TIMEOUT);
+        let durable = self.ownership.write_with_ack(rows.clone(), route)?;
         durable.await.unwrap_or(Err(ReplicaRejection::NotServing))
     }
 

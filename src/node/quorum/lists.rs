@@ -14,6 +14,7 @@ use coterie_core::listing::{ListMode, ListRange, ReplicaPage};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::load::shares::UserId;
 use coterie_core::message::{List, ListReply, Message, ReplicaRejection, RequestId};
+use coterie_core::quorum::gate::{self, Origin, Permit};
 use coterie_core::quorum::listing::{
     ListEffect, ListParams, ListQuorum, MergedPage, PageRequest, PartitionQuorum,
 };
@@ -239,16 +240,16 @@ impl ListService {
         if self.ownership.env.now() >= deadline {
             return Err(ReplicaRejection::Expired);
         }
-        self.ownership.check_can_serve_list(&list)?;
-        let replica = Arc::clone(&self.ownership.replica);
-        let request = list.clone();
-        let page =
-            run_blocking(&*self.ownership.env, move || replica.list_partition_page(&request))
-                .await?;
+        let ownership = Arc::clone(&self.ownership);
+        let read = move || {
+            let page =
+                ownership.replica.list_partition_page(&check_list(&ownership, &list)?, &list)?;
+            // A partition may have moved away during the read.
+            check_list(&ownership, &list).map(|_| page)
+        };
+        let page = run_blocking(&*self.ownership.env, read).await;
         drop(permit);
-        // Check ownership again: a partition may have moved away during the read.
-        self.ownership.check_can_serve_list(&list)?;
-        Ok(page)
+        page
     }
 
     fn send_reply(
@@ -395,4 +396,24 @@ impl Coordinator {
             let _read = self.serve_request(keyspace, &request, timeout).await;
         }
     }
+}
+
+/// Passes each partition of a listing through the gate.
+fn check_list(
+    ownership: &OwnershipCheckedReplica,
+    list: &List,
+) -> Result<Vec<Permit>, ReplicaRejection> {
+    let List { keyspace, epoch, floor, unverified: sender, .. } = *list;
+    if list.partitions.is_empty() {
+        return Err(ReplicaRejection::NotServing);
+    }
+    // Every listing of a client starts in this mode, and no backup uses it.
+    let is_client = matches!(list.mode, ListMode::SkipRuns { .. });
+    let origin = if is_client { Origin::Client } else { Origin::Internal };
+    let check = |partition: &PartitionId| {
+        let request =
+            gate::Request::new(gate::Operation::List, origin, (keyspace, *partition), epoch);
+        ownership.check(&gate::Request { floor, sender, ..request })
+    };
+    list.partitions.iter().map(check).collect()
 }

@@ -57,6 +57,7 @@ use coterie_core::kv::{
 };
 use coterie_core::message::{ReplicaRejection, RequestId, WriteAck};
 use coterie_core::quorum::fan_out::SuspectForwarders;
+use coterie_core::quorum::gate::check_access_level;
 use coterie_core::quorum::selection::{ReplicaSelector, WorkKind};
 use coterie_core::quorum::{PrimaryReplica, has_rejection};
 use coterie_core::time::ttl::Ttl;
@@ -193,7 +194,7 @@ impl Coordinator {
         let name = || options.keyspace_name().to_owned();
         let unknown = || RequestError::UnknownKeyspace { name: name() };
         let placement = topology.placement(keyspace).ok_or_else(unknown)?;
-        placement.check_access_level(access).map_err(|rejection| match rejection {
+        check_access_level(placement.access, access).map_err(|rejection| match rejection {
             ReplicaRejection::ReadOnly => RequestError::ReadOnly { name: name() },
             _ => RequestError::KeyspaceRestoring { name: name() },
         })?;

@@ -15,6 +15,7 @@ use coterie_core::message::{
     WriteAck,
 };
 use coterie_core::plant;
+use coterie_core::quorum::gate::Origin;
 use coterie_core::quorum::owners::{OwnerQuorums, OwnerRole, ReplicaSet};
 use coterie_core::quorum::read::{ReadEffect, ReadParams, ReadQuorum, ReadSuccess};
 use coterie_core::quorum::selection::WorkKind;
@@ -38,7 +39,7 @@ use crate::quorum::rule::QuorumRule;
 use crate::quorum::{Coordinator, RequestKind};
 use crate::replica::KeyLookup;
 use crate::replica::committer::ReplyTo;
-use crate::replica::ownership_check::RejectReason;
+use crate::replica::ownership_check::WriteRoute;
 use crate::topology::{AccessKind, Topology};
 
 /// The maximum number of concurrent version or clock reads for the keys of a batch.
@@ -170,7 +171,16 @@ impl Coordinator {
             let key = key_request.key.clone();
             let epoch = topology.epoch;
             let floor = topology.agreed_floor((keyspace, partition)).at;
-            let lookup = KeyLookup { keyspace, partition, key, want, epoch, floor, deadline };
+            let lookup = KeyLookup {
+                keyspace,
+                partition,
+                key,
+                want,
+                origin: Origin::Client,
+                epoch,
+                floor,
+                deadline,
+            };
             let mut setup = self.plan_read(&topology, &rule, partition, key_request, seen)?;
             if want == ReadMode::Clock {
                 // The other quorums would only receive repairs.
@@ -213,7 +223,16 @@ impl Coordinator {
         let want = ReadMode::Version;
         let epoch = topology.epoch;
         let floor = topology.agreed_floor((keyspace, partition)).at;
-        let lookup = KeyLookup { keyspace, partition, key, want, epoch, floor, deadline };
+        let lookup = KeyLookup {
+            keyspace,
+            partition,
+            key,
+            want,
+            origin: Origin::Client,
+            epoch,
+            floor,
+            deadline,
+        };
         Ok(self.start_read_attempt(setup, lookup, now).await?.version)
     }
 
@@ -496,7 +515,7 @@ impl Coordinator {
     fn read_local(&self, lookup: &KeyLookup, want: ReadMode) -> Option<ReplicaResponse> {
         let lookup = KeyLookup { want, ..lookup.clone() };
         let span = Span::start_for_local_replica(READ_SPAN);
-        let found = self.ownership.read(&lookup).map_err(RejectReason::into_rejection).transpose();
+        let found = self.ownership.read(&lookup).transpose();
         match (span, &found) {
             (span, Some(outcome)) => Span::end_with_result(span, outcome),
             (Some(span), None) => span.discard(),
@@ -516,7 +535,6 @@ impl Coordinator {
             tracer.trace_parent_for_request(RequestKind::Read.request_id(op_id), lookup.deadline);
         }
         self.ownership.queue_read(KeyLookup { want, ..lookup.clone() }, move |outcome| {
-            let outcome = outcome.map_err(RejectReason::into_rejection);
             Span::end_with_result(span, &outcome);
             if let Some(coordinator) = coordinator.upgrade() {
                 coordinator.on_local_read_result(op_id, outcome);
@@ -577,10 +595,9 @@ impl Coordinator {
             self.selector.lock().on_request(WorkKind::Write, to, now);
         }
         let rejected = if to == self.ownership.local_id {
-            let reply_to = ReplyTo::Local(request, None);
-            let queued =
-                self.ownership.write(row, lookup.partition, epoch, class, time_left, reply_to);
-            queued.map_err(RejectReason::into_rejection).err()
+            let route =
+                WriteRoute::local(Origin::ReadRepair, lookup.partition, epoch, class, time_left);
+            self.ownership.write(row, route, ReplyTo::Local(request, None)).err()
         } else if !self.ownership.replica.admission.may_start_work(class) {
             Some(ReplicaRejection::Overloaded)
         } else {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply};
-use coterie_core::plant;
+use coterie_core::quorum::gate::{Operation, Origin, Permit, Request};
 use coterie_core::types::{Epoch, NodeId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -85,8 +85,8 @@ impl ScanService {
         permit.ok_or(ReplicaRejection::Overloaded)
     }
 
-    /// Checks that this node's ring and rows are recent enough for `scan`.
-    async fn check_is_current(&self, scan: &Scan) -> Result<(), ReplicaRejection> {
+    /// Waits briefly for the ring in which the transfer of `scan` has started.
+    async fn wait_for_ring(&self, scan: &Scan) {
         let env = &self.ownership.env;
         if self.ownership.topology.load().epoch < scan.epoch {
             tokio::select! { biased;
@@ -94,18 +94,6 @@ impl ScanService {
                 () = env.sleep_until(env.now() + RING_PROPAGATION_TIMEOUT) => {}
             }
         }
-        // Reject the scan until this node has received the ring in which the transfer started. With
-        // an older ring, this node could still accept writes that are not sent to the new owners,
-        // and the scan might miss them.
-        let topology = self.ownership.topology.load();
-        let is_ring_outdated = topology.epoch < scan.epoch;
-        plant!(UnfencedSource, let is_ring_outdated = false);
-        if is_ring_outdated {
-            return Err(ReplicaRejection::NotServing);
-        }
-        let location = (scan.keyspace, scan.partition);
-        self.ownership.check_rows_are_current(&topology, location, scan.floor)?;
-        self.ownership.replica.check_not_rolled_back(location)
     }
 
     /// Waits until fewer than `MAX_CONCURRENT_SCANS` pages are being read and the rate limit allows
@@ -113,7 +101,11 @@ impl ScanService {
     async fn build_reply(&self, mut scan: Scan) -> ScanResult {
         let request = scan.request;
         let location = (scan.keyspace, scan.partition);
-        self.check_is_current(&scan).await?;
+        let access = Request::new(Operation::Scan, Origin::Transfer, location, scan.epoch);
+        let access = Request { floor: scan.floor, ..access };
+        self.wait_for_ring(&scan).await;
+        // The ring must be current before the wait for the queued writes below.
+        self.ownership.check(&access)?;
         let env = &self.ownership.env;
         let wait_deadline = env.now() + MAX_RATE_LIMIT_WAIT;
         // The semaphore is never closed.
@@ -135,12 +127,13 @@ impl ScanService {
         if starts_transfer {
             self.ownership.replica.wait_for_queued_commits().await?;
         }
-        // Record whether this replica has all its data first, and read the page afterward. A
-        // replica that is still copying data from its peers could otherwise finish during the read,
-        // and report an incomplete page as complete.
-        let complete = self.ownership.replica.has_all_rows(location);
-        let replica = Arc::clone(&self.ownership.replica);
-        let found = run_blocking(&**env, move || read_page(&replica, &scan)).await;
+        let ownership = Arc::clone(&self.ownership);
+        let read = move || {
+            ownership.read_blocking(&access, |replica, permit| {
+                Ok((read_page(replica, permit, &scan), permit.is_complete()))
+            })
+        };
+        let (found, complete) = run_blocking(&**env, read).await?;
         let outcome = found.map(|(page, read)| {
             self.rate.charge(page.cost_bytes().max(read / READ_COST_DIVISOR));
             page
@@ -160,8 +153,12 @@ pub(crate) fn rejection_reply(request: RequestId, rejection: ReplicaRejection) -
 
 /// Reads a page, or returns an empty page marked `same` if the peer's digest matches. Also returns
 /// the number of bytes read.
-fn read_page(replica: &LocalNode, scan: &Scan) -> Result<(ScanPage, u64), ReplicaRejection> {
-    let page = replica.scan_partition_page(scan)?;
+fn read_page(
+    replica: &LocalNode,
+    permit: &Permit,
+    scan: &Scan,
+) -> Result<(ScanPage, u64), ReplicaRejection> {
+    let page = replica.scan_partition_page(permit, scan)?;
     let read = page.cost_bytes();
     // The digest covers a page of the requested size, so equal rows end at the same key.
     if scan.compare.is_some() && page_digest(&page) == scan.compare {

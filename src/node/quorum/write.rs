@@ -37,7 +37,7 @@ use crate::quorum::key_request::KeyRequest;
 use crate::quorum::rule::QuorumSummary;
 use crate::quorum::{Coordinator, RequestKind};
 use crate::replica::committer::ReplyTo;
-use crate::replica::ownership_check::RejectReason;
+use crate::replica::ownership_check::WriteRoute;
 use crate::topology::{AccessKind, Topology, WriteRings};
 
 /// For how long after a replica has missed a write the coordinator expects it to miss others. This
@@ -621,17 +621,14 @@ impl Coordinator {
     /// write is stored as a hint, because a row in the fallback's own store would never reach the
     /// primary.
     fn write_local(&self, write: Write, partition: PartitionId) -> Result<(), ReplicaRejection> {
-        let reply_to = ReplyTo::Local(write.request, write.seen);
-        match write.hint_for {
-            Some(target) => {
-                self.handoff.store_hint_durably(target, write.rows, write.epoch, reply_to)
-            }
-            None => {
-                let Write { rows, epoch, class, time_left, .. } = write;
-                let queued =
-                    self.ownership.write(rows, partition, epoch, class, time_left, reply_to);
-                queued.map_err(RejectReason::into_rejection)
-            }
+        let Write { request, rows, epoch, hint_for, seen, class, time_left, .. } = write;
+        let origin =
+            RequestKind::origin_of_write(request, class).ok_or(ReplicaRejection::NotServing)?;
+        let route = WriteRoute::local(origin, partition, epoch, class, time_left);
+        let reply_to = ReplyTo::Local(request, seen);
+        match hint_for {
+            Some(target) => self.handoff.store_hint_durably(target, rows, route, reply_to),
+            None => self.ownership.write(rows, route, reply_to),
         }
     }
 

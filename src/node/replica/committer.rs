@@ -62,7 +62,7 @@ use crate::replica::committer::crdt_merge::{StoredRecords, merge_batch, prefetch
 use crate::replica::committer::held::HeldEntries;
 use crate::replica::committer::hot_rows::HotRows;
 pub(crate) use crate::replica::committer::queue::{
-    ClientCrdtUpdate, CommittedWrite, ReplyTo, ReserveUse, RowSubmission,
+    ClientCrdtUpdate, CommittedWrite, ReplyTo, RowSubmission,
 };
 use crate::replica::committer::queue::{
     CommitQueue, QueueEntry, QueuedRow, RowStatus, reject_expired_rows, row_bytes,
@@ -214,16 +214,7 @@ impl Committer {
         &self,
         submissions: impl IntoIterator<Item = RowSubmission>,
     ) -> Result<(), ReplicaRejection> {
-        self.submit_using(ReserveUse::default(), submissions)
-    }
-
-    /// Like [`Committer::submit`], for rows that may use the disk reserve.
-    pub(super) fn submit_using(
-        &self,
-        reserve: ReserveUse,
-        submissions: impl IntoIterator<Item = RowSubmission>,
-    ) -> Result<(), ReplicaRejection> {
-        self.queue_rows(reserve, submissions.into_iter().map(QueuedRow::from))
+        self.queue_rows(submissions.into_iter().map(QueuedRow::from))
     }
 
     /// Like [`Committer::submit`], but last-write-wins rows are not written to the WAL.
@@ -231,21 +222,16 @@ impl Committer {
         &self,
         submissions: impl IntoIterator<Item = RowSubmission>,
     ) -> Result<(), ReplicaRejection> {
-        self.queue_rows(
-            ReserveUse::default(),
-            submissions.into_iter().map(|submission| {
-                let is_logged = submission.row.keyspace.merge_strategy().is_crdt();
-                QueuedRow { is_logged, ..QueuedRow::from(submission) }
-            }),
-        )
+        self.queue_rows(submissions.into_iter().map(|submission| {
+            let is_logged = submission.row.keyspace.merge_strategy().is_crdt();
+            QueuedRow { is_logged, ..QueuedRow::from(submission) }
+        }))
     }
 
-    fn queue_rows(
-        &self,
-        reserve: ReserveUse,
-        rows: impl Iterator<Item = QueuedRow>,
-    ) -> Result<(), ReplicaRejection> {
-        self.health.check_disk_space(DiskSpace::DeletesOnly)?;
+    fn queue_rows(&self, rows: impl Iterator<Item = QueuedRow>) -> Result<(), ReplicaRejection> {
+        if self.health.is_failed() {
+            return Err(ReplicaRejection::LogFailed);
+        }
         let unflushed_backlog = self.unflushed_bytes_utilization();
         let mut queue = self.queue.lock();
         if queue.closed {
@@ -258,31 +244,12 @@ impl Committer {
         }
         let before = queue.ready_records();
         let unmerged_before = queue.unmerged_rows();
-        let entries = rows.map(QueueEntry::Row);
-        if let Err(rejection) = self.check_space_for_new_data() {
-            // When the disk is nearly full, the rows are accepted only if all of them are deletes.
-            let mut entries: Vec<QueueEntry> = entries.collect();
-            if !entries.iter_mut().all(|entry| entry.admit_on_full_disk(reserve)) {
-                return Err(rejection);
-            }
-            entries.into_iter().for_each(|entry| queue.push(entry));
-        } else {
-            entries.for_each(|entry| queue.push(entry));
-        }
+        rows.for_each(|row| queue.push(QueueEntry::Row(row)));
         if queue.unmerged_rows() > unmerged_before {
             self.mergeable.notify_waiters();
             return Ok(());
         }
         self.wake_commit_task(queue, before);
-        Ok(())
-    }
-
-    fn check_space_for_new_data(&self) -> Result<(), ReplicaRejection> {
-        self.health.check_writable()?;
-        // Pacing does not protect a replica that a write does not need.
-        if self.write_limits().are_writes_paused() {
-            return Err(ReplicaRejection::Overloaded);
-        }
         Ok(())
     }
 
@@ -888,7 +855,7 @@ mod planted {
 
     pub(super) fn has_only_repairs(batch: &[QueueEntry]) -> bool {
         let mut rows = batch.iter().filter_map(QueueEntry::as_row);
-        rows.all(|queued| queued.update.is_none() && !queued.reply_to.is_client_write())
+        rows.all(|queued| queued.origin != coterie_core::quorum::gate::Origin::Client)
     }
 }
 

@@ -1,43 +1,66 @@
-//! Checks requests against the ring before they reach the local replica.
+//! Passes the requests for the local replica through the [gate](coterie_core::quorum::gate).
 //!
-//! A request that was routed with an older ring is rejected if serving it would be unsafe. A
-//! request that was routed with a newer ring waits until this node has that ring.
+//! This module collects the state of a partition, and acts on the gate's result. It decides nothing.
 //!
-//! The ring cannot change between checking a write and queuing it. Partition transfers rely on this
-//! guarantee: once a node has learned of a transfer and committed the writes in its queue, every
-//! later write on that node has been checked against the new ring.
-//!
-//! Requests are also checked against the reap floors, so that deleted keys do not return through a
-//! delayed write or from a disk that was rolled back. Those of clients are checked against the
-//! keyspace's access level, with the same guarantee as for the ring.
+//! The ring cannot change between checking a write and queuing it. Partition transfers and access
+//! levels rely on this guarantee: once a node has learned of a change and committed the writes in its
+//! queue, every later write on that node has been checked against the new ring.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::cluster::reaping::{ReapFloor, UnverifiedSender};
-use coterie_core::listing::ListMode;
+use coterie_core::cluster::reaping::UnverifiedSender;
+use coterie_core::cluster::system::lifecycle::Access;
 use coterie_core::load::admission::TrafficClass;
-use coterie_core::message::{CrdtUpdate, List, ReplicaReadResult, ReplicaRejection};
-use coterie_core::plant;
+use coterie_core::load::disk_space::DiskSpace;
+use coterie_core::message::{CrdtUpdate, ReplicaReadResult, ReplicaRejection};
+use coterie_core::quorum::gate::{
+    AccessKind, Operation, Origin, PartitionState, Permit, Presence, RejectReason, Request,
+    RowState, decide,
+};
 use coterie_core::types::{
-    Epoch, KeyspacePartition, NodeId, PartitionId, Row, RowData, Timestamp, Version, WriteRows,
+    Epoch, KeyspacePartition, Moment, NodeId, PartitionId, Row, RowData, Timestamp, Version,
+    WriteRows,
 };
 use coterie_core::version::dvv::MAX_RECORD_BYTES;
+use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
 use crate::context::blocking_reads::BlockingReadLimiter;
 use crate::context::env::{Env, run_blocking};
 use crate::context::tasks::NodeTasks;
-use crate::peers::pending::RequestKind;
-use crate::replica::committer::{self, ReapedRows, ReplyTo};
+use crate::replica::committer::{ClientCrdtUpdate, ReapedRows, ReplyTo, RowSubmission};
 use crate::replica::fence::ReapFence;
-use crate::replica::{KeyLookup, LocalNode, WriteTarget};
-pub(crate) use crate::topology::RejectReason;
-use crate::topology::{AccessKind, Topology, TopologyCell};
+use crate::replica::{KeyLookup, LocalNode};
+use crate::topology::{Topology, TopologyCell};
 
-/// The entry point to the local replica. It rejects a request if this node does not own the
-/// partition. It also rejects a write that is old enough to resurrect a deleted key whose tombstone
-/// has been reaped (purged).
+/// How a write has reached the local replica.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WriteRoute {
+    pub(crate) origin: Origin,
+    pub(crate) partition: PartitionId,
+    /// The epoch of the ring with which the sender has routed the write.
+    pub(crate) epoch: Epoch,
+    /// Set if the sender is a peer whose data directory may have been rolled back.
+    pub(crate) sender: Option<UnverifiedSender>,
+    pub(crate) class: TrafficClass,
+    pub(crate) time_left: Duration,
+}
+
+impl WriteRoute {
+    /// Describes a write that this node sends to itself.
+    pub(crate) fn local(
+        origin: Origin,
+        partition: PartitionId,
+        epoch: Epoch,
+        class: TrafficClass,
+        time_left: Duration,
+    ) -> WriteRoute {
+        WriteRoute { origin, partition, epoch, sender: None, class, time_left }
+    }
+}
+
+/// The entry point to the local replica, and the only source of [`Permit`]s on a node.
 pub(crate) struct OwnershipCheckedReplica {
     pub(crate) local_id: NodeId,
     pub(crate) topology: Arc<TopologyCell>,
@@ -49,7 +72,7 @@ pub(crate) struct OwnershipCheckedReplica {
 }
 
 impl OwnershipCheckedReplica {
-    /// Wraps `replica` in the ownership check. Tombstones may be reaped once they are older than
+    /// Puts `replica` behind the gate. Tombstones may be reaped once they are older than
     /// `reap_after`.
     pub(crate) fn new(
         topology: &Arc<TopologyCell>,
@@ -74,68 +97,108 @@ impl OwnershipCheckedReplica {
         }
     }
 
-    /// Queues a row or a batch for commit if this node owns its partition. The outcome is sent to
-    /// `reply_to`.
+    /// Returns the gate's decision on `request`.
+    pub(crate) fn check(&self, request: &Request<'_>) -> Result<Permit, ReplicaRejection> {
+        Ok(self.topology.with_current(|topology| self.check_in(topology, request))?)
+    }
+
+    /// Returns the gate's decision on `request` under the ring of `topology`.
+    pub(crate) fn check_in(
+        &self,
+        topology: &Topology,
+        request: &Request<'_>,
+    ) -> Result<Permit, RejectReason> {
+        let metrics = &self.replica.metrics;
+        let decision = decide(&self.partition_state(topology, request), request);
+        match decision {
+            // A rollback that the operator has declared must not stop the node again.
+            Err(RejectReason::RollbackDetected) if !self.replica.health.is_rolled_back() => {
+                let evidence = "it predates a removal of tombstones that another node knows about";
+                self.replica.on_rollback_detected(&self.tasks, evidence.to_owned());
+            }
+            Err(RejectReason::Outdated(_)) => _ = metrics.outdated_writes_rejected.inc(),
+            Err(RejectReason::LateHint) => _ = metrics.late_hints_dropped.inc(),
+            _ => {}
+        }
+        decision
+    }
+
+    fn partition_state(&self, topology: &Topology, request: &Request<'_>) -> PartitionState {
+        let location @ (keyspace, partition) = request.location;
+        let placement = topology.placement(keyspace);
+        let local = self.replica.local_state(location);
+        let outages = topology.state.partition_map().outages();
+        let may_lack_old_rows = outages.may_lack_old_rows(self.local_id, keyspace, partition)
+            || topology.state.may_lack_restored_rows(location);
+        // Two facts concern only incoming rows, and take locks that reads should not contend for.
+        let has_rows = !request.rows.is_empty();
+        PartitionState {
+            in_ring: topology.presence_of(keyspace),
+            in_store: local.in_store,
+            access: placement.map_or(Access::Open, |placement| placement.access),
+            epoch: topology.epoch,
+            read_fence: topology.oldest_accepted_epoch(partition, AccessKind::Read),
+            write_fence: topology.oldest_accepted_epoch(partition, AccessKind::Write),
+            is_owner: placement.is_some_and(|it| it.is_partition_owner(self.local_id, partition)),
+            rows: if may_lack_old_rows {
+                local.rows.max(RowState::MayLackOldRows)
+            } else {
+                local.rows
+            },
+            floor: topology.reap_floor(partition),
+            agreed_floor: topology.agreed_floor(location),
+            unverified_floor: (!self.fence.may_be_raised())
+                .then(|| topology.floor_agreed_by(self.local_id, location)),
+            fence: self.fence.fence_timestamp(),
+            now_ms: match local.disk_space {
+                DiskSpace::Available => 0,
+                _ => self.replica.clock.expiry_check_ms(),
+            },
+            has_unreported_loss: has_rows && self.fence.unreported_loss_count().is_some(),
+            is_failed: local.is_failed,
+            disk_space: local.disk_space,
+            are_writes_paused: has_rows
+                && self.replica.committer.write_limits().are_writes_paused(),
+        }
+    }
+
+    /// Runs a read that may block on the disk, between two checks of `request`. The partition may
+    /// move away and be dropped during the read.
+    ///
+    /// The permit is from before the read. A refill could otherwise finish in between, and a row
+    /// that the read has missed would be reported as definitely absent.
+    pub(crate) fn read_blocking<T>(
+        &self,
+        request: &Request<'_>,
+        read: impl FnOnce(&LocalNode, &Permit) -> Result<T, ReplicaRejection>,
+    ) -> Result<T, ReplicaRejection> {
+        let found = read(&self.replica, &self.check(request)?)?;
+        self.check(request).map(|_| found)
+    }
+
+    /// Queues a row or a batch for commit. The outcome is sent to `reply_to`.
+    ///
+    /// # Errors
+    /// Fails if the write was not queued. `reply_to` is not notified in that case.
     pub(crate) fn write(
         &self,
         rows: impl Into<WriteRows>,
-        partition: PartitionId,
-        epoch: Epoch,
-        class: TrafficClass,
-        time_left: Duration,
+        route: WriteRoute,
         reply_to: ReplyTo,
-    ) -> Result<(), RejectReason> {
+    ) -> Result<(), ReplicaRejection> {
         let rows: WriteRows = rows.into();
-        let kind = reply_to.request_kind();
-        // Its tombstones may be below the reap floor, where they would delete nothing.
-        if kind == Some(RequestKind::Restored) {
-            return Err(RejectReason::Rejected(ReplicaRejection::NotServing));
-        }
-        let is_new_write = matches!(kind, Some(RequestKind::Write | RequestKind::Fill));
-        // Hold the topology lock until the row is queued, so that the ring cannot change after the
-        // check.
         self.topology.with_current(|topology| {
-            let partition_key = (rows.first.keyspace, partition);
-            if is_new_write {
-                topology.check_access_level(rows.first.keyspace, AccessKind::Write, epoch)?;
+            let permit = self.admit(topology, Operation::Write, &rows, route, Timestamp(0))?;
+            if !self.replica.admission.may_start_work(route.class) {
+                return Err(ReplicaRejection::Overloaded);
             }
-            topology.check_can_serve_request(
-                self.local_id,
-                AccessKind::Write,
-                partition_key,
-                epoch,
-            )?;
-            let floor = topology.reap_floor(partition);
-            for row in rows.iter() {
-                self.check_cannot_resurrect_key(floor, &row.record, epoch, is_new_write)?;
-            }
-            // A hint at or below the reap floor or the fence could resurrect a deleted key. This
-            // replica may still need the row, so the sender must not count it as delivered.
-            let is_old = |row: &Row| {
-                row.record.version.timestamp <= floor.at.max(self.fence.fence_timestamp())
-            };
-            let is_late_hint = class == TrafficClass::Hint && rows.iter().any(is_old);
-            plant!(HintsIgnoreReapFloor, let is_late_hint = false);
-            if is_late_hint {
-                self.replica.metrics.late_hints_dropped.inc();
-                return Err(RejectReason::Rejected(ReplicaRejection::ClockOffset));
-            }
-            // This node may have lost the tombstone of an old row, while its reports still let the
-            // other owners reap theirs. Transfers discard the reports themselves.
-            let may_undo_delete = class != TrafficClass::Transfer
-                && rows.iter().any(|row| row.record.value.is_some() && is_old(row))
-                && self.fence.unreported_loss_count().is_some();
-            plant!(RepairedBeforeDiscard, let may_undo_delete = false);
-            if may_undo_delete {
-                return Err(RejectReason::Rejected(ReplicaRejection::NotServing));
-            }
-            let mut reaped = ReapedRows::up_to(floor.at);
-            if epoch > topology.epoch {
+            self.advance_clock_past_rows(&rows)?;
+            let mut reaped = ReapedRows::up_to(topology.reap_floor(route.partition).at);
+            if route.epoch > topology.epoch {
                 reaped.max_unknown_floor = self.fence.fence_timestamp();
             }
-            let target = WriteTarget { partition, reaped };
-            let queued = self.replica.write(rows, Vec::new(), target, class, time_left, reply_to);
-            queued.map_err(RejectReason::Rejected)
+            let deadline = self.env.now() + route.time_left;
+            self.queue(permit, rows, std::iter::empty(), reaped, deadline, reply_to)
         })
     }
 
@@ -144,27 +207,23 @@ impl OwnershipCheckedReplica {
     pub(crate) fn write_with_ack(
         &self,
         rows: impl Into<WriteRows>,
-        partition: PartitionId,
-        epoch: Epoch,
-        class: TrafficClass,
-        time_left: Duration,
+        route: WriteRoute,
     ) -> Result<oneshot::Receiver<Result<(), ReplicaRejection>>, ReplicaRejection> {
         let (sender, durable) = oneshot::channel();
-        let queued = self.write(rows, partition, epoch, class, time_left, ReplyTo::Waiter(sender));
-        queued.map(|()| durable).map_err(RejectReason::into_rejection)
+        self.write(rows, route, ReplyTo::Waiter(sender)).map(|()| durable)
     }
 
-    /// Queues a CRDT update if this node owns its partition.
+    /// Queues a client's CRDT updates, like [`OwnershipCheckedReplica::write`].
     pub(crate) fn apply_crdt_update(
         &self,
         partition: PartitionId,
         request: CrdtUpdate,
         reply_to: ReplyTo,
-    ) -> Result<(), RejectReason> {
+    ) -> Result<(), ReplicaRejection> {
         let CrdtUpdate { keyspace, updates, epoch, time_left, floor, unverified, .. } = request;
         if !updates.iter().all(|(_, update)| update.change.is_valid_for(keyspace.merge_strategy()))
         {
-            return Err(RejectReason::Rejected(ReplicaRejection::NotServing));
+            return Err(ReplicaRejection::NotServing);
         }
         // Advance the clock past the reap fence, so that the update gets a timestamp above it.
         let fence = self.fence.fence_timestamp();
@@ -174,114 +233,84 @@ impl OwnershipCheckedReplica {
             key: key.clone(),
             record: RowData::new(Version::NONE, None),
         }));
+        let route =
+            WriteRoute::local(Origin::Client, partition, epoch, TrafficClass::Client, time_left);
+        let route = WriteRoute { sender: unverified, ..route };
         self.topology.with_current(|topology| {
             let rows =
                 rows.filter(|rows| rows.has_valid_keys(|key| topology.ring.partition_of(key)));
-            let rows = rows.ok_or(RejectReason::Rejected(ReplicaRejection::Corrupt))?;
-            topology.check_access_level(keyspace, AccessKind::Write, epoch)?;
-            topology.check_can_serve_request(
-                self.local_id,
-                AccessKind::Write,
-                (keyspace, partition),
-                epoch,
-            )?;
-            self.check_rows_are_current(topology, (keyspace, partition), floor)?;
-            self.check_sender_is_current(topology, (keyspace, partition), unverified)?;
+            let rows = rows.ok_or(ReplicaRejection::Corrupt)?;
+            let permit = self.admit(topology, Operation::Update, &rows, route, floor)?;
             let reaped = ReapedRows::up_to(topology.reap_floor(partition).at.max(floor));
-            // A missing row counts as reaped only on an owner that has all rows up to the floor.
-            let outages = topology.state.partition_map().outages();
-            let has_old_rows = self.replica.has_all_rows((keyspace, partition))
-                && !outages.may_lack_old_rows(self.local_id, keyspace, partition)
-                && !topology.state.may_lack_restored_rows((keyspace, partition));
-            plant!(RefillingOwnerTakesMissingForReaped, let has_old_rows = true);
-            let floor = match has_old_rows {
+            let floor = match permit.has_old_rows() {
                 true => topology.agreed_floor((keyspace, partition)).at,
-                false => Timestamp::default(),
+                false => Timestamp(0),
             };
-            let updates = (updates.into_iter())
-                .map(|(_, update)| committer::ClientCrdtUpdate::new(update, fence, floor));
-            let queued = self.replica.write(
-                rows,
-                updates.collect(),
-                WriteTarget { partition, reaped },
-                TrafficClass::Client,
-                time_left,
-                reply_to,
-            );
-            queued.map_err(RejectReason::Rejected)
+            let updates =
+                updates.into_iter().map(|(_, it)| ClientCrdtUpdate::new(it, fence, floor));
+            self.queue(permit, rows, updates, reaped, self.env.now() + time_left, reply_to)
         })
     }
 
-    /// Rejects a write that could resurrect a deleted key whose tombstone was already purged
-    /// (reaped).
-    ///
-    /// `floor` is the partition's [reap floor](coterie_core::cluster::reaping). Two kinds of writes
-    /// are rejected:
-    ///
-    /// * An old row whose sender did not know about `floor` yet, as shown by the sender's ring
-    ///   `epoch`.
-    /// * A new write with a timestamp at or below this node's reap fence. For a change of a
-    ///   TTL, this is the expiry version, because the value may be arbitrarily old.
-    pub(crate) fn check_cannot_resurrect_key(
-        &self,
-        floor: ReapFloor,
-        record: &RowData,
-        epoch: Epoch,
-        is_new_write: bool,
-    ) -> Result<(), RejectReason> {
-        if floor.may_resurrect_key(record, epoch) {
-            self.replica.metrics.outdated_writes_rejected.inc();
-            return Err(RejectReason::Rejected(ReplicaRejection::StaleRing));
-        }
-        if is_new_write && record.latest_timestamp() <= self.fence.fence_timestamp() {
-            self.replica.metrics.outdated_writes_rejected.inc();
-            return Err(RejectReason::Rejected(ReplicaRejection::ClockOffset));
-        }
-        Ok(())
-    }
-
-    /// Rejects a request that uses this node's rows of a partition, if they may include deleted
-    /// keys. `floor` is the partition's reap floor as far as the sender knows.
-    ///
-    /// An owner's fence is below the floor only if its disk was rolled back. The node may be unable
-    /// to reach the system group, so the request can be its only evidence of that.
-    pub(crate) fn check_rows_are_current(
+    /// Returns the gate's decision on storing `rows`. `floor` is the one that their sender knows.
+    pub(crate) fn admit(
         &self,
         topology: &Topology,
-        location: KeyspacePartition,
+        operation: Operation,
+        rows: &WriteRows,
+        route: WriteRoute,
         floor: Timestamp,
-    ) -> Result<(), RejectReason> {
-        plant!(RolledBackRowsServed, return Ok(()));
-        plant!(OutdatedRowsKept, return Ok(()));
-        if self.fence.may_be_raised() {
-            return Ok(());
+    ) -> Result<Permit, ReplicaRejection> {
+        let WriteRoute { origin, partition, epoch, sender, .. } = route;
+        let location = (rows.first.keyspace, partition);
+        let rows = SmallVec::<[&RowData; 4]>::from_iter(rows.iter().map(|row| &row.record));
+        let request = Request { operation, origin, location, epoch, floor, sender, rows: &rows };
+        let decision = self.check_in(topology, &request).map_err(ReplicaRejection::from);
+        if matches!(
+            decision,
+            Err(ReplicaRejection::DiskFull
+                | ReplicaRejection::Overloaded
+                | ReplicaRejection::LogFailed)
+        ) {
+            self.replica.metrics.writes_rejected.inc();
         }
-        let floor = floor.max(topology.floor_agreed_by(self.local_id, location));
-        if floor <= self.fence.fence_timestamp() {
-            return Ok(());
-        }
-        // A rollback that the operator has declared must not stop the node again.
-        if !self.replica.health.is_rolled_back() {
-            let evidence = "it predates a removal of tombstones that another node knows about";
-            self.replica.on_rollback_detected(&self.tasks, evidence.to_owned());
-        }
-        Err(RejectReason::Rejected(ReplicaRejection::RolledBack))
+        decision
     }
 
-    /// Rejects a request if its sender may have used deleted rows of the partition.
-    ///
-    /// Such a sender may have been rolled back, and does not know the reap floor that would reveal
-    /// the rollback. It must get the newer ring first.
-    pub(crate) fn check_sender_is_current(
+    /// Queues the rows of one write. `updates` is either empty, or has one update for each row.
+    fn queue(
         &self,
-        topology: &Topology,
-        location: KeyspacePartition,
-        sender: Option<UnverifiedSender>,
-    ) -> Result<(), RejectReason> {
-        plant!(RolledBackSenderTrusted, return Ok(()));
-        match sender.is_some_and(|sender| topology.agreed_floor(location).is_missed_by(sender)) {
-            true => Err(RejectReason::Rejected(ReplicaRejection::StaleRing)),
-            false => Ok(()),
+        permit: Permit,
+        rows: WriteRows,
+        mut updates: impl Iterator<Item = ClientCrdtUpdate>,
+        reaped: ReapedRows,
+        deadline: Moment,
+        reply_to: ReplyTo,
+    ) -> Result<(), ReplicaRejection> {
+        let last = rows.rest.len();
+        let mut reply_to = Some(reply_to);
+        let submissions = rows.into_rows().enumerate().map(|(index, row)| {
+            let reply_to = reply_to.take_if(|_| index == last).unwrap_or(ReplyTo::NextRow);
+            let update = updates.next().map(Box::new);
+            RowSubmission { row, update, permit, reaped, deadline, reply_to }
+        });
+        self.replica.committer.submit(submissions).inspect_err(|_| {
+            self.replica.metrics.writes_rejected.inc();
+        })
+    }
+
+    /// Advances this node's hybrid logical clock past a write's timestamp, so that later writes get
+    /// newer timestamps.
+    ///
+    /// Rejects the write only if its timestamp is at least `Timestamp::MAX_PLAUSIBLE`. Any lower
+    /// timestamp is accepted, even if it is ahead of the local clock.
+    pub(crate) fn advance_clock_past_rows(&self, rows: &WriteRows) -> Result<(), ReplicaRejection> {
+        let timestamps = rows.iter().map(|row| row.record.latest_timestamp());
+        let timestamp = timestamps.max().unwrap_or_default();
+        self.replica.clock.observe_remote_timestamp(timestamp);
+        match timestamp < Timestamp::MAX_PLAUSIBLE {
+            true => Ok(()),
+            false => Err(ReplicaRejection::ClockOffset),
         }
     }
 
@@ -293,34 +322,26 @@ impl OwnershipCheckedReplica {
         (!self.fence.may_be_raised()).then_some(UnverifiedSender { fence, epoch })
     }
 
-    /// Reads a key if this node serves reads for it.
-    ///
-    /// Returns `None` if the read may block on the disk. Use
+    /// Reads a key. Returns `None` if the read may block on the disk. Use
     /// [`OwnershipCheckedReplica::queue_read`] in that case.
     pub(crate) fn read(
         &self,
         lookup: &KeyLookup,
-    ) -> Result<Option<ReplicaReadResult>, RejectReason> {
-        self.check_can_serve_read(lookup)?;
-        self.replica.try_read(lookup).map_err(RejectReason::Rejected)
+    ) -> Result<Option<ReplicaReadResult>, ReplicaRejection> {
+        self.replica.try_read(&self.check(&request_for(lookup))?, lookup)
     }
 
     /// Reads a key like [`OwnershipCheckedReplica::read`], but on the blocking pool.
     pub(crate) async fn read_on_blocking_pool(
         self: &Arc<Self>,
         lookup: KeyLookup,
-    ) -> Result<ReplicaReadResult, RejectReason> {
+    ) -> Result<ReplicaReadResult, ReplicaRejection> {
         let ownership = Arc::clone(self);
-        run_blocking(&*self.env, move || ownership.read_blocking(&lookup)).await
+        run_blocking(&*self.env, move || ownership.read_key_blocking(&lookup)).await
     }
 
-    /// Reads a key if this node serves reads for it. May block on the disk.
-    fn read_blocking(&self, lookup: &KeyLookup) -> Result<ReplicaReadResult, RejectReason> {
-        self.check_can_serve_read(lookup)?;
-        let found = self.replica.read(lookup).map_err(RejectReason::Rejected)?;
-        // Check again: the partition may have moved away and been dropped during the read.
-        self.check_can_serve_read(lookup)?;
-        Ok(found)
+    fn read_key_blocking(&self, lookup: &KeyLookup) -> Result<ReplicaReadResult, ReplicaRejection> {
+        self.read_blocking(&request_for(lookup), |replica, permit| replica.read(permit, lookup))
     }
 
     /// Queues a read for the blocking pool and passes the result to `on_result`. The read is
@@ -328,57 +349,39 @@ impl OwnershipCheckedReplica {
     pub(crate) fn queue_read(
         self: &Arc<Self>,
         lookup: KeyLookup,
-        on_result: impl FnOnce(Result<ReplicaReadResult, RejectReason>) + Send + 'static,
+        on_result: impl FnOnce(Result<ReplicaReadResult, ReplicaRejection>) + Send + 'static,
     ) {
         let Some(slot) = self.blocking_reads.try_reserve() else {
-            return on_result(Err(RejectReason::Rejected(ReplicaRejection::Overloaded)));
+            return on_result(Err(ReplicaRejection::Overloaded));
         };
         let ownership = Arc::clone(self);
         let read = move || match ownership.env.now() < lookup.deadline {
-            true => ownership.read_blocking(&lookup),
-            false => Err(RejectReason::Rejected(ReplicaRejection::Expired)),
+            true => ownership.read_key_blocking(&lookup),
+            false => Err(ReplicaRejection::Expired),
         };
         self.blocking_reads.queue_point_read(slot, read, on_result);
     }
+}
 
-    fn check_can_serve_read(&self, lookup: &KeyLookup) -> Result<(), RejectReason> {
-        let partition_key = (lookup.keyspace, lookup.partition);
-        self.topology.with_current(|topology| {
-            topology.check_can_serve_request(
-                self.local_id,
-                AccessKind::Read,
-                partition_key,
-                lookup.epoch,
-            )?;
-            self.check_rows_are_current(topology, partition_key, lookup.floor)
-        })
-    }
+fn request_for(lookup: &KeyLookup) -> Request<'static> {
+    let KeyLookup { keyspace, partition, origin, epoch, floor, .. } = *lookup;
+    Request { floor, ..Request::new(Operation::Read, origin, (keyspace, partition), epoch) }
+}
 
-    /// Checks that this node can serve a list request. The node must serve reads for the partition.
-    /// If it has lost data, it must also have finished copying its rows back from other replicas.
-    pub(crate) fn check_can_serve_list(&self, list: &List) -> Result<(), RejectReason> {
-        let List { keyspace, epoch, .. } = *list;
-        self.topology.with_current(|topology| {
-            topology.check_keyspace_accessible(keyspace)?;
-            // Every listing of a client starts in this mode, and no backup uses it.
-            if matches!(list.mode, ListMode::SkipRuns { .. }) {
-                topology.check_access_level(keyspace, AccessKind::Read, epoch)?;
-            }
-            list.partitions.iter().try_for_each(|partition| {
-                let location = (keyspace, *partition);
-                topology.check_can_serve_request(
-                    self.local_id,
-                    AccessKind::Read,
-                    location,
-                    epoch,
-                )?;
-                self.check_rows_are_current(topology, location, list.floor)?;
-                self.check_sender_is_current(topology, location, list.unverified)
-            })
-        })?;
-        match list.partitions.iter().all(|it| self.replica.has_all_rows((keyspace, *it))) {
-            true => Ok(()),
-            false => Err(RejectReason::Rejected(ReplicaRejection::NotServing)),
+impl LocalNode {
+    /// Returns the part of a partition's state that does not depend on the cluster.
+    pub(super) fn local_state(&self, location: KeyspacePartition) -> PartitionState {
+        let in_store = match self.store.has_keyspace(location.0) {
+            true => Presence::Present,
+            false if self.store.is_keyspace_dropped(location.0) => Presence::Dropped,
+            false => Presence::Unknown,
+        };
+        PartitionState {
+            in_store,
+            rows: self.health.row_state(location),
+            is_failed: self.health.is_failed(),
+            disk_space: self.health.disk_space(),
+            ..PartitionState::HEALTHY
         }
     }
 }

@@ -20,6 +20,7 @@ use coterie_core::message::{
     DataOrVersion, GroupRequest, GroupResponse, Message, Read, ReadMode, ReplicaReadResult,
     ReplicaRejection,
 };
+use coterie_core::quorum::gate::Origin;
 use coterie_core::ring::token_of;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::types::consistency::Consistency;
@@ -27,7 +28,6 @@ use coterie_core::types::{GroupId, Key, KeyspaceId, NodeId, PartitionId, Token};
 use futures_util::future::join_all;
 
 use crate::dispatcher::ClusterComponents;
-use crate::replica::ownership_check::RejectReason;
 use crate::replica::{KeyLookup, LocalNode};
 use crate::service::audit::DataAccess;
 use crate::service::cluster::ClusterService;
@@ -141,6 +141,7 @@ impl InspectionService {
             partition,
             key: key.clone(),
             want: ReadMode::Value,
+            origin: Origin::Internal,
             epoch: attached.topology.load().epoch,
             // The copies are only displayed, so outdated ones do no harm.
             floor: Default::default(),
@@ -318,11 +319,7 @@ async fn read_row_from_quorum_replica(
     lookup: &KeyLookup,
 ) -> Result<ReplicaReadResult, ReplicaRejection> {
     if node == attached.ownership.local_id {
-        return attached
-            .ownership
-            .read_on_blocking_pool(lookup.clone())
-            .await
-            .map_err(RejectReason::into_rejection);
+        return attached.ownership.read_on_blocking_pool(lookup.clone()).await;
     }
     let KeyLookup { keyspace, key, want: mode, epoch, floor, deadline, .. } = lookup.clone();
     let time_left = deadline.since(attached.ownership.env.now());

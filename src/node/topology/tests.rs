@@ -225,17 +225,11 @@ fn dropped_unknown_and_strong_keyspaces_have_no_placement() {
     ]);
     let topology = build_test_topology(keyspaces, 3);
     let [default, dropped, strong, unknown] = [0, 1, 2, 3].map(KeyspaceId);
-    assert_eq!(topology.check_keyspace_accessible(default), Ok(()));
-    assert_eq!(
-        topology.check_keyspace_accessible(dropped),
-        Err(RejectReason::Rejected(ReplicaRejection::KeyspaceDropped))
-    );
-    assert_eq!(topology.check_keyspace_accessible(strong), Err(RejectReason::TopologyBehind));
-    assert_eq!(topology.check_keyspace_accessible(unknown), Err(RejectReason::TopologyBehind));
-    assert_eq!(
-        topology.check_keyspace_accessible(KeyspaceId::GROUP),
-        Err(RejectReason::TopologyBehind)
-    );
+    assert_eq!(topology.presence_of(default), Presence::Present);
+    assert_eq!(topology.presence_of(dropped), Presence::Dropped);
+    for keyspace in [strong, unknown, KeyspaceId::GROUP] {
+        assert_eq!(topology.presence_of(keyspace), Presence::Unknown);
+    }
     let placed: Vec<KeyspaceId> = topology.placements().map(|(keyspace, _)| keyspace).collect();
     assert_eq!(placed, [default]);
 }
@@ -247,10 +241,7 @@ fn no_keyspace_is_dropped_before_the_system_state_arrives() {
     let settings = ClusterSettings { cluster_id, partitions: PARTITIONS, replication };
     let topology = build_test_topology(SystemState::empty(&settings), 3);
     assert_eq!(topology.default_placement().replication, replication);
-    assert_eq!(
-        topology.check_keyspace_accessible(KeyspaceId(1)),
-        Err(RejectReason::TopologyBehind)
-    );
+    assert_eq!(topology.presence_of(KeyspaceId(1)), Presence::Unknown);
 }
 
 #[test]

@@ -12,7 +12,8 @@ use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{ReplicaRejection, VersionPage};
 use coterie_core::plant;
 use coterie_core::quorum::anti_entropy::{RangeDifferences, SyncQuery, SyncReply, range_digest};
-use coterie_core::types::{Key, KeyspacePartition, Moment, NodeId, ReplicaPair, Timestamp};
+use coterie_core::quorum::gate::{Operation, Origin, Request};
+use coterie_core::types::{Key, KeyspacePartition, Moment, NodeId, ReplicaPair};
 use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
 
@@ -22,7 +23,7 @@ use super::runs::MAX_ATTEMPTS;
 use super::{AntiEntropy, PeerSignals};
 use crate::context::env::run_blocking;
 use crate::context::progress::{idle, record_error};
-use crate::topology::{AccessKind, Topology};
+use crate::topology::Topology;
 
 /// The maximum number of partitions that are compared with one peer concurrently.
 const MAX_CONCURRENT_COMPARISONS: usize = 8;
@@ -288,30 +289,21 @@ impl AntiEntropy {
         after: Option<&Key>,
         through: Option<&Key>,
     ) -> Result<(VersionPage, u64), ReplicaRejection> {
-        let ownership = &self.ownership;
-        let replica = &ownership.replica;
-        ownership.check_rows_are_current(topology, location, Timestamp::default())?;
-        replica.check_not_rolled_back(location)?;
+        let request =
+            Request::new(Operation::Compare, Origin::AntiEntropy, location, topology.epoch);
         let mut keys = KeyRange::above(after);
         if let Some(through) = through {
             keys = keys.through(through, Direction::Forward);
         }
         let floor = topology.reap_floor(location.1);
-        let store = Arc::clone(&replica.store);
+        let ownership = Arc::clone(&self.ownership);
         // Acquiring cannot fail, because the semaphore is never closed.
         let _permit = idle(self.scan_permits.acquire()).await;
-        let scan = move || store.scan_versions(location, keys, floor);
-        let scanned = run_blocking(&*ownership.env, scan).await;
-        let (page, bytes) = scanned.map_err(|error| replica.rejection_for_store_error(&error))?;
-        replica.metrics.anti_entropy_rows_hashed.inc_by(page.rows.len() as u64);
-        // The partition may have moved away and been dropped during the scan.
-        let current = ownership.topology.load();
-        current.check_can_serve_request(
-            ownership.local_id,
-            AccessKind::Read,
-            location,
-            topology.epoch,
-        )?;
+        let scan = move || {
+            ownership.read_blocking(&request, |it, permit| it.scan_versions(permit, keys, floor))
+        };
+        let (page, bytes) = run_blocking(&*self.ownership.env, scan).await?;
+        self.ownership.replica.metrics.anti_entropy_rows_hashed.inc_by(page.rows.len() as u64);
         Ok((page, bytes))
     }
 }

@@ -8,6 +8,7 @@ use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     DataOrVersion, Message, Read, ReadMode, ReplicaReadResult, ReplicaRejection,
 };
+use coterie_core::quorum::gate::Origin;
 use coterie_core::types::{Key, KeyspaceId, NodeId, PartitionId, Row, RowData};
 use coterie_core::version::merging::is_valid_record;
 use futures_util::stream::{self, StreamExt};
@@ -17,7 +18,7 @@ use crate::context::pacing::PacedRateLimiter;
 use crate::peers::calls::PeerCalls;
 use crate::quorum::copy_window::{CopyPermit, CopyRoute, CopyWindow};
 use crate::replica::KeyLookup;
-use crate::replica::ownership_check::OwnershipCheckedReplica;
+use crate::replica::ownership_check::{OwnershipCheckedReplica, WriteRoute};
 use crate::topology::Topology;
 
 /// The maximum size of the window that all copies share.
@@ -208,11 +209,12 @@ impl RowCopier {
                 partition,
                 key: key.clone(),
                 want: ReadMode::Value,
+                origin: Origin::AntiEntropy,
                 epoch,
                 floor: topology.agreed_floor((keyspace, partition)).at,
                 deadline: self.ownership.env.now() + COPY_TIMEOUT,
             };
-            let found = self.ownership.read_on_blocking_pool(lookup).await.map_err(Into::into);
+            let found = self.ownership.read_on_blocking_pool(lookup).await;
             let Some(record) = batch.copied.check(partition, found)?.and_then(into_record) else {
                 continue;
             };
@@ -273,7 +275,8 @@ impl RowCopier {
             let Some(record) = into_record(found).filter(is_valid) else { continue };
             let row = Row { keyspace, key: key.clone(), record };
             self.charge_row(&row, batch);
-            let queued = self.ownership.write_with_ack(row, partition, epoch, CLASS, time_left);
+            let route = WriteRoute::local(Origin::AntiEntropy, partition, epoch, CLASS, time_left);
+            let queued = self.ownership.write_with_ack(row, route);
             copies.extend(batch.copied.check(partition, queued)?.map(|it| (partition, it)));
         }
         for (partition, durable) in copies {

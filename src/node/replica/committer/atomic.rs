@@ -44,8 +44,8 @@ mod tests {
         };
         let mut entries = [
             entry("a", RowStatus::Accepted, ReplyTo::Discard),
-            entry("b", RowStatus::Accepted, ReplyTo::NextRow(None)),
-            entry("c", RowStatus::Accepted, ReplyTo::NextRow(None)),
+            entry("b", RowStatus::Accepted, ReplyTo::NextRow),
+            entry("c", RowStatus::Accepted, ReplyTo::NextRow),
             entry("d", RowStatus::Skipped, ReplyTo::Discard),
             entry("e", RowStatus::Accepted, ReplyTo::Discard),
         ];

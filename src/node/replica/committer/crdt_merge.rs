@@ -40,7 +40,7 @@ use crate::context::env::Env;
 use crate::replica::committer::atomic::split_into_writes;
 use crate::replica::committer::hot_rows::{HotRows, MAX_SMALL_ROW_BYTES};
 use crate::replica::committer::queue::{
-    ClientCrdtUpdate, QueueEntry, QueuedRow, RowOrigin, RowStatus, row_bytes,
+    ClientCrdtUpdate, QueueEntry, QueuedRow, RowStatus, row_bytes,
 };
 
 /// The limit on the total size of the large rows that updates and deltas rewrite in one merge.
@@ -154,7 +154,7 @@ pub(super) fn merge_batch(
     };
     for write in split_into_writes(batch) {
         write[0].raft_records().iter().for_each(|record| merger.track_partition_drop(record));
-        if write[0].as_row().is_some_and(|it| it.origin == RowOrigin::Crdt && it.is_accepted()) {
+        if write[0].as_row().is_some_and(|it| it.is_crdt() && it.is_accepted()) {
             merger.add_write(write.iter_mut().filter_map(QueueEntry::as_row_mut).collect());
         }
     }

@@ -18,15 +18,14 @@ use std::sync::Arc;
 use coterie_core::message::{ReplicaRejection, RequestId, UpdatedRow, WriteAck};
 use coterie_core::plant;
 use coterie_core::quorum::feed::log::log_location;
+use coterie_core::quorum::gate::{Origin, Permit};
 use coterie_core::types::{
     KeyspacePartition, Moment, NodeId, PartitionId, Row, Timestamp, Version,
 };
-use coterie_core::version::dvv::CrdtRow;
 use coterie_core::version::update::RowUpdate;
 use coterie_storage::wal::{WalRecord, WalRecordRef};
 use tokio::sync::oneshot;
 
-use crate::peers::pending::RequestKind;
 use crate::replica::committer::reaped::ReapedRows;
 
 /// The recipient of a queued write's outcome, once the write is committed or rejected.
@@ -48,26 +47,11 @@ pub(crate) enum ReplyTo {
     /// batch.
     Discard,
     /// The row belongs to the same atomic batch as the next entry of the queue. The last row of the
-    /// batch reports the outcome. The field is the kind of the batch's request.
-    NextRow(Option<RequestKind>),
+    /// batch reports the outcome.
+    NextRow,
 }
 
 impl ReplyTo {
-    /// Returns true if the row is a new client write, and not a repair, hint or other copy.
-    pub(crate) fn is_client_write(&self) -> bool {
-        self.request_kind() == Some(RequestKind::Write)
-    }
-
-    pub(crate) fn request_kind(&self) -> Option<RequestKind> {
-        match self {
-            ReplyTo::Local(request, _) | ReplyTo::Peer(_, request, _) => {
-                RequestKind::split_request_id(*request).map(|(request_kind, _)| request_kind)
-            }
-            ReplyTo::NextRow(request_kind) => *request_kind,
-            _ => None,
-        }
-    }
-
     fn version_seen_by_client(&self) -> Option<Version> {
         let (ReplyTo::Local(_, seen) | ReplyTo::Peer(_, _, seen)) = self else { return None };
         *seen
@@ -101,7 +85,8 @@ pub(crate) struct RowSubmission {
     /// The CRDT update to apply, if any. If set, `row` only identifies the key, and its value and
     /// version are ignored.
     pub(crate) update: Option<Box<ClientCrdtUpdate>>,
-    pub(crate) partition: PartitionId,
+    /// The gate's permission, which names the partition and the origin of the row.
+    pub(crate) permit: Permit,
     pub(crate) reaped: ReapedRows,
     /// The deadline after which the row is rejected instead of committed.
     pub(crate) deadline: Moment,
@@ -119,7 +104,7 @@ pub(super) struct QueuedRow {
     pub(super) partition: PartitionId,
     pub(super) reaped: ReapedRows,
     pub(super) deadline: Moment,
-    pub(super) origin: RowOrigin,
+    pub(super) origin: Origin,
     /// False if the row bypasses the WAL.
     pub(super) is_logged: bool,
     /// Whether a CRDT row may add values to the stored row. False on a full disk.
@@ -144,46 +129,23 @@ pub(super) enum RowStatus {
     Rejected(ReplicaRejection),
 }
 
-/// The source of a committed row. The source determines whether the replica reports the row's rank.
-/// The rank states whether the row is the newest version of its key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RowOrigin {
-    /// A client write. The replica reports whether it is the newest version of its key.
-    ClientWrite,
-    /// A read repair, which a read may be waiting for. The replica reports whether it is the newest
-    /// version of its key.
-    ReadRepair,
-    /// A row copied from another replica, for example by a hint, anti-entropy or a transfer.
-    Copy,
-    /// A row of a fill. Its write is never retried with another version, so it needs no rank.
-    Fill,
-    /// A row of a CRDT keyspace. It is merged with the stored row, and so has no rank.
-    Crdt,
-}
-
 impl From<RowSubmission> for QueuedRow {
     fn from(submission: RowSubmission) -> QueuedRow {
-        let RowSubmission { row, update, partition, reaped, deadline, reply_to } = submission;
-        let origin = match reply_to.request_kind() {
-            _ if row.keyspace.merge_strategy().is_crdt() => RowOrigin::Crdt,
-            Some(RequestKind::Write) => RowOrigin::ClientWrite,
-            Some(RequestKind::Read) => RowOrigin::ReadRepair,
-            Some(RequestKind::Fill) => RowOrigin::Fill,
-            _ => RowOrigin::Copy,
-        };
+        let RowSubmission { mut row, update, permit, reaped, deadline, reply_to } = submission;
         // A replica that has not learned about the floor can still send a reaped row.
         let status =
             if reaped.contains(&row.record) { RowStatus::Skipped } else { RowStatus::Accepted };
+        permit.discard_unneeded_value(&mut row.record);
         let ack = WriteAck::default();
         QueuedRow {
             row,
             update,
-            partition,
+            partition: permit.location().1,
             reaped,
             deadline,
-            origin,
+            origin: permit.origin(),
             is_logged: true,
-            may_add_values: true,
+            may_add_values: permit.may_add_values(),
             held_until: None,
             batch_record: None,
             status,
@@ -200,7 +162,8 @@ impl QueuedRow {
         let reply_to = ReplyTo::Local(RequestId(0), seen);
         let deadline = Moment(u64::MAX);
         let reaped = ReapedRows::default();
-        QueuedRow::from(RowSubmission { row, update: None, partition, reaped, deadline, reply_to })
+        let permit = Permit::for_test(partition, Origin::Client);
+        QueuedRow::from(RowSubmission { row, update: None, permit, reaped, deadline, reply_to })
     }
 
     /// Returns the number of bytes that the row counts toward the commit queue's size limit.
@@ -212,6 +175,11 @@ impl QueuedRow {
         (self.row.keyspace, self.partition)
     }
 
+    /// Returns whether the row is merged with the stored one, instead of replacing it.
+    pub(super) fn is_crdt(&self) -> bool {
+        self.row.keyspace.merge_strategy().is_crdt()
+    }
+
     pub(super) fn is_accepted(&self) -> bool {
         self.status == RowStatus::Accepted
     }
@@ -219,19 +187,10 @@ impl QueuedRow {
     /// Returns the version of the key that the client had read before this write, if it supplied
     /// one. Used to detect conflicting writes in last-write-wins keyspaces.
     pub(super) fn version_seen_by_client(&self) -> Option<Version> {
-        self.reply_to.version_seen_by_client().filter(|_| {
-            self.origin != RowOrigin::Crdt && !matches!(self.status, RowStatus::Rejected(_))
-        })
+        self.reply_to
+            .version_seen_by_client()
+            .filter(|_| !self.is_crdt() && !matches!(self.status, RowStatus::Rejected(_)))
     }
-}
-
-/// The copies that may use the disk reserve. Without them no reap floor rises, so no space is freed.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ReserveUse {
-    /// A row that had expired at this Unix millisecond is stored like a tombstone.
-    pub(crate) expired_by_ms: u64,
-    /// Whether any other row is stored too.
-    pub(crate) admits_values: bool,
 }
 
 /// An entry of the commit queue.
@@ -261,7 +220,7 @@ impl QueueEntry {
 
     /// Returns whether the next entry is another row of the same atomic batch.
     pub(super) fn has_next_row(&self) -> bool {
-        self.as_row().is_some_and(|queued| matches!(queued.reply_to, ReplyTo::NextRow(_)))
+        self.as_row().is_some_and(|queued| matches!(queued.reply_to, ReplyTo::NextRow))
     }
 
     /// Returns whether the entry drops rows, or waits for all queued writes.
@@ -277,7 +236,7 @@ impl QueueEntry {
 
     /// Returns the partition of a CRDT row.
     fn crdt_location(&self) -> Option<KeyspacePartition> {
-        self.as_row().filter(|queued| queued.origin == RowOrigin::Crdt).map(QueuedRow::location)
+        self.as_row().filter(|queued| queued.is_crdt()).map(QueuedRow::location)
     }
 
     /// Returns the entry's Raft records. A row has none.
@@ -305,49 +264,6 @@ impl QueueEntry {
         row.into_iter().chain(self.raft_records().iter().map(WalRecordRef::Record))
     }
 
-    /// Returns true if the entry is accepted on a nearly full disk. Only deletes, removals from a
-    /// record, TTL changes, Raft records and the copies that `reserve` allows are accepted.
-    pub(super) fn admit_on_full_disk(&mut self, reserve: ReserveUse) -> bool {
-        if let QueueEntry::Row(queued) = self {
-            // A CRDT row keeps its content, so a large one must leave the space for deletes.
-            let record = &queued.row.record;
-            let is_small = queued.origin != RowOrigin::Crdt || record.value_len() <= 1024;
-            if queued.update.is_none() && is_small && record.is_expired(reserve.expired_by_ms) {
-                if queued.origin != RowOrigin::Crdt {
-                    queued.row.record.discard_expired_value();
-                }
-                return true;
-            } else if reserve.admits_values {
-                return true;
-            }
-        }
-        match self {
-            // Whether a CRDT update or its resulting row only removes values is known only during
-            // the merge. The check is deferred to the merge only for client writes. Senders of
-            // copied rows wait for only one row of a batch, and would miss the rejection of any
-            // other row.
-            QueueEntry::Row(QueuedRow {
-                origin: RowOrigin::Crdt,
-                update,
-                reply_to,
-                may_add_values,
-                ..
-            }) if update.is_some() || reply_to.is_client_write() => {
-                *may_add_values = false;
-                true
-            }
-            QueueEntry::Row(QueuedRow { row, origin: RowOrigin::Crdt, .. }) => {
-                CrdtRow::from_record(&row.record).is_ok_and(|row| row.is_empty())
-            }
-            // A client may free space by shortening a TTL.
-            QueueEntry::Row(QueuedRow { row, origin, .. }) => {
-                row.record.value.is_none()
-                    || (*origin == RowOrigin::ClientWrite && row.record.has_expiry_version())
-            }
-            QueueEntry::Groups(..) => true,
-        }
-    }
-
     /// Returns the entry's recipient and its outcome, given the result of its commit. `updated`
     /// collects the results of an atomic batch's updates until its last row reports them.
     pub(super) fn into_outcome(
@@ -368,7 +284,7 @@ impl QueueEntry {
             QueueEntry::Row(QueuedRow { update, ack, reply_to, .. }) => {
                 updated.extend(update.and_then(|client| client.result));
                 let updated = match reply_to {
-                    ReplyTo::NextRow(_) => Vec::new(),
+                    ReplyTo::NextRow => Vec::new(),
                     _ => std::mem::take(updated),
                 };
                 (reply_to, commit.map(|()| CommittedWrite { stored: ack, updated }))

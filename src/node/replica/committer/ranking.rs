@@ -19,10 +19,11 @@ use std::collections::HashMap;
 
 use coterie_core::message::VersionRank;
 use coterie_core::plant;
+use coterie_core::quorum::gate::Origin;
 use coterie_core::types::{KeyspacePartition, Version};
 use coterie_storage::store::{Store, SupersededRow};
 
-use crate::replica::committer::queue::{QueueEntry, QueuedRow, RowOrigin};
+use crate::replica::committer::queue::{QueueEntry, QueuedRow};
 
 /// How long a replica remembers a recently written version, in milliseconds. This is longer than
 /// clients wait for a write. Versions are forgotten in bulk, so a version may be kept for about
@@ -39,10 +40,14 @@ const MAX_RECENT_VERSIONS: usize = 100_000;
 /// another replica only if the row is so recent that the original write request may still arrive.
 fn needs_rank(queued: &QueuedRow, now_ms: u64) -> bool {
     queued.is_accepted()
+        && !queued.is_crdt()
         && match queued.origin {
-            RowOrigin::ClientWrite | RowOrigin::ReadRepair => true,
-            RowOrigin::Copy => may_write_be_in_flight(queued.row.record.version, now_ms),
-            RowOrigin::Fill | RowOrigin::Crdt => false,
+            Origin::Client | Origin::ReadRepair => true,
+            // The write of a fill is never retried with another version.
+            Origin::Fill => false,
+            Origin::Hint | Origin::AntiEntropy | Origin::Transfer | Origin::Internal => {
+                may_write_be_in_flight(queued.row.record.version, now_ms)
+            }
         }
 }
 
@@ -188,13 +193,13 @@ impl RecentVersions {
                 .or_else(|| self.written.get(version))
                 .or_else(|| self.copied.get(version))
                 .or((rank == VersionRank::Newest).then_some(ArrivalRank::Unknown));
-            let is_write = queued.origin == RowOrigin::ClientWrite;
+            let is_write = queued.origin == Origin::Client;
             if let Some(arrival_rank) = arrival_rank.filter(|_| rank == VersionRank::Newest) {
                 let window = if is_write { &mut self.written } else { &mut self.copied };
                 window.insert(version, arrival_rank, now_ms);
             }
             queued.ack.rank = match arrival_rank {
-                _ if queued.origin == RowOrigin::Copy => VersionRank::Newest,
+                _ if !is_write && queued.origin != Origin::ReadRepair => VersionRank::Newest,
                 Some(ArrivalRank::Newest) => VersionRank::Newest,
                 Some(ArrivalRank::Unknown) => VersionRank::Unknown,
                 None => rank,
@@ -244,7 +249,7 @@ mod tests {
                 recent_versions: RecentVersions::default(),
                 commits: 0,
             };
-            replica.commit_and_rank_row("old", old_ms, RowOrigin::Crdt, false);
+            replica.commit_and_rank_row("old", old_ms, Origin::Fill, false);
             assert!(replica.store.freeze_memtable());
             while !replica.store.flush_batch(10).unwrap().done {}
             replica
@@ -256,7 +261,7 @@ mod tests {
             &mut self,
             key: &str,
             ms: u64,
-            origin: RowOrigin,
+            origin: Origin,
             is_refilling: bool,
         ) -> VersionRank {
             let row = row_at_offset_ms(key, ms);
@@ -273,7 +278,7 @@ mod tests {
         }
     }
 
-    const WRITER: RowOrigin = RowOrigin::ClientWrite;
+    const WRITER: Origin = Origin::Client;
 
     #[test]
     fn newest_version_check_consults_memtable_and_engine() {
@@ -331,7 +336,7 @@ mod tests {
     #[test]
     fn version_that_was_readable_during_refill_is_not_reported_as_superseded() {
         let mut replica = RankingTestReplica::with_flushed_row(1);
-        replica.commit_and_rank_row("k", 20, RowOrigin::ReadRepair, true);
+        replica.commit_and_rank_row("k", 20, Origin::ReadRepair, true);
         replica.commit_and_rank_row("k", 30, WRITER, true);
         assert_eq!(replica.commit_and_rank_row("k", 20, WRITER, false), VersionRank::Unknown);
     }
@@ -339,7 +344,7 @@ mod tests {
     #[test]
     fn client_writes_do_not_evict_repaired_versions() {
         let mut replica = RankingTestReplica::with_flushed_row(1);
-        replica.commit_and_rank_row("k", 20, RowOrigin::ReadRepair, false);
+        replica.commit_and_rank_row("k", 20, Origin::ReadRepair, false);
         replica.commit_and_rank_row("k", 30, WRITER, false);
         for ms in 0..=2 * MAX_RECENT_VERSIONS as u64 {
             let version = version_at_offset_ms(100 + ms);
@@ -351,17 +356,14 @@ mod tests {
     #[test]
     fn late_write_counts_as_newest_if_its_copy_arrived_earlier() {
         let mut replica = RankingTestReplica::with_flushed_row(1);
-        assert_eq!(
-            replica.commit_and_rank_row("k", 20, RowOrigin::Copy, false),
-            VersionRank::Newest
-        );
+        assert_eq!(replica.commit_and_rank_row("k", 20, Origin::Hint, false), VersionRank::Newest);
         assert_eq!(replica.commit_and_rank_row("k", 30, WRITER, false), VersionRank::Newest);
         assert_eq!(
-            replica.commit_and_rank_row("k", 20, RowOrigin::ReadRepair, false),
+            replica.commit_and_rank_row("k", 20, Origin::ReadRepair, false),
             VersionRank::Newest
         );
         assert_eq!(
-            replica.commit_and_rank_row("k", 15, RowOrigin::ReadRepair, false),
+            replica.commit_and_rank_row("k", 15, Origin::ReadRepair, false),
             VersionRank::SupersededBy(version_at_offset_ms(30))
         );
         assert_eq!(

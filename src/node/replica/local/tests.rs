@@ -4,11 +4,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     ReadMode, ReplicaReadResult, ReplicaRejection, RequestId, Scan, ScanPage,
 };
 use coterie_core::planted::PlantedBug;
+use coterie_core::quorum::gate::{Operation, Origin, Permit, Request, decide};
 use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, Payload};
 use coterie_core::raft::membership::Membership;
 use coterie_core::types::{Epoch, GroupId, Key, LogIndex, ReplicaId, RowData, Term, Version};
@@ -26,9 +26,9 @@ use tokio::sync::oneshot;
 use super::*;
 use crate::context::env::{BlockingJob, Sleep, SystemEnv};
 use crate::context::tasks::NodeTasks;
+use crate::replica::KeyLookup;
 use crate::replica::committer::CommittedWrite;
 use crate::replica::committer::{CommitListener, ReapedRows, ReplyTo, RowSubmission};
-use crate::replica::{KeyLookup, WriteTarget};
 
 const GROUP: GroupId = GroupId::for_test(3);
 const REPLICA: ReplicaId = ReplicaId(30);
@@ -280,11 +280,24 @@ fn row_in_keyspace(keyspace: u32, number: u64) -> Row {
 }
 
 impl LocalStorageFixture {
+    fn permit(
+        &self,
+        operation: Operation,
+        keyspace: KeyspaceId,
+    ) -> Result<Permit, ReplicaRejection> {
+        let request = Request::new(operation, Origin::Client, (keyspace, PARTITION), Epoch(0));
+        Ok(decide(&self.replica.local_state(request.location), &request)?)
+    }
+
     fn write(&self, row: Row) -> Result<(), ReplicaRejection> {
-        let time_left = Duration::from_secs(60);
-        let class = TrafficClass::Client;
-        let target = WriteTarget { partition: PARTITION, reaped: ReapedRows::default() };
-        self.replica.write(row.into(), Vec::new(), target, class, time_left, ReplyTo::Discard)
+        self.replica.committer.submit([RowSubmission {
+            permit: self.permit(Operation::Write, row.keyspace)?,
+            row,
+            update: None,
+            reaped: ReapedRows::default(),
+            deadline: Moment(u64::MAX),
+            reply_to: ReplyTo::Discard,
+        }])
     }
 
     fn read(&self, keyspace: u32) -> Result<ReplicaReadResult, ReplicaRejection> {
@@ -296,24 +309,29 @@ impl LocalStorageFixture {
             partition,
             key,
             want: ReadMode::Version,
+            origin: Origin::Client,
             epoch: Epoch(0),
             floor: Default::default(),
             deadline: Moment(u64::MAX),
         };
-        self.replica.read(&lookup)
+        self.replica.read(&self.permit(Operation::Read, keyspace)?, &lookup)
     }
 
     fn scan(&self, keyspace: u32) -> Result<ScanPage, ReplicaRejection> {
-        self.replica.scan_partition_page(&Scan {
-            request: RequestId(1),
-            keyspace: KeyspaceId(keyspace),
-            partition: PARTITION,
-            after: None,
-            epoch: coterie_core::types::Epoch(0),
-            compare: None,
-            max_page_bytes: 1000,
-            floor: Default::default(),
-        })
+        let permit = self.permit(Operation::Scan, KeyspaceId(keyspace))?;
+        self.replica.scan_partition_page(
+            &permit,
+            &Scan {
+                request: RequestId(1),
+                keyspace: KeyspaceId(keyspace),
+                partition: PARTITION,
+                after: None,
+                epoch: coterie_core::types::Epoch(0),
+                compare: None,
+                max_page_bytes: 1000,
+                floor: Default::default(),
+            },
+        )
     }
 
     /// Flushes all memtables and checks that the node has not failed.
@@ -393,13 +411,13 @@ async fn raft_records_bypass_queue_limit_until_wal_fails() {
         let reply_to = reply_to.take().unwrap_or(ReplyTo::Discard);
         let row = numbered_row(number);
         let update = None;
-        let partition = PARTITION;
+        let permit = Permit::for_test(PARTITION, Origin::Internal);
         let deadline = Moment(u64::MAX);
         fixture.replica.committer.submit([RowSubmission {
             reaped: ReapedRows::default(),
             row,
             update,
-            partition,
+            permit,
             deadline,
             reply_to,
         }])
@@ -475,7 +493,7 @@ impl LocalStorageFixture {
                 reaped: ReapedRows::default(),
                 row: numbered_row(number),
                 update: None,
-                partition: PARTITION,
+                permit: Permit::for_test(PARTITION, Origin::Internal),
                 deadline: Moment(u64::MAX),
                 reply_to: ReplyTo::Waiter(sender),
             }
@@ -585,7 +603,7 @@ impl LocalStorageFixture {
             reaped: ReapedRows::default(),
             row,
             update: None,
-            partition: PARTITION,
+            permit: Permit::for_test(PARTITION, Origin::Internal),
             deadline,
             reply_to,
         };
@@ -676,7 +694,7 @@ async fn write_conflicts_with_the_commit_ahead_of_it() {
             reaped: ReapedRows::default(),
             row: Row { key: first.key.clone(), ..numbered_row(9) },
             update: None,
-            partition: PARTITION,
+            permit: Permit::for_test(PARTITION, Origin::Client),
             deadline: Moment(u64::MAX),
             reply_to: ReplyTo::Local(RequestId(0), Some(numbered_row(4).record.version)),
         };
@@ -711,7 +729,7 @@ async fn write_that_duplicates_a_copied_row_is_logged() {
             reaped: ReapedRows::default(),
             row: row.clone(),
             update: None,
-            partition: PARTITION,
+            permit: Permit::for_test(PARTITION, Origin::Internal),
             deadline,
             reply_to,
         };
@@ -745,7 +763,7 @@ async fn tombstone_supersedes_only_the_rows_for_which_it_is_not_reaped() {
                     RowSubmission {
                         row: row.clone(),
                         update: None,
-                        partition: PARTITION,
+                        permit: Permit::for_test(PARTITION, Origin::Internal),
                         reaped: *reaped,
                         deadline: Moment(u64::MAX),
                         reply_to: ReplyTo::Waiter(sender),

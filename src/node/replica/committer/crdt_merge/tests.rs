@@ -16,7 +16,6 @@ use coterie_storage::wal::WalRecordRef;
 
 use super::*;
 use crate::context::env::SystemEnv;
-use crate::peers::pending::RequestKind;
 use crate::replica::committer::queue::ReplyTo;
 
 /// The key's value and version after a merge, or the reason that the write was rejected.
@@ -416,10 +415,9 @@ fn full_disk_accepts_a_replicated_row_only_if_it_adds_no_values() {
         [(smaller, RowStatus::Accepted), (larger, RowStatus::Rejected(ReplicaRejection::DiskFull))]
     {
         let row = Row { keyspace: test_keyspace_id(), key: Key::from("k"), record };
-        let reply_to = ReplyTo::Local(RequestKind::Write.request_id(1), None);
-        let queued = QueuedRow { reply_to, ..QueuedRow::for_test(PARTITION, row, None) };
+        let queued =
+            QueuedRow { may_add_values: false, ..QueuedRow::for_test(PARTITION, row, None) };
         let mut batch = [QueueEntry::Row(queued)];
-        assert!(batch[0].admit_on_full_disk(Default::default()));
         assert!(full.merge(&mut batch).is_none());
         assert_eq!(batch[0].as_row().map(|queued| queued.status), Some(expected));
     }
