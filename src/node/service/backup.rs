@@ -34,6 +34,7 @@ use crate::backup::coordinator::BackupCoordinator;
 use crate::backup::coordinator::create::write_backup;
 use crate::backup::coordinator::deletion::delete_backup;
 use crate::backup::coordinator::error::BackupError;
+use crate::backup::coordinator::tasks::TaskRunner;
 use crate::overview::events::{EventLog, Severity, new_event};
 use crate::replica::LocalNode;
 use crate::service::backup::restore::BackupRestorer;
@@ -170,14 +171,14 @@ impl BackupService {
     ) -> Result<BackupCoordinator<'n>, RequestError> {
         self.cluster.require_system_state()?;
         let attached = self.cluster.require_cluster_components()?;
-        Ok(BackupCoordinator {
+        let tasks = TaskRunner {
             worker: &attached.backups,
             members: &attached.members,
             calls: &attached.calls,
             destination,
-            progress,
             in_flight: Mutex::default(),
-        })
+        };
+        Ok(BackupCoordinator { worker: &attached.backups, destination, progress, tasks })
     }
 
     fn operator<'n>(&'n self, coordinator: &'n BackupCoordinator<'n>, force: bool) -> Operator<'n> {

@@ -19,7 +19,7 @@ pub(crate) fn check_read_quorums_available<'k>(
     keyspaces: impl IntoIterator<Item = &'k Keyspace>,
 ) -> Result<(), BackupError> {
     let topology = coordinator.worker.ownership.topology.load();
-    let members = coordinator.reachable_members();
+    let members = coordinator.tasks.reachable_members();
     for keyspace in keyspaces {
         let Some(placement) = topology.placement(keyspace.id) else { continue };
         let level = level_for_backups(placement, AccessKind::Read);

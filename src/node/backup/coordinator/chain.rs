@@ -8,9 +8,8 @@ use coterie_backup::manifest::{MANIFEST_FILE, Manifest, ManifestUsers, USERS_FIL
 use coterie_core::types::NodeId;
 
 use crate::backup::coordinator::error::BackupError;
-use crate::backup::coordinator::{
-    BackupCoordinator, CandidateNodes, FileLocations, merge_listings,
-};
+use crate::backup::coordinator::tasks::CandidateNodes;
+use crate::backup::coordinator::{BackupCoordinator, FileLocations, merge_listings};
 use crate::backup::users::UsersSnapshot;
 use crate::backup::{BackupFileJob, BackupJob};
 
@@ -42,7 +41,7 @@ impl BackupCoordinator<'_> {
     ) -> Result<BackupChain, BackupError> {
         let names: Vec<String> = Lineage::of(backups, name)?.names().map(str::to_owned).collect();
         let list = BackupFileJob::ListChain { backups: names.clone() };
-        let files = merge_listings(self.list_on_all_members(list).await?);
+        let files = merge_listings(self.tasks.list_on_all_members(list).await?);
         let mut parts = ChainParts::default();
         let mut newest = Manifest::default();
         for backup in &names {
@@ -63,7 +62,7 @@ impl BackupCoordinator<'_> {
         part: &PartChain,
     ) -> Result<CandidateNodes, BackupError> {
         part.check()?;
-        let members = self.reachable_members().into_iter().collect();
+        let members = self.tasks.reachable_members().into_iter().collect();
         nodes_with_files(&chain.files, members, part.files()).map(CandidateNodes::Holders)
     }
 
@@ -96,7 +95,7 @@ impl BackupCoordinator<'_> {
             self.note_incomplete_keyspaces(&chain.manifest.keyspaces);
             let jobs: Vec<_> = chain.parts.iter().map(|it| self.verify_part(&chain, it)).collect();
             self.progress.lock().parts += jobs.len() as u64;
-            self.run_concurrently(jobs).await?;
+            self.tasks.run_concurrently(jobs).await?;
             self.read_users(&chain).await?;
             note_verified(&mut self.progress.lock(), name);
             if chain.manifest.has_all_keyspaces() {
@@ -110,7 +109,7 @@ impl BackupCoordinator<'_> {
         let holders = self.holders_of(chain, part)?;
         if part.files().next().is_some() {
             let job = BackupJob::Files(BackupFileJob::VerifyChain(part.clone()));
-            Box::pin(self.run_task_on_any_candidate::<()>(&holders, &job)).await?;
+            Box::pin(self.tasks.run_task_on_any_candidate::<()>(&holders, &job)).await?;
         }
         self.record_parts_done(1, part.rows(), part.stored_bytes());
         Ok(())

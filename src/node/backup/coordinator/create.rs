@@ -27,7 +27,8 @@ use crate::backup::coordinator::cut::extend_to_consistent_cut;
 use crate::backup::coordinator::distribution::PartDistributor;
 use crate::backup::coordinator::error::BackupError;
 use crate::backup::coordinator::manifest_size::ManifestSize;
-use crate::backup::coordinator::{BackupCoordinator, CandidateNodes, FileLocations};
+use crate::backup::coordinator::tasks::CandidateNodes;
+use crate::backup::coordinator::{BackupCoordinator, FileLocations};
 use crate::backup::parts::{JournalEnds, PartRequest, Purpose, WriteOptions};
 use crate::backup::users::snapshot_users_and_roles;
 use crate::backup::{BackupFileJob, BackupJob, BackupJobError};
@@ -60,7 +61,7 @@ pub(crate) async fn write_backup(
         let destination = coordinator.destination.to_owned();
         return Err(BackupError::DirectoryInUse { destination, file: file.clone() });
     }
-    coordinator.run_task_on_all_members::<()>(&BackupJob::CheckVersion).await?;
+    coordinator.tasks.run_task_on_all_members::<()>(&BackupJob::CheckVersion).await?;
     let (started, base) = match files.contains_key(&object_name(&name, START_FILE)) {
         true => (creator.resume(&started, request).await?, None),
         false => creator.start(state, started, request).await?,
@@ -386,7 +387,7 @@ impl BackupCreator<'_> {
         }
         let size_of = |file: &str| Some(self.files.get(file)?.bytes);
         let mut existing = BTreeMap::new();
-        for part in self.coordinator.run_concurrently(reads).await?.into_iter().flatten() {
+        for part in self.coordinator.tasks.run_concurrently(reads).await?.into_iter().flatten() {
             if let Some((id, history)) = current.get(&part.keyspace)
                 && part.history == Some(*history)
                 && part.is_consistent()
@@ -407,7 +408,7 @@ impl BackupCreator<'_> {
     ) -> Result<Vec<BackupPart>, BackupError> {
         let holders = CandidateNodes::Holders(holders);
         let read = BackupJob::Files(BackupFileJob::ReadPack { name: name.to_owned(), bytes });
-        match Box::pin(self.coordinator.run_task_on_any_candidate(&holders, &read)).await {
+        match Box::pin(self.coordinator.tasks.run_task_on_any_candidate(&holders, &read)).await {
             Err(error) if !error.is_service_failure() => Ok(Vec::new()),
             result => result,
         }
@@ -427,8 +428,11 @@ impl BackupCreator<'_> {
         let time_ms = self.coordinator.now_ms();
         let ids = quorum_keyspaces(keyspaces).map(|keyspace| keyspace.id).collect();
         let job = BackupJob::JournalEnds { keyspaces: ids };
-        let (ends, _failure) =
-            self.coordinator.collect_results::<BTreeMap<KeyspaceId, JournalPosition>>(&job).await;
+        let (ends, _failure) = self
+            .coordinator
+            .tasks
+            .collect_results::<BTreeMap<KeyspaceId, JournalPosition>>(&job)
+            .await;
         let journal_ends = |keyspace: KeyspaceId, partition: PartitionId| {
             let owners =
                 topology.placement(keyspace)?.ring_for_reads(partition).primaries(partition);
@@ -497,7 +501,7 @@ impl BackupCreator<'_> {
             return Ok(false);
         }
         let (reported, _failure) =
-            self.coordinator.collect_results::<u64>(&BackupJob::SalvageGeneration).await;
+            self.coordinator.tasks.collect_results::<u64>(&BackupJob::SalvageGeneration).await;
         let state = self.coordinator.worker.fetch_system_state().await?;
         let is_salvaged = state.members().iter().any(|(node, entry)| {
             // A member that does not respond may have salvaged files at its latest start.

@@ -26,8 +26,8 @@ pub(crate) async fn delete_files(
     name: &str,
 ) -> Result<(), BackupError> {
     let delete = BackupJob::Files(BackupFileJob::DeleteBackup { backup: name.to_owned() });
-    if coordinator.run_task_on_all_members::<bool>(&delete).await?.into_values().any(|found| found)
-    {
+    let results = coordinator.tasks.run_task_on_all_members::<bool>(&delete).await?;
+    if results.into_values().any(|found| found) {
         return Ok(());
     }
     let destination = coordinator.destination.to_owned();

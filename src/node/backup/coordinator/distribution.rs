@@ -12,10 +12,11 @@ use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 
 use crate::backup::BackupJob;
+use crate::backup::coordinator::BackupCoordinator;
 use crate::backup::coordinator::error::{BackupError, TaskError};
 use crate::backup::coordinator::manifest_size::ManifestSize;
-use crate::backup::coordinator::{
-    BackupCoordinator, MAX_ATTEMPTS_PER_NODE, MAX_SERVICE_FAILURES, ROUND_BACKOFF,
+use crate::backup::coordinator::tasks::{
+    MAX_ATTEMPTS_PER_NODE, MAX_SERVICE_FAILURES, ROUND_BACKOFF,
 };
 use crate::backup::parts::{PartOutcome, PartRequest, WriteOptions};
 
@@ -104,7 +105,7 @@ impl<'a> PartDistributor<'a> {
     fn start_rounds(&self, pending: &mut [PendingPart]) -> Result<bool, BackupError> {
         let mut has_new_round = false;
         for part in pending.iter_mut().filter(|part| !part.tried.is_empty()) {
-            let (owners, _) = self.coordinator.owners_and_leader(part.request.location);
+            let (owners, _) = self.coordinator.tasks.owners_and_leader(part.request.location);
             if owners.iter().all(|node| part.tried.contains(node)) {
                 part.tried.clear();
                 part.completed_rounds += 1;
@@ -124,10 +125,10 @@ impl<'a> PartDistributor<'a> {
         &self,
         pending: Vec<PendingPart>,
     ) -> Result<BTreeMap<NodeId, Vec<PendingPart>>, BackupError> {
-        let reachable = self.coordinator.reachable_members();
+        let reachable = self.coordinator.tasks.reachable_members();
         let mut shares = BTreeMap::<NodeId, Vec<PendingPart>>::new();
         for part in pending {
-            let (owners, leader) = self.coordinator.owners_and_leader(part.request.location);
+            let (owners, leader) = self.coordinator.tasks.owners_and_leader(part.request.location);
             let node = owners.into_iter().min_by_key(|node| {
                 let load = shares.get(node).map_or(0, Vec::len);
                 (part.tried.contains(node), !reachable.contains(node), Some(*node) != leader, load)
@@ -150,7 +151,8 @@ impl<'a> PartDistributor<'a> {
             let rest = share.split_off(max_parts.min(share.len()));
             let parts = share.iter().map(|part| part.request.clone()).collect();
             let job = BackupJob::WriteParts { options: self.options.clone(), parts };
-            let outcomes = self.coordinator.try_task_on_node::<Vec<PartOutcome>>(node, &job).await;
+            let outcomes =
+                self.coordinator.tasks.try_task_on_node::<Vec<PartOutcome>>(node, &job).await;
             let outcomes = match outcomes {
                 Ok(outcomes) => outcomes,
                 Err(error) => {
@@ -206,7 +208,7 @@ impl<'a> PartDistributor<'a> {
     fn record_failure(&self, part: &mut PendingPart, node: NodeId, error: TaskError) {
         // A shard's leader is tried first, and its followers only refer to it.
         let is_follower = !part.tried.is_empty()
-            && self.coordinator.owners_and_leader(part.request.location).1.is_some();
+            && self.coordinator.tasks.owners_and_leader(part.request.location).1.is_some();
         part.tried.insert(node);
         part.service_failures += usize::from(error.is_service_failure());
         if !is_follower || error.is_service_failure() {
@@ -227,7 +229,7 @@ impl<'a> PartDistributor<'a> {
     fn error_of(&self, part: &PendingPart) -> BackupError {
         let cause = Box::new(match part.last_failure.clone() {
             Some((node, cause)) => {
-                BackupError::Task { node: self.coordinator.node_name(node), cause }
+                BackupError::Task { node: self.coordinator.tasks.node_name(node), cause }
             }
             None => BackupError::NoReachableNode,
         });

@@ -13,10 +13,10 @@ use coterie_core::types::{
 };
 use coterie_core::version::restamp::Stamp;
 
-use crate::backup::coordinator::CandidateNodes;
 use crate::backup::coordinator::availability::check_read_quorums_available;
 use crate::backup::coordinator::chain::BackupChain;
 use crate::backup::coordinator::error::BackupError;
+use crate::backup::coordinator::tasks::CandidateNodes;
 use crate::backup::fill::{DiskUse, FillJob, LoadTask, TaskSource};
 use crate::backup::{BackupJob, BackupJobError, REQUEST_TIMEOUT};
 use crate::config::units::human_size;
@@ -100,7 +100,7 @@ impl FillPlan<'_> {
             previous_run = Some(run.runner.run);
             *progress.lock() = initial_progress.clone();
             add_note(&mut progress.lock(), "started over after a node stopped responding");
-            operator.coordinator.in_flight.lock().clear();
+            operator.coordinator.tasks.in_flight.lock().clear();
         }
     }
 
@@ -151,7 +151,7 @@ impl FillPlan<'_> {
         let sources = self.keyspaces.iter().filter(|it| it.target.reads_current);
         let keyspaces = sources.filter_map(|it| it.target.replaces).collect();
         let job = BackupJob::Fill(FillJob::MeasureDisk { keyspaces });
-        let measured = operator.coordinator.run_task_on_all_members::<DiskUse>(&job);
+        let measured = operator.coordinator.tasks.run_task_on_all_members::<DiskUse>(&job);
         let env = &operator.coordinator.worker.ownership.env;
         let disks = tokio::select! { biased;
             disks = measured => disks?,
@@ -229,7 +229,10 @@ impl FillPlan<'_> {
                 let load = |part: &PartChain| {
                     self.load_part(operator, task(TaskSource::Backup(part.clone()), is_preferred))
                 };
-                coordinator.run_concurrently(planned.parts.iter().map(load).collect()).await?;
+                coordinator
+                    .tasks
+                    .run_concurrently(planned.parts.iter().map(load).collect())
+                    .await?;
             } else if let Some(current) = current {
                 check_read_quorums_available(operator.coordinator, [current])?;
                 let load = |partition| {
@@ -239,13 +242,13 @@ impl FillPlan<'_> {
                     self.load_part(operator, task(source, is_preferred))
                 };
                 let partitions = partition_ids(state.partitioning_of(current).partition_count());
-                coordinator.run_concurrently(partitions.map(load).collect()).await?;
+                coordinator.tasks.run_concurrently(partitions.map(load).collect()).await?;
             }
         }
         if hidden.mode == Mode::Quorum {
             let past = Timestamp(stamp.first.0 + 1);
             let job = BackupJob::Fill(FillJob::AdvanceClock { past });
-            coordinator.run_task_on_all_members::<()>(&job).await?;
+            coordinator.tasks.run_task_on_all_members::<()>(&job).await?;
         }
         Ok(())
     }
@@ -259,7 +262,8 @@ impl FillPlan<'_> {
                 let mut keys = 0;
                 if !is_empty {
                     let job = BackupJob::Fill(FillJob::Load(task));
-                    keys = coordinator.run_task_on_any_candidate::<u64>(&holders, &job).await?;
+                    keys =
+                        coordinator.tasks.run_task_on_any_candidate::<u64>(&holders, &job).await?;
                 }
                 coordinator.record_parts_done(1, keys, bytes);
             }
@@ -284,14 +288,16 @@ async fn load_live_part(
     let (keyspace, partition) = location;
     let Some(placement) = topology.placement(keyspace) else {
         return coordinator
+            .tasks
             .run_task_on_any_candidate(&CandidateNodes::Owners(location), &job)
             .await;
     };
     // A second attempt could read other rows, so only a new fill may repeat this task.
-    let reachable = coordinator.reachable_members();
+    let reachable = coordinator.tasks.reachable_members();
     let owners = placement.ring_for_reads(partition).primaries(partition);
     let node = owners.iter().find(|node| reachable.contains(node));
-    let copied = coordinator.run_task_on_node(*node.ok_or(BackupError::NoReachableNode)?, &job);
+    let copied =
+        coordinator.tasks.run_task_on_node(*node.ok_or(BackupError::NoReachableNode)?, &job);
     copied.await.map_err(|cause| BackupError::CopyInterrupted(Box::new(cause)))
 }
 

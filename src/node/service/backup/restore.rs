@@ -87,7 +87,7 @@ impl BackupRestorer {
         let name = request.into.as_ref().unwrap_or(&backed_up.name);
         check_name(name, "_-").map_err(|rejection| to_request_error(rejection, state))?;
         let current = state.keyspace_named(name);
-        let reachable = operator.coordinator.reachable_members();
+        let reachable = operator.coordinator.tasks.reachable_members();
         check_regions_reachable(current.unwrap_or(backed_up), state, &reachable)?;
         if let Some(current) = current {
             self.check_may_change(current, request).await?;

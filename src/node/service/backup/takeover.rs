@@ -105,7 +105,7 @@ impl<'a> Operator<'a> {
     }
 
     fn unreachable_members(&self, state: &SystemState) -> BTreeSet<NodeId> {
-        let reachable = self.coordinator.reachable_members();
+        let reachable = self.coordinator.tasks.reachable_members();
         state.members().keys().copied().filter(|node| !reachable.contains(node)).collect()
     }
 
@@ -183,7 +183,8 @@ impl<'a> Operator<'a> {
             unreachable: if self.force { unreachable.clone() } else { BTreeSet::new() },
         });
         let asked = state.members().keys().filter(|it| !(self.force && unreachable.contains(it)));
-        let asked = asked.map(|node| self.coordinator.run_task_on_node::<Timestamp>(*node, &job));
+        let asked =
+            asked.map(|node| self.coordinator.tasks.run_task_on_node::<Timestamp>(*node, &job));
         let latest = try_join_all(asked).await?.into_iter().max().unwrap_or_default();
         Ok(Confirmation { latest, unreachable })
     }
