@@ -102,6 +102,13 @@ impl Request<'_> {
     ) -> Self {
         Request { operation, origin, location, epoch, floor: Timestamp(0), sender: None, rows: &[] }
     }
+
+    /// Returns whether the request writes a value so old that other owners may reap its tombstone.
+    pub fn writes_old_value(&self, floor: ReapFloor, fence: Timestamp) -> bool {
+        let is_old = |record: &RowData| record.version.timestamp <= floor.at.max(fence);
+        self.operation == Operation::Write
+            && self.rows.iter().any(|record| record.value.is_some() && is_old(record))
+    }
 }
 
 /// How far a replica's rows can be relied on. Each variant is worse than the previous one.
@@ -157,7 +164,8 @@ pub struct PartitionState {
     pub now_ms: u64,
     /// Until the node has ruled out a rollback of its disk: the floor that it has agreed to.
     pub unverified_floor: Option<Timestamp>,
-    /// Whether the node may have lost rows since it last had its sync reports discarded.
+    /// Whether the node may have lost rows since it last had its sync reports discarded. It
+    /// matters only if [`Request::writes_old_value`].
     pub has_unreported_loss: bool,
     /// Whether the node has failed or has been disabled.
     pub is_failed: bool,
@@ -524,13 +532,14 @@ fn check_age(age: Age, state: &PartitionState, request: &Request<'_>) -> Result<
         if is_late_hint {
             return Err(RejectReason::LateHint);
         }
-        // This node may have lost the row's tombstone, while its reports still let the other owners
-        // reap theirs.
-        let may_undo_delete = is_old && record.value.is_some() && state.has_unreported_loss;
-        plant!(RepairedBeforeDiscard, let may_undo_delete = false);
-        if may_undo_delete {
-            return Err(ReplicaRejection::NotServing.into());
-        }
+    }
+    // This node may have lost the row's tombstone, while its reports still let the other owners
+    // reap theirs.
+    let may_undo_delete =
+        state.has_unreported_loss && request.writes_old_value(state.floor, state.fence);
+    plant!(RepairedBeforeDiscard, let may_undo_delete = false);
+    if may_undo_delete {
+        return Err(ReplicaRejection::NotServing.into());
     }
     Ok(())
 }

@@ -130,8 +130,9 @@ impl OwnershipCheckedReplica {
         let outages = topology.state.partition_map().outages();
         let may_lack_old_rows = outages.may_lack_old_rows(self.local_id, keyspace, partition)
             || topology.state.may_lack_restored_rows(location);
-        // Two facts concern only incoming rows, and take locks that reads should not contend for.
-        let has_rows = !request.rows.is_empty();
+        let floor = topology.reap_floor(partition);
+        let is_verified = self.fence.may_be_raised();
+        let fence = self.fence.fence_timestamp();
         PartitionState {
             in_ring: topology.presence_of(keyspace),
             in_store: local.in_store,
@@ -145,20 +146,22 @@ impl OwnershipCheckedReplica {
             } else {
                 local.rows
             },
-            floor: topology.reap_floor(partition),
+            floor,
             agreed_floor: topology.agreed_floor(location),
-            unverified_floor: (!self.fence.may_be_raised())
+            unverified_floor: (!is_verified)
                 .then(|| topology.floor_agreed_by(self.local_id, location)),
-            fence: self.fence.fence_timestamp(),
+            fence,
             now_ms: match local.disk_space {
                 DiskSpace::Available => 0,
                 _ => self.replica.clock.expiry_check_ms(),
             },
-            has_unreported_loss: has_rows && self.fence.unreported_loss_count().is_some(),
+            // These two facts take locks, so they are read only for the requests that they concern.
+            has_unreported_loss: request.writes_old_value(floor, fence)
+                && self.fence.unreported_loss_count().is_some(),
+            are_writes_paused: !request.rows.is_empty()
+                && self.replica.committer.write_limits().are_writes_paused(),
             is_failed: local.is_failed,
             disk_space: local.disk_space,
-            are_writes_paused: has_rows
-                && self.replica.committer.write_limits().are_writes_paused(),
         }
     }
 

@@ -183,6 +183,12 @@ fn old_rows_cannot_undo_a_delete() {
     case.rejects(|kind| (is_routed_write(kind) || kind.0 == Write).then_some(StaleRing));
     (case.request.epoch, case.request.floor) = (Epoch(5), at(100));
     case.rejects(|kind| (kind == (Write, Hint)).then_some(ClockOffset));
+    case.state.has_unreported_loss = true;
+    case.rejects(|kind| match kind {
+        (Write, Hint) => Some(ClockOffset),
+        (Write, Transfer) => None,
+        (operation, _) => (operation == Write).then_some(NotServing),
+    });
 }
 
 #[test]
