@@ -239,6 +239,9 @@ impl LocalNode {
                 let now_ms = self.clock.expiry_check_ms().min(*now_ms);
                 self.store.list_skipping_runs(*keyspace, partitions, range, now_ms)
             }
+            ListMode::Keys(keys) if keys.iter().any(|(it, _)| !partitions.contains(it)) => {
+                return Err(ReplicaRejection::Corrupt);
+            }
             ListMode::Keys(keys) => self.store.list_keys(*keyspace, keys, range).map(Into::into),
         };
         page.map_err(|error| self.rejection_for_store_error(&error))
