@@ -146,7 +146,7 @@ impl LocalNode {
         permit: &Permit,
         lookup: &KeyLookup,
     ) -> Result<ReplicaReadResult, ReplicaRejection> {
-        let read = self.store.read(permit.location(), &lookup.key);
+        let read = self.store.read(permit.location_for(&[Operation::Read]), &lookup.key);
         let record = read.map_err(|error| self.rejection_for_store_error(&error))?;
         self.build_read_result(record, lookup, permit.is_complete())
     }
@@ -157,7 +157,8 @@ impl LocalNode {
         permit: &Permit,
         lookup: &KeyLookup,
     ) -> Result<Option<ReplicaReadResult>, ReplicaRejection> {
-        let read = self.store.read_nonblocking(permit.location(), &lookup.key);
+        let read =
+            self.store.read_nonblocking(permit.location_for(&[Operation::Read]), &lookup.key);
         let record = read.map_err(|error| self.rejection_for_store_error(&error))?;
         record.map(|it| self.build_read_result(it, lookup, permit.is_complete())).transpose()
     }
@@ -219,8 +220,9 @@ impl LocalNode {
         scan: &Scan,
     ) -> Result<ScanPage, ReplicaRejection> {
         let max_bytes = (scan.max_page_bytes as usize).min(MAX_SCAN_PAGE_BYTES);
+        let location = permit.location_for(&[Operation::Scan, Operation::Digest]);
         self.store
-            .scan(permit.location(), scan.after.as_ref(), max_bytes)
+            .scan(location, scan.after.as_ref(), max_bytes)
             .map_err(|error| self.rejection_for_store_error(&error))
     }
 
@@ -231,7 +233,8 @@ impl LocalNode {
         list: &List,
     ) -> Result<ReplicaPage, ReplicaRejection> {
         let List { keyspace, range, mode, .. } = list;
-        let partitions = &Vec::from_iter(permits.iter().map(|permit| permit.location().1));
+        let partitions =
+            &Vec::from_iter(permits.iter().map(|it| it.location_for(&[Operation::List]).1));
         let page = match mode {
             ListMode::AllRows => self.store.list(*keyspace, partitions, range).map(Into::into),
             ListMode::SkipRuns { now_ms } => {
@@ -254,7 +257,8 @@ impl LocalNode {
         keys: KeyRange,
         floor: ReapFloor,
     ) -> Result<(VersionPage, u64), ReplicaRejection> {
-        let scanned = self.store.scan_versions(permit.location(), keys, floor);
+        let location = permit.location_for(&[Operation::Compare]);
+        let scanned = self.store.scan_versions(location, keys, floor);
         scanned.map_err(|error| self.rejection_for_store_error(&error))
     }
 

@@ -210,6 +210,7 @@ impl PartitionState {
 /// a read that blocks must pass the gate again before its result is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Permit {
+    operation: Operation,
     location: KeyspacePartition,
     origin: Origin,
     rows: RowState,
@@ -220,7 +221,11 @@ pub struct Permit {
 
 impl Permit {
     /// Returns the keyspace and the partition that may be accessed.
-    pub fn location(&self) -> KeyspacePartition {
+    ///
+    /// # Panics
+    /// Panics unless the permit is for one of `operations`, because each has its own rule.
+    pub fn location_for(&self, operations: &[Operation]) -> KeyspacePartition {
+        assert!(operations.contains(&self.operation), "invariant: a permit is for one operation");
         self.location
     }
 
@@ -421,6 +426,7 @@ pub fn decide(state: &PartitionState, request: &Request<'_>) -> Result<Permit, R
     let uses_reserve = check_space(reserve, state, request)?;
     let discards_values = uses_reserve && reserve == Reserve::Repairs && !is_crdt;
     Ok(Permit {
+        operation: request.operation,
         location: request.location,
         origin: request.origin,
         rows: state.rows,

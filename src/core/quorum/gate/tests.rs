@@ -84,6 +84,12 @@ fn healthy_owner_serves_everything() {
 }
 
 #[test]
+#[should_panic(expected = "a permit is for one operation")]
+fn permit_does_not_allow_another_operation() {
+    Case::new(|_| {}).decide((Digest, Transfer)).unwrap().location_for(&[Read, Write]);
+}
+
+#[test]
 fn access_level_applies_only_to_clients_without_a_newer_ring() {
     Case::new(|it| it.state.access = Access::ReadOnly)
         .rejects(|kind| is_client_change(kind).then_some(ReadOnly));

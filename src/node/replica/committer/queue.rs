@@ -18,7 +18,7 @@ use std::sync::Arc;
 use coterie_core::message::{ReplicaRejection, RequestId, UpdatedRow, WriteAck};
 use coterie_core::plant;
 use coterie_core::quorum::feed::log::log_location;
-use coterie_core::quorum::gate::{Origin, Permit};
+use coterie_core::quorum::gate::{Operation, Origin, Permit};
 use coterie_core::types::{
     KeyspacePartition, Moment, NodeId, PartitionId, Row, Timestamp, Version,
 };
@@ -140,7 +140,7 @@ impl From<RowSubmission> for QueuedRow {
         QueuedRow {
             row,
             update,
-            partition: permit.location().1,
+            partition: permit.location_for(&[Operation::Write, Operation::Update]).1,
             reaped,
             deadline,
             origin: permit.origin(),
