@@ -3,7 +3,7 @@
 //! A node responds to a poll with the current rows of the keys in its
 //! [journal](crate::replica::journal). It keeps no state for a watch between requests.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -180,11 +180,9 @@ impl FeedService {
         let keyspace = request.target.keyspace;
         // This precedes the log's end, which then includes all rows of a finished refill. The
         // sender's floor applies only to the partitions that this node turns out to hold.
-        let mut intact = BTreeSet::new();
+        let mut permits = BTreeMap::new();
         for partition in request.marks.keys().copied() {
-            if self.check((keyspace, partition), Timestamp(0))?.is_complete() {
-                intact.insert(partition);
-            }
+            permits.insert(partition, self.check((keyspace, partition), Timestamp(0))?);
         }
         replica.update_journal().await?;
         let found = logs.get(keyspace);
@@ -193,24 +191,42 @@ impl FeedService {
         let (log, topology) = found.ok_or(ReplicaRejection::NotServing)?;
         let placement = topology.placement(keyspace).ok_or(ReplicaRejection::NotServing)?;
         let mut holdings = BTreeMap::new();
-        for partition in request.marks.keys().copied() {
+        for (&partition, permit) in &permits {
             let Some(acquired) = log.header.acquired.get(&partition).copied() else { continue };
-            self.check((keyspace, partition), request.floor)?;
             let readers = placement.ring_for_reads(partition).primaries(partition);
-            let is_complete =
-                intact.contains(&partition) && readers.contains(&self.ownership.local_id);
+            let is_complete = permit.is_complete() && readers.contains(&self.ownership.local_id);
             let floor = topology.reap_floor(partition).at;
             holdings.insert(partition, Holding { acquired, floor, is_complete });
         }
+        let read = PageRead {
+            request: Arc::clone(request),
+            log,
+            topology,
+            permits,
+            holdings,
+            position: LogPosition::ORIGIN,
+            has_gap: false,
+            reached: None,
+        };
         if let FeedQuery::List { partitions, .. } = &request.query
-            && !(knows_marks(&topology, request)
-                && partitions.iter().all(|partition| holdings.contains_key(partition)))
+            && !(knows_marks(&read.topology, request)
+                && partitions.iter().all(|partition| read.holdings.contains_key(partition)))
         {
+            // This node may be behind because it was rolled back.
+            self.check_again(&read)?;
             return Err(ReplicaRejection::StaleRing);
         }
-        let request = Arc::clone(request);
-        let position = LogPosition::ORIGIN;
-        Ok(PageRead { request, log, topology, holdings, position, has_gap: false, reached: None })
+        Ok(read)
+    }
+
+    /// Passes the gate again, with the sender's floor for the partitions that this node holds.
+    fn check_again(&self, read: &PageRead) -> Result<(), ReplicaRejection> {
+        for partition in read.permits.keys() {
+            let is_held = read.holdings.contains_key(partition);
+            let floor = if is_held { read.request.floor } else { Timestamp(0) };
+            self.check((read.request.target.keyspace, *partition), floor)?;
+        }
+        Ok(())
     }
 
     fn check(
@@ -238,9 +254,7 @@ impl FeedService {
         let (rows, read) = run_blocking(&**env, move || (read.read_rows(&store), read)).await;
         drop(permit);
         let rows = rows.map_err(|error| replica.rejection_for_store_error(&error))?;
-        for partition in read.holdings.keys() {
-            self.check((read.request.target.keyspace, *partition), read.request.floor)?;
-        }
+        self.check_again(&read)?;
         let page = FeedPage {
             incarnation: read.log.header.incarnation,
             epoch: read.topology.epoch,
@@ -266,6 +280,8 @@ struct PageRead {
     request: Arc<FeedRequest>,
     log: KeyspaceLog,
     topology: Arc<Topology>,
+    /// The permits for all partitions of the watch, including those in `holdings`.
+    permits: BTreeMap<PartitionId, Permit>,
     holdings: BTreeMap<PartitionId, Holding>,
     /// How far the log has been read.
     position: LogPosition,
@@ -308,7 +324,9 @@ impl PageRead {
             max_bytes: self.request.max_bytes.min(MAX_PAGE_BYTES),
             keys_only: false,
         };
-        let page = store.list(target.keyspace, partitions, &range)?;
+        let permits = partitions.iter().map(|partition| self.permits[partition]);
+        let partitions = Vec::from_iter(permits.map(|it| it.location_for(&[Operation::Feed]).1));
+        let page = store.list(target.keyspace, &partitions, &range)?;
         let rows = page.rows.into_iter().map(|(key, record)| ChangedRow::stored(key, record));
         self.reached = page.reached;
         Ok(rows.collect())
@@ -362,7 +380,8 @@ impl PageRead {
     ) -> Result<Option<ChangedRow>, StoreError> {
         let partition = self.topology.ring.partition_of(key);
         let floor = self.topology.reap_floor(partition);
-        let Some(record) = store.read((self.request.target.keyspace, partition), key)? else {
+        let Some(permit) = self.permits.get(&partition) else { return Ok(None) };
+        let Some(record) = store.read(permit.location_for(&[Operation::Feed]), key)? else {
             let mark = self.request.marks.get(&partition).copied().unwrap_or_default();
             let reaped =
                 ChangedRow { key: key.clone(), version: logged.row_version(), record: None };
