@@ -34,8 +34,8 @@ use coterie_core::message::{
     DataOrVersion, List, ReadMode, ReplicaReadResult, ReplicaRejection, Scan, ScanPage, VersionPage,
 };
 use coterie_core::quorum::anti_entropy::JournalEnds;
-use coterie_core::quorum::feed::log::LogPosition;
-use coterie_core::quorum::gate::{Operation, Origin, Permit, counts_toward_quorum};
+use coterie_core::quorum::feed::log::{LogPage, LogPosition};
+use coterie_core::quorum::gate::{Operation, Origin, Permit, SyncPermit};
 use coterie_core::types::{
     Epoch, Key, KeyspaceId, KeyspacePartition, Moment, PartitionId, RowData, Timestamp,
 };
@@ -163,9 +163,9 @@ impl LocalNode {
         record.map(|it| self.build_read_result(it, lookup, permit.is_complete())).transpose()
     }
 
-    /// Returns whether the gate lets this node take part in anti-entropy, which needs all its data.
+    /// Returns whether this node has all its data, which anti-entropy requires.
     pub(crate) fn has_all_data(&self) -> bool {
-        counts_toward_quorum(self.health.overall_row_state(), Operation::Sync)
+        self.health.overall_row_state().is_complete()
     }
 
     /// Makes the size estimator scan a partition whose rows were removed without a commit.
@@ -207,10 +207,23 @@ impl LocalNode {
     /// all logs if that call was to another process.
     pub(crate) async fn journal_ends(
         &self,
+        _permit: SyncPermit,
         since: Option<LogPosition>,
     ) -> Result<JournalEnds, ReplicaRejection> {
         self.update_journal().await?;
         self.committer.journal.ends(since).ok_or(ReplicaRejection::NotServing)
+    }
+
+    /// Returns the next entries of a keyspace's log for a peer. Blocks on the disk.
+    pub(crate) fn journal_entries(
+        &self,
+        _permit: SyncPermit,
+        log: &KeyspaceLog,
+        keyspace: KeyspaceId,
+        after: LogPosition,
+    ) -> Result<LogPage, ReplicaRejection> {
+        let page = log.read_after(&self.store, keyspace, after);
+        page.map_err(|error| self.rejection_for_store_error(&error))
     }
 
     /// Returns one page of a partition's rows for another node. May block on the disk.

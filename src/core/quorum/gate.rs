@@ -2,7 +2,8 @@
 //!
 //! [`decide`] takes the [`PartitionState`] on this node and a [`Request`], and returns a [`Permit`]
 //! or a [`RejectReason`]. The whole policy is the table in `Rule::of`. A node reads and queues rows
-//! only with a permit, and health counts replicas with [`counts_toward_quorum`].
+//! only with a permit, and health counts replicas with [`counts_toward_quorum`]. The journal covers
+//! all partitions, so [`decide_sync`] decides on it for the node as a whole.
 //!
 //! The gate does not limit load. Full queues and exhausted memory are checked after it.
 
@@ -33,8 +34,6 @@ pub enum Operation {
     Feed,
     /// Reads the versions of a range, to compare them with those of another owner.
     Compare,
-    /// Takes part in anti-entropy, whose rounds cover all partitions of the node.
-    Sync,
     /// Reads rows only to tell the source of a copy which ones it can omit.
     Digest,
     /// Stores rows or deltas.
@@ -122,6 +121,13 @@ pub enum RowState {
     Refilling,
     /// After a rollback or corruption, the rows may include deleted keys, and may yet be dropped.
     Suspect,
+}
+
+impl RowState {
+    /// Returns whether the rows are neither lost nor suspect.
+    pub fn is_complete(self) -> bool {
+        self < RowState::Refilling
+    }
 }
 
 /// Whether a part of the node has a keyspace.
@@ -236,7 +242,7 @@ impl Permit {
 
     /// Returns whether rows that are read from now on count toward a quorum.
     pub fn is_complete(&self) -> bool {
-        self.rows < RowState::Refilling
+        self.rows.is_complete()
     }
 
     /// Returns whether a row that is missing, and older than the reap floor, has been reaped.
@@ -373,7 +379,7 @@ struct Rule(Option<AccessKind>, Ring, Rows, Sender, Age, Reserve);
 impl Rule {
     #[rustfmt::skip]
     fn of(operation: Operation, origin: Origin) -> Rule {
-        use Operation::{Compare, Digest, Feed, List, Read, Scan, StoreHint, Sync, Update, Write};
+        use Operation::{Compare, Digest, Feed, List, Read, Scan, StoreHint, Update, Write};
         use Origin::{AntiEntropy, Client, Fill, Hint, Internal, ReadRepair, Transfer};
         const R: Option<AccessKind> = Some(AccessKind::Read);
         const W: Option<AccessKind> = Some(AccessKind::Write);
@@ -384,7 +390,6 @@ impl Rule {
             (List, _)            => Rule(None, Ring::Owner(R),    Rows::Complete, Sender::Checked, Age::Any,  Reserve::Unused),
             (Scan, _)            => Rule(None, Ring::Current,     Rows::Verified, Sender::Any,     Age::Any,  Reserve::Unused),
             (Feed, _)            => Rule(None, Ring::Any,         Rows::Verified, Sender::Any,     Age::Any,  Reserve::Unused),
-            (Sync, _)            => Rule(None, Ring::Any,         Rows::Complete, Sender::Any,     Age::Any,  Reserve::Unused),
             (Digest, _)          => Rule(None, Ring::Any,         Rows::Stored,   Sender::Any,     Age::Any,  Reserve::Unused),
             (Update, _)          => Rule(W,    Ring::Owner(W),    Rows::Verified, Sender::Checked, Age::Any,  Reserve::Removals),
             (Write, Client)      => Rule(W,    Ring::Owner(W),    Rows::Trusted,  Sender::Crdt,    Age::New,  Reserve::Removals),
@@ -433,6 +438,26 @@ pub fn decide(state: &PartitionState, request: &Request<'_>) -> Result<Permit, R
         may_add_values: !(uses_reserve && reserve == Reserve::Removals),
         discards_values_up_to: discards_values.then(|| state.expired_by_ms()),
     })
+}
+
+/// The permission to send the journal to a peer. Only [`decide_sync`] creates it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SyncPermit(());
+
+/// Decides whether a node in `epoch` may serve a peer's anti-entropy query. `rows` is the state of
+/// the node as a whole. Both need the same ring, because it selects the entries that they share.
+///
+/// # Errors
+/// Returns the first reason why it may not.
+pub fn decide_sync(
+    rows: RowState,
+    epoch: Epoch,
+    peer_epoch: Epoch,
+) -> Result<SyncPermit, ReplicaRejection> {
+    if !rows.is_complete() || epoch < peer_epoch {
+        return Err(ReplicaRejection::NotServing);
+    }
+    (epoch == peer_epoch).then_some(SyncPermit(())).ok_or(ReplicaRejection::StaleRing)
 }
 
 /// Returns whether the response of an owner counts toward a quorum, if nothing but the state of its

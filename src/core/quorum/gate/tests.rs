@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::Operation::{Compare, Digest, Feed, List, Read, Scan, StoreHint, Sync, Update, Write};
+use super::Operation::{Compare, Digest, Feed, List, Read, Scan, StoreHint, Update, Write};
 use super::Origin::{AntiEntropy, Client, Fill, Hint, Internal, ReadRepair, Transfer};
 use super::*;
 use crate::message::ReplicaRejection::{
@@ -12,8 +12,8 @@ use crate::message::ReplicaRejection::{
 use crate::types::{Expiry, MergeStrategy, Version};
 use crate::version::lww::supersedes;
 
-const OPERATIONS: [Operation; 10] =
-    [Read, List, Scan, Feed, Compare, Sync, Digest, Write, Update, StoreHint];
+const OPERATIONS: [Operation; 9] =
+    [Read, List, Scan, Feed, Compare, Digest, Write, Update, StoreHint];
 const ORIGINS: [Origin; 7] = [Client, Fill, ReadRepair, Hint, AntiEntropy, Transfer, Internal];
 
 type Kind = (Operation, Origin);
@@ -130,9 +130,9 @@ fn keyspace_must_be_known() {
 #[test]
 fn lost_or_suspect_rows_do_not_count() {
     Case::new(|it| it.state.rows = RowState::Refilling)
-        .rejects(|(operation, _)| matches!(operation, List | Sync).then_some(NotServing));
+        .rejects(|(operation, _)| (operation == List).then_some(NotServing));
     Case::new(|it| it.state.rows = RowState::Suspect).rejects(|(operation, _)| match operation {
-        List | Sync => Some(NotServing),
+        List => Some(NotServing),
         Digest | StoreHint => None,
         _ => Some(RolledBack),
     });
@@ -145,6 +145,19 @@ fn lost_or_suspect_rows_do_not_count() {
         assert_eq!([Read, Write].map(|it| counts_toward_quorum(rows, it)), [reads, writes]);
         let update = Case::new(|it| it.state.rows = rows).decide((Update, Client));
         assert_eq!(update.is_ok_and(|permit| permit.has_old_rows()), has_old_rows, "{rows:?}");
+    }
+}
+
+#[test]
+fn sync_needs_all_rows_and_the_same_ring() {
+    for (rows, expected) in [
+        (RowState::Intact, [Some(StaleRing), None, Some(NotServing)]),
+        (RowState::MayLackOldRows, [Some(StaleRing), None, Some(NotServing)]),
+        (RowState::Refilling, [Some(NotServing); 3]),
+        (RowState::Suspect, [Some(NotServing); 3]),
+    ] {
+        let rejections = [4, 5, 6].map(|peer| decide_sync(rows, Epoch(5), Epoch(peer)).err());
+        assert_eq!(rejections, expected, "{rows:?}");
     }
 }
 

@@ -10,6 +10,7 @@ use coterie_core::quorum::anti_entropy::{
     MESSAGE_FORMAT, SyncQuery, SyncReply, SyncRequest, range_digest,
 };
 use coterie_core::quorum::feed::log::{LogPage, LogPosition};
+use coterie_core::quorum::gate::{SyncPermit, decide_sync};
 use coterie_core::types::{Epoch, KeyspaceId, NodeId};
 
 use super::AntiEntropy;
@@ -48,14 +49,15 @@ impl AntiEntropy {
         if !replica.has_all_data() {
             return Ok(None);
         }
-        let topology = self.wait_for_epoch(epoch).await?;
-        Ok(Some(match query {
+        let topology = self.wait_for_epoch(epoch).await;
+        let permit = self.check_sync(&topology, epoch)?;
+        let reply = match query {
             SyncQuery::Ends { since } => {
                 #[cfg(any(test, feature = "testing"))]
                 coterie_core::plant!(EndsReadBeforeFence, return planted::ends(self, since).await);
                 // The order matters: the ends must include every write up to the fence.
                 let fence = self.confirm_fence().await;
-                SyncReply::Ends { fence, ends: replica.journal_ends(since).await? }
+                SyncReply::Ends { fence, ends: replica.journal_ends(permit, since).await? }
             }
             SyncQuery::Entries { keyspace, after } => {
                 SyncReply::Entries(self.read_entries(from, topology, keyspace, after).await?)
@@ -72,22 +74,27 @@ impl AntiEntropy {
                     false => SyncReply::Versions(page),
                 }
             }
-        }))
+        };
+        // A rollback may have been detected in the meantime.
+        Ok(replica.has_all_data().then_some(reply))
     }
 
-    /// Returns the topology of the peer's `epoch`, after a short wait if this node is behind.
-    async fn wait_for_epoch(&self, epoch: Epoch) -> Result<Arc<Topology>, ReplicaRejection> {
+    fn check_sync(
+        &self,
+        topology: &Topology,
+        peer_epoch: Epoch,
+    ) -> Result<SyncPermit, ReplicaRejection> {
+        decide_sync(self.ownership.replica.health.overall_row_state(), topology.epoch, peer_epoch)
+    }
+
+    /// Returns the topology, after a short wait if this node is behind the peer's `epoch`.
+    async fn wait_for_epoch(&self, epoch: Epoch) -> Arc<Topology> {
         let env = &self.ownership.env;
         tokio::select! { biased;
             () = self.ownership.topology.wait_until(|topology| topology.epoch >= epoch) => {}
             () = env.sleep_until(env.now() + RING_WAIT_TIMEOUT) => {}
         }
-        let topology = self.ownership.topology.load();
-        match topology.epoch.cmp(&epoch) {
-            std::cmp::Ordering::Less => Err(ReplicaRejection::NotServing),
-            std::cmp::Ordering::Equal => Ok(topology),
-            std::cmp::Ordering::Greater => Err(ReplicaRejection::StaleRing),
-        }
+        self.ownership.topology.load()
     }
 
     /// Reads a page of a log, and keeps the entries of the partitions that `peer` also owns.
@@ -98,31 +105,21 @@ impl AntiEntropy {
         keyspace: KeyspaceId,
         after: LogPosition,
     ) -> Result<LogPage, ReplicaRejection> {
-        let replica = &self.ownership.replica;
+        let replica = Arc::clone(&self.ownership.replica);
         let log = replica.journal(keyspace).await?;
         // After a change of the ring, the log may have entries that `topology` would wrongly omit.
-        if self.ownership.topology.load().epoch != topology.epoch {
-            return Err(ReplicaRejection::StaleRing);
-        }
-        let store = Arc::clone(&replica.store);
+        let permit = self.check_sync(&self.ownership.topology.load(), topology.epoch)?;
         let local_id = self.ownership.local_id;
-        let read = move || {
-            let page = log.read_after(&store, keyspace, after);
-            page.map(|mut page| {
-                let placement = topology.placement(keyspace);
-                page.entries.retain(|(key, _)| {
-                    let partition = topology.ring.partition_of(key);
-                    let owners = placement.map_or(&[][..], |it| it.current_owners(partition));
-                    owners.contains(&peer) && owners.contains(&local_id)
-                });
-                (page, placement.is_some())
-            })
+        let read = move || -> Result<LogPage, ReplicaRejection> {
+            let mut page = replica.journal_entries(permit, &log, keyspace, after)?;
+            let placement = topology.placement(keyspace).ok_or(ReplicaRejection::NotServing)?;
+            page.entries.retain(|(key, _)| {
+                let owners = placement.current_owners(topology.ring.partition_of(key));
+                owners.contains(&peer) && owners.contains(&local_id)
+            });
+            Ok(page)
         };
-        match run_blocking(&*self.ownership.env, read).await {
-            Ok((page, true)) => Ok(page),
-            Ok((_, false)) => Err(ReplicaRejection::NotServing),
-            Err(error) => Err(replica.rejection_for_store_error(&error)),
-        }
+        run_blocking(&*self.ownership.env, read).await
     }
 }
 
