@@ -401,7 +401,7 @@ impl Rule {
             (Write, Transfer)    => Rule(None, Ring::Owner(None), Rows::Trusted,  Sender::Any,     Age::Page, Reserve::Deletes),
             // Only the first of these counts toward a sloppy quorum.
             (StoreHint, Client)  => Rule(W,    Ring::Fenced,      Rows::Unused,   Sender::Crdt,    Age::New,  Reserve::Never),
-            (StoreHint, _)       => Rule(W,    Ring::Any,         Rows::Unused,   Sender::Any,     Age::Any,  Reserve::Unused),
+            (StoreHint, _)       => Rule(W,    Ring::Any,         Rows::Unused,   Sender::Any,     Age::Any,  Reserve::Never),
         }
     }
 }
@@ -582,7 +582,8 @@ fn check_space(
     request: &Request<'_>,
 ) -> Result<bool, ReplicaRejection> {
     let rejection = match state.disk_space {
-        _ if reserve == Reserve::Unused || request.rows.is_empty() => return Ok(false),
+        _ if reserve == Reserve::Unused => return Ok(false),
+        _ if request.rows.is_empty() && reserve != Reserve::Never => return Ok(false),
         _ if state.is_failed => return Err(ReplicaRejection::LogFailed),
         DiskSpace::Exhausted => return Err(ReplicaRejection::DiskFull),
         DiskSpace::ReserveOnly | DiskSpace::DeletesOnly => ReplicaRejection::DiskFull,
@@ -608,5 +609,9 @@ fn check_space(
                 || is_delete(record)
         }
     };
-    if request.rows.iter().all(is_admitted) { Ok(true) } else { Err(rejection) }
+    if reserve != Reserve::Never && request.rows.iter().all(is_admitted) {
+        Ok(true)
+    } else {
+        Err(rejection)
+    }
 }

@@ -178,17 +178,24 @@ impl HintedHandoff {
         if self.is_confined_elsewhere(&rows.first) {
             return Err(ReplicaRejection::HintNotAdmitted);
         }
-        if let Err(reason) = self.check_can_store_hint(queue, &rows) {
+        let reject = |reason: HintRejection| {
             tracing::debug!(%target, %reason, "hint rejected");
             self.ownership.replica.metrics.hints_rejected.inc();
-            return Err(ReplicaRejection::HintNotAdmitted);
-        }
+            ReplicaRejection::HintNotAdmitted
+        };
+        self.check_can_store_hint(queue, &rows).map_err(reject)?;
         let wall_ms = self.ownership.replica.clock.corrected_wall_ms();
-        self.ownership.topology.with_current(|topology| {
+        let appended = self.ownership.topology.with_current(|topology| {
             let location = (rows.first.keyspace, topology.ring.partition_of(&rows.first.key));
             let request = Request::new(Operation::StoreHint, Origin::Hint, location, epoch);
             let permit = self.ownership.check_in(topology, &request);
             permit.map(|_| self.log.append(queue, rows, wall_ms))
+        });
+        appended.map_err(|reason| match ReplicaRejection::from(reason) {
+            ReplicaRejection::DiskFull | ReplicaRejection::LogFailed => {
+                reject(HintRejection::NotWritable)
+            }
+            rejection => rejection,
         })?;
         self.on_hint_appended(queue);
         Ok(())
@@ -375,8 +382,7 @@ impl HintedHandoff {
         rows: &WriteRows,
     ) -> Result<(), HintRejection> {
         let target = queue.target;
-        let is_stuck = self.log.buffered_bytes() > MAX_UNWRITTEN_BYTES;
-        if is_stuck || self.ownership.replica.health.check_writable().is_err() {
+        if self.log.buffered_bytes() > MAX_UNWRITTEN_BYTES {
             return Err(HintRejection::NotWritable);
         }
         if !self.members.is_member(target) {

@@ -73,7 +73,7 @@ fn is_routed_write(kind: Kind) -> bool {
 }
 
 fn needs_space(kind: Kind) -> bool {
-    matches!(kind, (Write | Update, _) | (StoreHint, Client))
+    matches!(kind.0, Write | Update | StoreHint)
 }
 
 #[test]
@@ -229,7 +229,9 @@ fn reserve_is_kept_for_what_frees_space() {
     full.record.expiry_version = at(200);
     full.rejects(all_but((Write, Client)));
     full.record = RowData::new(full.record.version, None);
-    full.rejects(|kind| (kind == (StoreHint, Client)).then_some(DiskFull));
+    full.rejects(|kind| (kind.0 == StoreHint).then_some(DiskFull));
+    let hint = Request { operation: StoreHint, origin: Hint, ..full.request };
+    assert_eq!(decide(&full.state, &hint), Err(DiskFull.into()), "a hint need not name its rows");
 }
 
 #[test]
