@@ -10,12 +10,16 @@
 #[cfg(test)]
 mod tests;
 
+use bytes::Bytes;
+
 use crate::cluster::reaping::{ReapFloor, UnverifiedSender};
 use crate::cluster::system::lifecycle::Access;
 use crate::load::disk_space::DiskSpace;
 use crate::message::ReplicaRejection;
 use crate::plant;
-use crate::types::{Epoch, KeyspaceId, KeyspacePartition, PartitionId, RowData, Timestamp};
+use crate::types::{
+    Epoch, KeyspaceId, KeyspacePartition, PartitionId, RowData, Timestamp, Version,
+};
 use crate::version::dvv::CrdtRow;
 
 /// The largest expired record or siblings that may use the space for deletes. They keep their content.
@@ -460,12 +464,14 @@ pub fn decide_sync(
     (epoch == peer_epoch).then_some(SyncPermit(())).ok_or(ReplicaRejection::StaleRing)
 }
 
-/// Returns whether the response of an owner counts toward a quorum, if nothing but the state of its
-/// rows could prevent that.
-pub fn counts_toward_quorum(rows: RowState, operation: Operation) -> bool {
+/// Returns whether an owner in `state` counts toward the quorum of a client that reads a key, or
+/// writes a new value.
+pub fn counts_toward_quorum(state: &PartitionState, operation: Operation) -> bool {
     let location = (KeyspaceId::DEFAULT, PartitionId(0));
-    let request = Request::new(operation, Origin::Client, location, Epoch(0));
-    let permit = decide(&PartitionState { rows, ..PartitionState::HEALTHY }, &request);
+    let version = Version { timestamp: Timestamp::MAX_PLAUSIBLE, ..Version::NONE };
+    let record = RowData::new(version, Some(Bytes::from_static(b"value")));
+    let request = Request::new(operation, Origin::Client, location, state.epoch);
+    let permit = decide(state, &Request { rows: &[&record], ..request });
     permit.is_ok_and(|permit| permit.is_complete() || operation == Operation::Write)
 }
 

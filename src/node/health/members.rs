@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coterie_core::load::disk_space::DiskSpace;
+use coterie_core::quorum::gate::{Operation, PartitionState, counts_toward_quorum};
 use coterie_core::types::{KeyspaceId, KeyspacePartition, NodeId, PartitionId};
 use coterie_proto::states::MemberState;
 use coterie_proto::v1::{IncompletePartitions, Member, NodeReport, Overview};
@@ -24,7 +26,14 @@ pub(super) fn is_running_member(member: &Member) -> bool {
 
 /// Returns whether the member is running, and its disk can store writes.
 pub(crate) fn accepts_writes(member: &Member) -> bool {
-    let has_fault = |report: &NodeReport| report.disk_full || report.disk_stalled || report.failed;
+    let has_fault = |report: &NodeReport| {
+        let disk_space =
+            if report.disk_full { DiskSpace::ReserveOnly } else { DiskSpace::Available };
+        let state =
+            PartitionState { disk_space, is_failed: report.failed, ..PartitionState::HEALTHY };
+        // A stalled disk passes the gate, but its writes time out.
+        report.disk_stalled || !counts_toward_quorum(&state, Operation::Write)
+    };
     is_running_member(member) && !member.report.as_ref().is_some_and(has_fault)
 }
 

@@ -20,7 +20,7 @@ use coterie_core::cluster::system::placement::GroupPlacement;
 use coterie_core::cluster::system::state::RingState;
 use coterie_core::kv;
 use coterie_core::load::distance::Location;
-use coterie_core::quorum::gate::{Operation, RowState, counts_toward_quorum};
+use coterie_core::quorum::gate::{Operation, PartitionState, RowState, counts_toward_quorum};
 use coterie_core::ring::Ring;
 use coterie_core::types::level::{Level, majority_size};
 use coterie_core::types::{GroupId, KeyspaceId, KeyspacePartition, NodeId, PartitionId};
@@ -193,9 +193,11 @@ struct Surplus {
 pub(super) struct AvailableNodes {
     /// Nodes that may receive requests from clients.
     pub(super) coordinators: BTreeSet<NodeId>,
-    /// Nodes whose responses count toward a read quorum.
+    /// Nodes that respond to reads.
     readers: BTreeSet<NodeId>,
-    /// The replicas of `readers` whose rows are not intact.
+    /// Nodes that are refilling all their partitions.
+    refilling: BTreeSet<NodeId>,
+    /// The replicas on other nodes whose rows are not intact.
     damaged: BTreeMap<(KeyspacePartition, NodeId), RowState>,
     /// Nodes that accept writes.
     pub(super) writers: BTreeSet<NodeId>,
@@ -228,7 +230,8 @@ impl AvailableNodes {
             }
         }
         AvailableNodes {
-            readers: &responding - &view.refilling,
+            readers: responding.clone(),
+            refilling: view.refilling.clone(),
             damaged: BTreeMap::new(),
             ca_key_holders,
             coordinators: responding,
@@ -254,6 +257,7 @@ impl AvailableNodes {
     /// Counts a running member in its intact partitions, if it has lost only part of its data.
     pub(super) fn apply_partial_loss(&mut self, node: NodeId, loss: &PartialLoss) {
         self.readers.insert(node);
+        self.refilling.remove(&node);
         let incomplete = if loss.suspect { RowState::Suspect } else { RowState::Refilling };
         for (keyspaces, rows) in
             [(&loss.keyspaces, incomplete), (&loss.withheld, RowState::Suspect)]
@@ -274,8 +278,12 @@ impl AvailableNodes {
             AccessKind::Read => (&self.readers, Operation::Read),
             AccessKind::Write => (&self.writers, Operation::Write),
         };
-        let rows = self.damaged.get(&(location, node)).copied().unwrap_or(RowState::Intact);
-        nodes.contains(&node) && counts_toward_quorum(rows, operation)
+        let rows = match self.refilling.contains(&node) {
+            true => RowState::Refilling,
+            false => self.damaged.get(&(location, node)).copied().unwrap_or(RowState::Intact),
+        };
+        let state = PartitionState { rows, ..PartitionState::HEALTHY };
+        nodes.contains(&node) && counts_toward_quorum(&state, operation)
     }
 
     /// Returns one placement for each set of keyspaces that have the same availability, because

@@ -142,9 +142,20 @@ fn lost_or_suspect_rows_do_not_count() {
         (RowState::Refilling, false, true, false),
         (RowState::Suspect, false, false, false),
     ] {
-        assert_eq!([Read, Write].map(|it| counts_toward_quorum(rows, it)), [reads, writes]);
+        let state = PartitionState { rows, ..PartitionState::HEALTHY };
+        assert_eq!([Read, Write].map(|it| counts_toward_quorum(&state, it)), [reads, writes]);
         let update = Case::new(|it| it.state.rows = rows).decide((Update, Client));
         assert_eq!(update.is_ok_and(|permit| permit.has_old_rows()), has_old_rows, "{rows:?}");
+    }
+}
+
+#[test]
+fn full_or_failed_node_does_not_count_for_writes() {
+    for state in [
+        PartitionState { disk_space: DiskSpace::ReserveOnly, ..PartitionState::HEALTHY },
+        PartitionState { is_failed: true, ..PartitionState::HEALTHY },
+    ] {
+        assert_eq!([Read, Write].map(|it| counts_toward_quorum(&state, it)), [true, false]);
     }
 }
 
