@@ -22,6 +22,7 @@ use coterie_core::types::{GroupId, Key, RowData};
 
 use crate::config::Limits;
 use crate::context::env::run_blocking;
+use crate::context::progress::idle;
 use crate::raft::events::DriverEvent;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::shard::coordinator::StrongKeyspaceCoordinator;
@@ -60,7 +61,7 @@ pub(crate) async fn run(ownership: Arc<OwnershipCheckedReplica>, groups: GroupHa
             }
         }
         let now = env.now();
-        env.sleep_until(now + POLL_INTERVAL.max(now.since(started))).await;
+        idle(env.sleep_until(now + POLL_INTERVAL.max(now.since(started)))).await;
     }
 }
 
