@@ -43,6 +43,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::context::env::run_blocking;
 use crate::context::pacing::PacedRateLimiter;
+use crate::context::progress::record_error;
 use crate::overview::join_names;
 use crate::peers::calls::PeerCalls;
 use crate::quorum::copy_window::{CopyPermit, CopyWindow};
@@ -172,6 +173,7 @@ impl PartitionCopier {
                     after = self.copy_round(scan, permit, &mut sources, failed_sources).await;
                 }
                 Err(rejection) => {
+                    record_error(rejection);
                     return tracing::debug!(?partition_key, %rejection, "cannot read the local rows of a copy");
                 }
             }
@@ -220,6 +222,7 @@ impl PartitionCopier {
                     self.record_result(partition_key, source.node, SourceCopyResult::Partial);
                 }
                 Err(rejection) => {
+                    record_error(rejection);
                     tracing::debug!(?partition_key, source = %source.node, reason = ?self.reason,
                         %rejection, "copy from source failed");
                     failed_sources.lock().insert(source.node);

@@ -27,7 +27,7 @@ use tokio::sync::Notify;
 
 use crate::config::units::human_size;
 use crate::context::env::run_blocking;
-use crate::context::progress::idle;
+use crate::context::progress::{idle, record_error};
 use crate::context::tasks::StopSignal;
 use crate::peers::pending::{OP_ID_COUNT, RequestKind, first_op_id};
 use crate::replica::committer::{CommitListener, CommittedWrite, ReplyTo};
@@ -348,6 +348,7 @@ impl HintedHandoff {
         let log = Arc::clone(&self.log);
         let flushed = run_blocking(&*self.ownership.env, move || log.flush()).await;
         if let Err(error) = &flushed {
+            record_error(error);
             tracing::error!(%error, "cannot write hints to disk; keeping them in memory");
         }
         // If writing the hints failed, they stay buffered and may still be delivered. The waiting
@@ -602,6 +603,7 @@ impl HintedHandoff {
             }
         };
         if let Err(error) = done {
+            record_error(&error);
             tracing::error!(%error,
                 "cannot read or update the stored hints, so their delivery is delayed; check \
                  the disk that holds the data directory");
@@ -629,6 +631,7 @@ impl HintedHandoff {
                 // Leave the rows to anti-entropy.
                 && !is_permanent(error)
             {
+                record_error(error);
                 tracing::debug!(%error, "cannot apply a redirected hint locally; will retry");
                 self.with_delivery_state(queue, |delivery, now| delivery.on_send_failed(id, now));
                 return Ok(());

@@ -29,7 +29,7 @@ use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
 
 use crate::config::units::human_size;
-use crate::context::progress::idle;
+use crate::context::progress::{idle, record_error};
 use crate::quorum::copying::{CopySources, MAX_CONCURRENT_COPIES, PartitionCopier, QuorumOverlap};
 use crate::system::GroupHandles;
 use crate::system::client::SYSTEM_PROPOSAL_TIMEOUT;
@@ -135,6 +135,7 @@ impl TransferReceiver {
         let incarnation = ownership.replica.identity.incarnation();
         let command = SystemCommand::ReportCopied { node, incarnation, partitions };
         if let Err(error) = self.groups.system.propose(command, SYSTEM_PROPOSAL_TIMEOUT).await {
+            record_error(&error);
             tracing::debug!(%error, "cannot report synced partitions to the system group; will retry");
         }
     }

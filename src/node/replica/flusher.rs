@@ -15,7 +15,7 @@ use coterie_storage::store::{FlushProgress, Store, StoreError};
 use coterie_storage::wal::WalError;
 
 use crate::context::env::run_blocking;
-use crate::context::progress::idle;
+use crate::context::progress::{idle, record_error};
 use crate::context::tasks::StopSignal;
 use crate::replica::LocalNode;
 use crate::replica::group_rows::system_rows_record;
@@ -329,7 +329,7 @@ impl LocalNode {
     /// Handles the result of a background operation. Transient errors are tolerated, and any other
     /// error puts the node into the failed state.
     pub(super) fn handle_background_result(&self, context: &str, outcome: Result<(), FlushError>) {
-        match outcome {
+        match outcome.inspect_err(|error| record_error(format!("{context}: {error}"))) {
             Ok(()) => {}
             // The node could not persist its latest timestamp in the identity file. No data is
             // lost, because the WAL is not truncated in this case. The next checkpoint tries again.

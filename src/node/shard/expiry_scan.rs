@@ -22,7 +22,7 @@ use coterie_core::types::{GroupId, Key, RowData};
 
 use crate::config::Limits;
 use crate::context::env::run_blocking;
-use crate::context::progress::idle;
+use crate::context::progress::{idle, record_error};
 use crate::raft::events::DriverEvent;
 use crate::replica::ownership_check::OwnershipCheckedReplica;
 use crate::shard::coordinator::StrongKeyspaceCoordinator;
@@ -97,6 +97,7 @@ async fn scan_shard(
         let page = match run_blocking(&*ownership.env, scan).await {
             Ok(page) => page,
             Err(error) => {
+                record_error(&error);
                 tracing::warn!(%group, %error,
                     "cannot read a shard's rows to find values with a TTL, so their cleanup is \
                      delayed; retrying");

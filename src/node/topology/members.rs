@@ -34,7 +34,7 @@ use crate::context::clock::Clock;
 use crate::context::env::{Env, run_blocking};
 use crate::context::health::NodeHealth;
 use crate::context::identity::IdentityStore;
-use crate::context::progress::idle;
+use crate::context::progress::{idle, record_error};
 use crate::topology::epochs::EpochsInUse;
 use crate::topology::{Topology, TopologyCell};
 
@@ -546,6 +546,7 @@ impl MembershipTracker {
         })
         .await;
         if let Err(error) = &persisted {
+            record_error(error);
             tracing::error!(%error, "failed to persist the member set; will retry");
         }
         persisted.ok()

@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use crate::backup::coordinator::deletion::delete_files;
 use crate::backup::coordinator::error::BackupError;
 use crate::config::units::{format_duration, human_millis};
+use crate::context::progress::record_error;
 use crate::replica::LocalNode;
 use crate::service::backup::BackupService;
 use crate::service::cluster::ClusterService;
@@ -224,6 +225,7 @@ impl BackupScheduler {
         if let Err(error) = backup {
             let error = error.to_string();
             self.local.metrics.backup_failures.inc();
+            record_error(&error);
             tracing::warn!(destination, error, "scheduled backup failed");
             if schedule.error.as_ref() != Some(&error) {
                 record(Some(error)).await?;
@@ -232,6 +234,7 @@ impl BackupScheduler {
         }
         let Err(cause) = self.apply_retention(destination).await else { return record(None).await };
         let error = format!("{RETENTION_BLOCKED}: {cause}");
+        record_error(&error);
         tracing::warn!(destination, error, "old backups cannot be deleted");
         // The backup counts as a success, so that the next one is taken on time.
         if step != Step::Retention {

@@ -7,6 +7,7 @@ use coterie_core::cluster::system::SystemCommand;
 use coterie_core::cluster::system::lifecycle::{LifecycleCommand, Runner};
 use coterie_core::types::GroupId;
 
+use crate::context::progress::record_error;
 use crate::service::backup::BackupService;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -21,6 +22,7 @@ pub(crate) async fn run(service: Weak<BackupService>) {
         if let Some(command) = next_command(&service)
             && let Err(error) = service.cluster.propose(SystemCommand::Lifecycle(command)).await
         {
+            record_error(&error);
             tracing::debug!(%error, "cannot purge the trash or stop an abandoned fill yet");
         }
         let env = Arc::clone(&service.local.env);
