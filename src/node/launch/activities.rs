@@ -75,7 +75,7 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     workers.spawn_restartable("trash", &Arc::downgrade(&node.backups), upkeep::run);
     let auto_join = config.join == Trigger::Auto;
     workers.spawn("registration", keep_node_registered(Arc::clone(dispatcher), auto_join));
-    workers.spawn("membership", Arc::clone(&attached.members).run());
+    workers.spawn("membership", Arc::clone(&attached.members).run(node.tasks.stop_signal()));
     let rollback_detector = Arc::clone(&attached.rollback_detector);
     workers.spawn_graceful("rollback_detection", |stop| rollback_detector.run(stop));
     let completions: Arc<dyn CommitListener> = Arc::clone(dispatcher) as _;

@@ -35,6 +35,7 @@ use crate::context::env::{Env, run_blocking};
 use crate::context::health::NodeHealth;
 use crate::context::identity::IdentityStore;
 use crate::context::progress::{idle, record_error};
+use crate::context::tasks::StopSignal;
 use crate::topology::epochs::EpochsInUse;
 use crate::topology::{Topology, TopologyCell};
 
@@ -167,9 +168,9 @@ impl MembershipTracker {
         Ok((MembershipTracker { deps, topology, epochs, inner, changed }, shared))
     }
 
-    /// Runs the membership task, which applies gossip updates and persists the member set. The task
-    /// ends when gossip stops.
-    pub(crate) async fn run(self: Arc<Self>) {
+    /// Runs the membership task, which applies gossip updates and persists the member set. Panics if
+    /// gossip ends before shutdown, because the node could no longer detect failed members.
+    pub(crate) async fn run(self: Arc<Self>, stop: StopSignal) {
         // Persist in a separate loop, so that a stalled disk does not hold up gossip updates.
         let updated = Notify::new();
         let persist = async {
@@ -185,6 +186,7 @@ impl MembershipTracker {
             () = self.apply_gossip_updates(&updated) => {}
             () = persist => {}
         }
+        assert!(stop.is_stop_requested(), "the gossip task has ended");
     }
 
     /// Applies gossip updates until gossip stops, and notifies `updated` after each one.
@@ -197,13 +199,7 @@ impl MembershipTracker {
             updated.notify_one();
             tokio::select! { biased;
                 () = idle(self.changed.notified()) => {}
-                changed = discovered.changed() => {
-                    if changed.is_err() {
-                        return tracing::error!(
-                            "gossip has stopped, so this node no longer detects whether other \
-                             members are up or down; restart this node");
-                    }
-                }
+                changed = discovered.changed() => if changed.is_err() { return },
             }
         }
     }
