@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use crate::context::observer::GroupObserver;
+use crate::context::progress::OutstandingJob;
 
 /// A closure that may block, and therefore runs on the blocking thread pool.
 pub type BlockingJob = Box<dyn FnOnce() + Send>;
@@ -59,13 +60,17 @@ pub trait Env: Send + Sync {
     }
 }
 
-/// Runs a job that may block on disk I/O, and returns its result.
+/// Runs a job that may block on disk I/O, and returns its result. A worker whose job takes minutes
+/// counts as [stalled](super::workers::STALL_TIMEOUT).
 pub async fn run_blocking<T: Send + 'static>(
     env: &dyn Env,
     job: impl FnOnce() -> T + Send + 'static,
 ) -> T {
     let (sender, receiver) = oneshot::channel();
+    let outstanding = OutstandingJob::start();
     env.run_blocking(Box::new(move || {
+        // The job ends here, even if a throttled caller takes its result much later.
+        let _outstanding = outstanding;
         // Sending fails only if the caller was canceled and no longer needs the result.
         let _canceled = sender.send(job());
     }))

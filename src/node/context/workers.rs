@@ -197,7 +197,10 @@ impl Workers {
         let tracked = poll_fn(|context| {
             progress.on_resumed(self.env.now());
             #[cfg(any(test, feature = "testing"))]
-            std::task::ready!(self.faults.poll(name, context));
+            if self.faults.poll(name, context).is_pending() {
+                progress.on_suspended();
+                return std::task::Poll::Pending;
+            }
             let poll = work.poll_unpin(context);
             progress.on_suspended();
             poll
@@ -247,7 +250,7 @@ impl Workers {
             WorkerReport {
                 name: (*name).to_owned(),
                 state: self.state_of(entry, now).name().to_owned(),
-                progress_age_ms: running.map(|it| age_ms(it.resumed_at())).max(),
+                progress_age_ms: running.map(|it| age_ms(it.progressed_at())).max(),
                 error_count: errors.count,
                 last_error: errors.last.as_ref().map(|(_, text)| text.clone()).unwrap_or_default(),
                 last_error_age_ms: errors.last.as_ref().map(|(moment, _)| age_ms(*moment)),

@@ -9,7 +9,8 @@ use coterie_proto::v1::WorkerReport;
 use coterie_test_support::ports::free_address;
 
 use crate::config::Config;
-use crate::context::progress::{idle, record_error};
+use crate::context::env::run_blocking;
+use crate::context::progress::{idle, record_error, unbounded};
 use crate::context::workers::faults::WorkerFault;
 use crate::launch::launch_node;
 use crate::service::Node;
@@ -108,5 +109,36 @@ async fn worker_is_stalled_by_an_endless_wait_only_while_it_has_work() {
     send_work.send(()).unwrap();
     wait_for_worker(&node, "example", |it| it.state == "stalled" && it.last_error == "no response")
         .await;
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn hung_job_stalls_a_worker_that_keeps_waking_unless_it_is_unbounded() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = start_node(directory.path()).await;
+    node.workers.set_stall_timeout(Duration::from_millis(50));
+    let mut releases = Vec::new();
+    for name in ["unbounded", "bounded"] {
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        releases.push(release);
+        let env = Arc::clone(&node.local.env);
+        node.workers.spawn(name, async move {
+            let job = async {
+                let job = run_blocking(&*env, move || released.recv().is_ok());
+                if name == "unbounded" { unbounded(job).await } else { job.await }
+            };
+            let housekeeping = async {
+                let mut ticks = tokio::time::interval(Duration::from_millis(1));
+                loop {
+                    idle(ticks.tick()).await;
+                }
+            };
+            tokio::join!(job, housekeeping);
+        });
+    }
+    wait_for_worker(&node, "bounded", |it| it.state == "stalled").await;
+    wait_for_worker(&node, "unbounded", |it| it.state == "idle").await;
+    drop(releases);
+    wait_for_worker(&node, "bounded", |it| it.state == "idle").await;
     node.stop().await;
 }

@@ -125,6 +125,22 @@ fn each_panic_restarts_the_worker_or_fails_the_node() {
     });
 }
 
+#[test]
+fn wal_write_that_never_completes_is_reported() {
+    run_in_virtual_time(async {
+        let cluster = start_cluster().await;
+        let node = first_node(&cluster);
+        node.workers.set_stall_timeout(Duration::from_secs(12));
+        cluster.machine(0).set_disk_stalled(true);
+        let put = || node.put(Key::from("k"), Bytes::from_static(b"v"), RequestOptions::default());
+        let _may_time_out = put().await;
+        wait_for_state(&cluster, "committer", &["stalled"]).await;
+        cluster.machine(0).set_disk_stalled(false);
+        wait_for_state(&cluster, "committer", &["idle", "running"]).await;
+        cluster.shut_down();
+    });
+}
+
 /// Checks every ten seconds, for longer than the timeout, that no worker is stalled.
 async fn assert_no_stall(cluster: &SimCluster) {
     let until = cluster.scheduler.now() + STALL_TIMEOUT + Duration::from_secs(30);

@@ -7,13 +7,15 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::Workers;
+use crate::context::progress::OutstandingJob;
 
 /// A fault of the workers that have one name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WorkerFault {
     /// One of them panics, once.
     Panic,
-    /// Their next poll seems not to end, until the fault is cleared.
+    /// They wait for a blocking job that does not end until the fault is cleared. Their timers still
+    /// wake them, and their idle waits remain in progress.
     Hang,
 }
 
@@ -21,6 +23,7 @@ pub enum WorkerFault {
 struct Injection {
     fault: Option<WorkerFault>,
     wakers: Vec<Waker>,
+    hung_jobs: Vec<OutstandingJob>,
 }
 
 #[derive(Default)]
@@ -41,7 +44,10 @@ impl InjectedFaults {
         }
         match injection.fault {
             None => Poll::Ready(()),
-            Some(WorkerFault::Hang) => Poll::Pending,
+            Some(WorkerFault::Hang) => {
+                injection.hung_jobs.extend(OutstandingJob::start());
+                Poll::Pending
+            }
             Some(WorkerFault::Panic) => {
                 injection.fault = None;
                 std::panic::resume_unwind(Box::new("injected by a test"))
@@ -59,6 +65,7 @@ impl Workers {
         let mut injections = self.faults.0.lock();
         let injection = injections.entry(name.to_owned()).or_default();
         injection.fault = fault;
+        injection.hung_jobs.clear();
         injection.wakers.drain(..).for_each(Waker::wake);
     }
 

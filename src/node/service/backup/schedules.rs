@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use crate::backup::coordinator::deletion::delete_files;
 use crate::backup::coordinator::error::BackupError;
 use crate::config::units::{format_duration, human_millis};
-use crate::context::progress::record_error;
+use crate::context::progress::{record_error, unbounded};
 use crate::replica::LocalNode;
 use crate::service::backup::BackupService;
 use crate::service::cluster::ClusterService;
@@ -190,7 +190,8 @@ impl BackupScheduler {
                 }
             };
             let result = tokio::select! { biased;
-                result = self.run_step(destination, schedule, step) => result,
+                // One request to an object store may be retried for longer than the stall timeout.
+                result = unbounded(self.run_step(destination, schedule, step)) => result,
                 () = leadership_lost => return,
             };
             if let Err(step) = result {
