@@ -61,7 +61,7 @@ use self::peer_certificate::{MemberKeys, PeerCertificate};
 use self::sealed_keys::{KeySealer, unseal_keys};
 use self::trust::TrustedIssuers;
 pub use self::trust::crypto_provider;
-use crate::file_watch::{FileVersion, file_version, wait_for_next_check};
+use crate::file_watch::{FileVersion, file_version};
 
 /// The first byte of a TLS connection (RFC 8446, section 5.1). No plaintext request starts with
 /// this byte.
@@ -276,17 +276,9 @@ impl NodeTls {
         Ok(Either::Right(Box::new(stream.into())))
     }
 
-    /// Reloads the certificate files whenever they change.
-    pub async fn watch_files(self: Arc<Self>) {
-        if self.current.read().is_none() {
-            return;
-        }
-        loop {
-            wait_for_next_check().await;
-            let this = Arc::clone(&self);
-            // Use the blocking pool, so that a hung file system does not stall requests.
-            let _joined = tokio::task::spawn_blocking(move || this.reload_if_changed()).await;
-        }
+    /// Returns whether this node has a certificate.
+    pub fn is_enabled(&self) -> bool {
+        self.current.read().is_some()
     }
 
     /// Reloads the certificate files if they have changed. Blocks on disk I/O.

@@ -112,10 +112,6 @@ async fn replaced_certificates_are_used_without_a_restart() {
     let after = TestCa::new();
     let options = before.issue_certificate(NODE_NAME);
     let node = NodeTls::open(options.clone()).expect("load certificates");
-    let watcher = tokio::spawn({
-        let node = Arc::clone(&node);
-        node.watch_files()
-    });
     let peer = after.open_node_tls(NODE_NAME);
     assert!(send_message_over_tls(&node, PortKind::Peers, peer.peer_connector()).await.is_err());
     let TlsOptions { cert, key, ca, .. } = after.issue_certificate(NODE_NAME);
@@ -124,10 +120,8 @@ async fn replaced_certificates_are_used_without_a_restart() {
         let new = new.expect("path is set");
         std::fs::copy(new, old).expect("copy file");
     }
-    while send_message_over_tls(&node, PortKind::Peers, peer.peer_connector()).await.is_err() {
-        tokio::task::yield_now().await;
-    }
-    watcher.abort();
+    node.reload_if_changed();
+    assert!(send_message_over_tls(&node, PortKind::Peers, peer.peer_connector()).await.is_ok());
 }
 
 #[tokio::test]

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use coterie_core::cluster::access::join_token::{GeneratedToken, JoinToken};
 use coterie_core::types::{ClusterId, NodeId};
+use coterie_net::file_watch::wait_for_next_check;
 use coterie_net::peer::enrollment::{EnrollError, request_certificate};
 use coterie_net::peer::introduce::fetch_cluster_info;
 use coterie_net::tls::ca::CertificateAuthority;
@@ -412,9 +413,16 @@ pub(super) async fn maintain_key_files(
     tls: Arc<NodeTls>,
     config: Arc<Config>,
 ) {
+    let reload = async {
+        while tls.is_enabled() {
+            wait_for_next_check().await;
+            let tls = Arc::clone(&tls);
+            run_blocking(&*local.env, move || tls.reload_if_changed()).await;
+        }
+    };
     tokio::select! { biased;
         () = idle(local.health.wait_until_removed()) => {}
-        () = Arc::clone(&tls).watch_files() => idle(local.health.wait_until_removed()).await,
+        () = reload => idle(local.health.wait_until_removed()).await,
     }
     let key_dir = config.key_dir();
     if key_dir.ca_key_path().try_exists().unwrap_or(true) {
