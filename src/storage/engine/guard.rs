@@ -118,9 +118,14 @@ impl EngineGuard {
         match &result {
             // An unknown keyspace is the caller's mistake, and says nothing about the files.
             Ok(_) | Err(EngineError::UnknownKeyspace { .. }) => {}
-            Err(error) => drop(self.failure.set(error.to_string())),
+            Err(error) => self.record_failure(error),
         }
         result
+    }
+
+    /// Rejects all further writes. Only the first error is kept.
+    pub(crate) fn record_failure(&self, error: &EngineError) {
+        self.failure.get_or_init(|| error.to_string());
     }
 
     /// Like [`EngineGuard::run_read_operation`], but also times the operation as a point read.

@@ -29,7 +29,7 @@ use super::prefixes::DroppedKeys;
 use super::tree::Tree;
 use super::view::{LATEST_SEQNO, file_bytes};
 use crate::disk::free_bytes;
-use crate::engine::guard::{EngineGuard, ErrorContext};
+use crate::engine::guard::{EngineGuard, ErrorContext, catch_panic};
 use crate::engine::{CompactionPace, EngineError, EngineStats};
 
 /// The bottom level, which holds the oldest rows.
@@ -256,7 +256,7 @@ impl Compactor {
         let is_closing = || self.is_closing.load(Ordering::Relaxed);
         lower_thread_priority();
         while !is_closing() {
-            match self.compact_next_tree() {
+            match catch_panic(OPERATION, || self.compact_next_tree()) {
                 Ok(true) => {}
                 Ok(false) => {
                     let mut schedule = self.schedule.lock();
@@ -266,7 +266,10 @@ impl Compactor {
                     schedule.is_notified = false;
                 }
                 Err(_) if is_closing() => return,
-                Err(error) => return tracing::error!(%error, "LSM compaction failed"),
+                Err(error) => {
+                    self.guard.record_failure(&error);
+                    return tracing::error!(%error, "LSM compaction failed");
+                }
             }
         }
     }
