@@ -529,7 +529,8 @@ async fn start_networking(
     attach_to_cluster(node, attachment)?;
     // Start accepting peer connections only after `attach_to_cluster` has created the
     // components that handle peer messages. Any message that arrived earlier would be dropped.
-    server.attach_transport(server_transport);
+    server.attach_transport(Arc::clone(&server_transport));
+    node.workers.spawn("peer_connections", idle(server_transport.propagate_panic()));
     node.workers.spawn("gossip_keys", key_updates);
     Ok(())
 }

@@ -84,6 +84,13 @@ impl PeerTransport {
         *self.registry.simulated_region_latency.lock() = latency;
     }
 
+    /// Waits until a task of the transport has panicked, and then panics too. The transport may have
+    /// stopped dialing a peer by then.
+    pub async fn propagate_panic(self: Arc<Self>) {
+        self.registry.tasks.panicked.cancelled().await;
+        panic!("a task that handles peer connections has ended");
+    }
+
     /// Stops the transport. Sends the queued messages for up to `STOP_GRACE`, then closes all
     /// connections and joins all tasks. No inbox method is called after this function returns.
     pub async fn stop(&self) {

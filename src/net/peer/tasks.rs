@@ -2,7 +2,9 @@
 //! running, and all of them are joined when it stops.
 
 use std::future::Future;
+use std::panic::AssertUnwindSafe;
 
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -17,6 +19,8 @@ pub(crate) struct TransportTasks {
     /// The spawned tasks. `None` once the transport is stopping.
     running: Mutex<Option<JoinSet<()>>>,
     pub(crate) stopping: CancellationToken,
+    /// Canceled when a task has panicked.
+    pub(crate) panicked: CancellationToken,
 }
 
 impl TransportTasks {
@@ -25,6 +29,7 @@ impl TransportTasks {
             runtime: Handle::current(),
             running: Mutex::new(Some(JoinSet::new())),
             stopping: CancellationToken::new(),
+            panicked: CancellationToken::new(),
         }
     }
 
@@ -37,9 +42,14 @@ impl TransportTasks {
             drop(running);
             return false;
         };
-        while let Some(result) = tasks.try_join_next() {
-            log_task_failure(result);
-        }
+        while tasks.try_join_next().is_some() {}
+        let panicked = self.panicked.clone();
+        let task = AssertUnwindSafe(task).catch_unwind().map(move |result| {
+            if result.is_err() {
+                tracing::error!("a task that handles peer connections has panicked");
+                panicked.cancel();
+            }
+        });
         tasks.spawn_on(check_polls(task), &self.runtime);
         true
     }
@@ -53,13 +63,5 @@ impl TransportTasks {
 
 /// Waits for all tasks. Cancel safe.
 pub(crate) async fn join_all(tasks: &mut JoinSet<()>) {
-    while let Some(result) = tasks.join_next().await {
-        log_task_failure(result);
-    }
-}
-
-fn log_task_failure(result: Result<(), tokio::task::JoinError>) {
-    if let Err(error) = result {
-        tracing::error!(%error, "a task that handles peer connections ended unexpectedly");
-    }
+    while tasks.join_next().await.is_some() {}
 }
