@@ -139,6 +139,9 @@ pub async fn launch_node(mut config: Config) -> Result<Arc<Node>, StartError> {
         let local = Arc::clone(&node.local);
         workers.spawn_graceful("key_rotation", |stop| local.run_key_rotation(key_file, stop));
     }
+    if let Some(log) = node.audit.log() {
+        workers.spawn("audit_log", idle(Arc::clone(log).propagate_panic()));
+    }
     let key_files = enrollment::maintain_key_files(
         Arc::clone(&node.local),
         Arc::clone(&node.tls),

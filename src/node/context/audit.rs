@@ -39,7 +39,7 @@ use coterie_core::load::rate_limiter::KeyedRateLimiter;
 use coterie_core::text::escape_line;
 use coterie_core::types::{Key, Moment, hex};
 use coterie_proto::v1::Activity;
-use futures_util::future::OptionFuture;
+use futures_util::future::{FutureExt, OptionFuture, Shared};
 use parking_lot::{Condvar, Mutex};
 use prost_types::Timestamp;
 use serde_json::Value;
@@ -454,7 +454,7 @@ pub struct AuditLog {
     /// Unauthenticated clients share the empty user name.
     rejections: Mutex<KeyedRateLimiter<(String, bool)>>,
     /// Resolves when the writer thread has exited.
-    writer_exited: Mutex<Option<oneshot::Receiver<()>>>,
+    writer_exited: Option<Shared<oneshot::Receiver<()>>>,
 }
 
 /// The memory used by the queued events of one [`EventClass`].
@@ -516,7 +516,7 @@ impl AuditLog {
                 MAX_REJECTIONS_PER_SECOND,
                 REJECTION_BURST,
             )),
-            writer_exited: Mutex::new(Some(writer_exited)),
+            writer_exited: Some(writer_exited.shared()),
         });
         let writer = Arc::clone(&log);
         std::thread::Builder::new().name("audit-log".to_owned()).spawn(move || {
@@ -526,11 +526,17 @@ impl AuditLog {
         Ok(log)
     }
 
+    /// Waits until the writer thread has exited, and panics if the log is still open.
+    pub(crate) async fn propagate_panic(self: Arc<Self>) {
+        let _exited = OptionFuture::from(self.writer_exited.clone()).await;
+        assert!(self.queue.lock().is_closed, "the thread that writes the audit log has ended");
+    }
+
     /// Closes the log, waiting up to [`CLOSE_TIMEOUT`] for queued lines to be written.
     pub(crate) async fn close(&self) {
         self.queue.lock().is_closed = true;
         self.lines_queued.notify_one();
-        let writer_exited = OptionFuture::from(self.writer_exited.lock().take());
+        let writer_exited = OptionFuture::from(self.writer_exited.clone());
         tokio::select! { biased;
             _ = writer_exited => {}
             () = self.env.sleep_until(self.env.now() + CLOSE_TIMEOUT) => {

@@ -18,7 +18,7 @@ fn new_audit_log_without_writer() -> Arc<AuditLog> {
         queue: Mutex::default(),
         lines_queued: Condvar::new(),
         rejections: Mutex::new(KeyedRateLimiter::new(MAX_REJECTIONS_PER_SECOND, REJECTION_BURST)),
-        writer_exited: Mutex::default(),
+        writer_exited: None,
     })
 }
 
