@@ -198,7 +198,7 @@ impl Node {
             tasks: Arc::clone(&tasks),
             requests: Arc::clone(&requests),
         });
-        let watches = Arc::new(WatchService::new(&requests, &tasks));
+        let watches = Arc::new(WatchService::new(&requests, &workers));
         let raft =
             Arc::new(RaftAdminService { local: Arc::clone(&local), cluster: Arc::clone(&cluster) });
         let upgrades =

@@ -83,7 +83,7 @@ pub struct Workers {
     env: Arc<dyn Env>,
     health: Arc<NodeHealth>,
     hangs: Arc<HangDetector>,
-    tasks: Arc<NodeTasks>,
+    pub(crate) tasks: Arc<NodeTasks>,
     /// [`STALL_TIMEOUT`], except in tests.
     stall_timeout: Mutex<Duration>,
     entries: Mutex<BTreeMap<&'static str, WorkerEntry>>,

@@ -44,7 +44,7 @@ pub use self::shard_reader::SnapshotRow;
 use self::strong::{StrongWatch, StrongWatchSetup};
 use crate::context::ordered_watch;
 use crate::context::slots::{Slot, Slots};
-use crate::context::tasks::NodeTasks;
+use crate::context::workers::Workers;
 use crate::dispatcher::ClusterComponents;
 use crate::raft::client::GroupClient;
 use crate::replica::LocalNode;
@@ -185,8 +185,8 @@ pub struct WatchService {
 }
 
 impl WatchService {
-    pub(super) fn new(requests: &Arc<RequestService>, tasks: &Arc<NodeTasks>) -> Self {
-        let memory = WatchMemory::new(&requests.local.admission.memory, tasks);
+    pub(super) fn new(requests: &Arc<RequestService>, workers: &Arc<Workers>) -> Self {
+        let memory = WatchMemory::new(&requests.local.admission.memory, workers);
         WatchService {
             local: Arc::clone(&requests.local),
             requests: Arc::clone(requests),

@@ -60,6 +60,15 @@ impl InjectedFaults {
 const MAX_WAKERS: usize = 16;
 
 impl Workers {
+    /// Creates a supervisor that belongs to no node.
+    #[cfg(test)]
+    pub(crate) fn standalone() -> std::sync::Arc<Workers> {
+        use super::{Arc, Env, HangDetector, NodeTasks};
+        let env: Arc<dyn Env> = Arc::new(crate::context::env::SystemEnv::new());
+        let hangs = Arc::new(HangDetector::new());
+        Workers::new(&env, &Arc::default(), &hangs, &Arc::new(NodeTasks::new()))
+    }
+
     /// Sets or clears the fault of the workers with this name, and wakes them.
     pub fn set_fault(&self, name: &str, fault: Option<WorkerFault>) {
         let mut injections = self.faults.0.lock();

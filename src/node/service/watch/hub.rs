@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use super::memory::{Cached, Page, WatchMemory};
+use crate::context::progress::idle;
 
 /// The number of watches that are woken before other tasks get a turn.
 const WAKE_BATCH: usize = 16;
@@ -286,10 +287,10 @@ impl<P: LogPage> Subscription<P> {
         self.owner.tasks.lock().entry(task).or_insert_with(|| {
             let (stop, stopped) = oneshot::channel::<()>();
             let running = start(Arc::clone(&self.owner.hub));
-            self.owner.hub.memory.tasks.spawn_until_stop(async move {
+            self.owner.hub.memory.workers.spawn("watch_hub", async move {
                 tokio::select! { biased;
                     _ = stopped => {}
-                    () = running => {}
+                    () = idle(running) => {}
                 }
             });
             stop
@@ -418,12 +419,13 @@ mod tests {
 
     use super::*;
     use crate::context::memory::MemoryBudget;
-    use crate::context::tasks::NodeTasks;
+    use crate::context::workers::Workers;
+    use crate::context::workers::faults::WorkerFault;
     use crate::service::watch::pollers::ShardPage;
 
     #[tokio::test]
     async fn slow_watch_skips_evicted_pages_but_not_its_changes_or_a_gap() {
-        let memory = WatchMemory::new(&MemoryBudget::new(0), &Arc::new(NodeTasks::new()));
+        let memory = WatchMemory::new(&MemoryBudget::new(0), &Workers::standalone());
         let all = KeySelection::Prefix(Bytes::new());
         let hubs = Hubs::<ShardPage>::new(&memory, Some(all.clone()));
         let selection = KeySelection::Key(Key::from("watched"));
@@ -451,6 +453,30 @@ mod tests {
         assert_eq!(skip_from(head), head);
         hub.reset(shard, Some(LogIndex(head + 9)));
         assert_eq!(skip_from(head + 1), head + 1);
+    }
+
+    #[tokio::test]
+    async fn hang_and_panic_of_a_hub_task_are_reported() {
+        let workers = Workers::standalone();
+        workers.set_stall_timeout(std::time::Duration::ZERO);
+        let hubs = Hubs::<ShardPage>::new(&WatchMemory::new(&MemoryBudget::new(0), &workers), None);
+        let selection = KeySelection::Key(Key::from("watched"));
+        let target = WatchTarget { keyspace: KeyspaceId(1), selection };
+        let history = WatchOrigin { cluster: ClusterId(1), last_restore: LogIndex(0) };
+        let _watch = hubs.subscribe(&target, FeedOrigin { history, disabled_in: 0 });
+        for (fault, state) in [
+            (None, "idle"),
+            (Some(WorkerFault::Hang), "stalled"),
+            (Some(WorkerFault::Panic), "failed"),
+        ] {
+            workers.set_fault("watch_hub", fault);
+            let reached = async {
+                while !workers.reports().iter().any(|it| it.state == state) {
+                    tokio::task::yield_now().await;
+                }
+            };
+            tokio::time::timeout(std::time::Duration::from_secs(60), reached).await.expect(state);
+        }
     }
 
     #[test]

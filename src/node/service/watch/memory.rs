@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::context::memory::MemoryBudget;
-use crate::context::tasks::NodeTasks;
+use crate::context::workers::Workers;
 
 /// The memory of a cached page in addition to its rows.
 const PAGE_OVERHEAD_BYTES: usize = 512;
@@ -46,7 +46,7 @@ pub(super) type PendingRead<T> = oneshot::Receiver<Cached<T>>;
 
 /// The memory that a node's watches share.
 pub(super) struct WatchMemory {
-    pub(super) tasks: Arc<NodeTasks>,
+    pub(super) workers: Arc<Workers>,
     /// The budget for the versions that watches in quorum keyspaces have recently delivered.
     pub(super) versions: Arc<ByteBudget>,
     cache: Mutex<PageCache>,
@@ -72,9 +72,9 @@ pub(super) struct Cached<T> {
 }
 
 impl WatchMemory {
-    pub(super) fn new(budget: &MemoryBudget, tasks: &Arc<NodeTasks>) -> Arc<WatchMemory> {
+    pub(super) fn new(budget: &MemoryBudget, workers: &Arc<Workers>) -> Arc<WatchMemory> {
         Arc::new(WatchMemory {
-            tasks: Arc::clone(tasks),
+            workers: Arc::clone(workers),
             versions: ByteBudget::new(budget.watch_events.max_bytes / 2),
             cache: Mutex::default(),
             max_cache_bytes: budget.watch_cache_bytes,
@@ -117,7 +117,7 @@ impl WatchMemory {
             let page = start().await;
             memory.insert(page)
         };
-        self.tasks.spawn_until_stop(async move {
+        self.workers.tasks.spawn_until_stop(async move {
             let page = tokio::select! { biased;
                 () = sender.closed() => return,
                 page = read => page,
@@ -187,7 +187,7 @@ mod tests {
 
     #[tokio::test]
     async fn stalled_watches_and_nodes_do_not_block_reads_or_keep_pages() {
-        let memory = WatchMemory::new(&MemoryBudget::new(0), &Arc::new(NodeTasks::new()));
+        let memory = WatchMemory::new(&MemoryBudget::new(0), &Workers::standalone());
         let bytes = memory.max_cache_bytes;
         let class = |node| ReadClass { user: UserId::ANONYMOUS, node: Some(NodeId(node)) };
         let hang = |()| memory.read(class(1), bytes, || pending::<usize>().boxed());
