@@ -1,12 +1,15 @@
-//! Faults in the workers of a real node, which has some that a simulated node lacks.
+//! Faults in the workers of a real node.
 
+use std::collections::BTreeMap;
 use std::future::pending;
+use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_proto::v1::WorkerReport;
 use coterie_test_support::ports::free_address;
+use futures_util::{StreamExt, stream};
 
 use crate::config::Config;
 use crate::context::env::run_blocking;
@@ -28,16 +31,19 @@ async fn wait_for_worker(node: &Node, name: &str, condition: impl Fn(&WorkerRepo
     assert!(result.is_ok(), "{name}: {:?}", node.workers.reports());
 }
 
-async fn start_node(directory: &Path) -> Arc<Node> {
-    let config = Config {
+fn config_in(directory: &Path) -> Config {
+    Config {
         name: "n".to_owned(),
         data_dir: directory.to_owned(),
         listen: free_address(),
         peer_listen: free_address(),
         partitions: 2,
         ..Config::default()
-    };
-    let node = launch_node(config).await.unwrap();
+    }
+}
+
+async fn start_node(directory: &Path) -> Arc<Node> {
+    let node = launch_node(config_in(directory)).await.unwrap();
     wait_for_worker(&node, "startup", |it| it.state == "finished").await;
     node
 }
@@ -47,38 +53,63 @@ fn has_warning(node: &Node, kind: &str, name: &str) -> bool {
     warnings.iter().any(|it| it.kind == kind && it.text.contains(&format!("worker {name} ")))
 }
 
-#[tokio::test]
-async fn hang_and_panic_are_reported_for_each_worker_that_launch_starts() {
-    for (name, is_restartable) in [
-        ("peer_listener", false),
-        ("key_files", false),
-        ("gossip_keys", false),
-        ("connection_limit", false),
-        ("second_cluster_check", false),
-        ("removal_check", false),
-        ("size_estimates", false),
-        ("quarantine_cleanup", true),
-        ("file_scrub", true),
-        ("backup_schedules", true),
-        ("load_sampling", true),
-        ("quota_usage", true),
-    ] {
-        let directory = tempfile::tempdir().unwrap();
-        let node = start_node(directory.path()).await;
-        node.workers.set_stall_timeout(Duration::from_millis(50));
-        node.workers.set_fault(name, Some(WorkerFault::Hang));
-        wait_for_worker(&node, name, |it| it.state == "stalled").await;
-        assert!(has_warning(&node, "worker_stalled", name), "{name}");
-        node.workers.set_fault(name, Some(WorkerFault::Panic));
-        wait_for_worker(&node, name, |it| it.last_error.starts_with("panicked")).await;
-        assert_eq!(node.local.has_failed(), !is_restartable, "{name}");
-        assert!(has_warning(
-            &node,
-            if is_restartable { "worker_panicked" } else { "failed" },
-            name
-        ));
-        node.abort();
+/// Adds each worker that the code in `directory` starts, and whether it is restartable.
+fn find_workers(directory: &Path, workers: &mut BTreeMap<String, bool>) {
+    for entry in std::fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        let file = path.file_name().unwrap().to_str().unwrap();
+        if path.is_dir() {
+            find_workers(&path, workers);
+        } else if file.ends_with(".rs") && !file.ends_with("tests.rs") {
+            let code: String = std::fs::read_to_string(&path).unwrap().split_whitespace().collect();
+            for call in code.split("workers.").skip(1) {
+                let Some((method, arguments)) = call.split_once('(') else { continue };
+                if method.starts_with("spawn") || method.starts_with("supervise") {
+                    let name = arguments.strip_prefix('"').and_then(|it| it.split('"').next());
+                    let name = name.expect("the name of a worker is a literal");
+                    workers.insert(name.to_owned(), method.ends_with("restartable"));
+                }
+            }
+        }
     }
+}
+
+/// Starts a node with all optional workers, and makes one worker hang and then panic.
+async fn assert_faults_are_reported(name: &str, is_restartable: bool) {
+    let directory = tempfile::tempdir().unwrap();
+    let key_file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(key_file.path(), "5a".repeat(32)).unwrap();
+    let audit_log = tempfile::NamedTempFile::new().unwrap();
+    let collector = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut config = config_in(directory.path());
+    config.encryption_key_file = Some(key_file.path().to_owned());
+    config.audit.log = Some(audit_log.path().to_owned());
+    config.otlp_endpoint = format!("http://{}", collector.local_addr().unwrap()).parse().ok();
+    let node = launch_node(config).await.unwrap();
+    // The runtime has one thread, so no worker has run yet. The fault therefore also hits a worker
+    // that would finish at once.
+    node.workers.set_fault(name, Some(WorkerFault::Hang));
+    node.workers.set_stall_timeout(Duration::ZERO);
+    wait_for_worker(&node, name, |it| it.state == "stalled").await;
+    assert!(has_warning(&node, "worker_stalled", name), "{name}");
+    node.workers.set_fault(name, Some(WorkerFault::Panic));
+    wait_for_worker(&node, name, |it| it.last_error.starts_with("panicked")).await;
+    assert_eq!(node.local.has_failed(), !is_restartable, "{name}");
+    let kind = if is_restartable { "worker_panicked" } else { "failed" };
+    assert!(has_warning(&node, kind, name), "{name}");
+    node.abort();
+}
+
+#[tokio::test]
+async fn hang_and_panic_are_reported_for_each_worker_in_the_source() {
+    let mut workers = BTreeMap::new();
+    find_workers(Path::new(env!("CARGO_MANIFEST_DIR")), &mut workers);
+    // The first two need a peer, and the simulation covers them. The hub has a test of its own.
+    for name in ["anti_entropy_rounds", "anti_entropy_comparisons", "watch_hub"] {
+        assert!(workers.remove(name).is_some(), "{name}");
+    }
+    let checks = workers.iter().map(|(name, restarts)| assert_faults_are_reported(name, *restarts));
+    stream::iter(checks).buffer_unordered(4).collect::<()>().await;
 }
 
 #[tokio::test]

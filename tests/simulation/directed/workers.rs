@@ -40,7 +40,10 @@ fn first_node(cluster: &SimCluster) -> Arc<Node> {
 fn running_workers(node: &Node) -> Vec<String> {
     let workers = node.reports.status().workers.into_iter();
     let names = Vec::from_iter(workers.filter(|it| it.state != "finished").map(|it| it.name));
-    assert!(names.len() >= 30, "{names:?}");
+    // The test of each worker on a real node has no peer, and leaves these to the simulation.
+    for name in ["anti_entropy_rounds", "anti_entropy_comparisons"] {
+        assert!(names.iter().any(|it| it == name), "{names:?}");
+    }
     names
 }
 
