@@ -164,7 +164,7 @@ async fn hung_job_stalls_a_worker_that_keeps_waking_unless_it_is_unbounded() {
                     idle(ticks.tick()).await;
                 }
             };
-            tokio::join!(job, housekeeping);
+            let (_released, ()) = tokio::join!(job, housekeeping);
         });
     }
     wait_for_worker(&node, "bounded", |it| it.state == "stalled").await;
