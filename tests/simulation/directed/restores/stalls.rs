@@ -180,7 +180,7 @@ fn copy_has_no_partial_transaction_of_a_frozen_coordinator() {
         let fixture = Fixture::empty(SPEC, Kind::Strong).await;
         let cluster = &fixture.cluster;
         let mut is_atomic = true;
-        for (delay_ms, shards) in (0..40).step_by(2).zip([2, 4].into_iter().cycle()) {
+        for (delay_ms, shards) in (0..30).zip([2, 4].into_iter().cycle()) {
             for group in strong::keyspace(cluster, KEYSPACE).groups().chain([GroupId::SYSTEM]) {
                 make_leader(cluster, group, 0).await;
             }
