@@ -237,6 +237,9 @@ fn reserve_is_kept_for_what_frees_space() {
     full.state.disk_space = DiskSpace::DeletesOnly;
     full.rejects(|kind| adds_value(kind).then_some(DiskFull));
     assert!(full.decide((Update, Client)).is_ok_and(|permit| !permit.may_add_values()));
+    let mut replicated = Case::new(|it| it.state.disk_space = DiskSpace::DeletesOnly);
+    replicated.request.location.0 = KeyspaceId::from_parts(1, MergeStrategy::Record);
+    assert!(replicated.decide((Write, Client)).is_ok_and(|permit| !permit.may_add_values()));
     full.record.expiry_version = at(200);
     full.rejects(all_but((Write, Client)));
     full.record = RowData::new(full.record.version, None);
@@ -253,7 +256,9 @@ fn full_disk_stores_an_expired_copy_without_its_value() {
         it.record.expires_at = Some(Expiry(200));
     });
     assert_eq!(case.decide((Write, AntiEntropy)), Err(DiskFull.into()));
-    case.state.fence = at(200);
+    (case.state.fence, case.state.now_ms) = (at(200), 199);
+    assert_eq!(case.decide((Write, AntiEntropy)), Err(DiskFull.into()), "the fence is ahead");
+    case.state.now_ms = 200;
     let mut stored = case.record.clone();
     case.decide((Write, AntiEntropy)).unwrap().discard_unneeded_value(&mut stored);
     assert_eq!((stored.value_len(), stored.is_expired(1)), (0, true));
