@@ -168,19 +168,7 @@ impl Coordinator {
             let rule = self.quorum_rule(&topology, keyspace, AccessKind::Read, options)?;
             let partition = rule.placement.ring.partition_of(key_request.key);
             let summary = rule.summarize(rule.placement.ring_for_reads(partition), partition)?;
-            let key = key_request.key.clone();
-            let epoch = topology.epoch;
-            let floor = topology.agreed_floor((keyspace, partition)).at;
-            let lookup = KeyLookup {
-                keyspace,
-                partition,
-                key,
-                want,
-                origin: Origin::Client,
-                epoch,
-                floor,
-                deadline,
-            };
+            let lookup = client_lookup(key_request, &topology, partition, want);
             let mut setup = self.plan_read(&topology, &rule, partition, key_request, seen)?;
             if want == ReadMode::Clock {
                 // The other quorums would only receive repairs.
@@ -194,7 +182,7 @@ impl Coordinator {
                 }
                 Err(error) => error,
             };
-            Box::pin(self.wait_for_newer_ring(error, epoch, started, deadline)).await?;
+            Box::pin(self.wait_for_newer_ring(error, topology.epoch, started, deadline)).await?;
         }
     }
 
@@ -219,20 +207,8 @@ impl Coordinator {
             Ok(quorums)
         });
         let setup = ReadParams { version_only: true, deadline, ..setup? };
-        let key = key.clone();
-        let want = ReadMode::Version;
-        let epoch = topology.epoch;
-        let floor = topology.agreed_floor((keyspace, partition)).at;
-        let lookup = KeyLookup {
-            keyspace,
-            partition,
-            key,
-            want,
-            origin: Origin::Client,
-            epoch,
-            floor,
-            deadline,
-        };
+        let key_request = KeyRequest { deadline, ..*key_request };
+        let lookup = client_lookup(&key_request, topology, partition, ReadMode::Version);
         Ok(self.start_read_attempt(setup, lookup, now).await?.version)
     }
 
@@ -631,6 +607,20 @@ impl ReadOperation {
             }
         }
     }
+}
+
+/// Describes the read that each replica performs for a client's request.
+fn client_lookup(
+    key_request: &KeyRequest<'_>,
+    topology: &Topology,
+    partition: PartitionId,
+    want: ReadMode,
+) -> KeyLookup {
+    let KeyRequest { keyspace, key, deadline, .. } = *key_request;
+    let origin = Origin::Client;
+    let epoch = topology.epoch;
+    let floor = topology.agreed_floor((keyspace, partition)).at;
+    KeyLookup { keyspace, partition, key: key.clone(), want, origin, epoch, floor, deadline }
 }
 
 /// Passes a replica's response to the state machine. An invalid record is treated as corruption.
