@@ -92,6 +92,11 @@ impl NodeTasks {
     }
 }
 
+pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> &str {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
+}
+
 /// A task's handle to the shutdown signal.
 #[derive(Clone)]
 pub(crate) struct StopSignal(ordered_watch::Receiver<bool>);

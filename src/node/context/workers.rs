@@ -31,7 +31,7 @@ use crate::context::env::Env;
 use crate::context::hangs::HangDetector;
 use crate::context::health::NodeHealth;
 use crate::context::progress::{CURRENT, Progress, WorkerErrors};
-use crate::context::tasks::{NodeTasks, StopSignal};
+use crate::context::tasks::{NodeTasks, StopSignal, panic_message};
 use crate::telemetry::Condition;
 
 /// How long a worker that has work may make no progress before it counts as stalled. This is far
@@ -225,9 +225,7 @@ impl Workers {
         panic: Box<dyn Any + Send>,
         next: WorkerState,
     ) -> String {
-        let message = panic.downcast_ref::<String>().map(String::as_str);
-        let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
-        let error = format!("panicked: {}", message.unwrap_or("no message"));
+        let error = format!("panicked: {}", panic_message(&*panic));
         tracing::error!(worker = name, state = next.name(), %error, "a worker has panicked");
         let now = self.env.now();
         let mut entries = self.entries.lock();

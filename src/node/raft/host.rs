@@ -40,6 +40,7 @@ use crate::config::GroupOptions;
 use crate::context::clock::Clock;
 use crate::context::memory::MemoryBudget;
 use crate::context::observer::{GroupObservation, ObserverContext};
+use crate::context::tasks::panic_message;
 use crate::context::ticks::duration_to_ticks;
 use crate::machine::calls::HeldProposal;
 use crate::machine::fetch::{FetchResult, FetchedData};
@@ -283,7 +284,7 @@ impl GroupHost {
             return Some(action(group));
         }
         let result = catch_unwind(AssertUnwindSafe(|| action(group)));
-        result.map_err(|panic| self.stop_group(id, panic_message(&*panic))).ok()
+        result.map_err(|panic| self.stop_group(id, panic_message(&*panic).to_owned())).ok()
     }
 
     fn stop_group(&mut self, id: GroupId, reason: String) {
@@ -681,13 +682,6 @@ impl GroupHost {
             || !self.newly_stopped.is_empty()
             || self.can_resume_throttled_groups()
     }
-}
-
-fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
-    let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or(panic.downcast_ref::<&str>().copied())
-        .unwrap_or("panic with a non-string payload")
-        .to_owned()
 }
 
 /// Reports a group's last step to the simulation's observer.
