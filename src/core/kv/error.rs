@@ -656,13 +656,13 @@ impl RequestError {
     }
 
     /// Converts a quorum failure without effect into the error for the access level of the keyspace
-    /// `name`, if a replica has rejected the request because of that level.
+    /// `name`, if a replica has rejected the request because of that level. A request that only reads
+    /// has no effect, even if other replicas have served it.
     #[must_use]
-    pub fn with_access_level_of(self, name: &str) -> RequestError {
+    pub fn with_access_level_of(self, name: &str, writes: bool) -> RequestError {
         let RequestError::QuorumFailed { rejections, outcome, .. } = &self else { return self };
-        let has = |reason| {
-            *outcome != Outcome::Unknown && rejections.iter().any(|(_, other)| *other == reason)
-        };
+        let may_have_effect = writes && *outcome == Outcome::Unknown;
+        let has = |reason| !may_have_effect && rejections.iter().any(|(_, it)| *it == reason);
         if has(ReplicaRejection::Sealed) {
             RequestError::KeyspaceRestoring { name: name.to_owned() }
         } else if has(ReplicaRejection::ReadOnly) {
@@ -884,4 +884,18 @@ kinds! {
     E::QuorumFailed { rejections, .. } if unanimous_rejection(rejections) == Some(ReplicaRejection::Overloaded) =>
         OVERLOADED, None, ResourceExhausted, 429, None;
     E::QuorumFailed { .. } => "quorum_failed", None, Aborted, 500, None;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seal_makes_a_partly_served_read_retryable_but_not_a_write() {
+        let rejections = vec![(NodeId(2), ReplicaRejection::Sealed)];
+        let error = RequestError::quorum_failed(2, 1, rejections, Outcome::Unknown);
+        let read = error.clone().with_access_level_of("orders", false);
+        assert!(matches!(read, RequestError::KeyspaceRestoring { .. }), "{read}");
+        assert_eq!(error.with_access_level_of("orders", true).outcome(), Outcome::Unknown);
+    }
 }

@@ -169,7 +169,8 @@ impl RequestService {
         started: Moment,
         error: RequestError,
     ) -> Result<Moment, RequestError> {
-        let error = error.with_access_level_of(request.options.keyspace_name());
+        let writes = request.scope.access(None).writes;
+        let error = error.with_access_level_of(request.options.keyspace_name(), writes);
         // A call is addressed to a shard, so its caller must route it again.
         if !matches!(error, RequestError::KeyspaceRestoring { .. })
             || matches!(request.scope, Scope::Call { .. })
