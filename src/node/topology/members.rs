@@ -186,7 +186,9 @@ impl MembershipTracker {
             () = self.apply_gossip_updates(&updated) => {}
             () = persist => {}
         }
-        assert!(stop.is_stop_requested(), "the gossip task has ended");
+        // A node with a duplicate ID is disabled, and then stops its own gossip.
+        let is_disabled = self.deps.health.disabled_reason().is_some();
+        assert!(stop.is_stop_requested() || is_disabled, "the gossip task has ended");
     }
 
     /// Applies gossip updates until gossip stops, and notifies `updated` after each one.
