@@ -97,7 +97,8 @@ async fn scan_shard(
         let page = match run_blocking(&*ownership.env, scan).await {
             Ok(page) => page,
             Err(error) => {
-                record_error(&error);
+                // The text of the error can contain a key.
+                record_error(format_args!("cannot read the rows of {group}"));
                 tracing::warn!(%group, %error,
                     "cannot read a shard's rows to find values with a TTL, so their cleanup is \
                      delayed; retrying");
