@@ -305,8 +305,6 @@ pub enum PlantedBug {
     FillFenceNotHeld,
     /// Bug: both sources of a fill write at the same timestamp.
     PreferredSourceLoses,
-    /// Bug: a restore reassigns a task that may still be writing to a strong keyspace.
-    RunningRestoreTaskReassigned,
 
     // The remaining bugs affect Raft and the state machine of strong keyspaces.
     /// Bug: a leader commits entries that are durable only on itself.
