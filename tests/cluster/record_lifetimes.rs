@@ -100,6 +100,7 @@ fn expired_window_of_a_counter_does_not_return_after_a_partition() {
     run(eu, "increment hits 1 --ttl 1h");
     us.start();
     wait_until_missing(us, "none?level=all");
+    assert_eq!(read(us, "hits")["value"], "11");
     let output = run(us, "increment hits 1 --ttl 1h --level all");
     assert!(output.contains("new value 12:"), "{output}");
 }
