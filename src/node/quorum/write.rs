@@ -148,8 +148,10 @@ impl Coordinator {
         mut origin: WriteOrigin,
     ) -> Result<Receipt, RequestError> {
         let KeyRequest { started, deadline, .. } = *key_request;
-        let adjust_outcome =
-            |error, may_exist| if may_exist { with_unknown_outcome(error) } else { error };
+        let adjust_outcome = |error, may_exist| match may_exist {
+            true => with_unknown_outcome(error, self.ownership.local_id),
+            false => error,
+        };
         let mut may_exist = matches!(origin, WriteOrigin::Owner(_));
         // Whether the row's current version may still be replaced. It may not once an attempt has
         // left it on replicas from which a quorum read could return it.
@@ -727,19 +729,22 @@ impl WriteOperation {
 }
 
 /// Converts an error into one with an unknown outcome, for a write that an earlier attempt may have
-/// applied.
-fn with_unknown_outcome(mut error: RequestError) -> RequestError {
+/// applied. A change of the access level becomes a rejection by the `coordinator`.
+fn with_unknown_outcome(mut error: RequestError, coordinator: NodeId) -> RequestError {
     if let RequestError::Timeout { outcome, .. } | RequestError::QuorumFailed { outcome, .. } =
         &mut error
     {
         *outcome = Outcome::Unknown;
         return error;
     }
-    let required = match error {
-        RequestError::QuorumUnavailable { required, .. } => required,
-        _ => 1,
+    let (required, rejection) = match error {
+        RequestError::QuorumUnavailable { required, .. } => (required, None),
+        RequestError::ReadOnly { .. } => (1, Some(ReplicaRejection::ReadOnly)),
+        RequestError::KeyspaceRestoring { .. } => (1, Some(ReplicaRejection::Sealed)),
+        _ => (1, None),
     };
-    RequestError::quorum_failed(required, 0, Vec::new(), Outcome::Unknown)
+    let rejections = Vec::from_iter(rejection.map(|it| (coordinator, it)));
+    RequestError::quorum_failed(required, 0, rejections, Outcome::Unknown)
 }
 
 /// A node that needs the full row.

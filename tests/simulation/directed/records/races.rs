@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::kv::{Operation, RequestError};
+use coterie_core::kv::{Operation, Outcome, RequestError};
 use coterie_core::time::ttl::Ttl;
 use coterie_core::types::MergeStrategy;
 use coterie_core::types::level::Level;
@@ -121,7 +121,17 @@ impl Run {
                 return (unless_restoring(batch)?.deleted > 0).then_some(call);
             }
         };
-        let reply = unless_restoring(node.request(KEY.into(), operation, options(level)).await)?;
+        let result = node.request(KEY.into(), operation, options(level)).await;
+        if self.merge.is_crdt() && is_interrupted(&result) {
+            // An owner has stored the update, so the restore copies it. Only its reply is unknown.
+            call.expiry_ms = match action.ttl() {
+                Some(Ttl::After(ttl)) => self.now_ms() + ttl.as_millis() as u64,
+                _ if action == Action::Delete => 0,
+                _ => NO_EXPIRY,
+            };
+            return Some(call);
+        }
+        let reply = unless_restoring(result)?;
         if action != Action::Delete {
             call.expiry_ms = reply.receipt.expires_at.map_or(NO_EXPIRY, |at| at.0);
         }
@@ -206,6 +216,12 @@ impl Run {
             assert_eq!(self.read().await, State::default(), "seed {}: {calls:#?}", self.seed);
         }
     }
+}
+
+/// Returns whether a restore has locked the keyspace between an update and its replication.
+fn is_interrupted<T>(result: &Result<T, RequestError>) -> bool {
+    matches!(result, Err(RequestError::QuorumFailed { outcome: Outcome::Unknown, rejections, .. })
+        if rejections.iter().any(|(_, rejection)| rejection.is_due_to_access_level()))
 }
 
 /// Returns `None` if a restore has locked the keyspace. No other error is expected.
