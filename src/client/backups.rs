@@ -2,7 +2,7 @@
 //! fails, the client resends the request, and the backup resumes on another node.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coterie_proto::v1;
 
@@ -22,9 +22,8 @@ calls! { "coterie.v1.Admin":
 /// How long to wait after the progress stream fails before resending the request, possibly to
 /// another node.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Maximum number of times in a row that the progress stream may fail without delivering a message.
-/// If it fails once more, the error is returned to the caller.
-const MAX_STREAM_FAILURES: u32 = 20;
+/// For how long after a failure the request is resent, unless an attempt completes a part.
+const RETRY_PERIOD: Duration = Duration::from_secs(30);
 
 /// A handle to a backup, verification or restore that is running in the cluster. Dropping the
 /// handle cancels the operation.
@@ -35,8 +34,8 @@ pub struct BackupOperation {
     /// The stream of progress reports. `None` before the first request is sent and after the stream
     /// has failed.
     stream: Option<MessageStream<v1::BackupProgress>>,
-    /// Number of stream failures since the last progress message.
-    failures: u32,
+    /// The time of the first failure since a part was reported as complete.
+    failing_since: Option<Instant>,
     /// Whether an attempt has ended that may have had an effect.
     was_interrupted: bool,
 }
@@ -65,7 +64,7 @@ impl Admin {
             core: self.core.clone(),
             request,
             stream: None,
-            failures: 0,
+            failing_since: None,
             was_interrupted: false,
         }
     }
@@ -86,7 +85,8 @@ impl BackupOperation {
             };
             let error = match stream.next().await {
                 Ok(progress) => {
-                    self.failures = 0;
+                    // An attempt that cannot start also sends reports.
+                    self.failing_since.take_if(|_| progress.parts_done > 0);
                     // A verification without a name may cover several backups.
                     if !progress.name.is_empty()
                         && self.request.action() != v1::BackupAction::Verify
@@ -101,10 +101,12 @@ impl BackupOperation {
                 Err(error) => error,
             };
             self.stream = None;
-            self.failures += 1;
+            let now = crate::clock::now();
+            let is_overdue = now >= *self.failing_since.get_or_insert(now) + RETRY_PERIOD;
             let is_final = error.source == ErrorSource::Node && !error.is_retryable_elsewhere();
             let outcome = error.outcome.unwrap_or(Outcome::Unknown);
-            if is_final || self.failures > MAX_STREAM_FAILURES {
+            if is_final || is_overdue {
+                self.failing_since = None;
                 let AttemptError { code: status, error_code: code, message, .. } = error;
                 let status = StatusCode::from_grpc(status);
                 let error = ClientError::Rejected { status, code, message, outcome };

@@ -85,6 +85,19 @@ fn reads_continue_while_the_default_keyspace_is_replaced() {
     assert_eq!(run_expecting_success(node, "get k"), "v");
 }
 
+/// Regression test: each attempt sent a report before it failed, so the client retried forever.
+#[test]
+fn restore_fails_without_a_majority() {
+    let mut cluster = Cluster::start_with(3, &["--partitions=4"]);
+    let destination = cluster.root.path().join("backups");
+    fs::create_dir(&destination).expect("a directory");
+    let path = destination.display();
+    run_expecting_success(&cluster.nodes[0], &format!("backup create {path}"));
+    cluster.nodes[1..].iter_mut().for_each(NodeProcess::kill);
+    let restore = format!("restore {path} -k default --into copy");
+    run_expecting_failure(&cluster.nodes[0], &restore, "system");
+}
+
 #[test]
 fn redis_pipeline_follows_a_change_of_the_shard_count() {
     let cluster = Cluster::start_with(3, &["--partitions=4"]);
