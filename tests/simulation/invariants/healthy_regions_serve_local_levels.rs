@@ -43,7 +43,10 @@ fn check_operation(facts: &RegionalFacts, operation: &Operation) -> Option<Strin
 fn is_caused_by_permissions(error: &RequestError) -> bool {
     match error {
         RequestError::Denied(_) => true,
-        RequestError::NotServing { reason } => reason.contains("the current permissions"),
+        RequestError::NotServing { reason } => {
+            reason.contains("the current permissions")
+                || reason.contains("permissions may be stale")
+        }
         _ => false,
     }
 }
