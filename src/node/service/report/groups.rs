@@ -72,8 +72,10 @@ pub(super) fn leaderless_group_warnings(
     stats: &GroupStats,
     state: &SystemState,
 ) -> impl Iterator<Item = Warning> {
-    let (system, others): (Vec<GroupId>, Vec<GroupId>) =
+    let (system, mut others): (Vec<GroupId>, Vec<GroupId>) =
         stats.leaderless_long.iter().partition(|group| **group == GroupId::SYSTEM);
+    // Only the first few are named, and clients do not use those in the trash.
+    others.sort_by_key(|group| state.visible_keyspace(group.keyspace).is_none());
     let seconds = LEADERLESS_WARNING_DELAY.as_secs();
     let system = system.first().map(|_| {
         format!(
