@@ -84,7 +84,7 @@ fn three_reachable_primaries() -> ReplicaList<PrimaryReplica> {
 }
 
 fn two_of_three() -> OwnerQuorums {
-    OwnerQuorums::from_elem(OwnerQuorum::new((0..3).collect(), 2, OwnerRole::Authoritative), 1)
+    OwnerQuorums::from([OwnerQuorum::new((0..3).collect(), 2, OwnerRole::Authoritative)])
 }
 
 /// Runs one write state machine to completion and returns the number of client responses that it

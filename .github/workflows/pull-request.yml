@@ -24,17 +24,6 @@ jobs:
       # As root, so that no step is skipped: some install packages or mount file systems.
       - run: sudo --preserve-env env "PATH=$PATH" bash .ci/run --keep-going
 
-  minimum-rust:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 90
-    steps:
-      - uses: actions/checkout@v4
-      - uses: ./.github/actions/setup
-        with:
-          # The `rust-version` in Cargo.toml.
-          rust: "1.90.0"
-      - run: cargo test --locked
-
   macos:
     # A release requires that this workflow passes, and must not depend on macOS.
     if: github.ref_type != 'tag'

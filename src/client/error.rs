@@ -295,7 +295,7 @@ pub struct AttemptError {
     pub message: String,
     /// Set if a write condition failed. Contains the index of the failed operation and the current
     /// value of its key, if the key has one.
-    pub condition: Option<(u32, Option<CurrentValue>)>,
+    pub condition: Option<Box<(u32, Option<CurrentValue>)>>,
     /// The delay that the node requested before a retry.
     pub(crate) retry_after: Option<Duration>,
     /// The start time that the node suggested for a new session, in Unix milliseconds.
@@ -311,8 +311,8 @@ impl AttemptError {
         let error_code = trailer_value(status, CODE_TRAILER).unwrap_or_default();
         let outcome = trailer_value(status, OUTCOME_TRAILER).and_then(|name| Outcome::named(&name));
         let source = classify_error_source(status, outcome.is_some() || !error_code.is_empty());
-        let condition =
-            (error_code == CONDITION_FAILED).then(|| parse_condition_details(status.details()));
+        let condition = (error_code == CONDITION_FAILED)
+            .then(|| Box::new(parse_condition_details(status.details())));
         let milliseconds = |name| trailer_value(status, name)?.parse::<u64>().ok();
         AttemptError {
             source,

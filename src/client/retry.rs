@@ -297,7 +297,7 @@ impl RetryState {
         };
         let AttemptError { source, code: status, error_code: code, message, condition, .. } = error;
         let status = StatusCode::from_grpc(status);
-        match (condition, source) {
+        match (condition.map(|details| *details), source) {
             (Some((operation_index, current)), _) => {
                 ClientError::ConditionFailed { operation_index, current, message }
             }

@@ -623,7 +623,7 @@ impl Sub<Duration> for Moment {
 ///
 /// Every request builds several such lists. They allocate only if they have more items than the
 /// default replication factor.
-pub type ReplicaList<T> = SmallVec<[T; 3]>;
+pub type ReplicaList<T> = SmallVec<T, 3>;
 
 /// A pair of replicas that anti-entropy compares: the local replica of a keyspace's partition, and
 /// the replica on `peer`.

@@ -10,8 +10,7 @@ pub const MAX_PARTITIONS: u32 = 1 << 15;
 /// second output word. The result is the same on every platform.
 #[inline]
 pub fn murmur3(bytes: &[u8]) -> u128 {
-    murmur3::murmur3_x64_128(&mut &bytes[..], 0)
-        .expect("invariant: reading a slice of bytes cannot fail")
+    murmur3::murmur3_x64_128_of_slice(bytes, 0)
 }
 
 /// Returns the ring position of a key: the upper 64 bits of the hash of its [hash tag](hash_tag), or

@@ -13,7 +13,7 @@ use crate::reply::RespValue;
 use crate::report::{Failure, UnitReport};
 
 /// A command name followed by its arguments. `GET key` and `SET key value` are stored inline.
-pub type CommandArguments = SmallVec<[Argument; 3]>;
+pub type CommandArguments = SmallVec<Argument, 3>;
 
 /// Consecutive commands of one connection, which the leader executes in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -220,7 +220,7 @@ impl RespValue {
                 if self.is_array_of_pairs(is_resp3) =>
             {
                 write_line('*', values.len() / 2, out);
-                for pair in values.chunks_exact(2) {
+                for pair in values.as_chunks::<2>().0 {
                     write_line('*', 2, out);
                     pair.iter().for_each(|value| value.write(is_resp3, out));
                 }

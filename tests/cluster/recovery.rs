@@ -18,8 +18,8 @@ fn cluster_recovers_from_single_surviving_node_and_others_rejoin() {
     wait_until_fully_replicated(&cluster);
 
     // Kill two of the three nodes, so that every Raft group loses its majority.
-    for lost in 0..2 {
-        cluster.nodes[lost].kill();
+    for lost in &mut cluster.nodes[..2] {
+        lost.kill();
     }
     for lost in 0..2 {
         cluster.wait_for_member_state(2, lost, "down");
@@ -47,8 +47,8 @@ fn cluster_recovers_from_single_surviving_node_and_others_rejoin() {
 
     // Restart the two killed nodes. They must rejoin and adopt the state of n3, on which the groups
     // were recovered, including the write made after the recovery.
-    for lost in 0..2 {
-        cluster.nodes[lost].start();
+    for lost in &mut cluster.nodes[..2] {
+        lost.start();
     }
     cluster.wait_until_formed();
     wait_until_fully_replicated(&cluster);

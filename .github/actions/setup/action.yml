@@ -1,9 +1,5 @@
 name: Set up
 description: Installs Rust and micromamba, with which `cargo xtask` installs its tools, and restores the build cache.
-inputs:
-  rust:
-    description: The Rust version. It is pinned, because the lints of a newer Clippy would fail the checks.
-    default: "1.95.0"
 runs:
   using: composite
   steps:
@@ -12,7 +8,8 @@ runs:
         rustup toolchain install "$VERSION" --profile minimal --component clippy,rustfmt --no-self-update
         rustup default "$VERSION"
       env:
-        VERSION: ${{ inputs.rust }}
+        # Pinned, because the lints of a newer Clippy would fail the checks.
+        VERSION: "1.100.1"
     - if: runner.os == 'Linux'
       uses: mamba-org/setup-micromamba@v2
       with:

@@ -35,7 +35,7 @@ fn session_unknown_error() -> AttemptError {
 fn condition_failed_error() -> AttemptError {
     let current = CurrentValue { value: None, collection: None, version: "7".to_owned() };
     let error = node_error(Code::FailedPrecondition, CONDITION_FAILED, Some(Outcome::Failed));
-    AttemptError { condition: Some((0, Some(current))), ..error }
+    AttemptError { condition: Some(Box::new((0, Some(current)))), ..error }
 }
 
 /// Simulates a call whose first attempt fails with `error`. Returns the name of the retry decision,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use smallvec::{Array, SmallVec};
+use smallvec::SmallVec;
 
 use crate::codec::{Codec, DecodeError, Reader, Writer, codec_enum};
 
@@ -204,13 +204,13 @@ impl<T: Codec> Codec for Vec<T> {
 }
 
 /// A list that fits inline is decoded without an allocation.
-impl<A: Array<Item: Codec>> Codec for SmallVec<A> {
+impl<T: Codec, const N: usize> Codec for SmallVec<T, N> {
     fn write(&self, writer: &mut Writer<'_>) {
         writer.write_list(self.as_slice());
     }
 
     fn read(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
-        let length = reader.read_item_count::<A::Item>(field)?;
+        let length = reader.read_item_count::<T>(field)?;
         let mut items = Self::with_capacity(reader.safe_capacity(length));
         reader.descend(field)?;
         for _ in 0..length {

@@ -14,7 +14,7 @@ struct Sample {
     signed: i64,
     narrow: Option<u16>,
     text: Result<String, bool>,
-    values: SmallVec<[Bytes; 1]>,
+    values: SmallVec<Bytes, 1>,
     set: BTreeSet<u32>,
     map: BTreeMap<u64, [u8; 2]>,
 }
@@ -109,7 +109,7 @@ fn declared_length_does_not_determine_the_allocation() {
     let huge = encode(&(usize::MAX / 2));
     let missing = DecodeError::Missing { field: "field" };
     assert_eq!(decode::<Vec<u64>>(&huge), Err(missing));
-    assert_eq!(decode::<SmallVec<[u64; 1]>>(&huge), Err(missing));
+    assert_eq!(decode::<SmallVec<u64, 1>>(&huge), Err(missing));
     assert_eq!(decode::<Bytes>(&huge), Err(missing));
 }
 

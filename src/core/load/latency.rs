@@ -142,7 +142,7 @@ impl LatencyTracker {
     /// replica, such as the local one, therefore does not make all others look slow.
     pub fn latency_bound_of_others(&self, node: NodeId, now: Moment) -> Duration {
         let others = self.estimates.keys().filter(|other| **other != node);
-        let mut bounds: SmallVec<[u64; 16]> =
+        let mut bounds: SmallVec<u64, 16> =
             others.filter_map(|other| self.latency_bound_us(*other, now)).collect();
         bounds.sort_unstable();
         bounds.get(bounds.len() / 2).copied().map_or(DEFAULT_HEDGE_DELAY, Duration::from_micros)

@@ -125,7 +125,7 @@ pub struct OwnerQuorum {
 }
 
 /// The quorums of one request. The inline capacity covers a moving partition, or two regions.
-pub type OwnerQuorums = SmallVec<[OwnerQuorum; 2]>;
+pub type OwnerQuorums = SmallVec<OwnerQuorum, 2>;
 
 impl OwnerQuorum {
     /// Creates a quorum. A size of 0 is treated as 1.

@@ -94,7 +94,7 @@ pub(super) fn parse_quorums(setup: &str, keywords: QuorumKeywords) -> OwnerQuoru
         }
         None => {
             let required = first_number_after_keyword(setup, size).expect("quorum size");
-            OwnerQuorums::from_elem(OwnerQuorum::new(members, required as u32, role), 1)
+            OwnerQuorums::from([OwnerQuorum::new(members, required as u32, role)])
         }
     };
     let first_set_len = first_number_after_keyword(setup, keywords.first_set_len);
@@ -120,7 +120,7 @@ pub(super) fn any_quorums(len: usize) -> impl Strategy<Value = (OwnerQuorums, Ve
             Some(level) => {
                 OwnerQuorum::for_level(level, members, role, regions[0], |at| regions[at])
             }
-            None => OwnerQuorums::from_elem(OwnerQuorum::new(members, required, role), 1),
+            None => OwnerQuorums::from([OwnerQuorum::new(members, required, role)]),
         };
         let first_set_len = transfer.as_ref().map_or(len, |(first_set_len, ..)| *first_set_len);
         let mut all = quorums((0..first_set_len).collect(), required, OwnerRole::Authoritative);

@@ -152,7 +152,7 @@ impl WriteParams {
         Some(WriteParams {
             primaries: future.positions().map(|at| self.primaries[at]).collect(),
             fallbacks: Vec::new(),
-            quorums: OwnerQuorums::from_elem(quorum, 1),
+            quorums: OwnerQuorums::from([quorum]),
             awaited: ReplicaSet::default(),
             sloppy: false,
             is_version_fetched: true,
@@ -669,7 +669,7 @@ mod planted {
         let members = ReplicaSet::members_of(&setup.quorums);
         let mut quorums = setup.quorums.clone();
         if quorums.iter().any(|quorum| !quorum.is_authoritative()) {
-            quorums = OwnerQuorums::from_elem(OwnerQuorum { members, ..quorums[0] }, 1);
+            quorums = OwnerQuorums::from([OwnerQuorum { members, ..quorums[0] }]);
         }
         WriteParams { quorums, ..setup }
     }

@@ -133,7 +133,7 @@ impl NodeLiveness {
             Some((replica, PeerStatus { report: peer.reports.get(&group).copied(), ..peer.status }))
         };
         // This runs for every read in an idle group, so five replicas need no allocation.
-        let statuses: SmallVec<[_; 4]> = nodes.iter().filter_map(status).collect();
+        let statuses: SmallVec<_, 4> = nodes.iter().filter_map(status).collect();
         raft.reported = report;
         raft.update_quiet(group, |replica| {
             let found = statuses.iter().find(|(other, _)| *other == replica);

@@ -236,7 +236,7 @@ impl Ring {
             !list.contains(&member.node) && self.factor.includes_region(&member.region)
         });
         let listed = list.iter().filter_map(|node| self.layout.member(*node));
-        let zoned: SmallVec<[&RingMember; 8]> =
+        let zoned: SmallVec<&RingMember, 8> =
             listed.filter(|member| !member.zone.is_empty()).collect();
         let is_zone_used = move |member: &&RingMember| {
             zoned.iter().any(|other| other.location() == member.location())

@@ -10,7 +10,7 @@ use crate::types::Row;
 
 /// The rows that one log entry changed. A typical entry changes one key and one client session,
 /// which needs no allocation.
-pub type EntryRows = SmallVec<[Row; 2]>;
+pub type EntryRows = SmallVec<Row, 2>;
 
 /// The rows changed by consecutive log entries, to be written as one WAL record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -262,7 +262,7 @@ pub fn max_cached_call_reply_bytes(max_value_bytes: u32) -> usize {
 }
 
 /// The operations of a transaction. Most commands have only one, which needs no allocation.
-pub type TxnOps = SmallVec<[TxnOp; 1]>;
+pub type TxnOps = SmallVec<TxnOp, 1>;
 
 /// One operation of a transaction: an action on a single key.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -765,7 +765,7 @@ struct TxnExecution<'a, R> {
 }
 
 /// The distinct keys of a transaction, in order.
-type KeyStates<'a> = SmallVec<[KeyState<'a>; 2]>;
+type KeyStates<'a> = SmallVec<KeyState<'a>, 2>;
 
 /// What a transaction has done to one key so far.
 struct KeyState<'a> {
@@ -776,7 +776,7 @@ struct KeyState<'a> {
     /// revision.
     written: Option<StoredValue>,
     /// The indexes of the key's operations in ascending order. Empty once they have been executed.
-    op_indexes: SmallVec<[usize; 2]>,
+    op_indexes: SmallVec<usize, 2>,
     /// The expiry time of the stored value, unless it has already expired.
     stored_expiry: Option<Expiry>,
     /// The number of bytes of the stored value that the new value retains, as in an append. It is
@@ -793,7 +793,7 @@ impl KeyState<'_> {
                 id: (op.keyspace, &op.key),
                 replaced: ReplacedValue::default(),
                 written: None,
-                op_indexes: SmallVec::from_slice(&[op_index]),
+                op_indexes: SmallVec::from([op_index]),
                 stored_expiry: None,
                 kept_bytes: 0,
             });
@@ -803,7 +803,7 @@ impl KeyState<'_> {
         keys.dedup_by(|next, kept| {
             let is_same_key = next.id == kept.id;
             if is_same_key {
-                kept.op_indexes.extend_from_slice(&next.op_indexes);
+                kept.op_indexes.extend(&next.op_indexes);
             }
             is_same_key
         });

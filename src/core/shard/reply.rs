@@ -48,7 +48,7 @@ pub enum CommandReply {
 }
 
 /// The results of a transaction. Most commands have only one, which needs no allocation.
-pub type TxnOpResults = SmallVec<[TxnOpResult; 1]>;
+pub type TxnOpResults = SmallVec<TxnOpResult, 1>;
 
 /// The result of one operation of a transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -51,7 +51,7 @@ const ROUND_TRIP_SAMPLES: usize = 8;
 
 /// One clock offset for each member, in milliseconds. Requests with a TTL compute the confirmed
 /// time, so the list is stored inline unless the cluster is large.
-type MemberOffsets = SmallVec<[i64; 16]>;
+type MemberOffsets = SmallVec<i64, 16>;
 
 /// Bounds on the current time that a minority of wrong clocks cannot move in the unsafe direction.
 ///

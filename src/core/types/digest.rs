@@ -16,10 +16,10 @@ impl Digest {
     /// time removes it.
     pub fn toggle_row(&mut self, key: &Key, row: RowVersion) {
         let version = row.version;
-        let mut bytes = SmallVec::<[u8; 128]>::with_capacity(key.as_bytes().len() + 16);
-        bytes.extend_from_slice(&version.timestamp.0.to_be_bytes());
-        bytes.extend_from_slice(&version.incarnation.0.to_be_bytes());
-        bytes.extend_from_slice(key.as_bytes());
+        let mut bytes = SmallVec::<u8, 128>::with_capacity(key.as_bytes().len() + 16);
+        bytes.extend(version.timestamp.0.to_be_bytes());
+        bytes.extend(version.incarnation.0.to_be_bytes());
+        bytes.extend(key.as_bytes());
         let mut hash = murmur3_64(&bytes);
         if let Some((expiry_version, expiry)) = row.expiry_change() {
             hash =

@@ -37,8 +37,8 @@ impl SecretKey {
     /// Builds a key from four little-endian words. Calls `word` with the indexes 0 to 3, in order.
     pub fn from_words(word: impl Fn(usize) -> u64) -> SecretKey {
         let mut key = SecretKey::new(&[0; KEY_BYTES]);
-        for (index, chunk) in key.0.chunks_exact_mut(8).enumerate() {
-            chunk.copy_from_slice(&word(index).to_le_bytes());
+        for (index, chunk) in key.0.as_chunks_mut().0.iter_mut().enumerate() {
+            *chunk = word(index).to_le_bytes();
         }
         key
     }

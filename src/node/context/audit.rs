@@ -397,8 +397,7 @@ fn key_field(
 
 /// Returns the longest prefix of `text` that has at most `max_bytes` bytes.
 fn text_prefix(text: &str, max_bytes: usize) -> &str {
-    let mut ends = (0..=max_bytes.min(text.len())).rev();
-    &text[..ends.find(|end| text.is_char_boundary(*end)).unwrap_or(0)]
+    &text[..text.floor_char_boundary(max_bytes)]
 }
 
 /// Truncates a request message. Returns `None` if it already fits in [`MAX_REQUEST_BYTES`].

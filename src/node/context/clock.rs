@@ -188,7 +188,7 @@ impl Clock {
         live_peers: impl Fn() -> Vec<NodeId>,
     ) {
         let mut skewed_checks = 0;
-        for round in 0.. {
+        for round in 0..usize::MAX {
             self.peers.write().sample_local_clock(self.env.wall_ms(), self.env.now());
             for peer in members_in_round(&live_peers(), round) {
                 self.send_clock_reading(&*transport, *peer);

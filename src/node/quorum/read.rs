@@ -53,7 +53,7 @@ type ReplicaResponse = Result<ReplicaReadResult, ReplicaRejection>;
 
 /// The effects of one event, which are executed after the read's lock is released. The inline
 /// capacity covers the requests of a majority read of three replicas.
-type ReadEffects = SmallVec<[ReadEffect; 2]>;
+type ReadEffects = SmallVec<ReadEffect, 2>;
 
 /// A quorum read in flight.
 pub(crate) struct ReadOperation {

@@ -90,7 +90,7 @@ impl<'t> QuorumRule<'t> {
                 Err(_) if role == OwnerRole::Secondary => owners.len(),
                 Err(error) => return Err(error),
             };
-            return Ok(OwnerQuorums::from_elem(OwnerQuorum::new(owners, required, role), 1));
+            return Ok(OwnerQuorums::from([OwnerQuorum::new(owners, required, role)]));
         };
         let region_at = |position: usize| ring.region_of(primaries[position].node);
         let local_region = self.confining_region().unwrap_or_default();

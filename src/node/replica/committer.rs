@@ -741,7 +741,7 @@ impl Committer {
     fn remember_quorum_rows(&self, batch: &[QueueEntry]) {
         let rows = stored_quorum_rows(batch);
         let rows = rows.map(|row| RowHash::new(row.keyspace, &row.key, &row.record));
-        let rows = SmallVec::<[RowHash; 16]>::from_iter(rows);
+        let rows = SmallVec::<RowHash, 16>::from_iter(rows);
         self.recent_rows.lock().extend(&rows, self.store.loss_count());
     }
 

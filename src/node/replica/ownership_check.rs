@@ -266,7 +266,7 @@ impl OwnershipCheckedReplica {
     ) -> Result<Permit, ReplicaRejection> {
         let WriteRoute { origin, partition, epoch, sender, .. } = route;
         let location = (rows.first.keyspace, partition);
-        let rows = SmallVec::<[&RowData; 4]>::from_iter(rows.iter().map(|row| &row.record));
+        let rows = SmallVec::<&RowData, 4>::from_iter(rows.iter().map(|row| &row.record));
         let request = Request { operation, origin, location, epoch, floor, sender, rows: &rows };
         let decision = self.check_in(topology, &request).map_err(ReplicaRejection::from);
         if matches!(

@@ -163,7 +163,7 @@ impl AccessService {
                 identity
                     .denied
                     .retain(|entry| *entry != denied && entry.describe(&state).is_some());
-                identity.denied.extend(Some(denied).filter(|_| !allow));
+                identity.denied.extend((!allow).then_some(denied));
             })
         };
         if let Err(error) = run_blocking(&*self.local.env, persist).await {

@@ -340,7 +340,7 @@ impl StrongKeyspaceCoordinator<'_> {
             unreachable!("invariant: a prepared write has a write command")
         };
         let read_only = operations.iter().map(|operation| operation.action.is_read_only());
-        let version = Some(revision).filter(|_| has_written_any_key(read_only, &results));
+        let version = has_written_any_key(read_only, &results).then_some(revision);
         let expires_at =
             results.last().filter(|_| is_single_key).and_then(|result| result.expires_at);
         let receipt = self.build_receipt(group, version, Consistency::Linearizable);
@@ -437,7 +437,7 @@ impl StrongKeyspaceCoordinator<'_> {
                 _ => {
                     let keyspace = self.keyspace.id;
                     let read = TxnOp { keyspace, key: key.clone(), action: Action::Read };
-                    let read = TxnOps::from_buf([read]);
+                    let read = TxnOps::from([read]);
                     self.advance_group_clock(group, read, deadline).await?;
                     let again = Box::pin(self.read_record(group, key, consistency, deadline));
                     let mut again = again.await?;

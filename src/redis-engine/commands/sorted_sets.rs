@@ -181,8 +181,8 @@ fn zadd(
     arguments: &[Argument],
     mut options: AddOptions,
 ) -> CommandResult {
-    let pairs = options.parse(&arguments[2..])?.chunks_exact(2);
-    let pairs = pairs.map(|pair| Ok((parse_double(&pair[0])?, &pair[1])));
+    let (pairs, _) = options.parse(&arguments[2..])?.as_chunks();
+    let pairs = pairs.iter().map(|[score, member]| Ok((parse_double(score)?, member)));
     let pairs = pairs.collect::<Result<Vec<_>, CommandError>>()?;
     let key = to_key(&arguments[1]);
     let transaction = &mut *context.transaction;

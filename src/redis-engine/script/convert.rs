@@ -49,8 +49,8 @@ impl<'a> ReplyToLua<'a> {
             RespValue::Null | RespValue::NullArray => Ok(Value::Boolean(false)),
             RespValue::Map(values) | RespValue::NestedMap(values) if self.is_resp3 => {
                 let map = lua.create_table()?;
-                for pair in values.chunks_exact(2) {
-                    map.raw_set(self.convert(&pair[0])?, self.convert(&pair[1])?)?;
+                for [key, value] in values.as_chunks().0 {
+                    map.raw_set(self.convert(key)?, self.convert(value)?)?;
                 }
                 tagged(lua, "map", map)
             }
@@ -65,7 +65,7 @@ impl<'a> ReplyToLua<'a> {
                 if reply.is_array_of_pairs(self.is_resp3) =>
             {
                 let pairs = lua.create_table_with_capacity(values.len() / 2, 0)?;
-                for pair in values.chunks_exact(2) {
+                for pair in values.as_chunks::<2>().0 {
                     pairs.raw_push(self.array(pair)?)?;
                 }
                 Ok(Value::Table(pairs))

@@ -130,7 +130,7 @@ impl Frame {
             return None;
         }
         let mut blocks = Vec::new();
-        for encoded in directory.chunks_exact(BLOCK_HEADER_BYTES) {
+        for encoded in directory.as_chunks::<BLOCK_HEADER_BYTES>().0 {
             let header = BlockHeader::decode(encoded, file, end)?;
             end += u64::from(header.block.bytes);
             blocks.push(header);

@@ -120,7 +120,7 @@ impl CorruptTree {
             self.delete_other_tables(&tables).with_operation_context(OPERATION)?;
         }
 
-        let mut prefixes = survey.prefixes(Some(&durable).filter(|_| !is_intact));
+        let mut prefixes = survey.prefixes((!is_intact).then_some(&durable));
         let seqno = survey.next_seqno.max(durable.next_seqno).max(layout::first_seqno(self.index));
         let mut new_entries = BTreeMap::new();
         if layout::tree_index(LEADING_PARTITION, self.tree_count) == self.index {

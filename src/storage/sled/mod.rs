@@ -27,6 +27,7 @@
 //! after later checkpoints.
 
 mod catalog;
+mod catalog_lock;
 mod cleaner;
 mod digests;
 mod durability;
@@ -55,6 +56,7 @@ use coterie_core::types::{Key, KeyspaceId, KeyspacePartition, Lsn, PartitionId};
 use parking_lot::{Mutex, RwLock, RwLockUpgradableReadGuard};
 
 use self::catalog::Catalog;
+use self::catalog_lock::CatalogLock;
 use self::cleaner::Cleaner;
 use self::digests::{Digests, MAX_INTENT_ROWS};
 use self::garbage::{GarbageLimit, GarbageMarker};
@@ -73,9 +75,7 @@ pub struct SledEngine {
     db: Db,
     /// The tree [`generations::GENERATIONS_TREE`].
     drops: Tree,
-    /// Calls that must not block use `read_recursive`, which overtakes a writer that is waiting for
-    /// a slow reader.
-    catalog: RwLock<Catalog>,
+    catalog: CatalogLock<Catalog>,
     row_cache: Arc<RowCache>,
     applied: AtomicU64,
     digests: Mutex<Digests>,
@@ -121,7 +121,7 @@ impl Engine for SledEngine {
     }
 
     fn keyspaces(&self) -> BTreeSet<KeyspaceId> {
-        let catalog = self.catalog.read_recursive();
+        let catalog = self.catalog.read_ahead_of_writers();
         let stored = catalog.trees.keys().map(|id| id.keyspace);
         stored.filter(|keyspace| catalog.has_keyspace(*keyspace)).collect()
     }
@@ -259,7 +259,7 @@ impl Engine for SledEngine {
     }
 
     fn needs_reclaim(&self) -> bool {
-        self.catalog.read_recursive().next_dropped().is_some()
+        self.catalog.read_ahead_of_writers().next_dropped().is_some()
     }
 
     fn reclaim(&self, max_rows: usize) -> Result<(), EngineError> {
@@ -340,7 +340,7 @@ impl Engine for SledEngine {
 
     fn stats(&self) -> EngineStats {
         let disk_bytes = self.disk_bytes.load(Ordering::Relaxed);
-        let catalog = self.catalog.read_recursive();
+        let catalog = self.catalog.read_ahead_of_writers();
         let stored_bytes = catalog.stored_bytes();
         EngineStats {
             kind: Some(EngineKind::Sled),

@@ -9,9 +9,10 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::{Duration, Instant};
 
 use ::sled::{Db, Tree};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 
 use super::catalog::Catalog;
+use super::catalog_lock::CatalogLock;
 use super::digests::{Digests, INTENTS_TREE};
 use super::garbage::GarbageLimit;
 use super::generations::{GENERATIONS_TREE, Generations};
@@ -113,7 +114,7 @@ impl SledEngine {
             Ok(SledEngine {
                 db: db.clone(),
                 drops,
-                catalog: RwLock::new(catalog),
+                catalog: CatalogLock::new(catalog),
                 row_cache,
                 applied: AtomicU64::new(checkpoint.lsn.0),
                 digests: Mutex::new(digests),

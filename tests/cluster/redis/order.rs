@@ -64,7 +64,7 @@ fn check_reads_are_monotonic(node: SocketAddr, keys: [&str; 2]) {
             let numbers: Vec<u64> = (0..16).map(|_| parse_number(reader.read_reply())).collect();
             // The second key is at most one increment ahead of the first.
             let is_ordered = numbers.chunks(2).all(|pair| pair[0] <= pair[1])
-                && numbers[1..].chunks_exact(2).all(|pair| pair[0] <= pair[1] + 1);
+                && numbers[1..].as_chunks().0.iter().all(|&[one, other]| one <= other + 1);
             assert!(is_ordered, "{keys:?}: {numbers:?}");
         }
     });

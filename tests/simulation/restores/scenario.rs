@@ -158,7 +158,8 @@ impl Scenario {
 
         let nodes = rng.pick(&[3, 3, 3, 4]);
         let changes = [RingChange::Join, RingChange::Replace, RingChange::Leave];
-        let ring_change = Some(rng.pick(&changes[..nodes - 1])).filter(|_| rng.chance(300));
+        let ring_change = rng.pick(&changes[..nodes - 1]);
+        let ring_change = rng.chance(300).then_some(ring_change);
         let late_joiners = usize::from(ring_change.is_some_and(|it| it != RingChange::Leave));
         let shape = ClusterSpec {
             machines: nodes + late_joiners,

@@ -261,7 +261,7 @@ impl ReadModel {
                     // A newer version that is discovered after the client's response does not
                     // change the read's result. The writer of that version is responsible for
                     // replicating it.
-                    let accepted = Some(newer).filter(|_| self.response.is_none());
+                    let accepted = self.response.is_none().then_some(newer);
                     self.newest = self.newest.max(accepted);
                     let reported = self.reported.entry(from).or_default();
                     *reported = (*reported).max(Some(newer));

@@ -77,7 +77,7 @@ struct GroupHistory {
 struct HistoryEntry {
     index: LogIndex,
     revision: Revision,
-    events: SmallVec<[(KeyspaceId, WatchEvent); 1]>,
+    events: SmallVec<(KeyspaceId, WatchEvent), 1>,
     cost_bytes: usize,
 }
 
@@ -114,7 +114,7 @@ impl WatchHistory {
         debug_assert!(index > group_history.through, "invariant: entries are applied in order");
         group_history.through = group_history.through.max(index);
         let mut revision = Revision::default();
-        let mut events: SmallVec<[_; 1]> = SmallVec::new();
+        let mut events: SmallVec<_, 1> = SmallVec::new();
         for (keyspace, modified, event) in rows.iter().filter_map(WatchEvent::from_row) {
             // All rows of an entry have the same revision.
             revision = modified;

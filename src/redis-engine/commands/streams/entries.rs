@@ -164,7 +164,7 @@ pub(super) fn xadd(context: &mut Context<'_, '_>, arguments: &[Argument]) -> Com
         None => Stream::new(context.transaction),
     };
     let id = id.resolve(context, &stream)?;
-    let fields = fields.chunks_exact(2).map(|pair| (to_value(&pair[0]), to_value(&pair[1])));
+    let fields = fields.as_chunks().0.iter().map(|[name, value]| (to_value(name), to_value(value)));
     stream.append(context.transaction, &StreamEntry { id, fields: fields.collect() })?;
     options.trim(context.transaction, &mut stream)?;
     stream.store(context.transaction, &key)?;
