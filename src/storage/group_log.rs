@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 
 use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogSlice, LogStart};
 use coterie_core::types::{GroupId, LogIndex, Lsn, ReplicaId};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use self::replica_log::{GroupLogError, ReplicaLog};
 use crate::wal::{GroupChange, GroupRecord, Wal, WalError, WalRecord, WalRecordRef};
@@ -346,6 +346,8 @@ pub fn truncate_wal_through(
         }
         let to_rewrite: Vec<WalRecord> = to_rewrite.into_iter().map(WalRecord::Group).collect();
         commit_and_apply_records(&mut wal, group_logs, &to_rewrite)?;
+        // After a plain unlock, this thread would get the lock again before a waiting commit.
+        MutexGuard::unlock_fair(wal);
     }
 }
 

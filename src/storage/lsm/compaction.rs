@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use lsm_tree::compaction::MoveDown;
 use lsm_tree::{AbstractTree, Table, TableId};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, FairMutex, Mutex};
 
 use super::garbage;
 use super::merge::{Merge, OPERATION};
@@ -113,7 +113,7 @@ pub(super) struct Compactor {
     pub(super) free_space: FreeSpace,
     pace: Mutex<Option<CompactionPace>>,
     /// Held during each step of the compaction thread, before any other lock.
-    step: Mutex<()>,
+    step: FairMutex<()>,
     schedule: Mutex<Schedule>,
     changed: Condvar,
     is_closing: AtomicBool,
@@ -171,7 +171,7 @@ impl Compactor {
             guard,
             free_space: Box::new(move || free_bytes(&dir)),
             pace: Mutex::default(),
-            step: Mutex::default(),
+            step: FairMutex::default(),
             schedule: Mutex::new(schedule),
             changed: Condvar::new(),
             is_closing: AtomicBool::new(false),

@@ -24,6 +24,7 @@ use coterie_core::listing::{Direction, KeyRange};
 use coterie_core::plant;
 use coterie_core::types::{Key, KeyspacePartition, Moment, ROW_OVERHEAD_BYTES, RowData, Timestamp};
 use coterie_core::version::lww::merge_optional_records;
+use parking_lot::MutexGuard;
 
 use super::{Store, StoreError};
 use crate::engine::RowChange;
@@ -251,7 +252,7 @@ impl Store {
         const PAGE_ROWS: usize = 256;
         let (keyspace, partition) = location;
         loop {
-            let _flush_guard = self.flush_state.lock();
+            let flush_guard = self.flush_state.lock();
             let mut page =
                 self.engine.scan_range(location, &keys, Direction::Forward, PAGE_ROWS)?;
             page.rows.retain(|(key, bytes)| {
@@ -263,6 +264,7 @@ impl Store {
                 self.engine.apply(&removals, self.engine.applied_lsn())?;
                 self.runs.remove_partitions(|cached| cached == location);
             }
+            MutexGuard::unlock_fair(flush_guard);
             let Some(reached) = page.reached else { return Ok(()) };
             keys = keys.after(&reached, Direction::Forward);
         }
