@@ -7,8 +7,8 @@ use std::process::Command;
 use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
-// The dependency provides only files.
 use diffy::Patch;
+// The dependency provides only files.
 use lua_src as _;
 
 const PATCH_FILE: &str = "lua/coterie.patch";

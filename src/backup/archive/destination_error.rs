@@ -49,7 +49,7 @@ pub enum DestinationError {
     #[error("no Azure storage account is configured; set AZURE_STORAGE_ACCOUNT_NAME")]
     NoAzureAccount,
     /// An S3 setting cannot be sent in an HTTP header.
-    #[error("the AWS access key ID, session token or region contains a control character")]
+    #[error("the AWS access key ID, session token or region is not printable ASCII")]
     ControlCharacter,
     /// `AWS_PROFILE` names a profile that does not exist, and there is no other access key.
     #[error(

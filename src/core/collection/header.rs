@@ -78,7 +78,7 @@ impl CollectionId {
     /// Returns the key of an element row: this ID followed by `parts`.
     pub fn element_key(self, parts: &[&[u8]]) -> Key {
         let mut key = smallvec::SmallVec::<u8, 96>::from(self.0);
-        parts.iter().for_each(|part| key.extend(*part));
+        parts.iter().for_each(|part| key.extend_from_slice_copy(part));
         Key::new(&key)
     }
 

@@ -17,9 +17,9 @@ impl Digest {
     pub fn toggle_row(&mut self, key: &Key, row: RowVersion) {
         let version = row.version;
         let mut bytes = SmallVec::<u8, 128>::with_capacity(key.as_bytes().len() + 16);
-        bytes.extend(version.timestamp.0.to_be_bytes());
-        bytes.extend(version.incarnation.0.to_be_bytes());
-        bytes.extend(key.as_bytes());
+        bytes.extend_from_slice_copy(&version.timestamp.0.to_be_bytes());
+        bytes.extend_from_slice_copy(&version.incarnation.0.to_be_bytes());
+        bytes.extend_from_slice_copy(key.as_bytes());
         let mut hash = murmur3_64(&bytes);
         if let Some((expiry_version, expiry)) = row.expiry_change() {
             hash =

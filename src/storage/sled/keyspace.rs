@@ -58,7 +58,7 @@ impl KeyspaceTrees {
     /// Returns the key under which a row is stored in the row cache.
     pub(super) fn cache_key(&self, row_key: &[u8]) -> SmallVec<u8, 64> {
         let mut cache_key = SmallVec::from(self.id.number().to_be_bytes());
-        cache_key.extend(row_key);
+        cache_key.extend_from_slice_copy(row_key);
         cache_key
     }
 

@@ -96,7 +96,7 @@ impl TreeId {
 /// Returns the sled key of a row. A key of typical length needs no allocation.
 pub(super) fn row_key(partition: PartitionId, key: &Key) -> SmallVec<u8, 64> {
     let mut row_key = SmallVec::from(partition.0.to_be_bytes());
-    row_key.extend(key.as_bytes());
+    row_key.extend_from_slice_copy(key.as_bytes());
     row_key
 }
 
