@@ -118,7 +118,8 @@ impl Run {
                 let bounds = KeyBounds::with_prefix(KEY.into());
                 let request = DeleteRangeRequest { bounds, ..Default::default() };
                 let batch = node.range_deletes.delete_range(request, options(level).into()).await;
-                return (unless_restoring(batch)?.deleted > 0).then_some(call);
+                let is_stored = self.merge.is_crdt() && is_interrupted(&batch);
+                return (is_stored || unless_restoring(batch)?.deleted > 0).then_some(call);
             }
         };
         let result = node.request(KEY.into(), operation, options(level)).await;
