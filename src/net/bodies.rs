@@ -159,9 +159,7 @@ impl LimitedBody {
     /// Returns whether the client sent the whole body. Call this after hyper has reported the end
     /// of the body.
     ///
-    /// With HTTP/2, hyper also reports the end of the body when the client resets the stream
-    /// without an error, or when the node closes an unresponsive connection. The body is complete
-    /// only if the client sent the END_STREAM flag.
+    /// An HTTP/2 body is complete only if the client sent the END_STREAM flag.
     fn is_complete(&self) -> bool {
         // An HTTP/1 body without a length uses chunked encoding. Hyper returns an error if the last
         // chunk is missing, so a chunked body that ended without an error is complete.
@@ -234,12 +232,14 @@ impl Body for LimitedBody {
         }
         let unlimited = self.unlimited;
         let may_idle = self.is_between_messages() || unlimited;
+        let incomplete =
+            || Poll::Ready(Some(Err(Status::invalid_argument("request body is incomplete"))));
         match Pin::new(&mut self.body).poll_frame(context) {
             Poll::Pending if may_idle => Poll::Pending,
             Poll::Pending => self.poll_deadline(context).map(|status| Some(Err(status))),
-            Poll::Ready(None) if !self.is_complete() => {
-                Poll::Ready(Some(Err(Status::invalid_argument("request body is incomplete"))))
-            }
+            Poll::Ready(None) if !self.is_complete() => incomplete(),
+            // The status of a reset can be CANCELLED, which tonic takes for the end of the request.
+            Poll::Ready(Some(Err(_))) if self.is_http_2 => incomplete(),
             Poll::Ready(None) => {
                 if let Some(UnreadBody(connection)) = self.unread.take() {
                     connection.has_unread_body.store(false, Ordering::Relaxed);

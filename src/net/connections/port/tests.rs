@@ -499,11 +499,13 @@ async fn request_body_is_complete_only_after_end_of_stream() {
     partial.extend(b"\0\0\x04\0\0\0\0\0\x01HALF");
     let end_stream = b"\0\0\0\0\x01\0\0\0\x01";
     let reset_without_error = b"\0\0\x04\x03\0\0\0\0\x01\0\0\0\0";
+    let cancel = b"\0\0\x04\x03\0\0\0\0\x01\0\0\0\x08";
     let mut port = TestPort::open(10, TIMEOUT).await;
     for (sent, expected) in [
         (chunked.to_vec(), "4 bytes, admitted true"),
         ([&partial[..], end_stream].concat(), "4 bytes, admitted true"),
         ([&partial[..], reset_without_error].concat(), "request body is incomplete"),
+        ([&partial[..], cancel].concat(), "request body is incomplete"),
     ] {
         let mut client = port.connect().await;
         client.writer.write_all(&sent).await.unwrap();
