@@ -26,16 +26,16 @@ pub fn coterie_binary() -> &'static Path {
         if let Some(path) = selected_binary() {
             return path;
         }
-        // Older versions of Cargo set this variable only at compile time, and not for libraries.
+        // Cargo sets this variable only for the tests of the root package.
         if let Some(path) = env::var_os("CARGO_BIN_EXE_coterie") {
             return path.into();
         }
-        // A test runs from `<target>/<profile>/deps`, and the binary is in `<target>/<profile>`.
+        // A test runs from a directory below `<target>/<profile>`, which contains the binary.
         let test = env::current_exe().expect("the path of the running executable");
-        let profile_dir = test.ancestors().nth(2).expect("a target directory");
-        let path = profile_dir.join(format!("coterie{}", env::consts::EXE_SUFFIX));
-        assert!(path.is_file(), "{} does not exist; run this test with cargo", path.display());
-        path
+        let mut candidates = test.ancestors().map(|directory| directory.join("coterie"));
+        candidates
+            .find(|path| path.is_file())
+            .expect("the binary is built; run this test with cargo")
     });
     &BINARY
 }
