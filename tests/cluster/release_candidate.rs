@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use coterie_test_support::harness::{
     Cluster, NodeProcess, NodeSpec, WAIT_TIMEOUT, run_coterie_cli, wait_until,
 };
+use serde_json::{Map, Value};
 use tokio::runtime::Runtime;
 
 use crate::backups::export_rows;
@@ -115,8 +116,23 @@ fn replace_key(node: &NodeProcess, deleted: &str, added: &str) {
     }
 }
 
-fn export_all(node: &NodeProcess, with_versions: bool) -> BTreeMap<&'static str, Vec<String>> {
+type Export = BTreeMap<&'static str, Vec<String>>;
+
+fn export_all(node: &NodeProcess, with_versions: bool) -> Export {
     KEYSPACES.into_iter().map(|name| (name, export_rows(node, name, with_versions))).collect()
+}
+
+/// Converts an export to the format of the old CLI, which has the last sibling and their number.
+fn to_old_format(mut export: Export) -> Export {
+    for line in export.values_mut().flatten() {
+        let mut row: Map<String, Value> = serde_json::from_str(line).expect("JSON");
+        if let Some(Value::Array(values)) = row.remove("values") {
+            row.insert("siblings".to_owned(), values.len().into());
+            row.insert("value".to_owned(), values[values.len() - 1]["value"].clone());
+            *line = Value::from(row).to_string();
+        }
+    }
+    export
 }
 
 /// Kills the third node, and leaves hints and Raft log entries for it on the other two.
@@ -212,7 +228,8 @@ fn upgrade_keeps_data_of_every_kind() {
         assert_eq!(sum_report_field(&reports, field), 0, "{field}: {reports:?}");
     }
     for node in &cluster.nodes {
-        assert_eq!(export_all(node, true), rows, "the rows through {}", node.spec.name);
+        let found = to_old_format(export_all(node, true));
+        assert_eq!(found, rows, "the rows through {}", node.spec.name);
         let log = node.read_log();
         assert!(!log.contains("corrupt"), "{log}");
     }
@@ -245,7 +262,9 @@ fn upgrade_keeps_data_of_every_kind() {
     for (name, expected) in [("old", old_backup_rows), ("second", new_backup_rows)] {
         let restored = restore(&backups, name);
         let node = &restored.nodes[0];
-        assert_eq!(export_all(node, false), expected, "the backup {name}");
+        let found = export_all(node, false);
+        let found = if name == "old" { to_old_format(found) } else { found };
+        assert_eq!(found, expected, "the backup {name}");
         RC1.check_data(node, &format!("the backup {name}"));
         if name == "second" {
             check_sloppy_writes(node);
