@@ -38,7 +38,7 @@ pub enum Operation {
     Feed,
     /// Reads the versions of a range, to compare them with those of another owner.
     Compare,
-    /// Reads rows only to tell the source of a copy which ones it can omit.
+    /// Reads rows only to report to the source of a copy which ones it can omit.
     Digest,
     /// Stores rows or deltas.
     Write,

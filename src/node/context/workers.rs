@@ -126,7 +126,7 @@ impl Workers {
         self.tasks.spawn_until_stop(self.supervise(name, work));
     }
 
-    /// Starts a worker that ends by itself on shutdown. Its panic fails the node.
+    /// Starts a worker that returns on shutdown. Its panic fails the node.
     pub(crate) fn spawn_graceful<F: Future<Output = ()> + Send + 'static>(
         self: &Arc<Self>,
         name: &'static str,

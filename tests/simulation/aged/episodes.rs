@@ -65,7 +65,8 @@ impl Episode {
         }
         let factor = u32::try_from(machines).expect("clusters are small");
         let replication = Some(Replication { factor, read_quorum: 1, write_quorum: 1 });
-        let (merge, regions) = (MergeStrategy::Record, RegionOptions::default());
+        let merge = MergeStrategy::Record;
+        let regions = RegionOptions::default();
         create_quorum_keyspace(cluster, WINDOWS_KEYSPACE, merge, replication, regions).await;
         Some(Episode::Windows { machine })
     }

@@ -257,7 +257,8 @@ impl FillPlan<'_> {
         let coordinator = operator.coordinator;
         match &task.source {
             TaskSource::Backup(part) => {
-                let (is_empty, bytes) = (part.rows() == 0, part.stored_bytes());
+                let is_empty = part.rows() == 0;
+                let bytes = part.stored_bytes();
                 let holders = self.holders_of(operator, part)?;
                 let mut keys = 0;
                 if !is_empty {
