@@ -104,9 +104,9 @@ impl SystemState {
     /// Returns whether some owner of a partition may lack rows that version 0.1.0 has restored. The
     /// partition's next reap floor after the restore proves that none does.
     pub fn may_lack_restored_rows(&self, (keyspace, partition): KeyspacePartition) -> bool {
+        let Some(skipped) = self.backups.missed.get(&keyspace) else { return false };
         let floor = self.reap_state().partition_reap_floor(partition);
-        let mut skipped = self.backups.missed.get(&keyspace).into_iter().flat_map(BTreeMap::values);
-        skipped.any(|owner| owner.ended_in.is_none_or(|ended_in| floor.epoch <= ended_in))
+        skipped.values().any(|owner| owner.ended_in.is_none_or(|ended_in| floor.epoch <= ended_in))
     }
 
     /// Returns the keyspaces whose restore by version 0.1.0 is unfinished, or has not reached all owners.
