@@ -14,7 +14,7 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderMap, HeaderValue};
 use hyper::{Request, Response, Version};
 use tokio::time::Sleep;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::budget::{ByteBudget, ByteReservation};
 use crate::connections::{ConnectionState, RequestCharge, RequestGuard, UnauthenticatedCharge};
@@ -238,16 +238,22 @@ impl Body for LimitedBody {
             Poll::Pending if may_idle => Poll::Pending,
             Poll::Pending => self.poll_deadline(context).map(|status| Some(Err(status))),
             Poll::Ready(None) if !self.is_complete() => incomplete(),
-            // The status of a reset can be CANCELLED, which tonic takes for the end of the request.
-            Poll::Ready(Some(Err(_))) if self.is_http_2 => incomplete(),
             Poll::Ready(None) => {
                 if let Some(UnreadBody(connection)) = self.unread.take() {
                     connection.has_unread_body.store(false, Ordering::Relaxed);
                 }
                 Poll::Ready(None)
             }
-            Poll::Ready(Some(frame)) => {
-                let frame = frame.map_err(|error| Status::from_error(Box::new(error)))?;
+            Poll::Ready(Some(Err(error))) => {
+                let status = Status::from_error(Box::new(error));
+                // tonic would take CANCELLED for the end of the request. Only a stream may end so.
+                let is_reset = matches!(status.code(), Code::Cancelled | Code::Internal);
+                match is_reset && self.is_http_2 && self.consumed.is_none() {
+                    true => incomplete(),
+                    false => Poll::Ready(Some(Err(status))),
+                }
+            }
+            Poll::Ready(Some(Ok(frame))) => {
                 if !unlimited {
                     self.reserve_budget(frame.data_ref().map_or(0, Bytes::len))?;
                 }

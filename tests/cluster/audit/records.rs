@@ -141,6 +141,15 @@ fn audit_of_reads_includes_writes_that_cannot_be_parsed() {
 }
 
 #[test]
+fn client_that_exits_with_an_open_stream_is_no_rejected_request() {
+    let audited = AuditedNode::start();
+    for _ in 0..20 {
+        assert_eq!(run_coterie_cli(audited.node(), &["put", "-k", "s", "key", "v"]).0, 0);
+    }
+    assert_eq!(summarize(&audited.stop(), "event"), ["put"; 20]);
+}
+
+#[test]
 fn each_command_of_a_pipeline_or_transaction_has_its_own_outcome() {
     let audited = AuditedNode::start();
     let replies = audited.redis().pipeline(
