@@ -13,7 +13,7 @@ use coterie_core::kv::{Operation, Reply, Request, RequestError, RequestOptions};
 use coterie_core::shard::command::Action;
 use coterie_core::shard::reply::TxnOpResult;
 use coterie_core::time::ttl::Ttl;
-use coterie_core::types::{Key, NodeId};
+use coterie_core::types::{Key, NodeId, Timestamp};
 use coterie_node::config::Limits;
 use coterie_node::frontend::admission::check_item_count;
 use coterie_node::service::Node;
@@ -196,8 +196,9 @@ impl KeyCall for v1::PutRequest {
     type Response = v1::PutResponse;
 
     fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
-        let guarantee = codec::quorum_guarantee(self.level, self.write_quorum, self.sloppy)?
-            .combine(codec::write_guarantee(self.session, self.condition)?)?;
+        let guarantee =
+            codec::quorum_write_guarantee(self.level, self.write_quorum, self.sloppy, self.stamp)?
+                .combine(codec::write_guarantee(self.session, self.condition)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
         if self.return_previous {
             let action = Action::GetAndSet(codec::parse_value(self.data)?);
@@ -217,8 +218,9 @@ impl KeyCall for v1::PutRequest {
             TxnOpResult::default()
         };
         let data = previous.map(Into::into);
+        let node_time_ms = call.reply.receipt.node_time_ms;
         let receipt = Some(call.reply.receipt.to_proto());
-        Ok(v1::PutResponse { key, key_bytes, receipt, existed, data })
+        Ok(v1::PutResponse { key, key_bytes, receipt, existed, data, node_time_ms })
     }
 }
 
@@ -271,15 +273,39 @@ impl KeyCall for v1::DeleteRequest {
     type Response = v1::DeleteResponse;
 
     fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
-        let guarantee = codec::quorum_guarantee(self.level, self.write_quorum, self.sloppy)?
-            .combine(codec::write_guarantee(self.session, self.condition)?)?;
+        let guarantee =
+            codec::quorum_write_guarantee(self.level, self.write_quorum, self.sloppy, self.stamp)?
+                .combine(codec::write_guarantee(self.session, self.condition)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
         ParsedCall::new(self.key, &self.key_bytes, Operation::Delete, options)
     }
 
     fn respond(call: ExecutedCall<'_>) -> Result<Self::Response, Status> {
         let KeyFields { key, key_bytes } = call.key;
-        Ok(v1::DeleteResponse { key, key_bytes, receipt: Some(call.reply.receipt.to_proto()) })
+        let node_time_ms = call.reply.receipt.node_time_ms;
+        let receipt = Some(call.reply.receipt.to_proto());
+        Ok(v1::DeleteResponse { key, key_bytes, receipt, node_time_ms })
+    }
+}
+
+impl KeyCall for v1::PrepareWriteRequest {
+    type Response = v1::PrepareWriteResponse;
+
+    fn parse(self, origin: RequestOrigin, _limits: &Limits) -> Result<ParsedCall> {
+        let guarantee = codec::quorum_guarantee(self.level, self.write_quorum, None)?;
+        let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
+        let operation = Operation::PrepareWrite { above: Timestamp(self.above) };
+        ParsedCall::new(self.key, &self.key_bytes, operation, options)
+    }
+
+    fn respond(call: ExecutedCall<'_>) -> Result<Self::Response, Status> {
+        let stamp = call.reply.stamp.map(|stamp| v1::Stamp {
+            timestamp: stamp.timestamp,
+            writer: stamp.writer,
+            keyspace_id: stamp.keyspace_id,
+            fetched: stamp.is_fetched,
+        });
+        Ok(v1::PrepareWriteResponse { stamp, node_time_ms: call.reply.receipt.node_time_ms })
     }
 }
 

@@ -24,6 +24,7 @@ use coterie_core::shard::command::{Action, Precondition, SessionTag, SetUpdate};
 use coterie_core::shard::integer::{Comparison, IntegerBounds};
 use coterie_core::shard::reply::TxnOpResult;
 use coterie_core::shard::stored::StoredValue;
+use coterie_core::stamp::Stamp;
 use coterie_core::time::ttl::{MAX_TTL, Ttl, ttl_to_ms};
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::level::Level;
@@ -336,6 +337,23 @@ pub(crate) fn quorum_guarantee(
     let level = parse_level("level", level)?;
     let count = (replica_count > 0).then_some(QuorumSize::Count(replica_count));
     Ok(Guarantee::for_quorum(count.or(level.map(QuorumSize::Level)), sloppy))
+}
+
+/// Like [`quorum_guarantee`], for a put or a delete.
+pub(crate) fn quorum_write_guarantee(
+    level: i32,
+    replica_count: u32,
+    sloppy: Option<bool>,
+    stamp: Option<v1::Stamp>,
+) -> Result<Guarantee> {
+    let replicas = quorum_guarantee(level, replica_count, None)?.quorum_size();
+    let stamp = stamp.map(|v1::Stamp { timestamp, writer, keyspace_id, fetched }| Stamp {
+        timestamp,
+        writer,
+        keyspace_id,
+        is_fetched: fetched,
+    });
+    Ok(Guarantee::for_quorum_write(replicas, sloppy, stamp))
 }
 
 /// Parses the level in the request field `field`. Returns `None` if it is unspecified.

@@ -309,6 +309,13 @@ mod tests {
             (quorum_failed_error(&mixed, Failed), Code::Aborted, 500, "quorum_failed"),
             (quorum_failed_error(&mixed, Unknown), Code::Unknown, 504, "quorum_failed"),
             (quorum_failed_error(&full, Unknown), Code::Unknown, 504, "disk_full"),
+            (RequestError::Superseded, Code::FailedPrecondition, 409, "superseded"),
+            (
+                RequestError::InvalidStamp { problem: "" },
+                Code::FailedPrecondition,
+                409,
+                "invalid_stamp",
+            ),
             (RequestError::UnsafeRetry, Code::Unknown, 504, "unsafe_retry"),
             (context_not_reached_error(), Code::Aborted, 409, "context_not_reached"),
             (RequestError::Unfinished { reason: String::new() }, Code::Aborted, 504, "unfinished"),

@@ -511,6 +511,7 @@ fn parse_call(
     by_type! {
         Put PutRequest Get GetRequest Delete DeleteRequest Increment IncrementRequest
         Append AppendRequest Transact TransactRequest Update UpdateRequest Expire ExpireRequest
+        PrepareWrite PrepareWriteRequest
     }
 }
 
@@ -536,7 +537,7 @@ fn qualified_keys(request: &CallRequest) -> Vec<QualifiedKey> {
         };
     }
     single_key_calls! {
-        Put Get Delete Increment Append Update Expire
+        Put Get Delete Increment Append Update Expire PrepareWrite
     }
 }
 

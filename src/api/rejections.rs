@@ -16,7 +16,7 @@ use crate::auth;
 use crate::http::{self, ErrorCode};
 
 /// Maps each method of the `Kv` service, except `Pipeline`, to its operation.
-const KV_OPERATIONS: [(&str, OperationKind); 18] = [
+const KV_OPERATIONS: [(&str, OperationKind); 19] = [
     ("Append", OperationKind::Transact),
     ("AppendEntry", OperationKind::WriteCall),
     ("BatchGet", OperationKind::Get),
@@ -28,6 +28,7 @@ const KV_OPERATIONS: [(&str, OperationKind); 18] = [
     ("Increment", OperationKind::Increment),
     ("List", OperationKind::List),
     ("ListElements", OperationKind::ReadCall),
+    ("PrepareWrite", OperationKind::PrepareWrite),
     ("Put", OperationKind::Put),
     ("PutElements", OperationKind::WriteCall),
     ("Scan", OperationKind::List),

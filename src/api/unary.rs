@@ -63,6 +63,7 @@ impl UnaryMethod {
             "Put" => method!(v1::PutRequest),
             "Get" => method!(v1::GetRequest),
             "Delete" => method!(v1::DeleteRequest),
+            "PrepareWrite" => method!(v1::PrepareWriteRequest),
             "Increment" => method!(v1::IncrementRequest),
             "Update" => method!(v1::UpdateRequest),
             "Expire" => method!(v1::ExpireRequest),

@@ -2,7 +2,7 @@
 //! call succeeds, fails permanently or times out. An attempt that is overdue may be hedged.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -25,6 +25,7 @@ use crate::pipeline::NodeResponse;
 use crate::retry::{Idempotency, RetryDecision, RetryPolicy, RetryState};
 use crate::routing::{RequestScope, RoutingTable, ShardId};
 use crate::session::{SessionTicket, Sessions};
+use crate::stamped::Stamps;
 use crate::transport::{BearerToken, Call, Connection, ErasedCall, is_loopback, is_pipelined};
 
 /// Default timeout of a call.
@@ -77,11 +78,8 @@ impl CallOptions {
     }
 
     /// Returns whether two attempts of the call may be in flight at once.
-    ///
-    /// A write in a session is not hedged. Both attempts would wait for the same leader, and the
-    /// response to a duplicate omits large results.
     fn may_hedge(&self) -> bool {
-        matches!(self.idempotency, Idempotency::ReadOnly | Idempotency::Idempotent)
+        self.idempotency != Idempotency::NonIdempotent
     }
 }
 
@@ -112,6 +110,7 @@ pub(crate) struct ClientCore {
     /// The probes of suspended nodes. They are aborted when the client is dropped.
     probes: Mutex<JoinSet<()>>,
     sessions: Sessions,
+    pub(crate) stamps: Stamps,
     /// Held while fetching the cluster's member list, so that only one task fetches it at a time.
     refresh_lock: tokio::sync::Mutex<()>,
 }
@@ -303,39 +302,46 @@ impl ClientCore {
         let other_connection = self.connection_to(&other);
         let mut hedge =
             Box::pin(self.send_attempt(request, &other_connection, timeout, sends_timeout, None));
-        // An error ends the wait too. Waiting for the other attempt could mean waiting for a frozen
-        // node, whereas the retry loop can try a third one.
-        tokio::select! {
+        let (result, is_hedge) = tokio::select! {
             biased;
-            result = first => {
-                retry.on_abandoned(&other);
-                if route.idempotency == Idempotency::Idempotent {
-                    // The hedge was sent last, so it could easily overwrite the caller's next write.
-                    let threshold = self.routing.lock().latencies.overdue_threshold(class);
-                    let _ignored = tokio::time::timeout(threshold, hedge).await;
-                }
-                (address, result)
+            result = &mut first => (result, false),
+            result = &mut hedge => (result, true),
+        };
+        let (responder, laggard) = if is_hedge { (other, address) } else { (address, other) };
+        let pending: Pin<&mut _> = if is_hedge { first } else { hedge.as_mut() };
+        // The write can get a new stamp only once both attempts have ended.
+        if result.as_ref().is_err_and(AttemptError::is_stamp_rejection) {
+            match pending.await {
+                Ok(response) => return (laggard, Ok(response)),
+                Err(error) => retry.on_concurrent_failure(&laggard, &error),
             }
-            result = &mut hedge => {
-                retry.on_abandoned(&address);
-                (other, result)
-            }
+            return (responder, result);
         }
+        // Any other error ends the wait too. Waiting for the other attempt could mean waiting for a
+        // frozen node, whereas the retry loop can try a third one.
+        retry.on_abandoned(&laggard);
+        if route.idempotency == Idempotency::Idempotent && !is_hedge {
+            // The hedge was sent last, so it could easily overwrite the caller's next write.
+            let threshold = self.routing.lock().latencies.overdue_threshold(class);
+            let _ignored = tokio::time::timeout(threshold, pending).await;
+        }
+        (responder, result)
     }
 
-    /// Returns the latency class of an attempt, or `None` if a delay would not be the node's fault.
-    /// That is so for large requests, and for those that the node has to forward to a leader.
+    /// Returns the latency class of an attempt, or `None` if it is so large that a delay would not be
+    /// the node's fault.
     fn latency_class_of_attempt(
         &self,
         request: &EncodedRequest,
         address: &str,
         route: &CallOptions,
     ) -> Option<LatencyClass> {
-        route.latency_class.filter(|class| {
-            self.retry_policy == RetryPolicy::UntilDeadline
-                && (*class == LatencyClass::List || is_pipelined(request))
-                && route.shard.is_none_or(|shard| self.routing.lock().is_leader(address, shard))
-        })
+        let class =
+            route.latency_class.filter(|it| *it == LatencyClass::List || is_pipelined(request))?;
+        // A node that forwards the request may be waiting for an election.
+        let is_direct =
+            route.shard.is_none_or(|shard| self.routing.lock().is_leader(address, shard));
+        Some(if is_direct { class } else { LatencyClass::List })
     }
 
     /// Watches an attempt on `connection`, and records each threshold that it waits. Returns a
@@ -503,7 +509,7 @@ impl ClientCore {
     async fn fetch_members(&self, deadline: Deadline) -> Result<()> {
         let route = CallOptions::for_lookup(deadline);
         let result = self.send_with_retries(&mut v1::StatusRequest {}, route).await;
-        let (reply, address) = result.map_err(mark_not_attempted)?;
+        let (reply, address) = result.map_err(|error| error.with_outcome(Outcome::NotAttempted))?;
         let status = v1::StatusRequest::decode_response(reply)
             .ok_or_else(undecodable_response_error::<v1::StatusRequest>)?;
         self.routing.lock().update_members(&address, &status, now());
@@ -547,18 +553,6 @@ async fn sleep_before_retry(delay: Duration, deadline: Deadline) -> bool {
     true
 }
 
-/// Sets the outcome of an error to `NotAttempted`. Used when a preparatory request, such as
-/// fetching the member list, fails before the caller's own request has been sent.
-fn mark_not_attempted(mut error: ClientError) -> ClientError {
-    if let ClientError::NoResponse { outcome, .. }
-    | ClientError::HandshakeFailed { outcome, .. }
-    | ClientError::Rejected { outcome, .. } = &mut error
-    {
-        *outcome = Outcome::NotAttempted;
-    }
-    error
-}
-
 /// Number of nodes to query before reporting that a keyspace does not exist.
 const MAX_KEYSPACE_LOOKUPS: usize = 3;
 
@@ -584,7 +578,7 @@ impl ClientCore {
         for _ in 0..lookups {
             let route = CallOptions::for_lookup(deadline);
             let response = self.call(v1::ListKeyspacesRequest {}, route).await;
-            let response = response.map_err(mark_not_attempted)?;
+            let response = response.map_err(|error| error.with_outcome(Outcome::NotAttempted))?;
             response.keyspaces.iter().for_each(|keyspace| self.keyspace_cache.insert(keyspace));
             if let Some(info) = self.keyspace_cache.get(name) {
                 return Ok(info);

@@ -5,7 +5,9 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_primitives::error_code::{CONDITION_FAILED, INVALID_ARGUMENT, NOT_SERVING};
+use coterie_primitives::error_code::{
+    CONDITION_FAILED, INVALID_ARGUMENT, INVALID_STAMP, NOT_SERVING, SUPERSEDED,
+};
 use coterie_proto::{
     CODE_TRAILER, LEADER_HEADER, OUTCOME_TRAILER, RETRY_AFTER_TRAILER, SESSION_START_TRAILER, v1,
 };
@@ -244,6 +246,17 @@ impl ClientError {
         }
     }
 
+    /// Replaces the outcome, for a request that was only one step of a call.
+    pub(crate) fn with_outcome(mut self, overall: Outcome) -> ClientError {
+        if let ClientError::Rejected { outcome, .. }
+        | ClientError::NoResponse { outcome, .. }
+        | ClientError::HandshakeFailed { outcome, .. } = &mut self
+        {
+            *outcome = overall;
+        }
+        self
+    }
+
     /// Turns the error of one request into that of a call whose earlier requests had `effect`.
     pub(crate) fn after_partial_effect(mut self, effect: &str) -> ClientError {
         if let ClientError::Rejected { message, outcome, .. }
@@ -346,6 +359,11 @@ impl AttemptError {
     pub fn is_retryable_elsewhere(&self) -> bool {
         let may_differ = matches!(self.code, Code::Unavailable | Code::ResourceExhausted);
         may_differ && self.outcome == Some(Outcome::NotAttempted)
+    }
+
+    /// Returns whether the write needs a new stamp.
+    pub(crate) fn is_stamp_rejection(&self) -> bool {
+        matches!(self.error_code.as_str(), INVALID_STAMP | SUPERSEDED)
     }
 
     /// Returns whether the error shows that the node is reachable and serves requests.

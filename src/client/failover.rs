@@ -44,8 +44,8 @@ const FAILURE_MEMORY: Duration = Duration::from_secs(30);
 /// A kind of request whose latency is estimated separately. `StrongWrite` must stay last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LatencyClass {
-    /// A list of members, keyspaces or keys. Its cost varies too much for an estimate, so it keeps
-    /// the initial threshold.
+    /// A list of members, keyspaces or keys, or a request that the node forwards to a leader. Its
+    /// latency varies too much for an estimate, so it keeps the initial threshold.
     List,
     /// A read of a quorum keyspace at a level that may be local to the region.
     LocalRead,

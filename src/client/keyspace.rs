@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_primitives::DEFAULT_KEYSPACE_NAME;
 use coterie_primitives::error_code::{NOT_AVAILABLE, UNKNOWN_KEYSPACE};
 use coterie_proto::v1;
 
@@ -12,6 +13,7 @@ use crate::failover::LatencyClass;
 use crate::options::{Consistency, Level, Mode};
 use crate::retry::Idempotency;
 use crate::routing::RequestScope;
+use crate::stamped::{self, StampedCall};
 use crate::transport::Call;
 
 /// A handle to a keyspace, returned by [`Client::keyspace`](crate::Client::keyspace).
@@ -60,6 +62,15 @@ impl Keyspace {
         &self.name
     }
 
+    /// Evicts the keyspace from the cache if `error` suggests that it was dropped, or recreated with
+    /// another mode.
+    fn evict_if_changed(&self, error: &ClientError) {
+        let codes = [UNKNOWN_KEYSPACE, NOT_AVAILABLE];
+        if error.outcome() != Outcome::Unknown && codes.contains(&error.code()) {
+            self.core.keyspace_cache.remove(&self.name);
+        }
+    }
+
     pub(crate) fn new_call<C: Call>(&self, request: C) -> PendingCall<C> {
         let keyspace = self.clone();
         PendingCall {
@@ -90,13 +101,36 @@ impl<C: Call> PendingCall<C> {
 
     /// Sends a single-key request or a transaction.
     pub(crate) async fn send(self) -> Result<C::Response> {
-        let PendingCall { request, idempotency, any_replica, may_be_local, timeout, .. } = self;
-        let Keyspace { core, name } = self.keyspace;
+        let route = self.route().await?;
+        let result = self.keyspace.core.call(self.request, route).await;
+        result.inspect_err(|error| self.keyspace.evict_if_changed(error))
+    }
+
+    /// Like [`Self::send`], for a put or a delete. In a quorum keyspace, it gets a stamp.
+    pub(crate) async fn send_with_stamp(self) -> Result<C::Response>
+    where
+        C: StampedCall,
+    {
+        let route = self.route().await?;
+        let Keyspace { core, name } = &self.keyspace;
+        let name = if name.is_empty() { DEFAULT_KEYSPACE_NAME } else { name };
+        let result = match route.idempotency {
+            Idempotency::Session => core.call(self.request, route).await,
+            _ => stamped::send(core, name, self.request, route).await,
+        };
+        result.inspect_err(|error| self.keyspace.evict_if_changed(error))
+    }
+
+    /// Looks up the keyspace, and determines how the request is routed and retried.
+    async fn route(&self) -> Result<CallOptions> {
+        let PendingCall { ref request, idempotency, any_replica, may_be_local, timeout, .. } =
+            *self;
+        let Keyspace { core, name } = &self.keyspace;
         if request.key().is_empty() {
             return Err(ClientError::invalid_argument("key", "must not be empty"));
         }
         let deadline = core.deadline_from_timeout(timeout);
-        let info = core.lookup_keyspace(&name, deadline).await?;
+        let info = core.lookup_keyspace(name, deadline).await?;
         // Only strong keyspaces have a leader to route to.
         let shard = info.shard_of(request.key()).filter(|_| !any_replica);
         // Every write to a strong keyspace is sent in a session. The Raft group uses the session to
@@ -120,19 +154,7 @@ impl<C: Call> PendingCall<C> {
         };
         let latency_class = (!C::MAY_BLOCK).then_some(class);
         let keyspace_exists = info.is_new;
-        let route =
-            CallOptions { idempotency, shard, scope, keyspace_exists, latency_class, deadline };
-        let result = core.call(request, route).await;
-        // These error codes suggest that the keyspace was dropped, or recreated with another mode.
-        // Evict it from the cache, so that the next call looks it up again.
-        let codes = [UNKNOWN_KEYSPACE, NOT_AVAILABLE];
-        let has_changed = |error: &ClientError| {
-            error.outcome() != Outcome::Unknown && codes.contains(&error.code())
-        };
-        if result.as_ref().is_err_and(has_changed) {
-            core.keyspace_cache.remove(&name);
-        }
-        result
+        Ok(CallOptions { idempotency, shard, scope, keyspace_exists, latency_class, deadline })
     }
 }
 
@@ -281,16 +303,13 @@ macro_rules! call_option {
     };
     (idempotent) => {
         /// Allows sending the write again when an attempt is overdue or its outcome is unknown.
-        /// Quorum keyspaces only.
         ///
-        /// Each attempt gets its own timestamp, and an abandoned attempt cannot be canceled. A node
-        /// that was slow or frozen may apply it after this call has returned. It can then overwrite
-        /// a later write of the key or undo a later change to a set, **even one by this client**.
-        /// In a keyspace with siblings, the value may be stored twice. Use this option where that
-        /// is harmless, such as for keys that are written only once.
+        /// Puts and deletes in last-write-wins keyspaces, and all writes to strong keyspaces, do not
+        /// need this option. They are always retried, and take effect at most once.
         ///
-        /// Strong keyspaces do not need this option: their writes are always retried, and are
-        /// applied at most once.
+        /// For other writes, a node may apply an abandoned attempt after this call has returned. It
+        /// can then undo a later write, **even one by this client**, or add a duplicate sibling. Use
+        /// this option where that is harmless.
         pub fn idempotent(mut self, idempotent: bool) -> Self {
             self.call.idempotency =
                 if idempotent { Idempotency::Idempotent } else { Idempotency::NonIdempotent };

@@ -31,8 +31,9 @@
 //! * reads;
 //! * writes to strong keyspaces, which reuse their session and sequence number and are therefore
 //!   applied at most once;
-//! * writes to quorum keyspaces whose outcome is unknown, but only if the caller marked them as
-//!   idempotent.
+//! * puts and deletes in last-write-wins keyspaces, whose attempts all write the same version;
+//! * other writes whose outcome is unknown, but only if they are marked as
+//!   [idempotent](Put::idempotent).
 //!
 //! A session expires after a long idle period. A write whose session has expired is retried in a
 //! new session if no earlier attempt could have been applied. Otherwise it fails with
@@ -41,9 +42,9 @@
 //! # Failover
 //!
 //! The client measures the latency of its requests, and avoids a node as soon as its requests are
-//! overdue. It sends an overdue read, or an overdue write that is marked as
-//! [idempotent](Put::idempotent), to a second node too. It replaces a connection that keeps
-//! failing, because the address may be a load balancer or a DNS name of several nodes.
+//! overdue. It sends an overdue request that is safe to retry to a second node too. It replaces a
+//! connection that keeps failing, because the address may be a load balancer or a DNS name of several
+//! nodes.
 //!
 //! # Regions
 //!
@@ -98,6 +99,7 @@ mod relay;
 mod retry;
 mod routing;
 mod session;
+mod stamped;
 mod tls;
 mod transport;
 mod watch;
@@ -283,7 +285,7 @@ impl ClientBuilder {
     ///
     /// By default, the client retries on any node until the call times out. A strict client tries
     /// the configured nodes in order, once each. If a response was lost and the call is safe to
-    /// retry, it tries each node twice. It does not hedge overdue requests.
+    /// retry, it tries each node twice. It hedges overdue requests only among these nodes.
     ///
     /// If no timeout is set, the node's own request timeout applies, but the client stops waiting
     /// for a node that is completely unresponsive for 5 seconds.

@@ -5,6 +5,8 @@
 //! * If the Raft group no longer knows the client's session, the request is retried in a new
 //!   session, but only if it was certainly not applied in the old one. If it may have been applied,
 //!   the call fails with an unknown outcome.
+//! * If a node rejects a write's stamp, the call fails. Its outcome is `Failed` if no read can return
+//!   that stamp, so that the write may be sent with another one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,8 +14,8 @@ use std::time::Duration;
 
 use coterie_primitives::backoff::BackoffPolicy;
 use coterie_primitives::error_code::{
-    CONDITION_FAILED, OVERLOADED, SESSION_ACKNOWLEDGED, SESSION_REUSED, SESSION_UNKNOWN,
-    SESSION_WINDOW_EXCEEDED, TRANSACTION_CONFLICT, UNKNOWN_KEYSPACE,
+    CONDITION_FAILED, INVALID_STAMP, OVERLOADED, SESSION_ACKNOWLEDGED, SESSION_REUSED,
+    SESSION_UNKNOWN, SESSION_WINDOW_EXCEEDED, SUPERSEDED, TRANSACTION_CONFLICT, UNKNOWN_KEYSPACE,
 };
 use tonic::Code;
 
@@ -40,6 +42,8 @@ pub enum Idempotency {
     /// The call is safe to retry, because its session and sequence number let the Raft group
     /// discard duplicates.
     Session,
+    /// The call is safe to retry, because all its attempts write the same version.
+    Stamped,
     /// The call is safe to retry, because it is idempotent or the caller declared it so.
     Idempotent,
     /// The call must not be retried if an earlier attempt may have been applied.
@@ -72,6 +76,8 @@ enum FailureKind {
     /// The Raft group rejected the request's sequence number as inconsistent with its session, so
     /// the outcome of the write can no longer be determined.
     SessionInvalid,
+    /// No quorum read can return what this attempt has stored, and a retry needs a new stamp.
+    StampRejected,
 }
 
 /// What to do after a failed attempt.
@@ -176,11 +182,19 @@ impl RetryState {
         self.may_be_applied = true;
     }
 
+    /// Records the failure of an attempt on `node` whose concurrent attempt has also failed.
+    pub(crate) fn on_concurrent_failure(&mut self, node: &Arc<str>, error: &AttemptError) {
+        *self.attempts_by_node.entry(node.clone()).or_default() += 1;
+        self.may_be_applied |= self.classify_failure(error) == FailureKind::Ambiguous;
+    }
+
     /// Decides how to continue after a failure of the given kind. Also updates `may_be_applied` and
     /// the count of session renewals.
     fn decide_whether_to_retry(&mut self, kind: FailureKind, delay: Duration) -> RetryDecision {
         match kind {
-            FailureKind::Permanent | FailureKind::SessionInvalid => RetryDecision::GiveUp,
+            FailureKind::Permanent | FailureKind::SessionInvalid | FailureKind::StampRejected => {
+                RetryDecision::GiveUp
+            }
             FailureKind::Transient => RetryDecision::Retry { delay },
             FailureKind::Ambiguous => {
                 self.may_be_applied = true;
@@ -230,6 +244,9 @@ impl RetryState {
             SESSION_ACKNOWLEDGED | SESSION_REUSED | SESSION_WINDOW_EXCEEDED => {
                 return FailureKind::SessionInvalid;
             }
+            // The stamp cannot be replaced any more, but a node with another clock may accept it.
+            INVALID_STAMP if self.may_be_applied => return FailureKind::Transient,
+            INVALID_STAMP | SUPERSEDED => return FailureKind::StampRejected,
             TRANSACTION_CONFLICT => return FailureKind::Transient,
             UNKNOWN_KEYSPACE if self.keyspace_exists => return FailureKind::Transient,
             _ => {}
@@ -327,7 +344,7 @@ impl RetryState {
     fn overall_outcome(&self, error: &AttemptError) -> Outcome {
         let last = match self.classify_failure(error) {
             FailureKind::Ambiguous | FailureKind::SessionInvalid => Outcome::Unknown,
-            FailureKind::SessionExpired => Outcome::Failed,
+            FailureKind::SessionExpired | FailureKind::StampRejected => Outcome::Failed,
             FailureKind::Transient => error.outcome.unwrap_or(Outcome::NotAttempted),
             FailureKind::Permanent => error.outcome.unwrap_or(Outcome::Failed),
         };

@@ -241,7 +241,8 @@ impl RoutingTable {
         attempts: &BTreeMap<Arc<str>, u32>,
         now: Instant,
     ) -> Option<Arc<str>> {
-        // An abandoned write may be applied over a later one, so a write stays on a working node.
+        // A second attempt of a write costs more, and can make its outcome unknown if the key is
+        // contended, so a write stays on a working node.
         let is_working = self.health_of(address).is_some_and(|health| !health.is_suspended());
         if is_working && idempotency != Idempotency::ReadOnly {
             return None;

@@ -223,11 +223,10 @@ calls! { "coterie.v1.Kv":
 
 builders! {
     /// A request to write a value, returned by [`Keyspace::put`].
-    Put(PutRequest key only_if level write_quorum sloppy write_context ttl idempotent) => Receipt =
-        |response| response.receipt.unwrap_or_default();
+    Put(PutRequest key only_if level write_quorum sloppy write_context ttl idempotent) => Receipt;
     /// A request to delete a key, returned by [`Keyspace::delete`].
     Delete(DeleteRequest key only_if level write_quorum sloppy write_context idempotent)
-        => Receipt = |response| response.receipt.unwrap_or_default();
+        => Receipt;
     /// A request to change the TTL of a key, returned by [`Keyspace::expire`].
     Expire(ExpireRequest key only_if level write_quorum write_context idempotent)
         => ExpireResult = |response| ExpireResult {
@@ -264,6 +263,26 @@ builders! {
     /// A list of operations that are applied atomically and in order, returned by
     /// [`Keyspace::transact`].
     Transaction(TransactRequest) => TransactionResult;
+}
+
+impl Put {
+    /// Sends the request. Awaiting the builder has the same effect.
+    ///
+    /// # Errors
+    /// See [`Keyspace::put`].
+    pub async fn send(self) -> Result<Receipt, ClientError> {
+        Ok(self.call.send_with_stamp().await?.receipt.unwrap_or_default())
+    }
+}
+
+impl Delete {
+    /// Sends the request. Awaiting the builder has the same effect.
+    ///
+    /// # Errors
+    /// See [`Keyspace::delete`].
+    pub async fn send(self) -> Result<Receipt, ClientError> {
+        Ok(self.call.send_with_stamp().await?.receipt.unwrap_or_default())
+    }
 }
 
 /// A condition on a key in a strong keyspace.

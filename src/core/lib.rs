@@ -89,7 +89,7 @@ pub mod time;
 pub mod types;
 pub mod version;
 
-pub use coterie_primitives::rng;
+pub use coterie_primitives::{rng, stamp};
 
 /// Marks where a test can inject a planted bug. Expands to nothing, because the `testing` feature
 /// is disabled. The `planted` module has the definition that tests use.

@@ -237,6 +237,22 @@ pub enum PlantedBug {
     ReadableWriteRetried,
     /// Bug: a coordinator fetches the newest version of a key, but does not write above it.
     FetchedVersionIgnored,
+    /// Bug: a coordinator gives a write a later version in place of its stamp.
+    StampReplaced,
+    /// Bug: a stamp counts as fetched although it was not compared with the key's version.
+    StampAssumedFetched,
+    /// Bug: a prepared stamp need not exceed that of the client's abandoned write.
+    AbandonedStampIgnored,
+    /// Bug: a stamp is accepted by the keyspace that has replaced its own.
+    StampEntersAnyKeyspace,
+    /// Bug: a stamp is accepted however far ahead it is.
+    FutureStampAccepted,
+    /// Bug: a late attempt of a put starts the TTL again on a replica that missed the others.
+    LateAttemptRestartsTtl,
+    /// Bug: a replica reports a version as superseded although it may have forgotten serving it.
+    ForgetfulReplicaVouches,
+    /// Bug: a write gets a new version on the word of replies that took longer than replicas remember.
+    LateVouchTrusted,
     /// Bug: a replica in another region counts toward `local_one`.
     LocalOneCountsRemoteReplica,
     /// Bug: acknowledgments from other regions count toward a write at `local_quorum`.

@@ -12,6 +12,7 @@ pub mod credentials;
 pub mod error_code;
 pub mod placement;
 pub mod rng;
+pub mod stamp;
 pub mod version;
 
 /// The name of the keyspace that every cluster starts with.

@@ -55,7 +55,7 @@ use std::sync::{Arc, OnceLock};
 
 use coterie_core::cluster::reaping::ReapFloor;
 use coterie_core::types::{
-    Key, KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Row, RowData,
+    Key, KeyspaceId, KeyspacePartition, Lsn, Moment, PartitionId, Row, RowData, Timestamp,
 };
 use coterie_core::version::lww::merge_optional_records;
 use parking_lot::{Mutex, RwLock};
@@ -353,6 +353,12 @@ impl Store {
         let record =
             if error.is_corruption() { self.read_from_memtables(location, key) } else { None };
         record.ok_or(error)
+    }
+
+    /// Returns a timestamp that no stored row exceeds.
+    pub fn highest_timestamp(&self) -> Timestamp {
+        let tables = self.tables.read();
+        tables.active.floor.max(tables.active.totals().max_timestamp)
     }
 
     /// Makes the active memtable immutable (frozen), so that it can be flushed, and starts a new

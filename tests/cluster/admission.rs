@@ -145,7 +145,9 @@ impl Rules {
     fn check_disk_space(&mut self) {
         let by_effect = |cell: &Cell| match cell.row.effect {
             Effect::Add => Some(Expect::Rejected(DISK_FULL)),
-            Effect::Read | Effect::Remove | Effect::Flush => Some(Expect::Success),
+            Effect::Read | Effect::Prepare | Effect::Remove | Effect::Flush => {
+                Some(Expect::Success)
+            }
         };
         self.testbed.set_full_disk(Some(Node::Coordinator));
         let rule = "A full disk on a coordinator that is not a replica rejects nothing";
@@ -170,7 +172,9 @@ impl Rules {
             Effect::Add => Some(Expect::Rejected(QUOTA_EXCEEDED)),
             // A shard recognizes these requests in the same way as on a full disk.
             _ if cell.kind.is_strong() && cell.row.protocol == Protocol::Redis => None,
-            Effect::Read | Effect::Remove | Effect::Flush => Some(Expect::Success),
+            Effect::Read | Effect::Prepare | Effect::Remove | Effect::Flush => {
+                Some(Expect::Success)
+            }
         });
         self.testbed.set_quota_exceeded(true);
         self.run(&pass);
@@ -210,10 +214,13 @@ impl Rules {
     }
 
     /// The replica responds long after the deadline, so a request that ignores its deadline
-    /// succeeds. No check depends on how long a request takes. Inspections are skipped, because
-    /// they succeed even if no replica responds.
+    /// succeeds. No check depends on how long a request takes. Inspections and preparations are
+    /// skipped, because they succeed even if no replica responds.
     fn check_deadlines(&mut self, max_attempts: usize) {
-        let is_inspection = |cell: &Cell| cell.row.template.to_lowercase().contains("/inspect");
+        let needs_no_replica = |cell: &Cell| {
+            cell.row.effect == Effect::Prepare
+                || cell.row.template.to_lowercase().contains("/inspect")
+        };
         let delayed = Options { is_delayed: true, max_attempts, ..Options::default() };
         let rule = "A request fails at the deadline that its client sets";
         let options = Options { timeout_ms: Some(SHORT_TIMEOUT_MS), ..delayed.clone() };
@@ -223,13 +230,13 @@ impl Rules {
             let has_timeout = cell.row.protocol != Protocol::Redis
                 && !cell.row.mentions("watch=true")
                 && !cell.row.mentions("Kv/Scan");
-            (has_timeout && !is_inspection(cell)).then_some(Expect::Timeout)
+            (has_timeout && !needs_no_replica(cell)).then_some(Expect::Timeout)
         });
         let rule = "--request-timeout applies, but Redis commands outlast a failover of the leader";
         let default = self.prepare(rule, delayed, &|cell| {
             let outlasts_failover = cell.row.protocol == Protocol::Redis && cell.kind.is_strong();
             let expected = if outlasts_failover { Expect::Success } else { Expect::Timeout };
-            (!is_inspection(cell)).then_some(expected)
+            (!needs_no_replica(cell)).then_some(expected)
         });
 
         self.testbed.delay_replica();

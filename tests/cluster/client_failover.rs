@@ -50,7 +50,7 @@ async fn run_worker(keyspace: Keyspace, worker: usize, load: Arc<Load>) -> Vec<S
     while !load.is_stopped.load(Ordering::Relaxed) {
         round += 1;
         let key = format!("key-{worker}-{round}");
-        let write = keyspace.put(&key, "v").idempotent(true).await;
+        let write = keyspace.put(&key, "v").await;
         let read = keyspace.get(&key).await;
         if !matches!((&write, &read), (Ok(_), Ok(Some(_)))) {
             failures.push(format!("{key}: write {write:?}, read {read:?}"));
@@ -78,19 +78,17 @@ fn check_no_request_fails(fault: impl FnOnce(&mut NodeProcess)) {
 }
 
 #[test]
-fn killed_node_fails_no_read_and_no_idempotent_write() {
+fn killed_node_fails_no_request() {
     check_no_request_fails(|node| node.kill());
 }
 
 #[test]
-fn frozen_node_fails_no_read_and_no_idempotent_write() {
+fn frozen_node_fails_no_request() {
     check_no_request_fails(|node| node.pause());
 }
 
-/// Checks what `docs/concepts/retries.md` promises about late attempts. A thawed coordinator may
-/// apply an abandoned put over a later one, but the replicas agree on one of the two.
 #[test]
-fn replicas_agree_after_a_thawed_coordinator_finds_an_abandoned_put() {
+fn thawed_coordinator_does_not_apply_an_abandoned_put_over_a_later_one() {
     let mut cluster = start_cluster(3);
     let runtime = Runtime::new().expect("a runtime");
     let keyspace = connect(&cluster.nodes[..2]);
@@ -98,7 +96,7 @@ fn replicas_agree_after_a_thawed_coordinator_finds_an_abandoned_put() {
     let keys = ["a", "b"];
     let put_all = |value: &'static str| {
         for key in keys {
-            runtime.block_on(keyspace.put(key, value).idempotent(true).send()).expect("a write");
+            runtime.block_on(keyspace.put(key, value).send()).expect("a write");
         }
     };
     put_all("initial");
@@ -113,12 +111,12 @@ fn replicas_agree_after_a_thawed_coordinator_finds_an_abandoned_put() {
     cluster.nodes[0].resume();
     cluster.wait_until_formed();
     for key in keys {
-        wait_until("all nodes return the same one of the last two values", WAIT_TIMEOUT, || {
+        wait_until("all nodes return the last value", WAIT_TIMEOUT, || {
             let path = format!("/kv/{key}?level=all");
             let read = |node: &NodeProcess| node.get(&path).json()["value"].clone();
             let values: Vec<_> = cluster.nodes.iter().map(read).collect();
-            let is_everywhere = |expected: &str| values.iter().all(|value| *value == expected);
-            if is_everywhere("abandoned") || is_everywhere("later") { Ok(()) } else { Err(values) }
+            assert!(values.iter().all(|value| *value != "abandoned"), "{key}: {values:?}");
+            if values.iter().all(|value| *value == "later") { Ok(()) } else { Err(values) }
         });
     }
 }

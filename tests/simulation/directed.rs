@@ -45,6 +45,7 @@ mod sessions;
 mod shards;
 mod stalled_compaction;
 mod stalled_disks;
+mod stamps;
 mod superseded_writes;
 mod tagged_writes;
 mod timeouts;

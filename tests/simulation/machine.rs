@@ -231,6 +231,10 @@ impl Machine {
         }
     }
 
+    pub(crate) fn is_paused(&self) -> bool {
+        *self.paused.lock()
+    }
+
     /// Waits until the machine is not paused. Never completes if `incarnation` has ended.
     async fn wait_until_running(&self, incarnation: u64) {
         loop {

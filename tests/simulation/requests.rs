@@ -11,6 +11,7 @@ pub(crate) use coterie_core::kv::{
     Outcome, Receipt, Reply as ReadResponse, RequestError, SetUpdate,
 };
 use coterie_core::shard::command::{Action, Precondition, SessionTag};
+use coterie_core::stamp::Stamp;
 use coterie_core::time::ttl::Ttl;
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::level::Level;
@@ -31,6 +32,7 @@ pub(crate) struct RequestOptions {
     pub(crate) context: Option<Version>,
     /// The causal token for a keyspace that merges concurrent writes: an encoded causal context.
     pub(crate) seen: Option<Arc<str>>,
+    pub(crate) stamp: Option<Stamp>,
     pub(crate) fail_on_siblings: bool,
     pub(crate) ttl: Option<Duration>,
     pub(crate) consistency: Option<Consistency>,
@@ -46,8 +48,9 @@ impl From<RequestOptions> for coterie_core::kv::RequestOptions {
         let replicas = quorum.map(QuorumSize::Count).or(level.map(QuorumSize::Level));
         let fresh = options.consistency.map_or(Guarantee::Default, Guarantee::StrongRead);
         let group = Guarantee::for_strong_write(options.expect, options.session);
-        let guarantee =
-            Guarantee::for_quorum(replicas, sloppy).combine(fresh).and_then(|it| it.combine(group));
+        let guarantee = Guarantee::for_quorum_write(replicas, sloppy, options.stamp)
+            .combine(fresh)
+            .and_then(|it| it.combine(group));
         let guarantee = guarantee.expect("options should not mix quorum and strong guarantees");
         let causal_token = context.map(CausalToken::Version).or(seen.map(CausalToken::Context));
         Self {

@@ -373,7 +373,13 @@ pub(crate) fn build_response_body<'a>(
             }
             _ => body.size_bytes = Some(executed.final_value_bytes()),
         },
-        (Operation::Exists | Operation::Put { .. } | Operation::Delete, _) => {}
+        (
+            Operation::Exists
+            | Operation::Put { .. }
+            | Operation::Delete
+            | Operation::PrepareWrite { .. },
+            _,
+        ) => {}
         (Operation::WriteBatch(_), _) => return KeyResponse::default(),
     }
     body

@@ -573,7 +573,9 @@ mod tests {
         replicas: Option<QuorumSize>,
         sloppy: Option<bool>,
     ) -> Result<QueryParams> {
-        default_params_modified_by(|o| o.options.guarantee = Guarantee::Quorum { replicas, sloppy })
+        default_params_modified_by(|o| {
+            o.options.guarantee = Guarantee::Quorum { replicas, sloppy, stamp: None }
+        })
     }
 
     fn params_with_replica_count(count: u32) -> Result<QueryParams> {

@@ -63,6 +63,11 @@ struct FakeClusterState {
     /// If set, sessions are rejected unless they start within a minute of this time.
     time_ms: Option<u64>,
     requests: Vec<RecordedRequest>,
+    /// Whether `PrepareWrite` returns stamps.
+    offers_stamps: bool,
+    prepared_stamps: u64,
+    /// The stamps of all puts, in order.
+    received_stamps: Vec<v1::Stamp>,
     executed_writes: usize,
     scripts: Vec<VecDeque<ScriptedBehavior>>,
     addresses: Vec<String>,
@@ -152,6 +157,15 @@ impl FakeCluster {
     /// Gives the cluster a clock that is stopped at `time_ms`, and makes it check start times.
     pub(super) fn set_time(&self, time_ms: u64) {
         self.store.lock().time_ms = Some(time_ms);
+    }
+
+    /// Makes the quorum keyspaces act as last-write-wins keyspaces of an upgraded cluster.
+    pub(super) fn offer_stamps(&self) {
+        self.store.lock().offers_stamps = true;
+    }
+
+    pub(super) fn received_stamps(&self) -> Vec<v1::Stamp> {
+        self.store.lock().received_stamps.clone()
     }
 
     pub(super) fn expire_sessions(&self) {
@@ -375,10 +389,25 @@ impl Kv for FakeNode {
         Ok(Response::new(Box::pin(futures_util::stream::iter(responses.map(Ok)))))
     }
 
+    /// Returns stamps that are an hour ahead of the node's time, and decrease unless they have a bound.
+    async fn prepare_write(
+        &self,
+        request: Request<v1::PrepareWriteRequest>,
+    ) -> Result<Response<v1::PrepareWriteResponse>, Status> {
+        let mut store = self.store.lock();
+        store.prepared_stamps += 1;
+        let unbounded = (3_600_000 << 16) - store.prepared_stamps;
+        let timestamp = unbounded.max(request.get_ref().above + 1);
+        let stamp = v1::Stamp { timestamp, writer: 1, keyspace_id: 0, fetched: true };
+        let stamp = store.offers_stamps.then_some(stamp);
+        Ok(Response::new(v1::PrepareWriteResponse { stamp, node_time_ms: 1 }))
+    }
+
     async fn put(
         &self,
         request: Request<v1::PutRequest>,
     ) -> Result<Response<v1::PutResponse>, Status> {
+        self.store.lock().received_stamps.extend(request.get_ref().stamp);
         let handler = |store: &mut FakeClusterState, message: &v1::PutRequest| {
             let Some(v1::put_request::Data::ValueBytes(value)) = &message.data else {
                 return Err(Status::invalid_argument("no bytes"));

@@ -4,6 +4,7 @@
 mod failover;
 mod fake;
 mod pipelining;
+mod stamps;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -116,6 +116,7 @@ fn rpc_paths_and_field_numbers_match_proto_descriptors() {
         crate::elements::CALLS,
         crate::range_delete::CALLS,
         crate::record::CALLS,
+        crate::stamped::CALLS,
         write::CALLS,
         crate::write_batch::CALLS,
         watch::CALLS,

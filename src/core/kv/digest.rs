@@ -66,6 +66,7 @@ fn write_operation(key: &Key, operation: &Operation, writer: &mut Writer<'_>) {
         Operation::Get { .. }
         | Operation::GetFields(_)
         | Operation::Exists
+        | Operation::PrepareWrite { .. }
         | Operation::Update { .. } => writer.write_byte(0),
         Operation::Put { value, ttl } => {
             writer.write_byte(1);

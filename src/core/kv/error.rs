@@ -9,9 +9,9 @@ use serde::Serialize;
 
 pub use coterie_primitives::CONDITIONAL_WRITE;
 pub use coterie_primitives::error_code::{
-    CONDITION_FAILED, INVALID_ARGUMENT, NOT_AVAILABLE, NOT_SERVING, OVERLOADED,
-    SESSION_ACKNOWLEDGED, SESSION_REUSED, SESSION_UNKNOWN, SESSION_WINDOW_EXCEEDED, TOO_LARGE,
-    TRANSACTION_CONFLICT, UNKNOWN_KEYSPACE,
+    CONDITION_FAILED, INVALID_ARGUMENT, INVALID_STAMP, NOT_AVAILABLE, NOT_SERVING, OVERLOADED,
+    SESSION_ACKNOWLEDGED, SESSION_REUSED, SESSION_UNKNOWN, SESSION_WINDOW_EXCEEDED, SUPERSEDED,
+    TOO_LARGE, TRANSACTION_CONFLICT, UNKNOWN_KEYSPACE,
 };
 
 use crate::cluster::access::AccessError;
@@ -328,6 +328,19 @@ pub enum RequestError {
          different request; generate a new key for each write, and send retries unchanged"
     )]
     IdempotencyKeyReused,
+    /// The key has a newer version than the write's stamp. No quorum read can return what this attempt
+    /// has stored, but an earlier attempt may have been read.
+    #[error(
+        "another write to the key is newer than this write's stamp; if no earlier attempt was lost, \
+         get a new stamp, and otherwise read the key"
+    )]
+    Superseded,
+    /// The write's stamp cannot be used. This attempt was not executed.
+    #[error("the write's stamp is invalid, because {problem}; get a new one with PrepareWrite")]
+    InvalidStamp {
+        /// What is wrong with the stamp.
+        problem: &'static str,
+    },
     /// A gRPC library has retried a write that cannot be deduplicated. This attempt was not
     /// executed, but an earlier one may have been.
     #[error(
@@ -861,6 +874,8 @@ kinds! {
         "idempotency_key_expired", UNKNOWN, FailedPrecondition, 409, None;
     E::IdempotencyKeyReused =>
         "idempotency_key_reused", FAILED, FailedPrecondition, 409, EXIT_FAILED;
+    E::Superseded => SUPERSEDED, UNKNOWN, FailedPrecondition, 409, None;
+    E::InvalidStamp { .. } => INVALID_STAMP, NOT_ATTEMPTED, FailedPrecondition, 409, EXIT_FAILED;
     E::UnsafeRetry => "unsafe_retry", UNKNOWN, Unknown, 504, None;
     E::TooManySiblings => "too_many_siblings", FAILED, FailedPrecondition, 409, EXIT_FAILED;
     E::RecordTooLarge => "record_too_large", FAILED, FailedPrecondition, 409, EXIT_FAILED;

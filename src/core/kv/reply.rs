@@ -1,6 +1,7 @@
 //! The reply to a key-value request, and the receipt that describes how it was served.
 
 use bytes::Bytes;
+use coterie_primitives::stamp::Stamp;
 use serde::{Serialize, Serializer};
 
 use crate::collection::ValueKind;
@@ -43,6 +44,8 @@ pub struct Reply {
     /// The revision of the key's shard as of which a read in a strong keyspace was served. Unlike
     /// the version in the receipt, it is also known for a missing key.
     pub read_revision: Option<Revision>,
+    /// The stamp that was prepared, unless the keyspace offers none.
+    pub stamp: Option<Box<Stamp>>,
     /// How the request was served, and with which guarantee.
     pub receipt: Receipt,
 }
@@ -138,6 +141,10 @@ pub struct Receipt {
     /// before it can replace them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub context: Option<String>,
+    /// The coordinator's time in Unix milliseconds, if the request had or prepared a stamp.
+    /// Otherwise 0.
+    #[serde(skip)]
+    pub node_time_ms: u64,
 }
 
 impl Receipt {

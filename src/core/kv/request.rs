@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_primitives::stamp::Stamp;
 
 use crate::cluster::access::Caller;
 use crate::cluster::system::keyspace::{DEFAULT_KEYSPACE_NAME, Mode};
@@ -15,7 +16,7 @@ use crate::shard::integer::IntegerBounds;
 use crate::time::ttl::{Ttl, ttl_to_ms};
 use crate::types::consistency::Consistency;
 use crate::types::level::Level;
-use crate::types::{Key, KeyspaceId, MergeStrategy, Version};
+use crate::types::{Key, KeyspaceId, MergeStrategy, Timestamp, Version};
 use crate::version::dvv::Context;
 use crate::version::fields::{FieldAction, FieldOperation};
 
@@ -56,6 +57,11 @@ pub enum Operation {
     },
     /// Deletes the key. Deleting a missing key succeeds.
     Delete,
+    /// Returns a [`Stamp`] for a put or a delete of the key, and changes nothing.
+    PrepareWrite {
+        /// A timestamp that the stamp must exceed.
+        above: Timestamp,
+    },
     /// Adds to a counter, or to an integer value in a strong keyspace.
     Increment {
         /// The amount to add. A negative amount decrements.
@@ -162,6 +168,8 @@ pub enum Guarantee {
         replicas: Option<QuorumSize>,
         /// Whether fallback replicas may count toward a write quorum.
         sloppy: Option<bool>,
+        /// The version of a put or a delete, if the client has chosen it.
+        stamp: Option<Stamp>,
     },
     /// The consistency of a read from a strong keyspace.
     StrongRead(Consistency),
@@ -236,7 +244,7 @@ impl Request {
             matches!(self.options.guarantee, Guarantee::StrongWrite { expect: Some(_), .. });
         match &self.operation {
             Operation::Get { .. } | Operation::GetFields(_) | Operation::Exists => (true, false),
-            Operation::Put { .. } | Operation::Delete => {
+            Operation::Put { .. } | Operation::Delete | Operation::PrepareWrite { .. } => {
                 (is_conditional || self.options.causal_token.is_some(), true)
             }
             Operation::Increment { .. }
@@ -257,13 +265,19 @@ impl Request {
     /// Checks that keyspaces of the given mode support the request.
     ///
     /// # Errors
-    /// Returns [`RequestError::NotAvailable`], which names the unsupported operation or option.
+    /// Returns [`RequestError::NotAvailable`], which names the unsupported operation or option, or
+    /// [`RequestError::InvalidStamp`].
     pub fn check_supported_by_keyspace(
         &self,
         mode: Mode,
         merge: MergeStrategy,
     ) -> Result<(), RequestError> {
         let guarantee = &self.options.guarantee;
+        if guarantee.stamp().is_some() && (mode == Mode::Strong || merge.is_crdt()) {
+            return Err(RequestError::InvalidStamp {
+                problem: "the keyspace is not last-write-wins",
+            });
+        }
         let has_bounds = |operation: &Operation| match operation {
             Operation::Increment { bounds, .. } => *bounds != IntegerBounds::NONE,
             _ => false,
@@ -343,6 +357,7 @@ impl Operation {
             | Operation::GetFields(_)
             | Operation::Exists
             | Operation::Delete
+            | Operation::PrepareWrite { .. }
             | Operation::Expire(_) => false,
         }
     }
@@ -350,7 +365,10 @@ impl Operation {
     /// Returns whether the operation never modifies a key.
     pub fn is_read_only(&self) -> bool {
         match self {
-            Operation::Get { .. } | Operation::GetFields(_) | Operation::Exists => true,
+            Operation::Get { .. }
+            | Operation::GetFields(_)
+            | Operation::Exists
+            | Operation::PrepareWrite { .. } => true,
             Operation::Transact(operations) => {
                 operations.iter().all(|(_, action)| action.is_read_only())
             }
@@ -371,6 +389,7 @@ impl Operation {
             Operation::Get { .. }
             | Operation::Exists
             | Operation::Delete
+            | Operation::PrepareWrite { .. }
             | Operation::Increment { .. }
             | Operation::Expire(_)
             | Operation::Transact(_)
@@ -385,7 +404,19 @@ impl Guarantee {
     pub fn for_quorum(replicas: Option<QuorumSize>, sloppy: Option<bool>) -> Guarantee {
         match (replicas, sloppy) {
             (None, None) => Guarantee::Default,
-            _ => Guarantee::Quorum { replicas, sloppy },
+            _ => Guarantee::Quorum { replicas, sloppy, stamp: None },
+        }
+    }
+
+    /// Builds the options for a put or a delete in a quorum keyspace.
+    pub fn for_quorum_write(
+        replicas: Option<QuorumSize>,
+        sloppy: Option<bool>,
+        stamp: Option<Stamp>,
+    ) -> Guarantee {
+        match stamp {
+            None => Guarantee::for_quorum(replicas, sloppy),
+            Some(_) => Guarantee::Quorum { replicas, sloppy, stamp },
         }
     }
 
@@ -431,6 +462,11 @@ impl Guarantee {
         if let Guarantee::Quorum { sloppy, .. } = self { *sloppy } else { None }
     }
 
+    /// Returns the version that the client has chosen for its write, if any.
+    pub fn stamp(&self) -> Option<Stamp> {
+        if let Guarantee::Quorum { stamp, .. } = self { *stamp } else { None }
+    }
+
     /// Returns the consistency for a read from a strong keyspace.
     pub fn consistency(&self) -> Consistency {
         if let Guarantee::StrongRead(consistency) = self {
@@ -454,14 +490,16 @@ impl Guarantee {
             (Mode::Quorum, Guarantee::StrongWrite { .. }) => {
                 Some(KeyspaceFeature::StrongOnly("a session"))
             }
-            (Mode::Strong, Guarantee::Quorum { replicas, sloppy }) => match (replicas, sloppy) {
-                (Some(QuorumSize::Level(_)), _) => Some(KeyspaceFeature::QuorumOption("level")),
-                (Some(QuorumSize::Count(_)), _) => {
-                    Some(KeyspaceFeature::QuorumOption("read_quorum or write_quorum"))
+            (Mode::Strong, Guarantee::Quorum { replicas, sloppy, .. }) => {
+                match (replicas, sloppy) {
+                    (Some(QuorumSize::Level(_)), _) => Some(KeyspaceFeature::QuorumOption("level")),
+                    (Some(QuorumSize::Count(_)), _) => {
+                        Some(KeyspaceFeature::QuorumOption("read_quorum or write_quorum"))
+                    }
+                    (None, Some(true)) => Some(KeyspaceFeature::QuorumOption("sloppy")),
+                    (None, None | Some(false)) => None,
                 }
-                (None, Some(true)) => Some(KeyspaceFeature::QuorumOption("sloppy")),
-                (None, None | Some(false)) => None,
-            },
+            }
             _ => None,
         }
     }

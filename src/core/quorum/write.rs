@@ -38,6 +38,9 @@
 //! not a majority. A replica that does not reply counts as one of the others. If the replies allow
 //! neither success nor a retry, the outcome is unknown.
 //!
+//! A replica reports a newer version only if this one has not arrived there as the newest within
+//! [`REPLICA_MEMORY`], so the retry also needs the replies within [`MAX_VOUCHED_ATTEMPT`].
+//!
 //! That would be common for contended keys while a replica is down. When
 //! [`WriteParams::needs_version_fetch`] predicts it, the coordinator first fetches the newest
 //! version from the replicas and writes above it (Attiya, Bar-Noy and Dolev, "Sharing Memory
@@ -68,6 +71,8 @@ mod slot;
 #[cfg(test)]
 mod tests;
 
+use std::time::Duration;
+
 use self::slot::{MissedWriteDestination, PrimaryState, PrimaryWriteProgress};
 use crate::kv::{Outcome, RequestError};
 use crate::message::{ReplicaRejection, VersionRank};
@@ -76,6 +81,13 @@ use crate::quorum::owners::{OwnerQuorum, OwnerQuorums, OwnerRole, ReplicaSet};
 use crate::quorum::{PrimaryReplica, timeout_error};
 use crate::types::{Moment, NodeId, ReplicaList, Version};
 pub use slot::WriteEffect;
+
+/// How long after a version was first sent the replies can prove that no quorum read has returned it.
+pub const MAX_VOUCHED_ATTEMPT: Duration = Duration::from_secs(2);
+
+/// The period that a replica's report of a newer version covers. It exceeds [`MAX_VOUCHED_ATTEMPT`] by
+/// a margin for clocks that run at different rates.
+pub const REPLICA_MEMORY: Duration = Duration::from_secs(3);
 
 /// The parameters of one write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

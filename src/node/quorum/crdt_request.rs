@@ -61,6 +61,7 @@ pub(super) fn to_row_update(
         | Operation::WriteBatch(_)
         | Operation::Get { .. }
         | Operation::GetFields(_)
+        | Operation::PrepareWrite { .. }
         | Operation::Exists => {
             let feature = KeyspaceFeature::StrongOnly("a transaction");
             let merge = keyspace.merge_strategy();

@@ -147,6 +147,9 @@ impl Coordinator {
                 self.write(key_request, Some(value), ttl).await
             }
             Operation::Delete if !is_crdt => self.write(key_request, None, None).await,
+            Operation::PrepareWrite { above } => {
+                Box::pin(self.prepare_write(key_request, *above)).await
+            }
             Operation::Expire(ttl) if !is_crdt => {
                 Box::pin(self.expire_value(key_request, *ttl)).await
             }
@@ -156,8 +159,8 @@ impl Coordinator {
         };
         result.map_err(|error| {
             let partition = self.ownership.topology.load().ring.partition_of(&request.key);
-            let is_read = operation.is_read_only();
-            let access = if is_read { AccessKind::Read } else { AccessKind::Write };
+            let (_, writes) = request.required_read_write_access();
+            let access = if writes { AccessKind::Write } else { AccessKind::Read };
             self.with_unreachable_replicas(error, keyspace, partition, access, &request.options)
         })
     }

@@ -4,6 +4,7 @@
 mod fan_out;
 mod fill;
 mod full_rows;
+mod stamps;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -22,7 +23,7 @@ use coterie_core::quorum::owners::{OwnerRole, ReplicaSet};
 use coterie_core::quorum::selection::{CONTENDED_PUTS, Timeliness, WorkKind};
 use coterie_core::quorum::timeout_error;
 use coterie_core::quorum::write::{
-    Fallback, WriteEffect, WriteError, WriteParams, WriteQuorum, WriteSuccess,
+    Fallback, MAX_VOUCHED_ATTEMPT, WriteEffect, WriteError, WriteParams, WriteQuorum, WriteSuccess,
 };
 use coterie_core::time::ttl::expiry_from_ttl;
 use coterie_core::types::{
@@ -62,6 +63,8 @@ pub(super) struct WritePlan {
 pub(super) enum WriteOrigin {
     /// A client's put or delete in a last-write-wins keyspace. Only its version may still change.
     Client,
+    /// A put or delete whose version the client has chosen. Only the client may change it.
+    Stamped { is_fetched: bool },
     /// A client's atomic batch in a last-write-wins keyspace.
     Batch,
     /// A range delete, which does not promise atomicity.
@@ -128,19 +131,33 @@ impl Coordinator {
             .transpose();
         let expires_at = expires_at.map_err(|error| RequestError::invalid_field("ttl", error))?;
         self.verify_context(key_request, seen, None).await?;
+        let stamp = key_request.options.guarantee.stamp();
         // The new version must be higher than the one that the client has seen.
-        let version = self.new_version_after(seen);
+        let version = match stamp {
+            Some(stamp) => self.check_stamp(key_request.keyspace, stamp, seen)?,
+            None => self.new_version_after(seen),
+        };
+        let origin = stamp
+            .map_or(WriteOrigin::Client, |it| WriteOrigin::Stamped { is_fetched: it.is_fetched });
         let record = RowData::new(version, value.cloned()).with_expiry(expires_at);
         let mut rows = key_request.rows_with(record);
-        let receipt = self.replicate(key_request, &mut rows, WriteOrigin::Client).await?;
-        Ok(Reply { receipt: Receipt { expires_at, ..receipt }, ..Reply::default() })
+        if origin != WriteOrigin::Client && self.is_stamp_unusual(&rows.first.record) {
+            Box::pin(self.verify_stamped_row(key_request, &mut rows.first.record)).await?;
+        }
+        let mut receipt = self.replicate(key_request, &mut rows, origin).await?;
+        receipt.expires_at = rows.first.record.expires_at;
+        if origin != WriteOrigin::Client {
+            receipt.node_time_ms = self.time_for_stamps();
+        }
+        Ok(Reply { receipt, ..Reply::default() })
     }
 
     /// Sends rows to all their owners and waits for the write quorum. Every client write ends here.
     ///
     /// Retries if the ring changes. A client's put or delete is also retried with a new version if
-    /// replicas have a newer one and no quorum read can return the first. A TTL change is abandoned
-    /// if its value is no longer current, and the receipt then has the current version.
+    /// replicas have a newer one and no quorum read can return the first. If it has a stamp, that is
+    /// left to the client. A TTL change is abandoned if its value is no longer current, and the
+    /// receipt then has the current version.
     pub(super) async fn replicate(
         &self,
         key_request: &KeyRequest<'_>,
@@ -155,11 +172,19 @@ impl Coordinator {
         let mut may_exist = matches!(origin, WriteOrigin::Owner(_));
         // Whether the row's current version may still be replaced. It may not once an attempt has
         // left it on replicas from which a quorum read could return it.
-        let mut may_change_version = origin == WriteOrigin::Client;
+        let mut may_change_version =
+            matches!(origin, WriteOrigin::Client | WriteOrigin::Stamped { .. });
         // These writes follow a read, so any newer version belongs to a concurrent write.
         let mut is_version_fetched = matches!(
             origin,
-            WriteOrigin::Batch | WriteOrigin::RangeDelete | WriteOrigin::TtlChange(_)
+            WriteOrigin::Batch
+                | WriteOrigin::RangeDelete
+                | WriteOrigin::TtlChange(_)
+                | WriteOrigin::Stamped { is_fetched: true }
+        );
+        plant!(
+            StampAssumedFetched,
+            is_version_fetched |= matches!(origin, WriteOrigin::Stamped { .. })
         );
         loop {
             // Plan each attempt with the latest ring.
@@ -172,8 +197,8 @@ impl Coordinator {
                 && self.needs_version_fetch(&topology, &plan.setup)
             {
                 let version = &mut rows.first.record.version;
-                let fetch = self.fetch_and_raise_version(&topology, key_request, version);
-                is_version_fetched = Box::pin(fetch).await;
+                let fetch = self.fetch_and_raise_version(&topology, key_request, version, origin);
+                is_version_fetched = Box::pin(fetch).await?;
             }
             plan.setup.is_version_fetched = is_version_fetched;
             // If the reap floor has risen since the value was read, its tombstone may have been
@@ -188,6 +213,7 @@ impl Coordinator {
                     let plan = WritePlan { setup, ..plan };
                     Box::pin(self.start_attempt(&topology, plan, key_request, rows.clone(), origin))
                 });
+            let sent = self.ownership.env.now();
             let result = 'attempt: {
                 if let Some(first) = first {
                     if let Err(error) = first.await {
@@ -218,11 +244,14 @@ impl Coordinator {
             may_exist |= error.outcome() == Outcome::Unknown;
             // Replicas have a newer version, for example from a node whose clock is ahead. Retry
             // with a timestamp above it.
+            let now = self.ownership.env.now();
+            plant!(LateVouchTrusted, let sent = now);
             if let Some(newer) = newer.filter(|_| may_change_version)
-                && self.ownership.env.now() < deadline
+                && now < deadline
+                && now.since(sent) <= MAX_VOUCHED_ATTEMPT
             {
                 self.ownership.replica.metrics.writes_superseded.inc();
-                rows.first.record.version = self.new_version_after(Some(newer.timestamp));
+                rows.first.record.version = self.version_in_place_of_superseded(origin, newer)?;
                 continue;
             }
             // The replies to the next attempt, which may go to other owners, cannot show what reads
@@ -295,24 +324,49 @@ impl Coordinator {
 
     /// Raises `version` above the newest version of the key on a quorum of replicas. Returns false,
     /// and leaves `version` unchanged, if too few replicas respond.
-    ///
-    /// The fetch gets half of the remaining time, because the write can still succeed without it.
     async fn fetch_and_raise_version(
         &self,
         topology: &Topology,
         key_request: &KeyRequest<'_>,
         version: &mut Version,
-    ) -> bool {
+        origin: WriteOrigin,
+    ) -> Result<bool, RequestError> {
+        let fetched = self.try_fetch_newest_version(topology, key_request).await;
+        let Some(newest) = fetched else { return Ok(false) };
+        plant!(FetchedVersionIgnored, return Ok(true));
+        // An equal version is an earlier attempt of this write.
+        if let Some(newest) = newest.filter(|newest| *newest > *version) {
+            *version = self.version_in_place_of_superseded(origin, newest)?;
+        }
+        Ok(true)
+    }
+
+    /// Fetches the newest version of the key for a write. Returns `None` if too few replicas respond.
+    ///
+    /// The fetch gets half of the remaining time, because the write can still succeed without it.
+    async fn try_fetch_newest_version(
+        &self,
+        topology: &Topology,
+        key_request: &KeyRequest<'_>,
+    ) -> Option<Option<Version>> {
         self.ownership.replica.metrics.write_version_fetches.inc();
         let now = self.ownership.env.now();
         let deadline = now + key_request.deadline.since(now) / 2;
-        let fetched = self.fetch_newest_version(topology, key_request, deadline).await;
-        let Ok(newest) = fetched else { return false };
-        plant!(FetchedVersionIgnored, return true);
-        if let Some(newest) = newest.filter(|newest| *newest >= *version) {
-            *version = self.new_version_after(Some(newest.timestamp));
+        self.fetch_newest_version(topology, key_request, deadline).await.ok()
+    }
+
+    /// Returns a version above `newer`, for a write whose version no quorum read can return as a
+    /// result of this request. Fails if the write has a stamp, because it may have other attempts.
+    fn version_in_place_of_superseded(
+        &self,
+        origin: WriteOrigin,
+        newer: Version,
+    ) -> Result<Version, RequestError> {
+        plant!(StampReplaced, let origin = WriteOrigin::Client);
+        match origin {
+            WriteOrigin::Stamped { .. } => Err(RequestError::Superseded),
+            _ => Ok(self.new_version_after(Some(newer.timestamp))),
         }
-        true
     }
 
     /// Records that `node` did not store a write, or could not compare it with its own version.

@@ -28,6 +28,7 @@ mod queue;
 mod ranking;
 mod reaped;
 pub(crate) mod recent_rows;
+mod recent_versions;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,7 +39,7 @@ use coterie_core::load::disk_space::DiskSpace;
 use coterie_core::load::write_control::{WritePressure, projected_memtable_bytes};
 use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
-use coterie_core::types::{Lsn, PartitionId, Row};
+use coterie_core::types::{Lsn, PartitionId, Row, Timestamp};
 use coterie_storage::StorageOptions;
 use coterie_storage::group_log;
 use coterie_storage::group_log::{CommitError, GroupLogs};
@@ -67,9 +68,9 @@ pub(crate) use crate::replica::committer::queue::{
 use crate::replica::committer::queue::{
     CommitQueue, QueueEntry, QueuedRow, RowStatus, reject_expired_rows, row_bytes,
 };
-use crate::replica::committer::ranking::RecentVersions;
 pub(crate) use crate::replica::committer::reaped::ReapedRows;
 use crate::replica::committer::recent_rows::{RecentRows, RowHash};
+use crate::replica::committer::recent_versions::RecentVersions;
 use crate::replica::journal::{Journal, StagedLogs};
 use crate::replica::write_limits::WriteLimits;
 use crate::telemetry::Metrics;
@@ -175,6 +176,9 @@ impl Committer {
         health: Arc<NodeHealth>,
     ) -> Self {
         let Logs { wal, group_logs, archive } = logs;
+        // The time covers the versions that the node has lost with its data.
+        let highest = store.highest_timestamp().max(Timestamp::from_wall_ms(env.wall_ms()));
+        let recent_versions = Mutex::new(RecentVersions::new(highest, env.now()));
         Committer {
             env,
             options,
@@ -190,7 +194,7 @@ impl Committer {
             journal: Journal::default(),
             dot_generator,
             hot_rows: HotRows::new(options.max_memtable_bytes),
-            recent_versions: Mutex::default(),
+            recent_versions,
             recent_rows: Mutex::new(RecentRows::new(options.max_memtable_bytes)),
             health,
             metrics: Arc::new(Metrics::default()),
@@ -725,7 +729,8 @@ impl Committer {
         }
         let mut recent_versions = self.recent_versions.lock();
         recent_versions.remember_versions_seen_by_clients(batch, now_ms);
-        recent_versions.resolve_version_ranks(batch, |at| self.health.is_incomplete(at), now_ms);
+        let is_incomplete = |partition| self.health.is_incomplete(partition);
+        recent_versions.resolve_version_ranks(batch, is_incomplete, self.env.now(), now_ms);
     }
 
     fn record_changed_rows(&self, batch: &[QueueEntry]) {

@@ -173,6 +173,8 @@ impl StrongKeyspaceCoordinator<'_> {
                     return Err(self.unsupported(KeyspaceFeature::UpdateFields));
                 }
                 Operation::GetFields(_) => return Err(self.unsupported(KeyspaceFeature::GetFields)),
+                // Sessions, not stamps, make the retries of these writes safe.
+                Operation::PrepareWrite { .. } => return Ok(Reply::default()),
                 Operation::Put { value, ttl } => (Action::Put(value), ttl),
                 Operation::Delete => (Action::Delete, None),
                 Operation::Increment { by, bounds, ttl } => (Action::increment(by, bounds), ttl),

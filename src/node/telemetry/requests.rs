@@ -49,6 +49,8 @@ pub enum OperationKind {
     Inspect,
     /// A call to a procedure that only reads.
     ReadCall,
+    /// A request for the stamp of a write.
+    PrepareWrite,
     /// A write of one key.
     Put,
     /// A delete of one key.
@@ -75,8 +77,8 @@ pub enum OperationKind {
 
 // The names in metrics, traces and the audit log, in the order of the variants.
 names!(OperationKind: Get = "get", Exists = "exists", List = "list", Watch = "watch",
-    Inspect = "inspect", ReadCall = "read_call", Put = "put", Delete = "delete",
-    DeleteRange = "delete_range", Increment = "increment", UpdateSet = "update_set",
+    Inspect = "inspect", ReadCall = "read_call", PrepareWrite = "prepare_write", Put = "put",
+    Delete = "delete", DeleteRange = "delete_range", Increment = "increment", UpdateSet = "update_set",
     Update = "update", Expire = "expire", WriteBatch = "write_batch", Transact = "transact",
     WriteCall = "write_call", Unparsed = "unparsed");
 
@@ -85,6 +87,7 @@ impl OperationKind {
         match operation {
             kv::Operation::Get { .. } | kv::Operation::GetFields(_) => OperationKind::Get,
             kv::Operation::Exists => OperationKind::Exists,
+            kv::Operation::PrepareWrite { .. } => OperationKind::PrepareWrite,
             kv::Operation::Put { .. } => OperationKind::Put,
             kv::Operation::Delete => OperationKind::Delete,
             kv::Operation::Increment { .. } => OperationKind::Increment,

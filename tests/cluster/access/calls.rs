@@ -128,6 +128,7 @@ fn kv_calls() -> Vec<AccessCase> {
         "Update" READ_AND_WRITE QUORUM UpdateRequest { key: key(), add: vec![key()] }
         "Get" READ QUORUM GetRequest { key: key(), field_names: vec![key()] }
         "Update" READ_AND_WRITE QUORUM UpdateRequest { key: key(), operations: vec![removal] }
+        "PrepareWrite" WRITE QUORUM PrepareWriteRequest { key: key() }
         "Expire" READ_AND_WRITE QUORUM ExpireRequest { key: key(), no_ttl: true }
         "Expire" READ_AND_WRITE SIBLINGS ExpireRequest { key: key(), no_ttl: true }
         "Append" READ_AND_WRITE STRONG AppendRequest { key: key(), data: data() }

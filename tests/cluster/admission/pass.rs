@@ -214,7 +214,9 @@ impl Pass {
     ) -> Option<String> {
         let problem = match (expected, outcome) {
             (Expect::Success, Err(_)) => "must succeed, but failed:".to_owned(),
-            (Expect::Success, Ok(_)) if cell.row.effect != Effect::Read => {
+            (Expect::Success, Ok(_))
+                if !matches!(cell.row.effect, Effect::Read | Effect::Prepare) =>
+            {
                 return (!has_changed).then(|| "succeeded, but had no effect".to_owned());
             }
             (Expect::Rejected(rejection), Ok(_)) => {

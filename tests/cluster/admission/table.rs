@@ -46,6 +46,7 @@ pub(super) enum Protocol {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     Read,
+    Prepare,
     Add,
     Remove,
     Flush,
@@ -155,6 +156,7 @@ fn parse_row(protocol: Protocol, line: &'static str) -> Row {
     let (merge_strategies, template) = split_word(rest);
     let effect = match effect {
         "read" => Effect::Read,
+        "prepare" => Effect::Prepare,
         "add" => Effect::Add,
         "remove" => Effect::Remove,
         "flush" => Effect::Flush,

@@ -11,7 +11,7 @@
 //! `feed_consumers_converge` is checked before the healed cluster is shut down.
 //! `convergence_is_never_optimistic` is checked by a task that polls the status.
 //! `changes_of_old_rows_take_effect` and `expired_windows_do_not_add_up` are checked after each read
-//! of the client of an aged cluster.
+//! of the client of an aged cluster. `keys_are_registers` has its own clients, in `directed/stamps`.
 
 use crate::history::RecordedRun;
 
@@ -36,6 +36,7 @@ pub(crate) mod healthy_replicas_pass_verification;
 pub(crate) mod hints_drain_after_healing;
 pub(crate) mod idempotency_keys_apply_once;
 pub(crate) mod increments_respect_bounds;
+pub(crate) mod keys_are_registers;
 pub(crate) mod keys_survive_operations;
 pub(crate) mod later_writes_supersede;
 pub(crate) mod levels_count_the_right_regions;

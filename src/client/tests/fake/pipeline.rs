@@ -42,6 +42,10 @@ impl FakeNode {
                 self.put(pipelined_request(message, timeout_ms)).await,
                 CallResponse::Put,
             ),
+            Some(CallRequest::PrepareWrite(message)) => to_pipelined_response(
+                self.prepare_write(pipelined_request(message, timeout_ms)).await,
+                CallResponse::PrepareWrite,
+            ),
             Some(CallRequest::Get(message)) => to_pipelined_response(
                 self.get(pipelined_request(message, timeout_ms)).await,
                 CallResponse::Get,

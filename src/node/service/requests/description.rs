@@ -103,10 +103,13 @@ impl Scope<'_> {
         let (reads, writes) = request.required_read_write_access();
         let reveals_data = match keyspace {
             // In a CRDT keyspace, the response to a write contains the merged state, unless the
-            // write only changes the TTL. The version of a batch is a digest of such state.
+            // write only changes the TTL or is only prepared. The version of a batch is a digest of such state.
             Some(ResolvedKeyspace::Quorum(keyspace)) => {
                 keyspace.merge_strategy().is_crdt()
-                    && !matches!(request.operation, Operation::Expire(_))
+                    && !matches!(
+                        request.operation,
+                        Operation::Expire(_) | Operation::PrepareWrite { .. }
+                    )
             }
             // The response to a delete reveals whether the key existed. So does that to a batch of
             // deletes, which has a version only if it has changed a key.
