@@ -23,8 +23,8 @@ class Chat:
     def __init__(self, client: Client) -> None:
         self.profiles = client.keyspace("profiles", level="local_quorum")
         self.rooms = client.keyspace("rooms", level="local_quorum")
-        self.presence = client.keyspace("presence", level="local_quorum", idempotent=True)
-        self.index = client.keyspace("search", level="local_quorum", idempotent=True)
+        self.presence = client.keyspace("presence", level="local_quorum")
+        self.index = client.keyspace("search", level="local_quorum")
 
     def edit_profile(self, user: str, **fields: str) -> None:
         self.profiles.update(user, set=fields)

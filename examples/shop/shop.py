@@ -19,7 +19,7 @@ class CheckoutError(Exception):
 
 class Shop:
     def __init__(self, client: Client) -> None:
-        self.sessions = client.keyspace("default", idempotent=True)
+        self.sessions = client.keyspace("default")
         self.data = client.create_keyspace(
             "shop", mode="strong", feed_retention=24 * 3600, exist_ok=True
         )

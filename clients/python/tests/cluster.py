@@ -1,6 +1,7 @@
 """A cluster of real `coterie serve` processes, a fault-injecting proxy and a load balancer."""
 
 import contextlib
+import math
 import os
 import select
 import signal
@@ -153,11 +154,16 @@ def reject(status: grpc.StatusCode, code: str, outcome: str) -> Fault:
 
 
 class Proxy(grpc.GenericRpcHandler):
-    """Forwards unary calls to a node. Each `Kv` call consumes the first of `faults`, if any."""
+    """Forwards unary calls to a node. Each `Kv` call consumes the first of `faults`, if any.
+
+    `PrepareWrite` has its own faults, and is only counted.
+    """
 
     def __init__(self, target: str) -> None:
         self.faults: list[Fault] = []
         self.kv_requests: list[bytes] = []
+        self.prepare_faults: list[Fault] = []
+        self.prepare_count = 0
         self._channel = grpc.insecure_channel(target)
         self._server = grpc.server(ThreadPoolExecutor(4), handlers=[self])
         self.address = f"127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
@@ -182,7 +188,11 @@ class Proxy(grpc.GenericRpcHandler):
                     context.set_trailing_metadata(trailers)
                     context.abort(error.code(), error.details() or "")
 
-            if method.startswith("/coterie.v1.Kv/"):
+            if method == "/coterie.v1.Kv/PrepareWrite":
+                self.prepare_count += 1
+                if self.prepare_faults:
+                    return self.prepare_faults.pop(0)(forward, context)
+            elif method.startswith("/coterie.v1.Kv/"):
                 self.kv_requests.append(request)
                 if self.faults:
                     return self.faults.pop(0)(forward, context)
@@ -196,10 +206,12 @@ class LoadBalancer(socketserver.ThreadingTCPServer):
 
     daemon_threads = True
 
-    def __init__(self, target: str) -> None:
+    def __init__(self, target: str, upload_bytes_per_second: float = math.inf) -> None:
         super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
         self.address = f"127.0.0.1:{self.server_address[1]}"
         self.target = target
+        self.uploaded_bytes = 0
+        self._upload_bytes_per_second = upload_bytes_per_second
         # The targets of the open connections.
         self.connections: list[str] = []
         threading.Thread(target=self.serve_forever, args=(0.05,)).start()
@@ -213,15 +225,17 @@ class LoadBalancer(socketserver.ThreadingTCPServer):
         host, _, port = target.rpartition(":")
         self.connections.append(target)
         with contextlib.suppress(OSError), socket.create_connection((host, int(port))) as node:
-            relay(request, node)
+            self._relay(request, node)
         self.connections.remove(target)
 
-
-def relay(first: socket.socket, second: socket.socket) -> None:
-    """Copies data in both directions until either socket is closed."""
-    while True:
-        for source in select.select([first, second], [], [])[0]:
-            data = source.recv(65536)
-            if not data:
-                return
-            (second if source is first else first).sendall(data)
+    def _relay(self, client: socket.socket, node: socket.socket) -> None:
+        """Copies data in both directions until either socket is closed."""
+        while True:
+            for source in select.select([client, node], [], [])[0]:
+                data = source.recv(16384)
+                if not data:
+                    return
+                (node if source is client else client).sendall(data)
+                if source is client:
+                    self.uploaded_bytes += len(data)
+                    time.sleep(len(data) / self._upload_bytes_per_second)

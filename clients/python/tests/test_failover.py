@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import threading
+import uuid
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -17,6 +18,7 @@ from coterie import aio, op
 from coterie._transport import CHANNEL_OPTIONS
 
 WORKERS = 4
+COUNTERS = 24
 # So long that a test fails before an attempt times out, unless the client moves the request.
 CALL_TIMEOUT = 4 * TIMEOUT
 UNAVAILABLE = reject(StatusCode.UNAVAILABLE, "unavailable", "not-attempted")
@@ -29,7 +31,7 @@ class Application:
 
     def __init__(self, client: coterie.Client | aio.Client) -> None:
         self.client = client
-        self.keyspace = client.keyspace(idempotent=True)
+        self.keyspace = client.keyspace()
         self._values = itertools.count()
 
     async def call(self, method: Callable[..., Any], *arguments: object) -> Any:
@@ -39,7 +41,6 @@ class Application:
 
     async def write_and_read(self, rounds: int = 1) -> None:
         for _ in range(rounds):
-            # Each key is written once, because a late attempt could overwrite a second value.
             value = str(next(self._values))
             key = f"failover/{id(self)}/{value}"
             await self.call(self.keyspace.put, key, value)
@@ -54,7 +55,7 @@ class Application:
 
 @contextlib.asynccontextmanager
 async def connect(is_async: bool, nodes: list[str]) -> AsyncIterator[Application]:
-    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2 * WORKERS))
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2 * COUNTERS))
     client_type = aio.Client if is_async else coterie.Client
     application = Application(client_type(nodes, timeout=CALL_TIMEOUT, discovery=False))
     try:
@@ -73,9 +74,7 @@ def patient_pings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("disposable_nodes", "patient_pings")
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
-def test_failed_node_fails_no_read_or_idempotent_write(
-    cluster: Cluster, is_async: bool, fault: str
-) -> None:
+def test_failed_node_fails_no_read_or_write(cluster: Cluster, is_async: bool, fault: str) -> None:
     victim = cluster.nodes[2]
 
     async def run() -> None:
@@ -96,6 +95,69 @@ def test_failed_node_fails_no_read_or_idempotent_write(
     asyncio.run(run())
 
 
+class Counters:
+    """Keys that each have one writer, which counts upward."""
+
+    def __init__(self, application: Application, keyspace: str) -> None:
+        self._application = application
+        self._keyspace = application.client.keyspace(keyspace)
+        self._values = {f"counter/{uuid.uuid4()}": 0 for _ in range(COUNTERS)}
+
+    async def count(self, rounds: int) -> None:
+        async def write(key: str) -> None:
+            for _ in range(rounds):
+                self._values[key] += 1
+                await self._application.call(self._keyspace.put, key, str(self._values[key]))
+
+        await asyncio.gather(*map(write, self._values))
+
+    async def check(self) -> None:
+        for key, value in self._values.items():
+            assert (await self._application.call(self._keyspace.get, key)).json() == value
+
+
+@pytest.mark.usefixtures("disposable_nodes", "patient_pings", "strong")
+@pytest.mark.parametrize("keyspace_name", ["default", "strong"])
+def test_frozen_node_fails_no_write_and_reverts_no_key(
+    cluster: Cluster, is_async: bool, keyspace_name: str
+) -> None:
+    victim = cluster.leader_of("strong", "any")
+
+    async def run() -> None:
+        async with connect(is_async, cluster.addresses) as application:
+            counters = Counters(application, keyspace_name)
+            await counters.count(5)
+            with victim.frozen():
+                await counters.count(5)
+                await counters.check()
+            # The node has read the abandoned attempts by the time that it serves the client again.
+            while application.is_suspended(victim.address):
+                await counters.check()
+            await counters.check()
+
+    asyncio.run(run())
+
+
+def test_large_put_over_a_slow_line_is_not_moved(
+    cluster: Cluster, is_async: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    size = 1_000_000
+    # The upload takes three times as long. A busy machine can delay a probe beyond the default.
+    monkeypatch.setattr("coterie._routing.MIN_PROBE_PATIENCE", 1.0)
+
+    async def run(lines: list[LoadBalancer]) -> None:
+        async with connect(is_async, [line.address for line in lines]) as application:
+            await application.write_and_read(15)
+            await application.call(application.keyspace.put, "slow line", bytes(size))
+
+    with contextlib.ExitStack() as stack:
+        lines = [LoadBalancer(address, size / 3) for address in cluster.addresses[:2]]
+        for line in lines:
+            stack.callback(line.close)
+        asyncio.run(run(lines))
+    assert sum(line.uploaded_bytes for line in lines) < 1.2 * size
+
+
 @pytest.mark.usefixtures("patient_pings")
 @pytest.mark.parametrize(
     ("method", "argument"),
@@ -114,9 +176,10 @@ def test_lists_and_batches_leave_a_frozen_node(
     async def run() -> None:
         async with connect(is_async, cluster.addresses) as application:
             await application.write_and_read(15)
+            keyspace = application.client.keyspace(idempotent=True)
             with victim.frozen():
                 while not application.is_suspended(victim.address):
-                    await application.call(getattr(application.keyspace, method), argument)
+                    await application.call(getattr(keyspace, method), argument)
 
     asyncio.run(run())
 
@@ -136,7 +199,7 @@ def test_keyspace_lookup_leaves_a_frozen_node(cluster: Cluster, is_async: bool) 
     asyncio.run(run())
 
 
-def test_overdue_read_and_idempotent_write_move_to_another_node(
+def test_overdue_read_and_write_move_to_another_node(
     cluster: Cluster, proxy: Proxy, is_async: bool
 ) -> None:
     def hang(forward: Callable[[], bytes], context: ServicerContext) -> bytes:

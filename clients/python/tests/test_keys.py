@@ -37,7 +37,7 @@ def test_value_expires_after_its_ttl(keyspace: Keyspace) -> None:
 
 
 def test_handle_options_reach_the_node(client: Client, strong: Keyspace) -> None:
-    assert client.keyspace(level="one", idempotent=True).put("level", "1").required == 1
+    assert client.keyspace(level="one").put("level", "1").required == 1
     strong.put("freshness", "1")
     stale = client.keyspace("strong", consistency="stale", max_staleness=30)
     entry = eventually(lambda: stale.get("freshness"))

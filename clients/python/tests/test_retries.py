@@ -7,6 +7,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
+from typing import Literal
 
 import pytest
 from grpc import StatusCode
@@ -53,15 +54,21 @@ def test_conflict_is_retried_with_the_same_sequence_number(proxy: Proxy, proxied
     assert TransactRequest.FromString(proxy.kv_requests[0]).session.sequence == 1
 
 
-def test_quorum_write_is_retried_only_if_that_is_safe(proxy: Proxy, proxied: Client) -> None:
+@pytest.mark.parametrize("merge", ["siblings", "record"])
+def test_write_without_a_stamp_is_retried_only_if_that_is_safe(
+    proxy: Proxy, proxied: Client, merge: Literal["siblings", "record"]
+) -> None:
+    name = f"unstamped-{merge}"
+    keyspace = proxied.create_keyspace(name, merge=merge)
     proxy.faults = [NO_LEADER, lose_response]
     with pytest.raises(UnavailableError) as raised:
-        proxied.keyspace().put("unsafe", "1")
+        keyspace.put("unsafe", "1") if merge == "siblings" else keyspace.delete("unsafe")
     assert raised.value.outcome is Outcome.UNKNOWN
     assert not proxy.faults
 
     proxy.faults = [lose_response]
-    proxied.keyspace(idempotent=True).put("unsafe", "2")
+    proxied.keyspace(name, idempotent=True).delete("unsafe")
+    assert not proxy.faults
 
 
 def test_increment_in_a_record_keyspace_is_never_retried_after_an_unknown_outcome(
@@ -196,13 +203,13 @@ def test_write_fails_over_from_a_node_that_refuses_connections(cluster: Cluster)
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         nodes = [f"127.0.0.1:{unused.getsockname()[1]}", cluster.addresses[0]]
-        # A quorum write is not idempotent, so it fails over only if it was certainly not sent.
+        # A batch is not idempotent, so it fails over only if it was certainly not sent.
         with Client(nodes, timeout=TIMEOUT, discovery=False) as client:
             client.keyspace().exists("refused")
             for _ in nodes:
                 # End the suspension, so that one of the writes is sent to the unreachable node.
                 client._core.routing._nodes[nodes[0]] = NodeHealth()
-                client.keyspace().put("refused", "1")
+                client.keyspace().put_many({"refused": "1"})
 
 
 def test_closed_client_rejects_calls(cluster: Cluster) -> None:
@@ -244,7 +251,7 @@ def test_writes_do_not_follow_a_reused_address_into_another_cluster(
     outsider = Node(tmp_path, BASE_PORT, peer_offset=2)
     assert outsider.address == stopped.address
     with Client(cluster.addresses, timeout=TIMEOUT, discovery=discovery) as client:
-        keyspace = client.keyspace(idempotent=True)
+        keyspace = client.keyspace()
         keyspace.put("reused", "before")
         stopped.kill()
         outsider.start()

@@ -19,6 +19,7 @@ from coterie._retry import AttemptError, Deadline, Idempotency, RetryState
 from coterie._routing import (
     MAX_HEDGES_PER_CALL,
     MAX_SILENCE,
+    MIN_WRITE_PATIENCE,
     Attempt,
     Locality,
     RoutingTable,
@@ -31,6 +32,7 @@ SICK = NODES[0]
 SMALL = RequestKind(is_read=True, is_strong=False, level=None, is_small=True)
 LARGE = SMALL._replace(is_small=False)
 WRITE = SMALL._replace(is_read=False)
+RETRYABLE_WRITES = [Idempotency.SESSION, Idempotency.STAMPED, Idempotency.IDEMPOTENT]
 LATENCY = 0.002
 TIMED_OUT = AttemptError.from_status(SICK, StatusCode.DEADLINE_EXCEEDED, "", {})
 UNAVAILABLE = AttemptError.from_status(
@@ -121,22 +123,26 @@ def test_responsive_node_is_avoided_only_after_several_overdue_requests() -> Non
 
 
 @pytest.mark.parametrize("idempotency", Idempotency)
-def test_only_reads_and_idempotent_writes_are_hedged(idempotency: Idempotency) -> None:
+def test_only_requests_that_are_safe_to_retry_are_hedged(idempotency: Idempotency) -> None:
     attempt = Simulation().begin(SICK, idempotency)
     assert attempt.is_hedged == (idempotency is Idempotency.READ_ONLY)
     assert attempt.is_hedged == (attempt.timeout == MIN_OVERDUE_THRESHOLD)
-    assert attempt.is_watched == (idempotency is Idempotency.IDEMPOTENT)
+    assert attempt.is_watched == (idempotency in RETRYABLE_WRITES)
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
-def test_overdue_write_moves_only_from_a_silent_node(is_silent: bool) -> None:
+@pytest.mark.parametrize("idempotency", RETRYABLE_WRITES)
+def test_overdue_write_moves_only_from_a_silent_node(
+    idempotency: Idempotency, is_silent: bool
+) -> None:
     simulation = Simulation()
-    attempt = simulation.begin(SICK, Idempotency.IDEMPOTENT, WRITE)
+    attempt = simulation.begin(SICK, idempotency, WRITE)
     for _ in range(10):
         if not is_silent:
             simulation.finish(simulation.begin(SICK, Idempotency.IDEMPOTENT, WRITE), LATENCY)
-        simulation.now += attempt.threshold * (1 if is_silent else 0.9)
-        assert simulation.routing.should_move(attempt) == is_silent
+        simulation.now += attempt.threshold * (1.1 if is_silent else 0.9)
+        is_due = simulation.now >= attempt.started_at + MIN_WRITE_PATIENCE
+        assert simulation.routing.should_move(attempt) == (is_silent and is_due)
 
 
 def test_timely_reads_do_not_hide_overdue_writes() -> None:
@@ -177,6 +183,18 @@ def test_call_without_hedges_left_still_leaves_a_frozen_node() -> None:
         assert simulation.routing.should_move(attempt) == should_move
 
 
+def test_call_without_hedges_left_stays_on_a_node_that_responds_to_probes() -> None:
+    simulation = Simulation()
+    retry = RetryState(Idempotency.READ_ONLY, Deadline(60), kind=SMALL)
+    retry.attempts_by_node.update(NODES[-MAX_HEDGES_PER_CALL:])
+    attempt = simulation.routing.begin_attempt(SICK, retry)
+    while simulation.now < attempt.started_at + 20 * MAX_SILENCE:
+        simulation.now += attempt.watch_interval
+        assert not simulation.routing.should_move(attempt)
+        for address in simulation.routing.claim_probes():
+            simulation.finish(simulation.begin(address, kind=None), LATENCY)
+
+
 def test_large_and_forwarded_requests_are_never_overdue() -> None:
     simulation = Simulation()
     attempts = [simulation.begin(SICK, kind=LARGE), simulation.begin(SICK, shard=Shard(1, 0))]
@@ -186,12 +204,21 @@ def test_large_and_forwarded_requests_are_never_overdue() -> None:
 
 
 @pytest.mark.parametrize("is_frozen", [False, True])
-@pytest.mark.parametrize(("kind", "shard"), [(LARGE, None), (None, None), (SMALL, Shard(1, 0))])
-def test_read_of_unknown_cost_moves_only_if_its_node_ignores_a_probe(
-    kind: RequestKind | None, shard: Shard | None, is_frozen: bool
+@pytest.mark.parametrize(
+    ("idempotency", "kind", "shard"),
+    [
+        (Idempotency.READ_ONLY, LARGE, None),
+        (Idempotency.READ_ONLY, None, None),
+        (Idempotency.READ_ONLY, SMALL, Shard(1, 0)),
+        (Idempotency.SESSION, WRITE, Shard(1, 0)),
+        (Idempotency.STAMPED, WRITE._replace(is_small=False, is_bulky=True), None),
+    ],
+)
+def test_request_of_unknown_cost_moves_only_if_its_node_ignores_a_probe(
+    idempotency: Idempotency, kind: RequestKind | None, shard: Shard | None, is_frozen: bool
 ) -> None:
     simulation = Simulation()
-    attempt = simulation.begin(SICK, kind=kind, shard=shard)
+    attempt = simulation.begin(SICK, idempotency, kind, shard)
     assert attempt.is_watched
     for _ in range(5):
         simulation.now += attempt.watch_interval

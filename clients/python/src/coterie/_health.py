@@ -44,6 +44,8 @@ class RequestKind(NamedTuple):
     level: str | None
     # Whether the cost of the request is small and predictable. Only then can it be overdue.
     is_small: bool
+    # Whether the request has so many bytes that sending it can take long on a slow link.
+    is_bulky: bool = False
 
 
 class LatencyEstimate:
@@ -170,6 +172,10 @@ class NodeHealth:
         if not self._is_suspended and self._silent_at == math.inf:
             self._is_probe_requested = True
             self._silent_at = overdue_at
+
+    def request_extra_probe(self) -> None:
+        """Asks for one probe, even if the node is suspended and its next probe is not due."""
+        self._is_probe_requested = True
 
     def on_late_response(self, now: float) -> None:
         self.last_response_at = now

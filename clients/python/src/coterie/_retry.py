@@ -4,6 +4,7 @@
 * A request that may have been applied is retried only if that is harmless (`Idempotency`).
 * If a shard no longer knows the client's session, the request is retried in a new session, but
   only if it was certainly not applied in the old one.
+* A write whose stamp was rejected may get a new one, but only if all its attempts have ended.
 
 The rules are those of the Rust client. This module performs no I/O.
 """
@@ -71,6 +72,8 @@ class Watchdog:
 
     interval: float
     should_cancel: Callable[[], bool]
+    # Whether all other calls on the channel may be canceled too.
+    may_close_channel: bool = False
 
 
 class Idempotency(Enum):
@@ -79,6 +82,8 @@ class Idempotency(Enum):
     READ_ONLY = auto()
     # The shard discards duplicates by their session and sequence number.
     SESSION = auto()
+    # Every attempt writes the same version.
+    STAMPED = auto()
     IDEMPOTENT = auto()
     NON_IDEMPOTENT = auto()
 
@@ -89,7 +94,7 @@ class AttemptError(Exception):
 
     status: StatusCode
     message: str
-    # A node's error code, `unreachable`, `no_answer`, or empty.
+    # A node's error code, `unreachable`, `no_answer`, `unimplemented`, or empty.
     code: str = ""
     outcome: Outcome | None = None
     # The client address of the shard's leader.
@@ -116,6 +121,8 @@ class AttemptError(Exception):
                 return cls(status, message, "unreachable", Outcome.NOT_ATTEMPTED)
             if status in AMBIGUOUS_STATUSES:
                 return cls.no_response(address, message, is_timeout)
+            if status is StatusCode.UNIMPLEMENTED:
+                return cls(status, message, "unimplemented")
         error = cls(status, message, text.get("coterie-code", ""), is_timeout=is_timeout)
         error.leader = text.get("coterie-leader") or None
         if text.get("coterie-outcome") in list(Outcome):
@@ -154,6 +161,8 @@ class Failure(Enum):
     SESSION_EXPIRED = auto()
     # The sequence number is inconsistent with the session, so the outcome cannot be determined.
     SESSION_INVALID = auto()
+    # The write cannot succeed with its stamp.
+    STAMP_REJECTED = auto()
 
 
 class RetryState:
@@ -173,6 +182,10 @@ class RetryState:
         self.attempts_by_node: Counter[str] = Counter()
         self.idempotency = idempotency
         self.kind = kind
+        # The number of attempts that may have reached a node, but got no response.
+        self.lost_attempts = 0
+        # Whether the call has failed because of its stamp, and no read can return that version.
+        self.allows_new_stamp = False
         self._deadline = deadline
         self._keyspace_is_new = keyspace_is_new
         self._session_renewals = 0
@@ -182,9 +195,13 @@ class RetryState:
         self._node_error: AttemptError | None = None
 
     def attempt_timeout(self) -> float:
-        """Returns half of the remaining time, or all of it if no retry can follow a timeout."""
+        """Returns half of the remaining time, which leaves time for a retry.
+
+        An attempt gets all of it if no retry can follow a timeout, or if it may need that long to
+        be sent.
+        """
         remaining = self._deadline.remaining()
-        if self.idempotency is Idempotency.NON_IDEMPOTENT:
+        if self.idempotency is Idempotency.NON_IDEMPOTENT or (self.kind and self.kind.is_bulky):
             return remaining
         return min(max(remaining / 2, MIN_ATTEMPT_TIMEOUT), remaining)
 
@@ -194,6 +211,8 @@ class RetryState:
                 return Failure.SESSION_EXPIRED
             case "session_acknowledged" | "session_reused" | "session_window_exceeded":
                 return Failure.SESSION_INVALID
+            case "superseded" | "invalid_stamp" if self.idempotency is Idempotency.STAMPED:
+                return Failure.STAMP_REJECTED
         if error.outcome is Outcome.UNKNOWN:
             return Failure.AMBIGUOUS
         if error.outcome is None:
@@ -218,6 +237,7 @@ class RetryState:
         """
         failure = self.classify(error)
         self.attempts_by_node[address] += 1
+        self.lost_attempts += error.code == "no_answer"
         self._was_unauthenticated |= error.code == "unauthenticated"
         self._may_be_applied |= failure in (Failure.AMBIGUOUS, Failure.SESSION_INVALID)
         if error.is_from_node:
@@ -235,6 +255,11 @@ class RetryState:
                 self._session_renewals += 1
                 has_renewals_left = self._session_renewals <= MAX_SESSION_RENEWALS
                 may_retry = has_renewals_left and not self._may_be_applied
+            case Failure.STAMP_REJECTED:
+                # After an ambiguous attempt, a read may have returned the version of this stamp.
+                self.allows_new_stamp = not self._may_be_applied
+                # Another node, or the same one later, may accept a stamp that is too far ahead.
+                may_retry = self._may_be_applied and error.code == "invalid_stamp"
             case Failure.PERMANENT | Failure.SESSION_INVALID:
                 may_retry = False
         delay = self._delay(error, node_count)
@@ -250,9 +275,7 @@ class RetryState:
 
     def _delay(self, error: AttemptError, node_count: int) -> float:
         attempts = self.attempts_by_node.total()
-        # The exponent is capped so that the power cannot overflow in a very long call.
-        backoff = min(MIN_BACKOFF * 2.0 ** min(attempts - 1, 16), MAX_BACKOFF)
-        backoff *= random.uniform(0.5, 1)
+        backoff = backoff_after(attempts)
         if error.retry_after is not None:
             return max(backoff, error.retry_after * random.uniform(1, 1.5))
         # Another node would be under the same load, or would find the same keys locked.
@@ -274,6 +297,12 @@ class RetryState:
             message = f"{self._node_error.message}; a retry also failed: {message}"
         error_type = CoterieError if failure is Failure.PERMANENT else UnavailableError
         return error_type(message, code, self.outcome(error.outcome or Outcome.FAILED))
+
+
+def backoff_after(failures: int) -> float:
+    """Returns the seconds to wait after a number of failures in a row."""
+    # The exponent is capped so that the power cannot overflow in a very long call.
+    return min(MIN_BACKOFF * 2.0 ** min(failures - 1, 16), MAX_BACKOFF) * random.uniform(0.5, 1)
 
 
 def parse_condition_failure(error: AttemptError) -> ConditionFailedError:

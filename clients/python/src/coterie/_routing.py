@@ -37,6 +37,9 @@ from coterie.v1 import status_pb2
 MAX_HEDGES_PER_CALL = 2
 # A later attempt moves only if its node has not even responded to a probe for this many seconds.
 MAX_SILENCE = 1.0
+# A write moves only after this many seconds. Its outcome can be unknown if its attempt is canceled
+# and another client writes the key, so a brief stall must not move it.
+MIN_WRITE_PATIENCE = 0.2
 # While a request that cannot be overdue waits, its node is probed after this many silent seconds.
 SILENCE_BEFORE_PROBE = 0.1
 # The node has at least this many seconds to respond, because that request may keep it busy.
@@ -93,13 +96,12 @@ class Proximity(IntEnum):
 class Attempt:
     """An attempt in flight.
 
-    A blocking gRPC call cannot be interrupted, and any other kind of call costs a thread. A read is
-    therefore normally hedged by giving it a short timeout. A write must not move merely because it
-    is overdue, because the abandoned attempt could overwrite a later write. It is watched instead,
-    and so is a read that has no node to move to when it starts.
+    A read is normally hedged by giving it a short timeout, which costs nothing. A write must not
+    move merely because it is overdue, and its node needs the timeout to reach slow replicas. It is
+    watched instead, and so is a read that has no node to move to when it starts.
 
-    The duration of a lookup, a list, a batch or a forwarded read says nothing about the node. Such
-    an attempt is watched too, and moves only if its node does not respond to a probe either.
+    The duration of a lookup, a list, a batch or a forwarded request says nothing about the node.
+    Such an attempt is watched too, and moves only if its node does not respond to a probe either.
     """
 
     address: str
@@ -114,6 +116,8 @@ class Attempt:
     is_hedged: bool = False
     # Whether the caller must call `should_move` each time that `watch_interval` elapses.
     is_watched: bool = False
+    # Whether the attempt uses the node's express connection. See `ClientCore`.
+    is_express: bool = False
     # From this time on, a watched attempt leaves a suspended node.
     may_move_at: float = math.inf
     # Whether `should_move` has counted the attempt as overdue.
@@ -257,19 +261,21 @@ class RoutingTable:
     ) -> Attempt:
         """Chooses the timeout of an attempt. Report its end to `on_success` or `on_failure`."""
         now = self._clock()
-        attempt = Attempt(address, shard, retry.kind, is_local, now, retry.attempt_timeout())
+        kind = retry.kind
+        attempt = Attempt(address, shard, kind, is_local, now, retry.attempt_timeout())
         with self._lock:
             has_other_node = len(self._candidates(is_local)) > 1
             # If the node must forward the request, a delay may be the leader's.
             is_forwarded = shard is not None and self._leaders.get(shard) != address
-            if retry.kind is None or not retry.kind.is_small or is_forwarded:
+            if kind is None or not kind.is_small or is_forwarded:
                 attempt.is_watched = may_leave_silent_node(retry) and has_other_node
-                return attempt
-            attempt.threshold = self._latencies[retry.kind].threshold()
-            self._health(address).on_request(now + attempt.threshold)
-            is_safe = retry.idempotency in (Idempotency.READ_ONLY, Idempotency.IDEMPOTENT)
-            if is_safe and has_other_node:
-                self._plan_hedge(attempt, retry)
+            else:
+                attempt.threshold = self._latencies[kind].threshold()
+                self._health(address).on_request(now + attempt.threshold)
+                if retry.idempotency is not Idempotency.NON_IDEMPOTENT and has_other_node:
+                    self._plan_hedge(attempt, retry)
+        if attempt.is_watched and kind:
+            attempt.is_express = not kind.is_read and not kind.is_bulky
         return attempt
 
     def _plan_hedge(self, attempt: Attempt, retry: RetryState) -> None:
@@ -278,13 +284,13 @@ class RoutingTable:
             self._budget.earn()
         if attempts.total() < MAX_HEDGES_PER_CALL:
             delay = self._budget.hedge_delay(attempt.threshold)
-            attempt.may_move_at = attempt.started_at + delay
-            others = self._alternatives(attempt, attempt.started_at)
-            has_untried_node = any(other not in attempts for other in others)
-            if retry.idempotency is Idempotency.READ_ONLY and has_untried_node:
+            if retry.idempotency is not Idempotency.READ_ONLY:
+                delay = max(delay, MIN_WRITE_PATIENCE)
+            elif not set(self._alternatives(attempt, attempt.started_at)) <= attempts.keys():
                 attempt.is_hedged = delay < attempt.timeout
                 attempt.timeout = min(delay, attempt.timeout)
                 return
+            attempt.may_move_at = attempt.started_at + delay
         attempt.is_watched = True
 
     def _alternatives(self, attempt: Attempt, now: float) -> list[str]:
@@ -306,6 +312,9 @@ class RoutingTable:
                 # The node may have frozen just after it responded to another request.
                 node.on_request(now + attempt.threshold)
                 silence = now - max(node.last_response_at, attempt.started_at)
+                # A node that is sending a large response over a slow link only seems silent.
+                if silence >= MAX_SILENCE / 2:
+                    node.request_extra_probe()
                 is_due = now >= attempt.may_move_at or silence >= MAX_SILENCE
             else:
                 patience = self._probe_patience()
@@ -410,13 +419,13 @@ class RoutingTable:
 
 def may_leave_silent_node(retry: RetryState) -> bool:
     """Returns whether the next attempt of a call that cannot be overdue may be abandoned early."""
-    # On a slow link, a large message can delay every probe, and must still arrive eventually.
-    if retry.attempts_by_node.total() >= MAX_HEDGES_PER_CALL:
+    # On a link with a long queue, a large message can delay every probe, and must still arrive.
+    if retry.lost_attempts >= MAX_HEDGES_PER_CALL:
         return False
     if retry.idempotency is Idempotency.IDEMPOTENT:
         # Only the user of a quorum keyspace has accepted late attempts.
         return retry.kind is not None and not retry.kind.is_strong
-    return retry.idempotency is Idempotency.READ_ONLY
+    return retry.idempotency is not Idempotency.NON_IDEMPOTENT
 
 
 def parse_ip(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:

@@ -5,17 +5,24 @@
 
 import contextlib
 import math
+import os
 import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent import futures
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import grpc
 
 from coterie._retry import AttemptError, Watchdog
 from coterie._transport import CLUSTER_ID_HEADER, Metadata, TransportSettings
+
+# How often the watchdog thread looks at the calls in flight, in seconds.
+WATCHDOG_TICK = 0.025
+# The thread ends after this many seconds without a call.
+WATCHDOG_IDLE_TIME = 1.0
 
 T = TypeVar("T")
 
@@ -100,6 +107,59 @@ class Stream:
         self._call.cancel()
 
 
+@dataclass(eq=False)
+class WatchedCall:
+    watchdog: Watchdog
+    cancel: Callable[[], None]
+    check_at: float
+
+
+class WatchdogThread:
+    """Consults the watchdogs of the blocking calls of all clients. It runs only while needed."""
+
+    def __init__(self) -> None:
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
+        self._calls: set[WatchedCall] = set()
+        self._last_added_at = 0.0
+        self._task: Task | None = None
+
+    def add(self, watchdog: Watchdog, cancel: Callable[[], None]) -> WatchedCall:
+        """Starts to watch a call. The caller must pass the result to `remove`."""
+        with self._lock:
+            if self._task is None or self._task.is_done():
+                self._task = Task(self._run)
+            self._last_added_at = time.monotonic()
+            call = WatchedCall(watchdog, cancel, self._last_added_at + watchdog.interval)
+            self._calls.add(call)
+            return call
+
+    def remove(self, call: WatchedCall) -> None:
+        with self._lock:
+            self._calls.discard(call)
+
+    def _run(self) -> None:
+        while True:
+            sleep(WATCHDOG_TICK)
+            with self._lock:
+                now = time.monotonic()
+                if not self._calls and now >= self._last_added_at + WATCHDOG_IDLE_TIME:
+                    self._task = None
+                    return
+                due = [call for call in self._calls if call.check_at <= now]
+            for call in due:
+                call.check_at = now + call.watchdog.interval
+                if call.watchdog.should_cancel():
+                    self.remove(call)
+                    call.cancel()
+
+
+WATCHDOG_THREAD = WatchdogThread()
+
+
 class Channel:
     """The connection to one node. Failed calls raise `AttemptError`."""
 
@@ -107,24 +167,39 @@ class Channel:
         self.address = address
         self._settings = settings
         self._streams: weakref.WeakSet[Stream] = weakref.WeakSet()
+        # Protects the replacement of `_channel`.
+        self._lock = threading.Lock()
+        self._is_closed = False
+        self._channel = self._open()
+
+    def _open(self) -> grpc.Channel:
+        settings = self._settings
         if settings.credentials is None:
-            self._channel = grpc.insecure_channel(address, settings.options)
-        else:
-            self._channel = grpc.secure_channel(address, settings.credentials, settings.options)
+            return grpc.insecure_channel(self.address, settings.options)
+        return grpc.secure_channel(self.address, settings.credentials, settings.options)
 
     def call(
         self, method: str, request: bytes, timeout: float, watchdog: Watchdog | None = None
     ) -> tuple[bytes, str | None]:
         """Returns the response, and the address of the shard's leader if the node reported it."""
+        channel = self._channel
         with attempt_errors(self.address):
-            send: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(method)
+            send: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(method)
             metadata = self._metadata()
             call: Any
-            if watchdog:
+            if watchdog is None:
+                response, call = send.with_call(request, timeout=timeout, metadata=metadata)
+            elif watchdog.may_close_channel:
+                # Only closing its channel interrupts a blocking call. A future can be canceled on
+                # its own, but gRPC starts a thread for it, which adds a quarter to the CPU time.
+                watched = WATCHDOG_THREAD.add(watchdog, lambda: self._reopen(channel))
+                try:
+                    response, call = send.with_call(request, timeout=timeout, metadata=metadata)
+                finally:
+                    WATCHDOG_THREAD.remove(watched)
+            else:
                 call = send.future(request, timeout=timeout, metadata=metadata)
                 response = self._watch(call, watchdog)
-            else:
-                response, call = send.with_call(request, timeout=timeout, metadata=metadata)
         headers = dict(call.initial_metadata())
         self._settings.check_cluster(self.address, headers.get(CLUSTER_ID_HEADER))
         leader = headers.get("coterie-leader")
@@ -141,6 +216,14 @@ class Channel:
         finally:
             call.cancel()
 
+    def _reopen(self, channel: grpc.Channel) -> None:
+        """Cancels all calls on `channel`. Later calls use a new connection."""
+        with self._lock:
+            if self._is_closed or self._channel is not channel:
+                return
+            self._channel = self._open()
+        channel.close()
+
     def open_stream(self, method: str, request: bytes) -> Stream:
         with attempt_errors(self.address):
             send: grpc.UnaryStreamMultiCallable[bytes, bytes] = self._channel.unary_stream(method)
@@ -152,6 +235,8 @@ class Channel:
         return any(stream.is_open() for stream in self._streams)
 
     def close(self) -> None:
+        with self._lock:
+            self._is_closed = True
         self._channel.close()
 
     def _metadata(self) -> Metadata:

@@ -108,10 +108,9 @@ class Client:
             write_quorum: How many replicas must acknowledge a write (W). Overrides `level`.
             sloppy: Whether fallback nodes count toward W. Defaults to the node's setting. Quorum
                 keyspaces only. `expire` and `delete_range` never use fallback nodes.
-            idempotent: Retries writes to a quorum keyspace, except those with an increment, even
-                after an unknown outcome, and moves them away from a node that stops responding. A
-                retry can overwrite another client's write. A frozen node can also apply the
-                abandoned attempt when it resumes, and so overwrite this client's later write.
+            idempotent: Also retries batches, `expire`, range deletes, and writes to siblings and
+                records after an unknown outcome, unless they increment. Such a retry can overwrite
+                a later write. A `put` or `delete` in a last-write-wins keyspace does not need it.
             consistency: The freshness of reads. Strong keyspaces only.
             max_staleness: The maximum age of the data in seconds, for `stale` reads.
         """

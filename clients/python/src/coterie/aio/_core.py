@@ -7,7 +7,7 @@ import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
@@ -15,6 +15,7 @@ from coterie._errors import CoterieError, Outcome
 from coterie._retry import AttemptError, Deadline, Failure, Idempotency, RetryState, Watchdog
 from coterie._routing import Attempt, RoutingTable, Shard, shard_number
 from coterie._session import Sessions
+from coterie._stamps import Stamps
 from coterie._transport import TransportSettings
 from coterie.aio._runtime import Channel, Task, run_to_completion, sleep
 from coterie.v1 import keyspace_pb2, status_pb2
@@ -50,17 +51,28 @@ class KeyspaceInfo:
         return self.known_everywhere_at.remaining() > 0
 
 
+class ChannelKey(NamedTuple):
+    address: str
+    is_express: bool
+
+
 class ClientCore:
-    """The connections, routing table, sessions and keyspace cache of a client."""
+    """The connections, routing table, sessions, stamps and keyspace cache of a client.
+
+    A client has up to two connections to each node. The *express* connection carries probes, and
+    small writes that can move to another node. A probe thus does not wait behind a large message.
+    All calls on that connection are safe to retry, so they may be canceled together.
+    """
 
     def __init__(self, routing: RoutingTable, settings: TransportSettings) -> None:
         self.routing = routing
+        self.stamps = Stamps()
         self._settings = settings
         self._sessions = Sessions()
         self._keyspaces: dict[str, KeyspaceInfo] = {}
         # Protects the following attributes. It is never held during I/O.
         self._lock = threading.Lock()
-        self._channels: dict[str, Channel] = {}
+        self._channels: dict[ChannelKey, Channel] = {}
         # Channels that were replaced. Each stays open until its attempts and streams have ended.
         self._replaced_channels: list[Channel] = []
         self._attempts_in_flight: Counter[Channel] = Counter()
@@ -128,13 +140,16 @@ class ClientCore:
                 self._sessions.finish(session_shard, session)
 
     def _watchdog(self, attempt: Attempt) -> Watchdog | None:
+        if not attempt.is_watched:
+            return None
+
         def should_cancel() -> bool:
             should_move = self.routing.should_move(attempt)
             # If all callers are waiting, no new attempt would start the probes that are due.
             self._start_probes()
             return should_move
 
-        return Watchdog(attempt.watch_interval, should_cancel) if attempt.is_watched else None
+        return Watchdog(attempt.watch_interval, should_cancel, attempt.is_express)
 
     async def with_retries(
         self,
@@ -161,32 +176,28 @@ class ClientCore:
                     "is reachable and has this region, or set region_failover"
                 )
                 raise CoterieError(message, "unreachable", retry.outcome())
+            attempt = self.routing.begin_attempt(address, retry, shard, is_local)
             try:
-                return await self._attempt(send, address, retry, shard, is_local)
+                return await self._attempt(send, attempt, retry)
             except AttemptError as error:
                 delay = retry.on_failure(address, error, len(self.routing.addresses(is_local)))
             await sleep(delay)
 
     async def _attempt(
-        self,
-        send: Callable[[Channel, Attempt], Awaitable[T]],
-        address: str,
-        retry: RetryState,
-        shard: Shard | None = None,
-        is_local: bool = False,
+        self, send: Callable[[Channel, Attempt], Awaitable[T]], attempt: Attempt, retry: RetryState
     ) -> T:
         """Makes one attempt, and reports its result to the routing table."""
-        channel = self._acquire_channel(address)
+        address = attempt.address
+        channel = self._acquire_channel(ChannelKey(address, attempt.is_express))
         if channel is None:
             raise CoterieError("the client is closed", "closed", retry.outcome())
         try:
-            attempt = self.routing.begin_attempt(address, retry, shard, is_local)
             result = await send(channel, attempt)
         except AttemptError as error:
             logger.debug("attempt on %s failed: %s", address, error.message)
             self.routing.on_failure(attempt, error)
             if self.routing.claim_reconnect(address):
-                self._replace_channel(address)
+                self._replace_channels(address)
             raise
         else:
             self.routing.on_success(attempt)
@@ -195,14 +206,14 @@ class ClientCore:
             for unused in self._release_channel(channel):
                 await unused.close()
 
-    def _acquire_channel(self, address: str) -> Channel | None:
+    def _acquire_channel(self, key: ChannelKey) -> Channel | None:
         """Returns the channel to a node for one attempt, or `None` if the client is closed."""
         with self._lock:
             if self._is_closed:
                 return None
-            if address not in self._channels:
-                self._channels[address] = Channel(address, self._settings)
-            channel = self._channels[address]
+            channel = self._channels.get(key)
+            if channel is None:
+                channel = self._channels[key] = Channel(key.address, self._settings)
             self._attempts_in_flight[channel] += 1
             return channel
 
@@ -221,12 +232,13 @@ class ClientCore:
                 self._replaced_channels.remove(replaced)
             return unused
 
-    def _replace_channel(self, address: str) -> None:
+    def _replace_channels(self, address: str) -> None:
         """Makes the next attempt resolve `address` and connect again."""
         logger.debug("reconnecting to %s after repeated failures", address)
         with self._lock:
-            if channel := self._channels.pop(address, None):
-                self._replaced_channels.append(channel)
+            for is_express in False, True:
+                if channel := self._channels.pop(ChannelKey(address, is_express), None):
+                    self._replaced_channels.append(channel)
 
     def _start_probes(self) -> None:
         for address in self.routing.claim_probes():
@@ -243,8 +255,10 @@ class ClientCore:
             await channel.call("/coterie.v1.Admin/Status", request, attempt.timeout)
 
         retry = RetryState(Idempotency.READ_ONLY, Deadline(PROBE_TIMEOUT))
+        attempt = self.routing.begin_attempt(address, retry)
+        attempt.is_express = True
         with contextlib.suppress(AttemptError, CoterieError):
-            await self._attempt(send, address, retry)
+            await self._attempt(send, attempt, retry)
 
     async def _refresh_members(self, timeout: float) -> None:
         retry = RetryState(Idempotency.READ_ONLY, Deadline(timeout))

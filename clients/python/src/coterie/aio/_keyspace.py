@@ -4,7 +4,7 @@ import dataclasses
 import math
 from collections.abc import AsyncIterator, Iterable, Mapping
 from datetime import timedelta
-from typing import Any, Literal, TypeVar, get_args
+from typing import Any, Literal, TypeGuard, TypeVar, get_args
 
 from google.protobuf.message import Message
 
@@ -45,15 +45,17 @@ from coterie._model import (
 from coterie._retry import Deadline, Idempotency, RetryState
 from coterie.aio._core import ClientCore, Response
 from coterie.aio._locks import Lease, Lock
+from coterie.aio._stamped_write import StampedWrite
 from coterie.aio._watch import Watch
 from coterie.op import Operation
 from coterie.v1 import batch_pb2, collection_pb2, kv_pb2, receipt_pb2, watch_pb2, write_batch_pb2
 
 # The largest page that a node returns.
 MAX_PAGE_ROWS = 1000
-# Only these calls on a single key can be overdue, and only up to this size of the request.
+# Only these calls on a single key can be overdue, and only if the request is not bulky.
 SMALL_METHODS = {"Append", "Delete", "Expire", "Get", "Increment", "Put", "Update"}
-MAX_SMALL_REQUEST_BYTES = 128 * 1024
+# A larger request is bulky. On a link of 500 kbit/s, this size takes a quarter of a second.
+MAX_SMALL_REQUEST_BYTES = 16 * 1024
 # These errors suggest that the keyspace was dropped, or recreated with another mode or shard count.
 STALE_KEYSPACE_ERRORS = ("unknown_keyspace", "not_available", "session_window_exceeded")
 OUTCOMES = {
@@ -117,8 +119,9 @@ class KeyspaceOptions:
 class Keyspace:
     """A handle to a keyspace, returned by `Client.keyspace`.
 
-    A write to a strong keyspace is applied at most once, however often the client retries it. Every
-    call can raise `CoterieError`, whose `outcome` reports whether a write may have been applied.
+    A write to a strong keyspace, and a `put` or `delete` in a last-write-wins keyspace, takes
+    effect at most once, however often the client retries it. Every call can raise `CoterieError`,
+    whose `outcome` reports whether a write may have been applied.
 
     These arguments have the same meaning in all methods:
 
@@ -759,18 +762,24 @@ class Keyspace:
         elif info.shard_count and method == "BatchPut":
             # It has no session, and a strong keyspace applies a write at most once.
             idempotency = Idempotency.NON_IDEMPOTENT
+        is_bulky = request.ByteSize() > MAX_SMALL_REQUEST_BYTES
         kind = RequestKind(
             is_read=idempotency is Idempotency.READ_ONLY,
             is_strong=info.shard_count > 0,
             level=self._options.level,
-            is_small=method in SMALL_METHODS and request.ByteSize() <= MAX_SMALL_REQUEST_BYTES,
+            is_small=method in SMALL_METHODS and not is_bulky,
+            is_bulky=is_bulky,
         )
-        retry = RetryState(idempotency, deadline, info.is_new(), kind)
         is_local = not info.shard_count and self._options.may_be_local()
+        path = f"Kv/{method}"
         try:
-            response = await self._core.call(
-                f"Kv/{method}", request, response_type, retry, shard, is_local
-            )
+            if not info.shard_count and can_have_stamp(request):
+                write = StampedWrite(
+                    self._core, path, request, response_type, info, kind, deadline, is_local
+                )
+                return await write.send(idempotency)
+            retry = RetryState(idempotency, deadline, info.is_new(), kind)
+            response = await self._core.call(path, request, response_type, retry, shard, is_local)
         except CoterieError as error:
             if error.code in STALE_KEYSPACE_ERRORS:
                 self._core.evict_keyspace(self.name)
@@ -778,6 +787,13 @@ class Keyspace:
         if retry.outcome() is Outcome.UNKNOWN:
             forget_outcomes_of_keys(response)
         return response
+
+
+def can_have_stamp(request: Message) -> TypeGuard[kv_pb2.PutRequest | kv_pb2.DeleteRequest]:
+    """Returns whether a request is a put or a delete without the options of strong keyspaces."""
+    if isinstance(request, kv_pb2.PutRequest):
+        return not request.HasField("condition") and not request.return_previous
+    return isinstance(request, kv_pb2.DeleteRequest) and not request.HasField("condition")
 
 
 def forget_outcomes_of_keys(response: Message) -> None:

@@ -112,6 +112,29 @@ class Stream:
         self._call.cancel()
 
 
+class WatchdogTimer:
+    """Consults a watchdog at its interval, and cancels the call if the watchdog decides so."""
+
+    def __init__(self, call: "grpc.aio.UnaryUnaryCall[bytes, bytes]", watchdog: Watchdog) -> None:
+        self._call = call
+        self._watchdog = watchdog
+        self._schedule()
+
+    def stop(self) -> None:
+        self._timer.cancel()
+
+    def _schedule(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(self._watchdog.interval, self._check)
+
+    def _check(self) -> None:
+        if self._call.done():
+            return
+        if self._watchdog.should_cancel():
+            self._call.cancel()
+        else:
+            self._schedule()
+
+
 class Channel:
     """The connection to one node. Failed calls raise `AttemptError`."""
 
@@ -131,29 +154,16 @@ class Channel:
         send: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(method)
         with attempt_errors(self.address):
             call = send(request, timeout=timeout, metadata=self._metadata())
-            if watchdog:
-                await self._watch(call, watchdog)
-            response = await call
+            timer = WatchdogTimer(call, watchdog) if watchdog else None
+            try:
+                response = await call
+            finally:
+                if timer:
+                    timer.stop()
             headers = await call.initial_metadata()
         self._settings.check_cluster(self.address, headers.get(CLUSTER_ID_HEADER))
         leader = headers.get("coterie-leader")
         return response, leader if isinstance(leader, str) else None
-
-    async def _watch(
-        self, call: "grpc.aio.UnaryUnaryCall[bytes, bytes]", watchdog: Watchdog
-    ) -> None:
-        """Waits until `call` has ended, or cancels it and raises `AttemptError`."""
-        ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        call.add_done_callback(lambda _: ended.set_result(None))
-        try:
-            while True:
-                await asyncio.wait([ended], timeout=watchdog.interval)
-                if call.done():
-                    return
-                if watchdog.should_cancel():
-                    raise AttemptError.no_response(self.address, "the request is overdue")
-        finally:
-            call.cancel()
 
     def open_stream(self, method: str, request: bytes) -> Stream:
         send: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = self._channel.unary_stream(method)
