@@ -57,6 +57,7 @@ mod kept_options;
 mod keyspaces;
 mod large_cluster;
 mod large_writes;
+mod late_writes;
 mod leaders;
 mod listing;
 mod logs;

@@ -21,6 +21,7 @@ mod health;
 mod hints;
 mod idempotency;
 mod journal;
+mod late_writes;
 mod leader_regions;
 mod levels;
 mod links;

@@ -6,8 +6,8 @@
 //!
 //! A busy machine can stall a node too, so the response depends on the length of the hang. After
 //! any hang, components that start writes *pause* while the node reads its sockets, which only
-//! delays requests. Only a long hang is followed by a *recovery*, during which requests may be
-//! rejected.
+//! delays requests. Only a hang that is long, or longer than a request's timeout, makes the node
+//! reject requests. The time after a long hang is the *recovery*.
 //!
 //! A hang is a gap between two calls to the detector. Every call checks for one, because any task
 //! may be the first to run after a hang.
@@ -35,12 +35,37 @@ const PAUSE_TIME: Duration = Duration::from_millis(100);
 /// Calls are recorded at most this often, so that threads do not contend for a cache line.
 const RESOLUTION: Duration = Duration::from_millis(10);
 
-/// Tracks the end of this node's last hang. Each field holds a [`Moment`].
+/// The shortest wait of a request that may have arrived during a hang. In this time, its connection
+/// reads the input that follows it.
+const MIN_REQUEST_PAUSE: Duration = Duration::from_millis(10);
+
+/// A hang through which a request may have waited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Hang {
+    ended_at: Moment,
+    length: Duration,
+}
+
+impl Hang {
+    /// Returns whether a caller with this timeout may have given up during the hang. A long hang
+    /// outlasts any timeout, because a caller need not send the one that it uses.
+    pub(crate) fn outlasts(self, timeout: Duration) -> bool {
+        self.length >= timeout.min(MIN_LONG_HANG_TIME)
+    }
+
+    /// Returns when the node will have found the cancellation of a request that it read at `read_at`.
+    pub(crate) fn cancellation_found_at(self, read_at: Moment) -> Moment {
+        (self.ended_at + PAUSE_TIME).max(read_at + MIN_REQUEST_PAUSE)
+    }
+}
+
+/// Tracks this node's last hang. Each field holds microseconds, like a [`Moment`].
 pub struct HangDetector {
     /// The last recorded call, or `u64::MAX` before the first tick.
     last_call: AtomicU64,
     /// The end of the last hang, or 0 if there was none.
     last_hang: AtomicU64,
+    last_hang_length: AtomicU64,
     /// The end of the last long hang, or 0 if there was none.
     last_long_hang: AtomicU64,
 }
@@ -50,6 +75,7 @@ impl HangDetector {
         HangDetector {
             last_call: AtomicU64::new(u64::MAX),
             last_hang: AtomicU64::new(0),
+            last_hang_length: AtomicU64::new(0),
             last_long_hang: AtomicU64::new(0),
         }
     }
@@ -81,6 +107,18 @@ impl HangDetector {
         is_new
     }
 
+    /// Returns a hang through which a request may have waited, in a socket buffer or in this node,
+    /// if the node has read it at `read_at`. A long hang takes precedence over a later short one.
+    pub(crate) fn hang_of_request(&self, read_at: Moment, now: Moment) -> Option<Hang> {
+        self.record_call(now);
+        if let Some(ended_at) = recent_end(&self.last_long_hang, read_at) {
+            return Some(Hang { ended_at, length: MIN_LONG_HANG_TIME });
+        }
+        let ended_at = recent_end(&self.last_hang, read_at)?;
+        let length = Duration::from_micros(self.last_hang_length.load(Ordering::Relaxed));
+        Some(Hang { ended_at, length })
+    }
+
     /// Returns when the last long hang ended, or `now` if no call has followed it yet.
     pub(super) fn last_long_hang_end(&self, now: Moment) -> Moment {
         match now.since(Moment(self.last_call.load(Ordering::Acquire))) >= MIN_LONG_HANG_TIME {
@@ -93,6 +131,8 @@ impl HangDetector {
         plant!(HangIgnored, return);
         let gap = now.since(Moment(self.last_call.load(Ordering::Acquire)));
         if gap >= MIN_HANG_TIME {
+            let length = u64::try_from(gap.as_micros()).unwrap_or(u64::MAX);
+            self.last_hang_length.store(length, Ordering::Relaxed);
             self.last_hang.fetch_max(now.0, Ordering::Relaxed);
         }
         if gap >= MIN_LONG_HANG_TIME {
@@ -146,6 +186,26 @@ mod tests {
         assert_eq!(paused_until, at_ms(2_000));
         assert!(!hangs.is_recovering(at_ms(1_900)));
         assert!(!hangs.start_pause(at_ms(2_100), &mut paused_until));
+    }
+
+    #[test]
+    fn hang_applies_to_the_requests_that_were_read_before_its_backlog_ended() {
+        let hangs = HangDetector::new();
+        hangs.tick(at_ms(0));
+        let outlasts = |read_ms, now_ms, timeout_ms| {
+            let hang = hangs.hang_of_request(at_ms(read_ms), at_ms(now_ms));
+            hang.map(|hang| hang.outlasts(Duration::from_millis(timeout_ms)))
+        };
+        assert_eq!(outlasts(400, 400, 100), None);
+        assert_eq!(outlasts(1_100, 1_100, 700), Some(true));
+        assert_eq!(outlasts(1_100, 1_100, 800), Some(false));
+        // A long hang is followed by a short one.
+        assert_eq!(outlasts(1_100, 4_000, 60_000), Some(true));
+        assert_eq!(outlasts(4_600, 4_600, 60_000), Some(true));
+        assert_eq!(outlasts(5_000, 5_000, 60_000), Some(false));
+        hangs.tick(at_ms(5_400));
+        assert_eq!(outlasts(5_600, 5_600, 100), None);
+        assert_eq!(outlasts(4_900, 5_600, 60_000), Some(true));
     }
 
     #[test]

@@ -11,8 +11,10 @@
 //! 5. The request must fit within the user's share of the limits on requests and bytes in flight.
 //! 6. A write waits while the storage engines of its replicas are behind, for up to half of its
 //!    timeout.
-//! 7. A write that adds data to a quorum keyspace must be within the keyspace's storage quota.
-//! 8. The request must fit within the keyspace's rate limits. This comes last, so that a request
+//! 7. A write without a stamp, a session or an idempotency key must not have waited through a hang
+//!    of this node during which its caller may have given up. This follows all other waits.
+//! 8. A write that adds data to a quorum keyspace must be within the keyspace's storage quota.
+//! 9. The request must fit within the keyspace's rate limits. This comes last, so that a request
 //!    that another rule rejects is not charged.
 //!
 //! If the audit log's queue is full, an audited request is rejected before these rules apply, and
@@ -29,9 +31,11 @@
 //! Disk space, and the quota of a strong keyspace, are checked by the nodes that store the data, not
 //! here. See decision 0102 in `docs/decisions`.
 
+mod arrival;
 mod description;
 pub(super) mod idempotency;
 mod keyspaces;
+mod late_writes;
 mod pacing;
 pub mod rejections;
 
@@ -49,13 +53,14 @@ use coterie_core::plant;
 use coterie_core::types::{Epoch, Key, KeyspaceId, Moment};
 use coterie_net::budget::ByteReservation;
 
+pub use self::arrival::with_arrival_time;
 pub(super) use self::description::{DataRequest, Scope};
 pub use self::description::{DeclaredKey, KeyBounds};
 pub(super) use self::keyspaces::{KeyspaceResolver, find_keyspace};
 pub use self::keyspaces::{ResolvedKeyspace, StrongKeyspace};
 use self::keyspaces::{ServingKeyspace, last_start};
+use self::late_writes::check_after_hang;
 use self::pacing::pace_write;
-pub use self::pacing::with_arrival_time;
 use self::rejections::{RejectedRequest, mark_recorded};
 use crate::config::Config;
 use crate::context::audit::{AuditEvent, OUTCOME_DENIED, queue_full_error};
@@ -223,6 +228,10 @@ impl RequestService {
         let memory = self.reserve_memory(user, keyspace.mode(), scope, cost, may_wait)?;
         if attached.write_pacer.is_active() && writes {
             Box::pin(pace_write(attached, &keyspace, request, user, timeout)).await?;
+            timeout = deadline.since(self.local.env.now());
+        }
+        if writes && let Some(check) = check_after_hang(&self.local, options, started, deadline) {
+            check.await?;
             timeout = deadline.since(self.local.env.now());
         }
         self.check_quota(&keyspace, scope)?;

@@ -125,8 +125,9 @@ fn commands_that_were_abandoned_while_the_node_hung_are_not_executed() {
     let replies: Vec<String> =
         attempts.iter_mut().map(|client| client.read_reply().summary()).collect();
     assert_eq!(replies, ["ERR"; 3]);
-    assert_eq!(waiting.read_reply().summary(), "1");
-    assert_eq!(waiting.pipeline("GET n"), "0");
+    // Some clients time out without closing their connection.
+    assert_eq!(waiting.read_reply().summary(), "LOADING");
+    assert_eq!(connect(node, "0").pipeline("GET n; GET other"), "0; nil");
 }
 
 #[test]

@@ -64,8 +64,7 @@ async fn expect_reply(client: &mut DuplexStream, command: &[&str], expected: &st
     assert_eq!(String::from_utf8_lossy(&reply), expected);
 }
 
-/// Opens a Redis connection to `machine`, and appends to the key once.
-async fn connect_and_append(cluster: &SimCluster, machine: usize) -> DuplexStream {
+async fn connect(cluster: &SimCluster, machine: usize) -> DuplexStream {
     let node = cluster.session(machine).expect("node is running").node;
     let (mut client, stream) = tokio::io::duplex(1 << 10);
     let accepted = RedisClient::with_stream(stream, &node.clients);
@@ -73,6 +72,12 @@ async fn connect_and_append(cluster: &SimCluster, machine: usize) -> DuplexStrea
     // The task ends when `client` is dropped.
     tokio::spawn(async move { server.serve(accepted).await });
     expect_reply(&mut client, &["SELECT", KEYSPACE], "+OK\r\n").await;
+    client
+}
+
+/// Opens a Redis connection to `machine`, and appends to the key once.
+async fn connect_and_append(cluster: &SimCluster, machine: usize) -> DuplexStream {
+    let mut client = connect(cluster, machine).await;
     expect_reply(&mut client, APPEND, ":1\r\n").await;
     client
 }
@@ -154,11 +159,11 @@ fn abandoned_command_is_removed_from_the_queue_of_a_remote_leader() {
 }
 
 /// A hang that is long enough to be detected, but shorter than an election timeout.
-const HANG_TIME: Duration = Duration::from_millis(600);
+pub(super) const HANG_TIME: Duration = Duration::from_millis(600);
 
 /// A hang after which every close counts as a client that gave up. Simulated gossip still wakes a
 /// paused machine in the first five seconds, so only the time after that is certain to count.
-const LONG_HANG_TIME: Duration = Duration::from_secs(10);
+pub(super) const LONG_HANG_TIME: Duration = Duration::from_secs(10);
 
 /// Pauses a machine for `duration`. None of its tasks has resumed when this returns, so it finds
 /// the caller's next input as if that input had arrived during the hang.
@@ -204,16 +209,18 @@ fn half_closed_connection_is_served_after_a_short_hang() {
 }
 
 #[test]
-fn waiting_clients_and_later_half_closes_are_served_after_a_long_hang() {
+fn command_is_rejected_after_a_long_hang_and_later_half_closes_are_served() {
     run_in_virtual_time(async {
         let (cluster, leader) = start_cluster_and_find_leader().await;
         let coordinator = (leader + 1) % 3;
         let mut client = connect_and_append(&cluster, coordinator).await;
         hang_machine(&cluster, coordinator, LONG_HANG_TIME).await;
-        expect_reply(&mut client, APPEND, ":2\r\n").await;
+        // Some clients time out without closing their connection.
+        expect_reply(&mut client, APPEND, "-LOADING").await;
         // An idle period must not count as another hang.
         cluster.scheduler.sleep(LONG_HANG_TIME).await;
-        expect_reply_after_half_close(client, ":3\r\n").await;
+        let client = connect(&cluster, coordinator).await;
+        expect_reply_after_half_close(client, ":2\r\n").await;
         cluster.shut_down();
     });
 }

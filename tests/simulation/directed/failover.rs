@@ -48,7 +48,7 @@ pub(super) fn options() -> RequestOptions {
 }
 
 /// Returns the options for the first write in the session of `client`.
-fn session_options(cluster: &SimCluster, client: usize) -> RequestOptions {
+pub(super) fn session_options(cluster: &SimCluster, client: usize) -> RequestOptions {
     let session = SessionTag {
         client: ClientId(client as u64 + 1),
         started_ms: cluster.machine(0).wall_ms(),

@@ -7,30 +7,12 @@ use coterie_core::kv::RequestError;
 use coterie_core::load::shares::UserId;
 use coterie_core::load::write_control::{NeededReplicas, PacedWrite};
 use coterie_core::shard::range_delete::MAX_BATCH_KEYS;
-use coterie_core::types::{GroupId, Key, Moment, ROW_OVERHEAD_BYTES};
-use tokio::task::futures::TaskLocalFuture;
+use coterie_core::types::{GroupId, Key, ROW_OVERHEAD_BYTES};
 
+use super::arrival::queued_arrival;
 use super::description::{DataRequest, Scope};
 use super::keyspaces::ResolvedKeyspace;
 use crate::dispatcher::ClusterComponents;
-
-tokio::task_local! {
-    /// The time at which a request from a batch or a pipeline stops waiting for its replicas.
-    static WAIT_DEADLINE: Moment;
-}
-
-/// Runs a request from a batch or a pipeline, whose `timeout` started when it arrived.
-///
-/// The time that the request has spent behind other requests counts toward its maximum wait. A write
-/// could otherwise be waiting, or just have been sent, when the timeout expires. Its outcome would
-/// then be reported as unknown.
-pub fn with_arrival_time<F: Future>(
-    arrived_at: Moment,
-    timeout: Duration,
-    request: F,
-) -> TaskLocalFuture<Moment, F> {
-    WAIT_DEADLINE.scope(arrived_at + timeout / 2, request)
-}
 
 /// Waits until the storage engines of a write's replicas have capacity for it.
 ///
@@ -44,7 +26,11 @@ pub(super) async fn pace_write(
     timeout: Duration,
 ) -> Result<(), RequestError> {
     let now = attached.ownership.env.now();
-    let max_wait = WAIT_DEADLINE.try_with(|deadline| deadline.since(now)).unwrap_or(timeout / 2);
+    // The time that the request has spent behind others counts toward its maximum wait. A write
+    // could otherwise be waiting, or just have been sent, when the timeout expires. Its outcome would
+    // then be reported as unknown.
+    let max_wait = queued_arrival()
+        .map_or(timeout / 2, |arrival| (arrival.time + arrival.timeout / 2).since(now));
     let cost = request.scope.cost();
     let rows = match request.scope {
         Scope::Range { .. } => MAX_BATCH_KEYS as u64,
