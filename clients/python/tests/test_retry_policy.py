@@ -44,7 +44,7 @@ def increment(channel: grpc.Channel, key: str, idempotency_key: str) -> int:
 def test_policy_covers_all_unary_calls_of_strong_keyspaces() -> None:
     covered = {name["method"] for name in json.loads(POLICY)["methodConfig"][0]["name"]}
     methods = set(DESCRIPTOR.services_by_name["Kv"].methods_by_name)
-    assert covered == methods - {"Pipeline", "Scan", "Watch"}
+    assert covered == methods - {"Pipeline", "PrepareWrite", "Scan", "Watch"}
 
 
 def test_lost_responses_are_retried_and_applied_once(proxy: Proxy, strong: Keyspace) -> None:
