@@ -3,6 +3,8 @@
 //! Each connection records whether it was ever established. If the connection was never
 //! established, no request was sent over it, so a failed request can be reported as not attempted.
 
+mod liveness;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,6 +22,7 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
+use self::liveness::{MonitoredConnector, MonitoredStreams, PING_INTERVAL, PING_TIMEOUT};
 use crate::cluster_pin::ClusterPin;
 use crate::error::{AttemptError, ClientError, ErrorSource, Result};
 use crate::messages::{
@@ -36,12 +39,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same limit for a relayed connection. It includes the time that the relaying node waits for
 /// its own connection to the member.
 const RELAYED_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// How long a connection with outstanding requests can be idle before the client sends a keep-alive
-/// ping. A node that is busy with a slow call still responds to pings.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to wait for the response to a keep-alive ping before closing the connection.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Maximum size of a pipelined request. A larger one would delay the other calls and gain little
 /// from pipelining.
@@ -92,8 +89,9 @@ impl Connection {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .expect("invariant: the address was validated or is a socket address")
             .connect_timeout(CONNECT_TIMEOUT)
-            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_TIMEOUT)
+            .keep_alive_while_idle(true)
             // When a response arrives for a call that was canceled, the client resets that HTTP/2
             // stream. By default, too many such resets close the whole connection, so remove that
             // limit.
@@ -105,14 +103,15 @@ impl Connection {
             add_token(&mut request, token.as_ref());
             let loopback_only = token.is_some() && tls.is_none();
             Relay {
-                channel: endpoint.connect_with_connector_lazy(connector),
+                channel: endpoint.connect_with_connector_lazy(MonitoredConnector(connector)),
                 metadata: request.into_parts().0,
                 first_request: v1::RelayRequest { node, loopback_only, data: Bytes::new() },
             }
         });
         let timeout = if relay.is_some() { RELAYED_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
         let connect_count = Arc::new(AtomicUsize::new(0));
-        let connector = Connector { tls, connect_count: connect_count.clone(), relay };
+        let connector =
+            MonitoredConnector(Connector { tls, connect_count: connect_count.clone(), relay });
         let channel = endpoint.connect_timeout(timeout).connect_with_connector_lazy(connector);
         let unary_only_at_connect_count = AtomicUsize::new(0);
         let streams = Mutex::default();
@@ -215,8 +214,9 @@ impl Connection {
         request: &EncodedRequest,
         timeout: Option<Duration>,
     ) -> Result<NodeResponse, Status> {
-        let mut grpc =
-            Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let channel =
+            MonitoredStreams { channel: self.channel.clone(), is_streaming: request.is_streaming };
+        let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
         grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
         let path = PathAndQuery::from_static(request.path);
         let mut message = self.request_with_metadata(strip_field_header(request.field.clone()));

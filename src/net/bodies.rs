@@ -17,7 +17,9 @@ use tokio::time::Sleep;
 use tonic::{Code, Status};
 
 use crate::budget::{ByteBudget, ByteReservation};
-use crate::connections::{ConnectionState, RequestCharge, RequestGuard, UnauthenticatedCharge};
+use crate::connections::{
+    ConnectionState, RequestCharge, RequestGuard, UnauthenticatedCharge, is_scarce,
+};
 use crate::trailers::fit_trailers;
 
 /// Estimated memory of a request that a handler is serving: its task, its headers, and the encoding
@@ -31,7 +33,8 @@ pub struct BodyLimits {
     /// The maximum size of one request body, in bytes. For a streaming request that carries a
     /// `MessageConsumedSignal`, the limit applies to each message separately.
     pub max_request_bytes: usize,
-    /// How long it may take to receive a complete request.
+    /// How long a client may pause within a request. While memory is scarce, this is the time in
+    /// which it must send the rest of the request.
     pub max_request_time: Duration,
     /// Converts an exceeded limit into the error returned to the client. It also receives `budget`.
     pub reject: fn(LimitExceeded, &ByteBudget) -> Status,
@@ -118,8 +121,7 @@ pub struct LimitedBody {
     is_http_2: bool,
     limits: Arc<BodyLimits>,
     reservation: ByteReservation,
-    /// The timer for receiving the whole request. It starts the first time that a read of the body
-    /// has to wait for data.
+    /// The timer for `max_request_time`. It starts when a read of the body has to wait for data.
     deadline: Option<Pin<Box<Sleep>>>,
     exemption: Option<LimitExemption>,
     consumed: Option<MessageConsumedSignal>,
@@ -255,7 +257,11 @@ impl Body for LimitedBody {
             }
             Poll::Ready(Some(Ok(frame))) => {
                 if !unlimited {
-                    self.reserve_budget(frame.data_ref().map_or(0, Bytes::len))?;
+                    let bytes = frame.data_ref().map_or(0, Bytes::len);
+                    self.reserve_budget(bytes)?;
+                    if bytes > 0 && self.deadline.is_some() && !is_scarce(self.budget()) {
+                        self.deadline = None;
+                    }
                 }
                 Poll::Ready(Some(Ok(frame)))
             }
@@ -398,6 +404,7 @@ impl Future for ResponseFuture {
         if let ResponseAccount::Budget(limits) = &mut account {
             if let Some(own_budget) = response.extensions().get::<Arc<ByteBudget>>() {
                 limits.budget = Arc::clone(own_budget);
+                request.connection.set_stream_budget(own_budget);
             }
             limits.is_read_only |= response.extensions().get::<ReadOnlyMarker>().is_some();
         }

@@ -1,8 +1,11 @@
 //! Connection tracking, limits and eviction for the client and peer ports.
 //!
-//! * A connection is closed if it leaves a response unread for 30 to 60 seconds, or has no request
-//!   for 5 minutes. Redis connections have no idle timeout. Neither do *silent* connections, which
-//!   have sent nothing or only a TLS handshake, because they may belong to Redis clients.
+//! * A connection is closed if it has no request for 5 minutes. Redis connections have no idle
+//!   timeout. Neither do *silent* connections, which have sent nothing or only a TLS handshake,
+//!   because they may belong to Redis clients.
+//! * A client may read its responses at any pace, unless others need its memory or its connection.
+//!   It is then closed if it leaves a response unread for 30 to 60 seconds. Flow control hides the
+//!   progress of a slow reader for any length of time, so it looks the same as a stalled one.
 //! * At the connection limit, unauthenticated connections are evicted first, even if they are busy.
 //!   The oldest idle connections are evicted next.
 //! * If a user exceeds its share of the connection limit, that user's idle connections are evicted
@@ -36,6 +39,7 @@
 //! Timeouts are measured with a counter that the accept loop increments once per second, so that
 //! requests never have to read the system clock.
 
+mod heartbeat;
 mod linger;
 pub mod port;
 mod protocol;
@@ -63,8 +67,9 @@ const REDIS_DRAIN_IDLE_SECONDS: u64 = 2;
 /// How long an HTTP connection may be idle once its client should reconnect, in seconds. Closing
 /// an HTTP/1 connection can race with its next request, so a busy client gets time to send one.
 const RECONNECT_IDLE_SECONDS: u64 = 4;
-/// How long a client may leave a response unread, in seconds. The check runs only once per period
-/// of this length, so the connection is closed after between one and two such periods.
+/// How long a client may leave a response unread while resources are scarce, in seconds. The check
+/// runs only once per period of this length,
+/// so the connection is closed after between one and two such periods.
 const MAX_UNREAD_SECONDS: u64 = 30;
 /// Determines how many extra idle connections are evicted when a port reaches its connection limit:
 /// `limit / EVICTION_BATCH_DIVISOR`. Each eviction scans all connections, so evicting in batches
@@ -192,6 +197,10 @@ pub struct ConnectionState {
     /// into periods of `MAX_UNREAD_SECONDS`: index 0 counts the chunks produced in even periods,
     /// and index 1 those produced in odd periods.
     unread: [AtomicUsize; 2],
+    /// The budget of the latest streaming response that does not count against the port's budget.
+    stream_budget: Mutex<Option<Arc<ByteBudget>>>,
+    /// Whether the connection has had responses whose budget the port does not know.
+    has_uncharged_responses: AtomicBool,
     close_requested: Notify,
     is_closing: AtomicBool,
     /// Whether the connection must close without finishing its requests.
@@ -294,6 +303,8 @@ impl PortConnections {
             requests: AtomicUsize::new(0),
             last_active: AtomicU64::new(self.seconds.load(Ordering::Relaxed)),
             unread: Default::default(),
+            stream_budget: Mutex::default(),
+            has_uncharged_responses: AtomicBool::new(false),
             close_requested: Notify::new(),
             is_closing: AtomicBool::new(false),
             is_aborted: AtomicBool::new(false),
@@ -429,6 +440,7 @@ impl PortConnections {
         let lingering: Vec<u64> = lingering.map(|state| state.number).collect();
         let oldest = lingering.iter().rev().skip(MAX_UNAUTHENTICATED_CONNECTIONS);
         oldest.filter_map(|number| open.remove(number)).for_each(|state| state.close());
+        let needs_resources = draining || open.len() >= self.limit() || is_scarce(&self.pending);
         open.retain(|_, state| {
             if state.is_silent.load(Ordering::Acquire) {
                 return true;
@@ -456,7 +468,9 @@ impl PortConnections {
             let unread = state.unread[unread_counter_index(now)].load(Ordering::Relaxed) > 0;
             let missed_login = !state.is_authenticated()
                 && state.seconds_since_start(now) > MAX_UNAUTHENTICATED_SECONDS;
-            let should_close = idle || missed_login || (period_starts && unread);
+            let is_too_slow =
+                period_starts && unread && (needs_resources || state.holds_scarce_memory());
+            let should_close = idle || missed_login || is_too_slow;
             if should_close {
                 state.close();
             }
@@ -466,6 +480,11 @@ impl PortConnections {
         self.evict(&mut open, excess);
         self.seconds.store(now, Ordering::Relaxed);
     }
+}
+
+/// Returns whether so much of `budget` is in use that slow clients must release their part.
+pub(crate) fn is_scarce(budget: &ByteBudget) -> bool {
+    budget.used_bytes() >= budget.max_bytes / 2
 }
 
 /// Returns which of the two counters in [`ConnectionState::unread`] counts the response chunks
@@ -603,6 +622,17 @@ impl ConnectionState {
         self.unread.iter().map(|bytes| bytes.load(Ordering::Relaxed)).sum()
     }
 
+    /// Records that a response counts against `budget` instead of the port's budget.
+    pub(crate) fn set_stream_budget(&self, budget: &Arc<ByteBudget>) {
+        *self.stream_budget.lock() = Some(Arc::clone(budget));
+    }
+
+    /// Returns whether the unread responses may hold scarce memory outside the port's budget.
+    fn holds_scarce_memory(&self) -> bool {
+        self.has_uncharged_responses.load(Ordering::Relaxed)
+            || self.stream_budget.lock().as_deref().is_some_and(is_scarce)
+    }
+
     /// Returns whether the connection has no requests in flight and no unread response chunks.
     fn is_idle(&self) -> bool {
         let counts = [&self.requests, &self.unread[0], &self.unread[1]];
@@ -724,6 +754,7 @@ impl RequestGuard {
 
     /// Like [`Self::track_response_chunk`], for a chunk whose memory is limited elsewhere.
     pub fn track_uncharged_response_chunk(&self, chunk: Bytes) -> Bytes {
+        self.connection.has_uncharged_responses.store(true, Ordering::Relaxed);
         self.track_chunk(chunk, ())
     }
 

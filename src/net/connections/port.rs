@@ -63,9 +63,12 @@ const HEADER_FIELD_BYTES: usize = 128;
 /// The smallest maximum frame size that HTTP/2 allows (RFC 9113, section 4.2).
 const MIN_HTTP2_FRAME_BYTES: u32 = 16 << 10;
 
-/// How long a connection is silent before TCP probes whether the other end still exists. Redis
-/// connections have no idle timeout, so nothing else would detect a host that has disappeared.
-const TCP_KEEPALIVE_TIME: Duration = Duration::from_secs(60);
+/// How long a connection is silent before TCP probes whether the other end still exists. On the
+/// client port, nothing else detects a host that has disappeared with a Redis connection or a stream.
+const TCP_KEEPALIVE_TIME: Duration = Duration::from_secs(30);
+
+/// The time between two probes. Linux closes the connection after nine without a response.
+const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The builder that holds hyper's HTTP/1 and HTTP/2 server settings for a port.
 pub type HttpServerBuilder = auto::Builder<CheckedExecutor>;
@@ -246,7 +249,8 @@ async fn negotiate_and_serve(
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "cannot set TCP_NODELAY");
     }
-    let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE_TIME);
+    let keepalive =
+        TcpKeepalive::new().with_time(TCP_KEEPALIVE_TIME).with_interval(TCP_KEEPALIVE_INTERVAL);
     if let Err(error) = SockRef::from(&stream).set_tcp_keepalive(&keepalive) {
         tracing::debug!(%error, "cannot enable TCP keepalive");
     }

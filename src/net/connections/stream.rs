@@ -18,6 +18,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use crate::connections::ConnectionState;
+use crate::connections::heartbeat::Heartbeat;
 use crate::connections::linger::Linger;
 use crate::connections::protocol::{ClientProtocol, detect_protocol};
 use crate::tls::MaybeTlsStream;
@@ -39,17 +40,35 @@ pub struct MeteredStream {
     peeked: Bytes,
     /// Set once the stream has been shut down for writing.
     linger: Option<Linger>,
+    heartbeat: Heartbeat,
 }
 
 impl MeteredStream {
     pub(super) fn new(stream: MaybeTlsStream, connection: &Arc<ConnectionState>) -> MeteredStream {
         let connection = Arc::clone(connection);
-        MeteredStream { stream, connection, peeked: Bytes::new(), linger: None }
+        let heartbeat = Heartbeat::default();
+        MeteredStream { stream, connection, peeked: Bytes::new(), linger: None, heartbeat }
     }
 
     fn record_input(&self, bytes: usize) {
         self.connection.unyielded_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.connection.has_unanswered_input.store(true, Ordering::Relaxed);
+    }
+
+    /// Sends a heartbeat if the input that has just arrived calls for one.
+    fn acknowledge_input(&mut self, context: &mut Context<'_>) {
+        if self.connection.is_http2.load(Ordering::Relaxed) && self.linger.is_none() {
+            self.heartbeat.on_input(self.connection.connections.seconds.load(Ordering::Relaxed));
+            // The next input or output continues a blocked write, and the latter reports an error.
+            let _unfinished = self.heartbeat.poll_send(&mut self.stream, context);
+        }
+    }
+
+    /// Completes a heartbeat, so that other output can follow.
+    fn poll_start_output(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.heartbeat.poll_send(&mut self.stream, context))?;
+        self.heartbeat.on_output();
+        Poll::Ready(Ok(()))
     }
 
     /// Reads until the client's protocol is known, without consuming the input. If the input ends
@@ -95,6 +114,7 @@ impl AsyncRead for MeteredStream {
             let filled = buffer.filled().len();
             ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
             self.record_input(buffer.filled().len() - filled);
+            self.acknowledge_input(context);
             return Poll::Ready(Ok(()));
         }
         let capacity = buffer.remaining().min(MAX_UNAUTHENTICATED_READ_BYTES);
@@ -114,6 +134,7 @@ impl AsyncWrite for MeteredStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_start_output(context))?;
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
@@ -122,6 +143,7 @@ impl AsyncWrite for MeteredStream {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_start_output(context))?;
         Pin::new(&mut self.stream).poll_write_vectored(context, slices)
     }
 
@@ -131,6 +153,7 @@ impl AsyncWrite for MeteredStream {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.stream).poll_flush(context))?;
+        self.heartbeat.on_flushed();
         // All requests have finished and all output is written, so at most one incomplete frame or
         // request head is still buffered. The connection limit bounds that memory.
         if !self.connection.is_authenticated() && self.connection.is_idle() {

@@ -445,6 +445,50 @@ async fn stalled_upload_times_out() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_upload_times_out_only_while_memory_is_scarce() {
+    const MAX_TIME: Duration = Duration::from_secs(600);
+    let timed_out = "request body was not received within 600000 ms";
+    for (used, expected) in [(0, "4 bytes, admitted true"), (BUDGET_BYTES / 2, timed_out)] {
+        let port = TestPort::open(10, MAX_TIME).await;
+        let _others = port.budget.reserve(used).await;
+        let mut client = port.connect().await;
+        client.start_post(4, 1).await;
+        for _ in 0..3 {
+            tokio::time::sleep(MAX_TIME * 2 / 5).await;
+            client.writer.write_all(b"x").await.unwrap();
+        }
+        assert_eq!(client.read_response().await, expected);
+    }
+}
+
+#[test]
+fn slow_reader_is_closed_only_if_others_need_its_resources() {
+    use crate::connections::RequestGuard;
+
+    for scarce in ["port budget", "stream budget", "connections", "time"] {
+        let port = PortConnections::new(2, ByteBudget::new(BUDGET_BYTES));
+        let stream_budget = ByteBudget::new(BUDGET_BYTES);
+        let reader = port.register();
+        reader.0.end_silence();
+        reader.0.mark_authenticated();
+        reader.0.set_stream_budget(&stream_budget);
+        let _unread = RequestGuard::new(&reader.0).track_response_chunk("x".into(), &stream_budget);
+        (0..3600).for_each(|_| port.tick());
+        assert!(!reader.0.is_closing());
+
+        let budget = if scarce == "port budget" { &port.pending } else { &stream_budget };
+        let mut others = budget.new_reservation();
+        match scarce {
+            "connections" => port.set_limit(1),
+            "time" => port.draining.store(true, Ordering::Relaxed),
+            _ => others.force_grow(BUDGET_BYTES / 2),
+        }
+        (0..2 * MAX_UNREAD_SECONDS).for_each(|_| port.tick());
+        assert!(reader.0.is_closing(), "{scarce}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn streaming_body_limits_apply_per_message() {
     const CHUNK_BYTES: usize = BUDGET_BYTES / 4;
     let mut port = TestPort::open(10, Duration::from_secs(1)).await;

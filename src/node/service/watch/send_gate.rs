@@ -1,7 +1,7 @@
 //! Pauses the watches of clients that do not read their responses.
 //!
 //! A watch that is paused holds no changes, and continues from its position. It does not time out,
-//! because the port closes connections that stay stalled.
+//! because the port closes the connections that stay stalled while their budget is scarce.
 
 use std::sync::Arc;
 use std::time::Duration;
