@@ -204,8 +204,8 @@ impl WatchStream {
         &self.watch.call.request.from
     }
 
-    /// Waits for the next batch of changes. If the connection fails, the watch resumes on any known
-    /// node.
+    /// Waits for the next batch of changes. If the connection fails or the node is cut off from its
+    /// peers, the watch resumes on any known node.
     ///
     /// # Errors
     /// Returns [`ClientError::WatchLost`] if the changes after the current position are no longer
@@ -242,6 +242,9 @@ impl WatchStream {
                 continue;
             };
             match stream.next().await {
+                // The node only keeps the stream open, so the caller must not take this for progress.
+                Ok(v1::WatchResponse { kind: Some(Kind::Changes(changes)), .. })
+                    if changes.events.is_empty() => {}
                 Ok(response) => return self.handle_response(response),
                 // Reconnecting would only run into the same change again.
                 Err(error) if error.error_code == TOO_LARGE => {

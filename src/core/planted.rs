@@ -405,6 +405,10 @@ pub enum PlantedBug {
     WokenWatchSkipsPage,
     /// Bug: a watch skips a shared page that has one of its keys without the value.
     WatchSkipsOmittedChange,
+    /// Bug: a watch reports progress although its node cannot reach the watched replicas.
+    WatchProgressUnconfirmed,
+    /// Bug: a watch reports progress before it has reached the index that a shard has confirmed.
+    WatchProgressBeforeCatchUp,
     /// Bug: the change feed has no row for an entry that only deletes keys.
     FeedOmitsDeletes,
     /// Bug: a replica serves a watch from its change feed without checking for missing rows.

@@ -60,6 +60,7 @@ mod large_writes;
 mod late_writes;
 mod leaders;
 mod listing;
+mod liveness;
 mod logs;
 mod many_watches;
 mod membership;

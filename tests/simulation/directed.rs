@@ -55,6 +55,7 @@ mod transactions;
 mod upgrade;
 mod verification;
 mod voters;
+mod watch_progress;
 mod workers;
 mod write_pacing;
 

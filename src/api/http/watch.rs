@@ -9,7 +9,7 @@ use std::sync::Arc;
 use axum::Extension;
 use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{Method, header};
+use axum::http::{HeaderName, Method, header};
 use axum::response::IntoResponse;
 use bytes::Bytes;
 use coterie_core::kv::{RequestError, RequestOptions};
@@ -35,6 +35,9 @@ use crate::kv::{FlatEvent, QuorumEventDetails, format_mark};
 /// Media type of newline-delimited JSON.
 const NDJSON: &str = "application/x-ndjson";
 
+/// Controls whether nginx collects a response in its buffers before it forwards it.
+const PROXY_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
+
 /// The state of a watch response stream. It holds the active watch and the memory budget for unsent
 /// responses, and becomes `None` once the stream has ended.
 type WatchStreamState = Option<(Watch, Arc<ByteBudget>)>;
@@ -59,7 +62,11 @@ pub(crate) async fn handle_watch_request(
     if let Some(connection) = parts.extensions.get::<Arc<ConnectionState>>() {
         watch.set_connection(Arc::clone(connection));
     }
-    let headers = [(header::CONTENT_TYPE, NDJSON), (header::CACHE_CONTROL, "no-store")];
+    let headers = [
+        (header::CONTENT_TYPE, NDJSON),
+        (header::CACHE_CONTROL, "no-store"),
+        (PROXY_BUFFERING, "no"),
+    ];
     let created = encode_json_line(&WatchLine::Created { token: watch.resume_token() });
     let budget = watch.budget();
     let updates = stream::unfold(Some((watch, Arc::clone(&budget))), next_watch_line);
@@ -103,7 +110,7 @@ pub(crate) enum WatchLine {
     /// The first line: the watch has started.
     #[schema(title = "WatchCreated")]
     Created { token: String },
-    /// Keys have changed.
+    /// Keys have changed. A line without events only keeps the stream open.
     #[schema(title = "WatchChanges")]
     Changes {
         events: Vec<EventBody>,
@@ -117,7 +124,7 @@ pub(crate) enum WatchLine {
     #[serde(rename = "snapshot_complete")]
     #[schema(title = "WatchSnapshotComplete")]
     SnapshotComplete { token: String },
-    /// No watched key has changed, but the token has advanced.
+    /// The replicas have confirmed the progress of the watch. Sent about every ten seconds.
     #[schema(title = "WatchProgress")]
     Progress {
         token: String,

@@ -3,9 +3,11 @@
 //! * `strong` and `quorum`: one client's watch, which holds its positions but no changes.
 //! * `pollers`: one long poll of each log, for all watches of a keyspace on this node.
 //! * `hub`: wakes the watches whose keys are in a polled page.
+//! * `confirmation`: the reads that back progress messages.
 //! * `memory`: bounds the pages that are cached or being read.
 //! * `send_gate`: bounds the events that clients have not read.
 
+mod confirmation;
 mod hub;
 mod memory;
 mod pollers;
@@ -14,6 +16,7 @@ mod send_gate;
 mod shard_reader;
 mod strong;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,10 +33,11 @@ use coterie_core::shard::watch::token::{
     self, ResumePoint, SnapshotProgress, WatchOrigin, WatchPositions,
 };
 use coterie_core::shard::watch::{KeySelection, WatchEntry, WatchTarget};
-use coterie_core::types::{Key, KeyspaceId, LogIndex, PartitionId};
+use coterie_core::types::{Key, KeyspaceId, LogIndex, NodeId, PartitionId};
 use coterie_net::budget::ByteBudget;
 use coterie_net::connections::ConnectionState;
 
+use self::confirmation::Confirmations;
 use self::hub::Hubs;
 use self::memory::WatchMemory;
 use self::pollers::{MAX_MESSAGE_BYTES, NodePage, ShardPage};
@@ -53,8 +57,12 @@ use crate::service::cluster::DRAINED_REASON;
 use crate::service::requests::{Admitted, DataRequest, KeyBounds, RequestService, Scope};
 use crate::telemetry::OperationKind;
 
-/// How long a watch may be idle before the client is sent a progress message.
+/// How often a watch confirms that it misses no changes. An idle one then reports progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long a consumer waits at most for a message. A watch that has neither events nor confirmed
+/// progress then sends an empty list of events, so that clients and proxies keep the stream open.
+const MAX_SILENCE: Duration = Duration::from_secs(12);
 
 /// A client's request to watch keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,7 +89,7 @@ pub struct WatchMessage {
 /// The content of a watch message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchUpdate {
-    /// One or more keys changed.
+    /// Keys changed. An empty list, also of `Rows`, only keeps the stream open.
     Changes(Vec<LogEntryChanges>),
     /// A page of the initial snapshot.
     Snapshot(Vec<SnapshotRow>),
@@ -91,7 +99,7 @@ pub enum WatchUpdate {
     QuorumProgress(QuorumProgress),
     /// The snapshot and the changes so far add up to the complete, current data.
     SnapshotComplete,
-    /// No watched key changed. The message only updates the client's resume token.
+    /// The shards have just confirmed that the watch has delivered all of their changes.
     Progress,
     /// The changes after the watch's position are not available. The client must start a new watch
     /// with a snapshot. This is the last message.
@@ -182,6 +190,8 @@ pub struct WatchService {
     memory: Arc<WatchMemory>,
     strong_hubs: Hubs<ShardPage>,
     quorum_hubs: Hubs<NodePage>,
+    strong_confirmations: Arc<Confirmations<PartitionId, LogIndex>>,
+    quorum_confirmations: Arc<Confirmations<NodeId, ()>>,
 }
 
 impl WatchService {
@@ -196,6 +206,8 @@ impl WatchService {
             // might no longer reach back to it when another key is watched.
             strong_hubs: Hubs::new(&memory, Some(KeySelection::Prefix(Bytes::new()))),
             quorum_hubs: Hubs::new(&memory, None),
+            strong_confirmations: Confirmations::new(workers),
+            quorum_confirmations: Confirmations::new(workers),
             memory,
         }
     }
@@ -226,7 +238,8 @@ impl WatchService {
     /// [`RequestError::Overloaded`] or [`RequestError::ShareExceeded`] if `max_watches` is reached.
     /// [`RequestError::Invalid`] for a bad `from` or `key`. Without a token, also any error of a
     /// linearizable read or, in a quorum keyspace, [`RequestError::NotAvailable`] if it has no change
-    /// feed and [`RequestError::NotServing`] if a partition has no reachable replica.
+    /// feed and [`RequestError::NotServing`] if a partition has no reachable replica. With or without
+    /// a token, [`RequestError::NotServing`] if this node is cut off from the watched replicas.
     pub async fn watch(
         &self,
         request: WatchRequest,
@@ -310,6 +323,7 @@ impl WatchService {
             let partition_count = partitioning.partition_count();
             let setup = QuorumWatchSetup {
                 subscription,
+                confirmations: Arc::clone(&self.quorum_confirmations),
                 partition_count,
                 context,
                 feeds,
@@ -319,8 +333,11 @@ impl WatchService {
                 closing,
             };
             let mut watch = tracker.map(|tracker| Box::new(QuorumWatch::new(setup, tracker)));
-            if let Some(watch) = watch.as_mut().filter(|_| request.from.is_none()) {
-                watch.start(request.snapshot, admitted.deadline).await?;
+            if let Some(watch) = &mut watch {
+                watch.check_not_cut_off(&BTreeSet::new())?;
+                if request.from.is_none() {
+                    watch.start(request.snapshot, admitted.deadline).await?;
+                }
             }
             watch.map(WatchSource::Quorum)
         } else {
@@ -333,18 +350,23 @@ impl WatchService {
             };
             // The client's timeout applies only to opening the watch.
             reader.options.timeout = None;
-            point.map(|point| {
+            let mut watch = point.map(|point| {
                 let origin = FeedOrigin { history: origin, disabled_in: 0 };
                 let setup = StrongWatchSetup {
                     subscription: self.strong_hubs.subscribe(&context.watched, origin),
+                    confirmations: Arc::clone(&self.strong_confirmations),
                     context,
                     reader: Arc::new(reader),
                     local: Arc::clone(&self.local),
                     closing,
                     system_changes,
                 };
-                WatchSource::Strong(Box::new(StrongWatch::new(setup, point)))
-            })
+                Box::new(StrongWatch::new(setup, point))
+            });
+            if let Some(watch) = watch.as_mut().filter(|_| request.from.is_some()) {
+                watch.check_not_cut_off(admitted.deadline).await?;
+            }
+            watch.map(WatchSource::Strong)
         };
         let source = source.unwrap_or(WatchSource::OtherOrigin(request.from.unwrap_or_default()));
         Ok(Watch { source, is_finished: false, local, permit })
@@ -430,8 +452,8 @@ impl Watch {
         matches!(&self.source, WatchSource::Strong(watch) if watch.is_partial())
     }
 
-    /// Returns the next message, or `None` after the last one. A message arrives at least every ten
-    /// seconds, because an idle watch produces progress messages.
+    /// Returns the next message, or `None` after the last one. An idle watch reports progress
+    /// every ten seconds, and ends with a retryable error if it cannot confirm that progress.
     pub async fn next(&mut self) -> Option<WatchMessage> {
         if self.is_finished {
             return None;

@@ -197,9 +197,13 @@ fn replica_that_installed_a_snapshot_serves_the_feed_alone() {
         fixture.write(60..70).await;
         fixture.wait_until_replicas_agree().await;
         fixture.restart(2..3);
+        // A watch resumes only if its shards have leaders.
+        fixture.cluster.scheduler.sleep(Duration::from_secs(5)).await;
+        force_recovery(&fixture.cluster, 2, BTreeSet::from([GroupId::SYSTEM])).await;
+        force_recovery(&fixture.cluster, 2, BTreeSet::from([fixture.group])).await;
         let resumed = fixture.resume(2, &token).await;
         fixture.cluster.shut_down();
-        resumed == Resumed::with(0..70)
+        resumed == Resumed::lost_after(0..70)
     });
 }
 

@@ -72,6 +72,7 @@ pub(crate) mod swaps_match_their_commands;
 pub(crate) mod transactions_are_atomic;
 pub(crate) mod values_expire_on_time;
 pub(crate) mod versions_increase_across_swaps;
+pub(crate) mod watch_progress_is_confirmed;
 pub(crate) mod watches_match_applied_entries;
 pub(crate) mod writes_take_effect_once;
 
@@ -119,6 +120,7 @@ const POST_RUN_INVARIANTS: &[(&str, InvariantCheck)] = &[
     (stale_reads_are_fresh_enough::NAME, stale_reads_are_fresh_enough::check),
     (transactions_are_atomic::NAME, transactions_are_atomic::check),
     (values_expire_on_time::NAME, values_expire_on_time::check),
+    (watch_progress_is_confirmed::NAME, watch_progress_is_confirmed::check),
     (watches_match_applied_entries::NAME, watches_match_applied_entries::check),
     (writes_take_effect_once::NAME, writes_take_effect_once::check),
 ];

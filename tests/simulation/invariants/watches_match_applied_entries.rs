@@ -274,7 +274,8 @@ mod tests {
 
     fn violation_count(changes: Vec<LogEntryChanges>, reached: u64) -> usize {
         let at = |index| [(PARTITION, LogIndex(index))].into();
-        let segment = WatchSegment { start: at(2), reached: at(reached), changes, loss: None };
+        let segment =
+            WatchSegment { start: at(2), reached: at(reached), changes, ..Default::default() };
         // The applied entry at index 4 has the revision of the one at index 3. It is therefore a
         // deduplicated retry, which a watch must not deliver.
         let applied = [

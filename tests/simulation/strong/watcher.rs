@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::shard::watch::KeySelection;
 use coterie_core::shard::watch::token::WatchPositions;
-use coterie_core::types::{GroupId, KeyspaceId, LogIndex};
+use coterie_core::types::{GroupId, KeyspaceId, LogIndex, Moment};
 use coterie_node::context::observer::AppliedEntry;
 use coterie_node::service::watch::{LogEntryChanges, Watch, WatchLoss, WatchRequest, WatchUpdate};
 use coterie_test_support::rng::SimRng;
@@ -44,8 +44,16 @@ pub(crate) struct WatchSegment {
     pub(crate) reached: WatchPositions,
     /// The changes received, in order.
     pub(crate) changes: Vec<LogEntryChanges>,
+    /// The time of the last progress message that followed each number of `changes`.
+    pub(crate) progress: BTreeMap<usize, Moment>,
     /// Why the segment ended, if it has.
     pub(crate) loss: Option<WatchLoss>,
+}
+
+impl WatchSegment {
+    pub(crate) fn record_progress(&mut self, now: Moment) {
+        self.progress.insert(self.changes.len(), now);
+    }
 }
 
 /// Everything that the watch client has received. A new segment starts whenever a watch cannot
@@ -62,8 +70,7 @@ impl WatchLog {
 
     fn start_segment(&self, watch: &Watch) {
         let start = watch.positions().clone();
-        let segment =
-            WatchSegment { reached: start.clone(), start, changes: Vec::new(), loss: None };
+        let segment = WatchSegment { reached: start.clone(), start, ..WatchSegment::default() };
         self.segments.lock().push(segment);
     }
 
@@ -71,6 +78,13 @@ impl WatchLog {
         if let Some(segment) = self.segments.lock().last_mut() {
             segment.changes.extend(changes);
             segment.reached.clone_from(watch.positions());
+        }
+    }
+
+    fn record_progress(&self, now: Moment, watch: &Watch) {
+        self.record_changes(Vec::new(), watch);
+        if let Some(segment) = self.segments.lock().last_mut() {
+            segment.record_progress(now);
         }
     }
 
@@ -176,7 +190,9 @@ impl Watcher {
             let Some(message) = message else { return };
             match message.update {
                 WatchUpdate::Changes(changes) => self.log.record_changes(changes, &watch),
-                WatchUpdate::Progress => self.log.record_changes(Vec::new(), &watch),
+                WatchUpdate::Progress => {
+                    self.log.record_progress(self.cluster.scheduler.now(), &watch)
+                }
                 WatchUpdate::Snapshot(_) | WatchUpdate::SnapshotComplete => {
                     panic!("the watch did not request a snapshot")
                 }

@@ -7,6 +7,8 @@
 //! The pages come from the keyspace's hub. The watch reads from a node itself if it is behind those
 //! pages or its marks rule one out. It also does so once in each generation of the node's poller,
 //! because only the node can check that the watch's position is still in its log.
+//!
+//! Before each progress message, the watch checks which of those nodes respond.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -15,6 +17,7 @@ use std::time::Duration;
 use coterie_core::cluster::system::SystemState;
 use coterie_core::kv::{Reply, RequestError, RequestOptions};
 use coterie_core::load::shares::UserId;
+use coterie_core::plant;
 use coterie_core::quorum::feed::log::LogPosition;
 use coterie_core::quorum::feed::tracker::{Coverage, FeedOrigin, FeedTracker, Holdings};
 use coterie_core::quorum::feed::{ChangedRow, FeedPage, FeedQuery, FeedRequest};
@@ -26,6 +29,9 @@ use coterie_core::types::{
 use coterie_net::budget::ByteReservation;
 use futures_util::future::{FutureExt, join_all};
 
+use super::confirmation::{
+    CONFIRMATION_TIMEOUT, Confirmations, Round, unconfirmed_error, wait_for_round,
+};
 use super::hub::{HubTask, NextStep, Subscription};
 use super::memory::{Cached, PendingRead, ReadClass, wait_for_read};
 use super::pollers::{
@@ -33,7 +39,9 @@ use super::pollers::{
     poll_node, rows_size_bytes,
 };
 use super::send_gate::SendGate;
-use super::{PROGRESS_INTERVAL, StepResult, WatchContext, WatchEnd, WatchLoss, WatchUpdate};
+use super::{
+    MAX_SILENCE, PROGRESS_INTERVAL, StepResult, WatchContext, WatchEnd, WatchLoss, WatchUpdate,
+};
 use crate::context::ordered_watch;
 use crate::quorum::feed::{FeedResult, FeedService, MAX_PAGE_BYTES};
 use crate::service::requests::AdmittedStream;
@@ -68,13 +76,15 @@ pub struct QuorumEvent {
 pub struct QuorumProgress {
     /// No later event brings back a key that was deleted before this timestamp.
     pub mark: Timestamp,
-    /// The number of watched partitions that no reachable owner is known to cover.
+    /// The number of watched partitions that no reachable owner is known to cover, or of whose
+    /// owners at least half have not responded.
     pub stalled_partitions: u32,
 }
 
 /// The state that a watch shares with the request that opened it.
 pub(super) struct QuorumWatchSetup {
     pub(super) subscription: Subscription<NodePage>,
+    pub(super) confirmations: Arc<Confirmations<NodeId, ()>>,
     pub(super) partition_count: u32,
     pub(super) context: Arc<WatchContext>,
     pub(super) feeds: Arc<FeedService>,
@@ -95,14 +105,19 @@ pub(super) struct QuorumWatch {
     /// The log that was served last. Logs take turns, so that a busy one cannot starve others.
     last_served: Option<NodeId>,
     read: Option<LogRead>,
-    /// The system state for which `logs` and `stalled_partitions` were computed. It is reset when
+    /// The system state for which `logs` and `uncovered` were computed. It is reset when
     /// the tracker's coverage may have changed.
     checked_state: Weak<SystemState>,
-    stalled_partitions: u32,
+    /// The partitions that no reachable owner is known to cover.
+    uncovered: BTreeSet<PartitionId>,
     versions: ByteReservation,
     pub(super) gate: SendGate,
     reported_mark: Timestamp,
     last_progress_at: Moment,
+    /// When the consumer, which is waiting for a message, is sent an empty one.
+    silence_ends_at: Moment,
+    /// The requests that the next progress message waits for.
+    round: Option<Round<NodeId, ()>>,
 }
 
 /// A watch's state for the log of one node.
@@ -154,7 +169,9 @@ impl QuorumWatch {
             last_served: None,
             read: None,
             checked_state: Weak::new(),
-            stalled_partitions: 0,
+            uncovered: BTreeSet::new(),
+            silence_ends_at: Moment::default(),
+            round: None,
             reported_mark: Timestamp::default(),
         }
     }
@@ -212,11 +229,15 @@ impl QuorumWatch {
 
     /// Waits for the next update.
     pub(super) async fn next_update(&mut self) -> WatchUpdate {
+        self.silence_ends_at = self.setup.feeds.ownership.env.now() + MAX_SILENCE;
         loop {
             let step = self.step().await;
             self.reserve_versions();
             if let Some(result) = step.transpose() {
                 return result.unwrap_or_else(WatchEnd::into_update);
+            }
+            if self.setup.feeds.ownership.env.now() >= self.silence_ends_at {
+                return WatchUpdate::Rows(Vec::new());
             }
         }
     }
@@ -225,12 +246,8 @@ impl QuorumWatch {
         self.check_may_continue()?;
         if let Some(delay) = self.gate.next_delay() {
             let env = &self.setup.feeds.ownership.env;
-            let progress_deadline = self.last_progress_at + PROGRESS_INTERVAL;
-            env.sleep_until(progress_deadline.min(env.now() + delay)).await;
-            let is_due = env.now() >= progress_deadline;
-            return Ok(
-                is_due.then(|| self.report_progress(self.reported_mark, self.stalled_partitions))
-            );
+            env.sleep_until(self.silence_ends_at.min(env.now() + delay)).await;
+            return Ok(None);
         }
         match self.snapshot {
             Some(_) => self.read_snapshot_page().await,
@@ -269,9 +286,6 @@ impl QuorumWatch {
     async fn read_snapshot_page(&mut self) -> StepResult {
         let feeds = Arc::clone(&self.setup.feeds);
         let env = &feeds.ownership.env;
-        if env.now() >= self.last_progress_at + PROGRESS_INTERVAL {
-            return Ok(Some(self.report_progress(Timestamp::default(), 0)));
-        }
         let Some(listings) = &self.snapshot else { return Ok(None) };
         let Some((&node, listing)) = listings.iter().min_by(|a, b| a.1.after.cmp(&b.1.after))
         else {
@@ -319,9 +333,15 @@ impl QuorumWatch {
         // A page in flight may have been read before its node knew a higher mark.
         let mark = self.read.as_ref().map_or_else(|| self.tracker.lowest_mark(), |read| read.mark);
         let interval = if mark > self.reported_mark { MARK_INTERVAL } else { PROGRESS_INTERVAL };
-        let mut continue_at = self.last_progress_at + interval;
-        if now >= continue_at {
-            return Ok(Some(self.report_progress(mark, self.stalled_partitions)));
+        let progress_at = self.last_progress_at + interval;
+        let mut continue_at = self.silence_ends_at;
+        if now < progress_at {
+            continue_at = continue_at.min(progress_at);
+        } else if let Some(stalled_partitions) = self.confirm(now)? {
+            self.reported_mark = mark;
+            self.last_progress_at = now;
+            let progress = QuorumProgress { mark, stalled_partitions };
+            return Ok(Some(WatchUpdate::QuorumProgress(progress)));
         }
         // Reads are handled first, so that a log that always has changes cannot delay them.
         let pending = self.read.as_mut().and_then(|read| read.pending.as_mut());
@@ -354,6 +374,7 @@ impl QuorumWatch {
             // `wait_for` also returns if the node has been dropped.
             _ = self.setup.closing.wait_for(|closing| *closing) => None,
             result = wait_for_read(pending) => result,
+            () = wait_for_round(self.round.as_mut()) => return Ok(None),
             () = self.setup.subscription.woken.notified() => return Ok(None),
             () = env.sleep_until(continue_at) => return Ok(None),
         };
@@ -361,7 +382,76 @@ impl QuorumWatch {
         Ok(None)
     }
 
-    /// Updates the followed logs and the number of stalled partitions, if they may have changed.
+    /// Checks which of the followed nodes respond. Returns the number of stalled partitions once
+    /// that is known.
+    fn confirm(&mut self, now: Moment) -> Result<Option<u32>, RequestError> {
+        plant!(WatchProgressUnconfirmed, return Ok(Some(self.uncovered.len() as u32)));
+        let current = self.round.take().filter(|round| !round.is_outdated(now));
+        let mut round = current.unwrap_or_else(|| self.start_round());
+        if !round.is_complete() {
+            self.round = Some(round);
+            return Ok(None);
+        }
+        let failed = round.results.iter().filter(|(_, result)| result.is_err());
+        let failed: BTreeSet<NodeId> = failed.map(|(node, _)| *node).collect();
+        self.check_not_cut_off(&failed)?;
+        let topology = self.setup.feeds.ownership.topology.load();
+        let is_stalled = |partition: &&PartitionId| {
+            self.uncovered.contains(*partition)
+                || self.lacks_majority(&topology, **partition, &failed)
+        };
+        Ok(Some(self.tracker.marks().keys().filter(is_stalled).count() as u32))
+    }
+
+    fn start_round(&self) -> Round<NodeId, ()> {
+        let QuorumWatchSetup { confirmations, context, feeds, .. } = &self.setup;
+        confirmations.start_round(context, self.logs.keys().copied(), |node| {
+            let request =
+                FeedRequest { marks: BTreeMap::new(), ..self.build_request(FeedQuery::Start) };
+            let call = call_node(Arc::clone(feeds), node, request, CONFIRMATION_TIMEOUT);
+            call.map(|result| result.map(drop).map_err(|_| unconfirmed_error("no response")))
+                .boxed()
+        })
+    }
+
+    /// Fails if the watch can miss writes here that it would probably receive on another node.
+    /// `failed` adds to the nodes that are known to be unreachable.
+    ///
+    /// A region that is cut off as a whole keeps its watches, because it still accepts local writes.
+    pub(super) fn check_not_cut_off(&self, failed: &BTreeSet<NodeId>) -> Result<(), RequestError> {
+        let ownership = &self.setup.feeds.ownership;
+        let topology = ownership.topology.load();
+        let client = &self.setup.context.client;
+        let unreachable = topology.members.iter().filter(|node| !client.is_reachable(**node));
+        let unreachable: BTreeSet<NodeId> = unreachable.chain(failed).copied().collect();
+        let region = topology.region_of(ownership.local_id);
+        let neighbors = topology.members.iter().filter(|node| topology.region_of(**node) == region);
+        let neighbors: BTreeSet<NodeId> = neighbors.copied().collect();
+        let missing = neighbors.intersection(&unreachable).count();
+        let is_affected = |partition| self.lacks_majority(&topology, partition, &unreachable);
+        if 2 * missing > neighbors.len() && self.tracker.marks().keys().copied().any(is_affected) {
+            let count = neighbors.len();
+            let cause = format!("it cannot reach {missing} of the {count} nodes in its region");
+            return Err(unconfirmed_error(cause));
+        }
+        Ok(())
+    }
+
+    /// Returns whether at least half of the owners of `partition` are `unreachable`.
+    fn lacks_majority(
+        &self,
+        topology: &Topology,
+        partition: PartitionId,
+        unreachable: &BTreeSet<NodeId>,
+    ) -> bool {
+        if unreachable.is_empty() {
+            return false;
+        }
+        let owners = BTreeSet::from_iter(self.owners(topology, partition));
+        2 * owners.intersection(unreachable).count() >= owners.len()
+    }
+
+    /// Updates the followed logs and the uncovered partitions, if they may have changed.
     fn check_coverage(&mut self) -> Result<(), WatchEnd> {
         let topology = self.setup.feeds.ownership.topology.load();
         let state = Arc::downgrade(&topology.state);
@@ -370,11 +460,13 @@ impl QuorumWatch {
         }
         self.checked_state = state;
         self.tracker.remove_nodes(topology.state.removed_nodes());
-        self.stalled_partitions = 0;
+        self.uncovered.clear();
         for partition in self.tracker.marks().keys().copied() {
             match self.tracker.coverage(partition, &self.owners(&topology, partition)) {
                 Coverage::Covered => {}
-                Coverage::Stalled => self.stalled_partitions += 1,
+                Coverage::Stalled => {
+                    self.uncovered.insert(partition);
+                }
                 Coverage::Lost => return Err(WatchEnd::Lost(WatchLoss::NotCovered(partition))),
             }
         }
@@ -615,12 +707,6 @@ impl QuorumWatch {
         let partitions = self.tracker.marks().keys();
         let owners = partitions.flat_map(|partition| self.owners(topology, *partition));
         owners.filter(|node| !topology.state.removed_nodes().contains(node)).collect()
-    }
-
-    fn report_progress(&mut self, mark: Timestamp, stalled_partitions: u32) -> WatchUpdate {
-        self.reported_mark = mark;
-        self.last_progress_at = self.setup.feeds.ownership.env.now();
-        WatchUpdate::QuorumProgress(QuorumProgress { mark, stalled_partitions })
     }
 
     /// Returns the update that delivers `rows`, or `None` if there are none.

@@ -7,6 +7,7 @@
 //! versions.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use coterie_core::collection::ValueKind;
 use coterie_core::collection::summary::ReportedValue;
@@ -19,6 +20,7 @@ use coterie_core::shard::watch::token::SnapshotProgress;
 use coterie_core::types::{Key, LogIndex, PartitionId, Revision, Version, cost_bytes};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
+use super::confirmation::CONFIRMATION_TIMEOUT;
 use super::memory::Page;
 use crate::service::requests::AdmittedStream;
 
@@ -76,6 +78,17 @@ impl ShardReader {
         };
         let requests = stream::iter(shards).map(position);
         requests.buffer_unordered(MAX_CONCURRENT_SHARDS).try_collect().await
+    }
+
+    /// Returns the current log index of one shard, to confirm the progress of watches.
+    pub(super) async fn confirm_index(
+        self: Arc<Self>,
+        shard: PartitionId,
+    ) -> Result<LogIndex, RequestError> {
+        let options =
+            RequestOptions { timeout: Some(CONFIRMATION_TIMEOUT), ..self.options.clone() };
+        let (index, _) = self.stream.coordinator()?.current_log_position(shard, &options).await?;
+        Ok(index)
     }
 
     /// Reads the next page of a snapshot.

@@ -6,6 +6,9 @@
 //! A watch with an initial snapshot has three phases. It reads the snapshot, then delivers the
 //! changes that were made during the read, and then reports that the snapshot is complete and
 //! continues like any other watch.
+//!
+//! Every [`PROGRESS_INTERVAL`], the watch reads the current index of each shard from its leader. It
+//! reports progress only after it has reached those indexes, and ends if it cannot get them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -21,6 +24,9 @@ use coterie_core::shard::watch::{WatchEntry, WatchPoll};
 use coterie_core::types::{GroupId, Key, LogIndex, Moment, NodeId, PartitionId};
 use futures_util::future::FutureExt;
 
+use super::confirmation::{
+    CONFIRMATION_TIMEOUT, Confirmations, Round, unconfirmed_error, wait_for_round,
+};
 use super::hub::{HubTask, NextStep, Subscription};
 use super::memory::{Cached, Page, PendingRead, ReadClass, wait_for_read};
 use super::pollers::{
@@ -29,8 +35,8 @@ use super::pollers::{
 use super::send_gate::SendGate;
 use super::shard_reader::ShardReader;
 use super::{
-    LogEntryChanges, LostWatchPosition, PROGRESS_INTERVAL, StepResult, WatchContext, WatchEnd,
-    WatchLoss, WatchUpdate,
+    LogEntryChanges, LostWatchPosition, MAX_SILENCE, PROGRESS_INTERVAL, StepResult, WatchContext,
+    WatchEnd, WatchLoss, WatchUpdate,
 };
 use crate::context::ordered_watch;
 use crate::replica::LocalNode;
@@ -38,6 +44,7 @@ use crate::replica::LocalNode;
 /// The state that a watch receives from the request that opened it.
 pub(super) struct StrongWatchSetup {
     pub(super) subscription: Subscription<ShardPage>,
+    pub(super) confirmations: Arc<Confirmations<PartitionId, LogIndex>>,
     pub(super) context: Arc<WatchContext>,
     pub(super) reader: Arc<ShardReader>,
     pub(super) local: Arc<LocalNode>,
@@ -62,6 +69,19 @@ pub(super) struct StrongWatch {
     undelivered: Option<(PartitionId, Cached<ShardResult>)>,
     pub(super) gate: SendGate,
     last_message_at: Moment,
+    /// When the consumer, which is waiting for a message, is sent an empty one.
+    silence_ends_at: Moment,
+    confirmation: Confirmation,
+}
+
+/// The state of the periodic check that the watch misses no changes.
+enum Confirmation {
+    /// The next check starts at this time, or earlier if a progress message is due.
+    Scheduled(Moment),
+    /// The current indexes of the shards have been requested.
+    Requested(Round<PartitionId, LogIndex>),
+    /// The watch has yet to reach the indexes, which it received at `since`.
+    CatchingUp { round: Round<PartitionId, LogIndex>, since: Moment },
 }
 
 #[derive(Default)]
@@ -95,8 +115,11 @@ impl StrongWatch {
                 poll_shard(hub, Arc::clone(&setup.context.client), group).boxed()
             });
         }
+        let now = setup.local.env.now();
         StrongWatch {
-            last_message_at: setup.local.env.now(),
+            last_message_at: now,
+            silence_ends_at: now,
+            confirmation: Confirmation::Scheduled(now + PROGRESS_INTERVAL),
             shards: point.positions.keys().copied().collect(),
             gate: SendGate::new(&setup.context.responses, setup.subscription.id),
             setup,
@@ -105,6 +128,23 @@ impl StrongWatch {
             lagging: BTreeMap::new(),
             read: None,
             undelivered: None,
+        }
+    }
+
+    /// Fails unless the leaders of all shards respond by `deadline`. A client whose watch has ended
+    /// on a node that is cut off would otherwise resume it on the same node.
+    pub(super) async fn check_not_cut_off(&mut self, deadline: Moment) -> Result<(), RequestError> {
+        let mut round = self.start_round();
+        tokio::select! { biased;
+            () = round.complete() => {}
+            () = self.setup.local.env.sleep_until(deadline) => {
+                return Err(unconfirmed_error("a shard's leader did not respond in time"));
+            }
+        }
+        match check_responses(&round) {
+            // The watch waits for the outcome of the restore.
+            Err(RequestError::KeyspaceRestoring { .. }) => Ok(()),
+            result => result,
         }
     }
 
@@ -118,20 +158,23 @@ impl StrongWatch {
 
     /// Waits for the next update.
     pub(super) async fn next_update(&mut self) -> WatchUpdate {
+        self.silence_ends_at = self.setup.local.env.now() + MAX_SILENCE;
         loop {
             let step = match self.step().await {
                 // The keyspace is sealed. The system state will show whether it is replaced.
                 Err(WatchEnd::Failed(RequestError::KeyspaceRestoring { .. })) => {
                     let env = &self.setup.local.env;
                     env.sleep_until(env.now() + RETRY_BACKOFF).await;
-                    let is_due = env.now() >= self.last_message_at + PROGRESS_INTERVAL;
-                    Ok(is_due.then_some(WatchUpdate::Progress))
+                    Ok(None)
                 }
                 step => step,
             };
             if let Some(result) = step.transpose() {
                 self.last_message_at = self.setup.local.env.now();
                 return result.unwrap_or_else(WatchEnd::into_update);
+            }
+            if self.setup.local.env.now() >= self.silence_ends_at {
+                return WatchUpdate::Changes(Vec::new());
             }
         }
     }
@@ -140,9 +183,8 @@ impl StrongWatch {
         self.check_may_continue()?;
         if let Some(delay) = self.gate.next_delay() {
             let env = &self.setup.local.env;
-            let progress_deadline = self.last_message_at + PROGRESS_INTERVAL;
-            env.sleep_until(progress_deadline.min(env.now() + delay)).await;
-            return Ok((env.now() >= progress_deadline).then_some(WatchUpdate::Progress));
+            env.sleep_until(self.silence_ends_at.min(env.now() + delay)).await;
+            return Ok(None);
         }
         match self.point.snapshot.clone() {
             Some(progress) if !progress.pending.is_empty() => self.read_snapshot(progress).await,
@@ -168,9 +210,6 @@ impl StrongWatch {
     /// Reads the next page of the initial snapshot.
     async fn read_snapshot(&mut self, progress: SnapshotProgress) -> StepResult {
         let env = &self.setup.local.env;
-        if env.now() >= self.last_message_at + PROGRESS_INTERVAL {
-            return Ok(Some(WatchUpdate::Progress));
-        }
         let context = &self.setup.context;
         let reader = Arc::clone(&self.setup.reader);
         let selection = context.watched.selection.clone();
@@ -206,6 +245,64 @@ impl StrongWatch {
             && !self.shards.iter().any(|shard| self.is_catching_up(*shard))
     }
 
+    fn start_round(&self) -> Round<PartitionId, LogIndex> {
+        let StrongWatchSetup { confirmations, context, reader, .. } = &self.setup;
+        let send = |shard| Arc::clone(reader).confirm_index(shard).boxed();
+        confirmations.start_round(context, self.point.positions.keys().copied(), send)
+    }
+
+    /// Returns since when the watch knows that it is behind the leader of `shard`.
+    fn behind_since(&self, shard: PartitionId) -> Option<Moment> {
+        plant!(WatchProgressBeforeCatchUp, return None);
+        let Confirmation::CatchingUp { round, since } = &self.confirmation else { return None };
+        let index = round.results.get(&shard)?.as_ref().ok()?;
+        (self.position(shard) < *index).then_some(*since)
+    }
+
+    /// Returns whether the watch has reached the indexes of its current round.
+    fn has_caught_up(&self) -> bool {
+        matches!(self.confirmation, Confirmation::CatchingUp { .. })
+            && self.shards.iter().all(|shard| self.behind_since(*shard).is_none())
+    }
+
+    /// Advances the confirmation, and returns whether to report progress. Lowers `continue_at` to
+    /// the time of its next step.
+    fn confirm(&mut self, now: Moment, continue_at: &mut Moment) -> Result<bool, RequestError> {
+        let progress_at = self.last_message_at + PROGRESS_INTERVAL;
+        plant!(WatchProgressUnconfirmed if now >= progress_at, return Ok(true));
+        let has_caught_up = self.has_caught_up();
+        let mut is_confirmed = false;
+        let previous = std::mem::replace(&mut self.confirmation, Confirmation::Scheduled(now));
+        let mut wake_at = now;
+        self.confirmation = match previous {
+            Confirmation::Scheduled(at) if now < at.min(progress_at) => {
+                wake_at = at.min(progress_at);
+                Confirmation::Scheduled(at)
+            }
+            Confirmation::Scheduled(_) => Confirmation::Requested(self.start_round()),
+            Confirmation::Requested(mut round) => {
+                if round.is_complete() {
+                    check_responses(&round)?;
+                    Confirmation::CatchingUp { round, since: now }
+                } else {
+                    wake_at = *continue_at;
+                    Confirmation::Requested(round)
+                }
+            }
+            Confirmation::CatchingUp { round, .. } if has_caught_up => {
+                is_confirmed = !round.is_outdated(now);
+                Confirmation::Scheduled(now + PROGRESS_INTERVAL)
+            }
+            Confirmation::CatchingUp { round, since } => {
+                let read_at = since + RETRY_BACKOFF;
+                wake_at = if now < read_at { read_at } else { *continue_at };
+                Confirmation::CatchingUp { round, since }
+            }
+        };
+        *continue_at = wake_at.min(*continue_at);
+        Ok(is_confirmed && now >= progress_at)
+    }
+
     fn watches_any(&self, keys: &[Key]) -> bool {
         plant!(WatchSkipsOmittedChange, return false);
         keys.iter().any(|key| self.setup.context.watched.selection.contains(key))
@@ -222,12 +319,11 @@ impl StrongWatch {
             return Ok(Some(WatchUpdate::SnapshotComplete));
         }
         let now = self.setup.local.env.now();
-        let progress_deadline = self.last_message_at + PROGRESS_INTERVAL;
         let mut message = MessageBuilder {
             changes: Vec::new(),
             capacity: MessageCapacity::new(MAX_MESSAGE_BYTES),
             bytes: 0,
-            continue_at: progress_deadline,
+            continue_at: self.silence_ends_at,
         };
         // Everything that can end the watch precedes the first change of a message. The read is
         // checked first, so that a shard that always has changes cannot delay it.
@@ -236,24 +332,30 @@ impl StrongWatch {
             self.finish_read(result.ok_or_else(WatchEnd::drained)?);
         }
         self.start_read(now)?;
+        let has_progress = self.confirm(now, &mut message.continue_at)?;
         self.collect_changes(&mut message, now);
         if !message.changes.is_empty() {
             return Ok(Some(WatchUpdate::Changes(message.changes)));
         }
-        if now >= progress_deadline {
+        if has_progress {
             return Ok(Some(WatchUpdate::Progress));
         }
-        let next_read_at = self.next_read().map_or(progress_deadline, |(due_at, _)| due_at);
+        let next_read_at = self.next_read().map_or(self.silence_ends_at, |(due_at, _)| due_at);
         let continue_at = message.continue_at.min(next_read_at);
-        if continue_at <= now || self.has_completed_snapshot() {
+        if continue_at <= now || self.has_completed_snapshot() || self.has_caught_up() {
             tokio::task::yield_now().await;
             return Ok(None);
         }
+        let round = match &mut self.confirmation {
+            Confirmation::Requested(round) => Some(round),
+            Confirmation::Scheduled(_) | Confirmation::CatchingUp { .. } => None,
+        };
         let result = tokio::select! { biased;
             // `wait_for` also returns if the node has been dropped.
             _ = self.setup.closing.wait_for(|closing| *closing) => None,
             Ok(()) = self.setup.system_changes.changed() => return Ok(None),
             result = wait_for_read(self.read.as_mut().map(|read| &mut read.result)) => result,
+            () = wait_for_round(round) => return Ok(None),
             () = self.setup.subscription.woken.notified() => return Ok(None),
             () = self.setup.local.env.sleep_until(continue_at) => return Ok(None),
         };
@@ -278,10 +380,14 @@ impl StrongWatch {
             let mut through = subscription.skip_unmatched_pages(shard, self.position(shard));
             let step = subscription.next_step(shard, &mut through, |_| true);
             self.deliver(shard, &ShardPage { through, ..ShardPage::default() }, message);
-            // The hub does not report entries without watched keys, but a snapshot waits for them.
+            // The hub does not report entries without watched keys, but a snapshot and a confirmation
+            // wait for them. A confirmation gives the hub some time, because it is usually close.
+            let is_overdue = |since: Moment| now >= since + RETRY_BACKOFF;
             let must_read = match step {
                 NextStep::Read(_) => true,
-                NextStep::Parked(_) | NextStep::Unavailable => self.is_catching_up(shard),
+                NextStep::Parked(_) | NextStep::Unavailable => {
+                    self.is_catching_up(shard) || self.behind_since(shard).is_some_and(is_overdue)
+                }
                 NextStep::Deliver(page) if self.watches_any(&page.omitted) => true,
                 NextStep::Deliver(page) => {
                     if !self.deliver(shard, &page, message) {
@@ -342,7 +448,8 @@ impl StrongWatch {
         self.lagging.iter().map(|(shard, lagging)| (lagging.due_at, *shard)).min()
     }
 
-    /// Starts the next read if it is due. Fails if no replica retains the watch's position.
+    /// Starts the next read if it is due. Fails if no replica retains the watch's position, or if
+    /// none delivers the changes that the shard's leader has confirmed.
     fn start_read(&mut self, now: Moment) -> Result<(), WatchEnd> {
         let Some((_, shard)) = self.next_read().filter(|(due_at, _)| *due_at <= now) else {
             return Ok(());
@@ -352,10 +459,16 @@ impl StrongWatch {
         let client = Arc::clone(&context.client);
         let group = GroupId::new(context.watched.keyspace, shard);
         let replicas = client.candidate_nodes(group);
+        let is_overdue =
+            self.behind_since(shard).is_some_and(|at| now >= at + CONFIRMATION_TIMEOUT);
         let lagging = self.lagging.entry(shard).or_default();
         let node = match lagging.selector.next_action(&replicas, |node| client.is_responsive(node))
         {
             WatchAction::Poll(node) => node,
+            WatchAction::Backoff if is_overdue => {
+                let cause = format!("no reachable replica of shard {} is up to date", shard.0);
+                return Err(unconfirmed_error(cause).into());
+            }
             WatchAction::Backoff => {
                 lagging.due_at = now + RETRY_BACKOFF;
                 return Ok(());
@@ -395,5 +508,16 @@ impl StrongWatch {
             // Later entries exist, so a replica that returns none is lagging.
             Ok(_) | Err(ShardError::Unavailable) => lagging.selector.on_failure(node),
         }
+    }
+}
+
+/// Fails if a shard's leader has not responded in a complete round.
+fn check_responses(round: &Round<PartitionId, LogIndex>) -> Result<(), RequestError> {
+    match round.results.values().find_map(|result| result.as_ref().err()) {
+        None => Ok(()),
+        Some(
+            error @ (RequestError::KeyspaceRestoring { .. } | RequestError::UnknownKeyspace { .. }),
+        ) => Err(error.clone()),
+        Some(error) => Err(unconfirmed_error(error)),
     }
 }

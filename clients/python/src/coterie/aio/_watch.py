@@ -73,7 +73,11 @@ class Watch:
         while not self._is_closed and deadline.remaining():
             try:
                 if stream := self._stream:
-                    return self._accept(await stream.read(deadline.remaining()))
+                    response = WatchResponse.FromString(await stream.read(deadline.remaining()))
+                    # The node only keeps the stream open, which is not progress.
+                    if response.HasField("changes") and not response.changes.events:
+                        continue
+                    return self._accept(response)
                 open_deadline = Deadline(min(self._timeout, deadline.remaining()))
                 return self._accept(await self._open(open_deadline))
             except AttemptError as error:
@@ -86,7 +90,7 @@ class Watch:
             await sleep(min(RECONNECT_DELAY, deadline.remaining()))
         return None
 
-    async def _open(self, deadline: Deadline) -> bytes:
+    async def _open(self, deadline: Deadline) -> WatchResponse:
         """Opens a stream at `token` on any node, and returns its first message."""
         # Another snapshot would not report the keys that have disappeared since this one.
         if self._has_delivered and not self.token:
@@ -108,10 +112,9 @@ class Watch:
 
         info = await self._core.lookup_keyspace(self._request.keyspace, deadline)
         retry = RetryState(Idempotency.READ_ONLY, deadline, info.is_new())
-        return await self._core.with_retries(send, retry)
+        return WatchResponse.FromString(await self._core.with_retries(send, retry))
 
-    def _accept(self, message: bytes) -> ChangeBatch:
-        response = WatchResponse.FromString(message)
+    def _accept(self, response: WatchResponse) -> ChangeBatch:
         if response.HasField("lost"):
             self._cancel_stream()
             raise WatchLostError(f"the watch cannot resume: {response.lost.reason}; {LOST_REMEDY}")

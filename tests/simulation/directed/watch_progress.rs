@@ -1,0 +1,214 @@
+//! A watch reports progress only if its replicas confirm it, and otherwise ends.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
+use coterie_core::kv::RequestError;
+use coterie_core::planted::PlantedBug;
+use coterie_core::shard::watch::KeySelection;
+use coterie_core::types::Key;
+use coterie_node::service::watch::{Watch, WatchRequest, WatchUpdate};
+use coterie_test_support::rng::SimRng;
+use coterie_test_support::trace::Trace;
+
+use super::moves::assert_detects_planted_bug;
+use super::retry;
+use crate::cluster::{ClusterSpec, SimCluster};
+use crate::disk::UnsyncedDataSurvival;
+use crate::feeds::{UNTRIMMED, enable_feed};
+use crate::invariants::watch_progress_is_confirmed::{Acknowledgments, find_late_changes};
+use crate::requests::{NodeClient, RequestOptions};
+use crate::run::{run_in_virtual_time, start_initial_nodes};
+use crate::strong;
+use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces};
+use crate::strong::watcher::WatchSegment;
+
+const SPEC: ClusterSpec = ClusterSpec { machines: 3, partitions: 4, ..super::SPEC };
+
+/// The machine that serves the watch.
+const WATCHED: usize = 2;
+
+/// The time in which a watch sends two progress messages.
+const TWO_INTERVALS: Duration = Duration::from_secs(25);
+
+/// A consumer of all keys of a keyspace in either mode.
+struct Fixture {
+    cluster: Arc<SimCluster>,
+    options: RequestOptions,
+    token: Option<String>,
+    /// The messages of a strong keyspace.
+    segment: WatchSegment,
+    acknowledged: Acknowledgments,
+}
+
+/// What a consumer has received during some time.
+#[derive(Debug, Default)]
+struct Received {
+    events: usize,
+    /// The progress messages that reported no stalled partition.
+    progress: usize,
+    error: Option<RequestError>,
+}
+
+impl Fixture {
+    async fn start(keyspace: &str) -> Fixture {
+        let mut rng = SimRng::new(1);
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+        start_initial_nodes(&cluster).await;
+        if keyspace == strong::KEYSPACE {
+            let spec = KeyspaceSpec { name: strong::KEYSPACE, shards: Some(4), factor: Some(3) };
+            create_keyspaces(&cluster, &[spec], &mut rng).await;
+        } else {
+            enable_feed(&cluster, keyspace, UNTRIMMED).await;
+        }
+        Fixture {
+            cluster,
+            options: RequestOptions { keyspace: Some(keyspace.into()), ..Default::default() },
+            token: None,
+            segment: WatchSegment::default(),
+            acknowledged: Acknowledgments::new(),
+        }
+    }
+
+    async fn open(&mut self, machine: usize) -> Result<Watch, RequestError> {
+        let selection = KeySelection::Prefix(Bytes::new());
+        let request = WatchRequest { selection, from: self.token.clone(), snapshot: false };
+        let node = self.cluster.session(machine).expect("the node is running").node;
+        let watch = node.watches.watch(request, self.options.clone().into()).await?;
+        self.token = Some(watch.resume_token());
+        Ok(watch)
+    }
+
+    /// Writes a key through machine 0.
+    async fn write(&mut self, key: &str) {
+        let node = self.cluster.session(0).expect("the node is running").node;
+        let key = Key::from(key);
+        let put = || node.put(key.clone(), Bytes::from_static(b"v"), self.options.clone());
+        let receipt = retry(&self.cluster, put).await.expect("a majority is up");
+        let version = receipt.version.expect("a write has a version");
+        self.acknowledged.insert((key, version), self.cluster.scheduler.now());
+    }
+
+    /// Reads until the watch ends or `duration` has passed.
+    async fn read(&mut self, watch: &mut Watch, duration: Duration) -> Received {
+        let cluster = Arc::clone(&self.cluster);
+        let mut timer = std::pin::pin!(cluster.scheduler.sleep(duration));
+        let mut received = Received::default();
+        loop {
+            let message = tokio::select! { biased;
+                () = &mut timer => None,
+                message = watch.next() => message,
+            };
+            let Some(message) = message else { return received };
+            match message.update {
+                WatchUpdate::Changes(changes) => {
+                    received.events += changes.len();
+                    self.segment.changes.extend(changes);
+                }
+                WatchUpdate::Rows(events) => received.events += events.len(),
+                WatchUpdate::Progress => {
+                    received.progress += 1;
+                    self.segment.record_progress(cluster.scheduler.now());
+                }
+                WatchUpdate::QuorumProgress(progress) => {
+                    received.progress += usize::from(progress.stalled_partitions == 0);
+                }
+                WatchUpdate::Ended(error) => received.error = Some(error),
+                other => panic!("unexpected update {other:?}"),
+            }
+            self.token = Some(message.token);
+        }
+    }
+
+    /// Stops the cluster, and returns whether the invariant of strong keyspaces has held.
+    fn finish(self) -> bool {
+        self.cluster.shut_down();
+        find_late_changes(&self.segment, &self.acknowledged).is_empty()
+    }
+}
+
+/// Cuts off the node of a watch, and writes through another. Returns what the watch has received on
+/// the first node, after it has received the write on the second.
+async fn cut_off_and_resume(fixture: &mut Fixture) -> Received {
+    let mut watch = fixture.open(WATCHED).await.expect("all nodes are up");
+    fixture.read(&mut watch, Duration::from_secs(9)).await;
+    fixture.cluster.network.set_partitioned(&BTreeSet::from([WATCHED]), true);
+    fixture.write("missed").await;
+    let received = fixture.read(&mut watch, TWO_INTERVALS).await;
+    let rejection = fixture.open(WATCHED).await.err();
+    assert!(matches!(rejection, Some(RequestError::NotServing { .. })), "{rejection:?}");
+    let mut watch = fixture.open(0).await.expect("a majority is up");
+    let resumed = fixture.read(&mut watch, TWO_INTERVALS).await;
+    assert!(matches!(resumed, Received { events: 1, progress: 2, error: None }), "{resumed:?}");
+    received
+}
+
+fn has_ended_without_progress(received: &Received) -> bool {
+    matches!(received, Received { progress: 0, error: Some(RequestError::NotServing { .. }), .. })
+}
+
+#[test]
+fn strong_watch_ends_on_a_node_that_is_cut_off() {
+    assert_detects_planted_bug(PlantedBug::WatchProgressUnconfirmed, async || {
+        let mut fixture = Fixture::start(strong::KEYSPACE).await;
+        let received = cut_off_and_resume(&mut fixture).await;
+        let holds = fixture.finish();
+        assert_eq!(has_ended_without_progress(&received), holds, "{received:?}");
+        holds
+    });
+}
+
+#[test]
+fn quorum_watch_ends_on_a_node_that_is_cut_off() {
+    assert_detects_planted_bug(PlantedBug::WatchProgressUnconfirmed, async || {
+        let mut fixture = Fixture::start(DEFAULT_KEYSPACE_NAME).await;
+        let received = cut_off_and_resume(&mut fixture).await;
+        fixture.finish() && has_ended_without_progress(&received)
+    });
+}
+
+/// The watch polls its node's own replicas, which have a leader but apply nothing.
+#[test]
+fn progress_follows_the_changes_that_a_stalled_replica_lacks() {
+    assert_detects_planted_bug(PlantedBug::WatchProgressBeforeCatchUp, async || {
+        let mut fixture = Fixture::start(strong::KEYSPACE).await;
+        let mut watch = fixture.open(WATCHED).await.expect("all nodes are up");
+        fixture.read(&mut watch, Duration::from_secs(1)).await;
+        fixture.cluster.machine(WATCHED).set_disk_stalled(true);
+        for key in ["a", "b", "c", "d"] {
+            fixture.write(key).await;
+        }
+        let stalled = fixture.read(&mut watch, TWO_INTERVALS).await;
+        fixture.cluster.machine(WATCHED).set_disk_stalled(false);
+        let recovered = fixture.read(&mut watch, TWO_INTERVALS).await;
+        assert!(stalled.progress > 0, "{stalled:?}");
+        assert_eq!(stalled.events + recovered.events, 4, "{stalled:?} {recovered:?}");
+        fixture.finish()
+    });
+}
+
+/// Each of the other nodes crashes just before a progress message is due.
+#[test]
+fn idle_watch_survives_the_failure_of_any_other_node() {
+    for keyspace in [strong::KEYSPACE, DEFAULT_KEYSPACE_NAME] {
+        run_in_virtual_time(async {
+            let mut fixture = Fixture::start(keyspace).await;
+            for machine in 0..WATCHED {
+                let mut watch = fixture.open(WATCHED).await.expect("all nodes are up");
+                fixture.read(&mut watch, Duration::from_millis(9990)).await;
+                fixture.cluster.crash(machine, UnsyncedDataSurvival::Everything);
+                let down = fixture.read(&mut watch, TWO_INTERVALS).await;
+                fixture.cluster.start_node(machine);
+                let up = fixture.read(&mut watch, TWO_INTERVALS).await;
+                for received in [down, up] {
+                    let is_alive = matches!(received, Received { progress: 2.., error: None, .. });
+                    assert!(is_alive, "{keyspace}: {received:?}");
+                }
+            }
+            fixture.finish();
+        });
+    }
+}
