@@ -26,7 +26,9 @@ use crate::retry::{Idempotency, RetryDecision, RetryPolicy, RetryState};
 use crate::routing::{RequestScope, RoutingTable, ShardId};
 use crate::session::{SessionTicket, Sessions};
 use crate::stamped::Stamps;
-use crate::transport::{BearerToken, Call, Connection, ErasedCall, is_loopback, is_pipelined};
+use crate::transport::{
+    BearerToken, Call, Connection, ErasedCall, is_large, is_loopback, is_pipelined,
+};
 
 /// Default timeout of a call.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -285,23 +287,37 @@ impl ClientCore {
         retry: &mut RetryState,
     ) -> (Arc<str>, Result<NodeResponse, AttemptError>) {
         let deadline = route.deadline;
-        let sends_timeout = deadline.is_sent_to_node;
         let nodes = self.routing.lock().node_count_in(route.scope);
-        let timeout = retry.attempt_timeout(deadline.remaining(), sends_timeout, nodes);
+        let next_timeout = |retry: &RetryState| match is_large(request) {
+            // An upload may need all the time, and a second one would start from the beginning.
+            true => deadline.remaining(),
+            false => retry.attempt_timeout(deadline.remaining(), deadline.is_sent_to_node, nodes),
+        };
         let class = self.latency_class_of_attempt(request, &address, route);
         let connection = self.connection_to(&address);
         let mut first =
-            pin!(self.send_attempt(request, &connection, timeout, sends_timeout, class));
-        let Some(class) = class else { return (address, first.await) };
+            pin!(self.send_attempt(request, &connection, next_timeout(retry), deadline, class));
         let other = tokio::select! {
             biased;
             result = &mut first => return (address, result),
-            other = self.wait_for_hedge(&connection, class, route, retry) => other,
+            other = async {
+                match class {
+                    Some(class) => self.wait_for_hedge(&connection, class, route, retry).await,
+                    None if is_large(request) && route.may_hedge() && nodes > 1 => {
+                        Box::pin(self.wait_for_failed_probe(&address, route, retry)).await
+                    }
+                    None => std::future::pending().await,
+                }
+            } => other,
         };
-        let timeout = retry.attempt_timeout(deadline.remaining(), sends_timeout, nodes);
         let other_connection = self.connection_to(&other);
-        let mut hedge =
-            Box::pin(self.send_attempt(request, &other_connection, timeout, sends_timeout, None));
+        let mut hedge = Box::pin(self.send_attempt(
+            request,
+            &other_connection,
+            next_timeout(retry),
+            deadline,
+            None,
+        ));
         let (result, is_hedge) = tokio::select! {
             biased;
             result = &mut first => (result, false),
@@ -320,7 +336,9 @@ impl ClientCore {
         // Any other error ends the wait too. Waiting for the other attempt could mean waiting for a
         // frozen node, whereas the retry loop can try a third one.
         retry.on_abandoned(&laggard);
-        if route.idempotency == Idempotency::Idempotent && !is_hedge {
+        if let Some(class) =
+            class.filter(|_| route.idempotency == Idempotency::Idempotent && !is_hedge)
+        {
             // The hedge was sent last, so it could easily overwrite the caller's next write.
             let threshold = self.routing.lock().latencies.overdue_threshold(class);
             let _ignored = tokio::time::timeout(threshold, pending).await;
@@ -365,7 +383,12 @@ impl ClientCore {
         };
         loop {
             let threshold = self.routing.lock().latencies.overdue_threshold(class);
+            let has_data = connection.input.watch_for_data();
             tokio::time::sleep(threshold).await;
+            // A large response is arriving, with which a hedge would only compete.
+            if has_data() && self.routing.lock().is_silent(address, threshold, now()) {
+                continue;
+            }
             let is_silent = self.routing.lock().on_overdue(address, class, threshold, now());
             if is_silent {
                 self.on_connection_failure(connection);
@@ -374,6 +397,27 @@ impl ClientCore {
             self.start_due_probes();
             thresholds_left = thresholds_left.saturating_sub(1);
             if let Some(other) = self.choose_hedge(address, route, retry, thresholds_left) {
+                return other;
+            }
+        }
+    }
+
+    /// Probes the node at `address` during an upload. Returns a second node once a probe has failed.
+    async fn wait_for_failed_probe(
+        &self,
+        address: &Arc<str>,
+        route: &CallOptions,
+        retry: &RetryState,
+    ) -> Arc<str> {
+        // On the upload's connection, a probe would wait behind it.
+        let mut connection = None;
+        loop {
+            tokio::time::sleep(PROBE_TIMEOUT).await;
+            if probe(connection.get_or_insert_with(|| self.new_connection(address))).await {
+                continue;
+            }
+            self.routing.lock().suspend(address, now());
+            if let Some(other) = self.choose_hedge(address, route, retry, 0) {
                 return other;
             }
         }
@@ -403,11 +447,11 @@ impl ClientCore {
         request: &EncodedRequest,
         connection: &Arc<Connection>,
         timeout: Duration,
-        sends_timeout: bool,
+        deadline: Deadline,
         class: Option<LatencyClass>,
     ) -> Result<NodeResponse, AttemptError> {
         let sent_at = now();
-        let result = connection.send_with_timeout(request, timeout, sends_timeout).await;
+        let result = connection.send_with_timeout(request, timeout, deadline).await;
         let error = result.as_ref().err();
         if error.is_none_or(AttemptError::is_from_serving_node) {
             self.routing.lock().on_response(&connection.address, class, sent_at, now());
@@ -427,10 +471,8 @@ impl ClientCore {
             let mut probes = self.probes.lock();
             while probes.try_join_next().is_some() {}
             probes.spawn(async move {
-                let request = v1::StatusRequest {}.encode_with_session(None);
                 let sent_at = now();
-                let result = connection.send_with_timeout(&request, PROBE_TIMEOUT, true).await;
-                if result.as_ref().err().is_none_or(AttemptError::is_from_serving_node) {
+                if probe(&connection).await {
                     routing.lock().on_response(&address, None, sent_at, now());
                 }
             });
@@ -515,6 +557,14 @@ impl ClientCore {
         self.routing.lock().update_members(&address, &status, now());
         Ok(())
     }
+}
+
+/// Sends a status request, and returns whether the node serves requests.
+async fn probe(connection: &Connection) -> bool {
+    let request = v1::StatusRequest {}.encode_with_session(None);
+    let deadline = Deadline::after(PROBE_TIMEOUT);
+    let result = connection.send_with_timeout(&request, PROBE_TIMEOUT, deadline).await;
+    result.as_ref().err().is_none_or(AttemptError::is_from_serving_node)
 }
 
 /// Returns the error for a request that must stay in a region in which no node is known.

@@ -4,7 +4,6 @@
 //! type. This keeps compile times down.
 
 use std::marker::PhantomData;
-use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::{Message, decode_length_delimiter};
@@ -17,10 +16,6 @@ use crate::error::AttemptError;
 const FIELD_HEADER_BYTES: usize = 11;
 /// Wire type of length-delimited fields (protobuf encoding guide, "Message structure").
 const LENGTH_DELIMITED: u8 = 2;
-
-/// How long to wait for the next message of a response stream. A healthy node sends a message at
-/// least every ten seconds.
-const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An encoded request.
 #[derive(Clone, Debug)]
@@ -148,11 +143,9 @@ pub struct MessageStream<M> {
 impl<M: Message + Default> MessageStream<M> {
     /// Waits for the next message. The end of the stream is reported as an error.
     pub(crate) async fn next(&mut self) -> Result<M, AttemptError> {
-        let message = match tokio::time::timeout(STREAM_IDLE_TIMEOUT, self.stream.message()).await {
-            Ok(Ok(Some(message))) => message,
-            Ok(Err(status)) => return Err(AttemptError::from_status(&status)),
-            Ok(Ok(None)) | Err(_) => return Err(AttemptError::timed_out()),
-        };
+        let message = self.stream.message().await;
+        let message = message.map_err(|status| AttemptError::from_status(&status))?;
+        let message = message.ok_or_else(AttemptError::timed_out)?;
         M::decode(message)
             .map_err(|error| AttemptError::from_status(&Status::internal(error.to_string())))
     }

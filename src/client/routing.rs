@@ -402,6 +402,11 @@ impl RoutingTable {
         health.is_silent(threshold, now)
     }
 
+    /// Returns whether the node has completed no response for a large part of `threshold`.
+    pub(crate) fn is_silent(&mut self, address: &str, threshold: Duration, now: Instant) -> bool {
+        self.health_of(address).is_some_and(|health| health.is_silent(threshold, now))
+    }
+
     /// Records a failed attempt.
     pub(crate) fn on_failure(
         &mut self,
@@ -426,7 +431,7 @@ impl RoutingTable {
     }
 
     /// Suspends a node that has failed, and may therefore have left the cluster.
-    fn suspend(&mut self, address: &str, now: Instant) {
+    pub(crate) fn suspend(&mut self, address: &str, now: Instant) {
         self.members_may_be_stale = true;
         if let Some(health) = self.health_of(address) {
             health.suspend(now);

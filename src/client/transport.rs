@@ -6,6 +6,7 @@
 mod liveness;
 
 use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -22,7 +23,10 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-use self::liveness::{MonitoredConnector, MonitoredStreams, PING_INTERVAL, PING_TIMEOUT};
+use self::liveness::{
+    InputCounter, MonitoredConnector, MonitoredStreams, PING_INTERVAL, PING_TIMEOUT,
+};
+use crate::clock::Deadline;
 use crate::cluster_pin::ClusterPin;
 use crate::error::{AttemptError, ClientError, ErrorSource, Result};
 use crate::messages::{
@@ -46,7 +50,12 @@ const MAX_PIPELINED_BYTES: usize = 128 << 10;
 
 /// Returns whether a request is sent on the pipeline stream of a node that supports it.
 pub(crate) fn is_pipelined(request: &EncodedRequest) -> bool {
-    request.can_pipeline() && request.field.len() <= MAX_PIPELINED_BYTES
+    request.can_pipeline() && !is_large(request)
+}
+
+/// Returns whether the upload of a request can take much of its time.
+pub(crate) fn is_large(request: &EncodedRequest) -> bool {
+    request.field.len() > MAX_PIPELINED_BYTES
 }
 
 /// A connection to one node.
@@ -64,6 +73,7 @@ pub(crate) struct Connection {
     /// equals `connect_count`, so pipelining is tried again after a reconnect.
     unary_only_at_connect_count: AtomicUsize,
     streams: Mutex<PipelineStreams>,
+    pub(crate) input: InputCounter,
 }
 
 /// A connection's current pipeline stream, and the tasks that receive responses on its streams.
@@ -103,15 +113,19 @@ impl Connection {
             add_token(&mut request, token.as_ref());
             let loopback_only = token.is_some() && tls.is_none();
             Relay {
-                channel: endpoint.connect_with_connector_lazy(MonitoredConnector(connector)),
+                channel: endpoint.connect_with_connector_lazy(MonitoredConnector(
+                    connector,
+                    InputCounter::default(),
+                )),
                 metadata: request.into_parts().0,
                 first_request: v1::RelayRequest { node, loopback_only, data: Bytes::new() },
             }
         });
         let timeout = if relay.is_some() { RELAYED_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
         let connect_count = Arc::new(AtomicUsize::new(0));
-        let connector =
-            MonitoredConnector(Connector { tls, connect_count: connect_count.clone(), relay });
+        let input = InputCounter::default();
+        let connector = Connector { tls, connect_count: connect_count.clone(), relay };
+        let connector = MonitoredConnector(connector, input.clone());
         let channel = endpoint.connect_timeout(timeout).connect_with_connector_lazy(connector);
         let unary_only_at_connect_count = AtomicUsize::new(0);
         let streams = Mutex::default();
@@ -123,6 +137,7 @@ impl Connection {
             connect_count,
             unary_only_at_connect_count,
             streams,
+            input,
         }
     }
 
@@ -132,16 +147,26 @@ impl Connection {
         self.connect_count.load(Ordering::Acquire) > 0
     }
 
-    /// Sends the request once and waits up to `timeout` for the response. If `sends_timeout` is
-    /// set, the timeout is also included in the request, so that the node enforces it.
+    /// Sends the request once, and waits for the response for `timeout`, or until the call's `deadline`
+    /// while data keeps arriving. The node enforces `timeout` too, if the deadline is sent to it.
     pub(crate) async fn send_with_timeout(
         &self,
         request: &EncodedRequest,
         timeout: Duration,
-        sends_timeout: bool,
+        deadline: Deadline,
     ) -> Result<NodeResponse, AttemptError> {
-        let response = self.send(request, sends_timeout.then_some(timeout));
-        let error = match tokio::time::timeout(timeout, response).await {
+        let mut response = pin!(self.send(request, deadline.is_sent_to_node.then_some(timeout)));
+        // The responses to earlier requests arrive in the first half, even if the node then freezes.
+        let mut result = tokio::time::timeout(timeout / 2, &mut response).await;
+        while result.is_err() && !deadline.remaining().is_zero() {
+            let has_data = self.input.watch_for_data();
+            let period = (timeout / 2).min(deadline.remaining());
+            result = tokio::time::timeout(period, &mut response).await;
+            if !has_data() {
+                break;
+            }
+        }
+        let error = match result {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(error)) => error,
             Err(_elapsed) => AttemptError::timed_out(),

@@ -6,6 +6,8 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -32,6 +34,8 @@ const MAX_CONNECTION_SILENCE_SECONDS: u32 = 5;
 const MAX_STREAM_SILENCE_SECONDS: u32 = 30;
 /// The maximum input that is buffered while a write is blocked.
 const MAX_READ_AHEAD_BYTES: usize = 64 << 10;
+/// The least input that shows that responses are arriving. A ping has 17 bytes.
+const MIN_DATA_BYTES: usize = 1024;
 
 /// Counts the seconds for which a reader has waited for input.
 ///
@@ -64,8 +68,20 @@ impl Silence {
     }
 }
 
+/// Counts the bytes that arrive from a node.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct InputCounter(Arc<AtomicUsize>);
+
+impl InputCounter {
+    /// Returns a function that reports whether more than pings and heartbeats have arrived since now.
+    pub(crate) fn watch_for_data(&self) -> impl Fn() -> bool {
+        let before = self.0.load(Ordering::Relaxed);
+        move || self.0.load(Ordering::Relaxed).wrapping_sub(before) >= MIN_DATA_BYTES
+    }
+}
+
 /// Wraps the connections of another connector in a [`MonitoredConnection`].
-pub(super) struct MonitoredConnector<C>(pub(super) C);
+pub(super) struct MonitoredConnector<C>(pub(super) C, pub(super) InputCounter);
 
 impl<C, S: 'static> Service<Uri> for MonitoredConnector<C>
 where
@@ -80,7 +96,9 @@ where
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let monitor = |io: TokioIo<S>| TokioIo::new(MonitoredConnection::new(io.into_inner()));
+        let input = self.1.clone();
+        let monitor =
+            |io: TokioIo<S>| TokioIo::new(MonitoredConnection::new(io.into_inner(), input));
         self.0.call(uri).map_ok(monitor).boxed()
     }
 }
@@ -89,14 +107,15 @@ where
 pub(super) struct MonitoredConnection<S> {
     stream: S,
     silence: Silence,
+    input: InputCounter,
     /// The input that arrived while a write was blocked.
     read_ahead: BytesMut,
 }
 
 impl<S> MonitoredConnection<S> {
-    fn new(stream: S) -> Self {
+    fn new(stream: S, input: InputCounter) -> Self {
         let silence = Silence::new(MAX_CONNECTION_SILENCE_SECONDS);
-        MonitoredConnection { stream, silence, read_ahead: BytesMut::new() }
+        MonitoredConnection { stream, silence, input, read_ahead: BytesMut::new() }
     }
 }
 
@@ -106,10 +125,12 @@ impl<S: AsyncRead + Unpin> MonitoredConnection<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        let filled = buffer.filled().len();
         let Poll::Ready(result) = Pin::new(&mut self.stream).poll_read(context, buffer) else {
             return self.silence.poll_expired(context).map(Err);
         };
         self.silence.on_input();
+        self.input.0.fetch_add(buffer.filled().len() - filled, Ordering::Relaxed);
         Poll::Ready(result)
     }
 
@@ -250,7 +271,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn blocked_upload_continues_while_the_node_sends_and_fails_once_it_is_silent() {
         let (client, mut node) = duplex(64);
-        let mut client = MonitoredConnection::new(client);
+        let mut client = MonitoredConnection::new(client, InputCounter::default());
         let heartbeats = async {
             for byte in 0..20 {
                 sleep(PAUSE).await;
@@ -271,7 +292,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn time_in_which_the_client_is_blocked_is_not_silence() {
         let (client, _node) = duplex(64);
-        let mut client = MonitoredConnection::new(client);
+        let mut client = MonitoredConnection::new(client, InputCounter::default());
         advance(Duration::from_hours(1)).await;
         assert!(timeout(PAUSE, client.read_u8()).await.is_err(), "the read must still wait");
         assert_eq!(client.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
