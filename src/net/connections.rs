@@ -483,7 +483,7 @@ impl PortConnections {
 }
 
 /// Returns whether so much of `budget` is in use that slow clients must release their part.
-pub(crate) fn is_scarce(budget: &ByteBudget) -> bool {
+pub fn is_scarce(budget: &ByteBudget) -> bool {
     budget.used_bytes() >= budget.max_bytes / 2
 }
 

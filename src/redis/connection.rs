@@ -19,7 +19,7 @@
 //! first waits for memory.
 
 use std::convert::Infallible;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ use coterie_core::kv::error::{INVALID_ARGUMENT, TOO_LARGE};
 use coterie_core::types::Moment;
 use coterie_net::budget::ByteReservation;
 use coterie_net::connections::port::RedisClient;
-use coterie_net::connections::{ConnectionState, RequestGuard};
+use coterie_net::connections::{ConnectionState, RequestGuard, is_scarce};
 use coterie_node::broadcast::MAX_COPIED_PAYLOAD_BYTES;
 use coterie_node::service::Node;
 use coterie_redis_engine::batch::CommandArguments;
@@ -38,6 +38,7 @@ use coterie_redis_engine::reply::RespValue;
 use futures_util::FutureExt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::Notify;
+use tokio::time::Sleep;
 
 use crate::abandonment::Abandonment;
 use crate::errors::{error_reply, rejection_reply};
@@ -524,8 +525,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
 
     /// Reads the next batch of commands.
     ///
-    /// Once the first byte has arrived, a complete command must arrive within `max_time`. The wait
-    /// for the first byte has no timeout.
+    /// The client may pause within a command for `max_time`. If it is unauthenticated, or memory is
+    /// scarce, it must send the rest of the command in that time. The wait for the first byte has no
+    /// timeout.
     ///
     /// `share` is the client's reservation in the memory budget, which grows by the size of the
     /// input. It is `None` for an unauthenticated client, which may send only small commands.
@@ -536,86 +538,78 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
     ) -> Result<Input, CloseReason> {
         let max_bytes = if share.is_some() { MAX_COMMAND_BYTES } else { MAX_UNAUTHENTICATED_BYTES };
         self.wait_for_input().await?;
-        let read_commands = async {
-            let mut reserved = 0;
-            let mut has_large_value = false;
-            loop {
-                // A read of short arguments takes twenty times its size once it is parsed. If the
-                // input does not fit, commands are therefore parsed and admitted one at a time.
-                let received = self.parser.partial_command_bytes() + self.buffer.len();
-                let unreserved = received.saturating_sub(reserved);
-                let is_exhausted =
-                    share.as_ref().is_some_and(|share| share.would_exceed_budget(unreserved));
-                let max_commands = if is_exhausted { 1 } else { MAX_BATCH_COMMANDS };
-                let commands = self.parse_commands(max_bytes, max_commands)?;
-                let is_complete = !commands.is_empty();
-                let parsed: usize = commands.iter().map(|command| memory_usage(command)).sum();
-                // The input that follows a command is no reason to reject that command.
-                if is_exhausted
-                    && parsed > MAX_SMALL_BYTES.max(reserved)
-                    && share
-                        .as_ref()
-                        .is_some_and(|share| share.would_exceed_budget(parsed - reserved))
-                {
-                    let name = Some(&commands[0][0]).filter(|name| name.len() <= MAX_SMALL_BYTES);
-                    let name = name.cloned().unwrap_or_default();
-                    return Ok(Input::Discarded { name, bytes: parsed });
-                }
-                let bytes = parsed + self.parser.partial_command_bytes() + self.buffer.len();
-                if let Some(share) = &mut share {
-                    let added = bytes.saturating_sub(reserved);
-                    let large_bytes = (self.parser.next_argument_bytes(&self.buffer))
-                        .filter(|bytes| is_large_value(*bytes) && !is_complete && !has_large_value);
-                    // Never discard a small command. If it were `SELECT` or `MULTI`, the commands
-                    // after it would run in the wrong keyspace or outside of their transaction.
-                    // An inline command has a small limit of its own.
-                    if is_complete
-                        || bytes <= MAX_SMALL_BYTES
-                        || !self.parser.has_partial_command()
-                        || large_bytes.is_some()
-                    {
-                        share.force_grow(added);
-                    } else if added > 0 && !share.try_grow(added) {
-                        share.release(reserved);
-                        return self.discard_command().await;
-                    }
-                    reserved += added;
-                    // Reserve a large value as a whole. Otherwise several clients could each get a
-                    // part of the budget, and all fail. The margin is for the input that follows.
-                    if let Some(value_bytes) = large_bytes {
-                        has_large_value = true;
-                        let advance_bytes = value_bytes + MAX_SMALL_BYTES;
-                        if Box::pin(reserve_in_advance(share, advance_bytes)).await {
-                            reserved += advance_bytes;
-                        }
-                    }
-                }
-                if is_complete {
-                    return Ok(Input::Commands(commands));
-                }
-                if has_large_value && let Some(share) = &mut share {
-                    let read = tokio::time::timeout(MAX_SENDER_PAUSE, self.read_into_buffer());
-                    if let Ok(result) = Box::pin(read).await {
-                        result?;
-                        continue;
-                    }
-                    // The client has stalled, so it keeps only the memory for what it has sent.
-                    share.release(reserved - bytes);
-                    reserved = bytes;
-                }
-                self.read_into_buffer().await?;
+        let mut timer = CommandTimer::new(max_time);
+        let mut reserved = 0;
+        let mut has_large_value = false;
+        loop {
+            // A read of short arguments takes twenty times its size once it is parsed. If the
+            // input does not fit, commands are therefore parsed and admitted one at a time.
+            let received = self.parser.partial_command_bytes() + self.buffer.len();
+            let unreserved = received.saturating_sub(reserved);
+            let is_exhausted =
+                share.as_ref().is_some_and(|share| share.would_exceed_budget(unreserved));
+            let max_commands = if is_exhausted { 1 } else { MAX_BATCH_COMMANDS };
+            let commands = self.parse_commands(max_bytes, max_commands)?;
+            let is_complete = !commands.is_empty();
+            let parsed: usize = commands.iter().map(|command| memory_usage(command)).sum();
+            // The input that follows a command is no reason to reject that command.
+            if is_exhausted
+                && parsed > MAX_SMALL_BYTES.max(reserved)
+                && share.as_ref().is_some_and(|share| share.would_exceed_budget(parsed - reserved))
+            {
+                let name = Some(&commands[0][0]).filter(|name| name.len() <= MAX_SMALL_BYTES);
+                let name = name.cloned().unwrap_or_default();
+                return Ok(Input::Discarded { name, bytes: parsed });
             }
-        };
-        let timed_out = || {
-            Err(Some(RespValue::error(
-                "ERR Protocol error: timed out waiting for the rest of the command",
-            )))
-        };
-        tokio::time::timeout(max_time, read_commands).await.unwrap_or_else(|_| timed_out())
+            let bytes = parsed + self.parser.partial_command_bytes() + self.buffer.len();
+            if let Some(share) = &mut share {
+                let added = bytes.saturating_sub(reserved);
+                let large_bytes = (self.parser.next_argument_bytes(&self.buffer))
+                    .filter(|bytes| is_large_value(*bytes) && !is_complete && !has_large_value);
+                // Never discard a small command. If it were `SELECT` or `MULTI`, the commands
+                // after it would run in the wrong keyspace or outside of their transaction.
+                // An inline command has a small limit of its own.
+                if is_complete
+                    || bytes <= MAX_SMALL_BYTES
+                    || !self.parser.has_partial_command()
+                    || large_bytes.is_some()
+                {
+                    share.force_grow(added);
+                } else if added > 0 && !share.try_grow(added) {
+                    share.release(reserved);
+                    return self.discard_command(max_time).await;
+                }
+                reserved += added;
+                // Reserve a large value as a whole. Otherwise several clients could each get a
+                // part of the budget, and all fail. The margin is for the input that follows.
+                if let Some(value_bytes) = large_bytes {
+                    has_large_value = true;
+                    let advance_bytes = value_bytes + MAX_SMALL_BYTES;
+                    if Box::pin(reserve_in_advance(share, advance_bytes)).await {
+                        reserved += advance_bytes;
+                    }
+                }
+            }
+            if is_complete {
+                return Ok(Input::Commands(commands));
+            }
+            let may_restart = share.as_ref().is_some_and(|share| !is_scarce(share.budget()));
+            if has_large_value && let Some(share) = &mut share {
+                let read = timer.limit(self.read_into_buffer(), may_restart);
+                if let Ok(result) = Box::pin(tokio::time::timeout(MAX_SENDER_PAUSE, read)).await {
+                    result?;
+                    continue;
+                }
+                // The client has stalled, so it keeps only the memory for what it has sent.
+                share.release(reserved - bytes);
+                reserved = bytes;
+            }
+            timer.limit(self.read_into_buffer(), may_restart).await?;
+        }
     }
 
     /// Discards the partial command, including its unread bytes.
-    async fn discard_command(&mut self) -> Result<Input, CloseReason> {
+    async fn discard_command(&mut self, max_pause: Duration) -> Result<Input, CloseReason> {
         let name = self.parser.partial_command_name().filter(|name| name.len() <= MAX_SMALL_BYTES);
         let name = name.cloned().unwrap_or_default();
         let mut discarded = self.parser.discard_command(&mut self.buffer);
@@ -625,7 +619,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
             if let Some(bytes) = discarded.map_err(protocol_error_reply)? {
                 return Ok(Input::Discarded { name, bytes });
             }
-            self.read_into_buffer().await?;
+            CommandTimer::new(max_pause).limit(self.read_into_buffer(), true).await?;
             discarded = self.parser.discard_command(&mut self.buffer);
         }
     }
@@ -666,6 +660,39 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
                 Ok(())
             }
         }
+    }
+}
+
+/// Limits the time for which a connection waits for the rest of a command.
+struct CommandTimer {
+    max_time: Duration,
+    /// Starts with the first read, which most commands do not need.
+    expiry: Option<Pin<Box<Sleep>>>,
+}
+
+impl CommandTimer {
+    fn new(max_time: Duration) -> CommandTimer {
+        CommandTimer { max_time, expiry: None }
+    }
+
+    /// Runs `read` until the timer expires. With `may_restart`, its success restarts the timer.
+    async fn limit(
+        &mut self,
+        read: impl Future<Output = Result<(), CloseReason>>,
+        may_restart: bool,
+    ) -> Result<(), CloseReason> {
+        let expiry = self.expiry.get_or_insert_with(|| Box::pin(tokio::time::sleep(self.max_time)));
+        tokio::select! { biased;
+            () = expiry => {
+                let text = "ERR Protocol error: timed out waiting for the rest of the command";
+                return Err(Some(RespValue::error(text)));
+            }
+            result = read => result?,
+        }
+        if may_restart {
+            self.expiry = None;
+        }
+        Ok(())
     }
 }
 
@@ -744,5 +771,36 @@ mod tests {
     async fn large_command_in_one_read_must_fit_in_the_budget() {
         assert!(is_discarded(VALUE_BYTES / 2).await);
         assert!(!is_discarded(VALUE_BYTES * 2).await);
+    }
+
+    /// Returns whether a command is received whose bytes each follow a pause of ten seconds.
+    async fn is_received_slowly(share: Option<&mut ByteReservation>, max_seconds: u64) -> bool {
+        let (mut client, stream) = tokio::io::duplex(64);
+        let mut socket = RespConnection {
+            stream,
+            buffer: BytesMut::new(),
+            parser: CommandParser::default(),
+            read_bytes: READ_SIZE_RANGE.0,
+            uncounted_bytes: 0,
+        };
+        let mut input = pin!(socket.receive_commands(share, Duration::from_secs(max_seconds)));
+        for byte in b"*1\r\n$4\r\nPING\r\n" {
+            client.write_all(&[*byte]).await.expect("an open stream");
+            if let Ok(result) = tokio::time::timeout(Duration::from_secs(10), &mut input).await {
+                return result.is_ok();
+            }
+        }
+        panic!("the command is complete");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_pauses_are_limited_unless_the_client_is_anonymous_or_memory_is_scarce() {
+        let budget = ByteBudget::new(1 << 20);
+        assert!(is_received_slowly(Some(&mut budget.new_reservation()), 25).await);
+        assert!(!is_received_slowly(Some(&mut budget.new_reservation()), 5).await);
+        assert!(!is_received_slowly(None, 25).await);
+        let mut other_client = budget.new_reservation();
+        other_client.force_grow(1 << 19);
+        assert!(!is_received_slowly(Some(&mut budget.new_reservation()), 25).await);
     }
 }
