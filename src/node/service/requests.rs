@@ -230,7 +230,7 @@ impl RequestService {
             Box::pin(pace_write(attached, &keyspace, request, user, timeout)).await?;
             timeout = deadline.since(self.local.env.now());
         }
-        if writes && let Some(check) = check_after_hang(&self.local, options, started, deadline) {
+        if writes && let Some(check) = check_after_hang(&self.local, request, started, deadline) {
             check.await?;
             timeout = deadline.since(self.local.env.now());
         }

@@ -12,6 +12,7 @@ use coterie_core::types::Moment;
 use futures_util::future::BoxFuture;
 
 use super::arrival::{Arrival, queued_arrival};
+use super::description::{DataRequest, Scope};
 use crate::replica::LocalNode;
 
 /// Returns the check that a write must pass, if it may have waited through a hang. It entered the
@@ -20,11 +21,14 @@ use crate::replica::LocalNode;
 /// The check fails with [`RequestError::NotServing`] if the caller may have given up.
 pub(super) fn check_after_hang<'a>(
     local: &'a LocalNode,
-    options: &RequestOptions,
+    request: &DataRequest<'_>,
     started: Moment,
     deadline: Moment,
 ) -> Option<BoxFuture<'a, Result<(), RequestError>>> {
-    if has_identity(options) {
+    // Preparing a write needs the permission to write, but changes nothing.
+    let is_read_only =
+        matches!(request.scope, Scope::KeyValue(request) if request.operation.is_read_only());
+    if is_read_only || has_identity(request.options) {
         return None;
     }
     let arrival =
