@@ -1,7 +1,6 @@
 """A cluster of real `coterie serve` processes, a fault-injecting proxy and a load balancer."""
 
 import contextlib
-import math
 import os
 import select
 import signal
@@ -206,12 +205,10 @@ class LoadBalancer(socketserver.ThreadingTCPServer):
 
     daemon_threads = True
 
-    def __init__(self, target: str, upload_bytes_per_second: float = math.inf) -> None:
+    def __init__(self, target: str) -> None:
         super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
         self.address = f"127.0.0.1:{self.server_address[1]}"
         self.target = target
-        self.uploaded_bytes = 0
-        self._upload_bytes_per_second = upload_bytes_per_second
         # The targets of the open connections.
         self.connections: list[str] = []
         threading.Thread(target=self.serve_forever, args=(0.05,)).start()
@@ -232,10 +229,27 @@ class LoadBalancer(socketserver.ThreadingTCPServer):
         """Copies data in both directions until either socket is closed."""
         while True:
             for source in select.select([client, node], [], [])[0]:
-                data = source.recv(16384)
+                data = source.recv(65536)
                 if not data:
                     return
                 (node if source is client else client).sendall(data)
-                if source is client:
-                    self.uploaded_bytes += len(data)
-                    time.sleep(len(data) / self._upload_bytes_per_second)
+
+
+class SlowLink(LoadBalancer):
+    """Limits the rate of each connection, in each direction."""
+
+    def __init__(self, target: str, bytes_per_second: float) -> None:
+        super().__init__(target)
+        self.copied_bytes = 0
+        self._bytes_per_second = bytes_per_second
+
+    def _relay(self, client: socket.socket, node: socket.socket) -> None:
+        threading.Thread(target=self._copy, args=(node, client), daemon=True).start()
+        self._copy(client, node)
+
+    def _copy(self, source: socket.socket, destination: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            while data := source.recv(4096):
+                self.copied_bytes += len(data)
+                time.sleep(len(data) / self._bytes_per_second)
+                destination.sendall(data)

@@ -13,9 +13,8 @@ import pytest
 from grpc import ServicerContext, StatusCode
 
 import coterie
-from cluster import TIMEOUT, Cluster, LoadBalancer, Proxy, eventually, reject
+from cluster import TIMEOUT, Cluster, LoadBalancer, Proxy, SlowLink, eventually, reject
 from coterie import aio, op
-from coterie._transport import CHANNEL_OPTIONS
 
 WORKERS = 4
 COUNTERS = 24
@@ -65,14 +64,7 @@ async def connect(is_async: bool, nodes: list[str]) -> AsyncIterator[Application
         await application.call(application.client.close)
 
 
-@pytest.fixture
-def patient_pings(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keeps gRPC's pings from ending the attempts on a frozen node after a few seconds."""
-    for option in "grpc.keepalive_timeout_ms", "grpc.http2.ping_timeout_ms":
-        monkeypatch.setitem(CHANNEL_OPTIONS, option, CALL_TIMEOUT * 1000)
-
-
-@pytest.mark.usefixtures("disposable_nodes", "patient_pings")
+@pytest.mark.usefixtures("disposable_nodes")
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 def test_failed_node_fails_no_read_or_write(cluster: Cluster, is_async: bool, fault: str) -> None:
     victim = cluster.nodes[2]
@@ -116,7 +108,7 @@ class Counters:
             assert (await self._application.call(self._keyspace.get, key)).json() == value
 
 
-@pytest.mark.usefixtures("disposable_nodes", "patient_pings", "strong")
+@pytest.mark.usefixtures("disposable_nodes", "strong")
 @pytest.mark.parametrize("keyspace_name", ["default", "strong"])
 def test_frozen_node_fails_no_write_and_reverts_no_key(
     cluster: Cluster, is_async: bool, keyspace_name: str
@@ -145,20 +137,19 @@ def test_large_put_over_a_slow_line_is_not_moved(
     # The upload takes three times as long. A busy machine can delay a probe beyond the default.
     monkeypatch.setattr("coterie._routing.MIN_PROBE_PATIENCE", 1.0)
 
-    async def run(lines: list[LoadBalancer]) -> None:
+    async def run(lines: list[SlowLink]) -> None:
         async with connect(is_async, [line.address for line in lines]) as application:
             await application.write_and_read(15)
             await application.call(application.keyspace.put, "slow line", bytes(size))
 
     with contextlib.ExitStack() as stack:
-        lines = [LoadBalancer(address, size / 3) for address in cluster.addresses[:2]]
+        lines = [SlowLink(address, size / 3) for address in cluster.addresses[:2]]
         for line in lines:
             stack.callback(line.close)
         asyncio.run(run(lines))
-    assert sum(line.uploaded_bytes for line in lines) < 1.2 * size
+    assert sum(line.copied_bytes for line in lines) < 1.2 * size
 
 
-@pytest.mark.usefixtures("patient_pings")
 @pytest.mark.parametrize(
     ("method", "argument"),
     [
@@ -184,7 +175,6 @@ def test_lists_and_batches_leave_a_frozen_node(
     asyncio.run(run())
 
 
-@pytest.mark.usefixtures("patient_pings")
 def test_keyspace_lookup_leaves_a_frozen_node(cluster: Cluster, is_async: bool) -> None:
     victim = cluster.nodes[2]
 

@@ -16,7 +16,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
 import mmh3
@@ -92,6 +92,18 @@ class Proximity(IntEnum):
     REMOTE = 2
 
 
+class Lane(Enum):
+    """One of a client's connections to a node. Each is opened on first use."""
+
+    MAIN = auto()
+    # Probes, which must not wait behind a large message, and small writes that can move to another
+    # node. All these calls are safe to retry, so they may be canceled together.
+    EXPRESS = auto()
+    # Watches have no timeout, so they need pings to detect a frozen node. On this connection, a
+    # ping does not wait behind an upload.
+    WATCH = auto()
+
+
 @dataclass
 class Attempt:
     """An attempt in flight.
@@ -116,8 +128,7 @@ class Attempt:
     is_hedged: bool = False
     # Whether the caller must call `should_move` each time that `watch_interval` elapses.
     is_watched: bool = False
-    # Whether the attempt uses the node's express connection. See `ClientCore`.
-    is_express: bool = False
+    lane: Lane = Lane.MAIN
     # From this time on, a watched attempt leaves a suspended node.
     may_move_at: float = math.inf
     # Whether `should_move` has counted the attempt as overdue.
@@ -274,8 +285,8 @@ class RoutingTable:
                 self._health(address).on_request(now + attempt.threshold)
                 if retry.idempotency is not Idempotency.NON_IDEMPOTENT and has_other_node:
                     self._plan_hedge(attempt, retry)
-        if attempt.is_watched and kind:
-            attempt.is_express = not kind.is_read and not kind.is_bulky
+        if attempt.is_watched and kind and not kind.is_read and not kind.is_bulky:
+            attempt.lane = Lane.EXPRESS
         return attempt
 
     def _plan_hedge(self, attempt: Attempt, retry: RetryState) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import grpc
 
 from coterie._retry import AttemptError
-from coterie._routing import is_loopback
+from coterie._routing import Lane, is_loopback
 
 FilePath = str | PathLike[str]
 Metadata = tuple[tuple[str, str], ...]
@@ -27,10 +27,12 @@ CHANNEL_OPTIONS: dict[str, int | str] = {
     # Reconnect soon after a node has restarted. gRPC's default backoff grows to two minutes.
     "grpc.initial_reconnect_backoff_ms": 100,
     "grpc.max_reconnect_backoff_ms": 1000,
-    # Detect a frozen or partitioned node while a call or a watch is waiting for it.
+    # Detect a host that has disappeared: gRPC makes TCP close the connection if it cannot deliver a
+    # ping in time. The node's response may wait behind other data on a slow link, so only the
+    # timeout of a call limits that wait.
     "grpc.keepalive_time_ms": 1000,
     "grpc.keepalive_timeout_ms": 4000,
-    "grpc.http2.ping_timeout_ms": 4000,
+    "grpc.http2.ping_timeout_ms": 24 * 3600 * 1000,
     "grpc.http2.max_pings_without_data": 0,
     # Nodes limit the size of their responses, and operators can raise that limit.
     "grpc.max_receive_message_length": -1,
@@ -41,6 +43,13 @@ CHANNEL_OPTIONS: dict[str, int | str] = {
     "grpc.use_local_subchannel_pool": 1,
     # A proxy from the environment would see the token of a plaintext loopback connection.
     "grpc.enable_http_proxy": 0,
+}
+
+# The options that differ for the connection of watches.
+WATCH_OPTIONS: dict[str, int | str] = {
+    "grpc.http2.ping_timeout_ms": 10_000,
+    # These probes are pings during a download. Other pings follow a second of silence.
+    "grpc.http2.bdp_probe": 0,
 }
 
 
@@ -69,13 +78,18 @@ class TransportSettings:
         self._token = token.strip() if token else None
         if self._token and not (self._token.isascii() and self._token.isprintable()):
             raise ValueError("token must contain only printable ASCII characters")
-        self.options = list(CHANNEL_OPTIONS.items())
+        self._options = dict(CHANNEL_OPTIONS)
         self.credentials: grpc.ChannelCredentials | None = None
         if ca is not None:
-            self.options.append(("grpc.ssl_target_name_override", NODE_NAME))
+            self._options["grpc.ssl_target_name_override"] = NODE_NAME
             self.credentials = grpc.ssl_channel_credentials(
                 read_pem(ca), read_pem(key) if key else None, read_pem(cert) if cert else None
             )
+
+    def options(self, lane: Lane) -> list[tuple[str, int | str]]:
+        """Returns the options of a channel."""
+        options = self._options | WATCH_OPTIONS if lane is Lane.WATCH else self._options
+        return list(options.items())
 
     def is_private(self, address: str) -> bool:
         """Returns whether a token can be sent to `address` without exposing it to the network."""

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 import grpc
 
 from coterie._retry import AttemptError, Watchdog
+from coterie._routing import Lane
 from coterie._transport import CLUSTER_ID_HEADER, Metadata, TransportSettings
 
 # How often the watchdog thread looks at the calls in flight, in seconds.
@@ -163,9 +164,10 @@ WATCHDOG_THREAD = WatchdogThread()
 class Channel:
     """The connection to one node. Failed calls raise `AttemptError`."""
 
-    def __init__(self, address: str, settings: TransportSettings) -> None:
+    def __init__(self, address: str, settings: TransportSettings, lane: Lane = Lane.MAIN) -> None:
         self.address = address
         self._settings = settings
+        self._options = settings.options(lane)
         self._streams: weakref.WeakSet[Stream] = weakref.WeakSet()
         # Protects the replacement of `_channel`.
         self._lock = threading.Lock()
@@ -175,8 +177,8 @@ class Channel:
     def _open(self) -> grpc.Channel:
         settings = self._settings
         if settings.credentials is None:
-            return grpc.insecure_channel(self.address, settings.options)
-        return grpc.secure_channel(self.address, settings.credentials, settings.options)
+            return grpc.insecure_channel(self.address, self._options)
+        return grpc.secure_channel(self.address, settings.credentials, self._options)
 
     def call(
         self, method: str, request: bytes, timeout: float, watchdog: Watchdog | None = None

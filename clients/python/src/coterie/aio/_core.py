@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 
 from coterie._errors import CoterieError, Outcome
 from coterie._retry import AttemptError, Deadline, Failure, Idempotency, RetryState, Watchdog
-from coterie._routing import Attempt, RoutingTable, Shard, shard_number
+from coterie._routing import Attempt, Lane, RoutingTable, Shard, shard_number
 from coterie._session import Sessions
 from coterie._stamps import Stamps
 from coterie._transport import TransportSettings
@@ -53,16 +53,11 @@ class KeyspaceInfo:
 
 class ChannelKey(NamedTuple):
     address: str
-    is_express: bool
+    lane: Lane
 
 
 class ClientCore:
-    """The connections, routing table, sessions, stamps and keyspace cache of a client.
-
-    A client has up to two connections to each node. The *express* connection carries probes, and
-    small writes that can move to another node. A probe thus does not wait behind a large message.
-    All calls on that connection are safe to retry, so they may be canceled together.
-    """
+    """The connections, routing table, sessions, stamps and keyspace cache of a client."""
 
     def __init__(self, routing: RoutingTable, settings: TransportSettings) -> None:
         self.routing = routing
@@ -149,7 +144,7 @@ class ClientCore:
             self._start_probes()
             return should_move
 
-        return Watchdog(attempt.watch_interval, should_cancel, attempt.is_express)
+        return Watchdog(attempt.watch_interval, should_cancel, attempt.lane is Lane.EXPRESS)
 
     async def with_retries(
         self,
@@ -157,6 +152,7 @@ class ClientCore:
         retry: RetryState,
         shard: Shard | None = None,
         is_local: bool = False,
+        lane: Lane | None = None,
     ) -> T:
         """Calls `send` for each attempt, until it succeeds or `retry` gives up."""
         if self.routing.claim_refresh():
@@ -177,6 +173,7 @@ class ClientCore:
                 )
                 raise CoterieError(message, "unreachable", retry.outcome())
             attempt = self.routing.begin_attempt(address, retry, shard, is_local)
+            attempt.lane = lane or attempt.lane
             try:
                 return await self._attempt(send, attempt, retry)
             except AttemptError as error:
@@ -188,7 +185,7 @@ class ClientCore:
     ) -> T:
         """Makes one attempt, and reports its result to the routing table."""
         address = attempt.address
-        channel = self._acquire_channel(ChannelKey(address, attempt.is_express))
+        channel = self._acquire_channel(ChannelKey(address, attempt.lane))
         if channel is None:
             raise CoterieError("the client is closed", "closed", retry.outcome())
         try:
@@ -213,7 +210,7 @@ class ClientCore:
                 return None
             channel = self._channels.get(key)
             if channel is None:
-                channel = self._channels[key] = Channel(key.address, self._settings)
+                channel = self._channels[key] = Channel(key.address, self._settings, key.lane)
             self._attempts_in_flight[channel] += 1
             return channel
 
@@ -236,8 +233,8 @@ class ClientCore:
         """Makes the next attempt resolve `address` and connect again."""
         logger.debug("reconnecting to %s after repeated failures", address)
         with self._lock:
-            for is_express in False, True:
-                if channel := self._channels.pop(ChannelKey(address, is_express), None):
+            for lane in Lane:
+                if channel := self._channels.pop(ChannelKey(address, lane), None):
                     self._replaced_channels.append(channel)
 
     def _start_probes(self) -> None:
@@ -256,7 +253,7 @@ class ClientCore:
 
         retry = RetryState(Idempotency.READ_ONLY, Deadline(PROBE_TIMEOUT))
         attempt = self.routing.begin_attempt(address, retry)
-        attempt.is_express = True
+        attempt.lane = Lane.EXPRESS
         with contextlib.suppress(AttemptError, CoterieError):
             await self._attempt(send, attempt, retry)
 

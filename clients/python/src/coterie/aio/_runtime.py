@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import grpc
 
 from coterie._retry import AttemptError, Watchdog
+from coterie._routing import Lane
 from coterie._transport import CLUSTER_ID_HEADER, Metadata, TransportSettings
 
 T = TypeVar("T")
@@ -138,14 +139,15 @@ class WatchdogTimer:
 class Channel:
     """The connection to one node. Failed calls raise `AttemptError`."""
 
-    def __init__(self, address: str, settings: TransportSettings) -> None:
+    def __init__(self, address: str, settings: TransportSettings, lane: Lane = Lane.MAIN) -> None:
         self.address = address
         self._settings = settings
+        options = settings.options(lane)
         self._streams: weakref.WeakSet[Stream] = weakref.WeakSet()
         if settings.credentials is None:
-            self._channel = grpc.aio.insecure_channel(address, settings.options)
+            self._channel = grpc.aio.insecure_channel(address, options)
         else:
-            self._channel = grpc.aio.secure_channel(address, settings.credentials, settings.options)
+            self._channel = grpc.aio.secure_channel(address, settings.credentials, options)
 
     async def call(
         self, method: str, request: bytes, timeout: float, watchdog: Watchdog | None = None

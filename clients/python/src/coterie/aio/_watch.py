@@ -7,7 +7,7 @@ from coterie._arguments import checked_methods
 from coterie._errors import CoterieError, Outcome, UnavailableError, WatchLostError
 from coterie._model import ChangeBatch, batch_from_response
 from coterie._retry import AttemptError, Deadline, Idempotency, RetryState
-from coterie._routing import Attempt
+from coterie._routing import Attempt, Lane
 from coterie.aio._core import ClientCore, logger
 from coterie.aio._runtime import Channel, Stream, sleep
 from coterie.v1.watch_pb2 import WatchRequest, WatchResponse
@@ -112,7 +112,7 @@ class Watch:
 
         info = await self._core.lookup_keyspace(self._request.keyspace, deadline)
         retry = RetryState(Idempotency.READ_ONLY, deadline, info.is_new())
-        return WatchResponse.FromString(await self._core.with_retries(send, retry))
+        return WatchResponse.FromString(await self._core.with_retries(send, retry, lane=Lane.WATCH))
 
     def _accept(self, response: WatchResponse) -> ChangeBatch:
         if response.HasField("lost"):
