@@ -341,6 +341,22 @@ pub(super) async fn find_leader(
     Ok(leader.context("there is no leader")?.client_address.parse()?)
 }
 
+/// Returns the shard of each key in a strong keyspace.
+pub(super) async fn find_shards(
+    node: SocketAddr,
+    keyspace: KeyspaceKind,
+    keys: impl Iterator<Item = String>,
+) -> Result<Vec<u32>> {
+    let mut admin = connect_admin(node).await?;
+    let mut shards = Vec::new();
+    for key in keys {
+        let keyspace = keyspace.name().to_owned();
+        let request = v1::OwnersRequest { key, keyspace, ..Default::default() };
+        shards.push(admin.owners(request).await?.into_inner().partition);
+    }
+    Ok(shards)
+}
+
 /// Returns a channel that connects when it is first used. Coterie and etcd get the same options.
 pub(crate) fn grpc_channel(server: SocketAddr) -> Result<Channel> {
     Ok(Endpoint::from_shared(format!("http://{server}"))?.tcp_nodelay(true).connect_lazy())

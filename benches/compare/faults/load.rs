@@ -5,6 +5,7 @@
 
 use std::fs;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -12,8 +13,9 @@ use coterie::cli::bench::OpKind;
 use coterie_client::{Client, Keyspace};
 use tokio::task::JoinSet;
 
+use crate::compare::cluster::find_shards;
 use crate::compare::faults::etcd_failover::FailoverClient;
-use crate::compare::plan::{ETCD, KEYS, QUORUM, System};
+use crate::compare::plan::{ETCD, KEYS, STRONG, System};
 use crate::compare::target::{format_key, random_value};
 
 /// The timeout of a request with all its attempts. This is the default of Coterie's client.
@@ -33,6 +35,8 @@ const MAX_RATE: f64 = 50_000.0;
 /// One request. Its times are measured from the start of the load.
 pub(super) struct Sample {
     pub(super) kind: OpKind,
+    /// The key's shard in a strong keyspace, and otherwise 0.
+    pub(super) shard: u32,
     /// When the request was due, or when it was sent if that was earlier.
     pub(super) start: Duration,
     pub(super) end: Duration,
@@ -42,33 +46,41 @@ pub(super) struct Sample {
 /// A client of all three servers. Its clones share their connections.
 #[derive(Clone)]
 pub(super) enum LoadClient {
-    Coterie { keyspace: Keyspace, is_quorum: bool },
+    Coterie {
+        keyspace: Keyspace,
+        /// The shard of each key in a strong keyspace. Empty in a quorum keyspace.
+        shards: Arc<[u32]>,
+    },
     Etcd(FailoverClient),
 }
 
 impl LoadClient {
-    pub(super) fn new(system: System, servers: &[SocketAddr]) -> Result<LoadClient> {
+    pub(super) async fn new(system: System, servers: &[SocketAddr]) -> Result<LoadClient> {
         if system == ETCD {
             return Ok(LoadClient::Etcd(FailoverClient::new(servers)?));
         }
         let nodes = servers.iter().map(SocketAddr::to_string);
         let client = Client::builder().nodes(nodes).timeout(REQUEST_TIMEOUT).connect()?;
         let keyspace = client.keyspace(system.keyspace.name());
-        Ok(LoadClient::Coterie { keyspace, is_quorum: system == QUORUM })
+        let mut shards = Vec::new();
+        if system == STRONG {
+            shards = find_shards(servers[0], system.keyspace, (0..KEYS).map(format_key)).await?;
+        }
+        Ok(LoadClient::Coterie { keyspace, shards: shards.into() })
     }
 
-    /// Reads or writes a random key.
-    async fn execute(&self, kind: OpKind) -> Result<()> {
-        let key = format_key(rand::random_range(0..KEYS));
+    fn shard_of(&self, key: u64) -> u32 {
+        let LoadClient::Coterie { shards, .. } = self else { return 0 };
+        shards.get(key as usize).copied().unwrap_or(0)
+    }
+
+    /// Reads or writes the key with this number.
+    async fn execute(&self, kind: OpKind, key: u64) -> Result<()> {
+        let key = format_key(key);
         let is_found = match self {
-            LoadClient::Coterie { keyspace, is_quorum } => match kind {
+            LoadClient::Coterie { keyspace, .. } => match kind {
                 OpKind::Get => keyspace.get(key).await?.is_some(),
-                OpKind::Put => {
-                    let put = keyspace.put(key, random_value());
-                    // A write to a strong keyspace is always safe to retry.
-                    let put = if *is_quorum { put.idempotent(true) } else { put };
-                    put.await.map(|_| true)?
-                }
+                OpKind::Put => keyspace.put(key, random_value()).await.map(|_| true)?,
             },
             LoadClient::Etcd(client) => {
                 tokio::time::timeout(REQUEST_TIMEOUT, client.execute(kind, key)).await?
@@ -105,10 +117,12 @@ async fn send_requests(
         tokio::time::sleep_until((origin + due.saturating_sub(TIMER_TICK)).into()).await;
         let start = due.min(origin.elapsed());
         let kind = if number.is_multiple_of(2) { OpKind::Get } else { OpKind::Put };
+        let key = rand::random_range(0..KEYS);
+        let shard = client.shard_of(key);
         let client = client.clone();
         in_flight.spawn(async move {
-            let error = client.execute(kind).await.err().map(|error| error.to_string());
-            Sample { kind, start, end: origin.elapsed(), error }
+            let error = client.execute(kind, key).await.err().map(|error| error.to_string());
+            Sample { kind, shard, start, end: origin.elapsed(), error }
         });
         while let Some(sample) = in_flight.try_join_next() {
             samples.push(sample?);

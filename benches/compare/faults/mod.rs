@@ -28,6 +28,9 @@ use crate::process::{http_get, wait_until};
 
 /// How long a new client runs before it is measured, to connect and to find the leaders.
 const WARMUP: Duration = Duration::from_secs(1);
+/// Replaces [`WARMUP`] before a fault in a strong keyspace. The preload saturates the cluster, which
+/// lengthens the nodes' failure timeouts for this long.
+const STRONG_FAULT_WARMUP: Duration = Duration::from_secs(10);
 /// Number of keys among which every shard of the strong keyspace very likely has one.
 const SAMPLED_KEYS: u64 = 100;
 
@@ -114,7 +117,7 @@ impl Subject<'_> {
     async fn measure_healthy(&self, rate: Option<u32>) -> Result<SystemResults> {
         let mut cluster = self.start_cluster(&[]).await?;
         let servers = cluster.addresses();
-        let client = LoadClient::new(self.system, &servers)?;
+        let client = LoadClient::new(self.system, &servers).await?;
         let rate = match rate {
             Some(rate) => rate,
             None => calibrate_rate(&client).await?,
@@ -151,8 +154,9 @@ impl Subject<'_> {
         let servers = cluster.addresses();
         wait_until("the victim is a leader", async || self.ensure_victim_leads(&servers).await)
             .await?;
-        let client = LoadClient::new(self.system, &servers)?;
-        run_load(&client, rate, Instant::now(), WARMUP).await?;
+        let client = LoadClient::new(self.system, &servers).await?;
+        let warmup = if self.system == STRONG { STRONG_FAULT_WARMUP } else { WARMUP };
+        run_load(&client, rate, Instant::now(), warmup).await?;
 
         let origin = Instant::now();
         let load = run_load(&client, rate, origin, LEAD_IN + 2 * self.duration);

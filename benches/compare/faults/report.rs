@@ -1,5 +1,6 @@
 //! The results of the fault benchmark, as Markdown tables and a chart of latency over time.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -99,8 +100,15 @@ impl Report {
         page.paragraph("Each pair of figures is for reads and then for writes.");
         let phases: Vec<Phase<'_>> =
             self.systems.iter().flat_map(|results| self.phases(results)).collect();
-        let header =
-            ["System", "Phase", "p50 (ms)", "p99 (ms)", "p99.9 (ms)", "Longest gap (ms)", "Errors"];
+        let header = [
+            "System",
+            "Phase",
+            "p50 (ms)",
+            "p99 (ms)",
+            "p99.9 (ms)",
+            "Longest gap in a shard (ms)",
+            "Errors",
+        ];
         page.table(&header, 2, phases.iter().map(Phase::to_row).collect());
         let errors: Vec<String> = phases.iter().filter_map(Phase::describe_first_error).collect();
         if !errors.is_empty() {
@@ -263,14 +271,20 @@ impl Phase<'_> {
         self.run.iter().filter(is_included).collect()
     }
 
-    /// Returns the longest time within the phase in which no request of this kind succeeded.
+    /// Returns the longest time within the phase in which no request of this kind succeeded in one
+    /// of the shards. The other shards continue during an election, and would hide it.
     fn longest_gap(&self, kind: OpKind) -> Duration {
-        let successes =
-            self.run.iter().filter(|sample| sample.kind == kind && sample.error.is_none());
-        let ends = successes.map(|sample| sample.end).filter(|end| self.period.contains(end));
-        let mut times: Vec<Duration> = ends.chain([self.period.start, self.period.end]).collect();
-        times.sort_unstable();
-        times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
+        let mut by_shard: BTreeMap<u32, Vec<Duration>> = BTreeMap::new();
+        for sample in self.run.iter().filter(|sample| sample.kind == kind) {
+            let bounds = || vec![self.period.start, self.period.end];
+            let times = by_shard.entry(sample.shard).or_insert_with(bounds);
+            if sample.error.is_none() && self.period.contains(&sample.end) {
+                times.push(sample.end);
+            }
+        }
+        by_shard.values_mut().for_each(|times| times.sort_unstable());
+        let pairs = by_shard.values().flat_map(|times| times.windows(2));
+        pairs.map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
     }
 
     /// Formats a percentile of the reads and of the writes.
@@ -345,10 +359,21 @@ mod tests {
         for start in (0..3000).step_by(100).map(Duration::from_millis) {
             for kind in [OpKind::Get, OpKind::Put] {
                 let end = start + Duration::from_millis(2);
-                samples.push(Sample { kind, start, end, error: None });
+                samples.push(Sample { kind, shard: 0, start, end, error: None });
             }
         }
         samples
+    }
+
+    #[test]
+    fn gap_in_one_shard_is_not_hidden_by_the_others() {
+        let stalled = Duration::from_millis(1100)..Duration::from_millis(1400);
+        let mut run = steady_samples();
+        run.retain(|sample| !stalled.contains(&sample.start));
+        run.extend(steady_samples().into_iter().map(|sample| Sample { shard: 1, ..sample }));
+        let period = LEAD_IN..2 * LEAD_IN;
+        let phase = Phase { system: STRONG, name: "", period, is_fault: true, run: &run };
+        assert_eq!(phase.longest_gap(OpKind::Put), Duration::from_millis(400));
     }
 
     #[test]
