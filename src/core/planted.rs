@@ -382,6 +382,16 @@ pub enum PlantedBug {
     /// Bug: a follower that has lost its connection to the leader votes before the leader's lease
     /// has expired.
     VoteBeforeLeaseExpiry,
+    /// Bug: a follower without lease reads assumes that its leader holds no lease either.
+    LeaseWaitSkippedByOwnSetting,
+    /// Bug: a leader's announcement that it holds no lease is also applied to its successors.
+    NoLeaseAnnouncementOutlivesTerm,
+    /// Bug: a restarted replica without lease reads votes while its leader's lease may be valid.
+    RestartIgnoresUnknownLease,
+    /// Bug: the timeout of a ping does not grow under load.
+    SilenceTimeoutIgnoresLoad,
+    /// Bug: a leader gives up its leadership because of a slow disk, although all disks are slow.
+    DiskLagIgnoresFollowers,
     /// Bug: learners count toward quorums.
     LearnerCounts,
     /// Bug: a replica forgets its vote when it restarts. Planted in the code that drives the Raft
@@ -467,9 +477,6 @@ pub enum PlantedBug {
     TransactionRetryExecuted,
     /// Bug: a home shard responds to a resent commit as if the transaction had been cancelled.
     ResentCommitReportedAsCancelled,
-    /// Bug: a coordinator starts a new attempt when the fence rejects a resent commit, although an
-    /// earlier copy of the commit may have succeeded.
-    FencedCommitAttemptedAgain,
     /// Bug: a transaction locks keys that an older request has reserved.
     ReservationsIgnored,
     /// Bug: a leader admits appends and TTL changes regardless of the size of their values.

@@ -40,6 +40,7 @@ use crate::raft::events::DriverEvent;
 use crate::raft::frozen::on_rollback_evidence;
 use crate::raft::group::{GroupReplica, StepEffects};
 use crate::raft::host::GroupHost;
+use crate::raft::leadership::disk_lag::DiskLagMonitor;
 use crate::raft::leadership::peer_monitor::PeerMonitor;
 use crate::raft::leadership::{LeaderBalancer, transfer_leadership};
 use crate::raft::log::archive::ArchiveReader;
@@ -82,6 +83,7 @@ pub(crate) struct RaftDriver {
     balancer: LeaderBalancer,
     maintenance: ShardMaintenance,
     peers: PeerMonitor,
+    disk_lag: DiskLagMonitor,
     reporter: ReplicaReporter,
     housekeeping: HousekeepingPacer,
     write_pause: WritePause,
@@ -107,6 +109,7 @@ impl RaftDriver {
             balancer: LeaderBalancer::new(&deps),
             maintenance: ShardMaintenance::new(&deps),
             peers: PeerMonitor::new(&deps),
+            disk_lag: DiskLagMonitor::new(&deps),
             reporter: ReplicaReporter::new(&deps),
             housekeeping: HousekeepingPacer::default(),
             write_pause: WritePause::default(),
@@ -153,9 +156,12 @@ impl RaftDriver {
             // This comes after the events, so that a peer whose heartbeat has been waiting in the
             // inbox does not count as silent.
             self.peers.tick(&self.host);
-            while self.host.has_work() {
-                self.host.step_pending_groups(&self.deps.local.store, &mut effects);
-                self.execute_effects(&mut effects);
+            self.step_groups(&mut effects);
+            for group in self.disk_lag.delayed_groups(&self.host) {
+                if self.balancer.transfer_leadership_to_any_voter(&mut self.host, group) {
+                    tracing::info!(%group, "transferring leadership because the local disk lags");
+                    self.step_groups(&mut effects);
+                }
             }
             self.archive.start_reads(&self.host);
             self.submit_wal_batch();
@@ -165,6 +171,13 @@ impl RaftDriver {
                 tokio::task::yield_now().await;
             }
             self.wait_for_work(&mut stop).await;
+        }
+    }
+
+    fn step_groups(&mut self, effects: &mut StepEffects) {
+        while self.host.has_work() {
+            self.host.step_pending_groups(&self.deps.local.store, effects);
+            self.execute_effects(effects);
         }
     }
 
@@ -182,7 +195,9 @@ impl RaftDriver {
             next.fold(self.next_housekeeping.min(self.peers.next_tick(&self.host)), u64::min);
         let tick_at = Moment(next.saturating_mul(TICK_US));
         let wake_at =
-            [self.retry_at, self.batch_deadline, self.write_pause.end()].into_iter().flatten();
+            [self.retry_at, self.batch_deadline, self.write_pause.end(), self.disk_lag.deadline()]
+                .into_iter()
+                .flatten();
         let wake_at = wake_at.fold(tick_at, Moment::min);
         tokio::select! { biased;
             () = stop.wait_for_stop() => {}
@@ -212,6 +227,9 @@ impl RaftDriver {
     /// Runs one round of periodic maintenance. See [`crate::shard::housekeeping`].
     fn run_housekeeping(&mut self) {
         let RaftDriver { deps, host, lifecycle, copies, balancer, .. } = self;
+        if deps.gateway.check_protocol_version(GroupMessage::NO_LEASE_VERSION).is_ok() {
+            host.enable_lease_announcements();
+        }
         let is_copying = !host.snapshots.is_empty() || copies.is_copying_any();
         let round = self.housekeeping.plan_round(deps, host, is_copying);
         if let Round::ExpiryOnly { groups, now_ms } = round {
@@ -304,6 +322,7 @@ impl RaftDriver {
                 self.deps.send_responses(response);
             }
             DriverEvent::Disconnected(node) => self.peers.on_disconnected(host, node),
+            DriverEvent::Suspected(node) => self.peers.on_suspected(host, node),
             DriverEvent::NodeHeartbeat(from, heartbeat) => {
                 self.peers.on_node_heartbeat(host, from, *heartbeat)
             }
@@ -373,6 +392,7 @@ impl RaftDriver {
         if let Body::TimeoutNow { manual } = message.message.body {
             self.balancer.on_leadership_offered(group, manual, host.now);
         }
+        self.peers.on_message(host, from, &message);
         self.lifecycle.replace_frozen_replica(host, &message);
         if !host.on_message(from, message) {
             let description = format!("a Raft message for group {group}");
@@ -505,7 +525,9 @@ impl RaftDriver {
             // of the node.
             return self.host.system.publish(&self.deps.gateway);
         };
-        self.group_commit.on_commit_started(batch.writers.len(), self.deps.local.env.now());
+        let now = self.deps.local.env.now();
+        self.group_commit.on_commit_started(batch.writers.len(), now);
+        self.disk_lag.on_batch_submitted(now);
         let (sender, receiver) = oneshot::channel();
         let records = batch.finalize();
         match self.deps.local.committer.submit_raft_records(records, ReplyTo::Waiter(sender)) {
@@ -522,6 +544,7 @@ impl RaftDriver {
         self.group_commit.on_commit_finished(self.host.waiting_writers.len());
         match result {
             Ok(()) => {
+                self.disk_lag.on_batch_written();
                 self.host.system.publish(&self.deps.gateway);
                 let chunks = self.host.on_wal_batch_written();
                 self.snapshots().on_chunks_written(chunks);

@@ -141,10 +141,10 @@ impl SimGroup {
     pub(crate) fn close_connection(&mut self, id: ReplicaId, peer: ReplicaId) {
         self.run_action(id, "connection closed", |core| {
             if core.leader() == Some(peer) {
-                core.on_leader_disconnected(GROUP);
+                core.on_leader_suspected(GROUP);
             }
         });
-        self.update_liveness(id, |liveness, _| liveness.on_disconnected(node_for_replica(peer)));
+        self.update_liveness(id, |liveness, _| liveness.on_suspected(node_for_replica(peer)));
     }
 
     /// Runs an action on a replica's Raft core, and then processes the messages, writes and
@@ -294,10 +294,22 @@ impl SimGroup {
 
     pub(crate) fn start_replica(&mut self, id: ReplicaId) {
         let seed = self.rng.next();
-        let options = self.state.setup.options.clone();
+        let mut options = self.state.setup.options.clone();
+        let has_mixed_leases = self.state.setup.has_mixed_leases;
+        if has_mixed_leases {
+            options.lease_reads = self.rng.chance(500);
+        }
         let liveness = self.state.setup.allows_quiet.then(|| NodeLiveness::new(&options, seed));
         self.machine(id).liveness = liveness;
         self.machine(id).start(options, seed);
+        if has_mixed_leases {
+            let announces = self.rng.chance(800);
+            let core = self.machine(id).core.as_mut().expect("the replica has started");
+            core.wait_for_unknown_lease();
+            if announces {
+                core.enable_lease_announcements();
+            }
+        }
         self.trace_event(format_args!("{id} starts"));
         let applied = self.state.machines[&id].applied;
         self.process_ready_until_idle(id, vec![Event::Step(Step::Started(applied))]);

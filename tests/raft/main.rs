@@ -59,6 +59,12 @@ fn fresh_seeds_pass() {
 }
 
 #[test]
+fn seeds_with_mixed_leases_pass() {
+    let seeds: Vec<u64> = (setup::FIRST_MIXED_LEASE_SEED..).take(FRESH_SEEDS as usize).collect();
+    assert_seeds_pass("mixed-lease", &seeds);
+}
+
+#[test]
 fn replay_seed_from_environment() {
     let seeds: Vec<u64> = number_from_env_var("COTERIE_RAFT_SEED").into_iter().collect();
     assert_seeds_pass("replayed", &seeds);

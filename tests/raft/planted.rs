@@ -4,12 +4,12 @@
 pub(crate) use coterie_core::planted::{PlantedBug, planted};
 
 use crate::run::run_seed;
-use crate::setup::FIRST_QUIET_SEED;
+use crate::setup::{FIRST_MIXED_LEASE_SEED, FIRST_QUIET_SEED};
 
 /// The number of seeds within which a planted bug must be caught.
 const MAX_PLANTED_SEEDS: u64 = 200;
 
-/// The planted bugs in the core and its test driver, except for those in [`QUIET`].
+/// The planted bugs in the core and its test driver, except for those in the lists below.
 const ALL: [PlantedBug; 18] = [
     PlantedBug::CommitBeforeMajority,
     PlantedBug::VoteByIndexOnly,
@@ -40,6 +40,13 @@ const QUIET: [PlantedBug; 5] = [
     PlantedBug::VoteBeforeLeaseExpiry,
 ];
 
+/// The planted bugs that need replicas with and without leases.
+const MIXED_LEASES: [PlantedBug; 3] = [
+    PlantedBug::LeaseWaitSkippedByOwnSetting,
+    PlantedBug::NoLeaseAnnouncementOutlivesTerm,
+    PlantedBug::RestartIgnoresUnknownLease,
+];
+
 /// Enables a planted bug on this thread until dropped.
 pub(crate) struct PlantedBugGuard;
 
@@ -64,6 +71,11 @@ fn every_planted_bug_is_caught() {
 #[test]
 fn every_planted_bug_in_quiet_groups_is_caught() {
     assert_bugs_are_caught(&QUIET, FIRST_QUIET_SEED);
+}
+
+#[test]
+fn every_planted_bug_with_mixed_leases_is_caught() {
+    assert_bugs_are_caught(&MIXED_LEASES, FIRST_MIXED_LEASE_SEED);
 }
 
 fn assert_bugs_are_caught(bugs: &[PlantedBug], first_seed: u64) {

@@ -17,6 +17,9 @@ pub(crate) const TICK: u64 = 4;
 /// include the regression seeds, test the core without these optional features.
 pub(crate) const FIRST_QUIET_SEED: u64 = 1_000;
 
+/// From this seed on, half of the runs have replicas that differ in whether they use leases.
+pub(crate) const FIRST_MIXED_LEASE_SEED: u64 = 2_000;
+
 /// The frequency of each random action, per 10,000 time units.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ActionRates {
@@ -56,6 +59,8 @@ pub(crate) struct RunConfig {
     pub(crate) clocks_synchronized: bool,
     /// Whether the machines exchange node heartbeats, so that the group can become quiet.
     pub(crate) allows_quiet: bool,
+    /// Whether a replica chooses at each start whether it uses leases, and whether it announces that.
+    pub(crate) has_mixed_leases: bool,
 }
 
 /// The tick schedule of a machine's clock.
@@ -78,7 +83,9 @@ impl RunConfig {
     pub(crate) fn new(seed: u64) -> RunConfig {
         let mut rng = SimRng::new(seed).fork("setup");
         let machines = rng.between(5, 7);
-        let options = random_raft_options(&mut rng);
+        let mut options = random_raft_options(&mut rng);
+        let has_mixed_leases = seed >= FIRST_MIXED_LEASE_SEED && rng.chance(500);
+        options.lease_reads |= has_mixed_leases;
         // Leases require clocks that run at the same rate.
         let drift = if options.lease_reads { 0 } else { rng.between(0, 2) };
         let ids = (1..=machines).map(ReplicaId);
@@ -94,7 +101,8 @@ impl RunConfig {
             tick_only_at_deadline: rng.chance(500),
             clocks,
             clocks_synchronized: drift == 0,
-            allows_quiet: seed >= FIRST_QUIET_SEED && rng.chance(500),
+            allows_quiet: seed >= FIRST_QUIET_SEED && rng.chance(500) || has_mixed_leases,
+            has_mixed_leases,
         };
         if config.allows_quiet {
             config.options.lease_ticks = rng.between(2, config.options.election_ticks);
@@ -105,6 +113,21 @@ impl RunConfig {
             config.rates.restart /= 4;
             config.rates.change_membership /= 4;
             config.rates.transfer /= 4;
+        }
+        if has_mixed_leases {
+            // A lease can be violated only if an election takes less time than the lease lasts.
+            config.voters = 3;
+            config.options.election_ticks = 12;
+            config.options.lease_ticks = 12;
+            config.options.heartbeat_ticks = 1;
+            config.network.lost_per_mille = 20;
+            config.network.max_delay = 1;
+            config.max_write_delay = 1;
+            config.rates.propose = 300;
+            config.rates.crash /= 4;
+            config.rates.heal = 150;
+            config.rates.disconnect = 60;
+            config.rates.lease_attack = 40;
         }
         config
     }

@@ -14,6 +14,7 @@ mod drivers;
 mod expire;
 mod expiry;
 mod failover;
+mod failover_gaps;
 mod fairness;
 mod feed;
 mod floors;

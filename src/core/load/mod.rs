@@ -7,12 +7,14 @@
 //!   keyspace, and [`recent_reads`] identifies the keys that a cache should keep.
 //! * Background work: [`admission`] decides whether it may start, and [`pacing`] lowers its rate
 //!   while it delays clients.
-//! * Slow components: [`latency`] and [`distance`] measure the replicas that can serve requests, and
-//!   [`disk_stall`] detects a stalled disk.
+//! * Slow components: [`latency`] and [`distance`] measure the replicas that can serve requests.
+//!   [`silence`] detects a hung peer, [`disk_stall`] a stalled disk, and [`disk_lag`] a disk that is
+//!   slower than the others.
 //!
 //! [`rate_limiter`] enforces the rates of requests, background work and log messages.
 
 pub mod admission;
+pub mod disk_lag;
 pub mod disk_space;
 pub mod disk_stall;
 pub mod distance;
@@ -23,6 +25,8 @@ pub mod limits;
 pub mod pacing;
 pub mod quota;
 pub mod rate_limiter;
+mod recent_delay;
 pub mod recent_reads;
 pub mod shares;
+pub mod silence;
 pub mod write_control;

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::cluster::compatibility::ProtocolVersion;
 use crate::collection::ValueKind;
 use crate::collection::header::CollectionId;
 use crate::listing::ListRange;
@@ -33,6 +34,11 @@ pub struct GroupMessage {
     pub group: GroupId,
     /// The Raft protocol message to deliver to the group's replica on the receiving node.
     pub message: raft::message::Message,
+}
+
+impl GroupMessage {
+    /// The first protocol version in which a heartbeat can announce that the leader has no lease.
+    pub const NO_LEASE_VERSION: ProtocolVersion = ProtocolVersion(2);
 }
 
 /// A client request forwarded to the presumed leader of its group.

@@ -31,6 +31,9 @@ codec_structs! {
 codec_enum! { Body {
     0 => (Body::Append(append)) append;
     1 => (Body::AppendReply(reply)) reply;
+    7 => (Body::Heartbeat(Heartbeat {
+        commit, round, fresh_commit, confirmed_round, quorum_age_ticks, has_no_lease: true,
+    })) commit, round, fresh_commit, confirmed_round, quorum_age_ticks;
     2 => (Body::Heartbeat(heartbeat)) heartbeat;
     3 => (Body::HeartbeatReply { round, last }) round, last;
     4 => (Body::Vote(vote)) vote;
@@ -55,9 +58,12 @@ codec_enum! { Payload {
 ///   receiving follower may commit (`commit`).
 /// * The follower's last acknowledged heartbeat round (`confirmed_round`) is relative to the
 ///   current heartbeat round.
+///
+/// A heartbeat with `has_no_lease` has its own tag in [`Body`], and does not use this encoding.
 impl Codec for Heartbeat {
     fn write(&self, writer: &mut Writer<'_>) {
-        let Heartbeat { commit, round, fresh_commit, confirmed_round, quorum_age_ticks } = *self;
+        let Heartbeat { commit, round, fresh_commit, confirmed_round, quorum_age_ticks, .. } =
+            *self;
         commit.write(writer);
         round.write(writer);
         fresh_commit.0.wrapping_sub(commit.0).write(writer);
@@ -76,6 +82,7 @@ impl Codec for Heartbeat {
             fresh_commit: LogIndex(commit.0.wrapping_add(commit_ahead)),
             confirmed_round: round.wrapping_sub(rounds_since_confirmed),
             quorum_age_ticks: u64::read(reader, "Heartbeat.quorum_age_ticks")?,
+            has_no_lease: false,
         })
     }
 }

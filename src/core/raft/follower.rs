@@ -6,8 +6,8 @@
 //!
 //! A replica that has had contact with a leader within the election timeout ignores vote and
 //! pre-vote requests for higher terms, and does not adopt the candidate's term (section 4.2.3).
-//! Leader leases depend on this rule (section 6.4.1). If the connection to the leader closes, the
-//! replica waits only for as long as a lease can last.
+//! Leader leases depend on this rule (section 6.4.1). An early election (see the `early_election`
+//! module) shortens that wait.
 //!
 //! Like any other vote, a candidate's vote for itself counts only once it is durable. Otherwise the
 //! candidate could crash, forget that it voted, and vote again in the same term.
@@ -15,17 +15,14 @@
 use std::collections::BTreeMap;
 
 use crate::plant;
+use crate::raft::early_election::IgnoredPreVote;
 use crate::raft::lag::Lag;
 use crate::raft::membership::VoteResult;
 use crate::raft::message::{Append, AppendOutcome, AppendReply, Body, Heartbeat, Vote};
 use crate::raft::reads::Freshness;
 use crate::raft::ready::RollbackEvidence;
 use crate::raft::replica::{Raft, RoleState};
-use crate::types::{GroupId, LogIndex, ReplicaId, Term};
-
-/// The delay between the early elections of two followers, in ticks, in addition to the network
-/// round-trip time. It lets the first one win before the second one starts.
-const EARLY_ELECTION_STAGGER_TICKS: u64 = 2;
+use crate::types::{LogIndex, ReplicaId, Term};
 
 impl Raft {
     /// Handles an append from the leader of the current term (Ongaro 2014, section 3.5).
@@ -86,6 +83,7 @@ impl Raft {
         }
         self.observe_leader_commit(heartbeat.fresh_commit);
         self.update_staleness_bound(&heartbeat);
+        self.leader_has_no_lease |= heartbeat.has_no_lease;
         let body = Body::HeartbeatReply { round: heartbeat.round, last: self.log.last_index() };
         self.send_when_durable(from, body, LogIndex(0));
     }
@@ -119,7 +117,7 @@ impl Raft {
         }
         self.state = RoleState::Follower;
         self.leader = Some(leader);
-        self.early_election_until = 0;
+        self.early_election = None;
         // The response to this message may extend the leader's read lease, so this replica must not
         // vote for another candidate until that lease has expired.
         self.no_votes_before = self.no_votes_before.max(self.now + self.options.election_ticks);
@@ -166,47 +164,6 @@ impl Raft {
         }
     }
 
-    /// Reports that the connection to the node of [`Raft::leader`] has closed, which suggests that
-    /// the leader's process has exited. The follower then campaigns and votes as soon as any lease
-    /// that it has confirmed has expired, unless the leader contacts it first.
-    ///
-    /// The hint may be wrong. A pre-vote succeeds only if a majority has lost the leader, so one
-    /// broken connection causes no election. A quiet follower ignores the call, because it gets the
-    /// hint from [`NodeLiveness`](crate::raft::liveness::NodeLiveness).
-    ///
-    /// Followers campaign one after another, the preferred ones first. `group` varies their order,
-    /// so that the groups of a failed node get their new leaders on different nodes.
-    pub fn on_leader_disconnected(&mut self, group: GroupId) {
-        let Some(leader) = self.leader.filter(|_| !self.is_leader() && !self.quiet) else { return };
-        let lease_expiry = self.now + self.options.lease_ticks;
-        plant!(VoteBeforeLeaseExpiry, let lease_expiry = self.now);
-        self.no_votes_before = self.no_votes_before.min(lease_expiry);
-        let Some(rank) = self.early_election_rank(group, leader) else { return };
-        // Wait one more tick, because the other followers do not tick at the same instant.
-        let deadline = lease_expiry + 1 + rank * self.early_election_stagger_ticks();
-        self.election_deadline = self.election_deadline.min(deadline);
-        self.early_election_until = self.now + self.options.election_ticks;
-    }
-
-    /// Returns how many followers of `leader` campaign before this one, or `None` if this replica
-    /// is not a voter.
-    fn early_election_rank(&self, group: GroupId, leader: ReplicaId) -> Option<u64> {
-        let is_preferred = |voter: &ReplicaId| self.election_hints.preferred.contains(voter);
-        let followers = self.log.membership().voters.iter().filter(|voter| **voter != leader);
-        let equals =
-            followers.clone().filter(|voter| is_preferred(voter) == is_preferred(&self.id));
-        let position = equals.clone().position(|voter| *voter == self.id)?;
-        let rotation = u64::from(group.keyspace.0) + u64::from(group.shard.0);
-        let ahead = followers.filter(|voter| is_preferred(voter) && !is_preferred(&self.id));
-        Some(ahead.count() as u64 + (position as u64 + rotation) % equals.count() as u64)
-    }
-
-    /// Returns the delay between the early elections of two followers. If the second one started
-    /// before the first one's pre-vote had completed, both would campaign and split the vote.
-    fn early_election_stagger_ticks(&self) -> u64 {
-        EARLY_ELECTION_STAGGER_TICKS + self.election_hints.round_trip_ticks
-    }
-
     /// Postpones an election that is due at tick `now` by another timeout, if the log has not
     /// changed for several timeouts and `may_start` returns false. The replica still votes.
     ///
@@ -231,11 +188,8 @@ impl Raft {
             self.state = RoleState::Follower;
             return;
         }
-        if self.now < self.early_election_until {
-            // The other followers may notice the closed connection later than this one. Retry once
-            // each of them has had its turn.
-            let followers = self.log.membership().voters.len().saturating_sub(1).max(1) as u64;
-            self.election_deadline = self.now + followers * self.early_election_stagger_ticks();
+        if self.active_early_election().is_some() {
+            self.election_deadline = self.now + self.early_election_retry_ticks();
         }
         // The replica's own pre-vote counts immediately, because pre-votes are not persisted.
         let votes = BTreeMap::from([(self.id, true)]);
@@ -256,6 +210,9 @@ impl Raft {
         // (section 4.2.3). An election started by a leadership transfer is exempt.
         let has_leader = !vote.transfer && self.has_recent_leader();
         if has_leader && term > self.term {
+            if vote.pre_vote {
+                self.ignored_pre_vote = Some(IgnoredPreVote { from, term, vote, tick: self.now });
+            }
             return;
         }
         if vote.pre_vote {
@@ -353,8 +310,11 @@ impl Raft {
     ///
     /// A grant carries the requested term. A rejection carries the local term, so that a candidate
     /// with a stale term can catch up.
-    fn respond_to_pre_vote(&mut self, from: ReplicaId, term: Term, vote: Vote) {
+    pub(super) fn respond_to_pre_vote(&mut self, from: ReplicaId, term: Term, vote: Vote) {
         let granted = term > self.term && self.is_candidate_log_up_to_date(&vote);
+        if term > self.term {
+            self.coordinate_early_election(from, vote.last, granted);
+        }
         let body = Body::VoteReply { pre_vote: true, granted };
         if granted {
             self.send(from, term, body);

@@ -68,6 +68,13 @@ impl Raft {
         })
     }
 
+    /// Returns whether this leader could accept proposals, but has committed entries that it cannot
+    /// apply, because they are not durable on its own disk yet.
+    pub fn is_waiting_for_own_disk(&self) -> bool {
+        self.check_accepts_proposals().is_ok()
+            && self.log.commit_index() > self.log.last_durable_index()
+    }
+
     /// Reports that the connection to a replica failed, so in-flight appends may have been lost.
     pub fn on_unreachable(&mut self, replica: ReplicaId) {
         if let RoleState::Leader(leader_state) = &mut self.state
@@ -340,6 +347,7 @@ impl Raft {
                 fresh_commit: commit,
                 confirmed_round,
                 quorum_age_ticks,
+                has_no_lease: self.announces_lease && !self.options.lease_reads,
             });
             self.outbox.ready.messages.push(Message { from: self.id, to, term: self.term, body });
         }

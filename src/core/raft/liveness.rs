@@ -209,7 +209,7 @@ impl NodeLiveness {
                 }
                 if echo_tick.is_some_and(|tick| now - tick < max_echo_age) {
                     peer.status.last_contact = now;
-                    peer.status.is_disconnected = false;
+                    peer.status.is_suspected = false;
                     peer.set_live(true, &mut affected);
                 }
             }
@@ -219,11 +219,10 @@ impl NodeLiveness {
         self.affected = affected;
     }
 
-    /// Reports that the connection to `node` has closed. The node counts as down until its next
-    /// heartbeat arrives.
-    pub fn on_disconnected(&mut self, node: NodeId) {
+    /// Reports that `node` has probably failed. It counts as down until its next heartbeat arrives.
+    pub fn on_suspected(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
-            peer.status.is_disconnected = true;
+            peer.status.is_suspected = true;
             peer.set_live(false, &mut self.affected);
         }
     }

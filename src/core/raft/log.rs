@@ -226,7 +226,7 @@ impl RaftLog {
     }
 
     /// Returns the index of the last durable entry.
-    pub(crate) fn last_durable_index(&self) -> LogIndex {
+    pub fn last_durable_index(&self) -> LogIndex {
         self.stable
     }
 

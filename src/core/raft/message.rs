@@ -135,6 +135,9 @@ pub struct Heartbeat {
     /// follower knows when it sent the response, but does not know how long this heartbeat was
     /// delayed.
     pub quorum_age_ticks: u64,
+    /// Whether the leader announces that it holds no lease at any time in its term. If this is
+    /// false, it may hold one.
+    pub has_no_lease: bool,
 }
 
 /// A candidate's request for a vote or pre-vote.

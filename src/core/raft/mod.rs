@@ -48,7 +48,7 @@
 //!    durable state. A replica that lost its disk must rejoin under a new ID. If it has an
 //!    earlier copy of its state, call [`Raft::freeze`] before anything else.
 //!
-//! Three features are optional. A driver that calls [`Raft::on_leader_disconnected`] gets faster
+//! Three features are optional. A driver that calls [`Raft::on_leader_suspected`] gets faster
 //! failover, one that uses [`liveness::NodeLiveness`] lets idle groups stop their timers, and one
 //! that calls [`Raft::enable_archive`] sends fewer snapshots.
 //!
@@ -64,6 +64,7 @@
 
 mod archive;
 mod change;
+mod early_election;
 pub(crate) mod encoding;
 pub mod entry;
 mod follower;

@@ -27,8 +27,8 @@ use crate::types::{GroupId, ReplicaId};
 pub(super) struct PeerStatus {
     /// Whether heartbeats currently flow in both directions between the two nodes.
     pub(super) is_live: bool,
-    /// Whether the connection to the replica's node has closed since `last_contact`.
-    pub(super) is_disconnected: bool,
+    /// Whether the replica's node has been suspected to have failed since `last_contact`.
+    pub(super) is_suspected: bool,
     /// The tick at which the node was last known to be live.
     pub(super) last_contact: u64,
     /// The node's latest report for the group.
@@ -139,8 +139,8 @@ impl Raft {
         self.election_deadline = self.election_deadline.max(deadline);
         if let Some(leader) = leader {
             self.no_votes_before = self.no_votes_before.max(contact + self.options.election_ticks);
-            if leader.is_disconnected {
-                self.on_leader_disconnected(group);
+            if leader.is_suspected {
+                self.on_leader_suspected(group);
             }
         }
     }

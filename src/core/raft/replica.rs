@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use crate::plant;
+use crate::raft::early_election::{EarlyElection, IgnoredPreVote};
 use crate::raft::entry::{Entry, HardState, LogPosition, LogStart, RestoredState};
 use crate::raft::lag::LagTracker;
 use crate::raft::log::RaftLog;
@@ -17,7 +18,7 @@ use crate::raft::ready::{
 use crate::rng::SplitMix64;
 use crate::types::{LogIndex, ReplicaId, Term};
 
-/// Raft settings. They must be the same on all replicas of a group.
+/// Raft settings. Except for `lease_reads`, they must be the same on all replicas of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftOptions {
     /// The minimum election timeout. Each timeout is chosen at random between this and twice this
@@ -25,8 +26,8 @@ pub struct RaftOptions {
     pub election_ticks: u64,
     /// The heartbeat interval.
     pub heartbeat_ticks: u64,
-    /// The duration of a leader's lease, which is also how long a follower that has lost its
-    /// connection to the leader waits before it votes. Must not exceed `election_ticks`.
+    /// The duration of a leader's lease, which is also how long a follower that suspects its
+    /// leader waits before it votes. Must not exceed `election_ticks`.
     pub lease_ticks: u64,
     /// The maximum total size of the entries in one append, as measured by [`Entry::size_bytes`]. A
     /// larger entry is sent on its own.
@@ -35,13 +36,13 @@ pub struct RaftOptions {
     pub max_appends_in_flight: usize,
     /// The maximum total size of uncommitted entries. Further proposals are rejected.
     pub max_uncommitted_bytes: usize,
-    /// Whether the leader may serve reads under a lease. All replicas of a group must agree on
-    /// this.
+    /// Whether the leader may serve reads under a lease. The replicas of a group may differ in
+    /// this only if they call [`Raft::wait_for_unknown_lease`].
     pub lease_reads: bool,
 }
 
 /// What the driver knows about the location of a group's voters. It affects only the order and the
-/// timing of early elections (see [`Raft::on_leader_disconnected`]), and never safety.
+/// timing of early elections (see [`Raft::on_leader_suspected`]), and never safety.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ElectionHints {
     /// The voters that campaign before the others. All replicas should agree on them.
@@ -90,9 +91,14 @@ pub struct Raft {
     pub(super) responded_rounds: HeartbeatRoundHistory,
     /// The latest point at which this replica is known to have been up to date, if any.
     pub(super) freshness: Option<Freshness>,
-    /// Until this tick, a pre-vote that gets no response is retried without waiting for a full
-    /// election timeout. Set when the connection to the leader closes.
-    pub(super) early_election_until: u64,
+    /// Whether this replica, as a leader without lease reads, announces that it holds no lease.
+    pub(super) announces_lease: bool,
+    /// Whether the leader of the current term has announced that it holds no lease.
+    pub(super) leader_has_no_lease: bool,
+    /// Set while this replica suspects that its leader has failed.
+    pub(super) early_election: Option<EarlyElection>,
+    /// The latest pre-vote request that was ignored because the leader appeared healthy.
+    pub(super) ignored_pre_vote: Option<IgnoredPreVote>,
     pub(super) election_hints: ElectionHints,
     /// The tick at which entries were last appended, or at which the replica started.
     pub(super) last_append_tick: u64,
@@ -198,7 +204,10 @@ impl Raft {
             first_round_after_startup: None,
             responded_rounds: HeartbeatRoundHistory::default(),
             freshness: None,
-            early_election_until: 0,
+            announces_lease: false,
+            leader_has_no_lease: false,
+            early_election: None,
+            ignored_pre_vote: None,
             election_hints: ElectionHints::default(),
             last_append_tick: now,
             reported: None,
@@ -230,6 +239,23 @@ impl Raft {
         }
     }
 
+    /// Makes a restarted replica withhold its vote for as long as a lease can last. Call this right
+    /// after [`Raft::new`], because the leader may use leases even if this replica does not.
+    pub fn wait_for_unknown_lease(&mut self) {
+        plant!(RestartIgnoresUnknownLease, return);
+        self.no_votes_before = self.no_votes_before.max(self.now + self.options.lease_ticks);
+        // A single voter campaigns at once, but a leader that is being removed may still lead.
+        if self.log.membership_index() > self.log.commit_index() {
+            self.election_deadline = self.election_deadline.max(self.no_votes_before);
+        }
+    }
+
+    /// Lets this replica announce that it holds no lease, whenever it leads without lease reads.
+    /// Call this once all replicas can decode the announcement.
+    pub fn enable_lease_announcements(&mut self) {
+        self.announces_lease = true;
+    }
+
     /// Replaces the hints for early elections. The replica has no new work as a result.
     pub fn set_election_hints(&mut self, hints: ElectionHints) {
         self.election_hints = hints;
@@ -243,8 +269,10 @@ impl Raft {
             return;
         }
         if self.is_leader() {
-            self.on_leader_tick();
-        } else if self.now >= self.election_deadline {
+            return self.on_leader_tick();
+        }
+        self.respond_to_ignored_pre_vote();
+        if self.now >= self.election_deadline {
             self.on_election_timeout();
         }
     }
@@ -261,7 +289,9 @@ impl Raft {
             }
             // A non-voter never campaigns, but it still needs the election timeout in order to
             // forget a leader that has gone silent.
-            _ if self.can_start_election() || self.leader.is_some() => self.election_deadline,
+            _ if self.can_start_election() || self.leader.is_some() => {
+                self.election_deadline.min(self.ignored_pre_vote_deadline().unwrap_or(u64::MAX))
+            }
             _ => u64::MAX,
         }
     }
@@ -400,7 +430,11 @@ impl Raft {
         assert!(term > self.term, "invariant: the term only increases");
         self.term = term;
         self.voted_for = None;
-        self.early_election_until = 0;
+        self.early_election = None;
+        self.ignored_pre_vote = None;
+        let has_no_lease = false;
+        plant!(NoLeaseAnnouncementOutlivesTerm, let has_no_lease = self.leader_has_no_lease);
+        self.leader_has_no_lease = has_no_lease;
         self.leader = None;
         self.responded_rounds = HeartbeatRoundHistory::default();
         // Drop the responses from older terms that are waiting for the next disk write. They may

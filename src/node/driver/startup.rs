@@ -70,6 +70,7 @@ pub(crate) fn start_groups(
         memory: Arc::clone(&local.admission.memory),
         transaction_fence: AtomicU64::default(),
         relayed: Default::default(),
+        sessions: Default::default(),
     });
     let system = Arc::new(SystemClient::new(Arc::clone(&client)));
     let registry = with_built_in_procedures(config.procedures.clone());
@@ -82,6 +83,7 @@ pub(crate) fn start_groups(
         topology: Arc::clone(topology),
         local: Arc::clone(local),
         transport: Arc::clone(&calls.transport),
+        calls: Arc::clone(calls),
         blocking_reads: BlockingReadLimiter::new(
             &local.env,
             tasks,
@@ -158,7 +160,9 @@ fn open_group_hosts(
         let id = init.id;
         let host = &mut hosts[driver_index_of(id, driver_count)];
         host.add_group(init);
-        if let Some(group) = host.groups.get_mut(&id).filter(|it| frozen.contains(&it.replica)) {
+        let Some(group) = host.groups.get_mut(&id) else { continue };
+        group.raft.wait_for_unknown_lease();
+        if frozen.contains(&group.replica) {
             group.raft.freeze();
         }
     }
@@ -181,8 +185,7 @@ fn raft_options(lease_reads: bool) -> RaftOptions {
         // pair of nodes exchanges about 16 frames per second per driver, regardless of the number
         // of groups.
         heartbeat_ticks: 5,
-        // A lease of 250 ms, which is the shortest possible failover after a leader's process
-        // exits.
+        // A lease of 250 ms, which is the shortest possible failover with lease reads.
         lease_ticks: 5,
         max_append_bytes: 1 << 20,
         max_appends_in_flight: 64,

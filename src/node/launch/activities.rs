@@ -26,6 +26,7 @@ use crate::quorum::anti_entropy::AntiEntropy;
 use crate::quorum::rebalance::Rebalancer;
 use crate::quorum::tombstone_gc::TombstoneGc;
 use crate::quorum::{cleanup, run_scan};
+use crate::raft::client::GroupClient;
 use crate::raft::events::DriverEvent;
 use crate::replica::committer::CommitListener;
 use crate::service::Node;
@@ -131,6 +132,7 @@ pub(super) fn spawn_background_tasks(node: &Arc<Node>, drivers: Vec<RaftDriver>)
     let reports = Arc::clone(&node.reports);
     workers.spawn("catch_up", wait_until_caught_up(Arc::clone(dispatcher), reports));
     workers.spawn_restartable("distances", dispatcher, track_distances);
+    workers.spawn_restartable("peer_pings", &groups.client, detect_silent_peers);
     workers.spawn("disk_monitor", monitor_disk(Arc::clone(dispatcher)));
     workers.spawn_restartable("load_gossip", dispatcher, run_load_gossip);
     workers.spawn("tombstone_runs", run_scan::run(Arc::clone(ownership)));
@@ -204,6 +206,15 @@ fn location_of(entry: &SystemMember) -> Location<'_> {
     Location { region: &entry.member.region, zone: &entry.member.zone }
 }
 
+/// Pings the peers that are slow to respond, and reports the failed ones to the Raft drivers.
+async fn detect_silent_peers(client: Arc<GroupClient>) {
+    let on_suspected = |node| {
+        tracing::info!(%node, "peer has stopped responding; its Raft groups may elect new leaders");
+        client.gateway.on_suspected(node);
+    };
+    client.calls.silence.run(|| client.topology.distances(), on_suspected).await;
+}
+
 /// Announces when the disk stalls, becomes full or recovers. Stalls are detected from the progress
 /// of WAL commits.
 async fn monitor_disk(dispatcher: Arc<Dispatcher>) {
@@ -213,7 +224,10 @@ async fn monitor_disk(dispatcher: Arc<Dispatcher>) {
     let mut was_full = false;
     loop {
         replica.env.sleep_until(replica.env.now() + SAMPLE_INTERVAL).await;
-        let is_stalled = detector.sample(replica.committer.commit_in_progress());
+        // While the disk lags behind the others, all its commits count as a single slow one.
+        let is_lagging = attached.groups.gateway.is_disk_lagging(replica.env.now());
+        let commit = if is_lagging { Some(0) } else { replica.committer.commit_in_progress() };
+        let is_stalled = detector.sample(commit);
         if replica.health.set_disk_stalled(is_stalled) {
             attached.members.update_status(|status| status.disk_stalled = is_stalled);
         }

@@ -8,15 +8,17 @@
 //! request that may have started is retried only if it is idempotent: a read, or a command whose
 //! duplicates the group detects, for example through a client session.
 //!
-//! While an attempt waits for a silent node, the client probes the group with a read. If the leader
-//! hangs or has been removed from the cluster, the probe reaches the new leader. If a link is
-//! broken, the probe is relayed. The attempt is abandoned once a probe succeeds. Until then it
-//! keeps waiting, because a retry could not succeed either.
+//! A slow attempt of an idempotent request is abandoned as soon as the local replica learns of
+//! another leader. While an attempt waits for a silent node, the client also probes the group with a
+//! read. If the leader hangs or has been removed from the cluster, the probe reaches the new leader.
+//! If a link is broken, the probe is relayed. The attempt is abandoned once a probe succeeds. Until
+//! then it keeps waiting, because a retry could not succeed either.
 //!
 //! [`LeaderSearch`] makes the individual attempts. The retry loop is in [`crate::raft::client::retry`].
 
 pub(crate) mod cancellation;
 pub(crate) mod retry;
+pub(crate) mod sessions;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,10 +44,10 @@ use crate::context::memory::MemoryBudget;
 use crate::context::tasks::NodeTasks;
 use crate::context::traces::{RAFT_SPAN, Span};
 use crate::machine::pending::{GroupResult, MAX_UNCOMMITTED_BYTES, Requester};
-use crate::peers::calls::{PeerCall, PeerCalls};
-use crate::peers::silence::PING_INTERVAL;
+use crate::peers::calls::PeerCalls;
 use crate::raft::client::cancellation::{CancelOnDrop, RelayedRequests, is_cancellable};
 use crate::raft::client::retry::{Attempt, AttemptResult, RetriedRequest, RetryState};
+use crate::raft::client::sessions::SessionPool;
 use crate::raft::events::DriverEvent;
 use crate::raft::gateway::{MAX_QUEUED_REQUESTS, RaftGateway};
 use crate::telemetry::Metrics;
@@ -55,9 +57,8 @@ use crate::topology::TopologyCell;
 /// early.
 const RETRY_BACKOFF: Duration = Duration::from_millis(30);
 
-/// How long a peer may take to reply to a ping before it counts as silent, in addition to the
-/// network delay.
-const PING_TIMEOUT: Duration = Duration::from_millis(300);
+/// An attempt that takes longer checks whether its target is still responsive, and still the leader.
+const SLOW_ATTEMPT_TIME: Duration = Duration::from_millis(50);
 
 /// The timeout of a read that probes for another route to a group, in addition to the network
 /// delay.
@@ -96,6 +97,7 @@ pub(crate) struct GroupClient {
     /// time above it, even if this node's clock is behind.
     pub(crate) transaction_fence: AtomicU64,
     pub(crate) relayed: RelayedRequests,
+    pub(crate) sessions: SessionPool,
 }
 
 /// The node to send a Raft group request to, and whether that node should relay it.
@@ -111,8 +113,11 @@ struct GroupRoute {
 enum AbandonPolicy {
     /// The attempt waits until its deadline, because only its target can serve the request.
     Never,
-    /// The attempt is abandoned as soon as the node is silent.
-    Immediately,
+    /// The attempt is abandoned as soon as the node is silent, or the group has a new leader.
+    Immediately {
+        /// The leader that this node knew of before the attempt.
+        known_leader: Option<NodeId>,
+    },
     /// The attempt is abandoned once the node has been silent for this long.
     AfterGracePeriod(Duration),
 }
@@ -205,7 +210,7 @@ impl GroupClient {
                     let mut stop = client.tasks.stop_signal();
                     let route = GroupRoute { node, relay_to: None };
                     // The sender cannot detect a silent leader, and waits until this node responds.
-                    let abandon = AbandonPolicy::Immediately;
+                    let abandon = AbandonPolicy::Immediately { known_leader: leader };
                     let attempt =
                         client.send_attempt(route, group, group_request, deadline, abandon);
                     let outcome = tokio::select! { biased;
@@ -299,7 +304,9 @@ impl GroupClient {
             let span = Span::start_for_local_replica(RAFT_SPAN);
             let result = tokio::select! { biased;
                 result = self.gateway.request_local_replica(group, group_request) => result,
-                () = self.env.sleep_until(deadline) => Err(ForwardRejection::Unknown),
+                () = self.wait_until_abandoned(route, group, deadline, abandon) => {
+                    Err(ForwardRejection::Unknown)
+                }
             };
             Span::end_with_result(span, &result);
             return result;
@@ -318,43 +325,67 @@ impl GroupClient {
         };
         let call = self.calls.send(node, TrafficClass::Client, forward);
         let mut call = call.map_err(|_| ForwardRejection::NotServing)?;
-        let slow_at = match abandon {
-            AbandonPolicy::Never => deadline,
-            _ => deadline.min(self.env.now() + PING_INTERVAL),
+        let reply = tokio::select! { biased;
+            reply = call.recv_reply() => reply,
+            () = self.wait_until_abandoned(route, group, deadline, abandon) => None,
         };
-        tokio::select! { biased;
-            reply = call.recv_reply() => return cancel.finish(to_group_result(reply)),
-            () = self.env.sleep_until(slow_at) => {}
-        }
-        if slow_at == deadline {
-            return Err(ForwardRejection::Unknown);
-        }
-        cancel.finish(self.wait_for_slow_reply(call, node, group, deadline, abandon).await)
+        cancel.finish(to_group_result(reply))
     }
 
-    /// Waits for the reply to `call` until the deadline, or until the attempt is abandoned.
-    ///
-    /// The future is boxed because few attempts need it, and because it is recursive: the route
-    /// probe calls [`Self::send_attempt`] again.
-    fn wait_for_slow_reply<'a>(
-        &'a self,
-        mut call: PeerCall<'a>,
-        node: NodeId,
+    /// Waits until an attempt that has just started reaches its deadline or should be abandoned.
+    async fn wait_until_abandoned(
+        &self,
+        route: GroupRoute,
         group: GroupId,
         deadline: Moment,
         abandon: AbandonPolicy,
-    ) -> BoxFuture<'a, GroupResult> {
+    ) {
+        let slow_at = match abandon {
+            AbandonPolicy::Never => deadline,
+            _ => deadline.min(self.env.now() + SLOW_ATTEMPT_TIME),
+        };
+        self.env.sleep_until(slow_at).await;
+        if slow_at < deadline {
+            self.supervise_slow_attempt(route, group, deadline, abandon).await;
+        }
+    }
+
+    /// Like [`Self::wait_until_abandoned`], for an attempt that is already slow.
+    ///
+    /// The future is boxed because few attempts need it, and because it is recursive: the route
+    /// probe calls [`Self::send_attempt`] again.
+    fn supervise_slow_attempt(
+        &self,
+        route: GroupRoute,
+        group: GroupId,
+        deadline: Moment,
+        abandon: AbandonPolicy,
+    ) -> BoxFuture<'_, ()> {
         let grace_period = match abandon {
             AbandonPolicy::AfterGracePeriod(grace_period) => grace_period,
             _ => Duration::ZERO,
         };
         Box::pin(async move {
-            let reply = tokio::select! { biased;
-                reply = call.recv_reply() => reply,
-                () = self.env.sleep_until(deadline) => None,
-                () = self.wait_for_other_route(node, group, grace_period) => None,
+            let leader_replaced = async {
+                let AbandonPolicy::Immediately { mut known_leader } = abandon else {
+                    return std::future::pending().await;
+                };
+                // The attempt may have followed a hint that this node confirms only now.
+                let target = Some(route.relay_to.unwrap_or(route.node));
+                loop {
+                    known_leader =
+                        Some(self.gateway.wait_for_new_leader(group, known_leader).await);
+                    if known_leader != target {
+                        return;
+                    }
+                }
             };
-            to_group_result(reply)
+            let is_remote = route.node != self.local_id;
+            tokio::select! { biased;
+                () = self.env.sleep_until(deadline) => {}
+                () = leader_replaced => {}
+                () = self.wait_for_other_route(route.node, group, grace_period), if is_remote => {}
+            }
         })
     }
 
@@ -370,8 +401,8 @@ impl GroupClient {
             user: UserId::ANONYMOUS,
         };
         loop {
+            silence.wait_for_silence(node, grace_period).await;
             let round_trip = self.topology.distances().max_round_trip();
-            silence.wait_for_silence(node, PING_TIMEOUT + 2 * round_trip, grace_period).await;
             // The read may need a redirect, a relay and a heartbeat round. It is sent as
             // non-idempotent, so that it times out within the grace period instead of starting a
             // nested probe.
@@ -575,7 +606,7 @@ impl RetriedRequest for LeaderSearch<'_> {
             self.leader_hint = Some(route.relay_to.unwrap_or(route.node));
             let request = unsent.unwrap_or_else(self.request);
             let abandon = match self.idempotent {
-                true => AbandonPolicy::Immediately,
+                true => AbandonPolicy::Immediately { known_leader: self.known_leader },
                 false => AbandonPolicy::AfterGracePeriod(grace_period_of(&request)),
             };
             let mut result = client.send_attempt(route, group, request, deadline, abandon).await;

@@ -14,6 +14,7 @@ use crate::context::env::run_blocking;
 use crate::context::tasks::NodeTasks;
 use crate::machine::pending::Response;
 use crate::machine::turn_job::TurnRunner;
+use crate::peers::calls::PeerCalls;
 use crate::raft::events::DriverEvent;
 use crate::raft::gateway::{RaftGateway, driver_index_of};
 use crate::replica::LocalNode;
@@ -31,6 +32,7 @@ pub(crate) struct RaftDriverDependencies {
     pub(crate) topology: Arc<TopologyCell>,
     pub(crate) local: Arc<LocalNode>,
     pub(crate) transport: Arc<dyn Transport>,
+    pub(crate) calls: Arc<PeerCalls>,
     pub(crate) blocking_reads: Arc<BlockingReadLimiter>,
     pub(crate) turns: Arc<TurnRunner>,
     pub(crate) write_pacer: Arc<WritePacer>,

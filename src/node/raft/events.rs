@@ -34,6 +34,8 @@ pub(crate) enum DriverEvent {
     SnapshotReply(SnapshotReply),
     Request(GroupId, GroupRequest, Requester),
     Disconnected(NodeId),
+    /// A connected node has stopped responding, and has probably failed.
+    Suspected(NodeId),
     /// A heartbeat from another node, for the idle groups of all drivers.
     NodeHeartbeat(NodeId, Box<NodeHeartbeat>),
     /// Node heartbeats show a change in these idle groups, which all belong to one driver.
@@ -114,6 +116,7 @@ impl DriverEvent {
             | DriverEvent::SystemStateChanged
             | DriverEvent::SystemStateFetched(_)
             | DriverEvent::Disconnected(_)
+            | DriverEvent::Suspected(_)
             | DriverEvent::NodeHeartbeat(..)
             | DriverEvent::Summarize(_)
             | DriverEvent::ListTransactions(_)

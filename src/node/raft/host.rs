@@ -82,6 +82,8 @@ const MAX_RETAINED_DIRTY_GROUPS: usize = 1024;
 /// pending WAL writes.
 pub(crate) struct GroupHost {
     pub(crate) options: RaftOptions,
+    /// Whether leaders announce that they hold no lease.
+    announces_leases: bool,
     pub(crate) quiet: QuietGroups,
     pub(crate) campaigns: CampaignLimiter,
     pub(crate) limits: GroupOptions,
@@ -149,6 +151,7 @@ impl GroupHost {
             quiet: QuietGroups::new(&options, seed),
             campaigns: CampaignLimiter::default(),
             options,
+            announces_leases: false,
             limits,
             groups: BTreeMap::new(),
             timers: GroupTimers::default(),
@@ -195,8 +198,18 @@ impl GroupHost {
         if id != GroupId::SYSTEM && self.limits.max_archive_bytes > 0 {
             group.raft.enable_archive();
         }
+        if self.announces_leases {
+            group.raft.enable_lease_announcements();
+        }
         self.groups.insert(id, group);
         self.dirty.push(id);
+    }
+
+    /// Lets all present and future groups announce that their leader holds no lease.
+    pub(crate) fn enable_lease_announcements(&mut self) {
+        if !std::mem::replace(&mut self.announces_leases, true) {
+            self.groups.values_mut().for_each(|group| group.raft.enable_lease_announcements());
+        }
     }
 
     /// Removes a group. Returns the group's local replica and the responses to its pending
@@ -342,19 +355,23 @@ impl GroupHost {
         is_valid.unwrap_or(true)
     }
 
+    /// Prepares an early election in each group that `node` leads. Quiet groups learn of the
+    /// suspicion from the node heartbeats instead.
+    pub(crate) fn on_suspected(&mut self, node: NodeId) {
+        let is_follower = |group: &GroupReplica| group.leader_node() == Some(node);
+        for id in self.group_ids_matching(|group| !group.raft.is_quiet() && is_follower(group)) {
+            if let Some(group) = self.group_mut(id) {
+                group.raft.on_leader_suspected(id);
+            }
+        }
+    }
+
     /// Handles a lost connection to `node`. Each group that this node leads is notified that its
-    /// in-flight messages to `node` may have been lost, and each group that `node` leads prepares
-    /// an early election. Quiet groups learn of the event from the node heartbeats instead.
+    /// in-flight messages to `node` may have been lost.
     pub(crate) fn on_disconnected(&mut self, node: NodeId) {
         for id in self.group_ids_matching(|group| group.calls.is_some()) {
             if let Some(calls) = self.group_mut(id).and_then(|group| group.calls.as_mut()) {
                 calls.cancel_calls_from(node);
-            }
-        }
-        let is_follower = |group: &GroupReplica| group.leader_node() == Some(node);
-        for id in self.group_ids_matching(|group| !group.raft.is_quiet() && is_follower(group)) {
-            if let Some(group) = self.group_mut(id) {
-                group.raft.on_leader_disconnected(id);
             }
         }
         let is_active_leader =

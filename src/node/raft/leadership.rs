@@ -4,12 +4,13 @@
 //! been up for several seconds. Until then, the next node in the group's preference order leads.
 //! That order starts with the nodes in the keyspace's leader region.
 //!
-//! Leadership also moves away from drained nodes, from nodes whose disk has stalled or is full, and
-//! from replicas with inconsistent rows. After a leadership transfer, a cooldown keeps the balancer
+//! Leadership also moves away from drained nodes, from nodes whose disk lags, stalls or is full,
+//! and from replicas with inconsistent rows. After a leadership transfer, a cooldown keeps the balancer
 //! from moving the group's leadership again. The cooldown is longer if an operator requested the
 //! transfer.
 
 pub(crate) mod campaigns;
+pub(crate) mod disk_lag;
 pub(crate) mod peer_monitor;
 pub(crate) mod quiet;
 
@@ -159,7 +160,9 @@ impl LeaderBalancer {
         let healthy = &topology.up - &faulty;
         // An outage can cause elections although it is too short for gossip to report it.
         let replicas = host.groups.values().map(|group| &group.raft);
-        let unresponsive = host.quiet.liveness.lock().unresponsive_followers(replicas, host.now);
+        let mut unresponsive =
+            host.quiet.liveness.lock().unresponsive_followers(replicas, host.now);
+        unresponsive.extend(healthy.iter().filter(|it| self.deps.calls.silence.is_suspected(**it)));
         self.stability.retain(|node, _| topology.members.contains(node));
         for node in &topology.members {
             let is_healthy = healthy.contains(node) && !unresponsive.contains(node);
@@ -289,7 +292,11 @@ impl LeaderBalancer {
         let local_id = self.deps.local_id;
         let topology = self.deps.topology.load();
         let mut eligible_nodes = &topology.up - &(&topology.drained | &topology.stalled);
-        eligible_nodes.retain(|node| *node != local_id && self.deps.transport.is_connected(*node));
+        eligible_nodes.retain(|node| {
+            *node != local_id
+                && self.deps.transport.is_connected(*node)
+                && !self.deps.calls.silence.is_suspected(*node)
+        });
         eligible_nodes
     }
 

@@ -43,6 +43,7 @@ use crate::context::clock::Clock;
 use crate::raft::client::retry::{
     Attempt, AttemptResult, RetriedRequest, RetryState, classify_write,
 };
+use crate::raft::client::sessions::SessionLease;
 use crate::raft::client::{GroupClient, RequestBuilder};
 use crate::shard::lock_waiter::{LockWaiter, ShardKeys};
 use crate::shard::result_allowance::ResultAllowance;
@@ -86,9 +87,13 @@ fn check_no_value_is_lost(command: &Command, results: &[TxnOpResult]) -> Result<
     if !ops.any(|(index, op)| op.action.returns_value() && results.get(index).is_none_or(is_lost)) {
         return Ok(());
     }
+    Err(lost_results_error())
+}
+
+fn lost_results_error() -> RequestError {
     let reason = "an earlier attempt was applied, but the values that it returned were too large to \
                   keep for this retry";
-    Err(RequestError::Unfinished { reason: reason.to_owned() })
+    RequestError::Unfinished { reason: reason.to_owned() }
 }
 
 /// An upper bound on the size of a response without its key and its results.
@@ -126,6 +131,14 @@ struct PreparedWrite {
     expansion: u8,
 }
 
+impl PreparedWrite {
+    /// Returns whether the command has no session, and cannot be resent without one.
+    fn needs_session(&self) -> bool {
+        let is_read_only = self.command.operation.ops().iter().all(|op| op.action.is_read_only());
+        self.command.session.is_none() && (self.spans_shards || !is_read_only)
+    }
+}
+
 /// Serves requests in one strong keyspace.
 pub(crate) struct StrongKeyspaceCoordinator<'a> {
     pub(crate) client: &'a Arc<GroupClient>,
@@ -159,13 +172,19 @@ impl StrongKeyspaceCoordinator<'_> {
                     return self.read(&key, needs_members, &options).await;
                 }
                 Operation::Transact(operations) => {
-                    let write = self.prepare_write(operations, &options)?;
-                    return self.write(&write).await;
+                    let mut write = self.prepare_write(operations, &options)?;
+                    let has_client_session = write.command.session.is_some();
+                    let reply = self.write(&mut write).await?;
+                    // A client without a session does not expect the abridged reply to a retry.
+                    return match reply.results.is_empty() && !has_client_session {
+                        true => Err(lost_results_error()),
+                        false => Ok(reply),
+                    };
                 }
                 Operation::WriteBatch(writes) => {
-                    let write = self.prepare_write(self.batch_actions(writes)?, &options)?;
+                    let mut write = self.prepare_write(self.batch_actions(writes)?, &options)?;
                     // The caller may lack the permission to read the results.
-                    let receipt = self.write(&write).await?.receipt;
+                    let receipt = self.write(&mut write).await?.receipt;
                     let receipt = Receipt { expires_at: None, ..receipt };
                     return Ok(Reply { receipt, ..Reply::default() });
                 }
@@ -191,7 +210,7 @@ impl StrongKeyspaceCoordinator<'_> {
                 write.is_single = true;
                 write.command.default_ttl_ms = None;
             }
-            let mut reply = self.write(&write).await?;
+            let mut reply = self.write(&mut write).await?;
             if let Some(result) = reply.results.iter().nth_back(usize::from(has_ttl)) {
                 reply.count = if is_set_update { i64::from(result.elements) } else { result.count };
                 reply.existed = is_expire && result.existed;
@@ -320,13 +339,42 @@ impl StrongKeyspaceCoordinator<'_> {
         Some(Box::new(ResultAllowance::new(budget, limit, write.expansion.into())))
     }
 
-    /// Proposes a write, whose operations are applied atomically, and builds the reply.
-    async fn write(&self, write: &PreparedWrite) -> Result<Reply, RequestError> {
+    /// Applies a write's operations atomically, and builds the reply.
+    ///
+    /// A write without a session gets one from the pool, so that it can be resent to a new leader.
+    async fn write(&self, write: &mut PreparedWrite) -> Result<Reply, RequestError> {
+        let mut lease = write.needs_session().then(|| self.lease_session(write.group));
+        loop {
+            write.command.session = lease.as_ref().map(SessionLease::tag).or(write.command.session);
+            let result = self.propose(write).await;
+            if !lease.as_mut().is_some_and(|lease| self.must_repeat(lease, result.as_ref().err())) {
+                return result;
+            }
+        }
+    }
+
+    fn lease_session(&self, group: GroupId) -> SessionLease<'_> {
+        SessionLease::new(self.client, self.clock, group, self.user)
+    }
+
+    /// Updates a pooled session after a write, and returns whether to repeat the write in a new
+    /// session. A write that is in doubt never fails with [`RequestError::Session`].
+    fn must_repeat(&self, lease: &mut SessionLease<'_>, error: Option<&RequestError>) -> bool {
+        match error {
+            Some(RequestError::Session(rejection)) => return lease.renew(self.clock, rejection),
+            Some(_) => {}
+            None => lease.on_logged(),
+        }
+        false
+    }
+
+    /// Like [`Self::write`], but uses the command's session as it is.
+    async fn propose(&self, write: &PreparedWrite) -> Result<Reply, RequestError> {
         let PreparedWrite { group, ref command, deadline, is_single, is_single_key, .. } = *write;
         if write.spans_shards {
             return self.write_across_shards(write).await;
         }
-        let mut proposal = self.new_proposal(group, command, command.session.is_some());
+        let mut proposal = self.new_proposal(group, command);
         proposal.user = self.user;
         proposal.allowance = self.new_allowance(write);
         let result = propose_write(self.client, &mut proposal, deadline).await;
@@ -350,14 +398,9 @@ impl StrongKeyspaceCoordinator<'_> {
     }
 
     /// Creates a proposal that reserves its keys and waits after a lock conflict.
-    fn new_proposal<'a>(
-        &'a self,
-        group: GroupId,
-        command: &'a Command,
-        idempotent: bool,
-    ) -> Proposal<'a> {
+    fn new_proposal<'a>(&'a self, group: GroupId, command: &'a Command) -> Proposal<'a> {
         let waiter = Some(LockWaiter::new(self.client, self.clock));
-        Proposal { group, command, user: UserId::ANONYMOUS, idempotent, waiter, allowance: None }
+        Proposal { group, command, user: UserId::ANONYMOUS, waiter, allowance: None }
     }
 
     /// Commits a transaction across shards, and builds the reply. Its receipt has no version,
@@ -622,10 +665,25 @@ impl StrongKeyspaceCoordinator<'_> {
         deadline: Moment,
     ) -> Result<(u32, Option<Key>), RequestError> {
         let group = GroupId::new(self.keyspace.id, shard);
-        let command =
-            Command { session, ..Command::new(DeleteRange { keys: Box::new(keys), atomic }) };
+        let mut command = Command::new(DeleteRange { keys: Box::new(keys), atomic });
         // Without a session, a duplicate could delete keys that were written in between.
-        let mut proposal = self.new_proposal(group, &command, session.is_some());
+        let mut lease = session.is_none().then(|| self.lease_session(group));
+        loop {
+            command.session = lease.as_ref().map(SessionLease::tag).or(session);
+            let result = self.propose_range_delete(group, &command, deadline).await;
+            if !lease.as_mut().is_some_and(|lease| self.must_repeat(lease, result.as_ref().err())) {
+                return result;
+            }
+        }
+    }
+
+    async fn propose_range_delete(
+        &self,
+        group: GroupId,
+        command: &Command,
+        deadline: Moment,
+    ) -> Result<(u32, Option<Key>), RequestError> {
+        let mut proposal = self.new_proposal(group, command);
         let mut retries = RetryState::new(self.client, group, deadline);
         retries.limit_conflict_retries();
         let result = retries.run(&mut proposal).await;
@@ -793,13 +851,13 @@ async fn propose_write(
     }
 }
 
-/// A command for one shard. It is proposed again while a transaction locks one of its keys.
+/// A command for one shard that has a session or is idempotent. It is proposed again while a
+/// transaction locks one of its keys.
 struct Proposal<'a> {
     group: GroupId,
     command: &'a Command,
     /// The user whose shares of the leader's pending proposals and lock queue the command uses.
     user: UserId,
-    idempotent: bool,
     /// Waits for locks after a conflict. `None` if the command accesses no keys.
     waiter: Option<LockWaiter<'a>>,
     /// Replaces the command's result limit, if it has one.
@@ -809,14 +867,7 @@ struct Proposal<'a> {
 impl<'a> Proposal<'a> {
     /// Returns a proposal of an idempotent command that accesses no keys.
     fn without_keys(group: GroupId, command: &'a Command) -> Self {
-        Proposal {
-            group,
-            command,
-            user: UserId::ANONYMOUS,
-            idempotent: true,
-            waiter: None,
-            allowance: None,
-        }
+        Proposal { group, command, user: UserId::ANONYMOUS, waiter: None, allowance: None }
     }
 
     fn encode_command(&self) -> Bytes {
@@ -831,7 +882,7 @@ impl RetriedRequest for Proposal<'_> {
     async fn attempt(&mut self, retries: &mut RetryState<'_>) -> AttemptResult<Self::Output> {
         let (needed, allowance) = {
             let request = || GroupRequest::Propose(self.encode_command(), self.user);
-            let response = retries.send(&request, self.idempotent).await?;
+            let response = retries.send(&request, true).await?;
             let reply = decode_reply(&response).ok_or_else(|| retries.unknown_outcome_error())?;
             match (reply, &mut self.allowance) {
                 (Err(WriteRejection::ResultsTooLarge { bytes, .. }), Some(it)) => (bytes, it),

@@ -1,12 +1,9 @@
 //! Sends calls to procedures to a shard's leader, and retries them so that each takes effect once.
 //!
-//! A call that may write borrows a session from a pool and has it to itself. Its tag acknowledges
-//! all earlier calls of that session, so a shard caches one reply for each session, and a parked
-//! call delays no other.
-//!
-//! A call can instead use its client's session, which also deduplicates the client's own retries.
+//! A call that may write has a [pooled session](crate::raft::client::sessions). It can instead use
+//! its client's session, which also deduplicates the client's own retries.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,25 +19,15 @@ use coterie_core::shard::command::SessionTag;
 use coterie_core::shard::cross_shard::ReservedKeys;
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::call::{Call, CallResponse};
-use coterie_core::types::{ClientId, GroupId, Key, Moment};
+use coterie_core::types::{GroupId, Key, Moment};
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
 use tokio::sync::SetOnce;
 
 use crate::context::clock::Clock;
 use crate::raft::client::retry::{Attempt, AttemptResult, RetriedRequest, RetryState};
+use crate::raft::client::sessions::SessionLease;
 use crate::raft::client::{GroupClient, RequestBuilder};
 use crate::shard::lock_waiter::{LockWaiter, ShardKeys};
-
-/// The maximum number of idle sessions that a node keeps for one user of one shard.
-const MAX_IDLE_SESSIONS: usize = 4096;
-
-/// A session is not used once it has had no log entry for this long. The shard might expire it
-/// during a call, whose outcome could then be unknown.
-const MAX_SESSION_IDLE_TIME: Duration = Duration::from_secs(300);
-
-/// The number of times that one call replaces a session that the shard rejects.
-const MAX_SESSION_RENEWALS: usize = 3;
 
 /// The maximum number of individual keys that a call reserves. Each attempt reveals only one locked
 /// key, so a call that conflicts on more keys reserves the whole shard instead.
@@ -88,68 +75,15 @@ impl ShardCall {
     }
 }
 
-/// A session of this node in one shard.
-#[derive(Clone, Copy)]
-struct Session {
-    /// The tag of the current or the previous call.
-    tag: SessionTag,
-    /// When the session was created, or last had a log entry.
-    refreshed: Moment,
-}
-
-/// The sessions that no call is using.
-#[derive(Default)]
-struct SessionPool {
-    /// The sessions of each shard and user, most recently used last.
-    idle: BTreeMap<(GroupId, UserId), VecDeque<Session>>,
-    next_cleanup: Moment,
-}
-
-impl SessionPool {
-    fn take(&mut self, group: GroupId, user: UserId, now: Moment) -> Option<Session> {
-        let is_usable = |session: &Session| now < session.refreshed + MAX_SESSION_IDLE_TIME;
-        if now >= self.next_cleanup {
-            self.next_cleanup = now + MAX_SESSION_IDLE_TIME;
-            self.idle.values_mut().for_each(|sessions| sessions.retain(is_usable));
-            self.idle.retain(|_, sessions| !sessions.is_empty());
-        }
-        let sessions = self.idle.get_mut(&(group, user))?;
-        std::iter::from_fn(|| sessions.pop_back()).find(is_usable)
-    }
-
-    fn put_back(&mut self, group: GroupId, session: Session) {
-        let sessions = self.idle.entry((group, session.tag.user())).or_default();
-        if sessions.len() >= MAX_IDLE_SESSIONS {
-            sessions.pop_front();
-        }
-        sessions.push_back(session);
-    }
-}
-
 /// Calls procedures on behalf of this node's clients and tasks.
 pub(crate) struct ProcedureClient {
     client: Arc<GroupClient>,
     clock: Arc<Clock>,
-    sessions: Mutex<SessionPool>,
-}
-
-/// The session of a call in flight. Dropping it returns the session to the pool.
-struct SessionLease<'a> {
-    owner: &'a ProcedureClient,
-    group: GroupId,
-    session: Session,
-}
-
-impl Drop for SessionLease<'_> {
-    fn drop(&mut self) {
-        self.owner.sessions.lock().put_back(self.group, self.session);
-    }
 }
 
 impl ProcedureClient {
     pub(crate) fn new(client: &Arc<GroupClient>, clock: &Arc<Clock>) -> ProcedureClient {
-        let sessions = Mutex::default();
-        ProcedureClient { client: Arc::clone(client), clock: Arc::clone(clock), sessions }
+        ProcedureClient { client: Arc::clone(client), clock: Arc::clone(clock) }
     }
 
     /// Executes a call at the shard's leader. Dropping the future cancels the call, unless its
@@ -160,38 +94,16 @@ impl ProcedureClient {
     pub(crate) async fn call(&self, call: &ShardCall) -> Result<Bytes, RequestError> {
         let started = self.client.env.now();
         let deadline = started + call.max_wait + call.timeout;
+        let lease = || SessionLease::new(&self.client, &self.clock, call.group, call.user);
         let mut request = CallInFlight {
             owner: self,
             call,
             started,
-            lease: (call.session == CallSession::Pooled).then(|| self.lease_session(call, started)),
+            lease: (call.session == CallSession::Pooled).then(lease),
             may_extend_deadline: call.has_session(),
-            renewals: 0,
             conflicts: None,
         };
         RetryState::new(&self.client, call.group, deadline).run(&mut request).await
-    }
-
-    fn lease_session(&self, call: &ShardCall, now: Moment) -> SessionLease<'_> {
-        let reused = self.sessions.lock().take(call.group, call.user, now).map(|mut session| {
-            session.tag.acknowledged = session.tag.sequence;
-            session.tag.sequence += 1;
-            session
-        });
-        let session = reused.unwrap_or_else(|| self.new_session(call.user, None, now));
-        SessionLease { owner: self, group: call.group, session }
-    }
-
-    /// Creates a session with the start time that the shard has suggested, or else the current time.
-    fn new_session(&self, user: UserId, usable_start_ms: Option<u64>, now: Moment) -> Session {
-        let tag = SessionTag {
-            client: ClientId(self.client.env.random()),
-            started_ms: usable_start_ms.unwrap_or_else(|| self.clock.expiry_check_ms()),
-            sequence: 1,
-            acknowledged: 0,
-            request: None,
-        };
-        Session { tag: tag.with_user(user), refreshed: now }
     }
 }
 
@@ -202,8 +114,6 @@ struct CallInFlight<'a> {
     started: Moment,
     lease: Option<SessionLease<'a>>,
     may_extend_deadline: bool,
-    /// The number of times that the shard has rejected the call's session.
-    renewals: usize,
     /// Boxed because few calls meet a lock, and the future of every call contains this struct.
     conflicts: Option<Box<LockConflicts<'a>>>,
 }
@@ -229,7 +139,7 @@ impl CallInFlight<'_> {
             }
             CallResponse::Replied { reply, is_logged } => {
                 if is_logged && let Some(lease) = &mut self.lease {
-                    lease.session.refreshed = self.started;
+                    lease.on_logged();
                 }
                 Ok(Attempt::Done(reply))
             }
@@ -248,11 +158,7 @@ impl CallInFlight<'_> {
             CallResponse::SessionRejected(error) => {
                 // Only a client can replace its own session.
                 let Some(lease) = &mut self.lease else { return Err(RequestError::Session(error)) };
-                lease.session =
-                    self.owner.new_session(self.call.user, error.usable_start_ms(), self.started);
-                // A new session could not recognize an earlier attempt that has taken effect.
-                self.renewals += 1;
-                if retries.is_in_doubt() || self.renewals > MAX_SESSION_RENEWALS {
+                if !lease.renew(&self.owner.clock, &error) || retries.is_in_doubt() {
                     return Err(RequestError::Session(error));
                 }
                 Ok(Attempt::Retry)
@@ -310,9 +216,9 @@ impl RetriedRequest for CallInFlight<'_> {
         let has_reserved = self.conflicts.as_ref().is_some_and(|met| met.waiter.has_reserved());
         let max_wait = if has_reserved { Duration::ZERO } else { call.max_wait };
         let wait_until = self.started + max_wait;
-        let session = match &call.session {
+        let session = match call.session {
             CallSession::Client(tag) => Some(tag),
-            _ => self.lease.as_ref().map(|lease| &lease.session.tag),
+            _ => self.lease.as_ref().map(SessionLease::tag),
         };
         // A client may have sent an earlier attempt to another node.
         let is_retry = AtomicBool::new(
@@ -325,7 +231,7 @@ impl RetriedRequest for CallInFlight<'_> {
                 input: call.input.clone(),
                 permissions: call.permissions.clone(),
                 user: call.user,
-                session: session.copied(),
+                session,
                 is_retry: is_retry.swap(true, Ordering::Relaxed),
                 max_wait: wait_until.since(now),
                 time_left: deadline.since(now),

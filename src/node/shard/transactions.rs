@@ -12,7 +12,6 @@ use std::time::Duration;
 use coterie_core::kv::{Outcome, RequestError};
 use coterie_core::load::shares::UserId;
 use coterie_core::message::{GroupRequest, GroupResponse};
-use coterie_core::plant;
 use coterie_core::shard::WriteRejection;
 use coterie_core::shard::command::{Command, Operation};
 use coterie_core::shard::cross_shard::{
@@ -51,7 +50,7 @@ pub(crate) struct TransactionCoordinator<'a> {
     pub(super) client: &'a Arc<GroupClient>,
     pub(super) clock: &'a Clock,
     pub(super) home: GroupId,
-    /// The transaction as one command, with the client's session.
+    /// The transaction as one command, with the client's session or a pooled one.
     pub(super) command: &'a Command,
     /// The user whose shares the prepares and reservations use. Later steps use none, so that they
     /// are not rejected.
@@ -70,6 +69,7 @@ impl TransactionCoordinator<'_> {
     /// Returns the same errors as [`RetryState::run`].
     pub(crate) async fn run(&mut self) -> Result<TransactionResult, RequestError> {
         debug_assert_eq!(self.home.shard, self.plan.home(), "invariant: the first shard decides");
+        debug_assert!(self.command.session.is_some(), "invariant: a new attempt is deduplicated");
         let mut retries = RetryState::new(self.client, self.home, self.deadline);
         retries.limit_conflict_retries();
         retries.run(self).await
@@ -93,7 +93,7 @@ impl TransactionCoordinator<'_> {
             Ok(Err(rejection)) => self.reject(retries, rejection).await,
             Err(
                 error @ (RequestError::ShardDiskFull { .. } | RequestError::QuotaExceeded { .. }),
-            ) if self.command.session.is_some() => self.find_earlier_result().await?.ok_or(error),
+            ) => self.find_earlier_result().await?.ok_or(error),
             Err(error) => Err(error),
         }
     }
@@ -202,12 +202,7 @@ impl TransactionCoordinator<'_> {
             CommandReply::CrossShard(CrossShardReply::Fenced(fence)) => {
                 self.client.transaction_fence.fetch_max(fence.0, Ordering::Relaxed);
                 // An earlier copy of the commit may have succeeded, and its decision may have been
-                // removed since. Without a session, a new attempt would apply the writes again.
-                let may_apply_twice = retries.is_in_doubt() && self.command.session.is_none();
-                plant!(FencedCommitAttemptedAgain, let may_apply_twice = false);
-                if may_apply_twice {
-                    return Err(retries.unknown_outcome_error());
-                }
+                // removed since. The next attempt then gets its result from the session.
                 (false, CommandReply::Rejected(WriteRejection::Conflict))
             }
             _ => return Err(unexpected_reply_error(self.client, self.home)),
@@ -231,14 +226,14 @@ impl TransactionCoordinator<'_> {
         Ok(result)
     }
 
-    /// Handles a participant's rejection. With a session, it is final only once the home shard has
+    /// Handles a participant's rejection. It is final only once the home shard has
     /// confirmed that no earlier attempt of the request has committed.
     async fn reject(
         &self,
         retries: &mut RetryState<'_>,
         rejection: WriteRejection,
     ) -> Result<TransactionResult, RequestError> {
-        if self.command.session.is_none() || rejection == WriteRejection::Conflict {
+        if rejection == WriteRejection::Conflict {
             return Ok(Err(rejection));
         }
         let reply = self.send_to_home(retries, CrossShardCommand::Reject(rejection)).await?;

@@ -26,7 +26,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
 use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::SPEC;
-use crate::directed::failover::{append, count_appends, find_leader, options, start_cluster};
+use crate::directed::failover::{
+    append, count_appends, cut_link, find_leader, options, start_cluster,
+};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::requests::NodeClient;
 use crate::run::{run_in_virtual_time, start_initial_nodes};
@@ -233,6 +235,8 @@ async fn hung_leader_drops_cancelled_write(is_call: bool) -> bool {
     let coordinator = (leader + 1) % 3;
     let client = connect_and_append(&cluster, coordinator).await;
     let node = cluster.session(coordinator).expect("node is running").node;
+    // The followers would otherwise replace the leader before it finds the write.
+    cut_link(&cluster, coordinator, (leader + 2) % 3);
     cluster.set_paused(leader, true);
     // Both kinds of client give up after 200 ms.
     let give_up = async {

@@ -21,7 +21,7 @@ use crate::cluster::{ClusterSpec, SimCluster};
 use crate::directed::corruption::{leader_seen_by, strong_options};
 use crate::directed::moves::assert_detects_planted_bug;
 use crate::directed::system_group_voter_machines;
-use crate::requests::{NodeClient, Outcome, RequestOptions};
+use crate::requests::{NodeClient, RequestOptions};
 use crate::run::{run_in_virtual_time, start_initial_nodes};
 use crate::strong::KEYSPACE;
 use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces, group_of};
@@ -84,7 +84,7 @@ pub(super) async fn find_leader(
     None
 }
 
-fn cut_link(cluster: &SimCluster, a: usize, b: usize) {
+pub(super) fn cut_link(cluster: &SimCluster, a: usize, b: usize) {
     cluster.network.set_link_blocked(a, b, true);
     cluster.network.set_link_blocked(b, a, true);
 }
@@ -252,10 +252,10 @@ fn large_write_without_a_session_completes_over_a_slow_link() {
     });
 }
 
-/// The leader applies a write, but its responses do not arrive. Only a write with a session may be
-/// resent through another replica.
+/// The leader applies a write, but its responses do not arrive. It is resent through another
+/// replica, in its client's session or in one of the coordinator.
 #[test]
-fn write_whose_response_is_lost_is_resent_only_with_a_session() {
+fn write_whose_response_is_lost_is_resent_and_applied_once() {
     run_in_virtual_time(async {
         let cluster = &start_cluster(1, 3, 1).await;
         let [unprotected, protected] = ["unprotected", "protected"].map(Key::from);
@@ -272,7 +272,7 @@ fn write_whose_response_is_lost_is_resent_only_with_a_session() {
         );
         let took = cluster.scheduler.now().since(started);
         assert!(took < Duration::from_secs(2), "the writes took {took:?}");
-        assert_eq!(without_session.expect_err("the response is lost").outcome(), Outcome::Unknown);
+        without_session.expect("the coordinator's session has cached the result");
         with_session.expect("the session has cached the result");
         for key in [&unprotected, &protected] {
             assert_eq!(count_appends(cluster, coordinator, key).await, 1);
@@ -316,7 +316,7 @@ fn commit_whose_response_is_lost_is_applied_once() {
         cluster.shut_down();
         if is_correct {
             assert!(took < Duration::from_secs(2), "the transaction took {took:?}");
-            assert_eq!(result.expect_err("the results are lost").outcome(), Outcome::Unknown);
+            result.expect("the coordinator's session has cached the results");
         }
         is_correct
     });
@@ -336,7 +336,7 @@ fn commit_that_is_resent_after_its_decision_was_removed_is_applied_once() {
         cluster.network.set_link_blocked(home_leader, coordinator, true);
         let hang = async {
             // The commit has been applied by then, but the home shard's leader is not silent yet.
-            cluster.scheduler.sleep(Duration::from_millis(250)).await;
+            cluster.scheduler.sleep(Duration::from_millis(100)).await;
             cluster.set_paused(coordinator, true);
             cluster.network.set_link_blocked(home_leader, coordinator, false);
             // The connection closes within four seconds, and the decision is removed within three.
@@ -350,13 +350,43 @@ fn commit_that_is_resent_after_its_decision_was_removed_is_applied_once() {
         let is_correct = is_applied_once(cluster, home_leader, [&home_key, &other_key]).await;
         cluster.shut_down();
         if is_correct {
-            assert_eq!(result.expect_err("the decision is lost").outcome(), Outcome::Unknown);
+            result.expect("the coordinator's session has cached the results");
         }
         is_correct
     };
-    for bug in [PlantedBug::FencedCommitAttemptedAgain, PlantedBug::TransactionFenceIgnored] {
-        assert_detects_planted_bug(bug, scenario);
-    }
+    assert_detects_planted_bug(PlantedBug::TransactionRetryExecuted, scenario);
+}
+
+/// A commit is delayed, and its coordinator hangs, until the participant has been cancelled.
+#[test]
+fn commit_that_arrives_after_the_cancellation_has_no_effect() {
+    assert_detects_planted_bug(PlantedBug::TransactionFenceIgnored, async || {
+        const DELAY: Duration = Duration::from_secs(20);
+        let cluster = &start_cluster(1, 3, 4).await;
+        let [(home_leader, home_key), (other_leader, other_key)] =
+            find_keys_with_different_leaders(cluster).await;
+        let coordinator = (0..3).find(|machine| ![home_leader, other_leader].contains(machine));
+        let coordinator = coordinator.expect("there are three machines");
+        let node = cluster.session(coordinator).expect("node is running").node;
+        cluster.network.set_keep_alive_timeout(2 * DELAY);
+        cluster.network.set_link_delay(coordinator, home_leader, DELAY);
+        let hang = async {
+            // The commit has been sent by then, but has not been resent through a relay.
+            cluster.scheduler.sleep(Duration::from_millis(100)).await;
+            cluster.set_paused(coordinator, true);
+            cluster.scheduler.sleep(DELAY + Duration::from_secs(1)).await;
+        };
+        tokio::select! { biased;
+            () = hang => {}
+            result = node.transact(vec![append(&home_key), append(&other_key)], options()) => {
+                panic!("the coordinator hangs, but returned {result:?}");
+            }
+        }
+        let applied = count_appends(cluster, home_leader, &home_key).await
+            + count_appends(cluster, home_leader, &other_key).await;
+        cluster.shut_down();
+        applied == 0
+    });
 }
 
 /// The leader of the system group appends a proposal, loses its leadership and is removed from the
@@ -406,8 +436,7 @@ fn proposal_to_a_leader_that_is_removed_is_resent() {
     });
 }
 
-/// If the leader stalls for less than an election timeout, no other route to the group appears, so
-/// writes must keep waiting for that leader.
+/// The leader resumes just after it has been replaced, and finds the first attempt of a write.
 #[test]
 fn brief_stall_of_the_leader_fails_no_write() {
     run_in_virtual_time(async {
@@ -426,7 +455,7 @@ fn brief_stall_of_the_leader_fails_no_write() {
             cluster.set_paused(leader, false);
         };
         let (written, ()) = tokio::join!(node.transact(vec![append(&key)], options()), resume);
-        written.expect("the attempt is not abandoned");
+        written.expect("the write is resent");
         assert_eq!(count_appends(cluster, coordinator, &key).await, 2);
         cluster.shut_down();
     });

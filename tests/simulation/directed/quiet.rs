@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::kv::Outcome;
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, Key, Term};
@@ -280,16 +279,7 @@ fn writes_resume_within_half_a_second_after_the_leader_exits() {
             }
             let crashed_at = quiet.cluster.scheduler.now();
             set_leader_crashed(&quiet, true);
-            // A write has an unknown outcome if it is sent before the connection closes. That can
-            // happen twice, because the second write may be relayed by the other follower.
-            let node = quiet.node(quiet.follower);
-            let mut errors = Vec::new();
-            let put = || node.put(quiet.key.clone(), Bytes::from("new"), strong_options());
-            while let Err(error) = put().await {
-                assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
-                errors.push(error);
-                assert!(errors.len() <= 2, "{errors:?}");
-            }
+            assert!(quiet.write(quiet.follower, "new").await, "busy: {is_busy}");
             let took = quiet.cluster.scheduler.now().since(crashed_at);
             assert!(took < Duration::from_millis(500), "busy: {is_busy}, {took:?}");
             quiet.finish().await;

@@ -168,6 +168,7 @@ fn heartbeat_body(round: u64, commit: u64) -> Body {
         fresh_commit: LogIndex(commit),
         confirmed_round: 0,
         quorum_age_ticks: 0,
+        has_no_lease: false,
     })
 }
 

@@ -27,11 +27,16 @@ struct Group {
 impl Group {
     /// Returns a group in which every replica is quiet.
     fn quiet(size: u64) -> Group {
+        Group::quiet_with(size, &options())
+    }
+
+    fn quiet_with(size: u64, options: &RaftOptions) -> Group {
         let voters: Vec<u64> = (1..=size).collect();
         let node = |&number: &u64| {
             let state = restored_state(membership(&voters, &[]), &[]);
-            let raft = Raft::new(id(number), options(), state, 7, 0);
-            (number, (raft, NodeLiveness::new(&options(), number)))
+            let mut raft = Raft::new(id(number), options.clone(), state, 7, 0);
+            raft.enable_lease_announcements();
+            (number, (raft, NodeLiveness::new(options, number)))
         };
         let nodes = voters.iter().map(node).collect();
         let isolated = BTreeSet::new();
@@ -99,7 +104,7 @@ impl Group {
 
     fn close_connection(&mut self, at: u64, to: u64) {
         let (raft, liveness) = self.nodes.get_mut(&at).unwrap();
-        liveness.on_disconnected(NodeId(to));
+        liveness.on_suspected(NodeId(to));
         liveness.sync(GROUP, raft);
     }
 }
@@ -198,6 +203,36 @@ fn closed_connections_cause_an_election_just_after_the_lease_expires() {
     assert!(group.leader().is_some());
 }
 
+/// The followers notice the failure in either order, and either of them may lack an entry.
+#[test]
+fn leader_without_a_lease_is_replaced_as_soon_as_a_majority_suspects_it() {
+    for order in [[1, 2], [2, 1]] {
+        for behind in [None, Some(1), Some(2)] {
+            let mut group = Group::quiet_with(3, &RaftOptions { lease_reads: false, ..options() });
+            let leader = group.leader().unwrap();
+            let term = group.raft(leader).term();
+            let follower = |offset: u64| (leader + offset - 1) % 3 + 1;
+            group.isolated.extend(behind.map(follower));
+            group.raft(leader).propose(Bytes::from_static(b"x")).unwrap();
+            group.deliver_raft_messages();
+            group.isolated = BTreeSet::from([leader]);
+            for node in order.map(follower) {
+                assert_eq!(group.leader(), None);
+                group.close_connection(node, leader);
+                group.raft(node).on_leader_suspected(GROUP);
+                // Run the timers that are due, without advancing the time.
+                for due in [node, follower(1), follower(2)] {
+                    let now = group.now;
+                    group.raft(due).tick(now);
+                    group.deliver_raft_messages();
+                }
+            }
+            let successor = group.leader().unwrap_or_else(|| panic!("{order:?}, {behind:?}"));
+            assert_eq!(group.raft(successor).term().0, term.0 + 1);
+        }
+    }
+}
+
 #[test]
 fn one_closed_connection_causes_no_election() {
     let mut group = Group::quiet(3);
@@ -221,7 +256,7 @@ fn preferred_followers_campaign_first_and_a_round_trip_apart() {
         let preferred = vec![id(4), id(5)];
         raft.set_election_hints(crate::raft::ElectionHints { preferred, round_trip_ticks: 3 });
         deliver_and_collect_replies(&mut raft, 5, 1, heartbeat_body(1, 1));
-        raft.on_leader_disconnected(GROUP);
+        raft.on_leader_suspected(GROUP);
         raft.next_timer_deadline() - LEASE_TICKS
     };
     let mut others = [1, 2, 3].map(delay_of);
@@ -235,7 +270,7 @@ fn leader_contact_cancels_an_early_election() {
     let mut raft = Raft::new(id(1), options(), state, 7, 0);
     let request = || pre_vote_request_body(log_position(1, 1));
     deliver_and_collect_replies(&mut raft, 2, 1, heartbeat_body(1, 1));
-    raft.on_leader_disconnected(GROUP);
+    raft.on_leader_suspected(GROUP);
     raft.tick(LEASE_TICKS - 1);
     assert_eq!(was_vote_granted(&deliver_and_collect_replies(&mut raft, 3, 2, request())), None);
     raft.tick(LEASE_TICKS);

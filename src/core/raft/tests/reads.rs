@@ -189,6 +189,7 @@ fn heartbeat_with_staleness_bound(round: u64, confirmed_round: u64, age: u64, co
         fresh_commit: LogIndex(commit),
         confirmed_round,
         quorum_age_ticks: age,
+        has_no_lease: false,
     })
 }
 
@@ -261,8 +262,14 @@ fn restarted_follower_proves_freshness_once_it_has_acknowledged_a_new_entry() {
         raft.now = 10 * round;
         let commit = LogIndex(2);
         let confirmed_round = round - 1;
-        let heartbeat =
-            Heartbeat { commit, round, fresh_commit: commit, confirmed_round, quorum_age_ticks: 0 };
+        let heartbeat = Heartbeat {
+            commit,
+            round,
+            fresh_commit: commit,
+            confirmed_round,
+            quorum_age_ticks: 0,
+            has_no_lease: false,
+        };
         deliver_and_collect_replies(&mut raft, 2, 1, Body::Heartbeat(heartbeat));
         raft.staleness_bound()
     };

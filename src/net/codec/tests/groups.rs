@@ -89,10 +89,18 @@ fn raft_append_reply_strategy() -> impl Strategy<Value = Body> {
 }
 
 fn heartbeat_strategy() -> impl Strategy<Value = Body> {
-    any::<[u64; 5]>().prop_map(|[commit, round, fresh, confirmed_round, quorum_age_ticks]| {
+    any::<([u64; 5], bool)>().prop_map(|(numbers, has_no_lease)| {
+        let [commit, round, fresh, confirmed_round, quorum_age_ticks] = numbers;
         let commit = LogIndex(commit);
         let fresh_commit = LogIndex(fresh);
-        let beat = Heartbeat { commit, round, fresh_commit, confirmed_round, quorum_age_ticks };
+        let beat = Heartbeat {
+            commit,
+            round,
+            fresh_commit,
+            confirmed_round,
+            quorum_age_ticks,
+            has_no_lease,
+        };
         Body::Heartbeat(beat)
     })
 }
@@ -390,6 +398,7 @@ fn encoded_raft_heartbeat_takes_sixteen_bytes() {
         fresh_commit: commit,
         confirmed_round: 10_000,
         quorum_age_ticks: 1,
+        has_no_lease: false,
     };
     let reply = Body::HeartbeatReply { round: 10_000, last: commit };
     assert_eq!(

@@ -66,8 +66,7 @@ pub(crate) enum Attempt<T> {
 /// A command that is in doubt is resent only if the shard detects duplicates. A session caches
 /// every rejection except a conflict, a restriction, a rejection of the session itself, and results
 /// that exceed their allowance, which the caller handles. A cached rejection is the result of all
-/// attempts. A transaction across shards without a session starts a new attempt only if the previous
-/// one is known not to have committed.
+/// attempts.
 pub(crate) fn classify_write<T>(
     gateway: &RaftGateway,
     group: GroupId,

@@ -1,4 +1,5 @@
-//! Drives [`NodeLiveness`], which lets idle Raft groups suspend their timers.
+//! Reports failed peers to the Raft groups, and drives [`NodeLiveness`], which lets idle groups
+//! suspend their timers.
 //!
 //! All drivers of a node share one `NodeLiveness`, because two nodes may divide their groups among
 //! different numbers of drivers. Each driver publishes the reports of its own replicas. The first
@@ -12,13 +13,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use coterie_core::load::admission::TrafficClass;
-use coterie_core::message::Message;
+use coterie_core::message::{GroupMessage, Message};
 use coterie_core::raft::liveness::{NodeHeartbeat, NodeLiveness};
+use coterie_core::raft::message::{Body, Vote};
 use coterie_core::types::{GroupId, NodeId};
 
 use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::events::DriverEvent;
 use crate::raft::gateway::driver_index_of;
+use crate::raft::group::GroupReplica;
 use crate::raft::host::GroupHost;
 
 /// A node stops its heartbeats if one of its drivers has not run for this many ticks, so that other
@@ -32,15 +35,25 @@ pub(crate) struct PeerMonitor {
     deadline: u64,
     /// The nodes whose connection has closed and is not known to be open again.
     disconnected: BTreeSet<NodeId>,
+    /// The senders of the Raft messages since the last tick, and whether each leads a busy group.
+    senders: Vec<(NodeId, bool)>,
 }
 
 impl PeerMonitor {
     pub(crate) fn new(deps: &Arc<RaftDriverDependencies>) -> PeerMonitor {
-        PeerMonitor { deps: Arc::clone(deps), deadline: 0, disconnected: BTreeSet::new() }
+        PeerMonitor {
+            deps: Arc::clone(deps),
+            deadline: 0,
+            disconnected: BTreeSet::new(),
+            senders: Vec::new(),
+        }
     }
 
     /// Sends the node heartbeats that are due, and detects silent nodes.
     pub(crate) fn tick(&mut self, host: &GroupHost) {
+        for (node, is_busy_leader) in self.senders.drain(..) {
+            self.deps.calls.silence.on_message(node, is_busy_leader);
+        }
         let now = host.now;
         self.deps.gateway.inbox(self.deps.index).last_tick.store(now, Ordering::Relaxed);
         if !self.deps.owns_group(GroupId::SYSTEM) || now < self.deadline {
@@ -85,8 +98,43 @@ impl PeerMonitor {
     pub(crate) fn on_disconnected(&mut self, host: &mut GroupHost, node: NodeId) {
         self.disconnected.insert(node);
         host.on_disconnected(node);
+        self.start_early_elections(host, node);
+    }
+
+    /// Handles a peer that has stopped responding, unless it has responded again in the meantime.
+    pub(crate) fn on_suspected(&mut self, host: &mut GroupHost, node: NodeId) {
+        let has_sent = self.senders.iter().any(|(sender, _)| *sender == node);
+        if !has_sent && self.deps.calls.silence.is_suspected(node) {
+            self.start_early_elections(host, node);
+        }
+    }
+
+    fn start_early_elections(&mut self, host: &mut GroupHost, node: NodeId) {
+        host.on_suspected(node);
         if self.deps.owns_group(GroupId::SYSTEM) {
-            self.update_liveness(host, |liveness| liveness.on_disconnected(node));
+            self.update_liveness(host, |liveness| liveness.on_suspected(node));
+        }
+    }
+
+    /// Records what a Raft message reveals about its sender and about the group's leader.
+    pub(crate) fn on_message(&mut self, host: &GroupHost, from: NodeId, message: &GroupMessage) {
+        let is_busy_leader = match message.message.body {
+            Body::Append(_) => true,
+            // The system group sends heartbeats even if the cluster is idle.
+            Body::Heartbeat(_) => message.group != GroupId::SYSTEM,
+            Body::Vote(Vote { pre_vote: true, .. }) => {
+                // This node may have had no reason to ping the leader that the sender has lost.
+                let leader = host.group(message.group).and_then(GroupReplica::leader_node);
+                if let Some(leader) = leader.filter(|it| ![from, self.deps.local_id].contains(it)) {
+                    self.deps.calls.silence.probe(leader);
+                }
+                false
+            }
+            _ => false,
+        };
+        match self.senders.iter_mut().find(|(sender, _)| *sender == from) {
+            Some((_, leads)) => *leads |= is_busy_leader,
+            None => self.senders.push((from, is_busy_leader)),
         }
     }
 
@@ -107,7 +155,7 @@ impl PeerMonitor {
         } else if let Some(group) = host.group_mut(id)
             && group.leader_node() == Some(node)
         {
-            group.raft.on_leader_disconnected(id);
+            group.raft.on_leader_suspected(id);
         }
     }
 
