@@ -235,6 +235,10 @@ pub(crate) const STEPS: &[Step] = &[
         let keys = env_or("COTERIE_TEST_KEYS", "500000");
         slow_cluster_tests("rolling_restart::").env("COTERIE_TEST_KEYS", &keys).run_tests()
     }),
+    Step::new("extended", "saturation", "Check that a saturated cluster holds no election", || {
+        slow_cluster_tests("saturation::").run_tests()
+    })
+    .timeout_minutes(60),
     Step::new("extended", "repair-cost", "Count the bytes of background work at two sizes", || {
         run_scaled_cluster_tests("repair_cost::", "400000")
     }),
@@ -352,7 +356,7 @@ const TEST_FEATURES: [(&str, &str); 2] =
     [("testing", "--workspace"), ("test-util", "-p coterie-server -p coterie-bench")];
 
 /// The ignored cluster tests that `cluster-other` leaves to other steps.
-const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 13] = [
+const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 14] = [
     "addresses::",
     "advertised::",
     "backup_chains::",
@@ -365,6 +369,7 @@ const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 13] = [
     "region_outage::",
     "release_candidate::",
     "rolling_restart::",
+    "saturation::",
     "upgrade::",
 ];
 

@@ -14,6 +14,12 @@ pub(crate) const SYSTEM_GROUP: &str = "system";
 /// Starts three nodes with a strong keyspace of 8 shards, and waits until every group has a leader.
 pub(crate) fn start_strong_cluster() -> Cluster {
     let cluster = Cluster::start_with(3, &["--partitions", "8"]);
+    create_strong_keyspace(&cluster);
+    cluster
+}
+
+/// Creates the keyspace of [`start_strong_cluster`] in a cluster with 8 partitions.
+pub(crate) fn create_strong_keyspace(cluster: &Cluster) {
     let (code, _, error) =
         run_coterie_cli(&cluster.nodes[0], &["keyspace", "create", "s", "--mode", "strong"]);
     assert_eq!(code, 0, "{error}");
@@ -24,7 +30,6 @@ pub(crate) fn start_strong_cluster() -> Cluster {
             if led == 9 { Ok(()) } else { Err(format!("{led} of {}", groups.len())) }
         });
     }
-    cluster
 }
 
 pub(crate) fn fetch_raft_groups(node: &NodeProcess) -> Vec<v1::Group> {
@@ -66,7 +71,7 @@ fn shards_led_by(node: &NodeProcess) -> Vec<String> {
 }
 
 /// Waits until each of the three nodes leads two or three of the eight shards.
-fn wait_for_balanced_leaders(cluster: &Cluster) {
+pub(crate) fn wait_for_balanced_leaders(cluster: &Cluster) {
     wait_until("leaders are balanced", WAIT_TIMEOUT, || {
         let mut counts: Vec<usize> =
             cluster.nodes.iter().map(|node| shards_led_by(node).len()).collect();

@@ -89,6 +89,7 @@ mod restore_points;
 mod restores;
 mod rolling_restart;
 mod rollout;
+mod saturation;
 mod secrets;
 mod setting_sources;
 mod settings;
