@@ -10,10 +10,12 @@
 //!   histories.
 //! * [`appends`] checks list histories with unique elements in O(n log n).
 //!
-//! The tests of this module validate all three against each other and against brute force.
+//! The tests of this module validate the first three against each other and against brute force.
+//! `tests/register` compares the register checkers with Stateright's.
 
 pub mod appends;
 pub mod history;
+pub mod random;
 pub mod search;
 pub mod zones;
 

@@ -11,4 +11,3 @@ mod bulk;
 mod cases;
 mod exhaustive;
 mod lists;
-mod random;

@@ -1,8 +1,10 @@
 //! Checks that the two linearizability checkers for registers (`search` and `zones`) agree on small
 //! random histories.
 
-use super::random::{HistoryParams, choose_and_print_seed, format_history, random_history};
 use crate::linearizability::history::{Call, Operation, Verdict};
+use crate::linearizability::random::{
+    HistoryParams, choose_and_print_seed, format_history, random_history,
+};
 use crate::linearizability::search::{MAX_STATES, check_register, is_linearizable};
 use crate::linearizability::zones;
 use crate::rng::SimRng;

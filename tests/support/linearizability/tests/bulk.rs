@@ -2,9 +2,11 @@
 
 use bytes::Bytes;
 
-use super::random::{HistoryParams, apply_call, choose_and_print_seed, random_call};
 use crate::linearizability::appends::{self, ListCall};
 use crate::linearizability::history::{Call, Operation, Value, Verdict};
+use crate::linearizability::random::{
+    HistoryParams, apply_call, choose_and_print_seed, random_call,
+};
 use crate::linearizability::{search, zones};
 use crate::rng::SimRng;
 

@@ -5,8 +5,10 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 
-use super::random::{HistoryParams, choose_and_print_seed, format_history, random_history};
 use crate::linearizability::history::{Call, CasOutcome, Operation, Value};
+use crate::linearizability::random::{
+    HistoryParams, choose_and_print_seed, format_history, random_history,
+};
 use crate::linearizability::search::{MAX_STATES, is_linearizable};
 use crate::rng::SimRng;
 

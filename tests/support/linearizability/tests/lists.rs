@@ -1,11 +1,11 @@
 //! Tests of the list checker: known cases, and agreement with brute force.
 
 use super::exhaustive::{SequentialSpec, is_linearizable_by_brute_force};
-use super::random::{choose_and_print_seed, format_history};
 use crate::linearizability::appends::{
     Anomaly, ListCall, assert_linearizable, decode, encode, find_anomalies, find_anomalies_for_key,
 };
 use crate::linearizability::history::Operation;
+use crate::linearizability::random::{choose_and_print_seed, format_history};
 use crate::rng::SimRng;
 
 const HISTORIES: u64 = 30_000;

@@ -15,28 +15,29 @@ const SEED_VARIABLE: &str = "COTERIE_LINEARIZABILITY_SEED";
 const DEFAULT_SEED: u64 = 20_240_607;
 
 /// Returns the seed and prints it, so that it appears in the output of a failed test.
-pub(crate) fn choose_and_print_seed() -> u64 {
+pub fn choose_and_print_seed() -> u64 {
     let given = env::var(SEED_VARIABLE).ok();
     let seed = given.map_or(DEFAULT_SEED, |seed| seed.parse().expect("the seed is a number"));
-    println!("replay: {SEED_VARIABLE}={seed} cargo test --lib linearizability -- --nocapture");
+    println!("replay with {SEED_VARIABLE}={seed}");
     seed
 }
 
 /// Parameters of a generated history.
 #[derive(Clone, Copy)]
-pub(crate) struct HistoryParams {
-    pub(crate) max_operations: u64,
+pub struct HistoryParams {
+    /// The most operations in a history.
+    pub max_operations: u64,
     /// The latest time at which a generated operation starts. Small values produce many equal
     /// timestamps and overlapping operations.
-    pub(crate) max_time: u64,
+    pub max_time: u64,
     /// The probability, in thousandths, that an operation has an unknown outcome.
-    pub(crate) unknown_per_mille: u64,
+    pub unknown_per_mille: u64,
     /// Whether the history has only reads and writes, with a unique value per write.
-    pub(crate) plain: bool,
+    pub plain: bool,
 }
 
 /// Generates a history of one key with a randomly chosen generator.
-pub(crate) fn random_history(rng: &mut SimRng, params: HistoryParams) -> Vec<Operation<Call>> {
+pub fn random_history(rng: &mut SimRng, params: HistoryParams) -> Vec<Operation<Call>> {
     match rng.between(0, 3) {
         0 => linearizable_history(rng, params),
         1 | 2 => mutated_history(rng, params),
@@ -46,10 +47,7 @@ pub(crate) fn random_history(rng: &mut SimRng, params: HistoryParams) -> Vec<Ope
 
 /// Generates a linearizable history by applying each operation to a register at one instant within
 /// its interval.
-pub(crate) fn linearizable_history(
-    rng: &mut SimRng,
-    params: HistoryParams,
-) -> Vec<Operation<Call>> {
+pub fn linearizable_history(rng: &mut SimRng, params: HistoryParams) -> Vec<Operation<Call>> {
     let count = rng.between(2, params.max_operations);
     let mut moments: Vec<u64> = (0..count).map(|_| rng.between(0, params.max_time)).collect();
     moments.sort_unstable();
@@ -124,7 +122,7 @@ fn value_for_client(number: u64, params: HistoryParams) -> Value {
 }
 
 /// Generates a random call. Its result is a placeholder, which the caller replaces.
-pub(crate) fn random_call(rng: &mut SimRng, client: u64, params: HistoryParams) -> Call {
+pub fn random_call(rng: &mut SimRng, client: u64, params: HistoryParams) -> Call {
     let own_value = value_for_client(client, params);
     let any =
         |rng: &mut SimRng| rng.chance(750).then(|| value_for_client(rng.between(0, 1), params));
@@ -142,7 +140,7 @@ pub(crate) fn random_call(rng: &mut SimRng, client: u64, params: HistoryParams) 
 }
 
 /// Applies a call to `register` and returns it with its actual result.
-pub(crate) fn apply_call(call: Call, register: &mut Option<Value>, rng: &mut SimRng) -> Call {
+pub fn apply_call(call: Call, register: &mut Option<Value>, rng: &mut SimRng) -> Call {
     match call {
         Call::Read(_) => return Call::Read(register.clone()),
         Call::CompareAndSet { expect, new, .. } => {
@@ -186,6 +184,6 @@ fn with_random_result(call: &Call, seen: u64, rng: &mut SimRng, params: HistoryP
 }
 
 /// Formats a history with one operation per line.
-pub(crate) fn format_history<C: std::fmt::Display>(history: &[Operation<C>]) -> String {
+pub fn format_history<C: std::fmt::Display>(history: &[Operation<C>]) -> String {
     history.iter().map(|operation| format!("\n  {operation}")).collect()
 }
