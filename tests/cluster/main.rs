@@ -81,6 +81,7 @@ mod recovery;
 mod redis;
 mod region_outage;
 mod regions;
+mod registers;
 mod release_candidate;
 mod repair;
 mod repair_cost;

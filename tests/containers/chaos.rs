@@ -7,17 +7,19 @@
 //! took effect. Reads may be stale only if R + W ≤ N. At the end, every acknowledged write must be
 //! present. `cargo xtask chaos` runs this test, so its output is written for users.
 //!
-//! Meanwhile, Redis clients use a strong keyspace and must observe a linearizable history. They
-//! connect through local tunnels that add TLS, with a client certificate that makes `AUTH`
-//! unnecessary.
+//! Meanwhile, Redis clients use a strong keyspace and must observe a linearizable history. So must
+//! Rust clients of the default keyspace, if R and W are majorities. All connect through local tunnels
+//! that add TLS, with a client certificate that makes `AUTH` unnecessary.
 
 use std::str::FromStr;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
+use coterie_client::Client;
 use coterie_proto::v1::Level;
 use coterie_test_support::harness::{WAIT_TIMEOUT, wait_until};
 use coterie_test_support::ledger::assert_no_violations;
 use coterie_test_support::redis::RedisClients;
+use coterie_test_support::registers::RegisterLoad;
 use coterie_test_support::rng::SimRng;
 
 use crate::compose::{ComposeProject, NODES};
@@ -25,6 +27,7 @@ use crate::docker::assert_success_and_get_stdout;
 use crate::faults::{Fault, FaultEvent, plan_fault_schedule};
 use crate::quorums::Quorums;
 use crate::renewal::{install_expiring_certificates, wait_until_certificates_are_renewed};
+use crate::rust_clients::rust_clients;
 use crate::verdict::{EventReport, Verdict};
 use crate::workers::{NodeExpectation, WriterPool};
 
@@ -56,6 +59,7 @@ fn acknowledged_writes_survive_random_faults() {
     let mut compose = ComposeProject::start(quorums);
     print_console_addresses(&compose);
     let mut clients = start_redis_clients(&compose, &rng);
+    let registers = quorums.are_majorities().then(|| start_register_load(&compose, &rng));
     let mut workers = WriterPool::new(&compose, &rng);
     workers.start();
     workers.wait_for_acknowledged_writes(WRITES_PER_PHASE, "at the start");
@@ -78,6 +82,7 @@ fn acknowledged_writes_survive_random_faults() {
             &mut compose,
             &workers,
             &clients,
+            registers.as_ref(),
             &event,
             &description,
             is_last,
@@ -85,6 +90,7 @@ fn acknowledged_writes_survive_random_faults() {
     }
     clients.stop();
     workers.stop();
+    let linearizable = registers.map(RegisterLoad::stop_and_check);
     workers.assert_no_violations("at the end");
     compose.wait_until_hints_are_delivered();
     let level = if quorums.overlap() { Level::Unspecified } else { Level::All };
@@ -101,6 +107,7 @@ fn acknowledged_writes_survive_random_faults() {
         acknowledged_writes: workers.acknowledged_count(),
         lost_writes: lost.len(),
         stale_reads: workers.stale_read_count(),
+        linearizable,
         latencies: workers.sorted_latencies(),
         events: reports,
     };
@@ -132,12 +139,20 @@ fn start_redis_clients(compose: &ComposeProject, rng: &SimRng) -> RedisClients {
     RedisClients::start(CLIENTS, &compose.cluster, "firm", tags, rng)
 }
 
+/// The clients do not discover nodes, because the advertised addresses bypass the tunnels.
+fn start_register_load(compose: &ComposeProject, rng: &SimRng) -> RegisterLoad {
+    let nodes = compose.cluster.nodes.iter().map(|node| node.spec.client_address.to_string());
+    let builder = || Client::builder().nodes(nodes.clone()).without_discovery();
+    RegisterLoad::start(rust_clients(builder, rng), rng)
+}
+
 /// Injects the faults of one event, checks the cluster's behavior, heals the faults, and waits for
 /// full recovery. Waiting for convergence takes seconds, so only the last event measures it.
 fn run_fault_event(
     compose: &mut ComposeProject,
     workers: &WriterPool,
     clients: &RedisClients,
+    registers: Option<&RegisterLoad>,
     event: &FaultEvent,
     description: &str,
     is_last: bool,
@@ -159,6 +174,7 @@ fn run_fault_event(
     wait_until_victims_are_detected_down(compose, &victims, description);
     if keeps_quorums {
         workers.wait_for_acknowledged_writes(WRITES_PER_PHASE, &format!("during {description}"));
+        registers.inspect(|load| load.wait_for_progress(&format!("during {description}")));
     } else {
         workers.wait_for_completed_attempts(
             RESPONSES_WITHOUT_QUORUM,
@@ -188,6 +204,7 @@ fn run_fault_event(
     });
     workers.wait_for_acknowledged_writes(WRITES_PER_PHASE, &format!("after {description}"));
     clients.wait_for_progress(0..TAGS, &format!("after {description}"));
+    registers.inspect(|load| load.wait_for_progress(&format!("after {description}")));
     compose.wait_until_hints_are_delivered();
     workers.assert_no_violations(description);
     let hints_after: u64 = (0..NODES).map(|node| compose.delivered_hints(node)).sum();

@@ -27,6 +27,7 @@ mod quorums;
 mod recovery;
 mod renewal;
 mod restart;
+mod rust_clients;
 mod standalone;
 mod tunnels;
 mod upgrade;

@@ -22,6 +22,11 @@ impl Quorums {
         self.read + self.write > self.replicas
     }
 
+    /// Returns whether R and W are majorities, which makes each key a linearizable register.
+    pub(crate) fn are_majorities(self) -> bool {
+        2 * self.read.min(self.write) > self.replicas
+    }
+
     /// Returns whether every key keeps both quorums while the nodes in `victims` are down.
     pub(crate) fn survive_loss_of(self, victims: &[usize]) -> bool {
         let has_one_replica_per_zone = self.replicas <= BTreeSet::from(ZONES).len();

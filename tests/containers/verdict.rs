@@ -45,6 +45,8 @@ pub(crate) struct Verdict {
     /// The number of keys that did not have their last acknowledged write at the end.
     pub(crate) lost_writes: usize,
     pub(crate) stale_reads: u64,
+    /// A summary of the history that was checked for linearizability, if there was one.
+    pub(crate) linearizable: Option<String>,
     /// The latencies of the successful requests, in ascending order.
     pub(crate) latencies: Vec<Duration>,
     pub(crate) events: Vec<EventReport>,
@@ -76,6 +78,9 @@ impl fmt::Display for Verdict {
         writeln!(formatter, "  writes acknowledged  {}", self.acknowledged_writes)?;
         writeln!(formatter, "  writes lost          {}", self.lost_writes)?;
         writeln!(formatter, "  stale reads          {}", self.stale_reads)?;
+        if let Some(summary) = &self.linearizable {
+            writeln!(formatter, "  linearizable         {summary}")?;
+        }
         writeln!(formatter, "  failed requests      {failed}")?;
         writeln!(formatter, "  hints delivered      {hints}")?;
         writeln!(formatter, "  longest outage       {:.1} s", outage.as_secs_f64())?;

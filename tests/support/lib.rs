@@ -1,7 +1,8 @@
 //! Code that several of Coterie's test suites share.
 //!
 //! * Real processes: [`harness`] runs nodes from the [`binary`] under test, on addresses from
-//!   [`ports`]. [`load`] and [`redis`] generate workloads, and [`certificates`] signs certificates.
+//!   [`ports`]. [`load`], [`redis`] and [`registers`] generate workloads, and [`certificates`]
+//!   signs certificates.
 //! * Faults for real processes: [`disk`] and [`network`].
 //! * Checkers: [`ledger`], [`linearizability`] and [`raft_invariants`].
 //! * Deterministic simulation: [`rng`], [`trace`] and [`parallel`].
@@ -25,6 +26,7 @@ pub mod parallel;
 pub mod ports;
 pub mod raft_invariants;
 pub mod redis;
+pub mod registers;
 pub mod rng;
 pub mod trace;
 pub mod usage;

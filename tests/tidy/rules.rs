@@ -40,6 +40,7 @@ pub(crate) const SLEEP_ALLOWLIST: &[(&str, &str)] = &[
     ("tests/support/harness.rs", "polls real processes until a deadline"),
     ("tests/containers/workers.rs", "writers back off after a rejection"),
     ("tests/support/load.rs", "writers back off after a rejection"),
+    ("tests/support/registers.rs", "clients send requests at a limited rate"),
     ("tests/crash/file_faults/mod.rs", "writes at a limited rate during a fault"),
     ("tests/crash/file_faults/operator.rs", "each poll lists whole keyspaces"),
     ("tests/cluster/churn.rs", "writes at a fixed rate, so that 10,000 keys are alive"),

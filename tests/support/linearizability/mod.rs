@@ -9,10 +9,12 @@
 //! * [`zones`] checks register histories with unique written values in O(n log n), which suits long
 //!   histories.
 //! * [`appends`] checks list histories with unique elements in O(n log n).
+//! * [`abandoned`] adds to the search that a write never overwrites a later one of its client.
 //!
 //! The tests of this module validate the first three against each other and against brute force.
 //! `tests/register` compares the register checkers with Stateright's.
 
+pub mod abandoned;
 pub mod appends;
 pub mod history;
 pub mod random;
