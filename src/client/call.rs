@@ -324,7 +324,8 @@ impl ClientCore {
             result = &mut hedge => (result, true),
         };
         let (responder, laggard) = if is_hedge { (other, address) } else { (address, other) };
-        let pending: Pin<&mut _> = if is_hedge { first } else { hedge.as_mut() };
+        let pending: Pin<&mut (dyn Future<Output = _> + Send)> =
+            if is_hedge { first } else { hedge.as_mut() };
         // The write can get a new stamp only once both attempts have ended.
         if result.as_ref().is_err_and(AttemptError::is_stamp_rejection) {
             match pending.await {

@@ -142,7 +142,7 @@ pub(crate) async fn send<C: StampedCall>(
             Err(error) => error,
         };
         let is_settled = error.outcome() != Outcome::Unknown;
-        unsettled.stamp = Some(stamp).filter(|_| !is_settled);
+        unsettled.stamp = (!is_settled).then_some(stamp);
         match error.code() {
             SUPERSEDED => {
                 stamps.with(|stamper, now| stamper.on_superseded(keyspace, &key, now));

@@ -260,6 +260,18 @@ pub(crate) const STEPS: &[Step] = &[
         || command(&format!("bash .ci/release-candidate.sh {CARGO_TEST}")).run_tests(),
     )
     .timeout_minutes(60),
+    Step::new(
+        "extended",
+        "registers",
+        "Check the histories of all clients under random faults",
+        || command(&format!("bash .ci/registers.sh {CARGO_TEST}")).run_tests(),
+    ),
+    Step::new(
+        "extended",
+        "register-model",
+        "Check the model of quorum writes within larger bounds",
+        || cargo_test("--test register -- --ignored --nocapture").run_tests(),
+    ),
     Step::new("extended", "cluster-other", "Run all other ignored cluster tests", || {
         let others = format!("--skip {}", CLUSTER_TESTS_WITH_OWN_STEP.join(" --skip "));
         slow_cluster_tests(&others).run_tests()
@@ -346,7 +358,7 @@ const GROUPS_OUTSIDE_CI: [&str; 3] = ["extended", "dist", "publish"];
 const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [
     ("coterie-client", &["sled", "lsm-tree", "chitchat", "clap", "rcgen", "zstd"]),
     ("coterie-core", &["tokio", "async-std", "smol", "async-executor", "futures-executor"]),
-    ("coterie-server", &["coterie-test-support", "proptest", "raft"]),
+    ("coterie-server", &["coterie-test-support", "proptest", "raft", "stateright"]),
     ("coterie-bench", &["coterie-test-support"]),
 ];
 
@@ -356,7 +368,7 @@ const TEST_FEATURES: [(&str, &str); 2] =
     [("testing", "--workspace"), ("test-util", "-p coterie-server -p coterie-bench")];
 
 /// The ignored cluster tests that `cluster-other` leaves to other steps.
-const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 14] = [
+const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 15] = [
     "addresses::",
     "advertised::",
     "backup_chains::",
@@ -367,6 +379,7 @@ const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 14] = [
     "memory::",
     "page::",
     "region_outage::",
+    "registers::",
     "release_candidate::",
     "rolling_restart::",
     "saturation::",
@@ -377,7 +390,8 @@ const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 14] = [
 const EXTENDED_CONTAINER_TESTS: [&str; 4] = ["bank::", "growth::", "recovery::", "upgrade::"];
 
 /// The directed simulations with random faults, and the variables that set their numbers of seeds.
-const SEEDED_SCENARIOS: [(&str, &str); 4] = [
+const SEEDED_SCENARIOS: [(&str, &str); 5] = [
+    ("keys_are_registers_under", "COTERIE_SIM_STAMP_SEEDS"),
     ("calls_are_linearizable", "COTERIE_SIM_PROCEDURE_SEEDS"),
     ("streams_survive", "COTERIE_SIM_STREAM_SEEDS"),
     ("tagged_writes_match", "COTERIE_SIM_TAG_SEEDS"),

@@ -82,6 +82,7 @@ fn version_is_accepted_as_causal_context() {
 fn proto_receipt_has_same_json_as_http_receipt() {
     let version = Version { timestamp: Timestamp(1), incarnation: Incarnation(2) };
     let full = Receipt {
+        node_time_ms: 1,
         version: Some(version),
         required: 2,
         replicas: 3,
