@@ -1,6 +1,7 @@
 //! A saturated cluster without faults must hold no election. These tests are too slow for CI.
 //!
 //! `COTERIE_TEST_SECONDS` sets the duration of each one, which is 20 minutes by default.
+#![allow(clippy::disallowed_methods, reason = "the load runs in real time")]
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

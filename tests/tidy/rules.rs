@@ -43,6 +43,7 @@ pub(crate) const SLEEP_ALLOWLIST: &[(&str, &str)] = &[
     ("tests/support/registers.rs", "clients send requests at a limited rate"),
     ("tests/crash/file_faults/mod.rs", "writes at a limited rate during a fault"),
     ("tests/crash/file_faults/operator.rs", "each poll lists whole keyspaces"),
+    ("tests/cluster/saturation.rs", "nothing reports when nodes have measured their distances"),
     ("tests/cluster/churn.rs", "writes at a fixed rate, so that 10,000 keys are alive"),
     ("tests/cluster/region_outage.rs", "clients write at a limited rate"),
     ("tests/cluster/large_cluster.rs", "polls 50 nodes sparingly, and measures their idle cost"),
