@@ -305,7 +305,8 @@ macro_rules! call_option {
         /// Allows sending the write again when an attempt is overdue or its outcome is unknown.
         ///
         /// Puts and deletes in last-write-wins keyspaces, and all writes to strong keyspaces, do not
-        /// need this option. They are always retried, and take effect at most once.
+        /// need this option. They are always retried, and take effect at most once. If the key has several
+        /// writers, it lets such a put or delete take effect twice instead of failing as `superseded`.
         ///
         /// For other writes, a node may apply an abandoned attempt after this call has returned. It
         /// can then undo a later write, **even one by this client**, or add a duplicate sibling. Use

@@ -107,6 +107,7 @@ pub(crate) async fn send<C: StampedCall>(
 ) -> Result<C::Response> {
     let stamps = &core.stamps;
     let key = request.key().to_vec();
+    let is_idempotent = route.idempotency == Idempotency::Idempotent;
     let mut invalid_stamps = 0;
     // A superseded stamp may be stored on a minority, where a read at level `one` can see it.
     let mut was_superseded = false;
@@ -154,7 +155,9 @@ pub(crate) async fn send<C: StampedCall>(
             }
             _ => break error,
         }
-        if !is_settled || invalid_stamps > MAX_INVALID_STAMPS {
+        // With a new stamp, a lost attempt and the next one can both take effect.
+        let may_repeat = is_idempotent && error.code() == SUPERSEDED;
+        if !(is_settled || may_repeat) || invalid_stamps > MAX_INVALID_STAMPS {
             break error;
         }
     };

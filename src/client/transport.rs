@@ -191,14 +191,14 @@ impl Connection {
         request: &EncodedRequest,
         timeout: Option<Duration>,
     ) -> Result<NodeResponse, AttemptError> {
+        let mut was_unimplemented = false;
         while is_pipelined(request)
             && let Some(stream) = self.pipeline_stream()
         {
             match stream.submit(request.field.clone(), timeout).await {
                 Some(Err(error)) if error.code == Code::Unimplemented => {
-                    // The node does not support pipelining. Fall back to unary calls.
-                    self.unary_only_at_connect_count
-                        .store(self.connect_count.load(Ordering::Acquire), Ordering::Relaxed);
+                    was_unimplemented = true;
+                    break;
                 }
                 Some(response) => return response,
                 // The pipeline stream closed before it accepted the request, so loop to open a new
@@ -208,6 +208,12 @@ impl Connection {
         }
         // Boxed, so that the future of a pipelined call does not include this much larger one.
         let response = Box::pin(self.send_unary(request, timeout)).await;
+        // If the node knows the method, it is pipelining that it lacks. Keep to unary calls.
+        if was_unimplemented && !response.as_ref().is_err_and(|it| it.code() == Code::Unimplemented)
+        {
+            let connect_count = self.connect_count.load(Ordering::Acquire);
+            self.unary_only_at_connect_count.store(connect_count, Ordering::Relaxed);
+        }
         response.map_err(|status| AttemptError::from_status(&status))
     }
 

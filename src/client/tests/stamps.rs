@@ -77,6 +77,16 @@ async fn stamp_of_a_lost_attempt_is_not_replaced_and_bounds_the_next_write() {
 }
 
 #[tokio::test]
+async fn idempotent_write_takes_a_higher_stamp_after_a_lost_attempt() {
+    let cluster = cluster_with_stamps(1);
+    cluster.script_behaviors(0, [lost(), superseded()]);
+    let keyspace = connect_client(&cluster).keyspace("default");
+    keyspace.put("k", "1").idempotent(true).await.expect("the write may be repeated");
+    let stamps = cluster.received_stamps();
+    assert!(matches!(stamps[..], [a, b, next] if a == b && next.timestamp > a.timestamp));
+}
+
+#[tokio::test]
 async fn stamp_of_a_cancelled_call_bounds_the_next_write() {
     let cluster = cluster_with_stamps(1);
     cluster.script_behaviors(0, [ScriptedBehavior::Hang]);

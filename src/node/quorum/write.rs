@@ -182,10 +182,7 @@ impl Coordinator {
                 | WriteOrigin::TtlChange(_)
                 | WriteOrigin::Stamped { is_fetched: true }
         );
-        plant!(
-            StampAssumedFetched,
-            is_version_fetched |= matches!(origin, WriteOrigin::Stamped { .. })
-        );
+        plant!(StampAssumedFetched, is_version_fetched |= origin != WriteOrigin::Client);
         loop {
             // Plan each attempt with the latest ring.
             let topology = self.ownership.topology.load();

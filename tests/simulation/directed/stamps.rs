@@ -174,6 +174,8 @@ fn forged_stamp_does_not_move_versions_into_the_future() {
                 are_rejected &= is_invalid_stamp(&fixture.put(0, "forged", Some(forged)).await);
             }
         }
+        let hour_old = fixture.own_stamp(-3_600_000).await;
+        assert!(is_invalid_stamp(&fixture.put(0, "forged", Some(hour_old)).await));
         let requested = fixture.prepare(hour_ahead.timestamp).await;
         are_rejected &= is_invalid_stamp(&fixture.put(0, "forged", Some(requested)).await);
         let plain = fixture.put(0, "plain", None).await.expect("the key is writable");

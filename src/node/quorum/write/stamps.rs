@@ -18,6 +18,10 @@ const STAMP_VERSION: ProtocolVersion = ProtocolVersion(2);
 /// abandoned write in between adds a millisecond.
 const MAX_LEAD_MS: u64 = 1000;
 
+/// The maximum age of a stamp that the client has chosen itself. An older one comes from a clock that
+/// has stopped, or is meant to find out when the key was last written.
+const MAX_UNFETCHED_AGE_MS: u64 = 60_000;
+
 /// The age from which a stamp probably belongs to a late attempt.
 const LATE_ATTEMPT_MS: u64 = 1000;
 
@@ -82,6 +86,10 @@ impl Coordinator {
             "its writer is 0"
         } else if timestamp <= self.ownership.fence.fence_timestamp() {
             "it is older than --reap-after"
+        } else if !stamp.is_fetched
+            && timestamp.wall_ms() + MAX_UNFETCHED_AGE_MS < self.time_for_stamps()
+        {
+            "it is more than a minute old"
         } else if Some(timestamp) <= seen {
             return Err(RequestError::Superseded);
         } else {
@@ -111,13 +119,17 @@ impl Coordinator {
         key_request: &KeyRequest<'_>,
         record: &mut RowData,
     ) -> Result<(), RequestError> {
+        plant!(LateAttemptRestartsTtl if self.is_late_put(record), return Ok(()));
         let options = RequestOptions {
             causal_token: key_request.options.causal_token.clone(),
             ..self.preparatory_read_options(key_request)?
         };
-        let read = self.read_row(&KeyRequest { options: &options, ..*key_request }, None).await;
+        // Leave time for the write.
+        let now = self.ownership.env.now();
+        let deadline = now + key_request.deadline.since(now) / 2;
+        let read =
+            self.read_row(&KeyRequest { options: &options, deadline, ..*key_request }, None).await;
         if self.is_late_put(record) {
-            plant!(LateAttemptRestartsTtl, return Ok(()));
             // Like any other write, this one may succeed although too few replicas can be read.
             if let Ok((Some(stored), _)) = read
                 && stored.version == record.version
