@@ -15,7 +15,7 @@ use crate::cluster::SimCluster;
 use crate::directed::abandonment::{HANG_TIME, LONG_HANG_TIME};
 use crate::directed::failover::{options, session_options, start_cluster};
 use crate::directed::moves::assert_detects_planted_bug;
-use crate::requests::{NodeClient, Outcome, Receipt, RequestError, RequestOptions};
+use crate::requests::{NodeClient, Receipt, RequestError, RequestOptions};
 use crate::run::run_in_virtual_time;
 
 const HUNG: usize = 0;
@@ -63,8 +63,8 @@ async fn later_write_survives(cluster: &SimCluster, options: &RequestOptions) ->
     value == Some(Bytes::from("later"))
 }
 
-fn was_not_attempted(result: Result<Receipt, RequestError>) -> bool {
-    result.is_err_and(|error| error.outcome() == Outcome::NotAttempted)
+fn was_rejected(result: Result<Receipt, RequestError>) -> bool {
+    matches!(result, Err(RequestError::NotServing { .. }))
 }
 
 #[test]
@@ -78,8 +78,12 @@ fn write_is_rejected_if_its_caller_may_have_given_up_during_a_hang() {
         assert_detects_planted_bug(PlantedBug::HangIgnored, async || {
             let cluster = start_cluster(1, 3, 1).await;
             overwrite_during_hang(&cluster, duration, &options).await;
-            let result = put(&cluster, HUNG, "abandoned", &options).await;
-            later_write_survives(&cluster, &options).await && was_not_attempted(result)
+            let first = put(&cluster, HUNG, "abandoned", &options).await;
+            // The node finds this one only after it has reconnected to its peers.
+            cluster.scheduler.sleep(Duration::from_millis(500)).await;
+            let second = put(&cluster, HUNG, "abandoned", &options).await;
+            let were_rejected = was_rejected(first) && was_rejected(second);
+            later_write_survives(&cluster, &options).await && were_rejected
         });
     }
 }
@@ -95,7 +99,7 @@ fn write_that_was_read_before_a_hang_is_rejected_even_after_the_recovery() {
         cluster.scheduler.sleep(RECOVERY_TIME).await;
         let write = put(&cluster, HUNG, "abandoned", &options);
         let result = with_arrival_time(arrived_at, timeout, write).await;
-        later_write_survives(&cluster, &options).await && was_not_attempted(result)
+        later_write_survives(&cluster, &options).await && was_rejected(result)
     });
 }
 
