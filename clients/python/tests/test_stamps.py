@@ -102,6 +102,18 @@ def test_write_with_a_lost_attempt_never_gets_a_new_stamp(proxy: Proxy, proxied:
     assert len(set(proxy.kv_requests)) == 1
 
 
+def test_idempotent_write_gets_a_higher_stamp_even_after_a_lost_attempt(
+    proxy: Proxy, proxied: Client
+) -> None:
+    keyspace = proxied.keyspace(idempotent=True)
+    proxy.prepare_faults = [advance_stamp(300)]
+    proxy.faults = [reject(StatusCode.UNAVAILABLE, "timeout", "unknown"), SUPERSEDED]
+    keyspace.put("stamps/idempotent", "1")
+    first, *_, last = sent_stamps(proxy)
+    assert first.timestamp < last.timestamp
+    assert text_of(keyspace, "stamps/idempotent") == "1"
+
+
 def test_invalid_stamp_is_replaced_only_if_no_attempt_was_lost(
     proxy: Proxy, proxied: Client
 ) -> None:

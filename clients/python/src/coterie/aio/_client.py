@@ -110,7 +110,9 @@ class Client:
                 keyspaces only. `expire` and `delete_range` never use fallback nodes.
             idempotent: Also retries batches, `expire`, range deletes, and writes to siblings and
                 records after an unknown outcome, unless they increment. Such a retry can overwrite
-                a later write. A `put` or `delete` in a last-write-wins keyspace does not need it.
+                a later write. A `put` or `delete` in a last-write-wins keyspace is always retried.
+                With this option, it takes effect again instead of failing if a response is lost
+                while another client overwrites the key.
             consistency: The freshness of reads. Strong keyspaces only.
             max_staleness: The maximum age of the data in seconds, for `stale` reads.
         """

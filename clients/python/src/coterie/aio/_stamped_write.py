@@ -29,16 +29,17 @@ class StampedWrite(Generic[Response]):
     deadline: Deadline
     is_local: bool
 
-    async def send(self, unstamped: Idempotency) -> Response:
+    async def send(self, declared: Idempotency) -> Response:
         """Sends the write. It gets a new stamp only if no read can return the previous one.
 
-        `unstamped` determines the retries if the keyspace has no stamps.
+        A caller that has `declared` the write idempotent accepts that it takes effect twice. It
+        then also gets a new stamp if the previous one is superseded, and is retried without one.
         """
         stamps = self.core.stamps
         name = self.request.keyspace
         key = name, self.request.key_bytes
         if stamps.is_unstamped(name):
-            return await self._call(self._retry_state(unstamped))
+            return await self._call(self._retry_state(declared))
         rejections = 0
         invalid_stamps = 0
         may_be_applied = False
@@ -50,7 +51,7 @@ class StampedWrite(Generic[Response]):
                     return await self._call_with_stamp(retry)
                 stamps.on_unstamped(name)
                 self.request.ClearField("stamp")
-                return await self._call(self._retry_state(unstamped))
+                return await self._call(self._retry_state(declared))
             except CoterieError as error:
                 may_be_applied |= error.outcome is Outcome.UNKNOWN
                 if may_be_applied:
@@ -58,7 +59,9 @@ class StampedWrite(Generic[Response]):
                 # The first rejection is routine, because the client's own stamp is only a guess.
                 delay = backoff_after(rejections) if rejections else 0
                 invalid_stamps += error.code == "invalid_stamp"
-                may_retry = retry.allows_new_stamp and invalid_stamps <= MAX_INVALID_STAMPS
+                may_repeat = declared is Idempotency.IDEMPOTENT and error.code == "superseded"
+                may_restamp = retry.allows_new_stamp or may_repeat
+                may_retry = may_restamp and invalid_stamps <= MAX_INVALID_STAMPS
                 if not may_retry or delay >= self.deadline.remaining():
                     raise
             rejections += 1
