@@ -453,7 +453,7 @@ impl Watch {
     }
 
     /// Returns the next message, or `None` after the last one. An idle watch reports progress
-    /// every ten seconds, and ends with a retryable error if it cannot confirm that progress.
+    /// every ten seconds if it can confirm it. It ends with a retryable error on a cut-off node.
     pub async fn next(&mut self) -> Option<WatchMessage> {
         if self.is_finished {
             return None;

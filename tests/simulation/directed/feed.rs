@@ -123,12 +123,16 @@ impl Fixture {
     }
 
     async fn open(&self, machine: usize, request: WatchRequest) -> Watch {
+        self.try_open(machine, request).await.expect("a watch")
+    }
+
+    async fn try_open(&self, machine: usize, request: WatchRequest) -> Result<Watch, String> {
         let open = || async {
             let node = self.cluster.session(machine).ok_or("not started".to_owned())?.node;
             let watch = node.watches.watch(request.clone(), strong_options().into()).await;
             watch.map_err(|error| error.to_string())
         };
-        retry(&self.cluster, open).await.expect("a watch")
+        retry(&self.cluster, open).await
     }
 
     async fn current_token(&self) -> String {
@@ -136,8 +140,15 @@ impl Fixture {
     }
 
     async fn resume(&self, machine: usize, token: &str) -> Resumed {
-        let mut watch = self.watch(machine, Some(token), false).await;
+        let selection = KeySelection::Prefix(Bytes::new());
+        let request = WatchRequest { selection, from: Some(token.to_owned()), snapshot: false };
         let mut keys = Vec::new();
+        // A node without peers serves a watch only for as long as it has changes to deliver.
+        let is_alone = self.cluster.running_machines().into_iter().eq([machine]);
+        let mut watch = match self.try_open(machine, request).await {
+            Err(_) if is_alone => return Resumed { keys, is_lost: true },
+            result => result.expect("a watch"),
+        };
         loop {
             match watch.next().await.expect("a message").update {
                 WatchUpdate::Changes(changes) => {
@@ -145,6 +156,7 @@ impl Fixture {
                     keys.extend(events.map(|event| event.key));
                 }
                 WatchUpdate::Progress => return Resumed { keys, is_lost: false },
+                WatchUpdate::Ended(_) if is_alone => return Resumed { keys, is_lost: false },
                 WatchUpdate::Lost(_) => return Resumed { keys, is_lost: true },
                 other => panic!("unexpected update {other:?}"),
             }
@@ -197,13 +209,9 @@ fn replica_that_installed_a_snapshot_serves_the_feed_alone() {
         fixture.write(60..70).await;
         fixture.wait_until_replicas_agree().await;
         fixture.restart(2..3);
-        // A watch resumes only if its shards have leaders.
-        fixture.cluster.scheduler.sleep(Duration::from_secs(5)).await;
-        force_recovery(&fixture.cluster, 2, BTreeSet::from([GroupId::SYSTEM])).await;
-        force_recovery(&fixture.cluster, 2, BTreeSet::from([fixture.group])).await;
         let resumed = fixture.resume(2, &token).await;
         fixture.cluster.shut_down();
-        resumed == Resumed::lost_after(0..70)
+        resumed == Resumed::with(0..70)
     });
 }
 

@@ -1,4 +1,4 @@
-//! A watch reports progress only if its replicas confirm it, and otherwise ends.
+//! A watch reports progress only if its replicas confirm it, and ends if its node is cut off.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -55,11 +55,17 @@ struct Received {
 
 impl Fixture {
     async fn start(keyspace: &str) -> Fixture {
+        Fixture::with_factor(keyspace, 3).await
+    }
+
+    /// `factor` applies only to a strong keyspace.
+    async fn with_factor(keyspace: &str, factor: u32) -> Fixture {
         let mut rng = SimRng::new(1);
         let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
         start_initial_nodes(&cluster).await;
         if keyspace == strong::KEYSPACE {
-            let spec = KeyspaceSpec { name: strong::KEYSPACE, shards: Some(4), factor: Some(3) };
+            let spec =
+                KeyspaceSpec { name: strong::KEYSPACE, shards: Some(4), factor: Some(factor) };
             create_keyspaces(&cluster, &[spec], &mut rng).await;
         } else {
             enable_feed(&cluster, keyspace, UNTRIMMED).await;
@@ -167,6 +173,36 @@ fn quorum_watch_ends_on_a_node_that_is_cut_off() {
         let mut fixture = Fixture::start(DEFAULT_KEYSPACE_NAME).await;
         let received = cut_off_and_resume(&mut fixture).await;
         fixture.finish() && has_ended_without_progress(&received)
+    });
+}
+
+/// Each shard has one replica, so the crash leaves some without a leader. No node could do better.
+#[test]
+fn strong_watch_delivers_the_other_shards_while_one_has_no_leader() {
+    run_in_virtual_time(async {
+        let mut fixture = Fixture::with_factor(strong::KEYSPACE, 1).await;
+        let mut watch = fixture.open(WATCHED).await.expect("all nodes are up");
+        fixture.read(&mut watch, TWO_INTERVALS).await;
+        fixture.cluster.crash(1, UnsyncedDataSurvival::Everything);
+        let idle = fixture.read(&mut watch, TWO_INTERVALS).await;
+        assert!(matches!(idle, Received { progress: 0, error: None, .. }), "{idle:?}");
+
+        let mut watch = fixture.open(WATCHED).await.expect("the node reaches a majority");
+        let node = fixture.cluster.session(0).expect("the node is running").node;
+        let mut written = 0;
+        for key in (0..16).map(|number| Key::from(format!("k{number}"))) {
+            let result = node.put(key, Bytes::from_static(b"v"), fixture.options.clone()).await;
+            written += usize::from(result.is_ok());
+        }
+        assert!((1..16).contains(&written), "{written}");
+        let down = fixture.read(&mut watch, TWO_INTERVALS).await;
+        assert!(matches!(down, Received { progress: 0, error: None, .. }), "{down:?}");
+        assert_eq!(down.events, written);
+
+        fixture.cluster.start_node(1);
+        let up = fixture.read(&mut watch, TWO_INTERVALS).await;
+        assert!(matches!(up, Received { progress: 1.., error: None, .. }), "{up:?}");
+        fixture.finish();
     });
 }
 

@@ -15,7 +15,6 @@ use futures_util::future::{BoxFuture, FutureExt, Shared};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::WatchContext;
 use crate::context::workers::Workers;
 
 /// The timeout of a round's requests. It leaves time for a few elections.
@@ -60,18 +59,18 @@ impl<L: Copy + Ord, T: Clone + Send + 'static> Confirmations<L, T> {
     /// their own tasks, because the watch's consumer may stall.
     pub(super) fn start_round(
         &self,
-        context: &WatchContext,
+        now: Moment,
+        (keyspace, user): (KeyspaceId, UserId),
         logs: impl Iterator<Item = L>,
         send: impl Fn(L) -> BoxFuture<'static, Result<T, RequestError>>,
     ) -> Round<L, T> {
-        let now = context.client.env.now();
         let mut recent = self.recent.lock();
         if now >= recent.since + SHARING_PERIOD {
             *recent = RecentRequests { since: now, responses: BTreeMap::new() };
         }
         let mut pending = Vec::new();
         for log in logs {
-            let key = (context.watched.keyspace, context.user, log);
+            let key = (keyspace, user, log);
             let response = recent.responses.entry(key).or_insert_with(|| {
                 let (sender, receiver) = oneshot::channel();
                 let request = send(log);

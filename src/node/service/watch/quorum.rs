@@ -405,13 +405,19 @@ impl QuorumWatch {
 
     fn start_round(&self) -> Round<NodeId, ()> {
         let QuorumWatchSetup { confirmations, context, feeds, .. } = &self.setup;
-        confirmations.start_round(context, self.logs.keys().copied(), |node| {
-            let request =
-                FeedRequest { marks: BTreeMap::new(), ..self.build_request(FeedQuery::Start) };
-            let call = call_node(Arc::clone(feeds), node, request, CONFIRMATION_TIMEOUT);
-            call.map(|result| result.map(drop).map_err(|_| unconfirmed_error("no response")))
-                .boxed()
-        })
+        let scope = (context.watched.keyspace, context.user);
+        confirmations.start_round(
+            context.client.env.now(),
+            scope,
+            self.logs.keys().copied(),
+            |node| {
+                let request =
+                    FeedRequest { marks: BTreeMap::new(), ..self.build_request(FeedQuery::Start) };
+                let call = call_node(Arc::clone(feeds), node, request, CONFIRMATION_TIMEOUT);
+                call.map(|result| result.map(drop).map_err(|_| unconfirmed_error("no response")))
+                    .boxed()
+            },
+        )
     }
 
     /// Fails if the watch can miss writes here that it would probably receive on another node.

@@ -8,7 +8,8 @@
 //! continues like any other watch.
 //!
 //! Every [`PROGRESS_INTERVAL`], the watch reads the current index of each shard from its leader. It
-//! reports progress only after it has reached those indexes, and ends if it cannot get them.
+//! reports progress only after it has reached those indexes. If it cannot get them, it keeps
+//! delivering changes, and ends only if its node is cut off, because another node may then do better.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -40,6 +41,9 @@ use super::{
 };
 use crate::context::ordered_watch;
 use crate::replica::LocalNode;
+
+/// The delay after a round in which a shard did not respond, for example because it is overloaded.
+const FAILED_ROUND_BACKOFF: Duration = Duration::from_secs(2);
 
 /// The state that a watch receives from the request that opened it.
 pub(super) struct StrongWatchSetup {
@@ -78,6 +82,8 @@ pub(super) struct StrongWatch {
 enum Confirmation {
     /// The next check starts at this time, or earlier if a progress message is due.
     Scheduled(Moment),
+    /// The last check has failed, and the next one starts at this time.
+    Postponed(Moment),
     /// The current indexes of the shards have been requested.
     Requested(Round<PartitionId, LogIndex>),
     /// The watch has yet to reach the indexes, which it received at `since`.
@@ -131,21 +137,71 @@ impl StrongWatch {
         }
     }
 
-    /// Fails unless the leaders of all shards respond by `deadline`. A client whose watch has ended
-    /// on a node that is cut off would otherwise resume it on the same node.
+    /// Fails if this node is cut off, has no changes for the watch, and gets no response from some
+    /// leader by `deadline`. A client whose watch has ended here would otherwise resume it here.
     pub(super) async fn check_not_cut_off(&mut self, deadline: Moment) -> Result<(), RequestError> {
-        let mut round = self.start_round();
-        tokio::select! { biased;
-            () = round.complete() => {}
-            () = self.setup.local.env.sleep_until(deadline) => {
-                return Err(unconfirmed_error("a shard's leader did not respond in time"));
-            }
+        if !self.is_cut_off() {
+            return Ok(());
         }
-        match check_responses(&round) {
+        let env = Arc::clone(&self.setup.local.env);
+        let check = async {
+            if self.has_local_changes().await {
+                return Ok(());
+            }
+            let mut round = self.start_round();
+            round.complete().await;
+            self.check_responses(&round)
+        };
+        let result = tokio::select! { biased;
+            result = check => result,
+            () = env.sleep_until(deadline) => {
+                Err(unconfirmed_error("a shard's leader did not respond in time"))
+            }
+        };
+        match result {
             // The watch waits for the outcome of the restore.
             Err(RequestError::KeyspaceRestoring { .. }) => Ok(()),
             result => result,
         }
+    }
+
+    /// Returns whether at least half of the cluster's members do not respond to this node. Otherwise
+    /// it finds any leader that others have, because requests are relayed around broken links.
+    fn is_cut_off(&self) -> bool {
+        let client = &self.setup.context.client;
+        let topology = client.topology.load();
+        let missing = topology.members.iter().filter(|node| !client.is_responsive(**node)).count();
+        2 * missing >= topology.members.len()
+    }
+
+    /// Returns whether this node's own replicas have changes that the watch can deliver.
+    async fn has_local_changes(&mut self) -> bool {
+        // A snapshot needs the leaders.
+        if self.point.snapshot.is_some() {
+            return false;
+        }
+        for shard in self.shards.clone() {
+            let read = self.poll(shard, self.setup.context.client.local_id);
+            let Ok(cached) = read.await else { return false };
+            if matches!(cached.get().as_deref(), Some(Ok(page)) if !page.entries.is_empty()) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Fails if the errors in a complete round end the watch.
+    fn check_responses(&self, round: &Round<PartitionId, LogIndex>) -> Result<(), RequestError> {
+        for error in round.results.values().filter_map(|result| result.as_ref().err()) {
+            match error {
+                RequestError::KeyspaceRestoring { .. } | RequestError::UnknownKeyspace { .. } => {
+                    return Err(error.clone());
+                }
+                _ if self.is_cut_off() => return Err(unconfirmed_error(error)),
+                _ => {}
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn resume_token(&self) -> String {
@@ -248,7 +304,9 @@ impl StrongWatch {
     fn start_round(&self) -> Round<PartitionId, LogIndex> {
         let StrongWatchSetup { confirmations, context, reader, .. } = &self.setup;
         let send = |shard| Arc::clone(reader).confirm_index(shard).boxed();
-        confirmations.start_round(context, self.point.positions.keys().copied(), send)
+        let scope = (context.watched.keyspace, context.user);
+        let shards = self.point.positions.keys().copied();
+        confirmations.start_round(context.client.env.now(), scope, shards, send)
     }
 
     /// Returns since when the watch knows that it is behind the leader of `shard`.
@@ -269,20 +327,29 @@ impl StrongWatch {
     /// the time of its next step.
     fn confirm(&mut self, now: Moment, continue_at: &mut Moment) -> Result<bool, RequestError> {
         let progress_at = self.last_message_at + PROGRESS_INTERVAL;
-        plant!(WatchProgressUnconfirmed if now >= progress_at, return Ok(true));
+        if now < progress_at {
+            *continue_at = progress_at.min(*continue_at);
+        }
+        plant!(WatchProgressUnconfirmed, return Ok(now >= progress_at));
         let has_caught_up = self.has_caught_up();
         let mut is_confirmed = false;
         let previous = std::mem::replace(&mut self.confirmation, Confirmation::Scheduled(now));
         let mut wake_at = now;
         self.confirmation = match previous {
             Confirmation::Scheduled(at) if now < at.min(progress_at) => {
-                wake_at = at.min(progress_at);
+                wake_at = at;
                 Confirmation::Scheduled(at)
             }
-            Confirmation::Scheduled(_) => Confirmation::Requested(self.start_round()),
+            Confirmation::Postponed(at) if now < at => {
+                wake_at = at;
+                Confirmation::Postponed(at)
+            }
+            Confirmation::Scheduled(_) | Confirmation::Postponed(_) => {
+                Confirmation::Requested(self.start_round())
+            }
             Confirmation::Requested(mut round) => {
                 if round.is_complete() {
-                    check_responses(&round)?;
+                    self.check_responses(&round)?;
                     Confirmation::CatchingUp { round, since: now }
                 } else {
                     wake_at = *continue_at;
@@ -290,8 +357,12 @@ impl StrongWatch {
                 }
             }
             Confirmation::CatchingUp { round, .. } if has_caught_up => {
-                is_confirmed = !round.is_outdated(now);
-                Confirmation::Scheduled(now + PROGRESS_INTERVAL)
+                if round.results.values().all(Result::is_ok) {
+                    is_confirmed = !round.is_outdated(now);
+                    Confirmation::Scheduled(now + PROGRESS_INTERVAL)
+                } else {
+                    Confirmation::Postponed(now + FAILED_ROUND_BACKOFF)
+                }
             }
             Confirmation::CatchingUp { round, since } => {
                 let read_at = since + RETRY_BACKOFF;
@@ -348,7 +419,9 @@ impl StrongWatch {
         }
         let round = match &mut self.confirmation {
             Confirmation::Requested(round) => Some(round),
-            Confirmation::Scheduled(_) | Confirmation::CatchingUp { .. } => None,
+            Confirmation::Scheduled(_)
+            | Confirmation::Postponed(_)
+            | Confirmation::CatchingUp { .. } => None,
         };
         let result = tokio::select! { biased;
             // `wait_for` also returns if the node has been dropped.
@@ -478,9 +551,18 @@ impl StrongWatch {
                 return Err(WatchEnd::Lost(WatchLoss::NotRetained(lost)));
             }
         };
+        self.read = Some(ShardRead { shard, node, result: self.poll(shard, node) });
+        Ok(())
+    }
+
+    /// Reads the changes after the watch's position from the replica of `shard` on `node`.
+    fn poll(&self, shard: PartitionId, node: NodeId) -> PendingRead<ShardResult> {
+        let context = &self.setup.context;
+        let client = Arc::clone(&context.client);
+        let group = GroupId::new(context.watched.keyspace, shard);
         let poll = WatchPoll {
             target: context.watched.clone(),
-            after: position,
+            after: self.position(shard),
             max_bytes: MAX_MESSAGE_BYTES as u32,
             wait: Duration::ZERO,
             user: context.user,
@@ -488,9 +570,7 @@ impl StrongWatch {
         };
         let class = ReadClass { user: context.user, node: Some(node) };
         let start = move || poll_replica(client, node, group, poll).boxed();
-        let result = context.memory.read(class, context.max_page_bytes, start);
-        self.read = Some(ShardRead { shard, node, result });
-        Ok(())
+        context.memory.read(class, context.max_page_bytes, start)
     }
 
     fn finish_read(&mut self, cached: Cached<ShardResult>) {
@@ -508,16 +588,5 @@ impl StrongWatch {
             // Later entries exist, so a replica that returns none is lagging.
             Ok(_) | Err(ShardError::Unavailable) => lagging.selector.on_failure(node),
         }
-    }
-}
-
-/// Fails if a shard's leader has not responded in a complete round.
-fn check_responses(round: &Round<PartitionId, LogIndex>) -> Result<(), RequestError> {
-    match round.results.values().find_map(|result| result.as_ref().err()) {
-        None => Ok(()),
-        Some(
-            error @ (RequestError::KeyspaceRestoring { .. } | RequestError::UnknownKeyspace { .. }),
-        ) => Err(error.clone()),
-        Some(error) => Err(unconfirmed_error(error)),
     }
 }
