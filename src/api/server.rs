@@ -97,6 +97,11 @@ const MAX_STREAMS_PER_CONNECTION: u32 = 1024;
 const MAX_PENDING_RESETS: usize = 4 * MAX_STREAMS_PER_CONNECTION as usize;
 /// HTTP/2 flow-control window of a connection.
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+/// Idle time after which the server sends an HTTP/2 keep-alive ping.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(60);
+/// Time to wait for the response to a keep-alive ping. It is long because the ping waits behind the
+/// responses to a slow client. TCP alone would keep a frozen client, whose kernel still responds.
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time that an HTTP/1 client may take to send the request headers. Also limits the idle time
 /// between requests.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(75);
@@ -144,9 +149,6 @@ pub async fn serve(
 }
 
 /// Configures the HTTP/1 and HTTP/2 limits and timeouts.
-///
-/// TCP detects the clients that have disappeared. An HTTP/2 ping would wait behind the responses to
-/// a slow client, so its timeout would close connections that are making progress.
 fn configure_http(limits: &Limits) -> HttpServerBuilder {
     let max_watches = u32::try_from(limits.max_watches).unwrap_or(u32::MAX);
     let mut protocol = HttpServerBuilder::new(CheckedExecutor);
@@ -161,7 +163,9 @@ fn configure_http(limits: &Limits) -> HttpServerBuilder {
         .max_concurrent_streams(MAX_STREAMS_PER_CONNECTION.saturating_add(max_watches))
         .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
     protocol
 }
 
@@ -190,6 +194,7 @@ impl RequestRouter {
         let kv = kv.max_decoding_message_size(max_bytes);
         let limits = |budget, max_request_bytes| {
             Arc::new(BodyLimits {
+                port: Arc::clone(&node.clients),
                 budget,
                 max_request_bytes,
                 max_request_time: node.limits().max_request_timeout,

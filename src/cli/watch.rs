@@ -4,7 +4,7 @@ use coterie_client::{ChangeBatch, ClientError, WatchEvent, WatchStream};
 use serde_json::{Value, json};
 
 use crate::cli::connection::ClusterEndpoints;
-use crate::cli::failure::{Failure, Result};
+use crate::cli::failure::{ActionContext, Failure, Result};
 use crate::cli::key_arg::decode_key;
 use crate::cli::output::{self, value_json_field};
 use crate::cli::row_format::{fields_json, format_entry, key_value_json};
@@ -57,7 +57,9 @@ pub(crate) async fn run_watch(cluster: &ClusterEndpoints, args: WatchArgs) -> Re
         false => String::new(),
     };
     loop {
-        if !output::try_write_stdout(lines.as_bytes())? {
+        // A slow consumer must not block the runtime, which responds to the node's pings.
+        let write = tokio::task::spawn_blocking(move || output::try_write_stdout(lines.as_bytes()));
+        if !write.await.or_cannot("write to stdout")?? {
             return Ok(());
         }
         let changes = tokio::select! { biased;

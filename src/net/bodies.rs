@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 
 use crate::budget::{ByteBudget, ByteReservation};
 use crate::connections::{
-    ConnectionState, RequestCharge, RequestGuard, UnauthenticatedCharge, is_scarce,
+    ConnectionState, PortConnections, RequestCharge, RequestGuard, UnauthenticatedCharge,
 };
 use crate::trailers::fit_trailers;
 
@@ -28,13 +28,15 @@ const REQUEST_OVERHEAD_BYTES: usize = 32 << 10;
 
 /// The limits on the HTTP request bodies that are received on one listening port.
 pub struct BodyLimits {
+    /// The connections of the port.
+    pub port: Arc<PortConnections>,
     /// The memory budget that all buffered bodies on this port share.
     pub budget: Arc<ByteBudget>,
     /// The maximum size of one request body, in bytes. For a streaming request that carries a
     /// `MessageConsumedSignal`, the limit applies to each message separately.
     pub max_request_bytes: usize,
-    /// How long a client may pause within a request. While memory is scarce, this is the time in
-    /// which it must send the rest of the request.
+    /// How long a client may pause within a request. While the port needs its resources, this is the
+    /// time in which it must send the rest of the request.
     pub max_request_time: Duration,
     /// Converts an exceeded limit into the error returned to the client. It also receives `budget`.
     pub reject: fn(LimitExceeded, &ByteBudget) -> Status,
@@ -45,7 +47,11 @@ impl BodyLimits {
     pub fn for_user(self: &Arc<Self>, user: UserId) -> Arc<BodyLimits> {
         match user {
             UserId::ANONYMOUS => Arc::clone(self),
-            _ => Arc::new(BodyLimits { budget: self.budget.for_user(user), ..**self }),
+            _ => Arc::new(BodyLimits {
+                port: Arc::clone(&self.port),
+                budget: self.budget.for_user(user),
+                ..**self
+            }),
         }
     }
 }
@@ -259,7 +265,10 @@ impl Body for LimitedBody {
                 if !unlimited {
                     let bytes = frame.data_ref().map_or(0, Bytes::len);
                     self.reserve_budget(bytes)?;
-                    if bytes > 0 && self.deadline.is_some() && !is_scarce(self.budget()) {
+                    if bytes > 0
+                        && self.deadline.is_some()
+                        && self.limits.port.tolerates_slow_upload(self.budget())
+                    {
                         self.deadline = None;
                     }
                 }

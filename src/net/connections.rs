@@ -245,6 +245,17 @@ impl PortConnections {
         self.limit.store(limit, Ordering::Relaxed);
     }
 
+    /// Returns whether a request that is arriving may take as long as it makes progress. It may not
+    /// if the port needs its connection, or its memory in `budget`.
+    pub fn tolerates_slow_upload(&self, budget: &ByteBudget) -> bool {
+        !self.needs_connections() && !is_scarce(budget)
+    }
+
+    /// Returns whether the port is draining or at its connection limit.
+    pub fn needs_connections(&self) -> bool {
+        self.draining.load(Ordering::Relaxed) || self.open.lock().len() >= self.limit()
+    }
+
     /// Returns the number of open connections and the number of idle ones.
     pub fn open_and_idle_counts(&self) -> (usize, usize) {
         let open = self.open.lock();
@@ -483,7 +494,7 @@ impl PortConnections {
 }
 
 /// Returns whether so much of `budget` is in use that slow clients must release their part.
-pub fn is_scarce(budget: &ByteBudget) -> bool {
+fn is_scarce(budget: &ByteBudget) -> bool {
     budget.used_bytes() >= budget.max_bytes / 2
 }
 

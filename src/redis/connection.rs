@@ -29,7 +29,7 @@ use coterie_core::kv::error::{INVALID_ARGUMENT, TOO_LARGE};
 use coterie_core::types::Moment;
 use coterie_net::budget::ByteReservation;
 use coterie_net::connections::port::RedisClient;
-use coterie_net::connections::{ConnectionState, RequestGuard, is_scarce};
+use coterie_net::connections::{ConnectionState, PortConnections, RequestGuard};
 use coterie_node::broadcast::MAX_COPIED_PAYLOAD_BYTES;
 use coterie_node::service::Node;
 use coterie_redis_engine::batch::CommandArguments;
@@ -105,6 +105,7 @@ enum Input {
 /// A client socket with its read buffer and parser state.
 struct RespConnection<S> {
     stream: S,
+    port: Arc<PortConnections>,
     buffer: BytesMut,
     parser: CommandParser,
     /// The minimum size of the next read.
@@ -129,6 +130,7 @@ impl RedisServer {
         let RedisClient { stream, connection, is_rejected, finish } = client;
         let abandonment = Abandonment::default();
         let socket = RespConnection {
+            port: Arc::clone(&self.state.node.clients),
             stream,
             buffer: BytesMut::new(),
             parser: CommandParser::default(),
@@ -525,9 +527,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
 
     /// Reads the next batch of commands.
     ///
-    /// The client may pause within a command for `max_time`. If it is unauthenticated, or memory is
-    /// scarce, it must send the rest of the command in that time. The wait for the first byte has no
-    /// timeout.
+    /// The client may pause within a command for `max_time`. If it is unauthenticated, or the port
+    /// needs its resources, it must send the rest of the command in that time. The wait for the first
+    /// byte has no timeout.
     ///
     /// `share` is the client's reservation in the memory budget, which grows by the size of the
     /// input. It is `None` for an unauthenticated client, which may send only small commands.
@@ -577,7 +579,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
                     share.force_grow(added);
                 } else if added > 0 && !share.try_grow(added) {
                     share.release(reserved);
-                    return self.discard_command(max_time).await;
+                    return self.discard_command(&mut timer).await;
                 }
                 reserved += added;
                 // Reserve a large value as a whole. Otherwise several clients could each get a
@@ -593,7 +595,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
             if is_complete {
                 return Ok(Input::Commands(commands));
             }
-            let may_restart = share.as_ref().is_some_and(|share| !is_scarce(share.budget()));
+            let may_restart =
+                share.as_ref().is_some_and(|share| self.port.tolerates_slow_upload(share.budget()));
             if has_large_value && let Some(share) = &mut share {
                 let read = timer.limit(self.read_into_buffer(), may_restart);
                 if let Ok(result) = Box::pin(tokio::time::timeout(MAX_SENDER_PAUSE, read)).await {
@@ -609,7 +612,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
     }
 
     /// Discards the partial command, including its unread bytes.
-    async fn discard_command(&mut self, max_pause: Duration) -> Result<Input, CloseReason> {
+    async fn discard_command(&mut self, timer: &mut CommandTimer) -> Result<Input, CloseReason> {
         let name = self.parser.partial_command_name().filter(|name| name.len() <= MAX_SMALL_BYTES);
         let name = name.cloned().unwrap_or_default();
         let mut discarded = self.parser.discard_command(&mut self.buffer);
@@ -619,7 +622,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
             if let Some(bytes) = discarded.map_err(protocol_error_reply)? {
                 return Ok(Input::Discarded { name, bytes });
             }
-            CommandTimer::new(max_pause).limit(self.read_into_buffer(), true).await?;
+            let may_restart = !self.port.needs_connections();
+            timer.limit(self.read_into_buffer(), may_restart).await?;
             discarded = self.parser.discard_command(&mut self.buffer);
         }
     }
@@ -704,11 +708,16 @@ mod tests {
 
     const VALUE_BYTES: usize = 2 * MAX_SMALL_BYTES;
 
+    fn port() -> Arc<PortConnections> {
+        PortConnections::new(1, ByteBudget::unlimited())
+    }
+
     /// Returns whether a large command that arrives in one read is discarded.
     async fn is_discarded(budget_bytes: usize) -> bool {
         let value = "x".repeat(VALUE_BYTES);
         let command = format!("*2\r\n$4\r\nECHO\r\n${VALUE_BYTES}\r\n{value}\r\n");
         let mut socket = RespConnection {
+            port: port(),
             stream: tokio::io::empty(),
             buffer: BytesMut::from(command.as_bytes()),
             parser: CommandParser::default(),
@@ -726,6 +735,7 @@ mod tests {
         let value = "x".repeat(LARGE_BYTES);
         let command = format!("*2\r\n$4\r\nECHO\r\n${LARGE_BYTES}\r\n{value}\r\n");
         let mut socket = RespConnection {
+            port: port(),
             stream: std::io::Cursor::new(command.into_bytes()),
             buffer: BytesMut::new(),
             parser: CommandParser::default(),
@@ -749,6 +759,7 @@ mod tests {
         let head = format!("*2\r\n$4\r\nECHO\r\n${LARGE_BYTES}\r\n");
         client.write_all(head.as_bytes()).await.expect("an open stream");
         let mut socket = RespConnection {
+            port: port(),
             stream,
             buffer: BytesMut::new(),
             parser: CommandParser::default(),
@@ -774,9 +785,14 @@ mod tests {
     }
 
     /// Returns whether a command is received whose bytes each follow a pause of ten seconds.
-    async fn is_received_slowly(share: Option<&mut ByteReservation>, max_seconds: u64) -> bool {
+    async fn is_received_slowly(
+        port: Arc<PortConnections>,
+        share: Option<&mut ByteReservation>,
+        max_seconds: u64,
+    ) -> bool {
         let (mut client, stream) = tokio::io::duplex(64);
         let mut socket = RespConnection {
+            port,
             stream,
             buffer: BytesMut::new(),
             parser: CommandParser::default(),
@@ -794,13 +810,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_pauses_are_limited_unless_the_client_is_anonymous_or_memory_is_scarce() {
+    async fn only_pauses_are_limited_unless_the_client_is_anonymous_or_resources_are_scarce() {
         let budget = ByteBudget::new(1 << 20);
-        assert!(is_received_slowly(Some(&mut budget.new_reservation()), 25).await);
-        assert!(!is_received_slowly(Some(&mut budget.new_reservation()), 5).await);
-        assert!(!is_received_slowly(None, 25).await);
+        assert!(is_received_slowly(port(), Some(&mut budget.new_reservation()), 25).await);
+        assert!(!is_received_slowly(port(), Some(&mut budget.new_reservation()), 5).await);
+        assert!(!is_received_slowly(port(), None, 25).await);
+        let full = PortConnections::new(0, ByteBudget::unlimited());
+        assert!(!is_received_slowly(full, Some(&mut budget.new_reservation()), 25).await);
         let mut other_client = budget.new_reservation();
         other_client.force_grow(1 << 19);
-        assert!(!is_received_slowly(Some(&mut budget.new_reservation()), 25).await);
+        assert!(!is_received_slowly(port(), Some(&mut budget.new_reservation()), 25).await);
     }
 }

@@ -188,6 +188,7 @@ pub async fn serve(
     // limits its memory. Afterward, flow control and the outbox do.
     let connections = PortConnections::new(MAX_EXTRA_CONNECTIONS, ByteBudget::unlimited());
     let limits = Arc::new(BodyLimits {
+        port: Arc::clone(&connections),
         budget: Arc::clone(&connections.pending),
         max_request_bytes: MAX_HELLO_BYTES,
         max_request_time: HANDSHAKE_TIMEOUT,

@@ -95,13 +95,14 @@ impl ConnectionHandler for BodyCountingHandler {
     }
 }
 
-/// Creates a `BodyCountingHandler` with the given memory budget and request timeout.
+/// Creates a `BodyCountingHandler` for `port` with the given request timeout.
 fn body_counting_handler(
-    budget: &Arc<ByteBudget>,
+    port: &Arc<PortConnections>,
     max_request_time: Duration,
 ) -> Arc<BodyCountingHandler> {
     let limits = BodyLimits {
-        budget: Arc::clone(budget),
+        port: Arc::clone(port),
+        budget: Arc::clone(&port.pending),
         max_request_bytes: usize::MAX,
         max_request_time,
         reject: |exceeded, _| Status::resource_exhausted(exceeded.to_string()),
@@ -125,7 +126,7 @@ impl TestPort {
         let address = listener.local_addr().unwrap();
         let budget = ByteBudget::new(BUDGET_BYTES);
         let connections = PortConnections::new(max_connections, Arc::clone(&budget));
-        let handler = body_counting_handler(&budget, max_request_time);
+        let handler = body_counting_handler(&connections, max_request_time);
         let published = handler.1.subscribe();
         let served = Arc::clone(&connections);
         tokio::spawn(async move {
@@ -445,11 +446,13 @@ async fn stalled_upload_times_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_upload_times_out_only_while_memory_is_scarce() {
+async fn slow_upload_times_out_only_while_resources_are_scarce() {
     const MAX_TIME: Duration = Duration::from_secs(600);
     let timed_out = "request body was not received within 600000 ms";
-    for (used, expected) in [(0, "4 bytes, admitted true"), (BUDGET_BYTES / 2, timed_out)] {
-        let port = TestPort::open(10, MAX_TIME).await;
+    for (used, max_connections, expected) in
+        [(0, 10, "4 bytes, admitted true"), (BUDGET_BYTES / 2, 10, timed_out), (0, 1, timed_out)]
+    {
+        let port = TestPort::open(max_connections, MAX_TIME).await;
         let _others = port.budget.reserve(used).await;
         let mut client = port.connect().await;
         client.start_post(4, 1).await;
@@ -574,7 +577,7 @@ async fn send_and_close(bytes: &[u8], listener_tls: ListenerTls) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let budget = ByteBudget::new(BUDGET_BYTES);
     let connections = PortConnections::new(1, Arc::clone(&budget));
-    let handler = body_counting_handler(&budget, TIMEOUT);
+    let handler = body_counting_handler(&connections, TIMEOUT);
     let service = ConnectionService { handler, guard: connections.register(), rejection: None };
     let sending = async {
         let mut stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
