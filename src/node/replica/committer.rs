@@ -39,7 +39,7 @@ use coterie_core::load::disk_space::DiskSpace;
 use coterie_core::load::write_control::{WritePressure, projected_memtable_bytes};
 use coterie_core::message::ReplicaRejection;
 use coterie_core::plant;
-use coterie_core::types::{Lsn, PartitionId, Row, Timestamp};
+use coterie_core::types::{Lsn, PartitionId, Row};
 use coterie_storage::StorageOptions;
 use coterie_storage::group_log;
 use coterie_storage::group_log::{CommitError, GroupLogs};
@@ -176,9 +176,7 @@ impl Committer {
         health: Arc<NodeHealth>,
     ) -> Self {
         let Logs { wal, group_logs, archive } = logs;
-        // The time covers the versions that the node has lost with its data.
-        let highest = store.highest_timestamp().max(Timestamp::from_wall_ms(env.wall_ms()));
-        let recent_versions = Mutex::new(RecentVersions::new(highest, env.now()));
+        let recent_versions = Mutex::new(RecentVersions::new(store.highest_timestamp(), env.now()));
         Committer {
             env,
             options,
