@@ -157,8 +157,9 @@ impl RaftDriver {
             // inbox does not count as silent.
             self.peers.tick(&self.host);
             self.step_groups(&mut effects);
+            self.balancer.observe_former_leaders(&self.host);
             for group in self.disk_lag.delayed_groups(&self.host) {
-                if self.balancer.transfer_leadership_to_any_voter(&mut self.host, group) {
+                if self.balancer.transfer_leadership_from_lagging_disk(&mut self.host, group) {
                     tracing::info!(%group, "transferring leadership because the local disk lags");
                     self.step_groups(&mut effects);
                 }
@@ -390,7 +391,7 @@ impl RaftDriver {
         let host = &mut self.host;
         let group = message.group;
         if let Body::TimeoutNow { manual } = message.message.body {
-            self.balancer.on_leadership_offered(group, manual, host.now);
+            self.balancer.on_leadership_offered(group, from, manual, host.now);
         }
         self.peers.on_message(host, from, &message);
         self.lifecycle.replace_frozen_replica(host, &message);
@@ -525,9 +526,7 @@ impl RaftDriver {
             // of the node.
             return self.host.system.publish(&self.deps.gateway);
         };
-        let now = self.deps.local.env.now();
-        self.group_commit.on_commit_started(batch.writers.len(), now);
-        self.disk_lag.on_batch_submitted(now);
+        self.group_commit.on_commit_started(batch.writers.len(), self.deps.local.env.now());
         let (sender, receiver) = oneshot::channel();
         let records = batch.finalize();
         match self.deps.local.committer.submit_raft_records(records, ReplyTo::Waiter(sender)) {
@@ -544,7 +543,6 @@ impl RaftDriver {
         self.group_commit.on_commit_finished(self.host.waiting_writers.len());
         match result {
             Ok(()) => {
-                self.disk_lag.on_batch_written();
                 self.host.system.publish(&self.deps.gateway);
                 let chunks = self.host.on_wal_batch_written();
                 self.snapshots().on_chunks_written(chunks);

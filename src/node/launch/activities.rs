@@ -224,10 +224,7 @@ async fn monitor_disk(dispatcher: Arc<Dispatcher>) {
     let mut was_full = false;
     loop {
         replica.env.sleep_until(replica.env.now() + SAMPLE_INTERVAL).await;
-        // While the disk lags behind the others, all its commits count as a single slow one.
-        let is_lagging = attached.groups.gateway.is_disk_lagging(replica.env.now());
-        let commit = if is_lagging { Some(0) } else { replica.committer.commit_in_progress() };
-        let is_stalled = detector.sample(commit);
+        let is_stalled = detector.sample(replica.committer.commit_in_progress());
         if replica.health.set_disk_stalled(is_stalled) {
             attached.members.update_status(|status| status.disk_stalled = is_stalled);
         }

@@ -14,7 +14,7 @@ use coterie_core::load::shares::Shares;
 use coterie_core::message::GroupRequest;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::cross_shard::PendingTransaction;
-use coterie_core::types::{GroupId, Moment, NodeId};
+use coterie_core::types::{GroupId, NodeId};
 use coterie_proto::v1::ReplicaReport;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot};
@@ -77,8 +77,6 @@ pub(crate) struct RaftGateway {
     /// Whether the cluster has reached its expected size. A copy of a fact in the system state,
     /// because every request checks it.
     has_formed: AtomicBool,
-    /// The [`Moment`] until which this node's disk counts as far slower than those of its peers.
-    disk_lags_until: AtomicU64,
     leaders: RwLock<BTreeMap<GroupId, NodeId>>,
     /// Notified when the known leader of any group changes.
     leader_changed: Notify,
@@ -419,15 +417,6 @@ impl RaftGateway {
         for inbox in &self.inboxes {
             let _gone = inbox.try_push(DriverEvent::Suspected(node));
         }
-    }
-
-    /// Returns whether a driver has recently found this node's disk to be far slower than others.
-    pub(crate) fn is_disk_lagging(&self, now: Moment) -> bool {
-        now.0 < self.disk_lags_until.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_disk_lagging_until(&self, until: Moment) {
-        self.disk_lags_until.fetch_max(until.0, Ordering::Relaxed);
     }
 
     /// Queues an event for its group's driver. The event is dropped if the queue is full or the

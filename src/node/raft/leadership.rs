@@ -11,6 +11,7 @@
 
 pub(crate) mod campaigns;
 pub(crate) mod disk_lag;
+mod former_leaders;
 pub(crate) mod peer_monitor;
 pub(crate) mod quiet;
 
@@ -28,6 +29,7 @@ use crate::context::ticks::duration_to_ticks;
 use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::group::GroupReplica;
 use crate::raft::host::GroupHost;
+use crate::raft::leadership::former_leaders::FormerLeaders;
 
 /// A learner can be promoted once it is at most this many entries behind, in addition to those that
 /// are in flight because of its distance.
@@ -82,9 +84,11 @@ impl TransferCooldowns {
         self.0.get(&group).is_some_and(|until| now < *until)
     }
 
+    /// Starts a cooldown, unless a longer one is active.
     fn start(&mut self, group: GroupId, now: u64, duration: Duration) {
         self.0.retain(|_, until| now < *until);
-        self.0.insert(group, now.saturating_add(duration_to_ticks(duration)));
+        let until = self.0.entry(group).or_default();
+        *until = now.saturating_add(duration_to_ticks(duration)).max(*until);
     }
 }
 
@@ -133,6 +137,7 @@ pub(crate) struct LeaderBalancer {
     /// The number of consecutive housekeeping rounds in which this node's disk was stalled.
     rounds_stalled: u32,
     cooldowns: TransferCooldowns,
+    former_leaders: FormerLeaders,
 }
 
 impl LeaderBalancer {
@@ -142,14 +147,43 @@ impl LeaderBalancer {
             stability: BTreeMap::new(),
             rounds_stalled: 0,
             cooldowns: TransferCooldowns::default(),
+            former_leaders: FormerLeaders::default(),
         }
     }
 
     /// Records that a group's leader is transferring the leadership to this node at tick `now`. A
     /// cooldown then keeps this node from moving the leadership again right away.
-    pub(crate) fn on_leadership_offered(&mut self, group: GroupId, is_manual: bool, now: u64) {
+    pub(crate) fn on_leadership_offered(
+        &mut self,
+        group: GroupId,
+        from: NodeId,
+        is_manual: bool,
+        now: u64,
+    ) {
         let cooldown = if is_manual { MANUAL_TRANSFER_COOLDOWN } else { AUTO_TRANSFER_COOLDOWN };
         self.cooldowns.start(group, now, cooldown);
+        let state = self.deps.gateway.durable_system_state();
+        let preferred = state.and_then(|state| Some(state.groups().get(&group)?.preferred_leader));
+        let is_drained = self.deps.topology.load().drained.contains(&from);
+        if preferred == Some(from) && !is_manual && !is_drained {
+            self.former_leaders.on_resigned(group, from, now);
+        }
+    }
+
+    /// Checks whether the nodes that have given up a leadership keep up as followers.
+    pub(crate) fn observe_former_leaders(&mut self, host: &GroupHost) {
+        let round_trip = |node| self.deps.topology.distances().to(node).round_trip;
+        self.former_leaders.observe(host, round_trip);
+    }
+
+    /// Transfers a leadership because the group waits for this node's disk. Returns whether a
+    /// transfer was started.
+    pub(crate) fn transfer_leadership_from_lagging_disk(
+        &mut self,
+        host: &mut GroupHost,
+        id: GroupId,
+    ) -> bool {
+        !is_sending_snapshot(host, id) && self.transfer_leadership_to_any_voter(host, id)
     }
 
     /// For a few of the groups that this node leads, transfers leadership to the group's preferred
@@ -194,11 +228,10 @@ impl LeaderBalancer {
             self.drain_leadership(host);
             return;
         }
-        // A new leader would have to start a snapshot over.
         let movable = |group: &&GroupReplica| {
             group.raft.is_leader()
                 && !self.cooldowns.is_active(group.id, host.now)
-                && !host.snapshots.keys().any(|(sending, _)| *sending == group.id)
+                && !is_sending_snapshot(host, group.id)
         };
         let preferred = |group: &GroupReplica| {
             let node = self.preferred_leader(host, group, state)?;
@@ -378,7 +411,8 @@ impl LeaderBalancer {
             let replica = placement.replica_on(*node);
             let is_voter = |replica: &ReplicaId| log.membership().voters.contains(replica);
             let Some(replica) = replica.filter(is_voter) else { return false };
-            let is_stable = self.stability.get(node).is_some_and(NodeStability::is_stable);
+            let is_stable = self.stability.get(node).is_some_and(NodeStability::is_stable)
+                && self.former_leaders.may_lead(group.id, *node, host.now);
             // Require the replica to have stored a log entry from the current term. This check
             // excludes a replica whose disk has been full since before this leader was elected,
             // because such a replica cannot have accepted any of this leader's entries.
@@ -388,6 +422,11 @@ impl LeaderBalancer {
             *node == local_id || (is_stable && is_replicating)
         })
     }
+}
+
+/// Returns whether a group is sending a snapshot, which a new leader would have to start over.
+fn is_sending_snapshot(host: &GroupHost, group: GroupId) -> bool {
+    host.snapshots.keys().any(|(sending, _)| *sending == group)
 }
 
 /// Returns whether this node should start the first election of a new group, because it is the
@@ -516,6 +555,7 @@ mod tests {
     fn cooldown_applies_to_one_group_until_it_ends() {
         let mut cooldowns = TransferCooldowns::default();
         cooldowns.start(GroupId::for_test(1), 10, MANUAL_TRANSFER_COOLDOWN);
+        cooldowns.start(GroupId::for_test(1), 10, AUTO_TRANSFER_COOLDOWN);
         assert!(
             cooldowns.is_active(GroupId::for_test(1), 10)
                 && !cooldowns.is_active(GroupId::for_test(2), 10)

@@ -1,9 +1,8 @@
 //! Drives [`DiskLagDetector`] with entries of the groups that one driver leads.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use coterie_core::load::disk_lag::{DiskLagDetector, MIN_LAG, SampleProgress};
+use coterie_core::load::disk_lag::{DiskLagDetector, SampleProgress};
 use coterie_core::types::{GroupId, LogIndex, Moment};
 
 use crate::raft::dependencies::RaftDriverDependencies;
@@ -13,18 +12,12 @@ use crate::raft::host::GroupHost;
 /// With fewer voters, no entry is committed without the leader.
 const MIN_VOTERS: usize = 3;
 
-/// How long a disk counts as lagging after its last slow write. One slow write is too little to
-/// make the disk count as stalled.
-const LAG_TTL: Duration = Duration::from_millis(600);
-
 /// Finds the groups whose clients wait only for this node's disk.
 pub(crate) struct DiskLagMonitor {
     deps: Arc<RaftDriverDependencies>,
     detector: DiskLagDetector,
     /// The entry that the detector follows.
     sample: Option<(GroupId, LogIndex)>,
-    /// When the last batch was submitted to the WAL.
-    submitted_at: Moment,
 }
 
 impl DiskLagMonitor {
@@ -33,7 +26,6 @@ impl DiskLagMonitor {
             deps: Arc::clone(deps),
             detector: DiskLagDetector::default(),
             sample: None,
-            submitted_at: Moment::default(),
         }
     }
 
@@ -53,24 +45,8 @@ impl DiskLagMonitor {
             self.start_sample(host, now);
             return Vec::new();
         }
-        self.deps.gateway.set_disk_lagging_until(now + LAG_TTL);
         let delayed = writing_groups(host).filter(|group| group.raft.is_waiting_for_own_disk());
         delayed.map(|group| group.id).collect()
-    }
-
-    pub(crate) fn on_batch_submitted(&mut self, now: Moment) {
-        self.submitted_at = now;
-    }
-
-    /// Keeps a disk marked as lagging while it stays slow, because a node that no longer leads any
-    /// group cannot compare its disk with others.
-    pub(crate) fn on_batch_written(&self) {
-        let now = self.deps.local.env.now();
-        if now.since(self.submitted_at) >= MIN_LAG
-            && self.deps.gateway.is_disk_lagging(self.submitted_at)
-        {
-            self.deps.gateway.set_disk_lagging_until(now + LAG_TTL);
-        }
     }
 
     /// Returns whether the sample is overdue, and ends it if it can make no more progress.
