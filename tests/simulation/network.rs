@@ -510,6 +510,14 @@ impl Transport for SimTransport {
         self.network.state.lock().connected_machine(self.machine, self.incarnation, to).is_some()
     }
 
+    fn partial_frame_progress(&self, from: NodeId) -> u64 {
+        let now = self.network.scheduler.now();
+        let state = self.network.state.lock();
+        let link = state.machines_by_node.get(&from).map(|from| (*from, self.machine));
+        let link = link.filter(|link| !state.blocked.contains(link));
+        link.and_then(|link| state.limited.get(&link)).map_or(0, |link| link.parts_left(now))
+    }
+
     fn set_peers(&self, peers: &[(NodeId, SocketAddr)]) {
         let peers = peers.iter().map(|(peer, _)| *peer).collect();
         self.network.set_peers(self.machine, self.incarnation, peers);

@@ -61,6 +61,8 @@ pub struct PeerSilence {
 struct Peer {
     /// When the last message or reply arrived.
     received_at: Moment,
+    /// The last value passed to [`PeerSilence::on_progress`].
+    progress: u64,
     next_ping_at: Option<Moment>,
     /// The earliest time for a ping that a slow request or a pre-vote causes.
     min_ping_at: Moment,
@@ -103,6 +105,20 @@ impl PeerSilence {
         if is_busy_leader && peer.unanswered_since.is_none() && peer.slow_requests == 0 {
             peer.next_ping_at = Some(now + MAX_MESSAGE_GAP);
             self.deadline = earliest(self.deadline, peer.next_ping_at);
+        }
+    }
+
+    /// Returns the peers that have not answered a ping.
+    pub fn unanswered_peers(&self) -> Vec<NodeId> {
+        let unanswered = self.peers.iter().filter(|(_, peer)| peer.unanswered_since.is_some());
+        unanswered.map(|(node, _)| *node).collect()
+    }
+
+    /// Records a number that changes whenever a part of a large message arrives from `node`.
+    pub fn on_progress(&mut self, node: NodeId, progress: u64, now: Moment) {
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        if std::mem::replace(&mut peer.progress, progress) != progress {
+            self.on_message(node, false, now);
         }
     }
 
@@ -250,6 +266,19 @@ mod tests {
         assert!(silence.is_suspected(PEER));
         silence.on_reply(PEER, at_ms(260));
         assert!(silence.silent_since(PEER).is_none() && !silence.is_suspected(PEER));
+    }
+
+    #[test]
+    fn peer_is_suspected_only_once_its_large_message_stops_arriving() {
+        let mut silence = PeerSilence::default();
+        silence.probe(PEER, at_ms(0));
+        for ms in (0..=600).step_by(100) {
+            run_until(&mut silence, ms);
+            assert!(!silence.is_suspected(PEER), "{ms} ms");
+            silence.on_progress(PEER, ms.min(500), at_ms(ms));
+        }
+        run_until(&mut silence, 650);
+        assert!(silence.is_suspected(PEER));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use coterie_core::message::Message;
@@ -31,6 +31,8 @@ pub(crate) struct Connection {
     pub(crate) counters: Arc<Mutex<PeerStats>>,
     /// Whether the peer is in another region. Set when the handshake completes.
     pub(crate) is_cross_region: AtomicBool,
+    /// How often data has arrived that did not complete a frame.
+    pub(crate) partial_reads: AtomicU64,
     pub(crate) outbox: Outbox,
     /// Canceled when the connection closes.
     pub(crate) closed: CancellationToken,
@@ -139,6 +141,7 @@ mod tests {
             certificate: Arc::default(),
             counters: Arc::default(),
             is_cross_region: AtomicBool::new(false),
+            partial_reads: AtomicU64::new(0),
             outbox: Outbox::new(1),
             closed: CancellationToken::new(),
             settings: OnceLock::new(),

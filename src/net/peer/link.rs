@@ -37,8 +37,8 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
 /// Maximum size of an HTTP/2 DATA frame. It is large enough that most peer protocol frames (batches
-/// of messages) fit in a single HTTP/2 frame.
-pub(crate) const HTTP2_FRAME_BYTES: u32 = 256 << 10;
+/// of messages) fit in a single HTTP/2 frame, and small enough to show progress on a slow link.
+pub const HTTP2_FRAME_BYTES: u32 = 64 << 10;
 
 /// Maximum size of an incoming peer protocol frame (a batch of messages). The limit keeps a faulty
 /// peer from exhausting this node's memory. It is much larger than a normal batch, so that a frame

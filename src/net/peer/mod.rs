@@ -18,6 +18,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -147,6 +148,11 @@ impl Transport for PeerTransport {
 
     fn is_connected(&self, to: NodeId) -> bool {
         self.registry.live_connections.read().contains_key(&to)
+    }
+
+    fn partial_frame_progress(&self, from: NodeId) -> u64 {
+        let live = self.registry.live_connections.read();
+        live.get(&from).map_or(0, |connection| connection.partial_reads.load(Ordering::Relaxed))
     }
 
     fn has_registered_key(&self, node: NodeId) -> bool {

@@ -2,7 +2,7 @@
 //! to the node's `Inbox` in the order in which they happen.
 
 use std::collections::BTreeMap;
-use std::future::ready;
+use std::future::{poll_fn, ready};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -124,6 +124,7 @@ impl PeerRegistry {
             certificate,
             counters,
             is_cross_region: Default::default(),
+            partial_reads: Default::default(),
             outbox: Outbox::new(self.peer_count()),
             closed: Default::default(),
             settings: Default::default(),
@@ -234,12 +235,21 @@ impl PeerConnectionGuard {
         &self,
         mut incoming: impl Stream<Item = Result<Frame, Status>> + Unpin,
     ) -> Result<(), MalformedFrame> {
-        let Connection { peer, counters, closed, .. } = &*self.connection;
+        let Connection { peer, counters, closed, partial_reads, .. } = &*self.connection;
         let mut on_close = pin!(closed.cancelled());
         loop {
+            // The stream wakes this task for each HTTP/2 DATA frame, but yields only whole frames.
+            let mut was_woken = false;
+            let next_frame = poll_fn(|context| {
+                let poll = incoming.poll_next_unpin(context);
+                if std::mem::replace(&mut was_woken, true) && poll.is_pending() {
+                    partial_reads.fetch_add(1, Ordering::Relaxed);
+                }
+                poll
+            });
             let next = tokio::select! {
                 biased;
-                next = incoming.next() => next.transpose(),
+                next = next_frame => next.transpose(),
                 () = &mut on_close => return Ok(()),
             };
             let frame = match next {

@@ -70,12 +70,23 @@ impl SilenceDetector {
                 () = self.rescheduled.notified() => continue,
             }
             let distances = distances();
+            let unanswered = self.state.lock().unanswered_peers();
+            self.record_progress(&unanswered);
             let effects = self.update(|state| state.tick(self.env.now(), &distances));
+            // Progress from before a first ping must not count at the next tick.
+            self.record_progress(&effects.pings);
             effects.pings.into_iter().for_each(|peer| self.ping(peer));
             if !effects.silent.is_empty() {
                 self.became_silent.notify_waiters();
             }
             effects.suspected.into_iter().for_each(&on_suspected);
+        }
+    }
+
+    fn record_progress(&self, peers: &[NodeId]) {
+        for &peer in peers {
+            let progress = self.transport.partial_frame_progress(peer);
+            self.state.lock().on_progress(peer, progress, self.env.now());
         }
     }
 

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coterie_core::planted::PlantedBug;
 use coterie_core::types::{GroupId, Key, Term};
 use coterie_test_support::rng::SimRng;
@@ -162,6 +163,17 @@ fn saturated_cluster_holds_no_election() {
 #[test]
 fn saturated_cluster_with_40_ms_between_nodes_holds_no_election() {
     assert!(run_in_virtual_time(holds_no_election(Duration::from_millis(20), starve_machines)));
+}
+
+/// The value occupies each link of its leader for 400 ms.
+#[test]
+fn large_write_over_slow_links_causes_no_election() {
+    assert!(run_in_virtual_time(holds_no_election(Duration::ZERO, async |cluster| {
+        cluster.network.set_bandwidth(2_500_000);
+        let node = cluster.session(0).expect("node is running").node;
+        let written = node.put(Key::from("large"), Bytes::from(vec![b'x'; 1_000_000]), options());
+        written.await.expect("there are no faults");
+    })));
 }
 
 #[test]

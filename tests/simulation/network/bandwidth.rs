@@ -13,6 +13,7 @@ use coterie_core::message::Message;
 use coterie_core::types::Moment;
 use coterie_net::outbox::QUEUE_LIMITS;
 use coterie_net::outbox::cost::estimated_message_bytes;
+use coterie_net::peer::link::HTTP2_FRAME_BYTES;
 
 use super::{ConnectionId, Network};
 
@@ -45,6 +46,12 @@ impl LimitedLink {
         let queued_bytes: usize = queue.iter().map(|queued| queued.bytes).sum();
         queue.len() < limits.max_messages
             && queued_bytes + estimated_message_bytes(message) <= limits.max_bytes
+    }
+
+    /// Returns how many full HTTP/2 DATA frames of the current message have not been sent yet.
+    pub(super) fn parts_left(&self, now: Moment) -> u64 {
+        let micros = self.busy_until.0.saturating_sub(now.0);
+        micros * self.bytes_per_second / 1_000_000 / u64::from(HTTP2_FRAME_BYTES)
     }
 
     /// Starts sending the next message of the open connection. Returns when that will be finished,
