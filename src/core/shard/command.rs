@@ -117,6 +117,17 @@ impl SessionTag {
         SessionTag { request: (user != UserId::ANONYMOUS).then_some(fingerprint), ..self }
     }
 
+    /// Marks a session that a node has opened itself, so that the shard caches no large results in it.
+    pub fn with_small_cache(self) -> SessionTag {
+        let fingerprint = RequestFingerprint { user: self.id().user, operation: 0 };
+        SessionTag { request: Some(fingerprint), ..self }
+    }
+
+    /// Returns whether the tag is [marked](Self::with_small_cache) as that of a node's own session.
+    pub(crate) fn has_small_cache(&self) -> bool {
+        self.request.is_some_and(|request| request.operation == 0)
+    }
+
     /// Assigns a client's session to `user`, with the fingerprint of a procedure's `input`.
     pub fn with_fingerprint(self, user: UserId, input: &[u8]) -> SessionTag {
         let fingerprint = RequestFingerprint { user: user.0, operation: short_hash(input) };

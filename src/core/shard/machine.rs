@@ -726,9 +726,12 @@ pub fn max_txn_write_bytes(max_value_bytes: u32) -> u64 {
 /// Returns by how much `reply` may exceed the usual size of a cached reply.
 ///
 /// A retry must get the values that the command has replaced or deleted. The allowance holds as much
-/// as one transaction can write.
+/// as one transaction can write. Only the sessions of clients get it.
 fn cached_result_bytes(command: &Command, reply: &CommandReply) -> usize {
-    if command.max_result_bytes.is_none() || !matches!(reply, CommandReply::Written { .. }) {
+    if command.max_result_bytes.is_none()
+        || command.session.is_some_and(|tag| tag.has_small_cache())
+        || !matches!(reply, CommandReply::Written { .. })
+    {
         return 0;
     }
     max_cached_call_reply_bytes(max_txn_write_bytes(command.max_value_bytes) as u32)

@@ -68,7 +68,7 @@ const ROUTE_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// attempt fails the request with an unknown outcome, which a brief stall should not cause.
 const SILENCE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// The lowest link bandwidth that is assumed when estimating how long a non-idempotent request
+/// The lowest link bandwidth that is assumed when estimating how long a request
 /// takes to transmit. On a slower link, a large request may be abandoned.
 const MIN_LINK_BYTES_PER_SECOND: u64 = 32 << 10;
 
@@ -113,10 +113,12 @@ struct GroupRoute {
 enum AbandonPolicy {
     /// The attempt waits until its deadline, because only its target can serve the request.
     Never,
-    /// The attempt is abandoned as soon as the node is silent, or the group has a new leader.
+    /// The attempt is abandoned as soon as the group has a new leader, or the node is silent.
     Immediately {
         /// The leader that this node knew of before the attempt.
         known_leader: Option<NodeId>,
+        /// How long the request itself may keep the node silent, by delaying the pings.
+        transmit_ms: u32,
     },
     /// The attempt is abandoned once the node has been silent for this long.
     AfterGracePeriod(Duration),
@@ -210,7 +212,8 @@ impl GroupClient {
                     let mut stop = client.tasks.stop_signal();
                     let route = GroupRoute { node, relay_to: None };
                     // The sender cannot detect a silent leader, and waits until this node responds.
-                    let abandon = AbandonPolicy::Immediately { known_leader: leader };
+                    let abandon =
+                        AbandonPolicy::Immediately { known_leader: leader, transmit_ms: 0 };
                     let attempt =
                         client.send_attempt(route, group, group_request, deadline, abandon);
                     let outcome = tokio::select! { biased;
@@ -363,11 +366,14 @@ impl GroupClient {
     ) -> BoxFuture<'_, ()> {
         let grace_period = match abandon {
             AbandonPolicy::AfterGracePeriod(grace_period) => grace_period,
-            _ => Duration::ZERO,
+            AbandonPolicy::Immediately { transmit_ms, .. } => {
+                Duration::from_millis(transmit_ms.into())
+            }
+            AbandonPolicy::Never => Duration::ZERO,
         };
         Box::pin(async move {
             let leader_replaced = async {
-                let AbandonPolicy::Immediately { mut known_leader } = abandon else {
+                let AbandonPolicy::Immediately { mut known_leader, .. } = abandon else {
                     return std::future::pending().await;
                 };
                 // The attempt may have followed a hint that this node confirms only now.
@@ -442,14 +448,13 @@ impl GroupClient {
     }
 }
 
-/// Returns how long a non-idempotent request waits for a silent node. Pings wait behind the request,
-/// so this includes the time that a slow link needs to transmit it.
-fn grace_period_of(request: &GroupRequest) -> Duration {
+/// Returns the time that a slow link needs to transmit `request`. Pings wait behind it.
+fn max_transmit_ms(request: &GroupRequest) -> u32 {
     let bytes = match request {
         GroupRequest::Propose(command, _) => command.len() as u64,
         _ => 0,
     };
-    SILENCE_GRACE_PERIOD + Duration::from_millis(bytes * 1000 / MIN_LINK_BYTES_PER_SECOND)
+    u32::try_from(bytes * 1000 / MIN_LINK_BYTES_PER_SECOND).unwrap_or(u32::MAX)
 }
 
 /// Returns whether [`MAX_LOST_LEADERS`] applies to `request`.
@@ -606,8 +611,17 @@ impl RetriedRequest for LeaderSearch<'_> {
             self.leader_hint = Some(route.relay_to.unwrap_or(route.node));
             let request = unsent.unwrap_or_else(self.request);
             let abandon = match self.idempotent {
-                true => AbandonPolicy::Immediately { known_leader: self.known_leader },
-                false => AbandonPolicy::AfterGracePeriod(grace_period_of(&request)),
+                true => AbandonPolicy::Immediately {
+                    known_leader: self.known_leader,
+                    transmit_ms: if retries.waits_for_slow_link {
+                        max_transmit_ms(&request)
+                    } else {
+                        0
+                    },
+                },
+                false => AbandonPolicy::AfterGracePeriod(
+                    SILENCE_GRACE_PERIOD + Duration::from_millis(max_transmit_ms(&request).into()),
+                ),
             };
             let mut result = client.send_attempt(route, group, request, deadline, abandon).await;
             // A local replica has already charged its response.

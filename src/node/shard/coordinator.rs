@@ -124,6 +124,8 @@ struct PreparedWrite {
     spans_shards: bool,
     command: Command,
     deadline: Moment,
+    /// Whether the session, if any, is the client's. Otherwise only this node can resend the write.
+    has_client_session: bool,
     /// Whether the client sent exactly one operation. A request-level condition does not count.
     is_single: bool,
     is_single_key: bool,
@@ -173,10 +175,9 @@ impl StrongKeyspaceCoordinator<'_> {
                 }
                 Operation::Transact(operations) => {
                     let mut write = self.prepare_write(operations, &options)?;
-                    let has_client_session = write.command.session.is_some();
                     let reply = self.write(&mut write).await?;
                     // A client without a session does not expect the abridged reply to a retry.
-                    return match reply.results.is_empty() && !has_client_session {
+                    return match reply.results.is_empty() && !write.has_client_session {
                         true => Err(lost_results_error()),
                         false => Ok(reply),
                     };
@@ -310,6 +311,7 @@ impl StrongKeyspaceCoordinator<'_> {
             spans_shards,
             command,
             deadline,
+            has_client_session: session.is_some(),
             is_single,
             is_single_key,
             expansion,
@@ -343,11 +345,20 @@ impl StrongKeyspaceCoordinator<'_> {
     ///
     /// A write without a session gets one from the pool, so that it can be resent to a new leader.
     async fn write(&self, write: &mut PreparedWrite) -> Result<Reply, RequestError> {
-        let mut lease = write.needs_session().then(|| self.lease_session(write.group));
+        // Boxed, because this future determines the size of the future of every request.
+        let mut lease = write.needs_session().then(|| Box::new(self.lease_session(write.group)));
         loop {
-            write.command.session = lease.as_ref().map(SessionLease::tag).or(write.command.session);
+            if let Some(tag) = lease.as_deref().map(SessionLease::tag) {
+                // The mark enlarges the log entry, and matters only if the write returns values.
+                let returns_values = write.command.max_result_bytes.is_some();
+                write.command.session =
+                    Some(if returns_values { tag.with_small_cache() } else { tag });
+            }
             let result = self.propose(write).await;
-            if !lease.as_mut().is_some_and(|lease| self.must_repeat(lease, result.as_ref().err())) {
+            if !lease
+                .as_deref_mut()
+                .is_some_and(|lease| self.must_repeat(lease, result.as_ref().err()))
+            {
                 return result;
             }
         }
@@ -357,11 +368,17 @@ impl StrongKeyspaceCoordinator<'_> {
         SessionLease::new(self.client, self.clock, group, self.user)
     }
 
-    /// Updates a pooled session after a write, and returns whether to repeat the write in a new
-    /// session. A write that is in doubt never fails with [`RequestError::Session`].
+    /// Updates a pooled session after a write, and returns whether to repeat the write with its new
+    /// tag. A write that is in doubt never fails with [`RequestError::Session`].
     fn must_repeat(&self, lease: &mut SessionLease<'_>, error: Option<&RequestError>) -> bool {
         match error {
             Some(RequestError::Session(rejection)) => return lease.renew(self.clock, rejection),
+            // The cached reply to a resent write lacks a large value, but proves that nothing was applied.
+            Some(RequestError::ConditionFailed { current: Some(current), .. })
+                if current.value.is_none() =>
+            {
+                return lease.advance();
+            }
             Some(_) => {}
             None => lease.on_logged(),
         }
@@ -376,6 +393,7 @@ impl StrongKeyspaceCoordinator<'_> {
         }
         let mut proposal = self.new_proposal(group, command);
         proposal.user = self.user;
+        proposal.waits_for_slow_link = !write.has_client_session;
         proposal.allowance = self.new_allowance(write);
         let result = propose_write(self.client, &mut proposal, deadline).await;
         let (revision, mut results) = result.map_err(|error| match error {
@@ -400,7 +418,14 @@ impl StrongKeyspaceCoordinator<'_> {
     /// Creates a proposal that reserves its keys and waits after a lock conflict.
     fn new_proposal<'a>(&'a self, group: GroupId, command: &'a Command) -> Proposal<'a> {
         let waiter = Some(LockWaiter::new(self.client, self.clock));
-        Proposal { group, command, user: UserId::ANONYMOUS, waiter, allowance: None }
+        Proposal {
+            group,
+            command,
+            user: UserId::ANONYMOUS,
+            waits_for_slow_link: false,
+            waiter,
+            allowance: None,
+        }
     }
 
     /// Commits a transaction across shards, and builds the reply. Its receipt has no version,
@@ -418,6 +443,7 @@ impl StrongKeyspaceCoordinator<'_> {
                 clock: self.clock,
                 home: group,
                 command,
+                has_client_session: write.has_client_session,
                 user: self.user,
                 plan,
                 deadline,
@@ -844,6 +870,7 @@ async fn propose_write(
     deadline: Moment,
 ) -> Result<(Revision, Vec<TxnOpResult>), RequestError> {
     let mut retries = RetryState::new(client, proposal.group, deadline);
+    retries.waits_for_slow_link = proposal.waits_for_slow_link;
     let result = retries.run(proposal).await?;
     match result.map_err(to_request_error)? {
         GroupReply::Written { revision, results } => Ok((revision, results.into_vec())),
@@ -858,6 +885,8 @@ struct Proposal<'a> {
     command: &'a Command,
     /// The user whose shares of the leader's pending proposals and lock queue the command uses.
     user: UserId,
+    /// See [`RetryState::waits_for_slow_link`].
+    waits_for_slow_link: bool,
     /// Waits for locks after a conflict. `None` if the command accesses no keys.
     waiter: Option<LockWaiter<'a>>,
     /// Replaces the command's result limit, if it has one.
@@ -867,7 +896,14 @@ struct Proposal<'a> {
 impl<'a> Proposal<'a> {
     /// Returns a proposal of an idempotent command that accesses no keys.
     fn without_keys(group: GroupId, command: &'a Command) -> Self {
-        Proposal { group, command, user: UserId::ANONYMOUS, waiter: None, allowance: None }
+        Proposal {
+            group,
+            command,
+            user: UserId::ANONYMOUS,
+            waits_for_slow_link: false,
+            waiter: None,
+            allowance: None,
+        }
     }
 
     fn encode_command(&self) -> Bytes {

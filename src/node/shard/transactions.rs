@@ -52,6 +52,7 @@ pub(crate) struct TransactionCoordinator<'a> {
     pub(super) home: GroupId,
     /// The transaction as one command, with the client's session or a pooled one.
     pub(super) command: &'a Command,
+    pub(super) has_client_session: bool,
     /// The user whose shares the prepares and reservations use. Later steps use none, so that they
     /// are not rejected.
     pub(super) user: UserId,
@@ -93,9 +94,14 @@ impl TransactionCoordinator<'_> {
             Ok(Err(rejection)) => self.reject(retries, rejection).await,
             Err(
                 error @ (RequestError::ShardDiskFull { .. } | RequestError::QuotaExceeded { .. }),
-            ) => self.find_earlier_result().await?.ok_or(error),
+            ) if self.may_have_committed(retries) => self.find_earlier_result().await?.ok_or(error),
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns whether an earlier attempt, on this node or on another one, may have committed.
+    fn may_have_committed(&self, retries: &RetryState<'_>) -> bool {
+        self.has_client_session || retries.is_in_doubt()
     }
 
     /// Returns the result of an earlier attempt of the request, if any. Only the home shard stores
@@ -226,14 +232,14 @@ impl TransactionCoordinator<'_> {
         Ok(result)
     }
 
-    /// Handles a participant's rejection. It is final only once the home shard has
-    /// confirmed that no earlier attempt of the request has committed.
+    /// Handles a participant's rejection. If an earlier attempt of the request may have committed,
+    /// the home shard must first confirm that it has not.
     async fn reject(
         &self,
         retries: &mut RetryState<'_>,
         rejection: WriteRejection,
     ) -> Result<TransactionResult, RequestError> {
-        if rejection == WriteRejection::Conflict {
+        if rejection == WriteRejection::Conflict || !self.may_have_committed(retries) {
             return Ok(Err(rejection));
         }
         let reply = self.send_to_home(retries, CrossShardCommand::Reject(rejection)).await?;

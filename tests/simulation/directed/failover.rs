@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::cluster::system::SystemCommand;
+use coterie_core::kv::{Outcome, RequestError};
 use coterie_core::planted::PlantedBug;
-use coterie_core::shard::command::{Action, SessionTag};
+use coterie_core::shard::command::{Action, Precondition, SessionTag};
 use coterie_core::types::{ClientId, GroupId, Key};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
@@ -245,9 +246,14 @@ fn large_write_without_a_session_completes_over_a_slow_link() {
         let coordinator = (leader + 1) % 3;
         let node = cluster.session(coordinator).expect("node is running").node;
         let bytes_per_second = VALUE_BYTES as u64 / TRANSMIT_SECONDS;
-        cluster.network.set_link_bandwidth(coordinator, leader, bytes_per_second);
+        for peer in [leader, (leader + 2) % 3] {
+            cluster.network.set_link_bandwidth(coordinator, peer, bytes_per_second);
+        }
+        let started = cluster.scheduler.now();
         let written = node.put(key, Bytes::from(vec![b'x'; VALUE_BYTES]), options()).await;
         assert!(written.is_ok(), "{written:?}");
+        let took = cluster.scheduler.now().since(started);
+        assert!(took < Duration::from_millis(TRANSMIT_SECONDS * 1000 + 200), "it took {took:?}");
         cluster.shut_down();
     });
 }
@@ -277,6 +283,36 @@ fn write_whose_response_is_lost_is_resent_and_applied_once() {
         for key in [&unprotected, &protected] {
             assert_eq!(count_appends(cluster, coordinator, key).await, 1);
         }
+        cluster.shut_down();
+    });
+}
+
+/// A pooled session caches no large value. A failed condition still reports it, because that write
+/// can be repeated.
+#[test]
+fn resent_write_without_a_session_never_reports_an_empty_value() {
+    run_in_virtual_time(async {
+        let cluster = &start_cluster(1, 3, 1).await;
+        let [kept, taken] = ["kept", "taken"].map(Key::from);
+        let group = group_of(cluster, &kept);
+        let leader = find_leader(cluster, group, &[0, 1, 2]).await.expect("the shard has a leader");
+        let coordinator = (leader + 1) % 3;
+        let node = cluster.session(coordinator).expect("node is running").node;
+        let value = Bytes::from(vec![b'x'; 16 << 10]);
+        for key in [&kept, &taken] {
+            node.put(key.clone(), value.clone(), options()).await.expect("there are no faults");
+        }
+        cluster.network.set_link_delay(leader, coordinator, Duration::from_secs(60));
+        let if_absent = RequestOptions { expect: Some(Precondition::Absent), ..options() };
+        let (rejected, deleted) = tokio::join!(
+            node.put(kept, Bytes::from_static(b"new"), if_absent),
+            node.transact(vec![(taken, Action::GetAndDelete)], options()),
+        );
+        let Err(RequestError::ConditionFailed { current: Some(current), .. }) = rejected else {
+            panic!("the condition should fail: {rejected:?}");
+        };
+        assert_eq!(current.value, Some(value));
+        assert_eq!(deleted.err().map(|error| error.outcome()), Some(Outcome::Unknown));
         cluster.shut_down();
     });
 }

@@ -85,6 +85,8 @@ pub(crate) struct RetryState<'a> {
     pub(crate) client: &'a GroupClient,
     pub(crate) group: GroupId,
     pub(crate) deadline: Moment,
+    /// Whether an idempotent message keeps its route for as long as a slow link needs to transmit it.
+    pub(crate) waits_for_slow_link: bool,
     started: Moment,
     is_in_doubt: bool,
     conflicts: u32,
@@ -98,6 +100,7 @@ impl<'a> RetryState<'a> {
             client,
             group,
             deadline,
+            waits_for_slow_link: false,
             started: client.env.now(),
             is_in_doubt: false,
             conflicts: 0,

@@ -24,7 +24,7 @@ const MAX_IDLE_SESSIONS: usize = 4096;
 /// during a write, whose outcome could then be unknown.
 const MAX_SESSION_IDLE_TIME: Duration = Duration::from_secs(300);
 
-/// The number of times that one write replaces a session that the shard rejects.
+/// The number of times that one write is repeated with a new tag.
 const MAX_SESSION_RENEWALS: u8 = 3;
 
 /// A session of this node in one shard.
@@ -41,6 +41,11 @@ impl Session {
         let client = ClientId(env.random());
         let tag = SessionTag { client, started_ms, sequence: 1, acknowledged: 0, request: None };
         Session { tag: tag.with_user(user), refreshed: now }
+    }
+
+    fn advance(&mut self) {
+        self.tag.acknowledged = self.tag.sequence;
+        self.tag.sequence += 1;
     }
 }
 
@@ -97,8 +102,7 @@ impl<'a> SessionLease<'a> {
     ) -> Self {
         let now = client.env.now();
         let reused = client.sessions.take(group, user, now).map(|mut session| {
-            session.tag.acknowledged = session.tag.sequence;
-            session.tag.sequence += 1;
+            session.advance();
             session
         });
         let create = || Session::new(&*client.env, user, clock.expiry_check_ms(), now);
@@ -113,6 +117,14 @@ impl<'a> SessionLease<'a> {
     /// Records that the write has a log entry, which keeps the session from expiring.
     pub(crate) fn on_logged(&mut self) {
         self.session.refreshed = self.leased_at;
+    }
+
+    /// Takes the next sequence number, to repeat a write that the shard has rejected. Returns `false`
+    /// if that has happened too often.
+    pub(crate) fn advance(&mut self) -> bool {
+        self.session.advance();
+        self.renewals += 1;
+        self.renewals <= MAX_SESSION_RENEWALS
     }
 
     /// Replaces a session that the shard has rejected. Returns `false` if that has happened too
