@@ -60,7 +60,7 @@ fn fresh_seeds_pass() {
 
 #[test]
 fn seeds_with_mixed_leases_pass() {
-    let seeds: Vec<u64> = (setup::FIRST_MIXED_LEASE_SEED..).take(FRESH_SEEDS as usize).collect();
+    let seeds: Vec<u64> = setup::MIXED_LEASE_SEEDS.take(FRESH_SEEDS as usize).collect();
     assert_seeds_pass("mixed-lease", &seeds);
 }
 

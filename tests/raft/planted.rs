@@ -4,7 +4,7 @@
 pub(crate) use coterie_core::planted::{PlantedBug, planted};
 
 use crate::run::run_seed;
-use crate::setup::{FIRST_MIXED_LEASE_SEED, FIRST_QUIET_SEED};
+use crate::setup::{FIRST_QUIET_SEED, MIXED_LEASE_SEEDS};
 
 /// The number of seeds within which a planted bug must be caught.
 const MAX_PLANTED_SEEDS: u64 = 200;
@@ -75,7 +75,7 @@ fn every_planted_bug_in_quiet_groups_is_caught() {
 
 #[test]
 fn every_planted_bug_with_mixed_leases_is_caught() {
-    assert_bugs_are_caught(&MIXED_LEASES, FIRST_MIXED_LEASE_SEED);
+    assert_bugs_are_caught(&MIXED_LEASES, MIXED_LEASE_SEEDS.start);
 }
 
 fn assert_bugs_are_caught(bugs: &[PlantedBug], first_seed: u64) {

@@ -1,6 +1,7 @@
 //! The parameters that a seed selects: group size, options, network, disks and clocks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use coterie_core::raft::RaftOptions;
 use coterie_core::raft::entry::{LogPosition, LogStart};
@@ -17,8 +18,8 @@ pub(crate) const TICK: u64 = 4;
 /// include the regression seeds, test the core without these optional features.
 pub(crate) const FIRST_QUIET_SEED: u64 = 1_000;
 
-/// From this seed on, half of the runs have replicas that differ in whether they use leases.
-pub(crate) const FIRST_MIXED_LEASE_SEED: u64 = 2_000;
+/// The seeds whose replicas differ in whether they use leases.
+pub(crate) const MIXED_LEASE_SEEDS: Range<u64> = 2_000..3_000;
 
 /// The frequency of each random action, per 10,000 time units.
 #[derive(Clone, Copy, Debug)]
@@ -84,7 +85,8 @@ impl RunConfig {
         let mut rng = SimRng::new(seed).fork("setup");
         let machines = rng.between(5, 7);
         let mut options = random_raft_options(&mut rng);
-        let has_mixed_leases = seed >= FIRST_MIXED_LEASE_SEED && rng.chance(500);
+        let has_mixed_leases = MIXED_LEASE_SEEDS.contains(&seed);
+        let attacks_by_restart = has_mixed_leases && !rng.chance(500);
         options.lease_reads |= has_mixed_leases;
         // Leases require clocks that run at the same rate.
         let drift = if options.lease_reads { 0 } else { rng.between(0, 2) };
@@ -128,6 +130,24 @@ impl RunConfig {
             config.rates.heal = 150;
             config.rates.disconnect = 60;
             config.rates.lease_attack = 40;
+        }
+        if attacks_by_restart {
+            // A lease attack needs a stable leader, and fails if any other fault interrupts it.
+            config.machines = 3;
+            config.allows_quiet = false;
+            config.network.lost_per_mille = 0;
+            config.network.late_per_mille = 0;
+            config.rates = ActionRates {
+                crash: 0,
+                restart: 0,
+                lease_attack: 80,
+                partition: 0,
+                heal: 60,
+                pause: 0,
+                change_membership: 0,
+                disconnect: 0,
+                ..config.rates
+            };
         }
         config
     }
