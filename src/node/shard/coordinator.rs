@@ -373,7 +373,7 @@ impl StrongKeyspaceCoordinator<'_> {
     fn must_repeat(&self, lease: &mut SessionLease<'_>, error: Option<&RequestError>) -> bool {
         match error {
             Some(RequestError::Session(rejection)) => return lease.renew(self.clock, rejection),
-            // The cached reply to a resent write lacks a large value, but proves that nothing was applied.
+            // This cached reply lacks a large value, but proves that nothing was applied.
             Some(RequestError::ConditionFailed { current: Some(current), .. })
                 if current.value.is_none() =>
             {
