@@ -184,9 +184,12 @@ fn check_ttls_after_all_clocks_jump(is_suspend: bool) {
     }
     cluster.wait_until_formed();
     let node = &cluster.nodes[0];
+    // A node rejects plain writes just after a suspend, but those of the CLI have stamps.
     let put = |key: &str| {
-        let reply = node.put(&format!("/kv/{key}?ttl=1h&level=all"), "v").expect_status(200);
-        reply.json()["expires_at_ms"].as_u64().expect("an expiry time")
+        let command = format!("put {key} v --ttl 1h --level all --output json");
+        let output = run_expecting_success(node, &command);
+        let reply: serde_json::Value = serde_json::from_str(&output).expect("JSON");
+        reply["expires_at_ms"].as_u64().expect("an expiry time")
     };
     let old_expiry_ms = put("old");
     fs::write(&resumed, "").expect("written");
