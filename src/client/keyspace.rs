@@ -114,9 +114,10 @@ impl<C: Call> PendingCall<C> {
         let route = self.route().await?;
         let Keyspace { core, name } = &self.keyspace;
         let name = if name.is_empty() { DEFAULT_KEYSPACE_NAME } else { name };
-        let result = match route.idempotency {
-            Idempotency::Session => core.call(self.request, route).await,
-            _ => stamped::send(core, name, self.request, route).await,
+        let result = if route.idempotency == Idempotency::Session || self.request.is_conditional() {
+            core.call(self.request, route).await
+        } else {
+            stamped::send(core, name, self.request, route).await
         };
         result.inspect_err(|error| self.keyspace.evict_if_changed(error))
     }

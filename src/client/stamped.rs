@@ -27,6 +27,9 @@ calls! { "coterie.v1.Kv":
 pub(crate) trait StampedCall: Call + Clone {
     fn set_stamp(&mut self, stamp: v1::Stamp);
 
+    /// Returns whether the write has a condition, which only strong keyspaces accept.
+    fn is_conditional(&self) -> bool;
+
     /// Returns the request for a stamp above the timestamp `above`.
     fn preparation(&self, above: u64) -> v1::PrepareWriteRequest;
 
@@ -38,6 +41,10 @@ macro_rules! stamped_calls {
         impl StampedCall for v1::$request {
             fn set_stamp(&mut self, stamp: v1::Stamp) {
                 self.stamp = Some(stamp);
+            }
+
+            fn is_conditional(&self) -> bool {
+                self.condition.is_some()
             }
 
             fn preparation(&self, above: u64) -> v1::PrepareWriteRequest {

@@ -13,8 +13,8 @@ use crate::grpc::get_request;
 
 /// The labels of the metric series that counts deletes rejected because of overload. The series
 /// appears in `/metrics` only after the first such rejection.
-const REJECTED_DELETE_LABELS: &str =
-    r#"{keyspace="default",operation="delete",result="overloaded"}"#;
+const REJECTED_PREPARATION_LABELS: &str =
+    r#"{keyspace="default",operation="prepare_write",result="overloaded"}"#;
 
 /// Starts two nodes and pauses the second. Each node allows only one request in flight.
 ///
@@ -90,7 +90,7 @@ fn client_retries_after_overload() {
         });
         wait_until("the client has been rejected once", WAIT_TIMEOUT, || {
             let metrics = node.get("/metrics").text();
-            if metrics.contains(REJECTED_DELETE_LABELS) { Ok(()) } else { Err(metrics) }
+            if metrics.contains(REJECTED_PREPARATION_LABELS) { Ok(()) } else { Err(metrics) }
         });
         cluster.nodes[1].resume();
         writer.join().expect("no panic").expect_status(200);

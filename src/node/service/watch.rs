@@ -16,7 +16,6 @@ mod send_gate;
 mod shard_reader;
 mod strong;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -334,9 +333,9 @@ impl WatchService {
             };
             let mut watch = tracker.map(|tracker| Box::new(QuorumWatch::new(setup, tracker)));
             if let Some(watch) = &mut watch {
-                watch.check_not_cut_off(&BTreeSet::new())?;
-                if request.from.is_none() {
-                    watch.start(request.snapshot, admitted.deadline).await?;
+                match request.from {
+                    Some(_) => watch.check_may_resume().await?,
+                    None => watch.start(request.snapshot, admitted.deadline).await?,
                 }
             }
             watch.map(WatchSource::Quorum)

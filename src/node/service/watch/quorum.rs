@@ -179,7 +179,8 @@ impl QuorumWatch {
     /// Positions a new watch at the end of each reachable owner's log.
     ///
     /// # Errors
-    /// Fails if, at `deadline`, a partition has no reachable owner with all of its rows.
+    /// Fails if this node is cut off or if, at `deadline`, a partition has no reachable owner with all
+    /// of its rows.
     pub(super) async fn start(
         &mut self,
         has_snapshot: bool,
@@ -187,6 +188,7 @@ impl QuorumWatch {
     ) -> Result<(), RequestError> {
         let feeds = Arc::clone(&self.setup.feeds);
         let env = &feeds.ownership.env;
+        self.check_not_cut_off(&BTreeSet::new())?;
         let partitions: Vec<PartitionId> = self.tracker.marks().keys().copied().collect();
         loop {
             self.tracker = FeedTracker::new(&partitions);
@@ -217,6 +219,17 @@ impl QuorumWatch {
             }
             env.sleep_until(env.now() + RETRY_BACKOFF).await;
         }
+    }
+
+    /// Fails if this node is cut off, unless its own log has changes to deliver.
+    pub(super) async fn check_may_resume(&mut self) -> Result<(), RequestError> {
+        let Err(error) = self.check_not_cut_off(&BTreeSet::new()) else { return Ok(()) };
+        let feeds = Arc::clone(&self.setup.feeds);
+        let local = feeds.ownership.local_id;
+        let query = FeedQuery::Poll { after: self.tracker.position(local), epoch: None };
+        let request = self.build_request(query);
+        let page = call_node(feeds, local, request, RESPONSE_GRACE).await;
+        if page.is_ok_and(|page| !page.rows.is_empty()) { Ok(()) } else { Err(error) }
     }
 
     /// Returns the resume token, which is empty until the snapshot is complete.
@@ -424,7 +437,7 @@ impl QuorumWatch {
     /// `failed` adds to the nodes that are known to be unreachable.
     ///
     /// A region that is cut off as a whole keeps its watches, because it still accepts local writes.
-    pub(super) fn check_not_cut_off(&self, failed: &BTreeSet<NodeId>) -> Result<(), RequestError> {
+    fn check_not_cut_off(&self, failed: &BTreeSet<NodeId>) -> Result<(), RequestError> {
         let ownership = &self.setup.feeds.ownership;
         let topology = ownership.topology.load();
         let client = &self.setup.context.client;
