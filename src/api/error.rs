@@ -366,7 +366,9 @@ mod tests {
             if code == Code::Unavailable || http == 503 {
                 assert_eq!(error.outcome(), Outcome::NotAttempted, "{error:?}");
             }
-            if error.outcome() == Outcome::Unknown && error.code() != "idempotency_key_expired" {
+            // Resending these unchanged cannot succeed.
+            let is_final = matches!(error.code(), "idempotency_key_expired" | "superseded");
+            if error.outcome() == Outcome::Unknown && !is_final {
                 assert_eq!(http, 504, "{error:?}");
             }
         }

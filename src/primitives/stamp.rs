@@ -310,6 +310,6 @@ mod tests {
         stamper.on_prepared("siblings", None, at_ms(0));
         assert_eq!(stamper.choose("siblings", b"k", at_ms(5)), StampSource::Unavailable);
         let retried = stamper.choose("siblings", b"k", UNSTAMPED_PERIOD);
-        assert_eq!(retried, StampSource::Node { above: 0 });
+        assert_eq!(retried, StampSource::Node { above: stamp.timestamp });
     }
 }

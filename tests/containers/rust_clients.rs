@@ -10,7 +10,7 @@ use tokio::runtime::Runtime;
 
 const CLIENTS: usize = 4;
 /// An impatient caller cancels a write after a random time of up to this many microseconds.
-const MAX_PATIENCE_US: u64 = 50_000;
+const MAX_WAIT_US: u64 = 50_000;
 
 /// Returns independent clients. Half of them have impatient callers, because a client abandons no
 /// write by itself while only one node fails.
@@ -41,7 +41,7 @@ impl RegisterClient for RustClient {
     fn call(&mut self, key: &str, request: &Request) -> Result<Option<String>, Failure> {
         let patience = match &mut self.impatience {
             Some(rng) if *request != Request::Get && !self.has_just_cancelled => {
-                Duration::from_micros(rng.between(0, MAX_PATIENCE_US))
+                Duration::from_micros(rng.between(0, MAX_WAIT_US))
             }
             _ => Duration::MAX,
         };

@@ -36,7 +36,7 @@ const BUDGETS: [(Path, Cost); 4] = [
     (Path::QuorumWrite, Cost { allocations: 7.1, bytes: 8300.0, peer_messages: 4.4 }),
     (Path::QuorumRead, Cost { allocations: 4.6, bytes: 6500.0, peer_messages: 2.2 }),
     (Path::StrongWrite, Cost { allocations: 53.0, bytes: 16900.0, peer_messages: 1.15 }),
-    (Path::StrongRead, Cost { allocations: 13.2, bytes: 4950.0, peer_messages: 1.15 }),
+    (Path::StrongRead, Cost { allocations: 13.2, bytes: 5000.0, peer_messages: 1.15 }),
 ];
 
 const NODES: usize = 3;

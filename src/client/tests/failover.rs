@@ -51,8 +51,9 @@ async fn overdue_idempotent_write_fails_over() {
 async fn write_waits_for_its_hedge_until_that_is_overdue_too() {
     let cluster = FakeCluster::start(2);
     let resume = Arc::new(Notify::new());
-    cluster.script_behaviors(0, [ScriptedBehavior::ExecuteWhenNotified(resume.clone())]);
-    cluster.script_behaviors(1, [ScriptedBehavior::Hang]);
+    // Node 0 reports that it offers no stamps, so the write goes to node 1 first.
+    cluster.script_behaviors(1, [ScriptedBehavior::ExecuteWhenNotified(resume.clone())]);
+    cluster.script_behaviors(0, [ScriptedBehavior::Hang]);
     let keyspace = client_with_timeout(&cluster, CALL_TIMEOUT).keyspace("default");
     let writing = tokio::spawn(keyspace.put("k", "x").idempotent(true).into_future());
     let scenario = async {
@@ -61,12 +62,12 @@ async fn write_waits_for_its_hedge_until_that_is_overdue_too() {
         }
         let resumed_at = now();
         resume.notify_one();
-        writing.await.expect("no panic").expect("a response from node 0");
+        writing.await.expect("no panic").expect("a response from node 1");
         resumed_at.elapsed()
     };
     let waited = timeout(TEST_TIMEOUT, scenario).await.expect("the wait for the hedge is bounded");
-    // The threshold starts at one second, and a late response only raises it.
-    assert!(waited >= Duration::from_secs(1), "{waited:?}");
+    // The threshold starts at one second. The preparation lowers it by a sixteenth at most.
+    assert!(waited >= Duration::from_millis(937), "{waited:?}");
 }
 
 #[tokio::test]

@@ -553,7 +553,7 @@ async fn strict_client_tries_only_seed_nodes_once() {
 }
 
 #[tokio::test]
-async fn read_fails_over_from_frozen_node_but_write_does_not() {
+async fn read_fails_over_from_frozen_node_but_write_without_a_stamp_does_not() {
     let cluster = FakeCluster::start(1);
     // Simulate a frozen node with a listener that never reads. The kernel still accepts connections
     // for the listener, just as it would for a process that was paused with `SIGSTOP`.
@@ -562,7 +562,7 @@ async fn read_fails_over_from_frozen_node_but_write_does_not() {
     let keyspace =
         || client_restricted_to_nodes([frozen.0.clone(), cluster.address(0)]).keyspace("default");
     let read = keyspace().get("k").into_future();
-    let write = keyspace().put("k", "x").into_future();
+    let write = keyspace().append("k", "x").into_future();
     let both = async { tokio::join!(read, write) };
     let both = tokio::time::timeout(Duration::from_secs(40), both).await;
     let (read, write) = both.expect("fails long before the node's own timeout");

@@ -494,9 +494,11 @@ impl RequestService {
         let DataRequest { operation, options, scope } = *request;
         let find = |attached| find_keyspace(attached, options.keyspace_name()).ok();
         let access = scope.access(self.cluster.attached().and_then(find).as_ref());
-        // It needs the write permission, but changes nothing.
-        let access =
-            if operation == OperationKind::PrepareWrite { DataAccess::READ } else { access };
+        // It neither reveals nor changes data, so it is logged only if it is denied.
+        let access = match operation {
+            OperationKind::PrepareWrite => DataAccess { reads: false, writes: false },
+            _ => access,
+        };
         let mut event =
             self.audit.start_audit_event(operation, access, options, || scope.audited_keys())?;
         if let Scope::Range { bounds, .. } = scope {

@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::client::{Client, Outcome, TRACE_ID};
 use super::pass::Pass;
 use super::report::Report;
-use super::table::{Cell, Protocol, by_keyspace};
+use super::table::{Cell, Effect, Protocol, by_keyspace};
 use super::testbed::{Node, Testbed, User, scrape_metrics};
 use crate::traces::FakeOtlpCollector;
 
@@ -62,8 +62,10 @@ pub(super) fn send_and_check_records(
             let events = events[round].iter().filter(|event| is_audit_event_of(event, cell));
             // A flush also has an administrative event, which is not an operation.
             let names = events.filter_map(|event| event["event"].as_str());
-            let operations: BTreeSet<&str> =
+            let mut operations: BTreeSet<&str> =
                 names.filter(|name| !name.starts_with("FLUSH")).collect();
+            // A preparation accesses no data, so only its denial is logged.
+            operations.extend((cell.row.effect == Effect::Prepare).then_some("prepare_write"));
             if operations.is_empty() {
                 let problem = "is not logged as done, with its user and key";
                 report.add("The audit log records every request", cell, problem, "");

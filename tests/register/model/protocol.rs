@@ -275,7 +275,7 @@ impl State {
         }
     }
 
-    /// Tells the current read which version a replica has.
+    /// Reports the version of a replica to the current read.
     fn report_to_read(&mut self, replica: usize, version: Version) {
         if self.place(version) > self.place(self.found) {
             self.found = version;

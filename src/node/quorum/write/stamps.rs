@@ -113,7 +113,7 @@ impl Coordinator {
     ///
     /// A stamp in the future must closely follow the key's version, or it could hide the writes that
     /// are ordered by time alone. A late attempt takes the expiry that an earlier one has stored,
-    /// because repair cannot tell two copies of one version apart.
+    /// because repair does not compare two copies of one version.
     pub(super) async fn verify_stamped_row(
         &self,
         key_request: &KeyRequest<'_>,
