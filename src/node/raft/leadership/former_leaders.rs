@@ -97,7 +97,8 @@ mod tests {
 
     #[test]
     fn delay_grows_with_each_resignation() {
-        let (group, node) = (GroupId::for_test(1), NodeId(2));
+        let group = GroupId::for_test(1);
+        let node = NodeId(2);
         let mut leaders = FormerLeaders::default();
         let mut now = 0;
         for delay in [MIN_UPTIME, MIN_UPTIME_AFTER_RELAPSE, MIN_UPTIME_WHILE_FLAPPING] {
