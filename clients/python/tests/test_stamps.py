@@ -59,7 +59,9 @@ def advance_stamp(milliseconds: int) -> Fault:
 
     def fault(forward: Callable[[], bytes], context: ServicerContext) -> bytes:
         response = PrepareWriteResponse.FromString(forward())
-        response.stamp.timestamp += milliseconds << COUNTER_BITS
+        # Count from the node's time, because an earlier test may have advanced its logical clock.
+        future = (response.node_time_ms + milliseconds) << COUNTER_BITS
+        response.stamp.timestamp = max(response.stamp.timestamp, future)
         return response.SerializeToString()
 
     return fault
