@@ -6,15 +6,25 @@ use coterie_core::collection::elements::Element;
 use coterie_core::collection::entries::{EntryRange, NewEntry};
 use coterie_core::collection::header::CollectionType;
 use coterie_core::collection::stream::entry::{EntryId, StreamEntry};
+use coterie_core::collection::stream::group::GroupCursor;
+use coterie_core::collection::stream::state::{
+    ConsumerState, GroupState, PendingState, StreamState,
+};
 use coterie_core::kv::Guarantee;
-use coterie_core::shard::procedure::elements::{CollectionPage, ElementBatch};
+use coterie_core::shard::procedure::elements::{CollectionPage, ElementBatch, StatePage};
+use coterie_core::shard::procedure::turn::MAX_CALL_WRITE_BYTES;
 use coterie_core::types::Expiry;
 use coterie_node::service::Node;
 use coterie_proto::v1;
+use coterie_proto::v1::put_elements_request::Content;
 use tonic::Response;
 
 use crate::calls::{insert_leader_address, leader_address};
 use crate::codec::{self, RequestOrigin, Result, ToProto, invalid};
+
+/// The size limit of a `PutElements` request, and of its decoded elements. It admits any element
+/// that a Redis command can write.
+pub(crate) const MAX_LOAD_BYTES: usize = MAX_CALL_WRITE_BYTES + (1 << 20);
 
 /// Serves a `ListElements` call.
 pub(crate) async fn list_elements(
@@ -30,6 +40,13 @@ pub(crate) async fn list_elements(
     let key = codec::parse_key_fields(&key, &key_bytes)?;
     let cursor = Some(cursor.as_str()).filter(|cursor| !cursor.is_empty());
     let limit = (limit > 0).then_some(limit);
+    if request.stream_state {
+        if range.is_some() {
+            return Err(invalid("stream_state", "cannot be combined with an ID or reverse"));
+        }
+        let page = node.elements.list_stream_state(key, cursor, limit, options).await?;
+        return Ok(page.map(state_page_to_proto).unwrap_or_default());
+    }
     let page = node.elements.list_elements(key, cursor, limit, range, false, options).await?;
     Ok(page.map(page_to_proto).unwrap_or_default())
 }
@@ -43,6 +60,24 @@ pub(crate) async fn put_elements(
     let type_name = request.r#type().name();
     let options = codec::write_options(request.keyspace, Guarantee::Default, origin)?;
     let key = codec::parse_key_fields(&request.key, &request.key_bytes)?;
+    let expires_at = request.expires_at_ms.map(Expiry);
+    if let Some(content) = request.content {
+        let has_elements = !request.elements.is_empty() || request.last_id.is_some();
+        if has_elements || request.r#type != 0 || request.offset > 0 {
+            let problem = "cannot be combined with type, elements, offset or last_id";
+            return Err(invalid("content", problem));
+        }
+        match content {
+            Content::ValueBytes(value) => {
+                node.elements.put_string(key, value, expires_at, !request.no_ttl, options).await?
+            }
+            Content::StreamState(state) => {
+                let state = parse_stream_state(state)?;
+                node.elements.put_stream_state(key, state, expires_at, options).await?
+            }
+        }
+        return Ok(v1::PutElementsResponse {});
+    }
     let collection_type = CollectionType::named(type_name).ok_or_else(|| {
         invalid("type", "missing or unknown; use hash, list, set, zset or stream")
     })?;
@@ -57,7 +92,7 @@ pub(crate) async fn put_elements(
     let batch = ElementBatch {
         collection_type,
         offset: request.offset,
-        expires_at: request.expires_at_ms.map(Expiry),
+        expires_at,
         last_id: request.last_id.map(|id| parse_id("last_id", &id, 0)).transpose()?,
         elements: elements.collect::<Result<_>>()?,
     };
@@ -175,6 +210,75 @@ pub(crate) fn page_to_proto(page: CollectionPage) -> v1::ListElementsResponse {
         last_id: page.last_id.map(|id| id.to_string()),
         cursor: page.cursor.map(|cursor| cursor.to_string()).unwrap_or_default(),
         expires_at_ms: page.expires_at.to_proto(),
+        stream_state: None,
+    }
+}
+
+fn parse_stream_state(state: v1::StreamState) -> Result<StreamState> {
+    let max_deleted_id = match state.max_deleted_id.as_str() {
+        "" => EntryId::MIN,
+        text => parse_id("max_deleted_id", text, 0)?,
+    };
+    let groups = state.groups.into_iter().map(parse_group).collect::<Result<_>>()?;
+    Ok(StreamState { entries_added: state.entries_added, max_deleted_id, groups })
+}
+
+fn parse_group(group: v1::ConsumerGroup) -> Result<GroupState> {
+    let consumers = group.consumers.into_iter().map(|consumer| ConsumerState {
+        name: consumer.name,
+        seen_ms: consumer.seen_at_ms,
+        active_ms: consumer.active_at_ms,
+    });
+    let pending = group.pending.into_iter().map(|entry| {
+        Ok(PendingState {
+            id: parse_id("id", &entry.id, 0)?,
+            consumer: entry.consumer,
+            delivered_ms: entry.delivered_at_ms,
+            deliveries: entry.deliveries,
+        })
+    });
+    let last_delivered_id = parse_id("last_delivered_id", &group.last_delivered_id, 0)?;
+    Ok(GroupState {
+        name: group.name,
+        cursor: GroupCursor { last_delivered_id, entries_read: group.entries_read },
+        consumers: consumers.collect(),
+        pending: pending.collect::<Result<_>>()?,
+    })
+}
+
+fn state_page_to_proto(page: StatePage) -> v1::ListElementsResponse {
+    let StreamState { entries_added, max_deleted_id, groups } = page.state;
+    let max_deleted_id = Some(max_deleted_id).filter(|id| *id != EntryId::MIN);
+    v1::ListElementsResponse {
+        collection: Some(page.summary.to_proto()),
+        cursor: page.cursor.map(|cursor| cursor.to_string()).unwrap_or_default(),
+        stream_state: Some(v1::StreamState {
+            entries_added,
+            max_deleted_id: max_deleted_id.map(|id| id.to_string()).unwrap_or_default(),
+            groups: groups.into_iter().map(group_to_proto).collect(),
+        }),
+        ..v1::ListElementsResponse::default()
+    }
+}
+
+fn group_to_proto(group: GroupState) -> v1::ConsumerGroup {
+    let consumers = group.consumers.into_iter().map(|consumer| v1::Consumer {
+        name: consumer.name,
+        seen_at_ms: consumer.seen_ms,
+        active_at_ms: consumer.active_ms,
+    });
+    let pending = group.pending.into_iter().map(|entry| v1::PendingEntry {
+        id: entry.id.to_string(),
+        consumer: entry.consumer,
+        delivered_at_ms: entry.delivered_ms,
+        deliveries: entry.deliveries,
+    });
+    v1::ConsumerGroup {
+        name: group.name,
+        last_delivered_id: group.cursor.last_delivered_id.to_string(),
+        entries_read: group.cursor.entries_read,
+        consumers: consumers.collect(),
+        pending: pending.collect(),
     }
 }
 

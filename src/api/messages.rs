@@ -35,6 +35,7 @@ use tonic::metadata::AsciiMetadataValue;
 
 use crate::batch;
 use crate::codec::invalid;
+use crate::elements::MAX_LOAD_BYTES;
 use crate::error::error_to_status;
 
 /// HTTP/2 flow-control window of a stream, which is how much the node buffers for a stream that it
@@ -159,7 +160,12 @@ impl MessageLimits {
                         continue;
                     }
                     let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                    let limits = MessageLimits { fields, max_encoded_bytes, max_element_bytes };
+                    let min_limit = if method.name() == "PutElements" { MAX_LOAD_BYTES } else { 0 };
+                    let limits = MessageLimits {
+                        fields,
+                        max_encoded_bytes: max_encoded_bytes.max(min_limit),
+                        max_element_bytes: max_element_bytes.max(min_limit),
+                    };
                     by_path.insert(path, Arc::new(limits));
                 }
             }

@@ -191,7 +191,8 @@ impl RequestRouter {
     fn new(node: Arc<Node>) -> io::Result<Self> {
         let max_bytes = batch::max_request_bytes(node.limits());
         let kv = KvServer::new(KvService { node: Arc::clone(&node) });
-        let kv = kv.max_decoding_message_size(max_bytes);
+        // Each message has already passed the limit of its own method in `message_limits`.
+        let kv = kv.max_decoding_message_size(max_bytes.max(crate::elements::MAX_LOAD_BYTES));
         let limits = |budget, max_request_bytes| {
             Arc::new(BodyLimits {
                 port: Arc::clone(&node.clients),

@@ -2,7 +2,8 @@
 //! streams of strong keyspaces. Also appending to streams.
 
 use bytes::Bytes;
-use coterie_proto::v1::{self, Collection, Element, EntryField};
+use coterie_proto::v1::put_elements_request::Content;
+use coterie_proto::v1::{self, Collection, Element, EntryField, StreamState};
 
 use crate::error::ClientError;
 use crate::keyspace::{Keyspace, builders};
@@ -71,6 +72,29 @@ impl Keyspace {
         let mut builder = PutElements::for_key(self, key);
         builder.call.request.r#type = collection_type.into();
         builder.call.request.elements = elements;
+        builder
+    }
+
+    /// Adds one page of [state](ListElements::stream_state), such as consumer groups, to an existing
+    /// stream. The call is idempotent.
+    ///
+    /// # Errors
+    /// Fails with a [`ClientError`] if the keyspace is not a strong keyspace or is unavailable. The
+    /// code is `invalid_argument` if the key does not hold a stream.
+    pub fn put_stream_state(&self, key: impl AsRef<[u8]>, state: StreamState) -> PutElements {
+        let mut builder = PutElements::for_key(self, key);
+        builder.call.request.content = Some(Content::StreamState(state));
+        builder
+    }
+
+    /// Replaces the value of a key with a string that may be as large as a Redis command can store.
+    /// For smaller values, [`Keyspace::put`] is faster.
+    ///
+    /// # Errors
+    /// Fails with a [`ClientError`] if the keyspace is not a strong keyspace or is unavailable.
+    pub fn put_large_value(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> PutElements {
+        let mut builder = PutElements::for_key(self, key);
+        builder.call.request.content = Some(Content::ValueBytes(value.into()));
         builder
     }
 
@@ -162,6 +186,13 @@ impl ListElements {
         self
     }
 
+    /// Reads the counters and the consumer groups of a stream instead of its entries. See
+    /// [`ElementPage::stream_state`].
+    pub fn stream_state(mut self, stream_state: bool) -> Self {
+        self.call.request.stream_state = stream_state;
+        self
+    }
+
     /// Continues from the [`ElementPage::cursor`] of the previous page.
     pub fn cursor(mut self, cursor: impl Into<Option<String>>) -> Self {
         self.call.request.cursor = cursor.into().unwrap_or_default();
@@ -215,11 +246,17 @@ pub struct ElementPage {
     pub expires_at_ms: Option<u64>,
     /// The highest ID that a stream has assigned, even if that entry has been removed.
     pub last_id: Option<String>,
+    /// One page of the state of a stream, if it was [requested](ListElements::stream_state).
+    pub stream_state: Option<StreamState>,
 }
 
 fn page_from_proto(response: v1::ListElementsResponse) -> Option<ElementPage> {
-    let v1::ListElementsResponse { collection, elements, cursor, expires_at_ms, last_id } =
-        response;
-    let cursor = Some(cursor).filter(|cursor| !cursor.is_empty());
-    Some(ElementPage { collection: collection?, elements, cursor, expires_at_ms, last_id })
+    Some(ElementPage {
+        collection: response.collection?,
+        elements: response.elements,
+        cursor: Some(response.cursor).filter(|cursor| !cursor.is_empty()),
+        expires_at_ms: response.expires_at_ms,
+        last_id: response.last_id,
+        stream_state: response.stream_state,
+    })
 }

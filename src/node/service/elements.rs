@@ -9,16 +9,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::collection::entries::{EntryRange, NewEntry};
 use coterie_core::collection::stream::entry::EntryId;
+use coterie_core::collection::stream::state::{GroupState, StreamState};
 use coterie_core::kv::digest::RequestDigest;
 use coterie_core::kv::{Guarantee, RequestError, RequestOptions};
 use coterie_core::shard::ValueError;
 use coterie_core::shard::procedure::ProcedureId;
 use coterie_core::shard::procedure::elements::{
     CollectionPage, ElementBatch, ElementCursor, ElementOperation, ElementReply, ElementRequest,
-    MAX_PAGE_ELEMENTS,
+    MAX_PAGE_ELEMENTS, StateCursor, StatePage,
 };
 use coterie_core::time::ttl::{Ttl, ttl_to_ms};
-use coterie_core::types::Key;
+use coterie_core::types::{Expiry, Key};
 
 use crate::service::audit::DataAccess;
 use crate::service::procedures::call_leader;
@@ -51,16 +52,9 @@ impl ElementService {
         by_score: bool,
         options: RequestOptions,
     ) -> Result<Option<CollectionPage>, RequestError> {
-        let limit = limit.unwrap_or(DEFAULT_PAGE_ELEMENTS);
-        if !(1..=MAX_PAGE_ELEMENTS).contains(&limit) {
-            let problem = format!("must be between 1 and {MAX_PAGE_ELEMENTS}, got {limit}");
-            return Err(RequestError::invalid_field("limit", problem));
-        }
-        let malformed = || {
-            let problem = "is malformed; pass the cursor of the previous page of elements";
-            RequestError::invalid_field("cursor", problem)
-        };
-        let cursor = cursor.map(|text| ElementCursor::parse(text).ok_or_else(malformed));
+        let limit = check_page_limit(limit)?;
+        let cursor =
+            cursor.map(|text| ElementCursor::parse(text).ok_or_else(malformed_cursor_error));
         let operation =
             ElementOperation::List { cursor: cursor.transpose()?, limit, range, by_score };
         match self.call(key, operation, false, options).await? {
@@ -99,6 +93,72 @@ impl ElementService {
              collection again from offset 0"
         );
         Err(RequestError::invalid_field("offset", problem))
+    }
+
+    /// Reads one page of the state of the stream at `key`. Returns `None` if the key has no value,
+    /// or no longer holds the stream that `cursor` refers to.
+    ///
+    /// # Errors
+    /// [`RequestError::WrongValue`] if the key holds another kind of value, or any error of a read.
+    pub async fn list_stream_state(
+        &self,
+        key: Key,
+        cursor: Option<&str>,
+        limit: Option<u32>,
+        options: RequestOptions,
+    ) -> Result<Option<StatePage>, RequestError> {
+        let limit = check_page_limit(limit)?;
+        let cursor = cursor.map(|text| StateCursor::parse(text).ok_or_else(malformed_cursor_error));
+        let operation = ElementOperation::ListState { cursor: cursor.transpose()?, limit };
+        match self.call(key, operation, false, options).await? {
+            ElementReply::State(page) => Ok(Some(page)),
+            _ => Ok(None),
+        }
+    }
+
+    /// Adds one page of state to the stream at `key`, unless it has expired at `expires_at`. The
+    /// call is idempotent.
+    ///
+    /// # Errors
+    /// [`RequestError::Invalid`] if the key does not hold a stream, or any error of a write.
+    pub async fn put_stream_state(
+        &self,
+        key: Key,
+        state: StreamState,
+        expires_at: Option<Expiry>,
+        options: RequestOptions,
+    ) -> Result<(), RequestError> {
+        let items: usize = state.groups.iter().map(GroupState::item_count).sum();
+        if items.max(state.groups.len()) > MAX_PAGE_ELEMENTS as usize {
+            let problem = format!(
+                "at most {MAX_PAGE_ELEMENTS} groups, and as many consumers and pending entries, are \
+                 allowed; split the request"
+            );
+            return Err(RequestError::invalid_field("stream_state", problem));
+        }
+        let operation = ElementOperation::PutState { state, expires_at };
+        if self.call(key, operation, false, options).await? == ElementReply::Written {
+            return Ok(());
+        }
+        let problem = "the key does not hold a stream; load the stream again from offset 0";
+        Err(RequestError::invalid_field("stream_state", problem))
+    }
+
+    /// Replaces `key` with a string that may be as large as a Redis command can store. With
+    /// `applies_default_ttl`, a string without an expiry time gets the default TTL.
+    ///
+    /// # Errors
+    /// Any error of a write.
+    pub async fn put_string(
+        &self,
+        key: Key,
+        value: Bytes,
+        expires_at: Option<Expiry>,
+        applies_default_ttl: bool,
+        options: RequestOptions,
+    ) -> Result<(), RequestError> {
+        let operation = ElementOperation::PutString { value, expires_at };
+        self.call(key, operation, applies_default_ttl, options).await.map(drop)
     }
 
     /// Appends an entry to the stream at `key`, and returns its ID. If `options` has a session, a
@@ -141,22 +201,29 @@ impl ElementService {
     ) -> Result<ElementReply, RequestError> {
         let request = ElementRequest { key, operation, default_ttl_ms: None };
         let key = &request.key;
-        let writes = !matches!(request.operation, ElementOperation::List { .. });
+        let writes = !request.operation.is_read_only();
         let input = request.encode();
+        let input_bytes = input.len();
         let access = DataAccess { reads: !writes, writes };
-        let largest_value_bytes = match &request.operation {
+        let scope = match &request.operation {
             ElementOperation::Put(batch) => {
                 let sizes = batch.elements.iter().map(|element| element.largest_value_bytes());
-                sizes.max().unwrap_or(0)
+                Scope::Load { key, input_bytes, largest_value_bytes: sizes.max().unwrap_or(0) }
             }
-            ElementOperation::Append(entry) => entry.value_bytes(),
-            ElementOperation::List { .. } => 0,
+            ElementOperation::PutString { value, .. } => {
+                Scope::Load { key, input_bytes, largest_value_bytes: value.len() }
+            }
+            ElementOperation::Append(entry) => {
+                Scope::Key { key, access, input_bytes, largest_value_bytes: entry.value_bytes() }
+            }
+            ElementOperation::List { .. }
+            | ElementOperation::ListState { .. }
+            | ElementOperation::PutState { .. } => {
+                Scope::Key { key, access, input_bytes, largest_value_bytes: 0 }
+            }
         };
-        let described = DataRequest {
-            operation: OperationKind::for_call(writes),
-            options: &options,
-            scope: Scope::Key { key, access, input_bytes: input.len(), largest_value_bytes },
-        };
+        let described =
+            DataRequest { operation: OperationKind::for_call(writes), options: &options, scope };
         self.requests
             .serve(&described, |admitted| execute(admitted, &request, input, applies_default_ttl))
             .await
@@ -172,11 +239,16 @@ async fn execute(
 ) -> Result<ElementReply, RequestError> {
     let is_append = matches!(request.operation, ElementOperation::Append(_));
     let keyspace = admitted.require_strong(if is_append { "a stream" } else { "a collection" })?;
+    admitted
+        .attached
+        .groups
+        .gateway
+        .check_protocol_version(request.operation.min_protocol_version())?;
     let idempotency_key = admitted.options().idempotency_key;
     let mut timeout = admitted.timeout;
     // The fingerprint excludes the default TTL, which may change between two attempts.
     let session = match (idempotency_key, &admitted.options().guarantee) {
-        _ if matches!(request.operation, ElementOperation::List { .. }) => CallSession::None,
+        _ if request.operation.is_read_only() => CallSession::None,
         (Some(key), _) => {
             let digest = RequestDigest::of_elements(&input, applies_default_ttl);
             Box::pin(claim_key(&admitted, key, digest)).await?;
@@ -224,6 +296,21 @@ async fn execute(
         Some(reply) => Ok(reply),
         None => Err(undecodable_reply_error()),
     }
+}
+
+/// Returns the size of a page, given the limit in a request.
+fn check_page_limit(limit: Option<u32>) -> Result<u32, RequestError> {
+    let limit = limit.unwrap_or(DEFAULT_PAGE_ELEMENTS);
+    if !(1..=MAX_PAGE_ELEMENTS).contains(&limit) {
+        let problem = format!("must be between 1 and {MAX_PAGE_ELEMENTS}, got {limit}");
+        return Err(RequestError::invalid_field("limit", problem));
+    }
+    Ok(limit)
+}
+
+fn malformed_cursor_error() -> RequestError {
+    let problem = "is malformed; pass the cursor of the previous page of elements";
+    RequestError::invalid_field("cursor", problem)
 }
 
 fn undecodable_reply_error() -> RequestError {

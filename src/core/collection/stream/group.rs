@@ -145,7 +145,8 @@ pub struct Group {
     opened_at: Savepoint,
     /// Whether the changes track consumption, rather than only remove data.
     is_consuming: bool,
-    /// Whether a consumer was added beyond [`MAX_CONSUMERS_ON_FULL_DISK`].
+    /// Whether the changes must not use the disk reserve, for example because a consumer was added
+    /// beyond [`MAX_CONSUMERS_ON_FULL_DISK`].
     needs_free_space: bool,
 }
 
@@ -231,6 +232,27 @@ impl Group {
             ReadBudget::new(transaction).collect(consumers, |consumer| consumer.name.len())?;
         consumers.sort_unstable_by(|left, right| left.name.cmp(&right.name));
         Ok(consumers)
+    }
+
+    /// Returns up to `limit` consumers with the hashes of their names, from `first_hash` on.
+    pub(super) fn consumers_from(
+        &self,
+        transaction: &ShardTransaction<'_>,
+        first_hash: u128,
+        limit: usize,
+    ) -> Result<Vec<(u128, Consumer)>> {
+        let directory = self.directory();
+        let mut consumers = Vec::new();
+        for slot in directory.numbers_from(transaction, first_hash)?.take(limit) {
+            let (hash, number) = slot?;
+            consumers.push((hash, self.consumer(transaction, ConsumerId(number))?));
+        }
+        Ok(consumers)
+    }
+
+    /// Makes the changes count as new data, which a full disk or quota rejects.
+    pub(super) fn require_free_space(&mut self) {
+        self.needs_free_space = true;
     }
 
     /// Returns the consumer with this name, and creates it if necessary.

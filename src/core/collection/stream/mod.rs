@@ -19,6 +19,7 @@ pub mod entry;
 pub mod group;
 mod index;
 mod records;
+pub mod state;
 #[cfg(test)]
 mod tests;
 

@@ -53,8 +53,17 @@ impl Directory {
         &'t self,
         transaction: &'t ShardTransaction<'_>,
     ) -> Result<impl Iterator<Item = Result<u64>> + use<'t>> {
-        let slots = self.0.range(transaction, 0..=u128::MAX, Direction::Forward)?;
-        Ok(slots.map(|slot| slot.map(|(_, [number])| number)))
+        Ok(self.numbers_from(transaction, 0)?.map(|slot| slot.map(|(_, number)| number)))
+    }
+
+    /// Iterates over the hashes from `first_hash` on, each with its number.
+    pub(super) fn numbers_from<'t>(
+        &'t self,
+        transaction: &'t ShardTransaction<'_>,
+        first_hash: u128,
+    ) -> Result<impl Iterator<Item = Result<(u128, u64)>> + use<'t>> {
+        let slots = self.0.range(transaction, first_hash..=u128::MAX, Direction::Forward)?;
+        Ok(slots.map(|slot| slot.map(|(hash, [number])| (hash, number))))
     }
 
     pub(super) fn insert(

@@ -5,21 +5,25 @@ use std::fmt;
 
 use bytes::Bytes;
 
+use crate::cluster::compatibility::ProtocolVersion;
 use crate::codec::{DecodeError, Format, Reader, codec_discriminants, codec_enum, codec_structs};
 use crate::collection::elements::{
     Element, append, read_page, read_page_by_score, read_stream_page,
 };
 use crate::collection::entries::{EntryRange, NewEntry};
 use crate::collection::header::{CollectionError, CollectionHeader, CollectionType};
+use crate::collection::store::rows::Value;
 use crate::collection::store::transaction::ShardTransaction;
 use crate::collection::stream::Stream;
 use crate::collection::stream::entry::EntryId;
+use crate::collection::stream::state::{StatePosition, StreamState};
 use crate::collection::summary::CollectionSummary;
 use crate::shard::procedure::{Procedure, ProcedureOutput};
-use crate::types::{Expiry, Key, from_hex};
+use crate::types::{Expiry, Key, from_hex, hex};
 
 const REQUEST_FORMAT: Format = Format { name: "a request for elements", version: 1 };
 const REPLY_FORMAT: Format = Format { name: "a reply with elements", version: 1 };
+const STATE_CURSOR_FORMAT: Format = Format { name: "a cursor for a stream's state", version: 1 };
 
 /// The maximum number of elements in a page, and in a request that puts elements.
 pub const MAX_PAGE_ELEMENTS: u32 = 1000;
@@ -37,8 +41,7 @@ pub struct ElementCursor {
 
 impl ElementCursor {
     fn new(header: &CollectionHeader, position: u128) -> ElementCursor {
-        let id = u128::from_be_bytes(header.id.0);
-        ElementCursor { collection: (id ^ (id >> 64)) as u64, position }
+        ElementCursor { collection: collection_digest(header), position }
     }
 
     /// Parses the text form of a cursor, which clients see.
@@ -56,6 +59,32 @@ impl fmt::Display for ElementCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}{:032x}", self.collection, self.position)
     }
+}
+
+/// A position in the [state](StreamState) of one stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StateCursor {
+    /// A digest of the stream's ID.
+    collection: u64,
+    position: StatePosition,
+}
+
+impl StateCursor {
+    /// Parses the text form of a cursor, which clients see.
+    pub fn parse(text: &str) -> Option<StateCursor> {
+        STATE_CURSOR_FORMAT.decode(Reader::new(&from_hex(text)?)).ok()
+    }
+}
+
+impl fmt::Display for StateCursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&hex(&STATE_CURSOR_FORMAT.encode(self)))
+    }
+}
+
+fn collection_digest(header: &CollectionHeader) -> u64 {
+    let id = u128::from_be_bytes(header.id.0);
+    (id ^ (id >> 64)) as u64
 }
 
 /// A request for the collection at one key.
@@ -87,6 +116,44 @@ pub enum ElementOperation {
     Put(ElementBatch),
     /// Appends an entry to a stream.
     Append(NewEntry),
+    /// Reads a page of the state of a stream.
+    ListState {
+        /// Where the previous page ended, or `None` for the first page.
+        cursor: Option<StateCursor>,
+        /// The size of the page, as in [`StreamState::read`].
+        limit: u32,
+    },
+    /// Adds a page of state to an existing stream. Repeating it changes nothing.
+    PutState {
+        /// The page.
+        state: StreamState,
+        /// When the stream expires. From then on, a missing stream is not an error.
+        expires_at: Option<Expiry>,
+    },
+    /// Replaces the key with a string, which has the size limit of an element.
+    PutString {
+        /// The string.
+        value: Bytes,
+        /// The expiry time. If absent, the default TTL applies.
+        expires_at: Option<Expiry>,
+    },
+}
+
+impl ElementOperation {
+    /// Returns whether the operation changes nothing.
+    pub fn is_read_only(&self) -> bool {
+        matches!(self, ElementOperation::List { .. } | ElementOperation::ListState { .. })
+    }
+
+    /// Returns the oldest protocol version in which every leader knows the operation.
+    pub fn min_protocol_version(&self) -> ProtocolVersion {
+        match self {
+            Self::List { .. } | Self::Put(_) | Self::Append(_) => ProtocolVersion::FIRST,
+            Self::ListState { .. } | Self::PutState { .. } | Self::PutString { .. } => {
+                ProtocolVersion(2)
+            }
+        }
+    }
 }
 
 /// Consecutive elements of a collection that is being loaded.
@@ -120,12 +187,25 @@ pub struct CollectionPage {
     pub last_id: Option<EntryId>,
 }
 
+/// One page of the state of a stream.
+#[derive(Clone, Debug, PartialEq)]
+pub struct StatePage {
+    /// The type and the length of the stream.
+    pub summary: CollectionSummary,
+    /// The state.
+    pub state: StreamState,
+    /// The cursor for the next page, or `None` if this is the last one.
+    pub cursor: Option<StateCursor>,
+}
+
 /// The reply to an [`ElementRequest`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum ElementReply {
     /// The page that was read.
     Page(CollectionPage),
-    /// The batch was written.
+    /// The page of a stream's state that was read.
+    State(StatePage),
+    /// The batch, the state or the string was written.
     Written,
     /// The entry was appended with this ID.
     Appended(EntryId),
@@ -163,6 +243,17 @@ fn execute_request(input: &Bytes, transaction: &mut ShardTransaction<'_>) -> Byt
         }
         ElementOperation::Append(entry) => append_entry(transaction, &key, entry),
         ElementOperation::Put(batch) => put(transaction, &key, &batch),
+        ElementOperation::ListState { cursor, limit } => {
+            list_state(transaction, &key, cursor, limit)
+        }
+        ElementOperation::PutState { state, expires_at } => {
+            put_state(transaction, &key, &state, expires_at)
+        }
+        ElementOperation::PutString { value, expires_at } => {
+            let expires_at = expires_at.or(transaction.default_expiry());
+            let written = transaction.put(&key, Value { expires_at, ..Value::string(value) });
+            written.map(|()| ElementReply::Written).map_err(CollectionError::from)
+        }
     };
     let reply = reply.unwrap_or_else(|error| {
         transaction.rollback(savepoint);
@@ -213,6 +304,52 @@ fn list(
     }))
 }
 
+fn list_state(
+    transaction: &ShardTransaction<'_>,
+    key: &Key,
+    cursor: Option<StateCursor>,
+    limit: u32,
+) -> Result<ElementReply, CollectionError> {
+    let header = match CollectionHeader::load(transaction, key, CollectionType::Stream) {
+        Ok(Some(header)) => header,
+        Err(CollectionError::WrongType) if cursor.is_none() => return Ok(ElementReply::NotAStream),
+        Ok(None) | Err(CollectionError::WrongType) => return Ok(ElementReply::Missing),
+        Err(error) => return Err(error),
+    };
+    let collection = collection_digest(&header);
+    if cursor.is_some_and(|cursor| cursor.collection != collection) {
+        return Ok(ElementReply::Missing);
+    }
+    let summary = CollectionSummary::from(&header);
+    let start = cursor.map(|cursor| cursor.position).unwrap_or_default();
+    let limit = limit.clamp(1, MAX_PAGE_ELEMENTS) as usize;
+    let stream = Stream::from_header(header)?;
+    let (state, next) = StreamState::read(transaction, &stream, start, limit)?;
+    let cursor = next.map(|position| StateCursor { collection, position });
+    Ok(ElementReply::State(StatePage { summary, state, cursor }))
+}
+
+fn put_state(
+    transaction: &mut ShardTransaction<'_>,
+    key: &Key,
+    state: &StreamState,
+    expires_at: Option<Expiry>,
+) -> Result<ElementReply, CollectionError> {
+    let mut stream = match Stream::load_for_write(transaction, key) {
+        Ok(Some(stream)) => stream,
+        Ok(None) if has_expired(transaction, expires_at) => return Ok(ElementReply::Written),
+        Ok(None) | Err(CollectionError::WrongType) => return Ok(ElementReply::Missing),
+        Err(error) => return Err(error),
+    };
+    state.load_into(transaction, &mut stream)?;
+    stream.store(transaction, key)?;
+    Ok(ElementReply::Written)
+}
+
+fn has_expired(transaction: &ShardTransaction<'_>, expires_at: Option<Expiry>) -> bool {
+    expires_at.is_some_and(|expiry| expiry.0 <= transaction.environment().time_ms())
+}
+
 fn append_entry(
     transaction: &mut ShardTransaction<'_>,
     key: &Key,
@@ -237,8 +374,7 @@ fn put(
     let ElementBatch { collection_type, offset, expires_at, ref elements, last_id } = *batch;
     let is_empty = offset == 0 && elements.is_empty() && last_id.is_none();
     // The collection may expire between two batches, which must not fail the later one.
-    if is_empty || expires_at.is_some_and(|expiry| expiry.0 <= transaction.environment().time_ms())
-    {
+    if is_empty || has_expired(transaction, expires_at) {
         transaction.delete(key)?;
         return Ok(ElementReply::Written);
     }
@@ -293,6 +429,8 @@ impl ElementReply {
 codec_structs! {
     ElementRequest { key, operation, default_ttl_ms }
     ElementCursor { collection, position }
+    StateCursor { collection, position }
+    StatePage { summary, state, cursor }
     ElementBatch { collection_type, offset, expires_at, elements, last_id }
     CollectionPage { summary, expires_at, elements, cursor, last_id }
     CollectionSummary { collection_type, len }
@@ -304,6 +442,9 @@ codec_enum! { ElementOperation {
     0 => (ElementOperation::List { cursor, limit, range, by_score }) cursor, limit, range, by_score;
     1 => (ElementOperation::Put(batch)) batch;
     2 => (ElementOperation::Append(entry)) entry;
+    3 => (ElementOperation::ListState { cursor, limit }) cursor, limit;
+    4 => (ElementOperation::PutState { state, expires_at }) state, expires_at;
+    5 => (ElementOperation::PutString { value, expires_at }) value, expires_at;
 } }
 
 codec_enum! { ElementReply {
@@ -314,6 +455,7 @@ codec_enum! { ElementReply {
     4 => (ElementReply::Failed(reason)) reason;
     5 => (ElementReply::Appended(id)) id;
     6 => (ElementReply::NotAStream);
+    7 => (ElementReply::State(page)) page;
 } }
 
 codec_enum! { Element {
@@ -337,7 +479,7 @@ mod tests {
     use super::*;
     use crate::cluster::access::Permission;
     use crate::collection::store::memory::MemoryShard;
-    use crate::collection::store::rows::{Table, Value};
+    use crate::collection::store::rows::Table;
     use crate::collection::stream::entry::StreamEntry;
 
     fn run(shard: &mut MemoryShard, operation: ElementOperation) -> ElementReply {

@@ -69,6 +69,9 @@ pub(crate) enum Scope<'r> {
     KeyValue(&'r Request),
     /// A single key. The request also carries `input_bytes` of input that may contain values.
     Key { key: &'r Key, access: DataAccess, input_bytes: usize, largest_value_bytes: usize },
+    /// A write to a single key that loads what a procedure may have stored, and therefore has the
+    /// value size limit of a procedure.
+    Load { key: &'r Key, input_bytes: usize, largest_value_bytes: usize },
     /// All keys of a range.
     Range { bounds: &'r KeyBounds, access: DataAccess },
     /// The keys that a procedure accesses. They may differ from the keys that the call declares, so
@@ -98,6 +101,7 @@ impl Scope<'_> {
         let request = match self {
             Scope::KeyValue(request) => request,
             Scope::Key { access, .. } | Scope::Range { access, .. } => return access,
+            Scope::Load { .. } => return DataAccess { reads: false, writes: true },
             Scope::Call { writes, .. } => return DataAccess { reads: true, writes },
         };
         let (reads, writes) = request.required_read_write_access();
@@ -134,7 +138,8 @@ impl Scope<'_> {
                     Ok::<(), Infallible>(())
                 });
             }
-            Scope::Key { key, largest_value_bytes, .. } => visit(key, largest_value_bytes),
+            Scope::Key { key, largest_value_bytes, .. }
+            | Scope::Load { key, largest_value_bytes, .. } => visit(key, largest_value_bytes),
             Scope::Range { .. } => {}
             Scope::Call { declared_keys, .. } => {
                 declared_keys.iter().for_each(|declared| visit(&declared.key, declared.value_bytes))
@@ -158,7 +163,7 @@ impl Scope<'_> {
                 batch.iter().try_for_each(|write| check(&write.key, true))
             }
             Scope::KeyValue(request) => check(&request.key, writes),
-            Scope::Key { key, .. } => check(key, writes),
+            Scope::Key { key, .. } | Scope::Load { key, .. } => check(key, writes),
             Scope::Range { bounds, .. } => check(&bounds.common_prefix(), writes),
             Scope::Call { .. } => Ok(()),
         }
@@ -168,7 +173,7 @@ impl Scope<'_> {
     pub(super) fn audited_keys(self) -> Vec<Key> {
         match self {
             Scope::KeyValue(request) => request.keys(),
-            Scope::Key { key, .. } => vec![key.clone()],
+            Scope::Key { key, .. } | Scope::Load { key, .. } => vec![key.clone()],
             Scope::Range { bounds, access } if access.writes => {
                 let KeyRange { start, end } = bounds.to_range();
                 std::iter::once(start).chain(end).collect()
@@ -195,7 +200,7 @@ impl Scope<'_> {
                 });
                 cost
             }
-            Scope::Key { key, input_bytes, .. } => {
+            Scope::Key { key, input_bytes, .. } | Scope::Load { key, input_bytes, .. } => {
                 RequestCost { operations: 1, bytes: (key.0.len() + input_bytes) as u64 }
             }
             Scope::Range { bounds, .. } => {
@@ -231,6 +236,11 @@ impl Scope<'_> {
             Scope::Key { key, input_bytes, largest_value_bytes, .. } => {
                 check_key(key.as_bytes())?;
                 check_size("--max-value-size", limits.max_value_bytes, largest_value_bytes)?;
+                check_input(input_bytes)
+            }
+            Scope::Load { key, input_bytes, largest_value_bytes } => {
+                check_key(key.as_bytes())?;
+                check_size("--max-value-size", limits.max_call_value_bytes(), largest_value_bytes)?;
                 check_input(input_bytes)
             }
             Scope::Range { bounds: KeyBounds { prefix, start, end }, .. } => {
