@@ -16,14 +16,14 @@ impl_to_proto! {
         |entry| same_fields!(v1::Owner, entry => node_id name role state client_address region);
 }
 
-/// Reduces a node's status to the fields that clients need to route requests.
+/// Reduces a node's status to the fields that clients need to route requests, and its time.
 pub(super) fn retain_routing_fields(status: v1::NodeReport) -> v1::NodeReport {
-    let v1::NodeReport { cluster_id, node_id, name, members, ring, .. } = status;
+    let v1::NodeReport { cluster_id, node_id, name, members, ring, time_ms, .. } = status;
     let member = |v1::Member { node_id, name, state, client_address, region, zone, .. }| {
         v1::Member { node_id, name, state, client_address, region, zone, ..Default::default() }
     };
     let members = members.into_iter().map(member).collect();
-    v1::NodeReport { cluster_id, node_id, name, members, ring, ..Default::default() }
+    v1::NodeReport { cluster_id, node_id, name, members, ring, time_ms, ..Default::default() }
 }
 
 /// Rejects a ring change that does nothing. Only `PlanRing` accepts one, and then lists the

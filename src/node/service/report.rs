@@ -306,6 +306,7 @@ impl ReportService {
             raft: Some(attached.map(|it| groups::raft_status(self, it)).unwrap_or_default()),
             concurrent_writes_discarded: local.metrics.concurrent_writes_discarded.get(),
             uptime_ms: local.env.now().0 / 1000,
+            time_ms: local.clock.expiry_check_ms(),
             failed: local.health.failure_cause().is_some(),
             key_count,
             data_bytes,
