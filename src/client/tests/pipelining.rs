@@ -114,6 +114,7 @@ fn rpc_paths_and_field_numbers_match_proto_descriptors() {
     let calls = [
         read::CALLS,
         crate::elements::CALLS,
+        crate::put_many::CALLS,
         crate::range_delete::CALLS,
         crate::record::CALLS,
         crate::stamped::CALLS,
