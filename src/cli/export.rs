@@ -3,18 +3,29 @@
 //! A collection becomes one line for each page of its elements, so its size is not limited by
 //! memory. The line with offset 0 replaces the key on import, and later lines add to it. If the
 //! collection is replaced during the export, the exporter therefore simply starts the key again.
+//!
+//! An import must notice a missing line, even if the collection changes during the export. The
+//! `length` in a line therefore exceeds the number of elements so far, except in the last line.
 
+pub(super) mod csv;
+
+use std::sync::Once;
 use std::time::Duration;
 
-use coterie_client::{Bytes, ClientError, Element, ElementPage, Keyspace, Level, Row};
+use coterie_client::{
+    Bytes, ClientError, Element, ElementPage, Keyspace, Level, ListElements, Row,
+};
 use coterie_core::collection::entries::FIELD_OVERHEAD_BYTES;
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
+use self::csv::CsvWriter;
 use crate::cli::bulk::{Progress, StallBackoff, element_bytes, fields_bytes, is_back_pressure};
 use crate::cli::failure::{Failure, Result};
-use crate::cli::output::{try_write_stdout, value_json_field};
-use crate::cli::row_format::{element_json, format_row, key_value_json, row_to_json};
+use crate::cli::output::{print_diagnostic, try_write_stdout, value_json_field};
+use crate::cli::row_format::{
+    element_json, format_row, key_value_json, row_to_json, stream_state_json,
+};
 
 /// Maximum number of elements to fetch in one request.
 const PAGE_ELEMENTS: u32 = 1000;
@@ -44,6 +55,8 @@ pub(super) struct Exporter<'a> {
     keyspace: &'a Keyspace,
     options: ExportOptions,
     progress: Option<&'a mut Progress>,
+    /// Formats the keys instead, if the output is CSV.
+    csv: Option<&'a mut CsvWriter>,
     buffer: String,
     is_pipe_open: bool,
 }
@@ -53,8 +66,9 @@ impl<'a> Exporter<'a> {
         keyspace: &'a Keyspace,
         options: ExportOptions,
         progress: Option<&'a mut Progress>,
+        csv: Option<&'a mut CsvWriter>,
     ) -> Self {
-        Exporter { keyspace, options, progress, buffer: String::new(), is_pipe_open: true }
+        Exporter { keyspace, options, progress, csv, buffer: String::new(), is_pipe_open: true }
     }
 
     /// Prints `rows`, with the elements of their collections. Returns whether stdout is still open.
@@ -73,6 +87,11 @@ impl<'a> Exporter<'a> {
     }
 
     async fn export_key(&mut self, mut row: Row, mut page: Option<ElementPage>) -> Result<()> {
+        if let Some(csv) = &mut self.csv {
+            let line = csv.format_row(&row, page.as_ref())?;
+            self.progress.iter_mut().for_each(|progress| progress.record_key(line.len()));
+            return self.write(&line);
+        }
         if row.siblings > 1 {
             return self.export_siblings(&row.key_bytes).await;
         }
@@ -87,7 +106,7 @@ impl<'a> Exporter<'a> {
                     return Ok(());
                 }
                 // On import, a line without elements deletes the incomplete collection.
-                self.print_elements(&row, 0, &[], None)?;
+                self.print(&collection_line(&row, 0, &[], 0), 0)?;
             }
             let list = self.keyspace.list().prefix(&row.key_bytes).limit(1);
             let current =
@@ -133,16 +152,21 @@ impl<'a> Exporter<'a> {
         loop {
             row.collection = Some(page.collection);
             row.expires_at_ms = page.expires_at_ms;
-            let mut elements = &page.elements[..];
-            while !elements.is_empty() {
-                let (line, rest) = elements.split_at(count_fitting_elements(elements));
-                self.print_elements(&row, offset, line, None)?;
-                offset += line.len() as u64;
-                elements = rest;
+            // Only the last page can be empty, and it still needs a line that ends the collection.
+            let mut rest =
+                Some(&page.elements[..]).filter(|it| !it.is_empty() || page.last_id.is_none());
+            while let Some(elements) = rest {
+                let (line, later) = elements.split_at(count_fitting_elements(elements));
+                rest = Some(later).filter(|later| !later.is_empty());
+                let end = offset + line.len() as u64;
+                let is_last = rest.is_none() && page.cursor.is_none();
+                let length = if is_last { end } else { page.collection.length.max(end + 1) };
+                let bytes = row.key_bytes.len() + line.iter().map(element_bytes).sum::<usize>();
+                self.print(&collection_line(&row, offset, line, length), bytes)?;
+                offset = end;
             }
-            // A stream ends with a line for its last ID, which also creates it if it is empty.
-            if page.cursor.is_none() && page.last_id.is_some() {
-                self.print_elements(&row, offset, &[], page.last_id)?;
+            if let (None, Some(last_id)) = (&page.cursor, page.last_id) {
+                return self.finish_stream(&row, offset, last_id).await;
             }
             if page.cursor.is_none() || !self.is_pipe_open {
                 return Ok(true);
@@ -154,15 +178,60 @@ impl<'a> Exporter<'a> {
         }
     }
 
+    /// Prints the lines that follow the `length` entries of a stream: one with its last ID, which
+    /// also creates it if it is empty, and those with its state. Returns false if it disappears.
+    async fn finish_stream(&mut self, row: &Row, length: u64, last_id: String) -> Result<bool> {
+        let mut line = collection_line(row, length, &[], length);
+        line["last_id"] = last_id.into();
+        let mut cursor = None;
+        while self.is_pipe_open {
+            let list = self.keyspace.list_elements(&row.key_bytes).stream_state(true);
+            let (state, next) = match self.send_list(list.cursor(cursor)).await {
+                Ok(Some(page)) => (page.stream_state, page.cursor),
+                Ok(None) => return Ok(false),
+                // The cluster still uses the protocol of version 0.1.0.
+                Err(error) if error.code() == "rejected" => (None, None),
+                Err(error) => return Err(Failure::from_read(error)),
+            };
+            let Some(state) = state else {
+                warn_about_missing_groups();
+                break;
+            };
+            // The entries alone restore such a state.
+            if state.groups.is_empty()
+                && state.max_deleted_id.is_empty()
+                && state.entries_added == length
+            {
+                break;
+            }
+            line["more"] = true.into();
+            self.print(&line, 0)?;
+            line = collection_line(row, length, &[], length);
+            line["stream"] = stream_state_json(&state);
+            cursor = next;
+            if cursor.is_none() {
+                break;
+            }
+        }
+        self.print(&line, 0)?;
+        Ok(true)
+    }
+
     /// Returns a page of the collection that `row` lists, or `None` if there is no such collection.
     async fn fetch_page(&self, row: &Row, cursor: Option<String>) -> Result<Option<ElementPage>> {
         if row.collection.is_none() {
             return Ok(None);
         }
-        let list = self.keyspace.list_elements(&row.key_bytes).limit(PAGE_ELEMENTS).cursor(cursor);
+        let list = self.keyspace.list_elements(&row.key_bytes).cursor(cursor);
+        self.send_list(list).await.map_err(Failure::from_read)
+    }
+
+    /// Reads a page. Returns `None` if the key no longer holds the collection.
+    async fn send_list(&self, list: ListElements) -> Result<Option<ElementPage>, ClientError> {
+        let list = list.limit(PAGE_ELEMENTS);
         match self.with_backoff(|| list.clone().send()).await {
             Err(error) if error.code() == "wrong_value" => Ok(None),
-            result => result.map_err(Failure::from_read),
+            result => result,
         }
     }
 
@@ -179,31 +248,19 @@ impl<'a> Exporter<'a> {
         }
     }
 
-    fn print_elements(
-        &mut self,
-        row: &Row,
-        offset: u64,
-        elements: &[Element],
-        last_id: Option<String>,
-    ) -> Result<()> {
-        let mut line = row_to_json(row);
-        line["offset"] = json!(offset);
-        line["elements"] = elements.iter().map(element_json).collect();
-        if let Some(last_id) = last_id {
-            line["last_id"] = last_id.into();
-        }
-        let bytes = row.key_bytes.len() + elements.iter().map(element_bytes).sum::<usize>();
-        self.print(&line, bytes)
-    }
-
     /// Buffers a line. `bytes` is the size of its data, for the progress display.
     fn print(&mut self, line: &Value, bytes: usize) -> Result<()> {
-        self.buffer += &format!("{line}\n");
-        match (&mut self.progress, line["offset"].as_u64()) {
-            (Some(progress), None | Some(0)) => progress.record_key(bytes),
-            (Some(progress), Some(_)) => progress.record_bytes(bytes),
-            (None, _) => {}
+        let starts_key = line["offset"].as_u64().unwrap_or(0) == 0 && line["stream"].is_null();
+        match &mut self.progress {
+            Some(progress) if starts_key => progress.record_key(bytes),
+            Some(progress) => progress.record_bytes(bytes),
+            None => {}
         }
+        self.write(&format!("{line}\n"))
+    }
+
+    fn write(&mut self, text: &str) -> Result<()> {
+        self.buffer += text;
         if self.buffer.len() >= FLUSH_BYTES { self.flush() } else { Ok(()) }
     }
 
@@ -214,12 +271,31 @@ impl<'a> Exporter<'a> {
     }
 }
 
-/// Returns how many of the first `elements` go into one line. It is at least 1.
+/// Returns the line for the `elements` at `offset` in the collection that `row` lists.
+fn collection_line(row: &Row, offset: u64, elements: &[Element], length: u64) -> Value {
+    let mut line = row_to_json(row);
+    line["collection"]["length"] = length.into();
+    line["offset"] = offset.into();
+    line["elements"] = elements.iter().map(element_json).collect();
+    line
+}
+
+fn warn_about_missing_groups() {
+    static WARNING: Once = Once::new();
+    WARNING.call_once(|| {
+        print_diagnostic(
+            "warning: the consumer groups of streams cannot be exported until the upgrade from 0.1.0 \
+             is finalized",
+        );
+    });
+}
+
+/// Returns how many of the first `elements` go into one line: at least 1, if there are any.
 fn count_fitting_elements(elements: &[Element]) -> usize {
     let mut bytes = 0;
     let fits = |element: &&Element| {
         bytes += element_bytes(element) + element.fields.len() * FIELD_OVERHEAD_BYTES;
         bytes <= MAX_LINE_BYTES
     };
-    elements.iter().take_while(fits).count().max(1)
+    elements.iter().take_while(fits).count().max(1).min(elements.len())
 }

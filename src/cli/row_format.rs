@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use coterie_client::{Collection, Element, EntryField, Field, Row};
+use coterie_client::{Collection, ConsumerGroup, Element, EntryField, Field, Row, StreamState};
 use coterie_core::types::hex;
 use serde_json::{Value, json};
 
@@ -76,6 +76,45 @@ fn entry_field_json(field: &EntryField) -> Value {
         false => ("name_hex", hex(&field.name_bytes)),
     };
     [name, value_json_field(field.raw_value())].into_iter().collect()
+}
+
+/// Converts a page of the state of a stream to a JSON object.
+pub(super) fn stream_state_json(state: &StreamState) -> Value {
+    let groups: Value = state.groups.iter().map(consumer_group_json).collect();
+    let mut body = json!({ "entries_added": state.entries_added, "groups": groups });
+    if !state.max_deleted_id.is_empty() {
+        body["max_deleted_id"] = state.max_deleted_id.as_str().into();
+    }
+    body
+}
+
+fn consumer_group_json(group: &ConsumerGroup) -> Value {
+    let with_name = |field: &str, name: &[u8], mut body: Value| {
+        match std::str::from_utf8(name) {
+            Ok(text) => body[field] = text.into(),
+            Err(_) => body[format!("{field}_hex")] = hex(name).into(),
+        }
+        body
+    };
+    let consumers = group.consumers.iter().map(|it| {
+        let times = json!({ "seen_at_ms": it.seen_at_ms, "active_at_ms": it.active_at_ms });
+        with_name("name", &it.name, times)
+    });
+    let pending = group.pending.iter().map(|it| {
+        let delivery = json!({
+            "id": it.id,
+            "delivered_at_ms": it.delivered_at_ms,
+            "deliveries": it.deliveries,
+        });
+        with_name("consumer", &it.consumer, delivery)
+    });
+    let body = json!({
+        "last_delivered_id": group.last_delivered_id,
+        "entries_read": group.entries_read,
+        "consumers": consumers.collect::<Value>(),
+        "pending": pending.collect::<Value>(),
+    });
+    with_name("name", &group.name, body)
 }
 
 /// Converts the fields of a record to a JSON object, as the HTTP API does.

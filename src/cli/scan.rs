@@ -12,6 +12,7 @@ use serde_json::json;
 use crate::cli::bulk::{DEFAULT_RETRY_TIME, Progress, StallBackoff, is_back_pressure};
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::KeyspaceArg;
+use crate::cli::export::csv::{CsvWriter, ExportFormat};
 use crate::cli::export::{ExportOptions, Exporter};
 use crate::cli::failure::{Failure, Result};
 use crate::cli::output::{self, print_result};
@@ -24,7 +25,7 @@ const PAGE_SIZE: u32 = 1000;
 #[derive(Debug, clap::Args)]
 pub(crate) struct ScanArgs {
     #[command(flatten)]
-    filter: ExportArgs,
+    filter: ListingArgs,
     /// List at most this many keys [default: all].
     #[arg(short, long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
@@ -45,6 +46,16 @@ pub(crate) struct ScanArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct ExportArgs {
     #[command(flatten)]
+    filter: ListingArgs,
+    /// Write the keys in this format.
+    #[arg(long, value_enum, default_value = "jsonl")]
+    format: ExportFormat,
+}
+
+/// The options that `scan` and `export` share.
+#[derive(Debug, clap::Args)]
+struct ListingArgs {
+    #[command(flatten)]
     keyspace: KeyspaceArg,
     #[command(flatten)]
     range: RangeArgs,
@@ -64,8 +75,9 @@ pub(crate) struct ExportArgs {
     retry_for: Duration,
 }
 
-/// Runs `coterie export`, which prints the matching keys and their values as JSON Lines.
-pub(crate) async fn run_export(cluster: &ClusterEndpoints, filter: ExportArgs) -> Result<()> {
+/// Runs `coterie export`, which prints the matching keys and their values.
+pub(crate) async fn run_export(cluster: &ClusterEndpoints, args: ExportArgs) -> Result<()> {
+    let ExportArgs { filter, format } = args;
     let args = ScanArgs {
         filter,
         limit: None,
@@ -75,34 +87,44 @@ pub(crate) async fn run_export(cluster: &ClusterEndpoints, filter: ExportArgs) -
         json: true,
     };
     // Progress would be mixed with the rows if they were printed to the terminal too.
-    let progress = (!stdout().is_terminal()).then(|| Progress::new("exported"));
-    print_rows(cluster, args, RowOutput::Export, progress).await
+    let progress = |verb| (!stdout().is_terminal()).then(|| Progress::new(verb));
+    if matches!(format, ExportFormat::Jsonl) {
+        return print_rows(cluster, &args, RowOutput::Export, progress("exported")).await;
+    }
+    if args.filter.cursor.is_some() {
+        return Err(Failure::invalid_usage("a CSV export cannot be resumed; omit --cursor"));
+    }
+    // The header needs all columns, so a first pass only collects them.
+    let mut csv = CsvWriter::default();
+    print_rows(cluster, &args, RowOutput::Csv(&mut csv), progress("examined")).await?;
+    output::write_stdout(csv.finish_survey().as_bytes())?;
+    print_rows(cluster, &args, RowOutput::Csv(&mut csv), progress("exported")).await
 }
 
 /// Runs `coterie scan`.
 pub(crate) async fn run_scan(cluster: &ClusterEndpoints, args: ScanArgs) -> Result<()> {
-    print_rows(cluster, args, RowOutput::Scan, None).await
+    print_rows(cluster, &args, RowOutput::Scan, None).await
 }
 
 /// How the listed keys are printed.
-#[derive(Clone, Copy)]
-enum RowOutput {
+enum RowOutput<'a> {
     Scan,
     Export,
+    Csv(&'a mut CsvWriter),
 }
 
 /// Lists keys and prints each page as it arrives.
 async fn print_rows(
     cluster: &ClusterEndpoints,
-    args: ScanArgs,
-    kind: RowOutput,
+    args: &ScanArgs,
+    mut kind: RowOutput<'_>,
     mut progress: Option<Progress>,
 ) -> Result<()> {
     let mut remaining = args.limit.unwrap_or(u64::MAX);
     let mut cursor = args.filter.cursor.clone();
     let mut backoff = StallBackoff::new(args.filter.retry_for);
     let mut conflicts = 0;
-    let keyspace = cluster.client()?.keyspace(args.filter.keyspace.name);
+    let keyspace = cluster.client()?.keyspace(&args.filter.keyspace.name);
     let RangeBounds { prefix, start, end } = args.filter.range.decode()?;
     let list = keyspace.list().reverse(args.reverse).keys_only(args.keys_only);
     let list = list.level(args.filter.level).read_quorum(args.filter.r);
@@ -124,15 +146,16 @@ async fn print_rows(
             Err(error) => break Err(Failure::from_read(error)),
         };
         backoff.reset();
-        let printed = match kind {
+        let printed = match &mut kind {
             RowOutput::Scan => {
                 conflicts += page.rows.iter().filter(|row| row.siblings > 1).count();
                 print_page(&page.rows, args.keys_only)
             }
-            RowOutput::Export => {
-                let ExportArgs { level, r: read_quorum, retry_for, .. } = args.filter;
+            export => {
+                let csv = if let RowOutput::Csv(csv) = export { Some(&mut **csv) } else { None };
+                let ListingArgs { level, r: read_quorum, retry_for, .. } = args.filter;
                 let options = ExportOptions { level, read_quorum, retry_for };
-                let exporter = Exporter::new(&keyspace, options, progress.as_mut());
+                let exporter = Exporter::new(&keyspace, options, progress.as_mut(), csv);
                 exporter.export_rows(&page.rows).await
             }
         };
@@ -144,9 +167,8 @@ async fn print_rows(
     };
     drop(progress);
     // The error may be about the cursor that the user passed, so never suggest that one.
-    if let Some(cursor) =
-        cursor.as_ref().filter(|_| result.is_err() && cursor != args.filter.cursor)
-    {
+    let can_resume = cursor != args.filter.cursor && !matches!(kind, RowOutput::Csv(_));
+    if let Some(cursor) = cursor.filter(|_| result.is_err() && can_resume) {
         output::print_diagnostic(format_args!("interrupted; resume with --cursor {cursor}"));
     }
     result?;

@@ -1,5 +1,8 @@
 //! Bulk commands under back-pressure and rate limits, and what they report when they stop early.
 
+mod lossless;
+mod round_trip;
+
 use std::io::Write;
 use std::ops::Range;
 use std::process::Stdio;
@@ -114,9 +117,8 @@ fn stopped_import_reports_what_it_changed_and_can_be_resumed() {
     assert_eq!(run_ok(node, "get k0", ""), "19", "the last line for a key must win");
 
     check_interrupted_import(node);
-    check_sets_and_expiry_times(node);
+    check_sets(node);
     check_records(node);
-    check_default_ttl_is_not_applied(node);
 
     for command in ["scan", "delete-range --all"] {
         let (code, _, err) = run(node, &format!("{command} --cursor 00"), "");
@@ -124,18 +126,10 @@ fn stopped_import_reports_what_it_changed_and_can_be_resumed() {
     }
 }
 
-/// Checks that an import never silently loses the type or the expiry time of a row.
-fn check_sets_and_expiry_times(node: &NodeProcess) {
+/// Checks that an import never silently loses the type of a set.
+fn check_sets(node: &NodeProcess) {
     run_ok(node, "keyspace create tags --merge record", "");
     run_ok(node, "keyspace create firm --mode strong --shards 1", "");
-    let expiring = |value: &str, expires_at_ms: u64| {
-        format!("{}\n", json!({ "key": "e", "value": value, "expires_at_ms": expires_at_ms }))
-    };
-    let input = expiring("past", 1) + &expiring("far", u64::MAX);
-    let (code, out, err) = run(node, "import -k firm", &input);
-    assert_eq!((code, out.as_str()), (0, "imported 1 keys, skipped 1 expired key\n"), "{err}");
-    assert!(err.contains("the TTL of 1 key was shortened"), "{err}");
-
     run_ok(node, "import -k tags", r#"{"key":"s","value":"[\"a\"]","is_set":true}"#);
     let exported = run_ok(node, "export -k tags", "");
     run_ok(node, "import -k firm", &exported);
@@ -191,9 +185,9 @@ fn check_records(node: &NodeProcess) {
     let exported_expiry = expiry();
     run_ok(node, "expire ada 9h -k users", "");
     run_ok(node, "import -k users", &exported);
-    assert!(expiry().abs_diff(exported_expiry) < 60_000, "{exported}");
+    assert_eq!(expiry(), exported_expiry);
     let (code, _, err) = run(node, "import -k firm", &exported);
-    assert!(code == 2 && err.contains("does not support records"), "{code} {err}");
+    assert!(code == 2 && err.contains("does not support sets within records"), "{code} {err}");
 }
 
 #[test]
@@ -217,25 +211,6 @@ fn export_and_import_keep_every_sibling() {
     }
     let (code, _, err) = run(node, "import", &exported);
     assert!(code == 2 && err.contains("several values"), "{code} {err}");
-}
-
-/// Checks that a key that was exported without an expiry does not get one.
-fn check_default_ttl_is_not_applied(node: &NodeProcess) {
-    let value = r#"{"key":"value","value":"v"}"#;
-    let set = r#"{"key":"set","value":"[\"x\"]","is_set":true}"#;
-    let record = r#"{"key":"record","fields":{"f":"v"}}"#;
-    for (name, kind, lines) in [
-        ("brief-lww", "--merge lww", vec![value]),
-        ("brief-siblings", "--merge siblings", vec![value]),
-        ("brief-record", "--merge record", vec![value, set, record]),
-        ("brief-strong", "--mode strong --shards 1", vec![value, set]),
-    ] {
-        run_ok(node, &format!("keyspace create {name} {kind} --default-ttl 1h"), "");
-        run_ok(node, &format!("import -k {name}"), &lines.join("\n"));
-        let exported = run_ok(node, &format!("export -k {name}"), "");
-        assert_eq!(exported.lines().count(), lines.len(), "{name}: {exported}");
-        assert!(!exported.contains("expires_at_ms"), "{name}: {exported}");
-    }
 }
 
 /// Interrupts an import that is waiting for more input.
@@ -276,7 +251,7 @@ fn rejected_line_leaves_its_key_unchanged() {
         ("rec", &ada, record(numbers(10_001).map(|name| (name, "")).collect())),
         ("rec", &bare, record(json!({ "photo": oversized }))),
         ("rec", &set(json!(["old"])), set(json!(["new", oversized]))),
-        ("firm", &bare, set(numbers(1000).chain([oversized.clone()]).collect())),
+        ("firm", &bare, set(numbers(1000).chain([oversized.repeat(9)]).collect())),
     ];
     let mut changed = Vec::new();
     for (index, (keyspace, before, line)) in cases.into_iter().enumerate() {
@@ -324,12 +299,6 @@ fn import_that_stops_within_a_key_reports_the_change() {
         r#"{"key":"k","collection":{"type":"set"},"offset":1001,"elements":[{"member":"a"}]}"#;
     let (_, _, err) = run(node, "import -k firm", &format!("{more}\ninvalid"));
     assert!(err.contains("1 further line"), "{err}");
-
-    let first = r#"{"key":"k","collection":{"type":"set","length":2},"elements":[{"member":"a"}]}"#;
-    let (_, _, err) = run(node, "import -k firm", &format!("{first}\ninvalid"));
-    assert!(err.contains("only partly imported: \"k\""), "{err}");
-    let (_, _, err) = run(node, "import -k firm", first);
-    assert!(err.contains("the input is truncated"), "{err}");
 }
 
 #[test]

@@ -122,15 +122,21 @@ fn export_all(node: &NodeProcess, with_versions: bool) -> Export {
     KEYSPACES.into_iter().map(|name| (name, export_rows(node, name, with_versions))).collect()
 }
 
-/// Converts an export to the format of the old CLI, which has the last sibling and their number.
+/// Converts an export to the format of the old CLI, which has the last sibling and their number, and
+/// no consumer groups.
 fn to_old_format(mut export: Export) -> Export {
-    for line in export.values_mut().flatten() {
+    let convert = |line: &String| {
         let mut row: Map<String, Value> = serde_json::from_str(line).expect("JSON");
         if let Some(Value::Array(values)) = row.remove("values") {
             row.insert("siblings".to_owned(), values.len().into());
             row.insert("value".to_owned(), values[values.len() - 1]["value"].clone());
-            *line = Value::from(row).to_string();
         }
+        row.remove("more");
+        (!row.contains_key("stream")).then(|| Value::from(row).to_string())
+    };
+    for lines in export.values_mut() {
+        *lines = lines.iter().filter_map(convert).collect();
+        lines.sort();
     }
     export
 }

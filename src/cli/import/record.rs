@@ -9,12 +9,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use coterie_client::{ClientError, Field, Ttl, Update};
+use coterie_client::{ClientError, Field, Update};
 use coterie_core::kv::request::MAX_UPDATE_OPERATIONS;
 use coterie_core::version::dvv::{MAX_RECORD_BYTES, MAX_RECORD_ITEMS};
 
-use crate::cli::import::Destination;
-use crate::cli::import::decoder::Row;
+use crate::cli::import::destination::Destination;
+use crate::cli::import::row::Row;
 
 /// Maximum size of the data in an update, unless it has only one value or element. It is well below
 /// the default size limit of a value, which also applies to an update.
@@ -30,9 +30,9 @@ const SUBTOTAL_BYTES: usize = 16;
 pub(super) async fn replace_record(
     to: &Destination,
     row: &Row,
-    ttl: Ttl,
+    fields: &BTreeMap<String, Field>,
 ) -> Result<(), ClientError> {
-    let Row { key, fields, .. } = row;
+    let key = &row.key;
     let sizes = fields.iter().map(|(name, field)| Size::of_field(name, field));
     check_record_size(Size::total(sizes))?;
     let current = to.keyspace.get(key).level(to.level).await?.map(|found| found.fields);
@@ -49,19 +49,21 @@ pub(super) async fn replace_record(
         check_request_size(to, row, Size::largest(sizes)).await?;
     }
     for (index, batch) in batches.into_iter().enumerate() {
-        let update = to.keyspace.update(key).ttl(ttl).level(to.level).write_quorum(to.write_quorum);
+        let update = to.keyspace.update(key).level(to.level).write_quorum(to.write_quorum);
+        let update = update.ttl(to.ttl_of_update(row)).expires_at_ms(row.expiry.time_ms());
         let update = batch.into_iter().fold(update, |update, change| change.add_to(update));
-        match update.clone().await {
+        let updated = match update.clone().await {
             // An update cannot add named fields to a bare value, counter or set. Delete that only
             // now that the node has found nothing else wrong.
             Err(error) if is_bare && index == 0 && error.code() == "wrong_value" => {
                 to.keyspace.delete(key).level(to.level).write_quorum(to.write_quorum).await?;
-                to.mark_incomplete(row);
+                to.mark_partial(row);
                 update.await?
             }
             result => result?,
         };
-        to.mark_incomplete(row);
+        to.mark_partial(row);
+        to.check_receipt(row, &updated.receipt)?;
     }
     Ok(())
 }
@@ -103,7 +105,6 @@ pub(super) async fn add_to_set(
     to: &Destination,
     row: &Row,
     elements: Vec<String>,
-    ttl: Ttl,
 ) -> Result<(), ClientError> {
     let key = &row.key;
     let batches = split_into_batches(elements, MAX_ELEMENTS, String::len);
@@ -114,14 +115,11 @@ pub(super) async fn add_to_set(
         check_request_size(to, row, Size::largest(batches.iter().map(Size::of_elements))).await?;
     }
     for batch in batches {
-        to.keyspace
-            .update_set(key)
-            .insert(batch)
-            .ttl(ttl)
-            .level(to.level)
-            .write_quorum(to.write_quorum)
-            .await?;
-        to.mark_incomplete(row);
+        let update = to.keyspace.update_set(key).insert(batch);
+        let update = update.ttl(to.ttl_of_update(row)).expires_at_ms(row.expiry.time_ms());
+        let updated = update.level(to.level).write_quorum(to.write_quorum).await?;
+        to.mark_partial(row);
+        to.check_receipt(row, &updated.receipt)?;
     }
     Ok(())
 }
