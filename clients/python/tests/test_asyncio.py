@@ -57,6 +57,30 @@ def test_watch_survives_timeouts_and_cancellation_until_it_is_closed(cluster: Cl
     asyncio.run(main())
 
 
+def test_many_keys_are_deleted(cluster: Cluster) -> None:
+    async def main() -> None:
+        async with aio.Client(cluster.addresses, timeout=TIMEOUT) as client:
+            keyspace = client.keyspace("strong")
+            keys = [f"aio/many/{number}" for number in range(40)]
+            await keyspace.put_many(dict.fromkeys(keys, "v"))
+            assert len(await keyspace.delete_many(keys)) == 40
+            assert await keyspace.count("aio/many/") == 0
+
+    asyncio.run(main())
+
+
+def test_client_rejects_a_second_event_loop(cluster: Cluster) -> None:
+    client = aio.Client(cluster.addresses, timeout=TIMEOUT)
+    keyspace = client.keyspace("strong")
+    with asyncio.Runner() as first:
+        first.run(keyspace.put("aio/loop", "1"))
+        for call in keyspace.put("aio/loop", "2"), keyspace.watch().next_batch():
+            with pytest.raises(RuntimeError, match="another event loop"):
+                asyncio.run(call)
+        assert first.run(keyspace.increment("aio/loop")) == 2
+        first.run(client.close())
+
+
 def test_canceled_task_releases_its_lock_and_lease(cluster: Cluster) -> None:
     async def hold(keyspace: aio.Keyspace, acquired: asyncio.Event) -> None:
         async with (

@@ -11,6 +11,7 @@ from coterie import (
     CoterieError,
     Element,
     Keyspace,
+    Outcome,
     op,
 )
 
@@ -31,6 +32,24 @@ def test_failed_key_is_reported(keyspace: Keyspace) -> None:
     assert keyspace.exists("partial/valid")
     with pytest.raises(CoterieError):
         keyspace.get_many(["partial/valid", ""])
+
+
+def test_many_keys_are_deleted(keyspace: Keyspace) -> None:
+    keys = [f"deleted/{number}" for number in range(50)]
+    keyspace.put_many(dict.fromkeys(keys, "v"))
+    receipts = keyspace.delete_many([*keys[1:], b"deleted/\xff"])
+    assert len(receipts) == 50
+    assert [entry.key for entry in keyspace.scan("deleted/")] == keys[:1]
+    assert keyspace.delete_many([]) == []
+
+
+def test_failed_delete_reports_whether_other_keys_were_deleted(keyspace: Keyspace) -> None:
+    with pytest.raises(CoterieError) as alone:
+        keyspace.delete_many([""])
+    with pytest.raises(CoterieError) as partial:
+        keyspace.delete_many(["partial/deleted", ""])
+    assert alone.value.outcome is Outcome.NOT_ATTEMPTED
+    assert (partial.value.code, partial.value.outcome) == ("invalid_argument", Outcome.UNKNOWN)
 
 
 def test_ttl_in_a_transaction_keeps_the_indexes_of_operations(strong: Keyspace) -> None:

@@ -1,7 +1,10 @@
 """Watches, locks and leases."""
 
 import itertools
+import time
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from typing import Literal
 
 import pytest
 from grpc import StatusCode
@@ -16,6 +19,7 @@ from coterie import (
     LockTimeoutError,
     Watch,
     WatchEvent,
+    WatchLostError,
     op,
 )
 
@@ -73,6 +77,49 @@ def test_watch_continues_after_a_timeout_and_ends_when_closed(strong: Keyspace) 
         rest = pool.submit(take, watch, 1)
         watch.close()
         assert rest.result(TIMEOUT) == []
+
+
+def test_batch_has_all_changes_that_have_arrived(strong: Keyspace) -> None:
+    def has_arrived(version: str) -> bool:
+        assert watch._stream
+        messages = list(watch._stream._waiting)
+        return any(event.version == version for each in messages for event in each.changes.events)
+
+    with strong.watch(key="waiting") as watch:
+        versions = [strong.put("waiting", str(number)).version for number in range(20)]
+        eventually(lambda: has_arrived(versions[-1]))
+        batches = list(iter(lambda: watch.next_batch(timeout=0), None))
+    assert [event.version for batch in batches for event in batch.events] == versions
+    # Only a progress report divides the changes.
+    assert not any(first.events and second.events for first, second in itertools.pairwise(batches))
+    strong.put("waiting", "later")
+    with strong.watch(key="waiting", resume_from=batches[-1].token) as resumed:
+        assert take(resumed, 1)[0].text == "later"
+
+
+def test_watch_continues_after_its_read_ahead_was_full(strong: Keyspace) -> None:
+    with strong.watch(key="ahead") as watch:
+        versions = [strong.put("ahead", bytes(400_000)).version for _ in range(6)]
+        eventually(lambda: watch._stream is not None and not watch._stream._is_reading)
+        assert [event.version for event in take(watch, 6)] == versions
+
+
+@pytest.mark.parametrize("mode", ["quorum", "strong"])
+def test_watch_starts_in_the_past(client: Client, mode: Literal["quorum", "strong"]) -> None:
+    keyspace = client.create_keyspace(f"since-{mode}", mode=mode, feed_retention=3600)
+    keyspace.put("earlier", "1")
+    with keyspace.watch(since=timedelta(minutes=20)) as watch:
+        [event] = take(watch, 1)
+    assert event.key == "earlier"
+    assert event.time_ms == pytest.approx(time.time() * 1000, abs=600_000)
+
+
+def test_watch_is_lost_if_the_feed_does_not_reach_back(client: Client) -> None:
+    keyspace = client.create_keyspace("since-lost", mode="strong", shards=1, feed_retention=3600)
+    keyspace.put("key", "1")
+    client.reshard_keyspace(keyspace.name, 2)
+    with keyspace.watch(since=1200) as watch, pytest.raises(WatchLostError, match="reach back"):
+        take(watch, 1)
 
 
 def test_watch_in_a_quorum_keyspace_needs_a_change_feed(quorum: Keyspace) -> None:

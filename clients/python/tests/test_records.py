@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from coterie import NO_TTL, Client, CoterieError, Keyspace, WatchLostError
+from coterie import NO_TTL, Client, Keyspace, WatchLostError
 
 
 @pytest.fixture(scope="module")
@@ -47,21 +47,6 @@ def test_removals_are_applied_first(records: Keyspace) -> None:
     assert records.get_fields("order") == {"total": 1, "tags": {"a"}}
     with pytest.raises(TypeError):
         records.update("order", remove="total")
-
-
-@pytest.mark.parametrize("names", [(), ("name",)])
-def test_bare_value_has_no_fields(records: Keyspace, names: tuple[str, ...]) -> None:
-    records.put("bare", "value")
-    with pytest.raises(CoterieError) as raised:
-        records.get_fields("bare", *names)
-    assert raised.value.code == "wrong_value"
-
-
-def test_update_is_rejected_by_other_keyspaces(quorum: Keyspace, strong: Keyspace) -> None:
-    for keyspace in [quorum, strong]:
-        with pytest.raises(CoterieError) as raised:
-            keyspace.update("record", set={"name": "Ada"})
-        assert raised.value.code == "not_available"
 
 
 def test_default_ttl_applies_unless_the_write_has_one(records: Keyspace) -> None:

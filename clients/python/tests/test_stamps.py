@@ -123,11 +123,17 @@ def test_invalid_stamp_is_replaced_only_if_no_attempt_was_lost(
     proxied.keyspace().put("stamps/invalid", "1")
     assert len(set(proxy.kv_requests)) == 1
     proxy.kv_requests.clear()
-    proxy.faults = [INVALID] * 10
-    with pytest.raises(CoterieError) as raised:
-        proxied.keyspace().put("stamps/invalid", "2")
-    assert (raised.value.code, raised.value.outcome) == ("invalid_stamp", Outcome.NOT_ATTEMPTED)
-    assert len(set(proxy.kv_requests)) == len(proxy.kv_requests) == 4
+    proxy.faults = [INVALID] * 6
+    proxied.keyspace().put("stamps/invalid", "2")
+    assert len(set(proxy.kv_requests)) >= 7
+    assert text_of(proxied.keyspace(), "stamps/invalid") == "2"
+
+
+def test_invalid_stamps_are_replaced_until_the_timeout(proxy: Proxy, proxied: Client) -> None:
+    proxy.faults = [INVALID] * 100
+    with pytest.raises(CoterieError):
+        proxied.keyspace(timeout=0.3).put("stamps/rejected", "1")
+    assert proxy.faults, "the client backs off"
 
 
 def test_outcome_is_unknown_only_if_an_attempt_had_that_outcome(

@@ -1,4 +1,4 @@
-"""Watches of both clients on a node that cannot confirm their progress."""
+"""Watches of both clients on a node that cannot confirm their progress, or lacks a feature."""
 
 import asyncio
 import contextlib
@@ -82,3 +82,13 @@ def test_watch_resumes_on_another_node_without_reporting_progress(is_async: bool
     assert batch
     assert [event.key for event in batch.events] == ["k"]
     assert cluster.resumed_from == ["start"]
+
+
+def test_node_that_ignores_since_is_reported() -> None:
+    with (
+        FakeCluster().run_node(0) as node,
+        coterie.Client(node, timeout=TIMEOUT, discovery=False) as client,
+        pytest.raises(coterie.CoterieError) as raised,
+    ):
+        client.keyspace("watched").watch(since=60).next_batch(TIMEOUT)
+    assert raised.value.code == "not_available"

@@ -29,9 +29,8 @@ def test_operation_of_the_other_request_is_rejected(strong: Keyspace) -> None:
     for operations in ([], [op.get("k")], [op.increment("k", min=0)]):
         with pytest.raises(ValueError):
             strong.write_batch(operations)
-    for operation in (op.put("k", "v", context="c"), op.update("k", remove=["a"])):
-        with pytest.raises(ValueError):
-            strong.transact(operation)
+    with pytest.raises(ValueError):
+        strong.transact(op.put("k", "v", context="c"))
 
 
 def test_asyncio_batch_uses_its_level(cluster: Cluster) -> None:

@@ -72,7 +72,7 @@ class BatchError(CoterieError):
 
 
 class WatchLostError(CoterieError):
-    """A watch cannot resume, because the changes after its token are no longer retained."""
+    """The changes after the token of a watch, or all within `since`, are no longer retained."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, "watch_lost")

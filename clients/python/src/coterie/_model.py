@@ -122,21 +122,23 @@ def ttl_fields(ttl: Ttl | None) -> dict[str, Any]:
 class Condition:
     """A condition on a key in a strong keyspace. Create one with the static methods.
 
-    In the numeric comparisons, a missing key counts as 0, and a value that is not an integer fails
-    with the code `wrong_value`.
+    With `field`, it applies to that field of a hash. In the numeric comparisons, a missing key or
+    field counts as 0, and a value that is not an integer fails with the code `wrong_value`.
     """
 
     message: transaction_pb2.Condition
 
     @staticmethod
-    def absent() -> "Condition":
-        """The key has no value."""
-        return Condition(transaction_pb2.Condition(absent=True))
+    @checked
+    def absent(*, field: str | None = None) -> "Condition":
+        """The key or field has no value."""
+        return condition_on(field, absent=True)
 
     @staticmethod
-    def present() -> "Condition":
-        """The key has a value."""
-        return Condition(transaction_pb2.Condition(present=True))
+    @checked
+    def present(*, field: str | None = None) -> "Condition":
+        """The key or field has a value."""
+        return condition_on(field, present=True)
 
     @staticmethod
     @checked
@@ -146,33 +148,41 @@ class Condition:
 
     @staticmethod
     @checked
-    def equals(value: Value) -> "Condition":
-        """The key has exactly this value."""
-        return Condition(transaction_pb2.Condition(value_bytes=to_bytes(value)))
+    def equals(value: Value, *, field: str | None = None) -> "Condition":
+        """The key or field has exactly this value."""
+        return condition_on(field, value_bytes=to_bytes(value))
 
     @staticmethod
     @checked
-    def less_than(number: int) -> "Condition":
+    def less_than(number: int, *, field: str | None = None) -> "Condition":
         """The value is an integer below `number`."""
-        return Condition(transaction_pb2.Condition(less_than=number))
+        return condition_on(field, less_than=number)
 
     @staticmethod
     @checked
-    def at_most(number: int) -> "Condition":
+    def at_most(number: int, *, field: str | None = None) -> "Condition":
         """The value is an integer below or equal to `number`."""
-        return Condition(transaction_pb2.Condition(at_most=number))
+        return condition_on(field, at_most=number)
 
     @staticmethod
     @checked
-    def greater_than(number: int) -> "Condition":
+    def greater_than(number: int, *, field: str | None = None) -> "Condition":
         """The value is an integer above `number`."""
-        return Condition(transaction_pb2.Condition(greater_than=number))
+        return condition_on(field, greater_than=number)
 
     @staticmethod
     @checked
-    def at_least(number: int) -> "Condition":
+    def at_least(number: int, *, field: str | None = None) -> "Condition":
         """The value is an integer above or equal to `number`."""
-        return Condition(transaction_pb2.Condition(at_least=number))
+        return condition_on(field, at_least=number)
+
+
+def condition_on(field: str | None, **expected: Any) -> Condition:
+    """Returns a condition on a field, or on the key if `field` is `None`."""
+    if field is None:
+        return Condition(transaction_pb2.Condition(**expected))
+    on_field = transaction_pb2.FieldCondition(name=field, **expected)
+    return Condition(transaction_pb2.Condition(field=on_field))
 
 
 @dataclass(frozen=True)
@@ -267,7 +277,10 @@ class Entry(KeyValue):
 
 @dataclass(frozen=True)
 class UpdateResult:
-    """The result of `Keyspace.update`. It may omit concurrent updates on other replicas."""
+    """The result of `Keyspace.update`. In a record keyspace, it may omit concurrent updates.
+
+    In a strong keyspace, `counts` is empty after a retry if the response was too large to cache.
+    """
 
     counts: dict[str, int]
     """The new total of each incremented counter, and the new size of each changed set."""
@@ -289,11 +302,13 @@ class WatchEvent(KeyValue):
     """The expiry time in Unix milliseconds. Quorum keyspaces only, where expiry causes no event."""
     context: str | None = None
     """The causal context for a write that replaces this state, in a siblings or record keyspace."""
+    time_ms: int = 0
+    """When the change was made, in Unix milliseconds of the cluster's time."""
 
 
 @dataclass(frozen=True)
 class ChangeBatch:
-    """The changes in one message of a watch."""
+    """The changes that a watch has received since its previous batch."""
 
     events: list[WatchEvent]
     """The changes. Empty if only the position of the watch has advanced."""
@@ -321,6 +336,8 @@ class OperationResult:
     collection: Collection | None = None
     """The type and the length, if `get` found a collection."""
     _is_read: bool = field(default=True, repr=False, compare=False)
+    counts: dict[str, int] = field(default_factory=dict, hash=False, kw_only=True)
+    """The new total of each counter that `update` incremented."""
 
     @property
     def value(self) -> bytes | None:
@@ -465,6 +482,7 @@ def batch_from_response(response: watch_pb2.WatchResponse) -> ChangeBatch:
             expires_at_ms=event.expires_at_ms or None,
             siblings=tuple(value_of(sibling) for sibling in event.values),
             context=event.values_context or event.context or None,
+            time_ms=event.time_ms,
             fields=fields_of(event),
         )
         for event in response.changes.events
@@ -491,6 +509,7 @@ def transaction_result(
             result.count,
             collection_of(result),
             request.operations[index].WhichOneof("action") in ("read", "get_and_delete"),
+            counts=field_counts(request.operations[index].update.operations, result.field_results),
         )
         for index, result in enumerate(response.results)
         if index == 0 or origins[index] != origins[index - 1]
@@ -521,12 +540,20 @@ def field_operations(
 
 
 def update_result(request: kv_pb2.UpdateRequest, response: kv_pb2.UpdateResponse) -> UpdateResult:
-    counts = {
+    counts = field_counts(request.operations, response.results)
+    return UpdateResult(counts, receipt_from_message(response.receipt))
+
+
+def field_counts(
+    operations: Iterable[record_pb2.FieldOperation], results: Iterable[record_pb2.FieldResult]
+) -> dict[str, int]:
+    """Returns the total of each incremented counter, and the size of each changed set."""
+    # The response to a retry may have no results.
+    return {
         operation.field: result.count
-        for operation, result in zip(request.operations, response.results, strict=True)
+        for operation, result in zip(operations, results, strict=False)
         if operation.WhichOneof("action") in ("increment", "add_elements", "remove_elements")
     }
-    return UpdateResult(counts, receipt_from_message(response.receipt))
 
 
 def set_elements(elements: Iterable[str]) -> list[str]:

@@ -1,7 +1,7 @@
 """The operations of `Keyspace.transact` and `Keyspace.write_batch`.
 
-A transaction accepts all of them except `update`, and each operation sees the effects of the ones
-before it. An atomic batch accepts `put`, `delete`, `increment`, `update_set` and `update`.
+A transaction accepts all of them, and each operation sees the effects of the ones before it. An
+atomic batch accepts `put`, `delete`, `increment`, `update_set` and `update`.
 
 `Keyspace` describes the arguments `ttl` and `context`. Only a batch accepts `context`. An operation
 with a `ttl` counts as two toward the limits of a transaction.
@@ -25,8 +25,9 @@ from coterie._model import (
     ttl_fields,
 )
 from coterie.v1 import transaction_pb2
+from coterie.v1.record_pb2 import FieldOperations
 from coterie.v1.transaction_pb2 import SetChange
-from coterie.v1.write_batch_pb2 import BatchWrite, FieldOperations
+from coterie.v1.write_batch_pb2 import BatchWrite
 
 __all__ = [
     "Operation",
@@ -50,18 +51,18 @@ class Operation:
     """An operation on one key. Create one with the functions of this module."""
 
     _key: Key
-    # The fields of the message for each kind of request, or `None` if it lacks the operation.
-    _transaction: dict[str, Any] | None
+    # The fields of the message for each kind of request. A batch lacks some operations.
+    _transaction: dict[str, Any]
     _batch: dict[str, Any] | None = None
     _ttl: Ttl | None = None
     _context: str | None = None
 
     def to_transaction_messages(self) -> list[transaction_pb2.Operation]:
         """Returns the operation as a part of a transaction, or raises `ValueError`."""
-        if self._transaction is None or self._context is not None:
+        if self._context is not None:
             raise ValueError(
                 f"the operation on key {self._key!r} requires write_batch; a transaction has no "
-                "update or context"
+                "context"
             )
         messages = [transaction_pb2.Operation(key_bytes=to_bytes(self._key), **self._transaction)]
         if self._ttl is not None:
@@ -177,6 +178,7 @@ def update(
     ttl: Ttl | None = None,
     context: str | None = None,
 ) -> Operation:
-    """Changes fields of a record, like `Keyspace.update`. Only in a batch, in a record keyspace."""
+    """Changes fields like `Keyspace.update`. A transaction returns `OperationResult.counts`."""
     changes = field_operations(set or {}, increment or {}, add or {}, remove_elements or {}, remove)
-    return Operation(key, None, {"update": FieldOperations(operations=changes)}, ttl, context)
+    fields = {"update": FieldOperations(operations=changes)}
+    return Operation(key, fields, fields, ttl, context)

@@ -32,6 +32,13 @@ Mutex = threading.Lock
 sleep = time.sleep
 
 
+class EventLoopBinding:
+    """The synchronous client has no event loop, so any thread may use it."""
+
+    def check(self) -> None:
+        pass
+
+
 class Task:
     """Runs a function in the background."""
 

@@ -18,7 +18,8 @@ from coterie.v1 import keyspace_pb2
 class Client:
     """A client for one cluster. Create one per process, and share it between threads or tasks.
 
-    Connections are opened on first use. Call `close`, or use the client as a context manager.
+    Connections are opened on first use. Call `close`, or use the client as a context manager. An
+    asyncio client belongs to the event loop of its first call, and raises `RuntimeError` on others.
 
     Args:
         nodes: One or more `host:port` addresses, as a list or separated by commas.

@@ -17,7 +17,7 @@ from coterie._routing import Attempt, Lane, RoutingTable, Shard, shard_number
 from coterie._session import Sessions
 from coterie._stamps import Stamps
 from coterie._transport import TransportSettings
-from coterie.aio._runtime import Channel, Task, run_to_completion, sleep
+from coterie.aio._runtime import Channel, EventLoopBinding, Task, run_to_completion, sleep
 from coterie.v1 import keyspace_pb2, status_pb2
 
 # The maximum time that a call spends on refreshing the member list, in seconds.
@@ -62,6 +62,7 @@ class ClientCore:
     def __init__(self, routing: RoutingTable, settings: TransportSettings) -> None:
         self.routing = routing
         self.stamps = Stamps()
+        self.event_loop = EventLoopBinding()
         self._settings = settings
         self._sessions = Sessions()
         self._keyspaces: dict[str, KeyspaceInfo] = {}
@@ -155,6 +156,7 @@ class ClientCore:
         lane: Lane | None = None,
     ) -> T:
         """Calls `send` for each attempt, until it succeeds or `retry` gives up."""
+        self.event_loop.check()
         if self.routing.claim_refresh():
             await self._refresh_members(min(REFRESH_TIMEOUT, retry.attempt_timeout() / 2))
         # A local call cannot be routed without the members, so it does not rely on another call to

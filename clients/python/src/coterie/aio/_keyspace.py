@@ -44,6 +44,7 @@ from coterie._model import (
 )
 from coterie._retry import Deadline, Idempotency, RetryState
 from coterie.aio._core import ClientCore, Response
+from coterie.aio._delete_many import delete_concurrently
 from coterie.aio._locks import Lease, Lock
 from coterie.aio._stamped_write import StampedWrite
 from coterie.aio._watch import Watch
@@ -174,25 +175,33 @@ class Keyspace:
     async def get_fields(
         self, key: Key, *names: str, context: str | None = None
     ) -> dict[str, FieldValue]:
-        """Returns the fields of a record that have these names, or all of them without names.
+        """Returns the fields of a record or a hash that have these names, or all without names.
 
         Missing fields are omitted, and a missing key has no fields. A key that holds anything else
-        raises a `CoterieError` with the code `wrong_value`.
+        raises a `CoterieError` with the code `wrong_value`. In a strong keyspace, every field is
+        `bytes`, and a counter is a decimal number.
         """
-        entry = await self._get(key, names, context)
-        # Without names, the request is an ordinary read, for which the node accepts any value.
+        entry = await self._get(key, names, context, all_fields=not names)
+        # A node of version 0.1.0 ignores `all_fields`, and returns any value.
         if entry and not names and not entry.fields:
             message = f"key {entry.key!r} has no named fields; read it with get"
             raise CoterieError(message, "wrong_value", Outcome.FAILED)
         return entry.fields if entry else {}
 
     async def _get(
-        self, key: Key, names: Iterable[str], context: str | None, omit_value: bool = False
+        self,
+        key: Key,
+        names: Iterable[str],
+        context: str | None,
+        *,
+        omit_value: bool = False,
+        all_fields: bool = False,
     ) -> Entry | None:
         request = kv_pb2.GetRequest(
             keyspace=self.name,
             key_bytes=to_bytes(key),
             field_names=names,
+            all_fields=all_fields,
             omit_value=omit_value,
             context=context,
             **self._options.read_fields(),
@@ -297,6 +306,15 @@ class Keyspace:
         response = await self._write("Delete", request, kv_pb2.DeleteResponse, request.key_bytes)
         return receipt_from_message(response.receipt)
 
+    async def delete_many(self, keys: Iterable[Key]) -> list[Receipt]:
+        """Deletes any number of keys concurrently, and returns their receipts in the same order.
+
+        Each key is deleted as by `delete`, with its own timeout and retries. The keys need no hash
+        tag, and the call is not atomic. It stops at the first error, whose outcome is `UNKNOWN` if
+        any key may have been deleted. Call it again to finish.
+        """
+        return await delete_concurrently(self.delete, [to_bytes(key) for key in keys])
+
     async def increment(
         self,
         key: Key,
@@ -364,13 +382,17 @@ class Keyspace:
         remove_elements: Mapping[str, Iterable[str]] | None = None,
         remove: Iterable[str] = (),
         ttl: Ttl | None = None,
+        condition: Condition | None = None,
         context: str | None = None,
     ) -> UpdateResult:
-        """Changes fields of a record atomically, and creates it if needed. Record keyspaces only.
+        """Changes fields atomically, and creates the key if needed. Record and strong keyspaces.
 
         The changes are applied in this order: `remove` removes whole fields, `remove_elements`
         removes from sets, `set` replaces fields with values, `increment` adds to counters, and
-        `add` adds to sets. An update with `increment` is never retried after an unknown outcome.
+        `add` adds to sets.
+
+        In a strong keyspace, the key is a hash, whose fields cannot be sets. In a record keyspace,
+        an update with `increment` is never retried after an unknown outcome.
         """
         operations = field_operations(
             set or {}, increment or {}, add or {}, remove_elements or {}, remove
@@ -379,13 +401,13 @@ class Keyspace:
             keyspace=self.name,
             key_bytes=to_bytes(key),
             operations=operations,
+            condition=condition.message if condition else None,
             context=context,
             **self._options.write_fields(),
             **ttl_fields(ttl),
         )
-        # Strong keyspaces have no fields, so the call needs no key to select a shard.
         response = await self._write(
-            "Update", request, kv_pb2.UpdateResponse, increments=bool(increment)
+            "Update", request, kv_pb2.UpdateResponse, request.key_bytes, increments=bool(increment)
         )
         return update_result(request, response)
 
@@ -672,6 +694,7 @@ class Keyspace:
         key: Key | None = None,
         resume_from: str | None = None,
         snapshot: bool = False,
+        since: float | timedelta | None = None,
     ) -> Watch:
         """Returns a watch on the keys with a prefix, or on one key.
 
@@ -682,12 +705,17 @@ class Keyspace:
             key: The only key to watch.
             resume_from: The token of an earlier watch on the same keys. The watch continues there.
             snapshot: Delivers the current values first. Ignored if `resume_from` is set.
+            since: Starts this many seconds before the cluster's current time. The keyspace needs a
+                change feed, and the iteration raises `WatchLostError` if that does not reach back
+                so far. Ignored if `resume_from` is set, and not valid with `snapshot`.
         """
         if key is not None and prefix:
             raise ValueError("a watch has either a key or a prefix, not both")
         if resume_from == "" and not snapshot:
             raise ValueError("resume_from is empty, so the watch would skip changes; set snapshot")
-        request = watch_pb2.WatchRequest(keyspace=self.name, snapshot=snapshot)
+        request = watch_pb2.WatchRequest(
+            keyspace=self.name, snapshot=snapshot, since_ms=to_milliseconds(since)
+        )
         if key is not None:
             request.key_bytes = to_bytes(key)
         elif prefix:

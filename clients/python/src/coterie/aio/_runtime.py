@@ -31,6 +31,9 @@ class Event:
     def set(self) -> None:
         self._event.set()
 
+    def clear(self) -> None:
+        self._event.clear()
+
     def is_set(self) -> bool:
         return self._event.is_set()
 
@@ -40,6 +43,23 @@ class Event:
             async with asyncio.timeout(timeout):
                 await self._event.wait()
         return self._event.is_set()
+
+
+class EventLoopBinding:
+    """Ties a client to the event loop of its first call, because gRPC's channels need that loop."""
+
+    def __init__(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def check(self) -> None:
+        """Raises `RuntimeError` if an earlier call ran on another event loop."""
+        loop = asyncio.get_running_loop()
+        self._loop = self._loop or loop
+        if loop is not self._loop:
+            raise RuntimeError(
+                "this client belongs to another event loop; create one client for each loop, such "
+                "as for each asyncio.run, or use the synchronous coterie.Client"
+            )
 
 
 class Task:

@@ -12,9 +12,6 @@ from coterie.aio._runtime import sleep
 from coterie.v1.kv_pb2 import DeleteRequest, PutRequest
 from coterie.v1.stamp_pb2 import PrepareWriteRequest, PrepareWriteResponse
 
-# The maximum number of times that one call replaces an invalid stamp.
-MAX_INVALID_STAMPS = 3
-
 
 @dataclasses.dataclass
 class StampedWrite(Generic[Response]):
@@ -41,7 +38,6 @@ class StampedWrite(Generic[Response]):
         if stamps.is_unstamped(name):
             return await self._call(self._retry_state(declared))
         rejections = 0
-        invalid_stamps = 0
         may_be_applied = False
         while True:
             retry = self._retry_state(Idempotency.STAMPED)
@@ -57,12 +53,11 @@ class StampedWrite(Generic[Response]):
                 if may_be_applied:
                     error.outcome = Outcome.UNKNOWN
                 # The first rejection is routine, because the client's own stamp is only a guess.
+                # Later ones can mean that the node's clock has yet to reach an abandoned stamp.
                 delay = backoff_after(rejections) if rejections else 0
-                invalid_stamps += error.code == "invalid_stamp"
                 may_repeat = declared is Idempotency.IDEMPOTENT and error.code == "superseded"
                 may_restamp = retry.allows_new_stamp or may_repeat
-                may_retry = may_restamp and invalid_stamps <= MAX_INVALID_STAMPS
-                if not may_retry or delay >= self.deadline.remaining():
+                if not may_restamp or delay >= self.deadline.remaining():
                     raise
             rejections += 1
             await sleep(delay)

@@ -9,7 +9,8 @@ from coterie._model import ChangeBatch, batch_from_response
 from coterie._retry import AttemptError, Deadline, Idempotency, RetryState
 from coterie._routing import Attempt, Lane
 from coterie.aio._core import ClientCore, logger
-from coterie.aio._runtime import Channel, Stream, sleep
+from coterie.aio._read_ahead import ReadAhead
+from coterie.aio._runtime import Channel, sleep
 from coterie.v1.watch_pb2 import WatchRequest, WatchResponse
 
 # The delay before a failed stream is reopened, in seconds.
@@ -25,8 +26,7 @@ class Watch:
     Entering its `with` block establishes the watch, so every write that starts inside the block is
     reported. If the connection fails, the watch waits for the cluster indefinitely and then
     resumes. It raises `WatchLostError` if the changes that it has missed are no longer retained,
-    or if a failure or a timeout interrupts the snapshot of a quorum keyspace. Discard its events
-    in that case.
+    or if a failure interrupts the snapshot of a quorum keyspace. Discard its events in that case.
 
     In a strong keyspace, each change is delivered once, and the changes to one shard are in order.
     In a quorum keyspace, the latest state of each changed key is delivered at least once. Those
@@ -41,9 +41,13 @@ class Watch:
         self._core = core
         self._request = request
         self._timeout = timeout
-        self._stream: Stream | None = None
+        self._stream: ReadAhead | None = None
         self._is_closed = False
         self._has_delivered = False
+
+    def __del__(self) -> None:
+        # The reader would otherwise keep the stream of an abandoned watch open.
+        self._cancel_stream()
 
     async def __aenter__(self) -> Self:
         # The first message has no events. It only confirms the watch and reports its position.
@@ -68,18 +72,20 @@ class Watch:
         self._cancel_stream()
 
     async def next_batch(self, timeout: float = math.inf) -> ChangeBatch | None:
-        """Returns the next batch, or `None` after `timeout` seconds or if the watch is closed."""
+        """Returns the changes that have arrived, up to about 2 MiB, or waits for the next batch.
+
+        Returns `None` after `timeout` seconds, or if the watch is closed. With a timeout of 0, the
+        call waits only if it has to connect.
+        """
+        self._core.event_loop.check()
         deadline = Deadline(timeout)
-        while not self._is_closed and deadline.remaining():
+        while not self._is_closed:
             try:
                 if stream := self._stream:
-                    response = WatchResponse.FromString(await stream.read(deadline.remaining()))
-                    # The node only keeps the stream open, which is not progress.
-                    if response.HasField("changes") and not response.changes.events:
-                        continue
-                    return self._accept(response)
-                open_deadline = Deadline(min(self._timeout, deadline.remaining()))
-                return self._accept(await self._open(open_deadline))
+                    response = await stream.take(deadline)
+                    return None if response is None else self._accept(response)
+                limit = deadline.remaining() if timeout else math.inf
+                return self._accept(await self._open(Deadline(min(self._timeout, limit))))
             except AttemptError as error:
                 self._cancel_stream()
                 # Reopening the stream raises any other permanent error.
@@ -88,6 +94,8 @@ class Watch:
             except UnavailableError as error:
                 logger.warning("cannot resume the watch on %s: %s", self._request.keyspace, error)
             await sleep(min(RECONNECT_DELAY, deadline.remaining()))
+            if not deadline.remaining():
+                break
         return None
 
     async def _open(self, deadline: Deadline) -> WatchResponse:
@@ -105,7 +113,7 @@ class Watch:
             except BaseException:
                 stream.cancel()
                 raise
-            self._stream = stream
+            self._stream = ReadAhead(stream)
             if self._is_closed:
                 self._cancel_stream()
             return message
@@ -118,6 +126,11 @@ class Watch:
         if response.HasField("lost"):
             self._cancel_stream()
             raise WatchLostError(f"the watch cannot resume: {response.lost.reason}; {LOST_REMEDY}")
+        is_unaware_of_since = response.HasField("created") and not response.created.start_time_ms
+        if self._request.since_ms and not self.token and is_unaware_of_since:
+            self._cancel_stream()
+            message = "the node cannot start a watch in the past; upgrade it"
+            raise CoterieError(message, "not_available", Outcome.NOT_ATTEMPTED)
         self.token = response.token
         self._has_delivered |= bool(response.changes.events)
         return batch_from_response(response)
