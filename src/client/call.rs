@@ -593,7 +593,7 @@ fn undecodable_response_error<C: Call>() -> ClientError {
 
 /// Sleeps for `delay` and returns `true`. Returns `false` without sleeping if the sleep would end
 /// at or after `deadline`.
-async fn sleep_before_retry(delay: Duration, deadline: Deadline) -> bool {
+pub(crate) async fn sleep_before_retry(delay: Duration, deadline: Deadline) -> bool {
     let next = now() + delay;
     if next >= deadline.at {
         return false;

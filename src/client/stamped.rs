@@ -10,14 +10,11 @@ use coterie_primitives::stamp::{Stamp, StampSource, Stamper};
 use coterie_proto::v1;
 use parking_lot::Mutex;
 
-use crate::call::{CallOptions, ClientCore};
+use crate::call::{CallOptions, ClientCore, sleep_before_retry};
 use crate::clock::{now, random_u64};
 use crate::error::{ClientError, Outcome, Result, StatusCode};
-use crate::retry::Idempotency;
+use crate::retry::{Idempotency, backoff_delay};
 use crate::transport::{Call, calls};
-
-/// Maximum number of invalid stamps that one call replaces.
-const MAX_INVALID_STAMPS: u32 = 3;
 
 calls! { "coterie.v1.Kv":
     PrepareWriteRequest => v1::PrepareWriteResponse, PrepareWrite 9 key reads;
@@ -115,7 +112,7 @@ pub(crate) async fn send<C: StampedCall>(
     let stamps = &core.stamps;
     let key = request.key().to_vec();
     let is_idempotent = route.idempotency == Idempotency::Idempotent;
-    let mut invalid_stamps = 0;
+    let mut rejections = 0;
     // A superseded stamp may be stored on a minority, where a read at level `one` can see it.
     let mut was_superseded = false;
     let error = loop {
@@ -156,17 +153,21 @@ pub(crate) async fn send<C: StampedCall>(
                 stamps.with(|stamper, now| stamper.on_superseded(keyspace, &key, now));
                 was_superseded = true;
             }
-            INVALID_STAMP => {
-                stamps.stamper.lock().on_invalid();
-                invalid_stamps += 1;
-            }
+            INVALID_STAMP => stamps.stamper.lock().on_invalid(),
             _ => break error,
         }
         // With a new stamp, a lost attempt and the next one can both take effect.
         let may_repeat = is_idempotent && error.code() == SUPERSEDED;
-        if !(is_settled || may_repeat) || invalid_stamps > MAX_INVALID_STAMPS {
+        // The first rejection is routine, because the client's own stamp is only a guess. Later ones
+        // can mean that the node's clock has yet to catch up with an abandoned stamp.
+        let delay = match rejections {
+            0 => Duration::ZERO,
+            _ => backoff_delay(rejections, random_u64()),
+        };
+        if !(is_settled || may_repeat) || !sleep_before_retry(delay, route.deadline).await {
             break error;
         }
+        rejections += 1;
     };
     Err(if was_superseded { error.with_outcome(Outcome::Unknown) } else { error })
 }

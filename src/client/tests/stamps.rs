@@ -65,6 +65,19 @@ async fn rejected_stamp_is_replaced() {
 }
 
 #[tokio::test]
+async fn invalid_stamps_are_replaced_while_the_call_has_time() {
+    let cluster = cluster_with_stamps(1);
+    cluster.script_behaviors(0, [(); 6].map(|()| invalid()));
+    let keyspace = client_with_timeout(&cluster, Duration::from_secs(3600)).keyspace("default");
+    keyspace.put("k", "1").await.expect("the seventh stamp is accepted");
+    assert_eq!(cluster.received_stamps().len(), 7);
+
+    cluster.script_behaviors(0, [(); 100].map(|()| invalid()));
+    let put = keyspace.put("k", "2").timeout(Duration::from_millis(200));
+    put.await.expect_err("the backoff uses up the time");
+}
+
+#[tokio::test]
 async fn stamp_of_a_lost_attempt_is_not_replaced_and_bounds_the_next_write() {
     let cluster = cluster_with_stamps(1);
     cluster.script_behaviors(0, [lost(), superseded()]);
