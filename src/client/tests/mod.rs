@@ -629,3 +629,27 @@ fn node_address_must_be_host_and_port() {
     }
     assert!(Client::builder().connect().is_err());
 }
+
+#[tokio::test]
+async fn many_keys_are_deleted_and_a_partial_failure_has_an_unknown_outcome() {
+    let cluster = FakeCluster::start(1);
+    let keyspace = connect_client(&cluster).keyspace("default");
+    let keys: Vec<String> = (0..100).map(|number| number.to_string()).collect();
+    for key in &keys {
+        keyspace.put(key, "v").await.expect("written");
+    }
+    let error = keyspace.delete_many(["0", ""]).await.expect_err("a key is empty");
+    assert_eq!(error.outcome(), Outcome::NotAttempted);
+    assert_eq!(keyspace.delete_many(&keys[1..]).await.expect("deleted").len(), 99);
+    let left: Vec<&String> =
+        keys.iter().filter(|key| cluster.stored_value(key).is_some()).collect();
+    assert_eq!(left, ["0"]);
+
+    for (count, outcome) in [(1, Outcome::NotAttempted), (2, Outcome::Unknown)] {
+        let denied =
+            status_with_trailers(Code::PermissionDenied, "permission_denied", "not-attempted");
+        cluster.script_behaviors(0, [ScriptedBehavior::Reject(denied)]);
+        let error = keyspace.delete_many(&keys[..count]).await.expect_err("one delete is rejected");
+        assert_eq!((error.code(), error.outcome()), ("permission_denied", outcome));
+    }
+}
