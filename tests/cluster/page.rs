@@ -444,7 +444,7 @@ fn console_shows_the_fields_of_records() {
     let expected = json!([
         [MARKUP, "value", MARKUP],
         ["avatar", "value", "0xff00"],
-        ["bytes", "counter", "about 9007199254740992"],
+        ["bytes", "counter", "9007199254740993"],
         ["logins", "counter", "2"],
         ["notes", "value", format!("{}…", "x".repeat(200))],
         ["roles", "set of 2 elements", format!(r#"["{MARKUP}","author"]"#)],

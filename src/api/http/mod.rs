@@ -12,6 +12,7 @@
 mod admin;
 mod body;
 mod condition;
+mod counters;
 mod elements;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzzing;

@@ -1,6 +1,5 @@
 //! HTTP response bodies and headers.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -18,8 +17,9 @@ use utoipa::ToSchema;
 
 use crate::codec::ToProto;
 use crate::error;
+use crate::http::counters::{FieldResultBody, exact_decimal, field_results_to_json};
 use crate::http::openapi::proto;
-use crate::http::record::FieldBody;
+use crate::http::record::RecordBody;
 
 /// Header that carries the receipt (the metadata about how the request was served) as JSON, in
 /// responses that have no JSON body.
@@ -218,13 +218,11 @@ pub(crate) struct KeyResponse<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<proto::Collection>)]
     pub(crate) collection: Option<v1::Collection>,
-    /// Present instead of a value if the key holds a record with named fields.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) fields: Option<BTreeMap<String, FieldBody>>,
+    #[serde(flatten)]
+    pub(crate) fields: Option<RecordBody>,
     /// The result of each operation of an update of fields.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Vec<proto::FieldResult>>)]
-    pub(crate) field_results: Option<Vec<v1::FieldResult>>,
+    pub(crate) field_results: Option<Vec<FieldResultBody>>,
     /// Number of elements in a set after an update.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) size: Option<i64>,
@@ -349,6 +347,12 @@ pub(crate) struct OperationResult {
     /// The number after `add`, or the number of elements that `change_set` changed. Omitted if 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     count: Option<i64>,
+    /// `count` as a decimal string. Present only if it is beyond ±(2^53 - 1).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    exact_count: Option<String>,
+    /// The result of each operation of an `update`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    field_results: Option<Vec<FieldResultBody>>,
     /// The number of elements in the set. Omitted if 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     size: Option<u32>,
@@ -366,6 +370,9 @@ impl From<&TxnOpResult> for OperationResult {
             previous: result.previous.map(ValueBody::from).unwrap_or_default(),
             collection: result.collection,
             count: (result.count != 0).then_some(result.count),
+            exact_count: exact_decimal(result.count),
+            field_results: Some(field_results_to_json(result.field_results))
+                .filter(|results| !results.is_empty()),
             size: (result.size != 0).then_some(result.size),
             expires_at_ms: result.expires_at_ms,
         }

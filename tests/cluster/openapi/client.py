@@ -93,7 +93,7 @@ def check_rare_responses():
     transaction = [
         {"key": "{t}a", "put": "1"},
         {"key": "{t}a", "read": True},
-        {"key": "{t}n", "add": 2},
+        {"key": "{t}n", "add": 2**53},
         {"key": "{t}n", "expires_at_ms": int(time.time() + 3600) * 1000},
         {"key": "{t}s", "change_set": {"add": ["x"]}},
     ]
@@ -107,6 +107,7 @@ def check_rare_responses():
         {"field": "text", "set": "a"},
         {"field": "binary", "set_hex": "ff"},
         {"field": "counter", "increment": 1},
+        {"field": "large", "increment": 2**53},
         {"field": "set", "add_elements": ["x"]},
     ]
     entry = {"fields": [{"name": "a", "value": "b"}, {"name_hex": "ff", "value_hex": "ff"}]}

@@ -33,6 +33,9 @@ Coterie is a replicated key-value store. Every node accepts requests for any key
 Every path that supports GET also supports HEAD. The key paths reject unknown parameters and unknown \
 JSON fields. Later versions may add fields to responses, so clients must ignore unknown fields.
 
+A counter has 64 bits, but JavaScript rounds a number beyond ±(2^53 - 1). A response then also has \
+the counter as a decimal string, in `exact_count` or `exact_counters`.
+
 An unknown path returns 404 with the code `unknown_path`, and an unsupported method returns 405 with \
 the code `method_not_allowed`.";
 
@@ -89,8 +92,9 @@ fn head_operation(get: &Value) -> Value {
     head["summary"] = json!("Reads the metadata of a key.");
     head["description"] = json!("Returns the status and headers of a GET request, without a body.");
     if let Some(parameters) = head["parameters"].as_array_mut() {
-        parameters
-            .retain(|parameter| !matches!(text(&parameter["name"]), "watch" | "from" | "snapshot"));
+        parameters.retain(|parameter| {
+            !matches!(text(&parameter["name"]), "watch" | "from" | "snapshot" | "since")
+        });
     }
     head["responses"]["200"]["description"] = json!("The key has a value.");
     let shared = errors::error_responses();

@@ -35,7 +35,6 @@ macro_rules! message_schemas {
 message_schemas!(
     Collection,
     EventsResponse,
-    FieldResult,
     Grant,
     InspectResponse,
     ListBackupsResponse,

@@ -50,7 +50,7 @@ async function readKey(keyspace, key) {
   if (!response.ok && response.status !== 300) throw await toApiError(response);
   const body = await response.json();
   if (body.collection) return { receipt: body, collection: body.collection, path };
-  if (body.fields) return { receipt: body, fields: body.fields };
+  if (body.fields) return { receipt: body, fields: withExactCounters(body) };
   if (body.elements) return { receipt: body, elements: body.elements };
   return { receipt: body, values: (body.values ?? [body]).map(toBytes) };
 }
@@ -188,10 +188,15 @@ function collectionViewer(path, initial) {
   return [summary, output, h("div", { class: "toolbar" }, status, more)];
 }
 
+// Returns the fields of a record. A counter that parsing has rounded becomes a BigInt.
+const withExactCounters = ({ fields, exact_counters: exact = {} }) => ({
+  ...fields,
+  ...Object.fromEntries(Object.entries(exact).map(([name, total]) => [name, BigInt(total)])),
+});
+
 // Returns the type of a record's field, and a cell with its content.
 function describeField(content) {
-  // Parsing JSON rounds large integers.
-  if (typeof content === "number") return { type: "counter", cell: `${Number.isSafeInteger(content) ? "" : "about "}${content}` };
+  if (["number", "bigint"].includes(typeof content)) return { type: "counter", cell: `${content}` };
   if (Array.isArray(content)) return { type: `set of ${plural(content.length, "element")}`, cell: elementCell(JSON.stringify(content)) };
   return { type: "value", cell: typeof content === "string" ? elementCell(content) : valueCell(content) };
 }
