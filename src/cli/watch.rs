@@ -1,6 +1,9 @@
 //! The `watch` command, which streams the changes to a keyspace, one line per change.
 
+use std::time::Duration;
+
 use coterie_client::{ChangeBatch, ClientError, WatchEvent, WatchStream};
+use coterie_node::config::units::parse_duration;
 use serde_json::{Value, json};
 
 use crate::cli::connection::ClusterEndpoints;
@@ -30,6 +33,9 @@ pub(crate) struct WatchArgs {
     /// Print the current values first, and then their changes. Ignored with --from.
     #[arg(long)]
     snapshot: bool,
+    /// Start this long ago in the keyspace's change feed, such as 20m. Ignored with --from.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "snapshot")]
+    since: Option<Duration>,
     /// Print one JSON object per line. Same as --output json.
     #[arg(long)]
     pub(super) json: bool,
@@ -38,7 +44,8 @@ pub(crate) struct WatchArgs {
 /// Prints changes until the process is interrupted or the watch fails.
 pub(crate) async fn run_watch(cluster: &ClusterEndpoints, args: WatchArgs) -> Result<()> {
     let mut signals = StopSignals::new()?;
-    let mut watch = cluster.client()?.keyspace(args.keyspace).watch().resume_from(args.from);
+    let keyspace = cluster.client()?.keyspace(args.keyspace);
+    let mut watch = keyspace.watch().resume_from(args.from).since(args.since);
     if let Some(key) = args.key {
         watch = watch.key(decode_key(&key, args.hex_key)?.as_bytes());
     } else if let Some(prefix) = args.prefix {
@@ -163,6 +170,7 @@ fn watch_event_to_json(event: &WatchEvent) -> Value {
     if let Some(expires_at_ms) = event.expires_at_ms {
         body["expires_at_ms"] = expires_at_ms.into();
     }
+    body["time_ms"] = event.time_ms.into();
     body["event"] = event_kind(event).into();
     for (name, is_set) in [("expired", event.is_expired), ("snapshot", event.is_snapshot)] {
         if is_set {
@@ -184,6 +192,7 @@ mod tests {
         event.key_bytes = Bytes::from_static(b"a\tb");
         event.value = value.map(Bytes::from_static);
         event.version = "01-02".to_owned();
+        event.time_ms = 7;
         event
     }
 
@@ -213,6 +222,7 @@ mod tests {
         assert_eq!(format_watch_event(&event), "put\ta\\tb\t{\"n\":2}");
         let expected = json!({
             "event": "put", "key": "a\tb", "version": "01-02", "fields": { "n": 2 }, "context": "c",
+            "time_ms": 7,
         });
         assert_eq!(watch_event_to_json(&event), expected);
     }
@@ -224,8 +234,8 @@ mod tests {
         let lines: Vec<Value> =
             lines.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
         let expected = [
-            json!({ "event": "put", "key": "a\tb", "value": "v", "version": "01-02" }),
-            json!({ "event": "delete", "key": "a\tb", "version": "01-02" }),
+            json!({ "event": "put", "key": "a\tb", "value": "v", "version": "01-02", "time_ms": 7 }),
+            json!({ "event": "delete", "key": "a\tb", "version": "01-02", "time_ms": 7 }),
             json!({ "event": "progress", "token": "t" }),
         ];
         assert_eq!(lines, expected);

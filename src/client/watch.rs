@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_primitives::error_code::TOO_LARGE;
+use coterie_primitives::error_code::{NOT_AVAILABLE, TOO_LARGE};
 use coterie_proto::v1::watch_request::Selection;
 use coterie_proto::v1::watch_response::Kind;
 use coterie_proto::{text_or_bytes, v1};
@@ -117,6 +117,8 @@ pub struct WatchEvent {
     pub elements: Vec<String>,
     /// The version of the change. The versions of one key are ordered as strings.
     pub version: String,
+    /// When the change was made, in Unix milliseconds of the cluster's time.
+    pub time_ms: u64,
     /// The causal context for a write that replaces this state, in a siblings or record keyspace.
     pub context: Option<String>,
     /// When the key expires, in Unix milliseconds. Set only in quorum keyspaces, where the expiry
@@ -174,6 +176,30 @@ impl Watch {
     /// ```
     pub fn snapshot(mut self) -> Self {
         self.call.request.snapshot = true;
+        self
+    }
+
+    /// Starts this long before the cluster's current time. The keyspace must have a change feed. If
+    /// that does not reach back so far, [`WatchStream::next`] fails with [`ClientError::WatchLost`].
+    ///
+    /// Has no effect together with a resume token, and cannot be combined with a snapshot.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use coterie_client::Keyspace;
+    /// # async fn example(keyspace: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut watch = keyspace.watch().since(Duration::from_mins(20)).await?;
+    /// for event in watch.next().await?.events {
+    ///     println!("{} changed at {}", event.key, event.time_ms);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn since(mut self, since: impl Into<Option<Duration>>) -> Self {
+        let since_ms = since.into().unwrap_or_default().as_nanos().div_ceil(1_000_000);
+        self.call.request.since_ms = u64::try_from(since_ms).unwrap_or(u64::MAX);
         self
     }
 
@@ -283,6 +309,17 @@ impl WatchStream {
                 self.stream = None;
                 return Err(watch_lost(&reason));
             }
+            Some(Kind::Created(v1::WatchCreated { start_time_ms: 0 }))
+                if self.watch.call.request.since_ms > 0 && self.token().is_empty() =>
+            {
+                self.stream = None;
+                return Err(ClientError::Rejected {
+                    status: StatusCode::Unimplemented,
+                    code: NOT_AVAILABLE.to_owned(),
+                    message: "the node cannot start a watch in the past; upgrade it".to_owned(),
+                    outcome: Outcome::NotAttempted,
+                });
+            }
             Some(Kind::Changes(changes)) => {
                 changes.events.into_iter().map(event_from_proto).collect()
             }
@@ -318,6 +355,7 @@ fn event_from_proto(event: v1::WatchEvent) -> WatchEvent {
         siblings: event.values.into_iter().map(sibling_value).collect(),
         elements: event.elements,
         version,
+        time_ms: event.time_ms,
         context: [event.values_context, event.context].into_iter().find(|it| !it.is_empty()),
         expires_at_ms: Some(event.expires_at_ms).filter(|time| *time != 0),
         is_expired: expired,

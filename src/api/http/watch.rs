@@ -2,7 +2,6 @@
 //!
 //! Changes are streamed as newline-delimited JSON until the client disconnects.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
@@ -27,7 +26,7 @@ use utoipa::ToSchema;
 use crate::auth;
 use crate::codec::ToProto;
 use crate::http::openapi::proto;
-use crate::http::record::{FieldBody, fields_to_json};
+use crate::http::record::{RecordBody, fields_to_json};
 use crate::http::reply::{HttpResult, ValueBody};
 use crate::http::uri;
 use crate::kv::{FlatEvent, QuorumEventDetails, format_mark};
@@ -67,7 +66,9 @@ pub(crate) async fn handle_watch_request(
         (header::CACHE_CONTROL, "no-store"),
         (PROXY_BUFFERING, "no"),
     ];
-    let created = encode_json_line(&WatchLine::Created { token: watch.resume_token() });
+    let start_time_ms = watch.start_time_ms();
+    let created =
+        encode_json_line(&WatchLine::Created { token: watch.resume_token(), start_time_ms });
     let budget = watch.budget();
     let updates = stream::unfold(Some((watch, Arc::clone(&budget))), next_watch_line);
     let lines = stream::once(async { created }).chain(updates);
@@ -109,7 +110,12 @@ fn encode_json_line(value: &WatchLine) -> Bytes {
 pub(crate) enum WatchLine {
     /// The first line: the watch has started.
     #[schema(title = "WatchCreated")]
-    Created { token: String },
+    Created {
+        token: String,
+        /// The Unix time in milliseconds at which a watch with `since` starts.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        start_time_ms: Option<u64>,
+    },
     /// Keys have changed. A line without events only keeps the stream open.
     #[schema(title = "WatchChanges")]
     Changes {
@@ -136,7 +142,7 @@ pub(crate) enum WatchLine {
         stalled_partitions: Option<u32>,
     },
     /// The last line: the changes of `shard` between `position` and `oldest` are no longer
-    /// retained. Start a new watch with `snapshot=true`.
+    /// retained, or its change feed does not reach back to `since`. Start a new watch with `snapshot=true`.
     #[schema(title = "WatchLost")]
     Lost { shard: u16, position: u64, oldest: u64, token: String, error: String },
     /// The last line: the watch has ended with an error.
@@ -162,9 +168,8 @@ pub(crate) struct EventBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<proto::Collection>)]
     collection: Option<v1::Collection>,
-    /// Present instead of a value if the key holds a record with named fields.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    fields: Option<BTreeMap<String, FieldBody>>,
+    #[serde(flatten)]
+    fields: Option<RecordBody>,
     /// The elements of a set in a record keyspace.
     #[serde(skip_serializing_if = "Option::is_none")]
     elements: Option<Vec<String>>,
@@ -179,6 +184,8 @@ pub(crate) struct EventBody {
     expires_at_ms: Option<u64>,
     /// The version of the change. The versions of a key are ordered as strings.
     version: String,
+    /// When the change was made, in Unix milliseconds of the cluster's time.
+    time_ms: u64,
     /// Present and true if the key was deleted because its TTL expired.
     #[serde(skip_serializing_if = "Option::is_none")]
     expired: Option<bool>,
@@ -189,6 +196,7 @@ pub(crate) struct EventBody {
 
 impl From<FlatEvent> for EventBody {
     fn from(event: FlatEvent) -> EventBody {
+        let time_ms = event.time_ms();
         let FlatEvent { key, value, version, is_expired, is_snapshot, quorum } = event;
         let QuorumEventDetails { context, expires_at, siblings, elements } = quorum;
         let siblings: Vec<ValueBody> = siblings.into_iter().map(ValueBody::from).collect();
@@ -205,6 +213,7 @@ impl From<FlatEvent> for EventBody {
             context,
             expires_at_ms: expires_at.map(|expiry| expiry.0),
             version: version.to_string(),
+            time_ms,
             expired: is_expired.then_some(true),
             snapshot: is_snapshot.then_some(true),
         }

@@ -134,7 +134,7 @@ impl FeedService {
         let OwnershipCheckedReplica { env, replica, topology, .. } = &*self.ownership;
         let (mut after, known_epoch) = match request.query {
             FeedQuery::Poll { after, epoch } => (after, epoch),
-            FeedQuery::Start | FeedQuery::List { .. } => (None, None),
+            FeedQuery::Start | FeedQuery::List { .. } | FeedQuery::Seek { .. } => (None, None),
         };
         if matches!(request.query, FeedQuery::List { .. }) {
             tokio::select! { biased;
@@ -301,6 +301,12 @@ impl PageRead {
             }
             FeedQuery::List { partitions, after } => self.list(store, partitions, after.as_ref()),
             FeedQuery::Poll { .. } => self.read_changes(store),
+            FeedQuery::Seek { time_ms } => {
+                let keyspace = request.target.keyspace;
+                self.position = self.log.position_before(store, keyspace, *time_ms)?;
+                self.has_gap = self.log.read_after(store, keyspace, self.position)?.has_gap;
+                Ok(Vec::new())
+            }
         }
     }
 

@@ -21,12 +21,14 @@ use coterie_core::quorum::anti_entropy::{JournalEnds, LogEnd};
 use coterie_core::quorum::feed::PartitionFloors;
 use coterie_core::quorum::feed::log::{LogHeader, LogPage, LogPosition, LogRow, log_location};
 use coterie_core::ring::partition_ids;
+use coterie_core::shard::watch::search::{NextChange, TimeSearch};
 use coterie_core::types::{Incarnation, KeyspaceId, NodeId, PartitionId, Row};
 use coterie_storage::store::{Store, StoreError};
 use coterie_storage::wal::WalRecord;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::config::MAX_CLOCK_OFFSET;
 use crate::context::identity::IdentityStore;
 use crate::topology::{Topology, TopologyCell};
 
@@ -217,6 +219,27 @@ impl KeyspaceLog {
         after: LogPosition,
     ) -> Result<Vec<LogRow>, StoreError> {
         self.read_rows(store, keyspace, after, FEED_PAGE_BYTES)
+    }
+
+    /// Returns a position that precedes the entries of all changes since the Unix time `time_ms`.
+    /// If the log no longer has all of them, a read from there finds a gap. Blocks on the disk.
+    pub(crate) fn position_before(
+        &self,
+        store: &Store,
+        keyspace: KeyspaceId,
+        time_ms: u64,
+    ) -> Result<LogPosition, StoreError> {
+        // The timestamp of a change can be ahead of the clock of the node that stores it.
+        let time_ms = time_ms.saturating_sub(MAX_CLOCK_OFFSET.as_millis() as u64);
+        let mut search = TimeSearch::new(self.end.to_number());
+        while let Some(probe) = search.next_probe() {
+            let rows = self.read_rows(store, keyspace, LogPosition::from_number(probe), 1)?;
+            let earlier = rows.first().filter(|row| row.latest_time_ms() < time_ms);
+            let next =
+                earlier.map_or(NextChange::Later, |row| NextChange::Earlier(row.last.to_number()));
+            search.on_probed(probe, next);
+        }
+        Ok(search.position().map_or(LogPosition::ORIGIN, LogPosition::from_number))
     }
 
     fn read_rows(

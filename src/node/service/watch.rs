@@ -1,6 +1,7 @@
 //! Opens watches, and holds the parts that strong and quorum keyspaces have in common.
 //!
 //! * `strong` and `quorum`: one client's watch, which holds its positions but no changes.
+//! * `shard_search`: finds the positions of a time in a strong keyspace.
 //! * `pollers`: one long poll of each log, for all watches of a keyspace on this node.
 //! * `hub`: wakes the watches whose keys are in a polled page.
 //! * `confirmation`: the reads that back progress messages.
@@ -14,6 +15,7 @@ mod pollers;
 mod quorum;
 mod send_gate;
 mod shard_reader;
+mod shard_search;
 mod strong;
 
 use std::sync::Arc;
@@ -27,12 +29,13 @@ use coterie_core::kv::error::KeyspaceFeature;
 use coterie_core::kv::{RequestError, RequestOptions};
 use coterie_core::listing::cursor::CursorError;
 use coterie_core::load::shares::UserId;
+use coterie_core::quorum::feed::FeedQuery;
 use coterie_core::quorum::feed::tracker::{FeedOrigin, FeedTracker};
 use coterie_core::shard::watch::token::{
     self, ResumePoint, SnapshotProgress, WatchOrigin, WatchPositions,
 };
 use coterie_core::shard::watch::{KeySelection, WatchEntry, WatchTarget};
-use coterie_core::types::{Key, KeyspaceId, LogIndex, NodeId, PartitionId};
+use coterie_core::types::{Key, KeyspaceId, LogIndex, Moment, NodeId, PartitionId};
 use coterie_net::budget::ByteBudget;
 use coterie_net::connections::ConnectionState;
 
@@ -72,6 +75,16 @@ pub struct WatchRequest {
     pub from: Option<String>,
     /// Whether to deliver the current values first. Ignored if there is a resume token.
     pub snapshot: bool,
+    /// How long before the cluster's current time the watch starts. Ignored if there is a resume
+    /// token.
+    pub since: Option<Duration>,
+}
+
+impl WatchRequest {
+    /// Returns a request for the changes to `selection` from now on.
+    pub fn new(selection: KeySelection) -> WatchRequest {
+        WatchRequest { selection, from: None, snapshot: false, since: None }
+    }
 }
 
 /// A message in a watch stream.
@@ -138,6 +151,9 @@ pub enum WatchLoss {
          change feed was disabled"
     )]
     OtherOrigin,
+    /// The watch was to start in the past, and this partition may lack some changes since then.
+    #[error("the change feed does not reach back to the requested time in partition {}", .0.0)]
+    FeedTooShort(PartitionId),
 }
 
 impl WatchLoss {
@@ -145,7 +161,7 @@ impl WatchLoss {
     pub fn position(self) -> LostWatchPosition {
         let partition = match self {
             WatchLoss::NotRetained(position) => return position,
-            WatchLoss::NotCovered(partition) => partition,
+            WatchLoss::NotCovered(partition) | WatchLoss::FeedTooShort(partition) => partition,
             WatchLoss::OtherOrigin => PartitionId(0),
         };
         LostWatchPosition { partition, position: LogIndex(0), oldest: LogIndex(0) }
@@ -166,6 +182,7 @@ pub struct LostWatchPosition {
 /// An open watch. Call [`Watch::next`] for each message, and drop the watch to cancel it.
 pub struct Watch {
     source: WatchSource,
+    start_time_ms: Option<u64>,
     is_finished: bool,
     local: Arc<LocalNode>,
     permit: Slot,
@@ -175,9 +192,12 @@ pub struct Watch {
 enum WatchSource {
     Strong(Box<StrongWatch>),
     Quorum(Box<QuorumWatch>),
-    /// The client's resume token has another origin. The watch returns it unchanged, so that a
-    /// client that resumes again is also notified of the loss.
-    OtherOrigin(String),
+    /// The watch is lost from the start. It returns the client's token unchanged, so that a client
+    /// that resumes again is also notified of the loss.
+    Lost {
+        loss: WatchLoss,
+        token: String,
+    },
 }
 
 /// Opens watches and limits their number.
@@ -231,11 +251,11 @@ impl WatchService {
     /// Opens a watch on keys of a strong keyspace, or of a quorum keyspace with a change feed.
     ///
     /// With a resume token, the watch continues from that position. Without one, it reports every
-    /// write that starts after this call returns.
+    /// write that starts after this call returns, and with `since` also those of that period.
     ///
     /// # Errors
     /// [`RequestError::Overloaded`] or [`RequestError::ShareExceeded`] if `max_watches` is reached.
-    /// [`RequestError::Invalid`] for a bad `from` or `key`. Without a token, also any error of a
+    /// [`RequestError::Invalid`] for a bad `from`, `since` or `key`. Without a token, also any error of a
     /// linearizable read or, in a quorum keyspace, [`RequestError::NotAvailable`] if it has no change
     /// feed and [`RequestError::NotServing`] if a partition has no reachable replica. With or without
     /// a token, [`RequestError::NotServing`] if this node is cut off from the watched replicas.
@@ -271,6 +291,7 @@ impl WatchService {
         let Some(keyspace) = state.keyspace(admitted.keyspace.keyspace_id()) else {
             return Err(RequestError::UnknownKeyspace { name: options.keyspace_name().to_owned() });
         };
+        let start_time_ms = self.start_time_ms(&request, &state, keyspace)?;
         let watched = WatchTarget { keyspace: keyspace.id, selection: request.selection };
         let partitions = watched.selection.candidate_partitions(partitioning);
         let limits = &self.requests.config.limits;
@@ -331,21 +352,32 @@ impl WatchService {
                 options,
                 closing,
             };
-            let mut watch = tracker.map(|tracker| Box::new(QuorumWatch::new(setup, tracker)));
-            if let Some(watch) = &mut watch {
-                match request.from {
-                    Some(_) => watch.check_may_resume().await?,
-                    None => watch.start(request.snapshot, admitted.deadline).await?,
+            match tracker.map(|tracker| Box::new(QuorumWatch::new(setup, tracker))) {
+                Some(mut watch) if request.from.is_some() => {
+                    watch.check_may_resume().await?;
+                    Ok(WatchSource::Quorum(watch))
                 }
+                Some(mut watch) => {
+                    let started =
+                        watch.start(request.snapshot, start_time_ms, admitted.deadline).await;
+                    started.map(|()| WatchSource::Quorum(watch))
+                }
+                None => Err(WatchEnd::Lost(WatchLoss::OtherOrigin)),
             }
-            watch.map(WatchSource::Quorum)
         } else {
             let options = RequestOptions { timeout: Some(admitted.timeout), ..options.clone() };
             let mut reader = ShardReader { stream, options };
             let point = match &request.from {
                 Some(text) => token::decode(text, &context.watched, origin, partitioning)
-                    .map_err(invalid_token)?,
-                None => Some(fetch_start_point(&reader, partitions, request.snapshot).await?),
+                    .map_err(invalid_token)?
+                    .ok_or(WatchEnd::Lost(WatchLoss::OtherOrigin)),
+                None => match start_time_ms {
+                    Some(time_ms) => {
+                        let deadline = admitted.deadline;
+                        find_start_point(&context, &reader, partitions, time_ms, deadline).await
+                    }
+                    None => Ok(fetch_start_point(&reader, partitions, request.snapshot).await?),
+                },
             };
             // The client's timeout applies only to opening the watch.
             reader.options.timeout = None;
@@ -362,13 +394,54 @@ impl WatchService {
                 };
                 Box::new(StrongWatch::new(setup, point))
             });
-            if let Some(watch) = watch.as_mut().filter(|_| request.from.is_some()) {
+            if let Ok(watch) = &mut watch
+                && request.from.is_some()
+            {
                 watch.check_not_cut_off(admitted.deadline).await?;
             }
             watch.map(WatchSource::Strong)
         };
-        let source = source.unwrap_or(WatchSource::OtherOrigin(request.from.unwrap_or_default()));
-        Ok(Watch { source, is_finished: false, local, permit })
+        let source = match source {
+            Ok(source) => source,
+            Err(WatchEnd::Lost(loss)) => {
+                WatchSource::Lost { loss, token: request.from.unwrap_or_default() }
+            }
+            Err(WatchEnd::Failed(error)) => return Err(error),
+        };
+        Ok(Watch { source, start_time_ms, is_finished: false, local, permit })
+    }
+
+    /// Returns the Unix time in milliseconds at which a watch starts, if it starts in the past.
+    fn start_time_ms(
+        &self,
+        request: &WatchRequest,
+        state: &SystemState,
+        keyspace: &Keyspace,
+    ) -> Result<Option<u64>, RequestError> {
+        let Some(since) = request.since.filter(|since| !since.is_zero()) else { return Ok(None) };
+        if request.snapshot {
+            let problem = "cannot be combined with snapshot, which starts with the current values";
+            return Err(RequestError::invalid_field("since", problem));
+        }
+        if request.from.is_some() {
+            return Ok(None);
+        }
+        if keyspace.feed.retention.is_none() {
+            let name = &keyspace.name;
+            let problem = format!(
+                "keyspace {name:?} has no change feed; enable it with `coterie keyspace alter \
+                 {name} --feed-retention 24h`"
+            );
+            return Err(RequestError::invalid_field("since", problem));
+        }
+        if keyspace.mode == Mode::Quorum && state.version() < FeedQuery::SEEK_VERSION {
+            let reason = "a watch of a quorum keyspace cannot start in the past until the upgrade \
+                          is finalized; upgrade all nodes, and run `coterie cluster finalize`";
+            return Err(RequestError::Rejected { reason: reason.to_owned() });
+        }
+        let since_ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
+        // In a response, the time 0 would mean that the watch starts now.
+        Ok(Some(self.local.clock.corrected_wall_ms().saturating_sub(since_ms).max(1)))
     }
 }
 
@@ -409,7 +482,25 @@ async fn fetch_start_point(
     Ok(ResumePoint { positions, snapshot, ..ResumePoint::default() })
 }
 
+/// Returns the state of a watch that starts at the Unix time `time_ms` in each shard.
+async fn find_start_point(
+    context: &WatchContext,
+    reader: &ShardReader,
+    shards: Vec<PartitionId>,
+    time_ms: u64,
+    deadline: Moment,
+) -> Result<ResumePoint, WatchEnd> {
+    let current = reader.current_positions(shards).await?;
+    let positions = shard_search::find_positions(context, current, time_ms, deadline).await?;
+    Ok(ResumePoint { positions, ..ResumePoint::default() })
+}
+
 impl Watch {
+    /// Returns the Unix time in milliseconds at which the watch started, if it started in the past.
+    pub fn start_time_ms(&self) -> Option<u64> {
+        self.start_time_ms
+    }
+
     /// Returns the budget that the watch's unread messages must be charged to. It is separate from
     /// that of other responses, so that stalled watches cannot make requests fail.
     pub fn budget(&self) -> Arc<ByteBudget> {
@@ -422,7 +513,7 @@ impl Watch {
         match &mut self.source {
             WatchSource::Strong(watch) => watch.gate.connection = Some(connection),
             WatchSource::Quorum(watch) => watch.gate.connection = Some(connection),
-            WatchSource::OtherOrigin(_) => {}
+            WatchSource::Lost { .. } => {}
         }
     }
 
@@ -431,7 +522,7 @@ impl Watch {
         match &self.source {
             WatchSource::Strong(watch) => watch.resume_token(),
             WatchSource::Quorum(watch) => watch.resume_token(),
-            WatchSource::OtherOrigin(token) => token.clone(),
+            WatchSource::Lost { token, .. } => token.clone(),
         }
     }
 
@@ -441,7 +532,7 @@ impl Watch {
         static NO_POSITIONS: WatchPositions = WatchPositions::new();
         match &self.source {
             WatchSource::Strong(watch) => &watch.point.positions,
-            WatchSource::Quorum(_) | WatchSource::OtherOrigin(_) => &NO_POSITIONS,
+            WatchSource::Quorum(_) | WatchSource::Lost { .. } => &NO_POSITIONS,
         }
     }
 
@@ -459,7 +550,7 @@ impl Watch {
         }
         let disabled_reason = self.local.health.out_of_service_reason().map(str::to_owned);
         let update = match (&mut self.source, disabled_reason) {
-            (WatchSource::OtherOrigin(_), _) => WatchUpdate::Lost(WatchLoss::OtherOrigin),
+            (WatchSource::Lost { loss, .. }, _) => WatchUpdate::Lost(*loss),
             (_, Some(reason)) => WatchUpdate::Ended(RequestError::NotServing { reason }),
             (WatchSource::Strong(watch), None) => watch.next_update().await,
             (WatchSource::Quorum(watch), None) => watch.next_update().await,
@@ -556,6 +647,12 @@ impl WatchContext {
         let user = state.access().authorize(caller, required, now_ms)?;
         DenyEntry::check_not_denied(&local.identity.deny_list(), caller, user)?;
         Ok(())
+    }
+
+    /// Returns whether the keyspace has ever been restored, so that it had changes before its logs
+    /// began.
+    fn is_restored(&self) -> bool {
+        self.origin.last_restore > LogIndex(0)
     }
 
     /// Returns whether the keyspace has been restored since the watch was opened.

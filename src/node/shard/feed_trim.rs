@@ -5,6 +5,9 @@
 //! record, so it wakes no idle group and works without a leader and on a full disk. If a crash
 //! brings some rows back, they are deleted again. A disabled change feed is dropped as a whole.
 //!
+//! The newest row that exceeds the age limit is kept. Its time shows that the feed has every later
+//! change, which a watch that starts in the past must know.
+//!
 //! The change feeds of quorum keyspaces are in the journal. All feeds share the space of a full disk,
 //! so each pass also runs the [`JournalTrimmer`].
 
@@ -16,7 +19,7 @@ use coterie_core::cluster::system::feed::{FeedRetention, FeedSettings};
 use coterie_core::load::disk_space::DiskSpace;
 use coterie_core::load::shares::max_min_fair_share;
 use coterie_core::shard::feed::FeedRow;
-use coterie_core::types::{GroupId, Key};
+use coterie_core::types::{GroupId, Key, LogIndex, RowData};
 use coterie_storage::store::{Store, StoreError};
 
 use crate::context::env::run_blocking;
@@ -175,16 +178,24 @@ impl ShardFeed {
         let bytes_from = |row: &FeedRow| applied.feed.recorded_bytes.saturating_sub(row.offset);
         // The shard may have newer settings than this node, with a longer retention.
         let are_settings_outdated = self.settings.generation < applied.feed.generation;
-        let is_retained = |row: &FeedRow| {
-            are_settings_outdated
-                || self.settings.retention.is_some_and(|retention| {
-                    now_ms.saturating_sub(row.time_ms) <= retention.max_age_ms
-                        && bytes_from(row) <= retention.max_bytes
-                })
+        let retention = self.settings.retention;
+        let is_old = |row: &FeedRow| {
+            retention.is_none_or(|limits| now_ms.saturating_sub(row.time_ms) > limits.max_age_ms)
         };
-        let rows = || page.rows.iter().filter_map(|(key, record)| FeedRow::decode(key, record));
-        let oldest_retained = rows().find(is_retained);
-        let end = oldest_retained.map(|row| FeedRow::key_for(row.index));
+        let rows = decode_rows(&page.rows);
+        // The rows before this index are too old, and are followed by one that is too.
+        let mut newest_old = rows.iter().take_while(|row| is_old(row)).last().map(|row| row.index);
+        if let Some(last) = rows.last().filter(|last| Some(last.index) == newest_old) {
+            let next = store.scan(location, Some(&FeedRow::key_for(last.index)), 1)?;
+            if !next.corrupt_keys.is_empty() || decode_rows(&next.rows).iter().any(is_old) {
+                newest_old = Some(LogIndex(u64::MAX));
+            }
+        }
+        let is_retained = |row: &&FeedRow| {
+            let fits = retention.is_some_and(|limits| bytes_from(row) <= limits.max_bytes);
+            are_settings_outdated || (fits && Some(row.index) >= newest_old)
+        };
+        let end = rows.iter().find(is_retained).map(|row| FeedRow::key_for(row.index));
         let keys = page.rows.iter().map(|(key, _)| key).chain(&page.corrupt_keys);
         let is_due = |key: &&Key| end.as_ref().is_none_or(|end| *key < end);
         let mut due: Vec<Key> = keys.filter(is_due).cloned().collect();
@@ -193,8 +204,12 @@ impl ShardFeed {
         if let Some(last) = due[..deleted].last() {
             self.trimmed_through = Some(last.clone());
         }
-        let is_left = |row: &FeedRow| Some(FeedRow::key_for(row.index)) > self.trimmed_through;
-        self.bytes = rows().find(is_left).as_ref().map_or(0, bytes_from);
+        let is_left = |row: &&FeedRow| Some(FeedRow::key_for(row.index)) > self.trimmed_through;
+        self.bytes = rows.iter().find(is_left).map_or(0, bytes_from);
         Ok(deleted == due.len() && end.is_none() && !page.done)
     }
+}
+
+fn decode_rows(rows: &[(Key, RowData)]) -> Vec<FeedRow> {
+    rows.iter().filter_map(|(key, record)| FeedRow::decode(key, record)).collect()
 }

@@ -115,7 +115,7 @@ fn watch_resumes_after_whole_cluster_is_killed_and_is_lost_beyond_the_retention(
         });
     }
     let admin = client.admin();
-    let altered = runtime.block_on(admin.set_feed(NAME, Duration::from_millis(1), 1 << 20));
+    let altered = runtime.block_on(admin.set_feed(NAME, Duration::from_millis(1), 1));
     assert_eq!(altered.expect("altered").feed_retention_ms, Some(1));
     for node in &cluster.nodes {
         wait_until("the feed is trimmed", WAIT_TIMEOUT, || match feed_bytes(node) {
@@ -140,8 +140,11 @@ fn check_snapshot_of_one_key_over_http(node: &NodeProcess) {
     let [created, changes, complete] = [(); 3].map(|()| lines.next().expect("a line"));
     assert_eq!(created["type"], "created");
     let version = &node.get(&key_path("k1")).json()["version"];
-    let event =
-        json!({ "event": "put", "key": "k1", "value": "17", "version": version, "snapshot": true });
+    let time_ms = changes["events"][0]["time_ms"].as_u64().expect("a time");
+    let event = json!({
+        "event": "put", "key": "k1", "value": "17", "version": version, "time_ms": time_ms,
+        "snapshot": true,
+    });
     assert_eq!(changes["events"], json!([event]));
     assert_eq!(complete["type"], "snapshot_complete");
 }

@@ -3,6 +3,7 @@
 mod conditions;
 mod crash;
 mod feed;
+mod fields;
 mod grpc;
 mod http;
 pub(crate) mod idempotency;
@@ -15,7 +16,7 @@ mod sets;
 mod shards;
 mod transactions;
 mod value_types;
-mod watch;
+pub(crate) mod watch;
 
 use coterie_proto::v1;
 use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};

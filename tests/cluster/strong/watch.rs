@@ -39,7 +39,7 @@ fn start_watch(
 ) -> Result<Streaming<v1::WatchResponse>, Status> {
     let keyspace = NAME.to_owned();
     let from = from.to_owned();
-    let request = v1::WatchRequest { keyspace, selection, from, snapshot: false };
+    let request = v1::WatchRequest { keyspace, selection, from, ..Default::default() };
     grpc.block_on(grpc.kv().watch(request)).map(tonic::Response::into_inner)
 }
 
@@ -269,7 +269,7 @@ fn check_expiry_produces_event(cluster: &Cluster) {
 }
 
 /// Starts a watch over HTTP and returns its JSON lines as they arrive.
-pub(super) fn watch_over_http(
+pub(crate) fn watch_over_http(
     node: &NodeProcess,
     path_and_query: &str,
 ) -> impl Iterator<Item = Value> + use<> {
@@ -311,16 +311,16 @@ fn check_watch_over_http(node: &NodeProcess) {
 }
 
 /// A `coterie watch` process, which is killed on drop.
-struct WatchProcess {
+pub(crate) struct WatchProcess {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
 impl WatchProcess {
-    fn spawn(node: &NodeProcess, arguments: &[&str]) -> WatchProcess {
+    pub(crate) fn spawn(node: &NodeProcess, arguments: &[&str]) -> WatchProcess {
         let address = node.spec.client_address.to_string();
         let mut command = coterie_command();
-        command.args(["--node", &address, "watch", "-k", NAME]).args(arguments);
+        command.args(["--node", &address, "watch"]).args(arguments);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("the coterie binary runs");
         let lines = BufReader::new(child.stdout.take().expect("piped")).lines();
@@ -332,7 +332,7 @@ impl WatchProcess {
     }
 
     /// Returns the next line that is not a progress notification.
-    fn next_event(&mut self) -> Value {
+    pub(crate) fn next_event(&mut self) -> Value {
         loop {
             let line = self.next_line();
             let event: Value = serde_json::from_str(&line).expect("JSON");
@@ -352,7 +352,7 @@ impl Drop for WatchProcess {
 }
 
 fn check_watch_with_cli(node: &NodeProcess) {
-    let mut watch = WatchProcess::spawn(node, &["--prefix", "c:", "--json"]);
+    let mut watch = WatchProcess::spawn(node, &["-k", NAME, "--prefix", "c:", "--json"]);
     let created = watch.next_event();
     assert_eq!(created["event"], "created");
     node.put(&key_path("c:1"), "one").expect_status(200);
@@ -361,7 +361,7 @@ fn check_watch_with_cli(node: &NodeProcess) {
     drop(watch);
     node.delete(&key_path("c:1")).expect_status(200);
     let token = created["token"].as_str().expect("a token");
-    let mut watch = WatchProcess::spawn(node, &["--prefix", "c:", "--from", token]);
+    let mut watch = WatchProcess::spawn(node, &["-k", NAME, "--prefix", "c:", "--from", token]);
     assert_eq!(
         (watch.next_line(), watch.next_line()),
         ("put\tc:1\tone".into(), "delete\tc:1".into())

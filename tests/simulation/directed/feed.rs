@@ -118,7 +118,8 @@ impl Fixture {
     /// Opens a watch on all keys. Without a token, it starts with a snapshot if `snapshot` is set.
     async fn watch(&self, machine: usize, from: Option<&str>, snapshot: bool) -> Watch {
         let selection = KeySelection::Prefix(Bytes::new());
-        let request = WatchRequest { selection, from: from.map(str::to_owned), snapshot };
+        let request =
+            WatchRequest { selection, from: from.map(str::to_owned), snapshot, since: None };
         self.open(machine, request).await
     }
 
@@ -141,7 +142,24 @@ impl Fixture {
 
     async fn resume(&self, machine: usize, token: &str) -> Resumed {
         let selection = KeySelection::Prefix(Bytes::new());
-        let request = WatchRequest { selection, from: Some(token.to_owned()), snapshot: false };
+        let request = WatchRequest { from: Some(token.to_owned()), ..WatchRequest::new(selection) };
+        self.read_until_idle(machine, request).await
+    }
+
+    /// Watches all keys from the Unix time `time_ms` on.
+    async fn replay(&self, time_ms: u64) -> Resumed {
+        let since = Some(Duration::from_millis(self.cluster.true_wall_ms() - time_ms));
+        let all = WatchRequest::new(KeySelection::Prefix(Bytes::new()));
+        self.read_until_idle(1, WatchRequest { since, ..all }).await
+    }
+
+    /// Waits for 40 seconds, and returns the Unix time in the middle of them.
+    async fn pause(&self) -> u64 {
+        self.cluster.scheduler.sleep(Duration::from_secs(40)).await;
+        self.cluster.true_wall_ms() - 20_000
+    }
+
+    async fn read_until_idle(&self, machine: usize, request: WatchRequest) -> Resumed {
         let mut keys = Vec::new();
         // A node without peers serves a watch only for as long as it has changes to deliver.
         let is_alone = self.cluster.running_machines().into_iter().eq([machine]);
@@ -259,12 +277,37 @@ fn feed_starts_with_the_first_write_and_is_trimmed_by_size_and_age() {
         assert_eq!(fixture.resume(0, &early).await, Resumed::lost_after(0..0));
         assert_eq!(fixture.resume(0, &late).await, Resumed::with(45..50));
 
-        // The rows so far are more than 30 seconds old.
+        // The rows so far are more than 30 seconds old. The newest row of that age is kept.
         fixture.write(50..52).await;
         alter_feed(cluster, FeedOptions { retention_ms: Some(30_000), max_bytes: None }).await;
-        fixture.wait_for_feed_rows(|rows| rows == 2).await;
-        fixture.wait_for_feed_rows(|rows| rows == 0).await;
+        fixture.wait_for_feed_rows(|rows| rows == 3).await;
+        fixture.wait_for_feed_rows(|rows| rows == 1).await;
         cluster.shut_down();
+    });
+}
+
+#[test]
+fn watch_starts_at_a_time_unless_later_changes_may_have_been_trimmed() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::new(1).await;
+        fixture.write(0..5).await;
+        let early = fixture.pause().await;
+        fixture.write(5..10).await;
+        assert_eq!(fixture.replay(early).await, Resumed::with(5..10));
+        fixture.restart(0..3);
+        assert_eq!(fixture.replay(early).await, Resumed::with(5..10));
+        assert_eq!(fixture.replay(0).await, Resumed::with(0..10));
+
+        let retention = FeedOptions { retention_ms: Some(60_000), max_bytes: None };
+        alter_feed(&fixture.cluster, retention).await;
+        fixture.wait_for_feed_rows(|rows| rows == 1).await;
+        let late = fixture.pause().await;
+        assert_eq!(fixture.replay(late).await, Resumed::with(0..0));
+        fixture.write(10..12).await;
+        fixture.restart(0..3);
+        assert_eq!(fixture.replay(late).await, Resumed::with(10..12));
+        assert_eq!(fixture.replay(early).await, Resumed::lost_after(0..0));
+        fixture.cluster.shut_down();
     });
 }
 
@@ -305,7 +348,7 @@ fn burst_ends_only_the_watches_of_its_keys() {
         for machine in 0..SPEC.machines {
             for number in [3, BURST] {
                 let selection = KeySelection::Key(key(number));
-                let request = WatchRequest { selection, from: None, snapshot: false };
+                let request = WatchRequest::new(selection);
                 watches.push((number, fixture.open(machine, request).await));
             }
             cluster.network.set_link_delay(replica, machine, Duration::from_millis(500));
@@ -341,7 +384,7 @@ fn paused_watch_outlasts_the_history_if_its_key_does_not_change() {
         alter_feed(cluster, FeedOptions { retention_ms: Some(0), max_bytes: None }).await;
         cluster.scheduler.sleep(Duration::from_secs(1)).await;
         let selection = KeySelection::Key(key(0));
-        let request = WatchRequest { selection, from: None, snapshot: false };
+        let request = WatchRequest::new(selection);
         let mut watch = fixture.open(0, request.clone()).await;
         cluster.scheduler.sleep(Duration::from_secs(1)).await;
         fixture.write(0..1).await;

@@ -10,10 +10,11 @@ use coterie_core::cluster::system::feed::FeedOptions;
 use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
 use coterie_core::planted::PlantedBug;
 use coterie_core::quorum::feed::log::{LogPosition, LogRow, log_location};
+use coterie_core::shard::watch::KeySelection;
 use coterie_core::types::level::Level;
 use coterie_core::types::{Key, KeyspaceId, MergeStrategy};
 use coterie_node::service::Node;
-use coterie_node::service::watch::WatchUpdate;
+use coterie_node::service::watch::{WatchRequest, WatchUpdate};
 use coterie_proto::v1::{Replacement, RingChange};
 use coterie_test_support::rng::SimRng;
 use coterie_test_support::trace::Trace;
@@ -173,6 +174,34 @@ impl Fixture {
         assert_eq!(outcome, Outcome::CaughtUp, "the consumer has {values:?}{history}");
     }
 
+    /// Returns the keys that a watch from the Unix time `time_ms` on delivers until it is idle, or
+    /// `None` if it is lost.
+    async fn replay(&self, time_ms: u64) -> Option<BTreeSet<Key>> {
+        let since = Some(Duration::from_millis(self.cluster.true_wall_ms() - time_ms));
+        let request =
+            WatchRequest { since, ..WatchRequest::new(KeySelection::Prefix(Bytes::new())) };
+        let node = self.node(0);
+        let open = || node.watches.watch(request.clone(), RequestOptions::default().into());
+        let mut watch = retry(&self.cluster, open).await.expect("a watch");
+        let idle_at_ms = self.cluster.true_wall_ms() + 5000;
+        let mut keys = BTreeSet::new();
+        while self.cluster.true_wall_ms() < idle_at_ms {
+            match watch.next().await.expect("a message").update {
+                WatchUpdate::Rows(events) => keys.extend(events.into_iter().map(|it| it.key)),
+                WatchUpdate::QuorumProgress(_) => {}
+                WatchUpdate::Lost(_) => return None,
+                other => panic!("unexpected update {other:?}"),
+            }
+        }
+        Some(keys)
+    }
+
+    /// Waits for 20 seconds, and returns the Unix time in the middle of them.
+    async fn pause(&self) -> u64 {
+        self.cluster.scheduler.sleep(Duration::from_secs(20)).await;
+        self.cluster.true_wall_ms() - 10_000
+    }
+
     /// Catches up through `machine`, and stops the cluster.
     async fn finish(self, machine: usize) -> Outcome {
         let outcome = self.catch_up(machine).await;
@@ -206,6 +235,34 @@ fn tokens_survive_a_restart_of_the_cluster() {
             fixture.assert_catches_up(2).await;
             *fixture.consumer.state.lock() = earlier;
             assert_eq!(fixture.finish(1).await, Outcome::CaughtUp, "{merge:?}");
+        });
+    }
+}
+
+#[test]
+fn watch_starts_at_a_time_unless_later_changes_may_have_been_trimmed() {
+    let keys = |names: &[&str]| Some(names.iter().copied().map(Key::from).collect());
+    for spec in [SPEC, REAPING_SPEC] {
+        run_in_virtual_time(async {
+            let fixture = Fixture::start(spec, UNTRIMMED).await;
+            let early = fixture.pause().await;
+            fixture.write(0, "b", None, Level::All).await;
+            if spec.repair_mode == RepairMode::Reaping {
+                fixture.wait_for_floors().await;
+            }
+            fixture.cluster.shut_down();
+            fixture.start_nodes().await;
+            let middle = fixture.pause().await;
+            fixture.write(0, "c", Some("new"), Level::All).await;
+            assert_eq!(fixture.replay(early).await, keys(&["b", "c"]));
+            assert_eq!(fixture.replay(middle).await, keys(&["c"]));
+
+            alter_feed(&fixture.cluster, DEFAULT_KEYSPACE_NAME, TINY).await;
+            fixture.cluster.scheduler.sleep(TRIM_TIME).await;
+            let late = fixture.pause().await;
+            assert_eq!(fixture.replay(late).await, keys(&[]));
+            assert_eq!(fixture.replay(early).await, None);
+            fixture.cluster.shut_down();
         });
     }
 }

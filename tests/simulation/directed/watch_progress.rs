@@ -81,7 +81,7 @@ impl Fixture {
 
     async fn open(&mut self, machine: usize) -> Result<Watch, RequestError> {
         let selection = KeySelection::Prefix(Bytes::new());
-        let request = WatchRequest { selection, from: self.token.clone(), snapshot: false };
+        let request = WatchRequest { from: self.token.clone(), ..WatchRequest::new(selection) };
         let node = self.cluster.session(machine).expect("the node is running").node;
         let watch = node.watches.watch(request, self.options.clone().into()).await?;
         self.token = Some(watch.resume_token());

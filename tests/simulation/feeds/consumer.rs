@@ -58,8 +58,12 @@ impl Consumer {
         if snapshot {
             self.state.lock().rows.clear();
         }
-        let request =
-            WatchRequest { selection: KeySelection::Prefix(Bytes::new()), from, snapshot };
+        let request = WatchRequest {
+            selection: KeySelection::Prefix(Bytes::new()),
+            from,
+            snapshot,
+            since: None,
+        };
         let keyspace = Some(self.keyspace.as_str().into());
         let options = RequestOptions { keyspace, ..RequestOptions::default() };
         node.watches.watch(request, options.into()).await

@@ -156,7 +156,7 @@ impl Watcher {
     async fn watch_on_node(&mut self, mut session: Session, machine: usize) {
         let options = RequestOptions { keyspace: Some(KEYSPACE.into()), ..Default::default() };
         let selection = KeySelection::Prefix(Bytes::new());
-        let request = WatchRequest { selection, from: self.token.clone(), snapshot: false };
+        let request = WatchRequest { from: self.token.clone(), ..WatchRequest::new(selection) };
         let node = session.node.clone();
         let started = tokio::select! { biased;
             () = session.wait_for_crash() => return,

@@ -41,7 +41,17 @@ impl LogPosition {
 
     /// Returns the key of the row that ends at this position. The keys sort in log order.
     pub fn key(self) -> Key {
-        Key::new(&[self.run.to_be_bytes(), self.sequence.to_be_bytes()].concat())
+        Key::new(&self.to_number().to_be_bytes())
+    }
+
+    /// Returns the position as one number. The numbers are in log order.
+    pub fn to_number(self) -> u128 {
+        (u128::from(self.run) << 64) | u128::from(self.sequence)
+    }
+
+    /// The inverse of [`LogPosition::to_number`].
+    pub fn from_number(number: u128) -> LogPosition {
+        LogPosition { run: (number >> 64) as u64, sequence: number as u64 }
     }
 }
 
@@ -101,6 +111,13 @@ impl LogRow {
     pub fn end_offset(&self) -> u64 {
         let bytes: usize = self.entries.iter().map(|(key, record)| cost_bytes(key, record)).sum();
         self.offset + bytes as u64
+    }
+
+    /// Returns the time of the commit or of the latest entry, whichever is later, in Unix
+    /// milliseconds. Unlike `time_ms`, it is right for new writes even if the node's clock is behind.
+    pub fn latest_time_ms(&self) -> u64 {
+        let times = self.entries.iter().map(|(_, record)| record.latest_timestamp().wall_ms());
+        times.fold(self.time_ms, u64::max)
     }
 
     /// Returns the row to store.

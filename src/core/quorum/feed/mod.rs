@@ -16,6 +16,7 @@ pub mod tracker;
 use std::collections::BTreeMap;
 
 use self::log::LogPosition;
+use crate::cluster::compatibility::ProtocolVersion;
 use crate::codec::{Format, codec_enum, codec_structs};
 use crate::load::shares::UserId;
 use crate::shard::watch::WatchTarget;
@@ -68,6 +69,16 @@ pub enum FeedQuery {
         /// The epoch of the previous page. The node waits for changes only while it is current.
         epoch: Option<Epoch>,
     },
+    /// No rows. The page's position precedes all changes since a time, unless the page has a gap.
+    Seek {
+        /// The time, in Unix milliseconds.
+        time_ms: u64,
+    },
+}
+
+impl FeedQuery {
+    /// The protocol version that introduced [`FeedQuery::Seek`].
+    pub const SEEK_VERSION: ProtocolVersion = ProtocolVersion(2);
 }
 
 /// A node's response to a [`FeedRequest`].
@@ -133,4 +144,5 @@ codec_enum! { FeedQuery {
     0 => (FeedQuery::Start);
     1 => (FeedQuery::List { partitions, after }) partitions, after;
     2 => (FeedQuery::Poll { after, epoch }) after, epoch;
+    3 => (FeedQuery::Seek { time_ms }) time_ms;
 } }

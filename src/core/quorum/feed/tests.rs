@@ -167,3 +167,19 @@ fn token_keeps_positions_horizons_and_marks() {
     assert!(resume(FeedOrigin { disabled_in: 2, ..origin }, &[PARTITION]).unwrap().is_none());
     assert_eq!(resume(origin, &[]).err(), Some(CursorError::Malformed));
 }
+
+#[test]
+fn watch_from_a_time_needs_an_owner_that_has_all_changes_since() {
+    let at_ms = |time_ms| Timestamp::from_wall_ms(time_ms).0;
+    let seek = |response: FeedPage, time_ms| {
+        let mut tracker = FeedTracker::new(&[PARTITION]);
+        tracker.on_started(A, response);
+        tracker.on_seek_finished(time_ms);
+        (tracker.coverage(PARTITION, &[A]), tracker.lowest_mark().0)
+    };
+    let complete = page(at_ms(10), at_ms(20), 3, 9);
+    assert_eq!(seek(complete.clone(), 30), (Coverage::Covered, at_ms(20)));
+    assert_eq!(seek(complete.clone(), 15), (Coverage::Covered, at_ms(15) - 1));
+    assert_eq!(seek(complete, 5).0, Coverage::Lost, "its copy lacks the deletes up to time 10");
+    assert_eq!(seek(gap_page(0, at_ms(20)), 30).0, Coverage::Lost);
+}

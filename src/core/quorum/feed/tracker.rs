@@ -102,15 +102,28 @@ impl FeedTracker {
         self.marks.values().min().copied().unwrap_or_default()
     }
 
-    /// Starts following `node` at the end of its log, given its response to `FeedQuery::Start`.
+    /// Starts following `node`, given its response to `FeedQuery::Start` or `FeedQuery::Seek`.
     pub fn on_started(&mut self, node: NodeId, page: FeedPage) {
-        let FeedPage { incarnation, holdings, end, .. } = page;
+        let FeedPage { incarnation, holdings, position, gap, .. } = page;
         for (partition, mark) in &mut self.marks {
             *mark = holdings.get(partition).map_or(*mark, |holding| holding.floor.max(*mark));
         }
-        self.cursors.insert(node, LogCursor { incarnation, position: end, horizon: None });
+        self.cursors.insert(node, LogCursor { incarnation, position, horizon: gap });
         let holdings = Arc::new(holdings);
         self.reports.insert(node, NodeReport { holdings, pending: None, is_reachable: true });
+    }
+
+    /// Completes the start of a watch that must report the changes from the Unix time `time_ms` on.
+    ///
+    /// A mark above that time would hide the deletes that have been reaped since.
+    pub fn on_seek_finished(&mut self, time_ms: u64) {
+        // As in `on_polled`, a gap must end coverage even if the fence was rolled back.
+        let highest = self.marks.values().max().copied().unwrap_or_default();
+        for cursor in self.cursors.values_mut() {
+            cursor.horizon = cursor.horizon.map(|fence| fence.max(highest));
+        }
+        let earlier = Timestamp(Timestamp::from_wall_ms(time_ms).0.saturating_sub(1));
+        self.marks.values_mut().for_each(|mark| *mark = earlier.min(*mark));
     }
 
     /// Records that the snapshot lacks some rows of `node`. Its log is then read from the start.

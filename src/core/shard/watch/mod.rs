@@ -7,6 +7,7 @@
 //!
 //! * [`history`]: the recently applied entries that a node retains in memory.
 //! * [`feed`]: reads older entries from the change feed, if the keyspace has one.
+//! * [`search`]: finds the position of a time.
 //! * [`selector`]: chooses the replica to poll, and detects when entries are lost.
 //! * [`delivery`]: divides the polled entries into messages.
 //! * [`token`]: the encoding of the positions that a client holds.
@@ -18,6 +19,7 @@
 pub mod delivery;
 pub mod feed;
 pub mod history;
+pub mod search;
 pub mod selector;
 pub mod token;
 

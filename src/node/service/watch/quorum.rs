@@ -176,16 +176,18 @@ impl QuorumWatch {
         }
     }
 
-    /// Positions a new watch at the end of each reachable owner's log.
+    /// Positions a new watch in each reachable owner's log: at the Unix time `start_ms`, or at the end.
     ///
     /// # Errors
-    /// Fails if this node is cut off or if, at `deadline`, a partition has no reachable owner with all
-    /// of its rows.
+    /// Fails if this node is cut off, if the logs do not reach back to `start_ms`, or if, at
+    /// `deadline`, a partition has no reachable owner with all of its rows.
     pub(super) async fn start(
         &mut self,
         has_snapshot: bool,
+        start_ms: Option<u64>,
         deadline: Moment,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), WatchEnd> {
+        let query = start_ms.map_or(FeedQuery::Start, |time_ms| FeedQuery::Seek { time_ms });
         let feeds = Arc::clone(&self.setup.feeds);
         let env = &feeds.ownership.env;
         self.check_not_cut_off(&BTreeSet::new())?;
@@ -197,25 +199,37 @@ impl QuorumWatch {
             let timeout = (deadline.since(env.now()) / 2).min(RESPONSE_GRACE);
             let mut calls = Vec::new();
             for node in &nodes {
-                let request = self.build_request(FeedQuery::Start);
+                let request = self.build_request(query.clone());
                 calls.push(call_node(Arc::clone(&feeds), *node, request, timeout));
             }
             let mut listings = BTreeMap::new();
             for (node, result) in nodes.iter().zip(join_all(calls).await) {
-                let Ok(page) = result else {
+                let Ok(mut page) = result else {
                     self.logs.entry(*node).or_default().due_at = env.now() + POLL_BACKOFF;
                     continue;
                 };
+                let is_at_origin = start_ms.is_some() && page.position == LogPosition::ORIGIN;
+                if is_at_origin && self.setup.context.is_restored() {
+                    page.gap.get_or_insert_default();
+                }
                 let partitions = page.holdings.keys().copied().collect();
                 listings.insert(*node, NodeListing { partitions, after: None });
                 self.tracker.on_started(*node, page);
+            }
+            if let Some(time_ms) = start_ms {
+                self.tracker.on_seek_finished(time_ms);
             }
             let Some(partition) = self.tracker.first_uncovered_partition() else {
                 self.snapshot = has_snapshot.then_some(listings);
                 return Ok(());
             };
+            let mut owners = self.owners(&topology, partition);
+            owners.retain(|node| listings.contains_key(node));
+            if start_ms.is_some() && self.tracker.coverage(partition, &owners) == Coverage::Lost {
+                return Err(WatchEnd::Lost(WatchLoss::FeedTooShort(partition)));
+            }
             if env.now() + RETRY_BACKOFF >= deadline {
-                return Err(no_replica_error(partition));
+                return Err(no_replica_error(partition).into());
             }
             env.sleep_until(env.now() + RETRY_BACKOFF).await;
         }
