@@ -327,7 +327,9 @@ impl ClientCore {
         let pending: Pin<&mut (dyn Future<Output = _> + Send)> =
             if is_hedge { first } else { hedge.as_mut() };
         // The write can get a new stamp only once both attempts have ended.
-        if result.as_ref().is_err_and(AttemptError::is_stamp_rejection) {
+        if result.as_ref().is_err_and(AttemptError::is_stamp_rejection)
+            && route.idempotency != Idempotency::Restampable
+        {
             match pending.await {
                 Ok(response) => return (laggard, Ok(response)),
                 Err(error) => retry.on_concurrent_failure(&laggard, &error),

@@ -44,6 +44,9 @@ pub enum Idempotency {
     Session,
     /// The call is safe to retry, because all its attempts write the same version.
     Stamped,
+    /// Like `Stamped`, but the caller accepts that the write takes effect twice. It may therefore get
+    /// a new stamp although an attempt with the old one was lost or is still in flight.
+    Restampable,
     /// The call is safe to retry, because it is idempotent or the caller declared it so.
     Idempotent,
     /// The call must not be retried if an earlier attempt may have been applied.
@@ -245,7 +248,11 @@ impl RetryState {
                 return FailureKind::SessionInvalid;
             }
             // The stamp cannot be replaced any more, but a node with another clock may accept it.
-            INVALID_STAMP if self.may_be_applied => return FailureKind::Transient,
+            INVALID_STAMP
+                if self.may_be_applied && self.idempotency != Idempotency::Restampable =>
+            {
+                return FailureKind::Transient;
+            }
             INVALID_STAMP | SUPERSEDED => return FailureKind::StampRejected,
             TRANSACTION_CONFLICT => return FailureKind::Transient,
             UNKNOWN_KEYSPACE if self.keyspace_exists => return FailureKind::Transient,

@@ -16,6 +16,10 @@ use crate::error::{ClientError, Outcome, Result, StatusCode};
 use crate::retry::{Idempotency, backoff_delay};
 use crate::transport::{Call, calls};
 
+/// The size above which a write gets its stamp from a node. Nodes accept a client's own stamp only
+/// for a minute, in which a link of 20 kbit/s carries this much.
+const MAX_UNPREPARED_BYTES: usize = 128 << 10;
+
 calls! { "coterie.v1.Kv":
     PrepareWriteRequest => v1::PrepareWriteResponse, PrepareWrite 9 key reads;
 }
@@ -26,6 +30,8 @@ pub(crate) trait StampedCall: Call + Clone {
 
     /// Returns whether the write has a condition, which only strong keyspaces accept.
     fn is_conditional(&self) -> bool;
+
+    fn size_bytes(&self) -> usize;
 
     /// Returns the request for a stamp above the timestamp `above`.
     fn preparation(&self, above: u64) -> v1::PrepareWriteRequest;
@@ -42,6 +48,10 @@ macro_rules! stamped_calls {
 
             fn is_conditional(&self) -> bool {
                 self.condition.is_some()
+            }
+
+            fn size_bytes(&self) -> usize {
+                prost::Message::encoded_len(self)
             }
 
             fn preparation(&self, above: u64) -> v1::PrepareWriteRequest {
@@ -112,15 +122,22 @@ pub(crate) async fn send<C: StampedCall>(
     let stamps = &core.stamps;
     let key = request.key().to_vec();
     let is_idempotent = route.idempotency == Idempotency::Idempotent;
+    let idempotency = if is_idempotent { Idempotency::Restampable } else { Idempotency::Stamped };
+    let choose = match request.size_bytes() > MAX_UNPREPARED_BYTES {
+        true => Stamper::choose_for_upload,
+        false => Stamper::choose,
+    };
     let mut rejections = 0;
-    // A superseded stamp may be stored on a minority, where a read at level `one` can see it.
-    let mut was_superseded = false;
+    let mut may_be_applied = false;
     let error = loop {
-        let stamp = match stamps.with(|stamper, now| stamper.choose(keyspace, &key, now)) {
+        let stamp = match stamps.with(|stamper, now| choose(stamper, keyspace, &key, now)) {
             StampSource::Client(stamp) => stamp,
             StampSource::Node { above } => {
                 match Box::pin(prepare(core, keyspace, request.preparation(above), route)).await {
-                    Ok(Some(stamp)) => stamp,
+                    Ok(Some(stamp)) => {
+                        stamps.stamper.lock().on_sending_prepared(keyspace, &key, stamp);
+                        stamp
+                    }
                     Ok(None) => continue,
                     Err(error) => break error,
                 }
@@ -131,7 +148,7 @@ pub(crate) async fn send<C: StampedCall>(
             },
         };
         let mut unsettled = UnsettledStamp { stamps, keyspace, key: &key, stamp: Some(stamp) };
-        let route = CallOptions { idempotency: Idempotency::Stamped, ..route };
+        let route = CallOptions { idempotency, ..route };
         let Stamp { timestamp, writer, keyspace_id, is_fetched: fetched } = stamp;
         let mut attempt = request.clone();
         attempt.set_stamp(v1::Stamp { timestamp, writer, keyspace_id, fetched });
@@ -147,29 +164,32 @@ pub(crate) async fn send<C: StampedCall>(
             Err(error) => error,
         };
         let is_settled = error.outcome() != Outcome::Unknown;
-        unsettled.stamp = (!is_settled).then_some(stamp);
+        if is_settled {
+            unsettled.stamp = None;
+            stamps.stamper.lock().on_settled(keyspace, &key, stamp);
+        }
+        drop(unsettled);
+        // A superseded stamp may be stored on a minority, where a read at level `one` can see it.
+        may_be_applied |= !is_settled || error.code() == SUPERSEDED;
         match error.code() {
-            SUPERSEDED => {
-                stamps.with(|stamper, now| stamper.on_superseded(keyspace, &key, now));
-                was_superseded = true;
-            }
+            SUPERSEDED => stamps.with(|stamper, now| stamper.on_superseded(keyspace, &key, now)),
             INVALID_STAMP => stamps.stamper.lock().on_invalid(),
             _ => break error,
         }
         // With a new stamp, a lost attempt and the next one can both take effect.
-        let may_repeat = is_idempotent && error.code() == SUPERSEDED;
+        let may_restamp = is_settled || is_idempotent;
         // The first rejection is routine, because the client's own stamp is only a guess. Later ones
         // can mean that the node's clock has yet to catch up with an abandoned stamp.
         let delay = match rejections {
             0 => Duration::ZERO,
             _ => backoff_delay(rejections, random_u64()),
         };
-        if !(is_settled || may_repeat) || !sleep_before_retry(delay, route.deadline).await {
+        if !may_restamp || !sleep_before_retry(delay, route.deadline).await {
             break error;
         }
         rejections += 1;
     };
-    Err(if was_superseded { error.with_outcome(Outcome::Unknown) } else { error })
+    Err(if may_be_applied { error.with_outcome(Outcome::Unknown) } else { error })
 }
 
 /// Asks a node for a stamp. Returns `None` if the keyspace offers none.

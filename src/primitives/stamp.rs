@@ -83,11 +83,21 @@ struct KeyspaceState {
 }
 
 /// The state of a key for which a stamp from the clock may be too low.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug, Default)]
 struct KeyState {
     /// The timestamp of the last write, which was abandoned or is ahead of the clock.
     floor: u64,
+    /// The timestamps from `PrepareWrite` that are in use. Such a write may have been cancelled
+    /// without having noticed it yet.
+    in_flight: Vec<u64>,
     contended_until: Duration,
+}
+
+impl KeyState {
+    /// Returns the timestamp that the key's next stamp must exceed.
+    fn bound(&self) -> u64 {
+        self.in_flight.iter().copied().fold(self.floor, u64::max)
+    }
 }
 
 impl NodeClock {
@@ -113,14 +123,33 @@ impl Stamper {
 
     /// Starts a write, or continues one whose stamp was rejected.
     pub fn choose(&mut self, keyspace: &str, key: &[u8], now: Duration) -> StampSource {
+        self.choose_source(keyspace, key, now, true)
+    }
+
+    /// Like [`Stamper::choose`], for a write whose upload may take long. Its stamp always comes from
+    /// a node, because nodes limit the age of the others.
+    pub fn choose_for_upload(&mut self, keyspace: &str, key: &[u8], now: Duration) -> StampSource {
+        self.choose_source(keyspace, key, now, false)
+    }
+
+    fn choose_source(
+        &mut self,
+        keyspace: &str,
+        key: &[u8],
+        now: Duration,
+        may_use_clock: bool,
+    ) -> StampSource {
         let Some(state) = self.keyspaces.get(keyspace) else {
             return StampSource::Node { above: 0 };
         };
         if now < state.unstamped_until {
             return StampSource::Unavailable;
         }
-        let KeyState { floor, contended_until } = state.keys.get(key).copied().unwrap_or_default();
-        if let Some(keyspace_id) = state.id
+        let known = state.keys.get(key);
+        let floor = known.map_or(0, KeyState::bound);
+        let contended_until = known.map_or(Duration::ZERO, |known| known.contended_until);
+        if may_use_clock
+            && let Some(keyspace_id) = state.id
             && let Some(clock) = &mut self.clock
             && now < clock.confirmed_at + MAX_TIME_AGE
             && now >= contended_until
@@ -166,14 +195,31 @@ impl Stamper {
         }
     }
 
+    /// Records that a write is about to be sent with a stamp from `PrepareWrite`. That stamp bounds
+    /// the key's next ones until the write has succeeded, is abandoned or has had no effect.
+    pub fn on_sending_prepared(&mut self, keyspace: &str, key: &[u8], stamp: Stamp) {
+        self.key_mut(keyspace, key).in_flight.push(stamp.timestamp);
+    }
+
+    /// Records that the attempts with a stamp have ended. Unless they have had no effect, call
+    /// [`Stamper::on_success`] or [`Stamper::on_abandoned`] instead.
+    pub fn on_settled(&mut self, keyspace: &str, key: &[u8], stamp: Stamp) {
+        if let Some(known) = self.keyspaces.get_mut(keyspace).and_then(|it| it.keys.get_mut(key))
+            && let Some(index) = known.in_flight.iter().position(|it| *it == stamp.timestamp)
+        {
+            known.in_flight.swap_remove(index);
+        }
+    }
+
     /// Records that a write has succeeded.
     pub fn on_success(&mut self, keyspace: &str, key: &[u8], stamp: Stamp, now: Duration) {
+        self.on_settled(keyspace, key, stamp);
         if self.clock.is_none_or(|clock| stamp.timestamp >= clock.next_timestamp(now)) {
             return self.raise_floor(keyspace, key, stamp);
         }
         if let Some(state) = self.keyspaces.get_mut(keyspace)
             && let Some(known) = state.keys.get(key)
-            && known.floor <= stamp.timestamp
+            && known.bound() <= stamp.timestamp
             && known.contended_until <= now
         {
             state.keys.remove(key);
@@ -183,6 +229,7 @@ impl Stamper {
     /// Records that a write may still take effect, although its call has ended.
     pub fn on_abandoned(&mut self, keyspace: &str, key: &[u8], stamp: Stamp) {
         self.raise_floor(keyspace, key, stamp);
+        self.on_settled(keyspace, key, stamp);
     }
 
     /// Records the error `superseded`. The key's next stamps come from a node.
@@ -211,9 +258,9 @@ impl Stamper {
         let keys = &mut self.keyspace_mut(keyspace).keys;
         if keys.len() >= MAX_ENTRIES {
             // The clock is most likely to have passed the lowest floors, which makes them redundant.
-            let mut floors: Vec<u64> = keys.values().map(|known| known.floor).collect();
+            let mut floors: Vec<u64> = keys.values().map(KeyState::bound).collect();
             let median = *floors.select_nth_unstable(MAX_ENTRIES / 2).1;
-            keys.retain(|_, known| known.floor > median);
+            keys.retain(|_, known| known.bound() > median);
         }
         keys.entry(key.into()).or_default()
     }
@@ -281,6 +328,17 @@ mod tests {
         own_stamp(&mut stamper, b"other", at_ms(20));
         stamper.on_prepared(KEYSPACE, Some(fetched_stamp(NODE_MS, 2)), at_ms(20));
         assert_eq!(own_stamp(&mut stamper, b"k", at_ms(20)).keyspace_id, 2);
+    }
+
+    #[test]
+    fn prepared_stamp_bounds_its_key_until_it_is_rejected() {
+        let mut stamper = prepared_stamper();
+        let ahead = fetched_stamp(NODE_MS + 300, 1);
+        stamper.on_sending_prepared(KEYSPACE, b"k", ahead);
+        let above = ahead.timestamp;
+        assert_eq!(stamper.choose(KEYSPACE, b"k", at_ms(1)), StampSource::Node { above });
+        stamper.on_settled(KEYSPACE, b"k", ahead);
+        assert!(own_stamp(&mut stamper, b"k", at_ms(1)).timestamp < above);
     }
 
     #[test]

@@ -87,6 +87,12 @@ def test_write_to_an_uncontended_key_is_not_prepared(proxy: Proxy, proxied: Clie
     assert proxy.prepare_count == 1
 
 
+def test_large_write_is_always_prepared(proxy: Proxy, proxied: Client) -> None:
+    for number in range(3):
+        proxied.keyspace().put(f"stamps/large/{number}", bytes(100_000))
+    assert proxy.prepare_count >= 3
+
+
 def test_superseded_write_gets_a_new_stamp(proxy: Proxy, proxied: Client) -> None:
     keyspace = proxied.keyspace()
     proxy.faults = [SUPERSEDED]
@@ -104,12 +110,13 @@ def test_write_with_a_lost_attempt_never_gets_a_new_stamp(proxy: Proxy, proxied:
     assert len(set(proxy.kv_requests)) == 1
 
 
+@pytest.mark.parametrize("rejection", [SUPERSEDED, INVALID], ids=["superseded", "invalid"])
 def test_idempotent_write_gets_a_higher_stamp_even_after_a_lost_attempt(
-    proxy: Proxy, proxied: Client
+    proxy: Proxy, proxied: Client, rejection: Fault
 ) -> None:
     keyspace = proxied.keyspace(idempotent=True)
     proxy.prepare_faults = [advance_stamp(300)]
-    proxy.faults = [reject(StatusCode.UNAVAILABLE, "timeout", "unknown"), SUPERSEDED]
+    proxy.faults = [reject(StatusCode.UNAVAILABLE, "timeout", "unknown"), rejection]
     keyspace.put("stamps/idempotent", "1")
     first, *_, last = sent_stamps(proxy)
     assert first.timestamp < last.timestamp

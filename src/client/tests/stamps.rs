@@ -91,12 +91,25 @@ async fn stamp_of_a_lost_attempt_is_not_replaced_and_bounds_the_next_write() {
 
 #[tokio::test]
 async fn idempotent_write_takes_a_higher_stamp_after_a_lost_attempt() {
+    for rejection in [superseded(), invalid()] {
+        let cluster = cluster_with_stamps(1);
+        cluster.script_behaviors(0, [lost(), rejection]);
+        let keyspace = connect_client(&cluster).keyspace("default");
+        keyspace.put("k", "1").idempotent(true).await.expect("the write may be repeated");
+        let stamps = cluster.received_stamps();
+        assert!(matches!(stamps[..], [a, b, next] if a == b && next.timestamp > a.timestamp));
+    }
+}
+
+#[tokio::test]
+async fn large_write_is_always_prepared() {
     let cluster = cluster_with_stamps(1);
-    cluster.script_behaviors(0, [lost(), superseded()]);
     let keyspace = connect_client(&cluster).keyspace("default");
-    keyspace.put("k", "1").idempotent(true).await.expect("the write may be repeated");
-    let stamps = cluster.received_stamps();
-    assert!(matches!(stamps[..], [a, b, next] if a == b && next.timestamp > a.timestamp));
+    keyspace.put("first", "1").await.expect("written");
+    keyspace.put("large", vec![0; 200_000]).await.expect("written");
+    keyspace.put("small", "1").await.expect("written");
+    let are_fetched: Vec<bool> = cluster.received_stamps().iter().map(|it| it.fetched).collect();
+    assert_eq!(are_fetched, [true, true, false]);
 }
 
 #[tokio::test]
@@ -108,9 +121,10 @@ async fn stamp_of_a_cancelled_call_bounds_the_next_write() {
     while cluster.received_stamps().is_empty() {
         yield_now().await;
     }
+    // The next write starts before the task has noticed its cancellation.
     writing.abort();
-    writing.await.expect_err("the task was aborted");
     keyspace.put("k", "2").await.expect("the node is healthy");
+    writing.await.expect_err("the task was aborted");
     let stamps = cluster.received_stamps();
     assert!(matches!(stamps[..], [first, next] if next.timestamp > first.timestamp));
 }
@@ -121,6 +135,19 @@ async fn strict_client_hedges_a_put() {
     cluster.script_behaviors(0, [ScriptedBehavior::Hang]);
     strict_client(&cluster).keyspace("default").put("k", "1").await.expect("node 1 responds");
     assert!(matches!(cluster.received_stamps()[..], [first, hedge] if first == hedge));
+}
+
+#[tokio::test]
+async fn idempotent_write_does_not_wait_for_the_first_attempt_after_a_superseded_hedge() {
+    let cluster = cluster_with_stamps(2);
+    cluster.script_behaviors(0, [ScriptedBehavior::Hang]);
+    cluster.script_behaviors(1, [superseded()]);
+    let put = strict_client(&cluster).keyspace("default").put("k", "1").idempotent(true);
+    let put = put.timeout(Duration::from_secs(3600)).into_future();
+    let written = tokio::time::timeout(Duration::from_secs(60), put).await;
+    written.expect("the first attempt is abandoned").expect("a new stamp");
+    let stamps = cluster.received_stamps();
+    assert!(matches!(stamps[..], [a, b, next, ..] if a == b && next.timestamp > a.timestamp));
 }
 
 #[tokio::test]

@@ -84,8 +84,13 @@ class Idempotency(Enum):
     SESSION = auto()
     # Every attempt writes the same version.
     STAMPED = auto()
+    # Like `STAMPED`, but the write may get a new stamp after a lost attempt, and take effect twice.
+    RESTAMPABLE = auto()
     IDEMPOTENT = auto()
     NON_IDEMPOTENT = auto()
+
+
+WITH_STAMP = (Idempotency.STAMPED, Idempotency.RESTAMPABLE)
 
 
 @dataclass
@@ -211,7 +216,7 @@ class RetryState:
                 return Failure.SESSION_EXPIRED
             case "session_acknowledged" | "session_reused" | "session_window_exceeded":
                 return Failure.SESSION_INVALID
-            case "superseded" | "invalid_stamp" if self.idempotency is Idempotency.STAMPED:
+            case "superseded" | "invalid_stamp" if self.idempotency in WITH_STAMP:
                 return Failure.STAMP_REJECTED
         if error.outcome is Outcome.UNKNOWN:
             return Failure.AMBIGUOUS
@@ -259,7 +264,8 @@ class RetryState:
                 # After an ambiguous attempt, a read may have returned the version of this stamp.
                 self.allows_new_stamp = not self._may_be_applied
                 # Another node, or the same one later, may accept a stamp that is too far ahead.
-                may_retry = self._may_be_applied and error.code == "invalid_stamp"
+                keeps_stamp = self._may_be_applied and self.idempotency is Idempotency.STAMPED
+                may_retry = keeps_stamp and error.code == "invalid_stamp"
             case Failure.PERMANENT | Failure.SESSION_INVALID:
                 may_retry = False
         delay = self._delay(error, node_count)

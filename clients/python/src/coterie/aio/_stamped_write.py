@@ -30,19 +30,22 @@ class StampedWrite(Generic[Response]):
         """Sends the write. It gets a new stamp only if no read can return the previous one.
 
         A caller that has `declared` the write idempotent accepts that it takes effect twice. It
-        then also gets a new stamp if the previous one is superseded, and is retried without one.
+        then also gets a new stamp if the previous one is rejected, and is retried without one.
         """
         stamps = self.core.stamps
         name = self.request.keyspace
         key = name, self.request.key_bytes
         if stamps.is_unstamped(name):
             return await self._call(self._retry_state(declared))
+        is_idempotent = declared is Idempotency.IDEMPOTENT
         rejections = 0
         may_be_applied = False
         while True:
-            retry = self._retry_state(Idempotency.STAMPED)
+            retry = self._retry_state(Idempotency.RESTAMPABLE if is_idempotent else Idempotency.STAMPED)
             try:
-                has_own_stamp = not rejections and stamps.begin(key, self.request.stamp)
+                # Nodes accept the client's own stamp only for a minute, which an upload can exceed.
+                needs_preparation = rejections > 0 or self.kind.is_bulky
+                has_own_stamp = not needs_preparation and stamps.begin(key, self.request.stamp)
                 if has_own_stamp or await self._prepare():
                     return await self._call_with_stamp(retry)
                 stamps.on_unstamped(name)
@@ -55,7 +58,7 @@ class StampedWrite(Generic[Response]):
                 # The first rejection is routine, because the client's own stamp is only a guess.
                 # Later ones can mean that the node's clock has yet to reach an abandoned stamp.
                 delay = backoff_after(rejections) if rejections else 0
-                may_repeat = declared is Idempotency.IDEMPOTENT and error.code == "superseded"
+                may_repeat = is_idempotent and error.code in ("superseded", "invalid_stamp")
                 may_restamp = retry.allows_new_stamp or may_repeat
                 if not may_restamp or delay >= self.deadline.remaining():
                     raise
