@@ -17,6 +17,7 @@ use coterie_test_support::trace::Trace;
 use super::moves::assert_detects_planted_bug;
 use super::retry;
 use crate::cluster::{ClusterSpec, SimCluster};
+use crate::convergence::read_applied_state;
 use crate::disk::UnsyncedDataSurvival;
 use crate::feeds::{UNTRIMMED, enable_feed};
 use crate::invariants::watch_progress_is_confirmed::{Acknowledgments, find_late_changes};
@@ -27,6 +28,9 @@ use crate::strong::keyspaces::{KeyspaceSpec, create_keyspaces};
 use crate::strong::watcher::WatchSegment;
 
 const SPEC: ClusterSpec = ClusterSpec { machines: 3, partitions: 4, ..super::SPEC };
+
+const STRONG: KeyspaceSpec =
+    KeyspaceSpec { name: strong::KEYSPACE, shards: Some(4), factor: Some(3) };
 
 /// The machine that serves the watch.
 const WATCHED: usize = 2;
@@ -55,18 +59,16 @@ struct Received {
 
 impl Fixture {
     async fn start(keyspace: &str) -> Fixture {
-        Fixture::with_factor(keyspace, 3).await
+        Fixture::with_layout(SPEC, keyspace, STRONG).await
     }
 
-    /// `factor` applies only to a strong keyspace.
-    async fn with_factor(keyspace: &str, factor: u32) -> Fixture {
+    /// `layout` applies only to a strong keyspace.
+    async fn with_layout(spec: ClusterSpec, keyspace: &str, layout: KeyspaceSpec) -> Fixture {
         let mut rng = SimRng::new(1);
-        let cluster = SimCluster::new(Arc::new(Trace::new(false)), SPEC, &rng);
+        let cluster = SimCluster::new(Arc::new(Trace::new(false)), spec, &rng);
         start_initial_nodes(&cluster).await;
         if keyspace == strong::KEYSPACE {
-            let spec =
-                KeyspaceSpec { name: strong::KEYSPACE, shards: Some(4), factor: Some(factor) };
-            create_keyspaces(&cluster, &[spec], &mut rng).await;
+            create_keyspaces(&cluster, &[layout], &mut rng).await;
         } else {
             enable_feed(&cluster, keyspace, UNTRIMMED).await;
         }
@@ -176,18 +178,57 @@ fn quorum_watch_ends_on_a_node_that_is_cut_off() {
     });
 }
 
-/// Each shard has one replica, so the crash leaves some without a leader. No node could do better.
+/// The node of the watch reaches most of the cluster, but not the side on which the shard commits.
+#[test]
+fn strong_watch_ends_on_a_node_that_is_cut_off_from_its_shard() {
+    run_in_virtual_time(async {
+        let spec = ClusterSpec { machines: 5, ..SPEC };
+        let layout = KeyspaceSpec { shards: Some(1), ..STRONG };
+        let mut fixture = Fixture::with_layout(spec, strong::KEYSPACE, layout).await;
+        fixture.write("first").await;
+        let cluster = Arc::clone(&fixture.cluster);
+        cluster.scheduler.sleep(TWO_INTERVALS).await;
+        let group = strong::keyspace(&cluster, strong::KEYSPACE).groups().next().expect("a shard");
+        let (replicas, others): (Vec<usize>, Vec<usize>) = (0..5).partition(|machine| {
+            let node = cluster.session(*machine).expect("the node is running").node;
+            read_applied_state(&node, group).is_ok_and(|state| state.position.index.0 > 0)
+        });
+        assert_eq!(replicas.len(), 3);
+        let mut watch = fixture.open(others[0]).await.expect("all nodes are up");
+        cluster.network.set_partitioned(&BTreeSet::from([replicas[0], replicas[1]]), true);
+        let received = fixture.read(&mut watch, TWO_INTERVALS).await;
+        assert!(has_ended_without_progress(&received), "{received:?}");
+        let mut watch = fixture.open(replicas[0]).await.expect("the shard has a majority");
+        let resumed = fixture.read(&mut watch, TWO_INTERVALS).await;
+        assert!(matches!(resumed, Received { progress: 1.., error: None, .. }), "{resumed:?}");
+        fixture.finish();
+    });
+}
+
+#[test]
+fn quorum_watch_ends_on_an_isolated_node_of_a_region_with_two() {
+    run_in_virtual_time(async {
+        let spec = ClusterSpec { machines: 4, ..super::regions::SPEC };
+        let mut fixture = Fixture::with_layout(spec, DEFAULT_KEYSPACE_NAME, STRONG).await;
+        let received = cut_off_and_resume(&mut fixture).await;
+        assert!(has_ended_without_progress(&received), "{received:?}");
+        fixture.finish();
+    });
+}
+
+/// Each shard has one replica, so the crash leaves some without a leader. The node cannot know that no
+/// other node does better, so it ends the watch at each confirmation, but lets it resume.
 #[test]
 fn strong_watch_delivers_the_other_shards_while_one_has_no_leader() {
     run_in_virtual_time(async {
-        let mut fixture = Fixture::with_factor(strong::KEYSPACE, 1).await;
+        let layout = KeyspaceSpec { factor: Some(1), ..STRONG };
+        let mut fixture = Fixture::with_layout(SPEC, strong::KEYSPACE, layout).await;
         let mut watch = fixture.open(WATCHED).await.expect("all nodes are up");
         fixture.read(&mut watch, TWO_INTERVALS).await;
         fixture.cluster.crash(1, UnsyncedDataSurvival::Everything);
         let idle = fixture.read(&mut watch, TWO_INTERVALS).await;
-        assert!(matches!(idle, Received { progress: 0, error: None, .. }), "{idle:?}");
+        assert!(has_ended_without_progress(&idle), "{idle:?}");
 
-        let mut watch = fixture.open(WATCHED).await.expect("the node reaches a majority");
         let node = fixture.cluster.session(0).expect("the node is running").node;
         let mut written = 0;
         for key in (0..16).map(|number| Key::from(format!("k{number}"))) {
@@ -195,11 +236,14 @@ fn strong_watch_delivers_the_other_shards_while_one_has_no_leader() {
             written += usize::from(result.is_ok());
         }
         assert!((1..16).contains(&written), "{written}");
+        let mut watch = fixture.open(WATCHED).await.expect("the node reaches a majority");
         let down = fixture.read(&mut watch, TWO_INTERVALS).await;
-        assert!(matches!(down, Received { progress: 0, error: None, .. }), "{down:?}");
+        assert!(has_ended_without_progress(&down), "{down:?}");
         assert_eq!(down.events, written);
 
         fixture.cluster.start_node(1);
+        fixture.cluster.scheduler.sleep(TWO_INTERVALS).await;
+        let mut watch = fixture.open(WATCHED).await.expect("all nodes are up");
         let up = fixture.read(&mut watch, TWO_INTERVALS).await;
         assert!(matches!(up, Received { progress: 1.., error: None, .. }), "{up:?}");
         fixture.finish();

@@ -462,7 +462,10 @@ impl QuorumWatch {
         let neighbors: BTreeSet<NodeId> = neighbors.copied().collect();
         let missing = neighbors.intersection(&unreachable).count();
         let is_affected = |partition| self.lacks_majority(&topology, partition, &unreachable);
-        if 2 * missing > neighbors.len() && self.tracker.marks().keys().copied().any(is_affected) {
+        // With exactly half of its region, the rest of the cluster decides.
+        let is_isolated = 2 * missing > neighbors.len()
+            || (2 * missing == neighbors.len() && 2 * unreachable.len() > topology.members.len());
+        if is_isolated && self.tracker.marks().keys().copied().any(is_affected) {
             let count = neighbors.len();
             let cause = format!("it cannot reach {missing} of the {count} nodes in its region");
             return Err(unconfirmed_error(cause));

@@ -9,7 +9,8 @@
 //!
 //! Every [`PROGRESS_INTERVAL`], the watch reads the current index of each shard from its leader. It
 //! reports progress only after it has reached those indexes. If it cannot get them, it keeps
-//! delivering changes, and ends only if its node is cut off, because another node may then do better.
+//! delivering changes, and ends only if its node is cut off from the cluster or from that shard,
+//! because another node may then do better.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -168,10 +169,24 @@ impl StrongWatch {
     /// Returns whether at least half of the cluster's members do not respond to this node. Otherwise
     /// it finds any leader that others have, because requests are relayed around broken links.
     fn is_cut_off(&self) -> bool {
+        let topology = self.setup.context.client.topology.load();
+        self.lacks_majority(&Vec::from_iter(topology.members.iter().copied()))
+    }
+
+    /// Returns whether at least half of a shard's replicas do not respond to this node. They may
+    /// still commit writes, even if they are a minority of the cluster.
+    ///
+    /// They may also be down, so this does not prevent a watch from resuming here. It then delivers
+    /// the changes of the other shards until its next confirmation.
+    fn is_cut_off_from(&self, shard: PartitionId) -> bool {
+        let context = &self.setup.context;
+        let group = GroupId::new(context.watched.keyspace, shard);
+        self.lacks_majority(&context.client.candidate_nodes(group))
+    }
+
+    fn lacks_majority(&self, nodes: &[NodeId]) -> bool {
         let client = &self.setup.context.client;
-        let topology = client.topology.load();
-        let missing = topology.members.iter().filter(|node| !client.is_responsive(**node)).count();
-        2 * missing >= topology.members.len()
+        2 * nodes.iter().filter(|node| !client.is_responsive(**node)).count() >= nodes.len()
     }
 
     /// Returns whether this node's own replicas have changes that the watch can deliver.
@@ -192,12 +207,15 @@ impl StrongWatch {
 
     /// Fails if the errors in a complete round end the watch.
     fn check_responses(&self, round: &Round<PartitionId, LogIndex>) -> Result<(), RequestError> {
-        for error in round.results.values().filter_map(|result| result.as_ref().err()) {
+        for (shard, result) in &round.results {
+            let Err(error) = result else { continue };
             match error {
                 RequestError::KeyspaceRestoring { .. } | RequestError::UnknownKeyspace { .. } => {
                     return Err(error.clone());
                 }
-                _ if self.is_cut_off() => return Err(unconfirmed_error(error)),
+                _ if self.is_cut_off() || self.is_cut_off_from(*shard) => {
+                    return Err(unconfirmed_error(error));
+                }
                 _ => {}
             }
         }
