@@ -3,9 +3,9 @@
 //! * A connection is closed if it has no request for 5 minutes. Redis connections have no idle
 //!   timeout. Neither do *silent* connections, which have sent nothing or only a TLS handshake,
 //!   because they may belong to Redis clients.
-//! * A client may read its responses at any pace, unless others need its memory or its connection.
-//!   It is then closed if it leaves a response unread for 30 to 60 seconds. Flow control hides the
-//!   progress of a slow reader for any length of time, so it looks the same as a stalled one.
+//! * A client may read its responses at any pace, unless others need its memory, slot or
+//!   connection. It is then closed if it leaves a response unread for 30 to 60 seconds. Flow control
+//!   hides the progress of a slow reader for any length of time, so it looks like a stalled one.
 //! * At the connection limit, unauthenticated connections are evicted first, even if they are busy.
 //!   The oldest idle connections are evicted next.
 //! * If a user exceeds its share of the connection limit, that user's idle connections are evicted
@@ -49,7 +49,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use coterie_core::load::shares::{Shares, UserId};
@@ -199,6 +199,8 @@ pub struct ConnectionState {
     unread: [AtomicUsize; 2],
     /// The budget of the latest streaming response that does not count against the port's budget.
     stream_budget: Mutex<Option<Arc<ByteBudget>>>,
+    /// The slot of the latest streaming response whose number is limited.
+    stream_slot: Mutex<Option<Weak<dyn StreamSlot>>>,
     /// Whether the connection has had responses whose budget the port does not know.
     has_uncharged_responses: AtomicBool,
     close_requested: Notify,
@@ -206,6 +208,12 @@ pub struct ConnectionState {
     /// Whether the connection must close without finishing its requests.
     is_aborted: AtomicBool,
     peer: OnceLock<RemoteIdentity>,
+}
+
+/// One of a limited number of slots, which a streaming response holds.
+pub trait StreamSlot: Send + Sync {
+    /// Returns whether the limit rejects further streams of the same user.
+    fn is_scarce(&self) -> bool;
 }
 
 /// The address and certificate of the remote end of a connection.
@@ -315,6 +323,7 @@ impl PortConnections {
             last_active: AtomicU64::new(self.seconds.load(Ordering::Relaxed)),
             unread: Default::default(),
             stream_budget: Mutex::default(),
+            stream_slot: Mutex::default(),
             has_uncharged_responses: AtomicBool::new(false),
             close_requested: Notify::new(),
             is_closing: AtomicBool::new(false),
@@ -480,7 +489,7 @@ impl PortConnections {
             let missed_login = !state.is_authenticated()
                 && state.seconds_since_start(now) > MAX_UNAUTHENTICATED_SECONDS;
             let is_too_slow =
-                period_starts && unread && (needs_resources || state.holds_scarce_memory());
+                period_starts && unread && (needs_resources || state.holds_scarce_resources());
             let should_close = idle || missed_login || is_too_slow;
             if should_close {
                 state.close();
@@ -638,10 +647,18 @@ impl ConnectionState {
         *self.stream_budget.lock() = Some(Arc::clone(budget));
     }
 
-    /// Returns whether the unread responses may hold scarce memory outside the port's budget.
-    fn holds_scarce_memory(&self) -> bool {
+    /// Records that a streaming response holds `slot`, until that is dropped.
+    pub fn set_stream_slot(&self, slot: Weak<dyn StreamSlot>) {
+        *self.stream_slot.lock() = Some(slot);
+    }
+
+    /// Returns whether the unread responses may hold a scarce slot, or scarce memory outside the port's
+    /// budget.
+    fn holds_scarce_resources(&self) -> bool {
+        let slot = self.stream_slot.lock().as_ref().and_then(Weak::upgrade);
         self.has_uncharged_responses.load(Ordering::Relaxed)
             || self.stream_budget.lock().as_deref().is_some_and(is_scarce)
+            || slot.is_some_and(|slot| slot.is_scarce())
     }
 
     /// Returns whether the connection has no requests in flight and no unread response chunks.

@@ -83,6 +83,11 @@ impl Slot {
     pub(crate) fn user(&self) -> UserId {
         self.user
     }
+
+    /// Returns whether the user could acquire another one of `max` slots.
+    pub(crate) fn allows_another(&self, max: usize) -> bool {
+        self.shares.lock().allows(self.user, 1, max)
+    }
 }
 
 impl Drop for Slot {

@@ -37,7 +37,7 @@ use coterie_core::shard::watch::token::{
 use coterie_core::shard::watch::{KeySelection, WatchEntry, WatchTarget};
 use coterie_core::types::{Key, KeyspaceId, LogIndex, Moment, NodeId, PartitionId};
 use coterie_net::budget::ByteBudget;
-use coterie_net::connections::ConnectionState;
+use coterie_net::connections::{ConnectionState, StreamSlot};
 
 use self::confirmation::Confirmations;
 use self::hub::Hubs;
@@ -185,7 +185,19 @@ pub struct Watch {
     start_time_ms: Option<u64>,
     is_finished: bool,
     local: Arc<LocalNode>,
+    slot: Arc<WatchSlot>,
+}
+
+/// A watch's share of `--max-watches`. At that limit, a client that does not read is disconnected.
+struct WatchSlot {
     permit: Slot,
+    local: Arc<LocalNode>,
+}
+
+impl StreamSlot for WatchSlot {
+    fn is_scarce(&self) -> bool {
+        !self.permit.allows_another(self.local.live.max_watches.get())
+    }
 }
 
 /// The source of a watch's updates.
@@ -408,7 +420,8 @@ impl WatchService {
             }
             Err(WatchEnd::Failed(error)) => return Err(error),
         };
-        Ok(Watch { source, start_time_ms, is_finished: false, local, permit })
+        let slot = Arc::new(WatchSlot { permit, local: Arc::clone(&local) });
+        Ok(Watch { source, start_time_ms, is_finished: false, local, slot })
     }
 
     /// Returns the Unix time in milliseconds at which a watch starts, if it starts in the past.
@@ -504,12 +517,13 @@ impl Watch {
     /// Returns the budget that the watch's unread messages must be charged to. It is separate from
     /// that of other responses, so that stalled watches cannot make requests fail.
     pub fn budget(&self) -> Arc<ByteBudget> {
-        self.local.admission.memory.watch_events.for_user(self.permit.user())
+        self.local.admission.memory.watch_events.for_user(self.slot.permit.user())
     }
 
     /// Sets the connection that carries the watch. Its unread responses then pause this watch before
     /// they affect those of other connections.
     pub fn set_connection(&mut self, connection: Arc<ConnectionState>) {
+        connection.set_stream_slot(Arc::<WatchSlot>::downgrade(&self.slot));
         match &mut self.source {
             WatchSource::Strong(watch) => watch.gate.connection = Some(connection),
             WatchSource::Quorum(watch) => watch.gate.connection = Some(connection),

@@ -466,15 +466,27 @@ async fn slow_upload_times_out_only_while_resources_are_scarce() {
 
 #[test]
 fn slow_reader_is_closed_only_if_others_need_its_resources() {
-    use crate::connections::RequestGuard;
+    use std::sync::atomic::AtomicBool;
 
-    for scarce in ["port budget", "stream budget", "connections", "time"] {
+    use crate::connections::{RequestGuard, StreamSlot};
+
+    struct TestSlot(AtomicBool);
+
+    impl StreamSlot for TestSlot {
+        fn is_scarce(&self) -> bool {
+            self.0.load(Ordering::Relaxed)
+        }
+    }
+
+    for scarce in ["port budget", "stream budget", "slots", "connections", "time"] {
         let port = PortConnections::new(2, ByteBudget::new(BUDGET_BYTES));
         let stream_budget = ByteBudget::new(BUDGET_BYTES);
         let reader = port.register();
         reader.0.end_silence();
         reader.0.mark_authenticated();
         reader.0.set_stream_budget(&stream_budget);
+        let slot = Arc::new(TestSlot(AtomicBool::new(false)));
+        reader.0.set_stream_slot(Arc::<TestSlot>::downgrade(&slot));
         let _unread = RequestGuard::new(&reader.0).track_response_chunk("x".into(), &stream_budget);
         (0..3600).for_each(|_| port.tick());
         assert!(!reader.0.is_closing());
@@ -482,6 +494,7 @@ fn slow_reader_is_closed_only_if_others_need_its_resources() {
         let budget = if scarce == "port budget" { &port.pending } else { &stream_budget };
         let mut others = budget.new_reservation();
         match scarce {
+            "slots" => slot.0.store(true, Ordering::Relaxed),
             "connections" => port.set_limit(1),
             "time" => port.draining.store(true, Ordering::Relaxed),
             _ => others.force_grow(BUDGET_BYTES / 2),
