@@ -1,5 +1,6 @@
 //! Clients keep a connection for as long as it makes progress, and leave a node that makes none.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -18,6 +19,8 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::Code;
 
 use crate::backups::run_expecting_success;
+use crate::quorum_feed::connect;
+use crate::strong::watch::WatchProcess;
 
 /// The keyspaces of these tests, which are named after their modes.
 const MODES: [&str; 2] = ["quorum", "strong"];
@@ -98,6 +101,60 @@ fn large_values_cross_a_slow_link_within_the_users_timeout() {
     for mode in MODES {
         let stored = cluster.nodes[0].get(&format!("/v1/kv/{mode}/uploaded")).expect_status(200);
         assert!(stored.json()["value"] == value);
+    }
+}
+
+/// The pause is longer than a client waits for the response to a ping.
+#[test]
+fn snapshot_completes_after_its_reader_has_paused() {
+    pause_snapshots(1);
+}
+
+/// The pause is longer than a node tolerates an unread response when it needs the resources.
+#[test]
+#[ignore = "slow; run by cargo xtask extended"]
+fn snapshot_completes_after_its_reader_has_paused_for_over_a_minute() {
+    pause_snapshots(7);
+}
+
+/// Starts snapshots that exceed all buffers, in both modes, with the Rust client and the CLI. Reads
+/// them only after an idle watch has reported its progress `intervals` times, ten seconds apart.
+fn pause_snapshots(intervals: usize) {
+    let cluster = Cluster::start_with(1, &["--partitions=4"]);
+    create_keyspaces(&cluster);
+    let node = &cluster.nodes[0];
+    let runtime = Runtime::new().expect("a runtime");
+    let _guard = runtime.enter();
+    let keys: BTreeSet<String> = (0..30).map(|number| format!("row/{number}")).collect();
+    let readers = MODES.map(|mode| {
+        for key in &keys {
+            write(node, mode, key, &"x".repeat(VALUE_BYTES));
+        }
+        let watch = connect(node, mode).watch().prefix("row/").snapshot();
+        let stream = runtime.block_on(watch.send()).expect("a watch");
+        let arguments = ["-k", mode, "--prefix", "row/", "--snapshot", "--json"];
+        let mut cli = WatchProcess::spawn(node, &arguments);
+        assert_eq!(cli.next_event()["event"], "created");
+        (stream, cli)
+    });
+    let mut progress = watch_over_http(node, "strong").filter(|line| line.contains("progress"));
+    progress.nth(intervals - 1).expect("the idle watch stays open");
+
+    for (mut stream, mut cli) in readers {
+        let mut received = BTreeSet::new();
+        loop {
+            let batch = runtime.block_on(timeout(WAIT_TIMEOUT, stream.next())).expect("a batch");
+            let batch = batch.expect("the snapshot continues");
+            received.extend(batch.events.into_iter().map(|event| event.key));
+            if batch.completes_snapshot {
+                break;
+            }
+        }
+        assert_eq!(received, keys);
+        let lines = std::iter::repeat_with(|| cli.next_event());
+        let events = lines.take_while(|line| line["event"] != "snapshot_complete");
+        let printed = events.map(|event| event["key"].as_str().expect("a key").to_owned());
+        assert_eq!(printed.collect::<BTreeSet<_>>(), keys);
     }
 }
 
