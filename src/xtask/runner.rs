@@ -11,9 +11,10 @@ use crate::results::{PASSED, RESULTS_FILE, StepResult, append, current_commit};
 use crate::steps::Step;
 
 /// The variables that replace the fixed seeds of the randomized tests in the extended checks.
-const SEED_VARIABLES: [&str; 7] = [
+const SEED_VARIABLES: [&str; 8] = [
     "COTERIE_CHAOS_SEED",
     "COTERIE_CRASH_SEED",
+    "COTERIE_EXPORT_SEED",
     "COTERIE_LINEARIZABILITY_SEED",
     "COTERIE_RAFT_BASE",
     "COTERIE_REDIS_SEED",
