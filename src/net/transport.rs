@@ -42,9 +42,9 @@ pub trait Transport: Send + Sync {
     /// Returns whether there is an open stream to the node.
     fn is_connected(&self, to: NodeId) -> bool;
 
-    /// Returns a number that changes whenever a part of a large frame arrives from the node. Such a
-    /// frame delays all other messages, but shows that the node is running.
-    fn partial_frame_progress(&self, from: NodeId) -> u64;
+    /// Returns a number that changes whenever data arrives from the node, even a part of a frame.
+    /// Such data can delay the reply to a ping, but shows that the node is running.
+    fn read_progress(&self, from: NodeId) -> u64;
 
     /// Returns whether the public key in a connected node's TLS certificate is one that the cluster
     /// has registered for that node. Always true if the cluster does not register node keys.

@@ -21,9 +21,13 @@ fn start_cluster(nodes: usize) -> Cluster {
 
 /// Returns the default keyspace of a client that uses only `nodes`.
 fn connect(nodes: &[NodeProcess]) -> Keyspace {
+    connect_client(nodes).keyspace("default")
+}
+
+fn connect_client(nodes: &[NodeProcess]) -> Client {
     let addresses = nodes.iter().map(|node| node.spec.client_address.to_string());
     let builder = Client::builder().nodes(addresses).without_discovery().timeout(WAIT_TIMEOUT);
-    builder.connect().expect("a client").keyspace("default")
+    builder.connect().expect("a client")
 }
 
 /// The state that a test shares with its workers.
@@ -60,13 +64,17 @@ async fn run_worker(keyspace: Keyspace, worker: usize, load: Arc<Load>) -> Vec<S
     failures
 }
 
-/// Applies `fault` to one of three nodes under load, and checks that no request fails.
+/// Applies `fault` to one of three nodes under load in both modes, and checks that no request fails.
 fn check_no_request_fails(fault: impl FnOnce(&mut NodeProcess)) {
     let mut cluster = start_cluster(3);
     let runtime = Runtime::new().expect("a runtime");
-    let keyspace = connect(&cluster.nodes);
+    crate::leaders::create_strong_keyspace(&cluster);
+    let client = connect_client(&cluster.nodes);
     let load = Arc::new(Load::default());
-    let spawn = |worker| runtime.spawn(run_worker(keyspace.clone(), worker, load.clone()));
+    let spawn = |worker: usize| {
+        let keyspace = client.keyspace(["default", "s"][worker % 2]);
+        runtime.spawn(run_worker(keyspace, worker, load.clone()))
+    };
     let workers: Vec<_> = (0..WORKERS).map(spawn).collect();
     load.wait_for_more_rounds();
     fault(&mut cluster.nodes[2]);

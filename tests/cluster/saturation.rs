@@ -29,15 +29,19 @@ fn terms(cluster: &Cluster) -> BTreeMap<String, u64> {
     groups.map(|group| (group.group, group.term)).collect()
 }
 
-/// Writes through `node` as fast as it responds, and returns the number of successful writes.
-fn saturate(node: &NodeProcess, until: Instant) -> usize {
+/// Writes to `keyspace` through `node` as fast as it responds, and returns the number of successful
+/// writes. One caller always writes to the strong keyspace, but rarely, so that its groups keep waking.
+fn saturate(node: &NodeProcess, keyspace: &str, until: Instant) -> usize {
     let grpc = &node.grpc_clients();
     let run_caller = |caller: usize| async move {
         let mut client = grpc.kv();
         let mut successes = 0;
         for number in (caller..).step_by(CALLERS_PER_NODE).take_while(|_| Instant::now() < until) {
+            if caller == 0 {
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
             let request = v1::PutRequest {
-                keyspace: "s".to_owned(),
+                keyspace: if caller == 0 { "s" } else { keyspace }.to_owned(),
                 key: format!("key-{}", number % KEYS),
                 data: Some(v1::put_request::Data::ValueBytes(vec![b'x'; 256].into())),
                 ..Default::default()
@@ -66,9 +70,15 @@ fn assert_no_election(one_way_delay_ms: u32) {
 
     let before = terms(&cluster);
     let duration = test_duration();
-    let until = Instant::now() + duration;
+    let start = Instant::now();
+    let load = |node| {
+        let phases = (1..).zip(["s", "default", "s", "default"]);
+        let phases =
+            phases.map(|(end, keyspace)| saturate(node, keyspace, start + duration * end / 4));
+        phases.sum::<usize>()
+    };
     let writes: usize = std::thread::scope(|scope| {
-        let loads = cluster.nodes.iter().map(|node| scope.spawn(move || saturate(node, until)));
+        let loads = cluster.nodes.iter().map(|node| scope.spawn(move || load(node)));
         let loads: Vec<_> = loads.collect();
         loads.into_iter().map(|load| load.join().expect("the load does not panic")).sum()
     });

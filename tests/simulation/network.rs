@@ -80,6 +80,8 @@ struct NetworkState {
     link_delays: BTreeMap<(usize, usize), Duration>,
     /// The `(from, to)` links that have limited bandwidth.
     limited: BTreeMap<(usize, usize), LimitedLink>,
+    /// The number of messages that each `(from, to)` link has delivered.
+    delivered: BTreeMap<(usize, usize), u64>,
     /// The machines that receive no Raft messages. They also miss ring updates, which are
     /// replicated through Raft.
     raft_blocked: BTreeSet<usize>,
@@ -161,6 +163,7 @@ impl Network {
             blocked: BTreeSet::new(),
             link_delays: BTreeMap::new(),
             limited: BTreeMap::new(),
+            delivered: BTreeMap::new(),
             raft_blocked: BTreeSet::new(),
             system_group_blocked: BTreeSet::new(),
             endpoints: BTreeMap::new(),
@@ -400,10 +403,11 @@ impl Network {
     }
 
     fn deliver(self: &Arc<Self>, in_flight: InFlightMessage) {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
         let passes = !state.blocked.contains(&(in_flight.from, in_flight.to))
             && state.interfaces[in_flight.to].incarnation == in_flight.incarnation;
         let from = state.interfaces[in_flight.from].node_id;
+        *state.delivered.entry((in_flight.from, in_flight.to)).or_default() += u64::from(passes);
         drop(state);
         match from {
             Some(from) if passes => {
@@ -510,12 +514,14 @@ impl Transport for SimTransport {
         self.network.state.lock().connected_machine(self.machine, self.incarnation, to).is_some()
     }
 
-    fn partial_frame_progress(&self, from: NodeId) -> u64 {
+    fn read_progress(&self, from: NodeId) -> u64 {
         let now = self.network.scheduler.now();
         let state = self.network.state.lock();
         let link = state.machines_by_node.get(&from).map(|from| (*from, self.machine));
+        let delivered = link.and_then(|link| state.delivered.get(&link).copied()).unwrap_or(0);
         let link = link.filter(|link| !state.blocked.contains(link));
-        link.and_then(|link| state.limited.get(&link)).map_or(0, |link| link.parts_left(now))
+        let limited = link.and_then(|link| state.limited.get(&link));
+        (delivered << 32) ^ limited.map_or(0, |link| link.parts_left(now))
     }
 
     fn set_peers(&self, peers: &[(NodeId, SocketAddr)]) {

@@ -4,7 +4,7 @@
 //! copy is durable. The detector follows one *sample* entry at a time, and compares the two delays.
 //! If all disks are slow, so is the commit, and no disk lags.
 //!
-//! This takes a fraction of one slow sync. [`disk_stall`](crate::load::disk_stall) needs seconds,
+//! A lag is found within one slow sync. [`disk_stall`](crate::load::disk_stall) needs seconds,
 //! but it does not depend on a comparison.
 
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::load::recent_delay::RecentDelay;
 use crate::plant;
 use crate::types::Moment;
 
-/// A disk that writes an entry in less time never lags.
+/// Minimum write latency at which a disk counts as lagging.
 pub const MIN_LAG: Duration = Duration::from_millis(150);
 
 /// A disk lags if it takes this many times as long as the slowest recent commit.

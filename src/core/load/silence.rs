@@ -75,7 +75,7 @@ struct Peer {
 }
 
 impl PeerSilence {
-    /// Returns when [`PeerSilence::tick`] must be called. Any other call may move it forward.
+    /// Returns when [`PeerSilence::tick`] must be called. Other methods may make it earlier.
     pub fn deadline(&self) -> Option<Moment> {
         self.deadline
     }
@@ -114,7 +114,7 @@ impl PeerSilence {
         unanswered.map(|(node, _)| *node).collect()
     }
 
-    /// Records a number that changes whenever a part of a large message arrives from `node`.
+    /// Records the transport's progress counter for `node`. A change counts as a received message.
     pub fn on_progress(&mut self, node: NodeId, progress: u64, now: Moment) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         if std::mem::replace(&mut peer.progress, progress) != progress {

@@ -31,8 +31,8 @@ pub(crate) struct Connection {
     pub(crate) counters: Arc<Mutex<PeerStats>>,
     /// Whether the peer is in another region. Set when the handshake completes.
     pub(crate) is_cross_region: AtomicBool,
-    /// How often data has arrived that did not complete a frame.
-    pub(crate) partial_reads: AtomicU64,
+    /// How often a frame, or a part of one, has arrived.
+    pub(crate) reads: AtomicU64,
     pub(crate) outbox: Outbox,
     /// Canceled when the connection closes.
     pub(crate) closed: CancellationToken,
@@ -141,7 +141,7 @@ mod tests {
             certificate: Arc::default(),
             counters: Arc::default(),
             is_cross_region: AtomicBool::new(false),
-            partial_reads: AtomicU64::new(0),
+            reads: AtomicU64::new(0),
             outbox: Outbox::new(1),
             closed: CancellationToken::new(),
             settings: OnceLock::new(),

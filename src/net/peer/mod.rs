@@ -150,9 +150,9 @@ impl Transport for PeerTransport {
         self.registry.live_connections.read().contains_key(&to)
     }
 
-    fn partial_frame_progress(&self, from: NodeId) -> u64 {
+    fn read_progress(&self, from: NodeId) -> u64 {
         let live = self.registry.live_connections.read();
-        live.get(&from).map_or(0, |connection| connection.partial_reads.load(Ordering::Relaxed))
+        live.get(&from).map_or(0, |connection| connection.reads.load(Ordering::Relaxed))
     }
 
     fn has_registered_key(&self, node: NodeId) -> bool {

@@ -124,7 +124,7 @@ impl PeerRegistry {
             certificate,
             counters,
             is_cross_region: Default::default(),
-            partial_reads: Default::default(),
+            reads: Default::default(),
             outbox: Outbox::new(self.peer_count()),
             closed: Default::default(),
             settings: Default::default(),
@@ -235,15 +235,15 @@ impl PeerConnectionGuard {
         &self,
         mut incoming: impl Stream<Item = Result<Frame, Status>> + Unpin,
     ) -> Result<(), MalformedFrame> {
-        let Connection { peer, counters, closed, partial_reads, .. } = &*self.connection;
+        let Connection { peer, counters, closed, reads, .. } = &*self.connection;
         let mut on_close = pin!(closed.cancelled());
         loop {
             // The stream wakes this task for each HTTP/2 DATA frame, but yields only whole frames.
             let mut was_woken = false;
             let next_frame = poll_fn(|context| {
                 let poll = incoming.poll_next_unpin(context);
-                if std::mem::replace(&mut was_woken, true) && poll.is_pending() {
-                    partial_reads.fetch_add(1, Ordering::Relaxed);
+                if std::mem::replace(&mut was_woken, true) || poll.is_ready() {
+                    reads.fetch_add(1, Ordering::Relaxed);
                 }
                 poll
             });

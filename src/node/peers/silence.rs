@@ -85,7 +85,7 @@ impl SilenceDetector {
 
     fn record_progress(&self, peers: &[NodeId]) {
         for &peer in peers {
-            let progress = self.transport.partial_frame_progress(peer);
+            let progress = self.transport.read_progress(peer);
             self.state.lock().on_progress(peer, progress, self.env.now());
         }
     }
