@@ -19,7 +19,7 @@ const STAMP_VERSION: ProtocolVersion = ProtocolVersion(2);
 const MAX_LEAD_MS: u64 = 1000;
 
 /// The maximum age of a stamp that the client has chosen itself. An older one comes from a clock that
-/// has stopped, or is meant to find out when the key was last written.
+/// has stopped, or could be used to probe when the key was last written.
 const MAX_UNFETCHED_AGE_MS: u64 = 60_000;
 
 /// The age from which a stamp probably belongs to a late attempt.
@@ -98,14 +98,15 @@ impl Coordinator {
         Err(RequestError::InvalidStamp { problem })
     }
 
-    /// Returns whether [`Coordinator::verify_stamped_row`] has anything to do for `record`.
+    /// Returns whether the stamp is so far from the current time that the stored row must be read.
     pub(super) fn is_stamp_unusual(&self, record: &RowData) -> bool {
         self.ownership.replica.clock.is_too_far_ahead(record.version.timestamp)
             || self.is_late_put(record)
     }
 
+    /// Returns whether `record` has a TTL, and may be a late attempt.
     fn is_late_put(&self, record: &RowData) -> bool {
-        record.value.is_some()
+        record.expires_at.is_some()
             && record.version.timestamp.wall_ms() + LATE_ATTEMPT_MS < self.time_for_stamps()
     }
 
