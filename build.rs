@@ -94,6 +94,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     code = code.boxed(".coterie.v1.PipelinedCall.request");
     // Backup manifests embed this message, so it must be deserializable too.
     code = code.type_attribute(".coterie.v1.Backup", "#[derive(serde::Deserialize)]");
+    // Prost does not derive these traits for a message with a repeated message field.
+    code = code.type_attribute(".coterie.v1.OperationResult", "#[derive(Eq, Hash)]");
     let fields = struct_fields(&DescriptorPool::from_file_descriptor_set(descriptors.clone())?);
     for field in &fields {
         if let Kind::Enum(kind) = field.kind() {

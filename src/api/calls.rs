@@ -183,15 +183,6 @@ pub(crate) fn insert_leader_address(metadata: &mut MetadataMap, address: Option<
     }
 }
 
-/// Builds a put operation. The node validates the TTL.
-pub(crate) fn put_operation(
-    data: Option<impl Into<Bytes>>,
-    ttl_ms: Option<u64>,
-    no_ttl: bool,
-) -> Result<Operation> {
-    Ok(Operation::Put { value: codec::parse_value(data)?, ttl: codec::parse_ttl(ttl_ms, no_ttl)? })
-}
-
 impl KeyCall for v1::PutRequest {
     type Response = v1::PutResponse;
 
@@ -200,13 +191,23 @@ impl KeyCall for v1::PutRequest {
             codec::quorum_write_guarantee(self.level, self.write_quorum, self.sloppy, self.stamp)?
                 .combine(codec::write_guarantee(self.session, self.condition)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
-        if self.return_previous {
-            let action = Action::GetAndSet(codec::parse_value(self.data)?);
-            let ttl = codec::parse_ttl(self.ttl_ms, self.no_ttl)?;
-            return ParsedCall::for_action(self.key, &self.key_bytes, action, ttl, options);
+        let value = codec::parse_value(self.data)?;
+        let ttl = codec::parse_expiry(self.ttl_ms, self.no_ttl, self.expires_at_ms)?;
+        if !self.return_previous {
+            return ParsedCall::new(
+                self.key,
+                &self.key_bytes,
+                Operation::Put { value, ttl },
+                options,
+            );
         }
-        let operation = put_operation(self.data, self.ttl_ms, self.no_ttl)?;
-        ParsedCall::new(self.key, &self.key_bytes, operation, options)
+        if self.expires_at_ms.is_some() {
+            return Err(invalid(
+                "expires_at_ms",
+                "cannot be combined with return_previous; use ttl_ms",
+            ));
+        }
+        ParsedCall::for_action(self.key, &self.key_bytes, Action::GetAndSet(value), ttl, options)
     }
 
     fn respond(mut call: ExecutedCall<'_>) -> Result<Self::Response, Status> {
@@ -231,10 +232,16 @@ impl KeyCall for v1::GetRequest {
         let guarantee = codec::quorum_guarantee(self.level, self.read_quorum, None)?
             .combine(codec::read_guarantee(self.consistency, self.max_staleness_ms)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
-        let operation = match record::read_operation(self.one, self.field_names, limits)? {
+        let fields = record::FieldSelection { names: self.field_names, all: self.all_fields };
+        let operation = match record::read_operation(self.one, fields, limits)? {
             operation if !self.omit_value => operation,
             Operation::Get { one: false } => Operation::Exists,
-            _ => return Err(invalid("omit_value", "cannot be combined with one or field_names")),
+            _ => {
+                return Err(invalid(
+                    "omit_value",
+                    "cannot be combined with one, field_names or all_fields",
+                ));
+            }
         };
         ParsedCall::new(self.key, &self.key_bytes, operation, options)
     }
@@ -336,7 +343,7 @@ impl KeyCall for v1::UpdateRequest {
         let guarantee = codec::quorum_guarantee(self.level, self.write_quorum, self.sloppy)?
             .combine(codec::write_guarantee(self.session, self.condition)?)?;
         let options = codec::request_options(self.keyspace, guarantee, &self.context, origin)?;
-        let ttl = codec::parse_ttl(self.ttl_ms, self.no_ttl)?;
+        let ttl = codec::parse_expiry(self.ttl_ms, self.no_ttl, self.expires_at_ms)?;
         let operation = if self.add.is_empty() && self.remove.is_empty() {
             record::update_operation(self.operations, ttl, limits)?
         } else if self.operations.is_empty() {

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use coterie_core::cluster::access::Caller;
 use coterie_core::collection::ValueKind;
 use coterie_core::collection::summary::{CollectionSummary, ReportedValue};
+use coterie_core::kv::fields::{check_field_name, hash_update_action};
 use coterie_core::kv::idempotency::{IDEMPOTENCY_KEY_HEADER, IdempotencyKey};
 use coterie_core::kv::{
     CausalToken, Guarantee, Operation, QuorumSize, Receipt, Request, RequestError, RequestOptions,
@@ -21,6 +22,7 @@ use coterie_core::kv::{
 };
 use coterie_core::raft::Role;
 use coterie_core::shard::command::{Action, Precondition, SessionTag, SetUpdate};
+use coterie_core::shard::fields::{FieldCondition, FieldExpectation};
 use coterie_core::shard::integer::{Comparison, IntegerBounds};
 use coterie_core::shard::reply::TxnOpResult;
 use coterie_core::shard::stored::StoredValue;
@@ -34,6 +36,7 @@ use coterie_core::types::{
 };
 use coterie_core::version::dvv::Context;
 use coterie_core::version::fields::FieldResult;
+use coterie_node::config::Limits;
 use coterie_proto::v1;
 use coterie_proto::v1::condition::Expect as ProtoExpect;
 use coterie_proto::v1::operation::Action as ProtoAction;
@@ -198,6 +201,21 @@ pub(crate) fn parse_ttl(ttl_ms: Option<u64>, no_ttl: bool) -> Result<Option<Ttl>
         (Some(ms), false) => Ok(Some(Ttl::After(Duration::from_millis(ms)))),
         (Some(_), true) => {
             Err(invalid("no_ttl", "cannot be combined with ttl_ms; set only one of them"))
+        }
+    }
+}
+
+/// Like [`parse_ttl`], for a write that can have an expiry time instead.
+pub(crate) fn parse_expiry(
+    ttl_ms: Option<u64>,
+    no_ttl: bool,
+    expires_at_ms: Option<u64>,
+) -> Result<Option<Ttl>> {
+    match (parse_ttl(ttl_ms, no_ttl)?, expires_at_ms) {
+        (ttl, None) => Ok(ttl),
+        (None, Some(at_ms)) => Ok(Some(Ttl::At(Expiry(at_ms)))),
+        (Some(_), Some(_)) => {
+            Err(invalid("expires_at_ms", "cannot be combined with ttl_ms or no_ttl; set only one"))
         }
     }
 }
@@ -458,16 +476,42 @@ pub(crate) fn parse_condition(condition: v1::Condition) -> Result<Precondition> 
             Precondition::Compare(Comparison::GreaterThan, limit)
         }
         Some(ProtoExpect::AtLeast(limit)) => Precondition::Compare(Comparison::AtLeast, limit),
+        Some(ProtoExpect::Field(field)) => {
+            Precondition::Field(Box::new(parse_field_condition(field)?))
+        }
         Some(ProtoExpect::Absent(false) | ProtoExpect::Present(false)) => {
             let problem = "absent and present cannot be false; set one of them to true";
             return Err(invalid("condition", problem));
         }
         None => {
             let hint = "set one of absent, present, version, value, value_bytes, less_than, \
-                        at_most, greater_than or at_least";
+                        at_most, greater_than, at_least or field";
             return Err(invalid("condition", format!("must not be empty; {hint}")));
         }
     })
+}
+
+fn parse_field_condition(condition: v1::FieldCondition) -> Result<FieldCondition> {
+    use FieldExpectation::{Absent, Compare, Present, Value};
+    use v1::field_condition::Expect;
+
+    check_field_name("condition", condition.name.as_bytes())?;
+    let expect = match condition.expect {
+        Some(Expect::Absent(true)) => Absent,
+        Some(Expect::Present(true)) => Present,
+        Some(Expect::Value(text)) => Value(text.into()),
+        Some(Expect::ValueBytes(bytes)) => Value(bytes),
+        Some(Expect::LessThan(limit)) => Compare(Comparison::LessThan, limit),
+        Some(Expect::AtMost(limit)) => Compare(Comparison::AtMost, limit),
+        Some(Expect::GreaterThan(limit)) => Compare(Comparison::GreaterThan, limit),
+        Some(Expect::AtLeast(limit)) => Compare(Comparison::AtLeast, limit),
+        Some(Expect::Absent(false) | Expect::Present(false)) | None => {
+            let problem = "a condition on a field must set absent or present to true, or set one \
+                           of value, less_than, at_most, greater_than and at_least";
+            return Err(invalid("condition", problem));
+        }
+    };
+    Ok(FieldCondition { name: condition.name.into(), expect })
 }
 
 /// Returns the precondition that a key was last modified at `version`.
@@ -488,8 +532,9 @@ pub(crate) fn parse_transaction(
     operations: Vec<v1::Operation>,
     options: RequestOptions,
 ) -> Result<Request> {
+    let parse = |operation| parse_operation(operation, options.keyspace_name());
     let operations: Vec<(Key, Action)> =
-        operations.into_iter().map(parse_operation).collect::<Result<_, _>>()?;
+        operations.into_iter().map(parse).collect::<Result<_>>()?;
     let Some((key, _)) = operations.first() else {
         return Err(invalid("operations", "a transaction must have at least one operation"));
     };
@@ -518,7 +563,7 @@ pub(crate) fn check_expiry_times(request: &Request, now_ms: impl Fn() -> u64) ->
 }
 
 /// Parses one operation of a transaction into its key and action.
-fn parse_operation(operation: v1::Operation) -> Result<(Key, Action)> {
+fn parse_operation(operation: v1::Operation, keyspace: &str) -> Result<(Key, Action)> {
     let key = parse_key_fields(&operation.key, &operation.key_bytes)?;
     let bounds = parse_bounds(operation.min, operation.max)?;
     if bounds != IntegerBounds::NONE && !matches!(operation.action, Some(ProtoAction::Add(_))) {
@@ -551,6 +596,12 @@ fn parse_operation(operation: v1::Operation) -> Result<(Key, Action)> {
         Some(ProtoAction::Add(by)) => Action::increment(by, bounds),
         Some(ProtoAction::ChangeSet(v1::SetChange { add, remove })) => {
             Action::UpdateSet(build_set_update(add, remove))
+        }
+        Some(ProtoAction::Update(update)) => {
+            // The limits concern only set elements, which a hash cannot hold.
+            let operations =
+                crate::record::parse_field_operations(update.operations, &Limits::default())?;
+            hash_update_action(operations, keyspace)?
         }
         Some(ProtoAction::ExpiresAtMs(expiry)) => {
             Action::SetExpiry((expiry > 0).then_some(Expiry(expiry)))
@@ -587,6 +638,7 @@ impl ToProto<v1::OperationResult> for TxnOpResult {
             size: result.elements,
             size_bytes: if result.kind == ValueKind::Collection { 0 } else { result.value_bytes },
             previous: bytes,
+            field_results: result.fields.into_vec().to_proto(),
             collection: collection.to_proto(),
             expires_at_ms: result.expires_at.to_proto(),
         )

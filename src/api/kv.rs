@@ -5,6 +5,7 @@
 //! calls that become a single request, such as `Put` and `Get`, to the `unary` module.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::collection::ValueKind;
@@ -32,7 +33,6 @@ use tonic::Status;
 use tonic::codegen::BoxStream;
 
 use crate::batch::{self, BatchGetEncoder, BatchPutEncoder};
-use crate::calls::put_operation;
 use crate::codec::{self, RequestOrigin, Result, ToProto, same_fields};
 use crate::deadline::grpc_service;
 use crate::error::error_to_status;
@@ -107,13 +107,15 @@ grpc_service! { Kv for KvService as (node, origin),
     }
 
     async fn watch(request: v1::WatchRequest) -> BoxStream<v1::WatchResponse> {
-        let v1::WatchRequest { keyspace, selection, from, snapshot } = request;
+        let v1::WatchRequest { keyspace, selection, from, snapshot, since_ms } = request;
         // The client's deadline applies only to setting up the watch.
         let options = codec::request_options(keyspace, Guarantee::Default, "", origin)?;
         let selection = parse_watch_selection(selection)?;
         let from = (!from.is_empty()).then_some(from);
-        let mut watch = node.watches.watch(WatchRequest { selection, from, snapshot }, options).await?;
-        let kind = Some(WatchResponseKind::Created(v1::WatchCreated {}));
+        let since = (since_ms > 0).then(|| Duration::from_millis(since_ms));
+        let mut watch = node.watches.watch(WatchRequest { selection, from, snapshot, since }, options).await?;
+        let start_time_ms = watch.start_time_ms().unwrap_or_default();
+        let kind = Some(WatchResponseKind::Created(v1::WatchCreated { start_time_ms }));
         let created = v1::WatchResponse { kind, token: watch.resume_token(), partial: watch.is_partial() };
         let budget = watch.budget();
         let mut response = idle_streams::respond::<v1::WatchResponse>(move |connection| {
@@ -127,9 +129,10 @@ grpc_service! { Kv for KvService as (node, origin),
 
 /// Parses one item of a `BatchPut` request. A missing value or an invalid TTL fails only that item.
 fn parse_put_item(
-    v1::BatchPutItem { key, key_bytes, data, ttl_ms, no_ttl }: v1::BatchPutItem,
+    v1::BatchPutItem { key, key_bytes, data, ttl_ms, no_ttl, expires_at_ms }: v1::BatchPutItem,
 ) -> BatchItem {
-    match put_operation(data, ttl_ms, no_ttl) {
+    let ttl = codec::parse_expiry(ttl_ms, no_ttl, expires_at_ms);
+    match codec::parse_value(data).and_then(|value| Ok(Operation::Put { value, ttl: ttl? })) {
         Ok(operation) => batch::parse_item(&key, &key_bytes, operation),
         Err(error) => {
             // This operation is never executed. It only determines the required permissions.
@@ -290,6 +293,7 @@ fn changes_to_proto(events: Vec<FlatEvent>) -> WatchResponseKind {
             codec::take_values_context(&mut event.quorum.context, &event.quorum.siblings);
         let KeyFields { key, key_bytes } = KeyFields::new(event.key.as_bytes());
         v1::WatchEvent {
+            time_ms: event.time_ms(),
             key,
             key_bytes,
             data: event.value.bytes.map(Into::into),
@@ -331,6 +335,11 @@ pub(crate) struct QuorumEventDetails {
 }
 
 impl FlatEvent {
+    /// Returns when the change was made, in Unix milliseconds.
+    pub(crate) fn time_ms(&self) -> u64 {
+        self.version.latest_timestamp().wall_ms()
+    }
+
     pub(crate) fn from_changes(changes: Vec<LogEntryChanges>) -> Vec<FlatEvent> {
         let events = changes.into_iter().flat_map(|LogEntryChanges { entry, .. }| {
             let version = RowVersion::from(Version::from(entry.revision));

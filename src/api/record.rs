@@ -14,12 +14,24 @@ use coterie_proto::{text_or_bytes, v1};
 
 use crate::codec::{Result, ToProto, invalid};
 
-/// Builds a read of the fields in `names`, or of the whole value if there are none.
-pub(crate) fn read_operation(one: bool, names: Vec<String>, limits: &Limits) -> Result<Operation> {
-    if names.is_empty() {
-        return Ok(Operation::Get { one });
+/// The fields that a read selects.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct FieldSelection {
+    pub(crate) names: Vec<String>,
+    pub(crate) all: bool,
+}
+
+/// Builds a read of the selected fields, or of the whole value if there are none.
+pub(crate) fn read_operation(
+    one: bool,
+    FieldSelection { names, all }: FieldSelection,
+    limits: &Limits,
+) -> Result<Operation> {
+    match (names.is_empty(), all) {
+        (true, false) => Ok(Operation::Get { one }),
+        (false, true) => Err(invalid("all_fields", "cannot be combined with the names of fields")),
+        _ => Ok(Operation::GetFields(parse_text_set("fields", names, limits)?)),
     }
-    Ok(Operation::GetFields(parse_text_set("fields", names, limits)?))
 }
 
 /// Builds an update of a record. The node checks the field names and the number of operations.
@@ -28,9 +40,15 @@ pub(crate) fn update_operation(
     ttl: Option<Ttl>,
     limits: &Limits,
 ) -> Result<Operation> {
+    Ok(Operation::Update { operations: parse_field_operations(operations, limits)?, ttl })
+}
+
+pub(crate) fn parse_field_operations(
+    operations: Vec<v1::FieldOperation>,
+    limits: &Limits,
+) -> Result<Vec<FieldOperation>> {
     let parse = |(index, operation)| parse_field_operation(index, operation, limits);
-    let operations = operations.into_iter().enumerate().map(parse).collect::<Result<_>>()?;
-    Ok(Operation::Update { operations, ttl })
+    operations.into_iter().enumerate().map(parse).collect()
 }
 
 fn parse_field_operation(

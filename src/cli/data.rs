@@ -40,9 +40,9 @@ pub(crate) enum DataCommand {
     Delete(DeleteArgs),
     /// Change or remove the TTL of a key. Fails if the key does not exist.
     Expire(ExpireArgs),
-    /// Change the fields of a record, or the elements of a set. The flags can be repeated, and are
-    /// applied atomically and in order. Fields require a record keyspace, and sets a record or
-    /// strong keyspace.
+    /// Change named fields, or the elements of a set, in a record or strong keyspace. The flags can
+    /// be repeated, and are applied atomically and in order. In a strong keyspace, an --expect flag
+    /// makes the update conditional.
     Update(UpdateArgs),
     /// Increment a counter. Requires a record or strong keyspace.
     Increment(IncrementArgs),
@@ -130,6 +130,11 @@ pub(crate) struct UpdateArgs {
     write: WriteArgs,
     #[command(flatten)]
     expiry: TtlArg,
+    #[command(flatten)]
+    condition: ConditionArgs,
+    /// Apply the other --expect flag to this field, instead of the key.
+    #[arg(long, value_name = "FIELD", requires = "condition", conflicts_with = "expect_version")]
+    expect_field: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -185,11 +190,14 @@ pub(crate) struct GetArgs {
     #[command(flatten)]
     read: ReadArgs,
     /// Only check whether the key exists, without transferring its value.
-    #[arg(long, conflicts_with_all = ["fields", "one", "out", "raw"])]
+    #[arg(long, conflicts_with_all = ["fields", "all_fields", "one", "out", "raw"])]
     exists: bool,
-    /// Print only this field of a record. Can be repeated.
+    /// Print only this field of a record or a hash. Can be repeated.
     #[arg(long = "field", value_name = "FIELD")]
     fields: Vec<String>,
+    /// Print all fields of a record or a hash.
+    #[arg(long, conflicts_with = "fields")]
+    all_fields: bool,
     /// Fail if the key has more than one sibling.
     #[arg(long)]
     one: bool,
@@ -279,6 +287,9 @@ struct ConditionArgs {
     /// Require that the key does not exist.
     #[arg(long)]
     expect_absent: bool,
+    /// Require that the key exists.
+    #[arg(long)]
+    expect_present: bool,
     /// Require that the key has this value. Write --expect-value=-VALUE if it starts with `-`.
     #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
     expect_value: Option<String>,
@@ -304,6 +315,7 @@ impl ConditionArgs {
     fn into_condition(self) -> Option<Condition> {
         let conditions = [
             self.expect_absent.then_some(Condition::Absent),
+            self.expect_present.then_some(Condition::Present),
             self.expect_value.map(|value| Condition::Value(Bytes::from(value))),
             self.expect_version.map(Condition::Version),
             self.expect_less_than.map(Condition::LessThan),
@@ -380,10 +392,14 @@ async fn update(cluster: &ClusterEndpoints, args: UpdateArgs) -> Result<()> {
     let WriteArgs { level, w, sloppy, context } = args.write;
     let (keyspace, key) = args.target.resolve(cluster)?;
     let ttl = args.expiry.ttl.unwrap_or_default();
+    let condition = args.condition.into_condition().map(|condition| match args.expect_field {
+        Some(name) => condition.on_field(name),
+        None => condition,
+    });
     if let Some(change) = args.changes.to_set_change() {
         let request = keyspace.update_set(&key).insert(change.add).remove(change.remove).ttl(ttl);
         let request = request.level(level).write_quorum(w).sloppy(sloppy).context(context);
-        let result = request.await.map_err(Failure::from_write)?;
+        let result = request.only_if(condition).await.map_err(conditional_write_failure)?;
         let summary = format!("updated, new size {}", result.size);
         let size = Some(("size", json!(result.size)));
         return print_receipt(cluster, &summary, &key, size, result.receipt).await;
@@ -391,8 +407,8 @@ async fn update(cluster: &ClusterEndpoints, args: UpdateArgs) -> Result<()> {
     let only_removes_fields = args.changes.only_removes_fields();
     let request = args.changes.add_to(keyspace.update(&key)).ttl(ttl);
     let request = request.level(level).write_quorum(w).sloppy(sloppy).context(context);
-    let result = request.await.map_err(|error| {
-        let mut failure = Failure::from_write(error);
+    let result = request.only_if(condition).await.map_err(|error| {
+        let mut failure = conditional_write_failure(error);
         // The key or its keyspace has no named fields, so the user may have meant an element.
         if only_removes_fields && matches!(failure.code.as_str(), "wrong_value" | "not_available") {
             failure.message.push_str("; to remove an element of a set, use --remove-element");
@@ -408,7 +424,7 @@ async fn get(cluster: &ClusterEndpoints, args: GetArgs) -> Result<()> {
     let read = &args.read;
     let get = keyspace.get(&key).level(read.level).read_quorum(read.r).context(&read.context);
     let get = get.consistency(read.consistency()).fail_on_siblings(args.one).fields(&args.fields);
-    match get.await.map_err(Failure::from_read)? {
+    match get.all_fields(args.all_fields).await.map_err(Failure::from_read)? {
         Some(found) if found.siblings.len() > 1 => print_siblings(&args, &key, &found),
         Some(Found { collection: Some(collection), receipt, .. }) => {
             // Any text on stdout could be mistaken for the value, so only JSON describes the key.

@@ -6,7 +6,7 @@
 use std::iter::Peekable;
 use std::slice::Iter;
 
-use coterie_client::{ClientError, Condition, OperationResult, Transaction};
+use coterie_client::{ClientError, Condition, FieldChange, OperationResult, Transaction};
 use coterie_core::types::Key;
 use serde_json::{Value, json};
 
@@ -19,18 +19,20 @@ use crate::cli::output::{format_receipt, print_result, value_json_field};
 use crate::cli::row_format::{format_entry, format_row};
 
 const OPERATIONS: &str = "put, append, replace, delete, read, get-and-delete, add, insert, remove, \
-                          ttl or check";
+                          update, ttl or check";
 const CONDITIONS: &str =
-    "absent, present, version, value, less-than, at-most, greater-than or at-least";
+    "absent, present, version, value, less-than, at-most, greater-than, at-least or field";
+const FIELD_CHANGES: [&str; 5] = ["set", "incr", "add-element", "remove-element", "remove-field"];
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct TransactArgs {
     /// The operations, one after another: `put KEY VALUE`, `append KEY VALUE`, `replace KEY VALUE`
     /// (keeps the TTL), `delete KEY`, `read KEY`, `get-and-delete KEY`, `add KEY N [min N] [max N]`,
-    /// `insert KEY ELEMENT`, `remove KEY ELEMENT`, `ttl KEY DURATION` or `check KEY CONDITION`. A
-    /// condition is `absent`, `present`, `version VERSION`, `value VALUE`, `less-than N`,
-    /// `at-most N`, `greater-than N` or `at-least N`. Put `--` before the operations if a key or
-    /// value starts with `-` and is not a number.
+    /// `insert KEY ELEMENT`, `remove KEY ELEMENT`, `update KEY CHANGE...`, `ttl KEY DURATION` or
+    /// `check KEY [field FIELD] CONDITION`. A change is `set FIELD VALUE`, `incr FIELD N` or
+    /// `remove-field FIELD`. A condition is `absent`, `present`, `version VERSION`, `value VALUE`,
+    /// `less-than N`, `at-most N`, `greater-than N` or `at-least N`. Put `--` before the operations
+    /// if a key or value starts with `-` and is not a number.
     #[arg(required = true, value_name = "OPERATION", allow_negative_numbers = true)]
     operations: Vec<String>,
     /// Decode all keys from hexadecimal, such as ff00.
@@ -97,6 +99,7 @@ fn result_to_json(result: &OperationResult) -> Value {
         result.collection.as_ref().map(|collection| ("collection", json!(collection))),
         (result.count != 0).then(|| ("count", json!(result.count))),
         (result.size != 0).then(|| ("size", json!(result.size))),
+        (!result.field_results.is_empty()).then(|| ("field_results", json!(result.field_results))),
         result.expires_at_ms.map(|expiry| ("expires_at_ms", json!(expiry))),
     ];
     for (name, value) in optional_fields.into_iter().flatten() {
@@ -131,6 +134,7 @@ fn push_operation(
         }
         "insert" => transaction.insert(key, [words.take(name, "an element")?]),
         "remove" => transaction.remove(key, [words.take(name, "an element")?]),
+        "update" => transaction.update(key, parse_field_changes(words)?),
         "ttl" => {
             let text = words.take(name, "a duration")?;
             let invalid = |error| Failure::invalid_usage(format!("invalid TTL {text:?}: {error}"));
@@ -144,9 +148,36 @@ fn push_operation(
     })
 }
 
+/// Consumes the changes that follow `update KEY`.
+pub(super) fn parse_field_changes(words: &mut Words<'_>) -> Result<Vec<FieldChange>> {
+    let mut changes = Vec::new();
+    while let Some(name) = words.0.next_if(|word| FIELD_CHANGES.contains(&word.as_str())) {
+        let field = words.take(name, "a field")?;
+        changes.push(match name.as_str() {
+            "set" => FieldChange::set(field, words.take(name, "a value")?.to_owned()),
+            "incr" => FieldChange::increment(field, words.take_integer(name)?),
+            "add-element" => FieldChange::add_elements(field, [words.take(name, "an element")?]),
+            "remove-element" => {
+                FieldChange::remove_elements(field, [words.take(name, "an element")?])
+            }
+            _ => FieldChange::remove(field),
+        });
+    }
+    if changes.is_empty() {
+        let names = FIELD_CHANGES.join(", ");
+        let message = format!("\"update\" is missing a change; use one of {names}");
+        return Err(Failure::invalid_usage(message));
+    }
+    Ok(changes)
+}
+
 fn parse_condition(words: &mut Words<'_>) -> Result<Condition> {
     let name = words.take("check", "a condition")?;
     Ok(match name {
+        "field" => {
+            let field = words.take(name, "a field")?;
+            parse_condition(words)?.on_field(field)
+        }
         "absent" => Condition::Absent,
         "present" => Condition::Present,
         "version" => Condition::Version(words.take(name, "a version")?.to_owned()),

@@ -2,7 +2,7 @@
 //!
 //! The writes follow each other on the command line, like the operations of `coterie transact`.
 
-use coterie_client::{BatchWrite, FieldChange, Level};
+use coterie_client::{BatchWrite, Level};
 use coterie_core::types::Key;
 use serde_json::json;
 
@@ -11,10 +11,9 @@ use crate::cli::data::{KeyspaceArg, parse_ttl, replace_node_ids_with_names};
 use crate::cli::failure::{Failure, Result};
 use crate::cli::key_arg::decode_key;
 use crate::cli::output::{format_receipt, print_result};
-use crate::cli::transact::Words;
+use crate::cli::transact::{Words, parse_field_changes};
 
 const WRITES: &str = "put, delete, add, insert, remove or update";
-const FIELD_CHANGES: [&str; 5] = ["set", "incr", "add-element", "remove-element", "remove-field"];
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct WriteBatchArgs {
@@ -89,26 +88,4 @@ fn parse_write(name: &str, key: &Key, words: &mut Words<'_>) -> Result<BatchWrit
         "update" => BatchWrite::update(key, parse_field_changes(words)?),
         _ => return Err(Failure::invalid_usage(format!("unknown write {name:?}; use {WRITES}"))),
     })
-}
-
-fn parse_field_changes(words: &mut Words<'_>) -> Result<Vec<FieldChange>> {
-    let mut changes = Vec::new();
-    while let Some(name) = words.0.next_if(|word| FIELD_CHANGES.contains(&word.as_str())) {
-        let field = words.take(name, "a field")?;
-        changes.push(match name.as_str() {
-            "set" => FieldChange::set(field, words.take(name, "a value")?.to_owned()),
-            "incr" => FieldChange::increment(field, words.take_integer(name)?),
-            "add-element" => FieldChange::add_elements(field, [words.take(name, "an element")?]),
-            "remove-element" => {
-                FieldChange::remove_elements(field, [words.take(name, "an element")?])
-            }
-            _ => FieldChange::remove(field),
-        });
-    }
-    if changes.is_empty() {
-        let names = FIELD_CHANGES.join(", ");
-        let message = format!("\"update\" is missing a change; use one of {names}");
-        return Err(Failure::invalid_usage(message));
-    }
-    Ok(changes)
 }

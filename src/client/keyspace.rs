@@ -302,12 +302,20 @@ macro_rules! call_option {
             self
         }
     };
+    (expires_at) => {
+        /// Sets the key's expiry time in Unix milliseconds, instead of a [`ttl`](Self::ttl). The write
+        /// is rejected if that time is more than a day ago.
+        pub fn expires_at_ms(mut self, expires_at_ms: impl Into<Option<u64>>) -> Self {
+            self.call.request.expires_at_ms = expires_at_ms.into();
+            self
+        }
+    };
     (idempotent) => {
         /// Allows sending the write again when an attempt is overdue or its outcome is unknown.
         ///
         /// Puts and deletes in last-write-wins keyspaces, and all writes to strong keyspaces, do not
-        /// need this option. They are always retried, and take effect at most once. If the key has several
-        /// writers, it lets such a put or delete take effect twice instead of failing as `superseded`.
+        /// need this option. They are always retried, and take effect at most once. With it, a put or delete
+        /// that races with another writer may be applied twice instead of failing as `superseded`.
         ///
         /// For other writes, a node may apply an abandoned attempt after this call has returned. It
         /// can then undo a later write, **even one by this client**, or add a duplicate sibling. Use

@@ -81,6 +81,7 @@ mod backups;
 mod call;
 mod clock;
 mod cluster_pin;
+mod delete_many;
 mod elements;
 mod error;
 mod failover;
@@ -92,6 +93,7 @@ pub mod low_level;
 mod messages;
 mod options;
 mod pipeline;
+mod put_many;
 mod range_delete;
 mod read;
 mod record;
@@ -120,7 +122,8 @@ use std::time::Duration;
 
 pub use bytes::Bytes;
 pub use coterie_proto::v1::{
-    Collection, CollectionType, Element, EntryField, FieldResult, OperationResult, Receipt,
+    Collection, CollectionType, Consumer, ConsumerGroup, Element, EntryField, FieldResult,
+    OperationResult, PendingEntry, Receipt, StreamState,
 };
 use rustls::ClientConfig;
 
@@ -128,12 +131,14 @@ pub use self::admin::{Admin, ChangeRing};
 pub use self::backups::BackupOperation;
 use self::call::ClientCore;
 use self::cluster_pin::ClusterPin;
+pub use self::delete_many::DeleteMany;
 pub use self::elements::{AppendEntry, ElementPage, ListElements, PutElements};
 pub use self::error::{ClientError, CurrentValue, Outcome, StatusCode};
 pub use self::keyspace::Keyspace;
 pub use self::lease::Lease;
 pub use self::lock::{Lock, LockGuard};
 pub use self::options::{Consistency, Level, Mode, ParseLevelError, Ttl};
+pub use self::put_many::{PutItem, PutMany};
 pub use self::range_delete::{DeleteRange, DeletedBatch};
 pub use self::read::{Exists, Get, List, Page, Pages, Row, Value};
 pub use self::record::{Field, Update, UpdateResult};

@@ -111,8 +111,7 @@ impl Exists {
 }
 
 impl Get {
-    /// Selects the fields of a record to return. By default, all are returned. Record keyspaces
-    /// only.
+    /// Selects the fields of a record or a hash to return.
     ///
     /// Fields that the record does not have are omitted. The read fails with `wrong_value` if the
     /// key holds a value, counter or set instead of named fields.
@@ -133,6 +132,13 @@ impl Get {
     /// ```
     pub fn fields(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.call.request.field_names.extend(names.into_iter().map(Into::into));
+        self
+    }
+
+    /// Like [`fields`](Self::fields), for all fields. Without either option, a read returns all fields
+    /// of a record, but only the type and the length of a hash.
+    pub fn all_fields(mut self, enabled: bool) -> Self {
+        self.call.request.all_fields = enabled;
         self
     }
 

@@ -10,10 +10,12 @@ use coterie_proto::v1::{FieldResult, Receipt};
 use crate::keyspace::{Keyspace, builders};
 use crate::options::Level;
 use crate::transport::calls;
+use crate::write::Condition;
 use crate::write_batch::FieldChange;
 
 impl Keyspace {
-    /// Updates the fields of a record, and creates the record if needed. Record keyspaces only.
+    /// Updates named fields, and creates the key if needed. The key holds a record in a record
+    /// keyspace, and a hash in a strong keyspace, where a field cannot hold a set.
     ///
     /// Add from 1 to 1,000 operations to the returned builder. They are applied atomically and in
     /// order. Concurrent updates of other fields, increments and additions to sets are all kept.
@@ -46,10 +48,10 @@ calls! { "coterie.v1.Kv":
 builders! {
     /// A request to update the fields of a record, returned by [`Keyspace::update`].
     ///
-    /// The client retries an update only if the failed attempt was certainly not applied, because
-    /// its increments could otherwise count twice.
-    Update(UpdateRequest key level write_quorum sloppy write_context ttl) => UpdateResult =
-        |response| UpdateResult {
+    /// In a record keyspace, the client retries an update only if the failed attempt was certainly
+    /// not applied, because its increments could otherwise count twice.
+    Update(UpdateRequest key only_if level write_quorum sloppy write_context ttl expires_at)
+        => UpdateResult = |response| UpdateResult {
             results: response.results,
             receipt: response.receipt.unwrap_or_default(),
         };
@@ -99,8 +101,9 @@ impl Update {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UpdateResult {
-    /// The result of each operation, in order. It describes the replica that applied the update, so
-    /// it may not reflect concurrent updates on other replicas.
+    /// The result of each operation, in order. In a record keyspace, it may not reflect concurrent
+    /// updates on other replicas. In a strong keyspace, it is empty if the update was retried, and
+    /// the results were too large to cache.
     pub results: Vec<FieldResult>,
     /// The version that the write created, the replicas involved, and the consistency guarantee
     /// that held.

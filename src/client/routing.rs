@@ -402,7 +402,7 @@ impl RoutingTable {
         health.is_silent(threshold, now)
     }
 
-    /// Returns whether the node has completed no response for a large part of `threshold`.
+    /// Returns whether the node has been unresponsive for a large part of `threshold`.
     pub(crate) fn is_silent(&mut self, address: &str, threshold: Duration, now: Instant) -> bool {
         self.health_of(address).is_some_and(|health| health.is_silent(threshold, now))
     }

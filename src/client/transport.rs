@@ -53,7 +53,7 @@ pub(crate) fn is_pipelined(request: &EncodedRequest) -> bool {
     request.can_pipeline() && !is_large(request)
 }
 
-/// Returns whether the upload of a request can take much of its time.
+/// Returns whether a request is so large that its upload may take most of the timeout.
 pub(crate) fn is_large(request: &EncodedRequest) -> bool {
     request.field.len() > MAX_PIPELINED_BYTES
 }

@@ -11,6 +11,7 @@ use crate::keyspace::{Keyspace, builders};
 use crate::options::{Level, Ttl};
 use crate::retry::Idempotency;
 use crate::transport::calls;
+use crate::write_batch::FieldChange;
 
 impl Keyspace {
     /// Sets the value of a key.
@@ -223,7 +224,8 @@ calls! { "coterie.v1.Kv":
 
 builders! {
     /// A request to write a value, returned by [`Keyspace::put`].
-    Put(PutRequest key only_if level write_quorum sloppy write_context ttl idempotent) => Receipt;
+    Put(PutRequest key only_if level write_quorum sloppy write_context ttl expires_at idempotent)
+        => Receipt;
     /// A request to delete a key, returned by [`Keyspace::delete`].
     Delete(DeleteRequest key only_if level write_quorum sloppy write_context idempotent)
         => Receipt;
@@ -255,7 +257,9 @@ builders! {
             receipt: response.receipt.unwrap_or_default(),
         };
     /// A request to update a set, returned by [`Keyspace::update_set`].
-    UpdateSet(UpdateRequest key only_if level write_quorum sloppy write_context ttl idempotent)
+    UpdateSet(
+        UpdateRequest key only_if level write_quorum sloppy write_context ttl expires_at idempotent
+    )
         => UpdateSetResult = |response| UpdateSetResult {
             size: response.size,
             receipt: response.receipt.unwrap_or_default(),
@@ -307,6 +311,29 @@ pub enum Condition {
     GreaterThan(i64),
     /// The key's value is an integer above or equal to this number.
     AtLeast(i64),
+    /// The condition holds for the named field of the key's hash. See [`Condition::on_field`].
+    Field(String, Box<Condition>),
+}
+
+impl Condition {
+    /// Applies the condition to a field of the key's hash. A missing key has no fields.
+    ///
+    /// A field has no version and no fields, so a node rejects those two conditions.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use coterie_client::{Condition, Keyspace};
+    /// # async fn example(shop: Keyspace) -> Result<(), Box<dyn std::error::Error>> {
+    /// let purchase = shop.update("item:1").increment("stock", -1).set("buyer", "ada");
+    /// purchase.only_if(Condition::AtLeast(1).on_field("stock")).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn on_field(self, name: impl Into<String>) -> Condition {
+        Condition::Field(name.into(), Box::new(self))
+    }
 }
 
 impl From<Condition> for v1::Condition {
@@ -320,6 +347,12 @@ impl From<Condition> for v1::Condition {
             Condition::AtMost(number) => Expect::AtMost(number),
             Condition::GreaterThan(number) => Expect::GreaterThan(number),
             Condition::AtLeast(number) => Expect::AtLeast(number),
+            Condition::Field(name, condition) => {
+                let invalid =
+                    Expect::Field(v1::FieldCondition { name: name.clone(), expect: None });
+                let on_field = v1::Condition::from(*condition).on_field(name);
+                return on_field.unwrap_or(v1::Condition { expect: Some(invalid) });
+            }
         };
         v1::Condition { expect: Some(expect) }
     }
@@ -523,6 +556,17 @@ impl Transaction {
             ..add
         });
         self
+    }
+
+    /// Changes fields of a hash, in order. Their results are in that operation's entry of
+    /// [`TransactionResult::results`].
+    pub fn update(
+        self,
+        key: impl AsRef<[u8]>,
+        changes: impl IntoIterator<Item = FieldChange>,
+    ) -> Self {
+        let operations = changes.into_iter().map(|change| change.0).collect();
+        self.push_operation(key, Action::Update(v1::FieldOperations { operations }))
     }
 
     /// Adds elements to a set.

@@ -31,8 +31,8 @@ pub use broadcast::{
     Broadcast, BroadcastOperation, BroadcastReply, BroadcastResult, Namespace, TopicMessage,
 };
 pub use group::{
-    ChunkRoute, Forward, ForwardReply, GroupMessage, GroupRequest, GroupResponse, RelayMode,
-    SnapshotChunk, SnapshotRejection, SnapshotReply,
+    ChunkRoute, FieldNames, Forward, ForwardReply, GroupMessage, GroupRequest, GroupResponse,
+    RelayMode, SnapshotChunk, SnapshotRejection, SnapshotReply,
 };
 pub use replica::{
     CrdtUpdate, CrdtUpdateReply, DataOrVersion, FanOutFailure, FanOutWrite, ForwardedWrite, List,

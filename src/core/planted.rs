@@ -251,7 +251,7 @@ pub enum PlantedBug {
     LateAttemptRestartsTtl,
     /// Bug: a replica reports a version as superseded although it may have forgotten serving it.
     ForgetfulReplicaVouches,
-    /// Bug: a write gets a new version on the word of replies that took longer than replicas remember.
+    /// Bug: a write gets a new version based on replies that arrived after the replicas may have forgotten it.
     LateVouchTrusted,
     /// Bug: a replica in another region counts toward `local_one`.
     LocalOneCountsRemoteReplica,
@@ -494,6 +494,8 @@ pub enum PlantedBug {
     EarlierOperationsInvisible,
     /// Bug: the bounds of an increment are compared with the old value instead of the result.
     BoundsCheckedBeforeAdding,
+    /// Bug: a condition on a field always holds.
+    FieldConditionIgnored,
     /// Bug: other proposals enter the log while a turn runs, and the turn's writes follow them.
     TurnKeptAfterLogChanged,
     /// Bug: a call does not see the writes of the earlier calls in its turn.

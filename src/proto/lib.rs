@@ -30,6 +30,7 @@
 //! ```
 
 mod collection;
+mod condition;
 mod data;
 mod details;
 mod enums;

@@ -390,7 +390,8 @@ const CLUSTER_TESTS_WITH_OWN_STEP: [&str; 15] = [
 const EXTENDED_CONTAINER_TESTS: [&str; 4] = ["bank::", "growth::", "recovery::", "upgrade::"];
 
 /// The directed simulations with random faults, and the variables that set their numbers of seeds.
-const SEEDED_SCENARIOS: [(&str, &str); 5] = [
+const SEEDED_SCENARIOS: [(&str, &str); 6] = [
+    ("conditional_updates_of_fields", "COTERIE_SIM_FIELD_SEEDS"),
     ("keys_are_registers_under", "COTERIE_SIM_STAMP_SEEDS"),
     ("calls_are_linearizable", "COTERIE_SIM_PROCEDURE_SEEDS"),
     ("streams_survive", "COTERIE_SIM_STREAM_SEEDS"),

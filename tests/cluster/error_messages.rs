@@ -58,12 +58,13 @@ fn check_unsupported_option_errors(node: &NodeProcess) {
         "get k --consistency lease",
         &["consistency does not apply to quorum keyspace \"default\"", "use level"],
     );
-    for name in ["default", "carts", "orders"] {
-        let cause = format!("requires a record keyspace, which {name:?} is not");
+    for name in ["default", "carts"] {
+        let cause = format!("requires a record or strong keyspace; {name:?} is");
         let remedy = "`coterie keyspace create NAME --merge record`";
         check(&format!("update k --set f=v -k {name}"), &[&cause, remedy]);
         check(&format!("get k --field f -k {name}"), &[&cause, remedy]);
     }
+    check("update k --add f=v -k orders", &["a field cannot hold a set", "use a record keyspace"]);
 }
 
 fn check_unsupported_operation_errors(node: &NodeProcess) {

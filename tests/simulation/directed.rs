@@ -17,6 +17,7 @@ mod failover;
 mod failover_gaps;
 mod fairness;
 mod feed;
+mod fields;
 mod floors;
 mod health;
 mod hints;

@@ -1,5 +1,5 @@
 //! Parses the request headers that carry causal contexts, conditions (RFC 9110, section 13.1) and
-//! sessions.
+//! sessions, and the conditions in JSON bodies.
 //!
 //! Conditions and sessions apply only to writes to strong keyspaces. A malformed or unsupported
 //! condition is rejected, never ignored. So is a header that changes the meaning of a body.
@@ -7,9 +7,13 @@
 use axum::http::{HeaderMap, Method};
 use coterie_core::kv::{Guarantee, RequestError, RequestOptions};
 use coterie_core::shard::command::{Precondition, SessionTag};
+use coterie_core::types::Key;
 use coterie_proto::v1;
+use serde::Deserialize;
+use utoipa::ToSchema;
 
 use crate::codec::{self, Result, invalid};
+use crate::http::body::exactly_one;
 use crate::http::reply::CONTEXT_HEADER;
 use crate::http::uri::parse_digits;
 
@@ -137,6 +141,84 @@ pub(crate) fn apply_read_headers(
 
 fn add_guarantee(group: Guarantee, options: RequestOptions) -> Result<RequestOptions> {
     Ok(RequestOptions { guarantee: options.guarantee.combine(group)?, ..options })
+}
+
+/// The condition of an update, or of a transaction's `check` operation. Apart from `field`, exactly
+/// one member must be set.
+#[derive(Deserialize, ToSchema)]
+#[serde(
+    deny_unknown_fields,
+    expecting = r#"a condition such as {"present":true} or {"value":"v"}"#
+)]
+#[schema(as = TransactionCondition)]
+pub(crate) struct CheckBody {
+    /// Applies the condition to this field of a hash, instead of the key. Not valid with `version`.
+    field: Option<String>,
+    /// The key has no value. Must be `true`.
+    absent: Option<bool>,
+    /// The key has a value. Must be `true`.
+    present: Option<bool>,
+    /// The key has this version.
+    version: Option<String>,
+    /// The key has this value.
+    value: Option<String>,
+    /// The value is an integer below this number. In all comparisons, a missing key counts as 0.
+    less_than: Option<i64>,
+    /// The value is an integer below or equal to this number.
+    at_most: Option<i64>,
+    /// The value is an integer above this number.
+    greater_than: Option<i64>,
+    /// The value is an integer above or equal to this number.
+    at_least: Option<i64>,
+}
+
+impl CheckBody {
+    /// Converts the condition on `key`, which is in the request field `argument`.
+    pub(crate) fn into_proto(self, argument: &'static str, key: &Key) -> Result<v1::Condition> {
+        use v1::condition::Expect;
+
+        let expected = [
+            self.absent.map(Expect::Absent),
+            self.present.map(Expect::Present),
+            self.version.map(Expect::Version),
+            self.value.map(Expect::Value),
+            self.less_than.map(Expect::LessThan),
+            self.at_most.map(Expect::AtMost),
+            self.greater_than.map(Expect::GreaterThan),
+            self.at_least.map(Expect::AtLeast),
+        ];
+        let malformed = |problem: &str| {
+            invalid(argument, format!("the check on key {} {problem}", key.quoted()))
+        };
+        let expect = exactly_one(expected.into_iter().flatten()).ok_or_else(|| {
+            malformed(
+                "must have exactly one condition; set one of absent, present, version, value, \
+                 less_than, at_most, greater_than or at_least, such as {\"absent\":true}",
+            )
+        })?;
+        let condition = v1::Condition { expect: Some(expect) };
+        let Some(name) = self.field else { return Ok(condition) };
+        let on_field = condition.on_field(name);
+        on_field.ok_or_else(|| malformed("has a field and a version; only a key has a version"))
+    }
+
+    /// Adds the condition of a write to `key` to the write's options.
+    pub(crate) fn add_to(self, key: &Key, options: &mut RequestOptions) -> Result<()> {
+        let condition = codec::parse_condition(self.into_proto("condition", key)?)?;
+        match &mut options.guarantee {
+            Guarantee::StrongWrite { expect: Some(_), .. } => {
+                let problem =
+                    "cannot be combined with If-Match or If-None-Match; use a transaction";
+                return Err(invalid("condition", problem));
+            }
+            Guarantee::StrongWrite { expect, .. } => *expect = Some(condition),
+            other => {
+                *other =
+                    other.clone().combine(Guarantee::for_strong_write(Some(condition), None))?;
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Parses `If-Match` and `If-None-Match`.

@@ -3,7 +3,6 @@
 //! GET lists a page of keys or starts a watch. POST runs a transaction on a strong keyspace, or a
 //! batch (see the `operations` module) if the query has `op`. DELETE deletes a range of keys.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Json;
@@ -15,7 +14,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use coterie_core::collection::ValueKind;
 use coterie_core::kv::{Guarantee, Reply, RequestError, RequestOptions};
-use coterie_core::types::{Key, hex};
+use coterie_core::types::hex;
 use coterie_net::bodies::{DroppedResponse, ReadOnlyMarker};
 use coterie_net::budget::ByteBudget;
 use coterie_node::frontend::admission::{check_item_count, response_dropped_error};
@@ -23,7 +22,6 @@ use coterie_node::frontend::callers::memory_share;
 use coterie_node::service::Node;
 use coterie_node::service::listing::{KeyBounds, KeyPage, ListedRow};
 use coterie_node::service::range_delete::{DeleteRangeRequest, DeletedBatch};
-use coterie_proto::v1::condition::Expect;
 use coterie_proto::v1::operation::Action;
 use coterie_proto::{KeyFields, v1};
 use serde::{Deserialize, Serialize};
@@ -33,12 +31,13 @@ use utoipa::openapi::Required;
 
 use crate::codec::{self, Result, ToProto, invalid, same_fields};
 use crate::http::body::{self, JsonObject, exactly_one};
+use crate::http::condition::CheckBody;
 use crate::http::openapi::errors::RequestErrors;
 use crate::http::openapi::parameters::{op_parameter, parameter_set};
 use crate::http::openapi::proto;
 use crate::http::openapi::schemas::schema_union;
 use crate::http::operations::{self, BatchBody, BatchResponse};
-use crate::http::record::{FieldBody, fields_to_json};
+use crate::http::record::{FieldOperationBody, RecordBody, fields_to_json, operations_to_proto};
 use crate::http::reply::{self, CONTEXT_HEADER, HttpError, HttpResult, KeyResult, ValueBody};
 use crate::http::watch::{self, WatchLine};
 use crate::http::{condition, kv, uri};
@@ -151,9 +150,8 @@ struct RowBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<proto::Collection>)]
     collection: Option<v1::Collection>,
-    /// Present instead of a value if the key holds a record with named fields. `keys_only` omits it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    fields: Option<BTreeMap<String, FieldBody>>,
+    #[serde(flatten)]
+    fields: Option<RecordBody>,
     /// Whether the key holds a set.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_set: bool,
@@ -375,36 +373,13 @@ struct OperationBody {
     /// Adds and removes elements of a set.
     #[schema(value_type = Option<kv::SetUpdateBody>)]
     change_set: Option<JsonObject<kv::SetUpdateBody>>,
+    /// Changes fields of a hash, in order.
+    #[schema(value_type = Option<Vec<FieldOperationBody>>)]
+    update: Option<Vec<JsonObject<FieldOperationBody>>>,
     /// Sets the expiry time, in Unix milliseconds and at most ten years ahead. 0 removes the TTL.
     expires_at_ms: Option<u64>,
     /// Sets the TTL, in milliseconds. It does not depend on the client's clock.
     ttl_ms: Option<u64>,
-}
-
-/// The condition of a transaction's `check` operation. Exactly one field must be set.
-#[derive(Deserialize, ToSchema)]
-#[serde(
-    deny_unknown_fields,
-    expecting = r#"a condition such as {"present":true} or {"value":"v"}"#
-)]
-#[schema(as = TransactionCondition)]
-struct CheckBody {
-    /// The key has no value. Must be `true`.
-    absent: Option<bool>,
-    /// The key has a value. Must be `true`.
-    present: Option<bool>,
-    /// The key has this version.
-    version: Option<String>,
-    /// The key has this value.
-    value: Option<String>,
-    /// The value is an integer below this number. In all comparisons, a missing key counts as 0.
-    less_than: Option<i64>,
-    /// The value is an integer below or equal to this number.
-    at_most: Option<i64>,
-    /// The value is an integer above this number.
-    greater_than: Option<i64>,
-    /// The value is an integer above or equal to this number.
-    at_least: Option<i64>,
 }
 
 /// Parses the JSON body of a transaction into protobuf operations, as the gRPC service would
@@ -428,10 +403,11 @@ fn find_malformed_operation(body: &[u8]) -> Option<RequestError> {
 fn parse_operation(body: OperationBody) -> Result<v1::Operation> {
     let key = operations::parse_text_or_hex_key(body.key, body.key_hex)?;
     let check =
-        body.check.map(|JsonObject(check)| parse_check_condition(&key, check)).transpose()?;
+        body.check.map(|JsonObject(check)| check.into_proto("operations", &key)).transpose()?;
     let set = |JsonObject(kv::SetUpdateBody { add, remove })| {
         Action::ChangeSet(v1::SetChange { add, remove })
     };
+    let update = body.update.map(operations_to_proto).transpose()?;
     let actions = [
         body.put.map(|text| Action::PutBytes(Bytes::from(text))),
         body.append.map(|text| Action::AppendBytes(Bytes::from(text))),
@@ -442,6 +418,7 @@ fn parse_operation(body: OperationBody) -> Result<v1::Operation> {
         body.replace.map(|text| Action::ReplaceBytes(Bytes::from(text))),
         body.add.map(Action::Add),
         body.change_set.map(set),
+        update.map(|operations| Action::Update(v1::FieldOperations { operations })),
         body.expires_at_ms.map(Action::ExpiresAtMs),
         body.ttl_ms.map(Action::TtlMs),
     ];
@@ -453,34 +430,11 @@ fn parse_operation(body: OperationBody) -> Result<v1::Operation> {
     Ok(v1::Operation { key, key_bytes, action: Some(action), min: body.min, max: body.max })
 }
 
-fn parse_check_condition(key: &Key, check: CheckBody) -> Result<v1::Condition> {
-    let CheckBody { absent, present, version, value, less_than, at_most, greater_than, at_least } =
-        check;
-    let expected = [
-        absent.map(Expect::Absent),
-        present.map(Expect::Present),
-        version.map(Expect::Version),
-        value.map(Expect::Value),
-        less_than.map(Expect::LessThan),
-        at_most.map(Expect::AtMost),
-        greater_than.map(Expect::GreaterThan),
-        at_least.map(Expect::AtLeast),
-    ];
-    let expect = exactly_one(expected.into_iter().flatten()).ok_or_else(|| {
-        let hint = "set one of absent, present, version, value, less_than, at_most, \
-                    greater_than or at_least, such as \"check\":{\"absent\":true}";
-        invalid(
-            "operations",
-            format!("the check on key {} must have exactly one condition; {hint}", key.quoted()),
-        )
-    })?;
-    Ok(v1::Condition { expect: Some(expect) })
-}
-
 #[cfg(test)]
 mod tests {
     use coterie_core::kv;
     use coterie_core::shard::command;
+    use coterie_core::types::Key;
     use coterie_core::types::{Expiry, Incarnation, Revision, Timestamp, Version};
     use coterie_core::version::fields::{FieldValue, Fields};
     use serde_json::json;

@@ -27,6 +27,7 @@ use crate::calls::{leader_address, leader_for_error};
 use crate::codec::{Result, ToProto, invalid};
 use crate::http::body::{self, OCTET_STREAM, PutBody, ValueFormat};
 use crate::http::condition;
+use crate::http::counters::field_results_to_json;
 use crate::http::elements::{self, AppendedEntryBody, ElementPageBody, NewEntryBody};
 use crate::http::openapi::errors::RequestErrors;
 use crate::http::openapi::parameters::{op_parameter, parameter_set};
@@ -177,7 +178,7 @@ schema_union!(
 /// With `watch=true`, it is a stream of changes, one JSON object per line.
 ///
 /// A record with named fields is always returned as JSON, in `fields`. A value is a string, a counter
-/// is a number, and a set is an array.
+/// is a number, and a set is an array. With `field` or `all_fields`, so are the fields of a hash.
 ///
 /// If the key holds a collection other than a set (such as a list or a stream), the response has its
 /// type and length instead of a value, and a raw read fails with `wrong_value`. So does any read of
@@ -202,9 +203,9 @@ schema_union!(
 )]
 async fn handle_get(node: &Node, parts: &Parts) -> HttpResult {
     let mut request = KeyRequest::parse(uri::READ_QUERY, node, parts)?;
-    let names = take(&mut request.query.fields);
+    let fields = take(&mut request.query.fields);
     let operation =
-        record::read_operation(request.query.require_single_value, names, node.limits())?;
+        record::read_operation(request.query.require_single_value, fields, node.limits())?;
     let keyspace = request.query.options.keyspace.clone();
     let (key, reply) = request.execute(node, operation).await?;
     let leader = leader_address(node, reply.receipt.leader);
@@ -253,7 +254,7 @@ async fn handle_delete(node: &Node, parts: &Parts) -> HttpResult {
 ///
 /// * `op=increment` adds `by` to a number and has no body. It needs a record or strong keyspace.
 ///   In a strong keyspace, `min` and `max` limit the result.
-/// * `op=update` with `operations` changes fields of a record. It needs a record keyspace.
+/// * `op=update` with `operations` changes fields. It needs a record or strong keyspace.
 /// * `op=update` with `add` and `remove` changes a set. It needs a record or strong keyspace.
 /// * `op=expire` sets the TTL to `ttl` and has no body. It works in any keyspace. If `existed` is
 ///   false in the response, the key was missing and nothing changed.
@@ -274,7 +275,7 @@ async fn handle_delete(node: &Node, parts: &Parts) -> HttpResult {
 )]
 async fn handle_post(node: &Node, parts: &Parts, body: Body) -> HttpResult {
     let post = *uri::lookup_op_param(&parts.uri, &POST_OPERATIONS)?;
-    let request = KeyRequest::parse(post.allowed_params(), node, parts)?;
+    let mut request = KeyRequest::parse(post.allowed_params(), node, parts)?;
     let ttl = request.query.ttl;
     let operation = match post {
         PostOperation::Increment => {
@@ -298,7 +299,10 @@ async fn handle_post(node: &Node, parts: &Parts, body: Body) -> HttpResult {
         }
         PostOperation::Update => {
             let body = body::read_batch_body(&parts.headers, body, node.limits()).await?;
-            let update: UpdateBody = body::parse_json_body(&body, UPDATE_USAGE)?;
+            let mut update: UpdateBody = body::parse_json_body(&body, UPDATE_USAGE)?;
+            if let Some(body::JsonObject(condition)) = update.condition.take() {
+                condition.add_to(&request.key, &mut request.query.options)?;
+            }
             update.into_operation(ttl, node.limits())?
         }
         PostOperation::Append | PostOperation::GetAndSet => {
@@ -364,7 +368,8 @@ pub(crate) fn build_response_body<'a>(
         (Operation::Increment { .. }, _) => body.value = Some(executed.count.to_string()),
         (Operation::UpdateSet { .. }, _) => body.size = Some(executed.count),
         (Operation::Update { .. }, _) => {
-            body.field_results = Some(take(&mut executed.field_results).to_proto());
+            let results = take(&mut executed.field_results).to_proto();
+            body.field_results = Some(field_results_to_json(results));
         }
         (Operation::Expire(_), _) => body.existed = Some(executed.existed),
         (Operation::Transact(operations), _) => match operations.as_slice() {

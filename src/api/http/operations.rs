@@ -76,13 +76,15 @@ pub(crate) struct BatchBody {
 #[derive(Deserialize, ToSchema)]
 #[serde(tag = "op", rename_all = "kebab-case", deny_unknown_fields)]
 enum BatchOperation {
-    /// Reads a key. `fields` selects fields of a record.
+    /// Reads a key. `fields` and `all_fields` select fields of a record or a hash.
     #[schema(title = "BatchGet")]
     Get {
         key: Option<String>,
         key_hex: Option<String>,
         #[serde(default)]
         fields: Vec<String>,
+        #[serde(default)]
+        all_fields: bool,
     },
     /// Checks whether a key has a value.
     #[schema(title = "BatchExists")]
@@ -169,7 +171,8 @@ impl BatchOperation {
             Operation::for_action(&key, action, ttl).map(|operation| (key, operation))
         };
         Ok(match self {
-            BatchOperation::Get { key, key_hex, fields } => {
+            BatchOperation::Get { key, key_hex, fields, all_fields } => {
+                let fields = record::FieldSelection { names: fields, all: all_fields };
                 (parse_key(key, key_hex)?, record::read_operation(false, fields, limits)?)
             }
             BatchOperation::Exists { key, key_hex } => {
@@ -190,7 +193,7 @@ impl BatchOperation {
                 (parse_key(key, key_hex)?, Operation::Increment { by, bounds, ttl })
             }
             BatchOperation::Update { key, key_hex, operations, add, remove, ttl, .. } => {
-                let update = UpdateBody { operations, add, remove };
+                let update = UpdateBody { operations, add, remove, condition: None };
                 (parse_key(key, key_hex)?, update.into_operation(parse_ttl(ttl)?, limits)?)
             }
             BatchOperation::Expire { key, key_hex, ttl } => {

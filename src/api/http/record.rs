@@ -15,13 +15,15 @@ use utoipa::ToSchema;
 use crate::batch;
 use crate::codec::{Result, invalid};
 use crate::http::body::{JsonObject, exactly_one, parse_hex};
+use crate::http::condition::CheckBody;
+use crate::http::counters::exact_decimal;
 use crate::record::{to_text, update_operation};
 
 /// The expected form of an update, appended to parse errors.
 pub(crate) const UPDATE_USAGE: &str = "expected {\"add\":[\"a\"],\"remove\":[\"b\"]} for a set, or \
      {\"operations\":[{\"field\":\"f\",\"set\":\"v\"}]} for the fields of a record";
 
-/// Changes to the fields of a record in `operations`, or to a set in `add` and `remove`.
+/// Changes to the fields of a record or a hash in `operations`, or to a set in `add` and `remove`.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Update)]
@@ -35,6 +37,9 @@ pub(crate) struct UpdateBody {
     /// The elements to remove from a set.
     #[serde(default)]
     pub(crate) remove: Vec<String>,
+    /// Changes nothing and fails with 412 unless this condition holds. Strong keyspaces only.
+    #[schema(value_type = Option<CheckBody>)]
+    pub(crate) condition: Option<JsonObject<CheckBody>>,
 }
 
 impl UpdateBody {
@@ -47,10 +52,16 @@ impl UpdateBody {
                            add_elements or remove_elements in an operation";
             return Err(invalid("operations", problem));
         }
-        let operations = operations.into_iter().enumerate();
-        let operations = operations.map(|(index, JsonObject(body))| body.into_proto(index));
-        update_operation(operations.collect::<Result<_>>()?, ttl, limits)
+        update_operation(operations_to_proto(operations)?, ttl, limits)
     }
+}
+
+/// Converts operations to the messages that the gRPC service would receive.
+pub(crate) fn operations_to_proto(
+    operations: Vec<JsonObject<FieldOperationBody>>,
+) -> Result<Vec<v1::FieldOperation>> {
+    let operations = operations.into_iter().enumerate();
+    operations.map(|(index, JsonObject(body))| body.into_proto(index)).collect()
 }
 
 /// A change to one field of a record. It has a field name and exactly one action.
@@ -75,7 +86,6 @@ pub(crate) struct FieldOperationBody {
 }
 
 impl FieldOperationBody {
-    /// Converts the operation at `index` to the message that the gRPC service would receive.
     fn into_proto(self, index: usize) -> Result<v1::FieldOperation> {
         let to_set = |elements| v1::FieldElements { elements };
         let actions = [
@@ -95,6 +105,16 @@ impl FieldOperationBody {
         })?;
         Ok(v1::FieldOperation { field: self.field, action: Some(action) })
     }
+}
+
+/// The fields of a record or a hash.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct RecordBody {
+    /// Present instead of a value if the key holds a record, or if fields of a hash were requested.
+    fields: BTreeMap<String, FieldBody>,
+    /// The counters in `fields` that are beyond ±(2^53 - 1), as decimal strings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    exact_counters: Option<BTreeMap<String, String>>,
 }
 
 /// The content of one field of a record.
@@ -132,8 +152,18 @@ impl From<FieldValue> for FieldBody {
     }
 }
 
-pub(crate) fn fields_to_json(fields: Fields) -> BTreeMap<String, FieldBody> {
-    fields.into_iter().map(|(name, value)| (to_text(name), FieldBody::from(value))).collect()
+pub(crate) fn fields_to_json(fields: Fields) -> RecordBody {
+    let mut body = RecordBody { fields: BTreeMap::new(), exact_counters: None };
+    for (name, value) in fields {
+        let name = to_text(name);
+        if let FieldValue::Counter(total) = value
+            && let Some(exact) = exact_decimal(total)
+        {
+            body.exact_counters.get_or_insert_default().insert(name.clone(), exact);
+        }
+        body.fields.insert(name, FieldBody::from(value));
+    }
+    body
 }
 
 #[cfg(test)]

@@ -33,6 +33,7 @@ use percent_encoding::percent_decode_str;
 
 use crate::codec::{self, Result, invalid};
 use crate::elements::IdBounds;
+use crate::record::FieldSelection;
 use crate::{auth, deadline};
 
 /// The query parameters that one kind of request accepts.
@@ -55,6 +56,7 @@ pub(crate) const READ_QUERY: AllowedParams = AllowedParams {
         "consistency",
         "max_staleness",
         FIELD_PARAM,
+        "all_fields",
     ],
 };
 pub(crate) const PUT_QUERY: AllowedParams = AllowedParams {
@@ -120,9 +122,10 @@ pub(crate) const DELETE_RANGE_QUERY: AllowedParams = AllowedParams {
 };
 
 /// The query parameters accepted by a watch on one key.
-pub(crate) const KEY_WATCH_PARAMS: &[&str] = &[WATCH_PARAM, "from", "snapshot"];
+pub(crate) const KEY_WATCH_PARAMS: &[&str] = &[WATCH_PARAM, "from", "snapshot", "since"];
 /// The query parameters accepted by a watch on a keyspace.
-pub(crate) const KEYSPACE_WATCH_PARAMS: &[&str] = &[WATCH_PARAM, "prefix", "from", "snapshot"];
+pub(crate) const KEYSPACE_WATCH_PARAMS: &[&str] =
+    &[WATCH_PARAM, "prefix", "from", "snapshot", "since"];
 
 /// Name of the query parameter that selects the operation of a POST request. If a POST to a
 /// keyspace omits it, the request is a transaction.
@@ -141,8 +144,8 @@ pub(crate) struct QueryParams {
     pub(crate) options: RequestOptions,
     /// TTL of the value to write. It is not validated here; the node checks that it is in range.
     pub(crate) ttl: Option<Ttl>,
-    /// The fields of a record to read. Empty for the whole value.
-    pub(crate) fields: Vec<String>,
+    /// The fields of a record or a hash to read.
+    pub(crate) fields: FieldSelection,
     /// Whether a read should fail if the key has multiple siblings (concurrent values), instead of
     /// returning all of them.
     pub(crate) require_single_value: bool,
@@ -190,7 +193,8 @@ pub(crate) fn parse_query(spec: AllowedParams, uri: &Uri, limits: &Limits) -> Re
             "consistency" => consistency = parse_consistency(&value)?,
             "max_staleness" => max_staleness = Some(parse_duration(name, &value)?),
             "one" => *require_single_value = parse_bool(name, &value)?,
-            FIELD_PARAM => params.fields.push(value),
+            FIELD_PARAM => params.fields.names.push(value),
+            "all_fields" => params.fields.all = parse_bool(name, &value)?,
             "by" => *increment_by = parse_integer(name, &value)?,
             "min" => min = Some(parse_integer(name, &value)?),
             "max" => max = Some(parse_integer(name, &value)?),
@@ -271,12 +275,13 @@ pub(crate) fn has_param(uri: &Uri, param_name: &str) -> bool {
 pub(crate) fn parse_watch_query(uri: &Uri, key: Option<Key>) -> Result<WatchRequest> {
     let allowed = if key.is_some() { KEY_WATCH_PARAMS } else { KEYSPACE_WATCH_PARAMS };
     let selection = key.map_or(KeySelection::Prefix(Bytes::new()), KeySelection::Key);
-    let mut request = WatchRequest { selection, from: None, snapshot: false };
+    let mut request = WatchRequest::new(selection);
     for_each_param(uri, allowed, "this watch", |name, value| {
         match name {
             "prefix" => request.selection = KeySelection::Prefix(bytes_param(uri, name)),
             "from" => request.from = Some(value),
             "snapshot" => request.snapshot = parse_bool(name, &value)?,
+            "since" => request.since = Some(parse_duration(name, &value)?),
             name if !parse_bool(name, &value)? => {
                 return Err(invalid(name, "false is not supported; to read once, omit watch"));
             }
@@ -627,7 +632,7 @@ mod tests {
         );
         assert_eq!(parse_query_string(PUT_QUERY, "?ttl=none").map(|o| o.ttl), Ok(Some(Ttl::Never)));
         assert_eq!(
-            parse_query_string(READ_QUERY, "?field=b&field=a").map(|o| o.fields),
+            parse_query_string(READ_QUERY, "?field=b&field=a").map(|o| o.fields.names),
             Ok(vec!["b".to_owned(), "a".to_owned()])
         );
         let version = Version { timestamp: Timestamp(1), incarnation: Incarnation(2) };
@@ -777,10 +782,10 @@ mod tests {
         let request = parse_watch_query(&uri("watch=true&prefix=a%3A%ff&from=01"), None);
         let selection = KeySelection::Prefix(Bytes::from_static(b"a:\xff"));
         let from = Some("01".to_owned());
-        assert_eq!(request, Ok(WatchRequest { selection, from, snapshot: false }));
+        assert_eq!(request, Ok(WatchRequest { from, ..WatchRequest::new(selection) }));
         let selection = KeySelection::Key(Key::from("k"));
         let request = parse_watch_query(&uri("watch=true&snapshot=true"), Some(Key::from("k")));
-        assert_eq!(request, Ok(WatchRequest { selection, from: None, snapshot: true }));
+        assert_eq!(request, Ok(WatchRequest { snapshot: true, ..WatchRequest::new(selection) }));
         let cases = [
             (
                 "watch=true&prefix=a",

@@ -1,7 +1,7 @@
 //! Detects dead connections and streams by their silence.
 //!
 //! On a slow link, the response to a ping waits behind other data, and a large message takes long.
-//! Neither has a timeout, therefore. Any input proves that the node is alive. Pings make an idle node
+//! Neither therefore has a timeout. Any input proves that the node is alive. Pings make an idle node
 //! send some, and a node that is receiving an upload sends heartbeats.
 
 use std::io::{self, IoSlice};
@@ -34,7 +34,7 @@ const MAX_CONNECTION_SILENCE_SECONDS: u32 = 5;
 const MAX_STREAM_SILENCE_SECONDS: u32 = 30;
 /// The maximum input that is buffered while a write is blocked.
 const MAX_READ_AHEAD_BYTES: usize = 64 << 10;
-/// The least input that shows that responses are arriving. A ping has 17 bytes.
+/// Minimum number of received bytes that counts as response data. A ping has 17 bytes.
 const MIN_DATA_BYTES: usize = 1024;
 
 /// Counts the seconds for which a reader has waited for input.

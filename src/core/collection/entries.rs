@@ -1,7 +1,5 @@
 //! The operations on streams that the gRPC and HTTP APIs offer: appends and range reads.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 
 use crate::codec::{codec_enum, codec_structs};
@@ -52,8 +50,11 @@ impl NewEntry {
         }
         let mut header = stream.flush(transaction)?;
         if let Some(ttl) = self.ttl {
-            let expiry = |ttl: Duration| Expiry(now_ms.saturating_add(ttl.as_millis() as u64));
-            header.expires_at = ttl.duration().map(expiry);
+            header.expires_at = match ttl {
+                Ttl::Never => None,
+                Ttl::After(ttl) => Some(Expiry(now_ms.saturating_add(ttl.as_millis() as u64))),
+                Ttl::At(expiry) => Some(expiry),
+            };
         }
         header.store(transaction, key)?;
         Ok(Some(id))
@@ -121,6 +122,7 @@ impl EntryRange {
 codec_enum! { Ttl {
     0 => (Ttl::Never);
     1 => (Ttl::After(duration)) duration;
+    2 => (Ttl::At(expiry)) expiry;
 } }
 
 codec_structs! {

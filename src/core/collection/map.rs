@@ -131,7 +131,7 @@ impl MapEntry {
         self.member.len() + self.value.len()
     }
 
-    fn encode(sequence: u64, member: &[u8], value: &[u8]) -> Bytes {
+    pub(crate) fn encode(sequence: u64, member: &[u8], value: &[u8]) -> Bytes {
         let mut row = Vec::with_capacity(8 + 4 + member.len() + value.len());
         row.put_u64_le(sequence);
         row.put_u32_le(member.len() as u32);
@@ -730,7 +730,7 @@ impl Map {
     }
 
     /// Returns the key of a member's row.
-    pub(crate) fn entry_key(&self, member: &[u8]) -> Key {
+    pub fn entry_key(&self, member: &[u8]) -> Key {
         self.row_key(self.digest(member))
     }
 

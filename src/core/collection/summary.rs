@@ -29,7 +29,7 @@ pub struct ReportedValue {
     pub bytes: Option<Bytes>,
     /// The summary of a collection.
     pub collection: Option<CollectionSummary>,
-    /// The named fields of a key in a record keyspace.
+    /// The named fields that were read from a record or a hash.
     pub fields: Option<Fields>,
 }
 

@@ -14,7 +14,7 @@ pub enum ValueKind {
     InlineSet = 1,
     /// The header of a [collection](crate::collection), whose elements are separate rows.
     Collection = 2,
-    /// The named fields of a key in a record keyspace, as encoded by
+    /// The named fields that were read from a record or a hash, as encoded by
     /// [`encode_fields`](crate::version::fields::encode_fields). A shard never stores this kind.
     Fields = 3,
 }

@@ -3,6 +3,7 @@
 //! A retry may reach a node of another version, so the hashed encoding must not change.
 
 use crate::codec::{Codec, Writer, encode_to_vec};
+use crate::kv::fields::hash_update_action;
 use crate::kv::request::{Guarantee, Operation, Request};
 use crate::listing::KeyRange;
 use crate::types::{Key, Sha256};
@@ -66,8 +67,13 @@ fn write_operation(key: &Key, operation: &Operation, writer: &mut Writer<'_>) {
         Operation::Get { .. }
         | Operation::GetFields(_)
         | Operation::Exists
-        | Operation::PrepareWrite { .. }
-        | Operation::Update { .. } => writer.write_byte(0),
+        | Operation::PrepareWrite { .. } => writer.write_byte(0),
+        Operation::Update { operations, ttl } => {
+            writer.write_byte(8);
+            // An update that cannot be converted is rejected before it changes anything.
+            hash_update_action(operations.clone(), "").ok().write(writer);
+            ttl.write(writer);
+        }
         Operation::Put { value, ttl } => {
             writer.write_byte(1);
             value.write(writer);

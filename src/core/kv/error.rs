@@ -452,10 +452,12 @@ pub enum KeyspaceFeature {
     Increment,
     /// Adding or removing set elements.
     UpdateSet,
-    /// Changing the named fields of a record.
+    /// Changing named fields.
     UpdateFields,
-    /// Reading selected fields of a record.
+    /// Reading named fields.
     GetFields,
+    /// A set in a field, which a hash cannot hold.
+    SetInField,
     /// Watching keys, which in a quorum keyspace requires a change feed.
     Watch,
 }
@@ -473,13 +475,6 @@ impl KeyspaceFeature {
                  `coterie keyspace create NAME {flag}`"
             )
         };
-        // Strong keyspaces lack these features too, and `merge` does not identify them.
-        let requires_record = |operation: &str| {
-            format!(
-                "{operation} requires a record keyspace, which {keyspace:?} is not. Create one \
-                 with `coterie keyspace create NAME --merge record`"
-            )
-        };
         match self {
             KeyspaceFeature::StrongOnly(operation) => {
                 requires(operation, "strong", "--mode strong")
@@ -490,8 +485,16 @@ impl KeyspaceFeature {
             KeyspaceFeature::UpdateSet => {
                 requires("a set update", "record or strong", "--merge record")
             }
-            KeyspaceFeature::UpdateFields => requires_record("an update of fields"),
-            KeyspaceFeature::GetFields => requires_record("a read of fields"),
+            KeyspaceFeature::UpdateFields => {
+                requires("an update of fields", "record or strong", "--merge record")
+            }
+            KeyspaceFeature::GetFields => {
+                requires("a read of fields", "record or strong", "--merge record")
+            }
+            KeyspaceFeature::SetInField => format!(
+                "a field cannot hold a set in strong keyspace {keyspace:?}; store the set at a key \
+                 of its own, or use a record keyspace"
+            ),
             KeyspaceFeature::Watch => format!(
                 "quorum keyspace {keyspace:?} cannot be watched because it has no change feed; \
                  enable one with `coterie keyspace alter {keyspace} --feed-retention 24h`"

@@ -7,6 +7,7 @@
 pub mod batch;
 pub mod digest;
 pub mod error;
+pub mod fields;
 pub mod idempotency;
 pub mod inspection;
 pub mod reply;

@@ -34,8 +34,8 @@ pub struct Reply {
     /// Whether the key existed before the request. Set by a change of the TTL in any keyspace, and
     /// by every write to a record keyspace.
     pub existed: bool,
-    /// The result of each operation of an update in a record keyspace. An increment has one result.
-    /// A set update has two: one for the removals, followed by one for the additions.
+    /// The result of each operation of an update of fields. In a record keyspace, an increment has
+    /// one result, and a set update has two: one for the removals, followed by one for the additions.
     pub field_results: Vec<FieldResult>,
     /// The result of each operation in a write to a strong keyspace. The list is empty if the
     /// request is a retry of an already applied write whose original results were too large to be

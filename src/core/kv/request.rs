@@ -13,15 +13,19 @@ use crate::kv::error::{CONDITIONAL_WRITE, KeyspaceFeature, RequestError};
 use crate::kv::idempotency::IdempotencyKey;
 use crate::shard::command::{Action, Precondition, SessionTag, SetUpdate};
 use crate::shard::integer::IntegerBounds;
-use crate::time::ttl::{Ttl, ttl_to_ms};
+use crate::time::ttl::{Ttl, expiry_from_ttl, ttl_to_ms};
 use crate::types::consistency::Consistency;
 use crate::types::level::Level;
-use crate::types::{Key, KeyspaceId, MergeStrategy, Timestamp, Version};
+use crate::types::{Expiry, Key, KeyspaceId, MergeStrategy, Timestamp, Version};
 use crate::version::dvv::Context;
 use crate::version::fields::{FieldAction, FieldOperation};
 
 /// The maximum number of operations in an [`Operation::Update`].
 pub const MAX_UPDATE_OPERATIONS: usize = 1000;
+
+/// How far in the past the expiry time of a write may be. A retry can arrive after that time, but a
+/// much earlier one is probably in seconds, and would delete the key.
+const MAX_EXPIRY_AGE_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// A request for one key, or a transaction or a batch on several keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,8 +46,7 @@ pub enum Operation {
         /// If true, the read fails when the key has more than one sibling.
         one: bool,
     },
-    /// Reads the named fields of a record, or all of its fields if the set is empty. Record
-    /// keyspaces only.
+    /// Reads the named fields of a record or a hash, or all of its fields if the set is empty.
     GetFields(BTreeSet<Bytes>),
     /// Checks whether the key has a value. The internal reply still contains the value, because
     /// replicas send it anyway, but the gRPC, HTTP and Redis interfaces do not return it.
@@ -78,7 +81,7 @@ pub enum Operation {
         /// The time to live. If absent, an existing key keeps its expiry.
         ttl: Option<Ttl>,
     },
-    /// Changes named fields of a record atomically. Record keyspaces only.
+    /// Changes named fields of a record or a hash atomically.
     Update {
         /// The operations, which are applied in order. There must be between 1 and
         /// [`MAX_UPDATE_OPERATIONS`].
@@ -300,15 +303,17 @@ impl Request {
             (Mode::Quorum, _) if has_bounds => {
                 Some(KeyspaceFeature::StrongOnly("an increment with min or max"))
             }
-            (Mode::Strong, Operation::Update { .. }) => Some(KeyspaceFeature::UpdateFields),
-            (Mode::Strong, Operation::GetFields(_)) => Some(KeyspaceFeature::GetFields),
-            (Mode::Strong, Operation::Get { .. } | Operation::Exists) => match guarantee {
-                Guarantee::StrongWrite { expect: Some(_), .. } => {
-                    Some(KeyspaceFeature::WriteOption("a condition"))
+            (Mode::Strong, Operation::Get { .. } | Operation::GetFields(_) | Operation::Exists) => {
+                match guarantee {
+                    Guarantee::StrongWrite { expect: Some(_), .. } => {
+                        Some(KeyspaceFeature::WriteOption("a condition"))
+                    }
+                    Guarantee::StrongWrite { .. } => {
+                        Some(KeyspaceFeature::WriteOption("a session"))
+                    }
+                    _ => None,
                 }
-                Guarantee::StrongWrite { .. } => Some(KeyspaceFeature::WriteOption("a session")),
-                _ => None,
-            },
+            }
             _ => None,
         };
         let unsupported = unsupported.or_else(|| guarantee.find_unsupported_option(mode));
@@ -322,9 +327,38 @@ impl Request {
 /// # Errors
 /// Returns [`RequestError::Invalid`] if the TTL is out of range.
 pub fn ttl_action(ttl: Ttl) -> Result<Action, RequestError> {
-    let Ttl::After(duration) = ttl else { return Ok(Action::SetExpiry(None)) };
-    let ttl_ms = ttl_to_ms(duration).map_err(|error| RequestError::invalid_field("ttl", error))?;
-    Ok(Action::SetTtl(ttl_ms))
+    Ok(match ttl {
+        Ttl::Never => Action::SetExpiry(None),
+        Ttl::At(expiry) => Action::SetExpiry(Some(expiry)),
+        Ttl::After(duration) => Action::SetTtl(
+            ttl_to_ms(duration).map_err(|error| RequestError::invalid_field("ttl", error))?,
+        ),
+    })
+}
+
+/// Returns the expiry time for a TTL that starts at the Unix time `start_ms`.
+///
+/// # Errors
+/// Returns [`RequestError::Invalid`] if the TTL or the expiry time is out of range.
+pub fn resolve_ttl(ttl: Ttl, start_ms: u64) -> Result<Option<Expiry>, RequestError> {
+    let invalid = |problem: String| Err(RequestError::invalid_field("expires_at_ms", problem));
+    match ttl {
+        Ttl::Never => Ok(None),
+        Ttl::After(ttl) => match expiry_from_ttl(start_ms, ttl) {
+            Ok(expiry) => Ok(Some(expiry)),
+            Err(error) => Err(RequestError::invalid_field("ttl", error)),
+        },
+        Ttl::At(Expiry(at_ms)) if at_ms < start_ms.saturating_sub(MAX_EXPIRY_AGE_MS) => {
+            invalid(format!(
+                "{at_ms} is more than a day in the past; it is now {start_ms} in Unix milliseconds"
+            ))
+        }
+        Ttl::At(Expiry(at_ms)) if i64::try_from(at_ms).is_err() => {
+            invalid(format!("must be at most {}, got {at_ms}", i64::MAX))
+        }
+        // A value that expired before its write could be reaped before all replicas have it.
+        Ttl::At(expiry) => Ok(Some(expiry.max(Expiry(start_ms)))),
+    }
 }
 
 impl Operation {

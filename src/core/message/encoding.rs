@@ -13,11 +13,11 @@ use crate::listing::{Direction, ListRange};
 use crate::load::admission::TrafficClass;
 use crate::message::{
     Broadcast, BroadcastOperation, BroadcastReply, BroadcastResult, CrdtUpdate, CrdtUpdateReply,
-    DataOrVersion, FanOutFailure, FanOutWrite, Forward, ForwardReply, ForwardedWrite, GroupMessage,
-    GroupRequest, GroupResponse, List, ListPage, ListReply, Message, Namespace, OpaqueMessage,
-    RangeDigest, Read, ReadMode, ReadReply, RelayMode, ReplicaReadResult, ReplicaRejection,
-    RequestId, Scan, ScanPage, ScanReply, SnapshotChunk, SnapshotRejection, SnapshotReply,
-    TopicMessage, UpdatedRow, VersionPage, VersionRank, Write, WriteAck, WriteReply,
+    DataOrVersion, FanOutFailure, FanOutWrite, FieldNames, Forward, ForwardReply, ForwardedWrite,
+    GroupMessage, GroupRequest, GroupResponse, List, ListPage, ListReply, Message, Namespace,
+    OpaqueMessage, RangeDigest, Read, ReadMode, ReadReply, RelayMode, ReplicaReadResult,
+    ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SnapshotChunk, SnapshotRejection,
+    SnapshotReply, TopicMessage, UpdatedRow, VersionPage, VersionRank, Write, WriteAck, WriteReply,
 };
 use crate::raft::encoding::{check_replicas_have_nodes, copy_command};
 use crate::shard::ForwardRejection;
@@ -261,7 +261,11 @@ codec_enum! { GroupRequest {
     7 => (GroupRequest::ReadSet { key, id, consistency, user }) key, id, consistency, user;
     8 => (GroupRequest::Reserve(reservation)) reservation;
     9 => (GroupRequest::Release(priority)) priority;
+    10 => (GroupRequest::ReadFields { key, fields, consistency, user })
+        key, fields, consistency, user;
 } }
+
+codec_structs! { FieldNames { names } }
 
 codec_enum! { GroupResponse {
     0 => (GroupResponse::Proposed(result)) result;

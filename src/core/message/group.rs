@@ -5,7 +5,7 @@
 //! the receiver needs, so an interrupted transfer can resume. Chunks are checksummed, because Raft
 //! would never repair a corrupt row in one replica's state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -105,6 +105,18 @@ pub enum GroupRequest {
         /// The user whose share of the replica's pending reads the read uses.
         user: UserId,
     },
+    /// Like `Read`, but returns [fields](ValueKind::Fields) of a hash instead of its header, unless
+    /// they exceed the limits of a record. Requires protocol version 2.
+    ReadFields {
+        /// The key, in the group's keyspace.
+        key: Key,
+        /// The fields to read. They are boxed to keep all requests small.
+        fields: Box<FieldNames>,
+        /// The consistency level of the read.
+        consistency: Consistency,
+        /// The user whose share of the replica's pending reads the read uses.
+        user: UserId,
+    },
     /// Lists keys in the shard.
     List {
         /// The keyspace of the keys.
@@ -133,6 +145,13 @@ pub enum GroupRequest {
     Release(Priority),
 }
 
+/// The fields of a hash that a read selects. The empty set selects all of them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FieldNames {
+    /// The names.
+    pub names: BTreeSet<Bytes>,
+}
+
 impl GroupRequest {
     /// Returns the user to whom the request is charged. Requests that only release resources are
     /// anonymous, so that a user's exhausted share never causes them to be rejected.
@@ -141,6 +160,7 @@ impl GroupRequest {
             GroupRequest::Propose(_, user)
             | GroupRequest::Read { user, .. }
             | GroupRequest::ReadSet { user, .. }
+            | GroupRequest::ReadFields { user, .. }
             | GroupRequest::List { user, .. } => *user,
             GroupRequest::Watch(poll) => poll.user,
             GroupRequest::Call(call) => call.user,

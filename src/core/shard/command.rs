@@ -29,6 +29,7 @@ use crate::load::disk_space::DiskSpace;
 use crate::load::shares::UserId;
 use crate::plant;
 use crate::shard::cross_shard::{CrossShardCommand, check_commit_results};
+use crate::shard::fields::{FieldCondition, HashUpdate};
 use crate::shard::integer::{Comparison, IntegerBounds};
 use crate::shard::load::LoadBatch;
 use crate::time::clock_skew::ConfirmedTime;
@@ -317,6 +318,9 @@ pub enum Action {
     /// Adds and removes set elements. A missing value is treated as an empty set, and a set that
     /// becomes empty is deleted.
     UpdateSet(SetUpdate),
+    /// Changes fields of a hash. A missing value is treated as an empty hash, and a hash that
+    /// becomes empty is deleted.
+    UpdateHash(HashUpdate),
     /// Sets or clears the expiry. Has no effect on a missing key.
     SetExpiry(Option<Expiry>),
     /// Sets the expiry to this many milliseconds after the command is proposed. Has no effect on a
@@ -341,9 +345,9 @@ pub struct SetUpdate {
     pub seed: u128,
 }
 
-/// The maximum number of elements in all set updates of a command. Each element is a row that every
-/// replica reads and writes while other Raft groups wait.
-pub const MAX_UPDATED_SET_ELEMENTS: usize = 10_000;
+/// The maximum number of set elements and fields in all updates of a command. Each is a row that
+/// every replica reads and writes while other Raft groups wait.
+pub const MAX_UPDATED_MEMBERS: usize = 10_000;
 
 impl SetUpdate {
     /// Returns the total size of the added and removed elements.
@@ -355,10 +359,13 @@ impl SetUpdate {
 /// The maximum length of an `i64` in decimal, including the sign.
 const MAX_NUMBER_BYTES: usize = 20;
 
-/// An upper bound on the size of a set's header.
+/// An upper bound on the size of the header of a set or a hash.
 const MAX_SET_HEADER_BYTES: usize = 64;
 
 impl Action {
+    /// The first protocol version that supports updates and reads of fields, and conditions on them.
+    pub const FIELDS_VERSION: ProtocolVersion = ProtocolVersion(2);
+
     /// Returns the action that adds `by` to an integer, subject to `bounds` if there are any.
     pub fn increment(by: i64, bounds: IntegerBounds) -> Action {
         if bounds == IntegerBounds::NONE {
@@ -372,6 +379,7 @@ impl Action {
     /// that version is active.
     pub fn min_protocol_version(&self) -> ProtocolVersion {
         match self {
+            Action::UpdateHash(_) | Action::Check(Precondition::Field(_)) => Action::FIELDS_VERSION,
             // There is no wildcard, so that the author of a new action must choose its version.
             Action::Put(_)
             | Action::Delete
@@ -397,16 +405,27 @@ impl Action {
             | Action::GetAndSet(value)
             | Action::Replace(value) => value.len(),
             Action::UpdateSet(update) => update.value_bytes(),
+            Action::UpdateHash(update) => update.value_bytes(),
             _ => 0,
         }
     }
 
-    /// Returns the number of set elements that the action adds and removes.
-    pub fn set_element_count(&self) -> usize {
+    /// Returns whether the action is an update of a set or a hash.
+    pub fn updates_members(&self) -> bool {
+        matches!(self, Action::UpdateSet(_) | Action::UpdateHash(_))
+    }
+
+    /// Returns the number of set elements or fields that the action changes.
+    pub fn member_count(&self) -> usize {
         match self {
             Action::UpdateSet(update) => update.add.len() + update.remove.len(),
-            _ => 0,
+            _ => self.field_count(),
         }
+    }
+
+    /// Returns the number of changes to fields, each of which has a result.
+    pub fn field_count(&self) -> usize {
+        if let Action::UpdateHash(update) = self { update.changes.len() } else { 0 }
     }
 
     /// Returns the name of the API call for this action, such as "append", if only strong keyspaces
@@ -420,10 +439,10 @@ impl Action {
     }
 
     /// Returns an upper bound on the bytes that the action itself contributes to the key's value.
-    /// The rows of a set's members are not included.
+    /// The rows of members are not included.
     pub(crate) fn max_contributed_bytes(&self) -> usize {
         match self {
-            Action::UpdateSet(_) => MAX_SET_HEADER_BYTES,
+            Action::UpdateSet(_) | Action::UpdateHash(_) => MAX_SET_HEADER_BYTES,
             Action::Add(_) | Action::BoundedAdd { .. } => MAX_NUMBER_BYTES,
             _ => self.value_bytes(),
         }
@@ -440,6 +459,7 @@ impl Action {
             Action::Append(_) | Action::Replace(_) => true,
             Action::Add(_) | Action::BoundedAdd { .. } => true,
             Action::UpdateSet(update) => !update.add.is_empty(),
+            Action::UpdateHash(update) => update.adds_data(),
             _ => self.replaces_key(),
         }
     }
@@ -474,9 +494,14 @@ impl Action {
             | Action::Replace(_)
             | Action::Add(_)
             | Action::BoundedAdd { .. } => DiskSpace::Available,
-            Action::UpdateSet(update) if !update.add.is_empty() => DiskSpace::Available,
+            Action::UpdateSet(_) | Action::UpdateHash(_) if self.may_create_key() => {
+                DiskSpace::Available
+            }
             Action::SetExpiry(_) | Action::SetTtl(_) => DiskSpace::ReserveOnly,
-            Action::UpdateSet(_) | Action::Delete | Action::GetAndDelete => DiskSpace::DeletesOnly,
+            Action::UpdateSet(_)
+            | Action::UpdateHash(_)
+            | Action::Delete
+            | Action::GetAndDelete => DiskSpace::DeletesOnly,
             Action::Check(_) | Action::Read => DiskSpace::Exhausted,
         }
     }
@@ -501,6 +526,8 @@ pub enum Precondition {
     /// For a deleted or missing key, the condition also fails if the revision is below the group's
     /// [watermark](crate::shard::tombstones), because a later tombstone may have been removed.
     UnmodifiedSince(Revision),
+    /// A field of the key's hash meets the condition.
+    Field(Box<FieldCondition>),
 }
 
 const FORMAT: Format = Format { name: "a command", version: 1 };
@@ -580,13 +607,15 @@ impl Command {
         session.request = Some(RequestFingerprint::new(user, &operation));
     }
 
-    /// Assigns each set update a [seed](SetUpdate::seed) from `random`. Call this after
+    /// Assigns each update of a set or a hash a [seed](SetUpdate::seed) from `random`. Call this after
     /// [`set_fingerprint`](Self::set_fingerprint), because a retry gets different seeds.
     pub fn set_seeds(&mut self, random: &dyn Fn() -> u64) {
         let Operation::Write(ops) = &mut self.operation else { return };
         for op in ops {
-            if let Action::UpdateSet(update) = &mut op.action {
-                update.seed = u128::from(random()) << 64 | u128::from(random());
+            if let Action::UpdateSet(SetUpdate { seed, .. })
+            | Action::UpdateHash(HashUpdate { seed, .. }) = &mut op.action
+            {
+                *seed = u128::from(random()) << 64 | u128::from(random());
             }
         }
     }
@@ -735,6 +764,7 @@ codec_enum! { Action {
     12 => (Action::SetExpiry(expiry)) expiry;
     13 => (Action::SetTtl(ttl_ms)) ttl_ms;
     14 => (Action::BoundedAdd { by, bounds }) by, bounds;
+    15 => (Action::UpdateHash(update)) update;
 } }
 
 codec_enum! { Precondition {
@@ -744,6 +774,7 @@ codec_enum! { Precondition {
     4 => (Precondition::Value(value)) value;
     5 => (Precondition::Compare(comparison, number)) comparison, number;
     6 => (Precondition::UnmodifiedSince(revision)) revision;
+    7 => (Precondition::Field(condition)) condition;
 } }
 
 codec_discriminants! { Comparison }

@@ -4,6 +4,12 @@
 //! commands left. Unlike a compare-and-set, they do not depend on a value that the client has read,
 //! so concurrent updates of one key do not invalidate each other and need no retries.
 
+/// Parses an integer. Only the canonical form is accepted, so "+1" and "01" are not integers.
+pub(super) fn parse_integer(digits: &[u8]) -> Option<i64> {
+    let number = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse::<i64>().ok());
+    number.filter(|number| number.to_string().as_bytes() == digits)
+}
+
 /// How a condition compares a key's integer value with a number. The discriminants are part of the
 /// command encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -76,13 +76,13 @@ use crate::shard::command::{
 use crate::shard::cross_shard::{CrossShardCommand, Resolution, TransactionTable, WriteSize};
 use crate::shard::digest::StateDigest;
 use crate::shard::load::LoadBatch;
+use crate::shard::member_rows::{MemberRows, member_keys};
 use crate::shard::rejection::{ValueError, WriteRejection};
 use crate::shard::replaced::ReplacedValue;
 use crate::shard::reply::{CommandReply, TxnOpResult, TxnOpResults};
 use crate::shard::row_source::RowSource;
 use crate::shard::session_expiry::SessionUsage;
 use crate::shard::sessions::{Session, SessionDecision, SessionLimits, SessionTable};
-use crate::shard::set_update::{MemberRows, member_keys};
 use crate::shard::stored::StoredValue;
 use crate::shard::value::{ActionOutcome, parse_integer_value, reject_collection};
 use crate::shard::verification::{DigestPage, DigestSample, Verification};
@@ -163,7 +163,7 @@ impl StateMachine {
 
     /// Returns the keys that applying `command` as the next entry may read.
     ///
-    /// The rows that a set update reads depend on the set's header. Their keys are included only if
+    /// The rows of a set or a hash that an action reads depend on its header. Their keys are included only if
     /// `rows` has that header, so the driver may have to call this method again after fetching the
     /// header.
     pub fn keys_read_by<R: RowSource>(
@@ -188,10 +188,11 @@ impl StateMachine {
         let mut keys = Vec::new();
         for op in command.operation.ops() {
             keys.push((op.keyspace, op.key.clone()));
-            if let Action::UpdateSet(update) = &op.action
+            if (op.action.updates_members()
+                || matches!(op.action, Action::Check(Precondition::Field(_))))
                 && let Ok(Some(stored)) = rows.stored_value(op.keyspace, &op.key)
             {
-                let members = member_keys(update, &stored).into_iter();
+                let members = member_keys(&op.action, &stored).into_iter();
                 keys.extend(members.map(|key| (KeyspaceId::ELEMENTS, key)));
             }
         }
@@ -943,12 +944,7 @@ impl<R: RowSource> TxnExecution<'_, R> {
         let live_bytes = live.and_then(|live| live.value.as_ref()).map_or(0, Bytes::len);
         self.keys[slot].kept_bytes = live_bytes;
         self.read_bytes += live_bytes as u64;
-        if self.read_bytes > MAX_TXN_READ_BYTES {
-            let rejection = WriteRejection::ValueTooLarge {
-                op_index: first_op,
-                bytes: self.read_bytes,
-                max_bytes: MAX_TXN_READ_BYTES,
-            };
+        if let Err(rejection) = self.check_read_size(first_op) {
             collector.add(first_op, Err(rejection));
             return Ok(());
         }
@@ -970,17 +966,21 @@ impl<R: RowSource> TxnExecution<'_, R> {
             plant!(EarlierOperationsInvisible, let buffered = None);
             let before = buffered.or(stored.as_ref()).cloned();
             let action = &ops[op_index].action;
-            if let (Action::UpdateSet(update), Some(before)) = (action, &before) {
-                self.members.load(update, before, self.revision, self.rows)?;
+            if let Some(before) = before.as_ref().filter(|it| it.kind == ValueKind::Collection) {
+                let max_bytes = MAX_TXN_READ_BYTES.saturating_sub(self.read_bytes);
+                self.read_bytes +=
+                    self.members.load(action, before, self.revision, self.rows, max_bytes)?;
             }
-            collector.add(op_index, self.apply_op(op_index, action, slot, before));
+            let outcome = self.check_read_size(op_index);
+            let outcome = outcome.and_then(|()| self.apply_op(op_index, action, slot, before));
+            collector.add(op_index, outcome);
             let state = &mut self.keys[slot];
             let is_deleted = state.written.as_ref().is_some_and(|written| written.value.is_none());
             if is_deleted || !(action.is_read_only() || action.copies_value()) {
                 state.kept_bytes = 0;
             }
-            if let Action::UpdateSet(update) = action {
-                element_bytes += update.value_bytes();
+            if action.updates_members() {
+                element_bytes += action.value_bytes();
             }
         }
         let state = &self.keys[slot];
@@ -999,6 +999,14 @@ impl<R: RowSource> TxnExecution<'_, R> {
             collector.add(first_op, Err(rejection));
         }
         Ok(())
+    }
+
+    fn check_read_size(&self, op_index: usize) -> Result<(), WriteRejection> {
+        let bytes = self.read_bytes;
+        if bytes <= MAX_TXN_READ_BYTES {
+            return Ok(());
+        }
+        Err(WriteRejection::ValueTooLarge { op_index, bytes, max_bytes: MAX_TXN_READ_BYTES })
     }
 
     /// Executes one operation against the key's stored state, and buffers the write in
@@ -1022,28 +1030,32 @@ impl<R: RowSource> TxnExecution<'_, R> {
         let old_expiry = stored.as_ref().and_then(|stored| stored.expires_at);
         let before = stored.filter(|stored| stored.is_live_at(self.time.reached_ms));
         let wrong_value = |problem| WriteRejection::WrongValue { op_index, problem };
-        if !is_action_allowed(action, before.as_ref(), last_modified).map_err(wrong_value)? {
+        let is_allowed = is_action_allowed(action, before.as_ref(), last_modified, &self.members);
+        if !is_allowed.map_err(wrong_value)? {
             return Err(WriteRejection::ConditionFailed { op_index, current: before });
         }
         let current = before.as_ref();
+        let new_id = CollectionId::for_operation(self.revision, op_index);
+        let ttl_start_ms = self.time.ttl_start_ms;
         let outcome =
-            ActionOutcome::for_action(action, current, self.time.ttl_start_ms, |update| {
-                let new_id = CollectionId::for_operation(self.revision, op_index);
-                self.members.apply(update, current, new_id)
-            });
-        let ActionOutcome { value, kind, expires_at, count, elements } =
+            ActionOutcome::for_action(action, current, ttl_start_ms, &mut self.members, new_id);
+        let ActionOutcome { value, kind, expires_at, count, elements, fields } =
             outcome.map_err(wrong_value)?;
         let is_new = before.is_none() || action.replaces_key();
         let expires_at = if is_new { self.default_expiry } else { expires_at };
         let created = before.as_ref().map_or(self.revision, |before| before.created);
-        // A set update that adds and removes nothing keeps the set's revision.
-        let is_unchanged = matches!(action, Action::UpdateSet(_)) && count == 0;
+        // An update that affects no member keeps the key's revision.
+        let is_unchanged = action.updates_members() && count == 0;
         let modified = if is_unchanged { last_modified } else { self.revision };
         let after = StoredValue { created, modified, value, kind, expires_at };
         // Setting an expiry in the past deletes the value.
         let after = Some(after).filter(|after| after.is_live_at(self.time.reached_ms));
-        let result =
-            TxnOpResult { count, elements, ..build_op_result(action, before, after.as_ref()) };
+        let result = TxnOpResult {
+            count,
+            elements,
+            fields,
+            ..build_op_result(action, before, after.as_ref())
+        };
         let bytes = result.value_bytes;
         let max_bytes = self.max_value_bytes;
         // Skip the size limit for actions that do not change the value's bytes (reads, checks and
@@ -1094,9 +1106,10 @@ fn is_action_allowed(
     action: &Action,
     before: Option<&StoredValue>,
     last_modified: Revision,
+    members: &MemberRows,
 ) -> Result<bool, ValueError> {
     match action {
-        Action::Check(expect) => condition_holds(expect, before, last_modified),
+        Action::Check(expect) => condition_holds(expect, before, last_modified, members),
         Action::BoundedAdd { by, bounds } => {
             plant!(BoundsCheckedBeforeAdding, let by = &0);
             Ok(bounds.check_sum(parse_integer_value(before)?, *by).is_ok())
@@ -1113,8 +1126,10 @@ fn condition_holds(
     expect: &Precondition,
     before: Option<&StoredValue>,
     last_modified: Revision,
+    members: &MemberRows,
 ) -> Result<bool, ValueError> {
     Ok(match (expect, before) {
+        (Precondition::Field(condition), before) => members.holds(condition, before)?,
         (Precondition::Absent, before) => before.is_none(),
         (Precondition::UnmodifiedSince(revision), _) => last_modified <= *revision,
         (Precondition::Compare(comparison, number), before) => {

@@ -17,7 +17,7 @@
 //! * [`apply_batch`]: batching of rows across entries.
 //! * [`digest`] and [`verification`]: detection of corrupt replicas.
 //! * `value`: the effect of each action on a value.
-//! * `set_update`: the effect of a set update on the rows of a set.
+//! * [`fields`], `member_rows`: updates of hashes and sets, and their effect on the rows.
 //! * `replaced`: the summary of a value that a write replaces.
 //! * [`rewrites`]: the existing data that a command stores again.
 //! * [`integer`]: numeric conditions and the bounds of increments.
@@ -41,9 +41,11 @@ mod effects;
 pub mod eviction;
 pub mod expiry;
 pub mod feed;
+pub mod fields;
 pub mod integer;
 pub mod load;
 pub mod machine;
+mod member_rows;
 pub mod procedure;
 pub mod range_delete;
 mod rejection;
@@ -55,7 +57,6 @@ pub mod row_source;
 pub mod session_expiry;
 pub mod session_watermarks;
 pub mod sessions;
-mod set_update;
 pub mod stored;
 pub mod tombstones;
 pub mod value;

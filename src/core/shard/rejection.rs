@@ -1,9 +1,10 @@
 //! The reasons why a command is rejected, and their encoding in a reply. Also the reasons why a
 //! request fails before or after the state machine applies it.
 
+use coterie_primitives::SESSION_WINDOW;
+
 use crate::cluster::system::lifecycle::Access;
 use crate::codec::{codec_discriminants, codec_enum};
-use crate::shard::command::SESSION_WINDOW;
 use crate::shard::stored::StoredValue;
 use crate::types::NodeId;
 
@@ -116,28 +117,40 @@ pub enum ValueError {
     /// The elements of a value were requested, but it is not a collection.
     #[error("the value is not a hash, list, set, sorted set or stream; read it with get")]
     NotACollection = 6,
-    /// A set update found a malformed row, or another member with the same digest.
-    #[error("the set is corrupt; delete the key or restore it from a backup")]
-    CorruptSet = 7,
-    /// Named fields were read or updated, but the key holds a single value, counter or set.
+    /// An update of a set or a hash found a malformed row, or another member with the same digest.
+    #[error("the collection is corrupt; delete the key or restore it from a backup")]
+    CorruptCollection = 7,
+    /// Named fields were read or updated, but the key holds neither a record nor a hash.
     #[error("the value has no named fields; read it with get, or delete the key first")]
     NotARecord = 8,
     /// An entry was appended to, or a range of IDs was read from, a value that is not a stream.
     #[error("the value is not a stream, but the operation requires one")]
     NotAStream = 9,
+    /// Like `NotAnInteger`, for a field of a hash.
+    #[error("a field that is incremented or compared is not a signed 64-bit decimal integer")]
+    FieldNotAnInteger = 10,
+    /// The requested fields of a hash cannot be returned in one response.
+    #[error(
+        "get returns at most 10,000 fields that total at most 4 MiB and have UTF-8 names; select \
+         fewer fields, or read the hash in pages with `coterie elements`, ListElements or \
+         ?elements=true"
+    )]
+    HashNeedsPaging = 11,
 }
 
 impl ValueError {
-    pub(super) const ALL: [ValueError; 9] = [
+    pub(super) const ALL: [ValueError; 11] = [
         Self::SetNeedsPaging,
         Self::NotASet,
         Self::NotAnInteger,
         Self::Overflow,
         Self::IsCollection,
         Self::NotACollection,
-        Self::CorruptSet,
+        Self::CorruptCollection,
         Self::NotARecord,
         Self::NotAStream,
+        Self::FieldNotAnInteger,
+        Self::HashNeedsPaging,
     ];
 }
 

@@ -6,12 +6,13 @@ pub(super) mod tests;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use crate::codec::{Codec, DecodeError, Format, Reader, codec_enum, codec_structs, encoded_len};
+use crate::codec::{Codec, DecodeError, Format, Reader, Writer, codec_enum, encoded_len};
 use crate::collection::ValueKind;
 use crate::shard::cross_shard::CrossShardReply;
 use crate::shard::rejection::WriteRejection;
 use crate::shard::stored::StoredValue;
 use crate::types::{Expiry, Key, Revision};
+use crate::version::fields::FieldResult;
 
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,12 +67,15 @@ pub struct TxnOpResult {
     /// the previous value. For all other actions, it describes the new value.
     pub kind: ValueKind,
     /// For an increment, the resulting value. For a set update, the number of elements that were
-    /// added or removed. Zero for other actions.
+    /// added or removed. For a hash update, the number of its changes that were not removals of
+    /// missing fields. Zero for other actions.
     pub count: i64,
-    /// The number of elements in the set after a set update.
+    /// The number of elements after an update of a set or a hash.
     pub elements: u32,
     /// The expiry of the value after the operation, if any.
     pub expires_at: Option<Expiry>,
+    /// For a hash update, the result of each change.
+    pub fields: Box<[FieldResult]>,
 }
 
 const FORMAT: Format = Format { name: "a reply", version: 1 };
@@ -84,8 +88,53 @@ codec_enum! { CommandReply {
     5 => (CommandReply::CrossShard(reply)) reply;
 } }
 
-codec_structs! {
-    TxnOpResult { existed, created, value_bytes, previous, kind, count, elements, expires_at }
+/// The flags in the first byte of an encoded [`TxnOpResult`].
+const EXISTED: u8 = 1;
+const HAS_FIELDS: u8 = 2;
+
+/// A result is part of replies, sessions and commands, each of which has its own version. A flag
+/// therefore marks `fields`, which only an action of protocol version 2 can fill.
+impl Codec for TxnOpResult {
+    fn write(&self, writer: &mut Writer<'_>) {
+        let has_fields = !self.fields.is_empty();
+        writer.write_byte((u8::from(self.existed) * EXISTED) | (u8::from(has_fields) * HAS_FIELDS));
+        self.created.write(writer);
+        self.value_bytes.write(writer);
+        self.previous.write(writer);
+        self.kind.write(writer);
+        self.count.write(writer);
+        self.elements.write(writer);
+        self.expires_at.write(writer);
+        if has_fields {
+            writer.write_list(&self.fields);
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>, _: &'static str) -> Result<Self, DecodeError> {
+        let invalid = |problem| DecodeError::Invalid { field: "TxnOpResult.flags", problem };
+        let flags = reader.read_byte("TxnOpResult.flags")?;
+        if flags & !(EXISTED | HAS_FIELDS) != 0 {
+            return Err(invalid("has unknown bits"));
+        }
+        let mut result = TxnOpResult {
+            existed: flags & EXISTED != 0,
+            created: Codec::read(reader, "TxnOpResult.created")?,
+            value_bytes: Codec::read(reader, "TxnOpResult.value_bytes")?,
+            previous: Codec::read(reader, "TxnOpResult.previous")?,
+            kind: Codec::read(reader, "TxnOpResult.kind")?,
+            count: Codec::read(reader, "TxnOpResult.count")?,
+            elements: Codec::read(reader, "TxnOpResult.elements")?,
+            expires_at: Codec::read(reader, "TxnOpResult.expires_at")?,
+            fields: Box::default(),
+        };
+        if flags & HAS_FIELDS != 0 {
+            result.fields = Vec::read(reader, "TxnOpResult.fields")?.into();
+            if result.fields.is_empty() {
+                return Err(invalid("announces fields that are missing"));
+            }
+        }
+        Ok(result)
+    }
 }
 
 impl CommandReply {

@@ -44,6 +44,7 @@ const CREATED_REVISION_BYTES: usize = 8;
 // below them.
 const SET_FLAG: u64 = 1 << 63;
 const COLLECTION_FLAG: u64 = 1 << 62;
+const FIELDS_FLAGS: u64 = SET_FLAG | COLLECTION_FLAG;
 
 impl StoredValue {
     /// Returns a string without a TTL that is created at `revision`, or a tombstone for `None`.
@@ -67,7 +68,8 @@ impl StoredValue {
         let value = self.value.as_ref().map(|value| {
             let mut bytes = Vec::with_capacity(CREATED_REVISION_BYTES + value.len());
             let flag = match self.kind {
-                ValueKind::String | ValueKind::Fields => 0,
+                ValueKind::String => 0,
+                ValueKind::Fields => FIELDS_FLAGS,
                 ValueKind::InlineSet => SET_FLAG,
                 ValueKind::Collection => COLLECTION_FLAG,
             };
@@ -93,6 +95,7 @@ impl StoredValue {
         let header = value.try_get_u64_le();
         let header = header.map_err(|_| StoredValueError::TooShort { bytes: encoded.len() })?;
         let (kind, flag) = match header {
+            FIELDS_FLAGS.. => (ValueKind::Fields, FIELDS_FLAGS),
             SET_FLAG.. => (ValueKind::InlineSet, SET_FLAG),
             COLLECTION_FLAG.. => (ValueKind::Collection, COLLECTION_FLAG),
             _ => (ValueKind::String, 0),

@@ -2,7 +2,7 @@
 //!
 //! A value is either a byte string or the header of a [collection](crate::collection).
 //! Integers are stored as decimal strings. Actions can overwrite a collection, delete it and change
-//! its expiry. Only a set update uses its content.
+//! its expiry. Only the actions on sets and hashes use its content.
 
 use std::borrow::Cow;
 
@@ -12,11 +12,13 @@ use serde::Deserialize;
 use crate::collection::ValueKind;
 use crate::collection::header::{CollectionHeader, CollectionId, CollectionType};
 use crate::plant;
-use crate::shard::command::{Action, SetUpdate};
-use crate::shard::integer::{BoundViolation, IntegerBounds};
+use crate::shard::command::Action;
+use crate::shard::integer::{BoundViolation, IntegerBounds, parse_integer};
+use crate::shard::member_rows::MemberRows;
 use crate::shard::rejection::ValueError;
 use crate::shard::stored::StoredValue;
 use crate::types::Expiry;
+use crate::version::fields::FieldResult;
 
 /// A key's content after an action, and the counts to report in the action's result.
 #[derive(Debug, Default)]
@@ -27,23 +29,23 @@ pub(super) struct ActionOutcome {
     pub(super) kind: ValueKind,
     /// The value's expiry time in Unix milliseconds, or `None` if it has no TTL.
     pub(super) expires_at: Option<Expiry>,
-    /// For an increment, the resulting value. For a set update, the number of elements that were
-    /// added or removed.
+    // The fields of the same names in the operation's result.
     pub(super) count: i64,
-    /// The number of elements in the set after a set update.
     pub(super) elements: u32,
+    pub(super) fields: Box<[FieldResult]>,
 }
 
 impl ActionOutcome {
     /// Computes the effect of an action on a key. `current` is the key's value, or `None` if it has
     /// no value or the value has expired. The caller must have checked the action's condition.
-    /// A TTL counts from the Unix time `ttl_start_ms`. A set update also changes other rows, so it
-    /// is passed to `update_set`.
+    /// A TTL counts from the Unix time `ttl_start_ms`. An update of a set or a hash also changes
+    /// `members`, and creates a missing key with the ID `new_id`.
     pub(super) fn for_action(
         action: &Action,
         current: Option<&StoredValue>,
         ttl_start_ms: u64,
-        update_set: impl FnOnce(&SetUpdate) -> Result<ActionOutcome, ValueError>,
+        members: &mut MemberRows,
+        new_id: CollectionId,
     ) -> Result<ActionOutcome, ValueError> {
         let expiry = current.and_then(|current| current.expires_at);
         let new = |value: &Bytes| ActionOutcome {
@@ -76,7 +78,8 @@ impl ActionOutcome {
                     .ok_or(ValueError::Overflow)?;
                 ActionOutcome { count, expires_at: expiry, ..new(&count.to_string().into()) }
             }
-            Action::UpdateSet(update) => update_set(update)?,
+            Action::UpdateSet(update) => members.update_set(update, current, new_id)?,
+            Action::UpdateHash(update) => members.update_hash(update, current, new_id)?,
             Action::Check(_) | Action::Read => unchanged(expiry),
             Action::SetExpiry(new_expiry) => {
                 plant!(RenewalIgnored if expiry.is_some(), let new_expiry = &expiry);
@@ -95,9 +98,14 @@ impl StoredValue {
 
     /// Returns the set's header, or `None` if the value is not a set.
     pub fn set_header(&self) -> Option<CollectionHeader> {
+        self.header_of(CollectionType::Set)
+    }
+
+    /// Returns the header, or `None` if the value is not a collection of this type.
+    pub fn header_of(&self, collection_type: CollectionType) -> Option<CollectionHeader> {
         let bytes = self.value.clone().filter(|_| self.kind == ValueKind::Collection)?;
         let header = CollectionHeader::decode(bytes, self.expires_at)?;
-        (header.collection_type == CollectionType::Set).then_some(header)
+        (header.collection_type == collection_type).then_some(header)
     }
 }
 
@@ -115,16 +123,12 @@ fn string_value(current: Option<&StoredValue>) -> Result<&[u8], ValueError> {
     Ok(current.and_then(|current| current.value.as_deref()).unwrap_or_default())
 }
 
-/// Parses the value as an integer. A missing value counts as 0. Only the canonical form is
-/// accepted, so "+1" and "01" are not integers.
+/// Parses the value as an integer. A missing value counts as 0.
 pub(super) fn parse_integer_value(current: Option<&StoredValue>) -> Result<i64, ValueError> {
     if current.is_none() {
         return Ok(0);
     }
-    let digits = string_value(current)?;
-    let number = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse::<i64>().ok());
-    let number = number.filter(|number| number.to_string().as_bytes() == digits);
-    number.ok_or(ValueError::NotAnInteger)
+    parse_integer(string_value(current)?).ok_or(ValueError::NotAnInteger)
 }
 
 /// Returns the bound that adding `by` to a key's `current` value would pass. Returns `None` if there

@@ -27,16 +27,8 @@ pub enum Ttl {
     Never,
     /// The key expires after this duration.
     After(Duration),
-}
-
-impl Ttl {
-    /// Returns the duration, or `None` if the key never expires.
-    pub fn duration(self) -> Option<Duration> {
-        match self {
-            Ttl::Never => None,
-            Ttl::After(duration) => Some(duration),
-        }
-    }
+    /// The key expires at this time, or at once if that has passed.
+    At(Expiry),
 }
 
 /// Error returned when a TTL is below `MIN_TTL` or above `MAX_TTL`.

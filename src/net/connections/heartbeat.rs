@@ -1,4 +1,4 @@
-//! Shows an HTTP/2 client that its upload is arriving.
+//! Sends heartbeat frames to an HTTP/2 client during a long upload.
 //!
 //! A client's ping waits behind its upload, and the node has nothing to send before the request is
 //! complete. On a slow link, the client would take that silence for a dead connection. The node

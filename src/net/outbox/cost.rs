@@ -56,6 +56,9 @@ pub fn estimated_message_bytes(message: &Message) -> usize {
         Message::Forward(forward) => match &forward.operation {
             GroupRequest::Propose(command, _) => command.len(),
             GroupRequest::Read { key, .. } | GroupRequest::ReadSet { key, .. } => key.0.len(),
+            GroupRequest::ReadFields { key, fields, .. } => {
+                key.0.len() + fields.names.iter().map(|name| name.len()).sum::<usize>()
+            }
             GroupRequest::List { range, .. } => estimated_bounds_bytes(&range.keys),
             GroupRequest::Watch(request) => request.target.selection.key_or_prefix().len(),
             GroupRequest::Call(call) => call.input.len(),

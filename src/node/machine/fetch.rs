@@ -124,9 +124,9 @@ pub(crate) enum FetchedData {
 pub(crate) struct FetchedRead {
     /// The record of the key that was read.
     pub(crate) record: Option<RowData>,
-    /// The rows of the range or of the set that was read.
+    /// The rows of the range, the set or the hash that was read.
     pub(crate) page: ListPage,
-    /// The memory reserved for a set read. It covers the fetched rows at first, and later the
+    /// The memory reserved for a read of a set or a hash. It covers the fetched rows at first, and later the
     /// members in the response.
     pub(crate) reservation: Option<ByteReservation>,
 }
@@ -147,8 +147,8 @@ impl RowFetch {
                 let page = read.read_page(group, store);
                 FetchedData::Feed(start, read.requester, page)
             }
-            FetchRequest::Read(start, read) => {
-                let fetched = read_for_client(store, group, &read, values);
+            FetchRequest::Read(start, mut read) => {
+                let fetched = read_for_client(store, group, &mut read, values);
                 FetchedData::Read(start, read, fetched)
             }
         };
@@ -159,25 +159,28 @@ impl RowFetch {
 fn read_for_client(
     store: &Store,
     group: GroupId,
-    read: &PendingRead,
+    read: &mut PendingRead,
     values: &MemoryBudget,
 ) -> Result<FetchedRead, GroupError> {
     let location = group.location_of(read.keyspace);
     let record = match &read.target {
-        ReadTarget::Key(key) | ReadTarget::Set(key, _) => store.read_monotonic(location, key)?,
+        ReadTarget::Key(key) | ReadTarget::Set(key, _) | ReadTarget::Hash(key, _) => {
+            store.read_monotonic(location, key)?
+        }
         ReadTarget::Range(_) => None,
     };
     let record = values.track_group_record(group, record)?;
-    let mut reservation = None;
-    let page = match &read.target {
+    let page = match &mut read.target {
         ReadTarget::Key(_) => ListPage { rows: Vec::new(), reached: None },
-        ReadTarget::Set(_, id) => {
-            let page = read_member_rows(store, group, *id, record.as_ref())?;
-            let sizes = page.rows.iter().map(|(key, record)| cost_bytes(key, record));
-            reservation = values.reserve(sizes.sum())?;
-            page
-        }
+        ReadTarget::Set(_, id) => read_member_rows(store, group, *id, record.as_ref())?,
+        ReadTarget::Hash(_, hash) => hash.read_rows(store, group, record.as_ref())?,
         ReadTarget::Range(range) => read_page(store, location, range)?,
+    };
+    let reservation = match read.target {
+        ReadTarget::Set(..) | ReadTarget::Hash(..) => {
+            values.reserve(page.rows.iter().map(|(key, record)| cost_bytes(key, record)).sum())?
+        }
+        ReadTarget::Key(_) | ReadTarget::Range(_) => None,
     };
     Ok(FetchedRead { record, page, reservation })
 }
@@ -212,7 +215,7 @@ impl KeysToFetch {
                 // Keep a corruption error, so that it surfaces in the command that needs the row.
                 row => row,
             };
-            if keyspace == group.keyspace
+            if (keyspace == group.keyspace || keyspace == KeyspaceId::ELEMENTS)
                 && let Some(time_ms) = self.transaction_time_ms
                 && let Ok(Some(record)) = &row
                 && let Ok(stored) = StoredValue::from_record(record)

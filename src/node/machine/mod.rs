@@ -5,6 +5,7 @@ pub(crate) mod calls;
 pub(crate) mod evictor;
 pub(crate) mod feed;
 pub(crate) mod fetch;
+pub(crate) mod hash_read;
 pub(crate) mod overlay;
 pub(crate) mod pending;
 pub(crate) mod range_fetch;

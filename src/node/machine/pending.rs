@@ -1,8 +1,9 @@
 //! The pending requests of one group: proposals that wait for their entry to be applied, and reads
 //! that wait for their read index.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
+use bytes::Bytes;
 use coterie_core::collection::header::CollectionId;
 use coterie_core::listing::ListRange;
 use coterie_core::load::admission::TrafficClass;
@@ -12,7 +13,7 @@ use coterie_core::raft::entry::LogPosition;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::cross_shard::TransactionTable;
 use coterie_core::shard::procedure::call::CallResponse;
-use coterie_core::types::{Key, KeyspaceId, LogIndex, NodeId, Revision, Term};
+use coterie_core::types::{Key, KeyspaceId, LogIndex, NodeId, Revision, RowData, Term};
 use coterie_net::transport::{SendError, Transport};
 use tokio::sync::oneshot;
 
@@ -97,7 +98,18 @@ pub(crate) enum ReadTarget {
     Key(Key),
     /// A key, and the members of the set with this ID if the key still holds it.
     Set(Key, CollectionId),
+    /// A key, and fields of the hash that it holds.
+    Hash(Key, Box<HashRead>),
     Range(Box<ListRange>),
+}
+
+/// A read of fields of the hash at a key.
+#[derive(Debug)]
+pub(crate) struct HashRead {
+    /// The fields to read. Empty for all of them.
+    pub(crate) names: BTreeSet<Bytes>,
+    /// The record by whose header the rows are fetched. Until then, the record in the overlay, if any.
+    pub(crate) record: Option<RowData>,
 }
 
 impl ReadTarget {
@@ -110,7 +122,7 @@ impl ReadTarget {
         time_ms: u64,
     ) -> bool {
         match self {
-            ReadTarget::Key(key) | ReadTarget::Set(key, _) => {
+            ReadTarget::Key(key) | ReadTarget::Set(key, _) | ReadTarget::Hash(key, _) => {
                 table.blocks_read(key, ready_at, time_ms)
             }
             ReadTarget::Range(range) => {

@@ -45,12 +45,18 @@ pub(crate) fn read_member_rows(
     id: CollectionId,
     record: Option<&RowData>,
 ) -> Result<ListPage, GroupError> {
-    let mut range = ListRange {
-        keys: member_range(record, id),
-        max_rows: PAGE_ROWS,
-        max_bytes: PAGE_BYTES,
-        ..ListRange::default()
-    };
+    read_live_rows(store, group, member_range(record, id), MAX_ROWS_BYTES)
+}
+
+/// Reads the element rows in `keys` that are not tombstones, until they exceed `max_bytes`.
+pub(super) fn read_live_rows(
+    store: &Store,
+    group: GroupId,
+    keys: KeyRange,
+    max_bytes: usize,
+) -> Result<ListPage, GroupError> {
+    let mut range =
+        ListRange { keys, max_rows: PAGE_ROWS, max_bytes: PAGE_BYTES, ..ListRange::default() };
     let mut rows = Vec::new();
     let mut bytes = 0;
     loop {
@@ -61,7 +67,7 @@ pub(crate) fn read_member_rows(
             rows.push((key, record));
         }
         match page.reached {
-            Some(reached) if bytes <= MAX_ROWS_BYTES => {
+            Some(reached) if bytes <= max_bytes => {
                 range.keys = range.keys.after(&reached, Direction::Forward);
             }
             reached => return Ok(ListPage { rows, reached }),

@@ -11,9 +11,10 @@
 
 use std::time::Duration;
 
+use coterie_core::kv::request::resolve_ttl;
 use coterie_core::kv::{BatchWrite, Operation, Receipt, Reply, RequestError, RequestOptions};
 use coterie_core::plant;
-use coterie_core::time::ttl::{Ttl, expiry_from_ttl};
+use coterie_core::time::ttl::Ttl;
 use coterie_core::types::{Key, KeyspaceId, Row, RowData, Timestamp, Version, WriteRows};
 use futures_util::future::{BoxFuture, try_join_all};
 
@@ -108,7 +109,7 @@ impl Coordinator {
             let write_request = KeyRequest { key: &write.key, options: &options, ..*key_request };
             let (value, ttl) = match &write.operation {
                 Operation::Put { value, ttl } => {
-                    (Some(value.clone()), ttl.map_or(default_ttl, Ttl::duration))
+                    (Some(value.clone()), ttl.or(default_ttl.map(Ttl::After)))
                 }
                 Operation::Delete => (None, None),
                 // This fails with the error for an operation that needs a record keyspace.
@@ -118,9 +119,7 @@ impl Coordinator {
                     return Err(RequestError::invalid_field("writes", problem));
                 }
             };
-            let expires_at = ttl.map(|ttl| expiry_from_ttl(ttl_start_ms, ttl)).transpose();
-            let expires_at =
-                expires_at.map_err(|error| RequestError::invalid_field("ttl", error))?;
+            let expires_at = resolve_ttl(ttl.unwrap_or(Ttl::Never), ttl_start_ms)?;
             let seen = options.last_seen_version()?.map(|version| version.timestamp);
             self.verify_context(&write_request, seen, None).await?;
             newest_seen = seen.max(newest_seen);

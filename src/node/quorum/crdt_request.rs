@@ -9,20 +9,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::kv::batch::MAX_BATCH_ROW_BYTES;
 use coterie_core::kv::error::KeyspaceFeature;
-use coterie_core::kv::request::MAX_UPDATE_OPERATIONS;
+use coterie_core::kv::fields::{
+    MAX_QUOTED_BYTES, check_elements, check_field_name, check_operations,
+};
+use coterie_core::kv::request::resolve_ttl;
 use coterie_core::kv::{Operation, RequestError};
 use coterie_core::message::ReplicaRejection;
 use coterie_core::shard::ValueError;
-use coterie_core::time::ttl::{Ttl, expiry_from_ttl};
+use coterie_core::time::ttl::Ttl;
 use coterie_core::types::{Key, MergeStrategy};
 use coterie_core::version::dvv::NEVER;
 use coterie_core::version::fields::{FieldAction, FieldOperation};
 use coterie_core::version::update::{CrdtChange, RowUpdate, TypeMismatch};
 
 use crate::quorum::key_request::KeyRequest;
-
-/// An error quotes at most this many bytes of an invalid field name or element.
-const MAX_QUOTED_BYTES: usize = 64;
 
 /// Converts a write to the update that an owner applies. TTLs count from the Unix time
 /// `ttl_start_ms`, so that no replica depends on its own clock or on the keyspace's settings.
@@ -69,19 +69,12 @@ pub(super) fn to_row_update(
             return Err(RequestError::feature_not_available(feature, name, merge));
         }
     };
-    let expiry_after = |ttl: Duration| {
-        expiry_from_ttl(ttl_start_ms, ttl)
-            .map_err(|error| RequestError::invalid_field("ttl", error))
-    };
-    let expiry = match ttl {
-        None => None,
-        Some(Ttl::Never) => Some(NEVER),
-        Some(Ttl::After(ttl)) => Some(expiry_after(ttl)?),
-    };
+    let resolve = |ttl| resolve_ttl(ttl, ttl_start_ms).map(|expiry| expiry.unwrap_or(NEVER));
+    let expiry = ttl.map(resolve).transpose()?;
     Ok(RowUpdate {
         context: options.causal_context(keyspace, key)?,
         expiry,
-        default_expiry: default_ttl.map(expiry_after).transpose()?,
+        default_expiry: default_ttl.map(Ttl::After).map(resolve).transpose()?,
         ..RowUpdate::new(change)
     })
 }
@@ -157,44 +150,10 @@ fn require_record_keyspace(
     }
 }
 
-fn check_operations(operations: &[FieldOperation]) -> Result<(), RequestError> {
-    let count = operations.len();
-    if !(1..=MAX_UPDATE_OPERATIONS).contains(&count) {
-        let problem =
-            format!("must have between 1 and {MAX_UPDATE_OPERATIONS} operations, got {count}");
-        return Err(RequestError::invalid_field("operations", problem));
-    }
-    for FieldOperation { field, action } in operations {
-        check_field_name("operations", field)?;
-        if let FieldAction::AddElements(elements) | FieldAction::RemoveElements(elements) = action {
-            check_elements("operations", elements)?;
-        }
-    }
-    Ok(())
-}
-
-fn check_field_name(argument: &'static str, name: &[u8]) -> Result<(), RequestError> {
-    if name.is_empty() {
-        return Err(RequestError::invalid_field(argument, "field names must not be empty"));
-    }
-    check_utf8(argument, "field names", name)
-}
-
-fn check_elements(argument: &'static str, elements: &BTreeSet<Bytes>) -> Result<(), RequestError> {
-    elements.iter().try_for_each(|element| check_utf8(argument, "set elements", element))
-}
-
-fn check_utf8(argument: &'static str, what: &str, bytes: &[u8]) -> Result<(), RequestError> {
-    if str::from_utf8(bytes).is_ok() {
-        return Ok(());
-    }
-    let start = Key::new(&bytes[..bytes.len().min(MAX_QUOTED_BYTES)]).quoted();
-    Err(RequestError::invalid_field(argument, format!("{what} must be valid UTF-8, got {start}")))
-}
-
 #[cfg(test)]
 mod tests {
     use coterie_core::kv::RequestOptions;
+    use coterie_core::kv::request::MAX_UPDATE_OPERATIONS;
     use coterie_core::types::{Expiry, KeyspaceId, Moment};
 
     use super::*;

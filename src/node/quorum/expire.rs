@@ -4,9 +4,10 @@
 //! new [expiry version](RowData::expiry_version). Because the version is unchanged, the write cannot
 //! undo a concurrent put or delete. Decision 0123 has the design.
 
+use coterie_core::kv::request::resolve_ttl;
 use coterie_core::kv::{Guarantee, Receipt, Reply, RequestError, RequestOptions};
 use coterie_core::plant;
-use coterie_core::time::ttl::{Ttl, expiry_from_ttl};
+use coterie_core::time::ttl::Ttl;
 use coterie_core::types::RowData;
 
 use crate::quorum::Coordinator;
@@ -21,9 +22,7 @@ impl Coordinator {
         ttl: Ttl,
     ) -> Result<Reply, RequestError> {
         let clock = &self.ownership.replica.clock;
-        let expires_at = ttl.duration().map(|ttl| expiry_from_ttl(clock.ttl_start_ms(), ttl));
-        let expires_at =
-            expires_at.transpose().map_err(|error| RequestError::invalid_field("ttl", error))?;
+        let expires_at = resolve_ttl(ttl, clock.ttl_start_ms())?;
         let origin = WriteOrigin::TtlChange(self.ownership.topology.load().epoch);
         let (current, receipt) = self.read_before_expire(key_request).await?;
         let now_ms = clock.expiry_check_ms();

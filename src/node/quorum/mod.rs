@@ -143,10 +143,10 @@ impl Coordinator {
                 Box::pin(self.read_fields(key_request, names)).await
             }
             Operation::Put { value, ttl } if !is_crdt => {
-                let ttl = ttl.map_or_else(|| self.default_ttl(key_request.keyspace), Ttl::duration);
-                self.write(key_request, Some(value), ttl).await
+                let ttl = ttl.or_else(|| self.default_ttl(key_request.keyspace).map(Ttl::After));
+                self.write(key_request, Some(value), ttl.unwrap_or(Ttl::Never)).await
             }
-            Operation::Delete if !is_crdt => self.write(key_request, None, None).await,
+            Operation::Delete if !is_crdt => self.write(key_request, None, Ttl::Never).await,
             Operation::PrepareWrite { above } => {
                 Box::pin(self.prepare_write(key_request, *above)).await
             }

@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::kv::request::resolve_ttl;
 use coterie_core::kv::{Outcome, Receipt, Reply, RequestError, RequestOptions};
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::load::write_control::NeededReplicas;
@@ -25,7 +26,7 @@ use coterie_core::quorum::timeout_error;
 use coterie_core::quorum::write::{
     Fallback, MAX_VOUCHED_ATTEMPT, WriteEffect, WriteError, WriteParams, WriteQuorum, WriteSuccess,
 };
-use coterie_core::time::ttl::expiry_from_ttl;
+use coterie_core::time::ttl::Ttl;
 use coterie_core::types::{
     Epoch, Key, KeyspaceId, Moment, NodeId, PartitionId, ReplicaList, RowData, Timestamp, Version,
     WriteRows,
@@ -122,14 +123,14 @@ impl Coordinator {
         &self,
         key_request: &KeyRequest<'_>,
         value: Option<&Bytes>,
-        ttl: Option<Duration>,
+        ttl: Ttl,
     ) -> Result<Reply, RequestError> {
         let seen = key_request.options.last_seen_version()?.map(|context| context.timestamp);
         // Compute the expiry once on the coordinator, so that all replicas agree on it.
-        let expires_at = ttl
-            .map(|ttl| expiry_from_ttl(self.ownership.replica.clock.ttl_start_ms(), ttl))
-            .transpose();
-        let expires_at = expires_at.map_err(|error| RequestError::invalid_field("ttl", error))?;
+        let expires_at = match ttl {
+            Ttl::Never => None,
+            _ => resolve_ttl(ttl, self.ownership.replica.clock.ttl_start_ms())?,
+        };
         self.verify_context(key_request, seen, None).await?;
         let stamp = key_request.options.guarantee.stamp();
         // The new version must be higher than the one that the client has seen.

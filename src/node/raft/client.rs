@@ -509,6 +509,7 @@ impl<'a> LeaderSearch<'a> {
             first,
             GroupRequest::Read { consistency: Consistency::Stale { .. }, .. }
                 | GroupRequest::ReadSet { consistency: Consistency::Stale { .. }, .. }
+                | GroupRequest::ReadFields { consistency: Consistency::Stale { .. }, .. }
                 | GroupRequest::List { consistency: Consistency::Stale { .. }, .. }
         );
         // Ignore the cached leader if that node is down. A request for an unreachable leader is

@@ -426,6 +426,9 @@ impl RequestService {
                         _ => 1,
                     })
                     .sum(),
+                Operation::Transact(operations) => {
+                    operations.iter().map(|(_, action)| 1 + action.field_count() as u64).sum()
+                }
                 _ => cost.operations,
             },
             _ => 0,

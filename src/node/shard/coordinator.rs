@@ -9,21 +9,21 @@ use bytes::Bytes;
 use coterie_core::cluster::compatibility::ProtocolVersion;
 use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::collection::ValueKind;
-use coterie_core::collection::header::CollectionHeader;
+use coterie_core::collection::header::{CollectionHeader, CollectionType};
 use coterie_core::collection::set::MAX_INLINE_MEMBERS;
-use coterie_core::kv::error::KeyspaceFeature;
-use coterie_core::kv::request::ttl_action;
+use coterie_core::kv::fields::{check_field_name, hash_update_action};
+use coterie_core::kv::request::{resolve_ttl, ttl_action};
 use coterie_core::kv::{
     BatchWrite, Guarantee, Operation, Receipt, Reply, Request, RequestError, RequestOptions,
     ResponseLimit,
 };
 use coterie_core::listing::{KeyRange, ListRange};
 use coterie_core::load::shares::UserId;
-use coterie_core::message::{GroupRequest, GroupResponse, ListPage};
+use coterie_core::message::{FieldNames, GroupRequest, GroupResponse, ListPage};
 use coterie_core::plant;
 use coterie_core::shard::command::Operation::{DeleteRange, ResetTime, Write};
 use coterie_core::shard::command::{
-    Action, Command, MAX_UPDATED_SET_ELEMENTS, SessionTag, TxnOp, TxnOps,
+    Action, Command, MAX_UPDATED_MEMBERS, SessionTag, TxnOp, TxnOps,
 };
 use coterie_core::shard::cross_shard::{
     MAX_CROSS_SHARD_BYTES, MAX_CROSS_SHARD_KEYS, ReservedKeys, TransactionPlan,
@@ -33,6 +33,7 @@ use coterie_core::shard::reply::{CommandReply as GroupReply, TxnOpResult};
 use coterie_core::shard::stored::StoredValue;
 use coterie_core::shard::value::find_bound_violation;
 use coterie_core::shard::{ValueError, WriteRejection};
+use coterie_core::time::ttl::Ttl;
 use coterie_core::types::MAX_ROW_BYTES;
 use coterie_core::types::consistency::Consistency;
 use coterie_core::types::{GroupId, Key, LogIndex, Moment, PartitionId, Revision, RowData};
@@ -66,16 +67,15 @@ fn check_cross_shard_key_count(operations: &[TxnOp]) -> Result<(), RequestError>
     Err(RequestError::invalid_field("operations", problem))
 }
 
-/// Rejects a write that adds and removes too many set elements.
-fn check_set_element_count(operations: &[TxnOp]) -> Result<(), RequestError> {
-    let count: usize =
-        operations.iter().map(|operation| operation.action.set_element_count()).sum();
-    if count <= MAX_UPDATED_SET_ELEMENTS {
+/// Rejects a write that changes too many set elements and fields.
+fn check_member_count(operations: &[TxnOp]) -> Result<(), RequestError> {
+    let count: usize = operations.iter().map(|operation| operation.action.member_count()).sum();
+    if count <= MAX_UPDATED_MEMBERS {
         return Ok(());
     }
     let problem = format!(
-        "a request may add and remove at most {MAX_UPDATED_SET_ELEMENTS} set elements, got {count}; \
-         split it"
+        "a request may change at most {MAX_UPDATED_MEMBERS} set elements and fields, got \
+         {count}; split it"
     );
     Err(RequestError::invalid_field("operations", problem))
 }
@@ -101,6 +101,17 @@ const RESPONSE_OVERHEAD_BYTES: usize = 1024;
 
 /// An upper bound on the size of one operation's result in a response, without its value.
 const RESULT_OVERHEAD_BYTES: usize = 80;
+
+/// How much of a collection a read returns.
+#[derive(Clone, Copy)]
+enum Contents<'a> {
+    /// Only the header.
+    Header,
+    /// The members of a set, and the header of any other type.
+    SetMembers,
+    /// These fields of a hash, or all of them if the set is empty.
+    Fields(&'a BTreeSet<Bytes>),
+}
 
 /// The record of a key, and the point in the group's history at which it was read.
 struct RecordRead {
@@ -169,9 +180,13 @@ impl StrongKeyspaceCoordinator<'_> {
         async move {
             let is_expire = matches!(operation, Operation::Expire(_));
             let (action, ttl) = match operation {
-                Operation::Get { .. } | Operation::Exists => {
-                    let needs_members = matches!(operation, Operation::Get { .. });
-                    return self.read(&key, needs_members, &options).await;
+                Operation::Get { .. } | Operation::Exists | Operation::GetFields(_) => {
+                    let contents = match &operation {
+                        Operation::GetFields(names) => Contents::Fields(names),
+                        Operation::Exists => Contents::Header,
+                        _ => Contents::SetMembers,
+                    };
+                    return self.read(&key, contents, &options).await;
                 }
                 Operation::Transact(operations) => {
                     let mut write = self.prepare_write(operations, &options)?;
@@ -189,21 +204,14 @@ impl StrongKeyspaceCoordinator<'_> {
                     let receipt = Receipt { expires_at: None, ..receipt };
                     return Ok(Reply { receipt, ..Reply::default() });
                 }
-                Operation::Update { .. } => {
-                    return Err(self.unsupported(KeyspaceFeature::UpdateFields));
-                }
-                Operation::GetFields(_) => return Err(self.unsupported(KeyspaceFeature::GetFields)),
                 // Sessions, not stamps, make the retries of these writes safe.
                 Operation::PrepareWrite { .. } => return Ok(Reply::default()),
-                Operation::Put { value, ttl } => (Action::Put(value), ttl),
-                Operation::Delete => (Action::Delete, None),
-                Operation::Increment { by, bounds, ttl } => (Action::increment(by, bounds), ttl),
-                Operation::UpdateSet { update, ttl } => (Action::UpdateSet(update), ttl),
-                Operation::Expire(ttl) => (ttl_action(ttl)?, None),
+                write => self.to_actions(write)?,
             };
             let is_set_update = matches!(action, Action::UpdateSet(_));
+            let is_hash_update = matches!(action, Action::UpdateHash(_));
             let has_ttl = ttl.is_some();
-            let set_ttl = ttl.map(ttl_action).transpose()?.map(|action| (key.clone(), action));
+            let set_ttl = ttl.map(|action| (key.clone(), action));
             let operations = std::iter::once((key, action)).chain(set_ttl);
             let mut write = self.prepare_write(operations, &options)?;
             if has_ttl {
@@ -212,12 +220,47 @@ impl StrongKeyspaceCoordinator<'_> {
                 write.command.default_ttl_ms = None;
             }
             let mut reply = self.write(&mut write).await?;
-            if let Some(result) = reply.results.iter().nth_back(usize::from(has_ttl)) {
-                reply.count = if is_set_update { i64::from(result.elements) } else { result.count };
-                reply.existed = is_expire && result.existed;
+            match reply.results.iter_mut().nth_back(usize::from(has_ttl)) {
+                Some(result) if is_hash_update => {
+                    reply.field_results = std::mem::take(&mut result.fields).into();
+                }
+                Some(result) => {
+                    reply.count = if is_set_update { result.elements.into() } else { result.count };
+                    reply.existed = is_expire && result.existed;
+                }
+                None if is_hash_update && !write.has_client_session => {
+                    return Err(lost_results_error());
+                }
+                None => {}
             }
             Ok(reply)
         }
+    }
+
+    /// Converts a write of one key to its action, and to the action that then sets its TTL, if any.
+    fn to_actions(&self, write: Operation) -> Result<(Action, Option<Action>), RequestError> {
+        let (action, ttl) = match write {
+            Operation::Put { value, ttl } => (Action::Put(value), ttl),
+            Operation::Delete => (Action::Delete, None),
+            Operation::Increment { by, bounds, ttl } => (Action::increment(by, bounds), ttl),
+            Operation::UpdateSet { update, ttl } => (Action::UpdateSet(update), ttl),
+            Operation::Update { operations, ttl } => {
+                (hash_update_action(operations, &self.keyspace.name)?, ttl)
+            }
+            Operation::Expire(ttl) => (ttl_action(ttl)?, None),
+            Operation::Get { .. }
+            | Operation::GetFields(_)
+            | Operation::Exists
+            | Operation::PrepareWrite { .. }
+            | Operation::Transact(_)
+            | Operation::WriteBatch(_) => {
+                return Err(RequestError::invalid_field("writes", "must each write one key"));
+            }
+        };
+        if let Some(ttl @ Ttl::At(_)) = ttl {
+            resolve_ttl(ttl, self.clock.ttl_start_ms())?;
+        }
+        Ok((action, ttl.map(ttl_action).transpose()?))
     }
 
     /// Converts a batch to a transaction. The TTLs come last, so that an error reports the index of
@@ -227,25 +270,12 @@ impl StrongKeyspaceCoordinator<'_> {
         let mut ttl_actions = Vec::new();
         for BatchWrite { key, operation, causal_token } in writes {
             RequestOptions { causal_token, ..RequestOptions::default() }.last_seen_version()?;
-            let (action, ttl) = match operation {
-                Operation::Put { value, ttl } => (Action::Put(value), ttl),
-                Operation::Delete => (Action::Delete, None),
-                Operation::Increment { by, bounds, ttl } => (Action::increment(by, bounds), ttl),
-                Operation::UpdateSet { update, ttl } => (Action::UpdateSet(update), ttl),
-                _ => return Err(self.unsupported(KeyspaceFeature::UpdateFields)),
-            };
-            if let Some(ttl) = ttl {
-                ttl_actions.push((key.clone(), ttl_action(ttl)?));
-            }
+            let (action, ttl) = self.to_actions(operation)?;
+            ttl_actions.extend(ttl.map(|action| (key.clone(), action)));
             actions.push((key, action));
         }
         actions.append(&mut ttl_actions);
         Ok(actions)
-    }
-
-    fn unsupported(&self, feature: KeyspaceFeature) -> RequestError {
-        let merge = self.keyspace.id.merge_strategy();
-        RequestError::feature_not_available(feature, &self.keyspace.name, merge)
     }
 
     /// Validates a write and builds its command. If the request options contain a condition, it is
@@ -260,7 +290,7 @@ impl StrongKeyspaceCoordinator<'_> {
         let to_operation = |(key, action)| TxnOp { keyspace, key, action };
         let mut operations: TxnOps = operations.into_iter().map(to_operation).collect();
         self.check_protocol_version(&operations)?;
-        check_set_element_count(&operations)?;
+        check_member_count(&operations)?;
         let is_single = operations.len() == 1;
         let is_single_key = operations.windows(2).all(|pair| pair[0].key == pair[1].key);
         let (expect, session) = match &options.guarantee {
@@ -327,7 +357,8 @@ impl StrongKeyspaceCoordinator<'_> {
         self.client.gateway.check_protocol_version(Command::RESULT_LIMIT_VERSION).ok()?;
         let ops = command.operation.ops();
         let key_bytes = ops.first().map_or(0, |op| op.key.as_bytes().len());
-        let overhead = RESPONSE_OVERHEAD_BYTES + key_bytes + ops.len() * RESULT_OVERHEAD_BYTES;
+        let results: usize = ops.iter().map(|op| 1 + op.action.field_count()).sum();
+        let overhead = RESPONSE_OVERHEAD_BYTES + key_bytes + results * RESULT_OVERHEAD_BYTES;
         let receivable = options.response_limit.map_or(usize::MAX, ResponseLimit::bytes);
         let sendable = self.user.max_share(self.limits.effective_max_pending_bytes());
         let response_bytes = receivable.min(sendable);
@@ -479,17 +510,22 @@ impl StrongKeyspaceCoordinator<'_> {
         }
     }
 
-    /// Reads a key. With `needs_members`, a set is returned with its members instead of its header.
+    /// Reads a key.
     async fn read(
         &self,
         key: &Key,
-        needs_members: bool,
+        contents: Contents<'_>,
         options: &RequestOptions,
     ) -> Result<Reply, RequestError> {
         let consistency = self.requested_read_consistency(options)?;
         let group = self.group_for_key(key);
         let deadline = self.request_deadline(options);
-        let mut read = self.read_record(group, key, consistency, deadline).await?;
+        let needs_members = matches!(contents, Contents::SetMembers);
+        if let Contents::Fields(names) = contents {
+            names.iter().try_for_each(|name| check_field_name("fields", name))?;
+            self.client.gateway.check_protocol_version(Action::FIELDS_VERSION)?;
+        }
+        let mut read = self.read_record(group, key, contents, consistency, deadline).await?;
         if needs_members && read.set_header().is_some() {
             read = Box::pin(self.read_members(group, key, read, consistency, deadline)).await?;
         }
@@ -510,8 +546,8 @@ impl StrongKeyspaceCoordinator<'_> {
                     let read = TxnOp { keyspace, key: key.clone(), action: Action::Read };
                     let read = TxnOps::from([read]);
                     self.advance_group_clock(group, read, deadline).await?;
-                    let again = Box::pin(self.read_record(group, key, consistency, deadline));
-                    let mut again = again.await?;
+                    let again = self.read_record(group, key, contents, consistency, deadline);
+                    let mut again = Box::pin(again).await?;
                     if needs_members {
                         let members = self.read_members(group, key, again, consistency, deadline);
                         again = Box::pin(members).await?;
@@ -528,6 +564,15 @@ impl StrongKeyspaceCoordinator<'_> {
         if needs_members && stored.set_header().is_some() {
             return Err(RequestError::wrong_value(ValueError::SetNeedsPaging));
         }
+        if matches!(contents, Contents::Fields(_))
+            && stored.value.is_some()
+            && stored.kind != ValueKind::Fields
+        {
+            let is_hash = stored.header_of(CollectionType::Hash).is_some();
+            let problem =
+                if is_hash { ValueError::HashNeedsPaging } else { ValueError::NotARecord };
+            return Err(RequestError::wrong_value(problem));
+        }
         Ok(Reply {
             value: stored.value,
             kind: stored.kind,
@@ -541,14 +586,18 @@ impl StrongKeyspaceCoordinator<'_> {
         &self,
         group: GroupId,
         key: &Key,
+        contents: Contents<'_>,
         consistency: Consistency,
         deadline: Moment,
     ) -> Result<RecordRead, RequestError> {
-        let request = || GroupRequest::Read {
-            keyspace: self.keyspace.id,
-            key: key.clone(),
-            consistency,
-            user: self.user,
+        let request = || {
+            let key = key.clone();
+            let user = self.user;
+            let Contents::Fields(names) = contents else {
+                return GroupRequest::Read { keyspace: self.keyspace.id, key, consistency, user };
+            };
+            let fields = Box::new(FieldNames { names: names.clone() });
+            GroupRequest::ReadFields { key, fields, consistency, user }
         };
         self.send_point_read(group, &request, deadline).await
     }
@@ -734,7 +783,8 @@ impl StrongKeyspaceCoordinator<'_> {
         let deadline = self.request_deadline(options);
         // Read the empty key, which never has a value. Only the position in the response is needed.
         let key = Key::default();
-        let read = self.read_record(group, &key, Consistency::Linearizable, deadline).await?;
+        let consistency = Consistency::Linearizable;
+        let read = self.read_record(group, &key, Contents::Header, consistency, deadline).await?;
         Ok((read.applied, read.revision))
     }
 
@@ -1075,7 +1125,7 @@ mod tests {
         let add = (0..1000).map(|number| Bytes::from(format!("{number:04}"))).collect();
         let update = Action::UpdateSet(SetUpdate { add, ..SetUpdate::default() });
         let operation = TxnOp { keyspace: KeyspaceId(1), key: Key::from("k"), action: update };
-        assert_eq!(check_set_element_count(&vec![operation.clone(); 10]), Ok(()));
-        assert!(check_set_element_count(&vec![operation; 11]).is_err());
+        assert_eq!(check_member_count(&vec![operation.clone(); 10]), Ok(()));
+        assert!(check_member_count(&vec![operation; 11]).is_err());
     }
 }

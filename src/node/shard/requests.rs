@@ -16,7 +16,7 @@ use coterie_core::types::{GroupId, KeyspaceId, NodeId};
 
 use crate::context::ticks::duration_to_ticks;
 use crate::machine::calls::CallOrigin;
-use crate::machine::pending::{PendingRead, ReadTarget, Requester, Response};
+use crate::machine::pending::{HashRead, PendingRead, ReadTarget, Requester, Response};
 use crate::machine::rewrites::MAX_REWRITE_BYTES;
 use crate::raft::dependencies::RaftDriverDependencies;
 use crate::raft::group::GroupReplica;
@@ -87,6 +87,11 @@ impl GroupHost {
             }
             GroupRequest::ReadSet { key, id: set, consistency, user } => {
                 (id.keyspace, ReadTarget::Set(key, *set), consistency, user)
+            }
+            GroupRequest::ReadFields { key, fields, consistency, user } => {
+                let target =
+                    ReadTarget::Hash(key, Box::new(HashRead { names: fields.names, record: None }));
+                (id.keyspace, target, consistency, user)
             }
             GroupRequest::List { keyspace, range, consistency, user } => {
                 (keyspace, ReadTarget::Range(range), consistency, user)

@@ -124,7 +124,8 @@ impl GroupModel {
             | Action::Append(_)
             | Action::Add(_)
             | Action::BoundedAdd { .. }
-            | Action::UpdateSet(_) => Some(before.flatten()),
+            | Action::UpdateSet(_)
+            | Action::UpdateHash(_) => Some(before.flatten()),
         };
         let after = after.filter(is_live);
         self.expiries.extend(after.map(|expiry| (entry_key, expiry)));

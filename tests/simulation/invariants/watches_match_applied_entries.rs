@@ -215,6 +215,7 @@ fn expected_value(action: Action, result: TxnOpResult) -> Option<ExpectedValue> 
         // time has already passed, the key is deleted, which a watch does report.
         Action::SetExpiry(_) | Action::SetTtl(_) => deleted.filter(|_| result.created.is_none()),
         Action::Check(_) | Action::Read => None,
+        Action::UpdateHash(_) => unreachable!("the clients of random runs update no hashes"),
     }
 }
 

@@ -131,6 +131,7 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
              keyspaces only.",
         ),
         "context" => (string(), "An alternative to the `X-Coterie-Context` header."),
+        "all_fields" => (boolean(), "Returns all fields of a record or a hash, like `field`."),
         "one" => (boolean(), "Fail with `several_siblings` instead of returning several values."),
         "by" => (integer(), "The amount to add with `op=increment`. Defaults to 1."),
         "min" => (
@@ -182,9 +183,14 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
         "watch" => (
             boolean(),
             "If `true`, stream changes instead of reading once; `false` is rejected. A watch \
-             accepts only `from`, `snapshot` and, on a keyspace, `prefix`.",
+             accepts only `from`, `snapshot`, `since` and, on a keyspace, `prefix`.",
         ),
         "from" => (string(), "Resume a watch after the line that had this `token`."),
+        "since" => (
+            example("20m"),
+            "Start a watch this long before the cluster's current time, such as `20m`. It is lost \
+             if the change feed does not reach back so far. Ignored if `from` is given.",
+        ),
         "snapshot" => (
             boolean(),
             "Start a watch with the current values, and continue with their changes. Ignored if \

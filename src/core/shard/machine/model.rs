@@ -444,6 +444,7 @@ impl ReferenceModel {
         }
         let reported = if returns_value { current.as_ref() } else { after };
         Ok(TxnOpResult {
+            fields: Box::default(),
             existed: current.is_some(),
             created: after.map(|value| value.created),
             value_bytes: after.map_or(0, |value| value.content.0.len() as u64),
@@ -491,6 +492,7 @@ fn action_outcome(
         }
         Action::Check(_) | Action::Read => current,
         Action::SetExpiry(expiry) => current.map(|(bytes, members, _)| (bytes, members, *expiry)),
+        Action::UpdateHash(_) => unreachable!("the model has no hashes"),
         Action::SetTtl(_) => unreachable!("TTLs are resolved to expiry times first"),
         Action::Add(delta) | Action::BoundedAdd { by: delta, .. } => {
             let digits = bytes.map_or("0".to_owned(), |raw| String::from_utf8(raw).unwrap());
@@ -553,6 +555,7 @@ fn condition_holds(
                 Comparison::AtLeast => order.is_ge(),
             }
         }
+        Precondition::Field(_) => unreachable!("the model has no hashes"),
         Precondition::Absent => value.is_none(),
         Precondition::UnmodifiedSince(revision) => changed <= *revision,
         Precondition::Present => value.is_some(),

@@ -13,8 +13,17 @@ fn any_txn_op_result() -> impl Strategy<Value = TxnOpResult> {
         1 => (any_kind(), any::<i64>(), any::<u32>()),
     ];
     let numbers = (any::<bool>(), option::of(any::<u64>()), any::<u64>());
-    (numbers, previous, extended, any_expiry()).prop_map(
-        |((existed, created, value_bytes), previous, (kind, count, elements), expires_at)| {
+    let field = any::<(bool, i64)>();
+    let field = field.prop_map(|(existed, count)| FieldResult { existed, changed: 0, count });
+    let fields = prop_oneof![3 => Just(Vec::new()), 1 => vec(field, 1..3)];
+    (numbers, previous, extended, any_expiry(), fields).prop_map(
+        |(
+            (existed, created, value_bytes),
+            previous,
+            (kind, count, elements),
+            expires_at,
+            fields,
+        )| {
             let created = created.map(Revision);
             let previous = previous.map(Bytes::from);
             TxnOpResult {
@@ -26,6 +35,7 @@ fn any_txn_op_result() -> impl Strategy<Value = TxnOpResult> {
                 count,
                 elements,
                 expires_at,
+                fields: fields.into(),
             }
         },
     )

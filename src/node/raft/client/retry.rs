@@ -85,7 +85,7 @@ pub(crate) struct RetryState<'a> {
     pub(crate) client: &'a GroupClient,
     pub(crate) group: GroupId,
     pub(crate) deadline: Moment,
-    /// Whether an idempotent message keeps its route for as long as a slow link needs to transmit it.
+    /// Whether to allow for the request's transmission time before abandoning a silent node.
     pub(crate) waits_for_slow_link: bool,
     started: Moment,
     is_in_doubt: bool,

@@ -267,7 +267,7 @@ impl GroupReplica {
         let transactions = self.machine.pending_transactions();
         let time_ms = self.machine.applied_state().time_ms;
         let mut unblocked = self.pending.take_unblocked_reads(transactions, time_ms).into_iter();
-        while let Some(read) = unblocked.next().or_else(|| self.next_servable_read(effects)) {
+        while let Some(mut read) = unblocked.next().or_else(|| self.next_servable_read(effects)) {
             let applied = self.machine.applied_state();
             // This follows the read index, so a former leader cannot miss the seal.
             if !applied.access.allows_reads() {
@@ -279,6 +279,9 @@ impl GroupReplica {
             match response.or_else(|error| self.serve_from_memory(&read.target, error)) {
                 Ok(response) => effects.responses.push((read.requester, Ok(response))),
                 Err(GroupError::NeedsPrefetch) => {
+                    if let ReadTarget::Hash(key, hash) = &mut read.target {
+                        hash.record = self.overlay.get(read.keyspace, key).cloned();
+                    }
                     let start = self.fetches.start_fetch(self.overlay.published);
                     let group = self.id;
                     let replica = self.replica;
@@ -382,9 +385,18 @@ impl GroupReplica {
                     let record = self.overlay.get(keyspace, key).cloned().or(record);
                     Ok(build_point_read_response(record, applied))
                 }
-                ReadTarget::Set(key, id) => {
+                ReadTarget::Set(key, _) | ReadTarget::Hash(key, _) => {
                     let record = self.overlay.get(keyspace, key).cloned().or(record);
-                    let inline = |record| inline_members(record, *id, page, &self.overlay, self.id);
+                    let overlay = &self.overlay;
+                    let inline = |record| match &target {
+                        ReadTarget::Set(_, id) => {
+                            inline_members(record, *id, page, overlay, self.id)
+                        }
+                        ReadTarget::Hash(_, hash) => {
+                            hash.inline_fields(record, page, overlay, self.id)
+                        }
+                        ReadTarget::Key(_) | ReadTarget::Range(_) => Ok(record),
+                    };
                     let record = record.map(inline).transpose()?.map(|record| {
                         let value =
                             record.value.map(|value| attach_reservation(reservation, value));
@@ -400,7 +412,7 @@ impl GroupReplica {
         let response = response.map_err(|error| {
             match error {
                 GroupError::OverBudget(_) => return ForwardRejection::Overloaded,
-                // The fetched rows of a set were not enough. The requester retries after a delay.
+                // The fetched rows of a collection were not enough. The requester retries later.
                 GroupError::NeedsPrefetch => return ForwardRejection::Storage,
                 _ => {}
             }
