@@ -98,7 +98,6 @@ readme)
     require redis venv
     [ "${COTERIE_CI_WITHOUT_DOCKER-}" = 1 ] || require compose
     install_debian curl curl
-    install_debian jq jq
     [ -f /usr/share/unicode/UnicodeData.txt ] || install_debian UnicodeData.txt unicode-data
     ;;
 peers)

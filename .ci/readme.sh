@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Runs the `sh` blocks of the README in order, in one shell and on one cluster. If a line ends with a
-# comment, the output of that line must contain the comment's text. The README's ports must be free.
+# Runs the `sh` blocks of the README and the DynamoDB guide in order, in one shell and on one cluster.
+# If a line ends with a comment, the output of that line must contain the comment's text. The README's
+# ports must be free.
 source "$(dirname "$0")/lib.sh"
 
 require readme
@@ -25,12 +26,13 @@ cargo() {
 # prints TEXT: copies its input to its output, and fails unless it contains the text.
 prints() {
     tee output.txt
-    grep -qF -- "$1" output.txt || { echo "the README promises: $1" >&2; return 1; }
+    grep -qF -- "$1" output.txt || { echo "the page promises: $1" >&2; return 1; }
 }
 
 grep -qx 'cargo test' README.md
 # shellcheck disable=SC2016 # The backticks are Markdown.
-sed -n '/^```sh$/,/^```$/{/^```/!p}' README.md | sed -E "s/ +# (.*)/ | prints '\1'/" >"$dir/commands.sh"
+sed -n '/^```sh$/,/^```$/{/^```/!p}' README.md docs/how-to/migrate-from-dynamodb.md |
+    sed -E "s/ +# (.*)/ | prints '\1'/" >"$dir/commands.sh"
 if [ "${COTERIE_CI_WITHOUT_DOCKER-}" = 1 ]; then
     sed -i '/^cargo xtask chaos/d' "$dir/commands.sh"
 else
@@ -40,7 +42,7 @@ fi
 # Work in a copy, which has neither the data nor the saved logins of a developer.
 mkdir -p "$dir/target/debug"
 cp "$coterie" "$dir/target/debug/"
-git ls-files -z clients/python examples/chat proto LICENSE | xargs -0 cp --parents -t "$dir"
+git ls-files -z clients/python examples/chat examples/dynamodb proto LICENSE | xargs -0 cp --parents -t "$dir"
 cd "$dir"
 export root XDG_CONFIG_HOME="$dir/config"
 export -f cargo prints eventually
