@@ -41,7 +41,9 @@ class StampedWrite(Generic[Response]):
         rejections = 0
         may_be_applied = False
         while True:
-            retry = self._retry_state(Idempotency.RESTAMPABLE if is_idempotent else Idempotency.STAMPED)
+            retry = self._retry_state(
+                Idempotency.RESTAMPABLE if is_idempotent else Idempotency.STAMPED
+            )
             try:
                 # Nodes accept the client's own stamp only for a minute, which an upload can exceed.
                 needs_preparation = rejections > 0 or self.kind.is_bulky
