@@ -669,6 +669,7 @@ mod tests {
             hidden: None,
             takeover: None,
             swapped_in: None,
+            swapped_at_ms: None,
             read_only: false,
             access: Default::default(),
         })

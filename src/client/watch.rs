@@ -67,6 +67,8 @@ pub struct WatchStream {
     stream: Option<MessageStream<v1::WatchResponse>>,
     /// Whether the caller has received any events.
     has_delivered: bool,
+    /// Whether a node has confirmed the watch, so that any further stream is a reconnection.
+    is_established: bool,
 }
 
 /// A batch of changes and the position of the watch after them.
@@ -216,10 +218,12 @@ impl Watch {
     /// # Errors
     /// See [`Keyspace::watch`].
     pub async fn send(self) -> Result<WatchStream, ClientError> {
-        let mut stream = WatchStream { watch: self, stream: None, has_delivered: false };
+        let mut stream =
+            WatchStream { watch: self, stream: None, has_delivered: false, is_established: false };
         // Wait for the node's first message, which confirms that the watch is established and
         // carries its starting position.
         stream.next().await?;
+        stream.is_established = true;
         Ok(stream)
     }
 }
@@ -271,6 +275,12 @@ impl WatchStream {
                 // The node only keeps the stream open, so the caller must not take this for progress.
                 Ok(v1::WatchResponse { kind: Some(Kind::Changes(changes)), .. })
                     if changes.events.is_empty() => {}
+                // Neither is a reconnection progress.
+                Ok(response @ v1::WatchResponse { kind: Some(Kind::Created(_)), .. })
+                    if self.is_established =>
+                {
+                    self.handle_response(response)?;
+                }
                 Ok(response) => return self.handle_response(response),
                 // Reconnecting would only run into the same change again.
                 Err(error) if error.error_code == TOO_LARGE => {

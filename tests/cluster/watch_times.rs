@@ -1,6 +1,6 @@
 //! The times of watch events, and watches that start in the past, through every interface.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use coterie_client::ClientError;
 use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
@@ -47,6 +47,27 @@ fn watch_starts_in_the_change_feed_or_reports_that_it_is_too_short() {
     let keyspace = connect(node, "strong");
     let lost = runtime.block_on(async { keyspace.watch().since(SINCE).await?.next().await });
     assert!(matches!(lost, Err(ClientError::WatchLost { .. })), "{lost:?}");
+}
+
+/// The keyspace that returns has a change from before the start, but lacks those of its replacement.
+#[test]
+fn watch_does_not_start_before_its_keyspace_replaced_another() {
+    let cluster = Cluster::start_with(1, &["--partitions=4"]);
+    let node = &cluster.nodes[0];
+    let now = || SystemTime::now().duration_since(UNIX_EPOCH).expect("a time after 1970");
+    run_expecting_success(node, "keyspace create users --feed-retention 1h");
+    run_expecting_success(node, "put k old -k users");
+    let start = now() + Duration::from_secs(1);
+    run_expecting_success(node, "keyspace drop users --yes");
+    run_expecting_success(node, "keyspace create users --feed-retention 1h");
+    wait_until("the start is well in the past", WAIT_TIMEOUT, || {
+        if now() > start + Duration::from_secs(4) { Ok(()) } else { Err(now()) }
+    });
+    run_expecting_success(node, "put missed new -k users");
+    run_expecting_success(node, "keyspace undrop users --replace --yes");
+    let since = (now() - start).as_millis();
+    let mut lines = watch_over_http(node, &format!("/v1/kv/users?watch=true&since={since}"));
+    assert_eq!(lines.nth(1).expect("a line")["type"], "lost");
 }
 
 fn wait_until_served(cluster: &Cluster, keyspace: &str) {

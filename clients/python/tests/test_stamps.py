@@ -207,6 +207,31 @@ def test_canceled_write_does_not_overwrite_the_next_one(
     assert text_of(quorum, "stamps/canceled") == "2"
 
 
+def test_canceled_delete_many_does_not_delete_the_next_write(proxy: Proxy) -> None:
+    has_arrived = threading.Event()
+    has_written = threading.Event()
+
+    def delay(forward: Callable[[], bytes], context: ServicerContext) -> bytes:
+        has_arrived.set()
+        has_written.wait(TIMEOUT)
+        return forward()
+
+    async def main() -> None:
+        async with aio.Client(proxy.address, timeout=TIMEOUT, discovery=False) as client:
+            keyspace = client.keyspace()
+            deleting = asyncio.create_task(keyspace.delete_many(["stamps/many"]))
+            assert await asyncio.to_thread(has_arrived.wait, TIMEOUT)
+            deleting.cancel()
+            await asyncio.wait([deleting])
+            await keyspace.put("stamps/many", "kept")
+            has_written.set()
+            await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+            assert await keyspace.exists("stamps/many")
+
+    proxy.prepare_faults = [delay]
+    asyncio.run(main())
+
+
 @pytest.mark.parametrize("offset", [-3600, 3600])
 def test_wall_clock_does_not_affect_stamps(
     proxy: Proxy, proxied: Client, monkeypatch: pytest.MonkeyPatch, offset: int

@@ -32,6 +32,7 @@ class FakeCluster:
             context.set_trailing_metadata(trailers)
             context.abort(grpc.StatusCode.UNAVAILABLE, "cut off")
         self.resumed_from.append(getattr(WatchRequest.FromString(request), "from"))
+        yield WatchResponse(created=WatchCreated(), token="start").SerializeToString()
         changes = WatchChanges(events=[WatchEvent(key="k", value="v", version="1")])
         yield WatchResponse(changes=changes, token="end").SerializeToString()
 

@@ -152,7 +152,11 @@ pub enum WatchLoss {
     )]
     OtherOrigin,
     /// The watch was to start in the past, and this partition may lack some changes since then.
-    #[error("the change feed does not reach back to the requested time in partition {}", .0.0)]
+    #[error(
+        "the change feed does not reach back to the requested time in partition {}, or has recorded \
+         no earlier change there since it was enabled or the keyspace was replaced",
+        .0.0
+    )]
     FeedTooShort(PartitionId),
 }
 
@@ -336,7 +340,10 @@ impl WatchService {
         let closing = self.subscribe_closing();
         let local = Arc::clone(&self.local);
         let invalid_token = |error: CursorError| RequestError::invalid_field("from", error);
-        let source = if keyspace.mode == Mode::Quorum {
+        // Until the swap, clients wrote to another keyspace, whose changes this one does not have.
+        let source = if start_time_ms.is_some() && start_time_ms <= keyspace.swapped_at_ms {
+            Err(WatchEnd::Lost(WatchLoss::FeedTooShort(partitions[0])))
+        } else if keyspace.mode == Mode::Quorum {
             let origin = FeedOrigin { history: origin, disabled_in: keyspace.feed.disabled_in };
             let tracker = match &request.from {
                 Some(text) => FeedTracker::from_token(text, &context.watched, origin, &partitions)

@@ -268,6 +268,21 @@ fn watch_starts_at_a_time_unless_later_changes_may_have_been_trimmed() {
 }
 
 #[test]
+fn watch_starts_between_the_trimmed_changes_and_the_retained_ones() {
+    run_in_virtual_time(async {
+        let feed = FeedOptions { retention_ms: Some(60_000), max_bytes: None };
+        let fixture = Fixture::start(SPEC, feed).await;
+        fixture.cluster.scheduler.sleep(Duration::from_secs(60)).await;
+        let start = fixture.pause().await;
+        fixture.write(0, "c", Some("new"), Level::All).await;
+        fixture.cluster.scheduler.sleep(TRIM_TIME).await;
+        assert_eq!(fixture.replay(start).await, Some(BTreeSet::from([Key::from("c")])));
+        assert_eq!(fixture.replay(0).await, None, "the first write is trimmed");
+        fixture.cluster.shut_down();
+    });
+}
+
+#[test]
 fn invariant_reports_each_key_that_a_consumer_has_missed() {
     run_in_virtual_time(async {
         let fixture = Fixture::start(SPEC, UNTRIMMED).await;

@@ -154,6 +154,9 @@ pub struct Keyspace {
     /// The system log entry of the last swap that named the keyspace. No watch resumes across it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub swapped_in: Option<LogIndex>,
+    /// The Unix time of that swap in milliseconds. No watch starts before it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub swapped_at_ms: Option<u64>,
 }
 
 impl Keyspace {
@@ -185,6 +188,7 @@ impl Keyspace {
             hidden: None,
             takeover: None,
             swapped_in: None,
+            swapped_at_ms: None,
         }
     }
 

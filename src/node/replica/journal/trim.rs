@@ -158,11 +158,14 @@ impl Journal {
             let Some(log) = logs.get(&keyspace.id).filter(|log| log.end_offset > 0) else {
                 continue;
             };
-            let is_retained = |row: &LogRow| {
+            // A change feed also keeps the row before its oldest change, whose time shows that no
+            // later change is missing.
+            let is_retained = |row: &LogRow, next: Option<&LogRow>| {
                 let bytes = log.bytes_from(row);
+                let time_ms = next.map_or(row.time_ms, |next| next.time_ms.max(row.time_ms));
                 limits.keeps(row.time_ms, bytes)
                     || keyspace.feed.retention.is_some_and(|feed| {
-                        now_ms.saturating_sub(row.time_ms) <= feed.max_age_ms
+                        now_ms.saturating_sub(time_ms) <= feed.max_age_ms
                             && bytes <= feed.max_bytes.min(limits.feed_bytes)
                     })
             };
@@ -189,15 +192,16 @@ impl KeyspaceLog {
 
     /// Deletes the oldest rows that are not retained, and returns the size of the others.
     /// The last row is always kept, because a restart reads the end of the log from it.
+    /// `is_retained` receives a row and, if that is known, the next one.
     fn trim(
         &self,
         store: &Store,
         keyspace: KeyspaceId,
-        is_retained: &dyn Fn(&LogRow) -> bool,
+        is_retained: &dyn Fn(&LogRow, Option<&LogRow>) -> bool,
         state: &mut TrimState,
     ) -> Result<u64, StoreError> {
         if let Some(oldest) =
-            state.oldest.as_ref().filter(|it| it.last == self.end || is_retained(it))
+            state.oldest.as_ref().filter(|it| it.last == self.end || is_retained(it, None))
         {
             return Ok(self.bytes_from(oldest));
         }
@@ -209,11 +213,15 @@ impl KeyspaceLog {
         let mut bytes = 0;
         for _ in 0..MAX_TRIM_PAGES {
             let page = store.scan(location, Some(&*cursor), page_bytes)?;
-            let rows = || page.rows.iter().filter_map(|(_, record)| LogRow::decode(record));
-            let kept = rows()
-                .find(|row| is_retained(row))
-                .map_or(self.end, |row| row.last.min(self.end))
-                .key();
+            let rows: Vec<LogRow> =
+                page.rows.iter().filter_map(|(_, record)| LogRow::decode(record)).collect();
+            let following = match rows.last().filter(|_| self.has_feed) {
+                Some(last) => self.read_rows(store, keyspace, last.last, 1)?,
+                None => Vec::new(),
+            };
+            let next_rows = rows.iter().skip(1).map(Some).chain([following.first()]);
+            let retained = rows.iter().zip(next_rows).find(|(row, next)| is_retained(row, *next));
+            let kept = retained.map_or(self.end, |(row, _)| row.last.min(self.end)).key();
             let keys = page.rows.iter().map(|(key, _)| key).chain(&page.corrupt_keys);
             let mut due: Vec<Key> = keys.filter(|key| **key < kept).cloned().collect();
             due.sort_unstable();
@@ -222,12 +230,12 @@ impl KeyspaceLog {
             if let Some(last) = due[..deleted].last() {
                 cursor.clone_from(last);
             }
-            if let Some(oldest) = rows().find(|row| row.last.key() > *cursor) {
-                let bytes = self.bytes_from(&oldest);
-                state.oldest = Some(LogRow { entries: Vec::new(), ..oldest });
+            if let Some(oldest) = rows.iter().find(|row| row.last.key() > *cursor) {
+                let bytes = self.bytes_from(oldest);
+                state.oldest = Some(LogRow { entries: Vec::new(), ..*oldest });
                 return Ok(bytes);
             }
-            bytes = rows().next_back().map_or(0, |row| self.bytes_from(&row));
+            bytes = rows.last().map_or(0, |row| self.bytes_from(row));
             if deleted == 0 {
                 break;
             }

@@ -224,7 +224,8 @@ impl QuorumWatch {
                 return Ok(());
             };
             let mut owners = self.owners(&topology, partition);
-            owners.retain(|node| listings.contains_key(node));
+            // An owner that is up but has not responded is unknown, so the attempt is repeated.
+            owners.retain(|node| nodes.contains(node));
             if start_ms.is_some() && self.tracker.coverage(partition, &owners) == Coverage::Lost {
                 return Err(WatchEnd::Lost(WatchLoss::FeedTooShort(partition)));
             }

@@ -45,43 +45,65 @@ struct ShardSearch<'a> {
     deadline: Moment,
 }
 
+/// The result of probing the replicas of a shard.
+struct Probed {
+    next: NextChange,
+    /// False if the change is missing, but a replica that has failed may have it.
+    is_certain: bool,
+}
+
 impl ShardSearch<'_> {
     /// Returns the shard and its position. `revision` is that of the entry at `end`.
     async fn run(self, revision: Revision) -> Result<(PartitionId, LogIndex), WatchEnd> {
         if revision.wall_ms() < self.start_ms {
             return Ok((self.shard, self.end));
         }
-        let mut search = TimeSearch::new(self.end.0.into());
-        while let Some(probe) = search.next_probe() {
-            let next = tokio::select! { biased;
-                next = self.probe(LogIndex(probe as u64)) => next,
-                () = self.context.client.env.sleep_until(self.deadline) => {
-                    return Err(self.timeout_error().into());
-                }
-            };
-            search.on_probed(probe, next);
-        }
-        let position = search.position().filter(|it| *it > 0 || !self.context.is_restored());
+        let position = tokio::select! { biased;
+            position = self.search() => position,
+            () = self.context.client.env.sleep_until(self.deadline) => {
+                return Err(self.timeout_error().into());
+            }
+        };
+        let position = position.filter(|it| *it > 0 || !self.context.is_restored());
         let position = position.ok_or(WatchEnd::Lost(WatchLoss::FeedTooShort(self.shard)))?;
         Ok((self.shard, LogIndex(position as u64)))
     }
 
+    /// Returns the position, or `None` once all responsive replicas agree that they lack a change.
+    async fn search(&self) -> Option<u128> {
+        let env = &self.context.client.env;
+        loop {
+            let mut search = TimeSearch::new(self.end.0.into());
+            let mut is_certain = true;
+            while let Some(after) = search.next_probe() {
+                let probed = self.probe(LogIndex(after as u64)).await;
+                is_certain &= probed.is_certain;
+                search.on_probed(after, probed.next);
+            }
+            if is_certain || search.position().is_some() {
+                return search.position();
+            }
+            env.sleep_until(env.now() + RETRY_BACKOFF).await;
+        }
+    }
+
     /// Returns the first change after an index. It is missing if no responding replica has it.
-    async fn probe(&self, after: LogIndex) -> NextChange {
+    async fn probe(&self, after: LogIndex) -> Probed {
         let client = &self.context.client;
         loop {
             let mut is_missing = false;
+            let mut is_certain = true;
             let mut nodes = client.candidate_nodes(self.group());
             nodes.retain(|node| client.is_responsive(*node));
             for node in nodes {
                 match self.probe_replica(node, after).await {
                     Some(NextChange::Missing) => is_missing = true,
-                    Some(next) => return next,
-                    None => {}
+                    Some(next) => return Probed { next, is_certain: true },
+                    None => is_certain = false,
                 }
             }
             if is_missing {
-                return NextChange::Missing;
+                return Probed { next: NextChange::Missing, is_certain };
             }
             client.env.sleep_until(client.env.now() + RETRY_BACKOFF).await;
         }

@@ -49,6 +49,9 @@ class Task:
     def is_done(self) -> bool:
         return not self._thread.is_alive()
 
+    def cancel(self) -> None:
+        """Does nothing, because a thread cannot be interrupted. The function runs to its end."""
+
     def join(self) -> None:
         self._thread.join()
 

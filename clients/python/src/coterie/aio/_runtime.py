@@ -71,6 +71,9 @@ class Task:
     def is_done(self) -> bool:
         return self._task.done()
 
+    def cancel(self) -> None:
+        self._task.cancel()
+
     async def join(self) -> None:
         """Waits until the function has ended, which includes its cancellation."""
         await asyncio.wait([self._task])

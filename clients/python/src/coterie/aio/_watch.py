@@ -43,6 +43,7 @@ class Watch:
         self._timeout = timeout
         self._stream: ReadAhead | None = None
         self._is_closed = False
+        self._is_established = False
         self._has_delivered = False
 
     def __del__(self) -> None:
@@ -85,7 +86,13 @@ class Watch:
                     response = await stream.take(deadline)
                     return None if response is None else self._accept(response)
                 limit = deadline.remaining() if timeout else math.inf
-                return self._accept(await self._open(Deadline(min(self._timeout, limit))))
+                first = await self._open(Deadline(min(self._timeout, limit)))
+                is_reconnection = self._is_established and first.HasField("created")
+                batch = self._accept(first)
+                # A reconnection is not progress.
+                if not is_reconnection:
+                    return batch
+                continue
             except AttemptError as error:
                 self._cancel_stream()
                 # Reopening the stream raises any other permanent error.
@@ -132,6 +139,7 @@ class Watch:
             message = "the node cannot start a watch in the past; upgrade it"
             raise CoterieError(message, "not_available", Outcome.NOT_ATTEMPTED)
         self.token = response.token
+        self._is_established = True
         self._has_delivered |= bool(response.changes.events)
         return batch_from_response(response)
 

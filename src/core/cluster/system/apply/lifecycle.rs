@@ -108,6 +108,7 @@ impl SystemState {
                         self.swap(id, *now_ms)?;
                         self.keyspace_mut(id).record_change(*request_id);
                         self.keyspace_mut(id).swapped_in = Some(entry.index);
+                        self.keyspace_mut(id).swapped_at_ms = Some(*now_ms);
                     }
                 }
                 Ok(None)
