@@ -52,6 +52,7 @@ fn keys_are_registers_under_random_faults() {
     let mut cluster = prepare_cluster(ahead_s);
     for (namespace, node) in (0..).zip(&mut cluster.nodes) {
         node.spec.wrapper = network.wrapper(namespace);
+        node.spec.arguments.push("--insecure".to_owned());
         node.spec.client_address.set_ip(client_ip(namespace).into());
         node.spec.peer_address.set_ip(peer_ip(namespace).into());
         node.spec.seeds.iter_mut().for_each(|seed| seed.set_ip(peer_ip(0).into()));
