@@ -1,6 +1,6 @@
 //! The results of the fault benchmark, as Markdown tables and a chart of latency over time.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -271,20 +271,17 @@ impl Phase<'_> {
         self.run.iter().filter(is_included).collect()
     }
 
-    /// Returns the longest time within the phase in which no request of this kind succeeded in one
-    /// of the shards. The other shards continue during an election, and would hide it.
+    /// Returns the longest time from a request of this phase to the next success of its kind in the
+    /// same shard. The other shards continue during an election, and would hide it. Time in which a
+    /// shard had no request is not a gap.
     fn longest_gap(&self, kind: OpKind) -> Duration {
-        let mut by_shard: BTreeMap<u32, Vec<Duration>> = BTreeMap::new();
-        for sample in self.run.iter().filter(|sample| sample.kind == kind) {
-            let bounds = || vec![self.period.start, self.period.end];
-            let times = by_shard.entry(sample.shard).or_insert_with(bounds);
-            if sample.error.is_none() && self.period.contains(&sample.end) {
-                times.push(sample.end);
-            }
-        }
-        by_shard.values_mut().for_each(|times| times.sort_unstable());
-        let pairs = by_shard.values().flat_map(|times| times.windows(2));
-        pairs.map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
+        let successes = self.run.iter().filter(|it| it.kind == kind && it.error.is_none());
+        let successes: BTreeSet<_> = successes.map(|sample| (sample.shard, sample.end)).collect();
+        let gap = |sample: &Sample| {
+            let later = (sample.shard, sample.start)..=(sample.shard, Duration::MAX);
+            successes.range(later).next().map_or(sample.end, |(_, end)| *end) - sample.start
+        };
+        self.samples(kind).into_iter().map(gap).max().unwrap_or_default()
     }
 
     /// Formats a percentile of the reads and of the writes.
@@ -369,11 +366,13 @@ mod tests {
     fn gap_in_one_shard_is_not_hidden_by_the_others() {
         let stalled = Duration::from_millis(1100)..Duration::from_millis(1400);
         let mut run = steady_samples();
-        run.retain(|sample| !stalled.contains(&sample.start));
+        for sample in run.iter_mut().filter(|sample| stalled.contains(&sample.start)) {
+            sample.end = stalled.end;
+        }
         run.extend(steady_samples().into_iter().map(|sample| Sample { shard: 1, ..sample }));
         let period = LEAD_IN..2 * LEAD_IN;
         let phase = Phase { system: STRONG, name: "", period, is_fault: true, run: &run };
-        assert_eq!(phase.longest_gap(OpKind::Put), Duration::from_millis(400));
+        assert_eq!(phase.longest_gap(OpKind::Put), Duration::from_millis(300));
     }
 
     #[test]
@@ -401,9 +400,9 @@ mod tests {
         };
         let page = report.to_markdown();
         for expected in [
-            "| Healthy | 2.00 / 2.00 | 2.00 / 2.00 | 2.00 / 2.00 | 100 / 100 | 0 / 0 |",
-            "| Frozen | 2.00 / 2.00 | 2.00 / 1,500 | 2.00 / 1,500 | 100 / 200 | 0 / 1 |",
-            "the freeze | 2.00 / 2.00 | 2.00 / 2.00 | 2.00 / 2.00 | 100 / 100 | 0 / 0 |",
+            "| Healthy | 2.00 / 2.00 | 2.00 / 2.00 | 2.00 / 2.00 | 2.00 / 2.00 | 0 / 0 |",
+            "| Frozen | 2.00 / 2.00 | 2.00 / 1,500 | 2.00 / 1,500 | 2.00 / 102 | 0 / 1 |",
+            "the freeze | 2.00 / 2.00 | 2.00 / 2.00 | 2.00 / 2.00 | 2.00 / 2.00 | 0 / 0 |",
             "frozen: timed out",
             "| 20.0 | 50.0% | 1.2% | 0.0% |",
         ] {
