@@ -164,7 +164,7 @@ fn record_cells(row: &Row) -> Result<Vec<NamedCell>, Unsupported> {
     check_names(cells.collect::<Result<_, Unsupported>>()?)
 }
 
-/// Splits a value into cells, if it is a JSON object that an import could tell from an empty value.
+/// Splits a value into cells, if it is a JSON object that is not all empty cells.
 fn document_cells(value: &str) -> Option<Vec<NamedCell>> {
     let mut cells = Vec::new();
     for member in parse_object(value).ok()? {
