@@ -186,11 +186,10 @@ impl<'a> Exporter<'a> {
         let mut cursor = None;
         while self.is_pipe_open {
             let list = self.keyspace.list_elements(&row.key_bytes).stream_state(true);
-            let (state, next) = match self.send_list(list.cursor(cursor)).await {
+            let (state, next) = match self.send_list(list.cursor(cursor.clone())).await {
                 Ok(Some(page)) => (page.stream_state, page.cursor),
                 Ok(None) => return Ok(false),
-                // The cluster still uses the protocol of version 0.1.0.
-                Err(error) if error.code() == "rejected" => (None, None),
+                Err(error) if cursor.is_none() && needs_upgrade(&error) => (None, None),
                 Err(error) => return Err(Failure::from_read(error)),
             };
             let Some(state) = state else {
@@ -203,6 +202,15 @@ impl<'a> Exporter<'a> {
                 && state.entries_added == length
             {
                 break;
+            }
+            // A group may refer to entries that were added since, whose IDs must not be reused.
+            if cursor.is_none() {
+                let newest =
+                    self.keyspace.list_elements(&row.key_bytes).after_id(u64::MAX.to_string());
+                match self.send_list(newest).await.map_err(Failure::from_read)? {
+                    Some(page) => line["last_id"] = page.last_id.into(),
+                    None => return Ok(false),
+                }
             }
             line["more"] = true.into();
             self.print(&line, 0)?;
@@ -278,6 +286,11 @@ fn collection_line(row: &Row, offset: u64, elements: &[Element], length: u64) ->
     line["offset"] = offset.into();
     line["elements"] = elements.iter().map(element_json).collect();
     line
+}
+
+/// Returns whether a request failed because the cluster still uses the protocol of version 0.1.0.
+fn needs_upgrade(error: &ClientError) -> bool {
+    error.code() == "rejected" && error.to_string().contains("requires protocol version")
 }
 
 fn warn_about_missing_groups() {

@@ -29,7 +29,7 @@ use self::source::{Source, SourceArgs};
 use crate::cli::bulk::DEFAULT_RETRY_TIME;
 use crate::cli::connection::ClusterEndpoints;
 use crate::cli::data::KeyspaceArg;
-use crate::cli::failure::{Failure, Result};
+use crate::cli::failure::Result;
 use crate::cli::signal::StopSignals;
 
 #[derive(Debug, clap::Args)]
@@ -63,11 +63,11 @@ pub(crate) async fn run_import(cluster: &ClusterEndpoints, args: ImportArgs) -> 
     let is_dry_run = args.source.dry_run;
     let source = args.source.open(destination.kind, args.from_line)?;
     if is_dry_run {
-        return check_input(&destination, source, args.from_line);
+        return check_input(&destination, source);
     }
     let mut signals = StopSignals::new()?;
     let locator = source.locator();
-    let input = Input::start(source, args.from_line);
+    let input = Input::start(source, destination.row_check());
     let mut importer = Importer::new(destination, input, locator, args.from_line, args.retry_for);
     let finished = tokio::select! { biased;
         _ = signals.recv() => None,
@@ -79,15 +79,10 @@ pub(crate) async fn run_import(cluster: &ClusterEndpoints, args: ImportArgs) -> 
 }
 
 /// Reads and checks the whole input, and prints its first rows.
-fn check_input(destination: &Destination, source: Source, first_line: u64) -> Result<()> {
-    let locator = source.locator();
+fn check_input(destination: &Destination, source: Source) -> Result<()> {
     let mut preview = Preview::new(destination.now_ms());
-    let result = read_rows(source, first_line, &AtomicU64::default(), |row| {
-        destination.check_row(&row).map_err(|error| {
-            Failure::invalid_usage(format!("{}: {error}", locator.describe(row.line)))
-        })?;
-        preview.record(&row)
-    });
+    let check = destination.row_check();
+    let result = read_rows(source, check, &AtomicU64::default(), |row| preview.record(&row));
     result.map_err(|error| error.failure)?;
     preview.finish()
 }

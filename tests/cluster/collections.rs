@@ -325,16 +325,14 @@ fn export_and_import_round_trip_collections() {
     assert_eq!((code, out), (0, format!("imported {} keys\n", expected.len())), "{error}");
     assert_same_keys(&mut target, &expected);
 
-    // Resuming in the middle of a list does not repeat its items.
+    // The rest of a list is not added to whatever the key holds.
     let is_second_line =
         |line: &str| line.contains(r#""key":"list""#) && line.contains(r#""offset":1000"#);
     let line = file.lines().position(is_second_line).expect("a second line") + 1;
-    assert_eq!(import(node, &format!("-k target --from-line {line}"), &file).0, 0);
+    let (code, _, error) = import(node, &format!("-k target --from-line {line}"), &file);
+    assert!(code != 0 && error.contains("is incomplete"), "{error}");
     assert_same_keys(&mut target, &expected);
 
-    target.run("DEL list");
-    let (code, _, error) = import(node, &format!("-k target --from-line {line}"), &file);
-    assert!(code != 0 && error.contains("again from offset 0"), "{error}");
     let (code, _, error) = import(node, "-k default", &file);
     assert!(code != 0 && error.contains("import into a strong keyspace"), "{error}");
     // A listing has no elements, so importing it must not delete the collections.

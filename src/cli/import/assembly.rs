@@ -19,9 +19,8 @@ use crate::cli::import::row::{CollectionPart, Content, Row, RowExpiry};
 const MAX_HELD_BYTES: usize = 4 << 20;
 
 /// Passes on rows in their order, except for the lines of incomplete collections.
+#[derive(Default)]
 pub(super) struct Assembler {
-    /// Whether the next row is the first one of a resumed import, which may continue a collection.
-    is_resuming: bool,
     /// The collection that the next row may continue.
     held: Option<KeyLines>,
     ready: VecDeque<KeyLines>,
@@ -43,20 +42,15 @@ struct KeyLines {
 enum Start {
     /// The first line replaces the key.
     Replacement,
-    /// The lines add to a collection in the keyspace.
+    /// The lines were written by hand, and add to a collection in the keyspace.
     Addition,
     /// Earlier lines of the collection are missing.
     Gap,
 }
 
 impl Assembler {
-    pub(super) fn new(is_resuming: bool) -> Assembler {
-        Assembler { is_resuming, held: None, ready: VecDeque::new(), incomplete: BTreeMap::new() }
-    }
-
     /// Adds the next row of the input. Fails if the temporary file cannot be written.
     pub(super) fn push(&mut self, row: Row) -> io::Result<()> {
-        let is_resuming = mem::take(&mut self.is_resuming);
         if let Some(held) = self.held.as_mut().filter(|held| held.is_continued_by(&row)) {
             return held.push(row);
         }
@@ -64,7 +58,7 @@ impl Assembler {
         let is_exported = row.collection().is_some_and(|part| part.is_exported);
         let start = if !row.is_continuation() {
             Start::Replacement
-        } else if self.incomplete.contains_key(&row.key) || (is_exported && !is_resuming) {
+        } else if is_exported || self.incomplete.contains_key(&row.key) {
             Start::Gap
         } else {
             Start::Addition
@@ -87,6 +81,16 @@ impl Assembler {
         }
         self.incomplete.remove(&lines.last.key);
         self.ready.push_back(lines);
+    }
+
+    /// Like [`Self::flush`], after an invalid line, which may have continued the collection.
+    pub(super) fn abort(&mut self) {
+        if let Some(KeyLines { start: Start::Replacement, last, .. }) = &mut self.held
+            && let Content::Collection(part) = &mut last.content
+        {
+            part.expects_more |= !part.has_known_end;
+        }
+        self.flush();
     }
 
     /// Returns the next row that may be written. Fails if the temporary file cannot be read.
@@ -211,8 +215,8 @@ mod tests {
     }
 
     /// Returns the rows that are passed on, and the first lines of the incomplete collections.
-    fn assemble(lines: &[Value], is_resuming: bool) -> (Vec<Row>, Vec<u64>) {
-        let mut assembler = Assembler::new(is_resuming);
+    fn assemble(lines: &[Value]) -> (Vec<Row>, Vec<u64>) {
+        let mut assembler = Assembler::default();
         to_rows(lines).into_iter().for_each(|row| assembler.push(row).unwrap());
         assembler.flush();
         let rows = std::iter::from_fn(|| assembler.pop().unwrap()).collect();
@@ -223,21 +227,20 @@ mod tests {
     fn only_complete_collections_are_passed_on() {
         let other = || json!({ "key": "other", "value": "v" });
         let head = || list("k", 0, 2, 5);
-        for (lines, is_resuming, passed, incomplete) in [
-            (vec![head(), list("k", 2, 3, 5), other()], false, vec![1, 2, 3], vec![]),
-            (vec![other(), head(), list("k", 2, 2, 5)], false, vec![1], vec![2]),
-            (vec![head(), other()], false, vec![2], vec![1]),
+        for (lines, passed, incomplete) in [
+            (vec![head(), list("k", 2, 3, 5), other()], vec![1, 2, 3], vec![]),
+            (vec![other(), head(), list("k", 2, 2, 5)], vec![1], vec![2]),
+            (vec![head(), other()], vec![2], vec![1]),
             // A line in the middle, or the first one, is missing.
-            (vec![head(), list("k", 4, 1, 5)], true, vec![], vec![1]),
-            (vec![list("k", 2, 3, 5)], false, vec![], vec![1]),
-            (vec![list("k", 2, 3, 5)], true, vec![1], vec![]),
+            (vec![head(), list("k", 4, 1, 5)], vec![], vec![1]),
+            (vec![list("k", 2, 3, 5)], vec![], vec![1]),
             // The export was resumed, or the list was deleted during the export.
-            (vec![head(), other(), head(), list("k", 2, 3, 5)], false, vec![2, 3, 4], vec![]),
-            (vec![head(), list("k", 0, 0, 5)], false, vec![2], vec![]),
+            (vec![head(), other(), head(), list("k", 2, 3, 5)], vec![2, 3, 4], vec![]),
+            (vec![head(), list("k", 0, 0, 5)], vec![2], vec![]),
             // The list grew during the export.
-            (vec![list("k", 0, 2, 2), list("k", 2, 1, 4)], false, vec![], vec![1]),
+            (vec![list("k", 0, 2, 2), list("k", 2, 1, 4)], vec![], vec![1]),
         ] {
-            let (rows, found) = assemble(&lines, is_resuming);
+            let (rows, found) = assemble(&lines);
             let numbers: Vec<u64> = rows.iter().map(|row| row.line).collect();
             assert_eq!((numbers, found), (passed, incomplete), "{lines:?}");
         }
@@ -252,6 +255,6 @@ mod tests {
         }
         let expected =
             to_rows(&lines).into_iter().map(|row| Row { expiry: RowExpiry::At(3), ..row });
-        assert!(assemble(&lines, false).0.into_iter().eq(expected));
+        assert!(assemble(&lines).0.into_iter().eq(expected));
     }
 }

@@ -83,7 +83,7 @@ fn fits_in_batch(to: &Destination, row: &Row) -> bool {
         // The other writes depend on a read of their key, or are not part of a transaction.
         _ => false,
     };
-    is_supported && row.memory_bytes() < MAX_BATCH_BYTES && to.check_row(row).is_ok()
+    is_supported && row.memory_bytes() < MAX_BATCH_BYTES
 }
 
 /// Writes the rows of a [`Request::Batch`], and returns the result of each. Fails if the whole

@@ -4,6 +4,7 @@
 //! Tools that load a file as a table write `null` for an absent field, and may write whole numbers
 //! and booleans as floating-point numbers. Both are accepted.
 
+mod parts;
 mod scalars;
 mod stream_state;
 
@@ -18,6 +19,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
+use self::parts::check_part;
 use self::scalars::{Flag, Unsigned, decode_bytes, to_exact_integer};
 use self::stream_state::ExportedStreamState;
 use crate::cli::import::row::{CollectionPart, Content, Row, RowExpiry};
@@ -195,7 +197,7 @@ impl ExportedRow {
         let is_short = !has_stream_field
             && end > 0
             && (end < collection.length.map_or(0, |it| it.0) || (is_stream && is_exported));
-        Ok(Some(CollectionPart {
+        let part = CollectionPart {
             collection_type,
             offset,
             elements: elements
@@ -205,8 +207,11 @@ impl ExportedRow {
             last_id: self.last_id.take(),
             stream: self.stream.take().map(ExportedStreamState::decode).transpose()?,
             expects_more: has_more || is_short,
+            has_known_end: has_stream_field || collection.length.is_some(),
             is_exported,
-        }))
+        };
+        check_part(&part)?;
+        Ok(Some(part))
     }
 }
 
@@ -284,7 +289,7 @@ struct ExportedEntryField {
 }
 
 impl ExportedElement {
-    /// Converts the element. The node checks that its fields fit the type of the collection.
+    /// Converts the element, whatever type of collection its fields fit.
     fn decode(self) -> anyhow::Result<Element> {
         let optional = |name, text: Option<String>, digits: Option<String>| {
             let is_present = text.is_some() || digits.is_some();
@@ -339,6 +344,9 @@ mod tests {
             (r#"{"key":"k","value":"v","offset":1}"#, "missing field `collection`"),
             (r#"{"key":"k","collection":{"type":"set"},"elements":[],"value":""}"#, "both"),
             (r#"{"key":"k","collection":{"type":"zset"},"elements":[{"score":""}]}"#, "score"),
+            (r#"{"key":"k","collection":{"type":"map"},"elements":[]}"#, "`type` must be"),
+            (r#"{"key":"k","collection":{"type":"hash"},"elements":[{"member":"a"}]}"#, "a value"),
+            (r#"{"key":"k","collection":{"type":"stream"},"elements":[],"last_id":"x"}"#, "ID"),
             (r#"{"key":"k","fields":{"a":"v"},"value":"v"}"#, "both `fields`"),
             (r#"{"key":"k","values":[{"value":"u"}],"value":"v"}"#, "both `values`"),
             (r#"{"key":"k","values":[]}"#, "missing field `value`"),

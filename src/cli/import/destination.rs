@@ -1,7 +1,7 @@
 //! The keyspace that an import writes to: what it supports, and when its keys expire.
 #![allow(clippy::disallowed_methods, reason = "the CLI does not run in simulations")]
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use coterie_client::{
@@ -18,7 +18,7 @@ use crate::cli::import::record;
 use crate::cli::import::row::{Content, Row, RowExpiry};
 
 /// How far a node's clock may be ahead of [`Destination::now_ms`] when it receives a write.
-const MAX_CLOCK_LAG_MS: u64 = 60_000;
+const MAX_CLOCK_LAG_MS: u64 = 5_000;
 
 /// The keyspace that rows are imported into, and the replicas that the import waits for.
 pub(super) struct Destination {
@@ -33,11 +33,13 @@ pub(super) struct Destination {
     /// The largest request that the nodes' limits are known to allow.
     pub(super) accepted_size: Mutex<record::Size>,
     default_ttl: Ttl,
-    /// The time that a node reported at `opened_at`. A node of version 0.1.0 reports 0.
+    /// Whether any member is known to run version 0.1.0.
+    has_old_node: bool,
+    /// The time that a node reported at `opened_at`.
     node_time_ms: u64,
     opened_at: Instant,
-    /// The keys that hold only a part of their imported value.
-    partial_keys: Mutex<BTreeSet<Key>>,
+    /// The keys that hold only a part of their imported value, each with its first line.
+    partial_keys: Mutex<BTreeMap<Key, u64>>,
 }
 
 impl Destination {
@@ -66,6 +68,8 @@ impl Destination {
             default_ttl: found
                 .default_ttl_ms
                 .map_or(Ttl::Never, |ms| Duration::from_millis(ms).into()),
+            has_old_node: status.time_ms == 0
+                || status.members.iter().any(|member| member.protocol_version == 1),
             node_time_ms: status.time_ms,
             opened_at: Instant::now(),
             partial_keys: Mutex::default(),
@@ -86,13 +90,21 @@ impl Destination {
         if row.expiry == RowExpiry::Default { self.default_ttl } else { row.expiry.ttl() }
     }
 
-    /// Checks that the keyspace can store the row.
-    pub(super) fn check_row(&self, row: &Row) -> Result<(), ClientError> {
-        if self.node_time_ms == 0 && row.expiry.time_ms().is_some() {
-            let problem = "a node of version 0.1.0 cannot store an exact expiry time; upgrade it";
-            return Err(ClientError::invalid_argument("expires_at_ms", problem));
+    /// Returns a function that checks whether the keyspace can store a row.
+    pub(super) fn row_check(&self) -> impl Fn(&Row) -> Result<(), ClientError> + Send + use<> {
+        let Destination { kind, has_old_node, .. } = *self;
+        move |row| {
+            let field = match row.collection().and_then(|part| part.stream.as_ref()) {
+                Some(_) => Some("stream"),
+                None => row.expiry.time_ms().map(|_| "expires_at_ms"),
+            };
+            if let Some(field) = field.filter(|_| has_old_node) {
+                let problem =
+                    "a node of version 0.1.0 cannot import it; complete the upgrade first";
+                return Err(ClientError::invalid_argument(field, problem));
+            }
+            check_content(kind, &row.content)
         }
-        check_content(self.kind, &row.content)
     }
 
     /// Checks that a write has stored the row's expiry time, which a node of version 0.1.0 ignores.
@@ -103,28 +115,37 @@ impl Destination {
             return Ok(());
         }
         self.mark_partial(row);
+        let problem = "the key was stored with another expiry time; check that no node runs version \
+                       0.1.0, and that no other client writes the key";
         Err(ClientError::Rejected {
             status: StatusCode::FailedPrecondition,
             code: String::new(),
-            message:
-                "the key was stored with another expiry time; check that no node runs version \
-                      0.1.0, and that no other client writes the key"
-                    .to_owned(),
+            message: problem.to_owned(),
             outcome: Outcome::Failed,
         })
     }
 
     /// Records that the key of `row` has been changed, but does not have its whole value yet.
     pub(super) fn mark_partial(&self, row: &Row) {
-        self.partial_keys.lock().insert(row.key.clone());
+        self.partial_keys.lock().entry(row.key.clone()).or_insert(row.line);
     }
 
-    pub(super) fn clear_partial(&self, row: &Row) {
-        self.partial_keys.lock().remove(&row.key);
+    /// Records that `row` has been written or skipped.
+    pub(super) fn record_finished(&self, row: &Row) {
+        if row.collection().is_some_and(|part| part.expects_more) {
+            self.mark_partial(row);
+        } else {
+            self.partial_keys.lock().remove(&row.key);
+        }
     }
 
     pub(super) fn list_partial_keys(&self) -> String {
-        self.partial_keys.lock().iter().map(Key::quoted).collect::<Vec<_>>().join(", ")
+        self.partial_keys.lock().keys().map(Key::quoted).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Returns the first line of any partly imported key, or `u64::MAX`.
+    pub(super) fn first_partial_line(&self) -> u64 {
+        self.partial_keys.lock().values().copied().min().unwrap_or(u64::MAX)
     }
 }
 

@@ -6,11 +6,12 @@
 //! adapts to what the cluster accepts.
 #![allow(clippy::disallowed_methods, reason = "the CLI does not run in simulations")]
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use coterie_client::{ClientError, Outcome, StatusCode};
 use coterie_core::kv::error::{ErrorKind, GrpcCode};
+use coterie_core::types::Key;
 use futures_util::future::join_all;
 use serde_json::json;
 
@@ -44,6 +45,8 @@ pub(super) struct Importer {
     progress: Progress,
     /// The first line that is not known to be imported.
     next_line: u64,
+    /// The keys of the writes that got no response from a node, and may therefore still arrive.
+    abandoned_keys: HashSet<Key>,
     /// Whether a write that was not acknowledged may have been applied.
     has_unknown_writes: bool,
     /// The number of imported lines that continue a collection, and do not count as keys.
@@ -76,6 +79,7 @@ impl Importer {
             backoff: StallBackoff::new(retry_for),
             progress: Progress::new("imported"),
             next_line: first_line,
+            abandoned_keys: HashSet::new(),
             has_unknown_writes: false,
             continuation_lines: 0,
             expired: 0,
@@ -86,7 +90,7 @@ impl Importer {
     pub(super) async fn run(&mut self) -> Result<()> {
         loop {
             match self.input.next_chunk().await {
-                Ok(Some(rows)) => self.import_chunk(rows.into()).await?,
+                Ok(Some(rows)) => self.import_chunk(rows).await?,
                 Ok(None) => return Ok(()),
                 Err(SourceError { line, failure }) => {
                     self.next_line = self.next_line.max(line);
@@ -102,8 +106,25 @@ impl Importer {
         Failure::new(CliExitCode::Unknown, "interrupted")
     }
 
-    /// Writes one chunk, and retries the rows that fail for a temporary reason.
-    async fn import_chunk(&mut self, mut pending: VecDeque<Row>) -> Result<()> {
+    /// Writes one chunk, but no row that an abandoned write of an earlier line could overwrite.
+    async fn import_chunk(&mut self, mut rows: Vec<Row>) -> Result<()> {
+        let Some(index) = rows.iter().position(|row| self.abandoned_keys.contains(&row.key)) else {
+            return self.write_rows(rows.into()).await;
+        };
+        let Row { line, key, .. } = rows.swap_remove(index);
+        rows.truncate(index);
+        self.write_rows(rows.into()).await?;
+        self.next_line = line;
+        let message = format!(
+            "{}: an earlier write of {} got no response, and could still overwrite this line",
+            self.locator.describe(line),
+            key.quoted()
+        );
+        Err(Failure::new(CliExitCode::Unknown, message))
+    }
+
+    /// Writes rows with distinct keys, and retries those that fail for a temporary reason.
+    async fn write_rows(&mut self, mut pending: VecDeque<Row>) -> Result<()> {
         let end_line = pending.back().map_or(self.next_line, |row| row.line + 1);
         loop {
             self.skip_expired_rows(&mut pending);
@@ -135,7 +156,7 @@ impl Importer {
         pending.retain(|row| {
             let has_expired = self.destination.has_expired(row);
             if has_expired {
-                self.destination.clear_partial(row);
+                self.destination.record_finished(row);
                 self.expired += u64::from(!row.is_continuation());
             }
             !has_expired
@@ -178,6 +199,9 @@ impl Importer {
                     Ok(()) => self.record_imported(&row),
                     Err(error) => {
                         self.has_unknown_writes |= error.outcome() == Outcome::Unknown;
+                        if may_still_arrive(&error) {
+                            self.abandoned_keys.insert(row.key.clone());
+                        }
                         unfinished.push(Unfinished { row, error: Some(error) });
                     }
                 }
@@ -195,11 +219,7 @@ impl Importer {
 
     fn record_imported(&mut self, row: &Row) {
         self.backoff.reset();
-        if row.collection().is_some_and(|part| part.expects_more) {
-            self.destination.mark_partial(row);
-        } else {
-            self.destination.clear_partial(row);
-        }
+        self.destination.record_finished(row);
         if row.is_continuation() {
             self.continuation_lines += 1;
             self.progress.record_bytes(row.data_bytes());
@@ -247,8 +267,16 @@ impl Importer {
             exit => exit,
         };
         let line = self.next_line.min(self.input.first_incomplete_line());
+        let line = line.min(self.destination.first_partial_line());
         Failure::new(exit, format!("{failure}; {effect}; resume with --from-line {line}"))
     }
+}
+
+/// Returns whether a failed write may not have reached a node yet. An error with a code is a node's
+/// response, after which the write can no longer get a newer version.
+fn may_still_arrive(error: &ClientError) -> bool {
+    error.outcome() == Outcome::Unknown
+        && (matches!(error, ClientError::NoResponse { .. }) || error.code().is_empty())
 }
 
 /// Returns whether a row that failed with `error` may succeed later.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
+use coterie_client::ClientError;
 use coterie_core::types::Key;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
@@ -27,28 +28,41 @@ const MAX_CHUNK_BYTES: usize = 4 << 20;
 /// The import stops at this many incomplete collections, without waiting for complete copies.
 const MAX_INCOMPLETE_COLLECTIONS: usize = 100;
 
-/// Passes the rows of `source` to `consume`, except for those of incomplete collections. Keeps the
-/// first line of those in `first_incomplete_line`.
+/// Passes the rows of `source` to `consume`, until one fails `check`. Leaves out incomplete
+/// collections, and keeps their first line in `first_incomplete_line`.
 pub(super) fn read_rows(
     mut source: Source,
-    first_line: u64,
+    check: impl Fn(&Row) -> Result<(), ClientError>,
     first_incomplete_line: &AtomicU64,
     mut consume: impl FnMut(Row) -> Result<()>,
 ) -> Result<(), SourceError> {
     let holding = "keep a large collection in a temporary file";
-    let without_line = |failure| SourceError { line: first_line, failure };
-    let mut assembler = Assembler::new(first_line > 1);
+    let without_line = |failure| SourceError { line: 0, failure };
+    let locator = source.locator();
+    let checked = |row: Row| match check(&row) {
+        Ok(()) => Ok(row),
+        Err(error) => {
+            let failure =
+                Failure::invalid_usage(format!("{}: {error}", locator.describe(row.line)));
+            Err(SourceError { line: row.line, failure })
+        }
+    };
+    let mut assembler = Assembler::default();
     let mut end = None;
     while end.is_none() {
-        match source.next_row() {
+        match source.next_row().and_then(|row| row.map(checked).transpose()) {
             Ok(Some(row)) => assembler.push(row).or_cannot(holding).map_err(without_line)?,
-            Ok(None) => end = Some(Ok(())),
-            Err(error) => end = Some(Err(error)),
+            Ok(None) => {
+                assembler.flush();
+                end = Some(Ok(()));
+            }
+            Err(error) => {
+                assembler.abort();
+                end = Some(Err(error));
+            }
         }
-        if end.is_some() {
-            assembler.flush();
-        } else if assembler.incomplete().len() >= MAX_INCOMPLETE_COLLECTIONS {
-            end = Some(Ok(()));
+        if assembler.incomplete().len() >= MAX_INCOMPLETE_COLLECTIONS {
+            end.get_or_insert(Ok(()));
         }
         let line = assembler.incomplete().map(|(line, _)| line).min();
         first_incomplete_line.store(line.unwrap_or(u64::MAX), Ordering::SeqCst);
@@ -56,7 +70,7 @@ pub(super) fn read_rows(
             consume(row).map_err(without_line)?;
         }
     }
-    match (end.and_then(Result::err), describe_incomplete(&assembler, &source.locator())) {
+    match (end.and_then(Result::err), describe_incomplete(&assembler, &locator)) {
         (None, None) => Ok(()),
         (None, Some(problem)) => Err(without_line(Failure::invalid_usage(problem))),
         (Some(error), None) => Err(error),
@@ -74,7 +88,7 @@ fn describe_incomplete(assembler: &Assembler, locator: &Locator) -> Option<Strin
         count => format!(", like {count} more"),
     };
     Some(format!(
-        "{}: the collection {} is incomplete and was not imported{others}; export it again",
+        "{}: the collection {} is incomplete and was not imported{others}",
         locator.describe(line),
         key.quoted()
     ))
@@ -89,8 +103,11 @@ pub(super) struct Input {
 }
 
 impl Input {
-    /// Starts to read `source`, whose first row is at or after `first_line`.
-    pub(super) fn start(source: Source, first_line: u64) -> Input {
+    /// Starts to read `source`. A row that fails `check` is an error of the input.
+    pub(super) fn start(
+        source: Source,
+        check: impl Fn(&Row) -> Result<(), ClientError> + Send + 'static,
+    ) -> Input {
         let queue = Arc::new(Queue {
             next: Mutex::default(),
             was_taken: Condvar::new(),
@@ -100,7 +117,7 @@ impl Input {
         let producer = Producer(Arc::clone(&queue));
         #[allow(clippy::disallowed_methods, reason = "a read from stdin cannot be canceled")]
         let reader = std::thread::spawn(move || {
-            read_rows(source, first_line, &producer.0.first_incomplete_line, |row| {
+            read_rows(source, check, &producer.0.first_incomplete_line, |row| {
                 producer.push(row);
                 Ok(())
             })

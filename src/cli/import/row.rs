@@ -58,6 +58,8 @@ pub(super) struct CollectionPart {
     pub(super) stream: Option<StreamState>,
     /// Whether the collection is incomplete without a further line.
     pub(super) expects_more: bool,
+    /// Whether the line shows if the collection is complete. Otherwise only the next line does.
+    pub(super) has_known_end: bool,
     /// Whether `coterie export` wrote the line.
     pub(super) is_exported: bool,
 }

@@ -19,7 +19,6 @@ const LARGE_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Replaces the row's key, or adds to its set or collection. A retry has the same result.
 pub(super) async fn write_row(to: &Destination, row: &Row) -> Result<(), ClientError> {
-    to.check_row(row)?;
     let is_strong = to.kind == KeyspaceKind::Strong;
     match &row.content {
         Content::Value(value) if is_strong => put_string(to, row, value).await,

@@ -90,12 +90,21 @@ fn incomplete_collection_leaves_its_key_unchanged() {
         [lines[0], lines[2]].concat(),
         lines[1..].concat(),
         [lines[0], &other].concat(),
+        [lines[0], &lines[1].replace("value", "member"), lines[2]].concat(),
+        lines[0].replace(r#""length":2500,"#, "") + "{",
     ] {
         let (code, _, error) = run(node, "import -k live", &input);
         assert!(code == 2 && error.contains("\"list\" is incomplete"), "{code} {error}");
         assert_eq!(value_after(&error, "--from-line"), "1");
         assert_eq!(database.call("LLEN list"), ":2501");
     }
+
+    // The first line overdraws the limit, so the import stops within the list.
+    run_ok(node, "keyspace alter live --limit-bytes 1", "");
+    let (code, _, error) = run(node, "import -k live --retry-for 0s", &file);
+    assert!(code == 5 && error.contains("partly imported: \"list\""), "{code} {error}");
+    assert_eq!(value_after(&error, "--from-line"), "1");
+    run_ok(node, "keyspace alter live --limit-bytes 0", "");
 
     // An export that was interrupted and resumed has the start of the list twice.
     run_ok(node, "import -k live", &[lines[0], &other, &file].concat());

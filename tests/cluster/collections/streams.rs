@@ -164,9 +164,8 @@ fn export_and_import_keep_entries_last_ids_and_empty_streams() {
     }
     let file = run_expecting_success(node, "export -k source");
     let mut target = Database::create(node, "target", 1);
-    // The second import resumes in the middle of `log`.
-    for options in ["-k target", "-k target --from-line 4"] {
-        let (code, _, error) = import(node, options, &file);
+    for _ in 0..2 {
+        let (code, _, error) = import(node, "-k target", &file);
         assert_eq!(code, 0, "{error}");
     }
     for key in ["log", "empty"] {
