@@ -1,12 +1,13 @@
 //! The times of watch events, and watches that start in the past, through every interface.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use coterie_client::ClientError;
 use coterie_test_support::harness::{Cluster, NodeProcess, WAIT_TIMEOUT, wait_until};
 use tokio::runtime::Runtime;
 
 use crate::backups::{run_expecting_failure, run_expecting_success};
+use crate::expiry::unix_time_ms;
 use crate::quorum_feed::connect;
 use crate::strong::watch::{WatchProcess, watch_over_http};
 
@@ -54,7 +55,7 @@ fn watch_starts_in_the_change_feed_or_reports_that_it_is_too_short() {
 fn watch_does_not_start_before_its_keyspace_replaced_another() {
     let cluster = Cluster::start_with(1, &["--partitions=4"]);
     let node = &cluster.nodes[0];
-    let now = || SystemTime::now().duration_since(UNIX_EPOCH).expect("a time after 1970");
+    let now = || Duration::from_millis(unix_time_ms());
     run_expecting_success(node, "keyspace create users --feed-retention 1h");
     run_expecting_success(node, "put k old -k users");
     let start = now() + Duration::from_secs(1);

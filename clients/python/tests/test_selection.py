@@ -32,7 +32,12 @@ SICK = NODES[0]
 SMALL = RequestKind(is_read=True, is_strong=False, level=None, is_small=True)
 LARGE = SMALL._replace(is_small=False)
 WRITE = SMALL._replace(is_read=False)
-RETRYABLE_WRITES = [Idempotency.SESSION, Idempotency.STAMPED, Idempotency.IDEMPOTENT]
+RETRYABLE_WRITES = [
+    Idempotency.SESSION,
+    Idempotency.STAMPED,
+    Idempotency.RESTAMPABLE,
+    Idempotency.IDEMPOTENT,
+]
 LATENCY = 0.002
 TIMED_OUT = AttemptError.from_status(SICK, StatusCode.DEADLINE_EXCEEDED, "", {})
 UNAVAILABLE = AttemptError.from_status(

@@ -461,9 +461,10 @@ impl Kv for FakeNode {
         request: Request<v1::DeleteRequest>,
     ) -> Result<Response<v1::DeleteResponse>, Status> {
         let handler = |store: &mut FakeClusterState, message: &v1::DeleteRequest| {
-            // The fake node ignores the condition in the request, and always behaves as if the
-            // condition were "the key is absent".
-            if let Some(value) = store.values.get(&message.key) {
+            // The fake node treats any condition as "the key is absent".
+            if message.condition.is_some()
+                && let Some(value) = store.values.get(&message.key)
+            {
                 let value = Bytes::from(value.clone());
                 let version = "v7".to_owned();
                 let failed = v1::ConditionFailed {
@@ -481,6 +482,7 @@ impl Kv for FakeNode {
                 let trailers = rejection.metadata().clone();
                 return Err(details.into_status(code, message.to_owned(), trailers));
             }
+            store.values.remove(&message.key);
             Ok(v1::DeleteResponse { key: message.key.clone(), ..Default::default() })
         };
         self.handle_key_request(request, |message| message.session.clone(), handler).await

@@ -35,9 +35,10 @@ use coterie_core::shard::watch::token::{
     self, ResumePoint, SnapshotProgress, WatchOrigin, WatchPositions,
 };
 use coterie_core::shard::watch::{KeySelection, WatchEntry, WatchTarget};
-use coterie_core::types::{Key, KeyspaceId, LogIndex, Moment, NodeId, PartitionId};
+use coterie_core::types::{GroupId, Key, KeyspaceId, LogIndex, Moment, NodeId, PartitionId};
 use coterie_net::budget::ByteBudget;
 use coterie_net::connections::{ConnectionState, StreamSlot};
+use futures_util::future::try_join_all;
 
 use self::confirmation::Confirmations;
 use self::hub::Hubs;
@@ -47,6 +48,7 @@ pub use self::quorum::{QuorumEvent, QuorumProgress};
 use self::quorum::{QuorumWatch, QuorumWatchSetup};
 use self::shard_reader::ShardReader;
 pub use self::shard_reader::SnapshotRow;
+use self::shard_search::ShardSearch;
 use self::strong::{StrongWatch, StrongWatchSetup};
 use crate::context::ordered_watch;
 use crate::context::slots::{Slot, Slots};
@@ -510,9 +512,33 @@ async fn find_start_point(
     time_ms: u64,
     deadline: Moment,
 ) -> Result<ResumePoint, WatchEnd> {
-    let current = reader.current_positions(shards).await?;
-    let positions = shard_search::find_positions(context, current, time_ms, deadline).await?;
-    Ok(ResumePoint { positions, ..ResumePoint::default() })
+    let mut searches = Vec::new();
+    for (shard, (end, revision)) in reader.current_positions(shards).await? {
+        let search = ShardSearch {
+            client: &context.client,
+            memory: &context.memory,
+            user: context.user,
+            max_page_bytes: context.max_page_bytes,
+            group: GroupId::new(context.watched.keyspace, shard),
+            end,
+            start_ms: time_ms,
+        };
+        searches.push(async move {
+            let is_idle = revision.wall_ms() < time_ms;
+            let position = if is_idle { Some(end) } else { search.run().await };
+            let position = position.filter(|index| index.0 > 0 || !context.is_restored());
+            position.map(|position| (shard, position)).ok_or(WatchLoss::FeedTooShort(shard))
+        });
+    }
+    let positions = tokio::select! { biased;
+        positions = try_join_all(searches) => positions.map_err(WatchEnd::Lost)?,
+        () = context.client.env.sleep_until(deadline) => {
+            let reason = "the watch cannot start because the change feed was not searched in time; \
+                          retry, or raise the timeout";
+            return Err(RequestError::not_serving(reason).into());
+        }
+    };
+    Ok(ResumePoint { positions: positions.into_iter().collect(), ..ResumePoint::default() })
 }
 
 impl Watch {

@@ -4,45 +4,32 @@
 //! Revisions are timestamps, and increase with the log index. Each shard is therefore
 //! [searched](coterie_core::shard::watch::search) with ordinary polls that return one entry.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coterie_core::kv::RequestError;
+use coterie_core::load::shares::UserId;
 use coterie_core::shard::watch::search::{NextChange, TimeSearch};
-use coterie_core::shard::watch::token::WatchPositions;
 use coterie_core::shard::watch::{KeySelection, WatchPoll, WatchTarget};
-use coterie_core::types::{GroupId, LogIndex, Moment, NodeId, PartitionId, Revision};
-use futures_util::future::{FutureExt, try_join_all};
+use coterie_core::types::{GroupId, LogIndex, NodeId};
+use futures_util::future::FutureExt;
 
-use super::memory::ReadClass;
+use super::memory::{ReadClass, WatchMemory};
 use super::pollers::{RETRY_BACKOFF, ShardError, poll_replica};
-use super::{WatchContext, WatchEnd, WatchLoss};
-
-/// Returns the position of the Unix time `start_ms` in each shard, given its `current` index and
-/// revision.
-pub(super) async fn find_positions(
-    context: &WatchContext,
-    current: BTreeMap<PartitionId, (LogIndex, Revision)>,
-    start_ms: u64,
-    deadline: Moment,
-) -> Result<WatchPositions, WatchEnd> {
-    let mut searches = Vec::new();
-    for (shard, (end, revision)) in current {
-        searches.push(ShardSearch { context, shard, end, start_ms, deadline }.run(revision));
-    }
-    Ok(try_join_all(searches).await?.into_iter().collect())
-}
+use crate::raft::client::GroupClient;
 
 /// The search in one shard.
-struct ShardSearch<'a> {
-    context: &'a WatchContext,
-    shard: PartitionId,
+pub(super) struct ShardSearch<'a> {
+    pub(super) client: &'a Arc<GroupClient>,
+    pub(super) memory: &'a Arc<WatchMemory>,
+    pub(super) user: UserId,
+    /// The memory to reserve for each poll.
+    pub(super) max_page_bytes: usize,
+    pub(super) group: GroupId,
     /// The shard's index when the watch was opened.
-    end: LogIndex,
-    start_ms: u64,
-    deadline: Moment,
+    pub(super) end: LogIndex,
+    /// The time to find, in Unix milliseconds.
+    pub(super) start_ms: u64,
 }
 
 /// The result of probing the replicas of a shard.
@@ -53,25 +40,10 @@ struct Probed {
 }
 
 impl ShardSearch<'_> {
-    /// Returns the shard and its position. `revision` is that of the entry at `end`.
-    async fn run(self, revision: Revision) -> Result<(PartitionId, LogIndex), WatchEnd> {
-        if revision.wall_ms() < self.start_ms {
-            return Ok((self.shard, self.end));
-        }
-        let position = tokio::select! { biased;
-            position = self.search() => position,
-            () = self.context.client.env.sleep_until(self.deadline) => {
-                return Err(self.timeout_error().into());
-            }
-        };
-        let position = position.filter(|it| *it > 0 || !self.context.is_restored());
-        let position = position.ok_or(WatchEnd::Lost(WatchLoss::FeedTooShort(self.shard)))?;
-        Ok((self.shard, LogIndex(position as u64)))
-    }
-
     /// Returns the position, or `None` once all responsive replicas agree that they lack a change.
-    async fn search(&self) -> Option<u128> {
-        let env = &self.context.client.env;
+    /// It has no time limit.
+    pub(super) async fn run(self) -> Option<LogIndex> {
+        let env = &self.client.env;
         loop {
             let mut search = TimeSearch::new(self.end.0.into());
             let mut is_certain = true;
@@ -81,7 +53,7 @@ impl ShardSearch<'_> {
                 search.on_probed(after, probed.next);
             }
             if is_certain || search.position().is_some() {
-                return search.position();
+                return search.position().map(|position| LogIndex(position as u64));
             }
             env.sleep_until(env.now() + RETRY_BACKOFF).await;
         }
@@ -89,11 +61,11 @@ impl ShardSearch<'_> {
 
     /// Returns the first change after an index. It is missing if no responding replica has it.
     async fn probe(&self, after: LogIndex) -> Probed {
-        let client = &self.context.client;
+        let client = self.client;
         loop {
             let mut is_missing = false;
             let mut is_certain = true;
-            let mut nodes = client.candidate_nodes(self.group());
+            let mut nodes = client.candidate_nodes(self.group);
             nodes.retain(|node| client.is_responsive(*node));
             for node in nodes {
                 match self.probe_replica(node, after).await {
@@ -111,9 +83,8 @@ impl ShardSearch<'_> {
 
     /// Returns `None` if the replica on `node` is unavailable or lagging.
     async fn probe_replica(&self, node: NodeId, after: LogIndex) -> Option<NextChange> {
-        let WatchContext { client, memory, user, max_page_bytes, .. } = self.context;
-        let client = Arc::clone(client);
-        let group = self.group();
+        let ShardSearch { memory, user, max_page_bytes, group, .. } = *self;
+        let client = Arc::clone(self.client);
         // A change to any key dates the position.
         let selection = KeySelection::Prefix(Bytes::new());
         let poll = WatchPoll {
@@ -121,12 +92,12 @@ impl ShardSearch<'_> {
             after,
             max_bytes: 1,
             wait: Duration::ZERO,
-            user: *user,
+            user,
             is_shared: false,
         };
-        let class = ReadClass { user: *user, node: Some(node) };
+        let class = ReadClass { user, node: Some(node) };
         let start = move || poll_replica(client, node, group, poll).boxed();
-        let page = match memory.read(class, *max_page_bytes, start).await.ok()?.take()? {
+        let page = match memory.read(class, max_page_bytes, start).await.ok()?.take()? {
             Ok(page) => page,
             Err(ShardError::Gone { .. }) => return Some(NextChange::Missing),
             Err(ShardError::Unavailable) => return None,
@@ -138,17 +109,5 @@ impl ShardSearch<'_> {
             Some(_) => Some(NextChange::Later),
             None => (page.through >= self.end).then_some(NextChange::Later),
         }
-    }
-
-    fn group(&self) -> GroupId {
-        GroupId::new(self.context.watched.keyspace, self.shard)
-    }
-
-    fn timeout_error(&self) -> RequestError {
-        RequestError::not_serving(format!(
-            "the watch cannot start because the change feed of shard {} was not searched in time; \
-             retry, or raise the timeout",
-            self.shard.0
-        ))
     }
 }
