@@ -174,9 +174,9 @@ enum Command {
     Backup(backup::BackupCommand),
     /// Restore keyspaces from a backup. By default, the keyspaces must not exist yet.
     Restore(backup::RestoreArgs),
-    /// Export a keyspace to stdout as JSON Lines.
+    /// Export a keyspace to stdout as JSON Lines or CSV.
     Export(scan::ExportArgs),
-    /// Import the output of `export` from stdin into an existing keyspace.
+    /// Import CSV, JSON, DynamoDB files or the output of `export` into an existing keyspace.
     Import(import::ImportArgs),
     /// Manage cluster membership, upgrades and security.
     #[command(subcommand)]

@@ -89,6 +89,22 @@ fn csv_export_keeps_plain_values_and_expiry_times() {
 }
 
 #[test]
+fn gzipped_dynamodb_export_on_stdin_keeps_binary_fields() {
+    let cluster = Cluster::start_with(1, &["--partitions=8"]);
+    let node = &cluster.nodes[0];
+    run_ok(node, "keyspace create carts --merge record", "");
+    let export = std::fs::read(format!("{SAMPLES}/carts-export.json.gz")).expect("the sample");
+    let mut command = coterie_command();
+    command.args(["--node", &node.spec.client_address.to_string()]);
+    command.args(["import", "-k", "carts", "--key", "{pk}/{sk}"]);
+    let (_, out, err) = run_to_completion(&mut command, &export);
+    assert_eq!(out, "imported 3 keys\n", "{err}");
+    let fields = &contents(node, "carts")[0]["fields"];
+    assert_eq!(fields["blob"], json!({ "value_hex": "ff00" }));
+    assert_eq!(fields["count"], "12345678901234567890123");
+}
+
+#[test]
 fn dry_run_checks_the_whole_input_and_writes_nothing() {
     let cluster = Cluster::start_with(1, &["--partitions=8"]);
     let node = &cluster.nodes[0];

@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::import::source::document::parse_object;
 use crate::cli::import::source::spreadsheet::{
-    EXPIRY_COLUMN, KEY_COLUMN, MAX_COLUMNS, VALUE_COLUMN, needs_escape,
+    EXPIRY_COLUMN, KEY_COLUMN, MAX_COLUMNS, VALUE_COLUMN, escape_cell,
 };
 use crate::cli::row_format::{fields_json, format_row};
 
@@ -106,12 +106,9 @@ impl CsvWriter {
 
     fn format_line(&self, first: &str, others: &[String]) -> String {
         let format_cell = |cell: &str| {
-            let escape = if needs_escape(cell) { "'" } else { "" };
-            // A spreadsheet may be set to split at semicolons and tabs as well.
-            match self.quoting.should_quote(cell.as_bytes()) || cell.contains([';', '\t']) {
-                true => format!("\"{escape}{}\"", cell.replace('"', "\"\"")),
-                false => format!("{escape}{cell}"),
-            }
+            let cell = escape_cell(cell);
+            let is_quoted = self.quoting.should_quote(cell.as_bytes());
+            if is_quoted { format!("\"{}\"", cell.replace('"', "\"\"")) } else { cell }
         };
         let cells = [first].into_iter().chain(others.iter().map(String::as_str));
         cells.map(format_cell).collect::<Vec<_>>().join(",") + "\n"
@@ -125,6 +122,7 @@ fn named_cells(
 ) -> Result<Option<Vec<NamedCell>>, Unsupported> {
     let mut cells = match first_page {
         _ if row.siblings > 1 => return Err(Unsupported::Siblings),
+        _ if row.is_set => return Err(Unsupported::Collection),
         Some(page) => hash_cells(page)?,
         None if row.collection.is_some() => return Ok(None),
         None if !row.fields.is_empty() => record_cells(row)?,

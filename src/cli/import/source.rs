@@ -195,10 +195,7 @@ impl Source {
             match &mut self.file {
                 None => match self.pending.pop_front() {
                     Some(path) => self.file = Some(self.open_file(&path)?),
-                    None => {
-                        self.report_totals();
-                        return Ok(None);
-                    }
+                    None => return self.finish().map(|()| None),
                 },
                 Some(OpenFile::Export { decoder, has_rows }) => match decoder.next_row() {
                     Ok(Some(mut row)) => {
@@ -216,8 +213,14 @@ impl Source {
                 },
                 Some(OpenFile::Documents(reader)) => {
                     if !reader.advance()? {
-                        for (line, remark) in reader.remarks() {
-                            self.locator.warn(self.lines_before + line, &remark);
+                        if let Some((line, note)) = reader.note() {
+                            self.locator.warn(self.lines_before + line, &note);
+                        }
+                        if reader.has_next_page() && self.pending.is_empty() {
+                            bail!(
+                                "the scan has further pages, so the table is incomplete; import \
+                                 them too, or scan without --max-items and --no-paginate"
+                            );
                         }
                         self.lines_before += reader.line_count();
                         self.file = None;
@@ -231,9 +234,17 @@ impl Source {
                     if line >= self.first_line {
                         return self.check_duplicate(row?).map(Some);
                     }
-                    // A resumed import must still find the duplicates of the rows that it skips.
-                    if let Ok(row) = row {
-                        self.seen_keys.insert(&row.key);
+                    let last_line = self.lines_before + reader.line_count();
+                    match row {
+                        // A resumed import must still find the duplicates of the rows it skips.
+                        Ok(row) => _ = self.seen_keys.insert(&row.key),
+                        // An open quote or bracket may have swallowed valid rows.
+                        Err(error) if last_line >= self.first_line => bail!(
+                            "{error}; this invalid row spans several lines, so correct it, or \
+                             skip all of them with --from-line {}",
+                            last_line + 1
+                        ),
+                        Err(_) => {}
                     }
                 }
             }
@@ -292,14 +303,18 @@ impl Source {
         Ok(OpenFile::Export { decoder, has_rows: false })
     }
 
-    fn report_totals(&mut self) {
+    fn finish(&mut self) -> anyhow::Result<()> {
         if self.duplicates > 0 {
             let rows = format_count(std::mem::take(&mut self.duplicates), "row");
             print_diagnostic(format_args!("note: {rows} had the key of an earlier row"));
         }
         if let Some(column) = self.mapping.unused_expiry_column() {
-            print_diagnostic(format_args!("warning: no row has an expiry time in {column:?}"));
+            bail!(
+                "--expires-at needs {column:?}, but no row has it; correct or omit the option, and \
+                 import all rows again"
+            );
         }
+        Ok(())
     }
 }
 

@@ -130,7 +130,10 @@ impl CsvReader {
 
     pub(super) fn cells(&self) -> anyhow::Result<Vec<&str>> {
         if self.has_misplaced_quote {
-            bail!("a cell continues after its closing quote; {QUOTES_HINT}");
+            bail!(
+                "a cell continues after its closing quote; a quote in a cell must be doubled, not \
+                 escaped with a backslash; {QUOTES_HINT}"
+            );
         }
         let mut cells = Vec::with_capacity(self.ends.len());
         for cell in self.raw_cells() {

@@ -28,11 +28,18 @@ pub(super) trait DocumentReader: Send {
     /// Returns the line in which the current document or the error starts.
     fn line(&self) -> u64;
 
-    /// Returns the number of lines, at the end of the file.
+    /// Returns the number of lines that have been read, including those of the current document.
     fn line_count(&self) -> u64;
 
-    /// Returns what the user should check, with its line, at the end of the file.
-    fn remarks(&self) -> Vec<(u64, String)>;
+    /// Returns something that the user should check, with its line, at the end of the file.
+    fn note(&self) -> Option<(u64, String)> {
+        None
+    }
+
+    /// Returns whether the file ends with a reference to a further page of a scan.
+    fn has_next_page(&self) -> bool {
+        false
+    }
 }
 
 pub(super) struct Document<'a> {
@@ -49,7 +56,7 @@ pub(in crate::cli) struct Member<'a> {
 
 #[derive(Debug)]
 pub(in crate::cli) enum Cell<'a> {
-    Text(&'a str),
+    Text(Cow<'a, str>),
     /// Valid JSON, without whitespace between its tokens.
     Json(Cow<'a, str>),
     Binary(Vec<u8>),
@@ -60,7 +67,7 @@ impl Cell<'_> {
     /// binary data in base64.
     pub(in crate::cli) fn text(&self) -> anyhow::Result<Cow<'_, str>> {
         Ok(match self {
-            Cell::Text(text) => Cow::Borrowed(*text),
+            Cell::Text(text) => Cow::Borrowed(&**text),
             Cell::Json(json) if json.starts_with('"') => parse_string(json)?,
             Cell::Json(json) => Cow::Borrowed(&**json),
             Cell::Binary(bytes) => Cow::Owned(BASE64_STANDARD.encode(bytes)),

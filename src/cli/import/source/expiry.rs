@@ -13,6 +13,9 @@ use super::document::excerpt;
 /// The Unix times from 1973 to 5138, in seconds.
 const PLAUSIBLE_SECONDS: Range<f64> = 1e8..1e11;
 
+/// How files spell the absence of an expiry time.
+const NO_TIME: [&str; 4] = ["", "null", "\\N", "infinity"];
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum ExpiryFormat {
     /// Unix seconds.
@@ -24,10 +27,10 @@ pub(super) enum ExpiryFormat {
     Utc,
 }
 
-/// Returns the time in Unix milliseconds, or `None` if `text` is blank or 0.
+/// Returns the time in Unix milliseconds, or `None` if `text` is 0 or one of [`NO_TIME`].
 pub(super) fn parse_expiry(text: &str, format: ExpiryFormat) -> anyhow::Result<Option<u64>> {
     let text = text.trim();
-    if text.is_empty() {
+    if NO_TIME.iter().any(|word| word.eq_ignore_ascii_case(text)) {
         return Ok(None);
     }
     if let Ok(number) = text.parse::<f64>() {
@@ -54,6 +57,11 @@ pub(super) fn parse_expiry(text: &str, format: ExpiryFormat) -> anyhow::Result<O
 }
 
 fn convert_number(number: f64, text: &str, format: ExpiryFormat) -> anyhow::Result<u64> {
+    if let Some((mantissa, _)) = text.split_once(['e', 'E'])
+        && (mantissa.bytes().filter(u8::is_ascii_digit).count() as f64) < number.log10()
+    {
+        bail!("{text} was rounded, as by a spreadsheet; save the column with all its digits");
+    }
     let is_seconds = PLAUSIBLE_SECONDS.contains(&number);
     let is_milliseconds = PLAUSIBLE_SECONDS.contains(&(number / 1e3));
     // All milliseconds in these ranges are exact in an `f64`.
@@ -66,6 +74,8 @@ fn convert_number(number: f64, text: &str, format: ExpiryFormat) -> anyhow::Resu
         _ if is_milliseconds => {
             bail!("{text} looks like milliseconds; pass --expiry-format milliseconds");
         }
-        _ => bail!("{} is not a Unix time in seconds or milliseconds", excerpt(text)),
+        _ => {
+            bail!("{} is not a Unix time in seconds or milliseconds; use 0 for none", excerpt(text))
+        }
     }
 }

@@ -33,6 +33,9 @@ pub(super) struct TableArgs {
     /// Treat quotes in CSV as ordinary characters.
     #[arg(long)]
     no_quotes: bool,
+    /// Import CSV rows that start with the cell `Total`, instead of stopping.
+    #[arg(long)]
+    pub(super) keep_totals: bool,
 }
 
 fn parse_delimiter(text: &str) -> anyhow::Result<u8> {
@@ -95,15 +98,14 @@ impl TableArgs {
             return Ok(Layout { dialect: self.dialect(delimiters[0]), header_line });
         }
         if self.columns.is_empty() {
-            return find_header(&samples, key_columns);
+            let mut layout = find_header(&samples, key_columns)?;
+            layout.dialect.has_space &= self.delimiter.is_none();
+            return Ok(layout);
         }
         let first_rows = samples.iter().filter_map(|rows| rows.first());
-        let mut splits: Vec<&Sample> = first_rows.filter(|row| row.cells.len() > 1).collect();
+        let splits: Vec<&Sample> = first_rows.filter(|row| row.cells.len() > 1).collect();
         if splits.len() > 1 {
-            splits.retain(|row| row.cells.len() == self.columns.len());
-            if splits.len() != 1 {
-                bail!("several characters could separate the cells; choose one with --delimiter");
-            }
+            bail!("several characters could separate the cells; choose one with --delimiter");
         }
         let dialect = splits.first().map_or(self.dialect(delimiters[0]), |row| row.dialect);
         Ok(Layout { dialect, header_line: self.header_line })
@@ -131,18 +133,25 @@ impl TableArgs {
 /// Selects the header among `samples`, which has the first rows for each delimiter.
 fn find_header(samples: &[Vec<Sample>], key_columns: &[&str]) -> anyhow::Result<Layout> {
     let all = || samples.iter().flatten();
-    let matches = all().filter(|row| key_columns.iter().all(|name| row.has_column(name)));
+    let matches = || all().filter(|row| key_columns.iter().all(|name| row.has_column(name)));
     // A row with a single name may be a title that happens to equal the key's column.
     let rank = |row: &&Sample| {
         let width = row.filled_cells().count();
         (width == 1, row.line, Reverse(width))
     };
-    let Some(header) = matches.min_by_key(rank) else {
+    let Some(header) = matches().min_by_key(rank) else {
         let fullest = all().min_by_key(|row| (Reverse(row.filled_cells().count()), row.line));
         let fullest = fullest.expect("invariant: the caller has checked that there are samples");
         return Err(describe_missing_header(fullest, key_columns));
     };
     let width = header.filled_cells().count().max(2);
+    if let Some(fuller) = matches().find(|row| row.filled_cells().count() > width) {
+        bail!(
+            "both line {} and line {} could be the header; choose one with --header-line",
+            header.line,
+            fuller.line
+        );
+    }
     let is_data_above = |row: &&Sample| {
         row.dialect.delimiter == header.dialect.delimiter
             && row.line < header.line
@@ -167,7 +176,8 @@ fn describe_missing_header(fullest: &Sample, key_columns: &[&str]) -> anyhow::Er
     }
     anyhow!(
         "found no CSV header with {}, and line {} has {}; correct --key, or pass --columns if \
-         there is no header, --delimiter for another separator, or --format json for JSON",
+         there is no header (or with --header-line to rename its columns), --delimiter for another \
+         separator, or --format json for JSON",
         list_names(key_columns.iter().copied()),
         fullest.line,
         list_names(fullest.filled_cells())

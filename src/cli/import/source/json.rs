@@ -1,7 +1,8 @@
 //! Splits JSON text into objects, with only one of them in memory.
 //!
 //! The input is a sequence of objects, arrays of objects, and responses of `aws dynamodb scan`.
-//! This reader only finds where each object ends. `serde_json` then parses it.
+//! This reader only finds where each object ends, and `serde_json` parses it. On its own, `serde_json`
+//! could neither limit the size of an array's element nor report the line in which it starts.
 
 use anyhow::{anyhow, bail};
 
@@ -48,8 +49,8 @@ pub(super) struct JsonReader {
     expects_scan: bool,
     /// The text of a scan response up to its items, while they are being read.
     scan_start: Option<Vec<u8>>,
-    /// The last line of the last scan response, if it refers to a further page.
-    incomplete_scan: Option<u64>,
+    /// Whether the last scan response refers to a further page.
+    has_next_page: bool,
     line: u64,
     /// The line of the previous object, or 0.
     previous_line: u64,
@@ -67,7 +68,7 @@ impl JsonReader {
             text: Vec::new(),
             expects_scan: detection != ItemDetection::Never,
             scan_start: None,
-            incomplete_scan: None,
+            has_next_page: false,
             line: 1,
             previous_line: 0,
             added_lines: 0,
@@ -139,7 +140,7 @@ impl JsonReader {
         self.text.push(b']');
         self.read_object(1, false)?;
         let has_next_page = dynamodb::has_next_page(&self.members()?)?;
-        self.incomplete_scan = has_next_page.then(|| self.line_count());
+        self.has_next_page = has_next_page;
         Ok(())
     }
 
@@ -247,8 +248,7 @@ impl DocumentReader for JsonReader {
         self.input.line_count() + self.added_lines
     }
 
-    fn remarks(&self) -> Vec<(u64, String)> {
-        let text = "the scan has further pages, which this file does not contain";
-        self.incomplete_scan.map(|line| (line, text.to_owned())).into_iter().collect()
+    fn has_next_page(&self) -> bool {
+        self.has_next_page
     }
 }

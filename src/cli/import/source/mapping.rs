@@ -42,7 +42,7 @@ pub(super) struct Mapping {
     /// Reused for each key and document.
     buffer: Vec<u8>,
     has_rows: bool,
-    has_expiry_times: bool,
+    has_expiry_column: bool,
     has_warned: bool,
     warning: Option<String>,
 }
@@ -58,7 +58,7 @@ impl Mapping {
             args,
             buffer: Vec::new(),
             has_rows: false,
-            has_expiry_times: false,
+            has_expiry_column: false,
             has_warned: false,
             warning: None,
         })
@@ -88,9 +88,9 @@ impl Mapping {
         key.chain(value).chain(expiry).collect()
     }
 
-    /// Returns the column of `--expires-at` if no row had a time in it, as when it is misspelled.
+    /// Returns the column of `--expires-at` if no row had it, as when it is misspelled.
     pub(super) fn unused_expiry_column(&self) -> Option<&str> {
-        self.args.expires_at.as_deref().filter(|_| self.has_rows && !self.has_expiry_times)
+        self.args.expires_at.as_deref().filter(|_| self.has_rows && !self.has_expiry_column)
     }
 
     /// Returns a warning about the last row. There is at most one for each import.
@@ -109,7 +109,6 @@ impl Mapping {
         }
         let expiry = self.expiry(&members, is_exported)?;
         self.has_rows = true;
-        self.has_expiry_times |= expiry != RowExpiry::Default;
         let mut value = match &self.args.value {
             Some(name) => Some(to_bytes(require_cell(&members, name, "--value")?)?),
             None => None,
@@ -129,15 +128,18 @@ impl Mapping {
         Ok(Row { line, key, expiry, content })
     }
 
-    fn expiry(&self, members: &[Member<'_>], is_exported: bool) -> anyhow::Result<RowExpiry> {
-        let name = self.args.expires_at.as_deref().or(is_exported.then_some(EXPIRY_COLUMN));
-        let Some(name) = name else { return Ok(RowExpiry::Default) };
-        let Some(cell) = find_cell(members, name)?.filter(|cell| !cell.is_empty()) else {
-            return Ok(RowExpiry::Default);
+    fn expiry(&mut self, members: &[Member<'_>], is_exported: bool) -> anyhow::Result<RowExpiry> {
+        // A key that was exported without an expiry must not get the keyspace's default TTL.
+        let (name, without_time) = match &self.args.expires_at {
+            Some(name) => (name.as_str(), RowExpiry::Default),
+            None if is_exported => (EXPIRY_COLUMN, RowExpiry::Never),
+            None => return Ok(RowExpiry::Default),
         };
+        let Some(cell) = find_cell(members, name)? else { return Ok(without_time) };
+        self.has_expiry_column = true;
         let time = parse_expiry(&cell.text()?, self.args.expiry_format.unwrap_or_default());
         let time = time.map_err(|error| anyhow!("invalid expiry time in {name:?}: {error}"))?;
-        Ok(time.map_or(RowExpiry::Default, RowExpiry::At))
+        Ok(time.map_or(without_time, RowExpiry::At))
     }
 }
 

@@ -3,6 +3,8 @@
 //! A spreadsheet executes a cell that starts like a formula, so the export puts an apostrophe before
 //! it. An import removes that apostrophe only from a file that has [`KEY_COLUMN`].
 
+use std::borrow::Cow;
+
 pub(in crate::cli) const KEY_COLUMN: &str = "coterie_key";
 /// Has the values that are not split into columns.
 pub(in crate::cli) const VALUE_COLUMN: &str = "coterie_value";
@@ -13,17 +15,32 @@ pub(in crate::cli) const MAX_COLUMNS: usize = 16_384;
 
 /// The characters that can start a formula, including their full-width forms (OWASP, "CSV
 /// Injection").
-const FORMULA_STARTS: [char; 11] = ['=', '+', '-', '@', '\t', '\r', '\n', '＝', '＋', '－', '＠'];
+const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
 
-/// Returns whether the export puts an apostrophe before `cell`. A formula that already has
-/// apostrophes gets another, so that the import can tell them apart.
-pub(in crate::cli) fn needs_escape(cell: &str) -> bool {
-    let text = cell.trim_start_matches(['\'', ' ']);
-    let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    let is_negative_number = text.strip_prefix('-').is_some_and(is_digits);
-    text.starts_with(FORMULA_STARTS) && !is_negative_number
+/// A spreadsheet that expects another delimiter starts a new cell after these, even inside quotes.
+const SEPARATORS: [char; 4] = [';', '\t', '\r', '\n'];
+
+/// A formula that already has apostrophes counts too, so that the escaping can be reversed.
+fn is_formula(text: &str) -> bool {
+    text.trim_start_matches(['\'', '"', ' ']).starts_with(FORMULA_STARTS)
 }
 
-pub(super) fn unescape_cell(cell: &str) -> &str {
-    cell.strip_prefix('\'').filter(|rest| needs_escape(rest)).unwrap_or(cell)
+/// Puts an apostrophe before each part of `cell` that a spreadsheet could execute.
+pub(in crate::cli) fn escape_cell(cell: &str) -> String {
+    let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    if cell.strip_prefix('-').is_some_and(is_digits) {
+        return cell.to_owned();
+    }
+    let escape = |part| [if is_formula(part) { "'" } else { "" }, part];
+    cell.split_inclusive(SEPARATORS).flat_map(escape).collect()
+}
+
+pub(super) fn unescape_cell(cell: &str) -> Cow<'_, str> {
+    if !cell.contains('\'') {
+        return Cow::Borrowed(cell);
+    }
+    let parts = cell.split_inclusive(SEPARATORS);
+    parts
+        .map(|part| part.strip_prefix('\'').filter(|rest| is_formula(rest)).unwrap_or(part))
+        .collect()
 }

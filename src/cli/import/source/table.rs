@@ -14,8 +14,8 @@ use super::spreadsheet::{KEY_COLUMN, unescape_cell};
 use super::text::{self, ByteStream, Input};
 use crate::cli::output::format_count;
 
-/// First cells that mark the last row as a summary.
-const TOTAL_LABELS: [&str; 4] = ["total", "totals", "grand total", "sum"];
+/// First cells that mark a row as a summary of other rows.
+const TOTAL_LABELS: [&str; 3] = ["total", "totals", "grand total"];
 
 pub(super) struct TableReader {
     csv: CsvReader,
@@ -30,9 +30,9 @@ pub(super) struct TableReader {
     /// Whether only the columns in `required` are stored, so that the others need no names.
     ignores_other_columns: bool,
     is_exported: bool,
-    remarks: Vec<(u64, String)>,
-    /// The line of the current row, if it starts with one of [`TOTAL_LABELS`].
-    total_line: Option<u64>,
+    keeps_totals: bool,
+    /// The number of rows above the header, with the line of the header.
+    note: Option<(u64, String)>,
 }
 
 impl TableReader {
@@ -52,8 +52,8 @@ impl TableReader {
             width: 0,
             ignores_other_columns: mapping.stores_one_column(),
             is_exported: false,
-            remarks: Vec::new(),
-            total_line: None,
+            keeps_totals: args.keep_totals,
+            note: None,
         })
     }
 
@@ -63,8 +63,11 @@ impl TableReader {
         if self.names.is_empty() {
             let cells = self.csv.cells()?;
             self.is_exported = cells.contains(&KEY_COLUMN);
-            let name = |cell| if self.is_exported { unescape_cell(cell) } else { str::trim(cell) };
-            self.names = cells.into_iter().map(|cell| name(cell).to_owned()).collect();
+            let name = |cell: &str| match self.is_exported {
+                true => unescape_cell(cell).into_owned(),
+                false => cell.trim().to_owned(),
+            };
+            self.names = cells.into_iter().map(name).collect();
         }
         let names = || self.names.iter().map(String::as_str).filter(|name| !name.is_empty());
         let mut distinct = HashSet::new();
@@ -83,19 +86,29 @@ impl TableReader {
     }
 
     /// Returns whether the current row repeats the names, as in files that were concatenated.
-    fn is_repeated_header(&self) -> bool {
-        let is_name = |(cell, name): (&[u8], &String)| {
-            let cell = cell.strip_prefix("\u{feff}".as_bytes()).unwrap_or(cell);
-            cell.trim_ascii().eq_ignore_ascii_case(name.as_bytes())
+    fn is_repeated_header(&self) -> anyhow::Result<bool> {
+        let is_name = |cell: &[u8], name: &str| {
+            // The parser keeps the quotes of a cell that starts with a byte order mark.
+            let cell = cell.strip_prefix("\u{feff}".as_bytes()).unwrap_or(cell).trim_ascii();
+            let unquoted = cell.strip_prefix(b"\"").and_then(|cell| cell.strip_suffix(b"\""));
+            unquoted.unwrap_or(cell).eq_ignore_ascii_case(name.as_bytes())
         };
-        self.names.len() > 1
-            && self.csv.raw_cells().zip(&self.names).all(is_name)
-            && self.csv.raw_cells().count() >= self.names.len()
+        let has_name = |name: &String| self.csv.raw_cells().any(|cell| is_name(cell, name));
+        if self.names.len() < 2 || !self.names.iter().all(has_name) {
+            return Ok(false);
+        }
+        if !self.csv.raw_cells().zip(&self.names).all(|(cell, name)| is_name(cell, name)) {
+            bail!("the row is a header with the columns in another order; pass each file by name");
+        }
+        Ok(true)
     }
 
-    fn is_total(&self) -> bool {
-        let first = self.csv.raw_cells().next().unwrap_or_default().trim_ascii();
-        TOTAL_LABELS.iter().any(|label| first.eq_ignore_ascii_case(label.as_bytes()))
+    fn check_total(&self, row: &[&str]) -> anyhow::Result<()> {
+        let is_total = TOTAL_LABELS.iter().any(|label| row[0].trim().eq_ignore_ascii_case(label));
+        if is_total && row.len() > 1 && !self.keeps_totals && !self.is_exported {
+            bail!("the row looks like a total; remove or skip it, or pass --keep-totals");
+        }
+        Ok(())
     }
 
     fn check_width(&self, row: &[&str]) -> anyhow::Result<()> {
@@ -130,10 +143,9 @@ impl DocumentReader for TableReader {
             if self.pending_header.take().is_some() {
                 if title_rows > 0 {
                     let rows = format_count(title_rows, "row");
-                    self.remarks.push((line, format!("skipped {rows} above this header")));
+                    self.note = Some((line, format!("skipped {rows} above this header")));
                 }
-            } else if !self.is_repeated_header() {
-                self.total_line = (!self.is_exported && self.is_total()).then_some(line);
+            } else if !self.is_repeated_header()? {
                 return Ok(true);
             }
         }
@@ -142,6 +154,7 @@ impl DocumentReader for TableReader {
 
     fn document(&self) -> anyhow::Result<Document<'_>> {
         let cells = self.csv.cells()?;
+        self.check_total(&cells)?;
         self.check_width(&cells)?;
         let mut members = Vec::with_capacity(cells.len());
         for (index, cell) in cells.into_iter().enumerate() {
@@ -150,7 +163,7 @@ impl DocumentReader for TableReader {
                 _ if self.ignores_other_columns || cell.trim().is_empty() => continue,
                 _ => Cow::Owned(format!("column{}", index + 1)),
             };
-            let text = if self.is_exported { unescape_cell(cell) } else { cell };
+            let text = if self.is_exported { unescape_cell(cell) } else { Cow::Borrowed(cell) };
             members.push(Member { name, cell: Cell::Text(text) });
         }
         Ok(Document { members, is_exported: self.is_exported })
@@ -164,9 +177,7 @@ impl DocumentReader for TableReader {
         self.csv.input().line_count()
     }
 
-    fn remarks(&self) -> Vec<(u64, String)> {
-        let text = "the last row looks like a total, but is treated as data";
-        let total = self.total_line.map(|line| (line, text.to_owned()));
-        self.remarks.iter().cloned().chain(total).collect()
+    fn note(&self) -> Option<(u64, String)> {
+        self.note.clone()
     }
 }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::csv::{CsvReader, Dialect};
 use super::document::DocumentReader;
 use super::json::{ItemDetection, JsonReader};
-use super::spreadsheet::{needs_escape, unescape_cell};
+use super::spreadsheet::{escape_cell, unescape_cell};
 use super::text::Input;
 use super::{SourceArgs, SourceError};
 use crate::cli::import::row::{Content, Row, RowExpiry};
@@ -119,7 +119,7 @@ fn csv_variants_give_the_same_rows() {
         "id ,note ,\n1,\"a, \"\"b\"\"\",\n02,,\n",
         "sep=;\nid;note\n1;a, \"b\"\n02;\n",
         "ID;\n\"Best\" notes\nid;note\n1;a, \"b\"\n02;\n",
-        "id\tnote\n1\ta, \"b\"\n\u{feff}id\tnote\n02\t\n",
+        "id\tnote\n1\ta, \"b\"\n\u{feff}\"id\"\tnote\n02\t\n",
     ] {
         assert_eq!(stored("--key id", content), expected, "{content:?}");
     }
@@ -132,6 +132,8 @@ fn options_settle_ambiguous_csv() {
         ("1;a,b;x", "--columns", "--columns id,n --value n --delimiter ;", "1 a,b"),
         ("a,b\nid,n\n1,x", "--header-line 2", "--header-line 2", r#"1 {"id":"1","n":"x"}"#),
         ("id,n,n\n1,x,y", "--columns", "--header-line 1 --columns id,n,m --value m", "1 y"),
+        ("Sorted by,ID\nn,m,id\nx,y,1", "--header-line", "--header-line 2 --value n", "1 x"),
+        ("id,n\nTotal,5", "--keep-totals", "--keep-totals --value n", "Total 5"),
         ("id:n\n1:x", "--delimiter", "--delimiter : --value n", "1 x"),
         ("id\tn\n1\t\"Al\" B", "--no-quotes", "--no-quotes --value n", "1 \"Al\" B"),
         ("id,n\n1,\"x", "--no-quotes", "--no-quotes --value n", "1 \"x"),
@@ -140,11 +142,12 @@ fn options_settle_ambiguous_csv() {
         assert_rejected("--key id", content, &[problem]);
         assert_eq!(stored(&format!("--key id {options}"), content), [expected]);
     }
-    assert_rejected("--key id --columns id,n", "1;a,b", &["--delimiter"]);
+    assert_rejected("--key id --columns id,n", "1;19,90;x", &["--delimiter"]);
+    assert_eq!(stored("--key id --value n --delimiter ,", "id, n\n1, x"), ["1  x"]);
 }
 
 #[test]
-fn invalid_csv_is_reported_with_its_line() {
+fn invalid_input_is_reported_with_its_line() {
     for (options, content, parts) in [
         ("--key id", "id,n\r\n\r\n1,\"a\r\nb\"\r\n2,x,y\r\n", ["line 5", "3 cells"]),
         ("--key id", "id,n\r1,x\r2", ["line 3", "1 cell,"]),
@@ -153,6 +156,9 @@ fn invalid_csv_is_reported_with_its_line() {
         ("--key di", "Title\nid,n\n", ["\"di\"", "line 2 has \"id\", \"n\""]),
         ("--key id --value m", "id,n\n", ["--value", "\"id\", \"n\""]),
         ("--key id --expires-at m", "id,n\n", ["--expires-at", "\"id\", \"n\""]),
+        ("--key id", "id,n\n1,x\nn,id\ny,2", ["line 3", "another order"]),
+        ("--key id --expires-at ed", "{\"id\":1,\"end\":0}", ["\"ed\"", "no row has it"]),
+        ("--key id", "{\"Items\":[],\"NextToken\":\"t\"}", ["further pages", "--max-items"]),
         ("--key id", "Id,ID\n1,2", ["\"Id\"", "\"ID\""]),
         ("--key id", "PK\x03\x04", ["workbook", "CSV"]),
         ("", "id,n\n1,x\n", ["line 1", "--key"]),
@@ -298,6 +304,9 @@ fn expiry_times_are_exact_or_rejected() {
         ("2030-01-01 00:00:00", "seconds", Err("--expiry-format utc")),
         ("1893456000000", "seconds", Err("--expiry-format milliseconds")),
         ("1893456000", "milliseconds", Err("--expiry-format seconds")),
+        ("NULL", "seconds", Ok(RowExpiry::Default)),
+        ("1.893456001E+9", "seconds", at(1_893_456_001_000)),
+        ("1.89346E+12", "milliseconds", Err("rounded")),
         ("3600", "seconds", Err("not a Unix time")),
         ("NaN", "seconds", Err("not a Unix time")),
         ("01-02-30", "utc", Err("neither")),
@@ -352,6 +361,17 @@ fn invalid_line_can_be_skipped() {
 }
 
 #[test]
+fn skipping_an_invalid_line_never_drops_the_rows_that_it_swallowed() {
+    for content in [
+        "id,n\n1,\"x\n2,y\n3,\"z\"\n4,w",
+        "\n{\"id\":1,\"n\":\n{\"id\":2}\n\n{\"id\":4,\"n\":\"w\"}",
+    ] {
+        assert_rejected("--key id --from-line 3", content, &["line 2", "--from-line 5"]);
+        assert_eq!(stored("--key id --value n --from-line 5", content), ["4 w"]);
+    }
+}
+
+#[test]
 fn endless_row_is_rejected() {
     let endless =
         |start: &'static [u8], byte| Input::new(Box::new(start.chain(io::repeat(byte))), None);
@@ -389,12 +409,19 @@ fn rows_do_not_depend_on_how_the_input_is_buffered() {
 
 #[test]
 fn apostrophes_are_removed_only_from_exports() {
-    for (cell, is_escaped) in
-        [("=1", true), (" @a", true), ("-1+1", true), ("'=1", true), ("-1.5", false), ("'a", false)]
-    {
-        assert_eq!(needs_escape(cell), is_escaped, "{cell}");
-        assert_eq!(unescape_cell(&format!("{}{cell}", if is_escaped { "'" } else { "" })), cell);
+    for (cell, escaped) in [
+        ("=1", "'=1"),
+        (" @a", "' @a"),
+        ("-1+1", "'-1+1"),
+        ("'=1", "''=1"),
+        ("a;=1;b\r\n\"+2", "a;'=1;b\r\n'\"+2"),
+        ("-1.5", "-1.5"),
+        ("'a", "'a"),
+    ] {
+        assert_eq!(escape_cell(cell), escaped);
+        assert_eq!(unescape_cell(escaped), cell);
     }
+    assert_eq!(read("", "coterie_key,n\n1,x").unwrap()[0].expiry, RowExpiry::Never);
     assert_eq!(stored("--key id --value n", "id,n\n1,'=1"), ["1 '=1"]);
     assert_eq!(stored("", "coterie_key,n\n'+1,'=1"), [r#"+1 {"n":"=1"}"#]);
 }
