@@ -40,9 +40,9 @@ pub(crate) async fn list_elements(
     let key = codec::parse_key_fields(&key, &key_bytes)?;
     let cursor = Some(cursor.as_str()).filter(|cursor| !cursor.is_empty());
     let limit = (limit > 0).then_some(limit);
-    if request.stream_state {
+    if request.stream_state_only {
         if range.is_some() {
-            return Err(invalid("stream_state", "cannot be combined with an ID or reverse"));
+            return Err(invalid("stream_state_only", "cannot be combined with an ID or reverse"));
         }
         let page = node.elements.list_stream_state(key, cursor, limit, options).await?;
         return Ok(page.map(state_page_to_proto).unwrap_or_default());
@@ -225,11 +225,11 @@ fn parse_stream_state(state: v1::StreamState) -> Result<StreamState> {
 
 fn parse_group(group: v1::ConsumerGroup) -> Result<GroupState> {
     let consumers = group.consumers.into_iter().map(|consumer| ConsumerState {
-        name: consumer.name,
+        name: consumer.name_bytes,
         seen_ms: consumer.seen_at_ms,
         active_ms: consumer.active_at_ms,
     });
-    let pending = group.pending.into_iter().map(|entry| {
+    let pending = group.pending_entries.into_iter().map(|entry| {
         Ok(PendingState {
             id: parse_id("id", &entry.id, 0)?,
             consumer: entry.consumer,
@@ -239,7 +239,7 @@ fn parse_group(group: v1::ConsumerGroup) -> Result<GroupState> {
     });
     let last_delivered_id = parse_id("last_delivered_id", &group.last_delivered_id, 0)?;
     Ok(GroupState {
-        name: group.name,
+        name: group.name_bytes,
         cursor: GroupCursor { last_delivered_id, entries_read: group.entries_read },
         consumers: consumers.collect(),
         pending: pending.collect::<Result<_>>()?,
@@ -263,7 +263,7 @@ fn state_page_to_proto(page: StatePage) -> v1::ListElementsResponse {
 
 fn group_to_proto(group: GroupState) -> v1::ConsumerGroup {
     let consumers = group.consumers.into_iter().map(|consumer| v1::Consumer {
-        name: consumer.name,
+        name_bytes: consumer.name,
         seen_at_ms: consumer.seen_ms,
         active_at_ms: consumer.active_ms,
     });
@@ -274,11 +274,11 @@ fn group_to_proto(group: GroupState) -> v1::ConsumerGroup {
         deliveries: entry.deliveries,
     });
     v1::ConsumerGroup {
-        name: group.name,
+        name_bytes: group.name,
         last_delivered_id: group.cursor.last_delivered_id.to_string(),
         entries_read: group.cursor.entries_read,
         consumers: consumers.collect(),
-        pending: pending.collect(),
+        pending_entries: pending.collect(),
     }
 }
 

@@ -185,7 +185,7 @@ impl<'a> Exporter<'a> {
         line["last_id"] = last_id.into();
         let mut cursor = None;
         while self.is_pipe_open {
-            let list = self.keyspace.list_elements(&row.key_bytes).stream_state(true);
+            let list = self.keyspace.list_elements(&row.key_bytes).stream_state_only(true);
             let (state, next) = match self.send_list(list.cursor(cursor.clone())).await {
                 Ok(Some(page)) => (page.stream_state, page.cursor),
                 Ok(None) => return Ok(false),

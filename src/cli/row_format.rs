@@ -98,9 +98,9 @@ fn consumer_group_json(group: &ConsumerGroup) -> Value {
     };
     let consumers = group.consumers.iter().map(|it| {
         let times = json!({ "seen_at_ms": it.seen_at_ms, "active_at_ms": it.active_at_ms });
-        with_name("name", &it.name, times)
+        with_name("name", &it.name_bytes, times)
     });
-    let pending = group.pending.iter().map(|it| {
+    let pending = group.pending_entries.iter().map(|it| {
         let delivery = json!({
             "id": it.id,
             "delivered_at_ms": it.delivered_at_ms,
@@ -114,7 +114,7 @@ fn consumer_group_json(group: &ConsumerGroup) -> Value {
         "consumers": consumers.collect::<Value>(),
         "pending": pending.collect::<Value>(),
     });
-    with_name("name", &group.name, body)
+    with_name("name", &group.name_bytes, body)
 }
 
 /// Converts the fields of a record to a JSON object, as the HTTP API does.

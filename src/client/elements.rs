@@ -75,7 +75,7 @@ impl Keyspace {
         builder
     }
 
-    /// Adds one page of [state](ListElements::stream_state), such as consumer groups, to an existing
+    /// Adds one page of [state](ListElements::stream_state_only), such as consumer groups, to an existing
     /// stream. The call is idempotent.
     ///
     /// # Errors
@@ -188,8 +188,8 @@ impl ListElements {
 
     /// Reads the counters and the consumer groups of a stream instead of its entries. See
     /// [`ElementPage::stream_state`].
-    pub fn stream_state(mut self, stream_state: bool) -> Self {
-        self.call.request.stream_state = stream_state;
+    pub fn stream_state_only(mut self, stream_state_only: bool) -> Self {
+        self.call.request.stream_state_only = stream_state_only;
         self
     }
 
@@ -246,7 +246,7 @@ pub struct ElementPage {
     pub expires_at_ms: Option<u64>,
     /// The highest ID that a stream has assigned, even if that entry has been removed.
     pub last_id: Option<String>,
-    /// One page of the state of a stream, if it was [requested](ListElements::stream_state).
+    /// One page of the state of a stream, if it was [requested](ListElements::stream_state_only).
     pub stream_state: Option<StreamState>,
 }
 

@@ -1,8 +1,12 @@
 //! The cases in which an export or an import could lose data without reporting it.
 
+use std::io::{BufRead, BufReader, Write};
+use std::process::Stdio;
 use std::{fs, mem};
 
-use coterie_test_support::harness::{Cluster, NodeProcess, run_to_completion};
+use coterie_test_support::harness::{
+    Cluster, NodeProcess, WAIT_TIMEOUT, run_to_completion, wait_until,
+};
 use serde_json::{Value, json};
 
 use super::{export_without_versions, run, run_ok, value_after};
@@ -233,6 +237,37 @@ fn batches_keep_the_order_of_lines_and_report_the_bad_one() {
         run_ok(node, &format!("import -k {name} --from-line 502"), &input);
         assert_eq!(export_without_versions(node, name), Vec::from_iter((400..600).map(row)));
     }
+}
+
+#[test]
+fn import_stops_before_a_line_that_an_abandoned_write_could_overwrite() {
+    let cluster = Cluster::start_with(1, &["--partitions=1"]);
+    let node = &cluster.nodes[0];
+    let mut command = node.spec.cli_command();
+    command.args(["import", "--timeout", "2s"]).stdin(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().expect("runs");
+    let mut input = child.stdin.take().expect("piped");
+    let mut errors =
+        BufReader::new(child.stderr.take().expect("piped")).lines().map_while(Result::ok);
+    let mut send = |key: &str, value: &str| {
+        writeln!(input, "{}", json!({ "key": key, "value": value })).expect("written");
+    };
+    send("started", "v");
+    wait_until("the import has started", WAIT_TIMEOUT, || match node.get("/kv/started").status {
+        200 => Ok(()),
+        status => Err(status),
+    });
+    node.pause();
+    send("k", "earlier");
+    let has_retried = errors.any(|line| line.contains("backing off"));
+    node.resume();
+    assert!(has_retried);
+    send("k", "later");
+    drop(input);
+    let error = errors.last().expect("an error");
+    assert_eq!(child.wait().expect("exits").code(), Some(5), "{error}");
+    assert_eq!(value_after(&error, "--from-line"), "3");
+    assert_eq!(run_ok(node, "get k", ""), "earlier");
 }
 
 #[test]

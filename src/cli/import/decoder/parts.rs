@@ -57,7 +57,7 @@ fn check_stream_state(state: &StreamState) -> Result<()> {
     }
     for group in &state.groups {
         parse_id(&group.last_delivered_id)?;
-        group.pending.iter().try_for_each(|entry| parse_id(&entry.id).map(drop))?;
+        group.pending_entries.iter().try_for_each(|entry| parse_id(&entry.id).map(drop))?;
     }
     Ok(())
 }

@@ -59,7 +59,7 @@ impl ExportedGroup {
     fn decode(self) -> Result<ConsumerGroup> {
         let consumers = self.consumers.into_iter().flatten().map(|consumer| {
             Ok(Consumer {
-                name: decode_bytes("name", consumer.name, consumer.name_hex)?,
+                name_bytes: decode_bytes("name", consumer.name, consumer.name_hex)?,
                 seen_at_ms: consumer.seen_at_ms.0,
                 active_at_ms: consumer.active_at_ms.map(|time| time.0),
             })
@@ -73,11 +73,11 @@ impl ExportedGroup {
             })
         });
         Ok(ConsumerGroup {
-            name: decode_bytes("name", self.name, self.name_hex)?,
+            name_bytes: decode_bytes("name", self.name, self.name_hex)?,
             last_delivered_id: self.last_delivered_id,
             entries_read: self.entries_read.map(|count| count.0),
             consumers: consumers.collect::<Result<_>>()?,
-            pending: pending.collect::<Result<_>>()?,
+            pending_entries: pending.collect::<Result<_>>()?,
         })
     }
 }
