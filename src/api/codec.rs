@@ -476,7 +476,7 @@ pub(crate) fn parse_condition(condition: v1::Condition) -> Result<Precondition> 
             Precondition::Compare(Comparison::GreaterThan, limit)
         }
         Some(ProtoExpect::AtLeast(limit)) => Precondition::Compare(Comparison::AtLeast, limit),
-        Some(ProtoExpect::Field(field)) => {
+        Some(ProtoExpect::OnField(field)) => {
             Precondition::Field(Box::new(parse_field_condition(field)?))
         }
         Some(ProtoExpect::Absent(false) | ProtoExpect::Present(false)) => {
@@ -485,7 +485,7 @@ pub(crate) fn parse_condition(condition: v1::Condition) -> Result<Precondition> 
         }
         None => {
             let hint = "set one of absent, present, version, value, value_bytes, less_than, \
-                        at_most, greater_than, at_least or field";
+                        at_most, greater_than, at_least or on_field";
             return Err(invalid("condition", format!("must not be empty; {hint}")));
         }
     })
@@ -495,7 +495,7 @@ fn parse_field_condition(condition: v1::FieldCondition) -> Result<FieldCondition
     use FieldExpectation::{Absent, Compare, Present, Value};
     use v1::field_condition::Expect;
 
-    check_field_name("condition", condition.name.as_bytes())?;
+    check_field_name("condition", condition.field.as_bytes())?;
     let expect = match condition.expect {
         Some(Expect::Absent(true)) => Absent,
         Some(Expect::Present(true)) => Present,
@@ -511,7 +511,7 @@ fn parse_field_condition(condition: v1::FieldCondition) -> Result<FieldCondition
             return Err(invalid("condition", problem));
         }
     };
-    Ok(FieldCondition { name: condition.name.into(), expect })
+    Ok(FieldCondition { name: condition.field.into(), expect })
 }
 
 /// Returns the precondition that a key was last modified at `version`.

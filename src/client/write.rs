@@ -349,7 +349,7 @@ impl From<Condition> for v1::Condition {
             Condition::AtLeast(number) => Expect::AtLeast(number),
             Condition::Field(name, condition) => {
                 let invalid =
-                    Expect::Field(v1::FieldCondition { name: name.clone(), expect: None });
+                    Expect::OnField(v1::FieldCondition { field: name.clone(), expect: None });
                 let on_field = v1::Condition::from(*condition).on_field(name);
                 return on_field.unwrap_or(v1::Condition { expect: Some(invalid) });
             }

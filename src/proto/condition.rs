@@ -4,9 +4,9 @@ use crate::v1::condition::Expect;
 use crate::v1::{Condition, FieldCondition, field_condition};
 
 impl Condition {
-    /// Returns the same condition for the field `name` of the key's hash. Returns `None` if it
+    /// Returns the same condition for a field of the key's hash. Returns `None` if it
     /// applies only to a whole key, as a version does.
-    pub fn on_field(self, name: String) -> Option<Condition> {
+    pub fn on_field(self, field: String) -> Option<Condition> {
         use field_condition::Expect as OnField;
 
         let expect = Some(match self.expect? {
@@ -18,8 +18,8 @@ impl Condition {
             Expect::AtMost(number) => OnField::AtMost(number),
             Expect::GreaterThan(number) => OnField::GreaterThan(number),
             Expect::AtLeast(number) => OnField::AtLeast(number),
-            Expect::Version(_) | Expect::Field(_) => return None,
+            Expect::Version(_) | Expect::OnField(_) => return None,
         });
-        Some(Condition { expect: Some(Expect::Field(FieldCondition { name, expect })) })
+        Some(Condition { expect: Some(Expect::OnField(FieldCondition { field, expect })) })
     }
 }
