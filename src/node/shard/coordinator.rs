@@ -179,7 +179,9 @@ impl StrongKeyspaceCoordinator<'_> {
         let Request { key, operation, options } = request;
         async move {
             let is_expire = matches!(operation, Operation::Expire(_));
-            let (action, ttl) = match operation {
+            let is_set_update = matches!(operation, Operation::UpdateSet { .. });
+            let is_hash_update = matches!(operation, Operation::Update { .. });
+            let (mut write, has_ttl) = match operation {
                 Operation::Get { .. } | Operation::Exists | Operation::GetFields(_) => {
                     let contents = match &operation {
                         Operation::GetFields(names) => Contents::Fields(names),
@@ -206,19 +208,8 @@ impl StrongKeyspaceCoordinator<'_> {
                 }
                 // Sessions, not stamps, make the retries of these writes safe.
                 Operation::PrepareWrite { .. } => return Ok(Reply::default()),
-                write => self.to_actions(write)?,
+                write => self.prepare_key_write(key, write, &options)?,
             };
-            let is_set_update = matches!(action, Action::UpdateSet(_));
-            let is_hash_update = matches!(action, Action::UpdateHash(_));
-            let has_ttl = ttl.is_some();
-            let set_ttl = ttl.map(|action| (key.clone(), action));
-            let operations = std::iter::once((key, action)).chain(set_ttl);
-            let mut write = self.prepare_write(operations, &options)?;
-            if has_ttl {
-                // The TTL is a second action, but not a second operation of the client.
-                write.is_single = true;
-                write.command.default_ttl_ms = None;
-            }
             let mut reply = self.write(&mut write).await?;
             match reply.results.iter_mut().nth_back(usize::from(has_ttl)) {
                 Some(result) if is_hash_update => {
@@ -235,6 +226,26 @@ impl StrongKeyspaceCoordinator<'_> {
             }
             Ok(reply)
         }
+    }
+
+    /// Prepares a write of one key. Also returns whether its last action sets the TTL.
+    fn prepare_key_write(
+        &self,
+        key: Key,
+        write: Operation,
+        options: &RequestOptions,
+    ) -> Result<(PreparedWrite, bool), RequestError> {
+        let (action, ttl) = self.to_actions(write)?;
+        let has_ttl = ttl.is_some();
+        let set_ttl = ttl.map(|action| (key.clone(), action));
+        let operations = std::iter::once((key, action)).chain(set_ttl);
+        let mut write = self.prepare_write(operations, options)?;
+        if has_ttl {
+            // The TTL is a second action, but not a second operation of the client.
+            write.is_single = true;
+            write.command.default_ttl_ms = None;
+        }
+        Ok((write, has_ttl))
     }
 
     /// Converts a write of one key to its action, and to the action that then sets its TTL, if any.
