@@ -181,8 +181,8 @@ def condition_on(field: str | None, **expected: Any) -> Condition:
     """Returns a condition on a field, or on the key if `field` is `None`."""
     if field is None:
         return Condition(transaction_pb2.Condition(**expected))
-    on_field = transaction_pb2.FieldCondition(name=field, **expected)
-    return Condition(transaction_pb2.Condition(field=on_field))
+    on_field = transaction_pb2.FieldCondition(field=field, **expected)
+    return Condition(transaction_pb2.Condition(on_field=on_field))
 
 
 @dataclass(frozen=True)
