@@ -11,6 +11,7 @@ use tonic::Code;
 
 use crate::backups::{run_expecting_failure, run_expecting_success};
 use crate::redis::RespConnection;
+use crate::strong::idempotency::new_key;
 use crate::strong::{NAME, key_path, start_strong_cluster_with_arguments};
 
 const RECORDS: &str = "records";
@@ -222,13 +223,14 @@ fn check_conditions_over_http(node: &NodeProcess) {
         "operations": [{ "field": "holder", "set": "ada" }, { "field": "holds", "increment": 1 }],
         "condition": { "field": "holder", "absent": true },
     });
+    let key = new_key();
     // A retry gets the first response, and does not fail its own condition.
     for _ in 0..2 {
-        let (status, reply) = post(node, &path, &[("Idempotency-Key", "first")], &reserve);
+        let (status, reply) = post(node, &path, &[("Idempotency-Key", &key)], &reserve);
         assert_eq!((status, &reply["field_results"][1]["count"]), (200, &json!(1)), "{reply}");
     }
     let other = json!({ "operations": [{ "field": "holder", "set": "bo" }] });
-    assert_ne!(post(node, &path, &[("Idempotency-Key", "first")], &other).0, 200);
+    assert_ne!(post(node, &path, &[("Idempotency-Key", &key)], &other).0, 200);
     assert_eq!(post(node, &path, &[], &reserve).0, 412);
     assert_eq!(post(node, &path, &[("If-Match", "*")], &reserve).0, 400);
     let (_, reply) = post(node, &format!("/v1/kv/{RECORDS}/seat?op=update"), &[], &reserve);
