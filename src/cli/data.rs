@@ -434,7 +434,7 @@ async fn get(cluster: &ClusterEndpoints, args: GetArgs) -> Result<()> {
                 return output::print_json(&body);
             }
             let message = format!(
-                "key {} holds a {collection}; print them with `coterie elements`",
+                "key {} holds a {collection}; print them with `coterie elements`, or a hash with --all-fields",
                 key.quoted()
             );
             Err(Failure::from_message(message))

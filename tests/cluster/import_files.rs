@@ -55,7 +55,7 @@ fn csv_survives_an_import_and_an_export_in_each_kind_of_keyspace() {
         for (copy, key) in [("copy", ""), ("keyed", " --key email")] {
             let copy = format!("{name}-{copy}");
             run_ok(node, &format!("keyspace create {copy} {mode}"), "");
-            run_ok(node, &format!("import -k {copy}{option}{key}"), &csv);
+            run_ok(node, &format!("import -k {copy}{key}"), &csv);
             assert_eq!(contents(node, &copy), contents(node, name), "{copy}");
         }
     }

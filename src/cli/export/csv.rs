@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::import::source::document::parse_object;
 use crate::cli::import::source::spreadsheet::{
-    EXPIRY_COLUMN, KEY_COLUMN, MAX_COLUMNS, VALUE_COLUMN, escape_cell,
+    EXPIRY_COLUMN, HASH_TYPE, KEY_COLUMN, MAX_COLUMNS, TYPE_COLUMN, VALUE_COLUMN, escape_cell,
 };
 use crate::cli::row_format::{fields_json, format_row};
 
@@ -34,7 +34,7 @@ type NamedCell = (String, String);
 enum Unsupported {
     #[error("has several siblings")]
     Siblings,
-    #[error("is not UTF-8 text")]
+    #[error("has a name, a value or a field that is not UTF-8 text")]
     Binary,
     #[error("is a collection other than a small hash")]
     Collection,
@@ -147,7 +147,10 @@ fn hash_cells(page: &ElementPage) -> Result<Vec<NamedCell>, Unsupported> {
         let name = to_text(element.member.as_deref().unwrap_or_default())?;
         Ok((name, to_text(element.value_bytes.as_deref().unwrap_or_default())?))
     };
-    check_names(page.elements.iter().map(to_cell).collect::<Result<_, Unsupported>>()?)
+    let cells = page.elements.iter().map(to_cell).collect::<Result<_, Unsupported>>()?;
+    let mut cells = check_names(cells)?;
+    cells.push((TYPE_COLUMN.to_owned(), HASH_TYPE.to_owned()));
+    Ok(cells)
 }
 
 fn record_cells(row: &Row) -> Result<Vec<NamedCell>, Unsupported> {
@@ -172,7 +175,7 @@ fn document_cells(value: &str) -> Option<Vec<NamedCell>> {
 }
 
 fn check_names(cells: Vec<NamedCell>) -> Result<Vec<NamedCell>, Unsupported> {
-    let mut taken = HashSet::from(["", KEY_COLUMN, VALUE_COLUMN, EXPIRY_COLUMN]);
+    let mut taken = HashSet::from(["", KEY_COLUMN, VALUE_COLUMN, EXPIRY_COLUMN, TYPE_COLUMN]);
     let are_distinct = cells.iter().all(|(name, _)| taken.insert(name.as_str()));
     if are_distinct { Ok(cells) } else { Err(Unsupported::FieldName) }
 }

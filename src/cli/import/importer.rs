@@ -92,8 +92,8 @@ impl Importer {
             match self.input.next_chunk().await {
                 Ok(Some(rows)) => self.import_chunk(rows).await?,
                 Ok(None) => return Ok(()),
-                Err(SourceError { line, failure }) => {
-                    self.next_line = self.next_line.max(line);
+                Err(SourceError { line, failure, must_restart }) => {
+                    self.next_line = if must_restart { 1 } else { self.next_line.max(line) };
                     return Err(failure);
                 }
             }

@@ -37,14 +37,14 @@ pub(super) fn read_rows(
     mut consume: impl FnMut(Row) -> Result<()>,
 ) -> Result<(), SourceError> {
     let holding = "keep a large collection in a temporary file";
-    let without_line = |failure| SourceError { line: 0, failure };
+    let without_line = |failure| SourceError { line: 0, failure, must_restart: false };
     let locator = source.locator();
     let checked = |row: Row| match check(&row) {
         Ok(()) => Ok(row),
         Err(error) => {
             let failure =
                 Failure::invalid_usage(format!("{}: {error}", locator.describe(row.line)));
-            Err(SourceError { line: row.line, failure })
+            Err(SourceError { line: row.line, failure, must_restart: false })
         }
     };
     let mut assembler = Assembler::default();
@@ -74,9 +74,9 @@ pub(super) fn read_rows(
         (None, None) => Ok(()),
         (None, Some(problem)) => Err(without_line(Failure::invalid_usage(problem))),
         (Some(error), None) => Err(error),
-        (Some(SourceError { line, failure }), Some(problem)) => {
-            let failure = Failure::new(failure.exit, format!("{failure}; {problem}"));
-            Err(SourceError { line, failure })
+        (Some(error), Some(problem)) => {
+            let failure = Failure::new(error.failure.exit, format!("{}; {problem}", error.failure));
+            Err(SourceError { failure, ..error })
         }
     }
 }
@@ -88,7 +88,8 @@ fn describe_incomplete(assembler: &Assembler, locator: &Locator) -> Option<Strin
         count => format!(", like {count} more"),
     };
     Some(format!(
-        "{}: the collection {} is incomplete and was not imported{others}",
+        "{}: the collection {} is incomplete and was not imported{others} (an import must \
+         read all of its lines, from the one with \"offset\":0)",
         locator.describe(line),
         key.quoted()
     ))

@@ -122,6 +122,7 @@ impl SourceArgs {
             locator: Locator::default(),
             seen_keys: SeenKeys::default(),
             duplicates: 0,
+            has_last_page: false,
         })
     }
 }
@@ -143,6 +144,8 @@ pub(super) struct Source {
     seen_keys: SeenKeys,
     /// The number of rows that replaced an earlier row.
     duplicates: u64,
+    /// Whether a file had no further page. The pages of a scan may be named in any order.
+    has_last_page: bool,
 }
 
 enum OpenFile {
@@ -161,7 +164,13 @@ pub(super) struct SourceError {
     pub(super) line: u64,
     /// Its message starts with the file and the line.
     pub(super) failure: Failure,
+    /// Whether the rows before the error must be imported again too.
+    pub(super) must_restart: bool,
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("--expires-at needs {0:?}, but no row has it; correct or omit the option")]
+struct UnusedExpiryColumn(String);
 
 impl Source {
     /// Returns the next row, or `None` at the end of the last file. Blocks while it reads.
@@ -172,7 +181,8 @@ impl Source {
             let exit = if is_io { CliExitCode::Failed } else { CliExitCode::Usage };
             let action = if is_io { "cannot read the input: " } else { "" };
             let message = format!("{}: {action}{error}", self.locator.describe(line));
-            SourceError { line, failure: Failure::new(exit, message) }
+            let must_restart = error.is::<UnusedExpiryColumn>();
+            SourceError { line, failure: Failure::new(exit, message), must_restart }
         })
     }
 
@@ -216,7 +226,8 @@ impl Source {
                         if let Some((line, note)) = reader.note() {
                             self.locator.warn(self.lines_before + line, &note);
                         }
-                        if reader.has_next_page() && self.pending.is_empty() {
+                        self.has_last_page |= !reader.has_next_page();
+                        if !self.has_last_page && self.pending.is_empty() {
                             bail!(
                                 "the scan has further pages, so the table is incomplete; import \
                                  them too, or scan without --max-items and --no-paginate"
@@ -309,10 +320,7 @@ impl Source {
             print_diagnostic(format_args!("note: {rows} had the key of an earlier row"));
         }
         if let Some(column) = self.mapping.unused_expiry_column() {
-            bail!(
-                "--expires-at needs {column:?}, but no row has it; correct or omit the option, and \
-                 import all rows again"
-            );
+            bail!(UnusedExpiryColumn(column.to_owned()));
         }
         Ok(())
     }

@@ -127,8 +127,7 @@ fn describe_parameter(name: &str) -> Option<(ObjectBuilder, &'static str)> {
         ),
         FIELD_PARAM => (
             string(),
-            "Return only this field of a record. Repeat the parameter to select several. Record \
-             keyspaces only.",
+            "Return only this field of a record or a hash. Repeat the parameter to select several.",
         ),
         "context" => (string(), "An alternative to the `X-Coterie-Context` header."),
         "all_fields" => (boolean(), "Returns all fields of a record or a hash, like `field`."),

@@ -10,7 +10,7 @@ use coterie_proto::states::KeyspaceKind;
 
 use super::document::{Cell, Document, Member, excerpt, find_cell, require_cell, write_object};
 use super::expiry::{ExpiryFormat, parse_expiry};
-use super::spreadsheet::{EXPIRY_COLUMN, KEY_COLUMN, VALUE_COLUMN};
+use super::spreadsheet::{EXPIRY_COLUMN, HASH_TYPE, KEY_COLUMN, TYPE_COLUMN, VALUE_COLUMN};
 use super::template::KeyTemplate;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::import::row::{Content, Row, RowExpiry};
@@ -113,12 +113,15 @@ impl Mapping {
             Some(name) => Some(to_bytes(require_cell(&members, name, "--value")?)?),
             None => None,
         };
+        let mut stores_fields = self.stores_fields;
         if is_exported {
-            value = value.or(take_exported_value(&mut members)?);
+            let is_hash = take_exported_type(&mut members)?;
+            stores_fields |= is_hash;
+            value = value.or(take_exported_value(&mut members)?.filter(|_| !is_hash));
         }
         let content = match value {
             Some(value) => Content::Value(value),
-            None if self.stores_fields => Content::Fields(to_fields(members)?),
+            None if stores_fields => Content::Fields(to_fields(members)?),
             None => {
                 self.buffer.clear();
                 write_object(&members, &mut self.buffer);
@@ -143,7 +146,19 @@ impl Mapping {
     }
 }
 
-/// Removes the columns that a CSV export adds. Returns the value, unless the row is a document.
+/// Removes the column in which a CSV export marks hashes, and returns whether the row is one.
+fn take_exported_type(members: &mut Vec<Member<'_>>) -> anyhow::Result<bool> {
+    let Some(index) = members.iter().position(|member| member.name == TYPE_COLUMN) else {
+        return Ok(false);
+    };
+    match &*members.remove(index).cell.text()? {
+        "" => Ok(false),
+        HASH_TYPE => Ok(true),
+        other => bail!("{TYPE_COLUMN} must be {HASH_TYPE:?} or empty, not {}", excerpt(other)),
+    }
+}
+
+/// Removes the other columns that a CSV export adds. Returns the value, unless the row is a document.
 fn take_exported_value(members: &mut Vec<Member<'_>>) -> anyhow::Result<Option<Bytes>> {
     members.retain(|member| member.name != KEY_COLUMN && member.name != EXPIRY_COLUMN);
     let Some(index) = members.iter().position(|member| member.name == VALUE_COLUMN) else {

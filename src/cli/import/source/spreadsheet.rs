@@ -9,6 +9,9 @@ pub(in crate::cli) const KEY_COLUMN: &str = "coterie_key";
 /// Has the values that are not split into columns.
 pub(in crate::cli) const VALUE_COLUMN: &str = "coterie_value";
 pub(in crate::cli) const EXPIRY_COLUMN: &str = "coterie_expires_at";
+/// Has [`HASH_TYPE`] in the row of a hash, which would otherwise return as a document.
+pub(in crate::cli) const TYPE_COLUMN: &str = "coterie_type";
+pub(in crate::cli) const HASH_TYPE: &str = "hash";
 
 /// Maximum number of columns in a file. It is also the limit of Excel and LibreOffice.
 pub(in crate::cli) const MAX_COLUMNS: usize = 16_384;

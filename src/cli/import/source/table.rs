@@ -11,7 +11,7 @@ use super::document::{Cell, Document, DocumentReader, Member, excerpt, find_name
 use super::header::TableArgs;
 use super::mapping::Mapping;
 use super::spreadsheet::{KEY_COLUMN, unescape_cell};
-use super::text::{self, ByteStream, Input};
+use super::text::{self, ByteStream, Input, is_line_end};
 use crate::cli::output::format_count;
 
 /// First cells that mark a row as a summary of other rows.
@@ -156,6 +156,11 @@ impl DocumentReader for TableReader {
         let cells = self.csv.cells()?;
         self.check_total(&cells)?;
         self.check_width(&cells)?;
+        if self.is_exported && !is_line_end(self.csv.input().last_byte()) {
+            bail!(
+                "the export seems to be cut off in this row; if it is complete, end it with a line break"
+            );
+        }
         let mut members = Vec::with_capacity(cells.len());
         for (index, cell) in cells.into_iter().enumerate() {
             let name = match self.names.get(index) {

@@ -159,6 +159,8 @@ fn invalid_input_is_reported_with_its_line() {
         ("--key id", "id,n\n1,x\nn,id\ny,2", ["line 3", "another order"]),
         ("--key id --expires-at ed", "{\"id\":1,\"end\":0}", ["\"ed\"", "no row has it"]),
         ("--key id", "{\"Items\":[],\"NextToken\":\"t\"}", ["further pages", "--max-items"]),
+        ("", "coterie_key,n\n1,123", ["line 2", "cut off"]),
+        ("", "coterie_key,coterie_type\n1,list\n", ["line 2", "coterie_type"]),
         ("--key id", "Id,ID\n1,2", ["\"Id\"", "\"ID\""]),
         ("--key id", "PK\x03\x04", ["workbook", "CSV"]),
         ("", "id,n\n1,x\n", ["line 1", "--key"]),
@@ -421,7 +423,7 @@ fn apostrophes_are_removed_only_from_exports() {
         assert_eq!(escape_cell(cell), escaped);
         assert_eq!(unescape_cell(escaped), cell);
     }
-    assert_eq!(read("", "coterie_key,n\n1,x").unwrap()[0].expiry, RowExpiry::Never);
+    assert_eq!(read("", "coterie_key,n\n1,x\n").unwrap()[0].expiry, RowExpiry::Never);
     assert_eq!(stored("--key id --value n", "id,n\n1,'=1"), ["1 '=1"]);
-    assert_eq!(stored("", "coterie_key,n\n'+1,'=1"), [r#"+1 {"n":"=1"}"#]);
+    assert_eq!(stored("", "coterie_key,n\n'+1,'=1\n"), [r#"+1 {"n":"=1"}"#]);
 }
