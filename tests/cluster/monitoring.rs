@@ -17,12 +17,17 @@ const RUNBOOKS: &str = include_str!("../../docs/how-to/runbooks.md");
 /// The crates that the documentation mentions. Their names look like metric names.
 const CRATES: [&str; 2] = ["coterie_client", "coterie_net"];
 
+/// The columns of a CSV export, whose names look like those of metrics.
+const CSV_COLUMNS: [&str; 4] =
+    ["coterie_key", "coterie_value", "coterie_expires_at", "coterie_type"];
+
 /// Returns the metric names mentioned in `text`.
 fn metric_names_in(text: &str) -> BTreeSet<&str> {
     let words =
         text.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
     let is_metric = |word: &&str| word.starts_with("coterie_") || word.starts_with("process_");
-    words.filter(is_metric).filter(|word| !word.ends_with('_') && !CRATES.contains(word)).collect()
+    let is_other = |word: &&str| CRATES.contains(word) || CSV_COLUMNS.contains(word);
+    words.filter(is_metric).filter(|word| !word.ends_with('_') && !is_other(word)).collect()
 }
 
 /// Returns the metric names that a node exports, including the series of its histograms.
