@@ -18,8 +18,8 @@ const RUNBOOKS: &str = include_str!("../../docs/how-to/runbooks.md");
 const CRATES: [&str; 2] = ["coterie_client", "coterie_net"];
 
 /// The columns of a CSV export, whose names look like those of metrics.
-const CSV_COLUMNS: [&str; 4] =
-    ["coterie_key", "coterie_value", "coterie_expires_at", "coterie_type"];
+const CSV_COLUMNS: [&str; 5] =
+    ["coterie_key", "coterie_value", "coterie_expires_at", "coterie_type", "coterie_absent"];
 
 /// Returns the metric names mentioned in `text`.
 fn metric_names_in(text: &str) -> BTreeSet<&str> {

@@ -13,7 +13,8 @@ use serde_json::Value;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::import::source::document::parse_object;
 use crate::cli::import::source::spreadsheet::{
-    EXPIRY_COLUMN, HASH_TYPE, KEY_COLUMN, MAX_COLUMNS, TYPE_COLUMN, VALUE_COLUMN, escape_cell,
+    ABSENT_COLUMN, EXPIRY_COLUMN, HASH_TYPE, KEY_COLUMN, MAX_COLUMNS, OWN_COLUMNS, TYPE_COLUMN,
+    VALUE_COLUMN, escape_cell,
 };
 use crate::cli::row_format::{fields_json, format_row};
 
@@ -44,7 +45,7 @@ enum Unsupported {
     Expiry,
     #[error("would raise the number of columns above {MAX_COLUMNS}")]
     TooManyColumns,
-    #[error("got a new column during the export")]
+    #[error("got or lost a field during the export, which needs a new column")]
     NewColumn,
 }
 
@@ -52,6 +53,10 @@ enum Unsupported {
 pub(crate) struct CsvWriter {
     /// The position of each column after that of the key, in the order of their first use.
     columns: HashMap<String, usize>,
+    /// The names of the fields among the columns, in the same order.
+    fields: Vec<String>,
+    /// The smallest number of fields in a surveyed row that has any.
+    fewest_fields: Option<usize>,
     is_surveyed: bool,
     quoting: csv_core::Writer,
 }
@@ -75,6 +80,9 @@ impl CsvWriter {
     /// Ends the survey, and returns the header. Its byte order mark makes Excel read UTF-8.
     pub(crate) fn finish_survey(&mut self) -> String {
         self.is_surveyed = true;
+        if self.fewest_fields.is_some_and(|count| count < self.fields.len()) {
+            self.columns.insert(ABSENT_COLUMN.to_owned(), self.columns.len());
+        }
         let mut names = vec![String::new(); self.columns.len()];
         for (name, index) in &self.columns {
             names[*index].clone_from(name);
@@ -88,20 +96,39 @@ impl CsvWriter {
         first_page: Option<&ElementPage>,
     ) -> Result<String, Unsupported> {
         let key = to_text(&row.key_bytes)?;
-        let Some(cells) = named_cells(row, first_page)? else { return Ok(String::new()) };
+        let Some(mut cells) = named_cells(row, first_page)? else { return Ok(String::new()) };
         if !self.is_surveyed {
-            for (name, _) in cells {
-                let next = self.columns.len();
-                self.columns.entry(name).or_insert(next);
-            }
-            let fits = self.columns.len() < MAX_COLUMNS;
-            return fits.then(String::new).ok_or(Unsupported::TooManyColumns);
+            return self.survey(cells).map(|()| String::new());
         }
+        cells.extend(self.absent_cell(&cells));
         let mut texts = vec![String::new(); self.columns.len()];
         for (name, text) in cells {
             texts[*self.columns.get(&name).ok_or(Unsupported::NewColumn)?] = text;
         }
         Ok(self.format_line(&key, &texts))
+    }
+
+    fn survey(&mut self, cells: Vec<NamedCell>) -> Result<(), Unsupported> {
+        if let count @ 1.. = field_names(&cells).count() {
+            self.fewest_fields = Some(self.fewest_fields.map_or(count, |fewest| fewest.min(count)));
+        }
+        for (name, _) in cells {
+            if !self.columns.contains_key(&name) {
+                self.fields.extend(is_field(&name).then(|| name.clone()));
+                self.columns.insert(name, self.columns.len());
+            }
+        }
+        // The key and the absent fields take a column each.
+        (self.columns.len() + 2 <= MAX_COLUMNS).then_some(()).ok_or(Unsupported::TooManyColumns)
+    }
+
+    /// Returns the cell that names the fields that a row lacks, unless it has all or none of them.
+    fn absent_cell(&self, cells: &[NamedCell]) -> Option<NamedCell> {
+        let present: HashSet<&str> = field_names(cells).collect();
+        let absent: Vec<&str> =
+            self.fields.iter().map(String::as_str).filter(|name| !present.contains(name)).collect();
+        (!present.is_empty() && !absent.is_empty())
+            .then(|| (ABSENT_COLUMN.to_owned(), Value::from(absent).to_string()))
     }
 
     fn format_line(&self, first: &str, others: &[String]) -> String {
@@ -113,6 +140,14 @@ impl CsvWriter {
         let cells = [first].into_iter().chain(others.iter().map(String::as_str));
         cells.map(format_cell).collect::<Vec<_>>().join(",") + "\n"
     }
+}
+
+fn is_field(column: &str) -> bool {
+    !OWN_COLUMNS.contains(&column)
+}
+
+fn field_names(cells: &[NamedCell]) -> impl Iterator<Item = &str> {
+    cells.iter().map(|(name, _)| name.as_str()).filter(|name| is_field(name))
 }
 
 /// Returns all cells of a key but the key itself, or `None` if it was deleted after it was listed.
@@ -175,8 +210,8 @@ fn document_cells(value: &str) -> Option<Vec<NamedCell>> {
 }
 
 fn check_names(cells: Vec<NamedCell>) -> Result<Vec<NamedCell>, Unsupported> {
-    let mut taken = HashSet::from(["", KEY_COLUMN, VALUE_COLUMN, EXPIRY_COLUMN, TYPE_COLUMN]);
-    let are_distinct = cells.iter().all(|(name, _)| taken.insert(name.as_str()));
+    let mut taken = HashSet::from([""]);
+    let are_distinct = cells.iter().all(|(name, _)| is_field(name) && taken.insert(name.as_str()));
     if are_distinct { Ok(cells) } else { Err(Unsupported::FieldName) }
 }
 

@@ -227,9 +227,17 @@ pub(super) fn require_cell<'a>(
 ) -> anyhow::Result<&'a Cell<'a>> {
     let Some(cell) = find_cell(members, wanted)? else {
         let names = list_names(members.iter().map(|member| &*member.name));
-        bail!("{option} needs {wanted:?}, but the row has {names}");
+        bail!("{option} needs {wanted:?}, but the row has {names}{}", template_hint([wanted]));
     };
     Ok(cell)
+}
+
+/// Returns the end of a message about missing columns, if one of them looks like a list of columns.
+pub(super) fn template_hint<'a>(missing: impl IntoIterator<Item = &'a str>) -> &'static str {
+    match missing.into_iter().any(|name| name.contains(',')) {
+        true => "; to make a key of several columns, pass a template such as --key '{a}/{b}'",
+        false => "",
+    }
 }
 
 /// Formats column names for a message.

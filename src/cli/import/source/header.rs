@@ -9,7 +9,7 @@ use std::io::Cursor;
 use anyhow::{anyhow, bail};
 
 use super::csv::{CsvReader, Dialect};
-use super::document::{is_same_name, list_names};
+use super::document::{is_same_name, list_names, template_hint};
 use super::text::Input;
 
 /// The delimiters that are tried, in order of preference.
@@ -177,9 +177,10 @@ fn describe_missing_header(fullest: &Sample, key_columns: &[&str]) -> anyhow::Er
     anyhow!(
         "found no CSV header with {}, and line {} has {}; correct --key, or pass --columns if \
          there is no header (or with --header-line to rename its columns), --delimiter for another \
-         separator, or --format json for JSON",
+         separator, or --format json for JSON{}",
         list_names(key_columns.iter().copied()),
         fullest.line,
-        list_names(fullest.filled_cells())
+        list_names(fullest.filled_cells()),
+        template_hint(key_columns.iter().copied())
     )
 }

@@ -1,8 +1,8 @@
 //! Turns a document into the row that is stored: its key, its value or fields, and its expiry time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
 use coterie_client::Field;
 use coterie_core::types::Key;
@@ -10,7 +10,9 @@ use coterie_proto::states::KeyspaceKind;
 
 use super::document::{Cell, Document, Member, excerpt, find_cell, require_cell, write_object};
 use super::expiry::{ExpiryFormat, parse_expiry};
-use super::spreadsheet::{EXPIRY_COLUMN, HASH_TYPE, KEY_COLUMN, TYPE_COLUMN, VALUE_COLUMN};
+use super::spreadsheet::{
+    ABSENT_COLUMN, EXPIRY_COLUMN, HASH_TYPE, KEY_COLUMN, TYPE_COLUMN, VALUE_COLUMN,
+};
 use super::template::KeyTemplate;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::import::row::{Content, Row, RowExpiry};
@@ -115,6 +117,7 @@ impl Mapping {
         };
         let mut stores_fields = self.stores_fields;
         if is_exported {
+            remove_absent_fields(&mut members)?;
             let is_hash = take_exported_type(&mut members)?;
             stores_fields |= is_hash;
             value = value.or(take_exported_value(&mut members)?.filter(|_| !is_hash));
@@ -144,6 +147,21 @@ impl Mapping {
         let time = time.map_err(|error| anyhow!("invalid expiry time in {name:?}: {error}"))?;
         Ok(time.map_or(without_time, RowExpiry::At))
     }
+}
+
+/// Removes the column in which a CSV export names the fields that a row lacks, and those of them
+/// that nobody has filled in since.
+fn remove_absent_fields(members: &mut Vec<Member<'_>>) -> anyhow::Result<()> {
+    let Some(index) = members.iter().position(|member| member.name == ABSENT_COLUMN) else {
+        return Ok(());
+    };
+    let names = members.remove(index).cell;
+    if !names.is_empty() {
+        let absent: HashSet<String> = serde_json::from_str(&names.text()?)
+            .with_context(|| format!("{ABSENT_COLUMN} must be a JSON array of column names"))?;
+        members.retain(|member| !member.cell.is_empty() || !absent.contains(&*member.name));
+    }
+    Ok(())
 }
 
 /// Removes the column in which a CSV export marks hashes, and returns whether the row is one.

@@ -12,6 +12,12 @@ pub(in crate::cli) const EXPIRY_COLUMN: &str = "coterie_expires_at";
 /// Has [`HASH_TYPE`] in the row of a hash, which would otherwise return as a document.
 pub(in crate::cli) const TYPE_COLUMN: &str = "coterie_type";
 pub(in crate::cli) const HASH_TYPE: &str = "hash";
+/// Has a JSON array of the columns that a row lacks, whose cells would otherwise return as empty text.
+pub(in crate::cli) const ABSENT_COLUMN: &str = "coterie_absent";
+
+/// The columns that an export adds, which no field may be named after.
+pub(in crate::cli) const OWN_COLUMNS: [&str; 5] =
+    [KEY_COLUMN, VALUE_COLUMN, EXPIRY_COLUMN, TYPE_COLUMN, ABSENT_COLUMN];
 
 /// Maximum number of columns in a file. It is also the limit of Excel and LibreOffice.
 pub(in crate::cli) const MAX_COLUMNS: usize = 16_384;
