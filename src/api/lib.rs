@@ -53,6 +53,7 @@ pub mod server;
 mod unary;
 mod write_batch;
 
+pub use self::http::counters::exact_decimal;
 #[cfg(feature = "testing")]
 pub use self::http::http_routes;
 pub use self::http::openapi_document;

@@ -22,7 +22,7 @@ use crate::cli::key_arg::KeyArg;
 use crate::cli::output::{
     self, format_receipt, key_json_field, key_response_json, print_result, value_json_field,
 };
-use crate::cli::row_format::fields_json;
+use crate::cli::row_format::{add_exact_counters, field_results_json, fields_json};
 
 /// Timeout for the status request that translates the node IDs in a [`Receipt`] (the metadata of a
 /// response) to node names. If the timeout expires, the IDs are printed instead.
@@ -405,6 +405,16 @@ async fn update(cluster: &ClusterEndpoints, args: UpdateArgs) -> Result<()> {
         return print_receipt(cluster, &summary, &key, size, result.receipt).await;
     }
     let only_removes_fields = args.changes.only_removes_fields();
+    let tests_whole_value = matches!(
+        condition,
+        Some(
+            Condition::Value(_)
+                | Condition::LessThan(_)
+                | Condition::AtMost(_)
+                | Condition::GreaterThan(_)
+                | Condition::AtLeast(_)
+        )
+    );
     let request = args.changes.add_to(keyspace.update(&key)).ttl(ttl);
     let request = request.level(level).write_quorum(w).sloppy(sloppy).context(context);
     let result = request.only_if(condition).await.map_err(|error| {
@@ -413,9 +423,13 @@ async fn update(cluster: &ClusterEndpoints, args: UpdateArgs) -> Result<()> {
         if only_removes_fields && matches!(failure.code.as_str(), "wrong_value" | "not_available") {
             failure.message.push_str("; to remove an element of a set, use --remove-element");
         }
+        if tests_whole_value && matches!(failure.code.as_str(), "wrong_value" | "condition_failed")
+        {
+            failure.message.push_str("; to test a field, name it with --expect-field");
+        }
         failure
     })?;
-    let results = Some(("field_results", json!(result.results)));
+    let results = Some(("field_results", field_results_json(&result.results)));
     print_receipt(cluster, "updated", &key, results, result.receipt).await
 }
 
@@ -597,6 +611,7 @@ async fn print_value(
         let mut body = key_response_json(key, text, receipt);
         if let Some(record) = record {
             body["fields"] = record;
+            add_exact_counters(&mut body, fields);
         }
         if !elements.is_empty() {
             body["elements"] = json!(elements);

@@ -3,7 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use coterie_client::{Collection, ConsumerGroup, Element, EntryField, Field, Row, StreamState};
+use coterie_api::exact_decimal;
+use coterie_client::{
+    Collection, ConsumerGroup, Element, EntryField, Field, FieldResult, Row, StreamState,
+};
 use coterie_core::types::hex;
 use serde_json::{Value, json};
 
@@ -128,6 +131,29 @@ pub(super) fn fields_json(fields: &BTreeMap<String, Field>) -> Value {
         Field::Set(elements) => json!(elements),
     };
     fields.iter().map(|(name, field)| (name.as_str(), field_json(field))).collect()
+}
+
+/// Adds to `body` the counters in `fields` that a parser might round, as the HTTP API does.
+pub(super) fn add_exact_counters(body: &mut Value, fields: &BTreeMap<String, Field>) {
+    for (name, field) in fields {
+        if let Field::Counter(total) = field
+            && let Some(exact) = exact_decimal(*total)
+        {
+            body["exact_counters"][name] = exact.into();
+        }
+    }
+}
+
+/// Converts the results of an update to a JSON array, as the HTTP API does.
+pub(super) fn field_results_json(results: &[FieldResult]) -> Value {
+    let to_json = |result: &FieldResult| {
+        let mut body = json!(result);
+        if let Some(exact) = exact_decimal(result.count) {
+            body["exact_count"] = exact.into();
+        }
+        body
+    };
+    results.iter().map(to_json).collect()
 }
 
 /// Converts a listed row to a JSON object with the same fields as the HTTP API uses.

@@ -17,7 +17,9 @@ use crate::cli::export::{ExportOptions, Exporter};
 use crate::cli::failure::{Failure, Result};
 use crate::cli::output::{self, print_result};
 use crate::cli::range_args::{RangeArgs, RangeBounds};
-use crate::cli::row_format::{fields_json, format_entry, format_row, row_to_json};
+use crate::cli::row_format::{
+    add_exact_counters, fields_json, format_entry, format_row, row_to_json,
+};
 
 /// Maximum number of keys to fetch in one request.
 const PAGE_SIZE: u32 = 1000;
@@ -183,7 +185,9 @@ async fn print_rows(
 fn print_page(rows: &[Row], keys_only: bool) -> Result<bool> {
     let line = |row: &Row| {
         if output::is_json() {
-            row_to_json(row).to_string()
+            let mut body = row_to_json(row);
+            add_exact_counters(&mut body, &row.fields);
+            body.to_string()
         } else if !row.fields.is_empty() {
             format_row(&row.key_bytes, Some(fields_json(&row.fields).to_string().as_bytes()))
         } else {

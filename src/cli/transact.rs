@@ -6,6 +6,7 @@
 use std::iter::Peekable;
 use std::slice::Iter;
 
+use coterie_api::exact_decimal;
 use coterie_client::{ClientError, Condition, FieldChange, OperationResult, Transaction};
 use coterie_core::types::Key;
 use serde_json::{Value, json};
@@ -16,7 +17,7 @@ use crate::cli::duration_arg::positive_duration;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::key_arg::decode_key;
 use crate::cli::output::{format_receipt, print_result, value_json_field};
-use crate::cli::row_format::{format_entry, format_row};
+use crate::cli::row_format::{field_results_json, format_entry, format_row};
 
 const OPERATIONS: &str = "put, append, replace, delete, read, get-and-delete, add, insert, remove, \
                           update, ttl or check";
@@ -99,7 +100,9 @@ fn result_to_json(result: &OperationResult) -> Value {
         result.collection.as_ref().map(|collection| ("collection", json!(collection))),
         (result.count != 0).then(|| ("count", json!(result.count))),
         (result.size != 0).then(|| ("size", json!(result.size))),
-        (!result.field_results.is_empty()).then(|| ("field_results", json!(result.field_results))),
+        exact_decimal(result.count).map(|exact| ("exact_count", json!(exact))),
+        (!result.field_results.is_empty())
+            .then(|| ("field_results", field_results_json(&result.field_results))),
         result.expires_at_ms.map(|expiry| ("expires_at_ms", json!(expiry))),
     ];
     for (name, value) in optional_fields.into_iter().flatten() {

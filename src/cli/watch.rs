@@ -10,7 +10,7 @@ use crate::cli::connection::ClusterEndpoints;
 use crate::cli::failure::{ActionContext, Failure, Result};
 use crate::cli::key_arg::decode_key;
 use crate::cli::output::{self, value_json_field};
-use crate::cli::row_format::{fields_json, format_entry, key_value_json};
+use crate::cli::row_format::{add_exact_counters, fields_json, format_entry, key_value_json};
 use crate::cli::signal::StopSignals;
 
 #[derive(Debug, clap::Args)]
@@ -156,6 +156,7 @@ fn watch_event_to_json(event: &WatchEvent) -> Value {
     }
     if !event.fields.is_empty() {
         body["fields"] = fields_json(&event.fields);
+        add_exact_counters(&mut body, &event.fields);
     }
     if !event.siblings.is_empty() {
         let siblings = event.siblings.iter().map(|value| value_json_field(value));

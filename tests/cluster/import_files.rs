@@ -62,6 +62,41 @@ fn csv_survives_an_import_and_an_export_in_each_kind_of_keyspace() {
 }
 
 #[test]
+fn csv_export_tells_a_missing_field_from_an_empty_one() {
+    let cluster = Cluster::start_with(1, &["--partitions=8"]);
+    let node = &cluster.nodes[0];
+    let input = r#"[{"id":"1","a":"","=b":"x"},{"id":"2","a":"y"},{"id":"3","=b":""}]"#;
+    for (name, mode, option) in [
+        ("documents", "--merge lww", ""),
+        ("records", "--merge record", ""),
+        ("hashes", "--mode strong --shards 1", " --fields"),
+    ] {
+        run_ok(node, &format!("keyspace create {name} {mode}"), "");
+        run_ok(node, &format!("import -k {name}{option} --key id"), input);
+        run_ok(node, &format!("put -k {name} plain text"), "");
+        let csv = run_ok(node, &format!("export -k {name} --format csv"), "");
+        run_ok(node, &format!("keyspace create {name}-copy {mode}"), "");
+        run_ok(node, &format!("import -k {name}-copy"), &csv);
+        assert_eq!(contents(node, &format!("{name}-copy")), contents(node, name), "{csv}");
+    }
+}
+
+#[test]
+fn json_output_has_large_counters_as_text() {
+    let cluster = Cluster::start_with(1, &["--partitions=8"]);
+    let node = &cluster.nodes[0];
+    let total = "9007199254740993";
+    let json = |command: &str| -> Value {
+        serde_json::from_str(&run_ok(node, &format!("--json {command}"), "")).expect("JSON")
+    };
+    run_ok(node, "keyspace create records --merge record", "");
+    let updated = json(&format!("update -k records k --incr n={total}"));
+    assert_eq!(updated["field_results"][0]["exact_count"], total);
+    assert_eq!(json("get -k records k")["exact_counters"]["n"], total);
+    assert_eq!(json("scan -k records")["exact_counters"]["n"], total);
+}
+
+#[test]
 fn csv_export_keeps_plain_values_and_expiry_times() {
     let cluster = Cluster::start_with(1, &["--partitions=8"]);
     let node = &cluster.nodes[0];

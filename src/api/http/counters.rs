@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 const MAX_SAFE_INTEGER: u64 = (1 << 53) - 1;
 
 /// Returns the decimal form of a counter if a parser might round it.
-pub(crate) fn exact_decimal(total: i64) -> Option<String> {
+pub fn exact_decimal(total: i64) -> Option<String> {
     (total.unsigned_abs() > MAX_SAFE_INTEGER).then(|| total.to_string())
 }
 

@@ -12,7 +12,7 @@
 mod admin;
 mod body;
 mod condition;
-mod counters;
+pub(crate) mod counters;
 mod elements;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
