@@ -211,6 +211,8 @@ pub(crate) fn parse_expiry(
     no_ttl: bool,
     expires_at_ms: Option<u64>,
 ) -> Result<Option<Ttl>> {
+    // Clients add a TTL of 0, so that a node that does not know `expires_at_ms` rejects the write.
+    let ttl_ms = ttl_ms.filter(|ms| *ms > 0 || expires_at_ms.is_none());
     match (parse_ttl(ttl_ms, no_ttl)?, expires_at_ms) {
         (ttl, None) => Ok(ttl),
         (None, Some(at_ms)) => Ok(Some(Ttl::At(Expiry(at_ms)))),

@@ -19,6 +19,7 @@ use crate::clock::{Deadline, now, random_u64};
 use crate::cluster_pin::ClusterPin;
 use crate::error::{AttemptError, ClientError, Outcome, Result, StatusCode};
 use crate::failover::{LatencyClass, ReconnectTimer};
+use crate::lock_queue::LockQueues;
 use crate::messages::{EncodedRequest, RawResponse};
 use crate::options::Mode;
 use crate::pipeline::NodeResponse;
@@ -113,6 +114,7 @@ pub(crate) struct ClientCore {
     probes: Mutex<JoinSet<()>>,
     sessions: Sessions,
     pub(crate) stamps: Stamps,
+    pub(crate) lock_queues: LockQueues,
     /// Held while fetching the cluster's member list, so that only one task fetches it at a time.
     refresh_lock: tokio::sync::Mutex<()>,
 }

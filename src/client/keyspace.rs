@@ -26,7 +26,7 @@ use crate::transport::Call;
 /// write fails, [`ClientError::outcome`] reports whether it may have taken effect.
 #[derive(Clone, Debug)]
 pub struct Keyspace {
-    core: Arc<ClientCore>,
+    pub(crate) core: Arc<ClientCore>,
     name: Arc<str>,
 }
 
@@ -304,7 +304,7 @@ macro_rules! call_option {
     };
     (expires_at) => {
         /// Sets the key's expiry time in Unix milliseconds, instead of a [`ttl`](Self::ttl). The write
-        /// is rejected if that time is more than a day ago.
+        /// is rejected if that time is more than a day ago, and by a node of version 0.1.0.
         pub fn expires_at_ms(mut self, expires_at_ms: impl Into<Option<u64>>) -> Self {
             self.call.request.expires_at_ms = expires_at_ms.into();
             self

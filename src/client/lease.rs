@@ -1,9 +1,9 @@
 //! Leases: groups of keys in a strong keyspace that expire together.
 //!
-//! The cluster stores only the keys that the holder writes. Each renewal or put is one transaction
-//! that sets the same expiry time on all these keys, so they all get the same version. The
-//! transaction also checks that each key still has the version that the lease's previous
-//! transaction gave it. This check has two effects:
+//! The cluster stores only the keys that the holder writes. A renewal is one transaction that sets
+//! the same expiry time on all these keys, and checks that each still has the version that the lease
+//! gave it. A put normally checks only one key, and gives the new key the expiry time of the last
+//! renewal. These checks have two effects:
 //!
 //! * A key that another client has overwritten or deleted is removed from the lease.
 //! * The lease is lost with its last key, so the holder of an expired lease cannot write again, no
@@ -13,11 +13,12 @@
 //! and never canceled. If a write is applied but never confirmed, the next check fails and the lease
 //! is lost. Comparing values instead would be unsafe, because another client can write the same one.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coterie_primitives::error_code::NOT_AVAILABLE;
+use coterie_primitives::error_code::{INVALID_ARGUMENT, NOT_AVAILABLE, TOO_LARGE};
 use coterie_proto::v1::Receipt;
 use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
@@ -27,11 +28,15 @@ use crate::error::{ClientError, Outcome, Result, StatusCode};
 use crate::keyspace::Keyspace;
 use crate::lock::{LockGuard, RENEWALS_PER_TTL, revision_and_granted_ttl, run_to_completion};
 use crate::options::Mode;
-use crate::write::Condition;
+use crate::write::{Condition, Transaction};
 
 /// Maximum timeout of one lease write, including its retries. It outlasts a failover, because an
 /// unknown outcome can end the lease.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The size up to which every node accepts a transaction, whatever its settings.
+const MAX_UNTESTED_BYTES: usize = 4 << 20;
+/// Upper bound of the size of a key's operations in a renewal, without the key and its value.
+const KEY_OVERHEAD_BYTES: usize = 128;
 
 impl Keyspace {
     /// Creates a lease: a group of keys that is renewed in the background and expires `ttl` after
@@ -186,7 +191,7 @@ struct LeaseState {
     keyspace: Keyspace,
     name: String,
     ttl: Duration,
-    /// The lease's keys and their version. The lock is held during each write, so that lease writes
+    /// The lease's keys and their versions. The lock is held during each write, so that lease writes
     /// run one at a time.
     keys: Mutex<LeaseKeys>,
     /// The local time until which the lease is known to be valid.
@@ -196,9 +201,61 @@ struct LeaseState {
 /// The keys of a lease as of its last write.
 #[derive(Debug, Default)]
 struct LeaseKeys {
-    names: Vec<String>,
-    /// The version of the lease's last confirmed write, which all its keys have.
+    members: BTreeMap<String, Member>,
+    /// The expiry time of all keys, in Unix milliseconds. If it is absent, the next put renews.
+    expires_at_ms: Option<u64>,
+    /// The number of keys for which a renewal is known to be within the nodes' limit on operations.
+    capacity: usize,
+    /// Upper bound of the sum of [`Member::bytes`].
+    bytes: usize,
+    /// The key of a put whose outcome is unknown.
+    unconfirmed: Option<String>,
+}
+
+/// One key of a lease.
+#[derive(Debug)]
+struct Member {
+    /// The version of the lease's last confirmed write of the key.
     version: String,
+    /// The key's contribution to the size of a renewal.
+    bytes: usize,
+}
+
+impl Member {
+    fn size_of(key: &str, value: &[u8]) -> usize {
+        2 * key.len() + value.len() + KEY_OVERHEAD_BYTES
+    }
+}
+
+impl LeaseKeys {
+    /// Returns the expiry time for a put, unless its size could exceed the limits of a renewal.
+    fn expiry_for_put(&self, change: &LeaseWrite) -> Option<u64> {
+        let LeaseWrite::Put(key, value) = change else { return None };
+        let fits = self.bytes + Member::size_of(key, value) <= MAX_UNTESTED_BYTES;
+        self.expires_at_ms.filter(|_| fits)
+    }
+
+    /// Records that all keys were renewed.
+    fn on_renewal(&mut self, receipt: &Receipt) {
+        self.members.values_mut().for_each(|member| member.version.clone_from(&receipt.version));
+        self.bytes = self.members.values().map(|member| member.bytes).sum();
+        self.expires_at_ms = receipt.expires_at_ms;
+        self.unconfirmed = None;
+    }
+
+    fn on_put(&mut self, key: &str, value: &[u8], version: String) {
+        let bytes = Member::size_of(key, value);
+        self.bytes += bytes;
+        self.members.insert(key.to_owned(), Member { version, bytes });
+    }
+
+    /// Removes the key at `index`, which has expired or changed. Returns whether the lease survives.
+    fn remove(&mut self, index: usize) -> bool {
+        let Some(key) = self.members.keys().nth(index).cloned() else { return false };
+        self.members.remove(&key);
+        // If the lease's own put has changed the key, that key must not expire before the others.
+        !self.members.is_empty() && self.unconfirmed != Some(key)
+    }
 }
 
 /// The kind of change that a lease transaction makes: renew the lease, put a key, or revoke the
@@ -227,68 +284,101 @@ impl LeaseState {
         run_to_completion(async move { self.run_lease_transaction(&change).await }).await
     }
 
-    /// Runs one transaction on all keys of the lease. A renewal extends their expiry. A put does
-    /// the same and also writes the new value. A revocation deletes the keys.
+    /// Applies `change` in one transaction, which it repeats without the keys that have changed.
     async fn run_lease_transaction(&self, change: &LeaseWrite) -> Result<Receipt> {
         let mut keys = self.keys.lock().await;
+        // A put that could make the lease too large to renew includes a renewal, so that it is the
+        // put that fails. It tests the limit on operations for twice as many keys if it can.
+        let is_test = matches!(change, LeaseWrite::Put(..)) && keys.members.len() >= keys.capacity;
+        let mut spare_keys = if is_test { keys.members.len() } else { 0 };
         loop {
             let sent_at = now();
             let remaining = self.remaining_ttl();
             if remaining.is_zero() {
                 return Err(self.mark_lost());
             }
-            if keys.names.is_empty() && !matches!(change, LeaseWrite::Put(..)) {
+            if keys.members.is_empty() && !matches!(change, LeaseWrite::Put(..)) {
                 // A first put is unconditional, so it must not run after the revocation.
                 let is_revoked = matches!(change, LeaseWrite::Revocation);
                 let valid_until = if is_revoked { sent_at } else { Deadline::after(self.ttl).at };
                 self.valid_until.send_replace(valid_until);
                 return Ok(Receipt::default());
             }
-            let mut transaction = self.keyspace.transact().timeout(remaining.min(WRITE_TIMEOUT));
-            // Add exactly two operations per key, which maps a failed operation's index to its key.
-            for name in &keys.names {
-                transaction = transaction.check(name, Condition::Version(keys.version.clone()));
-                transaction = match change {
-                    LeaseWrite::Revocation => transaction.delete(name),
-                    LeaseWrite::Renewal | LeaseWrite::Put(..) => transaction.ttl(name, self.ttl),
-                };
-            }
-            if let LeaseWrite::Put(key, value) = change {
-                // A transaction has a limit on the number of operations, and a renewal uses two
-                // operations per key. The first `ttl` below is only padding, so that the
-                // new key uses at least as many operations in this put as it will in a renewal. If
-                // the new key would make the lease too large to renew, this put therefore fails,
-                // and not a later renewal.
-                transaction = transaction.ttl(key, self.ttl);
-                transaction = transaction.put(key, value.clone()).ttl(key, self.ttl);
-            }
-            match transaction.await {
+            // A put takes over a renewal that is overdue, which a stream of puts would delay.
+            let expiry =
+                keys.expiry_for_put(change).filter(|_| !is_test && remaining > self.ttl / 2);
+            let transaction = self.transaction(&keys, change, expiry, spare_keys);
+            match transaction.timeout(remaining.min(WRITE_TIMEOUT)).await {
                 Ok(result) => {
-                    let expires_at_ms = result.results.last().and_then(|last| last.expires_at_ms);
-                    let receipt = Receipt { expires_at_ms, ..result.receipt };
-                    let (_, granted_ttl) = revision_and_granted_ttl(&receipt, self.ttl);
-                    // Measure the TTL from before the request was sent, so that the client
-                    // considers the lease expired no later than the cluster does.
-                    self.valid_until.send_replace(sent_at + granted_ttl);
-                    keys.version.clone_from(&receipt.version);
-                    if let LeaseWrite::Put(key, _) = change
-                        && !keys.names.contains(key)
-                    {
-                        keys.names.push(key.clone());
+                    let reported = result.results.last().and_then(|last| last.expires_at_ms);
+                    let receipt = Receipt { expires_at_ms: expiry.or(reported), ..result.receipt };
+                    if expiry.is_none() {
+                        let (_, granted_ttl) = revision_and_granted_ttl(&receipt, self.ttl);
+                        // Measure the TTL from before the request was sent, so that the client
+                        // considers the lease expired no later than the cluster does.
+                        self.valid_until.send_replace(sent_at + granted_ttl);
+                        keys.on_renewal(&receipt);
+                    }
+                    if let LeaseWrite::Put(key, value) = change {
+                        keys.capacity = keys.capacity.max(keys.members.len() + 1 + spare_keys);
+                        keys.on_put(key, value, receipt.version.clone());
                     }
                     return Ok(receipt);
                 }
                 Err(ClientError::ConditionFailed { operation_index, .. }) => {
-                    // The key has expired or changed, so it leaves the lease.
-                    let index = operation_index as usize / 2;
-                    if keys.names.len() == 1 || index >= keys.names.len() {
+                    if !keys.remove(operation_index as usize / 2) {
                         return Err(self.mark_lost());
                     }
-                    keys.names.remove(index);
+                }
+                Err(error) if error.outcome() == Outcome::Unknown => {
+                    // The next write then changes all versions, so this one cannot follow it.
+                    keys.expires_at_ms = None;
+                    if let LeaseWrite::Put(key, _) = change {
+                        keys.unconfirmed.get_or_insert_with(|| key.clone());
+                    }
+                    return Err(error);
+                }
+                Err(error) if [INVALID_ARGUMENT, TOO_LARGE].contains(&error.code()) => {
+                    if spare_keys == 0 {
+                        return Err(error);
+                    }
+                    spare_keys /= 2;
                 }
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Builds the transaction for `change`. The check of the key at index `i` is operation `2 * i`.
+    ///
+    /// A put with an `expiry` leaves the other keys as they are. Any other put renews them, and has
+    /// at least as many operations as a renewal of `spare_keys` additional keys.
+    fn transaction(
+        &self,
+        keys: &LeaseKeys,
+        change: &LeaseWrite,
+        expiry: Option<u64>,
+        spare_keys: usize,
+    ) -> Transaction {
+        let mut transaction = self.keyspace.transact();
+        for (name, member) in &keys.members {
+            transaction = transaction.check(name, Condition::Version(member.version.clone()));
+            transaction = match change {
+                LeaseWrite::Put(key, value) if expiry.is_some() => {
+                    return transaction.put(key, value.clone()).expires_at_ms(key, expiry);
+                }
+                LeaseWrite::Renewal | LeaseWrite::Put(..) => transaction.ttl(name, self.ttl),
+                LeaseWrite::Revocation => transaction.delete(name),
+            };
+        }
+        if let LeaseWrite::Put(key, value) = change {
+            for _ in 0..=2 * spare_keys {
+                // This is only padding, because the put replaces the TTL.
+                transaction = transaction.ttl(key, self.ttl);
+            }
+            transaction = transaction.put(key, value.clone()).ttl(key, self.ttl);
+        }
+        transaction
     }
 
     /// Renews the lease periodically, and does not return until the lease is lost.

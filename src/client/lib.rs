@@ -88,6 +88,7 @@ mod failover;
 mod keyspace;
 mod lease;
 mod lock;
+mod lock_queue;
 #[cfg(feature = "low-level")]
 pub mod low_level;
 mod messages;

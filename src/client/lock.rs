@@ -7,12 +7,18 @@
 //! its own monotonic clock, starting before it sends the request. The holder therefore considers
 //! the lock lost before another client can acquire it, provided that the holder's clock and the
 //! cluster's clocks run at about the same rate.
+//!
+//! The rate of a waiter's requests does not depend on how often the lock changes hands. Within a
+//! client, only the first waiter of a [`LockQueue`] sends any. It watches the key only while one
+//! holder keeps the lock, and backs off whenever it finds a new holder.
 
 use std::future::pending;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coterie_primitives::CONDITIONAL_WRITE;
+use coterie_primitives::backoff::Backoff;
 use coterie_primitives::error_code::NOT_AVAILABLE;
 use coterie_primitives::version::VersionParts;
 use coterie_proto::v1::Receipt;
@@ -23,6 +29,7 @@ use tokio::time::{sleep, timeout, timeout_at};
 use crate::clock::{Deadline, now, random_u64};
 use crate::error::{ClientError, Outcome, Result};
 use crate::keyspace::Keyspace;
+use crate::lock_queue::LockQueue;
 use crate::write::Condition;
 
 /// Default TTL of a lock.
@@ -38,6 +45,10 @@ pub(super) const RENEWALS_PER_TTL: u32 = 3;
 /// Interval at which a waiting client polls the lock's key. The client also watches the key, but
 /// polling is still needed because a watch may report the key's expiry up to a second late.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Initial delay of a waiter that has found a new holder.
+const MIN_BACKOFF: Duration = Duration::from_millis(10);
+/// Maximum of that delay, and thus of the time for which a lock stays free although it has waiters.
+const MAX_BACKOFF: Duration = Duration::from_millis(150);
 
 impl Keyspace {
     /// Acquires a lock on `key`. If another client holds the lock, waits for it to become free.
@@ -120,17 +131,24 @@ impl Lock {
     pub async fn send(mut self) -> Result<LockGuard> {
         self.holder = format!("{}#{:016x}", self.holder, random_u64());
         let deadline = Deadline::after(self.wait);
+        let queue = self.keyspace.core.lock_queues.get(self.keyspace.name(), &self.key);
+        // A waiter whose time ends in the queue still tries once.
+        let _turn = queue.wait_for_turn(deadline).await;
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF, random_u64());
+        let mut previous_holder = None;
         loop {
             // Cap the request timeout at the TTL. If the response took longer than the TTL, the
             // lock would already have expired when the response arrived.
             let request_timeout =
                 deadline.remaining().max(MIN_REQUEST_TIMEOUT).min(self.ttl).min(DEFAULT_TTL);
-            match run_to_completion(self.clone().try_acquire(request_timeout)).await {
+            match run_to_completion(self.clone().try_acquire(queue.clone(), request_timeout)).await
+            {
                 Ok(guard) => return Ok(guard),
                 Err(ClientError::ConditionFailed { operation_index, current, .. }) => {
+                    let value = current.as_ref().and_then(|current| current.value.as_deref());
+                    let holder = value.map_or("another client".into(), String::from_utf8_lossy);
+                    let holder = holder.into_owned();
                     if deadline.remaining().is_zero() {
-                        let value = current.as_ref().and_then(|current| current.value.as_deref());
-                        let holder = value.map_or("another client".into(), String::from_utf8_lossy);
                         let message = format!("lock {:?} is held by {holder}", self.key);
                         return Err(ClientError::ConditionFailed {
                             operation_index,
@@ -138,7 +156,12 @@ impl Lock {
                             message,
                         });
                     }
-                    self.wait_until_free(deadline).await;
+                    if previous_holder.as_ref() == Some(&holder) {
+                        self.wait_for_release(deadline).await;
+                    } else {
+                        sleep(backoff.on_failure().min(deadline.remaining())).await;
+                    }
+                    previous_holder = Some(holder);
                 }
                 // The keyspace does not support conditional writes. Reword the node's error to
                 // mention a lock, because that is what the caller requested.
@@ -154,10 +177,14 @@ impl Lock {
     }
 
     /// Acquires the lock if it is free.
-    async fn try_acquire(self, request_timeout: Duration) -> Result<LockGuard> {
+    async fn try_acquire(
+        self,
+        queue: Arc<LockQueue>,
+        request_timeout: Duration,
+    ) -> Result<LockGuard> {
         let (token, expires_at) = self.write_lock_value(Condition::Absent, request_timeout).await?;
         if now() < expires_at {
-            return Ok(self.into_guard(token, expires_at));
+            return Ok(self.into_guard(queue, token, expires_at));
         }
         let key = &self.key;
         let message = format!("lock {key:?} expired before it was acquired; use a longer TTL");
@@ -180,36 +207,42 @@ impl Lock {
         Ok((revision, sent_at + granted_ttl))
     }
 
-    /// Waits until the key is absent or the deadline passes.
-    async fn wait_until_free(&self, deadline: Deadline) {
+    /// Waits until the key is absent or has been deleted, or the deadline passes.
+    async fn wait_for_release(&self, deadline: Deadline) {
         let freed = async {
             // Start the watch before the first poll, so that no release is missed.
             let started = timeout(POLL_INTERVAL, self.keyspace.watch().key(&self.key).send()).await;
             let mut watch_stream = started.ok().and_then(Result::ok);
             while self.keyspace.exists(&self.key).await != Ok(false) {
-                let changed = async {
-                    let is_notified = match &mut watch_stream {
-                        Some(watch_stream) => watch_stream.next().await.is_ok(),
-                        None => false,
-                    };
+                let is_deleted = async {
+                    if let Some(watch_stream) = &mut watch_stream
+                        && let Ok(batch) = watch_stream.next().await
+                    {
+                        return batch.events.iter().any(|event| event.value.is_none());
+                    }
                     // Fall back to polling if there is no watch, for example because the node is at
                     // its watch limit.
-                    if !is_notified {
-                        pending::<()>().await;
-                    }
+                    pending().await
                 };
-                let _changed_or_elapsed = timeout(POLL_INTERVAL, changed).await;
+                if timeout(POLL_INTERVAL, is_deleted).await == Ok(true) {
+                    return;
+                }
             }
         };
         let _freed_or_elapsed = timeout_at(deadline.at.into(), freed).await;
     }
 
     /// Starts renewing the lock in the background and returns its guard.
-    fn into_guard(self, token: u64, expires_at: Instant) -> LockGuard {
+    fn into_guard(self, queue: Arc<LockQueue>, token: u64, expires_at: Instant) -> LockGuard {
         let valid_until = watch::Sender::new(expires_at);
         let publisher = valid_until.clone();
         let held = Condition::Value(self.holder.clone().into());
-        let release = self.keyspace.delete(&self.key).only_if(held).send();
+        let delete = self.keyspace.delete(&self.key).only_if(held);
+        let local_holder = queue.add_holder();
+        let release = async move {
+            let _wakes_next_waiter = local_holder;
+            delete.await
+        };
         let renewal = async move { self.renew_until_lost(&publisher).await };
         LockGuard::new(token, valid_until, renewal, release)
     }

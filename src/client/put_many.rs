@@ -39,7 +39,7 @@ impl Keyspace {
 }
 
 calls! { "coterie.v1.Kv":
-    BatchPutRequest => v1::BatchPutResponse, BatchPut;
+    BatchPutRequest => v1::BatchPutResponse, BatchPut item_expiries;
 }
 
 builders! {

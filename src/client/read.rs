@@ -155,7 +155,18 @@ impl Get {
     /// # Errors
     /// See [`Keyspace::get`].
     pub async fn send(self) -> Result<Option<Value>, ClientError> {
+        let all_fields = self.call.request.all_fields;
         match self.call.send().await {
+            // A node of version 0.1.0 ignores `all_fields`, and returns any value.
+            Ok(response) if all_fields && response.fields.is_empty() => {
+                Err(ClientError::Rejected {
+                    status: StatusCode::FailedPrecondition,
+                    code: "wrong_value".to_owned(),
+                    message: "the key has no named fields, or the node runs version 0.1.0"
+                        .to_owned(),
+                    outcome: Outcome::Failed,
+                })
+            }
             Ok(response) => Ok(Some(value_from_proto(response))),
             Err(ClientError::Rejected { code, .. }) if code == NOT_FOUND => Ok(None),
             Err(error) => Err(error),

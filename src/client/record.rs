@@ -42,7 +42,7 @@ impl Keyspace {
 }
 
 calls! { "coterie.v1.Kv":
-    UpdateRequest => v1::UpdateResponse, Update 7 key session;
+    UpdateRequest => v1::UpdateResponse, Update 7 key session expiry;
 }
 
 builders! {

@@ -390,6 +390,10 @@ pub trait Call: Send + Sync + 'static {
     #[doc(hidden)]
     fn set_session(&mut self, _session: v1::Session) {}
 
+    /// Applies `protect_expiry` to each write that can have an expiry time.
+    #[doc(hidden)]
+    fn protect_expiries(&mut self) {}
+
     /// Encodes the request as field [`Self::FIELD`] of `AnyRequest`.
     #[doc(hidden)]
     fn encode(&self) -> Bytes;
@@ -408,7 +412,21 @@ pub(crate) trait ErasedCall: Send {
 impl<C: Call> ErasedCall for C {
     fn encode_with_session(&mut self, session: Option<v1::Session>) -> EncodedRequest {
         session.into_iter().for_each(|session| self.set_session(session));
+        self.protect_expiries();
         EncodedRequest { path: C::PATH, is_streaming: C::IS_STREAMING, field: self.encode() }
+    }
+}
+
+/// Makes a node that would ignore a write's `expires_at_ms` reject the write, by adding a TTL of 0.
+/// Only a node that knows the field accepts that TTL with it.
+pub(crate) fn protect_expiry(
+    expires_at_ms: Option<u64>,
+    ttl_ms: &mut Option<u64>,
+    no_ttl: &mut bool,
+) {
+    if expires_at_ms.is_some() {
+        // A write that also has a real TTL must remain invalid.
+        *no_ttl |= ttl_ms.replace(0).is_some_and(|ms| ms > 0);
     }
 }
 
@@ -445,6 +463,19 @@ macro_rules! part {
         fn key(&self) -> &[u8] {
             let Some(first) = self.writes.first() else { return &[] };
             coterie_proto::select_key(&first.key, &first.key_bytes)
+        }
+    };
+    (expiry) => {
+        fn protect_expiries(&mut self) {
+            let Self { expires_at_ms, ttl_ms, no_ttl, .. } = self;
+            $crate::transport::protect_expiry(*expires_at_ms, ttl_ms, no_ttl);
+        }
+    };
+    (item_expiries) => {
+        fn protect_expiries(&mut self) {
+            for v1::BatchPutItem { expires_at_ms, ttl_ms, no_ttl, .. } in &mut self.items {
+                $crate::transport::protect_expiry(*expires_at_ms, ttl_ms, no_ttl);
+            }
         }
     };
     (session) => {

@@ -214,7 +214,7 @@ impl Keyspace {
 }
 
 calls! { "coterie.v1.Kv":
-    PutRequest => v1::PutResponse, Put 1 key session;
+    PutRequest => v1::PutResponse, Put 1 key session expiry;
     DeleteRequest => v1::DeleteResponse, Delete 3 key session;
     IncrementRequest => v1::IncrementResponse, Increment 4 key session;
     AppendRequest => v1::AppendResponse, Append 5 key session;

@@ -15,6 +15,14 @@ fn any_non_empty_key_is_accepted() {
 }
 
 #[test]
+fn ttl_of_zero_is_ignored_only_with_an_expiry_time() {
+    assert_eq!(parse_expiry(Some(0), false, Some(9)), Ok(Some(Ttl::At(Expiry(9)))));
+    assert_eq!(parse_expiry(Some(0), false, None), Ok(Some(Ttl::After(Duration::ZERO))));
+    assert!(parse_expiry(Some(0), true, Some(9)).is_err());
+    assert!(parse_expiry(Some(1), false, Some(9)).is_err());
+}
+
+#[test]
 fn ttl_is_a_duration_or_never_but_not_both() {
     assert_eq!(parse_ttl(None, false), Ok(None));
     assert_eq!(parse_ttl(None, true), Ok(Some(Ttl::Never)));

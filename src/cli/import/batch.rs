@@ -116,7 +116,7 @@ pub(super) async fn write_batch(
     });
     let results = to.keyspace.put_many(items).level(to.level).write_quorum(to.write_quorum).await?;
     assert_eq!(results.len(), rows.len(), "a batch has one result for each item");
-    Ok(rows.iter().zip(results).map(|(row, result)| to.check_receipt(row, &result?)).collect())
+    Ok(results.into_iter().map(|result| result.map(drop)).collect())
 }
 
 fn value_of(row: &Row) -> Bytes {

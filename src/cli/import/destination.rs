@@ -4,9 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use coterie_client::{
-    Client, ClientError, CollectionType, Field, Keyspace, Level, Outcome, Receipt, StatusCode, Ttl,
-};
+use coterie_client::{Client, ClientError, CollectionType, Field, Keyspace, Level, Ttl};
 use coterie_core::types::Key;
 use coterie_primitives::placement::PartitionCount;
 use coterie_proto::states::KeyspaceKind;
@@ -16,9 +14,6 @@ use parking_lot::Mutex;
 use crate::cli::failure::{Failure, Result};
 use crate::cli::import::record;
 use crate::cli::import::row::{Content, Row, RowExpiry};
-
-/// How far a node's clock may be ahead of [`Destination::now_ms`] when it receives a write.
-const MAX_CLOCK_LAG_MS: u64 = 5_000;
 
 /// The keyspace that rows are imported into, and the replicas that the import waits for.
 pub(super) struct Destination {
@@ -105,24 +100,6 @@ impl Destination {
             }
             check_content(kind, &row.content)
         }
-    }
-
-    /// Checks that a write has stored the row's expiry time, which a node of version 0.1.0 ignores.
-    pub(super) fn check_receipt(&self, row: &Row, receipt: &Receipt) -> Result<(), ClientError> {
-        let Some(time_ms) = row.expiry.time_ms() else { return Ok(()) };
-        // If the time has passed when the write arrives, the receipt does not repeat it.
-        if receipt.expires_at_ms == Some(time_ms) || time_ms <= self.now_ms() + MAX_CLOCK_LAG_MS {
-            return Ok(());
-        }
-        self.mark_partial(row);
-        let problem = "the key was stored with another expiry time; check that no node runs version \
-                       0.1.0, and that no other client writes the key";
-        Err(ClientError::Rejected {
-            status: StatusCode::FailedPrecondition,
-            code: String::new(),
-            message: problem.to_owned(),
-            outcome: Outcome::Failed,
-        })
     }
 
     /// Records that the key of `row` has been changed, but does not have its whole value yet.

@@ -52,7 +52,7 @@ pub(super) async fn replace_record(
         let update = to.keyspace.update(key).level(to.level).write_quorum(to.write_quorum);
         let update = update.ttl(to.ttl_of_update(row)).expires_at_ms(row.expiry.time_ms());
         let update = batch.into_iter().fold(update, |update, change| change.add_to(update));
-        let updated = match update.clone().await {
+        match update.clone().await {
             // An update cannot add named fields to a bare value, counter or set. Delete that only
             // now that the node has found nothing else wrong.
             Err(error) if is_bare && index == 0 && error.code() == "wrong_value" => {
@@ -63,7 +63,6 @@ pub(super) async fn replace_record(
             result => result?,
         };
         to.mark_partial(row);
-        to.check_receipt(row, &updated.receipt)?;
     }
     Ok(())
 }
@@ -117,9 +116,8 @@ pub(super) async fn add_to_set(
     for batch in batches {
         let update = to.keyspace.update_set(key).insert(batch);
         let update = update.ttl(to.ttl_of_update(row)).expires_at_ms(row.expiry.time_ms());
-        let updated = update.level(to.level).write_quorum(to.write_quorum).await?;
+        update.level(to.level).write_quorum(to.write_quorum).await?;
         to.mark_partial(row);
-        to.check_receipt(row, &updated.receipt)?;
     }
     Ok(())
 }

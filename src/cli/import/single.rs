@@ -58,7 +58,7 @@ async fn put_values(to: &Destination, row: &Row, values: &[Bytes]) -> Result<(),
         let put = to.keyspace.put(&row.key, value.clone());
         let put = put.context(context.clone().unwrap_or_default());
         let put = put.ttl(row.expiry.ttl()).expires_at_ms(row.expiry.time_ms());
-        to.check_receipt(row, &put.level(to.level).write_quorum(to.write_quorum).await?)?;
+        put.level(to.level).write_quorum(to.write_quorum).await?;
         to.mark_partial(row);
     }
     Ok(())

@@ -335,6 +335,38 @@ async fn write_with_lost_response_has_unknown_outcome_if_session_expires() {
     assert_ne!(sequence_numbers[0].0, sequence_numbers[3].0);
 }
 
+#[test]
+fn expiry_time_is_sent_with_a_ttl_that_old_nodes_reject() {
+    use coterie_proto::v1::{BatchPutItem, BatchPutRequest, PutRequest, UpdateRequest};
+
+    use crate::transport::ErasedCall;
+
+    let expires_at_ms = Some(9);
+    let mut update = UpdateRequest { expires_at_ms, ..Default::default() };
+    let mut put = PutRequest { expires_at_ms, ttl_ms: Some(5), ..Default::default() };
+    let item = |expires_at_ms| BatchPutItem { expires_at_ms, ..Default::default() };
+    let items = vec![item(expires_at_ms), item(None)];
+    let mut batch = BatchPutRequest { items, ..Default::default() };
+    // A request is encoded again for a new session.
+    for _ in 0..2 {
+        update.encode_with_session(None);
+        put.encode_with_session(None);
+        batch.encode_with_session(None);
+        assert_eq!((update.ttl_ms, update.no_ttl), (Some(0), false));
+        assert_eq!((put.ttl_ms, put.no_ttl), (Some(0), true), "every node must reject both");
+        assert_eq!((batch.items[0].ttl_ms, batch.items[1].ttl_ms), (Some(0), None));
+    }
+}
+
+#[tokio::test]
+async fn all_fields_fails_on_a_node_that_ignores_it() {
+    let cluster = FakeCluster::start(1);
+    let strong = connect_client(&cluster).keyspace("strong");
+    strong.put("k", "x").await.expect("written");
+    let error = strong.get("k").all_fields(true).await.expect_err("the key has no fields");
+    assert_eq!(error.code(), "wrong_value");
+}
+
 #[tokio::test]
 async fn lock_is_lost_if_renewal_does_not_extend_expiry() {
     let cluster = FakeCluster::start(1);
@@ -368,7 +400,7 @@ async fn waiting_for_lock_times_out_even_if_watch_hangs() {
             "failed",
         ))
     };
-    cluster.script_behaviors(0, [held(), held()]);
+    cluster.script_behaviors(0, [held(), held(), held()]);
     // The client's timeout is one hour, so only the lock's 100 ms wait limit can make the call
     // return during the test.
     let keyspace = client_with_timeout(&cluster, Duration::from_secs(3600)).keyspace("strong");

@@ -1,6 +1,7 @@
 //! Tests of leases in three situations: the client keeps renewing the lease, the client crashes,
 //! and the client writes after the lease is lost.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coterie_client::Client;
@@ -48,7 +49,7 @@ async fn next_batch_with_matching_event(
 
 #[test]
 fn lease_keys_are_renewed_and_expire_together() {
-    // A put takes three operations, and two for each earlier key, so a lease can have 32 keys.
+    // A put that renews takes three operations, and two for each earlier key, so 32 keys fit.
     let cluster = start_strong_cluster_with_arguments(&["--max-batch-keys=66"]);
     let address = cluster.nodes[0].spec.client_address.to_string();
     let runtime = Runtime::new().expect("a runtime");
@@ -56,6 +57,7 @@ fn lease_keys_are_renewed_and_expire_together() {
     runtime.block_on(async {
         check_renewal_and_revocation(&keyspace).await;
         check_lost_lease_rejects_writes(&keyspace).await;
+        check_most_puts_write_only_their_key(&keyspace).await;
     });
     let watch = keyspace.watch().prefix("dead:{1}");
     let mut stream = runtime.block_on(watch.send()).expect("a watch");
@@ -109,6 +111,23 @@ async fn check_renewal_and_revocation(keyspace: &Keyspace) {
         .expect("read")
         .expect("an overwritten key must outlive the lease");
     assert_eq!((&remaining.bytes[..], remaining.receipt.expires_at_ms), (&b"theirs"[..], None));
+}
+
+async fn check_most_puts_write_only_their_key(keyspace: &Keyspace) {
+    let lease = keyspace.lease("{many}", Duration::from_hours(1)).await.expect("a lease");
+    let mut versions_of_first_key = BTreeSet::new();
+    for number in 0..30 {
+        let receipt = lease.put(format!("{{many}}{number}"), "ours").await.expect("written");
+        let first = keyspace.get("{many}0").await.expect("read").expect("the key must exist");
+        assert_eq!(first.receipt.expires_at_ms, receipt.expires_at_ms);
+        versions_of_first_key.insert(first.version);
+    }
+    assert!(versions_of_first_key.len() <= 6, "{versions_of_first_key:?}");
+    // A put checks only one key, and must continue with the next if that has changed.
+    keyspace.put("{many}0", "theirs").await.expect("written");
+    lease.put("{many}30", "ours").await.expect("the lease has other keys");
+    assert_eq!(lease.revoke().await, Ok(true));
+    assert_eq!(keyspace.list().prefix("{many}").send().await.expect("a page").rows.len(), 1);
 }
 
 async fn check_lost_lease_rejects_writes(keyspace: &Keyspace) {

@@ -14,6 +14,7 @@ use coterie_test_support::harness::{
     NodeProcess, WAIT_TIMEOUT, run_coterie_cli, signals, wait_for,
 };
 use futures_util::FutureExt;
+use futures_util::future::join_all;
 use rustix::process::{Pid, test_kill_process};
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
@@ -172,6 +173,7 @@ fn check_every_exit_releases_lock(node: &NodeProcess) {
 }
 
 async fn check_lock_through_client_library(address: String) {
+    check_contended_lock(&address).await;
     let client = Client::builder().nodes([address]).connect().expect("a client");
     let keyspace = client.keyspace(NAME);
     // The TTL is long enough that no lock expires during the test.
@@ -196,6 +198,23 @@ async fn check_lock_through_client_library(address: String) {
     let error =
         client.keyspace("default").lock("own").await.expect_err("locks require a strong keyspace");
     assert_eq!(error.code(), "not_available");
+}
+
+/// Lets several tasks of each of two clients increment a key under one lock.
+async fn check_contended_lock(address: &str) {
+    let increment = async |keyspace: Keyspace| {
+        let guard = keyspace.lock("busy").wait(WAIT_TIMEOUT).await.expect("the lock");
+        let count = keyspace.get("count").await.expect("read").map_or(0, |value| value.bytes[0]);
+        keyspace.put("count", vec![count + 1]).await.expect("written");
+        let token = guard.token();
+        assert_eq!(guard.release().await, Ok(true));
+        (token, count)
+    };
+    let connect = || Client::builder().nodes([address]).connect().expect("a client").keyspace(NAME);
+    let keyspaces = [connect(), connect()];
+    let mut turns = join_all(keyspaces.iter().cycle().take(20).cloned().map(increment)).await;
+    turns.sort_unstable();
+    assert!(turns.iter().map(|(_, count)| *count).eq(0..20), "{turns:?}");
 }
 
 /// Polls `future` until a key with `prefix` exists, and then drops it without another poll.
