@@ -1,7 +1,7 @@
 """The build hook that generates the protobuf modules and the synchronous client.
 
 The asyncio client in `coterie.aio` is the source of the synchronous client, which is the same code
-without `async` and `await`. Only `_runtime.py` is written by hand for each of them.
+without `async` and `await`. Each has its own `_runtime.py`, and only the former has `_pipeline.py`.
 """
 
 import re
@@ -13,7 +13,7 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-HANDWRITTEN_MODULES = {"__init__.py", "_runtime.py"}
+HANDWRITTEN_MODULES = {"__init__.py", "_pipeline.py", "_runtime.py"}
 
 # Patterns in the asyncio client, and their replacements in the synchronous client.
 SYNC_REPLACEMENTS = {

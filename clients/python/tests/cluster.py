@@ -174,6 +174,8 @@ class Proxy(grpc.GenericRpcHandler):
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
         method = handler_call_details.method
+        if method == "/coterie.v1.Kv/Pipeline":
+            return None
         received: Any = handler_call_details.invocation_metadata
         metadata = tuple((name, value) for name, value in received if name == "idempotency-key")
 

@@ -105,3 +105,79 @@ def test_canceled_task_releases_its_lock_and_lease(cluster: Cluster) -> None:
             assert not await keyspace.exists("{aio}address")
 
     asyncio.run(main())
+
+
+async def open_pipelines(client: aio.Client) -> None:
+    """Sends concurrent calls until every channel for single keys has an open pipeline."""
+    keyspace = client.keyspace("strong")
+    async with asyncio.timeout(TIMEOUT):
+        while True:
+            await asyncio.gather(*(keyspace.get("aio/piped") for _ in range(10)))
+            await asyncio.gather(*(keyspace.increment("aio/warm") for _ in range(10)))
+            channels = client._core._channels.values()
+            if all(each._pipeline and each._pipeline.is_open for each in channels):
+                return
+
+
+def test_pipelined_calls_have_the_results_of_unary_ones(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coterie.aio._pipeline.IDLE_TIME", TIMEOUT)
+
+    async def main() -> None:
+        async with aio.Client(cluster.addresses[0], timeout=TIMEOUT, discovery=False) as client:
+            await open_pipelines(client)
+            monkeypatch.delattr("coterie.aio._runtime.Channel._call_unary")
+            keyspace = client.keyspace("strong")
+            assert await keyspace.get("aio/piped") is None
+            totals = await asyncio.gather(*(keyspace.increment("aio/piped") for _ in range(300)))
+            assert sorted(totals) == list(range(1, 301))
+            with pytest.raises(ConditionFailedError) as raised:
+                await keyspace.put("aio/piped", "2", condition=Condition.absent())
+            assert raised.value.value == b"300"
+            # The task is canceled after it has queued its call, and before the call is sent.
+            canceled = asyncio.create_task(keyspace.increment("aio/piped"))
+            await asyncio.sleep(0)
+            canceled.cancel()
+            assert await keyspace.increment("aio/piped") == 301
+        assert asyncio.all_tasks() == {asyncio.current_task()}
+
+    asyncio.run(main())
+
+
+@pytest.mark.usefixtures("disposable_nodes")
+@pytest.mark.parametrize("fault", ["kill", "freeze"])
+def test_pipelined_writes_apply_once_when_their_node_fails(cluster: Cluster, fault: str) -> None:
+    key = f"aio/{fault}"
+    leader = cluster.leader_of("strong", key)
+
+    async def main(faults: contextlib.ExitStack) -> None:
+        async with aio.Client(cluster.addresses, timeout=TIMEOUT) as client:
+            keyspace = client.keyspace("strong")
+
+            async def count() -> None:
+                for _ in range(30):
+                    if await keyspace.increment(key) != 300:
+                        continue
+                    if fault == "kill":
+                        leader.kill()
+                    else:
+                        faults.enter_context(leader.frozen())
+
+            await asyncio.gather(*(count() for _ in range(20)))
+            assert await keyspace.increment(key, 0) == 600
+
+    with contextlib.ExitStack() as faults:
+        asyncio.run(main(faults))
+
+
+def test_concurrent_calls_work_without_a_pipeline(cluster: Cluster) -> None:
+    async def main(proxy: Proxy) -> None:
+        async with aio.Client(proxy.address, timeout=TIMEOUT, discovery=False) as client:
+            keyspace = client.keyspace("strong")
+            for _ in range(3):
+                await asyncio.gather(*(keyspace.increment("aio/unary") for _ in range(10)))
+            assert await keyspace.increment("aio/unary", 0) == 30
+
+    with contextlib.closing(Proxy(cluster.addresses[0])) as proxy:
+        asyncio.run(main(proxy))

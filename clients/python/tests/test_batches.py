@@ -1,7 +1,9 @@
 """Calls that read or write several keys or elements."""
 
 import pytest
+from grpc import StatusCode
 
+from cluster import Proxy, reject
 from coterie import (
     NO_TTL,
     BatchError,
@@ -41,6 +43,20 @@ def test_many_keys_are_deleted(keyspace: Keyspace) -> None:
     assert len(receipts) == 50
     assert [entry.key for entry in keyspace.scan("deleted/")] == keys[:1]
     assert keyspace.delete_many([]) == []
+
+
+@pytest.mark.parametrize("is_rejected", [False, True])
+def test_keys_of_a_shard_are_deleted_together_if_the_node_allows_it(
+    proxy: Proxy, proxied: Client, strong: Keyspace, is_rejected: bool
+) -> None:
+    keys = [f"{{together}}{number}" for number in range(10)]
+    strong.put_many(dict.fromkeys(keys, "v"))
+    if is_rejected:
+        proxy.faults = [reject(StatusCode.INVALID_ARGUMENT, "invalid_argument", "not-attempted")]
+    receipts = proxied.keyspace("strong").delete_many(keys)
+    assert len(receipts) == 10 and all(receipt.version for receipt in receipts)
+    assert len(proxy.kv_requests) == (11 if is_rejected else 1)
+    assert strong.count("{together}") == 0
 
 
 def test_failed_delete_reports_whether_other_keys_were_deleted(keyspace: Keyspace) -> None:

@@ -2,6 +2,7 @@
 
 import itertools
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Literal
@@ -22,6 +23,7 @@ from coterie import (
     WatchLostError,
     op,
 )
+from coterie.v1.kv_pb2 import TransactRequest
 
 
 def take(watch: Watch, count: int) -> list[WatchEvent]:
@@ -277,3 +279,76 @@ def test_revoked_lease_cannot_write(strong: Keyspace) -> None:
         strong.delete("{revoked}first")
         lease.put("{revoked}key", "1")
     assert not strong.exists("{revoked}key")
+
+
+def test_only_one_waiter_of_a_client_sends_requests(
+    proxy: Proxy, proxied: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coterie._sync._lock_queue.HANDOVER_TIME", TIMEOUT)
+    keyspace = proxied.keyspace("strong")
+
+    def hold(_: int) -> None:
+        with keyspace.lock("queued", ttl=10 * TIMEOUT, wait=TIMEOUT):
+            pass
+
+    with ThreadPoolExecutor(20) as pool:
+        list(pool.map(hold, range(40)))
+    assert len(proxy.kv_requests) == 2 * 40
+    assert not proxied._core.lock_queues._queues
+
+
+def test_waiter_behind_another_times_out_and_leaves_the_queue(strong: Keyspace) -> None:
+    def hold() -> None:
+        with strong.lock("behind", wait=None):
+            pass
+
+    holder = strong.lock("behind", ttl=TIMEOUT, holder="first")
+    with ThreadPoolExecutor(1) as pool:
+        with holder:
+            waiter = pool.submit(hold)
+            eventually(lambda: len(holder._queue._turns))
+            with pytest.raises(LockTimeoutError, match="held by first"):
+                strong.lock("behind", wait=0.05).acquire()
+        waiter.result(TIMEOUT)
+    assert not holder._queue._turns
+
+
+def test_waiter_backs_off_while_the_holder_changes(
+    proxy: Proxy, proxied: Client, strong: Keyspace
+) -> None:
+    def replace_holder(forward: Callable[[], bytes], _: object) -> bytes:
+        strong.put("changing", f"holder {len(proxy.faults)}", ttl=TIMEOUT)
+        return forward()
+
+    def release(forward: Callable[[], bytes], _: object) -> bytes:
+        strong.delete("changing")
+        return forward()
+
+    proxy.faults = [replace_holder, replace_holder, replace_holder, release]
+    with proxied.keyspace("strong").lock("changing", ttl=10 * TIMEOUT, wait=TIMEOUT):
+        # The waiter has neither watched nor read the key.
+        assert len(proxy.kv_requests) == 4
+
+
+def test_filling_a_lease_takes_linear_work_and_stops_at_its_limit(
+    proxy: Proxy, proxied: Client, strong: Keyspace
+) -> None:
+    with proxied.keyspace("strong").lease("{full}", ttl=10 * TIMEOUT) as lease:
+        for number in range(499):
+            lease.put(f"{{full}}{number}", "1")
+        sizes = [len(TransactRequest.FromString(each).operations) for each in proxy.kv_requests]
+        assert sizes.count(3) > 480 and sum(sizes) < 100 * 499
+        with pytest.raises(CoterieError, match="max-batch-keys"):
+            lease.put("{full}last", "1")
+        [expiry] = {entry.expires_at_ms for entry in strong.scan("{full}")}
+        assert expiry
+    assert strong.count("{full}") == 0
+
+
+def test_put_that_makes_a_lease_too_large_to_renew_fails(strong: Keyspace) -> None:
+    with strong.lease("{large}", ttl=10 * TIMEOUT) as lease:
+        for number in range(4):
+            lease.put(f"{{large}}{number}", bytes(1_000_000))
+        with pytest.raises(CoterieError) as raised:
+            lease.put("{large}last", bytes(1_000_000))
+        assert raised.value.code == "too_large"

@@ -1,5 +1,7 @@
 """`value` and `text` raise unless a key has exactly one value, however the key was read."""
 
+import dataclasses
+import pickle
 from collections.abc import Callable
 
 import grpc
@@ -75,6 +77,16 @@ def test_deleted_key_and_scan_of_keys_have_no_value(strong: Keyspace) -> None:
     with strong.watch(key="values-deleted") as watch:
         strong.delete("values-deleted")
         assert_no_value(next(event for batch in watch for event in batch.events), "no_value")
+
+
+def test_results_equal_those_of_their_constructors(strong: Keyspace) -> None:
+    strong.put("values-plain", "1", ttl=3600)
+    for result in read_in_every_way(strong, "values-plain"):
+        restored = pickle.loads(pickle.dumps(result))
+        assert restored == dataclasses.replace(result)
+        assert dataclasses.asdict(restored) == dataclasses.asdict(result)
+    receipt = strong.put("values-plain", "2")
+    assert receipt.leader and not hasattr(receipt, "missing")
 
 
 def test_omitted_value_is_not_a_missing_key(proxy: Proxy, proxied: Client) -> None:

@@ -7,7 +7,7 @@ number 1, `"false"` is true, and a string is a list of its characters.
 import functools
 import inspect
 import numbers
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from types import UnionType
 from typing import Any, Literal, ParamSpec, TypeVar, Union, cast, get_args, get_origin
 
@@ -18,6 +18,24 @@ Predicate = Callable[[Any], bool]
 
 # The abstract classes admit the numbers of other libraries, such as NumPy.
 NUMBERS = {int: (int, numbers.Integral), float: (int, float, numbers.Real)}
+
+
+def classes_for(annotation: Any) -> frozenset[type]:
+    """Returns classes whose direct instances certainly have the type of an annotation."""
+    if isinstance(annotation, TypeVar):
+        return classes_for(annotation.__bound__)
+    if get_origin(annotation) in (Union, UnionType):
+        return frozenset().union(*map(classes_for, get_args(annotation)))
+    if annotation is float:
+        return frozenset([int, float])
+    return frozenset([annotation] if isinstance(annotation, type) else [])
+
+
+def predicate_for_items(annotation: Any) -> Predicate:
+    """Returns a function that tests whether all items of a collection have a type."""
+    classes = classes_for(annotation)
+    is_item = predicate_for(annotation)
+    return lambda items: classes.issuperset(map(type, items)) or all(map(is_item, items))
 
 
 def predicate_for(annotation: Any) -> Predicate:
@@ -32,19 +50,17 @@ def predicate_for(annotation: Any) -> Predicate:
         members = [predicate_for(member) for member in get_args(annotation)]
         return lambda value: any(is_member(value) for is_member in members)
     if origin in (Mapping, dict):
-        is_key, is_item = map(predicate_for, get_args(annotation))
+        are_keys, are_items = map(predicate_for_items, get_args(annotation))
         return lambda value: (
-            isinstance(value, Mapping)
-            and all(map(is_key, value))
-            and all(map(is_item, value.values()))
+            isinstance(value, Mapping) and are_keys(value) and are_items(value.values())
         )
     if origin is Iterable:
-        is_item = predicate_for(*get_args(annotation))
+        are_items = predicate_for_items(*get_args(annotation))
         # Checking the items of an iterator would consume them.
         return lambda value: (
             isinstance(value, Iterable)
             and not isinstance(value, str | bytes)
-            and (not isinstance(value, Collection) or all(map(is_item, value)))
+            and (not isinstance(value, Collection) or are_items(value))
         )
     if classes := NUMBERS.get(annotation):
         return lambda value: isinstance(value, classes) and not isinstance(value, bool)
@@ -59,6 +75,7 @@ def checked(function: Callable[Parameters, Result]) -> Callable[Parameters, Resu
         for name, parameter in parameters.items()
         if name != "self"
     }
+    classes = {name: classes_for(parameters[name].annotation) for name in predicates}
     positional = [name for name, each in parameters.items() if each.kind is not each.KEYWORD_ONLY]
     is_variadic = any(each.kind is each.VAR_POSITIONAL for each in parameters.values())
 
@@ -66,7 +83,7 @@ def checked(function: Callable[Parameters, Result]) -> Callable[Parameters, Resu
         names = positional + positional[-1:] * len(args) if is_variadic else positional
         # The call itself rejects missing and surplus arguments.
         for name, value in (*zip(names, args, strict=False), *kwargs.items()):
-            if name in predicates and not predicates[name](value):
+            if name in classes and type(value) not in classes[name] and not predicates[name](value):
                 expected = inspect.formatannotation(parameters[name].annotation)
                 # The value is not quoted, because it can be large or secret.
                 problem = f"must be {expected}, which this {type(value).__name__} is not"
@@ -77,7 +94,8 @@ def checked(function: Callable[Parameters, Result]) -> Callable[Parameters, Resu
         return function(*args, **kwargs)
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:
-        return await call(*args, **kwargs)
+        check(args, kwargs)
+        return await cast("Awaitable[Any]", function(*args, **kwargs))
 
     wrapper = call_async if inspect.iscoroutinefunction(function) else call
     return cast(Callable[Parameters, Result], functools.wraps(function)(wrapper))

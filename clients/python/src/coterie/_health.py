@@ -185,7 +185,7 @@ class NodeHealth:
         """Records a timely response. It ends a suspension that began before its request."""
         self.last_response_at = now
         self._silent_at = math.inf
-        del self._overdue_in_a_row[kind]
+        self._overdue_in_a_row.pop(kind, None)
         if self._is_suspended and sent_at >= self._suspended_at:
             self._is_suspended = False
             self._resumed_at = now

@@ -3,9 +3,9 @@
 import enum
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 from coterie._arguments import checked
 from coterie._errors import CoterieError, Outcome
@@ -31,6 +31,8 @@ FieldValue = bytes | int | set[str]
 """The content of a field of a record: a value, a counter or a set."""
 
 ReadResponse = kv_pb2.GetResponse | batch_pb2.BatchGetResult
+StoredKey = ReadResponse | kv_pb2.ListedRow | watch_pb2.WatchEvent
+AnyKeyValue = TypeVar("AnyKeyValue", bound="KeyValue")
 
 
 @dataclass(frozen=True)
@@ -54,14 +56,35 @@ class Receipt:
     level: Level | None
     region: str
 
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            """Decodes the fields that `receipt_from_message` has left out."""
+            if name not in self.__dataclass_fields__:
+                raise AttributeError(f"'Receipt' object has no attribute {name!r}")
+            for each, value in receipt_fields(self._encoded).items():
+                self.__dict__.setdefault(each, value)
+            return self.__dict__[name]
+
 
 def receipt_from_message(message: receipt_pb2.Receipt) -> Receipt:
+    """Returns a receipt that is decoded on first use, because few callers read one."""
+    receipt = object.__new__(Receipt)
+    attributes = receipt.__dict__
+    attributes["version"] = message.version
+    # The message itself would keep the whole response in memory.
+    attributes["_encoded"] = message.SerializeToString()
+    return receipt
+
+
+def receipt_fields(encoded: bytes) -> dict[str, Any]:
+    message = receipt_pb2.Receipt.FromString(encoded)
     values = {name: getattr(message, name) for name in Receipt.__dataclass_fields__}
     for name in "acknowledged", "hinted", "fallbacks", "repaired", "unseen":
         values[name] = list(values[name])
     values["consistency"] = CONSISTENCY_NAMES.get(message.consistency)
     values["level"] = LEVEL_NAMES.get(message.level)
-    return Receipt(**values)
+    return values
 
 
 def short_names(prefix: str, values: Iterable[tuple[str, int]]) -> dict[int, str]:
@@ -93,7 +116,7 @@ def enum_name(prefix: str, name: str | None) -> str | None:
 
 def to_bytes(data: str | bytes) -> bytes:
     if isinstance(data, str):
-        return data.encode(errors="surrogateescape")
+        return data.encode("utf-8", "surrogateescape")
     if isinstance(data, bytes):
         return data
     raise TypeError(f"keys and values must be str or bytes, not {type(data).__name__}")
@@ -115,6 +138,8 @@ def to_milliseconds(duration: float | timedelta | None) -> int | None:
 
 def ttl_fields(ttl: Ttl | None) -> dict[str, Any]:
     """Returns the fields that specify a TTL in a write request."""
+    if ttl is None:
+        return {}
     return {"no_ttl": True} if isinstance(ttl, NoTtl) else {"ttl_ms": to_milliseconds(ttl)}
 
 
@@ -338,6 +363,8 @@ class OperationResult:
     _is_read: bool = field(default=True, repr=False, compare=False)
     counts: dict[str, int] = field(default_factory=dict, hash=False, kw_only=True)
     """The new total of each counter that `update` incremented."""
+    expires_at_ms: int | None = field(default=None, compare=False, kw_only=True)
+    """The key's expiry time after the operation, in Unix milliseconds."""
 
     @property
     def value(self) -> bytes | None:
@@ -364,14 +391,10 @@ class TransactionResult:
     """The receipt, which has no version if the transaction spanned several shards."""
 
 
-def value_of(message: collection_pb2.EntryField | receipt_pb2.Sibling) -> bytes:
+def value_of(
+    message: collection_pb2.EntryField | receipt_pb2.Sibling | kv_pb2.PutResponse,
+) -> bytes:
     return message.value_bytes or message.value.encode()
-
-
-def optional_value_of(
-    message: ReadResponse | kv_pb2.ListedRow | kv_pb2.PutResponse | watch_pb2.WatchEvent,
-) -> bytes | None:
-    return (message.value_bytes or message.value.encode()) if message.HasField("data") else None
 
 
 def collection_error(subject: str, collection: Collection) -> CoterieError:
@@ -379,12 +402,7 @@ def collection_error(subject: str, collection: Collection) -> CoterieError:
     return CoterieError(message, "wrong_value")
 
 
-def collection_of(
-    message: ReadResponse
-    | kv_pb2.ListedRow
-    | transaction_pb2.OperationResult
-    | watch_pb2.WatchEvent,
-) -> Collection | None:
+def collection_of(message: StoredKey | transaction_pb2.OperationResult) -> Collection | None:
     if not message.HasField("collection"):
         return None
     return Collection(COLLECTION_NAMES.get(message.collection.type, ""), message.collection.length)
@@ -418,12 +436,6 @@ def element_to_message(
     return message
 
 
-def fields_of(
-    message: ReadResponse | kv_pb2.ListedRow | watch_pb2.WatchEvent,
-) -> dict[str, FieldValue]:
-    return {name: field_value(message.fields[name]) for name in sorted(message.fields)}
-
-
 def field_value(message: record_pb2.Field) -> FieldValue:
     if message.HasField("counter"):
         return message.counter
@@ -438,55 +450,66 @@ def field_to_json(value: FieldValue) -> str | int | list[str]:
     return sorted(value) if isinstance(value, set) else value
 
 
+def new_key_value(
+    cls: type[AnyKeyValue], key: bytes, version: str, message: StoredKey
+) -> AnyKeyValue:
+    """Creates an entry or an event. The caller adds the other fields to its `__dict__`.
+
+    The constructor of a frozen dataclass would take longer than the node needs to read a key.
+    """
+    result = object.__new__(cls)
+    attributes = result.__dict__
+    attributes["key_bytes"] = key
+    attributes["version"] = version
+    value = message.value_bytes or message.value.encode()
+    if value or message.HasField("data"):
+        attributes["_value"] = value
+        attributes["fields"] = {}
+    else:
+        fields = message.fields
+        attributes["_value"] = None
+        attributes["fields"] = {name: field_value(fields[name]) for name in sorted(fields)}
+        attributes["collection"] = collection_of(message)
+    return result
+
+
 def entry_from_get(key: bytes, response: ReadResponse) -> Entry:
-    receipt = receipt_from_message(response.receipt)
-    if response.values_context:
-        receipt = replace(receipt, context=response.values_context)
-    siblings = tuple(value_of(sibling) for sibling in response.values)
-    expires_at_ms = receipt.expires_at_ms or None
-    return Entry(
-        key,
-        optional_value_of(response),
-        receipt.version,
-        expires_at_ms,
-        receipt,
-        siblings=siblings,
-        fields=fields_of(response),
-        collection=collection_of(response),
-    )
+    message = response.receipt
+    receipt = receipt_from_message(message)
+    entry = new_key_value(Entry, key, receipt.version, response)
+    attributes = entry.__dict__
+    attributes["expires_at_ms"] = message.expires_at_ms or None
+    attributes["receipt"] = receipt
+    if response.values:
+        attributes["siblings"] = tuple(map(value_of, response.values))
+        if response.values_context:
+            receipt.__dict__["context"] = response.values_context
+    return entry
 
 
 def entry_from_row(row: kv_pb2.ListedRow) -> Entry:
-    key = row.key_bytes or row.key.encode()
-    expires_at_ms = row.expires_at_ms or None
-    return Entry(
-        key,
-        optional_value_of(row),
-        row.version,
-        expires_at_ms,
-        fields=fields_of(row),
-        collection=collection_of(row),
-    )
+    entry = new_key_value(Entry, row.key_bytes or row.key.encode(), row.version, row)
+    entry.__dict__["expires_at_ms"] = row.expires_at_ms or None
+    return entry
+
+
+def event_from_message(message: watch_pb2.WatchEvent) -> WatchEvent:
+    key = message.key_bytes or message.key.encode()
+    event = new_key_value(WatchEvent, key, message.version, message)
+    attributes = event.__dict__
+    attributes["deleted"] = event._value is None and not (event.collection or event.fields)
+    attributes["expired"] = message.expired
+    attributes["snapshot"] = message.snapshot
+    attributes["expires_at_ms"] = message.expires_at_ms or None
+    attributes["context"] = message.values_context or message.context or None
+    attributes["time_ms"] = message.time_ms
+    if message.values:
+        attributes["siblings"] = tuple(map(value_of, message.values))
+    return event
 
 
 def batch_from_response(response: watch_pb2.WatchResponse) -> ChangeBatch:
-    events = [
-        WatchEvent(
-            key_bytes=event.key_bytes or event.key.encode(),
-            _value=optional_value_of(event),
-            version=event.version,
-            collection=collection_of(event),
-            deleted=not (event.HasField("data") or event.HasField("collection") or event.fields),
-            expired=event.expired,
-            snapshot=event.snapshot,
-            expires_at_ms=event.expires_at_ms or None,
-            siblings=tuple(value_of(sibling) for sibling in event.values),
-            context=event.values_context or event.context or None,
-            time_ms=event.time_ms,
-            fields=fields_of(event),
-        )
-        for event in response.changes.events
-    ]
+    events = list(map(event_from_message, response.changes.events))
     snapshot_complete = response.HasField("snapshot_complete")
     return ChangeBatch(
         events,
@@ -502,19 +525,29 @@ def transaction_result(
     request: kv_pb2.TransactRequest, response: kv_pb2.TransactResponse, origins: list[int]
 ) -> TransactionResult:
     """Returns the first result of each operation. `origins` has the operation of each message."""
-    results = [
-        OperationResult(
-            result.existed,
-            result.previous if result.HasField("previous") else None,
-            result.count,
-            collection_of(result),
-            request.operations[index].WhichOneof("action") in ("read", "get_and_delete"),
-            counts=field_counts(request.operations[index].update.operations, result.field_results),
-        )
-        for index, result in enumerate(response.results)
-        if index == 0 or origins[index] != origins[index - 1]
-    ]
+    results: list[OperationResult] = []
+    # The response to a retry may have no results.
+    for origin, message, result in zip(origins, request.operations, response.results, strict=False):
+        if origin == len(results):
+            results.append(operation_result(message, result))
+        # A later message of an operation sets its TTL.
+        results[-1].__dict__["expires_at_ms"] = result.expires_at_ms or None
     return TransactionResult(results, receipt_from_message(response.receipt))
+
+
+def operation_result(
+    operation: transaction_pb2.Operation, result: transaction_pb2.OperationResult
+) -> OperationResult:
+    action = operation.WhichOneof("action")
+    is_update = action == "update"
+    return OperationResult(
+        result.existed,
+        result.previous if result.HasField("previous") else None,
+        result.count,
+        collection_of(result),
+        action in ("read", "get_and_delete"),
+        counts=field_counts(operation.update.operations, result.field_results) if is_update else {},
+    )
 
 
 def field_operations(

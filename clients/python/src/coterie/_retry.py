@@ -305,10 +305,10 @@ class RetryState:
         return error_type(message, code, self.outcome(error.outcome or Outcome.FAILED))
 
 
-def backoff_after(failures: int) -> float:
+def backoff_after(failures: int, maximum: float = MAX_BACKOFF) -> float:
     """Returns the seconds to wait after a number of failures in a row."""
     # The exponent is capped so that the power cannot overflow in a very long call.
-    return min(MIN_BACKOFF * 2.0 ** min(failures - 1, 16), MAX_BACKOFF) * random.uniform(0.5, 1)
+    return min(MIN_BACKOFF * 2.0 ** min(failures - 1, 16), maximum) * random.uniform(0.5, 1)
 
 
 def parse_condition_failure(error: AttemptError) -> ConditionFailedError:

@@ -173,6 +173,7 @@ class RoutingTable:
         self._turn = random.randrange(len(seeds))
         self._refreshed_at = -math.inf
         self._max_members_age = MAX_MEMBERS_AGE
+        self._update_candidates()
 
     @property
     def region(self) -> str | None:
@@ -181,12 +182,18 @@ class RoutingTable:
     def addresses(self, is_local: bool = False) -> list[str]:
         """Returns the nodes that may receive a request, which may be at a local level."""
         with self._lock:
-            return self._candidates(is_local)
+            return list(self._candidates(is_local))
 
     def _candidates(self, is_local: bool) -> list[str]:
-        if not is_local or self._locality.region_failover:
-            return list(self._nodes)
-        return [address for address in self._nodes if self._proximity(address) < Proximity.REMOTE]
+        return self._local_addresses if is_local else self._addresses
+
+    def _update_candidates(self) -> None:
+        self._addresses = list(self._nodes)
+        self._local_addresses = [
+            address
+            for address in self._nodes
+            if self._locality.region_failover or self._proximity(address) < Proximity.REMOTE
+        ]
 
     def _proximity(self, address: str) -> Proximity:
         return self._proximities.get(address, self._unmatched_proximity)
@@ -224,7 +231,7 @@ class RoutingTable:
         is_suspended = node.is_suspended(now)
         # If all nodes are suspended, the one that responded last is the least likely to be frozen.
         silence = now - node.last_response_at if is_suspended else 0
-        return is_suspended, attempts[address], silence, skips_turn, self._proximity(address)
+        return is_suspended, attempts.get(address, 0), silence, skips_turn, self._proximity(address)
 
     def needs_members(self) -> bool:
         """Returns whether the client has a region, but does not know which nodes are in it."""
@@ -249,6 +256,7 @@ class RoutingTable:
             self._nodes = {address: self._nodes.get(address, NodeHealth()) for address in addresses}
             self._max_members_age = MAX_MEMBERS_AGE
             self._update_proximities(report)
+            self._update_candidates()
             self._has_members = True
 
     def _update_proximities(self, report: status_pb2.NodeReport) -> None:
@@ -293,7 +301,7 @@ class RoutingTable:
         attempts = retry.attempts_by_node
         if not attempts:
             self._budget.earn()
-        if attempts.total() < MAX_HEDGES_PER_CALL:
+        if not attempts or attempts.total() < MAX_HEDGES_PER_CALL:
             delay = self._budget.hedge_delay(attempt.threshold)
             if retry.idempotency is not Idempotency.READ_ONLY:
                 delay = max(delay, MIN_WRITE_PATIENCE)

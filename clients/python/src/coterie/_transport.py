@@ -18,6 +18,8 @@ Metadata = tuple[tuple[str, str], ...]
 NODE_NAME = "coterie-node"
 # Names the client's cluster in a request, and the node's cluster in a response.
 CLUSTER_ID_HEADER = "coterie-cluster-id"
+# Names the leader of the shard in a response.
+LEADER_HEADER = "coterie-leader"
 # Lets a write return more than gRPC's default of 4 MiB. The channels have no limit of their own.
 MAX_RESPONSE_BYTES = ("coterie-max-response-bytes", str(2**31 - 1))
 

@@ -18,7 +18,7 @@ import grpc
 
 from coterie._retry import AttemptError, Watchdog
 from coterie._routing import Lane
-from coterie._transport import CLUSTER_ID_HEADER, Metadata, TransportSettings
+from coterie._transport import CLUSTER_ID_HEADER, LEADER_HEADER, Metadata, TransportSettings
 
 # How often the watchdog thread looks at the calls in flight, in seconds.
 WATCHDOG_TICK = 0.025
@@ -61,6 +61,9 @@ def run_to_completion(function: Callable[[], T]) -> T:
 
     A second such exception is raised immediately, so that pressing Ctrl-C twice ends the wait.
     """
+    # Signal handlers run only in the main thread.
+    if threading.current_thread() is not threading.main_thread():
+        return function()
     future: futures.Future[T] = futures.Future()
 
     def run() -> None:
@@ -71,7 +74,6 @@ def run_to_completion(function: Callable[[], T]) -> T:
                 future.set_exception(error)
 
     try:
-        # Signal handlers run only in the main thread.
         Task(run)
         futures.wait([future])
     except BaseException:
@@ -214,7 +216,7 @@ class Channel:
                 response = self._watch(call, watchdog)
         headers = dict(call.initial_metadata())
         self._settings.check_cluster(self.address, headers.get(CLUSTER_ID_HEADER))
-        leader = headers.get("coterie-leader")
+        leader = headers.get(LEADER_HEADER)
         return response, leader if isinstance(leader, str) else None
 
     def _watch(self, call: "grpc.Future[bytes]", watchdog: Watchdog) -> bytes:

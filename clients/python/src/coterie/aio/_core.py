@@ -4,7 +4,6 @@ import contextlib
 import functools
 import logging
 import threading
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
@@ -17,6 +16,7 @@ from coterie._routing import Attempt, Lane, RoutingTable, Shard, shard_number
 from coterie._session import Sessions
 from coterie._stamps import Stamps
 from coterie._transport import TransportSettings
+from coterie.aio._lock_queue import LockQueues
 from coterie.aio._runtime import Channel, EventLoopBinding, Task, run_to_completion, sleep
 from coterie.v1 import keyspace_pb2, status_pb2
 
@@ -62,6 +62,7 @@ class ClientCore:
     def __init__(self, routing: RoutingTable, settings: TransportSettings) -> None:
         self.routing = routing
         self.stamps = Stamps()
+        self.lock_queues = LockQueues()
         self.event_loop = EventLoopBinding()
         self._settings = settings
         self._sessions = Sessions()
@@ -71,7 +72,7 @@ class ClientCore:
         self._channels: dict[ChannelKey, Channel] = {}
         # Channels that were replaced. Each stays open until its attempts and streams have ended.
         self._replaced_channels: list[Channel] = []
-        self._attempts_in_flight: Counter[Channel] = Counter()
+        self._attempts_in_flight: dict[Channel, int] = {}
         # The latest probe of each node.
         self._probes: dict[str, Task] = {}
         self._is_closed = False
@@ -213,7 +214,7 @@ class ClientCore:
             channel = self._channels.get(key)
             if channel is None:
                 channel = self._channels[key] = Channel(key.address, self._settings, key.lane)
-            self._attempts_in_flight[channel] += 1
+            self._attempts_in_flight[channel] = self._attempts_in_flight.get(channel, 0) + 1
             return channel
 
     def _release_channel(self, channel: Channel) -> list[Channel]:

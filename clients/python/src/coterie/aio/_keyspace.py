@@ -1,6 +1,7 @@
 """The calls on a keyspace."""
 
 import dataclasses
+import functools
 import math
 from collections.abc import AsyncIterator, Iterable, Mapping
 from datetime import timedelta
@@ -32,7 +33,6 @@ from coterie._model import (
     entry_from_row,
     enum_name,
     field_operations,
-    optional_value_of,
     receipt_from_message,
     set_elements,
     to_bytes,
@@ -41,6 +41,7 @@ from coterie._model import (
     transaction_result,
     ttl_fields,
     update_result,
+    value_of,
 )
 from coterie._retry import Deadline, Idempotency, RetryState
 from coterie.aio._core import ClientCore, Response
@@ -98,8 +99,9 @@ class KeyspaceOptions:
     def level_name(self) -> str | None:
         return enum_name("LEVEL", self.level)
 
+    @functools.cached_property
     def read_fields(self) -> dict[str, Any]:
-        """Returns the fields that all read requests share."""
+        """The fields that all read requests share."""
         return {
             "level": self.level_name(),
             "read_quorum": self.read_quorum,
@@ -111,8 +113,9 @@ class KeyspaceOptions:
         """Returns the fields that select the quorum of a write that cannot use fallback nodes."""
         return {"level": self.level_name(), "write_quorum": self.write_quorum}
 
+    @functools.cached_property
     def write_fields(self) -> dict[str, Any]:
-        """Returns the fields that select the quorum of a write."""
+        """The fields that select the quorum of a write."""
         return {**self.strict_write_fields(), "sloppy": self.sloppy}
 
 
@@ -155,21 +158,22 @@ class Keyspace:
         The result is not a snapshot. A key whose read fails is retried with `get`, which has its
         own timeout. In a strong keyspace, the request always uses linearizable reads.
         """
+        keys_bytes = list(map(to_bytes, keys))
         request = batch_pb2.BatchGetRequest(
             keyspace=self.name,
-            keys_bytes=map(to_bytes, keys),
+            keys_bytes=keys_bytes,
             level=self._options.level_name(),
             read_quorum=self._options.read_quorum,
         )
-        if not request.keys_bytes:
+        if not keys_bytes:
             return []
         response = await self._read("BatchGet", request, batch_pb2.BatchGetResponse)
-        entries = []
-        for key, result in zip(request.keys_bytes, response.results, strict=True):
-            if result.HasField("error"):
-                entries.append(await self.get(key))
+        entries: list[Entry | None] = []
+        for key, result in zip(keys_bytes, response.results, strict=True):
+            if result.found:
+                entries.append(entry_from_get(key, result))
             else:
-                entries.append(entry_from_get(key, result) if result.found else None)
+                entries.append(await self.get(key) if result.HasField("error") else None)
         return entries
 
     async def get_fields(
@@ -204,7 +208,7 @@ class Keyspace:
             all_fields=all_fields,
             omit_value=omit_value,
             context=context,
-            **self._options.read_fields(),
+            **self._options.read_fields,
         )
         try:
             response = await self._read("Get", request, kv_pb2.GetResponse, request.key_bytes)
@@ -234,7 +238,7 @@ class Keyspace:
             value_bytes=to_bytes(value),
             condition=condition.message if condition else None,
             context=context,
-            **self._options.write_fields(),
+            **self._options.write_fields,
             **ttl_fields(ttl),
         )
         response = await self._write("Put", request, kv_pb2.PutResponse, request.key_bytes)
@@ -254,11 +258,10 @@ class Keyspace:
         """
         if not values:
             return []
-        request = batch_pb2.BatchPutRequest(keyspace=self.name, **self._options.write_fields())
+        request = batch_pb2.BatchPutRequest(keyspace=self.name, **self._options.write_fields)
+        add_item = functools.partial(request.items.add, **ttl_fields(ttl))
         for key, value in values.items():
-            request.items.add(
-                key_bytes=to_bytes(key), value_bytes=to_bytes(value), **ttl_fields(ttl)
-            )
+            add_item(key_bytes=to_bytes(key), value_bytes=to_bytes(value))
         keys = list(values)
         response = await self._write("BatchPut", request, batch_pb2.BatchPutResponse)
         errors: dict[Key, CoterieError] = {
@@ -289,7 +292,8 @@ class Keyspace:
             **ttl_fields(ttl),
         )
         response = await self._write("Put", request, kv_pb2.PutResponse, request.key_bytes)
-        return OperationResult(response.existed, optional_value_of(response), 0)
+        previous = value_of(response) if response.HasField("data") else None
+        return OperationResult(response.existed, previous, 0)
 
     async def delete(
         self, key: Key, *, condition: Condition | None = None, context: str | None = None
@@ -301,7 +305,7 @@ class Keyspace:
             key_bytes=to_bytes(key),
             condition=condition.message if condition else None,
             context=context,
-            **self._options.write_fields(),
+            **self._options.write_fields,
         )
         response = await self._write("Delete", request, kv_pb2.DeleteResponse, request.key_bytes)
         return receipt_from_message(response.receipt)
@@ -309,11 +313,24 @@ class Keyspace:
     async def delete_many(self, keys: Iterable[Key]) -> list[Receipt]:
         """Deletes any number of keys concurrently, and returns their receipts in the same order.
 
-        Each key is deleted as by `delete`, with its own timeout and retries. The keys need no hash
-        tag, and the call is not atomic. It stops at the first error, whose outcome is `UNKNOWN` if
-        any key may have been deleted. Call it again to finish.
+        Each request has its own timeout and retries, and deletes one key, or several in a shard of
+        a strong keyspace. The call is not atomic. It stops at the first error, whose outcome is
+        `UNKNOWN` if any key may have been deleted. Call it again to finish.
         """
-        return await delete_concurrently(self.delete, [to_bytes(key) for key in keys])
+        keys_bytes = list(map(to_bytes, keys))
+        if not keys_bytes:
+            return []
+        info = await self._core.lookup_keyspace(self.name, Deadline(self._options.timeout))
+        return await delete_concurrently(self._delete_group, keys_bytes, info)
+
+    async def _delete_group(self, keys: list[bytes]) -> Receipt:
+        if len(keys) == 1:
+            return await self.delete(keys[0])
+        request = kv_pb2.TransactRequest(keyspace=self.name)
+        for key in keys:
+            request.operations.add(key_bytes=key, delete=True)
+        response = await self._write("Transact", request, kv_pb2.TransactResponse, keys[0])
+        return receipt_from_message(response.receipt)
 
     async def increment(
         self,
@@ -340,7 +357,7 @@ class Keyspace:
             min=min,
             max=max,
             condition=condition.message if condition else None,
-            **self._options.write_fields(),
+            **self._options.write_fields,
             **ttl_fields(ttl),
         )
         response = await self._write(
@@ -366,7 +383,7 @@ class Keyspace:
             remove=set_elements(remove),
             condition=condition.message if condition else None,
             context=context,
-            **self._options.write_fields(),
+            **self._options.write_fields,
             **ttl_fields(ttl),
         )
         key = request.key_bytes
@@ -403,7 +420,7 @@ class Keyspace:
             operations=operations,
             condition=condition.message if condition else None,
             context=context,
-            **self._options.write_fields(),
+            **self._options.write_fields,
             **ttl_fields(ttl),
         )
         response = await self._write(
@@ -479,7 +496,7 @@ class Keyspace:
         if level is not None:
             options = dataclasses.replace(options, level=level, write_quorum=None)
         request = write_batch_pb2.WriteBatchRequest(
-            keyspace=self.name, writes=writes, **options.write_fields()
+            keyspace=self.name, writes=writes, **options.write_fields
         )
         response = await Keyspace(self._core, self.name, options)._write(
             "WriteBatch",
@@ -734,7 +751,9 @@ class Keyspace:
             holder: A name for other clients to see.
         """
         wait = math.inf if wait is None else wait
-        return Lock(self, to_bytes(key), to_seconds(ttl), wait, holder)
+        key = to_bytes(key)
+        queue = self._core.lock_queues.get(self.name, key)
+        return Lock(self, queue, key, to_seconds(ttl), wait, holder)
 
     def lease(self, name: str, *, ttl: float | timedelta = 10) -> Lease:
         """Returns a lease, which its `with` block creates and revokes. Strong keyspaces only.
@@ -750,7 +769,7 @@ class Keyspace:
             prefix_bytes=to_bytes(prefix),
             start_bytes=to_bytes(start),
             end_bytes=to_bytes(end),
-            **self._options.read_fields(),
+            **self._options.read_fields,
         )
 
     async def _read(

@@ -4,13 +4,21 @@ The client measures the TTL on its own monotonic clock, starting before it sends
 therefore considers a lock or lease lost before the cluster does, provided that their clocks run at
 about the same rate. The keys and values are the same as those of the Rust client.
 
+The rate of a waiter's requests does not depend on how often the lock changes hands. Within a
+client, only the first waiter of a `LockQueue` sends any. It watches the key only while one holder
+keeps the lock, and backs off whenever it finds a new holder.
+
 A write that is abandoned in flight may still take effect, and nothing would then delete its key. A
 cancellation or `KeyboardInterrupt` therefore waits for the write, and then for the deletion.
 """
 
+import itertools
+import random
 import secrets
+import time
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Self
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NamedTuple, Self
 
 from coterie import op
 from coterie._arguments import checked_methods
@@ -22,10 +30,11 @@ from coterie._errors import (
     Outcome,
     UnavailableError,
 )
-from coterie._model import Condition, Key, Value, to_bytes
-from coterie._retry import Deadline
+from coterie._model import Condition, Key, TransactionResult, Value, to_bytes
+from coterie._retry import Deadline, backoff_after
 from coterie._routing import hashed_part
 from coterie.aio._core import ClientCore, logger
+from coterie.aio._lock_queue import LockQueue
 from coterie.aio._runtime import Event, Mutex, Task, run_to_completion, sleep
 
 if TYPE_CHECKING:
@@ -42,6 +51,14 @@ MAX_LEASE_WRITE_TIMEOUT = 30.0
 # A client that waits for a lock watches its key. It also reads the key at this interval, in case
 # the watch is not available.
 POLL_INTERVAL = 2.0
+# The maximum backoff of a waiter, and thus the time for which a lock with waiters can stay free.
+MAX_WAITER_BACKOFF = 0.15
+# A waiter backs off for this multiple of its request's latency, which grows with the contention.
+BACKOFF_PER_LATENCY = 10
+# Every node accepts a transaction up to this size, whatever its settings.
+MAX_UNTESTED_BYTES = 4 << 20
+# An upper bound of the size of a key's operations in a renewal, without the key and its value.
+KEY_OVERHEAD_BYTES = 128
 
 
 @checked_methods
@@ -184,10 +201,18 @@ class Lock(Renewable):
     """
 
     def __init__(
-        self, keyspace: "Keyspace", key: bytes, ttl: float, wait: float, holder: str
+        self,
+        keyspace: "Keyspace",
+        queue: LockQueue,
+        key: bytes,
+        ttl: float,
+        wait: float,
+        holder: str,
     ) -> None:
         super().__init__(keyspace, f'lock "{key.decode(errors="replace")}"', ttl)
         self.token = 0
+        self._queue = queue
+        self._released = Event()
         self._key = key
         self._wait = wait
         self._holder = holder
@@ -200,15 +225,25 @@ class Lock(Renewable):
 
     async def _create(self) -> None:
         deadline = Deadline(self._wait)
-        while True:
+        with self._queue.join() as turn:
+            # A waiter whose time ends in the queue still tries once.
+            await self._queue.wait_for(turn, deadline)
+            await self._write_when_free(deadline)
+            self._queue.released = self._released
+
+    async def _write_when_free(self, deadline: Deadline) -> None:
+        holder = None
+        for failures in itertools.count(1):
+            previous_holder = holder
+            started_at = time.monotonic()
             # Each try has its own value. A try with an unknown outcome may leave the key locked
             # until its TTL expires, but is never mistaken for the one that succeeded.
             self._value = f"{self._holder}#{secrets.token_hex(8)}"
             try:
                 version = await run_to_completion(self._write_if_absent)
             except ConditionFailedError as error:
+                holder = (error.value or b"another client").decode(errors="replace")
                 if not deadline.remaining():
-                    holder = (error.value or b"another client").decode(errors="replace")
                     raise LockTimeoutError(f"{self._description} is held by {holder}") from None
             except UnavailableError as error:
                 if not deadline.remaining():
@@ -221,16 +256,26 @@ class Lock(Renewable):
                 # A version starts with the shard's revision in hexadecimal.
                 self.token = int(version.partition("-")[0], 16)
                 return
-            await self._wait_until_free(deadline)
+            if holder == previous_holder:
+                await self._wait_for_release(deadline)
+            else:
+                slowdown = min(
+                    (time.monotonic() - started_at) * BACKOFF_PER_LATENCY, MAX_WAITER_BACKOFF
+                )
+                delay = max(
+                    backoff_after(failures, MAX_WAITER_BACKOFF), slowdown * random.uniform(0.5, 1)
+                )
+                await sleep(min(delay, deadline.remaining()))
 
-    async def _wait_until_free(self, deadline: Deadline) -> None:
+    async def _wait_for_release(self, deadline: Deadline) -> None:
         watch = self._keyspace.watch(key=self._key)
         keyspace = self._keyspace.with_timeout(POLL_INTERVAL)
         try:
             # The first batch confirms the watch, so no release after the first read is missed.
             while deadline.remaining():
-                await watch.next_batch(min(POLL_INTERVAL, deadline.remaining()))
-                if not await keyspace.exists(self._key):
+                batch = await watch.next_batch(min(POLL_INTERVAL, deadline.remaining()))
+                is_deleted = batch and any(event.deleted for event in batch.events)
+                if is_deleted or not await keyspace.exists(self._key):
                     return
         except CoterieError:
             # The next try to acquire the lock reports the error if it is permanent.
@@ -256,7 +301,19 @@ class Lock(Renewable):
             await self._keyspace.delete(self._key, condition=Condition.equals(self._value))
         except ConditionFailedError:
             return False
+        finally:
+            self._released.set()
         return True
+
+
+class Member(NamedTuple):
+    """One key of a lease."""
+
+    # The version of the lease's last confirmed write of the key. Only the version identifies a key
+    # as this lease's, because another client can write the same value.
+    version: str
+    # The key's contribution to the size of a renewal, in bytes.
+    size: int
 
 
 @checked_methods
@@ -273,12 +330,17 @@ class Lease(Renewable):
         super().__init__(keyspace, f'lease "{name}"', ttl)
         self._core = core
         self._name = to_bytes(name)
-        # Held during each write. Protects `_keys` and `_version`.
+        # Held during each write. Protects the following attributes.
         self._mutex = Mutex()
-        self._keys: list[bytes] = []
-        # The version of the last confirmed write, which all keys have. Only the version identifies
-        # a key as this lease's, because another client can write the same value.
-        self._version = ""
+        self._members: dict[bytes, Member] = {}
+        # The expiry time of all keys. If it is unknown, the next put renews them.
+        self._expires_at_ms: int | None = None
+        # The number of keys for which a renewal is known to be within the limit on operations.
+        self._capacity = 0
+        # An upper bound of the total size of the members.
+        self._size = 0
+        # The key of a put whose outcome is unknown.
+        self._unconfirmed: bytes | None = None
 
     async def put(self, key: Key, value: Value) -> None:
         """Writes a value that expires with the lease.
@@ -297,19 +359,50 @@ class Lease(Renewable):
                 f"key {key!r} must have the same hash tag as {self._description}; put the same "
                 'text in braces in both, as in "web:{7}:address" and "web:{7}"'
             )
-        # The first operation is padding: a put uses at least as many operations as later renewals
-        # will. If the lease grows too large for a transaction, the put fails and not the renewal.
-        operations = [op.expire(key, self._ttl), op.put(key, value), op.expire(key, self._ttl)]
+        data = to_bytes(value)
 
         async def write() -> None:
             async with self._mutex:
                 if not self.is_held:
                     raise self._lost_error()
-                await self._transact(operations)
-                if key not in self._keys:
-                    self._keys.append(key)
+                try:
+                    await self._put(key, data)
+                except CoterieError as error:
+                    if error.outcome is Outcome.UNKNOWN:
+                        self._unconfirmed = self._unconfirmed or key
+                    raise
 
         await run_to_completion(write)
+
+    async def _put(self, key: bytes, value: bytes) -> None:
+        size = 2 * len(key) + len(value) + KEY_OVERHEAD_BYTES
+        # A put that could make the lease too large to renew includes a renewal, so that it is the
+        # put that fails. A put also takes over an overdue renewal, which it would otherwise delay.
+        fits = len(self._members) < self._capacity and self._size + size <= MAX_UNTESTED_BYTES
+        if fits and self._expires_at_ms and self._valid_until.remaining() > self._ttl / 2:
+            operations = [op.put(key, value), op.expire_at(key, self._expires_at_ms)]
+            version = (await self._transact(None, operations)).receipt.version
+        else:
+            version = await self._put_and_renew(key, value)
+        self._members[key] = Member(version, size)
+        self._size += size
+
+    async def _put_and_renew(self, key: bytes, value: bytes) -> str:
+        # Padding tests the limit on operations for twice as many keys, or else for fewer.
+        spare_keys = len(self._members) if len(self._members) >= self._capacity else 0
+        expire = op.expire(key, self._ttl)
+        while True:
+            padding = [expire] * (2 * spare_keys + 1)
+            try:
+                version = await self._renew_all([*padding, op.put(key, value), expire])
+            except CoterieError as error:
+                is_over_limit = error.code in ("invalid_argument", "too_large")
+                if not (spare_keys and is_over_limit) or error.outcome is Outcome.UNKNOWN:
+                    raise
+                spare_keys //= 2
+            else:
+                self._capacity = max(self._capacity, len(self._members) + 1 + spare_keys)
+                return version
 
     async def _create(self) -> None:
         name = self._keyspace.name
@@ -322,7 +415,10 @@ class Lease(Renewable):
     async def _renew(self) -> None:
         async def write() -> None:
             async with self._mutex:
-                await self._transact([])
+                if self._members:
+                    await self._renew_all([])
+                elif self._valid_until.remaining():
+                    self._valid_until = self._start_ttl()
 
         # The deletion needs the version of this write.
         await run_to_completion(write)
@@ -330,33 +426,52 @@ class Lease(Renewable):
     async def _delete(self) -> bool:
         async with self._mutex:
             try:
-                await self._transact([], delete=True)
+                if self._members:
+                    await self._transact(op.delete, [])
             except LockLostError:
                 return False
         return True
 
-    async def _transact(self, extra: list[op.Operation], delete: bool = False) -> None:
-        """Renews or deletes all keys, and then applies `extra`. The caller holds the mutex."""
+    async def _renew_all(self, extra: list[op.Operation]) -> str:
+        """Renews all keys, and then applies `extra`. Returns the version of the write."""
+        valid_until = self._start_ttl()
+        result = await self._transact(lambda key: op.expire(key, self._ttl), extra)
+        version = result.receipt.version
+        self._members = {key: Member(version, each.size) for key, each in self._members.items()}
+        self._size = sum(each.size for each in self._members.values())
+        self._expires_at_ms = result.results[-1].expires_at_ms if result.results else None
+        self._unconfirmed = None
+        self._valid_until = valid_until
+        return version
+
+    async def _transact(
+        self, change: Callable[[bytes], op.Operation] | None, extra: list[op.Operation]
+    ) -> TransactionResult:
+        """Checks and changes each key, and then applies `extra`. The caller holds the mutex.
+
+        Without a `change`, it checks only one key, which shows that the lease is not lost.
+        """
         while True:
             keyspace = self._keyspace_until(self._valid_until, MAX_LEASE_WRITE_TIMEOUT)
-            valid_until = self._start_ttl()
-            if not self._keys and not extra:
-                self._valid_until = valid_until
-                return
             operations = []
-            for key in self._keys:
-                operations.append(op.check(key, Condition.version(self._version)))
-                operations.append(op.delete(key) if delete else op.expire(key, self._ttl))
+            for key, member in self._members.items():
+                operations.append(op.check(key, Condition.version(member.version)))
+                if not change:
+                    break
+                operations.append(change(key))
             try:
-                result = await keyspace.transact(*operations, *extra)
+                return await keyspace.transact(*operations, *extra)
             except ConditionFailedError as error:
                 # The key has expired or changed, so it leaves the lease.
-                del self._keys[error.operation_index // 2]
-                if not self._keys:
+                key = list(self._members)[error.operation_index // 2]
+                del self._members[key]
+                # If the lease's own put has changed the key, it must not expire before the others.
+                if not self._members or key == self._unconfirmed:
                     self._valid_until = Deadline(0)
                     self._ended.set()
                     raise self._lost_error() from None
-            else:
-                self._version = result.receipt.version
-                self._valid_until = valid_until
-                return
+            except CoterieError as error:
+                if error.outcome is Outcome.UNKNOWN:
+                    # The next write then changes all versions, so this one cannot follow it.
+                    self._expires_at_ms = None
+                raise

@@ -12,9 +12,13 @@ from typing import Any, TypeVar
 
 import grpc
 
-from coterie._retry import AttemptError, Watchdog
+from coterie._retry import AttemptError, Deadline, Watchdog
 from coterie._routing import Lane
-from coterie._transport import CLUSTER_ID_HEADER, Metadata, TransportSettings
+from coterie._transport import CLUSTER_ID_HEADER, LEADER_HEADER, Metadata, TransportSettings
+from coterie.aio._pipeline import Pipeline, can_pipeline
+
+# A channel opens a pipeline once it has this many unary calls in flight.
+MIN_CALLS_FOR_PIPELINE = 4
 
 T = TypeVar("T")
 
@@ -167,6 +171,10 @@ class Channel:
         self._settings = settings
         options = settings.options(lane)
         self._streams: weakref.WeakSet[Stream] = weakref.WeakSet()
+        self._unary_calls = 0
+        self._pipeline: Pipeline | None = None
+        # Includes the tasks of earlier pipelines, which may still be receiving results.
+        self._pipeline_tasks: set[asyncio.Task[None]] = set()
         if settings.credentials is None:
             self._channel = grpc.aio.insecure_channel(address, options)
         else:
@@ -176,6 +184,33 @@ class Channel:
         self, method: str, request: bytes, timeout: float, watchdog: Watchdog | None = None
     ) -> tuple[bytes, str | None]:
         """Returns the response, and the address of the shard's leader if the node reported it."""
+        if can_pipeline(method, request) and (pipeline := self._open_pipeline()):
+            deadline = Deadline(timeout)
+            if reply := await pipeline.call(method, request, timeout, watchdog):
+                return reply
+            timeout = deadline.remaining()
+        self._unary_calls += 1
+        try:
+            return await self._call_unary(method, request, timeout, watchdog)
+        finally:
+            self._unary_calls -= 1
+
+    def _open_pipeline(self) -> Pipeline | None:
+        """Returns the pipeline if it is open. Starts one for later calls if the channel is busy."""
+        pipeline = self._pipeline
+        if pipeline and pipeline.is_open:
+            return pipeline
+        is_busy = self._unary_calls >= MIN_CALLS_FOR_PIPELINE
+        if is_busy and not (pipeline and pipeline.replace_at.remaining()):
+            with attempt_errors(self.address):
+                self._pipeline = Pipeline(self._channel, self.address, self._settings)
+            self._pipeline_tasks.add(self._pipeline.task)
+            self._pipeline.task.add_done_callback(self._pipeline_tasks.discard)
+        return None
+
+    async def _call_unary(
+        self, method: str, request: bytes, timeout: float, watchdog: Watchdog | None
+    ) -> tuple[bytes, str | None]:
         send: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(method)
         with attempt_errors(self.address):
             call = send(request, timeout=timeout, metadata=self._metadata())
@@ -187,7 +222,7 @@ class Channel:
                     timer.stop()
             headers = await call.initial_metadata()
         self._settings.check_cluster(self.address, headers.get(CLUSTER_ID_HEADER))
-        leader = headers.get("coterie-leader")
+        leader = headers.get(LEADER_HEADER)
         return response, leader if isinstance(leader, str) else None
 
     def open_stream(self, method: str, request: bytes) -> Stream:
@@ -202,6 +237,9 @@ class Channel:
 
     async def close(self) -> None:
         await self._channel.close(None)
+        for task in list(self._pipeline_tasks):
+            task.cancel()
+            await asyncio.wait([task])
 
     def _metadata(self) -> Metadata:
         return self._settings.metadata(self.address)
