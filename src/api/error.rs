@@ -213,7 +213,7 @@ mod tests {
         RequestError::ConditionFailed {
             operation_index: 1,
             current: Some(current),
-            violated_bound: None,
+            cause: None,
         }
     }
 

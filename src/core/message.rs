@@ -32,13 +32,13 @@ pub use broadcast::{
 };
 pub use group::{
     ChunkRoute, FieldNames, Forward, ForwardReply, GroupMessage, GroupRequest, GroupResponse,
-    RelayMode, SnapshotChunk, SnapshotRejection, SnapshotReply,
+    KeyRecord, RelayMode, SnapshotChunk, SnapshotRejection, SnapshotReply,
 };
 pub use replica::{
     CrdtUpdate, CrdtUpdateReply, DataOrVersion, FanOutFailure, FanOutWrite, ForwardedWrite, List,
-    ListPage, ListReply, RangeDigest, Read, ReadMode, ReadReply, ReplicaReadResult,
-    ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, UpdatedRow, VersionPage, VersionRank,
-    Write, WriteAck, WriteReply,
+    ListPage, ListReply, RangeDigest, Read, ReadKeys, ReadKeysReply, ReadMode, ReadReply, ReplicaReadResult,
+    ReplicaRejection, RequestId, Scan, ScanPage, ScanReply, SelectedFields, UpdatedRow,
+    VersionPage, VersionRank, Write, WriteAck, WriteReply,
 };
 
 /// A message between two nodes.
@@ -68,6 +68,10 @@ pub enum Message {
     Read(Read),
     /// The replica's record for the key.
     ReadReply(ReadReply),
+    /// Reads the records of the keys of a chunk.
+    ReadKeys(ReadKeys),
+    /// The replica's records for those keys.
+    ReadKeysReply(ReadKeysReply),
     /// Requests a page of a partition's rows, in key order.
     Scan(Scan),
     /// A page of a partition's rows.
@@ -160,6 +164,7 @@ impl Message {
             Message::WriteReply(WriteReply { request, .. })
             | Message::CrdtUpdateReply(CrdtUpdateReply { request, .. })
             | Message::ReadReply(ReadReply { request, .. })
+            | Message::ReadKeysReply(ReadKeysReply { request, .. })
             | Message::ScanReply(ScanReply { request, .. })
             | Message::AntiEntropyReply(OpaqueMessage { request, .. })
             | Message::ListReply(ListReply { request, .. })

@@ -15,7 +15,7 @@ use std::time::Duration;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{
     BroadcastOperation, BroadcastReply, CrdtUpdate, CrdtUpdateReply, Forward, ForwardReply,
-    GroupRequest, GroupResponse, List, ListReply, Message, OpaqueMessage, Read, ReadReply,
+    GroupRequest, GroupResponse, List, ListReply, Message, OpaqueMessage, Read, ReadKeys, ReadKeysReply, ReadReply,
     ReplicaRejection, RequestId, UpdatedRow, Write, WriteAck, WriteReply,
 };
 use coterie_core::quorum::gate::{Operation, Origin, RejectReason, Request};
@@ -265,6 +265,7 @@ impl ClusterComponents {
             Message::ReadReply(reply) => {
                 self.quorum.coordinator.on_read_reply(from, reply, arrival.now)
             }
+            Message::ReadKeys(read) => self.on_read_keys(from, read),
             Message::AntiEntropy(request) => self.quorum.anti_entropy.on_request(from, request),
             Message::Scan(scan) => self.quorum.scans.serve_scan_request(from, scan),
             Message::List(list) => self.quorum.lists.serve_page_request(from, list),
@@ -313,6 +314,7 @@ impl ClusterComponents {
             // Replies to requests made through `PeerCalls` were already handled at the top of this
             // function. A reply that reaches this point has no request waiting for it, so drop it.
             Message::CrdtUpdateReply(_)
+            | Message::ReadKeysReply(_)
             | Message::AntiEntropyReply(_)
             | Message::ScanReply(_)
             | Message::ListReply(_)
@@ -447,6 +449,9 @@ impl ClusterComponents {
             Message::Read(Read { request, .. }) => {
                 Message::ReadReply(ReadReply { request: *request, outcome: Err(rejection) })
             }
+            Message::ReadKeys(ReadKeys { request, .. }) => {
+                Message::ReadKeysReply(ReadKeysReply { request: *request, results: Vec::new() })
+            }
             Message::List(List { request, .. }) => {
                 Message::ListReply(ListReply { request: *request, outcome: Err(rejection) })
             }
@@ -480,7 +485,8 @@ impl ClusterComponents {
         let Write { request, rows, epoch, hint_for, seen, class, time_left, unverified } = write;
         let origin =
             RequestKind::origin_of_write(request, class).ok_or(ReplicaRejection::NotServing)?;
-        if !rows.has_valid_keys(|key| topology.ring.partition_of(key)) {
+        let is_chunk = origin == Origin::Client && hint_for.is_none() && rows.is_valid_chunk();
+        if !is_chunk && !rows.has_valid_keys(|key| topology.ring.partition_of(key)) {
             return Err(ReplicaRejection::Corrupt);
         }
         let partition = topology.ring.partition_of(&rows.first.key);
@@ -530,7 +536,7 @@ impl ClusterComponents {
         arrival: &Arrival,
     ) -> Result<(), ReplicaRejection> {
         let topology = &arrival.topology;
-        let Read { request, keyspace, epoch, mode, time_left, floor, .. } = *read;
+        let Read { request, keyspace, epoch, time_left, floor, .. } = *read;
         let origin = match RequestKind::split_request_id(request) {
             Some((RequestKind::Read, _)) => Origin::Client,
             _ => Origin::Internal,
@@ -541,8 +547,8 @@ impl ClusterComponents {
         let partition = topology.ring.partition_of(&read.key);
         let key = read.key.clone();
         let deadline = arrival.now + time_left;
-        let lookup =
-            KeyLookup { keyspace, partition, key, want: mode, origin, epoch, floor, deadline };
+        let want = read.mode.clone();
+        let lookup = KeyLookup { keyspace, partition, key, want, origin, epoch, floor, deadline };
         let reply = move |outcome| Message::ReadReply(ReadReply { request, outcome });
         match self.ownership.read(&lookup)? {
             Some(found) => self.send_reply(from, reply(Ok(found))),
@@ -554,6 +560,15 @@ impl ClusterComponents {
             }
         }
         Ok(())
+    }
+
+    fn on_read_keys(&self, from: NodeId, read: ReadKeys) {
+        let request = read.request;
+        let calls = Arc::clone(&self.calls);
+        self.ownership.read_keys(read, move |results| {
+            let reply = Message::ReadKeysReply(ReadKeysReply { request, results });
+            calls.send_reply(from, TrafficClass::Client, reply);
+        });
     }
 
     fn reply_to_crdt_update(

@@ -34,7 +34,7 @@ use coterie_core::quorum::gate::Presence;
 use coterie_core::ring::{ReplicationFactor, Ring, RingError};
 use coterie_core::types::level::{Level, default_quorum_size, majority_size};
 use coterie_core::types::{
-    Epoch, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId, Timestamp,
+    Epoch, Key, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId, ReplicaList, Timestamp,
 };
 use coterie_net::transport::Transport;
 use parking_lot::RwLock;
@@ -201,6 +201,25 @@ impl Placement {
         WriteRings { current: self.ring_for_layout(located.layout), next }
     }
 
+    /// Returns the owners of `key` in the order of their IDs, or `None` if its partition is moving.
+    pub(crate) fn settled_owners(&self, key: &Key) -> Option<ReplicaList<NodeId>> {
+        let partition = self.ring.partition_of(key);
+        let WriteRings { current, next: None } = self.rings_for_writes(partition) else {
+            return None;
+        };
+        let mut owners: ReplicaList<NodeId> =
+            current.primaries(partition).iter().copied().collect();
+        owners.sort_unstable();
+        Some(owners)
+    }
+
+    /// Returns whether all `keys` have the same [settled owners](Self::settled_owners).
+    pub(crate) fn share_owners<'k>(&self, keys: impl Iterator<Item = &'k Key>) -> bool {
+        let mut owners = keys.map(|key| self.settled_owners(key));
+        let first = owners.next().flatten();
+        first.is_some() && owners.all(|other| other == first)
+    }
+
     /// Returns the owners of `partition`, without those that it is still moving to.
     pub(crate) fn current_owners(&self, partition: PartitionId) -> &[NodeId] {
         self.ring_for_layout(self.partition_location(partition).layout).primaries(partition)
@@ -294,6 +313,8 @@ pub struct Topology {
     /// The system state from which this topology was derived.
     pub(crate) state: Arc<SystemState>,
     placements: BTreeMap<KeyspaceId, Placement>,
+    /// The reap floors of `state` by partition number, which every replica needs for every row.
+    reap_floors: Arc<[ReapFloor]>,
     /// The keyspace that is named `default`.
     pub(crate) default_keyspace: KeyspaceId,
 }
@@ -394,6 +415,9 @@ impl Topology {
         let default_keyspace = state.default_keyspace().id;
         let default = placements.get(&default_keyspace);
         let default = default.expect("invariant: the default keyspace is a quorum keyspace");
+        let reap_floors = partition_ids(state.partitions())
+            .map(|partition| state.reap_state().partition_reap_floor(partition))
+            .collect();
         Ok(Topology {
             ring: Arc::clone(&default.ring),
             epoch: state.epoch(),
@@ -406,13 +430,14 @@ impl Topology {
             is_registered,
             state: Arc::clone(state),
             placements,
+            reap_floors,
             default_keyspace,
         })
     }
 
     /// Returns the [reap floor](coterie_core::cluster::reaping) of `partition`.
     pub(crate) fn reap_floor(&self, partition: PartitionId) -> ReapFloor {
-        self.state.reap_state().partition_reap_floor(partition)
+        self.reap_floors.get(usize::from(partition.0)).copied().unwrap_or_default()
     }
 
     /// Returns the reap floor to which every current, next and former owner of a keyspace's

@@ -50,7 +50,7 @@ async fn failed_condition_includes_current_value() {
     let failed = |current| RequestError::ConditionFailed {
         operation_index: 1,
         current,
-        violated_bound: None,
+        cause: None,
     };
     let version = "0000000000000007-0000000000000000";
     let response = HttpError::from(failed(Some(current(b"v")))).into_response();

@@ -16,6 +16,7 @@ pub use coterie_primitives::error_code::{
 
 use crate::cluster::access::AccessError;
 use crate::message::ReplicaRejection;
+use crate::shard::field_preview::FieldState;
 use crate::shard::integer::BoundViolation;
 use crate::shard::stored::StoredValue;
 use crate::shard::{SessionError, ValueError};
@@ -265,14 +266,14 @@ pub enum RequestError {
         merge: MergeStrategy,
     },
     /// A condition of the write was not met. Nothing was changed.
-    #[error("condition failed{}: {}", format_condition_position(*operation_index), format_condition_failure(current.as_ref(), violated_bound.as_deref()))]
+    #[error("condition failed{}: {}", format_condition_position(*operation_index), format_condition_failure(current.as_ref(), cause.as_deref()))]
     ConditionFailed {
         /// The zero-based index of the operation in the transaction.
         operation_index: usize,
         /// The current state of the key, or `None` if it has no value.
         current: Option<StoredValue>,
-        /// The bound that an increment would have passed. `None` for any other condition.
-        violated_bound: Option<Box<BoundViolation>>,
+        /// Why the condition failed, unless the state of the key shows it.
+        cause: Option<Box<ConditionCause>>,
     },
     /// The key's value has the wrong type for the operation, or the result would not be a valid
     /// value. Nothing was changed.
@@ -587,12 +588,22 @@ fn format_group(name: &str) -> String {
     if name == "system" { "the system group".to_owned() } else { format!("shard {name}") }
 }
 
+/// What has failed a condition, other than the version or the value of its key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ConditionCause {
+    /// An increment would have passed this bound.
+    Bound(BoundViolation),
+    /// This field of a hash is not as expected.
+    Field(FieldState),
+}
+
 fn format_condition_failure(
     current: Option<&StoredValue>,
-    bound: Option<&BoundViolation>,
+    cause: Option<&ConditionCause>,
 ) -> String {
-    match (bound, current) {
-        (Some(bound), _) => bound.to_string(),
+    match (cause, current) {
+        (Some(ConditionCause::Bound(bound)), _) => bound.to_string(),
+        (Some(ConditionCause::Field(field)), _) => field.to_string(),
         (None, None) => "the key has no value".to_owned(),
         (None, Some(current)) => {
             format!("the key was last modified at version {}", current.modified)

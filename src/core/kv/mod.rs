@@ -5,6 +5,7 @@
 //! the protocol. To add an operation, start with [`Operation`].
 
 pub mod batch;
+pub mod chunk;
 pub mod digest;
 pub mod error;
 pub mod fields;

@@ -9,8 +9,13 @@
 //! * `floor` and `unverified`: keep the rows of a rolled-back disk from spreading. See
 //!   [`crate::cluster::reaping`].
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+
+use crate::cluster::compatibility::ProtocolVersion;
 use crate::cluster::reaping::UnverifiedSender;
 use crate::listing::{ListMode, ListRange, Page, ReplicaPage};
 use crate::load::admission::TrafficClass;
@@ -156,7 +161,7 @@ pub struct UpdatedRow {
 }
 
 /// The parts of a record that a read returns.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadMode {
     /// The version and the value.
     Value,
@@ -164,7 +169,18 @@ pub enum ReadMode {
     Version,
     /// The version and the clock of a row in a siblings or record keyspace.
     Clock,
+    /// Like `Value`, but an excerpt with these fields if the record is large. Requires
+    /// [`ReadMode::FIELDS_VERSION`].
+    Fields(SelectedFields),
 }
+
+impl ReadMode {
+    /// The protocol version from which every node accepts [`ReadMode::Fields`].
+    pub const FIELDS_VERSION: ProtocolVersion = ProtocolVersion(2);
+}
+
+/// The names of some fields of a record.
+pub type SelectedFields = Arc<BTreeSet<Bytes>>;
 
 /// A request to read one key from a replica.
 #[derive(Clone, Debug, PartialEq)]
@@ -189,6 +205,30 @@ pub struct Read {
 /// The reply to a `Read`.
 pub type ReadReply = PeerReply<ReplicaReadResult>;
 
+/// A client's request to read the keys of a [chunk](crate::kv::chunk) from a replica.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReadKeys {
+    /// The ID of the request. The reply contains the same ID.
+    pub request: RequestId,
+    /// The keyspace of the keys.
+    pub keyspace: KeyspaceId,
+    /// Each key, with the [floor](Read::floor) of its partition.
+    pub keys: Vec<(Key, Timestamp)>,
+    /// Whether to return whole records, or only their versions.
+    pub has_values: bool,
+    /// The version of the ring that the sender used to choose the receiver.
+    pub epoch: Epoch,
+}
+
+/// The reply to a [`ReadKeys`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReadKeysReply {
+    /// The ID of the request.
+    pub request: RequestId,
+    /// The results of the first keys, as far as they fit. `None` stands for any rejection.
+    pub results: Vec<Option<ReplicaReadResult>>,
+}
+
 /// The result of reading a key from one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaReadResult {
@@ -208,13 +248,15 @@ pub enum DataOrVersion {
     Version(RowVersion),
     /// The version and the clock of a row in a siblings or record keyspace.
     Clock(RowVersion, Box<Context>),
+    /// An [excerpt](crate::version::dvv::excerpt_of) of a row in a record keyspace.
+    Excerpt(RowData),
 }
 
 impl DataOrVersion {
     /// Returns the record's version, including any change of its TTL.
     pub fn version(&self) -> RowVersion {
         match self {
-            DataOrVersion::Data(record) => record.row_version(),
+            DataOrVersion::Data(record) | DataOrVersion::Excerpt(record) => record.row_version(),
             DataOrVersion::Version(version) | DataOrVersion::Clock(version, _) => *version,
         }
     }

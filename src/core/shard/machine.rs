@@ -77,7 +77,7 @@ use crate::shard::cross_shard::{CrossShardCommand, Resolution, TransactionTable,
 use crate::shard::digest::StateDigest;
 use crate::shard::load::LoadBatch;
 use crate::shard::member_rows::{MemberRows, member_keys};
-use crate::shard::rejection::{ValueError, WriteRejection};
+use crate::shard::rejection::{ActionError, ValueError, WriteRejection};
 use crate::shard::replaced::ReplacedValue;
 use crate::shard::reply::{CommandReply, TxnOpResult, TxnOpResults};
 use crate::shard::row_source::RowSource;
@@ -370,16 +370,21 @@ impl StateMachine {
                     revision = self.applied.revision.next(command.timestamp);
                     let floor = Timestamp(command.operation.min_revision().0);
                     revision = revision.max(self.applied.revision.next(floor));
+                    let had_feed = self.applied.feed.is_enabled;
                     let internal_before = self.internal_digest();
                     let executed = self.execute_command(&command, revision, rows);
                     outcome =
                         executed.map_err(|source| ApplyError::ReadFailed { index, source })?;
                     self.applied.digest += self.internal_digest() - internal_before;
                     let proposed_ms = self.applied.time_ms.max(command.ttl_start_ms);
+                    let needs_marker = self.applied.needs_feed_marker(&command.operation, had_feed);
                     let feed = &mut self.applied.feed;
                     match command.operation {
                         Operation::Load(_) if outcome.rows.is_empty() => {}
                         Operation::Load(_) => *feed = feed.with_gap_at(index),
+                        _ if needs_marker => {
+                            feed.append_row(index, revision, proposed_ms, &mut outcome.rows);
+                        }
                         _ => feed.on_applied(index, revision, proposed_ms, &mut outcome.rows),
                     }
                 }
@@ -437,8 +442,8 @@ impl StateMachine {
                 let mut txn = self.start_execution(command, ops, revision, time_ms, rows);
                 txn.run(ops, |row, replaced| self.add_changed_row(row, replaced, &mut changed))?
             }
-            Operation::DeleteRange { keys, atomic } => {
-                let batch = rows.range_batch(self.keyspace, keys)?;
+            Operation::DeleteRange { keys, atomic, size } => {
+                let batch = rows.range_batch(self.keyspace, keys, *size)?;
                 let (deleted, reached) =
                     batch.delete(self.keyspace, *atomic, revision, time_ms, |row, replaced| {
                         self.add_changed_row(row, replaced, &mut changed);
@@ -1029,9 +1034,19 @@ impl<R: RowSource> TxnExecution<'_, R> {
         // all replicas agree.
         let old_expiry = stored.as_ref().and_then(|stored| stored.expires_at);
         let before = stored.filter(|stored| stored.is_live_at(self.time.reached_ms));
-        let wrong_value = |problem| WriteRejection::WrongValue { op_index, problem };
-        let is_allowed = is_action_allowed(action, before.as_ref(), last_modified, &self.members);
-        if !is_allowed.map_err(wrong_value)? {
+        let wrong_value = |error: ActionError| error.into_rejection(op_index);
+        if let Action::Check(Precondition::Field(condition)) = action {
+            let violation = self.members.find_violation(condition, before.as_ref());
+            if let Some(field) = violation.map_err(wrong_value)?.map(Box::new) {
+                return Err(WriteRejection::FieldConditionFailed {
+                    op_index,
+                    current: before,
+                    field,
+                });
+            }
+        }
+        let is_allowed = is_action_allowed(action, before.as_ref(), last_modified);
+        if !is_allowed.map_err(|problem| wrong_value(problem.into()))? {
             return Err(WriteRejection::ConditionFailed { op_index, current: before });
         }
         let current = before.as_ref();
@@ -1106,10 +1121,9 @@ fn is_action_allowed(
     action: &Action,
     before: Option<&StoredValue>,
     last_modified: Revision,
-    members: &MemberRows,
 ) -> Result<bool, ValueError> {
     match action {
-        Action::Check(expect) => condition_holds(expect, before, last_modified, members),
+        Action::Check(expect) => condition_holds(expect, before, last_modified),
         Action::BoundedAdd { by, bounds } => {
             plant!(BoundsCheckedBeforeAdding, let by = &0);
             Ok(bounds.check_sum(parse_integer_value(before)?, *by).is_ok())
@@ -1126,10 +1140,10 @@ fn condition_holds(
     expect: &Precondition,
     before: Option<&StoredValue>,
     last_modified: Revision,
-    members: &MemberRows,
 ) -> Result<bool, ValueError> {
     Ok(match (expect, before) {
-        (Precondition::Field(condition), before) => members.holds(condition, before)?,
+        // This concerns the row of the field, and has been checked against it.
+        (Precondition::Field(_), _) => true,
         (Precondition::Absent, before) => before.is_none(),
         (Precondition::UnmodifiedSince(revision), _) => last_modified <= *revision,
         (Precondition::Compare(comparison, number), before) => {

@@ -13,8 +13,9 @@ use crate::collection::ValueKind;
 use crate::collection::header::{CollectionHeader, CollectionId, CollectionType};
 use crate::collection::map::{Map, MapEntry};
 use crate::shard::command::{Action, Precondition, SetUpdate};
+use crate::shard::field_preview::{FieldState, Preview};
 use crate::shard::fields::{FieldCondition, HashUpdate};
-use crate::shard::rejection::ValueError;
+use crate::shard::rejection::{ActionError, ValueError};
 use crate::shard::replaced::ReplacedValue;
 use crate::shard::row_source::RowSource;
 use crate::shard::stored::StoredValue;
@@ -173,7 +174,7 @@ impl MemberRows {
         update: &HashUpdate,
         current: Option<&StoredValue>,
         new_id: CollectionId,
-    ) -> Result<ActionOutcome, ValueError> {
+    ) -> Result<ActionOutcome, ActionError> {
         let new = CollectionHeader::with_id(CollectionType::Hash, new_id);
         let mut map = open_or_create_map(current, new, update.seed)?;
         let mut count = 0;
@@ -181,7 +182,8 @@ impl MemberRows {
         for (name, change) in &update.changes {
             let row = self.0.entry(map.entry_key(name)).or_default();
             let entry = row.decode(name)?;
-            let (value, result) = change.apply(entry.as_ref().map(|entry| &entry.value[..]))?;
+            let applied = change.apply(entry.as_ref().map(|entry| &entry.value[..]));
+            let (value, result) = applied.map_err(|it| ActionError::for_field(name, it))?;
             row.write(&mut map, name, entry.as_ref(), value.as_deref());
             count += i64::from(entry.is_some() || value.is_some());
             results.push(result);
@@ -189,16 +191,20 @@ impl MemberRows {
         Ok(ActionOutcome { fields: results.into(), ..map_outcome(&map, current, count) })
     }
 
-    /// Evaluates a condition whose row has been [loaded](Self::load).
-    pub(super) fn holds(
+    /// Evaluates a condition whose row has been [loaded](Self::load). Returns the field if the
+    /// condition does not hold.
+    pub(super) fn find_violation(
         &self,
         FieldCondition { name, expect }: &FieldCondition,
         current: Option<&StoredValue>,
-    ) -> Result<bool, ValueError> {
+    ) -> Result<Option<FieldState>, ActionError> {
         let map = current.map(|current| open_map(current, CollectionType::Hash)).transpose()?;
         let row = map.and_then(|map| self.0.get(&map.entry_key(name)));
         let entry = row.map(|row| row.decode(name)).transpose()?.flatten();
-        expect.holds(entry.as_ref().map(|entry| &entry.value[..]))
+        let value = entry.as_ref().map(|entry| &entry.value[..]);
+        let holds = expect.holds(value).map_err(|it| ActionError::for_field(name, it))?;
+        Ok((!holds)
+            .then(|| FieldState { name: Preview::new(name), value: value.map(Preview::new) }))
     }
 
     /// Returns the changed rows with their previous values. `written` yields the final values of

@@ -41,6 +41,7 @@ mod effects;
 pub mod eviction;
 pub mod expiry;
 pub mod feed;
+pub mod field_preview;
 pub mod fields;
 pub mod integer;
 pub mod load;

@@ -5,6 +5,7 @@ use coterie_primitives::SESSION_WINDOW;
 
 use crate::cluster::system::lifecycle::Access;
 use crate::codec::{codec_discriminants, codec_enum};
+use crate::shard::field_preview::{FieldState, Preview};
 use crate::shard::stored::StoredValue;
 use crate::types::NodeId;
 
@@ -26,6 +27,26 @@ pub enum WriteRejection {
         /// If the reply was too large to cache in full, a retry gets the value's revisions but not
         /// its bytes. The client must then read the key to get the bytes.
         current: Option<StoredValue>,
+    },
+    /// Like `ConditionFailed`, for a condition on a field of a hash.
+    #[error("the condition of operation {op_index} failed: {field}")]
+    FieldConditionFailed {
+        /// The zero-based index of the rejected operation in its transaction.
+        op_index: usize,
+        /// The header of the hash, or `None` if the key had no value.
+        current: Option<StoredValue>,
+        /// The field when the condition was evaluated.
+        field: Box<FieldState>,
+    },
+    /// Like `WrongValue`, for one field of a hash.
+    #[error("operation {op_index} cannot be applied to field {name}: {problem}")]
+    WrongField {
+        /// The zero-based index of the rejected operation in its transaction.
+        op_index: usize,
+        /// The name of the field.
+        name: Preview,
+        /// Why the operation cannot be applied to the field.
+        problem: ValueError,
     },
     /// An operation would exceed the value size limit, or the transaction would exceed
     /// `MAX_TXN_RESULT_BYTES` or `MAX_TXN_READ_BYTES`.
@@ -127,7 +148,7 @@ pub enum ValueError {
     #[error("the value is not a stream, but the operation requires one")]
     NotAStream = 9,
     /// Like `NotAnInteger`, for a field of a hash.
-    #[error("a field that is incremented or compared is not a signed 64-bit decimal integer")]
+    #[error("the field is not a signed 64-bit decimal integer")]
     FieldNotAnInteger = 10,
     /// The requested fields of a hash cannot be returned in one response.
     #[error(
@@ -136,6 +157,33 @@ pub enum ValueError {
          ?elements=true"
     )]
     HashNeedsPaging = 11,
+}
+
+/// A [`ValueError`], with the field of a hash that has caused it, if any.
+#[derive(Debug)]
+pub(super) struct ActionError {
+    problem: ValueError,
+    field: Option<Preview>,
+}
+
+impl From<ValueError> for ActionError {
+    fn from(problem: ValueError) -> ActionError {
+        ActionError { problem, field: None }
+    }
+}
+
+impl ActionError {
+    pub(super) fn for_field(name: &[u8], problem: ValueError) -> ActionError {
+        ActionError { problem, field: Some(Preview::new(name)) }
+    }
+
+    pub(super) fn into_rejection(self, op_index: usize) -> WriteRejection {
+        let ActionError { problem, field } = self;
+        match field {
+            Some(name) => WriteRejection::WrongField { op_index, name, problem },
+            None => WriteRejection::WrongValue { op_index, problem },
+        }
+    }
 }
 
 impl ValueError {
@@ -249,6 +297,9 @@ codec_enum! { WriteRejection {
     7 => (WriteRejection::WritesTooLarge { bytes, max_bytes }) bytes, max_bytes;
     8 => (WriteRejection::ResultsTooLarge { bytes, max_bytes }) bytes, max_bytes;
     9 => (WriteRejection::Restricted(level)) level;
+    10 => (WriteRejection::FieldConditionFailed { op_index, current, field })
+        op_index, current, field;
+    11 => (WriteRejection::WrongField { op_index, name, problem }) op_index, name, problem;
 } }
 
 codec_discriminants! { ValueError }
@@ -267,6 +318,8 @@ impl WriteRejection {
     pub(super) fn op_index(&self) -> Option<usize> {
         match self {
             WriteRejection::ConditionFailed { op_index, .. }
+            | WriteRejection::FieldConditionFailed { op_index, .. }
+            | WriteRejection::WrongField { op_index, .. }
             | WriteRejection::ValueTooLarge { op_index, .. }
             | WriteRejection::WrongValue { op_index, .. } => Some(*op_index),
             _ => None,
@@ -277,6 +330,8 @@ impl WriteRejection {
     /// holds the position of each of these operations in the transaction.
     pub(super) fn renumbered(mut self, indexes: &[usize]) -> WriteRejection {
         if let WriteRejection::ConditionFailed { op_index, .. }
+        | WriteRejection::FieldConditionFailed { op_index, .. }
+        | WriteRejection::WrongField { op_index, .. }
         | WriteRejection::ValueTooLarge { op_index, .. }
         | WriteRejection::WrongValue { op_index, .. } = &mut self
         {

@@ -15,7 +15,7 @@ use crate::plant;
 use crate::shard::command::Action;
 use crate::shard::integer::{BoundViolation, IntegerBounds, parse_integer};
 use crate::shard::member_rows::MemberRows;
-use crate::shard::rejection::ValueError;
+use crate::shard::rejection::{ActionError, ValueError};
 use crate::shard::stored::StoredValue;
 use crate::types::Expiry;
 use crate::version::fields::FieldResult;
@@ -46,7 +46,7 @@ impl ActionOutcome {
         ttl_start_ms: u64,
         members: &mut MemberRows,
         new_id: CollectionId,
-    ) -> Result<ActionOutcome, ValueError> {
+    ) -> Result<ActionOutcome, ActionError> {
         let expiry = current.and_then(|current| current.expires_at);
         let new = |value: &Bytes| ActionOutcome {
             value: Some(value.clone()),

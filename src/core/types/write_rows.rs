@@ -1,4 +1,4 @@
-//! The rows of one write: a single row, or an atomic batch.
+//! The rows of one write: a single row, an atomic batch, or a [chunk](crate::kv::chunk).
 
 use coterie_primitives::placement::hash_tag;
 
@@ -6,11 +6,11 @@ use crate::types::{Key, PartitionId, Row};
 
 /// The rows of one write, which a replica stores completely or not at all.
 ///
-/// The rows of a batch are in one partition of one keyspace, and are sorted by key. A single row
-/// needs no allocation.
+/// The rows are in one keyspace and sorted by key. Only those of a chunk can be in several partitions.
+/// A single row needs no allocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteRows {
-    /// The first row, which determines the keyspace and the partition of all rows.
+    /// The first row, which determines the keyspace of all rows.
     pub first: Row,
     /// The other rows of a batch.
     pub rest: Vec<Row>,
@@ -39,19 +39,42 @@ impl WriteRows {
         std::iter::once(self.first).chain(self.rest)
     }
 
+    /// Splits the write into runs of consecutive rows that are in the same partition.
+    pub fn split_by_partition(
+        self,
+        partition_of: impl Fn(&Key) -> PartitionId,
+    ) -> impl Iterator<Item = WriteRows> {
+        let mut rows = self.into_rows().peekable();
+        std::iter::from_fn(move || {
+            let first = rows.next()?;
+            let partition = partition_of(&first.key);
+            let rest =
+                std::iter::from_fn(|| rows.next_if(|row| partition_of(&row.key) == partition));
+            Some(WriteRows { first, rest: rest.collect() })
+        })
+    }
+
     /// Returns the number of bytes that the rows count toward size limits and memory budgets.
     pub fn cost_bytes(&self) -> usize {
         self.iter().map(Row::cost_bytes).sum()
     }
 
-    /// Returns whether a coordinator could have sent these keys in one write.
+    /// Returns whether a coordinator could have sent these keys in one write that is not a chunk.
     pub fn has_valid_keys(&self, partition_of: impl Fn(&Key) -> PartitionId) -> bool {
-        let fits_batch = |(previous, row): (&Row, &Row)| {
-            row.keyspace == previous.keyspace
-                && previous.key < row.key
-                && partition_of(&previous.key) == partition_of(&row.key)
-        };
-        !self.first.key.as_bytes().is_empty() && self.iter().zip(&self.rest).all(fits_batch)
+        let mut pairs = self.iter().zip(&self.rest);
+        self.has_ascending_keys()
+            && pairs.all(|(a, b)| partition_of(&a.key) == partition_of(&b.key))
+    }
+
+    /// Returns whether a coordinator could have sent these keys as a chunk.
+    pub fn is_valid_chunk(&self) -> bool {
+        !self.first.keyspace.merge_strategy().is_crdt() && self.has_ascending_keys()
+    }
+
+    fn has_ascending_keys(&self) -> bool {
+        let mut pairs = self.iter().zip(&self.rest);
+        !self.first.key.as_bytes().is_empty()
+            && pairs.all(|(a, b)| a.keyspace == b.keyspace && a.key < b.key)
     }
 }
 

@@ -3,11 +3,14 @@
 //! A batch is not atomic: each item has its own outcome, even if the batch times out. Items with
 //! the same key run in order, so the last write to a key wins. A protocol server parses the items
 //! and supplies a [`BatchEncoder`] for their results.
+//!
+//! Gets, puts and deletes run in [chunks](coterie_core::kv::chunk) where they can.
+
+mod schedule;
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::kv::digest::RequestDigest;
@@ -17,25 +20,21 @@ use coterie_core::shard::command::Action;
 use coterie_core::types::Key;
 use coterie_net::bodies::DroppedResponse;
 use coterie_net::budget::{ByteBudget, ByteReservation};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::task::coop::consume_budget;
 
+use self::schedule::{ItemState, MAX_CONCURRENCY, Schedule};
 use crate::config::Limits;
 use crate::frontend::admission::{request_memory_error, response_dropped_error};
 use crate::frontend::callers::memory_share;
-use crate::frontend::executor::Executor;
 use crate::service::Node;
 use crate::service::kv::IdempotentBatch;
+use crate::service::kv::chunks::{Chunk, ChunkCandidate};
 use crate::service::requests::rejections::RejectedRequest;
 use crate::service::requests::with_arrival_time;
 use crate::telemetry::OperationKind;
-
-/// Maximum number of items of one batch that run concurrently.
-///
-/// This is high enough to keep every replica's group commit busy, and low enough that one batch
-/// cannot use all of `max_requests_in_flight`.
-const MAX_CONCURRENCY: usize = 64;
 
 /// Maximum size of a batch message, unless a single item may be larger. This is the default limit
 /// of most gRPC libraries.
@@ -105,9 +104,9 @@ pub enum SizeLimitScope {
 ///
 /// Each result is encoded as soon as its item finishes, so that the memory budget is charged with
 /// the size that the result has in the response.
-pub trait BatchEncoder {
+pub trait BatchEncoder: 'static {
     /// The encoded result of one item.
-    type Encoded;
+    type Encoded: Send;
 
     /// The part of the response that counts toward the batch size limit.
     const SIZE_LIMIT_SCOPE: SizeLimitScope;
@@ -156,19 +155,71 @@ pub async fn execute_batch<E: BatchEncoder>(
     let arrived_at = node.local.env.now();
     let idempotent =
         options.idempotency_key.map(|key| idempotent_batch(key, &items)).transpose()?;
-    let start = |index: usize| {
+    let candidates = items.iter().map(|item| ChunkCandidate {
+        key: &item.key,
+        operation: item.rejection.is_none().then_some(&item.operation),
+    });
+    let schedule =
+        Schedule::new(items.len(), node.kv.plan_chunks(&Vec::from_iter(candidates), options));
+    let start_item = |index: usize| {
         let item =
             execute_item::<E>(node, &items[index], index, options, &budget, idempotent.as_ref());
         with_arrival_time(arrived_at, timeout, item)
     };
-    let outputs = run_until_deadline(&items, timeout, start).await;
+    let start_chunk = |number: usize| {
+        let chunk = execute_chunk::<E>(node, &items, options, &budget, &schedule, number);
+        with_arrival_time(arrived_at, timeout, chunk)
+    };
+    let run = schedule.run(|index| items[index].key.clone(), start_item, start_chunk);
+    let _timed_out = tokio::time::timeout(timeout, run).await;
     if let Some(batch) = &idempotent {
         batch.check_claim()?;
     }
-    let results = items.iter().zip(outputs).map(|(item, output)| {
-        output.unwrap_or_else(|timeout_error| E::encode_error(&item.key, &timeout_error))
+    let results = items.iter().zip(schedule.into_states()).map(|(item, state)| {
+        output_of(item, state).unwrap_or_else(|timed_out| E::encode_error(&item.key, &timed_out))
     });
     Ok(results.collect())
+}
+
+/// Executes independent requests of one caller, each for one key, and returns their outputs in order.
+///
+/// Requests with the same key run in order. Unlike in [`execute_batch`], each has its own timeout and
+/// permission check. `to_output` receives each position and result as soon as the request finishes,
+/// and must limit the memory that the replies hold.
+pub async fn call_many<T: Send>(
+    node: &Node,
+    requests: &[Request],
+    to_output: impl Fn(usize, Result<Reply, RequestError>) -> T + Sync,
+) -> Vec<T> {
+    let to_output = &to_output;
+    let Some(Request { options, .. }) = requests.first() else { return Vec::new() };
+    let candidates = requests.iter().map(|request| ChunkCandidate {
+        key: &request.key,
+        operation: (request.options == *options).then_some(&request.operation),
+    });
+    let schedule =
+        Schedule::new(requests.len(), node.kv.plan_chunks(&Vec::from_iter(candidates), options));
+    let start_item = |index: usize| {
+        node.kv.call_by_ref(&requests[index]).map(move |result| to_output(index, result))
+    };
+    let start_chunk = |number: usize| {
+        let schedule = &schedule;
+        let positions = schedule.chunk(number);
+        let members = positions.iter().map(|at| (&requests[*at].key, &requests[*at].operation));
+        let chunk = Chunk::new(&Vec::from_iter(members), options);
+        Box::pin(async move {
+            let deliver = |index: usize, result| {
+                schedule.finish(positions[index], to_output(positions[index], result));
+            };
+            node.kv.call_chunk(&chunk, &deliver).await;
+        })
+    };
+    schedule.run(|index| requests[index].key.clone(), start_item, start_chunk).await;
+    let results = schedule.into_states().into_iter().map(|state| match state {
+        ItemState::Finished(result) => result,
+        _ => unreachable!("invariant: a schedule that is not canceled finishes all items"),
+    });
+    results.collect()
 }
 
 /// Prepares a batch that has an idempotency key.
@@ -202,44 +253,41 @@ fn item_bytes(item: &BatchItem, options: &RequestOptions) -> usize {
     bytes
 }
 
-/// Runs the future `start(index)` for each item and returns the outputs in item order. An item that
-/// is unfinished after `timeout` yields a timeout error.
-async fn run_until_deadline<F: Future>(
-    items: &[BatchItem],
-    timeout: Duration,
-    start: impl Fn(usize) -> F,
-) -> Vec<Result<F::Output, BatchItemError>> {
-    let mut outputs: Vec<Option<F::Output>> = items.iter().map(|_| None).collect();
-    let mut has_started = vec![false; items.len()];
-    let mut executor = Executor::new(MAX_CONCURRENCY, |index: usize| {
-        has_started[index] = true;
-        let future = start(index);
-        async move { (index, future.await) }
-    });
-    for (index, item) in items.iter().enumerate() {
-        executor.submit(vec![item.key.clone()], index);
-    }
-    let deadline = tokio::time::sleep(timeout);
-    tokio::pin!(deadline);
-    loop {
-        tokio::select! { biased;
-            finished = executor.next_output() => {
-                let Some((index, output)) = finished else { break };
-                outputs[index] = Some(output);
-                // An item that is rejected immediately finishes without yielding to the scheduler.
-                // Yield periodically, so that a batch of such items does not starve other tasks.
-                consume_budget().await;
-            }
-            () = &mut deadline => break,
+/// Returns the output of an item, or the error for one that was unfinished at the deadline.
+fn output_of<T>(item: &BatchItem, state: ItemState<T>) -> Result<T, BatchItemError> {
+    match state {
+        ItemState::Finished(output) => Ok(output),
+        ItemState::Running => {
+            Err(BatchItemError::TimedOutRunning { is_read: is_read(&item.operation) })
         }
+        ItemState::Waiting => Err(BatchItemError::TimedOutWaiting),
     }
-    drop(executor);
-    let timeout_error = |index: usize| match has_started[index] {
-        true => BatchItemError::TimedOutRunning { is_read: is_read(&items[index].operation) },
-        false => BatchItemError::TimedOutWaiting,
-    };
-    let outputs = outputs.into_iter().enumerate();
-    outputs.map(|(index, output)| output.ok_or_else(|| timeout_error(index))).collect()
+}
+
+/// Executes a chunk of `schedule`, and finishes the items that it serves with their encoded results.
+fn execute_chunk<'a, E: BatchEncoder>(
+    node: &'a Node,
+    items: &'a [BatchItem],
+    options: &'a RequestOptions,
+    budget: &'a ResponseBudget,
+    schedule: &'a Schedule<E::Encoded>,
+    number: usize,
+) -> BoxFuture<'a, ()> {
+    let positions = schedule.chunk(number);
+    let members = positions.iter().map(|at| (&items[*at].key, &items[*at].operation));
+    let chunk = Chunk::new(&Vec::from_iter(members), options);
+    Box::pin(async move {
+        if returns_value(&items[positions[0]].operation) && budget.check_not_exhausted().is_err() {
+            return;
+        }
+        let deliver = |index: usize, outcome| {
+            let position = positions[index];
+            let keyspace = options.keyspace.as_deref();
+            schedule
+                .finish(position, budget.encode_result::<E>(keyspace, &items[position], outcome));
+        };
+        node.kv.call_chunk(&chunk, &deliver).await;
+    })
 }
 
 /// Executes one item and returns its encoded result.

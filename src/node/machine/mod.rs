@@ -6,6 +6,7 @@ pub(crate) mod evictor;
 pub(crate) mod feed;
 pub(crate) mod fetch;
 pub(crate) mod hash_read;
+pub(crate) mod keys_read;
 pub(crate) mod overlay;
 pub(crate) mod pending;
 pub(crate) mod range_fetch;

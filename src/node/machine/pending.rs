@@ -18,6 +18,7 @@ use coterie_net::transport::{SendError, Transport};
 use tokio::sync::oneshot;
 
 use crate::context::slots::{NoSlot, Slot, Slots};
+use crate::machine::keys_read::KeysRead;
 
 /// Limit on the size of a group's uncommitted entries, and also of its committed but unapplied
 /// entries.
@@ -100,6 +101,7 @@ pub(crate) enum ReadTarget {
     Set(Key, CollectionId),
     /// A key, and fields of the hash that it holds.
     Hash(Key, Box<HashRead>),
+    Keys(Box<KeysRead>),
     Range(Box<ListRange>),
 }
 
@@ -125,6 +127,8 @@ impl ReadTarget {
             ReadTarget::Key(key) | ReadTarget::Set(key, _) | ReadTarget::Hash(key, _) => {
                 table.blocks_read(key, ready_at, time_ms)
             }
+            // The read leaves out the locked keys instead.
+            ReadTarget::Keys(_) => false,
             ReadTarget::Range(range) => {
                 table.blocks_scan(|key| range.contains(key), ready_at, time_ms)
             }

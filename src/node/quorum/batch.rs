@@ -45,8 +45,8 @@ impl Coordinator {
         })
     }
 
-    /// Deletes keys of a last-write-wins keyspace with one write. The keys must be sorted and share
-    /// a hash tag. Each is paired with the version that a listing has just returned for it.
+    /// Deletes keys of a last-write-wins keyspace with one write. The keys must be sorted and in
+    /// one partition. Each is paired with the version that a listing has just returned for it.
     ///
     /// # Errors
     /// Returns a [`RequestError`], whose outcome reports whether keys may have been deleted.

@@ -1,11 +1,12 @@
 //! Coordinates quorum reads: selects replicas, sends the read requests and read repairs, and sends
 //! a hedged request to another replica if one is slow.
 
+mod chunks;
+
 use std::collections::BTreeSet;
 use std::sync::Weak;
 
 use bytes::Bytes;
-use coterie_core::collection::ValueKind;
 use coterie_core::kv::{
     Guarantee, Outcome, QuorumSize, Receipt, Reply, RequestError, RequestOptions,
 };
@@ -20,7 +21,6 @@ use coterie_core::quorum::owners::{OwnerQuorums, OwnerRole, ReplicaSet};
 use coterie_core::quorum::read::{ReadEffect, ReadParams, ReadQuorum, ReadSuccess};
 use coterie_core::quorum::selection::WorkKind;
 use coterie_core::quorum::{PrimaryReplica, timeout_error};
-use coterie_core::shard::ValueError;
 use coterie_core::types::level::Level;
 use coterie_core::types::{
     Key, KeyspaceId, MergeStrategy, Moment, NodeId, PartitionId, ReplicaList, Row, RowData, Version,
@@ -92,23 +92,6 @@ impl Coordinator {
         }
     }
 
-    /// Reads the `selected` fields of a record at a read quorum, or all fields if none is selected.
-    pub(super) async fn read_fields(
-        &self,
-        key_request: &KeyRequest<'_>,
-        selected: &BTreeSet<Bytes>,
-    ) -> Result<Reply, RequestError> {
-        let seen = key_request.options.causal_context(key_request.keyspace, key_request.key)?;
-        let (record, receipt) = self.read_row(key_request, seen).await?;
-        let wall_ms = || self.ownership.replica.clock.expiry_check_ms();
-        let KeyRequest { keyspace, key, .. } = *key_request;
-        let reply = build_reply(record, receipt, keyspace, key, selected, wall_ms);
-        if reply.value.is_some() && reply.kind != ValueKind::Fields {
-            return Err(RequestError::wrong_value(ValueError::NotARecord));
-        }
-        Ok(reply)
-    }
-
     /// Reads the record of a key at a read quorum, and retries if the ring changes. `seen` is the
     /// client's causal context in a CRDT keyspace: the writes that the result must include.
     pub(super) async fn read_row(
@@ -118,11 +101,7 @@ impl Coordinator {
     ) -> Result<(Option<RowData>, Receipt), RequestError> {
         let (read, receipt) =
             self.read_at_quorum(key_request, ReadMode::Value, seen.as_ref()).await?;
-        let version = read.record.as_ref().map(|record| record.version);
-        Ok((
-            read.record,
-            Receipt { version, acknowledged: read.responded, repaired: read.repaired, ..receipt },
-        ))
+        Ok(into_record_and_receipt(read, receipt))
     }
 
     /// Returns the merged clocks of a read quorum, or `None` if none of its replicas has the key.
@@ -156,7 +135,7 @@ impl Coordinator {
 
     /// Reads a key at a read quorum, and retries if the ring changes. The receipt describes only
     /// the quorum. The caller adds the version and the replicas from the result.
-    async fn read_at_quorum(
+    pub(super) async fn read_at_quorum(
         &self,
         key_request: &KeyRequest<'_>,
         want: ReadMode,
@@ -168,13 +147,17 @@ impl Coordinator {
             let rule = self.quorum_rule(&topology, keyspace, AccessKind::Read, options)?;
             let partition = rule.placement.ring.partition_of(key_request.key);
             let summary = rule.summarize(rule.placement.ring_for_reads(partition), partition)?;
-            let lookup = client_lookup(key_request, &topology, partition, want);
+            let lookup = client_lookup(key_request, &topology, partition, want.clone());
             let mut setup = self.plan_read(&topology, &rule, partition, key_request, seen)?;
             if want == ReadMode::Clock {
                 // The other quorums would only receive repairs.
                 setup.quorums.retain(|quorum| quorum.is_authoritative());
                 setup.version_only = true;
                 setup.blocking_repair = false;
+            } else if let ReadMode::Fields(names) = &want
+                && topology.state.version() >= ReadMode::FIELDS_VERSION
+            {
+                setup.fields = Some(names.clone());
             }
             let error = match self.start_read_attempt(setup, lookup, started).await {
                 Ok(read) => {
@@ -259,6 +242,7 @@ impl Coordinator {
             seen,
             blocking_repair,
             version_only: false,
+            fields: None,
             hedge_after,
             deadline,
         })
@@ -314,8 +298,8 @@ impl Coordinator {
         let mut decided = None;
         while let Some(effect) = core.poll() {
             match effect {
-                ReadEffect::SendRequest { to, want } if to == self.ownership.local_id => {
-                    match self.read_local(&lookup, want) {
+                ReadEffect::SendRequest { to, ref want } if to == self.ownership.local_id => {
+                    match self.read_local(&lookup, want.clone()) {
                         // `read_local` returns `None` if the read may block on the disk. In that
                         // case, postpone the local read until the operation is registered.
                         Some(outcome) => apply_replica_response(&mut core, to, outcome, started),
@@ -372,7 +356,8 @@ impl Coordinator {
             return;
         };
         if let Ok(found) = &mut outcome
-            && let Some(DataOrVersion::Data(record)) = &mut found.record
+            && let Some(DataOrVersion::Data(record) | DataOrVersion::Excerpt(record)) =
+                &mut found.record
             && self.ownership.replica.admission.memory.track_peer_record(record).is_err()
         {
             outcome = Err(ReplicaRejection::Overloaded);
@@ -471,7 +456,7 @@ impl Coordinator {
     fn execute_read_effect(&self, op_id: u64, lookup: &KeyLookup, effect: ReadEffect, now: Moment) {
         match effect {
             ReadEffect::SendRequest { to, want } if to == self.ownership.local_id => {
-                match self.read_local(lookup, want) {
+                match self.read_local(lookup, want.clone()) {
                     Some(outcome) => self.on_local_read_result(op_id, outcome),
                     None => self.read_local_on_blocking_pool(op_id, lookup, want),
                 }
@@ -607,6 +592,16 @@ impl ReadOperation {
             }
         }
     }
+}
+
+/// Returns the record of a read, and adds its version and replicas to the `receipt` of its quorum.
+pub(super) fn into_record_and_receipt(
+    read: ReadSuccess,
+    receipt: Receipt,
+) -> (Option<RowData>, Receipt) {
+    let version = read.record.as_ref().map(|record| record.version);
+    let ReadSuccess { record, responded, repaired, .. } = read;
+    (record, Receipt { version, acknowledged: responded, repaired, ..receipt })
 }
 
 /// Describes the read that each replica performs for a client's request.

@@ -1,6 +1,7 @@
 //! Coordinates quorum writes: assigns a version, sends the row to all replicas, responds after W
 //! acknowledgments, and stores hints for replicas that miss the write.
 
+mod chunks;
 mod fan_out;
 mod fill;
 mod full_rows;
@@ -68,6 +69,11 @@ pub(super) enum WriteOrigin {
     Stamped { is_fetched: bool },
     /// A client's atomic batch in a last-write-wins keyspace.
     Batch,
+    /// Independent puts or deletes in a last-write-wins keyspace, whose keys have the same owners.
+    Chunk,
+    /// One row of a chunk that was sent in this ring epoch when the request started, and that replicas
+    /// may have stored.
+    Resent(Epoch),
     /// A range delete, which does not promise atomicity.
     RangeDelete,
     /// An owner has applied and stored the updates, in this ring epoch or a later one.
@@ -170,11 +176,13 @@ impl Coordinator {
             true => with_unknown_outcome(error, self.ownership.local_id),
             false => error,
         };
-        let mut may_exist = matches!(origin, WriteOrigin::Owner(_));
+        let mut may_exist = matches!(origin, WriteOrigin::Owner(_) | WriteOrigin::Resent(_));
         // Whether the row's current version may still be replaced. It may not once an attempt has
         // left it on replicas from which a quorum read could return it.
-        let mut may_change_version =
-            matches!(origin, WriteOrigin::Client | WriteOrigin::Stamped { .. });
+        let mut may_change_version = matches!(
+            origin,
+            WriteOrigin::Client | WriteOrigin::Stamped { .. } | WriteOrigin::Resent(_)
+        );
         // These writes follow a read, so any newer version belongs to a concurrent write.
         let mut is_version_fetched = matches!(
             origin,
@@ -190,7 +198,10 @@ impl Coordinator {
             let mut plan = self
                 .plan_write(&topology, key_request)
                 .map_err(|error| adjust_outcome(error, may_exist))?;
-            if may_change_version
+            if let WriteOrigin::Resent(sent_in) = origin {
+                // Only the owners that received the chunk can show that no read has returned the row.
+                may_change_version &= plan.epoch == sent_in;
+            } else if may_change_version
                 && !is_version_fetched
                 && self.needs_version_fetch(&topology, &plan.setup)
             {
@@ -211,7 +222,10 @@ impl Coordinator {
                     let plan = WritePlan { setup, ..plan };
                     Box::pin(self.start_attempt(&topology, plan, key_request, rows.clone(), origin))
                 });
-            let sent = self.ownership.env.now();
+            let sent = match origin {
+                WriteOrigin::Resent(_) => started,
+                _ => self.ownership.env.now(),
+            };
             let result = 'attempt: {
                 if let Some(first) = first {
                     if let Err(error) = first.await {
@@ -223,17 +237,9 @@ impl Coordinator {
             };
             let (error, newer) = match result {
                 Ok((success, unseen)) => {
-                    // The receipt counts the partition's current replicas, so it lists only those.
-                    let WriteSuccess { acknowledged, hinted, fallbacks, .. } =
-                        success.for_current_owners();
-                    return Ok(Receipt {
-                        version: Some(rows.first.record.version),
-                        acknowledged,
-                        hinted,
-                        fallbacks,
-                        unseen,
-                        ..summary.to_receipt(&topology, self.ownership.local_id)
-                    });
+                    let version = rows.first.record.version;
+                    let receipt = self.build_write_receipt(&topology, summary, version, success);
+                    return Ok(Receipt { unseen, ..receipt });
                 }
                 Err(error) => error,
             };
@@ -250,6 +256,8 @@ impl Coordinator {
             {
                 self.ownership.replica.metrics.writes_superseded.inc();
                 rows.first.record.version = self.version_in_place_of_superseded(origin, newer)?;
+                // A stamped write has failed by now, and no replica has seen the new version.
+                origin = WriteOrigin::Client;
                 continue;
             }
             // The replies to the next attempt, which may go to other owners, cannot show what reads
@@ -272,6 +280,19 @@ impl Coordinator {
                 }
             }
         }
+    }
+
+    fn build_write_receipt(
+        &self,
+        topology: &Topology,
+        summary: QuorumSummary,
+        version: Version,
+        success: WriteSuccess,
+    ) -> Receipt {
+        // The receipt counts the partition's current replicas, so it lists only those.
+        let WriteSuccess { acknowledged, hinted, fallbacks, .. } = success.for_current_owners();
+        let receipt = summary.to_receipt(topology, self.ownership.local_id);
+        Receipt { version: Some(version), acknowledged, hinted, fallbacks, ..receipt }
     }
 
     /// Returns whether so many replicas are expected to miss a write that the others may be unable
@@ -456,6 +477,7 @@ impl Coordinator {
     ) -> impl Future<Output = WriteResult> + use<> {
         let KeyRequest { options, started, deadline, .. } = *key_request;
         let WritePlan { setup, partition, epoch, summary } = plan;
+        debug_assert_eq!(partition, topology.ring.partition_of(&rows.first.key));
         let required = summary.required;
         let kind = match origin {
             WriteOrigin::Fill => RequestKind::Fill,
@@ -644,12 +666,22 @@ impl Coordinator {
                 }
                 // A hint for the local node could never be delivered, because a node has no
                 // connection to itself. Read repair fixes the local replica instead.
-                if target == self.ownership.local_id || !self.handoff.try_store_hint(target, rows) {
+                if target == self.ownership.local_id || !self.try_store_hints(target, rows) {
                     self.writes
                         .with_operation(op_id, |write| (write.rejected_hints.push(target), false));
                 }
             }
         }
+    }
+
+    /// Stores a hint for each partition of a write, and returns whether all were accepted.
+    fn try_store_hints(&self, target: NodeId, rows: WriteRows) -> bool {
+        let topology = self.ownership.topology.load();
+        let mut are_stored = true;
+        for hint in rows.split_by_partition(|key| topology.ring.partition_of(key)) {
+            are_stored &= self.handoff.try_store_hint(target, hint);
+        }
+        are_stored
     }
 
     /// Handles a write that was definitely not sent to `to`.

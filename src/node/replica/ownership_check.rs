@@ -13,14 +13,14 @@ use coterie_core::cluster::reaping::UnverifiedSender;
 use coterie_core::cluster::system::lifecycle::Access;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::load::disk_space::DiskSpace;
-use coterie_core::message::{CrdtUpdate, ReplicaReadResult, ReplicaRejection};
+use coterie_core::message::{CrdtUpdate, ReadKeys, ReplicaReadResult, ReplicaRejection};
 use coterie_core::quorum::gate::{
     AccessKind, Operation, Origin, PartitionState, Permit, Presence, RejectReason, Request,
     RowState, decide,
 };
 use coterie_core::types::{
-    Epoch, KeyspacePartition, Moment, NodeId, PartitionId, Row, RowData, Timestamp, Version,
-    WriteRows,
+    Epoch, KeyspaceId, KeyspacePartition, Moment, NodeId, PartitionId, Row, RowData, Timestamp,
+    Version, WriteRows,
 };
 use coterie_core::version::dvv::MAX_RECORD_BYTES;
 use smallvec::SmallVec;
@@ -29,6 +29,7 @@ use tokio::sync::oneshot;
 use crate::context::blocking_reads::BlockingReadLimiter;
 use crate::context::env::{Env, run_blocking};
 use crate::context::tasks::NodeTasks;
+use crate::replica::chunk_read::ChunkRead;
 use crate::replica::committer::{ClientCrdtUpdate, ReapedRows, ReplyTo, RowSubmission};
 use crate::replica::fence::ReapFence;
 use crate::replica::{KeyLookup, LocalNode};
@@ -57,6 +58,16 @@ impl WriteRoute {
         time_left: Duration,
     ) -> WriteRoute {
         WriteRoute { origin, partition, epoch, sender: None, class, time_left }
+    }
+
+    fn to_request<'a>(
+        self,
+        operation: Operation,
+        keyspace: KeyspaceId,
+        rows: &'a [&'a RowData],
+    ) -> Request<'a> {
+        let request = Request::new(operation, self.origin, (keyspace, self.partition), self.epoch);
+        Request { sender: self.sender, rows, ..request }
     }
 }
 
@@ -179,7 +190,7 @@ impl OwnershipCheckedReplica {
         self.check(request).map(|_| found)
     }
 
-    /// Queues a row or a batch for commit. The outcome is sent to `reply_to`.
+    /// Queues the rows of a write for commit. The outcome is sent to `reply_to`.
     ///
     /// # Errors
     /// Fails if the write was not queued. `reply_to` is not notified in that case.
@@ -191,18 +202,40 @@ impl OwnershipCheckedReplica {
     ) -> Result<(), ReplicaRejection> {
         let rows: WriteRows = rows.into();
         self.topology.with_current(|topology| {
-            let permit = self.admit(topology, Operation::Write, &rows, route, Timestamp(0))?;
+            let permits = self.admit_each_partition(topology, &rows, route)?;
             if !self.replica.admission.may_start_work(route.class) {
                 return Err(ReplicaRejection::Overloaded);
             }
             self.advance_clock_past_rows(&rows)?;
+            let deadline = self.env.now() + route.time_left;
+            self.queue(permits.iter().copied(), rows, std::iter::empty(), deadline, reply_to)
+        })
+    }
+
+    /// Passes each partition of a write through the gate, and returns the permit for each row. If
+    /// one partition is rejected, the whole write is.
+    fn admit_each_partition(
+        &self,
+        topology: &Topology,
+        rows: &WriteRows,
+        route: WriteRoute,
+    ) -> Result<SmallVec<(Permit, ReapedRows), 1>, ReplicaRejection> {
+        let mut partitions = SmallVec::<PartitionId, 4>::from([route.partition]);
+        partitions.extend(rows.rest.iter().map(|row| topology.ring.partition_of(&row.key)));
+        let mut records = rows.iter().map(|row| &row.record);
+        let mut permits = SmallVec::with_capacity(partitions.len());
+        for run in partitions.chunk_by(PartialEq::eq) {
+            let route = WriteRoute { partition: run[0], ..route };
+            let records = SmallVec::<&RowData, 4>::from_iter(records.by_ref().take(run.len()));
+            let request = route.to_request(Operation::Write, rows.first.keyspace, &records);
+            let permit = self.check_write(topology, &request)?;
             let mut reaped = ReapedRows::up_to(topology.reap_floor(route.partition).at);
             if route.epoch > topology.epoch {
                 reaped.max_unknown_floor = self.fence.fence_timestamp();
             }
-            let deadline = self.env.now() + route.time_left;
-            self.queue(permit, rows, std::iter::empty(), reaped, deadline, reply_to)
-        })
+            permits.extend(std::iter::repeat_n((permit, reaped), run.len()));
+        }
+        Ok(permits)
     }
 
     /// Queues a row like [`OwnershipCheckedReplica::write`], and returns a receiver that resolves
@@ -251,7 +284,8 @@ impl OwnershipCheckedReplica {
             };
             let updates =
                 updates.into_iter().map(|(_, it)| ClientCrdtUpdate::new(it, fence, floor));
-            self.queue(permit, rows, updates, reaped, self.env.now() + time_left, reply_to)
+            let permits = std::iter::repeat((permit, reaped));
+            self.queue(permits, rows, updates, self.env.now() + time_left, reply_to)
         })
     }
 
@@ -264,11 +298,18 @@ impl OwnershipCheckedReplica {
         route: WriteRoute,
         floor: Timestamp,
     ) -> Result<Permit, ReplicaRejection> {
-        let WriteRoute { origin, partition, epoch, sender, .. } = route;
-        let location = (rows.first.keyspace, partition);
-        let rows = SmallVec::<&RowData, 4>::from_iter(rows.iter().map(|row| &row.record));
-        let request = Request { operation, origin, location, epoch, floor, sender, rows: &rows };
-        let decision = self.check_in(topology, &request).map_err(ReplicaRejection::from);
+        let records = SmallVec::<&RowData, 4>::from_iter(rows.iter().map(|row| &row.record));
+        let request = route.to_request(operation, rows.first.keyspace, &records);
+        self.check_write(topology, &Request { floor, ..request })
+    }
+
+    /// Returns the gate's decision on a write, and counts it if this node cannot store it.
+    fn check_write(
+        &self,
+        topology: &Topology,
+        request: &Request<'_>,
+    ) -> Result<Permit, ReplicaRejection> {
+        let decision = self.check_in(topology, request).map_err(ReplicaRejection::from);
         if matches!(
             decision,
             Err(ReplicaRejection::DiskFull
@@ -283,16 +324,16 @@ impl OwnershipCheckedReplica {
     /// Queues the rows of one write. `updates` is either empty, or has one update for each row.
     fn queue(
         &self,
-        permit: Permit,
+        permits: impl Iterator<Item = (Permit, ReapedRows)>,
         rows: WriteRows,
         mut updates: impl Iterator<Item = ClientCrdtUpdate>,
-        reaped: ReapedRows,
         deadline: Moment,
         reply_to: ReplyTo,
     ) -> Result<(), ReplicaRejection> {
         let last = rows.rest.len();
         let mut reply_to = Some(reply_to);
-        let submissions = rows.into_rows().enumerate().map(|(index, row)| {
+        let rows = rows.into_rows().zip(permits).enumerate();
+        let submissions = rows.map(|(index, (row, (permit, reaped)))| {
             let reply_to = reply_to.take_if(|_| index == last).unwrap_or(ReplyTo::NextRow);
             let update = updates.next().map(Box::new);
             RowSubmission { row, update, permit, reaped, deadline, reply_to }
@@ -363,6 +404,29 @@ impl OwnershipCheckedReplica {
             false => Err(ReplicaRejection::Expired),
         };
         self.blocking_reads.queue_point_read(slot, read, on_result);
+    }
+
+    /// Reads the keys of a chunk, and passes the results of the first ones to `on_results`. Moves to
+    /// the blocking pool at the first key that may need the disk.
+    pub(crate) fn read_keys(
+        self: &Arc<Self>,
+        read: ReadKeys,
+        on_results: impl FnOnce(Vec<Option<ReplicaReadResult>>) + Send + 'static,
+    ) {
+        let partitioning = self.topology.with_current(|topology| topology.ring.partitioning());
+        let mut read = ChunkRead::new(read, partitioning, self.env.now());
+        let may_block = read.advance(|lookup| self.read(lookup).transpose());
+        let Some(slot) = may_block.then(|| self.blocking_reads.try_reserve()).flatten() else {
+            return on_results(read.results);
+        };
+        let ownership = Arc::clone(self);
+        let read_rest = move || {
+            read.advance(|lookup| {
+                (ownership.env.now() < lookup.deadline).then(|| ownership.read_key_blocking(lookup))
+            });
+            read.results
+        };
+        self.blocking_reads.queue_point_read(slot, read_rest, on_results);
     }
 }
 

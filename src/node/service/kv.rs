@@ -1,5 +1,7 @@
 //! Serves requests for single keys, transactions and batches.
 
+pub(crate) mod chunks;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,8 @@
 //! Coordinates requests in strong (Raft-replicated) keyspaces. Builds a command or a read, sends it
 //! to the shard's Raft group, and converts the group's response into the reply to the client.
 
+mod chunks;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +13,7 @@ use coterie_core::cluster::system::keyspace::Keyspace;
 use coterie_core::collection::ValueKind;
 use coterie_core::collection::header::{CollectionHeader, CollectionType};
 use coterie_core::collection::set::MAX_INLINE_MEMBERS;
+use coterie_core::kv::error::ConditionCause;
 use coterie_core::kv::fields::{check_field_name, hash_update_action};
 use coterie_core::kv::request::{resolve_ttl, ttl_action};
 use coterie_core::kv::{
@@ -29,6 +32,7 @@ use coterie_core::shard::cross_shard::{
     MAX_CROSS_SHARD_BYTES, MAX_CROSS_SHARD_KEYS, ReservedKeys, TransactionPlan,
 };
 use coterie_core::shard::machine::{MAX_TXN_READ_BYTES, MAX_TXN_RESULT_BYTES};
+use coterie_core::shard::range_delete::BatchSize;
 use coterie_core::shard::reply::{CommandReply as GroupReply, TxnOpResult};
 use coterie_core::shard::stored::StoredValue;
 use coterie_core::shard::value::find_bound_violation;
@@ -140,6 +144,8 @@ struct PreparedWrite {
     /// Whether the client sent exactly one operation. A request-level condition does not count.
     is_single: bool,
     is_single_key: bool,
+    /// See [`Proposal::waits_for_locks`].
+    waits_for_locks: bool,
     /// The [expansion](ResponseLimit::expansion) of the values in the response.
     expansion: u8,
 }
@@ -355,6 +361,7 @@ impl StrongKeyspaceCoordinator<'_> {
             has_client_session: session.is_some(),
             is_single,
             is_single_key,
+            waits_for_locks: true,
             expansion,
         })
     }
@@ -436,13 +443,11 @@ impl StrongKeyspaceCoordinator<'_> {
         let mut proposal = self.new_proposal(group, command);
         proposal.user = self.user;
         proposal.waits_for_slow_link = !write.has_client_session;
+        proposal.waits_for_locks = write.waits_for_locks;
         proposal.allowance = self.new_allowance(write);
         let result = propose_write(self.client, &mut proposal, deadline).await;
-        let (revision, mut results) = result.map_err(|error| match error {
-            RequestError::WrongValue { problem, .. } if is_single => {
-                RequestError::wrong_value(problem)
-            }
-            error => add_operation_details(self.explain_write_error(group, error), command),
+        let (revision, mut results) = result.map_err(|error| {
+            add_operation_details(self.explain_write_error(group, error), command, is_single)
         })?;
         check_no_value_is_lost(command, &results)?;
         proposal.allowance.map_or(Ok(()), |allowance| allowance.attach_to(&mut results))?;
@@ -465,6 +470,7 @@ impl StrongKeyspaceCoordinator<'_> {
             command,
             user: UserId::ANONYMOUS,
             waits_for_slow_link: false,
+            waits_for_locks: true,
             waiter,
             allowance: None,
         }
@@ -493,9 +499,10 @@ impl StrongKeyspaceCoordinator<'_> {
                 allowance: self.new_allowance(write),
             };
             let result = coordinator.run().await;
-            let mut results = result
-                .map_err(|error| self.explain_write_error(group, error))?
-                .map_err(|rejection| add_operation_details(to_request_error(rejection), command))?;
+            let mut results =
+                result.map_err(|error| self.explain_write_error(group, error))?.map_err(
+                    |rejection| add_operation_details(to_request_error(rejection), command, false),
+                )?;
             check_no_value_is_lost(command, &results)?;
             coordinator.allowance.map_or(Ok(()), |allowance| allowance.attach_to(&mut results))?;
             let receipt = self.build_receipt(group, None, Consistency::Linearizable);
@@ -570,27 +577,18 @@ impl StrongKeyspaceCoordinator<'_> {
         }
         let stored = record.as_ref().map(StoredValue::from_record).transpose();
         let stored = stored.map_err(|_| unknown_response_error(self.group_name(group)))?;
-        let receipt = self.build_receipt(group, stored.as_ref().map(|it| it.modified), consistency);
-        let stored = stored.unwrap_or_default();
-        if needs_members && stored.set_header().is_some() {
-            return Err(RequestError::wrong_value(ValueError::SetNeedsPaging));
+        if let Some(stored) = stored.as_ref().filter(|stored| stored.value.is_some()) {
+            if needs_members && stored.set_header().is_some() {
+                return Err(RequestError::wrong_value(ValueError::SetNeedsPaging));
+            }
+            if matches!(contents, Contents::Fields(_)) && stored.kind != ValueKind::Fields {
+                let is_hash = stored.header_of(CollectionType::Hash).is_some();
+                let problem =
+                    if is_hash { ValueError::HashNeedsPaging } else { ValueError::NotARecord };
+                return Err(RequestError::wrong_value(problem));
+            }
         }
-        if matches!(contents, Contents::Fields(_))
-            && stored.value.is_some()
-            && stored.kind != ValueKind::Fields
-        {
-            let is_hash = stored.header_of(CollectionType::Hash).is_some();
-            let problem =
-                if is_hash { ValueError::HashNeedsPaging } else { ValueError::NotARecord };
-            return Err(RequestError::wrong_value(problem));
-        }
-        Ok(Reply {
-            value: stored.value,
-            kind: stored.kind,
-            read_revision: Some(revision),
-            receipt: Receipt { expires_at: stored.expires_at, ..receipt },
-            ..Reply::default()
-        })
+        Ok(build_read_reply(stored, revision, self.build_receipt(group, None, consistency)))
     }
 
     async fn read_record(
@@ -747,11 +745,12 @@ impl StrongKeyspaceCoordinator<'_> {
         shard: PartitionId,
         keys: KeyRange,
         atomic: bool,
+        size: BatchSize,
         session: Option<SessionTag>,
         deadline: Moment,
     ) -> Result<(u32, Option<Key>), RequestError> {
         let group = GroupId::new(self.keyspace.id, shard);
-        let mut command = Command::new(DeleteRange { keys: Box::new(keys), atomic });
+        let mut command = Command::new(DeleteRange { keys: Box::new(keys), atomic, size });
         // Without a session, a duplicate could delete keys that were written in between.
         let mut lease = session.is_none().then(|| self.lease_session(group));
         loop {
@@ -885,6 +884,14 @@ impl StrongKeyspaceCoordinator<'_> {
     }
 }
 
+/// Builds the reply to a read that has found `stored` at the shard's `revision`.
+fn build_read_reply(stored: Option<StoredValue>, revision: Revision, receipt: Receipt) -> Reply {
+    let version = stored.as_ref().map(|stored| stored.modified.into());
+    let StoredValue { value, kind, expires_at, .. } = stored.unwrap_or_default();
+    let receipt = Receipt { version, expires_at, ..receipt };
+    Reply { value, kind, read_revision: Some(revision), receipt, ..Reply::default() }
+}
+
 /// Sets a group's time back to the confirmed time if it is in the future, and returns whether it
 /// was.
 pub(crate) async fn reset_group_time(
@@ -948,6 +955,8 @@ struct Proposal<'a> {
     user: UserId,
     /// See [`RetryState::waits_for_slow_link`].
     waits_for_slow_link: bool,
+    /// If false, the first conflict fails the command, unless an earlier attempt is in doubt.
+    waits_for_locks: bool,
     /// Waits for locks after a conflict. `None` if the command accesses no keys.
     waiter: Option<LockWaiter<'a>>,
     /// Replaces the command's result limit, if it has one.
@@ -962,6 +971,7 @@ impl<'a> Proposal<'a> {
             command,
             user: UserId::ANONYMOUS,
             waits_for_slow_link: false,
+            waits_for_locks: true,
             waiter: None,
             allowance: None,
         }
@@ -983,6 +993,11 @@ impl RetriedRequest for Proposal<'_> {
             let reply = decode_reply(&response).ok_or_else(|| retries.unknown_outcome_error())?;
             match (reply, &mut self.allowance) {
                 (Err(WriteRejection::ResultsTooLarge { bytes, .. }), Some(it)) => (bytes, it),
+                (Err(WriteRejection::Conflict), _)
+                    if !self.waits_for_locks && !retries.is_in_doubt() =>
+                {
+                    return Err(RequestError::Conflict);
+                }
                 (reply, _) => return classify_write(&retries.client.gateway, self.group, reply),
             }
         };
@@ -1024,28 +1039,45 @@ fn has_written_any_key(read_only: impl Iterator<Item = bool>, results: &[TxnOpRe
 }
 
 /// Adds the violated bound, or the key with the wrong value, from the failed operation of `command`.
-fn add_operation_details(mut error: RequestError, command: &Command) -> RequestError {
-    if let RequestError::ConditionFailed { operation_index, current, violated_bound } = &mut error
+/// If the client has sent a single operation, the error has no index, and names only a field's key.
+fn add_operation_details(
+    mut error: RequestError,
+    command: &Command,
+    is_single: bool,
+) -> RequestError {
+    if let RequestError::ConditionFailed { operation_index, current, cause } = &mut error
         && let Some(operation) = command.operation.ops().get(*operation_index)
         && let Action::BoundedAdd { by, bounds } = operation.action
     {
-        *violated_bound = find_bound_violation(current.as_ref(), by, bounds).map(Box::new);
+        let bound = find_bound_violation(current.as_ref(), by, bounds);
+        *cause = bound.map(|bound| Box::new(ConditionCause::Bound(bound)));
     }
-    if let RequestError::WrongValue { operation_index: Some(index), target, .. } = &mut error
-        && let Some(operation) = command.operation.ops().get(*index)
+    if let RequestError::WrongValue { operation_index, target, .. } = &mut error
+        && let Some(operation) = operation_index.and_then(|at| command.operation.ops().get(at))
     {
-        *target = Some(format!("key {}", operation.key.quoted()));
+        let key = format!("key {}", operation.key.quoted());
+        *target = match target.take() {
+            Some(field) => Some(format!("{field} of {key}")),
+            None => (!is_single).then_some(key),
+        };
+        operation_index.take_if(|_| is_single);
     }
     error
 }
 
 fn to_request_error(rejection: WriteRejection) -> RequestError {
     match rejection {
-        WriteRejection::ConditionFailed { op_index, current } => RequestError::ConditionFailed {
-            operation_index: op_index,
-            current,
-            violated_bound: None,
-        },
+        WriteRejection::ConditionFailed { op_index, current } => {
+            RequestError::ConditionFailed { operation_index: op_index, current, cause: None }
+        }
+        WriteRejection::FieldConditionFailed { op_index, current, field } => {
+            let cause = Some(Box::new(ConditionCause::Field(*field)));
+            RequestError::ConditionFailed { operation_index: op_index, current, cause }
+        }
+        WriteRejection::WrongField { op_index, name, problem } => {
+            let target = Some(format!("field {name}"));
+            RequestError::WrongValue { operation_index: Some(op_index), target, problem }
+        }
         WriteRejection::ValueTooLarge { op_index, max_bytes: MAX_TXN_READ_BYTES, .. } => {
             let max = MAX_TXN_READ_BYTES as usize;
             RequestError::TransactionReadLimit { operation_index: op_index, max }

@@ -335,7 +335,7 @@ mod tests {
         let condition_failed = RequestError::ConditionFailed {
             operation_index: 0,
             current: None,
-            violated_bound: None,
+            cause: None,
         };
         let overloaded = RequestError::Overloaded { limit: "a limit", max: 1 };
         let down = RequestError::quorum_unavailable(2, 1);

@@ -231,7 +231,14 @@ fn check_conditions_over_http(node: &NodeProcess) {
     }
     let other = json!({ "operations": [{ "field": "holder", "set": "bo" }] });
     assert_ne!(post(node, &path, &[("Idempotency-Key", &key)], &other).0, 200);
-    assert_eq!(post(node, &path, &[], &reserve).0, 412);
+    let (status, reply) = post(node, &path, &[], &reserve);
+    assert_eq!(status, 412);
+    assert!(error_of(&reply).contains(r#"field "holder" is "ada""#), "{reply}");
+    let increments = json!({
+        "operations": [{ "field": "holds", "increment": 1 }, { "field": "holder", "increment": 1 }],
+    });
+    let (_, reply) = post(node, &path, &[], &increments);
+    assert!(error_of(&reply).contains(r#"field "holder" of key "seat""#), "{reply}");
     assert_eq!(post(node, &path, &[("If-Match", "*")], &reserve).0, 400);
     let (_, reply) = post(node, &format!("/v1/kv/{RECORDS}/seat?op=update"), &[], &reserve);
     assert_eq!(reply["code"], "not_available");
@@ -243,7 +250,13 @@ fn check_conditions_over_http(node: &NodeProcess) {
     let (status, reply) = post(node, &format!("/v1/kv/{NAME}"), &[], &release);
     assert_eq!(status, 200, "{reply}");
     assert_eq!(reply["results"][1]["field_results"][0]["existed"], true);
-    assert_eq!(post(node, &format!("/v1/kv/{NAME}"), &[], &release).0, 412);
+    let (status, reply) = post(node, &format!("/v1/kv/{NAME}"), &[], &release);
+    assert_eq!(status, 412);
+    assert!(error_of(&reply).contains(r#"field "holder" does not exist"#), "{reply}");
+}
+
+fn error_of(reply: &Value) -> &str {
+    reply["error"].as_str().unwrap_or_default()
 }
 
 fn check_conditions_on_command_line(node: &NodeProcess) {

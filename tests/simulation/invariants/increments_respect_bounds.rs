@@ -71,7 +71,7 @@ mod tests {
             AttemptResult::Error(RequestError::ConditionFailed {
                 operation_index: 0,
                 current,
-                violated_bound: None,
+                cause: None,
             })
         };
         assert_eq!(["0", "1"].map(rejected).map(violation_count), [0, 1]);

@@ -168,7 +168,7 @@ mod tests {
             let error = RequestError::ConditionFailed {
                 operation_index: index,
                 current: None,
-                violated_bound: None,
+                cause: None,
             };
             check(&recorded_run_from_commands(vec![recorded_command(
                 request,

@@ -4,6 +4,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::*;
+use crate::shard::field_preview::{FieldState, Preview};
 use crate::shard::rejection::{SessionError, ValueError};
 
 fn any_txn_op_result() -> impl Strategy<Value = TxnOpResult> {
@@ -69,6 +70,17 @@ fn any_rejection() -> impl Strategy<Value = WriteRejection> {
             .prop_map(|(op_index, current)| WriteRejection::ConditionFailed { op_index, current }),
         (0..100_usize, numbers()).prop_map(|(op_index, (bytes, max_bytes))| {
             WriteRejection::ValueTooLarge { op_index, bytes, max_bytes }
+        }),
+        (0..100_usize, option::of(any_stored_value()), any::<(String, Option<Vec<u8>>)>())
+            .prop_map(|(op_index, current, (name, value))| {
+                let name = Preview::new(name.as_bytes());
+                let field =
+                    Box::new(FieldState { name, value: value.as_deref().map(Preview::new) });
+                WriteRejection::FieldConditionFailed { op_index, current, field }
+            }),
+        (0..100_usize, any::<Vec<u8>>()).prop_map(|(op_index, name)| {
+            let problem = ValueError::FieldNotAnInteger;
+            WriteRejection::WrongField { op_index, name: Preview::new(&name), problem }
         }),
         numbers()
             .prop_map(|(bytes, max_bytes)| WriteRejection::WritesTooLarge { bytes, max_bytes }),

@@ -1,4 +1,5 @@
 use std::cell::{Cell, RefCell};
+use std::time::Duration;
 
 use coterie_core::shard::reply::TxnOpResult;
 
@@ -14,6 +15,39 @@ fn item(key: &str, operation: Operation) -> BatchItem {
 /// Returns `count` items with distinct keys.
 fn distinct_items(count: usize, operation: &Operation) -> Vec<BatchItem> {
     (0..count).map(|number| item(&number.to_string(), operation.clone())).collect()
+}
+
+/// Runs `start(index)` for each item on its own, and returns the outputs as of the `timeout`.
+async fn run_until_deadline<F: Future>(
+    items: &[BatchItem],
+    timeout: Duration,
+    start: impl Fn(usize) -> F,
+) -> Vec<Result<F::Output, BatchItemError>> {
+    let schedule = Schedule::new(items.len(), Vec::new());
+    let run = schedule.run(|index| items[index].key.clone(), start, |_| async {});
+    let _timed_out = tokio::time::timeout(timeout, run).await;
+    items.iter().zip(schedule.into_states()).map(|(item, state)| output_of(item, state)).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn items_that_a_chunk_does_not_serve_run_on_their_own() {
+    let items = distinct_items(6, &Operation::Delete);
+    let schedule = Schedule::new(items.len(), vec![vec![0, 2, 3], vec![4, 5]]);
+    let start_chunk = |number: usize| {
+        let schedule = &schedule;
+        async move {
+            schedule.finish(schedule.chunk(number)[1], "chunk");
+            if number == 1 {
+                std::future::pending::<()>().await;
+            }
+        }
+    };
+    let run = schedule.run(|index| items[index].key.clone(), |_| async { "alone" }, start_chunk);
+    assert!(tokio::time::timeout(LONG_TIMEOUT, run).await.is_err());
+    let outputs = items.iter().zip(schedule.into_states()).map(|(item, state)| {
+        output_of(item, state).unwrap_or_else(|timed_out| timed_out.outcome().name())
+    });
+    assert_eq!(Vec::from_iter(outputs), ["alone", "alone", "chunk", "alone", "unknown", "chunk"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -26,6 +26,16 @@ use crate::raft::gateway::RaftGateway;
 const CONFLICT_BACKOFF: BackoffPolicy =
     BackoffPolicy::new(Duration::from_millis(2), Duration::from_millis(100));
 
+/// The number of retries that follow their wait in the lock queue without a backoff. While a request
+/// at the head of the queue backs off, its keys are idle, and all younger requests wait for it.
+const PROMPT_RETRIES: u32 = 4;
+
+/// Returns the backoff of a request that has had `earlier_conflicts` before this one.
+fn conflict_backoff(earlier_conflicts: u32, random: u64) -> Duration {
+    let doublings = earlier_conflicts.checked_sub(PROMPT_RETRIES);
+    doublings.map_or(Duration::ZERO, |it| CONFLICT_BACKOFF.jittered_delay(it, random))
+}
+
 /// A request that may need several attempts.
 pub(crate) trait RetriedRequest {
     /// The result of the request. It must be valid for all attempts, including attempts with an
@@ -130,7 +140,10 @@ impl<'a> RetryState<'a> {
             if let Some(wait) = request.wait_for_locks(self.limit_conflict_retries()) {
                 wait.await;
             }
-            self.client.env.sleep_until(retry_at).await;
+            // Even a timer that has expired can wait for the next tick of the runtime.
+            if self.client.env.now() < retry_at {
+                self.client.env.sleep_until(retry_at).await;
+            }
         }
     }
 
@@ -185,7 +198,7 @@ impl<'a> RetryState<'a> {
         let limit = self.limit_conflict_retries();
         let env = &self.client.env;
         self.client.metrics.transaction_conflicts.inc();
-        let retry_at = env.now() + CONFLICT_BACKOFF.jittered_delay(self.conflicts, env.random());
+        let retry_at = env.now() + conflict_backoff(self.conflicts, env.random());
         self.conflicts += 1;
         (retry_at <= limit).then_some(retry_at)
     }
@@ -224,6 +237,12 @@ mod tests {
         result: Result<T, WriteRejection>,
     ) -> AttemptResult<Result<T, WriteRejection>> {
         super::classify_write(&RaftGateway::new(None, 1), GroupId::for_test(0), result)
+    }
+
+    #[test]
+    fn only_repeated_conflicts_back_off() {
+        assert_eq!(conflict_backoff(PROMPT_RETRIES - 1, 7), Duration::ZERO);
+        assert!(conflict_backoff(PROMPT_RETRIES, 7) >= Duration::from_millis(1));
     }
 
     /// The delayed attempt can still be applied once the keyspace is writable again.

@@ -1,9 +1,11 @@
-//! Makes the rows of an atomic batch durable together.
+//! Makes the rows of an atomic batch or a chunk durable together, and acknowledges them together.
 //!
 //! The rows of a batch are consecutive entries of the commit queue, and take the same steps as any
 //! other rows. A commit may span several WAL frames, of which a crash can leave a prefix, so the
 //! rows of a batch share one WAL record.
 
+use coterie_core::message::VersionRank;
+use coterie_core::plant;
 use coterie_storage::wal::WalRecord;
 
 use crate::replica::committer::queue::QueueEntry;
@@ -22,6 +24,22 @@ pub(super) fn build_batch_records(entries: &mut [QueueEntry]) {
         let rows: Vec<_> = accepted.map(|queued| (queued.partition, queued.row.clone())).collect();
         if let Some(last) = write.last_mut().and_then(QueueEntry::as_row_mut) {
             last.batch_record = (!rows.is_empty()).then(|| Box::new(WalRecord::Rows(rows)));
+        }
+    }
+}
+
+/// Gives the last row of each write, which acknowledges it, the worst rank among the write's rows.
+pub(super) fn combine_ranks(entries: &mut [QueueEntry]) {
+    plant!(ChunkRankedByLastRow, return);
+    for write in split_into_writes(entries).filter(|write| write.len() > 1) {
+        let ranks = write.iter().filter_map(QueueEntry::as_row).map(|queued| queued.ack.rank);
+        let worst = ranks.max_by_key(|rank| match rank {
+            VersionRank::Newest => 0,
+            VersionRank::SupersededBy(_) => 1,
+            VersionRank::Unknown => 2,
+        });
+        if let Some(last) = write.last_mut().and_then(QueueEntry::as_row_mut) {
+            last.ack.rank = worst.unwrap_or_default();
         }
     }
 }
