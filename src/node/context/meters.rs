@@ -7,10 +7,24 @@ use coterie_core::load::keyspace_rates::{KeyspaceRateLimiter, RateLimitExceeded,
 use coterie_core::types::{KeyspaceId, Moment};
 use parking_lot::{Mutex, RwLock};
 
+/// What a request is charged to. Each allowance has the keyspace's full rates.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Allowance {
+    Requests,
+    /// With a shared allowance, a `PrepareWrite` could take what its write needs, on every attempt.
+    Preparations,
+}
+
+/// The rate limiters of one keyspace, one for each [`Allowance`].
+struct Allowances {
+    requests: KeyspaceRateLimiter,
+    preparations: KeyspaceRateLimiter,
+}
+
 /// The rate limiters of all keyspaces that have limits.
 #[derive(Default)]
 pub(crate) struct KeyspaceRateLimiters {
-    by_keyspace: RwLock<BTreeMap<KeyspaceId, Mutex<KeyspaceRateLimiter>>>,
+    by_keyspace: RwLock<BTreeMap<KeyspaceId, Mutex<Allowances>>>,
 }
 
 impl KeyspaceRateLimiters {
@@ -21,8 +35,11 @@ impl KeyspaceRateLimiters {
         let mut previous = std::mem::take(&mut *meters);
         for keyspace in state.keyspaces().filter(|keyspace| keyspace.limits.has_rate_limit()) {
             let existing = previous.remove(&keyspace.id);
-            let unchanged = existing.filter(|meter| meter.lock().limits() == keyspace.limits);
-            let new_meter = || Mutex::new(KeyspaceRateLimiter::new(keyspace.limits));
+            let unchanged =
+                existing.filter(|meter| meter.lock().requests.limits() == keyspace.limits);
+            let limiter = || KeyspaceRateLimiter::new(keyspace.limits);
+            let new_meter =
+                || Mutex::new(Allowances { requests: limiter(), preparations: limiter() });
             meters.insert(keyspace.id, unchanged.unwrap_or_else(new_meter));
         }
     }
@@ -32,12 +49,20 @@ impl KeyspaceRateLimiters {
     pub(crate) fn try_admit_request(
         &self,
         keyspace: KeyspaceId,
+        allowance: Allowance,
         cost: RequestCost,
         now: impl Fn() -> Moment,
     ) -> Result<(), RateLimitExceeded> {
-        match self.by_keyspace.read().get(&keyspace) {
-            Some(meter) => meter.lock().try_admit_request(cost, now()),
-            None => Ok(()),
+        let meters = self.by_keyspace.read();
+        let Some(mut meter) = meters.get(&keyspace).map(Mutex::lock) else { return Ok(()) };
+        let now = now();
+        match allowance {
+            Allowance::Requests => meter.requests.try_admit_request(cost, now),
+            Allowance::Preparations => {
+                // Prepare no write that would be rejected.
+                meter.requests.try_admit_request(RequestCost { operations: 0, bytes: 0 }, now)?;
+                meter.preparations.try_admit_request(cost, now)
+            }
         }
     }
 
@@ -50,7 +75,7 @@ impl KeyspaceRateLimiters {
         now: impl Fn() -> Moment,
     ) {
         if let Some(meter) = self.by_keyspace.read().get(&keyspace) {
-            meter.lock().charge_unconditionally(cost, now());
+            meter.lock().requests.charge_unconditionally(cost, now());
         }
     }
 }
@@ -85,9 +110,27 @@ mod tests {
     }
 
     fn count_admitted_requests(meters: &KeyspaceRateLimiters, keyspace: u32) -> usize {
-        let admit =
-            |_: &i32| meters.try_admit_request(KeyspaceId(keyspace), UNIT_COST, || NOW).is_ok();
+        count_admitted(meters, KeyspaceId(keyspace), Allowance::Requests)
+    }
+
+    fn count_admitted(
+        meters: &KeyspaceRateLimiters,
+        id: KeyspaceId,
+        allowance: Allowance,
+    ) -> usize {
+        let admit = |_: &i32| meters.try_admit_request(id, allowance, UNIT_COST, || NOW).is_ok();
         (0..100).take_while(admit).count()
+    }
+
+    #[test]
+    fn preparations_are_limited_without_taking_the_allowance_of_their_writes() {
+        let meters = KeyspaceRateLimiters::default();
+        meters.update_limits(&state_with_limits(&[("a", Some(5)), ("b", Some(5))]));
+        let prepared = count_admitted(&meters, KeyspaceId(1), Allowance::Preparations);
+        assert!((5..=6).contains(&prepared), "{prepared}");
+        assert_eq!(count_admitted_requests(&meters, 1), prepared);
+        assert_eq!(count_admitted_requests(&meters, 2), prepared);
+        assert_eq!(count_admitted(&meters, KeyspaceId(2), Allowance::Preparations), 0);
     }
 
     #[test]
