@@ -20,12 +20,14 @@
 //! * [`tls`] loads certificates, verifies peers and implements the built-in CA.
 //! * [`connections`], [`budget`] and [`bodies`] limit the connections and the memory that clients
 //!   and peers can use. [`cpu_time`] measures the CPU time of threads and tasks.
+//! * [`batch_collector`] lets the consumers of queues take larger batches under load.
 //! * [`trailers`] keeps gRPC errors within the size that clients accept.
 //!
 //! # Features
 //!
 //! `testing` adds fixtures for the tests of other crates, such as a test CA.
 
+pub mod batch_collector;
 pub mod bodies;
 pub mod budget;
 pub mod codec;

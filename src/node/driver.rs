@@ -28,6 +28,7 @@ use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::command::Command;
 use coterie_core::time::clock_skew::ConfirmedTime;
 use coterie_core::types::{GroupId, Moment, NodeId};
+use coterie_net::batch_collector::BatchCollector;
 use futures_util::future::OptionFuture;
 use tokio::sync::oneshot;
 
@@ -98,7 +99,8 @@ pub(crate) struct RaftDriver {
 }
 
 impl RaftDriver {
-    fn new(deps: RaftDriverDependencies, host: GroupHost) -> RaftDriver {
+    fn new(deps: RaftDriverDependencies, mut host: GroupHost) -> RaftDriver {
+        host.witnesses = Arc::clone(&deps.gateway.witnesses);
         let deps = Arc::new(deps);
         RaftDriver {
             host,
@@ -140,11 +142,13 @@ impl RaftDriver {
     pub(crate) async fn run(mut self, mut stop: StopSignal) {
         let mut events = Vec::new();
         let mut effects = StepEffects::default();
+        let mut collector = BatchCollector::default();
         while !stop.is_stop_requested() && !self.deps.local.health.is_failed() {
             // Take the events before reading the clock. In the opposite order, the process could
             // pause between the two steps, and the driver would then handle new events with an
             // outdated time.
             events = self.deps.gateway.inbox(self.deps.index).take_events(events);
+            collector.on_batch(events.len());
             self.tick();
             self.host.flush_backlog =
                 self.deps.local.committer.unflushed_bytes_utilization_for_raft();
@@ -172,6 +176,8 @@ impl RaftDriver {
                 tokio::task::yield_now().await;
             }
             self.wait_for_work(&mut stop).await;
+            // The requests of one iteration share their appends and heartbeats.
+            collector.collect().await;
         }
     }
 
@@ -228,8 +234,8 @@ impl RaftDriver {
     /// Runs one round of periodic maintenance. See [`crate::shard::housekeeping`].
     fn run_housekeeping(&mut self) {
         let RaftDriver { deps, host, lifecycle, copies, balancer, .. } = self;
-        if deps.gateway.check_protocol_version(GroupMessage::NO_LEASE_VERSION).is_ok() {
-            host.enable_lease_announcements();
+        if deps.gateway.check_protocol_version(GroupMessage::EXTENSIONS_VERSION).is_ok() {
+            host.enable_extensions();
         }
         let is_copying = !host.snapshots.is_empty() || copies.is_copying_any();
         let round = self.housekeeping.plan_round(deps, host, is_copying);
@@ -301,7 +307,7 @@ impl RaftDriver {
             DriverEvent::Message(from, message) => self.on_message(from, message),
             DriverEvent::Snapshot(from, chunk) => self.snapshots().on_snapshot_chunk(from, chunk),
             DriverEvent::SnapshotReply(reply) => self.snapshots().on_chunk_reply(&reply),
-            DriverEvent::Request(group, request, requester) => {
+            DriverEvent::Request(group, request, requester, witness) => {
                 if let GroupRequest::Propose(command, _) = &request {
                     let limit = rewrite_limit_for_command(deps, host, group, command);
                     if let Some(replica) = host.groups.get_mut(&group) {
@@ -309,15 +315,16 @@ impl RaftDriver {
                         replica.rewrites.last_arrival = deps.local.env.now();
                     }
                 }
-                if let GroupRequest::Read { key, .. } = &request
+                if let keys @ [_, ..] = request.keys_of_get()
                     && let Some(reads) = deps.local.quotas.recent_reads(group)
                 {
-                    reads.record(key, deps.local.clock.corrected_wall_ms());
+                    let now_ms = deps.local.clock.corrected_wall_ms();
+                    keys.iter().for_each(|key| reads.record(key, now_ms));
                 }
                 let request = check_free_space(deps, host, group, &request)
                     .and_then(|()| self.stamp_request(group, request, time));
                 let response = match request {
-                    Ok(request) => self.host.handle_request(group, request, requester),
+                    Ok(request) => self.host.handle_request(group, request, requester, witness),
                     Err(rejection) => Some((requester, Err(rejection))),
                 };
                 self.deps.send_responses(response);
@@ -574,6 +581,7 @@ impl RaftDriver {
 impl Drop for RaftDriver {
     fn drop(&mut self) {
         self.deps.gateway.inbox(self.deps.index).close();
+        self.host.groups.keys().for_each(|id| self.host.witnesses.set(*id, None));
         if std::thread::panicking() {
             self.deps.local.health.mark_failed(
                 "a Raft driver task panicked; see the server log for the cause, and restart this \

@@ -308,6 +308,7 @@ impl SimGroup {
             core.wait_for_unknown_lease();
             if announces {
                 core.enable_lease_announcements();
+                core.request_commit_notices(u64::MAX);
             }
         }
         self.trace_event(format_args!("{id} starts"));
@@ -342,6 +343,14 @@ impl SimGroup {
         let min_index = self.state.ledger.last_index();
         if !self.machine(id).is_running() {
             return;
+        }
+        // Check what the replica would respond if any follower had forwarded the read.
+        let witnesses = self.state.machines.values().filter_map(|it| it.core.as_ref()?.witness());
+        let core = self.state.machines[&id].core.as_ref().expect("the replica is running");
+        let witnessed = witnesses.filter_map(|witness| core.read_index_with_witness(witness)).min();
+        if let Some(index) = witnessed {
+            let served = Event::ReadServed(ConfirmedRead { token, index });
+            self.check_invariants(id, &[Event::ReadRequested { token, min_index }, served]);
         }
         self.check_invariants(id, &[Event::ReadRequested { token, min_index }]);
         let ticks = self.machine(id).ticks;

@@ -37,8 +37,9 @@ pub struct GroupMessage {
 }
 
 impl GroupMessage {
-    /// The first protocol version in which a heartbeat can announce that the leader has no lease.
-    pub const NO_LEASE_VERSION: ProtocolVersion = ProtocolVersion(2);
+    /// The first protocol version with the extensions of Raft's messages: a leader's announcement
+    /// that it has no lease, requests for commit notices, and witnesses.
+    pub const EXTENSIONS_VERSION: ProtocolVersion = ProtocolVersion(2);
 }
 
 /// A client request forwarded to the presumed leader of its group.
@@ -58,6 +59,8 @@ pub struct Forward {
     pub operation: GroupRequest,
     /// Whether the receiver should relay the request. A request is relayed at most once.
     pub relay: RelayMode,
+    /// For a read, the witness of the sender's replica when the message was sent.
+    pub witness: Option<raft::Witness>,
 }
 
 /// Determines whether the receiver of a [`Forward`] relays it for a sender that cannot reach the
@@ -117,6 +120,15 @@ pub enum GroupRequest {
         /// The user whose share of the replica's pending reads the read uses.
         user: UserId,
     },
+    /// Reads the keys of a [chunk](crate::kv::chunk). Requires protocol version 2.
+    ReadKeys {
+        /// The keys, in the group's keyspace.
+        keys: Vec<Key>,
+        /// The consistency level of the read.
+        consistency: Consistency,
+        /// The user whose share of the replica's pending reads the read uses.
+        user: UserId,
+    },
     /// Lists keys in the shard.
     List {
         /// The keyspace of the keys.
@@ -153,6 +165,15 @@ pub struct FieldNames {
 }
 
 impl GroupRequest {
+    /// Returns the keys that a get or a chunk of gets reads. Other requests have none.
+    pub fn keys_of_get(&self) -> &[Key] {
+        match self {
+            GroupRequest::Read { key, .. } => std::slice::from_ref(key),
+            GroupRequest::ReadKeys { keys, .. } => keys,
+            _ => &[],
+        }
+    }
+
     /// Returns the user to whom the request is charged. Requests that only release resources are
     /// anonymous, so that a user's exhausted share never causes them to be rejected.
     pub fn user(&self) -> UserId {
@@ -161,6 +182,7 @@ impl GroupRequest {
             | GroupRequest::Read { user, .. }
             | GroupRequest::ReadSet { user, .. }
             | GroupRequest::ReadFields { user, .. }
+            | GroupRequest::ReadKeys { user, .. }
             | GroupRequest::List { user, .. } => *user,
             GroupRequest::Watch(poll) => poll.user,
             GroupRequest::Call(call) => call.user,
@@ -175,6 +197,10 @@ impl GroupRequest {
 /// The reply to a [`Forward`].
 pub type ForwardReply = PeerReply<GroupResponse, ForwardRejection>;
 
+/// What a read of several keys has found for one of them: its record or that it has none, as in
+/// [`GroupResponse::Read`]. The outer `None` means that the key must be read on its own.
+pub type KeyRecord = Option<Option<RowData>>;
+
 /// A Raft group's response to a client request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupResponse {
@@ -187,6 +213,13 @@ pub enum GroupResponse {
         /// The applied index that the result reflects.
         applied: LogIndex,
         /// The group's revision at that index.
+        revision: Revision,
+    },
+    /// The result of a read of several keys.
+    ReadKeys {
+        /// The records of the first keys, as far as they fit.
+        records: Vec<KeyRecord>,
+        /// The group's revision at the time of the read.
         revision: Revision,
     },
     /// A page of the keys that have a value. The version of each key is the revision that the Raft

@@ -3,13 +3,13 @@
 use bytes::Bytes;
 
 use crate::codec::{Codec, DecodeError, Reader, Writer, codec_enum, codec_structs};
-use crate::raft::IdleReport;
 use crate::raft::entry::{Entry, HardState, LogPosition, LogStart, Payload};
 use crate::raft::liveness::{HeartbeatPosition, NodeHeartbeat};
 use crate::raft::membership::Membership;
 use crate::raft::message::{
     Append, AppendOutcome, AppendReply, Body, Heartbeat, Message as RaftMessage, Vote,
 };
+use crate::raft::{IdleReport, Witness};
 use crate::types::{LogIndex, Term};
 
 codec_structs! {
@@ -20,8 +20,9 @@ codec_structs! {
     Membership { nodes, voters, outgoing, learners }
 
     RaftMessage { from, to, term, body }
-    AppendReply { round, outcome }
+    AppendReply { round, outcome, wants_commit_notices since 2 }
     Vote { last, pre_vote, transfer }
+    Witness { replica, term }
 
     NodeHeartbeat { position, echo, base_version, changes, is_complete }
     HeartbeatPosition { session, tick, version }
@@ -30,6 +31,8 @@ codec_structs! {
 
 codec_enum! { Body {
     0 => (Body::Append(append)) append;
+    8 => (Body::AppendReply(AppendReply { round, outcome, wants_commit_notices: true }))
+        round, outcome;
     1 => (Body::AppendReply(reply)) reply;
     7 => (Body::Heartbeat(Heartbeat {
         commit, round, fresh_commit, confirmed_round, quorum_age_ticks, has_no_lease: true,

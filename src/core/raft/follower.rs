@@ -18,7 +18,7 @@ use crate::plant;
 use crate::raft::early_election::IgnoredPreVote;
 use crate::raft::lag::Lag;
 use crate::raft::membership::VoteResult;
-use crate::raft::message::{Append, AppendOutcome, AppendReply, Body, Heartbeat, Vote};
+use crate::raft::message::{Append, AppendOutcome, AppendReply, Body, Heartbeat, Vote, Witness};
 use crate::raft::reads::Freshness;
 use crate::raft::ready::RollbackEvidence;
 use crate::raft::replica::{Raft, RoleState};
@@ -65,7 +65,24 @@ impl Raft {
         // The leader counts an acknowledgment toward the commit quorum, so delay the acknowledgment
         // until the entries are durable. A rejection acknowledges no entries, so it does not wait
         // for any.
-        self.send_when_durable(from, Body::AppendReply(AppendReply { round, outcome }), through);
+        let wants_commit_notices = self.now < self.commit_notices_until;
+        let reply = AppendReply { round, outcome, wants_commit_notices };
+        self.send_when_durable(from, Body::AppendReply(reply), through);
+    }
+
+    /// Asks every leader to report commits to this replica at once, at least until tick `until`.
+    ///
+    /// The request is part of the acknowledgments of entries, so it needs no message of its own and
+    /// survives losses and elections. Call this only once all replicas can decode it.
+    pub fn request_commit_notices(&mut self, until: u64) {
+        self.commit_notices_until = self.commit_notices_until.max(until);
+    }
+
+    /// Returns this replica's witness for the reads that have started so far, if it follows a
+    /// leader.
+    pub fn witness(&self) -> Option<Witness> {
+        let has_leader = self.leader.is_some_and(|leader| leader != self.id);
+        has_leader.then_some(Witness { replica: self.id, term: self.term })
     }
 
     /// Handles a heartbeat from the leader of the current term.

@@ -14,7 +14,8 @@
 //! Two requirements must be met before the leader returns a read index. First, the leader must have
 //! committed an entry in its term, so that its commit index covers everything that previous leaders
 //! committed. Second, a quorum must confirm its leadership after the read arrived. A lease replaces
-//! the second requirement with the assumption that clocks run at the same rate (section 6.4.1).
+//! the second requirement with the assumption that clocks run at the same rate (section 6.4.1). A
+//! read that a follower has forwarded can bring that follower's confirmation along, as a [`Witness`].
 
 use bytes::Bytes;
 
@@ -24,7 +25,7 @@ use crate::raft::change::LeaderRequestError;
 use crate::raft::entry::{Entry, LogPosition, Payload};
 use crate::raft::lag::Lag;
 use crate::raft::log::RaftLog;
-use crate::raft::message::{Append, AppendOutcome, AppendReply, Body, Heartbeat, Message};
+use crate::raft::message::{Append, AppendOutcome, AppendReply, Body, Heartbeat, Message, Witness};
 use crate::raft::progress::{FollowerProgress, LeaderState, ProgressState};
 use crate::raft::reads::{Freshness, HeartbeatRoundHistory};
 use crate::raft::ready::ArchiveRead;
@@ -118,9 +119,10 @@ impl Raft {
             return;
         }
         let last = self.log.last_index();
+        let commit = self.log.commit_index();
         let round = leader_state.rounds.latest_round();
         for (&to, peer) in &mut leader_state.peers {
-            while peer.should_send_append(last) {
+            while peer.should_send_append(last) || peer.needs_commit_notice(commit) {
                 let max_bytes = self.options.max_append_bytes;
                 let Some(append) = build_append(&self.log, peer.next, round, max_bytes) else {
                     // The entries that the peer needs have been compacted. Pause replication, and
@@ -136,6 +138,7 @@ impl Raft {
                     }
                     break;
                 };
+                peer.append_commit = commit;
                 peer.on_append_sent(LogIndex(
                     append.previous.index.0 + append.entries.len() as u64,
                 ));
@@ -168,8 +171,11 @@ impl Raft {
                 false
             }
         };
-        peer.lag.observe(peer.matched, self.log.commit_index(), self.now);
-        leader_state.appends_pending |= peer.should_send_append(last);
+        let commit = self.log.commit_index();
+        peer.lag.observe(peer.matched, commit, self.now);
+        peer.wants_commit_notices = reply.wants_commit_notices;
+        leader_state.appends_pending |=
+            peer.should_send_append(last) || peer.needs_commit_notice(commit);
         // The peer may be the target of a leadership transfer and may just have caught up, so check
         // whether the transfer can proceed. If the commit index advanced, `advance_commit_index`
         // has already made that check.
@@ -202,6 +208,8 @@ impl Raft {
             let newly_committed = self.log.entries_between(self.log.commit_index().next(), index);
             leader_state.uncommitted_bytes -=
                 newly_committed.iter().map(Entry::size_bytes).sum::<usize>();
+            leader_state.appends_pending |=
+                leader_state.peers.values().any(|peer| peer.needs_commit_notice(index));
         }
         let advanced = self.log.commit_to(index);
         if advanced && self.is_leader() {
@@ -426,6 +434,23 @@ impl Raft {
         };
         leader_state.reads.push(token);
         Ok(())
+    }
+
+    /// Returns the read index of a read that started before `witness` was made, if this leader and
+    /// the witness are a quorum. Such a read needs no heartbeats.
+    ///
+    /// Both replicas were still in this term after the read started, and every quorum includes one
+    /// of them. No later leader had therefore been elected by then. This relies on no clock.
+    pub fn read_index_with_witness(&self, witness: Witness) -> Option<LogIndex> {
+        let is_current = witness.term == self.term;
+        plant!(WitnessOfAnyTerm, let is_current = true);
+        let is_quorum = self
+            .log
+            .membership()
+            .has_quorum(|replica| [self.id, witness.replica].contains(&replica));
+        plant!(WitnessWithoutQuorum, let is_quorum = true);
+        (self.is_leader() && self.can_serve_reads() && is_current && is_quorum)
+            .then(|| self.log.commit_index())
     }
 
     /// Returns whether the leader holds a lease at tick `now`, and so may serve a linearizable read

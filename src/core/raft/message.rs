@@ -20,6 +20,18 @@ pub struct IdleReport {
     pub last: LogIndex,
 }
 
+/// A follower's statement that it is still in `term`, made after a read has started.
+///
+/// For that read, it proves the same as a response to a heartbeat. See
+/// [`Raft::read_index_with_witness`](crate::raft::Raft::read_index_with_witness).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Witness {
+    /// The follower.
+    pub replica: ReplicaId,
+    /// The follower's current term.
+    pub term: Term,
+}
+
 /// A message between two replicas of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
@@ -74,8 +86,8 @@ pub enum Body {
 pub struct Append {
     /// The position of the entry that precedes `entries`.
     pub previous: LogPosition,
-    /// The entries to append. May be empty during probing, when the leader is finding out how far
-    /// the follower's log matches its own.
+    /// The entries to append. Empty in a commit notice, and possibly during probing, when the
+    /// leader is finding out how far the follower's log matches its own.
     pub entries: Vec<Entry>,
     /// The leader's commit index.
     pub commit: LogIndex,
@@ -92,6 +104,9 @@ pub struct AppendReply {
     pub round: u64,
     /// Whether the follower accepted the entries.
     pub outcome: AppendOutcome,
+    /// Whether the follower wants to learn of each commit at once, instead of with the next entries
+    /// or heartbeat.
+    pub wants_commit_notices: bool,
 }
 
 /// The result of an append on a follower.

@@ -54,7 +54,8 @@
 //!
 //! # Limitations
 //!
-//! * Followers learn that an entry is committed only with the next append or heartbeat.
+//! * Followers learn that an entry is committed only with the next entries or heartbeat, unless
+//!   they call [`Raft::request_commit_notices`].
 //! * A removed replica may never learn of its removal, because the leader stops sending to it. It
 //!   keeps requesting pre-votes, without success, until its driver deletes it.
 //! * A read that is pending when leadership is lost is reported as lost. It is not forwarded to the
@@ -88,7 +89,7 @@ pub mod window;
 
 pub use change::LeaderRequestError;
 pub use lag::Lag;
-pub use message::IdleReport;
+pub use message::{IdleReport, Witness};
 pub use reads::Freshness;
 pub use ready::{ArchiveRead, RaftWrite, Ready, RollbackEvidence};
 pub use replica::{ElectionHints, Raft, RaftOptions, Role};

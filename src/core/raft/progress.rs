@@ -79,6 +79,10 @@ pub struct FollowerProgress {
     pub(super) heartbeat_sent_tick: u64,
     /// The commit index in that heartbeat.
     pub(super) heartbeat_commit: LogIndex,
+    /// The commit index in the last append.
+    pub(super) append_commit: LogIndex,
+    /// Whether the follower's last response to an append has asked for commit notices.
+    pub(super) wants_commit_notices: bool,
 }
 
 impl FollowerProgress {
@@ -105,6 +109,8 @@ impl FollowerProgress {
             loss_check_round: Some(1),
             heartbeat_sent_tick: now,
             heartbeat_commit: LogIndex(0),
+            append_commit: LogIndex(0),
+            wants_commit_notices: false,
         }
     }
 
@@ -122,6 +128,15 @@ impl FollowerProgress {
     pub(super) fn should_send_append(&self, last: LogIndex) -> bool {
         let has_work = self.next <= last || self.state != ProgressState::Replicate;
         has_work && self.can_send_append() && !self.awaits_archive
+    }
+
+    /// Returns whether the follower should get an append even without new entries, as a *commit
+    /// notice*. Unlike a heartbeat, it also commits entries that are not acknowledged yet.
+    pub(super) fn needs_commit_notice(&self, commit: LogIndex) -> bool {
+        self.wants_commit_notices
+            && self.append_commit.max(self.heartbeat_commit) < commit
+            && self.can_send_append()
+            && !self.awaits_archive
     }
 
     /// Returns whether the leader is waiting for the response to an append.

@@ -153,9 +153,9 @@ pub(super) fn defer_message(queue: &mut Vec<Message>, message: Message) {
 /// Returns whether both messages acknowledge appends, and `later` makes `earlier` redundant.
 fn supersedes(later: &Message, earlier: &Message) -> bool {
     let acknowledged = |message: &Message| match message.body {
-        Body::AppendReply(AppendReply { round, outcome: AppendOutcome::Matches(index) }) => {
-            Some((round, index))
-        }
+        Body::AppendReply(AppendReply {
+            round, outcome: AppendOutcome::Matches(index), ..
+        }) => Some((round, index)),
         _ => None,
     };
     let Some((round, index)) = acknowledged(later) else { return false };

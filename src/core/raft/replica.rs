@@ -67,6 +67,8 @@ pub struct Raft {
     pub(super) leader: Option<ReplicaId>,
     /// The highest commit index that a leader has sent. It may be beyond the local log.
     pub(super) leader_commit: LogIndex,
+    /// Until this tick, the replica asks its leader for commit notices.
+    pub(super) commit_notices_until: u64,
     /// How far `applied` is behind `leader_commit`.
     pub(super) lag: LagTracker,
     pub(super) state: RoleState,
@@ -195,6 +197,7 @@ impl Raft {
             applied,
             leader: None,
             leader_commit: LogIndex(0),
+            commit_notices_until: 0,
             lag: LagTracker::default(),
             state: RoleState::Follower,
             election_deadline: now,

@@ -11,16 +11,13 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio_util::sync::CancellationToken;
 
+use crate::batch_collector::BatchCollector;
 use crate::codec::FrameEncoder;
 use crate::codec::compression::compress;
 use crate::outbox::Outbox;
 use crate::proto::Frame;
 use crate::tls::peer_certificate::PeerCertificate;
 use crate::transport::PeerStats;
-
-/// After this many consecutive frames with a single message, the sender stops yielding before it
-/// builds a frame. It still yields once in this many frames, to notice when the load rises.
-const MAX_UNPRODUCTIVE_YIELDS: u64 = 8;
 
 /// A stream to a peer, either established or still in its handshake.
 #[derive(Debug)]
@@ -58,8 +55,7 @@ pub(crate) struct FrameSender {
     connection: Arc<Connection>,
     batch: Vec<Message>,
     encoder: FrameEncoder,
-    /// The number of frames since the last one that had more than one message.
-    single_message_frames: u64,
+    collector: BatchCollector,
 }
 
 impl FrameSender {
@@ -68,7 +64,7 @@ impl FrameSender {
             connection,
             batch: Vec::new(),
             encoder: FrameEncoder::default(),
-            single_message_frames: 0,
+            collector: BatchCollector::default(),
         }
     }
 
@@ -79,17 +75,13 @@ impl FrameSender {
         outbox.drain_one_frame(&mut self.batch);
         if self.batch.is_empty() {
             poll_fn(|context| outbox.poll_ready(context)).await;
-            if self.should_yield() {
-                // `yield_now` resumes this task after the thread has run its other ready tasks.
-                tokio::task::yield_now().await;
-            }
+            self.collector.collect().await;
             outbox.drain_one_frame(&mut self.batch);
         }
         if self.batch.is_empty() {
             return None;
         }
-        self.single_message_frames =
-            if self.batch.len() == 1 { self.single_message_frames + 1 } else { 0 };
+        self.collector.on_batch(self.batch.len());
         let mut frame = self.encoder.encode(&self.batch);
         let uncompressed_bytes = frame.encoded_len();
         {
@@ -106,16 +98,6 @@ impl FrameSender {
             counters.compressed_bytes_sent += frame.encoded_len() as u64;
         }
         Some((frame, self))
-    }
-
-    /// Returns whether other tasks should get the chance to add their messages to the next frame.
-    ///
-    /// A frame with many messages costs little more than a frame with one, so a yield pays off
-    /// under load. On an otherwise idle node it collects nothing, and makes Tokio poll for I/O and
-    /// wake another worker thread before the message is sent.
-    fn should_yield(&self) -> bool {
-        self.single_message_frames < MAX_UNPRODUCTIVE_YIELDS
-            || self.single_message_frames.is_multiple_of(MAX_UNPRODUCTIVE_YIELDS)
     }
 }
 

@@ -29,7 +29,7 @@ pub(super) fn is_client_work(message: &Message, is_hidden: impl Fn(KeyspaceId) -
         // Client listings start by skipping runs. If the other modes counted, the nodes would
         // throttle each other's backups.
         Message::List(list) => matches!(list.mode, ListMode::SkipRuns { .. }),
-        Message::CrdtUpdate(_) => true,
+        Message::CrdtUpdate(_) | Message::ReadKeys(_) => true,
         Message::Forward(Forward { group, operation, .. }) => {
             serves_clients(*group)
                 && !matches!(operation, GroupRequest::Watch(_) | GroupRequest::Digests)
@@ -86,6 +86,7 @@ mod tests {
                 time_left: Duration::ZERO,
                 operation,
                 relay: RelayMode::Direct,
+                witness: None,
             });
             assert_eq!(is_client_work(&message, |_| false), expected, "{message:?}");
             assert!(!is_client_work(&message, |id| id == group.keyspace), "{message:?}");

@@ -74,7 +74,7 @@ mod tests {
         let request = RequestId(1);
         let time_left = Duration::from_secs(1);
         let relay = RelayMode::Direct;
-        Message::Forward(Forward { request, group, time_left, operation, relay })
+        Message::Forward(Forward { request, group, time_left, operation, relay, witness: None })
     }
 
     fn propose_request_for(command: SystemCommand) -> GroupRequest {

@@ -64,7 +64,7 @@ impl WritePause {
 
     fn drop_cancelled_by(&mut self, event: &DriverEvent) {
         match event {
-            DriverEvent::Request(_, GroupRequest::Cancel(request), Requester::Peer(node, _)) => {
+            DriverEvent::Request(_, GroupRequest::Cancel(request), Requester::Peer(node, _), _) => {
                 self.held.retain(|held| peer_request_of(held) != Some((*node, *request)));
             }
             DriverEvent::Disconnected(node) => {
@@ -78,7 +78,7 @@ impl WritePause {
 /// Returns whether handling `event` can append a client's write to the log of a shard.
 fn may_append_write(event: &DriverEvent) -> bool {
     match event {
-        DriverEvent::Request(group, request, _) => {
+        DriverEvent::Request(group, request, ..) => {
             *group != GroupId::SYSTEM && is_cancellable(request)
         }
         DriverEvent::TurnFinished(_) => true,
@@ -90,7 +90,7 @@ fn may_append_write(event: &DriverEvent) -> bool {
 
 fn requester_of(event: &DriverEvent) -> Option<&Requester> {
     match event {
-        DriverEvent::Request(_, _, requester) => Some(requester),
+        DriverEvent::Request(_, _, requester, _) => Some(requester),
         _ => None,
     }
 }

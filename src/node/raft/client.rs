@@ -178,7 +178,7 @@ impl GroupClient {
         from: NodeId,
         forward: Forward,
     ) -> Result<(), ForwardRejection> {
-        let Forward { request, group, operation: group_request, time_left, relay } = forward;
+        let Forward { request, group, operation: group_request, time_left, relay, witness } = forward;
         if let GroupRequest::Cancel(cancelled) = group_request
             && self.relayed.remove(from, cancelled)
         {
@@ -193,7 +193,8 @@ impl GroupClient {
                 Err(ForwardRejection::NotLeader { leader })
             }
             None => {
-                self.gateway.try_push_event(DriverEvent::Request(group, group_request, requester))
+                let event = DriverEvent::Request(group, group_request, requester, witness);
+                self.gateway.try_push_event(event)
             }
             Some(node) if !self.is_responsive(node) => Err(ForwardRejection::NotLeader { leader }),
             // After a long hang, the write's cancellation may follow it in the socket buffer. A
@@ -322,9 +323,12 @@ impl GroupClient {
         };
         let time_left = deadline.since(self.env.now());
         let mut cancel = CancelOnDrop::new(&*self.calls.transport, node, group);
+        let operation = group_request;
+        let is_write = is_cancellable(&operation);
+        let witness = if is_write { None } else { self.gateway.witnesses.get(group) };
         let forward = |request| {
-            cancel.arm(request, &group_request);
-            Message::Forward(Forward { request, group, time_left, operation: group_request, relay })
+            cancel.arm(request, &operation);
+            Message::Forward(Forward { request, group, time_left, operation, relay, witness })
         };
         let call = self.calls.send(node, TrafficClass::Client, forward);
         let mut call = call.map_err(|_| ForwardRejection::NotServing)?;
@@ -510,6 +514,7 @@ impl<'a> LeaderSearch<'a> {
             GroupRequest::Read { consistency: Consistency::Stale { .. }, .. }
                 | GroupRequest::ReadSet { consistency: Consistency::Stale { .. }, .. }
                 | GroupRequest::ReadFields { consistency: Consistency::Stale { .. }, .. }
+                | GroupRequest::ReadKeys { consistency: Consistency::Stale { .. }, .. }
                 | GroupRequest::List { consistency: Consistency::Stale { .. }, .. }
         );
         // Ignore the cached leader if that node is down. A request for an unreachable leader is

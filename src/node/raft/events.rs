@@ -5,9 +5,9 @@ use std::sync::Arc;
 use coterie_core::cluster::system::SystemState;
 use coterie_core::kv::RequestError;
 use coterie_core::message::{GroupMessage, GroupRequest, ScanPage, SnapshotChunk, SnapshotReply};
-use coterie_core::raft::ArchiveRead;
 use coterie_core::raft::entry::LogSlice;
 use coterie_core::raft::liveness::NodeHeartbeat;
+use coterie_core::raft::{ArchiveRead, Witness};
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::cross_shard::PendingTransaction;
 use coterie_core::shard::expiry::ExpiryScanEvent;
@@ -32,7 +32,8 @@ pub(crate) enum DriverEvent {
     Snapshot(NodeId, SnapshotChunk),
     /// A peer's reply to a snapshot chunk.
     SnapshotReply(SnapshotReply),
-    Request(GroupId, GroupRequest, Requester),
+    /// A client's request, with the witness of the follower that has forwarded it, if any.
+    Request(GroupId, GroupRequest, Requester, Option<Witness>),
     Disconnected(NodeId),
     /// A connected node has stopped responding, and has probably failed.
     Suspected(NodeId),

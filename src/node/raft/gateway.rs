@@ -24,6 +24,7 @@ use crate::machine::pending::{GroupResult, Requester};
 use crate::machine::verification::ReplicaSummary;
 use crate::raft::events::{ChangedRows, CopiedPage, DriverEvent, KeyspaceCopyHandle};
 use crate::raft::report::{GroupStats, GroupStatus};
+use crate::raft::witnesses::Witnesses;
 
 /// Maximum number of drivers per node. Each can have one WAL batch in flight.
 pub(crate) const MAX_DRIVERS: usize = 8;
@@ -83,6 +84,7 @@ pub(crate) struct RaftGateway {
     /// The groups that this node leads. For these groups, reports from peers about who the leader
     /// is are ignored.
     led: RwLock<BTreeSet<GroupId>>,
+    pub(crate) witnesses: Arc<Witnesses>,
 }
 
 /// The event queue of one driver, and its latest statistics.
@@ -307,8 +309,8 @@ impl RaftGateway {
         request: GroupRequest,
     ) -> impl Future<Output = GroupResult> + use<> {
         let (sender, receiver) = oneshot::channel();
-        let queued =
-            self.try_push_event(DriverEvent::Request(group, request, Requester::Local(sender)));
+        let event = DriverEvent::Request(group, request, Requester::Local(sender), None);
+        let queued = self.try_push_event(event);
         async move {
             queued?;
             // A dropped sender means that the driver exited while the request was queued or in
@@ -441,7 +443,7 @@ impl DriverInbox {
             return Err(ForwardRejection::NotServing);
         }
         match &event {
-            DriverEvent::Request(_, request, _) => {
+            DriverEvent::Request(_, request, ..) => {
                 let user = request.user();
                 if !queue.requests.allows(user, 1, MAX_QUEUED_REQUESTS) {
                     return Err(ForwardRejection::Overloaded);
@@ -499,7 +501,7 @@ mod tests {
         let gateway = RaftGateway::new(None, 1);
         let is_accepted = |request| {
             let requester = Requester::Peer(NodeId(1), RequestId(1));
-            let event = DriverEvent::Request(GroupId::for_test(0), request, requester);
+            let event = DriverEvent::Request(GroupId::for_test(0), request, requester, None);
             gateway.try_push_event(event).is_ok()
         };
         let fill = |user| {

@@ -17,7 +17,7 @@ use coterie_core::raft::entry::{Entry, HardState, LogPosition, LogStart, Restore
 use coterie_core::raft::message::{Body, Message as RaftMessage};
 use coterie_core::raft::retention::LogRetention;
 use coterie_core::raft::{
-    ArchiveRead, LeaderRequestError, Raft, RaftOptions, Ready, RollbackEvidence,
+    ArchiveRead, LeaderRequestError, Raft, RaftOptions, Ready, RollbackEvidence, Witness,
 };
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::applied_state::AppliedState;
@@ -126,6 +126,7 @@ pub(crate) struct GroupReplica {
     /// The term and leader as of the last call to `handle_ready`, used to detect a change of
     /// either.
     previous_leader: (Term, Option<ReplicaId>),
+    pub(crate) published_witness: Option<Witness>,
     /// Whether the local rows are inconsistent because a snapshot is being installed. No entries
     /// are applied in the meantime.
     pub(crate) installing: bool,
@@ -192,6 +193,7 @@ impl GroupReplica {
             durable,
             applied_log_bytes,
             previous_leader: (Term::default(), None),
+            published_witness: None,
             installing: init.installing,
             incoming: None,
             is_apply_blocked: false,
@@ -327,6 +329,7 @@ impl GroupReplica {
         &mut self,
         read: PendingRead,
         consistency: Consistency,
+        witness: Option<Witness>,
         now: u64,
     ) -> Option<Response> {
         if !self.pending.can_accept_read(self.fetches.in_flight_count()) {
@@ -338,9 +341,8 @@ impl GroupReplica {
             let leader = self.leader_node().filter(|_| !self.raft.is_leader());
             return Some((read.requester, Err(ForwardRejection::NotLeader { leader })));
         }
-        // Two kinds of read can be served without contacting other replicas: a lease read if the
-        // leader lease is valid, and a stale read if the commit index is recent enough. All other
-        // reads use the ReadIndex protocol.
+        // A read needs no heartbeats if it may use a valid lease or a recent enough commit index, or
+        // if its witness confirms the leadership.
         let index = match consistency {
             Consistency::Linearizable => None,
             Consistency::Lease => self.raft.has_lease(now).then(|| self.raft.commit_index()),
@@ -350,7 +352,7 @@ impl GroupReplica {
                 fresh.map(|fresh| fresh.commit)
             }
         };
-        if let Some(index) = index {
+        if let Some(index) = index.or_else(|| self.raft.read_index_with_witness(witness?)) {
             self.pending.queue_read_until_applied(index, read);
             return None;
         }

@@ -56,6 +56,7 @@ use crate::raft::log::batch::WalBatch;
 use crate::raft::snapshot::outgoing::OutgoingSnapshot;
 use crate::raft::system_state::SystemStateVersions;
 use crate::raft::timers::GroupTimers;
+use crate::raft::witnesses::Witnesses;
 use crate::replica::group_rows::{GroupError, RowsMarker};
 
 /// Groups stop applying Raft entries while at least this many bytes of changed rows are waiting to
@@ -82,8 +83,9 @@ const MAX_RETAINED_DIRTY_GROUPS: usize = 1024;
 /// pending WAL writes.
 pub(crate) struct GroupHost {
     pub(crate) options: RaftOptions,
-    /// Whether leaders announce that they hold no lease.
-    announces_leases: bool,
+    /// Whether all nodes can decode the [extensions](GroupMessage::EXTENSIONS_VERSION).
+    pub(crate) uses_extensions: bool,
+    pub(crate) witnesses: Arc<Witnesses>,
     pub(crate) quiet: QuietGroups,
     pub(crate) campaigns: CampaignLimiter,
     pub(crate) limits: GroupOptions,
@@ -151,7 +153,8 @@ impl GroupHost {
             quiet: QuietGroups::new(&options, seed),
             campaigns: CampaignLimiter::default(),
             options,
-            announces_leases: false,
+            uses_extensions: false,
+            witnesses: Arc::default(),
             limits,
             groups: BTreeMap::new(),
             timers: GroupTimers::default(),
@@ -198,16 +201,17 @@ impl GroupHost {
         if id != GroupId::SYSTEM && self.limits.max_archive_bytes > 0 {
             group.raft.enable_archive();
         }
-        if self.announces_leases {
+        if self.uses_extensions {
             group.raft.enable_lease_announcements();
         }
+        self.witnesses.set(id, None);
         self.groups.insert(id, group);
         self.dirty.push(id);
     }
 
-    /// Lets all present and future groups announce that their leader holds no lease.
-    pub(crate) fn enable_lease_announcements(&mut self) {
-        if !std::mem::replace(&mut self.announces_leases, true) {
+    /// Lets all present and future groups use the [extensions](GroupMessage::EXTENSIONS_VERSION).
+    pub(crate) fn enable_extensions(&mut self) {
+        if !std::mem::replace(&mut self.uses_extensions, true) {
             self.groups.values_mut().for_each(|group| group.raft.enable_lease_announcements());
         }
     }
@@ -220,6 +224,7 @@ impl GroupHost {
         self.throttled.remove(&id);
         let mut group = self.groups.remove(&id)?;
         self.quiet.liveness.lock().withdraw(id);
+        self.witnesses.set(id, None);
         self.campaigns.finish(id);
         let mut responses = group.pending.fail_all();
         let calls = group.calls.take().into_iter();
@@ -534,6 +539,10 @@ impl GroupHost {
             let Some(group) = self.groups.get_mut(&id) else { continue };
             group.wake_lock_waiters(now, &mut effects.responses);
             self.quiet.sync(group);
+            let witness = group.raft.witness().filter(|_| self.uses_extensions);
+            if std::mem::replace(&mut group.published_witness, witness) != witness {
+                self.witnesses.set(id, witness);
+            }
             if group.has_write() {
                 self.waiting_writers.insert(id);
             }

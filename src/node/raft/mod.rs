@@ -23,3 +23,4 @@ pub mod report;
 pub(crate) mod snapshot;
 pub(crate) mod system_state;
 pub(crate) mod timers;
+pub(crate) mod witnesses;

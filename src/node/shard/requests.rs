@@ -7,6 +7,7 @@ use bytes::Bytes;
 use coterie_core::cluster::system::lifecycle::Access;
 use coterie_core::message::{GroupRequest, GroupResponse};
 use coterie_core::plant;
+use coterie_core::raft::Witness;
 use coterie_core::shard::ForwardRejection;
 use coterie_core::shard::command::{Command, Operation};
 use coterie_core::shard::cross_shard::{CrossShardCommand, Participant};
@@ -16,6 +17,7 @@ use coterie_core::types::{GroupId, KeyspaceId, NodeId};
 
 use crate::context::ticks::duration_to_ticks;
 use crate::machine::calls::CallOrigin;
+use crate::machine::keys_read::KeysRead;
 use crate::machine::pending::{HashRead, PendingRead, ReadTarget, Requester, Response};
 use crate::machine::rewrites::MAX_REWRITE_BYTES;
 use crate::raft::dependencies::RaftDriverDependencies;
@@ -26,6 +28,10 @@ use crate::raft::host::GroupHost;
 /// and the following attempt. It also bounds the delay that a failed coordinator causes.
 const RESERVATION_TTL: Duration = Duration::from_secs(2);
 
+/// How long after the timeout of a watch poll its replica still counts as watched. This covers the
+/// gap until the next poll.
+const WATCH_GRACE_PERIOD: Duration = Duration::from_secs(1);
+
 impl GroupHost {
     /// Handles a client request. Returns the response if it is available immediately.
     pub(crate) fn handle_request(
@@ -33,6 +39,7 @@ impl GroupHost {
         id: GroupId,
         request: GroupRequest,
         requester: Requester,
+        witness: Option<Witness>,
     ) -> Option<Response> {
         if request == GroupRequest::Digests {
             return Some((requester, self.report_digests(id)));
@@ -44,6 +51,7 @@ impl GroupHost {
         self.propose_settings(id);
         let settings = self.shard_settings.get(&id.keyspace).copied().unwrap_or_default();
         let is_behind = self.is_storage_behind(id);
+        let uses_extensions = self.uses_extensions;
         let Some(group) = self.group_mut(id) else {
             return Some((requester, Err(ForwardRejection::NotReplica)));
         };
@@ -93,6 +101,9 @@ impl GroupHost {
                     ReadTarget::Hash(key, Box::new(HashRead { names: fields.names, record: None }));
                 (id.keyspace, target, consistency, user)
             }
+            GroupRequest::ReadKeys { keys, consistency, user } => {
+                (id.keyspace, ReadTarget::Keys(Box::new(KeysRead::new(keys))), consistency, user)
+            }
             GroupRequest::List { keyspace, range, consistency, user } => {
                 (keyspace, ReadTarget::Range(range), consistency, user)
             }
@@ -103,6 +114,10 @@ impl GroupHost {
             // Queue the watch poll. The group's next step responds to it if there are changes to
             // report.
             GroupRequest::Watch(request) => {
+                if uses_extensions {
+                    let ticks = duration_to_ticks(request.wait.saturating_add(WATCH_GRACE_PERIOD));
+                    group.raft.request_commit_notices(now.saturating_add(ticks));
+                }
                 return self.watches.add_poll(id, *request, requester, now);
             }
         };
@@ -119,7 +134,8 @@ impl GroupHost {
             Consistency::Stale { .. } if !allows_stale_read => Consistency::Linearizable,
             requested => requested,
         };
-        group.queue_read(PendingRead { keyspace, target, requester, share }, consistency, now)
+        let read = PendingRead { keyspace, target, requester, share };
+        group.queue_read(read, consistency, witness, now)
     }
 }
 

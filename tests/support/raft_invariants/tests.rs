@@ -122,7 +122,8 @@ fn message_sent_event(term: u64, body: Body) -> [StepEvent; 1] {
 
 fn append_ack_event(term: u64, index: u64) -> [StepEvent; 1] {
     let outcome = AppendOutcome::Matches(LogIndex(index));
-    message_sent_event(term, Body::AppendReply(AppendReply { round: 1, outcome }))
+    let reply = AppendReply { round: 1, outcome, wants_commit_notices: false };
+    message_sent_event(term, Body::AppendReply(reply))
 }
 
 #[test]

@@ -3,6 +3,7 @@
 
 mod appends;
 mod changes;
+mod commit_notices;
 mod durability;
 mod elections;
 mod group;
@@ -158,7 +159,7 @@ fn rejected_append_reply(previous: u64, hint: LogPosition) -> Body {
 }
 
 fn append_reply(outcome: AppendOutcome) -> Body {
-    Body::AppendReply(AppendReply { round: 1, outcome })
+    Body::AppendReply(AppendReply { round: 1, outcome, wants_commit_notices: false })
 }
 
 fn heartbeat_body(round: u64, commit: u64) -> Body {

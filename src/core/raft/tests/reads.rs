@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::raft::reads::ConfirmedRead;
-use crate::raft::{Freshness, LeaderRequestError, Ready};
+use crate::raft::{Freshness, LeaderRequestError, Ready, Witness};
 
 fn options_with_lease_reads() -> RaftOptions {
     RaftOptions { lease_reads: true, ..test_raft_options() }
@@ -87,12 +87,41 @@ fn append_reply_counts_as_heartbeat_acknowledgment_for_reads() {
     raft.ready();
     let body = |round| {
         let outcome = AppendOutcome::Rejected { previous: LogIndex(0), hint: log_position(0, 0) };
-        Body::AppendReply(AppendReply { round, outcome })
+        Body::AppendReply(AppendReply { round, outcome, wants_commit_notices: false })
     };
     raft.step(Message { from: id(3), to: id(1), term: Term(2), body: body(1) });
     assert_eq!(raft.ready().reads, []);
     raft.step(Message { from: id(3), to: id(1), term: Term(2), body: body(2) });
     assert_eq!(raft.ready().reads, [confirmed_read(7, 2)]);
+}
+
+#[test]
+fn witness_confirms_a_read_only_if_it_completes_a_quorum_in_the_current_term() {
+    let read_index = |raft: &Raft, replica, term| {
+        raft.read_index_with_witness(Witness { replica: id(replica), term: Term(term) })
+    };
+    let mut raft = established_leader(test_raft_options());
+    assert_eq!(read_index(&raft, 3, 2), Some(LogIndex(2)));
+    for (replica, term) in [(3, 1), (3, 3), (1, 2), (9, 2)] {
+        assert_eq!(read_index(&raft, replica, term), None, "replica {replica}, term {term}");
+    }
+    assert_eq!(raft.witness(), None);
+    raft.step_down();
+    assert_eq!(read_index(&raft, 3, 2), None);
+
+    let mut elected = replica_with_log_terms(&[1]);
+    let term = elect_as_leader(&mut elected);
+    assert_eq!(read_index(&elected, 2, term), None, "nothing is committed in this term");
+}
+
+#[test]
+fn only_a_replica_that_follows_a_leader_is_a_witness() {
+    let mut raft = replica_with_log_terms(&[1]);
+    assert_eq!(raft.witness(), None);
+    deliver_and_collect_replies(&mut raft, 2, 3, heartbeat_body(1, 0));
+    assert_eq!(raft.witness(), Some(Witness { replica: id(1), term: Term(3) }));
+    raft.freeze();
+    assert_eq!(raft.witness(), None);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use coterie_core::message::{
     Forward, ForwardReply, GroupMessage, GroupRequest, GroupResponse, RelayMode, SnapshotChunk,
     SnapshotRejection, SnapshotReply,
 };
+use coterie_core::raft::Witness;
 use coterie_core::raft::entry::{Entry, LogPosition, LogStart, Payload};
 use coterie_core::raft::membership::Membership;
 use coterie_core::raft::message::{
@@ -84,8 +85,11 @@ fn raft_append_reply_strategy() -> impl Strategy<Value = Body> {
         AppendOutcome::Rejected { previous: LogIndex(previous), hint }
     });
     let matches = any::<u64>().prop_map(|index| AppendOutcome::Matches(LogIndex(index)));
-    (any::<u64>(), prop_oneof![matches, rejected])
-        .prop_map(|(round, outcome)| Body::AppendReply(AppendReply { round, outcome }))
+    (any::<(u64, bool)>(), prop_oneof![matches, rejected]).prop_map(
+        |((round, wants_commit_notices), outcome)| {
+            Body::AppendReply(AppendReply { round, outcome, wants_commit_notices })
+        },
+    )
 }
 
 fn heartbeat_strategy() -> impl Strategy<Value = Body> {
@@ -198,6 +202,8 @@ pub(super) fn forwarded_request_strategy() -> impl Strategy<Value = Message> {
                 1 => RelayMode::ToAnyLeader,
                 _ => RelayMode::ToLeader(NodeId(request)),
             },
+            witness: (time_left_us % 2 == 1)
+                .then_some(Witness { replica: ReplicaId(request), term: Term(group.into()) }),
         })
     })
 }

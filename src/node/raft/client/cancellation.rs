@@ -64,6 +64,7 @@ impl Drop for CancelOnDrop<'_> {
             time_left: CANCEL_TIMEOUT,
             operation: GroupRequest::Cancel(request),
             relay: RelayMode::Direct,
+            witness: None,
         };
         // If the connection is lost, the leader cancels all calls of this node.
         let _lost = self.transport.send(self.node, TrafficClass::Client, Message::Forward(forward));

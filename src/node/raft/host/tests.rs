@@ -104,7 +104,7 @@ impl TestNode {
         let request = GroupRequest::Propose(command.encode(), UserId::ANONYMOUS);
         let requester = Requester::Local(sender);
         if let Some((Requester::Local(waiter), response)) =
-            self.host.handle_request(group, request, requester)
+            self.host.handle_request(group, request, requester, None)
         {
             waiter.send(response).unwrap();
         }
@@ -231,7 +231,7 @@ fn one_user_cannot_fill_the_pending_reads() {
         let read =
             GroupRequest::Read { keyspace: group.keyspace, key: "k".into(), consistency, user };
         let requester = Requester::Peer(NodeId(2), RequestId(1));
-        node.host.handle_request(group, read, requester).is_none()
+        node.host.handle_request(group, read, requester, None).is_none()
     };
     let accepted = (0..8192).filter(|_| is_accepted(&mut node, UserId(1))).count();
     assert_eq!(accepted, 6144);
