@@ -18,6 +18,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use self::partition_bitmap::PartitionBitmap;
+use crate::cluster::compatibility::ProtocolVersion;
 use crate::codec::{Format, codec_enum, codec_structs};
 use crate::message::VersionPage;
 use crate::plant;
@@ -67,6 +68,16 @@ pub enum SyncQuery {
         /// The [digest](range_digest) of the sender's rows in the range.
         digest: u64,
     },
+    /// Requests the [digests](range_digest) of whole partitions.
+    Digests {
+        /// The partitions.
+        locations: Vec<KeyspacePartition>,
+    },
+}
+
+impl SyncQuery {
+    /// The protocol version that introduced [`SyncQuery::Digests`].
+    pub const DIGESTS_VERSION: ProtocolVersion = ProtocolVersion(2);
 }
 
 /// The response to a [`SyncQuery`].
@@ -86,6 +97,8 @@ pub enum SyncReply {
     SameRange,
     /// The first rows of a range that differs.
     Versions(VersionPage),
+    /// The digests of the first requested partitions. Only a small and intact one has a digest.
+    Digests(Vec<Option<u64>>),
 }
 
 /// The ends of a node's logs at one instant.
@@ -189,6 +202,7 @@ codec_enum! { SyncQuery {
     0 => (SyncQuery::Ends { since }) since;
     1 => (SyncQuery::Entries { keyspace, after }) keyspace, after;
     2 => (SyncQuery::Range { location, after, through, digest }) location, after, through, digest;
+    3 => (SyncQuery::Digests { locations }) locations;
 } }
 
 codec_enum! { SyncReply {
@@ -196,4 +210,5 @@ codec_enum! { SyncReply {
     1 => (SyncReply::Entries(page)) page;
     2 => (SyncReply::SameRange);
     3 => (SyncReply::Versions(page)) page;
+    4 => (SyncReply::Digests(digests)) digests;
 } }

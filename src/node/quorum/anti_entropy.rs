@@ -5,7 +5,7 @@
 //!
 //! * [`rounds`] follows the peer's journal, and advances this node's [`cursors`].
 //! * [`comparisons`] reads whole partitions: those that a cursor does not cover, those of a full
-//!   repair, and those of the [`scrub`].
+//!   repair, and those of the [`scrub`]. It compares small ones by their [`digests`].
 //! * [`rows`] copies the rows that either finds, and [`serving`] responds to the queries of peers.
 //!
 //! Nodes that are refilling are skipped, and so are the next owners of a moving partition. Both
@@ -13,6 +13,7 @@
 
 mod comparisons;
 mod cursors;
+pub(crate) mod digests;
 mod outcome;
 mod rounds;
 mod rows;
@@ -267,21 +268,30 @@ impl AntiEntropy {
         epoch: Epoch,
         query: SyncQuery,
     ) -> Result<SyncReply, AntiEntropyError> {
-        let body = MESSAGE_FORMAT.encode(&SyncRequest { epoch, query });
-        let message = |request| Message::AntiEntropy(OpaqueMessage { request, body });
-        let call = self.calls.send(peer, TrafficClass::AntiEntropy, message)?;
-        let Message::AntiEntropyReply(reply) =
-            self.calls.wait_for_reply(call, QUERY_TIMEOUT).await?
-        else {
-            return Err(AntiEntropyError::InvalidResponse);
-        };
-        self.ownership.replica.metrics.anti_entropy_version_bytes.inc_by(reply.body.len() as u64);
-        match MESSAGE_FORMAT.decode::<serving::SyncResult>(Reader::sharing(&reply.body)) {
-            Ok(Ok(Some(reply))) => Ok(reply),
-            Ok(Ok(None)) => Err(AntiEntropyError::Incomplete),
-            Ok(Err(rejection)) => Err(rejection.into()),
-            Err(_) => Err(AntiEntropyError::InvalidResponse),
-        }
+        send_query(&self.ownership, &self.calls, peer, epoch, query, QUERY_TIMEOUT).await
+    }
+}
+
+async fn send_query(
+    ownership: &OwnershipCheckedReplica,
+    calls: &PeerCalls,
+    peer: NodeId,
+    epoch: Epoch,
+    query: SyncQuery,
+    timeout: Duration,
+) -> Result<SyncReply, AntiEntropyError> {
+    let body = MESSAGE_FORMAT.encode(&SyncRequest { epoch, query });
+    let message = |request| Message::AntiEntropy(OpaqueMessage { request, body });
+    let call = calls.send(peer, TrafficClass::AntiEntropy, message)?;
+    let Message::AntiEntropyReply(reply) = calls.wait_for_reply(call, timeout).await? else {
+        return Err(AntiEntropyError::InvalidResponse);
+    };
+    ownership.replica.metrics.anti_entropy_version_bytes.inc_by(reply.body.len() as u64);
+    match MESSAGE_FORMAT.decode::<serving::SyncResult>(Reader::sharing(&reply.body)) {
+        Ok(Ok(Some(reply))) => Ok(reply),
+        Ok(Ok(None)) => Err(AntiEntropyError::Incomplete),
+        Ok(Err(rejection)) => Err(rejection.into()),
+        Err(_) => Err(AntiEntropyError::InvalidResponse),
     }
 }
 

@@ -93,15 +93,12 @@ async fn drop_unowned_partitions(
         .keyspace_partitions()
         .filter(|(partition_key, _)| !must_keep_rows(topology, ownership.local_id, *partition_key));
     let unowned: Vec<KeyspacePartition> = unowned.map(|(partition_key, _)| partition_key).collect();
+    let store = Arc::clone(&ownership.replica.store);
+    let with_rows =
+        run_blocking(&*ownership.env, move || store.partitions_with_rows(unowned)).await;
     let mut drops = Vec::new();
-    for partition_key in unowned {
-        let store = Arc::clone(&ownership.replica.store);
-        let scan_first = move || store.scan(partition_key, None, 1);
-        let first = run_blocking(&*ownership.env, scan_first).await;
-        let is_empty = first.is_ok_and(|page| page.rows.is_empty() && page.corrupt_keys.is_empty());
-        if !is_empty {
-            drops.extend(queue_partition_drop(ownership, partition_key)?);
-        }
+    for partition_key in with_rows {
+        drops.extend(queue_partition_drop(ownership, partition_key)?);
     }
     for durable in drops {
         durable.await.unwrap_or(Err(ReplicaRejection::NotServing))?;

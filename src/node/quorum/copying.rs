@@ -5,7 +5,8 @@
 //! A partition is copied in key order, in *rounds*. A round requests the same page from each source
 //! in turn, with a digest of rows that this node already has. A source sends rows only if its own
 //! digest differs, so the first source sends what is missing, and the others send almost nothing.
-//! The rounds of many partitions share a [window](crate::quorum::copy_window).
+//! The rounds of many partitions share a [window](crate::quorum::copy_window). A small partition needs
+//! no request to a source whose [digest](crate::quorum::anti_entropy::digests) shows nothing to copy.
 //!
 //! The copy is complete when the set of fully copied sources overlaps every possible write quorum of
 //! the keyspace's default size, and every local quorum of this node's region, because those sources
@@ -31,6 +32,7 @@ use coterie_core::message::{
     Message, RangeDigest, ReplicaRejection, RequestId, Scan, ScanPage, ScanReply,
 };
 use coterie_core::plant;
+use coterie_core::quorum::anti_entropy::range_digest;
 use coterie_core::quorum::gate::{Operation, Origin, Request};
 use coterie_core::ring::Ring;
 use coterie_core::types::digest::Digest;
@@ -38,6 +40,7 @@ use coterie_core::types::{
     Epoch, Key, KeyspacePartition, Moment, NodeId, PartitionId, Row, RowData, Timestamp,
 };
 use coterie_core::version::merging::is_valid_record;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
@@ -46,6 +49,7 @@ use crate::context::pacing::PacedRateLimiter;
 use crate::context::progress::record_error;
 use crate::overview::join_names;
 use crate::peers::calls::PeerCalls;
+use crate::quorum::anti_entropy::digests::{PartitionDigests, fetch_digests};
 use crate::quorum::copy_window::{CopyPermit, CopyWindow};
 use crate::replica::committer::{ReapedRows, ReplyTo, RowSubmission};
 use crate::replica::ownership_check::OwnershipCheckedReplica;
@@ -101,10 +105,15 @@ pub(super) enum SourceCopyResult {
 /// A source whose copy is in progress.
 struct ActiveSource {
     node: NodeId,
+    /// The digest of its whole partition, if that is known.
+    digest: Option<u64>,
     /// Whether the source has reported on any page that it is refilling.
     was_refilling: bool,
     corrupt_rows: u64,
 }
+
+/// The digests of the sources of some copies.
+pub(super) type SourceDigests = BTreeMap<NodeId, PartitionDigests>;
 
 /// Copies partitions from other nodes at a limited rate.
 pub(crate) struct PartitionCopier {
@@ -148,6 +157,22 @@ impl PartitionCopier {
         self.wakeup.notify_one();
     }
 
+    /// Fetches the digests for the copies in `plan` that are pending.
+    pub(super) async fn fetch_source_digests(&self, plan: &CopyPlan) -> SourceDigests {
+        let mut pending = BTreeMap::<NodeId, Vec<KeyspacePartition>>::new();
+        for (location, source) in partition_source_pairs(plan) {
+            if self.copy_result_for_source(location, source).is_none() {
+                pending.entry(source).or_default().push(location);
+            }
+        }
+        pending.retain(|source, _| self.calls.transport.is_connected(*source));
+        let queries = pending.iter().map(|(source, locations)| {
+            fetch_digests(&self.ownership, &self.calls, *source, locations)
+        });
+        let digests = join_all(queries).await;
+        pending.keys().copied().zip(digests).collect()
+    }
+
     /// Copies a partition from each connected source from which it has not been copied yet. A
     /// source that fails is added to `failed_sources`, and no further copy from it is started.
     pub(super) async fn copy_from_sources(
@@ -155,17 +180,27 @@ impl PartitionCopier {
         partition_key: KeyspacePartition,
         sources: Vec<NodeId>,
         epoch: Epoch,
+        digests: &SourceDigests,
         failed_sources: &Mutex<BTreeSet<NodeId>>,
     ) {
         let floor = self.ownership.topology.load().reap_floor(partition_key.1);
         if self.ownership.check(&request_to_store(partition_key, floor)).is_err() {
             return;
         }
+        let digest_of = |node| digests.get(&node)?.get(&partition_key).copied();
         let mut sources: Vec<ActiveSource> = (sources.into_iter())
             .filter(|node| self.copy_result_for_source(partition_key, *node).is_none())
             .filter(|node| self.calls.transport.is_connected(*node))
-            .map(|node| ActiveSource { node, was_refilling: false, corrupt_rows: 0 })
+            .map(|node| ActiveSource {
+                node,
+                digest: digest_of(node),
+                was_refilling: false,
+                corrupt_rows: 0,
+            })
             .collect();
+        for empty in sources.extract_if(.., |source| source.digest == Some(range_digest(&[]))) {
+            self.finish_source(partition_key, &empty);
+        }
         let mut after = None;
         while !sources.is_empty() {
             match self.start_round(partition_key, after, epoch).await {
@@ -242,6 +277,10 @@ impl PartitionCopier {
         permit: &mut CopyPermit<'_>,
         source: &mut ActiveSource,
     ) -> Result<Option<Key>, ReplicaRejection> {
+        let whole = source.digest.map(|digest| RangeDigest { up_to: None, digest });
+        if scan.after.is_none() && whole.is_some() && whole == scan.compare {
+            return Ok(None);
+        }
         let floor = self.ownership.topology.load().reap_floor(scan.partition);
         let reply = self.request_page_in_window(source.node, scan, permit).await?;
         let mut page = reply.outcome?;
@@ -561,6 +600,17 @@ fn build_scan_request(partition_key: KeyspacePartition, after: Option<Key>, epoc
     let max_page_bytes = PAGE_BYTES;
     let floor = Timestamp::default();
     Scan { request, keyspace, partition, after, epoch, compare, max_page_bytes, floor }
+}
+
+/// The nodes to copy from, for some partitions of some keyspaces.
+pub(super) type CopyPlan = BTreeMap<KeyspacePartition, CopySources>;
+
+pub(super) fn partition_source_pairs(
+    plan: &CopyPlan,
+) -> impl Iterator<Item = (KeyspacePartition, NodeId)> {
+    plan.iter().flat_map(|(partition_key, copy_sources)| {
+        copy_sources.sources.iter().map(move |source| (*partition_key, *source))
+    })
 }
 
 /// The nodes from which a partition can be copied, and the condition under which the copy is

@@ -26,7 +26,8 @@ use parking_lot::Mutex;
 
 use crate::context::env::run_blocking;
 use crate::quorum::copying::{
-    CopySources, MAX_CONCURRENT_COPIES, PartitionCopier, QuorumOverlap, SourceCopyResult,
+    CopyPlan, CopySources, MAX_CONCURRENT_COPIES, PartitionCopier, QuorumOverlap, SourceCopyResult,
+    partition_source_pairs,
 };
 use crate::quorum::old_rows::review_old_rows;
 use crate::topology::{Placement, Topology};
@@ -86,7 +87,7 @@ impl PartitionCopier {
         format!("refilling from other replicas: {done} of {total} partition transfers complete")
     }
 
-    fn plan(&self, topology: &Topology) -> RefillPlan {
+    fn plan(&self, topology: &Topology) -> CopyPlan {
         let mut plan = plan_refill(topology, self.ownership.local_id);
         let health = &self.ownership.replica.health;
         let withheld = health.withheld_partitions();
@@ -94,7 +95,7 @@ impl PartitionCopier {
         plan
     }
 
-    fn is_refill_complete(&self, plan: &RefillPlan) -> bool {
+    fn is_refill_complete(&self, plan: &CopyPlan) -> bool {
         // The refill is complete only if `plan` still matches the current rings. If the rings have
         // changed, the caller computes a new plan.
         let topology = self.ownership.topology.load();
@@ -120,7 +121,7 @@ impl PartitionCopier {
     /// partition has no source or an incomplete one, or an owner was removed during the refill.
     async fn keep_unreplaced_files(
         &self,
-        plan: &RefillPlan,
+        plan: &CopyPlan,
         first_owners: &BTreeSet<NodeId>,
     ) -> Result<(), ReplicaRejection> {
         let lacks_intact_source = plan.iter().any(|(location, copy_sources)| {
@@ -144,7 +145,7 @@ impl PartitionCopier {
     /// It can then substitute for a source that is unreachable.
     ///
     /// No other copy is repeated, so a refill makes progress however often peers reconnect.
-    async fn forget_copies_from_refilled_sources(&self, plan: &RefillPlan) {
+    async fn forget_copies_from_refilled_sources(&self, plan: &CopyPlan) {
         let mut has_refilled = BTreeMap::new();
         for (partition_key, source) in partition_source_pairs(plan) {
             let result = self.copy_result_for_source(partition_key, source);
@@ -166,7 +167,8 @@ impl PartitionCopier {
 
     /// Copies from every reachable source in the plan that has not been copied yet. A source that
     /// fails is skipped until the next call.
-    async fn copy_from_pending_sources(&self, plan: &RefillPlan) {
+    async fn copy_from_pending_sources(&self, plan: &CopyPlan) {
+        let digests = self.fetch_source_digests(plan).await;
         let failed_sources = Mutex::default();
         let topology = self.ownership.topology.load();
         let region = topology.region_of(self.ownership.local_id);
@@ -174,29 +176,20 @@ impl PartitionCopier {
             let partition = partition_key.1;
             let ring = topology.default_placement().ring_for_reads(partition);
             let sources = plan[&partition_key].in_copy_order(partition, ring, region);
-            self.copy_from_sources(partition_key, sources, Epoch(0), &failed_sources)
+            self.copy_from_sources(partition_key, sources, Epoch(0), &digests, &failed_sources)
         };
         let partitions: Vec<KeyspacePartition> = plan.keys().copied().collect();
         stream::iter(partitions).for_each_concurrent(MAX_CONCURRENT_COPIES, copy).await;
     }
 }
 
-/// The nodes to copy from during a refill, for each partition of each keyspace.
-type RefillPlan = BTreeMap<KeyspacePartition, CopySources>;
-
 /// Plans the refill of every partition that the local node owns.
-fn plan_refill(topology: &Topology, local_id: NodeId) -> RefillPlan {
+fn plan_refill(topology: &Topology, local_id: NodeId) -> CopyPlan {
     let sources = topology.keyspace_partitions().filter_map(|(partition_key, placement)| {
         let removed = topology.state.removed_nodes();
         Some((partition_key, sources_for_refill(placement, partition_key.1, local_id, removed)?))
     });
     sources.collect()
-}
-
-fn partition_source_pairs(plan: &RefillPlan) -> impl Iterator<Item = (KeyspacePartition, NodeId)> {
-    plan.iter().flat_map(|(partition_key, copy_sources)| {
-        copy_sources.sources.iter().map(move |source| (*partition_key, *source))
-    })
 }
 
 /// Returns the nodes from which to copy a partition during a refill, and how many of them must be

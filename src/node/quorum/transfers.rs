@@ -30,7 +30,9 @@ use parking_lot::Mutex;
 
 use crate::config::units::human_size;
 use crate::context::progress::{idle, record_error};
-use crate::quorum::copying::{CopySources, MAX_CONCURRENT_COPIES, PartitionCopier, QuorumOverlap};
+use crate::quorum::copying::{
+    CopyPlan, CopySources, MAX_CONCURRENT_COPIES, PartitionCopier, QuorumOverlap, SourceDigests,
+};
 use crate::system::GroupHandles;
 use crate::system::client::SYSTEM_PROPOSAL_TIMEOUT;
 use crate::topology::members::MembershipTracker;
@@ -103,8 +105,13 @@ impl TransferReceiver {
 
     /// Copies the incoming partitions and reports the complete ones to the system group.
     async fn receive_incoming_partitions(&self, incoming: IncomingPartitions) {
+        let topology = self.copier.ownership.topology.load();
+        let plan = incoming.keys().flat_map(|it| self.copy_sources_by_keyspace(&topology, *it));
+        let plan = &CopyPlan::from_iter(plan);
+        let digests = &self.copier.fetch_source_digests(plan).await;
         let copies = incoming.into_iter().map(|(partition, since)| async move {
-            self.receive_partition(partition, since).await.then_some((partition, since))
+            let is_complete = self.receive_partition(partition, since, plan, digests).await;
+            is_complete.then_some((partition, since))
         });
         let copies = stream::iter(copies).buffer_unordered(MAX_CONCURRENT_COPIES);
         let synced: IncomingPartitions = copies.filter_map(std::future::ready).collect().await;
@@ -142,14 +149,23 @@ impl TransferReceiver {
 
     /// Copies a partition for all quorum keyspaces. `since` is the ring epoch in which the transfer
     /// was prepared. Returns `true` if the copy is complete.
-    async fn receive_partition(&self, partition: PartitionId, since: Epoch) -> bool {
+    async fn receive_partition(
+        &self,
+        partition: PartitionId,
+        since: Epoch,
+        plan: &CopyPlan,
+        digests: &SourceDigests,
+    ) -> bool {
         let ownership = &self.copier.ownership;
         let topology = ownership.topology.load();
         let region = topology.region_of(ownership.local_id);
         let ring = topology.default_placement().rings_for_writes(partition).current;
-        for (partition_key, copy_sources) in self.copy_sources_by_keyspace(&topology, partition) {
+        for (keyspace, _) in topology.placements() {
+            let location = (keyspace, partition);
+            let Some(copy_sources) = plan.get(&location) else { continue };
             let sources = copy_sources.in_copy_order(partition, ring, region);
-            self.copier.copy_from_sources(partition_key, sources, since, &Mutex::default()).await;
+            let failed = Mutex::default();
+            self.copier.copy_from_sources(location, sources, since, digests, &failed).await;
         }
         // Reload the topology, because a keyspace may have been created during the copy.
         let copy_sources = self.copy_sources_by_keyspace(&ownership.topology.load(), partition);

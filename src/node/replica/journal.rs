@@ -275,7 +275,8 @@ impl KeyspaceLog {
                 has_gap: after != self.end,
             });
         }
-        let mut page = LogPage { entries: Vec::new(), position: after, has_gap: false };
+        let entries = Vec::with_capacity(rows.iter().map(|row| row.entries.len()).sum());
+        let mut page = LogPage { entries, position: after, has_gap: false };
         for row in rows {
             page.has_gap |= !row.continues_from(page.position);
             let already_read = row.entries.len() - row.entries_after(page.position).count();
@@ -362,7 +363,7 @@ impl LogWriter {
         let header = stored.ok().flatten().as_ref().and_then(LogHeader::decode);
         let header = header.filter(|header| header.incarnation == self.incarnation);
         let log = header.and_then(|header| KeyspaceLog::load(store, keyspace.id, header));
-        if log.is_none() && may_have_rows(store, keyspace.id, location.1) {
+        if log.is_none() && !store.partitions_with_rows([location]).is_empty() {
             records.push(WalRecord::DropPartition(keyspace.id, location.1));
         }
         log
@@ -370,10 +371,11 @@ impl LogWriter {
 
     /// Returns an empty log. It starts with a gap if the node already has rows.
     fn start_log(&self, keyspace: &Keyspace, topology: &Topology, store: &Store) -> KeyspaceLog {
-        let mut partitions = partition_ids(topology.ring.partition_count());
-        let start = match partitions.any(|partition| may_have_rows(store, keyspace.id, partition)) {
-            true => self.allocate_positions(1),
-            false => LogPosition::ORIGIN,
+        let partitions = partition_ids(topology.ring.partition_count());
+        let locations = partitions.map(|partition| (keyspace.id, partition));
+        let start = match store.partitions_with_rows(locations).is_empty() {
+            true => LogPosition::ORIGIN,
+            false => self.allocate_positions(1),
         };
         let header = LogHeader {
             incarnation: self.incarnation,
@@ -407,11 +409,6 @@ impl LogWriter {
         })
         .collect()
     }
-}
-
-fn may_have_rows(store: &Store, keyspace: KeyspaceId, partition: PartitionId) -> bool {
-    let first = store.scan((keyspace, partition), None, 1);
-    !first.is_ok_and(|page| page.rows.is_empty() && page.corrupt_keys.is_empty())
 }
 
 fn to_wal_record(row: Row) -> WalRecord {

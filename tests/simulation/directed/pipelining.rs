@@ -8,6 +8,7 @@ use bytes::Bytes;
 use coterie_core::load::admission::TrafficClass;
 use coterie_core::message::{Message, ScanPage};
 use coterie_core::planted::PlantedBug;
+use coterie_core::types::level::Level;
 use coterie_core::types::{Key, KeyspaceId, Moment, PartitionId, Row};
 use coterie_node::service::repair;
 use coterie_test_support::rng::SimRng;
@@ -176,6 +177,55 @@ fn join_keeps_a_window_in_flight() {
         let cluster = start_cluster(ClusterSpec { late_joiners: 1, ..SPEC }).await;
         write(&cluster, 0, rows("k", ROWS, VALUE.len()), RequestOptions::default()).await;
         assert_pages_are_pipelined(&fill(&cluster, ROWS).await);
+    });
+}
+
+/// Returns whether [`RECEIVER`] gets all of a few rows. Checks that it requests only the partitions
+/// that have them, and each from one source.
+async fn copies_few_rows(spec: ClusterSpec) -> bool {
+    const FEW_ROWS: usize = 5;
+    let cluster = start_cluster(spec).await;
+    let all = RequestOptions { level: Some(Level::All), ..RequestOptions::default() };
+    write(&cluster, 0, rows("k", FEW_ROWS, 1), all).await;
+    if spec.late_joiners == 0 {
+        cluster.crash(RECEIVER, UnsyncedDataSurvival::Everything);
+        cluster.wipe_storage_engine(RECEIVER);
+    }
+    let messages = capture_copy(&cluster, || cluster.is_settled()).await;
+    let is_copy = |it: &Message| matches!(it, Message::Scan(scan) if scan.max_page_bytes > 1);
+    let scans = messages.iter().filter(|sent| is_copy(&sent.message)).count();
+    assert!(scans <= FEW_ROWS, "{scans} pages were requested");
+    let has_all = received_rows(&cluster) == FEW_ROWS;
+    cluster.shut_down();
+    has_all
+}
+
+#[test]
+fn join_and_refill_request_no_empty_or_copied_partition() {
+    assert_detects_planted_bug(PlantedBug::OccupiedPartitionTakenForEmpty, async || {
+        copies_few_rows(ClusterSpec { late_joiners: 1, ..SPEC }).await
+    });
+    assert!(run_in_virtual_time(copies_few_rows(SPEC)));
+}
+
+#[test]
+fn full_repair_compares_small_partitions_in_one_query() {
+    run_in_virtual_time(async {
+        let cluster = start_cluster(SPEC).await;
+        let all = RequestOptions { level: Some(Level::All), ..RequestOptions::default() };
+        write(&cluster, 0, rows("k", 50, 1), all).await;
+        let node = cluster.session(RECEIVER).expect("the node is running").node;
+        cluster.network.start_capture();
+        let mode = repair::RepairMode { is_full: true, ..Default::default() };
+        let run = node.repairs.start_repair(None, None, mode).expect("it starts").partitions.run;
+        let progress = || node.repairs.repair_progress(run).expect("the run is known").partitions;
+        assert!(wait_until(&cluster, TIMEOUT, || progress().is_done()).await);
+        assert_eq!(progress().compared, 2 * u64::from(SPEC.partitions));
+        let messages = cluster.network.finish_capture();
+        let is_query = |sent: &&CapturedMessage| matches!(sent.message, Message::AntiEntropy(_));
+        let queries = messages.iter().filter(is_query).count();
+        assert!(queries < SPEC.partitions as usize / 2, "{queries} queries were sent");
+        cluster.shut_down();
     });
 }
 

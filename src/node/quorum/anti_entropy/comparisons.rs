@@ -3,7 +3,7 @@
 //! Each range uses the ring epoch in which it starts, so a comparison survives a rising reap floor.
 //! A row that was read before the floor rose carries the old epoch, and is rejected.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use coterie_core::types::{Key, KeyspacePartition, Moment, NodeId, ReplicaPair};
 use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
 
+use super::digests::{fetch_digests, read_digests};
 use super::outcome::{AntiEntropyError, AntiEntropyStats};
 use super::rows::CopyDirection;
 use super::runs::MAX_ATTEMPTS;
@@ -98,11 +99,12 @@ impl AntiEntropy {
         let pauses = Mutex::new(RowFailurePauses::default());
         loop {
             idle(signals.comparisons.notified()).await;
-            let due = self.due_comparisons(peer, env.now() >= resume_at, &pauses);
+            let mut due = self.due_comparisons(peer, env.now() >= resume_at, &pauses);
+            let has_equal_partitions = self.finish_equal_partitions(peer, &mut due).await;
             let due = stream::iter(due)
                 .map(|(pair, purpose)| self.run_comparison(pair, purpose, &pauses));
             let results: Vec<_> = due.buffer_unordered(MAX_CONCURRENT_COMPARISONS).collect().await;
-            if results.contains(&Ok(())) {
+            if has_equal_partitions || results.contains(&Ok(())) {
                 backoff = Duration::ZERO;
                 signals.round.notify_one();
                 signals.comparisons.notify_one();
@@ -146,6 +148,73 @@ impl AntiEntropy {
         }
         due.extend(requested.into_iter().chain(others).map(|pair| (pair, Purpose::Cover)));
         due
+    }
+
+    /// Finishes and removes the comparisons of the partitions that have the same digest on `peer`.
+    /// Returns whether there were any.
+    async fn finish_equal_partitions(
+        &self,
+        peer: NodeId,
+        due: &mut Vec<(ReplicaPair, Purpose)>,
+    ) -> bool {
+        if due.is_empty() || self.check_can_sync_with(peer).is_err() {
+            return false;
+        }
+        let is_paced = {
+            let runs = self.runs.lock();
+            !due.iter().any(|(pair, _)| runs.awaits(*pair))
+        };
+        self.cursors.refresh().await;
+        for (pair, _) in due.iter().filter(|(_, purpose)| *purpose == Purpose::Cover) {
+            self.cursors.with(pair.keyspace, |it| it.next_range(peer, pair.partition));
+        }
+        let locations = Vec::from_iter(due.iter().map(|(pair, _)| (pair.keyspace, pair.partition)));
+        let equal = self.find_equal_partitions(peer, &locations, is_paced).await;
+        self.cursors.refresh().await;
+        let is_equal =
+            |(pair, _): &mut (ReplicaPair, _)| equal.contains(&(pair.keyspace, pair.partition));
+        for (pair, purpose) in due.extract_if(.., is_equal) {
+            match purpose {
+                Purpose::Repair(run) => self.runs.lock().finish_pair(run, pair, None),
+                _ => {
+                    _ = self
+                        .cursors
+                        .with(pair.keyspace, |it| it.finish_range(peer, pair.partition, None))
+                }
+            }
+            self.ownership.replica.metrics.anti_entropy_comparisons.inc();
+        }
+        !equal.is_empty()
+    }
+
+    /// Returns those of `locations` that are small, and have the same rows on `peer`.
+    async fn find_equal_partitions(
+        &self,
+        peer: NodeId,
+        locations: &[KeyspacePartition],
+        is_paced: bool,
+    ) -> BTreeSet<KeyspacePartition> {
+        if is_paced {
+            self.read_rate.wait_until_ready().await;
+        }
+        self.ownership.replica.admission.wait_until_admitted(TrafficClass::AntiEntropy).await;
+        let remote = fetch_digests(&self.ownership, &self.calls, peer, locations).await;
+        let candidates = Vec::from_iter(remote.keys().copied());
+        let mut rest = candidates.as_slice();
+        let mut equal = BTreeSet::new();
+        while !rest.is_empty() {
+            // Acquiring cannot fail, because the semaphore is never closed.
+            let _permit = idle(self.scan_permits.acquire()).await;
+            let local = read_digests(&self.ownership, self.ownership.topology.load(), rest).await;
+            if is_paced {
+                self.read_rate.charge(2 * local.bytes);
+            }
+            let compared = rest.iter().zip(&local.digests);
+            let same = compared.filter(|(location, digest)| **digest == Some(remote[*location]));
+            equal.extend(same.map(|(location, _)| *location));
+            rest = &rest[local.digests.len()..];
+        }
+        equal
     }
 
     /// Compares a partition, and reports the result to the repairs that wait for it.

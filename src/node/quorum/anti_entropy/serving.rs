@@ -14,7 +14,9 @@ use coterie_core::quorum::gate::{SyncPermit, decide_sync};
 use coterie_core::types::{Epoch, KeyspaceId, NodeId};
 
 use super::AntiEntropy;
+use super::digests::read_digests;
 use crate::context::env::run_blocking;
+use crate::context::progress::idle;
 use crate::topology::Topology;
 
 /// How long this node waits to receive the newer ring that a peer already has.
@@ -73,6 +75,18 @@ impl AntiEntropy {
                     true => SyncReply::SameRange,
                     false => SyncReply::Versions(page),
                 }
+            }
+            SyncQuery::Digests { locations } => {
+                if !replica.admission.may_start_work(TrafficClass::AntiEntropy) {
+                    return Err(ReplicaRejection::Overloaded);
+                }
+                // A transfer needs the writes that were accepted under earlier rings.
+                replica.wait_for_queued_commits().await?;
+                // Acquiring cannot fail, because the semaphore is never closed.
+                let _permit = idle(self.scan_permits.acquire()).await;
+                SyncReply::Digests(
+                    read_digests(&self.ownership, topology, &locations).await.digests,
+                )
             }
         };
         // A rollback may have been detected in the meantime.

@@ -13,7 +13,7 @@ use crate::topology::tests::{
 const LOCAL_ID: NodeId = NodeId(1);
 
 /// Plans a refill on four nodes, with the default keyspace (N = 3, W = 2) and the given keyspaces.
-fn plan_refill_with_keyspaces(others: &[ReplicationOptions]) -> (Topology, RefillPlan) {
+fn plan_refill_with_keyspaces(others: &[ReplicationOptions]) -> (Topology, CopyPlan) {
     let names = (0..others.len()).map(|number| format!("k{number}"));
     let commands = names.zip(others).map(|(name, replication)| {
         create_keyspace_command(&name, Mode::Quorum, Some(*replication))
@@ -23,10 +23,7 @@ fn plan_refill_with_keyspaces(others: &[ReplicationOptions]) -> (Topology, Refil
     (topology, plan)
 }
 
-fn copy_sources_for_keyspace(
-    plan: &RefillPlan,
-    keyspace: u32,
-) -> impl Iterator<Item = &CopySources> {
+fn copy_sources_for_keyspace(plan: &CopyPlan, keyspace: u32) -> impl Iterator<Item = &CopySources> {
     let of_keyspace = move |((keyspace_id, _), _): &(&KeyspacePartition, &CopySources)| {
         *keyspace_id == KeyspaceId(keyspace)
     };
