@@ -7,11 +7,14 @@ use coterie_node::config::units::parse_duration;
 use serde_json::{Value, json};
 
 use crate::cli::connection::ClusterEndpoints;
-use crate::cli::failure::{ActionContext, Failure, Result};
+use crate::cli::failure::{ActionContext, CliExitCode, Failure, Result};
 use crate::cli::key_arg::decode_key;
 use crate::cli::output::{self, value_json_field};
 use crate::cli::row_format::{add_exact_counters, fields_json, format_entry, key_value_json};
 use crate::cli::signal::StopSignals;
+
+/// The delay before a watch is resumed again after no node has served it.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct WatchArgs {
@@ -41,7 +44,7 @@ pub(crate) struct WatchArgs {
     pub(super) json: bool,
 }
 
-/// Prints changes until the process is interrupted or the watch fails.
+/// Prints changes until the process is interrupted or the watch fails permanently.
 pub(crate) async fn run_watch(cluster: &ClusterEndpoints, args: WatchArgs) -> Result<()> {
     let mut signals = StopSignals::new()?;
     let keyspace = cluster.client()?.keyspace(args.keyspace);
@@ -74,7 +77,7 @@ pub(crate) async fn run_watch(cluster: &ClusterEndpoints, args: WatchArgs) -> Re
                 print_resume_hint(&stream);
                 return Ok(());
             }
-            changes = stream.next() => changes,
+            changes = next_batch(&mut stream) => changes,
         };
         lines = match changes {
             Ok(changes) => {
@@ -92,6 +95,34 @@ pub(crate) async fn run_watch(cluster: &ClusterEndpoints, args: WatchArgs) -> Re
             }
         };
     }
+}
+
+/// Waits for the next batch, for however long the cluster is unavailable.
+async fn next_batch(stream: &mut WatchStream) -> Result<ChangeBatch, ClientError> {
+    let mut has_warned = false;
+    loop {
+        match stream.next().await {
+            Err(error) if is_outage(&error) => {
+                if !std::mem::replace(&mut has_warned, true) {
+                    output::print_diagnostic(format_args!(
+                        "warning: no node can serve the watch, retrying until one can: {error}"
+                    ));
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            result => {
+                if has_warned && result.is_ok() {
+                    output::print_diagnostic("the watch has resumed");
+                }
+                return result;
+            }
+        }
+    }
+}
+
+fn is_outage(error: &ClientError) -> bool {
+    !matches!(error, ClientError::HandshakeFailed { .. })
+        && Failure::from_read(error.clone()).exit == CliExitCode::Unavailable
 }
 
 /// Prints the `--from` token with which an interrupted watch can be resumed.

@@ -48,6 +48,18 @@ fn watch_starts_in_the_change_feed_or_reports_that_it_is_too_short() {
     let keyspace = connect(node, "strong");
     let lost = runtime.block_on(async { keyspace.watch().since(SINCE).await?.next().await });
     assert!(matches!(lost, Err(ClientError::WatchLost { .. })), "{lost:?}");
+
+    // It has all later changes, although neither shard has made one before them.
+    let start_ms = unix_time_ms();
+    wait_until("the start is in the past", WAIT_TIMEOUT, || {
+        if unix_time_ms() > start_ms + 2000 { Ok(()) } else { Err(start_ms) }
+    });
+    let batch = runtime.block_on(async {
+        keyspace.put("later", "v").await?;
+        let since = Duration::from_millis(unix_time_ms() - start_ms - 1000);
+        keyspace.watch().since(since).await?.next().await
+    });
+    assert_eq!(batch.expect("a batch").events[0].key, "later");
 }
 
 /// The keyspace that returns has a change from before the start, but lacks those of its replacement.

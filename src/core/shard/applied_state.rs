@@ -11,6 +11,7 @@ use crate::plant;
 use crate::raft::entry::LogPosition;
 use crate::raft::membership::Membership;
 use crate::shard::access::AccessState;
+use crate::shard::command::Operation;
 use crate::shard::digest::StateDigest;
 use crate::shard::feed::FeedState;
 use crate::shard::row_error::RowError;
@@ -94,6 +95,14 @@ impl AppliedState {
     /// happens only after a majority of the members' clocks was ahead.
     pub fn is_time_ahead(&self, now_ms: u64) -> bool {
         self.time_ms.saturating_sub(now_ms) > MAX_TIME_LEAD_MS
+    }
+
+    /// Returns whether the change feed needs a [marker](crate::shard::feed) for the `operation` that
+    /// was just executed, because it starts to record and lacks earlier changes or a restore.
+    pub(super) fn needs_feed_marker(&self, operation: &Operation, had_feed: bool) -> bool {
+        let starts_recording = !had_feed || matches!(operation, Operation::Open { .. });
+        let has_past = self.feed.last_change > LogIndex(0) || self.access.was_opened();
+        starts_recording && has_past && self.feed.is_enabled && !self.access.is_loading
     }
 
     /// Returns the state from which a Raft group restarts after a forced recovery from the loss of

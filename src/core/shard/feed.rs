@@ -8,6 +8,9 @@
 //! row. Replicas can therefore delete old rows without coordination, and a row that was corrupted,
 //! or never recorded because the feed was disabled, cannot cause a silent gap.
 //!
+//! A feed that starts after some changes begins with a *marker*, which is a row without changes. Its
+//! time shows that the missing changes are older, which a watch that starts in the past must know.
+//!
 //! See `docs/internals/watches.md` and decision 0126 in `docs/decisions`.
 
 use crate::codec::{Codec, DecodeError, Format, Reader, Writer, codec_structs};
@@ -71,10 +74,21 @@ impl FeedState {
         time_ms: u64,
         rows: &mut EntryRows,
     ) {
-        let user_rows = || rows.iter().filter(|row| !row.keyspace.is_internal());
-        if user_rows().next().is_none() {
-            return;
+        if rows.iter().any(|row| !row.keyspace.is_internal()) {
+            self.append_row(index, revision, time_ms, rows);
         }
+    }
+
+    /// Adds an entry to the chain, and appends its feed row to `rows` if the feed is enabled. That
+    /// row is a marker if the entry changed no user key.
+    pub(super) fn append_row(
+        &mut self,
+        index: LogIndex,
+        revision: Revision,
+        time_ms: u64,
+        rows: &mut EntryRows,
+    ) {
+        let user_rows = || rows.iter().filter(|row| !row.keyspace.is_internal());
         let previous = std::mem::replace(&mut self.last_change, index);
         if !self.is_enabled {
             return;

@@ -12,11 +12,11 @@ use coterie_core::codec::Reader;
 use coterie_core::kv::{Receipt, Reply};
 use coterie_core::listing::{Direction, KeyRange, ListRange};
 use coterie_core::load::admission::TrafficClass;
-use coterie_core::message::{Message, OpaqueMessage, ReplicaRejection};
+use coterie_core::message::{Message, OpaqueMessage, RangeDigest, ReplicaRejection};
 use coterie_core::plant;
 use coterie_core::quorum::feed::log::LogPosition;
 use coterie_core::quorum::feed::{
-    ChangedRow, FeedPage, FeedQuery, FeedRequest, Holding, MESSAGE_FORMAT,
+    ChangedRow, FeedPage, FeedQuery, FeedRequest, Holding, MESSAGE_FORMAT, digest_of_rows,
 };
 use coterie_core::quorum::gate::{Operation, Origin, Permit, Request};
 use coterie_core::shard::watch::{KeySelection, WATCH_WAIT};
@@ -47,9 +47,9 @@ pub(crate) const MAX_PAGE_BYTES: u32 = 256 << 10;
 /// The maximum number of rows in a page of a listing.
 const MAX_LISTED_ROWS: u32 = 1024;
 
-/// How long a poll collects changes before it reads them. A watch therefore reads at most 100 pages
-/// per second from a node, however many commits there are.
-const BATCH_DELAY: Duration = Duration::from_millis(10);
+/// How long a poll lets changes accumulate after a read that found many, or only unwatched ones.
+/// This limits the cost of watching a busy log. Any other change is read at once.
+pub(crate) const BUSY_LOG_PAUSE: Duration = Duration::from_millis(2);
 
 /// How long a listing waits for this node to learn the floors that the watch knows.
 const LIST_WAIT: Duration = Duration::from_secs(1);
@@ -131,7 +131,7 @@ impl FeedService {
     }
 
     async fn serve(&self, request: Arc<FeedRequest>) -> FeedResult {
-        let OwnershipCheckedReplica { env, replica, topology, .. } = &*self.ownership;
+        let OwnershipCheckedReplica { env, topology, .. } = &*self.ownership;
         let (mut after, known_epoch) = match request.query {
             FeedQuery::Poll { after, epoch } => (after, epoch),
             FeedQuery::Start | FeedQuery::List { .. } | FeedQuery::Seek { .. } => (None, None),
@@ -144,10 +144,6 @@ impl FeedService {
         }
         let deadline = env.now() + WATCH_WAIT;
         loop {
-            if known_epoch.is_some() {
-                env.sleep_until(env.now() + BATCH_DELAY).await;
-            }
-            let log_changed = replica.committer.journal.changed.notified();
             let mut read = self.start_read(&request).await?;
             let epoch = read.topology.epoch;
             let incarnation = read.log.header.incarnation;
@@ -159,7 +155,7 @@ impl FeedService {
             if may_wait && (read.position == read.log.end || !knows_marks(&read.topology, &request))
             {
                 tokio::select! { biased;
-                    () = log_changed => {}
+                    () = self.wait_for_change(&read) => {}
                     _ = topology.wait_for_newer_epoch(epoch, &**env, deadline) => {}
                 }
                 continue;
@@ -170,6 +166,23 @@ impl FeedService {
                 return Ok(page);
             }
             after = Some((incarnation, page.position));
+            env.sleep_until(env.now() + BUSY_LOG_PAUSE).await;
+        }
+    }
+
+    /// Waits until the log has grown since `read` was started, or has applied another topology.
+    async fn wait_for_change(&self, read: &PageRead) {
+        let journal = &self.ownership.replica.committer.journal;
+        loop {
+            let changed = journal.changed.notified();
+            let is_unchanged =
+                journal.get(read.request.target.keyspace).is_some_and(|(log, topology)| {
+                    log.end == read.log.end && Arc::ptr_eq(&topology, &read.topology)
+                });
+            if !is_unchanged {
+                return;
+            }
+            changed.await;
         }
     }
 
@@ -180,24 +193,24 @@ impl FeedService {
         let keyspace = request.target.keyspace;
         // This precedes the log's end, which then includes all rows of a finished refill. The
         // sender's floor applies only to the partitions that this node turns out to hold.
-        let mut permits = BTreeMap::new();
-        for partition in request.marks.keys().copied() {
-            permits.insert(partition, self.check((keyspace, partition), Timestamp(0))?);
-        }
+        let permits = request.marks.keys().map(|&partition| {
+            self.check((keyspace, partition), Timestamp(0)).map(|permit| (partition, permit))
+        });
+        let permits: BTreeMap<PartitionId, Permit> = permits.collect::<Result<_, _>>()?;
         replica.update_journal().await?;
         let found = logs.get(keyspace);
         let found =
             found.filter(|(log, _)| log.has_feed && log.header.disabled_in == request.disabled_in);
         let (log, topology) = found.ok_or(ReplicaRejection::NotServing)?;
         let placement = topology.placement(keyspace).ok_or(ReplicaRejection::NotServing)?;
-        let mut holdings = BTreeMap::new();
-        for (&partition, permit) in &permits {
-            let Some(acquired) = log.header.acquired.get(&partition).copied() else { continue };
+        let holdings = permits.iter().filter_map(|(&partition, permit)| {
+            let acquired = *log.header.acquired.get(&partition)?;
             let readers = placement.ring_for_reads(partition).primaries(partition);
             let is_complete = permit.is_complete() && readers.contains(&self.ownership.local_id);
             let floor = topology.reap_floor(partition).at;
-            holdings.insert(partition, Holding { acquired, floor, is_complete });
-        }
+            Some((partition, Holding { acquired, floor, is_complete }))
+        });
+        let holdings = holdings.collect();
         let read = PageRead {
             request: Arc::clone(request),
             log,
@@ -299,7 +312,9 @@ impl PageRead {
                 self.position = self.log.end;
                 Ok(Vec::new())
             }
-            FeedQuery::List { partitions, after } => self.list(store, partitions, after.as_ref()),
+            FeedQuery::List { partitions, after, known } => {
+                self.list(store, partitions, after.as_ref(), known.as_ref())
+            }
             FeedQuery::Poll { .. } => self.read_changes(store),
             FeedQuery::Seek { time_ms } => {
                 let keyspace = request.target.keyspace;
@@ -315,27 +330,37 @@ impl PageRead {
         store: &Store,
         partitions: &[PartitionId],
         after: Option<&Key>,
+        known: Option<&RangeDigest>,
     ) -> Result<Vec<ChangedRow>, StoreError> {
         let target = &self.request.target;
-        let keys = match &target.selection {
+        let mut keys = match &target.selection {
             KeySelection::Key(key) => {
                 KeyRange::with_prefix(key.as_bytes()).through(key, Direction::Forward)
             }
             KeySelection::Prefix(prefix) => KeyRange::with_prefix(prefix),
         };
+        if let Some(last) = known.and_then(|known| known.up_to.as_ref()) {
+            keys = keys.through(last, Direction::Forward);
+        }
+        // A digest can match only if all of its rows fit in this page, which must not depend on how
+        // full the other node's page was.
+        let pages = if known.is_some() { 2 } else { 1 };
         let range = ListRange {
             keys: keys.intersection(&KeyRange::above(after)),
             direction: Direction::Forward,
-            max_rows: MAX_LISTED_ROWS,
-            max_bytes: self.request.max_bytes.min(MAX_PAGE_BYTES),
+            max_rows: pages * MAX_LISTED_ROWS,
+            max_bytes: pages * self.request.max_bytes.min(MAX_PAGE_BYTES),
             keys_only: false,
         };
         let permits = partitions.iter().map(|partition| self.permits[partition]);
         let partitions = Vec::from_iter(permits.map(|it| it.location_for(&[Operation::Feed]).1));
         let page = store.list(target.keyspace, &partitions, &range)?;
         let rows = page.rows.into_iter().map(|(key, record)| ChangedRow::stored(key, record));
+        let rows = Vec::from_iter(rows);
         self.reached = page.reached;
-        Ok(rows.collect())
+        let is_known = known.is_some_and(|known| known.digest == digest_of_rows(&rows));
+        plant!(SnapshotOmitsDifferentRows, let is_known = known.is_some());
+        Ok(if is_known { Vec::new() } else { rows })
     }
 
     /// Returns the rows for the next entries of the log, and advances the position past them.

@@ -68,6 +68,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// progress then sends an empty list of events, so that clients and proxies keep the stream open.
 const MAX_SILENCE: Duration = Duration::from_secs(12);
 
+/// The maximum number of pages of a snapshot that a watch has requested but not delivered.
+const MAX_SNAPSHOT_READS: usize = 4;
+
 /// A client's request to watch keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchRequest {
@@ -155,8 +158,7 @@ pub enum WatchLoss {
     OtherOrigin,
     /// The watch was to start in the past, and this partition may lack some changes since then.
     #[error(
-        "the change feed does not reach back to the requested time in partition {}, or has recorded \
-         no earlier change there since it was enabled or the keyspace was replaced",
+        "the change feed does not reach back to the requested time in partition {}",
         .0.0
     )]
     FeedTooShort(PartitionId),

@@ -374,6 +374,22 @@ fn check_watch_with_cli(node: &NodeProcess) {
     assert!(status.success() && error.contains("resume with --from "), "{status} {error}");
 }
 
+#[test]
+fn cli_watch_waits_for_a_majority() {
+    let mut cluster = start_strong_cluster_with_arguments(&[]);
+    let mut watch = WatchProcess::spawn(&cluster.nodes[0], &["-k", NAME, "--json", "--timeout=1s"]);
+    assert_eq!(watch.next_event()["event"], "created");
+    let mut diagnostics = BufReader::new(watch.child.stderr.take().expect("piped")).lines();
+    cluster.nodes.iter_mut().for_each(NodeProcess::kill);
+    cluster.nodes[0].start();
+    let warning = diagnostics.next().expect("a warning").expect("text");
+    assert!(warning.contains("retrying"), "{warning}");
+    cluster.nodes[1].start();
+    wait_until_serving(&cluster.nodes[0]);
+    cluster.nodes[0].put(&key_path("k"), "v").expect_status(200);
+    assert_eq!(watch.next_event()["key"], "k");
+}
+
 fn check_invalid_watch_requests_are_rejected(node: &NodeProcess) {
     let grpc = node.grpc_clients();
     let rejection = |request: v1::WatchRequest| {

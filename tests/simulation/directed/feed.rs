@@ -312,6 +312,25 @@ fn watch_starts_at_a_time_unless_later_changes_may_have_been_trimmed() {
 }
 
 #[test]
+fn watch_starts_at_any_time_after_the_feed_was_enabled() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::new(2).await;
+        alter_feed(&fixture.cluster, FeedOptions { retention_ms: Some(0), max_bytes: None }).await;
+        let before = fixture.pause().await;
+        fixture.write(0..8).await;
+        alter_feed(&fixture.cluster, ONE_HOUR).await;
+        // The history in memory must not have the changes that the feed lacks.
+        fixture.pause().await;
+        fixture.restart(0..3);
+        let after = fixture.pause().await;
+        fixture.write(8..9).await;
+        assert_eq!(fixture.replay(after).await, Resumed::with(8..9));
+        assert_eq!(fixture.replay(before).await, Resumed::lost_after(0..0));
+        fixture.cluster.shut_down();
+    });
+}
+
+#[test]
 fn watch_is_lost_at_a_forced_recovery_and_the_feed_continues() {
     run_in_virtual_time(async {
         let fixture = Fixture::new(1).await;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::cluster::system::feed::FeedOptions;
 use coterie_core::cluster::system::keyspace::DEFAULT_KEYSPACE_NAME;
+use coterie_core::message::Message;
 use coterie_core::planted::PlantedBug;
 use coterie_core::quorum::feed::log::{LogPosition, LogRow, log_location};
 use coterie_core::shard::watch::KeySelection;
@@ -498,6 +499,54 @@ fn snapshot_reads_the_whole_log_of_an_owner_that_it_could_not_list() {
         fixture.finish(0).await == Outcome::CaughtUp
     };
     assert_detects_planted_bug(PlantedBug::SnapshotKeepsUnlistedPosition, scenario);
+}
+
+/// The write waits for the watching node's replica, whose disk takes no virtual time.
+#[test]
+fn change_is_delivered_without_waiting_for_a_timer() {
+    run_in_virtual_time(async {
+        let fixture = Fixture::start(SPEC, UNTRIMMED).await;
+        fixture.cluster.machine(0).set_max_disk_job_ms(Some(0));
+        let scheduler = &fixture.cluster.scheduler;
+        let mut watch = fixture.consumer.open(&fixture.node(0)).await.expect("all nodes are up");
+        while !matches!(watch.next().await.expect("open").update, WatchUpdate::QuorumProgress(_)) {}
+        for key in ["c", "d", "e"] {
+            fixture.write(0, key, Some("new"), Level::All).await;
+            let written_at = scheduler.now();
+            let update = watch.next().await.expect("the watch is open").update;
+            assert!(matches!(update, WatchUpdate::Rows(events) if events[0].key == Key::from(key)));
+            assert_eq!(scheduler.now(), written_at);
+        }
+        fixture.cluster.shut_down();
+    });
+}
+
+/// The replicas differ after the first page, so that only the comparison of digests finds the changes.
+#[test]
+fn snapshot_fetches_values_once_unless_the_replicas_differ() {
+    const ROWS: usize = 60;
+    const VALUE_BYTES: usize = 48 << 10;
+    assert_detects_planted_bug(PlantedBug::SnapshotOmitsDifferentRows, async || {
+        let fixture = Fixture::start(SPEC, UNTRIMMED).await;
+        let value = "v".repeat(VALUE_BYTES);
+        for number in 0..ROWS {
+            fixture.write(0, &format!("A{number:02}"), Some(&value), Level::All).await;
+        }
+        fixture.cluster.plant_bug(Some(InfrastructureBug::BlockedHints));
+        fixture.change_keys_on_one_replica().await;
+        fixture.consumer.state.lock().token = None;
+        fixture.cluster.network.start_capture();
+        let outcome = fixture.catch_up(0).await;
+        let messages = fixture.cluster.network.finish_capture();
+        let sizes = messages.iter().map(|sent| match &sent.message {
+            Message::FeedReply(reply) => reply.body.len(),
+            _ => 0,
+        });
+        let received: usize = sizes.sum();
+        assert!(received < ROWS * VALUE_BYTES / 2, "the other nodes have sent {received} bytes");
+        fixture.cluster.shut_down();
+        outcome == Outcome::CaughtUp
+    });
 }
 
 #[test]

@@ -9,6 +9,7 @@
 //! converges. `docs/internals/watches.md` describes the protocol.
 
 pub mod log;
+pub mod snapshot;
 #[cfg(test)]
 mod tests;
 pub mod tracker;
@@ -19,7 +20,9 @@ use self::log::LogPosition;
 use crate::cluster::compatibility::ProtocolVersion;
 use crate::codec::{Format, codec_enum, codec_structs};
 use crate::load::shares::UserId;
+use crate::message::RangeDigest;
 use crate::shard::watch::WatchTarget;
+use crate::types::digest::Digest;
 use crate::types::{Epoch, Incarnation, Key, PartitionId, RowData, RowVersion, Timestamp};
 
 /// The format of a [`FeedRequest`] and of its result.
@@ -60,6 +63,9 @@ pub enum FeedQuery {
         partitions: Vec<PartitionId>,
         /// The last key of the previous page.
         after: Option<Key>,
+        /// The rows that the watch has. The page then ends with their range at the latest, and its
+        /// rows are omitted if they have the same [digest](digest_of_rows).
+        known: Option<RangeDigest>,
     },
     /// The current rows of the keys that were logged after a position.
     Poll {
@@ -79,6 +85,9 @@ pub enum FeedQuery {
 impl FeedQuery {
     /// The protocol version that introduced [`FeedQuery::Seek`].
     pub const SEEK_VERSION: ProtocolVersion = ProtocolVersion(2);
+
+    /// The protocol version that introduced the digest in [`FeedQuery::List`].
+    pub const DIGEST_VERSION: ProtocolVersion = ProtocolVersion(2);
 }
 
 /// A node's response to a [`FeedRequest`].
@@ -133,6 +142,13 @@ impl ChangedRow {
     }
 }
 
+/// Returns the digest of the keys and versions of `rows`.
+pub fn digest_of_rows(rows: &[ChangedRow]) -> u64 {
+    let mut digest = Digest::default();
+    rows.iter().for_each(|row| digest.toggle_row(&row.key, row.version));
+    digest.value()
+}
+
 codec_structs! {
     FeedRequest { target, disabled_in, marks, floor, max_bytes, user, query }
     FeedPage { incarnation, epoch, holdings, end, position, gap, rows, reached }
@@ -142,7 +158,8 @@ codec_structs! {
 
 codec_enum! { FeedQuery {
     0 => (FeedQuery::Start);
-    1 => (FeedQuery::List { partitions, after }) partitions, after;
+    1 => (FeedQuery::List { partitions, after, known: None }) partitions, after;
     2 => (FeedQuery::Poll { after, epoch }) after, epoch;
     3 => (FeedQuery::Seek { time_ms }) time_ms;
+    4 => (FeedQuery::List { partitions, after, known: Some(known) }) partitions, after, known;
 } }

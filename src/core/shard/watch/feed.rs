@@ -26,9 +26,10 @@ pub fn page_from_feed_rows<'a>(
             break;
         }
         through = index;
+        let is_marker = changes.is_empty();
         let selected = changes.into_iter().filter(|(key, _)| selection.contains(key));
         let events: Vec<_> = selected.map(|(key, stored)| WatchEvent::new(key, stored)).collect();
-        if !events.is_empty() {
+        if is_marker || !events.is_empty() {
             let entry = WatchEntry { index, revision, events };
             bytes += entry.estimated_size_bytes();
             entries.push(entry);

@@ -66,7 +66,7 @@ pub struct WatchHistory {
 struct GroupHistory {
     start: LogIndex,
     through: LogIndex,
-    /// The entries that changed user keys.
+    /// The entries that changed user keys, and the markers of the change feed.
     entries: VecDeque<HistoryEntry>,
     /// The number of entries at the front whose values have been evicted.
     keys_only_count: usize,
@@ -121,7 +121,10 @@ impl WatchHistory {
             events.push((keyspace, event));
         }
         if events.is_empty() {
-            return;
+            let Some(marker) = rows.iter().find(|row| row.keyspace == KeyspaceId::FEED) else {
+                return;
+            };
+            revision = Revision(marker.record.version.timestamp.0);
         }
         let cost_bytes = events.iter().map(|(_, event)| event.estimated_size_bytes()).sum();
         self.events += events.len();
@@ -181,11 +184,12 @@ impl WatchHistory {
         let mut bytes = 0;
         for retained in group_history.entries.range(first..) {
             let events: Vec<WatchEvent> = retained.selected_events(target).cloned().collect();
-            if events.is_empty() {
+            let is_marker = retained.events.is_empty();
+            if events.is_empty() && !is_marker {
                 continue;
             }
             let entry = WatchEntry { index: retained.index, revision: retained.revision, events };
-            if entry.index <= oldest {
+            if entry.index <= oldest && !is_marker {
                 return Some(WatchPage::Gone { oldest });
             }
             bytes += entry.estimated_size_bytes();

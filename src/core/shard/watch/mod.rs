@@ -76,7 +76,8 @@ pub struct WatchEntry {
     pub index: LogIndex,
     /// The revision that the log entry assigned to every key that it changed.
     pub revision: Revision,
-    /// The changes, ordered by keyspace and key. Never empty.
+    /// The changes, ordered by keyspace and key. Empty only for a [marker](crate::shard::feed),
+    /// which watches do not deliver.
     pub events: Vec<WatchEvent>,
 }
 

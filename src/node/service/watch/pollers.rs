@@ -16,7 +16,7 @@ use coterie_core::types::{
 
 use super::hub::{Hub, LogPage};
 use super::memory::Page;
-use crate::quorum::feed::{FeedResult, FeedService};
+use crate::quorum::feed::{BUSY_LOG_PAUSE, FeedResult, FeedService};
 use crate::raft::client::GroupClient;
 
 /// Maximum size of the changes in a watch message, unless it has only one event. This is well below
@@ -31,6 +31,9 @@ pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Delay before a node's log of a quorum keyspace is polled again after a failure.
 pub(super) const POLL_BACKOFF: Duration = Duration::from_millis(500);
+
+/// The number of rows in a page from which on a node's log counts as busy.
+const MIN_BUSY_ROWS: usize = 16;
 
 /// The changes in a shard up to a log index.
 #[derive(Default)]
@@ -253,6 +256,7 @@ pub(super) async fn poll_node(
             env.sleep_until(env.now() + POLL_BACKOFF).await;
             continue;
         };
+        let is_busy = rows.len() >= MIN_BUSY_ROWS && position == end;
         let holdings = Arc::new(holdings);
         let mut head = NodeHead { generation, incarnation, epoch, holdings, end, position };
         // A watch may be ahead of the poller, at a position that a restart has rolled back.
@@ -274,6 +278,9 @@ pub(super) async fn poll_node(
                 hub.publish(node, &selection, NodePage { head, rows });
                 hub.wake_all();
             }
+        }
+        if is_busy {
+            env.sleep_until(env.now() + BUSY_LOG_PAUSE).await;
         }
     }
     hub.reset(node, None);

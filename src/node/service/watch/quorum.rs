@@ -10,7 +10,7 @@
 //!
 //! Before each progress message, the watch checks which of those nodes respond.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use coterie_core::kv::{Reply, RequestError, RequestOptions};
 use coterie_core::load::shares::UserId;
 use coterie_core::plant;
 use coterie_core::quorum::feed::log::LogPosition;
+use coterie_core::quorum::feed::snapshot::{Listing, SnapshotPlan};
 use coterie_core::quorum::feed::tracker::{Coverage, FeedOrigin, FeedTracker, Holdings};
 use coterie_core::quorum::feed::{ChangedRow, FeedPage, FeedQuery, FeedRequest};
 use coterie_core::ring::partition_ids;
@@ -40,7 +41,8 @@ use super::pollers::{
 };
 use super::send_gate::SendGate;
 use super::{
-    MAX_SILENCE, PROGRESS_INTERVAL, StepResult, WatchContext, WatchEnd, WatchLoss, WatchUpdate,
+    MAX_SILENCE, MAX_SNAPSHOT_READS, PROGRESS_INTERVAL, StepResult, WatchContext, WatchEnd,
+    WatchLoss, WatchUpdate,
 };
 use crate::context::ordered_watch;
 use crate::quorum::feed::{FeedResult, FeedService, MAX_PAGE_BYTES};
@@ -98,8 +100,8 @@ pub(super) struct QuorumWatchSetup {
 pub(super) struct QuorumWatch {
     setup: QuorumWatchSetup,
     tracker: FeedTracker,
-    /// The nodes that remain to be listed. `None` if the snapshot is complete or was not requested.
-    snapshot: Option<BTreeMap<NodeId, NodeListing>>,
+    /// `None` if the snapshot is complete or was not requested.
+    snapshot: Option<Box<Snapshot>>,
     /// The logs of the nodes that own or are receiving a watched partition.
     logs: BTreeMap<NodeId, FollowedLog>,
     /// The log that was served last. Logs take turns, so that a busy one cannot starve others.
@@ -147,10 +149,11 @@ struct LogRead {
     result: Option<Cached<FeedResult>>,
 }
 
-/// The part of one node's rows that a snapshot has not read.
-struct NodeListing {
-    partitions: Vec<PartitionId>,
-    after: Option<Key>,
+/// The part of a snapshot that has not been delivered.
+struct Snapshot {
+    plan: SnapshotPlan,
+    /// The listings that have been sent, oldest first.
+    reads: VecDeque<(Listing, PendingRead<FeedResult>)>,
 }
 
 impl QuorumWatch {
@@ -202,7 +205,7 @@ impl QuorumWatch {
                 let request = self.build_request(query.clone());
                 calls.push(call_node(Arc::clone(&feeds), *node, request, timeout));
             }
-            let mut listings = BTreeMap::new();
+            let mut holdings = Vec::new();
             for (node, result) in nodes.iter().zip(join_all(calls).await) {
                 let Ok(mut page) = result else {
                     self.logs.entry(*node).or_default().due_at = env.now() + POLL_BACKOFF;
@@ -212,15 +215,20 @@ impl QuorumWatch {
                 if is_at_origin && self.setup.context.is_restored() {
                     page.gap.get_or_insert_default();
                 }
-                let partitions = page.holdings.keys().copied().collect();
-                listings.insert(*node, NodeListing { partitions, after: None });
+                holdings.push((*node, Vec::from_iter(page.holdings.keys().copied())));
                 self.tracker.on_started(*node, page);
             }
             if let Some(time_ms) = start_ms {
                 self.tracker.on_seek_finished(time_ms);
             }
             let Some(partition) = self.tracker.first_uncovered_partition() else {
-                self.snapshot = has_snapshot.then_some(listings);
+                let distances = feeds.ownership.topology.distances();
+                holdings.sort_by_key(|(node, _)| {
+                    (*node != feeds.ownership.local_id, distances.to(*node).sort_key())
+                });
+                let plan = SnapshotPlan::new(holdings);
+                self.snapshot =
+                    has_snapshot.then(|| Box::new(Snapshot { plan, reads: VecDeque::new() }));
                 return Ok(());
             };
             let mut owners = self.owners(&topology, partition);
@@ -309,46 +317,73 @@ impl QuorumWatch {
         Ok(())
     }
 
-    /// Lists the next page of the node that is furthest behind. The replicas of a key are thus read
-    /// close together, which lets the tracker remove the duplicates.
+    /// Delivers the oldest page of the snapshot that has been requested.
     async fn read_snapshot_page(&mut self) -> StepResult {
-        let feeds = Arc::clone(&self.setup.feeds);
-        let env = &feeds.ownership.env;
-        let Some(listings) = &self.snapshot else { return Ok(None) };
-        let Some((&node, listing)) = listings.iter().min_by(|a, b| a.1.after.cmp(&b.1.after))
-        else {
+        let is_rate_limited = !self.start_listings();
+        let Some(snapshot) = &mut self.snapshot else { return Ok(None) };
+        let Some((_, read)) = snapshot.reads.front_mut() else {
+            if is_rate_limited {
+                let env = &self.setup.feeds.ownership.env;
+                env.sleep_until(env.now() + RETRY_BACKOFF).await;
+                return Ok(None);
+            }
             if let Some(partition) = self.tracker.first_uncovered_partition() {
                 return Err(no_replica_error(partition).into());
             }
             self.snapshot = None;
             return Ok(Some(WatchUpdate::SnapshotComplete));
         };
-        let partitions = listing.partitions.clone();
-        let query = FeedQuery::List { partitions, after: listing.after.clone() };
-        if self.setup.stream.admit_page(&self.setup.options).is_err() {
-            env.sleep_until(env.now() + RETRY_BACKOFF).await;
-            return Ok(None);
-        }
-        let read = self.read_page(node, query, LIST_TIMEOUT);
         let cached = read.await.map_err(|_| WatchEnd::drained())?;
+        let Some((listing, _)) = snapshot.reads.pop_front() else { return Ok(None) };
         // The caller may have lost its permission while the watch was waiting.
         self.check_may_continue()?;
-        let Some(result) = cached.take() else { return Ok(None) };
-        if result.as_ref().is_ok_and(|page| !self.may_send(&page.rows)) {
-            return Ok(None);
-        }
-        let Some(listings) = &mut self.snapshot else { return Ok(None) };
-        let (Some(listing), Ok(page)) = (listings.remove(&node), result) else {
-            self.tracker.on_listing_failed(node);
-            return Ok(None);
+        let result =
+            cached.take().filter(|result| result.iter().all(|page| self.may_send(&page.rows)));
+        let Some(snapshot) = &mut self.snapshot else { return Ok(None) };
+        let mut page = match result {
+            Some(Ok(page)) => page,
+            Some(Err(_)) => {
+                self.tracker.on_listing_failed(listing.node);
+                snapshot.plan.on_failed(listing);
+                return Ok(None);
+            }
+            None => {
+                snapshot.plan.on_postponed(listing);
+                return Ok(None);
+            }
         };
-        if page.reached.is_some() {
-            listings.insert(node, NodeListing { after: page.reached, ..listing });
-        }
         let records = page.rows.iter().filter_map(|row| row.record.as_ref());
         self.setup.stream.charge_page_bytes(records.map(RowData::value_len).sum());
+        snapshot.plan.on_listed(listing, &mut page.rows, page.reached);
+        // The next pages are read while this one is delivered.
+        self.start_listings();
         let rows = self.tracker.remove_duplicates(page.rows);
         Ok(self.to_update(rows, true))
+    }
+
+    /// Requests further pages of the snapshot. Returns false if a rate limit has prevented that.
+    fn start_listings(&mut self) -> bool {
+        let Some(mut snapshot) = self.snapshot.take() else { return true };
+        let version = self.setup.feeds.ownership.topology.load().state.version();
+        let mut is_admitted = true;
+        while snapshot.reads.len() < MAX_SNAPSHOT_READS
+            && let Some(listing) = snapshot.plan.next_listing()
+        {
+            is_admitted = self.setup.stream.admit_page(&self.setup.options).is_ok();
+            if !is_admitted {
+                snapshot.plan.on_postponed(listing);
+                break;
+            }
+            let mut request =
+                self.build_request(listing.query(version >= FeedQuery::DIGEST_VERSION));
+            request
+                .marks
+                .retain(|partition, _| listing.partitions.binary_search(partition).is_ok());
+            let read = self.read_page(listing.node, request, LIST_TIMEOUT);
+            snapshot.reads.push_back((listing, read));
+        }
+        self.snapshot = Some(snapshot);
+        is_admitted
     }
 
     /// Returns the next page or progress message, or waits until there may be one.
@@ -657,7 +692,7 @@ impl QuorumWatch {
         // The reads of other nodes wait for this one, so only a retry gets the time for a slow link.
         let has_failed = self.logs.get(&node).is_some_and(|log| log.has_failed);
         let timeout = if has_failed { WATCH_WAIT } else { RESPONSE_GRACE };
-        let pending = Some(self.read_page(node, query, timeout));
+        let pending = Some(self.read_page(node, self.build_request(query), timeout));
         let mark = self.tracker.lowest_mark();
         self.read = Some(LogRead { node, head, mark, pending, result: None });
     }
@@ -705,12 +740,11 @@ impl QuorumWatch {
     fn read_page(
         &self,
         node: NodeId,
-        query: FeedQuery,
+        request: FeedRequest,
         timeout: Duration,
     ) -> PendingRead<FeedResult> {
         let context = &self.setup.context;
         let feeds = Arc::clone(&self.setup.feeds);
-        let request = self.build_request(query);
         let class = ReadClass { user: context.user, node: Some(node) };
         let start = move || call_node(feeds, node, request, timeout).boxed();
         context.memory.read(class, context.max_page_bytes, start)

@@ -16,7 +16,6 @@ use coterie_core::listing::{Direction, KeyRange, ListRange};
 use coterie_core::message::ListPage;
 use coterie_core::plant;
 use coterie_core::shard::watch::KeySelection;
-use coterie_core::shard::watch::token::SnapshotProgress;
 use coterie_core::types::{Key, LogIndex, PartitionId, Revision, Version, cost_bytes};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
@@ -28,7 +27,7 @@ use crate::service::requests::AdmittedStream;
 const MAX_CONCURRENT_SHARDS: usize = 64;
 
 /// Maximum number of rows in a page of a snapshot. The shard's leader may return fewer.
-const MAX_PAGE_ROWS: u32 = 1024;
+const MAX_PAGE_ROWS: u32 = 4096;
 
 /// The size at which a page of a snapshot ends.
 const MAX_PAGE_BYTES: u32 = 256 << 10;
@@ -47,8 +46,8 @@ pub struct SnapshotRow {
 /// A page of a snapshot, which may be empty.
 pub(super) struct SnapshotPage {
     pub(super) rows: Vec<SnapshotRow>,
-    /// The part of the snapshot that follows the page.
-    pub(super) progress: SnapshotProgress,
+    /// The key after which the shard continues, unless the page is its last one.
+    pub(super) reached: Option<Key>,
     bytes: usize,
 }
 
@@ -91,23 +90,19 @@ impl ShardReader {
         Ok(index)
     }
 
-    /// Reads the next page of a snapshot.
+    /// Reads the values of a shard that follow the key `after`, and are unchanged since `start`.
     pub(super) async fn read_snapshot_page(
         &self,
         selection: &KeySelection,
-        mut progress: SnapshotProgress,
+        shard: PartitionId,
+        start: Revision,
+        after: Option<Key>,
     ) -> Result<SnapshotPage, RequestError> {
-        let Some((&shard, &start)) = progress.pending.first_key_value() else {
-            return Ok(SnapshotPage { rows: Vec::new(), progress, bytes: 0 });
-        };
         plant!(WatchSnapshotIncludesLaterWrites, let start = Revision(u64::MAX));
         let (ListPage { rows, reached }, kinds) =
-            self.list(shard, selection, progress.after.as_ref()).await?;
+            self.list(shard, selection, after.as_ref()).await?;
         // A single key is the first one that has itself as a prefix.
-        progress.after = reached.filter(|_| matches!(selection, KeySelection::Prefix(_)));
-        if progress.after.is_none() {
-            progress.pending.remove(&shard);
-        }
+        let reached = reached.filter(|_| matches!(selection, KeySelection::Prefix(_)));
         let bytes = rows.iter().map(|(key, record)| cost_bytes(key, record)).sum();
         let unchanged = rows.into_iter().filter_map(|(key, record)| {
             let kind = kinds.get(&key).copied().unwrap_or_default();
@@ -115,7 +110,7 @@ impl ShardReader {
             let row = SnapshotRow { key, value, version: record.version };
             (selection.contains(&row.key) && row.version <= start.into()).then_some(row)
         });
-        Ok(SnapshotPage { rows: unchanged.collect(), progress, bytes })
+        Ok(SnapshotPage { rows: unchanged.collect(), reached, bytes })
     }
 
     /// Lists the next keys of a shard, and charges them to the keyspace's rate limits. Also returns

@@ -21,7 +21,7 @@ use coterie_core::kv::RequestError;
 use coterie_core::plant;
 use coterie_core::shard::watch::delivery::{MessageCapacity, UndeliveredPage};
 use coterie_core::shard::watch::selector::{ReplicaSelector, WatchAction};
-use coterie_core::shard::watch::token::{self, ResumePoint, SnapshotProgress, WatchPositions};
+use coterie_core::shard::watch::token::{self, ResumePoint, WatchPositions};
 use coterie_core::shard::watch::{WatchEntry, WatchPoll};
 use coterie_core::types::{GroupId, Key, LogIndex, Moment, NodeId, PartitionId};
 use futures_util::future::FutureExt;
@@ -35,10 +35,10 @@ use super::pollers::{
     MAX_MESSAGE_BYTES, RETRY_BACKOFF, ShardError, ShardPage, ShardResult, poll_replica, poll_shard,
 };
 use super::send_gate::SendGate;
-use super::shard_reader::ShardReader;
+use super::shard_reader::{ShardReader, SnapshotPage};
 use super::{
-    LogEntryChanges, LostWatchPosition, MAX_SILENCE, PROGRESS_INTERVAL, StepResult, WatchContext,
-    WatchEnd, WatchLoss, WatchUpdate,
+    LogEntryChanges, LostWatchPosition, MAX_SILENCE, MAX_SNAPSHOT_READS, PROGRESS_INTERVAL,
+    StepResult, WatchContext, WatchEnd, WatchLoss, WatchUpdate,
 };
 use crate::context::ordered_watch;
 use crate::replica::LocalNode;
@@ -62,6 +62,8 @@ pub(super) struct StrongWatchSetup {
 pub(super) struct StrongWatch {
     setup: StrongWatchSetup,
     pub(super) point: ResumePoint,
+    /// The pages of the snapshot that have been requested, at most one of each shard.
+    snapshot_reads: BTreeMap<PartitionId, PendingRead<Result<SnapshotPage, RequestError>>>,
     /// The positions of the shards after the last page of the snapshot was read. The snapshot is
     /// complete once the watch has reached them. Empty until they are known.
     snapshot_end: WatchPositions,
@@ -131,6 +133,7 @@ impl StrongWatch {
             gate: SendGate::new(&setup.context.responses, setup.subscription.id),
             setup,
             point,
+            snapshot_reads: BTreeMap::new(),
             snapshot_end: WatchPositions::new(),
             lagging: BTreeMap::new(),
             read: None,
@@ -260,9 +263,9 @@ impl StrongWatch {
             env.sleep_until(self.silence_ends_at.min(env.now() + delay)).await;
             return Ok(None);
         }
-        match self.point.snapshot.clone() {
-            Some(progress) if !progress.pending.is_empty() => self.read_snapshot(progress).await,
-            Some(_) if self.snapshot_end.is_empty() => {
+        match self.point.snapshot.as_ref().map(|progress| progress.pending.keys().next().copied()) {
+            Some(Some(shard)) => self.read_snapshot(shard).await,
+            Some(None) if self.snapshot_end.is_empty() => {
                 let shards = self.point.positions.keys().copied().collect();
                 // The future is boxed because it would otherwise enlarge every idle watch.
                 let current = Box::pin(self.setup.reader.current_positions(shards)).await?;
@@ -281,29 +284,50 @@ impl StrongWatch {
         self.setup.context.check_may_continue(&self.setup.local)
     }
 
-    /// Reads the next page of the initial snapshot.
-    async fn read_snapshot(&mut self, progress: SnapshotProgress) -> StepResult {
-        let env = &self.setup.local.env;
-        let context = &self.setup.context;
-        let reader = Arc::clone(&self.setup.reader);
-        let selection = context.watched.selection.clone();
-        let class = ReadClass { user: context.user, node: None };
-        let read = context.memory.read(class, context.max_page_bytes, move || {
-            async move { reader.read_snapshot_page(&selection, progress).await }.boxed()
-        });
-        let cached = read.await.map_err(|_| WatchEnd::drained())?;
+    /// Delivers the next page of the initial snapshot, which belongs to `shard`.
+    async fn read_snapshot(&mut self, shard: PartitionId) -> StepResult {
+        self.start_snapshot_reads();
+        let cached = wait_for_read(self.snapshot_reads.get_mut(&shard)).await;
+        self.snapshot_reads.remove(&shard);
+        let cached = cached.ok_or_else(WatchEnd::drained)?;
         self.check_may_continue()?;
         match cached.take() {
             Some(Ok(page)) if !self.gate.admit(page.size_bytes()) => Ok(None),
             Some(Ok(page)) => {
-                self.point.snapshot = Some(page.progress);
+                if let Some(progress) = &mut self.point.snapshot {
+                    if page.reached.is_none() {
+                        progress.pending.remove(&shard);
+                    }
+                    progress.after = page.reached;
+                }
+                // The next page is read while this one is delivered.
+                self.start_snapshot_reads();
                 Ok((!page.rows.is_empty()).then_some(WatchUpdate::Snapshot(page.rows)))
             }
             None | Some(Err(RequestError::RateLimited { .. })) => {
+                let env = &self.setup.local.env;
                 env.sleep_until(env.now() + RETRY_BACKOFF).await;
                 Ok(None)
             }
             Some(Err(error)) => Err(error.into()),
+        }
+    }
+
+    /// Requests the next page of the current shard, and the first pages of the following ones.
+    fn start_snapshot_reads(&mut self) {
+        let Some(progress) = &self.point.snapshot else { return };
+        let context = &self.setup.context;
+        let class = ReadClass { user: context.user, node: None };
+        let mut next_after = progress.after.clone();
+        for (&shard, &start) in progress.pending.iter().take(MAX_SNAPSHOT_READS) {
+            let after = next_after.take();
+            self.snapshot_reads.entry(shard).or_insert_with(|| {
+                let reader = Arc::clone(&self.setup.reader);
+                let selection = context.watched.selection.clone();
+                context.memory.read(class, context.max_page_bytes, move || {
+                    async move { reader.read_snapshot_page(&selection, shard, start, after).await }.boxed()
+                })
+            });
         }
     }
 
